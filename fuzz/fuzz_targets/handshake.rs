@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_trust::handshake::bytes::fuzz_messages;
+use pollux_trust::handshake::fuzz::fuzz_messages;
 use pollux_trust::{Invitation, Peer, PublicKey, Role, Token, Trust};
 use std::sync::{Mutex, PoisonError};
 
@@ -24,7 +24,7 @@ fn host() -> (Trust, Token) {
     trust.update_known(|known| known.add(known_peer)).unwrap();
     let (issuer_role, joiner, addresses) = (Role::Host, Role::Switch, vec!["127.0.0.1:2".into()]);
     let invitation =
-        Invitation { name: None, joiner, issuer: issuer_role, addresses, valid: Invitation::DEFAULT_VALIDITY };
+        Invitation { name: None, joiner_role: joiner, issuer_role: issuer_role, addresses, validity: Invitation::DEFAULT_VALIDITY };
     let token = trust.invite(&invitation).unwrap();
     (trust, token)
 }
@@ -37,7 +37,7 @@ fuzz_target!(|bytes: &[u8]| {
         assert_eq!((&*peer.name, peer.key), ("friend", KNOWN_KEY));
     }
     let joined = fuzz_messages(trust, UNKNOWN_KEY, Some(token), bytes);
-    let known = trust.known().expect("read the known peers");
+    let known = trust.known_peers().expect("read the known peers");
     assert_eq!(known.by_name("friend").map(|known_peer| known_peer.key), Some(KNOWN_KEY));
     assert_eq!(known.peers().len(), if joined.is_empty() { 1 } else { 2 });
     for peer in &joined {

@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_storage::label::{self, ImageUse, LabelName};
+use pollux_storage::label::{self, ImageUse, LabelId};
 use pollux_types::Generation;
 use std::path::PathBuf;
 
@@ -34,7 +34,7 @@ fuzz_target!(|bytes: &[u8]| {
         };
         if let Err(error) = checked {
             assert!(!error.to_string().is_empty());
-            let name = LabelName { vm: found.vm.clone(), generation: found.generation };
+            let name = LabelId { vm: found.vm.clone(), generation: found.generation };
             assert!(label::check(&image, start, &[name]).is_ok());
         }
     }

@@ -267,7 +267,7 @@ impl<'a> Scenario<'a> {
         let mac = [0x52, 0x54, 0, 0, 0, 1 + (selector >> 7)];
         let vm = vec![b'v'; usize::from(selector >> 6 & 1)];
         let registration =
-            wire::Claim { generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, vm };
+            wire::MacRegistration { generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, vm };
         let mut bytes = Vec::new();
         registration.encode(&mut bytes);
         self.write(guest_index, &bytes);

@@ -45,7 +45,7 @@ pub fn log(bytes: &mut [u8]) {
         return;
     }
     bytes[..8].copy_from_slice(&logfile::MAGIC);
-    bytes[8..10].copy_from_slice(&logfile::FORMAT.to_le_bytes());
+    bytes[8..10].copy_from_slice(&logfile::FORMAT_VERSION.to_le_bytes());
     bytes[10..12].fill(0);
     let available = bytes.len() - FIXED_HEADER_BYTES - 4;
     let name = (u32_at(bytes, 32) as usize).min(available).min(logfile::MAX_VM_NAME_BYTES);
@@ -83,7 +83,7 @@ pub fn snapshot(bytes: &mut [u8]) {
     }
     let total = bytes.len() as u64;
     bytes[..8].copy_from_slice(&snapshot::MAGIC);
-    bytes[8..10].copy_from_slice(&snapshot::FORMAT.to_le_bytes());
+    bytes[8..10].copy_from_slice(&snapshot::FORMAT_VERSION.to_le_bytes());
     bytes[10..12].fill(0);
     bytes[12..20].copy_from_slice(&total.to_le_bytes());
     put_u32(bytes, 20, count);

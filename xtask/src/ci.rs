@@ -56,7 +56,7 @@ const STEPS: [Step; 18] = [
         "the fuzz targets compile",
         Action::Shell("cargo check --manifest-path fuzz/Cargo.toml --target-dir target"),
     ),
-    before_commit("tests", "tests: the README's command", Action::Tests("cargo test --workspace")),
+    before_commit("tests", "the workspace tests, as the README runs them", Action::Tests("cargo test --workspace")),
     full(
         "ignored",
         "tests that need tools, root or Debian packages",
@@ -72,7 +72,7 @@ const STEPS: [Step; 18] = [
     ),
     full("seeds", "300 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults from a fresh seed: native, VM, three hosts", Action::Shell(CHAOS)),
-    full("left", "no process is left running", Action::Shell(LEFTOVERS)),
+    full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
 const RELEASE: &str = "
@@ -95,7 +95,7 @@ const BOOK: &str = "
     .ci/tool lychee --offline --include-fragments --no-progress $(git ls-files '*.md')";
 
 /// Looks only at programs in this workspace's `target` directory.
-const LEFTOVERS: &str = "
+const LEFTOVER_PROCESSES: &str = "
     left=$(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F \" $PWD/target/\" | grep -v /xtask || true)
     [ -z \"$left\" ] || { echo \"still running: $left\"; exit 1; }";
 
@@ -112,7 +112,7 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
     let mut summaries = Vec::new();
     for step in STEPS[first..].iter().filter(|step| all || step.before_commit) {
         println!("\n=== {}: {} ({} s)", step.name, step.description, start.elapsed().as_secs());
-        let repeat = match step.action {
+        let resume_command = match step.action {
             Action::Function(_) => format!("cargo xtask {}", step.name),
             Action::Shell(_) | Action::Tests(_) => format!("cargo xtask ci full --from {}", step.name),
         };
@@ -121,7 +121,7 @@ pub(crate) fn run(root: &Path, all: bool, from: Option<&str>) -> Result<()> {
             Action::Shell(script) => shell(root, script, None),
             Action::Tests(script) => shell(root, script, Some(&mut summaries)),
         }
-        .with_context(|| format!("step {} has failed\nhint: `{repeat}` resumes there", step.name))?;
+        .with_context(|| format!("step {} has failed\nhint: `{resume_command}` resumes there", step.name))?;
     }
     println!("\n=== done ({} s)", start.elapsed().as_secs());
     for line in summaries {
@@ -152,13 +152,14 @@ fn shell(root: &Path, script: &str, summaries: Option<&mut Vec<String>>) -> Resu
     };
     let mut child = command.stdout(Stdio::piped()).spawn().context("cannot run sh")?;
     let Some(stdout) = child.stdout.take() else { bail!("sh has no output") };
-    copy(BufReader::new(stdout), &mut std::io::stdout(), summaries).context("cannot copy the tests' output")?;
+    tee_test_results(BufReader::new(stdout), &mut std::io::stdout(), summaries)
+        .context("cannot copy the tests' output")?;
     ensure!(child.wait().context("cannot wait for sh")?.success(), "the script has failed");
     Ok(())
 }
 
 /// Copies lines, and collects the `test result` lines.
-fn copy(mut from: impl BufRead, to: &mut impl Write, summaries: &mut Vec<String>) -> std::io::Result<()> {
+fn tee_test_results(mut from: impl BufRead, to: &mut impl Write, summaries: &mut Vec<String>) -> std::io::Result<()> {
     let mut line = Vec::new();
     while from.read_until(b'\n', &mut line)? > 0 {
         to.write_all(&line)?;
@@ -187,9 +188,10 @@ mod tests {
         assert!(shell(root, "exit 3", None).is_err());
         assert!(shell(root, "false; true", None).is_err(), "a failure in the middle fails the script");
         assert!(shell(root, "exit 3", Some(&mut Vec::new())).is_err());
-        let (mut shown, mut summaries) = (Vec::new(), Vec::new());
-        copy(&b"one\ntest result: ok. 3 passed\ntwo"[..], &mut shown, &mut summaries).expect("memory does not fail");
-        assert_eq!(shown, b"one\ntest result: ok. 3 passed\ntwo");
+        let (mut printed, mut summaries) = (Vec::new(), Vec::new());
+        tee_test_results(&b"one\ntest result: ok. 3 passed\ntwo"[..], &mut printed, &mut summaries)
+            .expect("copy the output");
+        assert_eq!(printed, b"one\ntest result: ok. 3 passed\ntwo");
         assert_eq!(summaries, ["test result: ok. 3 passed"]);
     }
 

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A guide that waits for a condition in vain is stopped after this time.
+/// A guide that hangs is stopped after this time.
 const TIMEOUT: &str = "15m";
 
 /// The concatenated content of the code blocks whose info string is `info`.
-fn blocks(text: &str, info: &str) -> String {
+fn code_blocks(text: &str, info: &str) -> String {
     let fence = format!("\n```{info}\n");
     text.split(&fence).skip(1).filter_map(|rest| Some(rest.split_once("```")?.0)).collect()
 }
@@ -20,7 +20,7 @@ fn blocks(text: &str, info: &str) -> String {
 /// The text of `page`, preceded by that of the pages that it continues.
 fn with_prerequisites(page: &Path) -> Result<String> {
     let text = std::fs::read_to_string(page).with_context(|| format!("cannot read {}", page.display()))?;
-    ensure!(!blocks(&text, "sh").is_empty(), "cannot follow {}: it has no `sh` block", page.display());
+    ensure!(!code_blocks(&text, "sh").is_empty(), "cannot follow {}: it has no `sh` block", page.display());
     let link = || text.split_once("This guide continues [")?.1.split_once("](")?.1.split_once(')');
     match link() {
         Some((previous, _)) => Ok(with_prerequisites(&page.with_file_name(previous))? + &text),
@@ -29,7 +29,7 @@ fn with_prerequisites(page: &Path) -> Result<String> {
 }
 
 fn script(text: &str) -> String {
-    let (commands, cleanup) = (blocks(text, "sh"), blocks(text, "sh cleanup"));
+    let (commands, cleanup) = (code_blocks(text, "sh"), code_blocks(text, "sh cleanup"));
     format!("cleanup() {{ set +e\n{cleanup}}}\ntrap cleanup EXIT\nset -eux\n{commands}")
 }
 

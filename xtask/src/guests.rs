@@ -31,27 +31,27 @@ pub(crate) fn run(root: &Path) -> Result<()> {
 /// Rebuilds one guest; returns how many programs were compared.
 fn check(guest: &Path, version: &str) -> Result<usize> {
     let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
-    let copies = scratch.path().join("guests");
-    copy_files(guest.parent().context("the guest has no parent directory")?, &copies)?;
-    let copy = copies.join(guest.file_name().context("the guest's directory has no name")?);
-    let committed = programs(&copy)?;
+    let guests_copy = scratch.path().join("guests");
+    copy_files(guest.parent().context("the guest has no parent directory")?, &guests_copy)?;
+    let guest_copy = guests_copy.join(guest.file_name().context("the guest's directory has no name")?);
+    let committed = programs(&guest_copy)?;
     ensure!(!committed.is_empty(), "no program (*.elf) is committed");
     for program in &committed {
         fs::remove_file(program)?;
     }
-    let built_with = fs::read_to_string(guest.join("compiler-version")).unwrap_or_default();
-    let output = Command::new("sh").arg("build.sh").current_dir(&copy).output()?;
+    let recorded_version = fs::read_to_string(guest.join("compiler-version")).unwrap_or_default();
+    let output = Command::new("sh").arg("build.sh").current_dir(&guest_copy).output()?;
     ensure!(output.status.success(), "build.sh failed:\n{}", String::from_utf8_lossy(&output.stderr));
-    if built_with.trim() != version {
+    if recorded_version.trim() != version {
         println!(
             "guests: {} was built with gcc {:?}, but this is {version}: it builds, and is not compared",
             guest.display(),
-            built_with.trim()
+            recorded_version.trim()
         );
         return Ok(0);
     }
     for program in &committed {
-        let name = program.strip_prefix(&copy)?;
+        let name = program.strip_prefix(&guest_copy)?;
         let built = fs::read(program).with_context(|| format!("build.sh did not create {}", name.display()))?;
         if built != fs::read(guest.join(name))? {
             bail!("{} does not match its sources with gcc {version}\nhint: rebuild and commit it", name.display());
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn outdated_binary_is_found() {
-        let guests = tempfile::tempdir().expect("create a directory");
+        let guests = tempfile::tempdir().expect("create a temporary directory");
         let guest = guests.path().join("tiny");
         fs::create_dir(&guest).unwrap();
         let write = |name: &str, text: &str| fs::write(guest.join(name), text).unwrap();
@@ -119,19 +119,23 @@ mod tests {
         write("source", "one");
         write("tiny.elf", "one");
         write("compiler-version", "1\n");
-        assert_eq!(check(&guest, "1").expect("equal"), 1);
+        assert_eq!(check(&guest, "1").expect("check an up-to-date binary"), 1);
         write("source", "two");
-        let error = check(&guest, "1").expect_err("unequal");
+        let error = check(&guest, "1").expect_err("an outdated binary must be rejected");
         assert!(error.to_string().contains("does not match its sources with gcc 1"), "{error}");
-        assert_eq!(check(&guest, "2").expect("it builds"), 0, "nothing is compared with another compiler");
+        assert_eq!(
+            check(&guest, "2").expect("build with another compiler version"),
+            0,
+            "nothing is compared with another compiler"
+        );
         write("build.sh", "exit 1");
         assert!(check(&guest, "1").is_err());
-        assert_eq!(fs::read(guest.join("tiny.elf")).expect("untouched"), b"one");
+        assert_eq!(fs::read(guest.join("tiny.elf")).expect("read the committed binary"), b"one");
     }
 
     #[test]
     fn guest_may_use_sources_of_another_guest() {
-        let guests = tempfile::tempdir().expect("create a directory");
+        let guests = tempfile::tempdir().expect("create a temporary directory");
         for (name, text) in [
             ("tiny/library", "shared"),
             ("reboot/build.sh", "cat ../tiny/library > reboot.elf"),
@@ -139,9 +143,9 @@ mod tests {
             ("reboot/compiler-version", "1"),
         ] {
             let path = guests.path().join(name);
-            fs::create_dir_all(path.parent().expect("a directory")).unwrap();
+            fs::create_dir_all(path.parent().expect("the path has a parent")).unwrap();
             fs::write(path, text).unwrap();
         }
-        assert_eq!(check(&guests.path().join("reboot"), "1").expect("built"), 1);
+        assert_eq!(check(&guests.path().join("reboot"), "1").expect("build the guest"), 1);
     }
 }

@@ -77,7 +77,7 @@ fn run() -> Result<()> {
 /// Returns the workspace root. The variable is read at run time, because the compiled-in value is wrong if
 /// `target` was copied from another checkout.
 fn root() -> Result<PathBuf> {
-    let here = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    let here = Path::new(&here);
-    Ok(here.parent().context("cannot find the workspace root")?.to_owned())
+    let manifest_dir = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    let manifest_dir = Path::new(&manifest_dir);
+    Ok(manifest_dir.parent().context("cannot find the workspace root")?.to_owned())
 }

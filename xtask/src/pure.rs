@@ -1,9 +1,9 @@
-//! `cargo xtask pure`: checks that the pure crates compile without the standard library.
+//! `cargo xtask pure`: checks that the pure crates (those that must do no I/O) compile without the standard library.
 //!
-//! `#![no_std]` does not prevent a dependency from using std, so the crates are checked against a sysroot
-//! that has only `core` and `alloc`. This proves that neither they nor their dependencies can use a clock, a
-//! thread, a file, a socket or the environment through std. It does not cover `extern` declarations in
-//! dependencies, which are reviewed by hand, or build scripts and procedural macros.
+//! `#![no_std]` does not prevent a dependency from using std, so the crates are checked against a sysroot that has only
+//! `core` and `alloc`. This proves that neither they nor their dependencies can use a clock, a thread, a file, a socket
+//! or the environment through std. It does not cover `extern` declarations in dependencies, which are reviewed by hand,
+//! or build scripts and procedural macros.
 
 use crate::ci;
 use crate::tidy::PURE;
@@ -71,7 +71,7 @@ fn create_sysroot(sysroot: &Path, target: &str) -> Result<()> {
     for entry in fs::read_dir(&from).with_context(|| format!("cannot read {}", from.display()))? {
         let path = entry?.path();
         let name = path.file_name().context("the file has no name")?;
-        if NO_STD_LIBRARIES.iter().any(|kept| name.to_string_lossy().starts_with(kept)) {
+        if NO_STD_LIBRARIES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             fs::copy(&path, to.join(name)).with_context(|| format!("cannot copy {}", path.display()))?;
         }
     }
@@ -100,10 +100,10 @@ mod tests {
 
     #[test]
     fn sysroot_rejects_crates_that_use_std() {
-        let directory = tempfile::tempdir().expect("create a directory");
-        let target = host_target().expect("a compiler");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let target = host_target().expect("find the host target");
         create_sysroot(directory.path(), &target).unwrap();
-        let compiles = |text| compiles(directory.path(), &target, text).expect("a compiler");
+        let compiles = |text| compiles(directory.path(), &target, text).expect("run the compiler");
         assert!(compiles("extern crate alloc; pub fn f() -> alloc::vec::Vec<u8> { alloc::vec![1] }"));
         assert!(!compiles("extern crate std; pub fn f() -> std::time::Instant { std::time::Instant::now() }"));
     }

@@ -46,13 +46,13 @@ const STEPS: &[Step] = &[
 #[derive(Serialize)]
 struct Record<'a> {
     step: &'a str,
-    /// With the seed filled in, so that it repeats the step.
+    /// The shell command with the seed filled in, for repeating the step.
     command: String,
     /// `None` for a step that takes no seed.
     seed: Option<u64>,
     duration_s: f64,
     outcome: Outcome,
-    /// With the suffix `-dirty` if tracked files were modified.
+    /// The git commit, with the suffix `-dirty` if tracked files were modified.
     commit: &'a str,
 }
 
@@ -114,13 +114,14 @@ mod tests {
 
     #[test]
     fn failed_step_is_recorded_and_later_steps_run() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let (root, results) = (directory.path(), directory.path().join("results.json"));
         let steps = [("first", "false; true"), ("second", "test $SEED = 7")];
         let error = run_steps(root, &steps, 7, "abc", &results).expect_err("the first step fails");
         assert_eq!(error.to_string(), "soak: failed steps: first");
         let records: serde_json::Value =
-            serde_json::from_slice(&std::fs::read(&results).expect("a file")).expect("JSON");
+            serde_json::from_slice(&std::fs::read(&results).expect("read the results file"))
+                .expect("parse the results");
         assert!(records[0]["outcome"] == "failed" && records[0]["seed"].is_null(), "{records}");
         assert!(records[1]["outcome"] == "passed" && records[1]["seed"] == 7, "{records}");
         assert!(records[1]["command"] == "test 7 = 7" && records[1]["commit"] == "abc", "{records}");
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn unknown_step_is_rejected_before_any_step_runs() {
-        let error = run(Path::new("/missing"), &["cross", "typo"]).expect_err("unknown");
+        let error = run(Path::new("/missing"), &["cross", "typo"]).expect_err("an unknown step must be rejected");
         assert!(error.to_string().contains("step typo"), "{error}");
     }
 }

@@ -1,8 +1,8 @@
-//! Gives every error the form that users see: a code, `cannot VERB OBJECT: cause`, and a hint.
+//! Converts every error to the form that users see: a code, `cannot VERB OBJECT: cause`, and a hint.
 
 use pollux_api::{Error, ErrorCode};
 
-/// Converts the error of a command. `action` is its `VERB OBJECT`, for a message that states only a cause.
+/// Converts the error of a command. If the message states only a cause, it is prefixed with `cannot {action}`.
 pub fn from_command(error: &anyhow::Error, action: &str) -> Error {
     let mut result = Error::from_chain(error.as_ref());
     if result.code == ErrorCode::Failed {
@@ -50,7 +50,7 @@ mod tests {
     use std::io::ErrorKind;
 
     #[test]
-    fn a_bare_cause_gets_an_action_a_code_and_a_hint() {
+    fn plain_io_error_gets_action_code_and_hint() {
         let error = from_command(&std::io::Error::from(ErrorKind::StorageFull).into(), "build the image");
         let text =
             "error[no-space]: cannot build the image: no storage space\nhint: free some disk space, and try again";

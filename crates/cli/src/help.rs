@@ -112,7 +112,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
 ];
 
 /// Adds the groups and the examples to the top-level command.
-pub fn decorate(command: Command) -> Command {
+pub fn add_groups_and_examples(command: Command) -> Command {
     // clap cannot put subcommands under headings, so the list is part of the help template.
     let style = command.get_styles().get_header();
     let mut list = String::new();
@@ -129,7 +129,7 @@ pub fn decorate(command: Command) -> Command {
     command.help_template(template).after_help(FOOTER).mut_subcommands(|sub| add_examples(sub, ""))
 }
 
-/// A command with subcommands gets the example of the first one.
+/// Adds examples to `command` and its subcommands. A command with subcommands shows the examples of its first one.
 fn add_examples(command: Command, parent: &str) -> Command {
     let prefix = format!("{parent}{} ", command.get_name());
     let row = COMMANDS.iter().find(|(path, ..)| format!("{path} ").starts_with(&prefix));
@@ -154,9 +154,9 @@ pub fn action(path: &str) -> &'static str {
 mod tests {
     use super::*;
 
-    fn leaves(command: &Command, parent: &str) -> Vec<String> {
+    fn leaf_commands(command: &Command, parent: &str) -> Vec<String> {
         let expand = |sub: &Command| match format!("{parent}{}", sub.get_name()) {
-            path if sub.has_subcommands() => leaves(sub, &format!("{path} ")),
+            path if sub.has_subcommands() => leaf_commands(sub, &format!("{path} ")),
             path => vec![path],
         };
         command.get_subcommands().flat_map(expand).collect()
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn every_command_has_examples_that_parse() {
-        assert_eq!(leaves(&crate::command(), ""), COMMANDS.iter().map(|row| row.0).collect::<Vec<_>>());
+        assert_eq!(leaf_commands(&crate::command(), ""), COMMANDS.iter().map(|row| row.0).collect::<Vec<_>>());
         for (expected, _, examples) in COMMANDS {
             assert!(!examples.is_empty(), "{expected}");
             for example in *examples {

@@ -3,7 +3,7 @@
 //! If the queue is full, lines are dropped and counted. Standard output carries only the guest's console or results.
 
 use crate::errors::invalid_argument;
-use pollux_io::queue::{OutputQueue, Unit};
+use pollux_io::queue::{ItemKind, OutputQueue};
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 use tracing_subscriber::filter::Targets;
@@ -15,11 +15,11 @@ use tracing_subscriber::prelude::*;
 /// The default log level and format of a kind of command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Style {
-    /// Shares the terminal with the guest's output: only warnings and errors, without timestamps.
+    /// For commands that share the terminal with the guest's output: only warnings and errors, without timestamps.
     Foreground,
-    /// Reports its progress without timestamps.
+    /// For interactive commands: progress messages without timestamps.
     Client,
-    /// Runs unattended: informational messages, with timestamps.
+    /// For unattended services: informational messages with timestamps.
     Service,
 }
 
@@ -36,12 +36,13 @@ impl FormatTime for Timestamps {
 pub struct Log(Arc<Mutex<Option<OutputQueue>>>);
 
 impl Log {
-    /// Installs the global subscriber. Each `verbose` step raises the level; `POLLUX_LOG` overrides it, and must be valid.
+    /// Installs the global subscriber. Each `--verbose` raises the level. `POLLUX_LOG` overrides the level, and an
+    /// invalid value is an error.
     pub fn init(style: Style, verbose: u8) -> Result<Self, pollux_api::Error> {
         let level = usize::from(verbose) + usize::from(style != Style::Foreground);
         let default = ["warn", "info,gdbstub=warn", "debug", "trace"][level.min(3)];
-        let custom = std::env::var("POLLUX_LOG").ok().filter(|filter| !filter.is_empty());
-        let filter: Targets = custom.as_deref().unwrap_or(default).parse().map_err(|error| {
+        let env_filter = std::env::var("POLLUX_LOG").ok().filter(|filter| !filter.is_empty());
+        let filter: Targets = env_filter.as_deref().unwrap_or(default).parse().map_err(|error| {
             let hint = "use a level such as `debug`, or a list of CRATE=LEVEL";
             invalid_argument(format!("cannot parse POLLUX_LOG: {error}"), hint)
         })?;
@@ -50,11 +51,11 @@ impl Log {
             let _ = io::stderr().write_all(&lines.concat());
             true
         };
-        let log = Self(Arc::new(Mutex::new(OutputQueue::spawn("log".into(), Unit::Lines, write).ok())));
+        let log = Self(Arc::new(Mutex::new(OutputQueue::spawn("log".into(), ItemKind::Lines, write).ok())));
         tracing_subscriber::fmt()
             .with_max_level(tracing::Level::TRACE)
             .with_target(false)
-            .with_timer(Timestamps(style == Style::Service || verbose > 0 || custom.is_some()))
+            .with_timer(Timestamps(style == Style::Service || verbose > 0 || env_filter.is_some()))
             .with_ansi(wants_colours(std::env::var_os("NO_COLOR").as_deref(), io::stderr().is_terminal()))
             .with_writer(log.clone())
             .finish()
@@ -65,7 +66,7 @@ impl Log {
 
     /// Prints a line after the queued log lines, regardless of the log level.
     pub fn print(&self, line: &str) {
-        self.offer(format!("{line}\n").into_bytes());
+        self.try_enqueue(format!("{line}\n").into_bytes());
     }
 
     /// Waits briefly for the queued lines to be written. Later lines are dropped.
@@ -74,7 +75,7 @@ impl Log {
         drop(queue);
     }
 
-    fn offer(&self, line: Vec<u8>) {
+    fn try_enqueue(&self, line: Vec<u8>) {
         if let Some(queue) = &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             queue.try_push(line);
         }
@@ -87,11 +88,11 @@ fn wants_colours(no_color: Option<&std::ffi::OsStr>, is_terminal: bool) -> bool 
 }
 
 /// The writer for one event. The subscriber writes each event with a single call.
-pub struct Line(Log);
+pub struct LineWriter(Log);
 
-impl Write for Line {
+impl Write for LineWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.offer(bytes.to_vec());
+        self.0.try_enqueue(bytes.to_vec());
         Ok(bytes.len())
     }
 
@@ -101,10 +102,10 @@ impl Write for Line {
 }
 
 impl MakeWriter<'_> for Log {
-    type Writer = Line;
+    type Writer = LineWriter;
 
-    fn make_writer(&self) -> Line {
-        Line(self.clone())
+    fn make_writer(&self) -> LineWriter {
+        LineWriter(self.clone())
     }
 }
 
@@ -113,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colours_need_a_terminal_and_no_no_color() {
+    fn colours_require_terminal_and_unset_no_color() {
         let set = |text: &'static str| Some(std::ffi::OsStr::new(text));
         assert!(wants_colours(None, true) && wants_colours(set(""), true));
         assert!(!wants_colours(set("1"), true));

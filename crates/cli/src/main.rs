@@ -19,24 +19,24 @@ use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{cluster, image, protection, run, serve, session, snapshot, ssh, status, volume, workload};
-use global::Global;
+use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
 use pollux_vmm::exit;
 use std::io::Write;
 use std::process::ExitCode;
 
 /// The status of a process that SIGPIPE has killed, as a shell reports it.
-const BROKEN_PIPE: u8 = 141;
+const EXIT_BROKEN_PIPE: u8 = 141;
 
 /// The exit status for invalid arguments.
-const USAGE: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 /// Keeps an unmodified service or VM running when its host dies
 #[derive(Parser, Debug)]
 #[command(version, max_term_width = 100)]
 struct Cli {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -138,17 +138,17 @@ impl Command {
     }
 }
 
-/// Returns the exit status.
-fn dispatch(command: Command, global: &Global) -> Result<u8> {
+/// Runs a command and returns the exit status.
+fn dispatch(command: Command, global: &GlobalArgs) -> Result<u8> {
     match command {
         Command::Run(args) => return run::run(*args, global),
         Command::Replica(args) => return run::replica(args),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {
-            return pollux_diagnose::debug(args, &global.diagnose()?);
+            return pollux_diagnose::debug(args, &global.diagnose_options()?);
         }
-        Command::Observe(args) => return pollux_diagnose::observe(args, &global.diagnose()?),
-        Command::Top(args) => return pollux_diagnose::top(args, &global.diagnose()?),
+        Command::Observe(args) => return pollux_diagnose::observe(args, &global.diagnose_options()?),
+        Command::Top(args) => return pollux_diagnose::top(args, &global.diagnose_options()?),
         Command::Exec(args) => return session::exec(args, global),
         Command::Cp(args) => return ssh::cp(args, global),
         Command::Vm(VmCommand::Ssh(args)) => return ssh::ssh(args, global),
@@ -170,8 +170,8 @@ fn dispatch(command: Command, global: &Global) -> Result<u8> {
         Command::Migrate(args) => protection::migrate(&args, global),
         Command::TestFailover(args) => protection::test_failover(&args, global),
         Command::Snapshot(command) => snapshot::run(command, global),
-        Command::Vm(VmCommand::Pause(args)) => workload::pause(&args, true, global),
-        Command::Vm(VmCommand::Resume(args)) => workload::pause(&args, false, global),
+        Command::Vm(VmCommand::Pause(args)) => workload::set_paused(&args, true, global),
+        Command::Vm(VmCommand::Resume(args)) => workload::set_paused(&args, false, global),
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
     }
@@ -179,11 +179,11 @@ fn dispatch(command: Command, global: &Global) -> Result<u8> {
 }
 
 fn command() -> clap::Command {
-    help::decorate(Cli::command())
+    help::add_groups_and_examples(Cli::command())
 }
 
 /// `println!` panics if it cannot write. Returns the cause of such a panic, which `main` reports as an error.
-fn print_failure(panic: &(dyn std::any::Any + Send)) -> Option<&str> {
+fn stdout_panic_cause(panic: &(dyn std::any::Any + Send)) -> Option<&str> {
     panic.downcast_ref::<String>()?.strip_prefix("failed printing to ")
 }
 
@@ -191,7 +191,7 @@ fn print_failure(panic: &(dyn std::any::Any + Send)) -> Option<&str> {
 fn usage_error(error: &Error) -> ExitCode {
     let json = std::env::args_os().take_while(|arg| arg != "--").any(|arg| arg == "--json");
     let _ = writeln!(std::io::stderr(), "{}", errors::render(error, json));
-    ExitCode::from(USAGE)
+    ExitCode::from(EXIT_USAGE)
 }
 
 fn main() -> ExitCode {
@@ -199,7 +199,7 @@ fn main() -> ExitCode {
     commands::image_installer::exit_with_parent();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if print_failure(panic.payload()).is_none() {
+        if stdout_panic_cause(panic.payload()).is_none() {
             default_hook(panic);
         }
     }));
@@ -223,10 +223,10 @@ fn main() -> ExitCode {
     };
     let status = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| dispatch(command, &global))) {
         Ok(Ok(status)) => status,
-        Ok(Err(error)) if output::is_closed_pipe(&error) => BROKEN_PIPE,
+        Ok(Err(error)) if output::is_closed_pipe(&error) => EXIT_BROKEN_PIPE,
         Ok(Err(error)) => report(error),
-        Err(panic) => match print_failure(&*panic) {
-            Some(cause) if cause.contains("Broken pipe") => BROKEN_PIPE,
+        Err(panic) => match stdout_panic_cause(&*panic) {
+            Some(cause) if cause.contains("Broken pipe") => EXIT_BROKEN_PIPE,
             Some(cause) => report(anyhow::anyhow!("cannot write to {cause}")),
             None => std::panic::resume_unwind(panic),
         },

@@ -1,9 +1,9 @@
-//! Text for a terminal.
+//! Helpers for terminal output: tables and sanitised text.
 
 use std::fmt::Display;
 
 /// Prints rows in columns that are as wide as their widest cell.
-pub fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
+pub fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     let rows: Vec<[String; N]> = std::iter::once(header.map(Into::into)).chain(rows).collect();
     let widths: [usize; N] = std::array::from_fn(|i| rows.iter().map(|row| row[i].chars().count()).max().unwrap_or(0));
     for row in rows {
@@ -22,8 +22,8 @@ pub fn sanitize(text: &str) -> String {
     text.replace(char::is_control, "?")
 }
 
-/// Whether `error` is only that the reader of this process's output has gone.
+/// Whether `error` is a plain `EPIPE`, which means that the reader of this process's output has exited.
 pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    let bare = error.downcast_ref::<std::io::Error>().filter(|_| error.chain().count() == 1);
-    bare.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
+    let io_error = error.downcast_ref::<std::io::Error>().filter(|_| error.chain().count() == 1);
+    io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
 }

@@ -1,4 +1,5 @@
-//! The flags that set keys of a specification. A flag overrides the file; `--env` adds to it.
+//! The command-line flags that set keys of a workload specification. A flag overrides the file, except that `--env`
+//! adds to it.
 
 use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
@@ -12,7 +13,7 @@ use pollux_io::outfile::InputFiles;
 use std::path::{Path, PathBuf};
 
 /// The largest `--env-file`, in bytes.
-const ENV_FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_ENV_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Workload")]
@@ -200,32 +201,34 @@ struct ProtectionArgs {
 }
 
 /// Overwrites `key` if the flag was given.
-fn set<T>(key: &mut T, flag: Option<impl Into<T>>) {
+fn override_key<T>(key: &mut T, flag: Option<impl Into<T>>) {
     if let Some(value) = flag {
         *key = value.into();
     }
 }
 
-fn set_list<T>(key: &mut Vec<T>, flags: Vec<T>) {
-    set(key, Some(flags).filter(|flags| !flags.is_empty()));
+fn override_list<T>(key: &mut Vec<T>, flags: Vec<T>) {
+    override_key(key, Some(flags).filter(|flags| !flags.is_empty()));
 }
 
-fn conflict(key: &str, cause: &str, hint: &str) -> SpecError {
+fn conflict_error(key: &str, cause: &str, hint: &str) -> SpecError {
     SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }
 }
 
 impl SpecArgs {
-    /// The specification with absolute paths. `validate` is one of the validation methods of [`Spec`].
+    /// Loads the specification, applies the flags and makes paths absolute. `validate` is one of the validation methods
+    /// of [`Spec`].
     pub fn load(mut self, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
         let path = self.file.clone();
         let file = path.as_deref().map(SpecFile::read).transpose()?;
         let mut spec = file.as_ref().map_or_else(|| Ok(Spec::default()), SpecFile::parse)?;
         self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
-        let checked = self.apply(&mut spec).and_then(|()| validate(&spec));
-        checked
+        let validation = self.apply(&mut spec).and_then(|()| validate(&spec));
+        validation
             .map_err(|error| file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone())))?;
         spec.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
-        // The replica protects the files that the specification names, but does not know the specification's own.
+        // Refuse a console file that would overwrite the specification file. The replica checks the other input files,
+        // but does not know this one.
         if let (Some(file), Some(Console::File(console))) = (&path, &spec.console) {
             let mut inputs = InputFiles::default();
             inputs.add("specification", file);
@@ -235,14 +238,14 @@ impl SpecArgs {
     }
 
     fn apply(self, spec: &mut Spec) -> Result<(), SpecError> {
-        set(&mut spec.name, self.name);
-        set(&mut spec.memory, self.memory);
-        set_list(&mut spec.ports, self.publish);
-        set_list(&mut spec.nets, self.net);
-        set(&mut spec.console, self.console);
-        set(&mut spec.clock, self.clock);
-        set(&mut spec.boot_time, self.boot_time);
-        set(&mut spec.rng_seed, self.rng_seed);
+        override_key(&mut spec.name, self.name);
+        override_key(&mut spec.memory, self.memory);
+        override_list(&mut spec.ports, self.publish);
+        override_list(&mut spec.nets, self.net);
+        override_key(&mut spec.console, self.console);
+        override_key(&mut spec.clock, self.clock);
+        override_key(&mut spec.boot_time, self.boot_time);
+        override_key(&mut spec.rng_seed, self.rng_seed);
         self.protection.apply(&mut spec.protection);
         self.history.apply(&mut spec.history)?;
         let (has_native, has_riscv) = (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
@@ -254,7 +257,7 @@ impl SpecArgs {
             Machine::Riscv(riscv) if !has_native => self.riscv.apply(riscv),
             _ => {
                 let cause = "it has settings of both a native workload and a VM";
-                return Err(conflict("machine", cause, "`pollux run --help` lists the flags of each kind"));
+                return Err(conflict_error("machine", cause, "`pollux run --help` lists the flags of each kind"));
             }
         }
         if spec.name.is_empty() {
@@ -275,7 +278,7 @@ fn default_name(machine: &Machine) -> String {
 pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for path in files {
-        let text = String::from_utf8(pollux_io::files::read_file(path, "environment file", ENV_FILE_BYTES_MAX)?);
+        let text = String::from_utf8(pollux_io::files::read_file(path, "environment file", MAX_ENV_FILE_BYTES)?);
         let text = text.with_context(|| format!("cannot read {}", path.display()))?;
         let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
         all.extend(lines.map(str::to_owned));
@@ -292,32 +295,32 @@ pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> 
 
 impl NativeArgs {
     fn apply(self, native: &mut Native) {
-        set(&mut native.rootfs, self.rootfs);
-        set_list(&mut native.volumes, self.volume);
+        override_key(&mut native.rootfs, self.rootfs);
+        override_list(&mut native.volumes, self.volume);
         native.env.extend(self.env);
-        set(&mut native.user, self.user);
-        set(&mut native.workdir, self.workdir);
-        set(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
-        set(&mut native.cpu, self.cpu);
+        override_key(&mut native.user, self.user);
+        override_key(&mut native.workdir, self.workdir);
+        override_key(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
+        override_key(&mut native.cpu, self.cpu);
         native.trace |= self.trace;
-        set_list(&mut native.command, self.command);
+        override_list(&mut native.command, self.command);
     }
 }
 
 impl RiscvArgs {
     fn apply(self, riscv: &mut Riscv) {
-        set(&mut riscv.kernel, self.kernel);
-        set(&mut riscv.initrd, self.initrd);
-        set(&mut riscv.append, self.append);
-        set(&mut riscv.bios, self.bios);
-        set(&mut riscv.snapshot, self.snapshot);
-        set(&mut riscv.cpus, self.cpus);
-        set_list(&mut riscv.disks, self.disk);
+        override_key(&mut riscv.kernel, self.kernel);
+        override_key(&mut riscv.initrd, self.initrd);
+        override_key(&mut riscv.append, self.append);
+        override_key(&mut riscv.bios, self.bios);
+        override_key(&mut riscv.snapshot, self.snapshot);
+        override_key(&mut riscv.cpus, self.cpus);
+        override_list(&mut riscv.disks, self.disk);
         riscv.rng &= !self.no_rng;
         riscv.orbit |= self.orbit;
-        set(&mut riscv.engine, self.engine);
-        set(&mut riscv.on_reset, self.on_reset);
-        set(&mut riscv.on_panic, self.on_panic);
+        override_key(&mut riscv.engine, self.engine);
+        override_key(&mut riscv.on_reset, self.on_reset);
+        override_key(&mut riscv.on_panic, self.on_panic);
     }
 }
 
@@ -328,12 +331,12 @@ impl HistoryArgs {
         }
         match history {
             Some(history) => {
-                set(&mut history.keep, self.history_keep);
-                set(&mut history.interval, self.history_interval);
+                override_key(&mut history.keep, self.history_keep);
+                override_key(&mut history.interval, self.history_interval);
             }
             None if self.history_keep.is_none() && self.history_interval.is_none() => {}
             None => {
-                return Err(conflict("history.dir", "the other history flags need it", "add --history-dir"));
+                return Err(conflict_error("history.dir", "the other history flags need it", "add --history-dir"));
             }
         }
         Ok(())
@@ -341,33 +344,34 @@ impl HistoryArgs {
 }
 
 impl StrategyArgs {
-    /// `current` with these flags applied, if any was given. A new strategy drops the parameter of the old one.
+    /// Returns `current` with these flags applied, or `None` if that changes nothing. A new strategy drops the
+    /// parameter of the old one.
     pub fn applied_to(self, current: Strategy) -> Option<Strategy> {
-        let other = self.strategy.filter(|kind| *kind != current.kind);
-        let mut strategy = other.map_or(current, |kind| Strategy { kind, ..Strategy::default() });
-        set(&mut strategy.epoch_length, self.epoch_length);
-        set(&mut strategy.checkpoint_interval, self.checkpoint_interval);
+        let new_kind = self.strategy.filter(|kind| *kind != current.kind);
+        let mut strategy = new_kind.map_or(current, |kind| Strategy { kind, ..Strategy::default() });
+        override_key(&mut strategy.epoch_length, self.epoch_length);
+        override_key(&mut strategy.checkpoint_interval, self.checkpoint_interval);
         (strategy != current).then_some(strategy)
     }
 }
 
 impl ProtectionArgs {
     fn apply(self, protection: &mut Protection) {
-        set(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
-        set_list(&mut protection.prefer, self.prefer);
+        override_key(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
+        override_list(&mut protection.prefer, self.prefer);
         self.strategy
             .applied_to(protection.strategy())
             .into_iter()
             .for_each(|strategy| protection.set_strategy(strategy));
         protection.warm |= self.warm;
-        set(&mut protection.failure_timeout, self.failure_timeout);
-        set(&mut protection.heartbeat_interval, self.heartbeat_interval);
-        set(&mut protection.stall_timeout, self.stall_timeout);
-        set(&mut protection.disk_timeout, self.disk_timeout);
-        set(&mut protection.digest_interval, self.digest_interval);
-        set(&mut protection.on_term, self.on_term);
-        set(&mut protection.on_net_loss, self.on_net_loss);
-        set(&mut protection.clone_bandwidth, self.clone_bandwidth);
+        override_key(&mut protection.failure_timeout, self.failure_timeout);
+        override_key(&mut protection.heartbeat_interval, self.heartbeat_interval);
+        override_key(&mut protection.stall_timeout, self.stall_timeout);
+        override_key(&mut protection.disk_timeout, self.disk_timeout);
+        override_key(&mut protection.digest_interval, self.digest_interval);
+        override_key(&mut protection.on_term, self.on_term);
+        override_key(&mut protection.on_net_loss, self.on_net_loss);
+        override_key(&mut protection.clone_bandwidth, self.clone_bandwidth);
     }
 }
 
@@ -377,7 +381,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         spec: SpecArgs,
     }
@@ -387,7 +391,7 @@ mod tests {
         let path = directory.path().join("db.toml");
         std::fs::write(&path, file)?;
         let args = ["run", path.to_str().unwrap()].into_iter().chain(flags.split_whitespace());
-        Line::try_parse_from(args)?.spec.load(Spec::validate)
+        TestCli::try_parse_from(args)?.spec.load(Spec::validate)
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! The flags and tokens with which switches, witnesses and their clients authenticate each other.
+//! The flags and join tokens with which virtual network switches, witnesses (tie-breaker servers) and their clients
+//! authenticate each other.
 //!
 //! A server issues tokens, and a client may use one in place of the server's address.
 
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::Net;
@@ -49,33 +50,40 @@ pub struct TokenArgs {
 }
 
 impl TokenArgs {
-    /// Issues tokens for a server with role `own` at `bound`, if they were requested or no host is known yet.
-    pub fn issue(&self, policy: &Policy, own: Role, bound: SocketAddr, global: &Global) -> Result<()> {
-        if policy.is_plaintext(bound.ip()) {
+    /// Issues tokens for the server at `listen_address`, if they were requested or no host is known yet.
+    pub fn issue(
+        &self,
+        policy: &Policy,
+        server_role: Role,
+        listen_address: SocketAddr,
+        global: &GlobalArgs,
+    ) -> Result<()> {
+        if policy.is_plaintext(listen_address.ip()) {
             let is_requested = self.tokens.is_some() || self.token_file.is_some();
             ensure!(
                 !is_requested,
                 invalid_argument(
-                    format!("cannot issue tokens: connections to {bound} are not authenticated"),
+                    format!("cannot issue tokens: connections to {listen_address} are not authenticated"),
                     "add --trust DIR, or leave out --tokens and --token-file"
                 )
             );
             return Ok(());
         }
         let trust = policy.trust();
-        let has_no_hosts = !trust.known()?.peers().iter().any(|peer| peer.has_any_role(&[Role::Host]));
-        // One for each host of a pair.
-        let needed = 2;
+        let has_no_hosts = !trust.known_peers()?.peers().iter().any(|peer| peer.has_any_role(&[Role::Host]));
+        // One token for the primary's host and one for the backup's.
+        let default_count = 2;
         let is_requested = has_no_hosts || self.token_file.is_some();
-        let count = self.tokens.unwrap_or(if is_requested { needed } else { 0 });
+        let count = self.tokens.unwrap_or(if is_requested { default_count } else { 0 });
         let message = format!("cannot issue {count} tokens: the limit is {MAX_TOKENS}");
         ensure!(count <= MAX_TOKENS, invalid_argument(message, "create more with `pollux cluster trust token`"));
         if count == 0 {
             return Ok(());
         }
-        let addresses = Policy::reachable_addresses(bound).context("cannot list this host's addresses")?;
+        let addresses = Policy::reachable_addresses(listen_address).context("cannot list this host's addresses")?;
         let (joiner, valid) = (Role::Host, Invitation::DEFAULT_VALIDITY);
-        let invitation = Invitation { name: None, joiner, issuer: own, addresses, valid };
+        let invitation =
+            Invitation { name: None, joiner_role: joiner, issuer_role: server_role, addresses, validity: valid };
         let tokens: Result<Vec<_>, _> = (0..count).map(|_| trust.invite(&invitation)).collect();
         let text: String = tokens?.iter().map(|token| format!("{token}\n")).collect();
         match &self.token_file {
@@ -94,14 +102,14 @@ impl TokenArgs {
     }
 }
 
-/// Uses a token, and returns the address at which its server responded.
-pub fn join(trust: &Trust, token: &Token) -> Result<String, JoinError> {
+/// Redeems a token, and returns the address at which its server responded.
+pub fn redeem_token(trust: &Trust, token: &Token) -> Result<String, JoinError> {
     let peer = trust.join(token, &[], HANDSHAKE_TIMEOUT)?;
     tracing::info!(peer = peer.name, key = %peer.key, "added a known peer; later connections need no token");
     Ok(peer.addresses.into_iter().next().unwrap_or_default())
 }
 
-/// Returns `text` if it is an address. If it is a token, uses it and returns the server's address.
+/// Returns `text` if it is an address. If it is a token, redeems it and returns the server's address.
 fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
     if !Token::looks_like_token(text) {
         return Ok(text.into());
@@ -110,13 +118,13 @@ fn resolve_address(text: &str, role: Role, policy: &Policy) -> Result<String> {
     let message = format!("cannot use the token: {} is a {}, not a {role}", token.name, token.role);
     ensure!(token.role == role, invalid_argument(message, &format!("use a token that the {role} has printed")));
     loop {
-        let error = match join(trust, &token) {
+        let error = match redeem_token(trust, &token) {
             Ok(address) => return Ok(address),
             Err(error) => error,
         };
         // If the token was used before, the peer is known, even if the token has since expired.
-        let known = trust.known()?.by_key(&token.key).and_then(|peer| peer.addresses.first().cloned());
-        if let Some(address) = known {
+        let known_address = trust.known_peers()?.by_key(&token.key).and_then(|peer| peer.addresses.first().cloned());
+        if let Some(address) = known_address {
             return Ok(address);
         }
         if !matches!(error, JoinError::Unreachable { .. }) || started.elapsed() >= JOIN_TIMEOUT {

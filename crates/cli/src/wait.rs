@@ -1,16 +1,18 @@
 //! Waits until a workload has reached the state that a command has asked for.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{DesiredState, Diagnosis, Error, ErrorCode, State, Workload, WorkloadInfo};
+use pollux_api::{DesiredState, Diagnosis, Error, ErrorCode, State, WorkloadClient, WorkloadInfo};
 use std::time::{Duration, Instant};
 
-/// A daemon responds after its next reading of the store, so this only keeps a failing request from spinning.
+/// The pause between requests. A daemon responds only after it has next read the store, so this just keeps a failing
+/// request from spinning.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long, in all, a workload may be in states that need an operator. Failed attempts are repeated every 10 s.
+/// How long, in total, a workload may stay in states that need an operator. The daemon retries failed attempts every 10
+/// s.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long nothing at all may change. The comparison of large disks reports no progress.
+/// How long the diagnosis may stay unchanged. It is long because comparing large disks reports no progress.
 const STALLED_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the progress of a copy is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,7 +27,7 @@ pub struct WaitArgs {
 }
 
 /// Whether a workload runs, with a backup if and only if its specification asks for one.
-pub fn is_as_specified(info: &WorkloadInfo) -> bool {
+pub fn has_requested_protection(info: &WorkloadInfo) -> bool {
     match info.spec.protection.enabled {
         Some(true) => info.diagnosis.state == State::Protected && info.primary.is_some() && info.backup.is_some(),
         _ => info.diagnosis.state == State::Unprotected && info.primary.is_some() && info.backup.is_none(),
@@ -36,15 +38,16 @@ pub fn is_as_specified(info: &WorkloadInfo) -> bool {
 pub struct Watchdog {
     checked_at: Instant,
     blocked_for: Duration,
-    last: Option<(Diagnosis, Instant)>,
+    last_diagnosis: Option<(Diagnosis, Instant)>,
 }
 
 impl Watchdog {
     pub fn new() -> Self {
-        Self { checked_at: Instant::now(), blocked_for: Duration::ZERO, last: None }
+        Self { checked_at: Instant::now(), blocked_for: Duration::ZERO, last_diagnosis: None }
     }
 
-    /// Takes the newest state of a workload that is not yet as requested, and fails with its cause if waiting is futile.
+    /// Checks the latest state of a workload that has not reached the requested state. Fails with the cause if further
+    /// waiting is futile.
     pub fn check(&mut self, verb: &str, info: Result<&WorkloadInfo, &Error>) -> Result<(), Error> {
         let elapsed = std::mem::replace(&mut self.checked_at, Instant::now()).elapsed();
         let WorkloadInfo { name, diagnosis, desired, task, .. } = match info {
@@ -61,9 +64,12 @@ impl Watchdog {
         if matches!(state, State::Down | State::Blocked | State::Unprotected) && hint.is_some() && !is_moving {
             self.blocked_for += elapsed;
         }
-        let since =
-            self.last.take().filter(|(last, _)| last == diagnosis).map_or_else(Instant::now, |(_, since)| since);
-        self.last = Some((diagnosis.clone(), since));
+        let since = self
+            .last_diagnosis
+            .take()
+            .filter(|(last, _)| last == diagnosis)
+            .map_or_else(Instant::now, |(_, since)| since);
+        self.last_diagnosis = Some((diagnosis.clone(), since));
         let is_stopped = *state == State::Stopped && *desired != DesiredState::Running;
         if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
             let message = format!("cannot {verb} {name}: it is {state}: {cause}");
@@ -73,8 +79,12 @@ impl Watchdog {
     }
 }
 
-/// Polls until `is_done`. Fails with `StateNotReached` and the cause if the workload does not get there.
-pub fn until(workload: &Workload, verb: &str, is_done: impl Fn(&WorkloadInfo) -> bool) -> Result<WorkloadInfo, Error> {
+/// Polls until `is_task_done`. Fails with `StateNotReached` and the cause if the workload does not get there.
+pub fn until(
+    workload: &WorkloadClient,
+    verb: &str,
+    is_done: impl Fn(&WorkloadInfo) -> bool,
+) -> Result<WorkloadInfo, Error> {
     let (mut watchdog, mut printed_at) = (Watchdog::new(), Instant::now());
     loop {
         match workload.info() {
@@ -91,13 +101,18 @@ pub fn until(workload: &Workload, verb: &str, is_done: impl Fn(&WorkloadInfo) ->
 
 impl WaitArgs {
     /// Waits unless `--no-wait` is given, and prints the workload's state.
-    pub fn finish(&self, global: &Global, verb: &str, is_done: impl Fn(&WorkloadInfo) -> bool) -> Result<()> {
+    pub fn wait_and_print(
+        &self,
+        global: &GlobalArgs,
+        verb: &str,
+        is_done: impl Fn(&WorkloadInfo) -> bool,
+    ) -> Result<()> {
         let workload = global.workload(&self.name)?;
         print(global, &if self.no_wait { workload.info()? } else { until(&workload, verb, is_done)? })
     }
 }
 
 /// Prints the state of a workload on one line.
-pub fn print(global: &Global, info: &WorkloadInfo) -> Result<()> {
+pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
     global.print(info, format_args!("{}: {} ({})", info.name, info.diagnosis.state, info.diagnosis.cause))
 }

@@ -1,4 +1,4 @@
-//! Tests that start real `pollux` processes. They are one program, because linking many is slow.
+//! Tests that start real `pollux` processes. They share one test binary, because linking many binaries is slow.
 #![allow(unreachable_pub, reason = "a test program exports nothing")]
 
 mod common;

@@ -19,20 +19,20 @@ fn assert_rejected(dir: &Path, args: &[&str], expected: &[&str]) {
 
 #[test]
 fn invalid_inputs_are_rejected_with_a_cause() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
-    let file = |name: &str, bytes: &[u8]| {
+    let write_file = |name: &str, bytes: &[u8]| {
         fs::write(dir_path.join(name), bytes).unwrap();
         dir_path.join(name).display().to_string()
     };
-    let tiny = fs::read(TINY).expect("the guest");
-    let cut = file("cut.elf", &tiny[..tiny.len() / 2]);
-    let other = file("x86.elf", b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x3e\0\x01\0\0\0");
-    let empty = file("empty", b"");
-    let gzip = file("vmlinuz.gz", &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0]);
-    let odd = file("odd.img", &[0; 1000]);
-    let qcow = file("q.img", &[b"QFI\xfb", &[0u8; 508][..]].concat());
-    let toml = file("vm.toml", b"name = 'x'\nmemroy = '1G'\n");
+    let tiny = fs::read(TINY).expect("read the guest kernel");
+    let truncated = write_file("cut.elf", &tiny[..tiny.len() / 2]);
+    let x86_elf = write_file("x86.elf", b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x3e\0\x01\0\0\0");
+    let empty = write_file("empty", b"");
+    let gzip = write_file("vmlinuz.gz", &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0]);
+    let unaligned_image = write_file("odd.img", &[0; 1000]);
+    let qcow = write_file("q.img", &[b"QFI\xfb", &[0u8; 508][..]].concat());
+    let toml = write_file("vm.toml", b"name = 'x'\nmemroy = '1G'\n");
     assert_rejected(dir_path, &["run"], &["nothing to run", "--kernel"]);
     assert_rejected(dir_path, &["run", "--kernel", "/nowhere"], &["kernel", "/nowhere"]);
     assert_rejected(dir_path, &["run", "--kernel", "/dev/zero"], &["kernel", "not a regular file"]);
@@ -42,11 +42,11 @@ fn invalid_inputs_are_rejected_with_a_cause() {
         &["run", "--kernel", TINY, "--snapshot", "/dev/zero"],
         &["snapshot", "not a regular file"],
     );
-    assert_rejected(dir_path, &["run", "--kernel", &cut], &["kernel", "truncated"]);
-    assert_rejected(dir_path, &["run", "--kernel", &other], &["RISC-V"]);
+    assert_rejected(dir_path, &["run", "--kernel", &truncated], &["kernel", "truncated"]);
+    assert_rejected(dir_path, &["run", "--kernel", &x86_elf], &["RISC-V"]);
     assert_rejected(dir_path, &["run", "--kernel", &empty], &["empty"]);
     assert_rejected(dir_path, &["run", "--kernel", &gzip], &["gzip", "decompress"]);
-    assert_rejected(dir_path, &["run", "--kernel", TINY, "--disk", &odd], &["1000 bytes", "raw image"]);
+    assert_rejected(dir_path, &["run", "--kernel", TINY, "--disk", &unaligned_image], &["1000 bytes", "raw image"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--disk", &qcow], &["qcow2", "qemu-img"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--disk", "/nowhere"], &["/nowhere"]);
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--memory", "17M"], &["memory"]);
@@ -59,30 +59,30 @@ fn invalid_inputs_are_rejected_with_a_cause() {
         &["switch", "pollux serve switch"],
     );
     assert_rejected(dir_path, &["run", "--kernel", TINY, "--snapshot", &empty], &["snapshot"]);
-    assert_rejected(dir_path, &["run", "--kernel", TINY, "--snapshot", &odd], &["snapshot"]);
+    assert_rejected(dir_path, &["run", "--kernel", TINY, "--snapshot", &unaligned_image], &["snapshot"]);
     assert_rejected(dir_path, &["debug", "replay", &empty], &[]);
-    assert_rejected(dir_path, &["debug", "replay", &odd], &["log"]);
-    assert_eq!(fail(dir_path, &["stop", "missing"]).1.code, ErrorCode::NotFound);
-    assert_eq!(fail(dir_path, &["observe", "missing", "ps"]).1.code, ErrorCode::NotFound);
-    assert_eq!(fail(dir_path, &["run", "--kernel", TINY, "--protect"]).1.code, ErrorCode::InvalidSpec);
+    assert_rejected(dir_path, &["debug", "replay", &unaligned_image], &["log"]);
+    assert_eq!(run_expect_err(dir_path, &["stop", "missing"]).1.code, ErrorCode::NotFound);
+    assert_eq!(run_expect_err(dir_path, &["observe", "missing", "ps"]).1.code, ErrorCode::NotFound);
+    assert_eq!(run_expect_err(dir_path, &["run", "--kernel", TINY, "--protect"]).1.code, ErrorCode::InvalidSpec);
 }
 
 #[test]
 fn oversized_kernel_reports_the_memory_it_needs() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let big = dir.path().join("big");
-    fs::File::create(&big).and_then(|file| file.set_len(64 << 20)).expect("a hole");
+    fs::File::create(&big).and_then(|write_file| write_file.set_len(64 << 20)).expect("create a sparse file");
     let path = big.display().to_string();
     assert_rejected(dir.path(), &["run", "--kernel", &path, "--memory", "32M"], &["kernel", "--memory"]);
 }
 
 #[test]
 fn waiting_backup_survives_garbage_from_peers() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let (mut process, listen) = Host::default().backup(dir.path(), "b", &TINY_VM);
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let (mut process, listen) = HostConfig::default().start_backup(dir.path(), "b", &TINY_VM);
     let mut random = Random(7);
     for _ in 0..20 {
-        let mut peer = TcpStream::connect(&listen).expect("it listens");
+        let mut peer = TcpStream::connect(&listen).expect("connect to the backup");
         let bytes: Vec<u8> = (0..random.below(4000)).map(|_| random.below(256) as u8).collect();
         let _ = peer.write_all(&bytes);
         let _ = peer.shutdown(std::net::Shutdown::Write);
@@ -92,9 +92,9 @@ fn waiting_backup_survives_garbage_from_peers() {
     // A frame that is valid except for its version.
     let mut frame = pollux_codec::message::WireMessage::Welcome.encode();
     frame[3] = 77;
-    let mut peer = TcpStream::connect(&listen).expect("it listens");
-    peer.write_all(&frame).expect("sent");
-    eventually("the version is named", || process.log().contains("version").then_some(()));
+    let mut peer = TcpStream::connect(&listen).expect("connect to the backup");
+    peer.write_all(&frame).expect("send the message");
+    eventually("the log reports the version mismatch", || process.log().contains("version").then_some(()));
     assert!(
         process.is_running() && status(dir.path(), "b").is_ok_and(|s| s.role == Role::Waiting),
         "{}",
@@ -104,9 +104,9 @@ fn waiting_backup_survives_garbage_from_peers() {
 
 #[test]
 fn mismatched_replicas_report_the_cause_on_both_hosts() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let _primary = Host::default().unprotected_primary(dir, "vm", &TINY_VM);
+    let _primary = HostConfig::default().start_unprotected_primary(dir, "vm", &TINY_VM);
     let (disk, program) = (blank_disk(dir, "b.img", 1 << 20), ["--", "/bin/true"]);
     let cases = [
         ("name", [&TINY_VM[..], &["--name", "other"]].concat(), "this backup is for other"),
@@ -114,7 +114,7 @@ fn mismatched_replicas_report_the_cause_on_both_hosts() {
         ("kind", program.to_vec(), "native"),
     ];
     for (instance, flags, expected) in cases {
-        let (backup, listen) = Host::default().backup(dir, instance, &flags);
+        let (backup, listen) = HostConfig::default().start_backup(dir, instance, &flags);
         let cause = add_backup(dir, "vm", &listen).expect_err("the replicas do not match");
         assert!(cause.contains(expected), "{cause}");
         eventually("the backup logs the cause", || backup.log().split("pairing failed").nth(1)?.find(expected));
@@ -125,7 +125,7 @@ fn mismatched_replicas_report_the_cause_on_both_hosts() {
 
 #[test]
 fn truncated_or_corrupt_recording_is_reported() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let path = record_tiny(dir_path, &["--digest-interval", "20ms"], |status| {
         status.log.lsn > 30 && status.machine.time_ns > 500_000_000
@@ -133,16 +133,16 @@ fn truncated_or_corrupt_recording_is_reported() {
     let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", &path]);
     assert!(code == Some(0) && output.contains("digests equal") && !output.contains("truncated"), "{output}");
     let bytes = fs::read(&path).unwrap();
-    let cut = dir_path.join("cut.log").display().to_string();
-    fs::write(&cut, &bytes[..bytes.len() - 50]).unwrap();
-    let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", &cut]);
+    let truncated = dir_path.join("cut.log").display().to_string();
+    fs::write(&truncated, &bytes[..bytes.len() - 50]).unwrap();
+    let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", &truncated]);
     assert!(code == Some(0) && output.contains("truncated"), "{output}");
-    let mut damaged = bytes.clone();
+    let mut corrupt_bytes = bytes.clone();
     let at = bytes.len() - 100;
-    damaged[at] ^= 1;
-    let bad = dir_path.join("bad.log").display().to_string();
-    fs::write(&bad, &damaged).unwrap();
-    let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", &bad]);
+    corrupt_bytes[at] ^= 1;
+    let corrupt_path = dir_path.join("bad.log").display().to_string();
+    fs::write(&corrupt_path, &corrupt_bytes).unwrap();
+    let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", &corrupt_path]);
     assert!(code == Some(1) && output.contains("corrupt"), "{output}");
     let flip = "1000:0x80280000";
     let (code, output) = pollux(dir_path, &["debug", "replay", "--quiet", "--flip", flip, &path]);
@@ -153,48 +153,48 @@ fn truncated_or_corrupt_recording_is_reported() {
 
 #[test]
 fn wrong_path_argument_overwrites_no_file() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let path_of = |name: &str| dir_path.join(name).display().to_string();
     fs::copy(TINY, dir_path.join("kernel")).unwrap();
     fs::write(dir_path.join("disk"), vec![b'd'; 4096]).unwrap();
     fs::write(dir_path.join("vm.toml"), "memory = '16M'\n[machine.riscv]\n").unwrap();
     fs::write(dir_path.join("notes"), "precious\n").unwrap();
-    let all = ["kernel", "disk", "vm.toml", "notes"];
-    let before = all.map(|name| fs::read(dir_path.join(name)).unwrap());
+    let names = ["kernel", "disk", "vm.toml", "notes"];
+    let before = names.map(|name| fs::read(dir_path.join(name)).unwrap());
     let (kernel, disk, toml, notes) = (path_of("kernel"), path_of("disk"), path_of("vm.toml"), path_of("notes"));
     let vm = ["--kernel", &kernel, "--disk", &disk];
-    for file in [&kernel, &disk, &toml] {
-        let console = format!("file={file}");
+    for write_file in [&kernel, &disk, &toml] {
+        let console = format!("file={write_file}");
         assert_rejected(
             dir_path,
             &[&["run", &toml, "--console", &console][..], &vm].concat(),
-            &[file, "cannot overwrite"],
+            &[write_file, "cannot overwrite"],
         );
     }
-    for file in [&kernel, &disk, &toml, &notes] {
-        let console = format!("socket={file}");
+    for write_file in [&kernel, &disk, &toml, &notes] {
+        let console = format!("socket={write_file}");
         assert_rejected(
             dir_path,
             &[&["run", &toml, "--console", &console][..], &vm].concat(),
-            &[file, "error[already-exists]"],
+            &[write_file, "error[already-exists]"],
         );
-        let log = ["debug", "record", &toml, "--log", file, "--console", "none"];
-        assert_rejected(dir_path, &[&log[..], &vm].concat(), &[file, "cannot overwrite"]);
-        assert_rejected(dir_path, &["serve", "switch", "--listen", &format!("unix:{file}")], &[file]);
+        let log = ["debug", "record", &toml, "--log", write_file, "--console", "none"];
+        assert_rejected(dir_path, &[&log[..], &vm].concat(), &[write_file, "cannot overwrite"]);
+        assert_rejected(dir_path, &["serve", "switch", "--listen", &format!("unix:{write_file}")], &[write_file]);
     }
-    let spec = spec_file(dir_path, "backup", &[&vm[..], &["--console", &format!("file={disk}")]].concat());
+    let spec = write_spec_file(dir_path, "backup", &[&vm[..], &["--console", &format!("file={disk}")]].concat());
     let backup =
         ["replica", "--spec", &spec, "--role", "backup", "--listen", "127.0.0.1:0", "--store", &store(dir_path)];
     assert_rejected(dir_path, &backup, &[&disk, "cannot overwrite"]);
-    for (name, bytes) in all.iter().zip(before) {
+    for (name, bytes) in names.iter().zip(before) {
         assert!(fs::read(dir_path.join(name)).unwrap() == bytes, "{name} has changed");
     }
 }
 
 #[test]
 fn rejected_recorder_leaves_the_running_one_intact() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let log = dir_path.join("r.log").display().to_string();
     let args = |name| {
@@ -202,7 +202,7 @@ fn rejected_recorder_leaves_the_running_one_intact() {
         [&["debug", "record", "--log", &log][..], &vm].concat()
     };
     let mut running = spawn(dir_path, "recorder", &[], &strings(&args("one")));
-    eventually("it runs", || status(dir_path, "one").ok().filter(|s| s.machine.icount > 0));
+    eventually("the recorder is running", || status(dir_path, "one").ok().filter(|s| s.machine.icount > 0));
     assert_rejected(dir_path, &args("one"), &["one", "--name"]);
     assert_rejected(dir_path, &args("two"), &["r.log", "in use"]);
     running.signal(Signal::TERM);
@@ -213,12 +213,12 @@ fn rejected_recorder_leaves_the_running_one_intact() {
 
 #[test]
 fn status_lists_a_hung_replica_without_blocking() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let start = |name: &str| {
         let args = ["run", "--kernel", TINY, "--memory", "16M", "--console", "none", "--name", name];
         let process = spawn(dir_path, name, &[], &strings(&args));
-        eventually("it runs", || status(dir_path, name).ok().filter(|s| s.role == Role::Solo));
+        eventually("the VM is running", || status(dir_path, name).ok().filter(|s| s.role == Role::Unprotected));
         process
     };
     let (hung, other) = (start("hung"), start("other"));
@@ -227,15 +227,16 @@ fn status_lists_a_hung_replica_without_blocking() {
     let start = std::time::Instant::now();
     let (code, output) = pollux(dir_path, &["status", "--json"]);
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
-    let lines: Vec<serde_json::Value> = output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let lines: Vec<serde_json::Value> =
+        output.lines().map(|line| serde_json::from_str(line).expect("parse the JSON")).collect();
     assert_eq!((code, lines.len()), (Some(0), 2), "{output}");
     assert_eq!((&lines[0]["instance"], lines[0]["replica"].is_null()), (&"hung".into(), true));
-    let other: ReplicaStatus = serde_json::from_value(lines[1]["replica"].clone()).expect("a status");
+    let other: ReplicaStatus = serde_json::from_value(lines[1]["replica"].clone()).expect("parse the replica status");
     assert_eq!((other.name.as_str(), other.protection), ("other", pollux_api::ProtectionState::Unprotected));
     assert_eq!(other.version, env!("CARGO_PKG_VERSION"));
     // The start time is after 2020.
     assert!(other.clock_origin_ms + other.timeline.started_ns / 1_000_000 > 1_577_836_800_000, "{other:?}");
-    let text = succeed(dir_path, &["status"]);
+    let text = run_ok(dir_path, &["status"]);
     assert!(text.contains("hung") && text.contains("other"), "{text}");
     hung.signal(Signal::CONT);
 }

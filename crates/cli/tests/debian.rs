@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-fn boots_and_powers_off(extra: &[&str]) {
+fn check_boot_and_power_off(extra_flags: &[&str]) {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut args = kernel_args(image, &disk);
-    args.extend(strings(extra));
+    args.extend(strings(extra_flags));
     let mut vm = Vm::start(dir.path(), &["run"], &args);
     vm.wait_for("root@pollux");
     vm.type_line("nproc; redis-cli ping");
@@ -29,12 +29,12 @@ fn boots_and_powers_off(extra: &[&str]) {
 #[ignore = "needs a Debian image"]
 fn debian_shuts_down_cleanly_on_the_power_button() {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
     // The kernel prints this after init has stopped all services.
-    succeed(dir.path(), &["stop", "vm", "--timeout", "120s"]);
+    run_ok(dir.path(), &["stop", "vm", "--timeout", "120s"]);
     vm.wait_for("Power down");
     vm.process.expect_exit(0);
 }
@@ -57,7 +57,7 @@ fn boot_twice(vm: &mut Vm) {
 #[ignore = "needs a Debian image"]
 fn debian_reboots() {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = fresh_disk(image, dir.path().join("disk.img"));
     let mut vm = Vm::start(dir.path(), &["run"], &kernel_args(image, &disk));
     boot_twice(&mut vm);
@@ -68,16 +68,16 @@ fn debian_reboots() {
 #[test]
 #[ignore = "needs a Debian image"]
 fn debian_stays_protected_through_a_reboot() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
-    let (mut vm, mut backup) = debian_pair(dir_path, &[], &[]);
+    let (mut vm, mut backup) = start_debian_pair(dir_path, &[], &[]);
     boot_twice(&mut vm);
     for (name, role) in [("vm", Role::Primary), ("backup", Role::Backup)] {
         assert_eq!(status(dir_path, name).map(|status| status.role), Ok(role), "{name}");
     }
-    assert_eq!(status(dir_path, "vm").expect("it answers").machine.reboots, 1);
+    assert_eq!(status(dir_path, "vm").expect("query the status").machine.reboots, 1);
     vm.process.signal(Signal::KILL);
-    eventually("the backup has taken over", || status(dir_path, "backup").ok().filter(|s| s.role == Role::Solo));
+    eventually("the backup has taken over", || status(dir_path, "backup").ok().filter(|s| s.role == Role::Unprotected));
     assert!(backup.is_running() && !backup.log().contains("differ"), "{}", backup.log());
 }
 
@@ -86,7 +86,7 @@ fn debian_stays_protected_through_a_reboot() {
 fn kernel_panic_follows_the_on_panic_setting() {
     let image = image();
     for on_panic in ["stop", "restart"] {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let disk = fresh_disk(image, dir.path().join("disk.img"));
         let mut args = kernel_args(image, &disk);
         args.extend(strings(&["--on-panic", on_panic]));
@@ -98,7 +98,7 @@ fn kernel_panic_follows_the_on_panic_setting() {
             vm.process.expect_exit(1);
         } else {
             vm.wait_for("root@pollux");
-            assert_eq!(status(dir.path(), "vm").expect("it answers").machine.reboots, 1);
+            assert_eq!(status(dir.path(), "vm").expect("query the status").machine.reboots, 1);
         }
     }
 }
@@ -106,13 +106,13 @@ fn kernel_panic_follows_the_on_panic_setting() {
 #[test]
 #[ignore = "needs a Debian image"]
 fn debian_boots_with_one_hart() {
-    boots_and_powers_off(&[]);
+    check_boot_and_power_off(&[]);
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
 fn debian_boots_with_four_harts() {
-    boots_and_powers_off(&["--cpus", "4"]);
+    check_boot_and_power_off(&["--cpus", "4"]);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn debian_boots_with_four_harts() {
 fn unmodified_opensbi_boots_debian() {
     const FIRMWARE: &str = "/usr/lib/riscv64-linux-gnu/opensbi/generic/fw_dynamic.bin";
     pollux_testing::require!(FIRMWARE);
-    boots_and_powers_off(&["--bios", FIRMWARE]);
+    check_boot_and_power_off(&["--bios", FIRMWARE]);
 }
 
 /// Sends an inline command to redis, and returns the reply.
@@ -152,37 +152,40 @@ fn connect(service: SocketAddr, timeout: Duration) -> BufReader<TcpStream> {
 }
 
 /// A recording of a boot with network and disk traffic. The directory also has the disk's final state.
-struct Recorded {
+struct BootRecording {
     dir: tempfile::TempDir,
     log: String,
 }
 
-fn record_boot(image: &pollux_image::Image, extra: &[&str]) -> Recorded {
-    let dir = tempfile::tempdir().expect("a directory");
+fn record_boot(image: &pollux_image::Image, extra_flags: &[&str]) -> BootRecording {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
     let switch = Switch::start(dir_path, &["6379"]);
     let log = dir_path.join("boot.log").display().to_string();
     let mut args = strings(&["--log", &log, "--net", &switch.net]);
-    args.extend(strings(extra));
+    args.extend(strings(extra_flags));
     args.extend(kernel_args(image, &disk));
     let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
     let mut client = connect(switch.published[0], BOOT_TIMEOUT);
     for i in 0..200 {
-        assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("an answer"), "+OK");
+        assert_eq!(redis(&mut client, &format!("SET recorded:{i} {i}")).expect("receive a response"), "+OK");
     }
     vm.type_line("echo typed; sync");
     vm.wait_for("typed");
     std::thread::sleep(Duration::from_millis(300));
     // Forced, so that the recording ends with a guest that still serves.
-    succeed(dir_path, &["stop", "--force", "vm"]);
+    run_ok(dir_path, &["stop", "--force", "vm"]);
     vm.process.expect_exit(0);
-    Recorded { dir, log }
+    BootRecording { dir, log }
 }
 
 fn replay(args: &[&str]) -> (Option<i32>, serde_json::Value, String) {
-    let output =
-        Command::new(POLLUX).args(["debug", "replay", "--quiet", "--json"]).args(args).output().expect("it runs");
+    let output = Command::new(POLLUX)
+        .args(["debug", "replay", "--quiet", "--json"])
+        .args(args)
+        .output()
+        .expect("run the command");
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     (output.status.code(), serde_json::from_slice(&output.stdout).unwrap_or_default(), stderr)
 }
@@ -195,22 +198,25 @@ fn recorded_boot_replays_and_then_fails_over() {
     let dir_path = recorded.dir.path();
     let end = dir_path.join("end.snapshot").display().to_string();
     // The recording was made with the JIT, if the host has one.
-    let (code, warm, output) = replay(&[&recorded.log, "--snapshot", &end, "--engine", "interpreter"]);
+    let (code, full_replay, output) = replay(&[&recorded.log, "--snapshot", &end, "--engine", "interpreter"]);
     assert_eq!(code, Some(0), "{output}");
-    assert!(warm["digests_equal"].as_u64() >= Some(20), "{warm}");
-    let half = (warm["icount"].as_u64().expect("a count") / 2).to_string();
+    assert!(full_replay["digests_equal"].as_u64() >= Some(20), "{full_replay}");
+    let half = (full_replay["icount"].as_u64().expect("the value is a number") / 2).to_string();
     let middle = dir_path.join("middle.snapshot").display().to_string();
     let (code, _, output) = replay(&[&recorded.log, "--until", &half, "--snapshot", &middle]);
     assert_eq!(code, Some(0), "{output}");
-    let (code, second, output) = replay(&[&recorded.log, "--from", &middle, "--cold", "20"]);
+    let (code, resumed_replay, output) = replay(&[&recorded.log, "--from", &middle, "--cold", "20"]);
     assert_eq!(code, Some(0), "{output}");
-    assert_eq!(second["state"], warm["state"], "replay from a snapshot in another process, with cold caches");
-    assert_eq!(second["icount"], warm["icount"]);
+    assert_eq!(
+        resumed_replay["state"], full_replay["state"],
+        "a replay from a snapshot, in another process with cold caches, reaches the same state"
+    );
+    assert_eq!(resumed_replay["icount"], full_replay["icount"]);
     let (code, diverged, output) = replay(&[&recorded.log, "--flip", &format!("{half}:0x80400000")]);
     assert_eq!(code, Some(71), "a flipped bit is detected: {output}");
     assert!(diverged["what"].as_str().is_some_and(|what| what.contains("page 0x80400")), "{diverged}");
-    fail_over(image, dir_path, &end, false);
-    fail_over(image, dir_path, &end, true);
+    check_failovers(image, dir_path, &end, false);
+    check_failovers(image, dir_path, &end, true);
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -219,7 +225,7 @@ fn recorded_boot_replays_and_then_fails_over() {
 fn recorded_boot_replays_identically_with_both_engines() {
     let image = image();
     let recorded = record_boot(image, &["--digest-interval", "50ms", "--engine", "interpreter"]);
-    let chained = |engine| {
+    let digest_chain = |engine| {
         let (code, result, output) = replay(&[&recorded.log, "--engine", engine, "--chain", "20000"]);
         assert_eq!(code, Some(0), "{output}");
         assert!(result["digests_equal"].as_u64() >= Some(20), "{result}");
@@ -227,19 +233,23 @@ fn recorded_boot_replays_identically_with_both_engines() {
         assert!(result["chained"].as_u64() >= Some(10_000), "{result}");
         result["chain"].clone()
     };
-    assert_eq!(chained("jit"), chained("interpreter"), "the chained digests of every 20,000 steps");
+    assert_eq!(
+        digest_chain("jit"),
+        digest_chain("interpreter"),
+        "both engines give the same digests every 20,000 steps"
+    );
 }
 
 /// Repeatedly kills the primary under a write load. Every acknowledged write must be on the survivor's disk,
 /// and its file system must be clean after journal replay. In two of three rounds the replicas use different
 /// engines.
-fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, shared: bool) {
+fn check_failovers(image: &pollux_image::Image, recorded: &Path, snapshot: &str, shared: bool) {
     let mut random = Random(if shared { 11 } else { 5 });
     for round in 0..rounds(3).min(10) {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let disks = ["p.img", "b.img"].map(|name| {
             let disk = dir.path().join(name);
-            pollux_image::fresh_disk_copy(&recorded.join("disk.img"), &disk).expect("a copy");
+            pollux_image::copy_disk_image(&recorded.join("disk.img"), &disk).expect("copy the disk image");
             disk
         });
         let flags = strings(&["--snapshot", snapshot, "--memory", "512M", "--append", &image.command_line]);
@@ -249,18 +259,18 @@ fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, share
             primary_flags.extend(strings(&["--engine", primary]));
             backup_flags.extend(strings(&["--engine", backup]));
         }
-        let options = Options {
+        let options = PairOptions {
             disks: Some(disks),
             shared,
             port: "6379",
             flags,
             primary_flags,
             backup_flags,
-            ..Options::default()
+            ..PairOptions::default()
         };
         let mut pair = Pair::start(&options);
         let mut client = connect(pair.service, Duration::from_secs(60));
-        let written = write_through_a_kill(&mut pair, &mut client, Duration::from_millis(200 + random.below(800)));
+        let written = write_during_failover(&mut pair, &mut client, Duration::from_millis(200 + random.below(800)));
         for i in 0..written {
             let response = redis(&mut client, &format!("GET failover:{i}")).expect("the same connection still works");
             assert_eq!(response, format!("value-{i}"), "round {round}: an acknowledged write is lost");
@@ -274,17 +284,17 @@ fn fail_over(image: &pollux_image::Image, recorded: &Path, snapshot: &str, share
     }
 }
 
-/// Writes keys, and kills the primary after `before`. Continues for at least 500 ms and ten more writes.
+/// Writes keys, and kills the primary once `kill_after` has passed. Continues for at least 500 ms and ten more writes.
 /// Returns the number of acknowledged writes.
-fn write_through_a_kill(pair: &mut Pair, client: &mut BufReader<TcpStream>, before: Duration) -> usize {
+fn write_during_failover(pair: &mut Pair, client: &mut BufReader<TcpStream>, kill_after: Duration) -> usize {
     const WRITES_AFTER_KILL: usize = 10;
     let start = Instant::now();
     let (mut written, mut killed_at) = (0, None);
-    while start.elapsed() < before + Duration::from_millis(500)
+    while start.elapsed() < kill_after + Duration::from_millis(500)
         || killed_at.is_none_or(|at| written < at + WRITES_AFTER_KILL)
     {
         assert!(start.elapsed() < Duration::from_secs(120), "{written} writes, killed at {killed_at:?}");
-        if killed_at.is_none() && start.elapsed() >= before && written > 0 {
+        if killed_at.is_none() && start.elapsed() >= kill_after && written > 0 {
             pair.primary.kill();
             killed_at = Some(written);
         }
@@ -292,7 +302,7 @@ fn write_through_a_kill(pair: &mut Pair, client: &mut BufReader<TcpStream>, befo
         assert_eq!(response.expect("the connection survives"), "+OK", "{}", pair.backup.log());
         written += 1;
     }
-    wait_for_role(&pair.dir, "backup", Role::Solo);
+    wait_for_role(&pair.dir, "backup", Role::Unprotected);
     written
 }
 
@@ -302,8 +312,8 @@ fn check_disk(disk: &Path, written: usize, round: u64) {
         let output = Command::new(program).args(args).arg(disk).env("PATH", format!("{path}:/usr/sbin:/sbin")).output();
         output.unwrap_or_else(|e| panic!("{program}: {e}"))
     };
-    let preen = run("e2fsck", &["-p"]);
-    assert!(matches!(preen.status.code(), Some(0 | 1)), "round {round}: {preen:?}");
+    let repair = run("e2fsck", &["-p"]);
+    assert!(matches!(repair.status.code(), Some(0 | 1)), "round {round}: {repair:?}");
     let check = run("e2fsck", &["-fn"]);
     assert_eq!(check.status.code(), Some(0), "round {round}: {}", String::from_utf8_lossy(&check.stdout));
     let dir = "/var/lib/redis/appendonlydir";
@@ -360,7 +370,7 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
         .arg(&root)
         .env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()))
         .output();
-    assert!(debugfs.expect("debugfs runs").status.success());
+    assert!(debugfs.expect("run debugfs").status.success());
     let bytes = fs::metadata(&root).unwrap().len();
     let disk = dir.join("cloud.raw");
     let file = fs::File::options().read(true).write(true).create_new(true).open(&disk).unwrap();
@@ -393,10 +403,10 @@ fn cloud_disk(image: &pollux_image::Image, dir: &Path) -> PathBuf {
 #[ignore = "needs a Debian image"]
 fn cloud_disk_is_imported_and_boots() {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = cloud_disk(image, dir_path);
-    let output = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("it runs");
+    let output = Command::new(POLLUX).args(["image", "import"]).arg(&disk).output().expect("run the command");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     fs::write(dir_path.join("cloud.toml"), output.stdout).unwrap();
     let mut vm =

@@ -12,20 +12,20 @@ fn record(dir: &Path) -> String {
     record_tiny(dir, &["--append", "load=1"], |status| status.machine.icount > 3 * START_ICOUNT)
 }
 
-/// An instant at which the guest is computing.
+/// An instruction count at which the guest's CPU load is running.
 const START_ICOUNT: u64 = 3_000_000;
 
-fn busy_word(dir: &Path, log: &str) -> u64 {
+fn find_changing_word(dir: &Path, log: &str) -> u64 {
     let machines = [START_ICOUNT, START_ICOUNT + 1_000_000].map(|until| {
         let path = dir.join(until.to_string());
-        let candidates = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
-        let (code, output) = pollux(dir, &[&candidates[..], &[&path.display().to_string()]].concat());
+        let args = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
+        let (code, output) = pollux(dir, &[&args[..], &[&path.display().to_string()]].concat());
         assert_eq!(code, Some(0), "{output}");
         let mut builder = Computer::builder(Box::new(HeapMemory));
-        builder.push(&std::fs::read(path).unwrap()).expect("a snapshot");
-        builder.finish().expect("a machine")
+        builder.push(&std::fs::read(path).unwrap()).expect("load the snapshot");
+        builder.finish().expect("restore the machine")
     });
-    let word = |machine: &Computer, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("memory");
+    let word = |machine: &Computer, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("the address is in RAM");
     let mut candidates = (0x8020_0000u64..0x8040_0000).step_by(8);
     candidates.find(|at| word(&machines[0], *at) != word(&machines[1], *at)).expect("find a word that changes")
 }
@@ -34,9 +34,9 @@ fn busy_word(dir: &Path, log: &str) -> u64 {
 #[ignore = "needs gdb-multiarch"]
 fn gdb_watchpoints_work_forwards_and_backwards() {
     pollux_testing::require!("gdb-multiarch");
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let log = record(dir.path());
-    let word = busy_word(dir.path(), &log);
+    let word = find_changing_word(dir.path(), &log);
     let output = gdb(
         &log,
         &[
@@ -68,39 +68,40 @@ fn gdb_watchpoints_work_forwards_and_backwards() {
             "reverse-continue",
         ],
     );
-    let all = output.join("\n");
-    let fields = |what: &str| -> Vec<String> {
-        let line = output.iter().find_map(|line| line.strip_prefix(what)).unwrap_or_else(|| panic!("{what}: {all}"));
+    let text = output.join("\n");
+    let fields = |prefix: &str| -> Vec<String> {
+        let line =
+            output.iter().find_map(|line| line.strip_prefix(prefix)).unwrap_or_else(|| panic!("{prefix}: {text}"));
         line.split_whitespace().map(str::to_owned).collect()
     };
     let (first, second) = (fields("first "), fields("second "));
     let (before, after, again) = (fields("before "), fields("behind "), fields("again "));
-    assert_ne!(first[1], second[1], "the word has changed: {all}");
-    assert_eq!(before[1], first[1], "the value before the second write: {all}");
-    assert_eq!(after, second, "one step executes the write: {all}");
-    assert_eq!(again, before, "{all}");
-    assert!(output.iter().any(|line| line.starts_with("=> ") && line.contains("\ts")), "a store: {all}");
-    assert_eq!(fields("earlier "), before[..1], "{all}");
-    assert!(all.contains("(kernel)") && all.contains("icount "), "{all}");
-    assert!(all.contains("Usage: monitor"), "{all}");
-    assert_ne!(fields("control ")[1], "0", "{all}");
-    assert!(all.contains("Could not write register"), "a recording is read-only: {all}");
-    assert!(all.contains("No more reverse-execution history"), "the start of the recording: {all}");
+    assert_ne!(first[1], second[1], "the word has changed: {text}");
+    assert_eq!(before[1], first[1], "the value before the second write: {text}");
+    assert_eq!(after, second, "one step executes the write: {text}");
+    assert_eq!(again, before, "{text}");
+    assert!(output.iter().any(|line| line.starts_with("=> ") && line.contains("\ts")), "a store: {text}");
+    assert_eq!(fields("earlier "), before[..1], "{text}");
+    assert!(text.contains("(kernel)") && text.contains("icount "), "{text}");
+    assert!(text.contains("Usage: monitor"), "{text}");
+    assert_ne!(fields("control ")[1], "0", "{text}");
+    assert!(text.contains("Could not write register"), "a recording is read-only: {text}");
+    assert!(text.contains("No more reverse-execution history"), "the start of the recording: {text}");
 }
 
 #[test]
 fn last_write_finds_the_writers_of_a_word() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let log = record(dir.path());
     let dir_path = dir.path();
-    let word = format!("{:#x}", busy_word(dir_path, &log));
+    let word = format!("{:#x}", find_changing_word(dir_path, &log));
     let before = (START_ICOUNT + 1_000_000).to_string();
-    let last_write = |address: &str, more: &[&str]| {
-        pollux(dir_path, &[&["debug", "last-write", &log, address, "--before", &before][..], more].concat())
+    let last_write = |address: &str, extra_flags: &[&str]| {
+        pollux(dir_path, &[&["debug", "last-write", &log, address, "--before", &before][..], extra_flags].concat())
     };
     let (code, output) = last_write(&word, &["--count", "3", "--json"]);
     assert_eq!(code, Some(0), "{output}");
-    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("parse the JSON")).collect();
     assert_eq!(events.len(), 3, "{output}");
     for pair in events.windows(2) {
         assert!(pair[0]["icount"].as_u64() > pair[1]["icount"].as_u64(), "newest first: {output}");

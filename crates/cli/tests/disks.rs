@@ -7,23 +7,23 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-/// Returns a wrapper under which a replica's disks have the fault that `file` currently names.
-fn disk_faults(file: &Path) -> Vec<String> {
+/// Returns a command prefix that injects into a replica's disks the fault that `file` currently names.
+fn disk_fault_wrapper(file: &Path) -> Vec<String> {
     vec!["env".into(), format!("{}={}", pollux_storage::fault::ENV_VAR, file.display())]
 }
 
-/// Runs `test` while four clients write. Its argument waits for the given number of further acknowledged
+/// Runs `test` while four clients write. `test` gets a function that waits for a given number of further acknowledged
 /// writes.
 fn under_load(service: std::net::SocketAddr, test: impl FnOnce(&dyn Fn(u64))) {
-    struct Stop<'a>(&'a AtomicBool);
-    impl Drop for Stop<'_> {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, SeqCst);
         }
     }
     let (is_done, writes) = (&AtomicBool::new(false), &AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let _stop = Stop(is_done);
+        let _stop = StopOnDrop(is_done);
         for id in 1..=4 {
             scope.spawn(move || {
                 let mut client = Client::new(service, id);
@@ -43,8 +43,11 @@ fn under_load(service: std::net::SocketAddr, test: impl FnOnce(&dyn Fn(u64))) {
 #[test]
 fn replicas_that_exit_under_load_leave_equal_images() {
     for round in 0..rounds(1) {
-        let fault = tempfile::NamedTempFile::new().expect("a file");
-        let mut pair = Pair::start(&Options { backup: Host::wrapped(disk_faults(fault.path())), ..Options::default() });
+        let fault = tempfile::NamedTempFile::new().expect("create a temporary file");
+        let mut pair = Pair::start(&PairOptions {
+            backup: HostConfig::with_wrapper(disk_fault_wrapper(fault.path())),
+            ..PairOptions::default()
+        });
         under_load(pair.service, |wait_for_writes| {
             wait_for_writes(20);
             // The backup's disk is behind when the VM stops.
@@ -55,7 +58,8 @@ fn replicas_that_exit_under_load_leave_equal_images() {
             pair.primary.expect_exit(0);
             pair.backup.expect_exit(0);
         });
-        let [primary_image, backup_image] = pair.disks.clone().map(|disk| fs::read(disk).expect("an image"));
+        let [primary_image, backup_image] =
+            pair.disks.clone().map(|disk| fs::read(disk).expect("access the disk image"));
         assert!(primary_image == backup_image, "round {round}: the images differ");
         assert!(primary_image.iter().any(|byte| *byte != 0), "round {round}: nothing was written");
     }
@@ -63,22 +67,22 @@ fn replicas_that_exit_under_load_leave_equal_images() {
 
 #[test]
 fn backup_with_a_hung_disk_exits_and_the_vm_continues() {
-    let fault = tempfile::NamedTempFile::new().expect("a file");
-    let backup = Host::wrapped(disk_faults(fault.path()));
-    let mut pair = Pair::start(&Options { backup, ..Options::tiny(&["--disk-timeout", "3s"]) });
+    let fault = tempfile::NamedTempFile::new().expect("create a temporary file");
+    let backup = HostConfig::with_wrapper(disk_fault_wrapper(fault.path()));
+    let mut pair = Pair::start(&PairOptions { backup, ..PairOptions::tiny(&["--disk-timeout", "3s"]) });
     let mut client = pair.client();
-    client.exercise(ms(100)).expect("every response is right");
+    client.run_load(ms(100)).expect("responses are consistent");
     fs::write(fault.path(), "hang").unwrap();
-    client.exercise(ms(200)).expect("every response is right");
+    client.run_load(ms(200)).expect("responses are consistent");
     pair.backup.expect_exit(72);
     assert!(pair.backup.log().contains("disk-timeout"), "{}", pair.backup.log());
-    wait_for_role(&pair.dir, "vm", Role::Solo);
-    client.exercise(ms(100)).and_then(|()| client.verify()).expect("nothing is lost");
+    wait_for_role(&pair.dir, "vm", Role::Unprotected);
+    client.run_load(ms(100)).and_then(|()| client.verify()).expect("no acknowledged write is lost");
 }
 
 #[test]
 fn verify_reports_the_first_differing_block_under_load() {
-    let pair = Pair::start(&Options { disk_bytes: 64 << 20, ..Options::default() });
+    let pair = Pair::start(&PairOptions { disk_bytes: 64 << 20, ..PairOptions::default() });
     let verify = || match replica(&pair.dir, "vm").call(ReplicaRequest::VerifyDisks) {
         Ok(Response::Disks(disks)) => disks,
         other => panic!("{other:?}"),
@@ -89,9 +93,9 @@ fn verify_reports_the_first_differing_block_under_load() {
             wait_for_writes(10);
             assert_eq!(verify(), report(None));
         }
-        succeed(&pair.dir, &["volume", "verify", "vm"]);
+        run_ok(&pair.dir, &["volume", "verify", "vm"]);
         // The guest does not write there.
-        let backup_image = fs::File::options().write(true).open(&pair.disks[1]).expect("an image");
+        let backup_image = fs::File::options().write(true).open(&pair.disks[1]).expect("access the disk image");
         backup_image.write_all_at(&[1], (50 << 20) + 5000).unwrap();
         assert_eq!(verify(), report(Some((50 << 20) + 4096)));
         let (code, output) = pollux(&pair.dir, &["volume", "verify", "vm"]);
@@ -101,61 +105,63 @@ fn verify_reports_the_first_differing_block_under_load() {
 
 #[test]
 fn resync_sends_less_than_twice_the_changed_data() {
-    let mut pair = Pair::start(&Options { disk_bytes: 64 << 20, ..Options::default() });
+    let mut pair = Pair::start(&PairOptions { disk_bytes: 64 << 20, ..PairOptions::default() });
     let mut client = pair.client();
-    client.exercise(ms(300)).expect("every response is right");
+    client.run_load(ms(300)).expect("responses are consistent");
     pair.primary.kill();
     for _ in 0..BLOCKS {
-        client.exercise(ms(20)).expect("every response is right");
+        client.run_load(ms(20)).expect("responses are consistent");
     }
-    let blocks = |disk| fs::read(disk).expect("an image").chunks(4096).map(<[u8]>::to_vec).collect::<Vec<_>>();
+    let blocks =
+        |disk| fs::read(disk).expect("access the disk image").chunks(4096).map(<[u8]>::to_vec).collect::<Vec<_>>();
     let [old, new] = pair.disks.each_ref().map(blocks);
     let changed = 4096 * old.iter().zip(&new).filter(|(old, new)| old != new).count();
-    let mut again = protect(&pair.dir, "backup", "again", &pair.first_host_flags());
-    let sent: usize = eventually("the log has the amount", || {
+    let mut new_backup = start_synced_backup(&pair.dir, "backup", "again", &pair.flags_reusing_primary_disk());
+    let sent: usize = eventually("the log reports the bytes sent", || {
         pair.backup.log().split("sent_bytes=").nth(1)?.split_whitespace().next()?.parse().ok()
     });
     assert!(changed > 0 && sent < 2 * changed, "{sent} bytes for {changed} that had changed");
 
-    client.exercise(ms(200)).and_then(|()| client.verify()).expect("nothing is lost");
+    client.run_load(ms(200)).and_then(|()| client.verify()).expect("no acknowledged write is lost");
     pair.backup.signal(Signal::INT);
     pair.backup.expect_exit(0);
-    again.expect_exit(0);
+    new_backup.expect_exit(0);
     let [primary_image, backup_image] = pair.disks.each_ref().map(blocks);
     assert!(primary_image == backup_image, "the images differ");
 }
 
 #[test]
 fn waiting_backup_opens_its_image_at_pairing() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let [primary_image, backup_image] = [full_disk(dir, "a.img", 2 << 20), full_disk(dir, "b.img", 1 << 20)];
+    let [primary_image, backup_image] = [disk_with_data(dir, "a.img", 2 << 20), disk_with_data(dir, "b.img", 1 << 20)];
     let flags = |disk: &str| strings(&[&TINY_VM[..], &["--disk", disk]].concat());
-    let (mut backup, listen) = Host::default().backup(dir, "backup", &flags(&backup_image));
-    let mut primary = Host::default().primary(dir, &listen, &flags(&primary_image));
-    let cause = finish_join(dir, "vm").expect_err("an image with data is never resized");
+    let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags(&backup_image));
+    let mut primary = HostConfig::default().start_primary(dir, &listen, &flags(&primary_image));
+    let cause = wait_for_initial_sync(dir, "vm").expect_err("an image with data is never resized");
     assert!(cause.contains("bytes on the primary"), "{cause}");
     eventually("the backup logs the cause", || backup.log().contains("bytes on the primary").then_some(()));
-    fs::rename(blank_disk(dir, "new.img", 2 << 20), &backup_image).expect("renamed");
-    add_backup(dir, "vm", &listen).expect("the new image fits");
+    fs::rename(blank_disk(dir, "new.img", 2 << 20), &backup_image).expect("replace the backup's image");
+    add_backup(dir, "vm", &listen).expect("the initial sync succeeds with the new image");
     primary.signal(Signal::INT);
     primary.expect_exit(0);
     backup.expect_exit(0);
     assert!(
-        fs::read(primary_image).expect("an image") == fs::read(backup_image).expect("an image"),
+        fs::read(primary_image).expect("access the disk image")
+            == fs::read(backup_image).expect("access the disk image"),
         "the images differ"
     );
 }
 
 #[test]
 fn hung_disk_is_reported_and_does_not_block_stop() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     fs::write(dir.join("fault"), "hang").unwrap();
     let disk = blank_disk(dir, "disk.img", 8 << 20);
     let args = ["run", "--name", "vm", "--console", "none", "--disk-timeout", "300ms", "--disk", &disk];
-    let mut vm = spawn(dir, "vm", &disk_faults(&dir.join("fault")), &strings(&[&args[..], &TINY_VM].concat()));
-    wait_for(dir, "vm", "the disk is known to hang", |status| status.devices.disks_hung == [0]);
+    let mut vm = spawn(dir, "vm", &disk_fault_wrapper(&dir.join("fault")), &strings(&[&args[..], &TINY_VM].concat()));
+    wait_for(dir, "vm", "the status reports the hung disk", |status| status.devices.disks_hung == [0]);
     vm.signal(Signal::TERM);
     vm.expect_exit(0);
 }

@@ -51,8 +51,8 @@ fn root(dir: &Path) -> PathBuf {
     std::fs::create_dir_all(root.join("work")).unwrap();
     std::fs::write(&source, TOOL).unwrap();
     let mut cc = Command::new("cc");
-    let built = cc.args(["-O1", "-static", "-w", "-o"]).arg(root.join("tool")).arg(source).status();
-    assert!(built.expect("cannot run cc").success(), "cannot compile the test program");
+    let status = cc.args(["-O1", "-static", "-w", "-o"]).arg(root.join("tool")).arg(source).status();
+    assert!(status.expect("cannot run cc").success(), "cannot compile the test program");
     root
 }
 
@@ -61,13 +61,13 @@ fn pollux(dir: &Path, args: &[&str], input: &str) -> Output {
     let mut command = command(dir);
     command.args(args).env("XDG_CACHE_HOME", dir.join("cache"));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().expect("it starts");
-    let mut stdin = child.stdin.take().expect("piped");
+    let mut child = command.spawn().expect("spawn the process");
+    let mut stdin = child.stdin.take().expect("the stream is piped");
     // Write from another thread, because both pipes are small. The command may exit without reading
     // everything.
     std::thread::scope(|scope| {
         scope.spawn(move || stdin.write_all(input.as_bytes()));
-        child.wait_with_output().expect("it ends")
+        child.wait_with_output().expect("the process exits")
     })
 }
 
@@ -78,13 +78,13 @@ fn stdout_and_status(output: &Output) -> (String, Option<i32>) {
 
 #[test]
 fn spec_file_runs_a_program_with_ports_logs_and_exec() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     root(dir);
     let text = "ports = ['127.0.0.1:0:7000']\nconsole = 'none'\n[machine.native]\nrootfs = 'root'\n\
         command = ['/tool', 'serve', '7000']\nworkdir = '/kept'\nuser = '7:8'\nenv = ['SAID=file']\n\
         volume = [{ source = 'kept.img', target = '/kept' }]\n";
-    let connect = || Counter::connect(wait_for_role(dir, "counter", Role::Solo).ports[0]);
+    let connect = || CounterClient::connect(wait_for_role(dir, "counter", Role::Unprotected).ports[0]);
     std::fs::write(dir.join("counter.toml"), text).unwrap();
     let file = dir.join("counter.toml").display().to_string();
     let mut vm = spawn(dir, "counter", &[], &strings(&["run", &file]));
@@ -96,54 +96,54 @@ fn spec_file_runs_a_program_with_ports_logs_and_exec() {
         "{}",
         vm.log()
     );
-    let executed = run(&["exec", "-i", "counter", "--", "/tool", "a", "-b"], "one\ntwo\n");
-    assert_eq!(stdout_and_status(&executed), ("a -b 7:8 file\n> one\n> two\n".into(), Some(5)), "{executed:?}");
-    assert_eq!(executed.stderr, b"that was all\n");
+    let output = run(&["exec", "-i", "counter", "--", "/tool", "a", "-b"], "one\ntwo\n");
+    assert_eq!(stdout_and_status(&output), ("a -b 7:8 file\n> one\n> two\n".into(), Some(5)), "{output:?}");
+    assert_eq!(output.stderr, b"that was all\n");
     let flags = ["exec", "--env", "SAID=flag", "--user", "root", "--workdir", "/", "counter", "/tool"];
     assert_eq!(stdout_and_status(&run(&flags, "never read")), ("0:0 flag\n".into(), Some(5)));
     let unknown = run(&["exec", "counter", "nothing"], "");
     assert_eq!(unknown.status.code(), Some(127));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("cannot start nothing"), "{unknown:?}");
     let long_input = "a line that is long enough to fill a pipe before long\n".repeat(20_000);
-    let executed = run(&["exec", "-i", "counter", "/tool"], &long_input);
-    assert_eq!((executed.stdout.len(), executed.status.code()), (long_input.len() + 40_000 + 9, Some(5)));
+    let output = run(&["exec", "-i", "counter", "/tool"], &long_input);
+    assert_eq!((output.stdout.len(), output.status.code()), (long_input.len() + 40_000 + 9, Some(5)));
     assert!(stdout_and_status(&run(&["status", "counter", "--json"], "")).0.contains("\"unsupported\":["));
-    counter.count(1, &vm);
-    assert_eq!(counter.counted, 2, "the sessions have not affected the service");
+    counter.assert_increments(1, &vm);
+    assert_eq!(counter.expected_count, 2, "the sessions have not affected the service");
     vm.signal(Signal::INT);
-    vm.wait(TIMEOUT).expect("it ends");
+    vm.wait(TIMEOUT).expect("the process exits");
     let log = dir.join("rec").display().to_string();
     let mut recorded = spawn(dir, "recorded", &[], &strings(&["debug", "record", "--log", &log, &file]));
     connect();
     recorded.signal(Signal::INT);
-    recorded.wait(TIMEOUT).expect("it ends");
-    assert_eq!(fail(dir, &["run", &file, "--snapshot", &log]).1.code, ErrorCode::InvalidSpec);
+    recorded.wait(TIMEOUT).expect("the process exits");
+    assert_eq!(run_expect_err(dir, &["run", &file, "--snapshot", &log]).1.code, ErrorCode::InvalidSpec);
 }
 
 #[test]
 fn exec_is_replicated_and_works_after_a_failover() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let root = root(dir);
     let root = root.display().to_string();
     let flags =
         ["--rootfs", &root, "--digest-interval", "100ms", "--env", "SAID=first", "--", "/tool", "serve", "7000"];
-    let (backup, listen) = Host::default().backup(dir, "backup", &flags);
-    let vm = Host::default().primary(dir, &listen, &flags);
+    let (backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+    let vm = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);
-    assert_eq!(fail(dir, &["exec", "backup", "/tool"]).1.code, ErrorCode::WrongState);
-    assert_eq!(fail(dir, &["debug", "gdb", "vm"]).1.code, ErrorCode::WrongState);
+    assert_eq!(run_expect_err(dir, &["exec", "backup", "/tool"]).1.code, ErrorCode::WrongState);
+    assert_eq!(run_expect_err(dir, &["debug", "gdb", "vm"]).1.code, ErrorCode::WrongState);
     for round in 0..5 {
-        let executed = pollux(dir, &["exec", "-i", "vm", "/tool", "twice"], "in\n");
-        assert_eq!(stdout_and_status(&executed), ("twice 0:0 first\n> in\n".into(), Some(5)), "{round}: {executed:?}");
+        let output = pollux(dir, &["exec", "-i", "vm", "/tool", "twice"], "in\n");
+        assert_eq!(stdout_and_status(&output), ("twice 0:0 first\n> in\n".into(), Some(5)), "{round}: {output:?}");
     }
-    let agreed = || status(dir, "backup").map_or(0, |status| status.log.digests_agreed);
-    let before = agreed();
-    eventually("the replicas' digests agree", || (agreed() > before + 1).then_some(()));
+    let digests_agreed = || status(dir, "backup").map_or(0, |status| status.log.digests_agreed);
+    let before = digests_agreed();
+    eventually("the replicas' digests agree", || (digests_agreed() > before + 1).then_some(()));
     vm.signal(Signal::KILL);
-    eventually("the backup runs the VM", || status(dir, "backup").ok().filter(|s| s.role == Role::Solo));
-    let executed = pollux(dir, &["exec", "backup", "/tool", "after"], "");
-    assert_eq!(stdout_and_status(&executed), ("after 0:0 first\n".into(), Some(5)), "{executed:?}\n{}", backup.log());
+    eventually("the backup runs the VM", || status(dir, "backup").ok().filter(|s| s.role == Role::Unprotected));
+    let output = pollux(dir, &["exec", "backup", "/tool", "after"], "");
+    assert_eq!(stdout_and_status(&output), ("after 0:0 first\n".into(), Some(5)), "{output:?}\n{}", backup.log());
     assert_eq!(
         stdout_and_status(&pollux(dir, &["logs", "backup"], "")).0,
         "serving in /, may write\n",
@@ -153,7 +153,7 @@ fn exec_is_replicated_and_works_after_a_failover() {
 
 #[test]
 fn failed_program_without_console_shows_its_last_output() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let root = root(temp.path());
     let args = ["run", "--console", "none", "--rootfs", &root.display().to_string(), "--", "/tool"];
     let output = pollux(temp.path(), &args, "");
@@ -174,7 +174,9 @@ fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
         header.set_size(0);
         if let Some(target) = bytes.strip_prefix(b"->") {
             header.set_entry_type(tar::EntryType::Symlink);
-            builder.append_link(&mut header, name, std::str::from_utf8(target).expect("text")).unwrap();
+            builder
+                .append_link(&mut header, name, std::str::from_utf8(target).expect("the link target is UTF-8"))
+                .unwrap();
             continue;
         }
         header.set_size(bytes.len() as u64);
@@ -197,7 +199,7 @@ fn image(tool: &[u8]) -> (Vec<Vec<u8>>, Vec<u8>) {
 }
 
 /// Builds the image in the format of `docker save`.
-fn docker(tool: &[u8]) -> Vec<u8> {
+fn docker_archive(tool: &[u8]) -> Vec<u8> {
     let (layers, config) = image(tool);
     let manifest = br#"[{"Config":"c.json","RepoTags":["t:1"],"Layers":["a/layer.tar","b/layer.tar"]}]"#;
     archive(&[
@@ -209,14 +211,14 @@ fn docker(tool: &[u8]) -> Vec<u8> {
 }
 
 /// Builds the image in the format of `skopeo copy … oci-archive:`.
-fn oci(tool: &[u8]) -> Vec<u8> {
+fn oci_archive(tool: &[u8]) -> Vec<u8> {
     let (layers, config) = image(tool);
-    let packed = layers.iter().map(|layer| {
+    let compressed = layers.iter().map(|layer| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(layer).expect("memory");
-        encoder.finish().expect("memory")
+        encoder.write_all(layer).expect("compress the layer");
+        encoder.finish().expect("compress the layer")
     });
-    let mut blobs: Vec<Vec<u8>> = packed.collect();
+    let mut blobs: Vec<Vec<u8>> = compressed.collect();
     let entry = |blob: &[u8]| format!(r#"{{"digest":"sha256:{}","size":{}}}"#, digest(blob), blob.len());
     let all: Vec<String> = blobs.iter().map(|blob| entry(blob)).collect();
     let manifest = format!(r#"{{"config":{},"layers":[{}]}}"#, entry(&config), all.join(","));
@@ -230,20 +232,20 @@ fn oci(tool: &[u8]) -> Vec<u8> {
 
 #[test]
 fn container_image_settings_apply_unless_overridden() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let root = root(dir);
-    let tool = std::fs::read(root.join("tool")).expect("built");
-    for (name, archive) in [("docker.tar", docker(&tool)), ("oci.tar", oci(&tool))] {
+    let tool = std::fs::read(root.join("tool")).expect("read the test program");
+    for (name, archive) in [("docker.tar", docker_archive(&tool)), ("oci.tar", oci_archive(&tool))] {
         let path = dir.join(name);
         std::fs::write(&path, archive).unwrap();
         let args = ["image", "build", "--native", "--json", "--from-oci", &path.display().to_string()];
         let built = pollux(dir, &args, "");
         let (text, status) = stdout_and_status(&built);
         assert_eq!(status, Some(0), "{name}: {built:?}");
-        let description: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+        let description: serde_json::Value = serde_json::from_str(&text).expect("parse the JSON");
         assert_eq!(description["image"]["ports"][0], "80/tcp");
-        let root = description["root"].as_str().expect("a path");
+        let root = description["root"].as_str().expect("the value is a path");
         let run = |args: &[&str]| {
             let all = [&["run", "--name", "image", "--rootfs", root][..], args].concat();
             let output = pollux(dir, &all, "");
@@ -254,18 +256,18 @@ fn container_image_settings_apply_unless_overridden() {
         };
         assert_eq!(run(&[]), "cmd 7:8 image");
         assert_eq!(run(&["--user", "root", "--env", "SAID=flag", "--", "x", "y"]), "x y 0:0 flag");
-        let files = Command::new("tar").args(["-tf", root]).output().expect("tar");
+        let files = Command::new("tar").args(["-tf", root]).output().expect("run tar");
         let files = String::from_utf8_lossy(&files.stdout).into_owned();
-        let has = |name: &str| files.lines().any(|counter| counter == name);
+        let has = |name: &str| files.lines().any(|line| line == name);
         assert!(has("opt/old/new") && has("opt/tool") && !has("opt/old/x") && !has("opt/gone"), "{files}");
     }
-    let mut damaged = docker(&tool);
-    let at = damaged.len() / 2;
-    damaged[at] ^= 1;
-    std::fs::write(dir.join("bad.tar"), damaged).unwrap();
+    let mut corrupt = docker_archive(&tool);
+    let at = corrupt.len() / 2;
+    corrupt[at] ^= 1;
+    std::fs::write(dir.join("bad.tar"), corrupt).unwrap();
     let path = dir.join("bad.tar").display().to_string();
     // An imported image is cached, so this import needs a new cache.
-    let other = tempfile::tempdir().expect("a directory");
+    let other = tempfile::tempdir().expect("create a temporary directory");
     let refused = pollux(other.path(), &["image", "build", "--native", "--from-oci", &path], "");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("digest mismatch"), "{refused:?}");
 }
@@ -276,7 +278,7 @@ const UNSUPPORTED_PROGRAM: &str = "#include <sys/socket.h>\n#include <sys/fanoti
 
 #[test]
 fn image_check_and_status_list_unsupported_syscalls() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let root = root(dir);
     let path = root.display().to_string();
@@ -307,6 +309,6 @@ fn image_check_and_status_list_unsupported_syscalls() {
     let (text, status) = check(&["--", "/needy"]);
     assert!(status == Some(1) && text.contains("libc.so.6 is not in the root image"), "{text}");
     assert!(text.contains("fanotify"), "{text}");
-    // Without --rootfs it has this host's libraries.
-    succeed(dir, &["image", "check", "--", &path_in(&root, "needy")]);
+    // Without `--rootfs`, the check uses this host's libraries.
+    run_ok(dir, &["image", "check", "--", &path_in(&root, "needy")]);
 }

@@ -24,17 +24,17 @@ fn resident_kib(process: &Process) -> Option<u64> {
     line.split_whitespace().nth(1)?.parse().ok()
 }
 
-fn withstands(attack: &str) {
+fn check_attack(attack: &str) {
     let _guard = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let seconds = std::env::var("POLLUX_HOSTILE_S").ok().and_then(|n| n.parse().ok()).unwrap_or(ATTACK_S);
     let mut flags = strings(&["--kernel", HOSTILE, "--memory", "64M", "--cpus", "2"]);
     flags.extend(strings(&["--append", attack, "--digest-interval", "200ms"]));
-    let mut pair = Pair::start(&Options { flags, ..Options::default() });
+    let mut pair = Pair::start(&PairOptions { flags, ..PairOptions::default() });
     let (start, mut peak) = (Instant::now(), [0; 2]);
     while start.elapsed() < Duration::from_secs(seconds) {
-        for (peak, side) in peak.iter_mut().zip([&mut pair.primary, &mut pair.backup]) {
-            let Some(kib) = resident_kib(side) else {
-                panic!("{attack}: a replica has exited:\n{}", side.log());
+        for (peak, process) in peak.iter_mut().zip([&mut pair.primary, &mut pair.backup]) {
+            let Some(kib) = resident_kib(process) else {
+                panic!("{attack}: a replica has exited:\n{}", process.log());
             };
             *peak = kib.max(*peak);
         }
@@ -42,15 +42,16 @@ fn withstands(attack: &str) {
     }
     println!("{attack}: at most {} and {} MiB resident", peak[0] >> 10, peak[1] >> 10);
     assert!(peak.iter().all(|kib| *kib < MAX_RESIDENT_KIB), "{attack}: {peak:?} KiB");
-    let status = pair.backup_status().expect("it answers");
+    let status = pair.backup_status().expect("query the status");
     assert_eq!(status.role, Role::Backup, "{attack}: {}", pair.backup.log());
     pair.primary.signal(Signal::KILL);
-    let at_takeover = eventually("the backup has taken over", || pair.backup_status().filter(|s| s.role == Role::Solo));
+    let at_takeover =
+        eventually("the backup has taken over", || pair.backup_status().filter(|s| s.role == Role::Unprotected));
     eventually("the guest continues", || {
         pair.backup_status().filter(|s| s.machine.icount > at_takeover.machine.icount)
     });
-    for side in [&pair.primary, &pair.backup] {
-        let log = side.log();
+    for process in [&pair.primary, &pair.backup] {
+        let log = process.log();
         assert!(!log.contains("differ") && !log.contains("panicked"), "{attack}:\n{log}");
         assert!(log.len() < MAX_LOG_BYTES, "{attack}: {} bytes of log", log.len());
     }
@@ -58,15 +59,15 @@ fn withstands(attack: &str) {
 
 #[test]
 fn pair_withstands_device_resets_under_load() {
-    let _ = ["writes", "reads", "flushes", "entropy"].map(withstands);
+    let _ = ["writes", "reads", "flushes", "entropy"].map(check_attack);
 }
 
 #[test]
 fn pair_withstands_floods_and_invalid_descriptors() {
-    let _ = ["frames", "descriptors", "registers", "console"].map(withstands);
+    let _ = ["frames", "descriptors", "registers", "console"].map(check_attack);
 }
 
 #[test]
 fn pair_withstands_attacks_on_the_jit() {
-    let _ = ["code", "spaces", "firmware", "memory"].map(withstands);
+    let _ = ["code", "spaces", "firmware", "memory"].map(check_attack);
 }

@@ -41,13 +41,13 @@ fn kernel() -> [u8; 4096] {
 struct Build {
     process: Process,
     /// The VM's directory in `/proc`.
-    machine: PathBuf,
+    vm_proc_dir: PathBuf,
     dir: tempfile::TempDir,
 }
 
 impl Build {
     fn start() -> Self {
-        let temp = tempfile::tempdir().expect("a directory");
+        let temp = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp.path();
         for name in ["bin", "tmp"] {
             fs::create_dir(dir.join(name)).unwrap();
@@ -73,23 +73,23 @@ impl Build {
             .stdin(Stdio::null());
         let log = dir.join("build.log");
         command.stderr(fs::File::create(&log).unwrap());
-        let mut process = Process { child: command.spawn().expect("it starts"), log };
+        let mut process = Process { child: command.spawn().expect("spawn the process"), log };
         let machine = eventually("the machine runs", || {
             assert!(process.is_running(), "{}", process.log());
-            socket_in(&dir.join("tmp")).and_then(|_| child_of(process.child.id()))
+            find_control_socket(&dir.join("tmp")).and_then(|_| child_of(process.child.id()))
         });
-        Self { process, machine, dir: temp }
+        Self { process, vm_proc_dir: machine, dir: temp }
     }
 
-    fn expect_nothing_left(&self) {
-        eventually("the VM exits", || (!self.machine.exists()).then_some(()));
+    fn assert_no_side_effects(&self) {
+        eventually("the VM exits", || (!self.vm_proc_dir.exists()).then_some(()));
         let dir = self.dir.path();
         assert_eq!(fs::read(dir.join("disk.img")).unwrap(), b"precious");
     }
 }
 
 /// Returns the VM's control socket, which exists once the VM runs.
-fn socket_in(tmp: &Path) -> Option<PathBuf> {
+fn find_control_socket(tmp: &Path) -> Option<PathBuf> {
     let dir = fs::read_dir(tmp).ok()?.flatten().next()?.path();
     let mut names = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
     names.find(|path| path.extension().is_some_and(|e| e == "sock"))
@@ -105,13 +105,13 @@ fn interrupted_build_stops_its_vm_and_cleans_up() {
     for signal in [Signal::TERM, Signal::INT, Signal::HUP] {
         let mut build = Build::start();
         build.process.signal(signal);
-        let status = build.process.wait(TIMEOUT).expect("it ends");
+        let status = build.process.wait(TIMEOUT).expect("the process exits");
         assert_eq!(status.code(), Some(1), "{}", build.process.log());
         assert!(build.process.log().contains("interrupted"), "{}", build.process.log());
-        build.expect_nothing_left();
+        build.assert_no_side_effects();
         let count = |name: &str| fs::read_dir(build.dir.path().join(name)).unwrap().count();
-        assert_eq!(count("tmp"), 0, "temporary files");
-        assert_eq!(count("cache/images"), 0, "partial images");
+        assert_eq!(count("tmp"), 0, "no temporary files remain");
+        assert_eq!(count("cache/images"), 0, "no partial images remain");
     }
 }
 
@@ -120,5 +120,5 @@ fn killed_build_leaves_no_vm() {
     let mut build = Build::start();
     build.process.signal(Signal::KILL);
     let _ = build.process.wait(TIMEOUT);
-    build.expect_nothing_left();
+    build.assert_no_side_effects();
 }

@@ -1,7 +1,7 @@
 //! Successful work logs no warning, and a foreground run adds nothing to the program's output.
 
 use crate::common::cluster::Cluster;
-use crate::common::{Process, Signal, TINY_VM, command, path_in, succeed, wait_for};
+use crate::common::{Process, Signal, TINY_VM, command, path_in, run_ok, wait_for};
 use pollux_api::spec::MachineKind;
 use std::fs::{self, File};
 use std::path::Path;
@@ -69,7 +69,7 @@ fn foreground_vm_prints_no_log_line() {
     let child = run.stderr(File::create(&log).expect("create the log")).spawn().expect("start pollux");
     let mut process = Process { child, log: log.into() };
     wait_for(dir, "vm", "the VM runs", |status| status.machine.icount > 0);
-    succeed(dir, &["status", "vm"]);
+    run_ok(dir, &["status", "vm"]);
     process.signal(Signal::TERM);
     process.expect_exit(0);
     assert_eq!(process.log(), "");

@@ -1,10 +1,11 @@
-//! Compares the views of `pollux observe` with `ps`, `lsmod`, `ss` and `/proc` inside a Debian guest. One
-//! test, which needs no Debian, checks that observers cannot disturb a VM.
+//! Compares the views of `pollux observe` with `ps`, `lsmod`, `ss` and `/proc` inside a Debian guest, and checks the
+//! problems that its detectors report (*findings*). One test, which needs no Debian, checks that observers cannot
+//! disturb a VM.
 
 use crate::common::guest::*;
 use crate::common::*;
 use pollux_api::Response;
-use pollux_machine::{Freeze, HeapMemory, Restore, RestoreBuilder};
+use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_riscv::Computer;
@@ -24,14 +25,14 @@ fn normalize_spaces(line: &str) -> String {
 }
 
 fn observe(dir: &Path, target: &str, view: &[&str]) -> Value {
-    serde_json::from_str(&succeed(dir, &[&["observe", "--json", target], view].concat())).expect("JSON")
+    serde_json::from_str(&run_ok(dir, &[&["observe", "--json", target], view].concat())).expect("parse the JSON")
 }
 
 /// Returns the named fields of each object, joined with spaces.
 fn fields(objects: &Value, names: &[&str]) -> Vec<String> {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let line = |object: &Value| names.iter().map(|name| text(&object[*name])).collect::<Vec<_>>().join(" ");
-    objects.as_array().expect("a list").iter().map(line).collect()
+    objects.as_array().expect("the value is an array").iter().map(line).collect()
 }
 
 /// The output of the guest's own tools.
@@ -68,11 +69,12 @@ impl GuestOutput {
         }
     }
 
-    /// Compares it with the observer's views of `target`.
+    /// Compares this output with the observer's views of `target`.
     fn check(&self, dir: &Path, target: &str) {
         let observe_view = |view: &[&str]| observe(dir, target, view);
         for (file, output) in &self.proc {
-            let observed: Vec<String> = serde_json::from_value(observe_view(&["cat-proc", file])).expect("lines");
+            let observed: Vec<String> =
+                serde_json::from_value(observe_view(&["cat-proc", file])).expect("the view is an array of lines");
             assert!(
                 !observed.is_empty() && observed.iter().all(|line| output.contains(line)),
                 "{observed:?}\n{output:?}"
@@ -90,15 +92,15 @@ impl GuestOutput {
         let observed = fields(&processes, &["pid", "ppid", "uid", "rss_kib", "comm"]);
         assert_eq!(stable(&observed, false), stable(&self.processes, false));
         let threads = [&observed, &self.processes].map(|lines| stable(lines, true));
-        let both = threads[0].intersection(&threads[1]).count();
-        assert!(both + 5 >= threads[1].len() && both > 15, "{threads:?}");
+        let common = threads[0].intersection(&threads[1]).count();
+        assert!(common + 5 >= threads[1].len() && common > 15, "{threads:?}");
         assert!(observed.len() > 30, "{observed:?}");
         let modules = observe_view(&["modules"]);
         let users = |module: &Value| fields(&module["used_by"], &[]).len();
         let observed = fields(&modules, &["name", "size", "uses"]);
-        let inside = self.modules.iter().map(|line| line.split_whitespace().take(3).collect::<Vec<_>>().join(" "));
-        assert_eq!(observed, inside.collect::<Vec<_>>());
-        assert!(modules.as_array().expect("a list").iter().any(|module| users(module) > 0), "{modules}");
+        let expected = self.modules.iter().map(|line| line.split_whitespace().take(3).collect::<Vec<_>>().join(" "));
+        assert_eq!(observed, expected.collect::<Vec<_>>());
+        assert!(modules.as_array().expect("the value is an array").iter().any(|module| users(module) > 0), "{modules}");
         let mounts = fields(&observe_view(&["mounts"]), &["device", "path", "kind", "options"]);
         assert_eq!(mounts.len(), self.mounts.len());
         mounts
@@ -116,11 +118,11 @@ impl GuestOutput {
         let output = self.log.iter().map(text).collect::<Vec<_>>().join("\n");
         assert!(log.starts_with(&output), "{log}\n\n{output}");
         assert_eq!(fields(&observe_view(&["files", &self.redis]), &["name"]), self.files);
-        let number = |field: &Value| field.as_u64().expect("a number");
+        let number = |field: &Value| field.as_u64().expect("the value is a number");
         let maps = observe_view(&["maps", &self.redis]);
-        let maps = maps.as_array().expect("a list").iter().map(|mapping| {
+        let maps = maps.as_array().expect("the value is an array").iter().map(|mapping| {
             let [start, end, offset] = ["start", "end", "offset"].map(|field| number(&mapping[field]));
-            let [mode, name] = ["mode", "name"].map(|field| mapping[field].as_str().expect("text"));
+            let [mode, name] = ["mode", "name"].map(|field| mapping[field].as_str().expect("the value is text"));
             format!("{start:x}-{end:x} {mode} {offset:08x} {name}").trim_end().to_owned()
         });
         // Drop the device and inode columns.
@@ -142,14 +144,14 @@ impl GuestOutput {
 fn observer_views_match_the_guest_tools() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
     let (log, end) = (dir_path.join("log").display().to_string(), dir_path.join("end").display().to_string());
     let args = [strings(&["--log", &log]), kernel_args(image, &disk)].concat();
     let mut vm = Vm::start(dir_path, &["debug", "record"], &args);
     let output = GuestOutput::collect(&mut vm);
-    let run = |args: &[&str]| succeed(dir_path, args);
+    let run = |args: &[&str]| run_ok(dir_path, args);
     run(&["stop", "vm", "--force"]);
     assert!(vm.process.wait(Duration::from_secs(30)).is_some(), "{}", vm.process.log());
     run(&["debug", "replay", &log, "--quiet", "--snapshot", &end]);
@@ -162,7 +164,7 @@ fn observer_views_match_the_guest_tools() {
     check_symbols_and_core(dir_path, &end);
     check_gdb_threads(dir_path, &log);
     let early = observe(dir_path, &log, &["--at", "200000000", "dmesg"]);
-    let first = early[0]["text"].as_str().expect("a line");
+    let first = early[0]["text"].as_str().expect("the output has a line");
     assert!(first.starts_with("Linux version"), "{first}");
 }
 
@@ -170,8 +172,8 @@ fn observer_views_match_the_guest_tools() {
 fn check_last_call(dir: &Path, log: &str) {
     let (code, output) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
     assert_eq!(code, Some(0), "{output}");
-    let event: Value = serde_json::from_str(&output).expect("JSON");
-    let text = |name: &str| event[name].as_str().expect("text").to_owned();
+    let event: Value = serde_json::from_str(&output).expect("parse the JSON");
+    let text = |name: &str| event[name].as_str().expect("the value is text").to_owned();
     assert!(text("location").starts_with("do_exit"), "{output}");
     assert!(text("task").ends_with(", kernel") && text("task").contains('('), "{output}");
 }
@@ -180,10 +182,11 @@ fn check_last_call(dir: &Path, log: &str) {
 fn check_timeline(dir: &Path, log: &str) {
     let (code, output) = pollux(dir, &["debug", "timeline", log, "--json"]);
     assert_eq!(code, Some(0), "{output}");
-    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
-    let exec_event = events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("it was started");
+    let events: Vec<Value> = output.lines().map(|line| serde_json::from_str(line).expect("parse the JSON")).collect();
+    let exec_event =
+        events.iter().find(|event| event["program"] == "/usr/bin/ps").expect("the timeline has the exec of ps");
     let is_its_exit = |event: &&Value| event["task"]["pid"] == exec_event["task"]["pid"] && event["kind"] == "exit";
-    let exit_event = events.iter().find(is_its_exit).expect("it has ended");
+    let exit_event = events.iter().find(is_its_exit).expect("the timeline has the exit of ps");
     assert_eq!((&exit_event["status"], &exit_event["task"]["comm"]), (&0.into(), &"ps".into()), "{exit_event}");
     assert!(exec_event["icount"].as_u64() < exit_event["icount"].as_u64());
     assert!(events.iter().any(|event| event["program"] == "/usr/bin/redis-server"), "{output}");
@@ -199,19 +202,19 @@ fn check_timeline(dir: &Path, log: &str) {
 
 /// Each sample is attributed, and a second run gives the same result.
 fn check_profile(dir: &Path, log: &str) {
-    let normalize_spaces = ["debug", "profile", log, "--every", "2000000", "--json"];
-    let (code, output) = pollux(dir, &normalize_spaces);
+    let args = ["debug", "profile", log, "--every", "2000000", "--json"];
+    let (code, output) = pollux(dir, &args);
     assert_eq!(code, Some(0), "{output}");
-    let profile: Value = serde_json::from_str(&output).expect("JSON");
+    let profile: Value = serde_json::from_str(&output).expect("parse the JSON");
     let sum = |table: &str, of: &dyn Fn(&Value) -> u64| {
-        profile[table].as_object().expect("a table").values().map(of).sum::<u64>()
+        profile[table].as_object().expect("the value is an object").values().map(of).sum::<u64>()
     };
-    let number = |value: &Value| value.as_u64().expect("a number");
+    let number = |value: &Value| value.as_u64().expect("the value is a number");
     let [user, kernel] = ["user", "kernel"].map(|part| sum("programs", &|share| number(&share[part])));
     assert_eq!(user + kernel, number(&profile["samples"]), "{output}");
     assert_eq!(kernel, sum("functions", &number), "{output}");
     assert!(user > 10 && kernel > 10 && !profile["programs"]["redis-server"].is_null(), "{output}");
-    assert_eq!(pollux(dir, &normalize_spaces), (code, output));
+    assert_eq!(pollux(dir, &args), (code, output));
 }
 
 /// Checks that binutils read the symbol file and the core file, and that both match the guest's memory.
@@ -223,21 +226,24 @@ fn check_symbols_and_core(dir: &Path, snapshot: &str) {
         let (code, output) = pollux(dir, &["observe", snapshot, view, file]);
         assert!(code == Some(1) && output.contains("exists"), "an existing file is not overwritten: {output}");
     }
-    let run = |tool: &str, normalize_spaces: &[&str]| {
-        let output = Command::new(tool).args(normalize_spaces).output().expect("binutils are there");
+    let run = |tool: &str, args: &[&str]| {
+        let output = Command::new(tool).args(args).output().expect("run the binutils tool");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let symbols = run("riscv64-linux-gnu-nm", &[&files[0].1]);
     let address = |name: &str| {
-        let line = symbols.lines().find(|line| line.split_whitespace().nth(2) == Some(name)).expect("a symbol");
-        u64::from_str_radix(&line[..16], 16).expect("an address")
+        let line = symbols
+            .lines()
+            .find(|line| line.split_whitespace().nth(2) == Some(name))
+            .expect("the symbol file has the symbol");
+        u64::from_str_radix(&line[..16], 16).expect("parse the address")
     };
     assert!(address("_stext") < address("do_exit") && address("do_exit") < address("_etext"));
     let banner = address("linux_banner");
     let (start, end) = (format!("--start-address={banner:#x}"), format!("--stop-address={:#x}", banner + 16));
-    let found = run("riscv64-linux-gnu-objdump", &["-s", &start, &end, &files[1].1]);
-    assert!(found.contains("Linux version"), "{found}");
+    let dump = run("riscv64-linux-gnu-objdump", &["-s", &start, &end, &files[1].1]);
+    assert!(dump.contains("Linux version"), "{dump}");
     let notes = run("riscv64-linux-gnu-readelf", &["--notes", &files[1].1]);
     assert!(notes.contains("VMCOREINFO") && notes.contains("NT_PRSTATUS"), "{notes}");
 }
@@ -247,7 +253,7 @@ fn check_symbols_and_core(dir: &Path, snapshot: &str) {
 fn check_gdb_threads(dir: &Path, log: &str) {
     let (code, output) = pollux(dir, &["debug", "last-call", log, "do_exit", "--json"]);
     assert_eq!(code, Some(0), "{output}");
-    let event: Value = serde_json::from_str(&output).expect("JSON");
+    let event: Value = serde_json::from_str(&output).expect("parse the JSON");
     let (go, symbols) = (format!("monitor go {}", event["icount"]), dir.join("symbols"));
     let symbols = format!("symbol-file {}", symbols.display());
     let refresh = "maintenance flush register-cache";
@@ -263,14 +269,15 @@ fn check_gdb_threads(dir: &Path, log: &str) {
 #[test]
 #[ignore = "needs a Debian image"]
 fn both_replicas_can_be_observed_while_running() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
-    let (mut vm, _backup) = debian_pair(dir_path, &[], &[]);
+    let (mut vm, _backup) = start_debian_pair(dir_path, &[], &[]);
     let output = GuestOutput::collect(&mut vm);
-    // By the output rule, the backup has the log for all output that the test has seen.
+    // The primary releases output only after the backup has the log for it, so the backup can reach every state that
+    // the test has seen.
     output.check(dir_path, "backup");
     output.check(dir_path, "vm");
-    assert_eq!(status(dir_path, "vm").expect("it answers").role, Role::Primary, "{}", vm.process.log());
+    assert_eq!(status(dir_path, "vm").expect("query the status").role, Role::Primary, "{}", vm.process.log());
 }
 
 /// Reads the whole guest memory.
@@ -278,49 +285,50 @@ fn read_all(session: &mut InspectClient) -> Vec<u8> {
     let (start, end) = session.state.memory;
     let mut all = vec![0; (end - start) as usize];
     for (addr, part) in (start..).step_by(128 << 10).zip(all.chunks_mut(128 << 10)) {
-        assert!(session.read(addr, part).expect("an answer"), "{addr:#x}");
+        assert!(session.read(addr, part).expect("receive a response"), "{addr:#x}");
     }
     all
 }
 
 #[test]
 fn sessions_are_consistent_and_cannot_harm_the_vm() {
-    let pair = Pair::start(&Options::default());
+    let pair = Pair::start(&PairOptions::default());
     let mut client = pair.client();
     let count = |client: &mut Client| client.call("INC", "", TIMEOUT).expect("the guest answers");
     for instance in ["vm", "backup"] {
         let replica = replica(&pair.dir, instance);
-        let mut session = InspectClient::open(&replica).expect("a session");
+        let mut session = InspectClient::open(&replica).expect("open a session");
         let before = read_all(&mut session);
         for _ in 0..20 {
             count(&mut client);
-            // A silent session would be ended.
-            assert!(!session.read(0, &mut [0; 8]).expect("a response"), "address 0 is not RAM");
+            // Keep the session alive; an idle one times out.
+            assert!(!session.read(0, &mut [0; 8]).expect("receive a response"), "address 0 is not RAM");
         }
         assert!(before == read_all(&mut session), "{instance}: the session's memory stays fixed while the guest runs");
         assert!(before.iter().any(|byte| *byte != 0));
-        assert_eq!(session.find(0, "no page begins so").expect("an answer"), None);
+        assert_eq!(session.find(0, "no page begins so").expect("receive a response"), None);
         drop(session);
-        let later = read_all(&mut InspectClient::open(&replica).expect("a session"));
+        let later = read_all(&mut InspectClient::open(&replica).expect("open a session"));
         assert!(before != later, "{instance}: a new session sees newer memory");
         // One client stays silent, one disconnects and one sends garbage; the next one is served all the same.
         let open = || {
-            let (response, connection) = replica.open(ReplicaRequest::Inspect).expect("a session");
+            let (response, connection) = replica.open(ReplicaRequest::Inspect).expect("open a session");
             assert!(matches!(response, Response::Frozen(_)), "{response:?}");
             connection
         };
         let _silent = open();
         drop(open());
         let mut garbage = open();
-        garbage.stream().write_all(b"{\"read\":[1]}\n").expect("sent");
+        garbage.stream().write_all(b"{\"read\":[1]}\n").expect("send the message");
         garbage.receive().expect_err("the session ends");
         count(&mut client);
-        read_all(&mut InspectClient::open(&replica).expect("a session"));
+        read_all(&mut InspectClient::open(&replica).expect("open a session"));
     }
-    let (_, error) = fail(&pair.dir, &["observe", "vm", "ps"]);
+    let (_, error) = run_expect_err(&pair.dir, &["observe", "vm", "ps"]);
     assert!(error.message.contains("no CPU has paging enabled"), "{error}");
-    assert_eq!(fail(&pair.dir, &["observe", "vm", "ps", "--at", "1"]).1.code, ErrorCode::Unsupported);
-    let (primary, backup) = (pair.primary_status().expect("it runs"), pair.backup_status().expect("it runs"));
+    assert_eq!(run_expect_err(&pair.dir, &["observe", "vm", "ps", "--at", "1"]).1.code, ErrorCode::Unsupported);
+    let (primary, backup) =
+        (pair.primary_status().expect("query the status"), pair.backup_status().expect("query the status"));
     assert_eq!((primary.role, backup.role), (Role::Primary, Role::Backup));
 }
 
@@ -357,31 +365,32 @@ impl MemoryView for PatchedMemory<'_> {
 /// detected.
 fn check_intrusion_detectors(snapshot: &Path) {
     let mut builder = Computer::builder(Box::new(HeapMemory));
-    builder.push(&std::fs::read(snapshot).expect("the snapshot")).expect("a snapshot");
-    let mut machine = builder.finish().expect("a machine");
-    machine.freeze();
+    builder.push(&std::fs::read(snapshot).expect("read the snapshot file")).expect("load the snapshot");
+    let mut machine = builder.finish().expect("restore the machine");
+    machine.begin_snapshot();
     let view = SnapshotView::new(&machine);
-    let kernel = Kernel::open(&view).expect("a kernel");
-    let found = |at: u64, word: u64| {
-        let patches = BTreeMap::from([(kernel.physical_address(at).expect("memory"), word)]);
-        let changed = PatchedMemory { view: &view, patches };
-        let found = Kernel::open(&changed).expect("a kernel").run_all_detectors(&Thresholds::default());
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert_eq!(found[0].detector, "intrusion");
-        found[0].message.clone()
+    let kernel = Kernel::open(&view).expect("find the guest kernel");
+    let detect = |at: u64, word: u64| {
+        let patches = BTreeMap::from([(kernel.physical_address(at).expect("the address is in RAM"), word)]);
+        let patched = PatchedMemory { view: &view, patches };
+        let detect = Kernel::open(&patched).expect("find the guest kernel").run_all_detectors(&Thresholds::default());
+        assert_eq!(detect.len(), 1, "{detect:?}");
+        assert_eq!(detect[0].detector, "intrusion");
+        detect[0].message.clone()
     };
     let leaders = kernel.thread_group_leaders();
     let redis = leaders.iter().position(|task| task.read_string("comm").is_some_and(|comm| comm == "redis-server"));
-    let redis = redis.expect("it runs");
-    let before = leaders[redis - 1].addr_of("tasks").expect("a field");
-    let hidden = found(before, leaders[redis].read_u64("tasks.next").expect("a field"));
+    let redis = redis.expect("redis-server is running");
+    let before = leaders[redis - 1].addr_of("tasks").expect("the task has the field");
+    let hidden = detect(before, leaders[redis].read_u64("tasks.next").expect("the task has the field"));
     assert!(hidden.contains("process redis-server is hidden"), "{hidden}");
-    let modules = kernel.symbol("modules").expect("a list");
-    let second = kernel.read_u64(modules).and_then(|first| kernel.read_u64(first)).expect("two modules");
-    let hidden = found(modules, second);
+    let modules = kernel.symbol("modules").expect("find the module list");
+    let second =
+        kernel.read_u64(modules).and_then(|first| kernel.read_u64(first)).expect("at least two modules are loaded");
+    let hidden = detect(modules, second);
     assert!(hidden.contains(&format!("module {} is hidden", kernel.modules()[0].name)), "{hidden}");
-    let syscall_table = kernel.symbol("sys_call_table").expect("a table");
-    let hooked = found(syscall_table + 61 * 8, kernel.modules()[0].base + 16);
+    let syscall_table = kernel.symbol("sys_call_table").expect("find the syscall table");
+    let hooked = detect(syscall_table + 61 * 8, kernel.modules()[0].base + 16);
     assert_eq!(hooked, "syscall 61 is redirected outside the kernel");
 }
 
@@ -389,68 +398,68 @@ fn check_intrusion_detectors(snapshot: &Path) {
 #[ignore = "needs a Debian image"]
 fn detectors_find_intrusions_hangs_and_panics() {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let disk = fresh_disk(image, dir_path.join("disk.img"));
     let mut vm = Vm::start(dir_path, &["run"], &kernel_args(image, &disk));
     vm.wait_for("root@pollux");
-    let find = |what: &str| {
-        eventually(what, || {
-            let found = observe(dir_path, "vm", &["check", "--hung", "2s"]);
-            found
+    let wait_for_finding = |text: &str| {
+        eventually(text, || {
+            let findings = observe(dir_path, "vm", &["check", "--hung", "2s"]);
+            findings
                 .as_array()?
                 .iter()
-                .find(|finding| finding["message"].as_str().is_some_and(|w| w.contains(what)))
+                .find(|finding| finding["message"].as_str().is_some_and(|w| w.contains(text)))
                 .cloned()
         })
     };
     assert_eq!(observe(dir_path, "vm", &["check"]), serde_json::json!([]));
     // A reverse shell, and a program whose file is deleted.
     vm.type_line("exec 9<>/dev/tcp/127.0.0.1/6379; { sh <&9 >&9 & }; exec 9<&-");
-    assert_eq!(find("sh is a reverse shell connected to 127.0.0.1:6379")["detector"], "intrusion");
+    assert_eq!(wait_for_finding("sh is a reverse shell connected to 127.0.0.1:6379")["detector"], "intrusion");
     vm.type_line("pkill -x sh; cp /bin/sleep /tmp/x && { /tmp/x 999 & } && sleep 1; rm /tmp/x");
-    let lost = find("x runs from a deleted executable");
-    assert_eq!(lost["evidence"][0], "/tmp/x (deleted)");
+    let deleted_executable = wait_for_finding("x runs from a deleted executable");
+    assert_eq!(deleted_executable["evidence"][0], "/tmp/x (deleted)");
     // Overflow the listen backlog by one connection.
     vm.type_line("pkill -x x; pkill -STOP redis; for i in $(seq 512); do exec {c}<>/dev/tcp/127.0.0.1/6379; done");
-    let full = find("accept queue of 0.0.0.0:6379");
-    assert!(full["evidence"].to_string().contains("redis-server"), "{full}");
+    let full_queue = wait_for_finding("accept queue of 0.0.0.0:6379");
+    assert!(full_queue["evidence"].to_string().contains("redis-server"), "{full_queue}");
     vm.type_line("pkill -CONT redis");
     // `watch` reports the finding too, and runs its action.
     let received = dir_path.join("heard").display().to_string();
-    let reported =
+    let args =
         ["observe", "vm", "watch", "--hung", "2s", "--json", "--on", &format!("hung-task=exec:cat > {received}")];
-    let watcher = spawn(dir_path, "watcher", &[], &strings(&reported));
+    let watcher = spawn(dir_path, "watcher", &[], &strings(&args));
     // A write to a frozen file system blocks uninterruptibly.
     vm.type_line("fsfreeze -f / && { touch /stuck & }");
-    let hung = find("touch has been in uninterruptible sleep");
+    let hung = wait_for_finding("touch has been in uninterruptible sleep");
     assert_eq!((hung["detector"].as_str(), hung["kind"].as_str()), (Some("hang"), Some("hung-task")));
     assert!(hung["evidence"].to_string().contains("percpu_rwsem_wait"), "{hung}");
     let json = eventually("the action has run", || {
         serde_json::from_str::<Value>(&std::fs::read_to_string(&received).ok()?).ok()
     });
     assert_eq!((json["event"].as_str(), json["workload"].as_str()), (Some("found"), Some("vm")));
-    let shown = || {
+    let status_with_finding = || {
         status(dir_path, "vm")
             .ok()
             .filter(|status| status.findings.clone().unwrap_or_default().concat().contains("touch has been in"))
     };
-    eventually("the status has it", shown);
+    eventually("the status lists the finding", status_with_finding);
     check_what_if(dir_path);
-    assert!(find("touch has been in uninterruptible sleep").is_object());
+    assert!(wait_for_finding("touch has been in uninterruptible sleep").is_object());
     drop(watcher);
     // With a panic timeout of 0, the kernel halts instead of rebooting.
     vm.type_line("fsfreeze -u /; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger");
-    let panic = find("the kernel has panicked");
+    let panic = wait_for_finding("the kernel has panicked");
     assert!(panic["evidence"].to_string().contains("sysrq triggered crash"), "{panic}");
 }
 
 fn check_what_if(dir_path: &Path) {
     let (code, output) =
         pollux(dir_path, &["debug", "what-if", "vm", "--type", "fsfreeze -u /", "--for", "25s", "--json"]);
-    let reported: Value =
-        serde_json::from_str(output.lines().find(|line| line.starts_with('{')).expect(&output)).expect("JSON");
-    let mut comparisons = reported["findings"].as_array().expect("a list").iter();
+    let report: Value = serde_json::from_str(output.lines().find(|line| line.starts_with('{')).expect(&output))
+        .expect("parse the JSON");
+    let mut comparisons = report["findings"].as_array().expect("the value is an array").iter();
     let touch = comparisons.find(|comparison| comparison["message"].to_string().contains("touch"));
     let resolved = &touch.expect(&output)["resolved_after_s"];
     assert!(resolved[0].is_null() && resolved[1].is_u64() && code == Some(0), "{output}");

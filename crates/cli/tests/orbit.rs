@@ -1,5 +1,7 @@
-//! Orbit tasks, called by real programs in a Debian guest. `guests/orbit/check.c` tests the library's API.
-//! These tests check which host runs a task, and what happens when a process dies meanwhile.
+//! Orbit tasks: functions that a guest program runs in a throwaway copy of the VM, preferably on the backup's host.
+//!
+//! `guests/orbit/check.c` tests the guest library's API. These tests, in a Debian guest, check which host runs a task,
+//! and what happens when a process dies meanwhile.
 
 use crate::common::guest::*;
 use crate::common::*;
@@ -12,25 +14,26 @@ const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/orbit")
 const SUCCESS_LINE: &str = "all is as promised";
 
 /// Builds the examples, and returns a tar archive of them for use as a disk.
-fn examples(dir: &Path) -> PathBuf {
+fn build_examples(dir: &Path) -> PathBuf {
     let script = r#"cp -r "$0" . && make -s -C orbit CC=riscv64-linux-gnu-gcc && tar -cf orbit.tar orbit"#;
-    let output = Command::new("sh").args(["-c", script, SOURCES]).current_dir(dir).output().expect("a shell");
+    let output = Command::new("sh").args(["-c", script, SOURCES]).current_dir(dir).output().expect("run the shell");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     dir.join("orbit.tar")
 }
 
 /// Starts a pair, and unpacks the examples in the guest.
 fn start_pair(dir: &Path) -> (Process, Vm) {
-    let both = strings(&[
+    let common_flags = strings(&[
         "--orbit",
         "--failure-timeout",
         "10s",
         "--stall-timeout",
         "60s",
         "--disk",
-        &format!("{},readonly,mode=shared", examples(dir).display()),
+        &format!("{},readonly,mode=shared", build_examples(dir).display()),
     ]);
-    let (mut vm, backup) = debian_pair(dir, &both, &strings(&["--console", &format!("file={}", path_in(dir, "said"))]));
+    let (mut vm, backup) =
+        start_debian_pair(dir, &common_flags, &strings(&["--console", &format!("file={}", path_in(dir, "said"))]));
     vm.wait_for_shell();
     vm.run_command("cd /root; busybox tar -xf /dev/vdb; cd orbit");
     (backup, vm)
@@ -39,15 +42,15 @@ fn start_pair(dir: &Path) -> (Process, Vm) {
 /// Returns the replica's child processes that run copies of the VM.
 fn copy_processes(replica: &Process) -> Vec<Pid> {
     let parent = format!("PPid:\t{}\n", replica.child.id());
-    let own = std::fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
+    let children = std::fs::read_dir("/proc").unwrap().flatten().filter(|entry| {
         let status = std::fs::read_to_string(entry.path().join("status")).unwrap_or_default();
         status.contains(&parent) && status.contains("pollux-orbit")
     });
-    own.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)).collect()
+    children.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 /// Starts a task that never ends, and returns its process on the backup's host.
-fn endless_task(vm: &mut Vm, backup: &Process) -> Pid {
+fn start_endless_task(vm: &mut Vm, backup: &Process) -> Pid {
     eventually("no copy outlives its call", || copy_processes(backup).is_empty().then_some(()));
     vm.type_line("./check outlive");
     let copy = eventually("the backup makes a copy", || copy_processes(backup).pop());
@@ -81,17 +84,17 @@ fn run_examples(vm: &mut Vm) {
 #[ignore = "needs a Debian image and a RISC-V cross compiler"]
 fn tasks_run_on_the_backup_and_their_loss_is_reported() {
     pollux_testing::require!("make", "riscv64-linux-gnu-gcc");
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let (backup, mut vm) = start_pair(dir);
     assert_eq!(vm.run_command("./check"), [SUCCESS_LINE], "{}", backup.log());
     run_examples(&mut vm);
-    kill_process(endless_task(&mut vm, &backup), Signal::KILL).unwrap();
+    kill_process(start_endless_task(&mut vm, &backup), Signal::KILL).unwrap();
     vm.wait_for(SUCCESS_LINE);
-    let agreed = || status(dir, "backup").expect("it lives").log.digests_agreed;
-    let before = agreed();
-    eventually("the replicas' digests still agree", || (agreed() > before).then_some(()));
-    endless_task(&mut vm, &backup);
+    let digests_agreed = || status(dir, "backup").expect("query the backup's status").log.digests_agreed;
+    let before = digests_agreed();
+    eventually("the replicas' digests still agree", || (digests_agreed() > before).then_some(()));
+    start_endless_task(&mut vm, &backup);
     vm.process.signal(Signal::KILL);
     let output = || std::fs::read_to_string(dir.join("said")).ok();
     eventually("the survivor runs the tasks", || output().filter(|output| output.contains(SUCCESS_LINE)));
@@ -101,21 +104,21 @@ fn tasks_run_on_the_backup_and_their_loss_is_reported() {
 #[ignore = "needs a Debian image and a RISC-V cross compiler"]
 fn primary_runs_tasks_without_an_executing_backup() {
     pollux_testing::require!("make", "riscv64-linux-gnu-gcc");
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let (backup, mut vm) = start_pair(dir);
-    endless_task(&mut vm, &backup);
-    let set =
+    start_endless_task(&mut vm, &backup);
+    let set_strategy =
         |kind| request(dir, "vm", ReplicaRequest::SetStrategy { strategy: Strategy { kind, ..Strategy::default() } });
-    set(StrategyKind::Checkpoint);
+    set_strategy(StrategyKind::Checkpoint);
     vm.wait_for(SUCCESS_LINE);
     assert_eq!(vm.run_command("./check"), [SUCCESS_LINE], "{}", vm.process.log());
-    set(StrategyKind::Lockstep);
+    set_strategy(StrategyKind::Lockstep);
     eventually("the backup executes", || {
         status(dir, "backup").ok().filter(|s| s.strategy.kind == StrategyKind::Lockstep)
     });
     eventually("the primary's copies end", || copy_processes(&vm.process).is_empty().then_some(()));
-    let copy = endless_task(&mut vm, &backup);
+    let copy = start_endless_task(&mut vm, &backup);
     backup.signal(Signal::KILL);
     vm.wait_for(SUCCESS_LINE);
     let program = format!("/proc/{}/exe", copy.as_raw_nonzero());

@@ -8,12 +8,12 @@ use std::process::Command;
 use std::time::Duration;
 
 /// The arguments that run a program, or that record it into `log`.
-fn command_line(log: Option<&Path>, more: &[String], program: &Path, args: &[&str]) -> Vec<String> {
+fn command_line(log: Option<&Path>, extra_flags: &[String], program: &Path, args: &[&str]) -> Vec<String> {
     let command = match log {
         Some(log) => strings(&["debug", "record", "--log", &log.display().to_string()]),
         None => strings(&["run"]),
     };
-    [&command, more, &strings(&["--", &program.display().to_string()]), &strings(args)].concat()
+    [&command, extra_flags, &strings(&["--", &program.display().to_string()]), &strings(args)].concat()
 }
 
 /// Returns `--name`, and a `--console` flag for a file with that name.
@@ -30,63 +30,67 @@ fn checksum_line(dir: &Path, name: &str) -> Option<String> {
 
 #[test]
 fn native_program_is_replayed() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let program = guest_program(dir, "calls");
+    let program = compile_guest_program(dir, "calls");
     let log = dir.join("rec");
     let args = command_line(Some(&log), &name_flags(dir, "recorded"), &program, &["3", "2000", "2000"]);
     let mut recorded = spawn(dir, "recorded", &[], &args);
-    let status = recorded.wait(TIMEOUT).expect("it ends");
+    let status = recorded.wait(TIMEOUT).expect("the process exits");
     assert!(status.success(), "{}", recorded.log());
     let output = checksum_line(dir, "recorded").expect("the program prints its checksum");
     let mut replayer = spawn(dir, "replayed", &[], &strings(&["debug", "replay", &log.display().to_string()]));
-    assert!(replayer.wait(TIMEOUT).expect("it ends").success(), "{}", replayer.log());
+    assert!(replayer.wait(TIMEOUT).expect("the process exits").success(), "{}", replayer.log());
     assert!(replayer.log().contains(&output), "{}", replayer.log());
-    let (_, error) = fail(dir, &["debug", "replay", &log.display().to_string(), "--engine", "interpreter"]);
+    let (_, error) = run_expect_err(dir, &["debug", "replay", &log.display().to_string(), "--engine", "interpreter"]);
     assert_eq!(error.code, ErrorCode::Unsupported, "{error}");
 }
 
-/// Replays the recording with the flags `more`. Returns the final state digest and step count.
-fn replayer(dir: &Path, more: &[&str]) -> (String, u64) {
+/// Replays the recording with `extra_flags`. Returns the final state digest and step count.
+fn replay_process(dir: &Path, extra_flags: &[&str]) -> (String, u64) {
     let log = dir.join("rec").display().to_string();
-    let output = Command::new(POLLUX).args(["debug", "replay", &log, "--quiet", "--json"]).args(more).output();
-    let output = output.expect("it starts");
-    assert!(output.status.success(), "{more:?}: {output:?}");
-    let output: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    (output["state"].to_string(), output["icount"].as_u64().expect("a number"))
+    let output = Command::new(POLLUX).args(["debug", "replay", &log, "--quiet", "--json"]).args(extra_flags).output();
+    let output = output.expect("spawn the process");
+    assert!(output.status.success(), "{extra_flags:?}: {output:?}");
+    let output: serde_json::Value = serde_json::from_slice(&output.stdout).expect("parse the JSON");
+    (output["state"].to_string(), output["icount"].as_u64().expect("the value is a number"))
 }
 
 /// Takes snapshots at several points of the recording, and replays from each. Any state that a snapshot omits
 /// shows as a different digest.
 fn check_snapshots(dir: &Path) {
-    let expected = replayer(dir, &[]);
+    let expected = replay_process(dir, &[]);
     for part in [1, 2, 3] {
         let (until, snapshot) = (expected.1 * part / 4, dir.join("snapshot").display().to_string());
-        let (_, at) = replayer(dir, &["--until", &until.to_string(), "--snapshot", &snapshot]);
-        assert_eq!(at, until, "the replay stops exactly at --until");
-        assert_eq!(replayer(dir, &["--from", &snapshot]), expected, "from step {at}");
+        let (_, reached_step) = replay_process(dir, &["--until", &until.to_string(), "--snapshot", &snapshot]);
+        assert_eq!(reached_step, until, "the replay stops exactly at --until");
+        assert_eq!(replay_process(dir, &["--from", &snapshot]), expected, "from step {reached_step}");
         // Take a snapshot of a machine that was itself restored from one.
-        let later = (expected.1 * (part + 1) / 5).max(at + 1).to_string();
+        let later = (expected.1 * (part + 1) / 5).max(reached_step + 1).to_string();
         let second = dir.join("second").display().to_string();
-        replayer(dir, &["--from", &snapshot, "--until", &later, "--snapshot", &second]);
-        assert_eq!(replayer(dir, &["--from", &second]), expected, "from step {later}, after a restore at {at}");
-        std::fs::remove_file(snapshot).and_then(|()| std::fs::remove_file(second)).expect("they are there");
+        replay_process(dir, &["--from", &snapshot, "--until", &later, "--snapshot", &second]);
+        assert_eq!(
+            replay_process(dir, &["--from", &second]),
+            expected,
+            "from step {later}, after a restore at {reached_step}"
+        );
+        std::fs::remove_file(snapshot).and_then(|()| std::fs::remove_file(second)).expect("delete the snapshots");
     }
 }
 
 #[test]
 fn native_replay_continues_from_any_snapshot() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let program = guest_program(dir, "calls");
+    let program = compile_guest_program(dir, "calls");
     let args = command_line(Some(&dir.join("rec")), &name_flags(dir, "vm"), &program, &["7", "3000", "3000"]);
     let mut recorded = spawn(dir, "vm", &[], &args);
-    assert!(recorded.wait(TIMEOUT).expect("it ends").success(), "{}", recorded.log());
+    assert!(recorded.wait(TIMEOUT).expect("the process exits").success(), "{}", recorded.log());
     check_snapshots(dir);
 }
 
-/// Threads, timers, a connection, a mapped file, and a shell whose pipeline runs meanwhile.
-const BUSY: &str = r#"
+/// A Python script that uses threads, timers, a connection, a mapped file, and a concurrent shell pipeline.
+const PYTHON_SCRIPT: &str = r#"
 import mmap, socket, subprocess, tempfile, threading, time
 shell = subprocess.Popen("for i in 1 2 3; do seq 1 90; sleep 0.01; done | sort -n | tr 0 o | wc -c", shell=True,
                          stdout=subprocess.PIPE)
@@ -119,10 +123,10 @@ fn python_root(dir: &Path) -> Option<PathBuf> {
     let output = String::from_utf8(output).ok()?;
     let (python, library) = output.trim().split_once(' ')?;
     let programs = [python, "/bin/sh", "/usr/bin/seq", "/usr/bin/sort", "/usr/bin/tr", "/usr/bin/wc", "/usr/bin/sleep"];
-    let linked = Command::new("ldd").args(programs).output().ok()?.stdout;
-    let linked = String::from_utf8(linked).ok()?;
+    let ldd_output = Command::new("ldd").args(programs).output().ok()?.stdout;
+    let ldd_output = String::from_utf8(ldd_output).ok()?;
     let mut files: Vec<&str> =
-        linked.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':')).collect();
+        ldd_output.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':')).collect();
     files.extend(programs.iter().chain([&library]));
     files.sort_unstable();
     files.dedup();
@@ -130,94 +134,106 @@ fn python_root(dir: &Path) -> Option<PathBuf> {
     let excluded = ["__pycache__", "*/test", "*/tests", "*.a", "*/config-*", "*/idlelib", "*/dist-packages"];
     let mut tar = Command::new("tar");
     tar.args(["-C", "/", "-chf"]).arg(&root).args(excluded.iter().map(|name| format!("--exclude={name}")));
-    let packed = tar.args(files.iter().map(|file| file.trim_start_matches('/'))).status();
-    packed.is_ok_and(|status| status.success()).then_some(root)
+    let status = tar.args(files.iter().map(|file| file.trim_start_matches('/'))).status();
+    status.is_ok_and(|status| status.success()).then_some(root)
 }
 
 #[test]
 #[ignore = "needs Python"]
 fn snapshot_covers_threads_sockets_timers_and_mappings() {
     pollux_testing::require!("/usr/bin/python3");
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let root = python_root(dir).expect("cannot archive the host's Python");
-    let mut more = name_flags(dir, "vm");
-    more.extend(strings(&["--rootfs", &root.display().to_string()]));
-    let args = command_line(Some(&dir.join("rec")), &more, Path::new("/usr/bin/python3"), &["-c", BUSY]);
+    let mut extra_flags = name_flags(dir, "vm");
+    extra_flags.extend(strings(&["--rootfs", &root.display().to_string()]));
+    let args =
+        command_line(Some(&dir.join("rec")), &extra_flags, Path::new("/usr/bin/python3"), &["-c", PYTHON_SCRIPT]);
     let mut recorded = spawn(dir, "vm", &[], &args);
-    assert!(recorded.wait(TIMEOUT).expect("it ends").success(), "{}", recorded.log());
-    let output = std::fs::read_to_string(dir.join("vm.console")).expect("a console");
+    assert!(recorded.wait(TIMEOUT).expect("the process exits").success(), "{}", recorded.log());
+    let output = std::fs::read_to_string(dir.join("vm.console")).expect("open the console");
     assert_eq!(output.trim(), "760 b'783\\n'", "{}", recorded.log());
     check_snapshots(dir);
 }
 
 /// Returns the number in an environment variable, or `default`.
 fn env_number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |number| number.parse().expect("a number"))
+    std::env::var(name).map_or(default, |number| number.parse().expect("the value is a number"))
 }
 
 #[test]
 fn random_syscalls_match_the_host_kernel() {
-    let temp = tempfile::tempdir_in("/dev/shm").expect("a directory in memory");
+    let temp = tempfile::tempdir_in("/dev/shm").expect("create a temporary directory in /dev/shm");
     let root = temp.path().join("root");
-    std::fs::create_dir_all(root.join("above/work")).expect("a directory");
-    let program = guest_program(&root, "calls");
-    // Permission checks agree only if the same user runs both, and may use these directories in both.
+    std::fs::create_dir_all(root.join("above/work")).expect("create the working directory");
+    let program = compile_guest_program(&root, "calls");
+    // Permission checks agree only if both runs have the same user, with access to these directories.
     let user = format!("{}:{}", rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     for path in ["above", "above/work"] {
-        std::fs::set_permissions(root.join(path), PermissionsExt::from_mode(0o777)).expect("it is ours");
+        std::fs::set_permissions(root.join(path), PermissionsExt::from_mode(0o777))
+            .expect("set the directory's permissions");
     }
     let (expected, kinds) = (env_number("POLLUX_CALLS", 10_000), env_number("POLLUX_CALL_KINDS", 31).to_string());
-    let (mut seed, mut equal, mut different) = (0, 0, Vec::new());
-    while equal < expected && different.len() < 20 {
+    let (mut seed, mut equal, mut mismatches) = (0, 0, Vec::new());
+    while equal < expected && mismatches.len() < 20 {
         seed += 1;
-        let own = tempfile::tempdir_in(temp.path()).expect("a directory");
+        let run_dir = tempfile::tempdir_in(temp.path()).expect("create a temporary directory");
         // The programs also use paths with `..`.
-        let (dir, work) = (own.path(), own.path().join("above/work"));
-        std::fs::create_dir_all(&work).expect("a directory");
+        let (dir, work) = (run_dir.path(), run_dir.path().join("above/work"));
+        std::fs::create_dir_all(&work).expect("create the working directory");
         for path in ["above", "above/work"] {
-            std::fs::set_permissions(dir.join(path), PermissionsExt::from_mode(0o777)).expect("it is ours");
+            std::fs::set_permissions(dir.join(path), PermissionsExt::from_mode(0o777))
+                .expect("set the directory's permissions");
         }
         let args = [&seed.to_string(), "5000", "0", &kinds];
-        let on_host = Command::new(&program).args(args).current_dir(work).output().expect("it runs");
-        let mut more = name_flags(dir, "here");
-        more.extend(strings(&["--rootfs", &root.display().to_string(), "--workdir", "/above/work", "--user", &user]));
-        let mut in_pollux = spawn(dir, "here", &[], &command_line(None, &more, Path::new("/calls"), &args));
-        assert!(in_pollux.wait(TIMEOUT).expect("it ends").success(), "{}", in_pollux.log());
-        let (on_host, in_pollux) = (on_host.stdout, std::fs::read(dir.join("here.console")).expect("a console"));
-        let [on_host, in_pollux] = [on_host, in_pollux].map(|output| String::from_utf8(output).expect("text"));
-        let same = in_pollux
+        let on_host = Command::new(&program).args(args).current_dir(work).output().expect("run the command");
+        let mut extra_flags = name_flags(dir, "here");
+        extra_flags.extend(strings(&[
+            "--rootfs",
+            &root.display().to_string(),
+            "--workdir",
+            "/above/work",
+            "--user",
+            &user,
+        ]));
+        let mut in_pollux = spawn(dir, "here", &[], &command_line(None, &extra_flags, Path::new("/calls"), &args));
+        assert!(in_pollux.wait(TIMEOUT).expect("the process exits").success(), "{}", in_pollux.log());
+        let (on_host, in_pollux) = (on_host.stdout, std::fs::read(dir.join("here.console")).expect("open the console"));
+        let [on_host, in_pollux] =
+            [on_host, in_pollux].map(|output| String::from_utf8(output).expect("the value is text"));
+        let equal_lines = in_pollux
             .lines()
             .zip(on_host.lines())
             .take_while(|(pollux_line, kernel_line)| pollux_line == kernel_line)
             .count();
-        equal += same as u64;
+        equal += equal_lines as u64;
         if in_pollux != on_host {
             let [pollux_line, kernel_line] =
-                [&in_pollux, &on_host].map(|output| output.lines().nth(same).unwrap_or_default());
-            different.push(format!("seed {seed}: Pollux: {pollux_line}; kernel: {kernel_line}"));
+                [&in_pollux, &on_host].map(|output| output.lines().nth(equal_lines).unwrap_or_default());
+            mismatches.push(format!("seed {seed}: Pollux: {pollux_line}; kernel: {kernel_line}"));
         }
     }
     println!("{equal} syscalls of {seed} programs have equal results");
-    assert!(different.is_empty(), "{}", different.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// `POLLUX_SOAK` sets the number of syscalls.
 #[test]
 fn long_run_replays_with_equal_digests() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (dir, calls) = (temp.path(), env_number("POLLUX_SOAK", 200_000));
-    let program = guest_program(dir, "soak");
+    let program = compile_guest_program(dir, "soak");
     let (log, digest_steps) = (dir.join("rec"), calls.isqrt() * 3);
-    let more = [name_flags(dir, "vm"), strings(&["--digest-steps", &digest_steps.to_string()])].concat();
-    let args = command_line(Some(&log), &more, &program, &[&calls.to_string()]);
+    let extra_flags = [name_flags(dir, "vm"), strings(&["--digest-steps", &digest_steps.to_string()])].concat();
+    let args = command_line(Some(&log), &extra_flags, &program, &[&calls.to_string()]);
     let mut recorded = spawn(dir, "vm", &[], &args);
     let timeout = TIMEOUT + Duration::from_micros(10 * calls);
-    assert!(recorded.wait(timeout).expect("it ends").success(), "{}", recorded.log());
+    assert!(recorded.wait(timeout).expect("the process exits").success(), "{}", recorded.log());
     let (code, output) = pollux(dir, &["debug", "replay", "--json", &log.display().to_string()]);
     println!("{output}");
     assert_eq!((code, output.lines().next()), (Some(0), checksum_line(dir, "vm").as_deref()));
-    let output: serde_json::Value = serde_json::from_str(output.lines().nth(1).expect("a result")).expect("JSON");
+    let output: serde_json::Value =
+        serde_json::from_str(output.lines().nth(1).expect("the replay prints its result")).expect("parse the JSON");
     assert!(output["icount"].as_u64() >= Some(calls) && output["digests_equal"].as_u64() >= Some(calls / digest_steps));
 }
 
@@ -266,67 +282,67 @@ fn compile_text(dir: &Path, name: &str, text: &str) -> PathBuf {
 
 #[test]
 fn busy_thread_is_preempted_and_replayed() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let program = compile_text(dir, "spins", BUSY_LOOP);
     let args = command_line(Some(&dir.join("rec")), &name_flags(dir, "vm"), &program, &[]);
     let mut machine = spawn(dir, "vm", &[], &args);
-    let status = machine.wait(TIMEOUT).expect("it ends");
+    let status = machine.wait(TIMEOUT).expect("the process exits");
     assert_eq!(status.code(), Some(5), "{}", machine.log());
-    assert_eq!(replayer(dir, &[]), replayer(dir, &[]));
+    assert_eq!(replay_process(dir, &[]), replay_process(dir, &[]));
 }
 
 #[test]
 fn busy_thread_ends_its_epoch() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let program = compile_text(dir, "spins", BUSY_LOOP);
-    let more = [name_flags(dir, "vm"), strings(&["--strategy", "epoch"])].concat();
-    let mut machine = spawn(dir, "vm", &[], &command_line(None, &more, &program, &[]));
-    assert_eq!(machine.wait(TIMEOUT).expect("it ends").code(), Some(5), "{}", machine.log());
+    let extra_flags = [name_flags(dir, "vm"), strings(&["--strategy", "epoch"])].concat();
+    let mut machine = spawn(dir, "vm", &[], &command_line(None, &extra_flags, &program, &[]));
+    assert_eq!(machine.wait(TIMEOUT).expect("the process exits").code(), Some(5), "{}", machine.log());
 }
 
 /// Kills two primaries in turn, and checks `responses` responses on one connection before and after each kill.
 fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64) {
     let switch = Switch::start(dir, &["7000"]);
     let flags = strings(&[&["--net", &switch.net, "--", &program.display().to_string()], args].concat());
-    let (mut backup, listen) = Host::default().backup(dir, "backup", &flags);
-    let mut primary = Host::default().primary(dir, &listen, &flags);
+    let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+    let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);
-    let mut client = Counter::connect(switch.published[0]);
-    assert_eq!(client.counted, 1);
+    let mut client = CounterClient::connect(switch.published[0]);
+    assert_eq!(client.expected_count, 1);
     let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
     assert_eq!(request_error(dir, "vm", ReplicaRequest::SetStrategy { strategy }), ErrorCode::InvalidSpec);
     for _ in 0..5 {
         // The program reads the first half of a line, and waits for the rest.
         client.send(b"some ").expect("the connection is open");
         std::thread::sleep(ms(30));
-        client.count(1, &primary);
+        client.assert_increments(1, &primary);
     }
-    client.count(responses, &primary);
+    client.assert_increments(responses, &primary);
     primary.kill();
-    client.count(responses, &backup);
-    wait_for_role(dir, "backup", Role::Solo);
-    let third = protect(dir, "backup", "third", &flags);
-    client.count(responses, &backup);
+    client.assert_increments(responses, &backup);
+    wait_for_role(dir, "backup", Role::Unprotected);
+    let third = start_synced_backup(dir, "backup", "third", &flags);
+    client.assert_increments(responses, &backup);
     backup.kill();
-    client.count(responses, &third);
+    client.assert_increments(responses, &third);
 }
 
 #[test]
 fn connection_survives_two_failovers() {
-    let temp = tempfile::tempdir().expect("a directory");
-    check_two_failovers(temp.path(), &guest_program(temp.path(), "counter"), &["7000"], 200);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000"], 200);
 }
 
 #[test]
 fn cpu_bound_server_survives_two_failovers() {
-    let temp = tempfile::tempdir().expect("a directory");
-    check_two_failovers(temp.path(), &guest_program(temp.path(), "counter"), &["7000", "5000000"], 40);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000", "5000000"], 40);
 }
 
 #[test]
 fn server_beside_a_busy_loop_survives_two_failovers() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30);
 }

@@ -2,15 +2,15 @@
 
 use crate::common::*;
 use pollux_api::spec::SpecFile;
-use pollux_vmm::snapshot::{MACHINE, SPEC};
+use pollux_vmm::snapshot::{MACHINE_FILE, SPEC_FILE};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Continues from a snapshot directory, on the pair's switch.
+/// Starts a VM from a snapshot directory, on the pair's switch.
 fn resume(pair: &Pair, snapshot: &str) -> Process {
-    let path = Path::new(snapshot).join(SPEC);
-    let spec = SpecFile::read(&path).and_then(|file| file.parse()).expect("a specification");
+    let path = Path::new(snapshot).join(SPEC_FILE);
+    let spec = SpecFile::read(&path).and_then(|file| file.parse()).expect("load the specification");
     assert_eq!(spec.nets, [Default::default()], "the copy must not take the original's address");
     let args = ["run", &path.display().to_string(), "--net", &pair.switch.net, "--console", "none"];
     spawn(&pair.dir, "copy", &[], &strings(&args))
@@ -24,40 +24,49 @@ fn stop(pair: &mut Pair) {
 
 fn read_block(client: &mut Client, block: usize) -> u64 {
     let value = client.call("CHK", &format!(" {block}"), TIMEOUT).expect("the copy responds");
-    u64::from_str_radix(&value, 16).expect("a number")
+    u64::from_str_radix(&value, 16).expect("the value is a number")
 }
 
 #[test]
 fn snapshot_of_a_running_vm_has_all_acknowledged_writes() {
-    let fixed = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(fixed.path(), vec![7; 1 << 20]).unwrap();
-    let backup_image = tempfile::NamedTempFile::new().expect("a file");
+    let readonly_image = tempfile::NamedTempFile::new().expect("create a temporary file");
+    fs::write(readonly_image.path(), vec![7; 1 << 20]).unwrap();
+    let backup_image = tempfile::NamedTempFile::new().expect("create a temporary file");
     let readonly = |path: &Path| strings(&["--disk", &format!("{},readonly", path.display())]);
-    fs::copy(fixed.path(), backup_image.path()).unwrap();
-    let (primary_flags, backup_flags) = (readonly(fixed.path()), readonly(backup_image.path()));
-    let mut pair = Pair::start(&Options { primary_flags, backup_flags, ..Options::default() });
+    fs::copy(readonly_image.path(), backup_image.path()).unwrap();
+    let (primary_flags, backup_flags) = (readonly(readonly_image.path()), readonly(backup_image.path()));
+    let mut pair = Pair::start(&PairOptions { primary_flags, backup_flags, ..PairOptions::default() });
     let mut client = pair.client();
-    client.exercise(ms(200)).expect("every response is right");
-    let (counted, written) = (client.counted, client.written.clone());
+    client.run_load(ms(200)).expect("responses are consistent");
+    let (count_before, written) = (client.expected_count, client.written.clone());
     let copy = path_in(&pair.dir, "copy");
     std::thread::scope(|scope| {
-        let snapshot = scope.spawn(|| succeed(&pair.dir, &["snapshot", "create", "vm", &copy]));
+        let snapshot = scope.spawn(|| run_ok(&pair.dir, &["snapshot", "create", "vm", &copy]));
         while !snapshot.is_finished() {
-            client.exercise(ms(50)).expect("every response is right");
+            client.run_load(ms(50)).expect("responses are consistent");
         }
     });
-    client.verify().expect("nothing is lost");
+    client.verify().expect("no acknowledged write is lost");
     let status = wait_for(&pair.dir, "vm", "the snapshot has finished", |status| status.join.is_none());
     assert_eq!((status.role, status.join_error), (Role::Primary, None));
-    assert_eq!(fs::metadata(&copy).expect("a directory").permissions().mode() & 0o77, 0, "it holds secrets");
-    assert!(fs::read(format!("{copy}/disk1.img")).expect("a disk") == vec![7; 1 << 20]);
-    let (_, error) = fail(&pair.dir, &["snapshot", "create", "vm", &copy]);
+    assert_eq!(
+        fs::metadata(&copy).expect("stat the snapshot directory").permissions().mode() & 0o77,
+        0,
+        "the snapshot holds secrets, so it is private"
+    );
+    assert!(fs::read(format!("{copy}/disk1.img")).expect("access the disk image") == vec![7; 1 << 20]);
+    let (_, error) = run_expect_err(&pair.dir, &["snapshot", "create", "vm", &copy]);
     assert!(error.message.contains("cannot create the directory"), "{error}");
 
     stop(&mut pair);
     let _copy = resume(&pair, &copy);
-    let count: u64 = client.call("GET", "", TIMEOUT).expect("the copy responds").parse().expect("a number");
-    assert!((counted..=client.counted).contains(&count), "{counted} <= {count} <= {}", client.counted);
+    let count: u64 =
+        client.call("GET", "", TIMEOUT).expect("the copy responds").parse().expect("the value is a number");
+    assert!(
+        (count_before..=client.expected_count).contains(&count),
+        "{count_before} <= {count} <= {}",
+        client.expected_count
+    );
     for (block, before) in written.into_iter().enumerate().filter(|(_, before)| *before > 0) {
         let value = read_block(&mut client, block);
         assert!((before..=client.written[block]).contains(&value), "block {block} holds {value}");
@@ -66,22 +75,25 @@ fn snapshot_of_a_running_vm_has_all_acknowledged_writes() {
 
 #[test]
 fn foreground_vm_allows_snapshots_but_no_backup() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let args = ["run", "--name", "vm", "--console", "none", "--disk", &full_disk(dir, "disk.img", 1 << 20)];
+    let args = ["run", "--name", "vm", "--console", "none", "--disk", &disk_with_data(dir, "disk.img", 1 << 20)];
     let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
-    wait_for(dir, "vm", "it runs", |status| status.role == Role::Solo && status.machine.icount > 0);
-    succeed(dir, &["snapshot", "create", "vm", &path_in(dir, "copy")]);
-    assert!(dir.join("copy").join(MACHINE).exists());
-    assert_eq!(wait_for(dir, "vm", "the snapshot has finished", |status| status.join.is_none()).role, Role::Solo);
+    wait_for(dir, "vm", "the guest is running", |status| status.role == Role::Unprotected && status.machine.icount > 0);
+    run_ok(dir, &["snapshot", "create", "vm", &path_in(dir, "copy")]);
+    assert!(dir.join("copy").join(MACHINE_FILE).exists());
+    assert_eq!(
+        wait_for(dir, "vm", "the snapshot has finished", |status| status.join.is_none()).role,
+        Role::Unprotected
+    );
     let address = "127.0.0.1:1".into();
     assert_eq!(request_error(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
 }
 
 /// The primary's status at an instant well after the last response, and well before the next request.
-fn quiet_instant(pair: &Pair) -> ReplicaStatus {
-    let after = |ns: u64| wait_for(&pair.dir, "vm", "its time advances", |s| s.machine.time_ns > ns + 20_000_000);
-    // A status may be older than the last response, and the next one only just newer.
+fn status_while_idle(pair: &Pair) -> ReplicaStatus {
+    let after = |ns: u64| wait_for(&pair.dir, "vm", "guest time advances", |s| s.machine.time_ns > ns + 20_000_000);
+    // A status may predate the last response, and the next status may be only just after it, so wait three times.
     let status = after(after(after(0).machine.time_ns).machine.time_ns);
     after(status.machine.time_ns);
     status
@@ -90,34 +102,34 @@ fn quiet_instant(pair: &Pair) -> ReplicaStatus {
 #[test]
 fn restore_reaches_an_instant_after_the_snapshot() {
     const BOOT_TIME: u64 = 1_700_000_000;
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let history = temp.path().display().to_string();
     let primary_flags =
         strings(&["--history-dir", &history, "--history-interval", "1s", "--boot-time", &BOOT_TIME.to_string()]);
-    let mut pair = Pair::start(&Options { primary_flags, ..Options::default() });
+    let mut pair = Pair::start(&PairOptions { primary_flags, ..PairOptions::default() });
     let mut client = pair.client();
     let recordings = || pollux_vmm::history::recordings(temp.path(), "vm");
-    let mut work_until = |count: usize| {
+    let mut run_load_until = |count: usize| {
         eventually("new recordings start", || {
-            client.exercise(ms(100)).expect("every response is right");
+            client.run_load(ms(100)).expect("responses are consistent");
             (recordings().len() >= count).then_some(())
         });
     };
-    work_until(1);
+    run_load_until(1);
     let [copy, restored] = ["copy", "undone"].map(|name| path_in(&pair.dir, name));
-    succeed(&pair.dir, &["snapshot", "create", "vm", &copy]);
-    work_until(recordings().len() + 2);
-    let (counted, written) = (client.counted, client.written.clone());
-    let machine = quiet_instant(&pair).machine;
+    run_ok(&pair.dir, &["snapshot", "create", "vm", &copy]);
+    run_load_until(recordings().len() + 2);
+    let (count_before, written) = (client.expected_count, client.written.clone());
+    let machine = status_while_idle(&pair).machine;
     let (at, clock) = (machine.icount.to_string(), BOOT_TIME as f64 + machine.time_ns as f64 / 1e9);
-    client.exercise(ms(200)).expect("every response is right");
+    client.run_load(ms(200)).expect("responses are consistent");
     stop(&mut pair);
 
     let restore = |at: &str, history: &str| {
         strings(&["snapshot", "restore", &restored, "--snapshot", &copy, "--history", history, "--at", at])
     };
     let assert_rejected = |at: &str, history: &str, cause: &str| {
-        let (_, error) = fail(&pair.dir, &restore(at, history));
+        let (_, error) = run_expect_err(&pair.dir, &restore(at, history));
         assert!(error.message.contains(cause), "{at}: {error}");
         assert!(!Path::new(&restored).exists(), "a failure leaves nothing behind");
     };
@@ -126,23 +138,23 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     assert_rejected("9999999999999", &history, "ends before");
     // Simulate a VM that was run directly from the snapshot.
     let disk = Path::new(&copy).join("disk0.img");
-    let untouched = fs::read(&disk).expect("a disk");
-    fs::write(&disk, [&[1; 512], &untouched[512..]].concat()).unwrap();
+    let original = fs::read(&disk).expect("access the disk image");
+    fs::write(&disk, [&[1; 512], &original[512..]].concat()).unwrap();
     assert_rejected(&at, &history, "has been written to");
-    fs::write(&disk, untouched).unwrap();
-    // A later process has started a recording and died. That must not hide the earlier ones.
-    let start = &fs::read(temp.path().join(&recordings()[0])).expect("a recording")[..5000];
+    fs::write(&disk, original).unwrap();
+    // Simulate a later process that started a recording and died. Its file must not hide the earlier recordings.
+    let start = &fs::read(temp.path().join(&recordings()[0])).expect("read the recording")[..5000];
     fs::write(temp.path().join("vm.9999999999.00000000000000000001.rec"), start).unwrap();
     for instant in [&at, &format!("@{clock:.3}")] {
-        let json = succeed(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
-        let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+        let json = run_ok(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
+        let json: serde_json::Value = serde_json::from_str(&json).expect("parse the JSON");
         assert!(*instant != at || json["icount"] == machine.icount, "{json}");
         let copy = resume(&pair, &restored);
-        assert_eq!(client.call("GET", "", TIMEOUT), Some(counted.to_string()), "{instant}: later work is undone");
+        assert_eq!(client.call("GET", "", TIMEOUT), Some(count_before.to_string()), "{instant}: later work is undone");
         for (block, round) in written.iter().enumerate().filter(|(_, round)| **round > 0) {
             assert_eq!(read_block(&mut client, block), *round, "{instant}: block {block}");
         }
         drop(copy);
-        fs::remove_dir_all(&restored).expect("it was created");
+        fs::remove_dir_all(&restored).expect("delete the restored directory");
     }
 }

@@ -1,112 +1,118 @@
 //! Starting on disk images from an earlier run, and the handling of signals and switches.
+//!
+//! An image's *label* records the workload and the generation (failover number) that last used it, so that a stale
+//! image can be rejected.
 
 use crate::common::*;
 use pollux_api::ProtectionState;
 use std::fs;
 use std::path::Path;
 
-/// Starts a VM on `disk` in a new runtime directory, and stops it again. With `store` it is a replica;
-/// otherwise it runs in the foreground. If a claim or a label prevents the start, the error is the log.
-fn start_on(disk: &str, name: &str, store: Option<&str>, more: &[&str]) -> Result<(), String> {
-    let temp = tempfile::tempdir().expect("a directory");
+/// Starts a VM on `disk` in a new runtime directory, and stops it again. With `store` it is a replica; otherwise it
+/// runs in the foreground. If the store or the disk's label prevents the start, returns the VM's log as the error.
+fn try_start_on(disk: &str, name: &str, store: Option<&str>, extra_flags: &[&str]) -> Result<(), String> {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let flags = [&TINY_VM[..], &["--name", name, "--disk", disk]].concat();
-    let mut vm = match store {
-        Some(store) => {
-            Host { store: Some(store.into()), ..Host::with_args(more) }.replica(dir, name, &["primary"], &flags)
-        }
-        None => spawn(dir, name, &[], &strings(&[&["run"], &flags[..], more].concat())),
-    };
-    let runs = eventually("it runs or exits", || match vm.is_running() {
+    let mut vm =
+        match store {
+            Some(store) => HostConfig { store: Some(store.into()), ..HostConfig::with_args(extra_flags) }
+                .spawn_replica(dir, name, &["primary"], &flags),
+            None => spawn(dir, name, &[], &strings(&[&["run"], &flags[..], extra_flags].concat())),
+        };
+    let is_running = eventually("the VM runs or exits", || match vm.is_running() {
         true => status(dir, name).ok().filter(|status| status.machine.icount > 0).map(|_| true),
         false => Some(false),
     });
-    if runs {
+    if is_running {
         vm.signal(Signal::INT);
     }
-    vm.expect_exit(if runs { 0 } else { 70 });
-    if runs { Ok(()) } else { Err(vm.log()) }
+    vm.expect_exit(if is_running { 0 } else { 70 });
+    if is_running { Ok(()) } else { Err(vm.log()) }
 }
 
 #[track_caller]
 fn assert_rejected(start: Result<(), String>, expected: &[&str]) {
-    let log = start.expect_err("it must be refused");
+    let log = start.expect_err("the start is rejected");
     assert!(expected.iter().all(|text| log.contains(text)), "{expected:?}: {log}");
 }
 
 #[track_caller]
 fn wait_for_label(disk: &str, generation: u64) {
-    eventually("the label has the generation", || (generation_of(disk) == Some(generation)).then_some(()));
+    eventually("the label has the generation", || (label_generation(disk) == Some(generation)).then_some(()));
 }
 
-fn generation_of(disk: &str) -> Option<u64> {
+fn label_generation(disk: &str) -> Option<u64> {
     pollux_storage::label::read(Path::new(disk)).unwrap().map(|label| label.generation)
 }
 
 #[test]
 fn stale_image_of_a_dead_primary_is_rejected() {
-    let mut pair = Pair::start(&Options::default());
+    let mut pair = Pair::start(&PairOptions::default());
     let [stale, newest] = &pair.disks.clone().map(|disk| disk.display().to_string());
     [stale, newest].iter().for_each(|disk| wait_for_label(disk, 1));
     pair.client();
     pair.primary.kill();
     wait_for_label(newest, 2);
-    let survivor = wait_for_role(&pair.dir, "backup", Role::Solo);
+    let survivor = wait_for_role(&pair.dir, "backup", Role::Unprotected);
     assert_eq!(survivor.protection, ProtectionState::TookOver);
     assert!(survivor.peer.is_some() && survivor.timeline.live_ns > survivor.timeline.started_ns);
     let store = store(&pair.dir);
     let store = Some(store.as_str());
-    assert_rejected(start_on(stale, "vm", None, &[]), &["primary.img", "vm (generation 1", "--allow-stale-disk vm@1"]);
-    assert_rejected(start_on(stale, "vm", store, &[]), &["is held by"]);
+    assert_rejected(
+        try_start_on(stale, "vm", None, &[]),
+        &["primary.img", "vm (generation 1", "--allow-stale-disk vm@1"],
+    );
+    assert_rejected(try_start_on(stale, "vm", store, &[]), &["is held by"]);
     pair.backup.signal(Signal::TERM);
     pair.backup.expect_exit(0);
-    assert_rejected(start_on(stale, "vm", store, &[]), &["is stale", "--allow-stale-disk vm@1"]);
-    assert_rejected(start_on(newest, "vm", None, &["--allow-stale-disk", "vm@1"]), &["--allow-stale-disk vm@2"]);
-    assert_rejected(start_on(newest, "other", store, &[]), &["does not belong to other"]);
+    assert_rejected(try_start_on(stale, "vm", store, &[]), &["is stale", "--allow-stale-disk vm@1"]);
+    assert_rejected(try_start_on(newest, "vm", None, &["--allow-stale-disk", "vm@1"]), &["--allow-stale-disk vm@2"]);
+    assert_rejected(try_start_on(newest, "other", store, &[]), &["does not belong to other"]);
     let record = ["debug", "record", "--log", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
-    let (status, error) = fail(&pair.dir, &record);
+    let (status, error) = run_expect_err(&pair.dir, &record);
     assert_eq!((status, error.code), (Some(70), ErrorCode::HeldElsewhere), "{error}");
-    assert_eq!(start_on(newest, "vm", store, &[]), Ok(()));
-    assert_eq!(generation_of(newest), Some(4));
-    assert_eq!(start_on(stale, "vm", None, &["--allow-stale-disk", "vm@1"]), Ok(()));
-    assert_eq!(generation_of(stale), None, "a start without a store removes the label");
+    assert_eq!(try_start_on(newest, "vm", store, &[]), Ok(()));
+    assert_eq!(label_generation(newest), Some(4));
+    assert_eq!(try_start_on(stale, "vm", None, &["--allow-stale-disk", "vm@1"]), Ok(()));
+    assert_eq!(label_generation(stale), None, "a start without a store removes the label");
 }
 
 #[test]
 fn image_of_a_lost_backup_becomes_stale() {
-    let mut pair = Pair::start(&Options::default());
-    assert_eq!(pair.primary_status().expect("it runs").protection, ProtectionState::Protected);
+    let mut pair = Pair::start(&PairOptions::default());
+    assert_eq!(pair.primary_status().expect("query the status").protection, ProtectionState::Protected);
     let [newest, stale] = &pair.disks.clone().map(|disk| disk.display().to_string());
     wait_for_label(stale, 1);
     pair.backup.kill();
     wait_for_label(newest, 2);
-    let status = wait_for_role(&pair.dir, "vm", Role::Solo);
+    let status = wait_for_role(&pair.dir, "vm", Role::Unprotected);
     assert_eq!(status.protection, ProtectionState::BackupLost);
     assert!(status.timeline.won_ns > status.timeline.started_ns);
     pair.primary.signal(Signal::INT);
     pair.primary.expect_exit(0);
     let store = store(&pair.dir);
-    assert_rejected(start_on(stale, "vm", Some(&store), &[]), &["is stale", "--allow-stale-disk vm@1"]);
-    assert_eq!(start_on(newest, "vm", Some(&store), &[]), Ok(()));
+    assert_rejected(try_start_on(stale, "vm", Some(&store), &[]), &["is stale", "--allow-stale-disk vm@1"]);
+    assert_eq!(try_start_on(newest, "vm", Some(&store), &[]), Ok(()));
 }
 
 #[test]
 fn label_of_a_shared_image_follows_the_failover() {
-    let mut pair = Pair::start(&Options { shared: true, ..Options::default() });
+    let mut pair = Pair::start(&PairOptions { shared: true, ..PairOptions::default() });
     let image = pair.disks[0].display().to_string();
-    assert_eq!(generation_of(&image), Some(1));
+    assert_eq!(label_generation(&image), Some(1));
     pair.primary.kill();
     wait_for_label(&image, 2);
-    assert_rejected(start_on(&format!("{image},mode=shared"), "vm", None, &[]), &["--allow-stale-disk vm@2"]);
+    assert_rejected(try_start_on(&format!("{image},mode=shared"), "vm", None, &[]), &["--allow-stale-disk vm@2"]);
 }
 
 #[test]
 fn vm_under_nohup_ignores_sighup() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let args = ["run", "--name", "vm", "--kernel", TINY, "--memory", "16M", "--console", "none"];
     let mut vm = spawn(dir_path, "vm", &strings(&["nohup"]), &strings(&args));
-    eventually("it runs", || status(dir_path, "vm").ok());
+    eventually("the VM is running", || status(dir_path, "vm").ok());
     vm.signal(Signal::HUP);
     assert!(vm.wait(ms(300)).is_none(), "nohup ignores SIGHUP:\n{}", vm.log());
     vm.signal(Signal::TERM);
@@ -115,21 +121,22 @@ fn vm_under_nohup_ignores_sighup() {
 
 #[test]
 fn status_shows_a_running_switch() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
-    let mut switch = Switch::listening(dir, &format!("unix:{}", path_in(dir, "lab-net")), &[], &["7000/udp"]);
+    let mut switch = Switch::start_at(dir, &format!("unix:{}", path_in(dir, "lab-net")), &[], &["7000/udp"]);
     let args = ["run", "--name", "vm", "--console", "none", "--net", &switch.net];
     let _vm = spawn(dir, "vm", &[], &strings(&[&args[..], &TINY_VM].concat()));
     eventually("the guest sends frames", || {
-        let lines = succeed(dir, &["status", "--json"]);
-        let mut all = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("JSON"));
+        let lines = run_ok(dir, &["status", "--json"]);
+        let mut all =
+            lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect("parse the JSON"));
         all.find(|line| line["instance"] == "lab-net" && line["switch"]["ports"][0]["frames_in"].as_u64() > Some(0))
     });
-    let text = succeed(dir, &["status"]);
-    assert!(text.contains("solo") && text.contains("lab-net"), "{text}");
+    let text = run_ok(dir, &["status"]);
+    assert!(text.contains("unprotected") && text.contains("lab-net"), "{text}");
     switch.process.signal(Signal::TERM);
     switch.process.expect_exit(0);
-    assert!(!succeed(dir, &["status"]).contains("lab-net"));
+    assert!(!run_ok(dir, &["status"]).contains("lab-net"));
 }
 
 /// Returns all descendants of `pid`.
@@ -143,7 +150,7 @@ fn descendants(pid: u32) -> Vec<u32> {
 
 #[test]
 fn killed_demo_leaves_no_process() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let demo = spawn(dir_path, "demo", &[], &strings(&["demo", "--built-in", "--interval", "60s"]));
     let is_replica =
@@ -153,9 +160,9 @@ fn killed_demo_leaves_no_process() {
         all.iter().copied().filter(is_replica).nth(1).map(|replica| (all.clone(), replica))
     });
     // A stopped process must be killed too.
-    let stopped = rustix::process::Pid::from_raw(replica as i32).expect("a process");
-    rustix::process::kill_process(stopped, Signal::STOP).expect("it runs");
+    let stopped = rustix::process::Pid::from_raw(replica as i32).expect("the PID is valid");
+    rustix::process::kill_process(stopped, Signal::STOP).expect("send SIGSTOP");
     demo.signal(Signal::KILL);
-    let runs = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-    eventually("all processes have exited", || (!processes.iter().any(runs)).then_some(()));
+    let is_alive = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    eventually("all processes have exited", || (!processes.iter().any(is_alive)).then_some(()));
 }

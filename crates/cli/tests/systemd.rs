@@ -9,12 +9,12 @@ fn systemd_accepts_the_unit_of_the_daemon() {
     pollux_testing::require!("systemd-analyze");
     let text = include_str!("../../../contrib/systemd/pollux-host.service");
     assert!(text.contains("\nExecStart=/usr/bin/pollux serve daemon\n"));
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let unit = dir.path().join("pollux-host.service");
     // systemd checks that the program exists.
     std::fs::write(&unit, text.replace("/usr/bin/pollux", POLLUX)).unwrap();
     let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output();
-    let output = output.expect("it runs");
+    let output = output.expect("run the command");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !stderr.contains("pollux-host"), "{stderr}");
 }

@@ -37,20 +37,20 @@ fn build(packages: &str) -> BuiltImage {
     build_with(packages, &[])
 }
 
-fn build_with(packages: &str, more: &[&str]) -> BuiltImage {
+fn build_with(packages: &str, build_flags: &[&str]) -> BuiltImage {
     pollux_testing::require!("apt-get", "ssh");
     let cache = std::env::var_os("POLLUX_TEST_CACHE").map(PathBuf::from);
     let cache = cache.unwrap_or_else(pollux_image::default_cache);
-    let attempt = |extra: &[&str]| {
+    let run_build = |update_flags: &[&str]| {
         let mut command = Command::new(POLLUX);
         command.args(["image", "build", "--packages", packages, "--size", "4G", "--json", "--ssh"]);
-        command.args(more).args(extra).arg("--cache").arg(&cache);
-        command.output().expect("it runs")
+        command.args(build_flags).args(update_flags).arg("--cache").arg(&cache);
+        command.output().expect("run the command")
     };
     let no_updates = std::env::var_os("POLLUX_TEST_NO_UPDATES").is_some();
-    let output = attempt(if no_updates { &["--no-updates"] } else { &[] });
+    let output = run_build(if no_updates { &["--no-updates"] } else { &[] });
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let image = serde_json::from_slice(&output.stdout).expect("JSON");
+    let image = serde_json::from_slice(&output.stdout).expect("parse the JSON");
     BuiltImage { image, key: cache.join("ssh/id_ed25519") }
 }
 
@@ -62,25 +62,26 @@ struct Guest<'a> {
     _switch: Switch,
     /// The published addresses: ssh first, and then the requested ports in order.
     ports: Vec<SocketAddr>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl<'a> Guest<'a> {
     fn start(built: &'a BuiltImage, ports: &[u16], protected: bool) -> Self {
-        let temp = tempfile::tempdir().expect("a directory");
+        let temp = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp.path();
         let switch = Switch::start(dir, &[22].iter().chain(ports).map(u16::to_string).collect::<Vec<_>>());
         let flags = |disk: PathBuf| {
             [guest::kernel_args(&built.image, &disk), strings(&["--memory", "1G", "--net", &switch.net])].concat()
         };
-        let own = flags(guest::fresh_disk(&built.image, dir.join("primary.img")));
-        let backup = protected.then(|| Host::default().backup(dir, "backup", &flags(dir.join("backup.img"))));
+        let primary_flags = flags(guest::fresh_disk(&built.image, dir.join("primary.img")));
+        let backup =
+            protected.then(|| HostConfig::default().start_backup(dir, "backup", &flags(dir.join("backup.img"))));
         let primary = match &backup {
-            Some((_, listen)) => Host::default().primary(dir, listen, &own),
-            None => Host::default().unprotected_primary(dir, "vm", &own),
+            Some((_, listen)) => HostConfig::default().start_primary(dir, listen, &primary_flags),
+            None => HostConfig::default().start_unprotected_primary(dir, "vm", &primary_flags),
         };
         let (backup, ports) = (backup.map(|(process, _)| process), switch.published.clone());
-        Self { built, primary, backup, _switch: switch, ports, _dir: temp }
+        Self { built, primary, backup, _switch: switch, ports, dir: temp }
     }
 
     /// Returns an ssh command for this guest.
@@ -102,7 +103,7 @@ impl<'a> Guest<'a> {
     }
 
     fn try_run(&self, script: &str) -> Output {
-        self.ssh_command().arg(script).output().expect("ssh")
+        self.ssh_command().arg(script).output().expect("run ssh")
     }
 
     /// Runs `script` as root in the guest, and returns its output.
@@ -121,17 +122,17 @@ impl<'a> Guest<'a> {
     }
 
     /// Waits until ssh responds.
-    fn wait_up(&mut self) {
+    fn wait_for_ssh(&mut self) {
         let start = Instant::now();
         while !self.try_run("true").status.success() {
             assert!(self.primary.is_running(), "the VM has exited:\n{}", self.primary.log());
-            assert!(start.elapsed() < BOOT_TIMEOUT, "no ssh:\n{}", self.primary.log());
+            assert!(start.elapsed() < BOOT_TIMEOUT, "ssh does not respond:\n{}", self.primary.log());
             std::thread::sleep(Duration::from_millis(500));
         }
     }
 
     /// Asserts that all `units` are active and that no unit has failed.
-    fn expect_up(&self, units: &str) {
+    fn assert_units_active(&self, units: &str) {
         let state = self.try_run("systemctl is-system-running --wait; systemctl --failed --no-legend --plain");
         let state = String::from_utf8_lossy(&state.stdout).into_owned();
         assert!(
@@ -145,8 +146,8 @@ impl<'a> Guest<'a> {
     }
 
     fn kill_primary(&mut self) {
-        let dir = self._dir.path();
-        eventually("it is protected", || status(dir, "backup").ok().filter(|s| s.role == Role::Backup));
+        let dir = self.dir.path();
+        eventually("the VM is protected", || status(dir, "backup").ok().filter(|s| s.role == Role::Backup));
         self.primary.kill();
     }
 
@@ -154,9 +155,9 @@ impl<'a> Guest<'a> {
     fn session(&self, client: &str) -> Session {
         let mut command = self.ssh_command();
         command.arg(client).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
-        let mut child = command.spawn().expect("ssh");
-        let input = child.stdin.take().expect("a pipe");
-        let output = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut child = command.spawn().expect("run ssh");
+        let input = child.stdin.take().expect("the stream is piped");
+        let output = BufReader::new(child.stdout.take().expect("the stream is piped"));
         Session { child, input, output, client: client.into() }
     }
 }
@@ -167,11 +168,13 @@ fn soak_packaged_services_start_at_boot() {
     pollux_testing::require!("curl");
     let built = build(COMMON_PACKAGES);
     let mut guest = Guest::start(&built, &[80], false);
-    guest.wait_up();
-    guest.expect_up("redis-server nginx postgresql@17-main ssh systemd-networkd systemd-resolved systemd-udevd");
+    guest.wait_for_ssh();
+    guest.assert_units_active(
+        "redis-server nginx postgresql@17-main ssh systemd-networkd systemd-resolved systemd-udevd",
+    );
     assert_eq!(guest.run("redis-cli ping").trim(), "PONG");
     assert_eq!(guest.run("runuser -u postgres -- psql -Atc 'select 6*7'").trim(), "42");
-    let page = Command::new("curl").args(["-sS", &format!("http://{}/", guest.ports[1])]).output().expect("curl");
+    let page = Command::new("curl").args(["-sS", &format!("http://{}/", guest.ports[1])]).output().expect("run curl");
     assert!(String::from_utf8_lossy(&page.stdout).contains("Welcome to nginx"), "{page:?}");
     // The installation is a regular Debian system.
     assert_eq!(guest.run("dpkg --audit; apt-get check -qq; cat /proc/1/comm").trim(), "systemd");
@@ -191,15 +194,15 @@ fn soak_packaged_services_start_at_boot() {
         "no modules are loaded for absent devices"
     );
     // Blocks that the guest discards are freed on the host.
-    let image = fs::File::open(guest._dir.path().join("primary.img")).expect("its disk");
+    let image = fs::File::open(guest.dir.path().join("primary.img")).expect("open the disk image");
     let allocated = || image.metadata().unwrap().blocks() * 512;
     guest.run("head -c 300000000 /dev/urandom > /var/big && sync && rm /var/big && sync");
     let before = allocated();
     println!("{}", guest.run("fstrim -v /"));
     let freed = before.saturating_sub(allocated());
     assert!(freed >= 250_000_000, "the image shrank by {freed} bytes");
-    let took = guest.run("systemd-analyze");
-    println!("{took}");
+    let boot_time = guest.run("systemd-analyze");
+    println!("{boot_time}");
     println!("{}", guest.run("systemd-analyze blame --no-pager | head -15"));
     guest.run("systemctl poweroff");
     assert!(guest.primary.wait(Duration::from_secs(120)).is_some_and(|status| status.success()));
@@ -218,7 +221,7 @@ const META_DATA: &str = "instance-id: i-1\nlocal-hostname: obeys\n";
 #[test]
 #[ignore = "needs Debian images and ssh"]
 fn soak_cloud_init_ssh_and_cp_work() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let file = |name: &str, text: &str| {
         let path = temp.path().join(name);
         fs::write(&path, text).unwrap();
@@ -227,9 +230,9 @@ fn soak_cloud_init_ssh_and_cp_work() {
     let seed = [file("user-data", USER_DATA), file("meta-data", META_DATA)];
     let built = build_with("cloud-init", &["--user-data", &seed[0], "--meta-data", &seed[1]]);
     let mut guest = Guest::start(&built, &[], false);
-    guest.wait_up();
+    guest.wait_for_ssh();
 
-    let cache = built.key.ancestors().nth(2).expect("it is in the cache").display().to_string();
+    let cache = built.key.ancestors().nth(2).expect("the key is inside the cache directory").display().to_string();
     let port = guest.ports[0].port().to_string();
     let pollux = |command: &[&str], args: &[&str]| {
         let (status, output) = pollux(temp.path(), &[command, &["--cache", &cache, "--port", &port], args].concat());
@@ -240,11 +243,11 @@ fn soak_cloud_init_ssh_and_cp_work() {
     for expected in ["status: done", "\nobeys\n", "written by cloud-init", "run by cloud-init"] {
         assert!(output.contains(expected), "{expected:?} is missing: {output}");
     }
-    let back = temp.path().join("back").display().to_string();
+    let copied_back = temp.path().join("back").display().to_string();
     pollux(&["cp"], &[&seed[0], "vm:/root/copy"]);
-    pollux(&["cp"], &["vm:/root/copy", &back]);
-    assert_eq!(fs::read_to_string(back).expect("it was copied"), USER_DATA);
-    guest.expect_up("ssh");
+    pollux(&["cp"], &["vm:/root/copy", &copied_back]);
+    assert_eq!(fs::read_to_string(copied_back).expect("read the copied file"), USER_DATA);
+    guest.assert_units_active("ssh");
 }
 
 #[test]
@@ -253,7 +256,7 @@ fn soak_copies_of_an_image_have_distinct_identities() {
     let built = build(COMMON_PACKAGES);
     let identities = [0, 1].map(|_| {
         let mut guest = Guest::start(&built, &[], false);
-        guest.wait_up();
+        guest.wait_for_ssh();
         guest.run("cat /etc/machine-id /etc/ssh/ssh_host_ed25519_key.pub")
     });
     assert_ne!(identities[0], identities[1]);
@@ -265,21 +268,21 @@ fn soak_download_survives_a_failover() {
     pollux_testing::require!("curl");
     let built = build(COMMON_PACKAGES);
     let mut guest = Guest::start(&built, &[80], true);
-    guest.wait_up();
+    guest.wait_for_ssh();
     let file = "/var/www/html/big";
-    let made = guest.run(&format!("head -c 500000000 /dev/urandom > {file} && sync && sha256sum < {file}"));
+    let checksum = guest.run(&format!("head -c 500000000 /dev/urandom > {file} && sync && sha256sum < {file}"));
     let url = format!("http://{}/big", guest.ports[1]);
     let download = std::thread::spawn(move || {
         let command = format!("curl -sS --max-time 600 {url} | sha256sum");
-        Command::new("bash").args(["-c", &format!("set -o pipefail; {command}")]).output().expect("curl")
+        Command::new("bash").args(["-c", &format!("set -o pipefail; {command}")]).output().expect("run curl")
     });
     std::thread::sleep(Duration::from_millis(800));
     assert!(!download.is_finished(), "the download is still in progress");
     guest.kill_primary();
-    let got = download.join().expect("a thread");
-    assert!(got.status.success(), "{}", String::from_utf8_lossy(&got.stderr));
-    assert_eq!(String::from_utf8_lossy(&got.stdout), made);
-    guest.expect_up("nginx ssh");
+    let output = download.join().expect("join the download thread");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(String::from_utf8_lossy(&output.stdout), checksum);
+    guest.assert_units_active("nginx ssh");
 }
 
 #[test]
@@ -288,7 +291,7 @@ fn soak_pgbench_loses_no_transaction_in_a_failover() {
     pollux_testing::require!("pgbench");
     let built = build(COMMON_PACKAGES);
     let mut guest = Guest::start(&built, &[5432], true);
-    guest.wait_up();
+    guest.wait_for_ssh();
     // Allow connections from outside the guest.
     let sql = |query: &str| format!("cd /; runuser -u postgres -- psql -Atqc \"{query}\"");
     guest.run(&sql("alter system set listen_addresses = '*'"));
@@ -298,15 +301,15 @@ fn soak_pgbench_loses_no_transaction_in_a_failover() {
         let mut command = Command::new("pgbench");
         command.args(["-h", "127.0.0.1", "-p", &guest.ports[1].port().to_string(), "-U", "postgres"]);
         command.args(args.split(' ')).arg("postgres").stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.spawn().expect("pgbench (Debian's package postgresql-client)")
+        command.spawn().expect("run pgbench (Debian package postgresql-client)")
     };
-    let made = pgbench("-q -i -s 1").wait_with_output().expect("pgbench");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let init_output = pgbench("-q -i -s 1").wait_with_output().expect("wait for pgbench");
+    assert!(init_output.status.success(), "{}", String::from_utf8_lossy(&init_output.stderr));
     // pgbench counts the acknowledged transactions.
     let client = pgbench("-n -c 4 -T 16");
     std::thread::sleep(LOAD_DURATION);
     guest.kill_primary();
-    let output = client.wait_with_output().expect("pgbench");
+    let output = client.wait_with_output().expect("wait for pgbench");
     let report = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "every connection survives: {report}{}", String::from_utf8_lossy(&output.stderr));
     let line = report.lines().find_map(|line| line.strip_prefix("number of transactions actually processed: "));
@@ -315,9 +318,9 @@ fn soak_pgbench_loses_no_transaction_in_a_failover() {
     let totals_query = "select count(*), sum(delta) = (select sum(abalance) from pgbench_accounts), \
         sum(delta) = (select sum(tbalance) from pgbench_tellers), \
         sum(delta) = (select sum(bbalance) from pgbench_branches) from pgbench_history";
-    let found = guest.run(&sql(totals_query));
+    let totals = guest.run(&sql(totals_query));
     println!("postgresql: {report}");
-    assert_eq!(found.trim(), format!("{confirmed}|t|t|t"), "no transaction is lost or duplicated, and the sums agree");
+    assert_eq!(totals.trim(), format!("{confirmed}|t|t|t"), "no transaction is lost or duplicated, and the sums agree");
 }
 
 /// A client process in the guest. Each request is a line, and each response is a number.
@@ -329,10 +332,10 @@ struct Session {
 }
 
 impl Session {
-    fn count(&mut self, request: &str) -> u64 {
-        writeln!(self.input, "{request}").and_then(|()| self.input.flush()).expect("the session lives");
+    fn increment(&mut self, request: &str) -> u64 {
+        writeln!(self.input, "{request}").and_then(|()| self.input.flush()).expect("the ssh session is open");
         let mut line = String::new();
-        self.output.read_line(&mut line).expect("the session lives");
+        self.output.read_line(&mut line).expect("the ssh session is open");
         let response = line.trim().parse();
         response.unwrap_or_else(|_| panic!("{}: invalid response {line:?} to {request}", self.client))
     }
@@ -358,17 +361,17 @@ struct Service {
     is_persistent: bool,
 }
 
-/// Boots the service in a protected VM, and counts before and after the primary is killed.
+/// Boots the service in a protected VM, and increments its counter before and after the primary is killed.
 fn check_counter_through_failover(service: &Service) {
     let built = build(service.packages);
     let start = Instant::now();
     let mut guest = Guest::start(&built, &[], true);
-    guest.wait_up();
-    guest.expect_up(service.units);
+    guest.wait_for_ssh();
+    guest.assert_units_active(service.units);
     println!("{}: up after {:.1} s", service.units, start.elapsed().as_secs_f64());
     guest.run(service.prepare);
     let mut session = guest.session(service.client);
-    let mut last = session.count(service.request);
+    let mut last = session.increment(service.request);
     let mut counts = [0; 2];
     let mut longest = Duration::ZERO;
     for (phase, count) in counts.iter_mut().enumerate() {
@@ -378,7 +381,7 @@ fn check_counter_through_failover(service: &Service) {
         let start = Instant::now();
         while start.elapsed() < LOAD_DURATION {
             let sent_at = Instant::now();
-            let response = session.count(service.request);
+            let response = session.increment(service.request);
             longest = longest.max(sent_at.elapsed());
             assert_eq!(response, last + 1, "{}: a response was lost or repeated", service.units);
             (last, *count) = (response, *count + 1);
@@ -391,9 +394,13 @@ fn check_counter_through_failover(service: &Service) {
     assert!(counts.iter().all(|count| *count >= MIN_RESPONSES), "too few responses: {counts:?}");
     drop(session);
     if service.is_persistent {
-        assert_eq!(guest.session(service.client).count(service.request), last + 1, "for another client");
+        assert_eq!(
+            guest.session(service.client).increment(service.request),
+            last + 1,
+            "a new client sees the same counter"
+        );
     }
-    guest.expect_up(service.units);
+    guest.assert_units_active(service.units);
 }
 
 #[test]

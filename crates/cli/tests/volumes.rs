@@ -14,8 +14,8 @@ struct Setup {
 
 impl Setup {
     fn new() -> Self {
-        let temp = tempfile::tempdir().expect("a directory");
-        let program = guest_program(temp.path(), "counter").display().to_string();
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let program = compile_guest_program(temp.path(), "counter").display().to_string();
         Self { switch: Switch::start(temp.path(), &["7000"]), program, temp }
     }
 
@@ -29,51 +29,55 @@ impl Setup {
         strings(&["--net", &self.switch.net, "--volume", &volume, "--", &self.program, "7000", "0", "/data/count"])
     }
 
-    /// A primary with the image `a`, and its backup with `b`.
-    fn pair(&self) -> (Process, Process) {
-        succeed(self.dir(), &["volume", "create", &path_in(self.dir(), "a"), "--size", "8M"]);
-        let (backup, listen) = Host::default().backup(self.dir(), "backup", &self.flags("b"));
-        let primary = Host::default().primary(self.dir(), &listen, &self.flags("a"));
+    /// Starts a primary with the image `a`, and its backup with `b`.
+    fn start_pair(&self) -> (Process, Process) {
+        run_ok(self.dir(), &["volume", "create", &path_in(self.dir(), "a"), "--size", "8M"]);
+        let (backup, listen) = HostConfig::default().start_backup(self.dir(), "backup", &self.flags("b"));
+        let primary = HostConfig::default().start_primary(self.dir(), &listen, &self.flags("a"));
         wait_paired(self.dir());
         (primary, backup)
     }
 
-    fn connect(&self) -> Counter {
-        Counter::connect(self.switch.published[0])
+    fn connect(&self) -> CounterClient {
+        CounterClient::connect(self.switch.published[0])
     }
 
     /// Starts the workload again after all its replicas were killed.
     fn restart(&self, image: &str) -> Process {
-        succeed(self.dir(), &["cluster", "store", "forget", "vm", "--store", &store(self.dir())]);
-        Host::default().unprotected_primary(self.dir(), "again", &self.flags(image))
+        run_ok(self.dir(), &["cluster", "store", "forget", "vm", "--store", &store(self.dir())]);
+        HostConfig::default().start_unprotected_primary(self.dir(), "again", &self.flags(image))
     }
 }
 
 #[test]
 fn acknowledged_writes_survive_the_loss_of_both_hosts() {
     let setup = Setup::new();
-    let (mut primary, mut backup) = setup.pair();
+    let (mut primary, mut backup) = setup.start_pair();
     let mut client = setup.connect();
-    assert_eq!(client.counted, 1);
-    client.count(100, &primary);
+    assert_eq!(client.expected_count, 1);
+    client.assert_increments(100, &primary);
     primary.kill();
-    client.count(100, &backup);
+    client.assert_increments(100, &backup);
     backup.kill();
-    let again = setup.restart("b");
-    let mut later = setup.connect();
-    assert_eq!(later.counted, client.counted + 1);
-    later.count(50, &again);
+    let restarted = setup.restart("b");
+    let mut new_client = setup.connect();
+    assert_eq!(new_client.expected_count, client.expected_count + 1);
+    new_client.assert_increments(50, &restarted);
     let out = path_in(setup.dir(), "out");
-    succeed(setup.dir(), &["volume", "cp", &path_in(setup.dir(), "b:/count"), &out]);
-    assert_eq!(std::fs::read(&out).expect("a number"), later.counted.to_le_bytes(), "while the workload runs");
+    run_ok(setup.dir(), &["volume", "cp", &path_in(setup.dir(), "b:/count"), &out]);
+    assert_eq!(
+        std::fs::read(&out).expect("read the copied file"),
+        new_client.expected_count.to_le_bytes(),
+        "volume cp works while the workload runs"
+    );
 }
 
-/// Clones the workload repeatedly with disk requests in flight, and fails over to each clone.
+/// Repeatedly syncs a new backup with disk requests in flight, and fails over to it.
 #[test]
-fn volume_is_cloned_under_write_load() {
+fn volume_is_synced_to_new_backups_under_write_load() {
     let setup = Setup::new();
     let mut name = "vm".to_owned();
-    let mut primary = Host::default().unprotected_primary(setup.dir(), &name, &setup.flags(&name));
+    let mut primary = HostConfig::default().start_unprotected_primary(setup.dir(), &name, &setup.flags(&name));
     let mut client = setup.connect();
     for round in 1..=4 {
         let (next, is_done) = (format!("host{round}"), AtomicBool::new(false));
@@ -81,30 +85,31 @@ fn volume_is_cloned_under_write_load() {
             scope.spawn(|| {
                 let started = std::time::Instant::now();
                 while !is_done.load(Ordering::Relaxed) && started.elapsed() < TIMEOUT {
-                    assert!(client.count_one(), "round {round}, response {}", client.counted);
+                    assert!(client.increment(), "round {round}, response {}", client.expected_count);
                 }
             });
-            let backup = protect(setup.dir(), &name, &next, &setup.flags(&next));
+            let backup = start_synced_backup(setup.dir(), &name, &next, &setup.flags(&next));
             primary.kill();
             is_done.store(true, Ordering::Relaxed);
             backup
         });
-        client.count(20, &primary);
+        client.assert_increments(20, &primary);
         name = next;
     }
     primary.kill();
-    let _again = setup.restart(&name);
-    assert_eq!(setup.connect().counted, client.counted + 1);
+    let _restarted = setup.restart(&name);
+    assert_eq!(setup.connect().expected_count, client.expected_count + 1);
 }
 
 #[test]
 fn images_are_equal_after_a_clean_stop() {
     let setup = Setup::new();
-    let (mut primary, mut backup) = setup.pair();
-    setup.connect().count(100, &primary);
-    succeed(setup.dir(), &["stop", "vm"]);
+    let (mut primary, mut backup) = setup.start_pair();
+    setup.connect().assert_increments(100, &primary);
+    run_ok(setup.dir(), &["stop", "vm"]);
     assert!(primary.wait(TIMEOUT).is_some() && backup.wait(TIMEOUT).is_some());
-    let [first, second] = ["a", "b"].map(|image| std::fs::read(setup.dir().join(image)).expect("an image"));
+    let [first, second] =
+        ["a", "b"].map(|image| std::fs::read(setup.dir().join(image)).expect("access the disk image"));
     assert!(first == second, "the images differ");
 }
 
@@ -115,9 +120,9 @@ fn host_directory_is_imported_at_first_use() {
     std::fs::create_dir(&data).unwrap();
     std::fs::write(data.join("count"), 41u64.to_le_bytes()).unwrap();
     let mut vm = spawn(setup.dir(), "vm", &[], &[strings(&["run"]), setup.flags("data")].concat());
-    assert_eq!(setup.connect().counted, 42);
+    assert_eq!(setup.connect().expected_count, 42);
     vm.signal(Signal::INT);
     vm.expect_exit(0);
-    let listed = succeed(setup.dir(), &["volume", "ls", &path_in(setup.dir(), "data.volume")]);
+    let listed = run_ok(setup.dir(), &["volume", "ls", &path_in(setup.dir(), "data.volume")]);
     assert!(listed.starts_with("-rw") && listed.trim_end().ends_with(" 8 count"), "{listed}");
 }

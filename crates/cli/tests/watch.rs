@@ -1,4 +1,5 @@
-//! `pollux observe watch` across failures, reverse debugging of its findings, and `pollux vm pause`.
+//! `pollux observe watch` across failures, reverse debugging of the problems that it reports (*findings*), and `pollux
+//! vm pause`.
 
 use crate::common::guest::*;
 use crate::common::*;
@@ -11,7 +12,8 @@ use std::time::Duration;
 const HUNG: &str = "touch has been in uninterruptible sleep";
 const PANIC: &str = "the kernel has panicked";
 
-/// The flags of a replica: the file has the table `[watch]`, which no flag of `pollux run` sets.
+/// Writes a specification file with a `[watch]` table, which no flag of `pollux run` can set. Returns its path as the
+/// replica's arguments.
 fn flags(dir: &Path) -> Vec<String> {
     let table = "[machine.riscv]\n[watch]\ninterval = '200ms'\nhung = '1s'\n";
     let text = format!("{table}on = ['panic=record:{}']\n", path_in(dir, "kept"));
@@ -27,28 +29,30 @@ fn backup_flags(dir: &Path) -> Vec<String> {
 #[ignore = "needs a Debian image"]
 fn watch_survives_failovers_and_replay_confirms_its_finding() {
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
-    let (mut vm, first) = debian_pair(dir_path, &flags(dir_path), &backup_flags(dir_path));
+    let (mut vm, first_backup) = start_debian_pair(dir_path, &flags(dir_path), &backup_flags(dir_path));
     vm.wait_for_shell();
     let saved = dir_path.join("kept");
     eventually("the history has its snapshot", || InspectClient::open(&replica(dir_path, "backup")).ok());
     let watcher = spawn(dir_path, "watcher", &[], &strings(&["observe", "backup", "watch"]));
-    let expect_finding = |what: &str, role: Role| {
+    let expect_finding = |message: &str, role: Role| {
         wait_for_role(dir_path, "backup", role);
         // Clear the findings, so that only a new check can satisfy the test.
         request(dir_path, "backup", ReplicaRequest::Findings { findings: Vec::new() });
-        wait_for(dir_path, "backup", what, |status| status.findings.iter().flatten().any(|text| text.contains(what)));
+        wait_for(dir_path, "backup", message, |status| {
+            status.findings.iter().flatten().any(|text| text.contains(message))
+        });
     };
     vm.run_command("cat /usr/bin/touch > /dev/null; fsfreeze -f / && { touch /stuck & }");
     expect_finding(HUNG, Role::Backup);
 
     // Let the watcher's next request hang.
-    first.signal(Signal::STOP);
+    first_backup.signal(Signal::STOP);
     std::thread::sleep(Duration::from_millis(500));
-    drop(first);
-    wait_for_role(dir_path, "vm", Role::Solo);
-    let _second = protect(
+    drop(first_backup);
+    wait_for_role(dir_path, "vm", Role::Unprotected);
+    let _second_backup = start_synced_backup(
         dir_path,
         "vm",
         "backup",
@@ -57,12 +61,12 @@ fn watch_survives_failovers_and_replay_confirms_its_finding() {
     expect_finding(HUNG, Role::Backup);
 
     vm.process.signal(Signal::KILL);
-    expect_finding(HUNG, Role::Solo);
-    let mut console = std::os::unix::net::UnixStream::connect(dir_path.join("survivor")).expect("a console");
+    expect_finding(HUNG, Role::Unprotected);
+    let mut console = std::os::unix::net::UnixStream::connect(dir_path.join("survivor")).expect("open the console");
     std::io::Write::write_all(&mut console, b"echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger\n")
-        .expect("typed");
-    expect_finding(PANIC, Role::Solo);
-    let saved = eventually("the history is kept", || {
+        .expect("write to the console");
+    expect_finding(PANIC, Role::Unprotected);
+    let saved = eventually("the recording is saved", || {
         Some(std::fs::read_dir(&saved).ok()?.next()?.ok()?.path())
             .filter(|saved| saved.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
     });
@@ -71,18 +75,18 @@ fn watch_survives_failovers_and_replay_confirms_its_finding() {
 }
 
 fn check_replay_of_finding(dir_path: &Path, saved: &Path) {
-    let reported: serde_json::Value =
-        serde_json::from_slice(&std::fs::read(saved.join("finding.json")).unwrap()).expect("JSON");
+    let report: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(saved.join("finding.json")).unwrap()).expect("parse the JSON");
     assert_eq!(pollux(dir_path, &["stop", "backup", "--force"]).0, Some(0));
-    let newest = saved.join(pollux_vmm::history::recordings(saved, "vm").pop().expect("a recording"));
-    let args = ["observe", &newest.display().to_string(), "--at", &reported["finding"]["icount"].to_string(), "check"];
-    eventually("a replay confirms it", || pollux(dir_path, &args).1.contains(PANIC).then_some(()));
+    let newest = saved.join(pollux_vmm::history::recordings(saved, "vm").pop().expect("find a recording"));
+    let args = ["observe", &newest.display().to_string(), "--at", &report["finding"]["icount"].to_string(), "check"];
+    eventually("a replay confirms the finding", || pollux(dir_path, &args).1.contains(PANIC).then_some(()));
 }
 
 #[test]
 #[ignore = "needs a Debian image"]
 fn watch_snapshots_and_stops_a_panicked_guest() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let mut vm = Vm::start(dir, &["run"], &kernel_args(image(), &fresh_disk(image(), dir.join("disk.img"))));
     vm.wait_for_shell();
@@ -93,12 +97,16 @@ fn watch_snapshots_and_stops_a_panicked_guest() {
     vm.process.expect_exit(0);
     watcher.signal(Signal::INT);
     watcher.expect_exit(0);
-    let saved = std::fs::read_dir(dir.join("kept")).expect("a directory").flatten().next().expect("a snapshot");
-    let found = succeed(dir, &["observe", &path_in(&saved.path(), pollux_vmm::snapshot::MACHINE), "check"]);
-    assert!(found.contains(PANIC), "{found}");
+    let saved = std::fs::read_dir(dir.join("kept"))
+        .expect("list the saved snapshots")
+        .flatten()
+        .next()
+        .expect("a snapshot was saved");
+    let findings = run_ok(dir, &["observe", &path_in(&saved.path(), pollux_vmm::snapshot::MACHINE_FILE), "check"]);
+    assert!(findings.contains(PANIC), "{findings}");
 }
 
-/// Overruns an array, and notices it much later.
+/// A program that overruns an array, and notices the corruption much later.
 const VICTIM: &str = "
 #include <stdlib.h>
 #include <unistd.h>
@@ -112,14 +120,14 @@ int main(void) { account.balance++; scribble(account.slots, 5); usleep(100000); 
 fn gdb_finds_the_writers_of_kernel_and_user_memory() {
     pollux_testing::require!("gdb-multiarch");
     let image = image();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
     let [log, victim, symbols] = ["log", "victim", "symbols"].map(|name| dir_path.join(name).display().to_string());
     std::fs::write(dir_path.join("victim.c"), VICTIM).unwrap();
     // Link at addresses that no other program in the guest uses.
     let script =
         "riscv64-linux-gnu-gcc -g -static -Wl,-Ttext-segment=0x7770000 -o victim victim.c && truncate -s 1M victim";
-    assert!(Command::new("sh").args(["-c", script]).current_dir(dir_path).status().expect("a shell").success());
+    assert!(Command::new("sh").args(["-c", script]).current_dir(dir_path).status().expect("run the shell").success());
     let args = [
         kernel_args(image, &fresh_disk(image, dir_path.join("disk.img"))),
         strings(&["--log", &log, "--disk", &victim]),
@@ -130,37 +138,37 @@ fn gdb_finds_the_writers_of_kernel_and_user_memory() {
     assert_eq!(pollux(dir_path, &["observe", "vm", "symbols", &symbols]).0, Some(0));
     let (kernel, program) = (format!("symbol-file {symbols}"), format!("symbol-file {victim}"));
     let output = gdb_in(dir_path, "vm", &[&kernel, "print *(int *) &panic_timeout", "info threads"]).join("\n");
-    assert!(output.contains("$1 = 2989") && output.contains("redis-server ("), "while it runs: {output}");
+    assert!(output.contains("$1 = 2989") && output.contains("redis-server ("), "gdb reads the running guest: {output}");
     assert_eq!(pollux(dir_path, &["stop", "vm", "--force"]).0, Some(0));
     assert!(vm.process.wait(TIMEOUT).is_some());
     let in_program =
         [&program, "break audit", "continue", "delete", "watch -l account.balance", "reverse-continue", "backtrace"];
     let in_kernel = ["delete", &kernel, "watch *(int *) &panic_timeout", "reverse-continue", "info threads 1"];
     let output = gdb_in(dir_path, &log, &[&in_program[..], &in_kernel].concat()).join("\n");
-    for args in ["New value = 101", "scribble (", "in main ()", "proc_dointvec", "(bash ("] {
-        assert!(output.contains(args), "{args}: {output}");
+    for expected in ["New value = 101", "scribble (", "in main ()", "proc_dointvec", "(bash ("] {
+        assert!(output.contains(expected), "{expected}: {output}");
     }
 }
 
 #[test]
 fn paused_guest_stays_protected_and_loses_nothing() {
-    let mut pair = Pair::start(&Options::tiny(&["--failure-timeout", "3s", "--stall-timeout", "3s"]));
+    let mut pair = Pair::start(&PairOptions::tiny(&["--failure-timeout", "3s", "--stall-timeout", "3s"]));
     let (dir, mut client) = (pair.dir.clone(), pair.client());
     let pause = |instance| {
-        wait_for(&dir, instance, "it runs", |status| !status.paused && status.role.is_running());
-        succeed(&dir, &["vm", "pause", instance]);
-        wait_for(&dir, instance, "it is paused", |status| status.paused).machine.icount
+        wait_for(&dir, instance, "the guest is running", |status| !status.paused && status.role.is_primary());
+        run_ok(&dir, &["vm", "pause", instance]);
+        wait_for(&dir, instance, "the guest is paused", |status| status.paused).machine.icount
     };
-    assert_eq!(fail(&dir, &["vm", "pause", "backup"]).1.code, ErrorCode::WrongState);
+    assert_eq!(run_expect_err(&dir, &["vm", "pause", "backup"]).1.code, ErrorCode::WrongState);
     let at = pause("vm");
     std::thread::scope(|scope| {
-        let work = scope.spawn(|| client.exercise(ms(200)));
+        let work = scope.spawn(|| client.run_load(ms(200)));
         // Longer than both timeouts.
         std::thread::sleep(ms(3500));
         let status = pair.primary_status().map(|status| (status.machine.icount, status.role));
         assert_eq!((status, work.is_finished()), (Some((at, Role::Primary)), false));
-        succeed(&dir, &["vm", "resume", "vm"]);
-        work.join().expect("no panic").expect("it continues");
+        run_ok(&dir, &["vm", "resume", "vm"]);
+        work.join().expect("join the thread").expect("the client continues after the resume");
     });
     pause("vm");
     pair.primary.kill();
@@ -168,8 +176,8 @@ fn paused_guest_stays_protected_and_loses_nothing() {
     pause("backup");
     let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
     assert_eq!(request_error(&dir, "backup", ReplicaRequest::SetStrategy { strategy }), ErrorCode::WrongState);
-    let _third = protect(&dir, "backup", "third", &pair.first_host_flags());
-    assert!(pair.backup_status().is_some_and(|status| status.paused), "a join does not resume the guest");
-    succeed(&dir, &["stop", "backup", "--force"]);
+    let _third = start_synced_backup(&dir, "backup", "third", &pair.flags_reusing_primary_disk());
+    assert!(pair.backup_status().is_some_and(|status| status.paused), "an initial sync does not resume the guest");
+    run_ok(&dir, &["stop", "backup", "--force"]);
     pair.backup.expect_exit(0);
 }

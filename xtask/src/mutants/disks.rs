@@ -1,5 +1,6 @@
-//! The mutants of the dirty map, which lets a returning host receive only the changed blocks. Only the
-//! simulator checks them, because the model has no disks.
+//! The mutants of the dirty map, which lets a former backup's host receive only the changed disk blocks. The map
+//! records the interval between two resyncs (era) in which each extent was last written. Only the simulator checks
+//! these mutants, because the model has no disks.
 
 use super::table::{Checker, Mutant, SIM};
 

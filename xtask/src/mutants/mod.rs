@@ -20,19 +20,19 @@ use std::time::Instant;
 use table::{CHECKERS, Checker, MODEL_ONLY, MUTANTS, Mutant};
 
 /// The files and directories that the copy needs to build.
-const COPIED: [&str; 7] = ["Cargo.toml", "Cargo.lock", ".cargo", "crates", "guests", "tests", "xtask"];
+const COPIED_PATHS: [&str; 7] = ["Cargo.toml", "Cargo.lock", ".cargo", "crates", "guests", "tests", "xtask"];
 
 /// Runs the named mutants against the named checkers. The default for both is all.
 pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
     for name in names {
         let is_known = |(mutants, checkers): &Group| {
-            mutants.iter().any(|m| m.name == *name) || checkers.iter().any(|j| j.name == *name)
+            mutants.iter().any(|m| m.name == *name) || checkers.iter().any(|checker| checker.name == *name)
         };
         ensure!(GROUPS.iter().any(is_known), "cannot find a mutant or a checker named {name}");
     }
-    let scratch = Scratch::create(root)?;
+    let workspace = WorkspaceCopy::create(root)?;
     for group in GROUPS.iter().filter(|group| names.is_empty() || is_named(group, names)) {
-        run_group(&scratch, group, names)?;
+        run_group(&workspace, group, names)?;
     }
     Ok(())
 }
@@ -49,26 +49,26 @@ const GROUPS: [Group; 5] = [
 ];
 
 fn is_named((mutants, checkers): &Group, names: &[&str]) -> bool {
-    mutants.iter().any(|m| names.contains(&m.name)) || checkers.iter().any(|j| names.contains(&j.name))
+    mutants.iter().any(|m| names.contains(&m.name)) || checkers.iter().any(|checker| names.contains(&checker.name))
 }
 
-fn run_group(scratch: &Scratch, (mutants, checkers): &Group, names: &[&str]) -> Result<()> {
+fn run_group(workspace: &WorkspaceCopy, (mutants, checkers): &Group, names: &[&str]) -> Result<()> {
     let checkers = select(checkers, names, |checker| checker.name);
     let mutants = select(mutants, names, |mutant| mutant.name);
     let mut missed = Vec::new();
     for checker in &checkers {
-        let (status, output) = scratch.run_checker(checker)?;
+        let (status, output) = workspace.run_checker(checker)?;
         ensure!(status == Some(0), "{} fails on the unchanged code ({status:?}):\n{output}", checker.name);
     }
     println!("| mutant | removed rule | checker | detected | s |\n|---|---|---|---|---|");
     for mutant in &mutants {
-        let path = scratch.tree.join(mutant.file);
+        let path = workspace.tree.join(mutant.file);
         let original = fs::read_to_string(&path)?;
         fs::write(&path, mutate(&original, mutant)?)?;
         for checker in &checkers {
             let start = Instant::now();
-            let (status, output) = scratch.run_checker(checker).with_context(|| format!("mutant {}", mutant.name))?;
-            let found = match status {
+            let (status, output) = workspace.run_checker(checker).with_context(|| format!("mutant {}", mutant.name))?;
+            let detection = match status {
                 Some(code) if code == checker.violation_status => {
                     output.lines().find_map(|line| line.strip_prefix("broken ")).unwrap_or("yes").to_owned()
                 }
@@ -79,7 +79,7 @@ fn run_group(scratch: &Scratch, (mutants, checkers): &Group, names: &[&str]) -> 
                 other => bail!("{} failed on mutant {} ({other:?}):\n{output}", checker.name, mutant.name),
             };
             let (name, rule, seconds) = (mutant.name, mutant.rule, start.elapsed().as_secs());
-            println!("| `{name}` | {rule} | {} | {found} | {seconds} |", checker.name);
+            println!("| `{name}` | {rule} | {} | {detection} | {seconds} |", checker.name);
         }
         fs::write(&path, original)?;
     }
@@ -90,8 +90,8 @@ fn run_group(scratch: &Scratch, (mutants, checkers): &Group, names: &[&str]) -> 
 
 /// Returns the named items, or all if none of them is named.
 fn select<T: Copy>(all: &[T], names: &[&str], name: fn(&T) -> &'static str) -> Vec<T> {
-    let some: Vec<T> = all.iter().filter(|one| names.contains(&name(one))).copied().collect();
-    if some.is_empty() { all.to_vec() } else { some }
+    let named: Vec<T> = all.iter().filter(|item| names.contains(&name(item))).copied().collect();
+    if named.is_empty() { all.to_vec() } else { named }
 }
 
 /// Applies a mutant to the text of its file.
@@ -102,12 +102,12 @@ fn mutate(text: &str, mutant: &Mutant) -> Result<String> {
 }
 
 /// A copy of the workspace, and its build directory.
-struct Scratch {
+struct WorkspaceCopy {
     tree: PathBuf,
     target: PathBuf,
 }
 
-impl Scratch {
+impl WorkspaceCopy {
     fn create(root: &Path) -> Result<Self> {
         let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
         let target = root.join(target).join("mutants");
@@ -116,7 +116,7 @@ impl Scratch {
             fs::remove_dir_all(&tree)?;
         }
         fs::create_dir_all(&tree)?;
-        for name in COPIED {
+        for name in COPIED_PATHS {
             copy(&root.join(name), &tree.join(name)).with_context(|| format!("mutants: cannot copy {name}"))?;
         }
         Ok(Self { tree, target: target.join("build") })
@@ -156,11 +156,11 @@ mod tests {
 
     #[test]
     fn every_mutant_matches_exactly_once() {
-        let root = crate::root().expect("the workspace");
+        let root = crate::root().expect("find the workspace root");
         for mutant in GROUPS.iter().flat_map(|(mutants, _)| mutants.iter()) {
             let text = fs::read_to_string(root.join(mutant.file)).expect(mutant.file);
-            let mutated = mutate(&text, mutant).expect("exactly once");
-            assert_ne!(mutated, text, "{} changes something", mutant.name);
+            let mutated = mutate(&text, mutant).expect("the mutant's text occurs exactly once");
+            assert_ne!(mutated, text, "{} must change the file", mutant.name);
             syn::parse_file(&mutated).unwrap_or_else(|error| panic!("{} is not valid Rust: {error}", mutant.name));
         }
     }
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn mutant_and_checker_names_are_unique() {
         let checkers = GROUPS.iter().flat_map(|(_, checkers)| checkers.iter().map(|checker| checker.name));
-        let mut seen: std::collections::BTreeSet<_> = checkers.collect();
+        let mut names: std::collections::BTreeSet<_> = checkers.collect();
         let mut mutants = GROUPS.iter().flat_map(|(mutants, _)| mutants.iter().map(|mutant| mutant.name));
-        assert!(mutants.all(|name| seen.insert(name)));
+        assert!(mutants.all(|name| names.insert(name)));
     }
 }

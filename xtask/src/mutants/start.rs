@@ -1,5 +1,8 @@
-//! The mutants of pairing and shutdown. Their checkers are the simulator, an exhaustive model of processes
-//! that start a VM, and the unit tests of each rule.
+//! The mutants of pairing (the primary-backup handshake) and shutdown. Their checkers are the simulator, an exhaustive
+//! model of processes that start a workload, and the unit tests of each rule.
+//!
+//! To start, a process claims a generation (failover number) at the arbiter, the store's primary-election interface. To
+//! stop, it retires that generation.
 
 use super::table::{Checker, Mutant, SIM};
 
@@ -21,7 +24,7 @@ pub(super) const CHECKERS: [Checker; 3] = [
 
 const PRIMARY: &str = "crates/core/protocol/src/pairing/primary.rs";
 const BACKUP: &str = "crates/core/protocol/src/pairing/backup.rs";
-const ENDING: &str = "crates/core/protocol/src/shutdown.rs";
+const SHUTDOWN: &str = "crates/core/protocol/src/shutdown.rs";
 const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
 /// The rules of `crates/core/protocol/src/pairing/mod.rs` and of shutdown.
@@ -37,8 +40,8 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         name: "undecided-is-won",
         rule: "a start needs the arbiter's decision",
         file: PRIMARY,
-        old: "ClaimResult::Won => self.enter(State::Labeling",
-        new: "ClaimResult::Won | ClaimResult::Unreachable => self.enter(State::Labeling",
+        old: "ClaimResult::Won => self.enter(State::LabelingDisks",
+        new: "ClaimResult::Won | ClaimResult::Unreachable => self.enter(State::LabelingDisks",
     },
     Mutant {
         name: "failed-start-keeps",
@@ -65,8 +68,8 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         name: "runs-unequal",
         rule: "a primary runs only with a backup that has the same machine",
         file: PRIMARY,
-        old: "(State::Comparing, In::Compared(Some(difference))) => self.fail(PairingFailure::DigestMismatch(difference)),",
-        new: "(State::Comparing, In::Compared(Some(_))) => self.finish(PrimaryAction::Run),",
+        old: "self.fail(PairingFailure::DigestMismatch(difference))",
+        new: "{ drop(difference); self.finish(PrimaryAction::Run) }",
     },
     Mutant {
         name: "offer-without-deadline",
@@ -101,12 +104,12 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         rule: "every step that can fail on the backup's host precedes Ready",
         file: BACKUP,
         old: "Ok(()) => self.enter(State::Attaching, None, BackupAction::AttachDevices),",
-        new: "Ok(()) => self.enter(State::Digesting, None, BackupAction::Digest),",
+        new: "Ok(()) => self.enter(State::ComputingDigest, None, BackupAction::ComputeDigest),",
     },
     Mutant {
         name: "end-not-recorded",
-        rule: "a VM that has shut down cleanly can be started again",
-        file: ENDING,
+        rule: "a workload that has shut down cleanly can be started again",
+        file: SHUTDOWN,
         old: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation),",
         new: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation).filter(|_| false),",
     },

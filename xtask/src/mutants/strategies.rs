@@ -1,6 +1,6 @@
-//! The mutants of epochs (the rules P0 to P8 of Bressoud and Schneider) and of the warm journal. The tests of
-//! `pollux-replica` check them, because most of them change the strategy's behaviour without any effect that
-//! a client could see.
+//! The mutants of the `epoch` strategy (the rules P0 to P8 of Bressoud and Schneider) and of replay-ahead (`warm`) in
+//! the `journal` strategy. The tests of `pollux-replica` check them, because most of them change the strategy's
+//! behaviour without any effect that a client could see.
 
 use super::table::{Checker, Mutant};
 

@@ -15,18 +15,18 @@ pub(crate) fn check(metadata: &Metadata, sources: &[Source], manifest: &str, pag
     let is_external = |(_, value): &(&String, &toml::Value)| value.get("path").is_none();
     let declared: BTreeSet<&str> =
         workspace.into_iter().flatten().filter(is_external).map(|(name, _)| name.as_str()).collect();
-    let used = users(metadata);
-    let described: BTreeMap<&str, &str> = page.lines().filter_map(described).collect();
+    let used = dependency_users(metadata);
+    let documented_rows: BTreeMap<&str, &str> = page.lines().filter_map(parse_row).collect();
     let mut problems = unused_dependencies(metadata, sources);
     for name in used.keys().chain(&declared).collect::<BTreeSet<_>>() {
-        if !described.contains_key(name) {
+        if !documented_rows.contains_key(name) {
             problems.push(format!(
                 "{PAGE}: {name} has no row; give its purpose, the reason for the choice, its \
                  licence and its maintenance status"
             ));
         }
     }
-    for (name, documented) in &described {
+    for (name, documented) in &documented_rows {
         match used.get(name) {
             None => problems.push(format!("{PAGE}: {name} is no longer a dependency; remove its row")),
             Some(crates) if crates != documented => {
@@ -42,7 +42,7 @@ pub(crate) fn check(metadata: &Metadata, sources: &[Source], manifest: &str, pag
 }
 
 /// Returns the crates that use each external dependency, in the page's notation: `*` marks a dev-dependency.
-fn users(metadata: &Metadata) -> BTreeMap<&str, String> {
+fn dependency_users(metadata: &Metadata) -> BTreeMap<&str, String> {
     let mut used: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for package in &metadata.packages {
         for dependency in package.dependencies.iter().filter(|d| d.source.is_some()) {
@@ -50,8 +50,10 @@ fn users(metadata: &Metadata) -> BTreeMap<&str, String> {
             *crates.entry(short_name(&package.name)).or_default() |= dependency.kind.as_deref() != Some("dev");
         }
     }
-    let shown = |(name, is_normal): (&str, bool)| format!("{name}{}", if is_normal { "" } else { "*" });
-    used.into_iter().map(|(name, crates)| (name, crates.into_iter().map(shown).collect::<Vec<_>>().join(" "))).collect()
+    let format_user = |(name, is_normal): (&str, bool)| format!("{name}{}", if is_normal { "" } else { "*" });
+    used.into_iter()
+        .map(|(name, crates)| (name, crates.into_iter().map(format_user).collect::<Vec<_>>().join(" ")))
+        .collect()
 }
 
 /// Finds dependencies that no source file of their crate mentions.
@@ -59,7 +61,7 @@ fn unused_dependencies(metadata: &Metadata, sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for package in &metadata.packages {
         let crate_name = short_name(&package.name);
-        let inside = |source: &&Source| {
+        let is_in_crate = |source: &&Source| {
             // A crate is at `NAME`, `crates/NAME` or `crates/GROUP/NAME`.
             let parts: Vec<&str> = source.path.split('/').collect();
             match parts[..] {
@@ -68,12 +70,12 @@ fn unused_dependencies(metadata: &Metadata, sources: &[Source]) -> Problems {
                 [] => false,
             }
         };
-        let texts: Vec<&str> = sources.iter().filter(inside).map(|source| source.text.as_str()).collect();
+        let texts: Vec<&str> = sources.iter().filter(is_in_crate).map(|source| source.text.as_str()).collect();
         for dependency in &package.dependencies {
             let name = dependency.name.replace('-', "_");
             if !texts.iter().any(|text| has_word(text, &name)) {
-                let description = &dependency.name;
-                problems.push(format!("{crate_name} depends on {description}, but does not use it; remove it"));
+                let dependency_name = &dependency.name;
+                problems.push(format!("{crate_name} depends on {dependency_name}, but does not use it; remove it"));
             }
         }
     }
@@ -81,13 +83,15 @@ fn unused_dependencies(metadata: &Metadata, sources: &[Source]) -> Problems {
 }
 
 fn has_word(text: &str, word: &str) -> bool {
-    let in_name = |c: Option<char>| c.is_some_and(|c| c == '_' || c.is_alphanumeric());
-    text.match_indices(word)
-        .any(|(at, _)| !in_name(text[..at].chars().next_back()) && !in_name(text[at + word.len()..].chars().next()))
+    let is_identifier_char = |c: Option<char>| c.is_some_and(|c| c == '_' || c.is_alphanumeric());
+    text.match_indices(word).any(|(index, _)| {
+        !is_identifier_char(text[..index].chars().next_back())
+            && !is_identifier_char(text[index + word.len()..].chars().next())
+    })
 }
 
 /// Parses a table row into the dependency's name and its users.
-fn described(line: &str) -> Option<(&str, &str)> {
+fn parse_row(line: &str) -> Option<(&str, &str)> {
     let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;
     let (users, _) = rest.trim_start().strip_prefix('|')?.split_once('|')?;
     Some((name, users.trim()))
@@ -109,7 +113,7 @@ mod tests {
     }
 
     fn source(text: &str) -> Source {
-        Source::parse("crates/core/codec/src/lib.rs", text).expect("Rust")
+        Source::parse("crates/core/codec/src/lib.rs", text).expect("parse the test source")
     }
 
     #[test]
@@ -117,10 +121,14 @@ mod tests {
         let metadata = metadata(&[("crc", None), ("stray", None)]);
         let manifest = "[workspace.dependencies]\ncrc = '3'\nidle = '1'\npollux-types = { path = 'v' }";
         let page = "| `crc` | codec | checksums |\n| `gone` | codec | nothing |\n";
-        let found = check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("TOML");
-        let about = |name: &str| found.iter().filter(|problem| problem.contains(name)).count();
+        let found = check(&metadata, &[source("use crc::Crc;\nuse stray::A;")], manifest, page).expect("run the check");
+        let count_mentions = |name: &str| found.iter().filter(|problem| problem.contains(name)).count();
         // `stray` has no row, `idle` has no row and no user, and `gone` has a row but no user.
-        assert_eq!((about("stray"), about("idle"), about("gone"), about("crc")), (1, 2, 1, 0), "{found:?}");
+        assert_eq!(
+            (count_mentions("stray"), count_mentions("idle"), count_mentions("gone"), count_mentions("crc")),
+            (1, 2, 1, 0),
+            "{found:?}"
+        );
     }
 
     #[test]
@@ -128,7 +136,7 @@ mod tests {
         let metadata = metadata(&[("signal-hook", None), ("proptest", Some("dev"))]);
         let found = |text: &str, users: [&str; 2]| {
             let page = format!("| `signal-hook` | {} | x |\n| `proptest` | {} | x |\n", users[0], users[1]);
-            check(&metadata, &[source(text)], "", &page).expect("TOML")
+            check(&metadata, &[source(text)], "", &page).expect("run the check")
         };
         let text = "fn f() { signal_hook::flag(); proptest::run(); }";
         assert_eq!(found(text, ["codec", "codec*"]), [""; 0]);

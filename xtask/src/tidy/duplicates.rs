@@ -18,21 +18,21 @@ pub(crate) fn check<'a>(pages: impl Iterator<Item = (&'a str, &'a str)>) -> Prob
 fn check_page(path: &str, text: &str) -> Problems {
     let mut problems = Problems::new();
     let (mut lines, mut rows) = (BTreeMap::<String, usize>::new(), BTreeMap::<String, usize>::new());
-    let mut fenced = false;
+    let mut in_code_block = false;
     for (number, line) in (1..).zip(text.lines()) {
         let trimmed = line.trim_start();
-        fenced ^= trimmed.starts_with("```") || trimmed.starts_with("~~~");
+        in_code_block ^= trimmed.starts_with("```") || trimmed.starts_with("~~~");
         if !trimmed.starts_with('|') {
             rows.clear();
         }
-        let before = match name_of_row(trimmed) {
-            _ if fenced || line.starts_with("    ") => None,
+        let earlier_line = match name_of_row(trimmed) {
+            _ if in_code_block || line.starts_with("    ") => None,
             Some(name) => rows.insert(name.to_owned(), number),
             None if trimmed.starts_with(['|', '`']) || trimmed.chars().count() < PREFIX_CHARS => None,
             None => lines.insert(trimmed.chars().take(PREFIX_CHARS).collect(), number),
         };
-        if let Some(before) = before {
-            problems.push(format!("{path}:{number}: starts like line {before}; remove or reword one of them"));
+        if let Some(earlier_line) = earlier_line {
+            problems.push(format!("{path}:{number}: starts like line {earlier_line}; remove or reword one of them"));
         }
     }
     problems
@@ -59,7 +59,7 @@ mod tests {
         );
         let table = "| crate | what |\n|---|---|\n| `replica` | a loop |\n| `replica` | the loop |\n";
         assert_eq!(found(table).len(), 1);
-        assert_eq!(found("| `a` | b |\n\n| `a` | c |"), [""; 0], "two tables");
+        assert_eq!(found("| `a` | b |\n\n| `a` | c |"), [""; 0], "rows of separate tables are not duplicates");
         assert_eq!(found(&format!("```\n{prose}\n{prose}\n```\n`{prose}`\n`{prose}`\nab\nab")), [""; 0]);
     }
 }

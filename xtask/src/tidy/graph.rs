@@ -51,7 +51,7 @@ pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
 
 /// Finds undocumented edges, stale edges and cycles.
 pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
-    let documented = edges(page)?;
+    let documented = parse_edges(page)?;
     let mut problems = Problems::new();
     if let Some(name) = find_cycle(&documented) {
         problems.push(format!("{PAGE}: the graph has a cycle through {name}"));
@@ -79,7 +79,7 @@ pub(crate) fn check(metadata: &Metadata, page: &str) -> Result<Problems> {
 }
 
 /// Reads the block of the page that is fenced as `edges`.
-fn edges(page: &str) -> Result<Edges> {
+fn parse_edges(page: &str) -> Result<Edges> {
     let block = page.split_once("```edges\n").and_then(|(_, rest)| rest.split_once("```"));
     let (block, _) = block.with_context(|| format!("{PAGE} has no block fenced as `edges`"))?;
     let line = |line: &str| {
@@ -92,13 +92,13 @@ fn edges(page: &str) -> Result<Edges> {
 /// Returns a crate that is part of a cycle.
 fn find_cycle(edges: &Edges) -> Option<&str> {
     edges.keys().map(String::as_str).find(|name| {
-        let (mut stack, mut seen) = (vec![*name], BTreeSet::new());
-        while let Some(at) = stack.pop() {
-            for next in edges.get(at).into_iter().flatten() {
+        let (mut stack, mut visited) = (vec![*name], BTreeSet::new());
+        while let Some(current) = stack.pop() {
+            for next in edges.get(current).into_iter().flatten() {
                 if next == name {
                     return true;
                 }
-                if seen.insert(next.as_str()) {
+                if visited.insert(next.as_str()) {
                     stack.push(next);
                 }
             }
@@ -124,7 +124,7 @@ mod tests {
     const PAGE: &str = "text\n```edges\nreplica -> machine\nmachine ->\n```\nmore";
 
     fn problems(from: &str, to: &str, kind: Option<&str>) -> String {
-        check(&metadata(from, to, kind), PAGE).expect("a graph").join("\n")
+        check(&metadata(from, to, kind), PAGE).expect("run the check").join("\n")
     }
 
     #[test]
@@ -145,13 +145,13 @@ mod tests {
     #[test]
     fn cycle_is_found() {
         let page = "```edges\na -> b\nb -> c\nc -> b\n```";
-        assert_eq!(find_cycle(&edges(page).expect("a graph")), Some("b"));
-        assert_eq!(find_cycle(&edges(PAGE).expect("a graph")), None);
+        assert_eq!(find_cycle(&parse_edges(page).expect("parse the edges")), Some("b"));
+        assert_eq!(find_cycle(&parse_edges(PAGE).expect("parse the edges")), None);
     }
 
     #[test]
     fn page_without_a_graph_is_an_error() {
-        assert!(edges("no graph").is_err());
-        assert!(edges("```edges\nnonsense\n```").is_err());
+        assert!(parse_edges("no graph").is_err());
+        assert!(parse_edges("```edges\nnonsense\n```").is_err());
     }
 }

@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn file_without_a_header_is_found() {
-        let source = |text| Source::parse("a.rs", text).expect("Rust");
+        let source = |text| Source::parse("a.rs", text).expect("parse the test source");
         assert!(check(&[source("//! What this is and why.\nfn f() {}")]).is_empty());
         assert_eq!(check(&[source("fn f() {}"), source("//!\n"), source("//! placeholder\n")]).len(), 3);
     }

@@ -3,9 +3,9 @@
 use super::{Problems, Source};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-const PRINTING: [&str; 5] = ["print", "println", "eprint", "eprintln", "writeln"];
+const PRINT_MACROS: [&str; 5] = ["print", "println", "eprint", "eprintln", "writeln"];
 
-/// Finds `ignore` attributes without a reason, and test code that prints "skipp".
+/// Finds `ignore` attributes without a reason, and test code that prints "skipped" or "skipping".
 pub(crate) fn check(sources: &[Source]) -> Problems {
     let mut problems = Problems::new();
     for source in sources {
@@ -19,19 +19,19 @@ pub(crate) fn check(sources: &[Source]) -> Problems {
     problems
 }
 
-/// Lines after `tests_from` are test code.
+/// Reports the problems in `tokens`. Lines after `tests_from` are test code.
 fn scan(tokens: TokenStream, tests_from: usize, report: &mut impl FnMut(usize, &str)) {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
-    for (at, token) in tokens.iter().enumerate() {
+    for (index, token) in tokens.iter().enumerate() {
         let TokenTree::Group(group) = token else { continue };
         let line = group.span().start().line;
         let is_attribute = group.delimiter() == Delimiter::Bracket
-            && matches!(&tokens[..at], [.., TokenTree::Punct(hash)] if hash.as_char() == '#');
+            && matches!(&tokens[..index], [.., TokenTree::Punct(hash)] if hash.as_char() == '#');
         if is_attribute && ignores_without_reason(group.stream()) {
             report(line, "`ignore` has no reason; write `ignore = \"needs X\"`");
         }
-        let is_print = matches!(&tokens[..at], [.., TokenTree::Ident(name), TokenTree::Punct(bang)]
-            if bang.as_char() == '!' && PRINTING.iter().any(|known| name == known));
+        let is_print = matches!(&tokens[..index], [.., TokenTree::Ident(name), TokenTree::Punct(bang)]
+            if bang.as_char() == '!' && PRINT_MACROS.iter().any(|known| name == known));
         if is_print && line > tests_from && group.to_string().to_lowercase().contains("skipp") {
             report(line, "a test must not skip its checks; use `#[ignore = \"needs X\"]` and `require!`");
         }
@@ -39,7 +39,8 @@ fn scan(tokens: TokenStream, tests_from: usize, report: &mut impl FnMut(usize, &
     }
 }
 
-/// `attribute` is the inside of `#[...]`, or the arguments of a `cfg_attr`.
+/// Returns whether `attribute` is an `ignore` without a reason. `attribute` is the inside of `#[...]`, or the arguments
+/// of a `cfg_attr`.
 fn ignores_without_reason(attribute: TokenStream) -> bool {
     let tokens: Vec<TokenTree> = attribute.into_iter().collect();
     tokens.split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ',')).any(|part| match part {
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
 
     fn count(path: &str, text: &str) -> usize {
-        check(&[Source::parse(path, text).expect("Rust")]).len()
+        check(&[Source::parse(path, text).expect("parse the test source")]).len()
     }
 
     #[test]

@@ -10,8 +10,8 @@ use syn::visit::{self, Visit};
 
 pub(super) const PAGE: &str = "docs/reference/limits.md";
 
-const BYTES: [(&str, u128); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
-const NANOSECONDS: [(&str, u128); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000), ("ns", 1)];
+const BYTE_UNITS: [(&str, u128); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("bytes", 1)];
+const TIME_UNITS: [(&str, u128); 4] = [("s", 1_000_000_000), ("ms", 1_000_000), ("µs", 1_000), ("ns", 1)];
 
 /// Returns `page` with the current values. Fails if a row names an unknown constant.
 pub(super) fn update(sources: &[Source], page: &str) -> Result<String> {
@@ -22,7 +22,7 @@ pub(super) fn update(sources: &[Source], page: &str) -> Result<String> {
             && let [path, name] = location.split('`').skip(1).step_by(2).collect::<Vec<_>>()[..]
         {
             let source = sources.iter().find(|source| source.path == path);
-            let value = source.and_then(|source| Values::of(&source.file).0.remove(name));
+            let value = source.and_then(|source| NamedValues::of(&source.file).0.remove(name));
             let value = value.with_context(|| format!("{PAGE}: {path} has no constant {name}"))?;
             result += &format!("| {description} | {} | {location} |\n", format_like(old, value));
         } else {
@@ -35,16 +35,17 @@ pub(super) fn update(sources: &[Source], page: &str) -> Result<String> {
 /// Formats `value` with the largest fitting unit of the same dimension as in `old`.
 fn format_like(old: &str, value: u128) -> String {
     let old_unit = old.rsplit(' ').next();
-    let units = [BYTES, NANOSECONDS].into_iter().find(|units| units.iter().any(|(unit, _)| Some(*unit) == old_unit));
+    let units =
+        [BYTE_UNITS, TIME_UNITS].into_iter().find(|units| units.iter().any(|(unit, _)| Some(*unit) == old_unit));
     let unit = units.into_iter().flatten().find(|(_, scale)| value.is_multiple_of(*scale));
     unit.map_or_else(|| value.to_string(), |(unit, scale)| format!("{} {unit}", value / scale))
 }
 
-/// The numbers that a file names.
+/// The values of a file's constants and field initializers, by name.
 #[derive(Default)]
-struct Values(BTreeMap<String, u128>);
+struct NamedValues(BTreeMap<String, u128>);
 
-impl Values {
+impl NamedValues {
     fn of(file: &syn::File) -> Self {
         let mut values = Self::default();
         values.visit_file(file);
@@ -54,7 +55,7 @@ impl Values {
     fn record(&mut self, name: &syn::Ident, value: &syn::Expr) {
         if let Some(mut value) = self.eval(value) {
             let name = name.to_string();
-            // Milliseconds and seconds that the type does not say, the name does.
+            // A name that ends in `_ms` holds milliseconds, so convert its value to nanoseconds.
             if name.to_lowercase().ends_with("_ms") {
                 value *= 1_000_000;
             }
@@ -94,7 +95,7 @@ impl Values {
     }
 }
 
-impl<'a> Visit<'a> for Values {
+impl<'a> Visit<'a> for NamedValues {
     fn visit_item_const(&mut self, item: &'a syn::ItemConst) {
         self.record(&item.ident, &item.expr);
     }
@@ -120,7 +121,7 @@ mod tests {
         let code = "//! Head.\nconst A_MAX: u64 = 2 << 20;\nconst B: Duration = Duration::from_millis(300);\n\
             const C_MAX: usize = 2 * D_MAX as usize;\nconst D_MAX: usize = 1_000;\n\
             impl Default for S { fn default() -> Self { Self { wait_ns: 5_000_000_000 } } }";
-        let source = Source::parse("a.rs", code).expect("Rust");
+        let source = Source::parse("a.rs", code).expect("parse the test source");
         let row = |value: &str, name: &str| format!("| it | {value} | `a.rs`: `{name}` |\n");
         let stale = [row("3 KiB", "A_MAX"), row("1 s", "B"), row("1", "D_MAX"), row("5 s", "wait_ns")];
         let current = [row("2 MiB", "A_MAX"), row("300 ms", "B"), row("1000", "D_MAX"), row("5 s", "wait_ns")];

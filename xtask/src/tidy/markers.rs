@@ -23,14 +23,14 @@ const HOSTS: [&str; 7] = [
 pub(crate) fn check(tree: &Tree) -> Problems {
     let mut problems = Problems::new();
     for (path, text) in tree.texts().filter(|(path, _)| !path.ends_with("Cargo.lock")) {
-        let code = path.ends_with(".rs") || path.ends_with(".sh") || path.ends_with(".S") || path.ends_with(".c");
+        let is_code = path.ends_with(".rs") || path.ends_with(".sh") || path.ends_with(".S") || path.ends_with(".c");
         for (index, line) in text.lines().enumerate() {
-            let at = format!("{path}:{}", index + 1);
-            if let Some(word) = UNFINISHED.iter().find(|word| code && contains_word(line, word)) {
-                problems.push(format!("{at}: `{word}`: finish it, or say in docs/ that it is not done"));
+            let location = format!("{path}:{}", index + 1);
+            if let Some(word) = UNFINISHED.iter().find(|word| is_code && contains_word(line, word)) {
+                problems.push(format!("{location}: `{word}`: finish it, or say in docs/ that it is not done"));
             }
             if let Some(host) = HOSTS.iter().find(|host| line.contains(*host)) {
-                problems.push(format!("{at}: names the package registry host {host}; leave it out"));
+                problems.push(format!("{location}: names the package registry host {host}; leave it out"));
             }
         }
     }
@@ -39,11 +39,11 @@ pub(crate) fn check(tree: &Tree) -> Problems {
 
 /// Returns whether `word` occurs in `line` and is not part of a longer identifier.
 fn contains_word(line: &str, word: &str) -> bool {
-    line.match_indices(word).any(|(at, _)| {
-        let is_part = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
-        let before = line[..at].chars().next_back();
-        let after = line[at + word.len()..].chars().next();
-        !is_part(before) && (word.ends_with('(') || !is_part(after))
+    line.match_indices(word).any(|(index, _)| {
+        let is_identifier_char = |c: Option<char>| c.is_some_and(|c| c.is_alphanumeric() || c == '_');
+        let before = line[..index].chars().next_back();
+        let after = line[index + word.len()..].chars().next();
+        !is_identifier_char(before) && (word.ends_with('(') || !is_identifier_char(after))
     })
 }
 

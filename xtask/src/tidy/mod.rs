@@ -14,14 +14,14 @@ mod lines;
 mod markers;
 mod paths;
 mod purity;
-mod ratchet;
 mod size;
+mod size_exemptions;
 mod source;
 mod tables;
 mod test_modules;
-mod tests_named;
+mod test_references;
 mod tree;
-mod unsafety;
+mod unsafe_code;
 mod vocabulary;
 mod wire;
 
@@ -54,16 +54,16 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(ignored::check(&sources));
     problems.extend(test_modules::check(&tree));
     problems.extend(size::check(&sources, tree.text("xtask/ratchet.toml").unwrap_or_default())?);
-    problems.extend(unsafety::check(&sources));
+    problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);
     problems.extend(markers::check(&tree));
     problems.extend(vocabulary::check(&tree)?);
     problems.extend(paths::check(&tree));
     let pages = || tree.texts().filter(|(path, _)| path.ends_with(".md"));
-    // What the limits' page names are constants.
-    let others = || pages().filter(|(path, _)| *path != limits::PAGE);
-    problems.extend(tests_named::check(&sources, others()));
+    // The long names on the limits page are constants and fields, not tests.
+    let non_limits_pages = || pages().filter(|(path, _)| *path != limits::PAGE);
+    problems.extend(test_references::check(&sources, non_limits_pages()));
     problems.extend(lines::check(pages()));
     problems.extend(duplicates::check(pages()));
     problems.extend(tables::check(&tree, &sources));

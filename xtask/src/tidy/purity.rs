@@ -1,4 +1,5 @@
-//! Rule: the pure crates are `no_std` and forbid unsafe code, so the compiler enforces that they do no I/O.
+//! Rule: the pure crates (those that must do no I/O) are `no_std` and forbid unsafe code, so the compiler enforces the
+//! restriction.
 
 use super::{Problems, Source};
 
@@ -52,7 +53,7 @@ mod tests {
     #[test]
     fn pure_crate_without_its_attributes_is_found() {
         let check = |name: &str, text| {
-            super::check(&[Source::parse(&format!("crates/{name}/src/lib.rs"), text).expect("Rust")])
+            super::check(&[Source::parse(&format!("crates/{name}/src/lib.rs"), text).expect("parse the test source")])
                 .iter()
                 .filter(|problem| problem.contains("lacks"))
                 .count()

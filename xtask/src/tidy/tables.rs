@@ -11,7 +11,9 @@ use serde_json::Value;
 pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, String)>> {
     let page = tree.text(limits::PAGE).context("cannot read the limits page")?;
     let mut files = vec![(limits::PAGE.to_owned(), limits::update(sources, page)?)];
-    for (name, table) in [("native", native as fn(&Value) -> Option<String>), ("vm", vm), ("soak", soak)] {
+    for (name, table) in
+        [("native", native_table as fn(&Value) -> Option<String>), ("vm", vm_table), ("soak", soak_table)]
+    {
         let path = format!("docs/data/{name}.json");
         let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
         let table = data.and_then(|data| table(&data)).with_context(|| format!("cannot parse {path}"))?;
@@ -20,7 +22,7 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
     Ok(files)
 }
 
-/// Generated files that differ from the committed ones.
+/// Finds generated files that differ from the committed ones.
 pub(super) fn check(tree: &Tree, sources: &[Source]) -> Problems {
     match generate(tree, sources) {
         Ok(files) => files
@@ -32,8 +34,8 @@ pub(super) fn check(tree: &Tree, sources: &[Source]) -> Problems {
     }
 }
 
-/// The output of `pollux-lab bench native`.
-fn native(data: &Value) -> Option<String> {
+/// Formats the output of `pollux-lab bench native` as a Markdown table.
+fn native_table(data: &Value) -> Option<String> {
     let mut table = "| Time (speed) | Linux | Unprotected | Protected |\n|---|---:|---:|---:|\n".to_owned();
     for row in data["rows"].as_array()? {
         table += &format!("| {} | {:.1} |", row["name"].as_str()?, row["median"][0].as_f64()?);
@@ -45,8 +47,8 @@ fn native(data: &Value) -> Option<String> {
     Some(table)
 }
 
-/// The output of `pollux-lab bench vm`.
-fn vm(data: &Value) -> Option<String> {
+/// Formats the output of `pollux-lab bench vm` as a Markdown table.
+fn vm_table(data: &Value) -> Option<String> {
     let mut table = "| Seconds (speed) | QEMU | Unprotected | Protected |\n|---|---:|---:|---:|\n".to_owned();
     for row in data["rows"].as_array()? {
         table += &format!("| {} | {:.2} |", row["name"].as_str()?, row["median_s"]["qemu"].as_f64()?);
@@ -61,8 +63,8 @@ fn vm(data: &Value) -> Option<String> {
     )
 }
 
-/// The output of `cargo xtask soak`.
-fn soak(data: &Value) -> Option<String> {
+/// Formats the output of `cargo xtask soak` as a Markdown table.
+fn soak_table(data: &Value) -> Option<String> {
     let mut table = "| Step | Command | Outcome | Seconds |\n|---|---|---|---:|\n".to_owned();
     for step in data.as_array()? {
         let [name, command, outcome] = ["step", "command", "outcome"].map(|key| step[key].as_str());

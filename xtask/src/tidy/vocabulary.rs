@@ -12,7 +12,7 @@ const WORDS: &str = "xtask/words.txt";
 /// Lines of the form `PATH TEXT`: in that file, the text is a legitimate use of a listed word.
 const ALLOWED: &str = "xtask/words-allowed.txt";
 
-/// Listed words, and allowlist entries that match nothing.
+/// Finds uses of listed words, and allowlist entries that match nothing.
 pub(crate) fn check(tree: &Tree) -> Result<Problems> {
     let patterns = tree.text(WORDS).context("cannot read xtask/words.txt")?.lines().collect::<Vec<_>>().join("|");
     let listed = Regex::new(&format!("^(?:{patterns})$")).context("cannot parse xtask/words.txt")?;
@@ -60,7 +60,7 @@ mod tests {
         let code = "struct BigGizmo;\nconst GIZMOS_MAX: u8 = 1;\n// Gizmotron, the gizmo user\n";
         let files = [(WORDS, "gizmos?\n"), (ALLOWED, "a.rs gizmo user\nb.rs x\n"), ("a.rs", code), ("gizmo.md", "")];
         let problems = check(&Tree::of(&files)).unwrap();
-        let places: Vec<_> = problems.iter().map(|problem| problem.split(' ').next().unwrap()).collect();
-        assert_eq!(places, ["xtask/words-allowed.txt:", "a.rs:1:", "a.rs:2:", "gizmo.md:0:"]);
+        let locations: Vec<_> = problems.iter().map(|problem| problem.split(' ').next().unwrap()).collect();
+        assert_eq!(locations, ["xtask/words-allowed.txt:", "a.rs:1:", "a.rs:2:", "gizmo.md:0:"]);
     }
 }

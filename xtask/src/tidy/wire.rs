@@ -71,16 +71,16 @@ mod tests {
 
     #[test]
     fn hash_ignores_comments_and_layout() {
-        let of = |text| hash(&[Source::parse("crates/core/codec/src/a.rs", text).expect("Rust")]);
-        let code = of("//! Head.\n/// Doc.\nconst A: u8 = 1;");
-        assert_eq!(code, of("//! Other head.\n// Why.\n/// Other\n/// doc.\nconst A: u8\n    = 1;"));
-        assert_ne!(code, of("//! Head.\n/// Doc.\nconst A: u8 = 2;"));
-        assert_ne!(of("fn f() { g(!a[0]) }"), of("fn f() { g(a[0]) }"));
+        let hash_of = |text| hash(&[Source::parse("crates/core/codec/src/a.rs", text).expect("parse the test source")]);
+        let code = hash_of("//! Head.\n/// Doc.\nconst A: u8 = 1;");
+        assert_eq!(code, hash_of("//! Other head.\n// Why.\n/// Other\n/// doc.\nconst A: u8\n    = 1;"));
+        assert_ne!(code, hash_of("//! Head.\n/// Doc.\nconst A: u8 = 2;"));
+        assert_ne!(hash_of("fn f() { g(!a[0]) }"), hash_of("fn f() { g(a[0]) }"));
     }
 
     #[test]
     fn page_must_contain_the_hash() {
-        let sources = [Source::parse("crates/core/codec/src/a.rs", "const A: u8 = 1;").expect("Rust")];
+        let sources = [Source::parse("crates/core/codec/src/a.rs", "const A: u8 = 1;").expect("parse the test source")];
         let line = format!("{HASH_PREFIX}{:016x}`", hash(&sources));
         assert!(check(&sources, &format!("# Wire\n\n{line}\n")).is_empty());
         assert_eq!(check(&sources, "# Wire\n").len(), 1);

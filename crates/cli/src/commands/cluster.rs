@@ -2,7 +2,7 @@
 
 use super::{daemon, store, trust};
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::output::or_dash;
 use crate::wait::{self, POLL_INTERVAL, Watchdog};
 use anyhow::{Context, Result};
@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// The default port of a daemon.
-const PORT: u16 = 7877;
+const DEFAULT_PORT: u16 = 7877;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const EVENTS_INTERVAL: Duration = Duration::from_millis(300);
+const EVENTS_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
@@ -99,20 +99,20 @@ pub struct HostArgs {
     no_start: bool,
 }
 
-pub fn run(command: ClusterCommand, global: &Global) -> Result<()> {
+pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
     let call = |request: Request| -> Result<Response> {
-        global.config()?;
+        global.require_config()?;
         Ok(global.client().daemon().call(&request)?)
     };
     match command {
         ClusterCommand::Init { store, name, host } => {
-            let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.config(global)? };
-            host.finish(&daemon::create_cluster(&global.dir(), config)?, global)
+            let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.new_config(global)? };
+            host.start_daemon_and_report(&daemon::create_cluster(&global.host_state_dir(), config)?, global)
         }
         ClusterCommand::Token { name } => token(name, global),
         ClusterCommand::Join { token, host } => join(&token.parse()?, &host, global),
         ClusterCommand::Leave => {
-            let (dir, host) = (global.dir(), global.config()?.name);
+            let (dir, host) = (global.host_state_dir(), global.require_config()?.name);
             // Another host may have removed this one already.
             match global.client().daemon().call(&Request::RemoveHost { host: host.clone(), force: false }) {
                 Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
@@ -121,21 +121,21 @@ pub fn run(command: ClusterCommand, global: &Global) -> Result<()> {
             daemon::stop(global)?;
             dir.trust().set_cluster(None)?;
             dir.set_config(None)?;
-            global.done(format_args!("{host} has left the cluster"))
+            global.print_message(format_args!("{host} has left the cluster"))
         }
         ClusterCommand::Hosts => hosts(call(Request::Hosts)?, global),
         ClusterCommand::Drain { host, undo, no_wait } => {
             let host = HostName(host);
             call(Request::Drain { host: host.clone(), enabled: !undo })?;
             match (undo, no_wait) {
-                (true, _) => global.done(format_args!("{host} accepts replicas again")),
-                (false, true) => global.done(format_args!("{host} is being drained")),
+                (true, _) => global.print_message(format_args!("{host} accepts replicas again")),
+                (false, true) => global.print_message(format_args!("{host} is being drained")),
                 (false, false) => wait_drained(&host, global),
             }
         }
         ClusterCommand::Remove { host, force } => {
             call(Request::RemoveHost { host: HostName(host.clone()), force })?;
-            global.done(format_args!("{host} has been removed"))
+            global.print_message(format_args!("{host} has been removed"))
         }
         ClusterCommand::Events { follow, after } => events(follow, after, global),
         ClusterCommand::Trust(command) => trust::run(&command, global),
@@ -144,17 +144,19 @@ pub fn run(command: ClusterCommand, global: &Global) -> Result<()> {
 }
 
 impl HostArgs {
-    /// This host's configuration without name and store. Fails if the host is in a cluster.
-    fn config(&self, global: &Global) -> Result<Config> {
+    /// Builds this host's configuration, without name and store. Fails if the host is already in a cluster.
+    fn new_config(&self, global: &GlobalArgs) -> Result<Config> {
         if let Some(Config { name, .. }) = global.find_config()? {
-            let message =
-                format!("cannot set up this host: it is in a cluster as {name} ({})", global.dir().path().display());
+            let message = format!(
+                "cannot set up this host: it is in a cluster as {name} ({})",
+                global.host_state_dir().path().display()
+            );
             return Err(Error::new(ErrorCode::AlreadyExists, message).hint("run `pollux cluster leave` first").into());
         }
         let address = match self.address {
             Some(address) => address.to_string(),
             None => {
-                let addresses = Policy::reachable_addresses(([0, 0, 0, 0], PORT).into())
+                let addresses = Policy::reachable_addresses(([0, 0, 0, 0], DEFAULT_PORT).into())
                     .context("cannot list this host's addresses")?;
                 addresses.into_iter().next().ok_or_else(|| {
                     invalid_argument("this host has only loopback addresses", "choose one with --address")
@@ -165,7 +167,7 @@ impl HostArgs {
         Ok(Config { name: HostName::default(), address, store: String::new(), rack, memory_bytes })
     }
 
-    fn finish(&self, config: &Config, global: &Global) -> Result<()> {
+    fn start_daemon_and_report(&self, config: &Config, global: &GlobalArgs) -> Result<()> {
         if !self.no_start {
             daemon::start(global)?;
         }
@@ -177,8 +179,8 @@ impl HostArgs {
     }
 }
 
-fn token(name: Option<String>, global: &Global) -> Result<()> {
-    let config = global.config()?;
+fn token(name: Option<String>, global: &GlobalArgs) -> Result<()> {
+    let config = global.require_config()?;
     if config.address == daemon::PRIVATE_ADDRESS {
         let error = Error::new(
             ErrorCode::Unsupported,
@@ -190,27 +192,32 @@ fn token(name: Option<String>, global: &Global) -> Result<()> {
     }
     name.as_deref().map(check_host_name).transpose()?;
     let (addresses, valid) = (vec![config.address], Invitation::DEFAULT_VALIDITY);
-    let token =
-        global.dir().trust().invite(&Invitation { name, joiner: Role::Host, issuer: Role::Host, addresses, valid })?;
+    let token = global.host_state_dir().trust().invite(&Invitation {
+        name,
+        joiner_role: Role::Host,
+        issuer_role: Role::Host,
+        addresses,
+        validity: valid,
+    })?;
     global.print(&serde_json::json!({ "token": token.to_string() }), token)
 }
 
-fn join(token: &Token, host: &HostArgs, global: &Global) -> Result<()> {
-    let (dir, config) = (global.dir(), host.config(global)?);
+fn join(token: &Token, host: &HostArgs, global: &GlobalArgs) -> Result<()> {
+    let (dir, config) = (global.host_state_dir(), host.new_config(global)?);
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
-    let membership = pollux_daemon::membership(&dir, &peer.addresses)
+    let membership = pollux_daemon::fetch_membership(&dir, &peer.addresses)
         .with_context(|| format!("cannot get the cluster's configuration from {}", peer.name))?;
     check_host_name(&membership.name.0)
         .context("cannot use this host's name\nhint: choose one with `pollux cluster token NAME`")?;
     dir.trust().set_name(&membership.name.0)?;
     let config = Config { name: membership.name, store: membership.store, ..config };
     daemon::register(&dir, &config)?;
-    host.finish(&config, global)
+    host.start_daemon_and_report(&config, global)
 }
 
-fn hosts(response: Response, global: &Global) -> Result<()> {
-    let Response::Hosts { hosts, stale } = response else { return Err(response.unexpected().into()) };
+fn hosts(response: Response, global: &GlobalArgs) -> Result<()> {
+    let Response::Hosts { hosts, stale } = response else { return Err(response.into_unexpected_error().into()) };
     stale.iter().for_each(|cause| tracing::warn!("this list is out of date: {cause}"));
     for host in hosts.iter().filter(|host| !host.compatible) {
         tracing::warn!("{} cannot replicate with every other host; upgrade the older ones", host.name);
@@ -228,23 +235,28 @@ fn hosts(response: Response, global: &Global) -> Result<()> {
     })
 }
 
-/// Also waits for the new backups, so that the host can be switched off without leaving a workload unprotected.
-fn wait_drained(host: &HostName, global: &Global) -> Result<()> {
-    let (daemon, mut moved, mut watchdog) = (global.client().daemon(), BTreeSet::new(), Watchdog::new());
+/// Waits until `host` has no replicas and the moved workloads have new backups, so that the host can be switched off
+/// without leaving a workload unprotected.
+fn wait_drained(host: &HostName, global: &GlobalArgs) -> Result<()> {
+    let (daemon, mut moved_workloads, mut watchdog) = (global.client().daemon(), BTreeSet::new(), Watchdog::new());
     loop {
         let workloads = daemon.list()?;
-        moved.extend(workloads.iter().filter(|info| info.is_on(host)).map(|info| info.name.clone()));
-        let is_settling = |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::is_as_specified(info);
-        match workloads.iter().find(|info| info.is_on(host) || moved.contains(&info.name) && is_settling(info)) {
+        moved_workloads.extend(workloads.iter().filter(|info| info.uses_host(host)).map(|info| info.name.clone()));
+        let is_converging =
+            |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::has_requested_protection(info);
+        match workloads
+            .iter()
+            .find(|info| info.uses_host(host) || moved_workloads.contains(&info.name) && is_converging(info))
+        {
             Some(info) => watchdog.check(&format!("drain {host} of"), Ok(info))?,
-            None => return global.done(format_args!("{host} has no replicas")),
+            None => return global.print_message(format_args!("{host} has no replicas")),
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn events(follow: bool, start: u64, global: &Global) -> Result<()> {
-    global.config()?;
+fn events(follow: bool, start: u64, global: &GlobalArgs) -> Result<()> {
+    global.require_config()?;
     let (daemon, mut after) = (global.client().daemon(), start);
     let mut events = daemon.events(after)?;
     loop {
@@ -261,8 +273,8 @@ fn events(follow: bool, start: u64, global: &Global) -> Result<()> {
         if !follow {
             return Ok(());
         }
-        std::thread::sleep(EVENTS_INTERVAL);
-        // Waits for a daemon that is being replaced.
+        std::thread::sleep(EVENTS_POLL_INTERVAL);
+        // Ignore errors, so that following continues across a daemon restart.
         events = daemon.events(after).unwrap_or_default();
     }
 }

@@ -1,6 +1,6 @@
 //! This host's membership in a cluster, and the start and stop of its daemon.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
@@ -18,13 +18,14 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
 
 pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
-    Ok(config.store.parse::<StoreUrl>()?.open(&dir.policy())?)
+    Ok(config.store.parse::<StoreUrl>()?.open(&dir.auth_policy())?)
 }
 
-/// Creates a cluster with this host in it. `config.store` may be a witness's token, and `config.name` may be empty.
+/// Creates a cluster with this host in it. `config.store` is the URL of the shared store, or the join token of a
+/// witness (tie-breaker server). `config.name` may be empty.
 pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
-    let (trust, policy) = (dir.trust(), dir.policy());
+    let (trust, policy) = (dir.trust(), dir.auth_policy());
     if config.name.0.is_empty() {
         config.name = HostName(trust.name());
     }
@@ -44,9 +45,9 @@ pub fn register(dir: &HostDir, config: &Config) -> Result<()> {
 }
 
 /// Starts the daemon if it is not running. A host that is in no cluster becomes a cluster of one.
-pub fn ensure_running(global: &Global) -> Result<()> {
+pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
     if global.find_config()?.is_none() {
-        let dir = global.dir();
+        let dir = global.host_state_dir();
         let store = dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
         let name = HostName("local".into());
         create_cluster(&dir, Config { name, address: PRIVATE_ADDRESS.into(), store, rack: None, memory_bytes: None })?;
@@ -55,10 +56,10 @@ pub fn ensure_running(global: &Global) -> Result<()> {
     start(global)
 }
 
-/// Starts the daemon in a session of its own, unless it is running, and waits until it serves.
-pub fn start(global: &Global) -> Result<()> {
-    let (dir, daemon) = (global.dir(), global.client().daemon());
-    global.config()?;
+/// Starts the daemon in a new session (`setsid`), unless it is already running, and waits until it responds.
+pub fn start(global: &GlobalArgs) -> Result<()> {
+    let (dir, daemon) = (global.host_state_dir(), global.client().daemon());
+    global.require_config()?;
     if daemon.is_listening() {
         return Ok(());
     }
@@ -83,7 +84,7 @@ pub fn start(global: &Global) -> Result<()> {
 }
 
 /// Makes the daemon exit, and waits for that. Its workloads keep running.
-pub fn stop(global: &Global) -> Result<()> {
+pub fn stop(global: &GlobalArgs) -> Result<()> {
     let (daemon, started) = (global.client().daemon(), Instant::now());
     daemon.call(&Request::Shutdown)?;
     while daemon.is_listening() {
@@ -94,8 +95,8 @@ pub fn stop(global: &Global) -> Result<()> {
 }
 
 /// Runs the daemon in this process.
-pub fn serve(global: &Global) -> Result<()> {
-    let (dir, config) = (global.dir(), global.config()?);
+pub fn serve(global: &GlobalArgs) -> Result<()> {
+    let (dir, config) = (global.host_state_dir(), global.require_config()?);
     let store = open_store(&dir, &config)?;
     let listener = TcpListener::bind(&config.address).with_context(|| {
         format!("cannot listen on {}\nhint: check whether this host's daemon is already running", config.address)

@@ -2,7 +2,7 @@
 
 use super::image_installer::InstallerVm;
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::spec_args::SpecArgs;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -110,18 +110,18 @@ enum InitKind {
 
 impl SystemArgs {
     /// Whether any of these flags was given.
-    fn is_used(&self) -> bool {
+    fn is_any_set(&self) -> bool {
         let files = [&self.ssh_key, &self.root_password, &self.user_data, &self.meta_data];
         let flags = self.no_updates || self.recommends || self.autologin || self.ssh || self.hostname.is_some();
         flags || files.into_iter().any(Option::is_some)
     }
 
-    fn read(&self, cache: Option<&Path>) -> Result<SystemdOptions> {
+    fn to_options(&self, cache: Option<&Path>) -> Result<SystemdOptions> {
         let file = |path: &Option<PathBuf>| path.as_deref().map(read_text).transpose();
         let password = file(&self.root_password)?.map(|text| text.lines().next().unwrap_or("").to_owned());
         let mut keys = file(&self.ssh_key)?;
         if self.ssh {
-            keys = Some(keys.unwrap_or_default() + &super::ssh::public_key(cache)?);
+            keys = Some(keys.unwrap_or_default() + &super::ssh::ensure_public_key(cache)?);
         }
         Ok(SystemdOptions {
             updates: !self.no_updates,
@@ -152,11 +152,11 @@ fn read_text(path: &Path) -> Result<String> {
     Ok(text)
 }
 
-pub fn run(command: ImageCommand, global: &Global) -> Result<u8> {
+pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
     cancel_on_signals()?;
     match command {
         ImageCommand::Build(args) => build(*args, global),
-        ImageCommand::Import(args) => print(&super::image_import::import(args)?, global),
+        ImageCommand::Import(args) => print_image(&super::image_import::import(args)?, global),
         ImageCommand::Resize(args) => super::image_import::resize(&args, global),
         ImageCommand::Ls(args) => super::image_cache::list(args, global),
         ImageCommand::Rm(args) => super::image_cache::prune(args, global),
@@ -165,7 +165,7 @@ pub fn run(command: ImageCommand, global: &Global) -> Result<u8> {
     .map(|()| 0)
 }
 
-fn check(args: SpecArgs, global: &Global) -> Result<u8> {
+fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
     let report = pollux_vmm::machine::check::check(&args.load(Spec::validate)?)?;
     let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
     lines.retain(|_| !report.files.is_empty());
@@ -196,10 +196,10 @@ fn cancel_on_signals() -> Result<()> {
     Ok(())
 }
 
-/// Builds a root file system for native workloads.
-fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
+/// Builds a root file system for native workloads (sandboxed Linux processes).
+fn build_rootfs(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
     ensure!(
-        !args.system.is_used(),
+        !args.system.is_any_set(),
         invalid_argument("--native conflicts with the options for guests with systemd", "leave those options out")
     );
     let options = BuildOptions {
@@ -210,27 +210,27 @@ fn build_root(args: BuildArgs, global: &Global) -> Result<()> {
         ..BuildOptions::default()
     };
     let Some(container) = args.from_oci else {
-        let root = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
-        return global.print(&serde_json::json!({ "root": root }), root.display());
+        let rootfs = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
+        return global.print(&serde_json::json!({ "root": rootfs }), rootfs.display());
     };
-    let (root, config) = pollux_image::import_container(&container, &options, &mut ProgressDisplay::default())?;
+    let (rootfs, config) = pollux_image::import_container(&container, &options, &mut ProgressDisplay::default())?;
     // The image is untrusted, and the user may paste the suggested command into a shell.
     let ports = config.ports.iter().filter(|port| port.parse::<Port>().is_ok());
     let ports = ports.filter_map(|port| Some((port, port.split('/').next()?)));
     let publish: String = ports.map(|(port, number)| format!(" -p {number}:{port}")).collect();
-    tracing::info!("run it with: pollux run --rootfs {}{publish}", root.display());
-    global.print(&serde_json::json!({ "root": root, "image": config }), root.display())
+    tracing::info!("run it with: pollux run --rootfs {}{publish}", rootfs.display());
+    global.print(&serde_json::json!({ "root": rootfs, "image": config }), rootfs.display())
 }
 
-fn build(args: BuildArgs, global: &Global) -> Result<()> {
+fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
     if args.native {
-        return build_root(args, global);
+        return build_rootfs(args, global);
     }
     let init = match args.init {
-        InitKind::Systemd => InitSystem::Systemd(Box::new(args.system.read(args.cache.as_deref())?)),
+        InitKind::Systemd => InitSystem::Systemd(Box::new(args.system.to_options(args.cache.as_deref())?)),
         InitKind::Minimal => {
             ensure!(
-                !args.system.is_used(),
+                !args.system.is_any_set(),
                 invalid_argument(
                     "--init minimal conflicts with the options for guests with systemd",
                     "use --init systemd"
@@ -256,19 +256,20 @@ fn build(args: BuildArgs, global: &Global) -> Result<()> {
         eprintln!("note: this guest has no login; see --ssh, --ssh-key, --root-password, --user-data, --autologin");
     }
     if let Some(copy) = args.copy {
-        pollux_image::fresh_disk_copy(&image.disk, &copy)
+        pollux_image::copy_disk_image(&image.disk, &copy)
             .with_context(|| format!("cannot copy the disk to {}", copy.display()))?;
-        // The replaced file may have had a label, which does not apply to the new copy.
+        // The replaced file may have had a disk label (its workload and failover number), which does not apply to the
+        // new copy.
         pollux_storage::label::remove(&copy)?;
         image.disk = copy.canonicalize().unwrap_or(copy);
     } else if !global.json {
         println!("# This is the cached disk. Use --copy FILE to get a disk that a VM may write to.");
     }
-    print(&image, global)
+    print_image(&image, global)
 }
 
 /// Prints the files of an image, by default as a specification.
-fn print(image: &Image, global: &Global) -> Result<()> {
+fn print_image(image: &Image, global: &GlobalArgs) -> Result<()> {
     #[derive(serde::Serialize)]
     struct File {
         machine: Machine,

@@ -1,6 +1,6 @@
 //! `pollux image ls` and `rm`: the image cache.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::Interval;
@@ -34,12 +34,12 @@ pub struct PruneArgs {
     dry_run: bool,
 }
 
-fn directory(cache: Option<PathBuf>) -> PathBuf {
+fn cache_dir(cache: Option<PathBuf>) -> PathBuf {
     cache.unwrap_or_else(pollux_image::default_cache)
 }
 
-pub fn list(args: ListArgs, global: &Global) -> Result<()> {
-    let directory = directory(args.cache);
+pub fn list(args: ListArgs, global: &GlobalArgs) -> Result<()> {
+    let directory = cache_dir(args.cache);
     let entries = cache::list(&directory)?;
     if global.json {
         for entry in &entries {
@@ -62,10 +62,10 @@ pub fn list(args: ListArgs, global: &Global) -> Result<()> {
     Ok(())
 }
 
-pub fn prune(args: PruneArgs, global: &Global) -> Result<()> {
+pub fn prune(args: PruneArgs, global: &GlobalArgs) -> Result<()> {
     let unused = if args.all { Duration::ZERO } else { args.older_than.0 };
     let options = PruneOptions { unused, downloads: args.all, dry_run: args.dry_run };
-    let pruned = cache::prune(&directory(args.cache), options)?;
+    let pruned = cache::prune(&cache_dir(args.cache), options)?;
     let verb = if args.dry_run { "would be removed" } else { "removed" };
     let names: String = pruned.removed.iter().map(|name| format!("{name} {verb}\n")).collect();
     let result = serde_json::json!({ "removed": pruned.removed, "bytes": pruned.bytes, "dry_run": args.dry_run });

@@ -1,6 +1,6 @@
 //! `pollux image import` and `resize`: third-party disk images.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::ByteSize;
@@ -38,10 +38,10 @@ pub fn import(args: ImportArgs) -> Result<Image> {
     Ok(image)
 }
 
-pub fn resize(args: &ResizeArgs, global: &Global) -> Result<()> {
+pub fn resize(args: &ResizeArgs, global: &GlobalArgs) -> Result<()> {
     let bytes = args.size.0;
     if !pollux_image::resize(&args.disk, bytes)? {
         eprintln!("note: enlarge the partition and file system in the guest, with growpart and resize2fs");
     }
-    global.done(format_args!("{} has {bytes} bytes", args.disk.display()))
+    global.print_message(format_args!("{} has {bytes} bytes", args.disk.display()))
 }

@@ -2,7 +2,7 @@
 
 use pollux_api::spec::{Disk, Machine, Riscv};
 use pollux_api::{ByteSize, Spec};
-use pollux_demo::PARENT;
+use pollux_demo::PARENT_PID_ENV;
 use pollux_image::{BootConfig, VmRunner};
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_QUEUED_LINES: usize = 1024;
 
-/// Runs guests with `pollux run`.
+/// Runs the installer VM with `pollux run`.
 #[derive(Debug)]
 pub struct InstallerVm;
 
@@ -30,7 +30,7 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// The specification of the installing VM. It is a file, because a flag cannot hold every path.
+/// Returns the specification of the installer VM as TOML. A file is used because flags cannot express every path.
 fn installer_spec(boot: &BootConfig<'_>) -> Result<String, String> {
     let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
     let machine = Machine::Riscv(Riscv {
@@ -46,7 +46,7 @@ fn installer_spec(boot: &BootConfig<'_>) -> Result<String, String> {
 }
 
 impl VmRunner for InstallerVm {
-    fn run(&mut self, boot: &BootConfig<'_>, line: &mut dyn FnMut(&str)) -> Result<(), String> {
+    fn run(&mut self, boot: &BootConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
         let directory = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
         let file = directory.path().join("install.toml");
         std::fs::write(&file, installer_spec(boot)?)
@@ -54,13 +54,14 @@ impl VmRunner for InstallerVm {
         let executable = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
         let mut command = Command::new(executable);
         command.arg("run").arg(&file).env("POLLUX_RUN_DIR", directory.path());
-        command.env(PARENT, std::process::id().to_string());
-        stream_output(command, IDLE_TIMEOUT, line)
+        command.env(PARENT_PID_ENV, std::process::id().to_string());
+        stream_output(command, IDLE_TIMEOUT, on_line)
     }
 }
 
-/// Runs `command`, and passes each output line to `line`. Fails if it exits with an error or exceeds `idle_timeout`.
-fn stream_output(mut command: Command, idle_timeout: Duration, line: &mut dyn FnMut(&str)) -> Result<(), String> {
+/// Runs `command`, and passes each output line to `on_line`. Fails if the command exits with an error or prints nothing
+/// for `idle_timeout`.
+fn stream_output(mut command: Command, idle_timeout: Duration, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = KillOnDrop(command.spawn().map_err(|e| format!("cannot start the machine: {e}"))?);
     let (sender, lines) = mpsc::sync_channel(MAX_QUEUED_LINES);
@@ -77,7 +78,7 @@ fn stream_output(mut command: Command, idle_timeout: Duration, line: &mut dyn Fn
         match lines.recv_timeout(idle_timeout.min(POLL_INTERVAL)) {
             Ok(text) => {
                 last_output = Instant::now();
-                line(&text);
+                on_line(&text);
             }
             Err(RecvTimeoutError::Disconnected) => break,
             Err(RecvTimeoutError::Timeout) => {}
@@ -93,10 +94,10 @@ fn stream_output(mut command: Command, idle_timeout: Duration, line: &mut dyn Fn
     if status.success() { Ok(()) } else { Err(format!("the VM exited with {status}")) }
 }
 
-/// If the environment variable [`PARENT`] names the parent, makes this process exit with it (`PR_SET_PDEATHSIG`).
-/// Call this early, on the main thread.
+/// If the environment variable `POLLUX_PARENT` holds the parent's process ID, makes this process exit with that parent
+/// (`PR_SET_PDEATHSIG`). Call this early, on the main thread.
 pub fn exit_with_parent() {
-    let Some(parent) = std::env::var(PARENT).ok().and_then(|n| n.parse().ok()) else { return };
+    let Some(parent) = std::env::var(PARENT_PID_ENV).ok().and_then(|n| n.parse().ok()) else { return };
     let result = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
     let current = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get());
     if result.is_ok() && current != Some(parent) {
@@ -105,8 +106,8 @@ pub fn exit_with_parent() {
     }
 }
 
-fn read_lines(from: impl Read, to: &mpsc::SyncSender<String>) {
-    let mut reader = BufReader::new(from);
+fn read_lines(reader_source: impl Read, sender: &mpsc::SyncSender<String>) {
+    let mut reader = BufReader::new(reader_source);
     let mut bytes = Vec::new();
     loop {
         bytes.clear();
@@ -114,7 +115,7 @@ fn read_lines(from: impl Read, to: &mpsc::SyncSender<String>) {
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        if to.send(String::from_utf8_lossy(&bytes).into_owned()).is_err() {
+        if sender.send(String::from_utf8_lossy(&bytes).into_owned()).is_err() {
             return;
         }
     }
@@ -124,7 +125,7 @@ fn read_lines(from: impl Read, to: &mpsc::SyncSender<String>) {
 mod tests {
     use super::*;
 
-    fn shell(script: &str, idle_timeout: Duration) -> (Vec<String>, Result<(), String>) {
+    fn run_shell(script: &str, idle_timeout: Duration) -> (Vec<String>, Result<(), String>) {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         let mut lines = Vec::new();
@@ -135,21 +136,21 @@ mod tests {
     #[test]
     fn passes_every_line_and_reports_a_failed_exit() {
         let timeout = Duration::from_secs(60);
-        assert_eq!(shell("echo a; echo b", timeout), (vec!["a".into(), "b".into()], Ok(())));
-        let (lines, result) = shell("echo a; exit 3", timeout);
+        assert_eq!(run_shell("echo a; echo b", timeout), (vec!["a".into(), "b".into()], Ok(())));
+        let (lines, result) = run_shell("echo a; exit 3", timeout);
         assert_eq!(lines, ["a"]);
-        assert!(result.expect_err("it failed").contains('3'));
+        assert!(result.expect_err("a non-zero exit status is an error").contains('3'));
     }
 
     #[test]
     fn silent_guest_times_out() {
-        let (_, result) = shell("exec sleep 60", Duration::from_millis(50));
-        assert!(result.expect_err("silent").contains("nothing"));
+        let (_, result) = run_shell("exec sleep 60", Duration::from_millis(50));
+        assert!(result.expect_err("a command without output times out").contains("nothing"));
     }
 
     #[test]
     fn long_line_is_split() {
-        let (lines, result) = shell("head -c 200000 /dev/zero | tr '\\0' x", Duration::from_secs(60));
+        let (lines, result) = run_shell("head -c 200000 /dev/zero | tr '\\0' x", Duration::from_secs(60));
         assert!(result.is_ok() && lines.len() == 4, "{} lines", lines.len());
     }
 }

@@ -11,7 +11,7 @@ pub type Metric = (&'static str, &'static str, fn(&ReplicaStatus) -> Option<f64>
 const UP: &str = "up";
 pub const METRICS: [Metric; 14] = [
     (UP, "1 if the replica responds", |_| Some(1.0)),
-    ("primary", "1 if the replica is the primary, with or without a backup", |s| Some(s.role.is_running().into())),
+    ("primary", "1 if the replica is the primary, with or without a backup", |s| Some(s.role.is_primary().into())),
     ("protected", "1 if the workload has both a primary and a backup", |s| Some(s.role.is_paired().into())),
     ("paused", "1 if an operator has paused the guest", |s| Some(s.paused.into())),
     ("generation", "The workload's generation, which increases with each failover", |s| Some(s.generation as f64)),
@@ -29,15 +29,15 @@ pub const METRICS: [Metric; 14] = [
 ];
 
 /// The Prometheus type of a metric.
-pub fn kind(metric: &str) -> &'static str {
+pub fn metric_type(metric: &str) -> &'static str {
     if metric.ends_with("_total") { "counter" } else { "gauge" }
 }
 
 /// Renders the metrics of named replicas. A replica without a status is reported as down.
-pub fn text(replicas: &[(&str, Option<&ReplicaStatus>)]) -> String {
+pub fn render(replicas: &[(&str, Option<&ReplicaStatus>)]) -> String {
     let mut text = String::new();
     for (metric, help, value_of) in METRICS {
-        let kind = kind(metric);
+        let kind = metric_type(metric);
         text += &format!("# HELP pollux_{metric} {help}.\n# TYPE pollux_{metric} {kind}\n");
         for (name, status) in replicas {
             if let Some(value) = status.map_or((metric == UP).then_some(0.0), value_of) {
@@ -54,10 +54,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unwatched_guest_has_no_findings_metric_and_a_hung_replica_is_down() {
+    fn unwatched_guest_has_no_problems_metric_and_hung_replica_is_down() {
         let watched = ReplicaStatus { findings: Some(vec!["hung".into()]), ..ReplicaStatus::default() };
-        let text = text(&[("watched", Some(&watched)), ("other", Some(&ReplicaStatus::default())), ("h\"angs", None)]);
-        let lines = |word| text.lines().filter(|line| line.contains(word)).collect::<Vec<_>>();
+        let output =
+            render(&[("watched", Some(&watched)), ("other", Some(&ReplicaStatus::default())), ("h\"angs", None)]);
+        let lines = |word| output.lines().filter(|line| line.contains(word)).collect::<Vec<_>>();
         assert_eq!(lines("findings{"), [r#"pollux_findings{name="watched"} 1"#]);
         assert_eq!(lines("angs"), [r#"pollux_up{name="h\"angs"} 0"#]);
     }

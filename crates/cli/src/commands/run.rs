@@ -2,7 +2,7 @@
 
 use super::{daemon, workload};
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::spec_args::SpecArgs;
 use crate::tokens::{self, TrustArgs};
 use crate::wait::WaitArgs;
@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_api::spec::SpecFile;
 use pollux_api::{Error, ErrorCode, Request, Spec, paths};
-use pollux_storage::label::LabelName;
+use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
 use pollux_vmm::{HostSettings, Replica, StartAs};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use std::path::PathBuf;
 struct LocalArgs {
     /// Allow a stale or foreign disk with this label, which the error message shows
     #[arg(long, value_name = "NAME@GENERATION")]
-    allow_stale_disk: Vec<LabelName>,
+    allow_stale_disk: Vec<LabelId>,
     #[command(flatten)]
     trust: TrustArgs,
 }
@@ -90,45 +90,46 @@ enum Role {
 }
 
 impl LocalArgs {
-    /// The settings of this host. Replaces the tokens of switches in `spec` by their addresses.
-    fn settings(self, spec: &mut Spec, socket: Option<PathBuf>) -> Result<HostSettings> {
+    /// Returns the settings of this host. Replaces the join tokens of network switches in `spec` by the switches'
+    /// addresses.
+    fn into_host_settings(self, spec: &mut Spec, socket: Option<PathBuf>) -> Result<HostSettings> {
         let policy = self.trust.policy();
         tokens::resolve_switches(&mut spec.nets, &policy)?;
         let socket = match socket {
             Some(socket) => socket,
-            None => paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA),
+            None => paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA_EXTENSION),
         };
         Ok(HostSettings { allow_stale: self.allow_stale_disk, ..HostSettings::standalone(socket, policy) })
     }
 }
 
-pub fn run(args: RunArgs, global: &Global) -> Result<u8> {
+pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     if args.dry_run {
         let spec = args.spec.load(if args.detach { Spec::validate_managed } else { Spec::validate })?;
         return global.print(&spec, spec.to_toml()?.trim_end()).map(|()| 0);
     }
     if args.detach {
-        let has_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
+        let has_trust_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
         let message = "cannot use --trust with -d: the daemon has its own keys";
-        ensure!(!has_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
+        ensure!(!has_trust_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
         return create_and_start(args.spec.load(Spec::validate_managed)?, global).map(|()| 0);
     }
     let mut spec = args.spec.load(Spec::validate_foreground)?;
     let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
-    ensure!(!is_taken, name_taken(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
-    let host = args.local.settings(&mut spec, None)?;
+    ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
+    let host = args.local.into_host_settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Primary { await_backup: false }, host)
 }
 
-fn name_taken(message: String) -> Error {
+fn name_taken_error(message: String) -> Error {
     Error::new(ErrorCode::AlreadyExists, message).hint("choose another name with --name")
 }
 
-fn create_and_start(spec: Spec, global: &Global) -> Result<()> {
+fn create_and_start(spec: Spec, global: &GlobalArgs) -> Result<()> {
     let name = spec.name.clone();
-    // Commands would find the foreground workload first.
+    // Reject a duplicate name, because other commands would find the foreground workload first.
     let is_taken = global.client().foreground_workloads()?.iter().any(|other| other.name == name);
-    ensure!(!is_taken, name_taken(format!("cannot create {name}: a foreground workload has this name")));
+    ensure!(!is_taken, name_taken_error(format!("cannot create {name}: a foreground workload has this name")));
     daemon::ensure_running(global)?;
     // Copying large disks can take arbitrarily long.
     global.client().daemon().with_timeout(None).call(&Request::Create { spec: Box::new(spec) })?;
@@ -137,13 +138,13 @@ fn create_and_start(spec: Spec, global: &Global) -> Result<()> {
 
 pub fn record(args: RecordArgs) -> Result<u8> {
     let mut spec = args.spec.load(Spec::validate_foreground)?;
-    let host = args.local.settings(&mut spec, None)?;
+    let host = args.local.into_host_settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)
 }
 
 pub fn replica(args: ReplicaArgs) -> Result<u8> {
     let mut spec = SpecFile::read(&args.spec)?.parse()?;
-    let host = args.local.settings(&mut spec, args.socket)?;
+    let host = args.local.into_host_settings(&mut spec, args.socket)?;
     let role = match (args.role, args.listen) {
         (Role::Backup, Some(listen)) => StartAs::Backup { listen },
         (_, listen) => {

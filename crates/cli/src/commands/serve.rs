@@ -1,7 +1,7 @@
-//! `pollux serve`: the long-running services.
+//! `pollux serve`: runs the daemon, a virtual network switch or a witness (tie-breaker server).
 
 use super::{daemon, switch, witness};
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Subcommand;
 
@@ -25,14 +25,13 @@ pub enum ServeCommand {
     Witness(witness::WitnessArgs),
 }
 
-pub fn run(command: ServeCommand, global: &Global) -> Result<()> {
+pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
     match command {
         ServeCommand::Daemon { detach: true, .. } => {
-            daemon::start(global).and_then(|()| global.done("the daemon is running"))
+            daemon::start(global).and_then(|()| global.print_message("the daemon is running"))
         }
-        ServeCommand::Daemon { stop: true, .. } => {
-            daemon::stop(global).and_then(|()| global.done("the daemon has exited; its workloads keep running"))
-        }
+        ServeCommand::Daemon { stop: true, .. } => daemon::stop(global)
+            .and_then(|()| global.print_message("the daemon has exited; its workloads keep running")),
         ServeCommand::Daemon { new_session, .. } => {
             if new_session {
                 rustix::process::setsid()?;

@@ -1,6 +1,6 @@
-//! `pollux exec`, `logs` and `console`: sessions with the primary, on whichever host it runs.
+//! `pollux exec`, `logs` and `console`: streaming sessions with the primary, on whichever host it runs.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::spec_args::expand_env;
 use anyhow::Result;
 use clap::Args;
@@ -14,8 +14,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Signals that `exec` forwards before it exits itself.
-const SIGNALS_FORWARDED: usize = 2;
+/// Number of signals that `exec` forwards to the program. The next signal terminates `exec` itself.
+const MAX_FORWARDED_SIGNALS: usize = 2;
 /// Ctrl-], which detaches from a console.
 const DETACH_KEY: u8 = 0x1d;
 
@@ -64,14 +64,15 @@ impl Sender {
     }
 }
 
-fn open(name: &str, request: ReplicaRequest, global: &Global) -> Result<Connection> {
+fn open_session(name: &str, request: ReplicaRequest, global: &GlobalArgs) -> Result<Connection> {
     match global.workload(name)?.open(request)? {
         (Response::Attached, connection) => Ok(connection.stream().set_read_timeout(None).map(|()| connection)?),
-        (other, _) => Err(other.unexpected().into()),
+        (other, _) => Err(other.into_unexpected_error().into()),
     }
 }
 
-/// Prints the output until the session ends. Returns the exit status, or `None` if the connection was closed before.
+/// Prints the output until the session ends. Returns the exit status, or `None` if the connection was closed without
+/// one.
 fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u64)) -> Result<Option<i32>> {
     loop {
         let (stream, bytes) = match connection.receive() {
@@ -82,7 +83,7 @@ fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u6
                 continue;
             }
             Ok((Response::Exited(status), _)) => return Ok(Some(status)),
-            Ok((other, _)) => return Err(other.unexpected().into()),
+            Ok((other, _)) => return Err(other.into_unexpected_error().into()),
             Err(error) if error.code == ErrorCode::Unreachable => return Ok(None),
             Err(error) => return Err(error.into()),
         };
@@ -94,12 +95,12 @@ fn print_output(connection: &mut Connection, json: bool, on_consumed: impl Fn(u6
     }
 }
 
-pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
+pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     let ExecArgs { name, interactive, env, user, workdir, command } = args;
     let request = ExecRequest { command, env: expand_env(&[], &env)?, user, workdir };
     let mut signals = pollux_io::signals::termination_signals()?;
-    let mut connection = open(&name, ReplicaRequest::Exec(request), global)?;
-    let (sender, (consumed, credits)) = (Sender::new(&connection)?, channel());
+    let mut connection = open_session(&name, ReplicaRequest::Exec(request), global)?;
+    let (sender, (credit_sender, credits)) = (Sender::new(&connection)?, channel());
     let input = sender.clone();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         if interactive {
@@ -109,13 +110,13 @@ pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
     })?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         for (count, signal) in signals.forever().enumerate() {
-            if count >= SIGNALS_FORWARDED {
+            if count >= MAX_FORWARDED_SIGNALS {
                 std::process::exit(128 + signal);
             }
             sender.send(&StreamRequest::Signal(signal as u32), &[]);
         }
     })?;
-    let status = print_output(&mut connection, global.json, |bytes| _ = consumed.send(bytes))?;
+    let status = print_output(&mut connection, global.json, |bytes| _ = credit_sender.send(bytes))?;
     let status = status.ok_or_else(|| {
         Error::new(
             ErrorCode::Unreachable,
@@ -128,35 +129,36 @@ pub fn exec(args: ExecArgs, global: &Global) -> Result<u8> {
     Ok(status as u8)
 }
 
-/// Sends the standard input, at most a window ahead of what the program has read.
+/// Forwards standard input with flow control: at most [`STDIN_WINDOW`] bytes that the program has not read are in
+/// flight.
 fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
     let (mut buffer, mut window) = ([0; STDIN_WINDOW], STDIN_WINDOW);
     loop {
-        let wait = (window == 0).then(|| credits.recv().ok()).flatten();
-        window = wait
+        let awaited_credit = (window == 0).then(|| credits.recv().ok()).flatten();
+        window = awaited_credit
             .into_iter()
             .chain(credits.try_iter())
             .fold(window, |window, bytes| window.saturating_add(bytes as usize));
         window = window.min(STDIN_WINDOW);
         match io::stdin().read(&mut buffer[..window]) {
             Ok(read @ 1..) if sender.send(&StreamRequest::Stdin, &buffer[..read]) => window -= read,
-            // The program has consumed nothing yet.
-            Ok(0) if window == 0 && wait.is_some() => {}
+            // The window is still closed, so this empty read is not the end of the input.
+            Ok(0) if window == 0 && awaited_credit.is_some() => {}
             _ => return,
         }
     }
 }
 
-pub fn logs(args: &LogsArgs, global: &Global) -> Result<()> {
-    let mut connection = open(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
+pub fn logs(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
+    let mut connection = open_session(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
     let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
     let message = format!("cannot read all output: {} has exited or moved to another host", args.name);
     anyhow::ensure!(is_complete || args.follow, Error::new(ErrorCode::Unreachable, message).hint("try again"));
     Ok(())
 }
 
-pub fn console(name: &str, global: &Global) -> Result<()> {
-    let mut connection = open(name, ReplicaRequest::Console, global)?;
+pub fn console(name: &str, global: &GlobalArgs) -> Result<()> {
+    let mut connection = open_session(name, ReplicaRequest::Console, global)?;
     let (sender, socket) = (Sender::new(&connection)?, connection.stream().try_clone()?);
     eprintln!("attached to {name}; Ctrl-] detaches");
     let terminal = RawTerminal::enter();
@@ -170,8 +172,8 @@ pub fn console(name: &str, global: &Global) -> Result<()> {
         }
         let _ = socket.shutdown(std::net::Shutdown::Both);
     })?;
-    let printed = print_output(&mut connection, global.json, drop);
+    let result = print_output(&mut connection, global.json, drop);
     drop(terminal);
     eprintln!();
-    printed.map(drop)
+    result.map(drop)
 }

@@ -1,7 +1,7 @@
-//! `pollux snapshot`.
+//! `pollux snapshot`: saves a running VM to a directory, or restores it to an earlier point in time.
 
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Subcommand;
 use pollux_api::ByteSize;
@@ -47,7 +47,7 @@ pub enum SnapshotCommand {
     },
 }
 
-pub fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
+pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
     let cancel = Cancellation::on_signals()?;
     let (icount, directory) = match command {
         SnapshotCommand::Create { name, directory, bandwidth } => {
@@ -63,7 +63,7 @@ pub fn run(command: SnapshotCommand, global: &Global) -> Result<()> {
             (restore::restore(&options, &cancel)?, options.directory)
         }
     };
-    let spec = directory.join(snapshot::SPEC);
+    let spec = directory.join(snapshot::SPEC_FILE);
     let text = format!("saved the VM at icount {icount}; continue it with `pollux run {}`", spec.display());
     global.print(&serde_json::json!({ "icount": icount.0, "spec": spec }), text)
 }

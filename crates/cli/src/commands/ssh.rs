@@ -1,10 +1,10 @@
 //! `pollux vm ssh` and `pollux cp`: run the host's `ssh` and `scp` against a guest's published port 22.
 //!
-//! All guests behind a switch share its address, so host keys are stored under the VM's name. The login key and the
-//! known hosts are in the image cache.
+//! All guests behind a virtual network switch share the switch's address, so host keys are stored under the VM's name.
+//! The login key and the known hosts are in the image cache.
 
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::spec::MachineKind;
@@ -62,11 +62,11 @@ fn key_dir(cache: Option<&Path>) -> PathBuf {
 }
 
 /// The public key of `image build --ssh`. The key pair is created on first use.
-pub fn public_key(cache: Option<&Path>) -> Result<String> {
+pub fn ensure_public_key(cache: Option<&Path>) -> Result<String> {
     let key_dir = key_dir(cache);
     let key = key_dir.join("id_ed25519");
-    let public = key_dir.join("id_ed25519.pub");
-    if !key.exists() || !public.exists() {
+    let public_key_path = key_dir.join("id_ed25519.pub");
+    if !key.exists() || !public_key_path.exists() {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&key_dir);
         created.with_context(|| format!("cannot create {}", key_dir.display()))?;
         let mut command = Command::new("ssh-keygen");
@@ -74,11 +74,11 @@ pub fn public_key(cache: Option<&Path>) -> Result<String> {
         let status = command.status().context("cannot run ssh-keygen\nhint: install openssh-client")?;
         ensure!(status.success(), "cannot create an SSH key: ssh-keygen failed with {status}");
     }
-    fs::read_to_string(&public).with_context(|| format!("cannot read {}", public.display()))
+    fs::read_to_string(&public_key_path).with_context(|| format!("cannot read {}", public_key_path.display()))
 }
 
-/// The command with the options that ssh and scp share. `port` is the program's flag for the port.
-fn command(program: &str, port: &str, options: &SshOptions, name: &str) -> Result<Command> {
+/// Builds a command with the options that ssh and scp share. `port_flag` is the program's flag for the port.
+fn command(program: &str, port_flag: &str, options: &SshOptions, name: &str) -> Result<Command> {
     ensure!(
         !name.is_empty() && !name.starts_with('-') && !name.contains(char::is_whitespace),
         invalid_argument(format!("invalid VM name {name:?}"), "`pollux ls` lists the names")
@@ -87,13 +87,13 @@ fn command(program: &str, port: &str, options: &SshOptions, name: &str) -> Resul
     let default_key = key_dir.join("id_ed25519");
     let key = options.key.clone().or_else(|| default_key.exists().then_some(default_key));
     let mut command = Command::new(program);
-    command.args([port, &options.port.to_string()]);
+    command.args([port_flag, &options.port.to_string()]);
     command.arg("-o").arg(format!("HostKeyAlias={name}"));
     // Trust on first use.
     command.args(["-o", "StrictHostKeyChecking=accept-new", "-o", "CheckHostIP=no"]);
     if fs::DirBuilder::new().recursive(true).mode(0o700).create(&key_dir).is_ok() {
-        let known = key_dir.join("known_hosts");
-        command.arg("-o").arg(format!("UserKnownHostsFile=\"{}\"", known.display()));
+        let known_hosts = key_dir.join("known_hosts");
+        command.arg("-o").arg(format!("UserKnownHostsFile=\"{}\"", known_hosts.display()));
     }
     if let Some(key) = key {
         command.arg("-i").arg(key);
@@ -106,8 +106,9 @@ fn run(mut command: Command, program: &str) -> Result<u8> {
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 
-/// Refuses a native workload, and `--json`. An unknown name passes, because ssh needs only the switch.
-fn check_target(name: &str, global: &Global) -> Result<()> {
+/// Rejects `--json` and native workloads (which are not VMs). An unknown name is allowed, because ssh needs only the
+/// published port.
+fn check_target(name: &str, global: &GlobalArgs) -> Result<()> {
     let refuse = |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot use ssh with {name}: {cause}"));
     if global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native) {
         return Err(refuse("it is a native workload").hint("use `pollux exec`").into());
@@ -118,14 +119,14 @@ fn check_target(name: &str, global: &Global) -> Result<()> {
     Ok(())
 }
 
-pub fn ssh(args: SshArgs, global: &Global) -> Result<u8> {
+pub fn ssh(args: SshArgs, global: &GlobalArgs) -> Result<u8> {
     check_target(&args.name, global)?;
     let mut command = command("ssh", "-p", &args.options, &args.name)?;
     command.arg(format!("{}@{}", args.options.user, args.options.host)).args(args.command);
     run(command, "ssh")
 }
 
-pub fn cp(args: CpArgs, global: &Global) -> Result<u8> {
+pub fn cp(args: CpArgs, global: &GlobalArgs) -> Result<u8> {
     let (name, paths) = scp_paths(&args.paths, &args.options)?;
     check_target(&name, global)?;
     let mut command = command("scp", "-P", &args.options, &name)?;
@@ -141,15 +142,15 @@ fn scp_paths(paths: &[String], options: &SshOptions) -> Result<(String, Vec<Stri
     let mut name = None;
     let mut args = Vec::new();
     for path in paths {
-        // With a slash before it, a colon is part of a file's name.
+        // A colon after a slash is part of a file name.
         match path.split_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/')) {
-            Some((host, inside)) => {
+            Some((host, guest_path)) => {
                 ensure!(
                     name.as_deref().is_none_or(|n| n == host),
                     invalid_argument("the paths name several VMs", "copy through the host")
                 );
                 name = Some(host.to_owned());
-                args.push(format!("{}@{}:{inside}", options.user, options.host));
+                args.push(format!("{}@{}:{guest_path}", options.user, options.host));
             }
             None if path.contains(':') || path.starts_with('-') => args.push(format!("./{path}")),
             None => args.push(path.clone()),
@@ -168,11 +169,11 @@ mod tests {
 
     #[test]
     fn host_key_is_stored_under_the_vm_name() {
-        let key_dir = tempfile::tempdir().expect("a directory");
-        let command = command("ssh", "-p", &options(key_dir.path()), "db").expect("a command");
-        let args: Vec<_> = command.get_args().map(|w| w.to_string_lossy().into_owned()).collect();
+        let key_dir = tempfile::tempdir().expect("create a temporary directory");
+        let command = command("ssh", "-p", &options(key_dir.path()), "db").expect("build the ssh command");
+        let args: Vec<_> = command.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
         assert!(args.contains(&"HostKeyAlias=db".into()) && args.contains(&"2222".into()), "{args:?}");
-        assert!(args.iter().any(|w| w.contains("known_hosts")), "{args:?}");
+        assert!(args.iter().any(|arg| arg.contains("known_hosts")), "{args:?}");
         for bad in ["", "-oProxyCommand=x", "a b"] {
             assert!(super::command("ssh", "-p", &options(key_dir.path()), bad).is_err(), "{bad:?}");
         }
@@ -182,10 +183,13 @@ mod tests {
     fn copy_involves_one_vm_and_no_path_becomes_an_option() {
         let options = options(Path::new("/nowhere"));
         let convert = |paths: &[&str]| scp_paths(&paths.iter().map(|p| (*p).to_owned()).collect::<Vec<_>>(), &options);
-        let (name, args) = convert(&["db:/etc/hosts", "here"]).expect("a guest");
+        let (name, args) = convert(&["db:/etc/hosts", "here"]).expect("convert a copy from the guest");
         assert_eq!((name.as_str(), args), ("db", vec!["root@h:/etc/hosts".to_owned(), "here".into()]));
-        assert_eq!(convert(&["-x", "db:"]).expect("a guest").1, ["./-x", "root@h:"]);
-        assert_eq!(convert(&["./a:b", "db:c"]).expect("a guest").1, ["./a:b".replace("./", "././"), "root@h:c".into()]);
+        assert_eq!(convert(&["-x", "db:"]).expect("convert a path that looks like an option").1, ["./-x", "root@h:"]);
+        assert_eq!(
+            convert(&["./a:b", "db:c"]).expect("convert a local path with a colon").1,
+            ["./a:b".replace("./", "././"), "root@h:c".into()]
+        );
         assert!(convert(&["a", "b"]).is_err() && convert(&["a:x", "b:y"]).is_err());
     }
 }

@@ -1,16 +1,18 @@
-//! `pollux status`: one workload in detail, or the replicas and switches on this host.
+//! `pollux status`: shows one workload in detail, or the replicas and virtual network switches on this host.
 
 use super::{metrics, protection};
 use crate::errors::invalid_argument;
-use crate::global::Global;
-use crate::output::{or_dash, sanitize, table};
+use crate::global::GlobalArgs;
+use crate::output::{or_dash, print_table, sanitize};
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{ReplicaRequest, ReplicaStatus, Response, SwitchStatus, UnsupportedSyscall, Workload, WorkloadInfo};
+use pollux_api::{
+    ReplicaRequest, ReplicaStatus, Response, SwitchStatus, UnsupportedSyscall, WorkloadClient, WorkloadInfo,
+};
 use serde::Serialize;
 use std::time::Duration;
 
-/// How long a local process may take to respond. All are asked in parallel.
+/// How long a local process may take to respond. All replicas are queried in parallel.
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
 
 #[derive(Args, Debug)]
@@ -26,7 +28,7 @@ pub struct StatusArgs {
 }
 
 #[derive(Serialize)]
-struct Detail {
+struct WorkloadDetail {
     #[serde(flatten)]
     info: WorkloadInfo,
     replica: Option<ReplicaStatus>,
@@ -46,65 +48,73 @@ struct LocalSwitch {
     switch: Option<SwitchStatus>,
 }
 
-pub fn run(args: &StatusArgs, global: &Global) -> Result<()> {
+pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<()> {
     let conflict = invalid_argument("--json conflicts with --prometheus", "use only one of them");
     anyhow::ensure!(!(args.prometheus && global.json), conflict);
     let Some(name) = &args.name else { return show_host(args.prometheus, global) };
-    let workload = Workload { side: protection::side(args.backup), ..global.workload(name)? };
+    let workload = WorkloadClient { side: protection::replica_side(args.backup), ..global.workload(name)? };
     let (info, replica) = (workload.info()?, workload.status().ok());
     if args.prometheus {
-        print!("{}", metrics::text(&[(name, replica.as_ref())]));
+        print!("{}", metrics::render(&[(name, replica.as_ref())]));
         return Ok(());
     }
-    // Only a running native workload has this list.
+    // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
     let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
         _ => Vec::new(),
     };
-    let detail = Detail { info, replica, unsupported };
+    let detail = WorkloadDetail { info, replica, unsupported };
     global.print(&detail, describe(&detail).join("\n"))
 }
 
-fn ms(ns: u64) -> String {
+fn format_ms(ns: u64) -> String {
     format!("{:.1} ms", ns as f64 / 1e6)
 }
 
-fn describe(Detail { info, replica, unsupported }: &Detail) -> Vec<String> {
+fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> Vec<String> {
     let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, info.diagnosis.cause)];
-    let mut add = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
-    add("kind", info.kind.to_string());
+    let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
+    add_line("kind", info.kind.to_string());
     if let Some(status) = replica {
         let paused = if status.paused { ", paused" } else { "" };
-        add("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
-        add("strategy", status.strategy.to_string());
-        add("backup lag", format!("{}, at most {}", ms(status.log.lag_ns), ms(status.log.lag_max_ns)));
-        add(
+        add_line("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
+        add_line("strategy", status.strategy.to_string());
+        add_line(
+            "backup lag",
+            format!("{}, at most {}", format_ms(status.log.lag_ns), format_ms(status.log.lag_max_ns)),
+        );
+        add_line(
             "output hold",
-            format!("{} median, {} p99", ms(status.outputs.hold.p50_ns), ms(status.outputs.hold.p99_ns)),
+            format!("{} median, {} p99", format_ms(status.outputs.hold.p50_ns), format_ms(status.outputs.hold.p99_ns)),
         );
         status
             .ports
             .iter()
             .zip(&info.spec.ports)
-            .for_each(|(host, port)| add("port", format!("{host} -> {}", port.guest_port)));
-        status.devices.nets_down.iter().for_each(|slot| add("fault", format!("the interface in slot {slot} is down")));
-        status.devices.disks_hung.iter().for_each(|slot| add("fault", format!("disk {slot} does not respond")));
-        status.findings.iter().flatten().for_each(|finding| add("finding", finding.clone()));
+            .for_each(|(host, port)| add_line("port", format!("{host} -> {}", port.guest_port)));
+        status
+            .devices
+            .nets_down
+            .iter()
+            .for_each(|slot| add_line("fault", format!("the interface in slot {slot} is down")));
+        status.devices.disks_hung.iter().for_each(|slot| add_line("fault", format!("disk {slot} does not respond")));
+        status.findings.iter().flatten().for_each(|finding| add_line("finding", finding.clone()));
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
-        add("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));
+        add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));
     }
     lines.extend(info.diagnosis.hint.iter().map(|hint| format!("hint: {hint}")));
     lines
 }
 
-fn show_host(prometheus: bool, global: &Global) -> Result<()> {
+fn show_host(prometheus: bool, global: &GlobalArgs) -> Result<()> {
     let client = global.client();
     let workloads = client.local_replicas()?;
     let replicas: Vec<LocalReplica> = std::thread::scope(|scope| {
-        let request =
-            |workload: Workload| (workload.name.clone(), scope.spawn(|| workload.with_timeout(TIMEOUT).status().ok()));
-        let threads: Vec<_> = workloads.into_iter().map(request).collect();
+        let spawn_query = |workload: WorkloadClient| {
+            (workload.name.clone(), scope.spawn(|| workload.with_timeout(TIMEOUT).status().ok()))
+        };
+        let threads: Vec<_> = workloads.into_iter().map(spawn_query).collect();
         threads
             .into_iter()
             .map(|(instance, thread)| LocalReplica { instance, replica: thread.join().ok().flatten() })
@@ -112,7 +122,7 @@ fn show_host(prometheus: bool, global: &Global) -> Result<()> {
     });
     if prometheus {
         let replicas: Vec<_> = replicas.iter().map(|local| (&*local.instance, local.replica.as_ref())).collect();
-        print!("{}", metrics::text(&replicas));
+        print!("{}", metrics::render(&replicas));
         return Ok(());
     }
     let header = ["INSTANCE", "ROLE", "PROTECTION", "GENERATION", "ICOUNT", "LAG", "HELD"];
@@ -124,7 +134,7 @@ fn show_host(prometheus: bool, global: &Global) -> Result<()> {
             cell(|status| status.protection.to_string()),
             cell(|status| status.generation.to_string()),
             cell(|status| status.machine.icount.to_string()),
-            cell(|status| ms(status.log.lag_ns)),
+            cell(|status| format_ms(status.log.lag_ns)),
             cell(|status| status.outputs.held.to_string()),
         ]
     })?;
@@ -148,5 +158,5 @@ fn show_switch(LocalSwitch { instance, switch }: &LocalSwitch) {
             [port.frames_in, port.frames_out, port.dropped, port.forged].map(|n| n.to_string());
         [port.peer.clone(), received, sent, dropped, forged]
     });
-    table(["PORT FROM", "FRAMES IN", "FRAMES OUT", "DROPPED", "FORGED"], rows);
+    print_table(["PORT FROM", "FRAMES IN", "FRAMES OUT", "DROPPED", "FORGED"], rows);
 }

@@ -1,6 +1,7 @@
-//! `pollux cluster store`: the claims that decide which replica may run a workload.
+//! `pollux cluster store`: initialises the shared store, and shows or releases *claims*. A claim is the record that
+//! makes a replica, its *holder*, the primary for one generation (failover number) of a workload.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
 use pollux_api::{Error, ErrorCode};
@@ -39,57 +40,59 @@ pub struct ClaimArgs {
 }
 
 impl ClaimArgs {
-    fn open(&self, global: &Global) -> Result<AnyStore> {
+    fn open(&self, global: &GlobalArgs) -> Result<AnyStore> {
         match &self.store {
             Some(store) => Ok(store.open(&Policy::from_environment())?),
-            None => super::daemon::open_store(&global.dir(), &global.config()?),
+            None => super::daemon::open_store(&global.host_state_dir(), &global.require_config()?),
         }
     }
 }
 
-pub fn run(command: StoreCommand, global: &Global) -> Result<()> {
+pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
     match command {
         StoreCommand::Init { store } => {
             let id = store.init(&Policy::from_environment())?.to_string();
-            global.print(&json!({ "store": store.to_string(), "arbiter": id }), format_args!("{store}: arbiter {id}"))
+            global.print(&json!({ "store": store.to_string(), "arbiter": id }), format_args!("{store}: store ID {id}"))
         }
         StoreCommand::Show(args) => {
-            let (name, newest) = (&args.name, args.open(global)?.newest(&args.name)?);
-            let text = match &newest {
+            let (name, latest_claim) = (&args.name, args.open(global)?.latest_claim(&args.name)?);
+            let text = match &latest_claim {
                 Some(claim) if claim.is_tombstone() => {
                     format!("{name}: stopped before generation {}", claim.generation)
                 }
                 Some(claim) => format!("{name}: generation {}, held by {}", claim.generation, claim.holder),
                 None => format!("{name}: never started"),
             };
-            let generation = newest.as_ref().map(|claim| claim.generation.0);
-            let holder = newest.filter(|claim| !claim.is_tombstone()).map(|claim| claim.holder);
+            let generation = latest_claim.as_ref().map(|claim| claim.generation.0);
+            let holder = latest_claim.filter(|claim| !claim.is_tombstone()).map(|claim| claim.holder);
             global.print(&json!({ "name": name, "generation": generation, "holder": holder }), text)
         }
-        StoreCommand::Forget { claim: args, all: false } => match release(&mut args.open(global)?, &args.name)? {
+        StoreCommand::Forget { claim: args, all: false } => match release_claim(&mut args.open(global)?, &args.name)? {
             Some(Claim { vm, generation, holder, .. }) => {
-                global.done(format_args!("{vm}: released generation {generation} of {holder}"))
+                global.print_message(format_args!("{vm}: released generation {generation} of {holder}"))
             }
-            None => global.done(format_args!("{}: no replica holds it", args.name)),
+            None => global.print_message(format_args!("{}: no replica holds it", args.name)),
         },
         StoreCommand::Forget { claim: args, all: true } => {
-            let mut arbiter = args.open(global)?;
-            let removed = arbiter.forget(&args.name)?;
-            arbiter.sweep()?;
-            global.done(format_args!("{}: removed {removed} generations", args.name))
+            let mut store = args.open(global)?;
+            let removed = store.forget(&args.name)?;
+            store.sweep()?;
+            global.print_message(format_args!("{}: removed {removed} generations", args.name))
         }
     }
 }
 
-/// Retires the newest generation on behalf of its holder. Earlier claims stay, so that disk labels remain valid.
-fn release(arbiter: &mut AnyStore, vm: &str) -> Result<Option<Claim>> {
-    let Some(claim) = arbiter.newest(vm)?.filter(|claim| !claim.is_tombstone()) else { return Ok(None) };
-    let held = |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
-    match arbiter.retire(vm, claim.generation, &claim.holder)? {
+/// Marks the newest generation as ended on behalf of its holder. Earlier claims stay, so that the generations recorded
+/// in disk labels remain valid.
+fn release_claim(store: &mut AnyStore, vm: &str) -> Result<Option<Claim>> {
+    let Some(claim) = store.latest_claim(vm)?.filter(|claim| !claim.is_tombstone()) else { return Ok(None) };
+    let conflict_error =
+        |cause| Error::new(ErrorCode::WrongState, cause).hint("check with `pollux cluster store show`");
+    match store.retire(vm, claim.generation, &claim.holder)? {
         Decision::Won => Ok(Some(claim)),
-        Decision::Lost { holder } => bail!(held(format!("{holder} has just claimed {vm}"))),
+        Decision::Lost { holder } => bail!(conflict_error(format!("{holder} has just claimed {vm}"))),
         Decision::WrongStore => {
-            bail!(held(format!("another replica has just claimed {vm}")))
+            bail!(conflict_error(format!("another replica has just claimed {vm}")))
         }
     }
 }
@@ -101,18 +104,22 @@ mod tests {
     use pollux_types::Generation;
 
     #[test]
-    fn release_retires_the_newest_generation_once() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = StoreUrl::Directory(dir.path().into());
-        store.init(&Policy::default()).expect("initialise the store");
-        let mut arbiter = store.open(&Policy::default()).unwrap();
-        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None, "it never ran");
+    fn release_claim_writes_one_tombstone() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let url = StoreUrl::Directory(dir.path().into());
+        url.init(&Policy::default()).expect("initialise the store");
+        let mut store = url.open(&Policy::default()).unwrap();
+        assert_eq!(
+            release_claim(&mut store, "vm").expect("release an unclaimed workload"),
+            None,
+            "the workload never ran"
+        );
         let (vm, holder, secret) = ("vm".to_owned(), "dead".to_owned(), Secret([1; 32]));
         let claim = Claim { vm, generation: Generation(1), holder, predecessor: None, secret };
-        assert_eq!(arbiter.claim(&claim).expect("reachable"), Decision::Won);
-        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), Some(claim));
-        let newest = arbiter.newest("vm").expect("reachable").expect("an end");
-        assert!(newest.is_tombstone() && newest.generation == Generation(2), "{newest:?}");
-        assert_eq!(release(&mut arbiter, "vm").expect("reachable"), None);
+        assert_eq!(store.claim(&claim).expect("write the claim"), Decision::Won);
+        assert_eq!(release_claim(&mut store, "vm").expect("release the claim"), Some(claim));
+        let latest_claim = store.latest_claim("vm").expect("read the newest claim").expect("a tombstone exists");
+        assert!(latest_claim.is_tombstone() && latest_claim.generation == Generation(2), "{latest_claim:?}");
+        assert_eq!(release_claim(&mut store, "vm").expect("release the claim again"), None);
     }
 }

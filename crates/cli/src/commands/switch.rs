@@ -1,8 +1,9 @@
-//! `pollux serve switch`: the network outside the workload's fault domain.
+//! `pollux serve switch`: runs a user-space network switch. It runs separately from the replicas, so that client
+//! connections survive a failover.
 
 use super::daemon;
 use crate::errors::invalid_argument;
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::tokens::{TokenArgs, TrustArgs};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -13,8 +14,8 @@ use pollux_trust::{Policy, Role};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How long a switch waits before it announces itself to an unreachable store again.
-const ANNOUNCE_RETRY: Duration = Duration::from_secs(5);
+/// Delay between attempts to register the switch in an unreachable store.
+const ANNOUNCE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct SwitchArgs {
@@ -42,7 +43,7 @@ pub struct SwitchArgs {
     tokens: TokenArgs,
 }
 
-pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
+pub fn run(args: SwitchArgs, global: &GlobalArgs) -> Result<()> {
     let policy = if args.cluster { announce(&args.listen, global)? } else { args.trust.policy() };
     let mut config = pollux_vmm::publish::switch_config(args.listen, &args.publish);
     (config.policy, config.nat, config.host_loopback) = (policy.clone(), !args.no_nat, args.host_loopback);
@@ -50,12 +51,13 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
     let switch = Switch::bind(config)?;
     let bound = switch.bound().clone();
     bound.forwards.iter().for_each(|address| tracing::info!(%address, "published"));
-    // Before the status socket exists: a client that sees it may send a signal.
-    let stopper = StopHandle::new().context("cannot start the switch")?;
-    let (mut signals, on_signal) = (pollux_io::signals::termination_signals()?, stopper.clone());
+    // Install the signal handler before the status socket exists, because a client that sees the socket may send a
+    // signal.
+    let stop_handle = StopHandle::new().context("cannot start the switch")?;
+    let (mut signals, signal_stop_handle) = (pollux_io::signals::termination_signals()?, stop_handle.clone());
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         signals.forever().next();
-        on_signal.stop();
+        signal_stop_handle.stop();
     })?;
     let name = match &bound.listen {
         SwitchAddr::Unix(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
@@ -68,38 +70,39 @@ pub fn run(args: SwitchArgs, global: &Global) -> Result<()> {
     };
     let (stats, published) = (switch.stats(), bound.forwards);
     let serve = || -> Result<_> {
-        let socket = paths::socket(&paths::create_run_dir()?, &name, paths::SWITCH);
+        let socket = paths::socket(&paths::create_run_dir()?, &name, paths::SWITCH_EXTENSION);
         Ok(server::serve(&socket, move |request, _| match request {
-            Request::SwitchStatus => Ok(Some(Response::Switch(status(stats.snapshot(), &published)))),
+            Request::SwitchStatus => Ok(Some(Response::Switch(to_api_status(stats.snapshot(), &published)))),
             _ => Err(Error::new(ErrorCode::InvalidRequest, "a switch serves only its status")),
         })?)
     };
     let _server =
         serve().inspect_err(|error| tracing::warn!("`pollux status` will not show this switch: {}", describe(error)));
     tracing::info!(listen = %bound.listen, "the switch is running");
-    Ok(switch.run(&stopper)?)
+    Ok(switch.run(&stop_handle)?)
 }
 
-/// Records in the store that this host has a switch, so that the members connect to it. Returns the host's policy.
-fn announce(listen: &SwitchAddr, global: &Global) -> Result<Policy> {
+/// Records in the store that this host has a switch, so that the members connect to it. Returns the host's
+/// authentication policy.
+fn announce(listen: &SwitchAddr, global: &GlobalArgs) -> Result<Policy> {
     ensure!(
         matches!(listen, SwitchAddr::Tcp(_)),
         invalid_argument("--cluster needs a TCP address", "use --listen tcp:HOST:PORT")
     );
-    let (dir, config) = (global.dir(), global.config()?);
-    // In the background: while the store is down, the switch still serves the hosts that know it.
+    let (dir, config) = (global.host_state_dir(), global.require_config()?);
+    // Use a background thread, so that the switch serves the hosts that already know it while the store is down.
     std::thread::Builder::new().name("announce".into()).spawn(move || {
         let attempt =
             || -> Result<()> { Ok(pollux_daemon::announce_switch(&config, &mut daemon::open_store(&dir, &config)?)?) };
         while let Err(error) = attempt() {
             tracing::warn!("cannot announce the switch to the cluster, retrying: {}", describe(&error));
-            std::thread::sleep(ANNOUNCE_RETRY);
+            std::thread::sleep(ANNOUNCE_RETRY_INTERVAL);
         }
     })?;
-    Ok(global.dir().policy())
+    Ok(global.host_state_dir().auth_policy())
 }
 
-fn status(Snapshot { ports, gateway, .. }: Snapshot, published: &[SocketAddr]) -> SwitchStatus {
+fn to_api_status(Snapshot { ports, gateway, .. }: Snapshot, published: &[SocketAddr]) -> SwitchStatus {
     let ports = ports.into_iter().map(|port| SwitchPort {
         id: port.id,
         peer: port.peer,

@@ -1,6 +1,6 @@
-//! `pollux cluster trust`: this host's key, known peers and tokens.
+//! `pollux cluster trust`: manages this host's key, known peers and join tokens.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::tokens;
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
@@ -78,22 +78,28 @@ enum Action {
     Rotate,
 }
 
-pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
+pub fn run(args: &TrustCommand, global: &GlobalArgs) -> Result<()> {
     let trust = match &args.trust {
         Some(directory) => Trust::at(directory.clone()),
-        None if global.client().is_in_cluster() => global.dir().trust(),
+        None if global.client().is_in_cluster() => global.host_state_dir().trust(),
         None => Trust::at(Trust::default_directory()),
     };
     match &args.action {
         Action::Show => show(&trust, global.json),
         Action::Token { address, of, role, name, valid } => {
-            let (own, joiner, name, addresses) = ((*of).into(), (*role).into(), name.clone(), address.clone());
-            let token = trust.invite(&Invitation { name, joiner, issuer: own, addresses, valid: valid.0 })?;
+            let (issuer, joiner, name, addresses) = ((*of).into(), (*role).into(), name.clone(), address.clone());
+            let token = trust.invite(&Invitation {
+                name,
+                joiner_role: joiner,
+                issuer_role: issuer,
+                addresses,
+                validity: valid.0,
+            })?;
             global.print(&json!({ "token": token.to_string() }), token)
         }
         Action::Join { token } => {
             let token: Token = token.parse()?;
-            let address = tokens::join(&trust, &token)?;
+            let address = tokens::redeem_token(&trust, &token)?;
             global.print(
                 &json!({ "name": token.name, "address": address }),
                 format_args!("added {} at {address} as a known peer", token.name),
@@ -105,7 +111,7 @@ pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
                 Error::new(ErrorCode::NotFound, format!("{name} is not a known peer"))
                     .hint("`pollux cluster trust show` lists the peers")
             })?;
-            global.done(format_args!("removed {name} with key {}", peer.key))
+            global.print_message(format_args!("removed {name} with key {}", peer.key))
         }
         Action::Name { name } => {
             name.iter().try_for_each(|name| trust.set_name(name))?;
@@ -120,8 +126,8 @@ pub fn run(args: &TrustCommand, global: &Global) -> Result<()> {
 }
 
 fn show(trust: &Trust, json: bool) -> Result<()> {
-    let (name, key, known) = (trust.name(), trust.key()?, trust.known()?);
-    let open = trust.issued()?.into_iter().filter(pollux_trust::IssuedToken::is_redeemable).count();
+    let (name, key, known) = (trust.name(), trust.key()?, trust.known_peers()?);
+    let unused_tokens = trust.issued_tokens()?.into_iter().filter(pollux_trust::IssuedToken::is_redeemable).count();
     if json {
         let peers: Vec<_> = known
             .peers()
@@ -133,11 +139,11 @@ fn show(trust: &Trust, json: bool) -> Result<()> {
             })
             .collect();
         let cluster = trust.cluster()?;
-        let shown = serde_json::json!({
+        let output = serde_json::json!({
             "directory": trust.directory(), "name": name, "key": key.to_string(), "cluster": cluster,
-            "open_tokens": open, "peers": peers,
+            "open_tokens": unused_tokens, "peers": peers,
         });
-        println!("{shown}");
+        println!("{output}");
         return Ok(());
     }
     println!("{name} {key} ({})", trust.directory().display());
@@ -147,8 +153,8 @@ fn show(trust: &Trust, json: bool) -> Result<()> {
     for peer in known.peers() {
         println!("peer: {peer}");
     }
-    if open > 0 {
-        println!("unused tokens: {open}");
+    if unused_tokens > 0 {
+        println!("unused tokens: {unused_tokens}");
     }
     Ok(())
 }

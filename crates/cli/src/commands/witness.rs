@@ -1,12 +1,13 @@
-//! `pollux serve witness`: a store and tie-breaker for hosts that share no storage.
+//! `pollux serve witness`: serves the cluster's store, and so decides primary elections, for hosts that share no
+//! storage.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::tokens::{TokenArgs, TrustArgs};
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_arbiter::Arbiter;
 use pollux_store::DirectoryStore;
-use pollux_store::witness::{Acceptor, Duplex, serve};
+use pollux_store::witness::{Acceptor, ReadWrite, serve};
 use pollux_trust::{Policy, Role};
 use std::io;
 use std::net::{TcpListener, TcpStream};
@@ -27,16 +28,16 @@ pub struct WitnessArgs {
     pub tokens: TokenArgs,
 }
 
-/// Admits peers that have used a token, and the members of the cluster whose records this witness stores.
-struct Members {
+/// Accepts cluster members, and peers enrolled with a join token.
+struct MemberAcceptor {
     policy: Policy,
-    directory: DirectoryStore,
+    store: DirectoryStore,
 }
 
-impl Acceptor for Members {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+impl Acceptor for MemberAcceptor {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         if !self.policy.is_plaintext(stream.peer_addr()?.ip())
-            && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.directory.clone())
+            && let Err(error) = pollux_daemon::trust_members(self.policy.trust(), &mut self.store.clone())
         {
             tracing::warn!(%error, "cannot read the cluster's members");
         }
@@ -44,14 +45,14 @@ impl Acceptor for Members {
     }
 }
 
-pub fn run(args: &WitnessArgs, global: &Global) -> Result<()> {
+pub fn run(args: &WitnessArgs, global: &GlobalArgs) -> Result<()> {
     let directory = DirectoryStore::open(&args.dir)?;
     let listener = TcpListener::bind(&args.listen).with_context(|| format!("cannot listen on {}", args.listen))?;
     let (address, policy) = (listener.local_addr()?, args.trust.policy());
     let (store, id) = (format!("witness:{address}"), directory.id().to_string());
-    global.print(&serde_json::json!({ "store": store, "arbiter": id }), format_args!("{store}: arbiter {id}"))?;
+    global.print(&serde_json::json!({ "store": store, "arbiter": id }), format_args!("{store}: store ID {id}"))?;
     args.tokens.issue(&policy, Role::Witness, address, global)?;
-    serve(&listener, &directory, Arc::new(Members { policy, directory: directory.clone() }))
+    serve(&listener, &directory, Arc::new(MemberAcceptor { policy, store: directory.clone() }))
         .context("cannot accept connections")?;
     Ok(())
 }

@@ -1,17 +1,17 @@
 //! The commands that list, start, stop and remove workloads.
 
-use crate::global::Global;
+use crate::global::GlobalArgs;
 use crate::output::or_dash;
 use crate::wait::{self, POLL_INTERVAL, WaitArgs};
 use anyhow::{Result, ensure};
 use clap::Args;
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, Workload, WorkloadInfo,
+    ByteSize, DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, WorkloadClient, WorkloadInfo,
 };
 use std::time::{Duration, Instant};
 
-/// How long a process may take to exit after its stop timeout, and the hosts to remove a workload's files.
+/// Timeout for a process to exit after its stop timeout, and for the hosts to remove a workload's files.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Args, Debug)]
@@ -44,11 +44,11 @@ pub struct RmArgs {
     volumes: bool,
 }
 
-pub fn list(global: &Global) -> Result<()> {
+pub fn list(global: &GlobalArgs) -> Result<()> {
     let client = global.client();
     let mut workloads = if client.is_in_cluster() { client.daemon().list()? } else { Vec::new() };
-    // One that exits meanwhile, or hangs, is left out; `pollux status` shows the latter.
-    let info = |workload: Workload| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
+    // Omit a workload that exits meanwhile or hangs; `pollux status` shows hung ones.
+    let info = |workload: WorkloadClient| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
     global.print_table(&workloads, ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "MEMORY"], |info| {
         let (state, memory) = (info.diagnosis.state.to_string(), ByteSize(info.spec.memory_bytes()).to_string());
@@ -63,20 +63,20 @@ pub fn list(global: &Global) -> Result<()> {
     })
 }
 
-pub fn inspect(args: &NameArgs, global: &Global) -> Result<()> {
+pub fn inspect(args: &NameArgs, global: &GlobalArgs) -> Result<()> {
     let spec = global.workload(&args.name)?.info()?.spec;
     global.print(&spec, spec.to_toml()?.trim_end())
 }
 
-pub fn start(args: &WaitArgs, global: &Global) -> Result<()> {
+pub fn start(args: &WaitArgs, global: &GlobalArgs) -> Result<()> {
     global.workload(&args.name)?.endpoint.call(&Request::Start { name: args.name.clone() })?;
-    args.finish(global, "start", wait::is_as_specified)
+    args.wait_and_print(global, "start", wait::has_requested_protection)
 }
 
-pub fn stop(args: &StopArgs, global: &Global) -> Result<()> {
+pub fn stop(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
     match stop_and_wait(&args.wait, args.timeout(), global)? {
         Some(info) => wait::print(global, &info),
-        None => global.done(format_args!("{}: stopped", args.wait.name)),
+        None => global.print_message(format_args!("{}: stopped", args.wait.name)),
     }
 }
 
@@ -86,13 +86,14 @@ impl StopArgs {
     }
 }
 
-/// Returns `None` if the workload was a replica without a daemon, which is gone now.
-fn stop_and_wait(args: &WaitArgs, timeout: Interval, global: &Global) -> Result<Option<WorkloadInfo>> {
+/// Stops a workload and returns its state. Returns `None` for a foreground workload, which no longer exists after it
+/// stops.
+fn stop_and_wait(args: &WaitArgs, timeout: Interval, global: &GlobalArgs) -> Result<Option<WorkloadInfo>> {
     let workload = global.workload(&args.name)?;
     let is_managed = workload.endpoint.socket() == global.client().daemon().socket();
-    let requested = workload.endpoint.call(&Request::Stop { name: args.name.clone(), timeout });
+    let stop_result = workload.endpoint.call(&Request::Stop { name: args.name.clone(), timeout });
     if is_managed {
-        requested?;
+        stop_result?;
         let is_done = |info: &WorkloadInfo| {
             args.no_wait || info.diagnosis.state == State::Stopped || info.desired == DesiredState::Running
         };
@@ -102,14 +103,14 @@ fn stop_and_wait(args: &WaitArgs, timeout: Interval, global: &Global) -> Result<
         return Ok(Some(info));
     }
     // A replica may exit before it responds.
-    let limit = if requested.is_ok() { timeout.0 + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
+    let limit = if stop_result.is_ok() { timeout.0 + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
     let started = Instant::now();
     while workload.endpoint.is_listening() {
-        if args.no_wait && requested.is_ok() {
+        if args.no_wait && stop_result.is_ok() {
             return Ok(workload.info().ok());
         }
         if started.elapsed() > limit {
-            requested?;
+            stop_result?;
             let message = format!("cannot stop {}: its process has not exited", args.name);
             return Err(Error::new(ErrorCode::StateNotReached, message).into());
         }
@@ -119,19 +120,19 @@ fn stop_and_wait(args: &WaitArgs, timeout: Interval, global: &Global) -> Result<
 }
 
 /// Fails unless a daemon manages the workload. A foreground workload could be stopped, but not started again.
-fn require_managed(name: &str, global: &Global) -> Result<Workload> {
+fn require_managed(name: &str, global: &GlobalArgs) -> Result<WorkloadClient> {
     let workload = global.workload(name)?;
     workload.endpoint.list()?;
     Ok(workload)
 }
 
-pub fn restart(args: &StopArgs, global: &Global) -> Result<()> {
+pub fn restart(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
     require_managed(&args.wait.name, global)?;
     stop_and_wait(&WaitArgs { no_wait: false, ..args.wait.clone() }, args.timeout(), global)?;
     start(&args.wait, global)
 }
 
-pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
+pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
     let name = &args.wait.name;
     let workload = require_managed(name, global)?;
     if !args.volumes && matches!(workload.info()?.spec.machine, Machine::Native(native) if !native.volumes.is_empty()) {
@@ -146,7 +147,7 @@ pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
     }
     workload.endpoint.call(&Request::Remove { name: name.clone() })?;
     if args.wait.no_wait {
-        return global.done(format_args!("{name}: being removed"));
+        return global.print_message(format_args!("{name}: being removed"));
     }
     let started = Instant::now();
     while !workload.info().is_err_and(|error| error.code == ErrorCode::NotFound) {
@@ -157,10 +158,10 @@ pub fn remove(args: &RmArgs, global: &Global) -> Result<()> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    global.done(format_args!("{name}: removed"))
+    global.print_message(format_args!("{name}: removed"))
 }
 
-pub fn pause(args: &NameArgs, paused: bool, global: &Global) -> Result<()> {
+pub fn set_paused(args: &NameArgs, paused: bool, global: &GlobalArgs) -> Result<()> {
     global.workload(&args.name)?.call(ReplicaRequest::Pause { paused })?;
-    global.done(format_args!("{}: {}", args.name, if paused { "paused" } else { "resumed" }))
+    global.print_message(format_args!("{}: {}", args.name, if paused { "paused" } else { "resumed" }))
 }

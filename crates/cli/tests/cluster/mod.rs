@@ -1,7 +1,7 @@
-//! Clusters of real daemons on one machine. A host that fails loses all its processes.
+//! Clusters of real daemons on one machine. A host failure is simulated by killing all of the host's processes.
 //!
-//! Modules: `stores` covers the kinds of store, `security` attacks on a daemon, `native` volumes, and
-//! `postgres` hosts in network namespaces.
+//! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, and `postgres` hosts
+//! in network namespaces.
 
 #[cfg(target_arch = "x86_64")]
 mod native;
@@ -10,28 +10,29 @@ mod postgres;
 mod security;
 mod stores;
 
-use crate::common::cluster::{Cluster, Service, signal_process};
+use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in, rounds, spawn, strings};
 use pollux_api::spec::MachineKind;
 use pollux_api::{DesiredState, Endpoint, State, paths};
 
-/// Kills the primary's host `rounds` times. `before` runs before each kill.
-fn survive_host_failures(cluster: &Cluster, rounds: u64, mut before: impl FnMut()) {
+/// Kills the primary's host `rounds` times, and checks that the workload fails over and gets a new backup. Calls
+/// `before_kill` before each kill.
+fn check_host_failures(cluster: &Cluster, rounds: u64, mut before_kill: impl FnMut()) {
     let mut service = cluster.run_workload(MachineKind::Riscv);
     for _ in 0..rounds {
-        let [primary, backup] = cluster.protected();
+        let [primary, backup] = cluster.wait_for_primary_and_backup();
         service.check();
-        before();
+        before_kill();
         cluster.signal(primary, Signal::KILL);
         service.check();
-        assert_eq!(cluster.protected(), [backup, 3 - primary - backup]);
+        assert_eq!(cluster.wait_for_primary_and_backup(), [backup, 3 - primary - backup]);
         cluster.restart(primary);
     }
 }
 
 #[test]
 fn vm_is_reprotected_after_each_host_failure() {
-    survive_host_failures(&Cluster::start(3), rounds(3), || {});
+    check_host_failures(&Cluster::start(3), rounds(3), || {});
 }
 
 #[test]
@@ -40,8 +41,8 @@ fn sigterm_hands_over_before_and_after_a_failover() {
     let kind = if cfg!(target_arch = "x86_64") { MachineKind::Native } else { MachineKind::Riscv };
     let mut service = cluster.run_workload(kind);
     for signal in [Signal::TERM, Signal::KILL, Signal::TERM] {
-        let [primary, backup] = cluster.protected();
-        assert_eq!(cluster.protected_after(|| cluster.signal_replica(primary, signal))[0], backup);
+        let [primary, backup] = cluster.wait_for_primary_and_backup();
+        assert_eq!(cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, signal))[0], backup);
         service.check();
     }
 }
@@ -50,7 +51,7 @@ fn sigterm_hands_over_before_and_after_a_failover() {
 fn restarted_daemon_adopts_running_replicas() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);
-    let before = cluster.protected();
+    let before = cluster.wait_for_primary_and_backup();
     let replicas = [0, 1].map(|host| cluster.status(host).pid);
     for (host, replica) in replicas.into_iter().enumerate() {
         let daemons = cluster.processes(host).into_iter().filter(|pid| *pid as u32 != replica);
@@ -59,9 +60,9 @@ fn restarted_daemon_adopts_running_replicas() {
     }
     service.check();
     (0..2).for_each(|host| cluster.restart(host));
-    // A task needs both daemons to have reconciled.
-    cluster.succeed(1, &["protect", "vm", "--strategy", "epoch"]);
-    assert_eq!(cluster.protected(), before);
+    // A strategy change completes only after both daemons have reconciled.
+    cluster.run_ok(1, &["protect", "vm", "--strategy", "epoch"]);
+    assert_eq!(cluster.wait_for_primary_and_backup(), before);
     assert_eq!([0, 1].map(|host| cluster.status(host).pid), replicas);
     service.check();
 }
@@ -69,19 +70,19 @@ fn restarted_daemon_adopts_running_replicas() {
 #[test]
 fn cluster_switch_admits_members_without_a_token() {
     let cluster = Cluster::start(2);
-    let dir = tempfile::tempdir().expect("a directory");
-    let (address, host_dir) = (pollux_demo::free_address().expect("a port"), cluster.host_dir(0));
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let (address, host_dir) = (pollux_demo::free_address().expect("find a free port"), cluster.host_dir(0));
     let (listen, host_dir) = (format!("tcp:{address}"), host_dir.display().to_string());
     let args = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen];
     let _switch = spawn(dir.path(), "switch", &[], &strings(&[&args[..], &["-p", "0:7000/udp"]].concat()));
-    let name = format!("switch-{}", address.rsplit(':').next().expect("a port"));
-    let endpoint = Endpoint::new(&paths::socket(dir.path(), &name, paths::SWITCH));
+    let name = format!("switch-{}", address.rsplit(':').next().expect("find a free port"));
+    let endpoint = Endpoint::new(&paths::socket(dir.path(), &name, paths::SWITCH_EXTENSION));
     let published = eventually("the switch listens", || endpoint.switch_status().ok()).published[0];
     let (net, disk) = (format!("switch={listen}"), crate::common::blank_disk(dir.path(), "d.img", 1 << 20));
-    cluster.succeed(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
-    let mut service = Service::connect(MachineKind::Riscv, published);
+    cluster.run_ok(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
+    let mut service = ServiceClient::connect(MachineKind::Riscv, published);
     service.check();
-    cluster.succeed(0, &["switchover", "vm"]);
+    cluster.run_ok(0, &["switchover", "vm"]);
     service.check();
 }
 
@@ -89,27 +90,27 @@ fn cluster_switch_admits_members_without_a_token() {
 fn cold_start_uses_the_newest_disk() {
     let cluster = Cluster::start(2);
     let mut service = cluster.run_workload(MachineKind::Riscv);
-    assert_eq!(cluster.protected(), [0, 1]);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [0, 1]);
     for host in 0..2 {
         service.check();
         cluster.signal(host, Signal::KILL);
     }
     (0..2).for_each(|host| cluster.restart(host));
     service.check_restarted();
-    assert_eq!(cluster.protected(), [1, 0]);
+    assert_eq!(cluster.wait_for_primary_and_backup(), [1, 0]);
 }
 
 #[test]
 fn workload_waits_for_its_first_backup() {
     let cluster = Cluster::start(2);
     cluster.signal(1, Signal::KILL);
-    let (dir, address) = cluster.prepare(MachineKind::Riscv, "workload");
-    let error = cluster.fail(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
+    let error = cluster.run_expect_err(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
     assert_eq!(error.code, ErrorCode::StateNotReached, "{error:?}");
     assert_eq!((cluster.info(0).diagnosis.state, cluster.status(0).machine.icount), (State::Blocked, 0));
     cluster.restart(1);
-    Service::connect(MachineKind::Riscv, address).check();
-    assert_eq!(cluster.protected(), [0, 1]);
+    ServiceClient::connect(MachineKind::Riscv, address).check();
+    assert_eq!(cluster.wait_for_primary_and_backup(), [0, 1]);
 }
 
 #[test]
@@ -117,14 +118,14 @@ fn single_host_runs_workloads_and_rejects_protect() {
     let cluster = Cluster::start(1);
     cluster.run_workload(MachineKind::Riscv).check();
     assert_eq!(cluster.info(0).diagnosis.state, State::Unprotected);
-    let error = cluster.fail(0, &["protect", "vm"]);
+    let error = cluster.run_expect_err(0, &["protect", "vm"]);
     assert!(error.code == ErrorCode::StateNotReached && error.hint.is_some(), "{error:?}");
-    assert_eq!(cluster.fail(0, &["rm", "vm"]).code, ErrorCode::WrongState);
+    assert_eq!(cluster.run_expect_err(0, &["rm", "vm"]).code, ErrorCode::WrongState);
     // The embedded guest ignores its power button, so `stop` waits.
     std::thread::scope(|scope| {
-        let stop = scope.spawn(|| cluster.fail(0, &["stop", "vm"]));
-        eventually("it shuts down", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
-        cluster.succeed(0, &["start", "--no-wait", "vm"]);
-        assert!(stop.join().expect("no panic").message.contains("started it again"));
+        let stop = scope.spawn(|| cluster.run_expect_err(0, &["stop", "vm"]));
+        eventually("the stop is requested", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
+        cluster.run_ok(0, &["start", "--no-wait", "vm"]);
+        assert!(stop.join().expect("join the thread").message.contains("started it again"));
     });
 }

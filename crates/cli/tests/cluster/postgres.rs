@@ -2,7 +2,7 @@
 //!
 //! A fourth namespace has the bridge, the witness, the switch and `psql`.
 
-use super::stores::witness;
+use super::stores::start_witness;
 use crate::common::cluster::Cluster;
 use crate::common::{POLLUX, Process, Signal, eventually, path_in, spawn, strings};
 use pollux_demo::cluster::{HostOptions, LocalCluster};
@@ -21,7 +21,7 @@ const SCRIPT: &str = "export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
 [ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
 exec postgres -D /data/pg -h 0.0.0.0 -k /tmp";
 
-/// The prefix of the namespaces' names. Dropping it deletes them.
+/// The network namespaces of the test, identified by their common name prefix. Dropping the value deletes them.
 struct Network(String);
 
 impl Network {
@@ -30,7 +30,7 @@ impl Network {
         let ip = |host, args: &str| network.ip(host, args);
         for host in (0..=HUB).rev() {
             let name = format!("{}{host}", network.0);
-            assert!(Command::new("ip").args(["netns", "add", &name]).status().expect("ip runs").success());
+            assert!(Command::new("ip").args(["netns", "add", &name]).status().expect("run ip").success());
             if host == HUB {
                 ip(HUB, "link add eth0 type bridge");
             } else {
@@ -46,7 +46,7 @@ impl Network {
 
     fn ip(&self, host: usize, args: &str) {
         let status = Command::new("ip").args(["-n", &format!("{}{host}", self.0)]).args(args.split(' ')).status();
-        assert!(status.expect("ip runs").success(), "ip {args}");
+        assert!(status.expect("run ip").success(), "ip {args}");
     }
 
     fn exec_prefix(&self, host: usize) -> Vec<String> {
@@ -71,14 +71,14 @@ impl Session {
             let (log, mut command) = (dir.join("psql.log"), Command::new("ip"));
             command.args(&network.exec_prefix(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
             command.args(["-h", "127.0.0.1", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
-            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("psql runs");
-            let output = BufReader::new(child.stdout.take().expect("a pipe"));
+            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run psql");
+            let output = BufReader::new(child.stdout.take().expect("the stream is piped"));
             let mut session = Self(Process { child, log }, output);
             session.query("select 1").map(|_| session)
         })
     }
 
-    /// The one line that `sql` returns.
+    /// Runs `sql`, and returns its single line of output.
     fn query(&mut self, sql: &str) -> Option<String> {
         writeln!(self.0.child.stdin.as_mut()?, "{sql};").ok()?;
         let mut line = String::new();
@@ -95,21 +95,21 @@ enum Failure {
 }
 
 /// Applies each failure to each host while it has the primary, and then to the backup's host. All timeouts are the defaults.
-fn fail_each_host(cluster: &Cluster, network: &Network, acknowledged: &AtomicU64) {
+fn inject_host_failures(cluster: &Cluster, network: &Network, acknowledged: &AtomicU64) {
     for failure in [Failure::Kill, Failure::Terminate, Failure::PowerOff] {
-        let first = cluster.protected();
-        // The primary usually moves in this order by itself.
+        let first = cluster.wait_for_primary_and_backup();
+        // Failovers usually move the primary through the hosts in this order, so a migration is rarely needed.
         for target in [Some(first[0]), Some(first[1]), Some(3 - first[0] - first[1]), None] {
-            let [primary, backup] = cluster.protected();
+            let [primary, backup] = cluster.wait_for_primary_and_backup();
             let host = target.unwrap_or(backup);
             if target.is_some_and(|target| target != primary) {
-                cluster.succeed(primary, &["migrate", "vm", "--to", &format!("host{}", host + 1)]);
+                cluster.run_ok(primary, &["migrate", "vm", "--to", &format!("host{}", host + 1)]);
             }
             if let Failure::PowerOff = failure {
                 network.ip(HUB, &format!("link set port{host} down"));
             }
             cluster.signal(host, if let Failure::Terminate = failure { Signal::TERM } else { Signal::KILL });
-            assert!(!cluster.protected().contains(&host), "{failure:?}");
+            assert!(!cluster.wait_for_primary_and_backup().contains(&host), "{failure:?}");
             let rows = acknowledged.load(Ordering::Relaxed);
             eventually("the session continues", || (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(()));
             network.ip(HUB, &format!("link set port{host} up"));
@@ -125,26 +125,26 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     pollux_testing::require!(root, "ip", "psql");
     let packages = strings(&["postgresql", "tzdata"]);
     let root = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
-    let root = root.expect("a root file system").display().to_string();
-    let (network, temp) = (Network::create(), tempfile::tempdir().expect("a directory"));
+    let root = root.expect("build the root file system").display().to_string();
+    let (network, temp) = (Network::create(), tempfile::tempdir().expect("create a temporary directory"));
     let dir = temp.path();
-    let (_witness, token) = witness(dir, &network.exec_prefix(HUB), &format!("{HUB_IP}:7879"));
+    let (_witness, token) = start_witness(dir, &network.exec_prefix(HUB), &format!("{HUB_IP}:7879"));
     let host = |host| HostOptions { prefix: network.exec_prefix(host), address: format!("10.78.0.{}:7878", host + 1) };
     let cluster = LocalCluster::start_with(Path::new(POLLUX), (0..3).map(host).collect(), Some(&token));
-    let cluster = Cluster(cluster.expect("a cluster"));
-    let (listen, member) = (format!("tcp:{HUB_IP}:7880"), cluster.host_dir(0).display().to_string());
-    let switch = ["serve", "switch", "--cluster", "--host-dir", &member, "--listen", &listen, "-p", "5432:5432"];
+    let cluster = Cluster(cluster.expect("start the cluster"));
+    let (listen, host_dir) = (format!("tcp:{HUB_IP}:7880"), cluster.host_dir(0).display().to_string());
+    let switch = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen, "-p", "5432:5432"];
     let _switch = spawn(dir, "switch", &network.exec_prefix(HUB), &strings(&switch));
 
     let (net, volume) = (format!("switch={listen}"), format!("{}:/data,size=256M", path_in(dir, "data.img")));
     let flags = ["--name", "vm", "--net", &net, "--rootfs", &root, "-u", "65534:65534", "-v", &volume];
-    cluster.succeed(0, &[&["run", "-d"], &flags[..], &["--", "bash", "-ec", SCRIPT]].concat());
+    cluster.run_ok(0, &[&["run", "-d"], &flags[..], &["--", "bash", "-ec", SCRIPT]].concat());
 
     let mut session = Session::open(&network, dir);
     let backend = session.query("create table t (n int primary key); select pg_backend_pid()");
     let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
     std::thread::scope(|scope| {
-        let failures = scope.spawn(|| fail_each_host(&cluster, &network, &acknowledged));
+        let failures = scope.spawn(|| inject_host_failures(&cluster, &network, &acknowledged));
         while !failures.is_finished() {
             let (row, started) = (acknowledged.load(Ordering::Relaxed) + 1, Instant::now());
             let response = session.query(&format!("insert into t values ({row}) returning n"));
@@ -154,10 +154,10 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
         }
     });
     let rows = acknowledged.into_inner();
-    let (count, all) = ("select count(*), max(n) from t", Some(format!("{rows}|{rows}")));
-    assert_eq!((session.query("select pg_backend_pid()"), session.query(count)), (backend, all.clone()));
+    let (count, expected) = ("select count(*), max(n) from t", Some(format!("{rows}|{rows}")));
+    assert_eq!((session.query("select pg_backend_pid()"), session.query(count)), (backend, expected.clone()));
     // The rows are in the volume, and not only in memory.
-    cluster.succeed(0, &["restart", "--force", "vm"]);
-    assert_eq!(Session::open(&network, dir).query(count), all);
+    cluster.run_ok(0, &["restart", "--force", "vm"]);
+    assert_eq!(Session::open(&network, dir).query(count), expected);
     println!("12 host failures, {rows} rows; the longest insert took {longest:.2?}");
 }

@@ -10,7 +10,7 @@ pub struct Client {
     socket: UdpSocket,
     id: u64,
     seq: u64,
-    pub counted: u64,
+    pub expected_count: u64,
     pub written: Vec<u64>,
 }
 
@@ -19,16 +19,16 @@ pub const BLOCKS: usize = 16;
 
 impl Client {
     pub fn new(service: SocketAddr, id: u64) -> Self {
-        let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
-        socket.connect(service).expect("an address");
-        socket.set_read_timeout(Some(Duration::from_millis(40))).expect("a timeout");
-        Self { socket, id, seq: 0, counted: 0, written: vec![0; BLOCKS] }
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("set up the socket");
+        socket.connect(service).expect("connect the socket");
+        socket.set_read_timeout(Some(Duration::from_millis(40))).expect("set the read timeout");
+        Self { socket, id, seq: 0, expected_count: 0, written: vec![0; BLOCKS] }
     }
 
     /// Sends a request until it gets a response, or until the timeout.
-    pub fn call(&mut self, verb: &str, rest: &str, timeout: Duration) -> Option<String> {
+    pub fn call(&mut self, verb: &str, args: &str, timeout: Duration) -> Option<String> {
         self.seq += 1;
-        let request = format!("{verb} {} {}{rest}\n", self.id, self.seq);
+        let request = format!("{verb} {} {}{args}\n", self.id, self.seq);
         let prefix = format!("{} {} ", self.id, self.seq);
         let start = Instant::now();
         let mut buffer = [0; 256];
@@ -48,16 +48,16 @@ impl Client {
     }
 
     /// Increments the counter and writes blocks for `time`, and checks every response.
-    pub fn exercise(&mut self, time: Duration) -> Result<(), String> {
+    pub fn run_load(&mut self, duration: Duration) -> Result<(), String> {
         let start = Instant::now();
         let mut round = self.seq;
         let first = round;
         // Do at least one write, however slow the host is.
-        while start.elapsed() < time || round < first + 8 {
+        while start.elapsed() < duration || round < first + 8 {
             let response = self.call("INC", "", TIMEOUT).ok_or("no response")?;
-            self.counted += 1;
-            if response != self.counted.to_string() {
-                return Err(format!("the counter is {response}, expected {}", self.counted));
+            self.expected_count += 1;
+            if response != self.expected_count.to_string() {
+                return Err(format!("the counter is {response}, expected {}", self.expected_count));
             }
             round += 1;
             if round.is_multiple_of(8) {
@@ -86,32 +86,32 @@ impl Client {
             }
         }
         let response = self.call("GET", "", TIMEOUT).ok_or("no response")?;
-        if response != self.counted.to_string() {
-            return Err(format!("the counter is {response}, but {} was acknowledged", self.counted));
+        if response != self.expected_count.to_string() {
+            return Err(format!("the counter is {response}, but {} was acknowledged", self.expected_count));
         }
         Ok(())
     }
 }
 
 /// One TCP connection to a program that responds to each line with the number of lines so far (`guests/linux/counter.c`).
-pub struct Counter {
+pub struct CounterClient {
     stream: BufReader<TcpStream>,
-    pub counted: u64,
+    pub expected_count: u64,
 }
 
-impl Counter {
+impl CounterClient {
     /// Retries until the program responds, and starts from its first response.
     pub fn connect(service: SocketAddr) -> Self {
         eventually("the program responds", || {
             let stream = TcpStream::connect(service).ok()?;
             stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-            let mut client = Self { stream: BufReader::new(stream), counted: 0 };
-            client.counted = client.request(b"more\n")?;
+            let mut client = Self { stream: BufReader::new(stream), expected_count: 0 };
+            client.expected_count = client.request(b"more\n")?;
             Some(client)
         })
     }
 
-    /// Sends the start of a line.
+    /// Sends `bytes` without waiting for a response.
     pub fn send(&mut self, bytes: &[u8]) -> Option<()> {
         self.stream.get_mut().write_all(bytes).ok()
     }
@@ -124,16 +124,16 @@ impl Counter {
     }
 
     /// Sends one request, and returns whether the response is correct.
-    pub fn count_one(&mut self) -> bool {
-        self.counted += 1;
-        self.request(b"more\n") == Some(self.counted)
+    pub fn increment(&mut self) -> bool {
+        self.expected_count += 1;
+        self.request(b"more\n") == Some(self.expected_count)
     }
 
-    /// Checks `responses` responses. A failure shows the log of `primary`.
+    /// Increments the counter `responses` times, and asserts each response. A failure prints the log of `primary`.
     #[track_caller]
-    pub fn count(&mut self, responses: u64, primary: &Process) {
+    pub fn assert_increments(&mut self, responses: u64, primary: &Process) {
         for _ in 0..responses {
-            assert!(self.count_one(), "response {}\n{}", self.counted, primary.log());
+            assert!(self.increment(), "response {}\n{}", self.expected_count, primary.log());
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A cluster of real daemons with one workload, named `vm`, and its client.
 
-use super::{Client, Counter, POLLUX, TINY, blank_disk, eventually, guest_program, ms};
+use super::{Client, CounterClient, POLLUX, TINY, blank_disk, compile_guest_program, eventually, ms};
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ReplicaStatus, WorkloadInfo};
 use pollux_demo::cluster::{HostOptions, LocalCluster, Signal};
@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// [`LocalCluster`] with methods that panic on failure. Hosts are indices.
+/// [`LocalCluster`] with methods that panic on failure. Hosts are identified by index.
 pub struct Cluster(pub LocalCluster);
 
 impl std::ops::Deref for Cluster {
@@ -22,54 +22,55 @@ impl std::ops::Deref for Cluster {
 
 impl Cluster {
     pub fn start(hosts: usize) -> Self {
-        Self(LocalCluster::start(Path::new(POLLUX), hosts).expect("a cluster"))
+        Self(LocalCluster::start(Path::new(POLLUX), hosts).expect("start the cluster"))
     }
 
-    /// Three hosts that keep their records in `store`.
+    /// Starts three hosts that keep their records in `store`.
     pub fn with_store(store: &str) -> Self {
-        let host = |_| HostOptions { prefix: Vec::new(), address: pollux_demo::free_address().expect("a port") };
+        let host =
+            |_| HostOptions { prefix: Vec::new(), address: pollux_demo::free_address().expect("find a free port") };
         let hosts = (0..3).map(host).collect();
-        Self(LocalCluster::start_with(Path::new(POLLUX), hosts, Some(store)).expect("a cluster"))
+        Self(LocalCluster::start_with(Path::new(POLLUX), hosts, Some(store)).expect("start the cluster"))
     }
 
     /// Runs a command that must succeed, and returns its standard output.
     #[track_caller]
-    pub fn succeed(&self, host: usize, args: &[&str]) -> String {
-        self.run(host, args).expect("success")
+    pub fn run_ok(&self, host: usize, args: &[&str]) -> String {
+        self.run(host, args).expect("the command succeeds")
     }
 
     /// Runs a command with `--json` that must succeed, and returns its last line.
     #[track_caller]
-    pub fn json(&self, host: usize, args: &[&str]) -> Value {
-        let output = self.succeed(host, &[&["--json"], args].concat());
+    pub fn run_json(&self, host: usize, args: &[&str]) -> Value {
+        let output = self.run_ok(host, &[&["--json"], args].concat());
         let lines: Result<Vec<Value>, _> = output.lines().map(serde_json::from_str).collect();
         lines.ok().and_then(|mut lines| lines.pop()).unwrap_or_else(|| panic!("{args:?}: {output:?}"))
     }
 
     /// Runs a command with `--json` that must fail, and returns its error.
     #[track_caller]
-    pub fn fail(&self, host: usize, args: &[&str]) -> Error {
-        let output = self.command(host).arg("--json").args(args).output().expect("it runs");
+    pub fn run_expect_err(&self, host: usize, args: &[&str]) -> Error {
+        let output = self.command(host).arg("--json").args(args).output().expect("run the command");
         let error = super::json_error(&output.stderr).filter(|_| !output.status.success());
         error.unwrap_or_else(|| panic!("{args:?}: {output:?}"))
     }
 
     /// Waits until the workload is protected, and returns the hosts of its primary and of its backup.
     #[track_caller]
-    pub fn protected(&self) -> [usize; 2] {
-        let info = self.wait_protected("vm").expect("protection");
-        [info.primary, info.backup].map(|host| self.host_index(host.as_ref()).expect("a member"))
+    pub fn wait_for_primary_and_backup(&self) -> [usize; 2] {
+        let info = self.wait_protected("vm").expect("the workload becomes protected");
+        [info.primary, info.backup].map(|host| self.host_index(host.as_ref()).expect("the host is a cluster member"))
     }
 
     /// The workload as the daemon of `host` sees it.
     #[track_caller]
     pub fn info(&self, host: usize) -> WorkloadInfo {
-        self.client(host).workload("vm").and_then(|workload| workload.info()).expect("a workload")
+        self.client(host).workload("vm").and_then(|workload| workload.info()).expect("query the workload")
     }
 
     #[track_caller]
     pub fn status(&self, host: usize) -> ReplicaStatus {
-        self.replica(host, "vm").status().expect("a replica")
+        self.replica(host, "vm").status().expect("query the replica's status")
     }
 
     /// Sends `signal` to the replica on `host`, and to no other process.
@@ -77,13 +78,14 @@ impl Cluster {
         signal_process(self.status(host).pid, signal);
     }
 
-    /// Runs `before`, and waits until a different pair of processes protects the workload.
-    pub fn protected_after(&self, before: impl FnOnce()) -> [usize; 2] {
+    /// Runs `action`, and waits until a different pair of processes protects the workload.
+    pub fn wait_for_new_pair_after(&self, action: impl FnOnce()) -> [usize; 2] {
         let pids = |hosts: [usize; 2]| hosts.map(|host| Some(self.replica(host, "vm").status().ok()?.pid));
-        let old = pids(self.protected());
-        before();
+        let old = pids(self.wait_for_primary_and_backup());
+        action();
         eventually("another pair protects the workload", || {
-            Some(self.protected()).filter(|hosts| pids(*hosts) != old && !pids(*hosts).contains(&None))
+            Some(self.wait_for_primary_and_backup())
+                .filter(|hosts| pids(*hosts) != old && !pids(*hosts).contains(&None))
         })
     }
 
@@ -97,11 +99,12 @@ impl Cluster {
         self.restart_host(host).expect("the daemon starts");
     }
 
-    /// Writes the files of a workload into the new directory `name`, with `vm.toml` among them, and starts its switch.
+    /// Writes `vm.toml` and the other files of a workload into the new directory `name`, and starts its switch. Returns
+    /// the directory and the service's address.
     ///
-    /// All paths in the specification are relative, and only the failure timeout is not the default: on a busy machine
-    /// a replica may stall for longer than that. A killed replica closes its link, which needs no timeout.
-    pub fn prepare(&self, kind: MachineKind, name: &str) -> (PathBuf, SocketAddr) {
+    /// All paths in the specification are relative. The failure timeout is raised, because on a busy machine a replica
+    /// may stall for longer than the default. A killed replica is still detected at once, by its closed connection.
+    pub fn prepare_workload(&self, kind: MachineKind, name: &str) -> (PathBuf, SocketAddr) {
         let dir = self.directory().join(name);
         std::fs::create_dir_all(dir.join("root")).unwrap();
         let (port, machine) = match kind {
@@ -111,14 +114,14 @@ impl Cluster {
                 ("127.0.0.1:0:7000/udp", "riscv = { kernel = 'tiny.elf', disk = [{ path = 'disk.img' }] }")
             }
             MachineKind::Native => {
-                guest_program(&dir.join("root"), "counter");
+                compile_guest_program(&dir.join("root"), "counter");
                 copy_shell(&dir.join("root"));
                 let native = "native = { rootfs = 'root', command = ['/counter', '7000', '0', '/data/n'], \
                     volume = [{ source = 'data.img', target = '/data', size = '16M' }] }";
                 ("127.0.0.1:0:7000", native)
             }
         };
-        let (net, published) = self.start_switch(&[port]).expect("a switch");
+        let (net, published) = self.start_switch(&[port]).expect("start the switch");
         let switch = net.trim_start_matches("switch=");
         let spec = format!("memory = '32M'\nnet = [{{ switch = '{switch}' }}]\nmachine.{machine}\n");
         let spec = spec + "protection.failure-timeout = '10s'\n";
@@ -127,15 +130,15 @@ impl Cluster {
     }
 
     /// Starts a workload from host 0 with `pollux run -d`.
-    pub fn run_workload(&self, kind: MachineKind) -> Service {
-        let (dir, address) = self.prepare(kind, "workload");
-        self.succeed(0, &["run", "-d", &super::path_in(&dir, "vm.toml")]);
-        Service::connect(kind, address)
+    pub fn run_workload(&self, kind: MachineKind) -> ServiceClient {
+        let (dir, address) = self.prepare_workload(kind, "workload");
+        self.run_ok(0, &["run", "-d", &super::path_in(&dir, "vm.toml")]);
+        ServiceClient::connect(kind, address)
     }
 }
 
 pub fn signal_process(pid: u32, signal: Signal) {
-    kill_process(Pid::from_raw(pid as i32).expect("a process"), signal).expect("a signal");
+    kill_process(Pid::from_raw(pid as i32).expect("the PID is valid"), signal).expect("send the signal");
 }
 
 /// Copies the host's `/bin/sh` and its libraries into `root`.
@@ -144,13 +147,13 @@ fn copy_shell(root: &Path) {
     assert!(std::process::Command::new("sh").args(["-c", script]).arg(root).status().expect("sh").success());
 }
 
-/// The client of a workload from [`Cluster::prepare`]. It fails if a response contradicts an earlier one.
-pub enum Service {
+/// The client of a workload from [`Cluster::prepare_workload`]. It fails if a response contradicts an earlier one.
+pub enum ServiceClient {
     Riscv(Client),
-    Native(Counter, SocketAddr),
+    Native(CounterClient, SocketAddr),
 }
 
-impl Service {
+impl ServiceClient {
     pub fn connect(kind: MachineKind, address: SocketAddr) -> Self {
         match kind {
             MachineKind::Riscv => {
@@ -158,19 +161,19 @@ impl Service {
                 client.wait_ready();
                 Self::Riscv(client)
             }
-            MachineKind::Native => Self::Native(Counter::connect(address), address),
+            MachineKind::Native => Self::Native(CounterClient::connect(address), address),
         }
     }
 
-    /// Writes more, and checks that memory, disk and the connection have kept all that was acknowledged.
+    /// Sends further writes, and checks that no acknowledged state is lost from memory, the disk or the connection.
     #[track_caller]
     pub fn check(&mut self) {
         match self {
             Self::Riscv(client) => {
-                client.exercise(ms(20)).and_then(|()| client.verify()).expect("nothing is lost");
+                client.run_load(ms(20)).and_then(|()| client.verify()).expect("no acknowledged write is lost");
             }
             Self::Native(counter, _) => {
-                assert!((0..8).all(|_| counter.count_one()), "response {} is wrong", counter.counted);
+                assert!((0..8).all(|_| counter.increment()), "response {} is wrong", counter.expected_count);
             }
         }
     }
@@ -180,13 +183,13 @@ impl Service {
     pub fn check_restarted(&mut self) {
         match self {
             Self::Riscv(client) => {
-                client.counted = 0;
-                client.verify().expect("the disk is kept, and the counter in memory is not");
+                client.expected_count = 0;
+                client.verify().expect("the disk is intact, and the in-memory counter is reset");
             }
             Self::Native(counter, address) => {
-                let again = Counter::connect(*address);
-                assert_eq!(again.counted, counter.counted + 1, "the count in the volume");
-                *counter = again;
+                let reconnected = CounterClient::connect(*address);
+                assert_eq!(reconnected.expected_count, counter.expected_count + 1, "the volume has kept the count");
+                *counter = reconnected;
             }
         }
     }

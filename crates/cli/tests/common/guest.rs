@@ -1,6 +1,6 @@
 //! Runs Debian in a VM, and drives its console.
 
-use super::{Host, Process, eventually, spawn, strings, wait_paired};
+use super::{HostConfig, Process, eventually, spawn, strings, wait_paired};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -31,9 +31,10 @@ impl Vm {
         Self::attach(dir, |console| spawn(dir, "vm", &[], &[&strings(command), console, args].concat()))
     }
 
-    /// Starts the primary for the instance `backup`, which waits at `listen`.
-    pub fn protected(dir: &Path, listen: &str, flags: &[String]) -> Self {
-        let vm = Self::attach(dir, |console| Host::default().primary(dir, listen, &[console, flags].concat()));
+    /// Starts a primary, and pairs it with the instance `backup`, which listens at `listen`.
+    pub fn start_protected(dir: &Path, listen: &str, flags: &[String]) -> Self {
+        let vm =
+            Self::attach(dir, |console| HostConfig::default().start_primary(dir, listen, &[console, flags].concat()));
         wait_paired(dir);
         vm
     }
@@ -42,7 +43,7 @@ impl Vm {
         let socket = dir.join("console");
         let process = start(&strings(&["--console", &format!("socket={}", socket.display())]));
         let console = eventually("the console socket exists", || UnixStream::connect(&socket).ok());
-        console.set_read_timeout(Some(Duration::from_millis(100))).expect("a timeout");
+        console.set_read_timeout(Some(Duration::from_millis(100))).expect("set the read timeout");
         Self { process, console, buffered: String::new() }
     }
 
@@ -105,14 +106,15 @@ pub fn kernel_args(image: &pollux_image::Image, disk: &Path) -> Vec<String> {
 }
 
 pub fn fresh_disk(image: &pollux_image::Image, to: PathBuf) -> PathBuf {
-    pollux_image::fresh_disk_copy(&image.disk, &to).expect("a copy of the disk");
+    pollux_image::copy_disk_image(&image.disk, &to).expect("copy the disk image");
     to
 }
 
-/// Debian in a pair, with `more` flags for both replicas and `backup_flags` for the backup. Returns the backup, too.
-pub fn debian_pair(dir: &Path, more: &[String], backup_flags: &[String]) -> (Vm, Process) {
-    let flags = |disk: &Path| [&kernel_args(image(), disk), more].concat();
+/// Starts Debian as a primary and a backup, with `extra_flags` for both and `backup_flags` for the backup only. Returns
+/// the primary and the backup.
+pub fn start_debian_pair(dir: &Path, extra_flags: &[String], backup_flags: &[String]) -> (Vm, Process) {
+    let flags = |disk: &Path| [&kernel_args(image(), disk), extra_flags].concat();
     let (backup, listen) =
-        Host::default().backup(dir, "backup", &[&flags(&dir.join("backup.img")), backup_flags].concat());
-    (Vm::protected(dir, &listen, &flags(&fresh_disk(image(), dir.join("primary.img")))), backup)
+        HostConfig::default().start_backup(dir, "backup", &[&flags(&dir.join("backup.img")), backup_flags].concat());
+    (Vm::start_protected(dir, &listen, &flags(&fresh_disk(image(), dir.join("primary.img")))), backup)
 }

@@ -9,7 +9,7 @@ pub mod guest;
 mod prng;
 mod replica;
 
-pub use client::{BLOCKS, Client, Counter};
+pub use client::{BLOCKS, Client, CounterClient};
 pub use pollux_api::{ErrorCode, ReplicaRequest, ReplicaStatus, Role};
 pub use prng::Xorshift as Random;
 pub use replica::*;
@@ -25,7 +25,8 @@ use std::time::{Duration, Instant};
 
 pub const POLLUX: &str = env!("CARGO_BIN_EXE_pollux");
 pub const TINY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/tiny/tiny.elf");
-/// The flags for the embedded guest.
+/// The flags for `guests/tiny`, the minimal RISC-V test guest that is embedded in `pollux`. It serves a counter and
+/// disk blocks over UDP.
 pub const TINY_VM: [&str; 4] = ["--kernel", TINY, "--memory", "16M"];
 /// The sources of the native test programs.
 pub const GUEST_SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../guests/linux");
@@ -50,30 +51,31 @@ pub fn path_in(dir: &Path, name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
-/// `pollux` behind `wrapper` (such as `ip netns exec NAME`), isolated from the user's workloads and cluster.
-fn wrapped(dir: &Path, wrapper: &[String]) -> Command {
+/// Returns a command that runs `pollux` under `wrapper` (such as `ip netns exec NAME`), isolated from the user's
+/// workloads and cluster.
+fn wrapped_command(dir: &Path, wrapper: &[String]) -> Command {
     let mut args = wrapper.iter().map(String::as_str).chain([POLLUX]);
-    let mut command = Command::new(args.next().expect("a program"));
+    let mut command = Command::new(args.next().expect("the command line is not empty"));
     command.args(args).env("POLLUX_RUN_DIR", dir).env("POLLUX_HOST_DIR", dir.join("host"));
     command.stdin(Stdio::null());
     command
 }
 
 pub fn command(dir: &Path) -> Command {
-    wrapped(dir, &[])
+    wrapped_command(dir, &[])
 }
 
-/// Runs a command, and returns its exit status and both of its outputs.
+/// Runs `pollux`, and returns its exit status and its stdout followed by its stderr.
 pub fn pollux(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, String) {
-    let output = command(dir).args(args).output().expect("it runs");
+    let output = command(dir).args(args).output().expect("run the command");
     (output.status.code(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
 /// Runs a command that must succeed, and returns its standard output.
 #[track_caller]
-pub fn succeed(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
+pub fn run_ok(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
     let mut command = command(dir);
-    let output = command.args(args).output().expect("it runs");
+    let output = command.args(args).output().expect("run the command");
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     assert!(output.status.success(), "{command:?}: {}\n{stdout}{stderr}", output.status);
     stdout.into_owned()
@@ -81,39 +83,39 @@ pub fn succeed(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
 
 /// Runs a command with `--json` that must fail, and returns its exit status and its error.
 #[track_caller]
-pub fn fail(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, pollux_api::Error) {
+pub fn run_expect_err(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, pollux_api::Error) {
     let mut command = command(dir);
-    let output = command.arg("--json").args(args).output().expect("it runs");
+    let output = command.arg("--json").args(args).output().expect("run the command");
     let error = json_error(&output.stderr).unwrap_or_else(|| panic!("{command:?}: {output:?}"));
     (output.status.code(), error)
 }
 
-/// The error that a command with `--json` has printed.
+/// Parses the error that a command with `--json` has printed.
 fn json_error(stderr: &[u8]) -> Option<pollux_api::Error> {
     String::from_utf8_lossy(stderr).lines().find_map(|line| {
         serde_json::from_value(serde_json::from_str::<serde_json::Value>(line).ok()?["error"].take()).ok()
     })
 }
 
-/// Records the embedded guest until `is_enough` accepts its status, and returns the recording's path.
-pub fn record_tiny(dir: &Path, more: &[&str], is_enough: fn(&ReplicaStatus) -> bool) -> String {
+/// Records the embedded guest until `should_stop` accepts its status, and returns the recording's path.
+pub fn record_tiny(dir: &Path, extra_flags: &[&str], should_stop: fn(&ReplicaStatus) -> bool) -> String {
     let log = path_in(dir, "r.log");
     let args = ["debug", "record", "--name", "vm", "--log", &log, "--console", "none"];
-    let mut recorder = spawn(dir, "recorder", &[], &strings(&[&args[..], &TINY_VM, more].concat()));
-    wait_for(dir, "vm", "the recording is long enough", is_enough);
+    let mut recorder = spawn(dir, "recorder", &[], &strings(&[&args[..], &TINY_VM, extra_flags].concat()));
+    wait_for(dir, "vm", "the recording is long enough", should_stop);
     recorder.signal(Signal::TERM);
     recorder.expect_exit(0);
     log
 }
 
-/// A sparse disk image.
+/// Creates an empty, sparse disk image.
 pub fn blank_disk(dir: &Path, name: &str, bytes: u64) -> String {
-    File::create(dir.join(name)).and_then(|file| file.set_len(bytes)).expect("a disk");
+    File::create(dir.join(name)).and_then(|file| file.set_len(bytes)).expect("create the disk image");
     path_in(dir, name)
 }
 
-/// Creates a disk with random content, so that a clone must send all of it.
-pub fn full_disk(dir: &Path, name: &str, bytes: usize) -> String {
+/// Creates a disk image with random content, so that the initial sync of a backup must send all of it.
+pub fn disk_with_data(dir: &Path, name: &str, bytes: usize) -> String {
     let path = dir.join(name);
     let mut random = Random(9);
     let content: Vec<u8> = (0..bytes / 8).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
@@ -125,18 +127,18 @@ pub fn full_disk(dir: &Path, name: &str, bytes: usize) -> String {
 pub fn compile(dir: &Path, name: &str, source: &Path) -> PathBuf {
     let program = dir.join(name);
     let flags = ["-O2", "-ffreestanding", "-nostdlib", "-static", "-fno-builtin", "-fno-stack-protector"];
-    let more = ["-no-pie", "-fno-pie", "-fno-tree-loop-distribute-patterns", "-I", GUEST_SOURCES, "-o"];
-    let built = Command::new("cc").args(flags).args(more).arg(&program).arg(source).status();
-    assert!(built.expect("cannot run cc").success(), "cannot compile the test program");
+    let link_flags = ["-no-pie", "-fno-pie", "-fno-tree-loop-distribute-patterns", "-I", GUEST_SOURCES, "-o"];
+    let status = Command::new("cc").args(flags).args(link_flags).arg(&program).arg(source).status();
+    assert!(status.expect("cannot run cc").success(), "cannot compile the test program");
     program
 }
 
 /// Compiles `NAME.c` of [`GUEST_SOURCES`].
-pub fn guest_program(dir: &Path, name: &str) -> PathBuf {
+pub fn compile_guest_program(dir: &Path, name: &str) -> PathBuf {
     compile(dir, name, &Path::new(GUEST_SOURCES).join(name).with_extension("c"))
 }
 
-/// A process that does not outlive the test.
+/// A child process that is killed on drop. If the test has failed, the end of its log is printed.
 pub struct Process {
     pub child: Child,
     pub log: PathBuf,
@@ -190,7 +192,7 @@ impl Drop for Process {
     }
 }
 
-/// Starts `pollux` with both outputs in `NAME.log`.
+/// Starts `pollux` with stdout and stderr redirected to `NAME.log`.
 pub fn spawn(dir: &Path, name: &str, wrapper: &[String], args: &[String]) -> Process {
     spawn_with_stderr(dir, name, wrapper, args, None)
 }
@@ -203,25 +205,25 @@ fn spawn_with_stderr(
     stderr: Option<&PipeWriter>,
 ) -> Process {
     let log = dir.join(format!("{name}.log"));
-    let file = File::create(&log).expect("a log");
-    let mut command = wrapped(dir, wrapper);
+    let file = File::create(&log).expect("open the log file");
+    let mut command = wrapped_command(dir, wrapper);
     // A foreground workload logs only warnings by default.
-    command.env("POLLUX_LOG", "info,gdbstub=warn").args(args).stdout(file.try_clone().expect("a log"));
+    command.env("POLLUX_LOG", "info,gdbstub=warn").args(args).stdout(file.try_clone().expect("open the log file"));
     match stderr {
-        Some(pipe) => command.stderr(pipe.try_clone().expect("a descriptor")),
+        Some(pipe) => command.stderr(pipe.try_clone().expect("duplicate the pipe descriptor")),
         None => command.stderr(file),
     };
     Process { child: command.spawn().expect("the program starts"), log }
 }
 
 #[track_caller]
-pub fn eventually<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(description: &str, mut ready: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(value) = ready() {
             return value;
         }
-        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -229,25 +231,28 @@ pub fn eventually<T>(what: &str, mut ready: impl FnMut() -> Option<T>) -> T {
 /// Runs gdb's `commands` against a recording, and returns gdb's output lines. The final `kill` also ends
 /// `pollux debug gdb`.
 pub fn gdb(log: &str, commands: &[&str]) -> Vec<String> {
-    gdb_in(Path::new(log).parent().expect("a directory"), log, commands)
+    gdb_in(Path::new(log).parent().expect("the recording has a parent directory"), log, commands)
 }
 
 /// Like [`gdb`]. `log` is a recording, or the name of a workload in the runtime directory `dir`.
 pub fn gdb_in(dir: &Path, log: &str, commands: &[&str]) -> Vec<String> {
     let args = ["debug", "gdb", log, "--listen", "127.0.0.1:0"];
-    let mut server = command(dir).args(args).stderr(Stdio::piped()).spawn().expect("it starts");
+    let mut server = command(dir).args(args).stderr(Stdio::piped()).spawn().expect("spawn the process");
     let mut lines = String::new();
-    BufReader::new(server.stderr.take().expect("a pipe")).read_line(&mut lines).expect("read the server's address");
-    let address = lines.split("target remote ").nth(1).and_then(|rest| rest.split('\'').next()).expect("an address");
+    BufReader::new(server.stderr.take().expect("the stream is piped"))
+        .read_line(&mut lines)
+        .expect("read the server's address");
+    let address =
+        lines.split("target remote ").nth(1).and_then(|rest| rest.split('\'').next()).expect("parse the address");
     let connect = format!("target remote {address}");
-    let all = ["set pagination off", "set confirm off", "set architecture riscv:rv64", &connect];
-    let all = all.iter().chain(commands).chain(&["kill"]);
+    let all_commands = ["set pagination off", "set confirm off", "set architecture riscv:rv64", &connect];
+    let all_commands = all_commands.iter().chain(commands).chain(&["kill"]);
     let output = Command::new("gdb-multiarch")
         .args(["-nx", "-batch"])
-        .args(all.flat_map(|command| ["-ex", command]))
+        .args(all_commands.flat_map(|command| ["-ex", command]))
         .output()
-        .expect("gdb runs");
-    let status = server.wait().expect("it ends");
+        .expect("run gdb");
+    let status = server.wait().expect("the process exits");
     let lines = |bytes: &[u8]| String::from_utf8_lossy(bytes).lines().map(str::to_owned).collect::<Vec<_>>();
     let lines = [lines(&output.stdout), lines(&output.stderr)].concat();
     assert!(status.success(), "{status}: {}", lines.join("\n"));

@@ -1,42 +1,44 @@
-//! Replicas and switches that are started without a daemon, and their pairing.
+//! Helpers that start replicas and switches without a daemon, and pair the replicas.
 //!
-//! Every workload is named `vm`. A replica is addressed by its *instance*, the stem of its socket.
+//! Every workload is named `vm`. A replica is addressed by its *instance* name, the file stem of its control socket.
+//! The *initial sync* (`join` in the API) copies the primary's memory and disks to a new backup.
 
 use super::*;
-use pollux_api::{Endpoint, Workload};
+use pollux_api::{Endpoint, WorkloadClient};
 use std::net::SocketAddr;
 
-/// Flags that a specification gets unless the test sets them. A killed peer is noticed at once, by its closed connection;
-/// the long timeouts keep a loaded host from causing failovers of its own.
+/// Flags that a specification gets unless the test sets them. The long timeouts prevent spurious failovers on a loaded
+/// host. A killed peer is still detected at once, by its closed connection.
 const DEFAULT_FLAGS: [[&str; 2]; 4] =
     [["--name", "vm"], ["--console", "none"], ["--failure-timeout", "60s"], ["--disk-timeout", "60s"]];
 
-/// For a shared disk: there a takeover always waits for the failure timeout, until the old primary can no longer write.
+/// A short failure timeout for tests with a shared disk, where a takeover always waits for the timeout so that the old
+/// primary can no longer write.
 pub const SHARED_DISK_TIMEOUT: [&str; 2] = ["--failure-timeout", "3s"];
 
-/// Both assignments of different engines to two replicas. The JIT needs an x86-64 host.
+/// The engines of primary and backup, in both orders. The JIT needs an x86-64 host.
 pub const MIXED_ENGINES: [[&str; 2]; 2] = [["jit", "interpreter"], ["interpreter", "jit"]];
 
 /// Creates the test's store, unless it exists.
 pub fn store(dir: &Path) -> String {
-    pollux_store::DirectoryStore::init(&dir.join("store")).expect("a store");
+    pollux_store::DirectoryStore::init(&dir.join("store")).expect("open the store");
     path_in(dir, "store")
 }
 
-/// Turns the flags of `pollux run` into the file `INSTANCE.toml`.
-pub fn spec_file(dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> String {
+/// Writes the specification for these `pollux run` flags to `INSTANCE.toml`, and returns its path.
+pub fn write_spec_file(dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> String {
     let flags = strings(flags);
     let defaults = DEFAULT_FLAGS.iter().filter(|[name, _]| !flags.iter().any(|flag| flag == name));
     let args = [strings(&["run", "--dry-run"]), strings(&defaults.flatten().collect::<Vec<_>>()), flags.clone()];
     let path = path_in(dir, &format!("{instance}.toml"));
-    std::fs::write(&path, succeed(dir, &args.concat())).unwrap();
+    std::fs::write(&path, run_ok(dir, &args.concat())).unwrap();
     path
 }
 
 /// The settings that a replica gets from its host, and not from its specification.
 #[derive(Default)]
-pub struct Host {
-    /// A command that runs the replica, such as `ip netns exec NAME`.
+pub struct HostConfig {
+    /// A command prefix for the replica, such as `ip netns exec NAME`.
     pub wrapper: Vec<String>,
     /// The default is [`store`].
     pub store: Option<String>,
@@ -48,8 +50,8 @@ pub struct Host {
     pub stderr: Option<PipeWriter>,
 }
 
-impl Host {
-    pub fn wrapped(wrapper: Vec<String>) -> Self {
+impl HostConfig {
+    pub fn with_wrapper(wrapper: Vec<String>) -> Self {
         Self { wrapper, ..Self::default() }
     }
 
@@ -58,34 +60,35 @@ impl Host {
     }
 
     /// Starts `pollux replica`, and does not wait for it. `flags` are those of `pollux run`.
-    pub fn replica(&self, dir: &Path, instance: &str, role: &[&str], flags: &[impl AsRef<str>]) -> Process {
-        let (spec, socket) = (spec_file(dir, instance, flags), path_in(dir, &format!("{instance}.sock")));
+    pub fn spawn_replica(&self, dir: &Path, instance: &str, role: &[&str], flags: &[impl AsRef<str>]) -> Process {
+        let (spec, socket) = (write_spec_file(dir, instance, flags), path_in(dir, &format!("{instance}.sock")));
         let store = self.store.clone().unwrap_or_else(|| store(dir));
         let args = ["replica", "--spec", &spec, "--store", &store, "--socket", &socket, "--role"];
         let args = [strings(&args), strings(role), self.args.clone()].concat();
         spawn_with_stderr(dir, instance, &self.wrapper, &args, self.stderr.as_ref())
     }
 
-    /// Starts a primary without a backup, and waits until it has its claim.
-    pub fn unprotected_primary(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
-        let mut process = self.replica(dir, instance, &["primary"], flags);
-        wait_until_started(dir, instance, &mut process, Role::Solo);
+    /// Starts a primary without a backup, and waits until the store has accepted it as the primary.
+    pub fn start_unprotected_primary(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
+        let mut process = self.spawn_replica(dir, instance, &["primary"], flags);
+        wait_until_started(dir, instance, &mut process, Role::Unprotected);
         process
     }
 
-    /// Starts a backup, and returns it with the address at which it waits.
-    pub fn backup(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> (Process, String) {
+    /// Starts a backup, and returns it with its listen address.
+    pub fn start_backup(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> (Process, String) {
         let listen = self.listen.as_deref().unwrap_or("127.0.0.1:0");
-        let mut process = self.replica(dir, instance, &["backup", "--listen", listen], flags);
+        let mut process = self.spawn_replica(dir, instance, &["backup", "--listen", listen], flags);
         let status = wait_until_started(dir, instance, &mut process, Role::Waiting);
         (process, status.listen.expect("a waiting backup has an address"))
     }
 
-    /// Starts the instance `vm`, whose guest runs once the backup at `backup` has joined. Does not wait for that.
-    pub fn primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
-        let mut process = self.replica(dir, "vm", &["primary", "--await-backup"], flags);
-        wait_until_started(dir, "vm", &mut process, Role::Solo);
-        start_join(dir, "vm", backup);
+    /// Starts the primary `vm`, and begins the initial sync to the address `backup` without waiting for it. The guest
+    /// runs only after the sync.
+    pub fn start_primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
+        let mut process = self.spawn_replica(dir, "vm", &["primary", "--await-backup"], flags);
+        wait_until_started(dir, "vm", &mut process, Role::Unprotected);
+        start_initial_sync(dir, "vm", backup);
         process
     }
 }
@@ -97,8 +100,8 @@ fn wait_until_started(dir: &Path, instance: &str, process: &mut Process, role: R
     })
 }
 
-pub fn replica(dir: &Path, instance: &str) -> Workload {
-    Workload::at(&dir.join(format!("{instance}.sock")))
+pub fn replica(dir: &Path, instance: &str) -> WorkloadClient {
+    WorkloadClient::for_socket(&dir.join(format!("{instance}.sock")))
 }
 
 pub fn status(dir: &Path, instance: &str) -> Result<ReplicaStatus, pollux_api::Error> {
@@ -133,29 +136,29 @@ pub fn wait_for_role(dir: &Path, instance: &str, role: Role) -> ReplicaStatus {
 }
 
 #[track_caller]
-pub fn start_join(dir: &Path, instance: &str, backup: &str) {
+pub fn start_initial_sync(dir: &Path, instance: &str, backup: &str) {
     request(dir, instance, ReplicaRequest::AddBackup { address: backup.into() });
 }
 
-/// Waits for the end of the join that `instance` has started, and returns the cause of a failure.
+/// Waits until the initial sync that `instance` has started ends. Returns the cause if it failed.
 #[track_caller]
-pub fn finish_join(dir: &Path, instance: &str) -> Result<(), String> {
+pub fn wait_for_initial_sync(dir: &Path, instance: &str) -> Result<(), String> {
     let is_done = |s: &ReplicaStatus| s.join.is_none() && (s.join_error.is_some() || s.role == Role::Primary);
-    wait_for(dir, instance, "the join has ended", is_done).join_error.map_or(Ok(()), Err)
+    wait_for(dir, instance, "the initial sync has ended", is_done).join_error.map_or(Ok(()), Err)
 }
 
-/// Gives `instance` the backup that waits at `backup`.
+/// Syncs the backup at the address `backup` from `instance`, and waits for the result.
 #[track_caller]
 pub fn add_backup(dir: &Path, instance: &str, backup: &str) -> Result<(), String> {
-    start_join(dir, instance, backup);
-    finish_join(dir, instance)
+    start_initial_sync(dir, instance, backup);
+    wait_for_initial_sync(dir, instance)
 }
 
 /// Starts the instance `backup` with `flags`, and waits until it can take over from `primary`.
 #[track_caller]
-pub fn protect(dir: &Path, primary: &str, backup: &str, flags: &[impl AsRef<str>]) -> Process {
-    let (process, listen) = Host::default().backup(dir, backup, flags);
-    add_backup(dir, primary, &listen).expect("the backup joins");
+pub fn start_synced_backup(dir: &Path, primary: &str, backup: &str, flags: &[impl AsRef<str>]) -> Process {
+    let (process, listen) = HostConfig::default().start_backup(dir, backup, flags);
+    add_backup(dir, primary, &listen).expect("the initial sync succeeds");
     wait_for_role(dir, backup, Role::Backup);
     process
 }
@@ -163,8 +166,10 @@ pub fn protect(dir: &Path, primary: &str, backup: &str, flags: &[impl AsRef<str>
 /// Waits until `vm` and `backup` are a pair.
 #[track_caller]
 pub fn wait_paired(dir: &Path) {
-    finish_join(dir, "vm").expect("the backup joins");
-    wait_for(dir, "backup", "it executes", |status| status.role == Role::Backup && status.machine.icount > 0);
+    wait_for_initial_sync(dir, "vm").expect("the initial sync succeeds");
+    wait_for(dir, "backup", "the backup is replaying", |status| {
+        status.role == Role::Backup && status.machine.icount > 0
+    });
 }
 
 pub struct Switch {
@@ -178,17 +183,17 @@ pub struct Switch {
 impl Switch {
     /// Starts a switch on a Unix socket. Each of `ports` is `GUEST_PORT[/udp]`, and gets a free port on loopback.
     pub fn start(dir: &Path, ports: &[impl AsRef<str>]) -> Self {
-        Self::listening(dir, &format!("unix:{}", path_in(dir, "switch.socket")), &[], ports)
+        Self::start_at(dir, &format!("unix:{}", path_in(dir, "switch.socket")), &[], ports)
     }
 
-    pub fn listening(dir: &Path, listen: &str, more: &[&str], ports: &[impl AsRef<str>]) -> Self {
-        let mut args = strings(&[&["serve", "switch", "--listen", listen], more].concat());
+    pub fn start_at(dir: &Path, listen: &str, extra_flags: &[&str], ports: &[impl AsRef<str>]) -> Self {
+        let mut args = strings(&[&["serve", "switch", "--listen", listen], extra_flags].concat());
         args.extend(ports.iter().flat_map(|port| ["-p".into(), format!("127.0.0.1:0:{}", port.as_ref())]));
         let mut process = spawn(dir, "switch", &[], &args);
         let status = eventually("the switch serves its status", || {
             assert!(process.is_running(), "the switch has exited");
             let mut sockets = std::fs::read_dir(dir).ok()?.flatten().map(|entry| entry.path());
-            let socket = sockets.find(|path| path.extension() == Some(pollux_api::paths::SWITCH.as_ref()))?;
+            let socket = sockets.find(|path| path.extension() == Some(pollux_api::paths::SWITCH_EXTENSION.as_ref()))?;
             Endpoint::new(&socket).switch_status().ok()
         });
         Self { process, net: format!("switch={listen}"), published: status.published }
@@ -196,7 +201,7 @@ impl Switch {
 }
 
 /// The settings of a [`Pair`].
-pub struct Options {
+pub struct PairOptions {
     pub disk_bytes: u64,
     /// The default is two blank images of `disk_bytes`.
     pub disks: Option<[PathBuf; 2]>,
@@ -208,11 +213,11 @@ pub struct Options {
     pub flags: Vec<String>,
     pub primary_flags: Vec<String>,
     pub backup_flags: Vec<String>,
-    pub primary: Host,
-    pub backup: Host,
+    pub primary: HostConfig,
+    pub backup: HostConfig,
 }
 
-impl Default for Options {
+impl Default for PairOptions {
     fn default() -> Self {
         Self {
             disk_bytes: 8 << 20,
@@ -222,16 +227,16 @@ impl Default for Options {
             flags: strings(&TINY_VM),
             primary_flags: Vec::new(),
             backup_flags: Vec::new(),
-            primary: Host::default(),
-            backup: Host::default(),
+            primary: HostConfig::default(),
+            backup: HostConfig::default(),
         }
     }
 }
 
-impl Options {
+impl PairOptions {
     /// The embedded guest, with further flags for both replicas.
-    pub fn tiny(more: &[&str]) -> Self {
-        Self { flags: strings(&[&TINY_VM, more].concat()), ..Self::default() }
+    pub fn tiny(extra_flags: &[&str]) -> Self {
+        Self { flags: strings(&[&TINY_VM, extra_flags].concat()), ..Self::default() }
     }
 }
 
@@ -243,38 +248,39 @@ pub struct Pair {
     pub service: SocketAddr,
     pub dir: PathBuf,
     pub disks: [PathBuf; 2],
-    _keep: tempfile::TempDir,
+    _temp_dir: tempfile::TempDir,
 }
 
 impl Pair {
-    /// Returns when the backup can take over.
-    pub fn start(options: &Options) -> Self {
-        let pair = Self::joining(options);
+    /// Starts a pair, and waits until the backup can take over.
+    pub fn start(options: &PairOptions) -> Self {
+        let pair = Self::start_unsynced(options);
         wait_paired(&pair.dir);
         pair
     }
 
-    /// Returns when the join has started.
-    pub fn joining(options: &Options) -> Self {
-        let temp = tempfile::tempdir().expect("a directory");
+    /// Starts a pair, and returns as soon as the initial sync has begun.
+    pub fn start_unsynced(options: &PairOptions) -> Self {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
         let dir = temp.path().to_owned();
         let blank = |name| blank_disk(&dir, name, options.disk_bytes).into();
         let disks = options.disks.clone().unwrap_or_else(|| ["primary.img", "backup.img"].map(blank));
         let switch = Switch::start(&dir, &[options.port]);
-        let flags = |side: usize, own: &[String]| {
+        let flags = |side: usize, replica_flags: &[String]| {
             let disk = match options.shared {
                 true => format!("{},mode=shared", disks[0].display()),
                 false => disks[side].display().to_string(),
             };
             let timeout: &[&str] = if options.shared { &SHARED_DISK_TIMEOUT } else { &[] };
-            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, own].concat()
+            [&strings(&["--disk", &disk, "--net", &switch.net]), &strings(timeout), &options.flags, replica_flags]
+                .concat()
         };
-        let (backup, listen) = options.backup.backup(&dir, "backup", &flags(1, &options.backup_flags));
-        let primary = options.primary.primary(&dir, &listen, &flags(0, &options.primary_flags));
-        Self { primary, backup, service: switch.published[0], switch, dir, disks, _keep: temp }
+        let (backup, listen) = options.backup.start_backup(&dir, "backup", &flags(1, &options.backup_flags));
+        let primary = options.primary.start_primary(&dir, &listen, &flags(0, &options.primary_flags));
+        Self { primary, backup, service: switch.published[0], switch, dir, disks, _temp_dir: temp }
     }
 
-    /// A client of the embedded guest that has had its first response.
+    /// Connects a client to the embedded guest, and waits for the first response.
     pub fn client(&self) -> Client {
         let mut client = Client::new(self.service, 1);
         client.wait_ready();
@@ -282,7 +288,7 @@ impl Pair {
     }
 
     /// The flags for a new backup of the embedded guest, on the first primary's disk.
-    pub fn first_host_flags(&self) -> Vec<String> {
+    pub fn flags_reusing_primary_disk(&self) -> Vec<String> {
         strings(&[&TINY_VM[..], &["--disk", &self.disks[0].display().to_string(), "--net", &self.switch.net]].concat())
     }
 

@@ -16,14 +16,15 @@ const TRANSACTIONS: u64 = 200;
 
 /// Downloads one large file. The fault happens between 25 % and 75 % of it.
 pub fn download(load: &LoadState) -> String {
-    let mut connection = Connection::open(load.address).expect("a connection");
+    let mut connection = Connection::open(load.address).expect("connect to the service");
     let checksum = connection.http("GET /sum", "").expect("get the file's checksum");
-    let len = connection.request("GET /large", "").and_then(|head| head.len).expect("a file");
+    let len =
+        connection.request("GET /large", "").and_then(|head| head.len).expect("the response has a content length");
     let mut hash = Sha256::new();
     for percent in 0..100 {
         match percent {
             25 => drop(load.allow_fault()),
-            75 => wait_for("the fault", || load.allow_fault().then_some(())),
+            75 => wait_for("the fault has happened", || load.allow_fault().then_some(())),
             _ => {}
         }
         hash.update(connection.read_bytes(len / 100).expect("the download continues"));
@@ -35,16 +36,18 @@ pub fn download(load: &LoadState) -> String {
 /// Checks that an etcd key exists exactly as long as its lease is renewed, and that a watch receives every
 /// write once and in order.
 pub fn lease_and_watch(load: &LoadState) -> String {
-    let [mut lease_client, mut watch] = [(); 2].map(|()| Connection::open(load.address).expect("a connection"));
-    let mut post = |what: &str, body: &str| lease_client.http(&format!("POST /v3/{what}"), body).expect("an answer");
-    let all = r#"{"create_request": {"key": "bg==", "start_revision": 1}}"#;
-    assert!(watch.request("POST /v3/watch", all).is_some_and(|head| head.is_ok));
+    let [mut lease_client, mut watch] =
+        [(); 2].map(|()| Connection::open(load.address).expect("connect to the service"));
+    let mut post =
+        |text: &str, body: &str| lease_client.http(&format!("POST /v3/{text}"), body).expect("receive a response");
+    let watch_request = r#"{"create_request": {"key": "bg==", "start_revision": 1}}"#;
+    assert!(watch.request("POST /v3/watch", watch_request).is_some_and(|head| head.is_ok));
     post("lease/grant", &format!(r#"{{"ID": 7, "TTL": {LEASE_S}}}"#));
     post("kv/put", r#"{"key": "aw==", "lease": 7}"#);
     let (mut received, mut fault_at) = (0, None);
     wait_for("the lease has outlived the fault", || {
         assert_eq!(number_after(&post("lease/keepalive", r#"{"ID": 7}"#), "\"TTL\""), Some(LEASE_S));
-        let written = load.last();
+        let written = load.last_count();
         while received < written {
             let mut events = Vec::new();
             while !events.ends_with(b"\n") {
@@ -73,21 +76,22 @@ pub fn pgbench(load: &LoadState) -> String {
         command.args(args).arg("postgres");
         command
     };
-    let initialized = pgbench(&["-i", "-q"]).output().expect("this host has pgbench (Debian's package postgresql)");
+    let initialized = pgbench(&["-i", "-q"]).output().expect("run pgbench (Debian package postgresql)");
     assert!(initialized.status.success(), "{initialized:?}");
-    let log = tempfile::NamedTempFile::new().expect("a file");
+    let log = tempfile::NamedTempFile::new().expect("create a temporary file");
     let child = pgbench(&["-n", "-c", "4", "-T", "3600"]).stdout(log.reopen().unwrap()).spawn();
-    let mut bench = Process { child: child.expect("it starts"), log: log.path().into() };
-    let mut connection = Connection::open(load.address).expect("a connection");
-    connection.log_in().expect("a session");
-    let mut select = |what: &str| connection.query(&format!("select {what}")).expect("an answer");
-    let mut rows = || select("count(*) from pgbench_history").parse::<u64>().expect("a number");
-    let before = wait_for("the fault", || (rows() >= TRANSACTIONS && load.allow_fault()).then(&mut rows));
+    let mut bench = Process { child: child.expect("spawn the process"), log: log.path().into() };
+    let mut connection = Connection::open(load.address).expect("connect to the service");
+    connection.log_in().expect("log in to PostgreSQL");
+    let mut select = |text: &str| connection.query(&format!("select {text}")).expect("receive a response");
+    let mut rows = || select("count(*) from pgbench_history").parse::<u64>().expect("the value is a number");
+    let before = wait_for("the fault has happened", || (rows() >= TRANSACTIONS && load.allow_fault()).then(&mut rows));
     wait_for("pgbench continues", || (rows() >= before + TRANSACTIONS || !bench.is_running()).then_some(()));
     // pgbench ends its run on SIGALRM.
     bench.signal(Signal::ALARM);
     assert!(bench.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", bench.log());
-    let reported = number_after(bench.log().as_bytes(), "actually processed").expect("a report");
+    let reported =
+        number_after(bench.log().as_bytes(), "actually processed").expect("pgbench reports its transaction count");
     assert_eq!(rows(), reported);
     let total_delta = select("sum(delta) from pgbench_history");
     for table in ["accounts", "tellers", "branches"] {

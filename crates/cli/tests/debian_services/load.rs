@@ -1,7 +1,7 @@
 //! Puts a service under load, and injects a fault in the middle.
 //!
-//! One client counts over a single connection. Every response must be the previous one plus one, so none may
-//! be lost, repeated or contradicted.
+//! One client increments a counter over a single connection. Every response must be the previous one plus one, which
+//! shows that none is lost or repeated.
 
 use super::connection::Connection;
 use super::services::Service;
@@ -23,7 +23,7 @@ pub struct LoadState {
     /// The background clients are in the middle of their work.
     is_ready_for_fault: AtomicBool,
     fault_happened: AtomicBool,
-    last: AtomicU64,
+    last_count: AtomicU64,
 }
 
 impl LoadState {
@@ -34,8 +34,8 @@ impl LoadState {
     }
 
     /// Returns the counter's last acknowledged value.
-    pub fn last(&self) -> u64 {
-        self.last.load(SeqCst)
+    pub fn last_count(&self) -> u64 {
+        self.last_count.load(SeqCst)
     }
 }
 
@@ -45,7 +45,7 @@ pub fn wait_for<T>(description: &str, mut ready: impl FnMut() -> Option<T>) -> T
         if let Some(value) = ready() {
             return value;
         }
-        assert!(start.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {description}");
+        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting until {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -55,45 +55,50 @@ pub struct LoadResult {
     /// The number of responses before and after the fault.
     pub responses: [u64; 2],
     /// The longest wait for a response after the fault.
-    pub gap: Duration,
+    pub longest_wait: Duration,
     pub background: String,
 }
 
 /// Loads the service that `process` runs, and calls `fault` once in the middle.
-pub fn load(service: &Service, at: SocketAddr, process: &mut Process, fault: fn(&Process)) -> LoadResult {
+pub fn run_load_test(service: &Service, address: SocketAddr, process: &mut Process, fault: fn(&Process)) -> LoadResult {
     let (mut connection, first) = wait_for("the service responds", || {
         assert!(process.is_running(), "the service has exited");
-        let mut connection = Connection::open(at)?;
+        let mut connection = Connection::open(address)?;
         (service.handshake)(&mut connection)?;
-        (service.count)(&mut connection).map(|first| (connection, first))
+        (service.increment)(&mut connection).map(|first| (connection, first))
     });
-    let state =
-        LoadState { address: at, is_ready_for_fault: false.into(), fault_happened: false.into(), last: first.into() };
+    let state = LoadState {
+        address: address,
+        is_ready_for_fault: false.into(),
+        fault_happened: false.into(),
+        last_count: first.into(),
+    };
     let (state, background) = (std::sync::Arc::new(state), service.background);
     let shared = state.clone();
-    let others = std::thread::spawn(move || background(&shared));
-    let mut count_until = |is_enough: &dyn Fn(u64) -> bool| {
-        let (mut counted, mut longest) = (0, Duration::ZERO);
-        while !is_enough(counted) {
+    let background_thread = std::thread::spawn(move || background(&shared));
+    let mut count_until = |should_stop: &dyn Fn(u64) -> bool| {
+        let (mut responses, mut longest) = (0, Duration::ZERO);
+        while !should_stop(responses) {
             let sent_at = Instant::now();
-            assert_eq!((service.count)(&mut connection), Some(state.last() + 1));
-            state.last.fetch_add(1, SeqCst);
-            (counted, longest) = (counted + 1, longest.max(sent_at.elapsed()));
-            if counted > MIN_RESPONSES {
+            assert_eq!((service.increment)(&mut connection), Some(state.last_count() + 1));
+            state.last_count.fetch_add(1, SeqCst);
+            (responses, longest) = (responses + 1, longest.max(sent_at.elapsed()));
+            if responses > MIN_RESPONSES {
                 std::thread::sleep(IDLE_INTERVAL);
             }
         }
-        (counted, longest)
+        (responses, longest)
     };
-    let (before, _) =
-        count_until(&|n| n >= MIN_RESPONSES && (state.is_ready_for_fault.load(SeqCst) || others.is_finished()));
+    let (before, _) = count_until(&|n| {
+        n >= MIN_RESPONSES && (state.is_ready_for_fault.load(SeqCst) || background_thread.is_finished())
+    });
     // The fault comes from another thread, so it can hit any phase of a request.
-    let (during, gap) = std::thread::scope(|scope| {
+    let (during, longest_wait) = std::thread::scope(|scope| {
         let fault = scope.spawn(|| fault(process));
         count_until(&|_| fault.is_finished())
     });
     state.fault_happened.store(true, SeqCst);
-    let (after, longest) = count_until(&|n| n >= MIN_RESPONSES && others.is_finished());
-    let background = others.join().expect("the background clients succeed");
-    LoadResult { responses: [before, during + after], gap: gap.max(longest), background }
+    let (after, longest) = count_until(&|n| n >= MIN_RESPONSES && background_thread.is_finished());
+    let background = background_thread.join().expect("the background clients succeed");
+    LoadResult { responses: [before, during + after], longest_wait: longest_wait.max(longest), background }
 }

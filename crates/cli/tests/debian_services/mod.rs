@@ -13,8 +13,8 @@ mod load;
 mod services;
 mod strace;
 
-use crate::common::{Host, Process, Switch, spawn, strings, wait_paired};
-use load::{TIMEOUT, load};
+use crate::common::{HostConfig, Process, Switch, spawn, strings, wait_paired};
+use load::{TIMEOUT, run_load_test};
 use pollux_image::BuildOptions;
 use rustix::process::Signal;
 use services::{SERVICES, Service};
@@ -28,7 +28,7 @@ const PORT: u16 = 8000;
 /// The size of the download in the failover test, and in the tests that trace every syscall.
 const LARGE_BYTES: u64 = 500_000_000;
 const SMALL_BYTES: u64 = 5_000_000;
-/// Steps between two digests of a recording.
+/// The number of steps (the unit of a native workload's progress) between two state digests in a recording.
 const DIGEST_STEPS: u64 = 100;
 
 /// One service in one test.
@@ -44,10 +44,10 @@ impl ServiceTest<'_> {
     }
 
     /// Starts a switch. Also returns the service's published address.
-    fn switch(&self) -> (Switch, SocketAddr) {
-        let switch = Switch::listening(self.dir, &format!("unix:{}", self.path("switch")), &[], &[PORT.to_string()]);
-        let at = switch.published[0];
-        (switch, at)
+    fn start_switch(&self) -> (Switch, SocketAddr) {
+        let switch = Switch::start_at(self.dir, &format!("unix:{}", self.path("switch")), &[], &[PORT.to_string()]);
+        let address = switch.published[0];
+        (switch, address)
     }
 
     /// Returns the flags that connect an instance to the switch and save its console.
@@ -58,20 +58,20 @@ impl ServiceTest<'_> {
 
     /// Returns the service's command line.
     fn command(&self, address: &str, port: u16, bytes: u64) -> Vec<String> {
-        let first = format!("cd /tmp; export HOME=/tmp ADDRESS={address} PORT={port} BYTES={bytes}");
-        strings(&["/usr/bin/bash", "-ec", &format!("{first}\n{}", self.service.script)])
+        let setup = format!("cd /tmp; export HOME=/tmp ADDRESS={address} PORT={port} BYTES={bytes}");
+        strings(&["/usr/bin/bash", "-ec", &format!("{setup}\n{}", self.service.script)])
     }
 
     /// The flags of `pollux run` for the instance `name`.
     fn flags(&self, name: &str, bytes: u64) -> Vec<String> {
         let root = self.root.display().to_string();
-        let more = ["--name", "vm", "--memory", "2G", "--user", self.service.user, "--rootfs", &root, "--"];
-        [self.network_flags(name), strings(&more), self.command("0.0.0.0", PORT, bytes)].concat()
+        let run_flags = ["--name", "vm", "--memory", "2G", "--user", self.service.user, "--rootfs", &root, "--"];
+        [self.network_flags(name), strings(&run_flags), self.command("0.0.0.0", PORT, bytes)].concat()
     }
 
-    /// Starts the service with the `pollux` subcommand `first`.
-    fn start(&self, wrapper: &[String], first: &[&str], bytes: u64) -> Process {
-        spawn(self.dir, "vm", wrapper, &[strings(first), self.flags("vm", bytes)].concat())
+    /// Starts the service with the given `pollux` subcommand.
+    fn start(&self, wrapper: &[String], subcommand: &[&str], bytes: u64) -> Process {
+        spawn(self.dir, "vm", wrapper, &[strings(subcommand), self.flags("vm", bytes)].concat())
     }
 }
 
@@ -90,7 +90,7 @@ fn for_each_service(is_selected: impl Fn(&str) -> bool, test: fn(&ServiceTest<'_
         let packages = service.packages.split(',').map(str::to_owned).collect();
         let built = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
         let root = built.unwrap_or_else(|error| panic!("cannot build the root of {}: {error}", service.name));
-        let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("a directory");
+        let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("create a temporary directory");
         let test_case = ServiceTest { service, root, dir: dir.path() };
         match std::panic::catch_unwind(|| test(&test_case)) {
             Ok(row) => println!("| {} | {row} |", service.title),
@@ -106,30 +106,31 @@ const IN_CI: [&str; 3] = ["postgres", "redis", "nginx"];
 #[test]
 #[ignore = "needs Debian packages and pgbench"]
 fn postgresql_redis_and_nginx_survive_a_failover() {
-    for_each_service(|name| IN_CI.contains(&name), fail_over);
+    for_each_service(|name| IN_CI.contains(&name), check_failover);
 }
 
 #[test]
 #[ignore = "needs Debian packages"]
 fn soak_other_services_survive_a_failover() {
-    for_each_service(|name| !IN_CI.contains(&name), fail_over);
+    for_each_service(|name| !IN_CI.contains(&name), check_failover);
 }
 
 /// Kills the primary under load, and returns the table row.
-fn fail_over(test_case: &ServiceTest<'_>) -> String {
-    let (_switch, at) = test_case.switch();
-    let (_backup, listen) = Host::default().backup(test_case.dir, "backup", &test_case.flags("backup", LARGE_BYTES));
-    let mut primary = Host::default().primary(test_case.dir, &listen, &test_case.flags("vm", LARGE_BYTES));
+fn check_failover(test_case: &ServiceTest<'_>) -> String {
+    let (_switch, address) = test_case.start_switch();
+    let (_backup, listen) =
+        HostConfig::default().start_backup(test_case.dir, "backup", &test_case.flags("backup", LARGE_BYTES));
+    let mut primary = HostConfig::default().start_primary(test_case.dir, &listen, &test_case.flags("vm", LARGE_BYTES));
     wait_paired(test_case.dir);
-    let result = load(test_case.service, at, &mut primary, |primary| primary.signal(Signal::KILL));
+    let result = run_load_test(test_case.service, address, &mut primary, |primary| primary.signal(Signal::KILL));
     let [before, after] = result.responses;
-    format!("{before} + {after} | {:.2} s | {}", result.gap.as_secs_f64(), result.background)
+    format!("{before} + {after} | {:.2} s | {}", result.longest_wait.as_secs_f64(), result.background)
 }
 
 /// Returns `taskset` prefixes for the first and the last CPU that this process may use.
-fn cores() -> [Vec<String>; 2] {
-    let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
-    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("Linux");
+fn taskset_prefixes() -> [Vec<String>; 2] {
+    let status = std::fs::read_to_string("/proc/self/status").expect("read the allowed CPUs");
+    let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).expect("read the allowed CPUs");
     let cores: Vec<_> = list.trim().split([',', '-']).collect();
     [cores[0], cores[cores.len() - 1]].map(|core| strings(&["taskset", "-c", core]))
 }
@@ -140,20 +141,23 @@ fn soak_services_replay_on_another_core() {
     for_each_service(
         |_| true,
         |test_case| {
-            let ((_switch, at), [one, other], log) = (test_case.switch(), cores(), test_case.path("recording"));
+            let ((_switch, address), [first_cpu, last_cpu], log) =
+                (test_case.start_switch(), taskset_prefixes(), test_case.path("recording"));
             let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
-            let mut recorder = test_case.start(&one, &args, SMALL_BYTES);
-            load(test_case.service, at, &mut recorder, |_| ());
+            let mut recorder = test_case.start(&first_cpu, &args, SMALL_BYTES);
+            run_load_test(test_case.service, address, &mut recorder, |_| ());
             recorder.signal(Signal::TERM);
-            recorder.wait(TIMEOUT).expect("it ends");
-            let busy_loop =
-                Command::new(&other[0]).args(&other[1..]).args(["nice", "-n", "5", "md5sum", "/dev/zero"]).spawn();
-            let _load = Process { child: busy_loop.expect("it starts"), log: PathBuf::new() };
+            recorder.wait(TIMEOUT).expect("the process exits");
+            let busy_loop = Command::new(&last_cpu[0])
+                .args(&last_cpu[1..])
+                .args(["nice", "-n", "5", "md5sum", "/dev/zero"])
+                .spawn();
+            let _load = Process { child: busy_loop.expect("spawn the process"), log: PathBuf::new() };
             let mut replay =
-                spawn(test_case.dir, "replay", &other, &strings(&["debug", "replay", "--quiet", "--json", &log]));
+                spawn(test_case.dir, "replay", &last_cpu, &strings(&["debug", "replay", "--quiet", "--json", &log]));
             assert!(replay.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", replay.log());
             let [steps, inputs, digests] = ["\"icount\"", "\"inputs\"", "\"digests_equal\""]
-                .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("a number"));
+                .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("the value is a number"));
             assert!(digests >= steps / DIGEST_STEPS, "{}", replay.log());
             format!("{steps} | {inputs} | {digests}")
         },

@@ -1,4 +1,4 @@
-//! The services under test: their packages, their start scripts, and how a client counts with each.
+//! The services under test: their packages, their start scripts, and how a client increments a counter in each.
 
 use super::background;
 use super::connection::{Connection, number_after};
@@ -18,7 +18,7 @@ pub struct Service {
     /// Initialises a new connection. Returns `None` if the service is not ready.
     pub handshake: fn(&mut Connection) -> Option<()>,
     /// Increments the counter, and returns its new value.
-    pub count: fn(&mut Connection) -> Option<u64>,
+    pub increment: fn(&mut Connection) -> Option<u64>,
     /// Runs the background clients, and describes what they have checked.
     pub background: fn(&LoadState) -> String,
 }
@@ -31,7 +31,7 @@ const HTTP: Service = Service {
     user: "65534:65534",
     script: "",
     handshake: |_| Some(()),
-    count: |connection| String::from_utf8(connection.http("GET /count", "")?).ok()?.trim().parse().ok(),
+    increment: |connection| String::from_utf8(connection.http("GET /count", "")?).ok()?.trim().parse().ok(),
     background: |_| String::new(),
 };
 
@@ -112,13 +112,13 @@ set -- /usr/lib/jvm/*/bin/java
 exec $1 -Xmx256m -cp /etc/zookeeper/conf_example:/usr/share/java/zookeeper.jar \
     org.apache.zookeeper.server.quorum.QuorumPeerMain /tmp/zoo.cfg"#;
 
-/// Encodes a string in ZooKeeper's protocol.
+/// Encodes a length-prefixed string in Jute, ZooKeeper's serialization format.
 fn jute(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_be_bytes()[..], bytes].concat()
 }
 
 /// Sends a request whose response is a line with a number.
-fn number(connection: &mut Connection, request: &str) -> Option<u64> {
+fn request_number(connection: &mut Connection, request: &str) -> Option<u64> {
     connection.send(request.as_bytes())?;
     connection.read_line()?.trim_start_matches(':').parse().ok()
 }
@@ -142,7 +142,7 @@ pub const SERVICES: &[Service] = &[
         packages: "redis-server",
         script: "exec redis-server --bind $ADDRESS --port $PORT --protected-mode no \
             --appendonly yes --appendfsync always",
-        count: |connection| number(connection, "INCR n\r\n"),
+        increment: |connection| request_number(connection, "INCR n\r\n"),
         ..HTTP
     },
     Service {
@@ -154,7 +154,7 @@ pub const SERVICES: &[Service] = &[
             connection.send(b"add n 0 0 1\r\n0\r\n")?;
             connection.read_line().map(drop)
         },
-        count: |connection| number(connection, "incr n 1\r\n"),
+        increment: |connection| request_number(connection, "incr n 1\r\n"),
         ..HTTP
     },
     Service {
@@ -174,7 +174,7 @@ pub const SERVICES: &[Service] = &[
             --listen-client-urls http://$ADDRESS:$PORT --advertise-client-urls http://$ADDRESS:$PORT",
         handshake: |connection| connection.http("POST /v3/kv/put", r#"{"key": "bg=="}"#).map(drop),
         // Every write increments the key's version.
-        count: |connection| {
+        increment: |connection| {
             let response = connection.http("POST /v3/kv/put", r#"{"key": "bg==", "prev_kv": true}"#)?;
             number_after(&response, "\"version\"")
         },
@@ -190,7 +190,7 @@ pub const SERVICES: &[Service] = &[
             connection.send(b"CONNECT {\"verbose\": false}\r\nSUB reply 1\r\n")?;
             publish(connection, "$JS.API.STREAM.CREATE.n", r#"{"name": "n"}"#).map(drop)
         },
-        count: |connection| number_after(publish(connection, "n", "more")?.as_bytes(), "\"seq\""),
+        increment: |connection| number_after(publish(connection, "n", "more")?.as_bytes(), "\"seq\""),
         ..HTTP
     },
     Service {
@@ -199,7 +199,7 @@ pub const SERVICES: &[Service] = &[
         packages: "sqlite3,socat",
         script: "sqlite3 db 'create table n (n integer primary key)'; \
             exec socat TCP4-LISTEN:$PORT,bind=$ADDRESS,fork 'EXEC:sqlite3 db'",
-        count: |connection| number(connection, "insert into n values (null); select count(*) from n;\n"),
+        increment: |connection| request_number(connection, "insert into n values (null); select count(*) from n;\n"),
         ..HTTP
     },
     Service { name: "threads", title: "python3: `http.server`, threads", packages: "python3", script: THREADS, ..HTTP },
@@ -208,7 +208,7 @@ pub const SERVICES: &[Service] = &[
         title: "python3: `asyncio`",
         packages: "python3",
         script: ASYNCIO,
-        count: |connection| number(connection, "more\n"),
+        increment: |connection| request_number(connection, "more\n"),
         ..HTTP
     },
     Service { name: "node", title: "Node.js", packages: "nodejs", script: NODE, ..HTTP },
@@ -221,7 +221,7 @@ pub const SERVICES: &[Service] = &[
             connection.log_in()?;
             connection.query("create table if not exists n as select 0 as n").map(drop)
         },
-        count: |connection| connection.query("update n set n = n + 1 returning n")?.parse().ok(),
+        increment: |connection| connection.query("update n set n = n + 1 returning n")?.parse().ok(),
         background: background::pgbench,
         ..HTTP
     },
@@ -246,7 +246,7 @@ pub const SERVICES: &[Service] = &[
             connection.read_bytes(u32::from_be_bytes(len.try_into().ok()?) as usize).map(drop)
         },
         // Creates a sequential znode, whose name ends with a counter.
-        count: |connection| {
+        increment: |connection| {
             let access = [&1u32.to_be_bytes()[..], &31u32.to_be_bytes(), &jute(b"world"), &jute(b"anyone")];
             let (call, flags) = ([0, 0, 0, 1, 0, 0, 0, 1], 2u32.to_be_bytes());
             let create = [&call[..], &jute(b"/n"), &jute(b""), &access.concat(), &flags].concat();

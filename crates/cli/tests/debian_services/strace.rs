@@ -6,8 +6,8 @@
 //! also compares the outcome for each path that both runs have opened. A kind that occurs in only one run
 //! must be listed in `strace.known`, with a reason.
 
-use super::load::load;
-use super::{SMALL_BYTES, ServiceTest, cores};
+use super::load::run_load_test;
+use super::{SMALL_BYTES, ServiceTest, taskset_prefixes};
 use crate::common::Process;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ exec strace -f -qq -e signal=none -e 'raw=!openat' -o strace.log chroot --usersp
     /usr/bin/env -i PATH=/usr/sbin:/usr/bin LANG=C.UTF-8 TERM=xterm JAVA_TOOL_OPTIONS=-Xbatch "$@"
 "#;
 /// The `execve` calls of `chroot`, `env` and the command itself.
-const EXECS_BEFORE: usize = 3;
+const SETUP_EXECS: usize = 3;
 
 /// A summary of a syscall trace.
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl Trace {
 
     /// Parses a trace whose lines start with a thread ID, skipping everything up to the `execs`-th `execve`.
     fn read(path: &str, mut execs: usize) -> Self {
-        let text = String::from_utf8_lossy(&std::fs::read(path).expect("a trace")).into_owned();
+        let text = String::from_utf8_lossy(&std::fs::read(path).expect("read the trace")).into_owned();
         let (mut trace, mut unfinished) = (Self::default(), BTreeMap::new());
         let lines = text.lines().filter_map(|line| line.split_once(' '));
         for (thread, line) in lines.filter(|(thread, _)| thread.parse::<u32>().is_ok()) {
@@ -90,12 +90,12 @@ impl Trace {
 
     /// Returns the kinds and the failed paths that `other` does not have.
     fn difference(&self, other: &Self) -> Vec<String> {
-        let mut only: Vec<String> = self.kinds.difference(&other.kinds).cloned().collect();
+        let mut unmatched: Vec<String> = self.kinds.difference(&other.kinds).cloned().collect();
         for (path, outcomes) in &self.opened {
             let errors = outcomes.difference(other.opened.get(path).unwrap_or(outcomes));
-            only.extend(errors.filter(|outcome| *outcome != "ok").map(|error| format!("{path} {error}")));
+            unmatched.extend(errors.filter(|outcome| *outcome != "ok").map(|error| format!("{path} {error}")));
         }
-        only
+        unmatched
     }
 }
 
@@ -109,34 +109,35 @@ fn is_known(difference: &str) -> bool {
     lines.any(|line| line.split(' ').zip(difference.split(' ')).all(matches))
 }
 
-fn on_host(test_case: &ServiceTest<'_>) -> Trace {
-    let at = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+fn trace_on_host(test_case: &ServiceTest<'_>) -> Trace {
+    let address =
+        std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("find a free port");
     let log = test_case.dir.join("host.console");
-    let console = std::fs::File::create(&log).expect("a file");
+    let console = std::fs::File::create(&log).expect("create the console file");
     let mut command = Command::new("unshare");
     // Use one CPU, as a native workload has, because programs size their thread pools by it.
-    command.args(["--mount", "--pid", "--ipc", "--uts", "--kill-child"]).args(&cores()[0]);
+    command.args(["--mount", "--pid", "--ipc", "--uts", "--kill-child"]).args(&taskset_prefixes()[0]);
     command.args(["sh", "-ec", ON_HOST]).arg(&test_case.root).arg(test_case.service.user);
-    command.args(test_case.command("127.0.0.1", at.port(), SMALL_BYTES)).current_dir(test_case.dir);
-    command.stdin(Stdio::null()).stdout(console.try_clone().expect("a file")).stderr(console);
-    let mut process = Process { child: command.spawn().expect("this host has unshare"), log };
-    load(test_case.service, at, &mut process, |_| ());
-    Trace::read(&test_case.path("strace.log"), EXECS_BEFORE)
+    command.args(test_case.command("127.0.0.1", address.port(), SMALL_BYTES)).current_dir(test_case.dir);
+    command.stdin(Stdio::null()).stdout(console.try_clone().expect("duplicate the console descriptor")).stderr(console);
+    let mut process = Process { child: command.spawn().expect("run unshare"), log };
+    run_load_test(test_case.service, address, &mut process, |_| ());
+    Trace::read(&test_case.path("strace.log"), SETUP_EXECS)
 }
 
-fn in_pollux(test_case: &ServiceTest<'_>) -> Trace {
-    let (_switch, at) = test_case.switch();
+fn trace_in_pollux(test_case: &ServiceTest<'_>) -> Trace {
+    let (_switch, address) = test_case.start_switch();
     let mut machine = test_case.start(&[], &["run", "--trace"], SMALL_BYTES);
-    load(test_case.service, at, &mut machine, |_| ());
+    run_load_test(test_case.service, address, &mut machine, |_| ());
     Trace::read(&test_case.path("vm.log"), 0)
 }
 
 /// Returns a table row: syscalls under Pollux, common kinds, common paths, and known differences.
 pub fn compare(test_case: &ServiceTest<'_>) -> String {
-    let (host, machine) = (on_host(test_case), in_pollux(test_case));
+    let (host, machine) = (trace_on_host(test_case), trace_in_pollux(test_case));
     let mut differences = Vec::new();
-    for (side, only) in [("host", host.difference(&machine)), ("machine", machine.difference(&host))] {
-        differences.extend(only.iter().map(|kind| format!("{} {side} {kind}", test_case.service.name)));
+    for (side, unmatched) in [("host", host.difference(&machine)), ("machine", machine.difference(&host))] {
+        differences.extend(unmatched.iter().map(|kind| format!("{} {side} {kind}", test_case.service.name)));
     }
     let unknown: Vec<_> = differences.iter().filter(|one| !is_known(one)).cloned().collect();
     assert!(unknown.is_empty(), "not in strace.known:\n{}", unknown.join("\n"));

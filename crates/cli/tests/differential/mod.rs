@@ -187,12 +187,12 @@ static void news(int fd)
 
 #[test]
 fn syscalls_behave_as_on_the_host_kernel() {
-    let temp = tempfile::tempdir().expect("a directory");
+    let temp = tempfile::tempdir().expect("create a temporary directory");
     let (root, source) = (temp.path().join("root"), temp.path().join("pieces.c"));
     let work_dirs = ["here", "root/work"].map(|name| temp.path().join(name));
     for work in &work_dirs {
         std::fs::create_dir_all(work).unwrap();
-        std::fs::set_permissions(work, Permissions::from_mode(0o777)).expect("it is ours");
+        std::fs::set_permissions(work, Permissions::from_mode(0o777)).expect("set the directory's permissions");
     }
     let mut text = PRELUDE.to_owned() + suite_cases::PRELUDE;
     let mut calls = String::new();
@@ -202,13 +202,13 @@ fn syscalls_behave_as_on_the_host_kernel() {
     }
     std::fs::write(&source, format!("{text}int main()\n{{\n{calls}return 0;\n}}\n")).unwrap();
     let mut cc = Command::new("cc");
-    let built = cc.args(["-O1", "-static", "-w", "-pthread", "-o"]).arg(root.join("pieces")).arg(&source).status();
-    assert!(built.expect("cannot run cc").success(), "cannot compile the test program");
-    let on_host = Command::new(root.join("pieces")).current_dir(&work_dirs[0]).output().expect("it runs");
+    let status = cc.args(["-O1", "-static", "-w", "-pthread", "-o"]).arg(root.join("pieces")).arg(&source).status();
+    assert!(status.expect("cannot run cc").success(), "cannot compile the test program");
+    let on_host = Command::new(root.join("pieces")).current_dir(&work_dirs[0]).output().expect("run the command");
     let mut in_pollux = command(temp.path());
     in_pollux.args(["run", "--user", "7:8", "--workdir", "/work", "--rootfs"]).arg(&root);
     in_pollux.args(["--", "/pieces"]);
-    let in_pollux = in_pollux.output().expect("it runs");
+    let in_pollux = in_pollux.output().expect("run the command");
     let [pollux_output, host_output] =
         [&in_pollux, &on_host].map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     assert!(on_host.status.success(), "{on_host:?}");

@@ -1,6 +1,6 @@
-//! The rows for commands.
+//! The rows of the support matrix for `pollux` commands.
 
-use super::{Check, History, KINDS, Subject, host};
+use super::{Check, KINDS, Scenario, TestWorkload, host_name};
 use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, POLLUX, Process, Role, TIMEOUT, eventually, ms};
 use pollux_api::State;
@@ -10,19 +10,22 @@ use std::process::{Command, Stdio};
 
 #[derive(Clone, Copy)]
 enum Cell {
-    /// Checks the effect, which leaves the pair of replicas as it is.
-    Reads(Check),
-    /// Checks the effect. The history is applied again afterwards.
-    Changes(Check),
+    /// The command is supported, and leaves the replicas in place. The function checks its effect.
+    KeepsPair(Check),
+    /// The command is supported, and replaces or moves a replica. The function checks its effect, and the scenario is
+    /// then applied again.
+    ChangesPair(Check),
     /// These arguments fail with [`ErrorCode::Unsupported`].
     Refused(&'static str),
-    /// Needs Linux in the guest. These arguments must reach the embedded guest's replica, and fail with this text.
-    Linux(&'static str, &'static str),
+    /// The command needs Linux in the guest, which the embedded guest is not. These arguments must reach its replica,
+    /// and fail with this text.
+    NeedsLinux(&'static str, &'static str),
 }
-use Cell::{Changes, Linux, Reads, Refused};
+use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
-/// The commands that do not act on a running workload. A group stands for all its commands.
-const OTHERS: [&str; 23] = [
+/// The commands that do not act on a running workload, and so need no row. A command group includes all its
+/// subcommands.
+const EXEMPT_COMMANDS: [&str; 23] = [
     "image",
     "volume create",
     "volume ls",
@@ -52,171 +55,183 @@ const NO_KERNEL: &str = "paging enabled";
 
 /// The command, and its cells in the order of [`KINDS`]. The last row removes the workload.
 const ROWS: &[(&str, [Cell; 2])] = &[
-    ("run", [Reads(run_again); 2]),
-    ("ls", [Reads(|s| assert_eq!(s.json("ls")["primary"], host(s.hosts[0]))); 2]),
-    ("status", [Reads(status); 2]),
-    ("inspect", [Reads(|s| assert_eq!(s.json("inspect vm")["memory"], "32M")); 2]),
-    ("console", [Reads(console); 2]),
-    ("logs", [Reads(logs); 2]),
-    ("exec", [Refused("exec vm true"), Reads(exec)]),
-    ("cp", [Linux("cp --port 1 vm:/a b", "ssh"), Refused("cp vm:/a b")]),
-    ("top", [Linux("top vm", "terminal"), Refused("top vm")]),
-    ("vm ssh", [Linux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
-    ("vm pause", [Reads(pause); 2]),
-    ("vm resume", [Reads(resume); 2]),
-    ("volume verify", [Reads(verify); 2]),
-    ("snapshot create", [Reads(snapshot), Refused("snapshot create vm /nonexistent")]),
-    ("observe", [Linux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
-    ("debug gdb", [Reads(gdb), Reads(gdb_needs_no_backup)]),
-    ("debug what-if", [Linux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
-    ("cluster hosts", [Reads(hosts); 2]),
-    ("cluster events", [Reads(events); 2]),
-    ("cluster store show", [Reads(claim); 2]),
-    ("protect", [Reads(change_strategy); 2]),
-    ("unprotect", [Changes(unprotect); 2]),
-    ("switchover", [Changes(|s| moves_primary(s, "switchover vm", s.hosts[1])); 2]),
-    ("test-failover", [Changes(|s| moves_primary(s, "test-failover vm", s.hosts[1])); 2]),
-    ("migrate", [Changes(|s| moves_primary(s, &format!("migrate vm --to {}", host(s.hosts[2])), s.hosts[2])); 2]),
-    ("cluster drain", [Changes(drain); 2]),
-    ("stop", [Reads(stop); 2]),
-    ("start", [Changes(|s| restarts(s, "start vm")); 2]),
-    ("restart", [Changes(|s| restarts(s, "restart --timeout 1s vm")); 2]),
-    ("rm", [Reads(remove); 2]),
+    ("run", [KeepsPair(second_run_is_rejected); 2]),
+    ("ls", [KeepsPair(|s| assert_eq!(s.json("ls")["primary"], host_name(s.hosts[0]))); 2]),
+    ("status", [KeepsPair(status); 2]),
+    ("inspect", [KeepsPair(|s| assert_eq!(s.json("inspect vm")["memory"], "32M")); 2]),
+    ("console", [KeepsPair(console); 2]),
+    ("logs", [KeepsPair(logs); 2]),
+    ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
+    ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), Refused("cp vm:/a b")]),
+    ("top", [NeedsLinux("top vm", "terminal"), Refused("top vm")]),
+    ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
+    ("vm pause", [KeepsPair(pause); 2]),
+    ("vm resume", [KeepsPair(resume); 2]),
+    ("volume verify", [KeepsPair(verify); 2]),
+    ("snapshot create", [KeepsPair(snapshot), Refused("snapshot create vm /nonexistent")]),
+    ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
+    ("debug gdb", [KeepsPair(gdb), KeepsPair(gdb_is_rejected_while_protected)]),
+    ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
+    ("cluster hosts", [KeepsPair(hosts); 2]),
+    ("cluster events", [KeepsPair(events); 2]),
+    ("cluster store show", [KeepsPair(store_show); 2]),
+    ("protect", [KeepsPair(change_strategy); 2]),
+    ("unprotect", [ChangesPair(unprotect); 2]),
+    ("switchover", [ChangesPair(|s| moves_primary(s, "switchover vm", s.hosts[1])); 2]),
+    ("test-failover", [ChangesPair(|s| moves_primary(s, "test-failover vm", s.hosts[1])); 2]),
+    (
+        "migrate",
+        [ChangesPair(|s| moves_primary(s, &format!("migrate vm --to {}", host_name(s.hosts[2])), s.hosts[2])); 2],
+    ),
+    ("cluster drain", [ChangesPair(drain); 2]),
+    ("stop", [KeepsPair(stop); 2]),
+    ("start", [ChangesPair(|s| restarts(s, "start vm")); 2]),
+    ("restart", [ChangesPair(|s| restarts(s, "restart --timeout 1s vm")); 2]),
+    ("rm", [KeepsPair(remove); 2]),
 ];
 
-pub fn check(cluster: &Cluster, kind: MachineKind, history: History) {
-    let (dir, address) = cluster.prepare(kind, "commands");
-    let mut subject = Subject::start(cluster, kind, history, dir, address);
+pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
+    let (dir, address) = cluster.prepare_workload(kind, "commands");
+    let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address);
     for (name, cells) in ROWS {
-        eprintln!("{kind}, {history:?}: {name}");
+        eprintln!("{kind}, {scenario:?}: {name}");
         match cells[usize::from(kind == KINDS[1])] {
-            Reads(check) => check(&mut subject),
-            Changes(check) => {
-                check(&mut subject);
-                subject.apply_history();
+            KeepsPair(check) => check(&mut workload),
+            ChangesPair(check) => {
+                check(&mut workload);
+                workload.apply_scenario();
             }
             Refused(args) => {
-                let error = cluster.fail(subject.hosts[2], &args.split(' ').collect::<Vec<_>>());
+                let error = cluster.run_expect_err(workload.hosts[2], &args.split(' ').collect::<Vec<_>>());
                 assert_eq!(error.code, ErrorCode::Unsupported, "{args}: {error:?}");
             }
-            Linux(args, text) => {
-                let output = cluster.command(subject.hosts[2]).args(args.split(' ')).output().expect("it runs");
-                let is_named = String::from_utf8_lossy(&output.stderr).contains(text);
-                assert!(!output.status.success() && is_named, "{args}: {output:?}");
+            NeedsLinux(args, text) => {
+                let output =
+                    cluster.command(workload.hosts[2]).args(args.split(' ')).output().expect("run the command");
+                let has_message = String::from_utf8_lossy(&output.stderr).contains(text);
+                assert!(!output.status.success() && has_message, "{args}: {output:?}");
             }
         }
     }
 }
 
-fn run_again(s: &mut Subject<'_>) {
-    assert_eq!(s.cluster.fail(s.hosts[2], &["run", "-d", &s.path("vm.toml")]).code, ErrorCode::AlreadyExists);
+fn second_run_is_rejected(s: &mut TestWorkload<'_>) {
+    assert_eq!(s.cluster.run_expect_err(s.hosts[2], &["run", "-d", &s.path("vm.toml")]).code, ErrorCode::AlreadyExists);
     s.service.check();
 }
 
-fn status(s: &mut Subject<'_>) {
+fn status(s: &mut TestWorkload<'_>) {
     for (args, host) in [("status vm", s.hosts[0]), ("status vm --backup", s.hosts[1])] {
         assert_eq!(s.json(args)["replica"]["pid"], s.cluster.status(host).pid);
     }
-    assert!(s.cluster.succeed(s.hosts[2], &["status", "vm", "--prometheus"]).contains("pollux_up{name=\"vm\"} 1"));
+    assert!(s.cluster.run_ok(s.hosts[2], &["status", "vm", "--prometheus"]).contains("pollux_up{name=\"vm\"} 1"));
 }
 
-fn logs(s: &mut Subject<'_>) {
-    let text = s.cluster.succeed(s.hosts[2], &["logs", "vm"]);
+fn logs(s: &mut TestWorkload<'_>) {
+    let text = s.cluster.run_ok(s.hosts[2], &["logs", "vm"]);
     assert!(text.contains("marker"), "{text:?}");
 }
 
 /// Starts a command on `host` that runs until it is killed, and returns it with the first line of its standard error.
-fn attach(s: &Subject<'_>, host: usize, args: &str) -> (Process, String) {
+fn attach(s: &TestWorkload<'_>, host: usize, args: &str) -> (Process, String) {
     let mut command = s.cluster.command(host);
     command.args(args.split(' ')).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut process = Process { child: command.spawn().expect("it starts"), log: Default::default() };
-    let stderr = BufReader::new(process.child.stderr.as_mut().expect("a pipe"));
-    let line = stderr.lines().next().expect("a line").expect("text");
+    let mut process = Process { child: command.spawn().expect("spawn the process"), log: Default::default() };
+    let stderr = BufReader::new(process.child.stderr.as_mut().expect("the stream is piped"));
+    let line = stderr.lines().next().expect("the output has a line").expect("read standard error");
     (process, line)
 }
 
 /// The embedded guest echoes its input.
-fn console(s: &mut Subject<'_>) {
+fn console(s: &mut TestWorkload<'_>) {
     let (mut process, line) = attach(s, s.hosts[2], "console vm");
     assert!(line.starts_with("attached to vm"), "{line}");
     if s.kind == MachineKind::Riscv {
-        process.child.stdin.as_mut().expect("a pipe").write_all(b"marker\r").expect("writable");
+        process
+            .child
+            .stdin
+            .as_mut()
+            .expect("the stream is piped")
+            .write_all(b"marker\r")
+            .expect("write to the console");
     } else {
         s.shell("echo marker > /proc/1/fd/1");
     }
-    let output = BufReader::new(process.child.stdout.as_mut().expect("a pipe"));
+    let output = BufReader::new(process.child.stdout.as_mut().expect("the stream is piped"));
     assert!(output.lines().map_while(Result::ok).any(|line| line.contains("marker")));
 }
 
-fn gdb(s: &mut Subject<'_>) {
+fn gdb(s: &mut TestWorkload<'_>) {
     let (_, line) = attach(s, s.hosts[2], "debug gdb vm --listen 127.0.0.1:0");
     assert!(line.contains("target remote"), "{line}");
     s.service.check();
 }
 
-fn gdb_needs_no_backup(s: &mut Subject<'_>) {
-    let codes = [0, 2].map(|index| s.cluster.fail(s.hosts[index], &["debug", "gdb", "vm"]).code);
+fn gdb_is_rejected_while_protected(s: &mut TestWorkload<'_>) {
+    let codes = [0, 2].map(|index| s.cluster.run_expect_err(s.hosts[index], &["debug", "gdb", "vm"]).code);
     assert_eq!(codes, [ErrorCode::WrongState, ErrorCode::Unsupported]);
 }
 
-fn exec(s: &mut Subject<'_>) {
+fn exec(s: &mut TestWorkload<'_>) {
     s.shell("echo kept > /data/note");
     let mut command = s.cluster.command(s.hosts[1]);
     command.args(["exec", "vm", "/bin/sh", "-c", "read text < /data/note; echo $text; exit 3"]);
     let mut process =
-        Process { child: command.stdout(Stdio::piped()).spawn().expect("it starts"), log: Default::default() };
+        Process { child: command.stdout(Stdio::piped()).spawn().expect("spawn the process"), log: Default::default() };
     let mut text = String::new();
-    process.child.stdout.take().expect("a pipe").read_to_string(&mut text).expect("text");
+    process.child.stdout.take().expect("the stream is piped").read_to_string(&mut text).expect("read standard output");
     assert_eq!((text.as_str(), process.wait(TIMEOUT).and_then(|status| status.code())), ("kept\n", Some(3)));
 }
 
-fn pause(s: &mut Subject<'_>) {
+fn pause(s: &mut TestWorkload<'_>) {
     s.json("vm pause vm");
-    let icount = eventually("the status shows it", || Some(s.status()).filter(|status| status.paused)).machine.icount;
+    let icount =
+        eventually("the status shows the pause", || Some(s.status()).filter(|status| status.paused)).machine.icount;
     std::thread::sleep(ms(300));
     assert_eq!((s.status().machine.icount, s.status().role), (icount, Role::Primary));
 }
 
-fn resume(s: &mut Subject<'_>) {
+fn resume(s: &mut TestWorkload<'_>) {
     s.json("vm resume vm");
     s.service.check();
 }
 
-fn verify(s: &mut Subject<'_>) {
+fn verify(s: &mut TestWorkload<'_>) {
     let report = s.json("volume verify vm");
     assert!(report["disks"][0]["bytes"].is_u64() && report["disks"][0]["differs_at"].is_null(), "{report}");
 }
 
-fn snapshot(s: &mut Subject<'_>) {
+fn snapshot(s: &mut TestWorkload<'_>) {
     let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
-    s.cluster.succeed(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("a path")]);
+    s.cluster.run_ok(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("the value is a path")]);
     let original = s.cluster.host_dir(s.hosts[0]).join("vms/vm/disk0.img");
-    let [copy, original] = [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("a disk"));
+    let [copy, original] =
+        [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("access the disk image"));
     assert!(copy == original && copy.iter().any(|byte| *byte != 0));
     let before = s.hosts;
     assert_eq!(s.wait_and_check(), before);
 }
 
-fn hosts(s: &mut Subject<'_>) {
-    let hosts = s.cluster.succeed(s.hosts[2], &["--json", "cluster", "hosts"]);
+fn hosts(s: &mut TestWorkload<'_>) {
+    let hosts = s.cluster.run_ok(s.hosts[2], &["--json", "cluster", "hosts"]);
     assert_eq!(hosts.matches(r#""workloads":["vm"]"#).count(), 2, "{hosts}");
 }
 
-fn events(s: &mut Subject<'_>) {
-    let kind = match s.history {
-        History::Fresh => "started",
-        History::Failover | History::Switchover => "moved",
-        History::Reprotection => "backup-lost",
+fn events(s: &mut TestWorkload<'_>) {
+    let kind = match s.scenario {
+        Scenario::Fresh => "started",
+        Scenario::Failover | Scenario::Switchover => "moved",
+        Scenario::Reprotection => "backup-lost",
     };
-    let events = || s.cluster.succeed(s.hosts[2], &["--json", "cluster", "events"]);
+    let events = || s.cluster.run_ok(s.hosts[2], &["--json", "cluster", "events"]);
     eventually(kind, || events().contains(&format!("\"{kind}\"")).then_some(()));
 }
 
-fn claim(s: &mut Subject<'_>) {
+fn store_show(s: &mut TestWorkload<'_>) {
     assert_eq!(s.json("cluster store show vm")["generation"], s.status().generation);
 }
 
-fn change_strategy(s: &mut Subject<'_>) {
+fn change_strategy(s: &mut TestWorkload<'_>) {
     for (name, kind) in [("epoch", StrategyKind::Epoch), ("lockstep", StrategyKind::Lockstep)] {
         s.json(&format!("protect vm --strategy {name}"));
         s.service.check();
@@ -224,48 +239,48 @@ fn change_strategy(s: &mut Subject<'_>) {
     }
 }
 
-fn unprotect(s: &mut Subject<'_>) {
+fn unprotect(s: &mut TestWorkload<'_>) {
     s.json("unprotect vm");
     eventually("the backup exits", || s.cluster.replica(s.hosts[1], "vm").status().err());
-    assert_eq!(s.status().role, Role::Solo);
+    assert_eq!(s.status().role, Role::Unprotected);
     s.service.check();
     s.json("protect vm");
     assert_eq!(s.status().role, Role::Primary);
 }
 
-fn moves_primary(s: &mut Subject<'_>, args: &str, to: usize) {
-    assert_eq!(s.json(args)["primary"], host(to));
+fn moves_primary(s: &mut TestWorkload<'_>, args: &str, to: usize) {
+    assert_eq!(s.json(args)["primary"], host_name(to));
     assert_eq!(s.wait_and_check()[0], to);
 }
 
-fn drain(s: &mut Subject<'_>) {
+fn drain(s: &mut TestWorkload<'_>) {
     let drained = s.hosts[0];
-    s.json(&format!("cluster drain {}", host(drained)));
+    s.json(&format!("cluster drain {}", host_name(drained)));
     assert_eq!(s.wait_and_check()[2], drained);
-    s.json(&format!("cluster drain --undo {}", host(drained)));
+    s.json(&format!("cluster drain --undo {}", host_name(drained)));
 }
 
-fn stop(s: &mut Subject<'_>) {
+fn stop(s: &mut TestWorkload<'_>) {
     s.json("stop --timeout 1s vm");
     assert_eq!(s.cluster.info(s.hosts[2]).diagnosis.state, State::Stopped);
     assert!((0..3).all(|host| s.cluster.replica(host, "vm").status().is_err()));
 }
 
-fn restarts(s: &mut Subject<'_>, args: &str) {
+fn restarts(s: &mut TestWorkload<'_>, args: &str) {
     assert_eq!(s.json(args)["state"], "protected");
     s.service.check_restarted();
 }
 
-pub fn remove(s: &mut Subject<'_>) {
+pub fn remove(s: &mut TestWorkload<'_>) {
     s.json("rm --force --volumes vm");
     assert!((0..3).all(|host| !s.cluster.host_dir(host).join("vms/vm").exists()));
 }
 
 pub fn table() -> String {
     let text = |cell| match cell {
-        Reads(_) | Changes(_) => "yes",
+        KeepsPair(_) | ChangesPair(_) => "yes",
         Refused(_) => "refused",
-        Linux(..) => "with Linux in the guest",
+        NeedsLinux(..) => "with Linux in the guest",
     };
     let row = |(name, [vm, native]): &(&str, [Cell; 2])| format!("| `{name}` | {} | {} |\n", text(*vm), text(*native));
     let rows: String = ROWS.iter().map(row).collect();
@@ -276,12 +291,12 @@ pub fn table() -> String {
     )
 }
 
-/// Fails unless `command`, or each of its subcommands, has a row or is one of [`OTHERS`].
+/// Fails unless `command`, or each of its subcommands, has a row or is in [`EXEMPT_COMMANDS`].
 fn require_row(command: &str) {
-    if OTHERS.contains(&command) || ROWS.iter().any(|(name, _)| *name == command) {
+    if EXEMPT_COMMANDS.contains(&command) || ROWS.iter().any(|(name, _)| *name == command) {
         return;
     }
-    let help = Command::new(POLLUX).args(command.split_whitespace()).arg("-h").output().expect("it runs");
+    let help = Command::new(POLLUX).args(command.split_whitespace()).arg("-h").output().expect("run the command");
     let help = String::from_utf8_lossy(&help.stdout).into_owned();
     let groups = help.split("\n\n").filter(|group| {
         !group.contains("ptions:\n") && !group.starts_with("Arguments:") && !group.starts_with("Example")

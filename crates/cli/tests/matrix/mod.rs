@@ -1,14 +1,14 @@
-//! The matrix test: each kind of machine, after each history, with each command and each key of the
-//! specification.
+//! The support matrix: tests each command and each specification key, for VMs and native workloads, in each
+//! [`Scenario`].
 //!
-//! `commands` and `keys` hold the rows. `docs/reference/support.md` is generated from them; `POLLUX_BLESS=1`
-//! rewrites it. A command or a key without a row fails the test. Commands run on the host that has no
-//! replica, so the daemons must forward them.
+//! `commands` and `keys` hold the rows. `docs/reference/support.md` is generated from them; `POLLUX_BLESS=1` rewrites
+//! it. A command or a key without a row fails the test. Commands run on the host that has no replica, so the daemons
+//! must forward them.
 
 mod commands;
 mod keys;
 
-use crate::common::cluster::{Cluster, Service};
+use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{ReplicaStatus, Signal};
 use pollux_api::spec::MachineKind;
 use serde_json::Value;
@@ -16,9 +16,9 @@ use std::path::PathBuf;
 
 const KINDS: [MachineKind; 2] = [MachineKind::Riscv, MachineKind::Native];
 
-/// The last event in a workload's life before a cell is checked.
+/// What happens to a workload just before a cell of the matrix is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum History {
+enum Scenario {
     Fresh,
     Failover,
     Switchover,
@@ -26,54 +26,56 @@ enum History {
 }
 
 /// A workload under test, in a cluster of three hosts.
-struct Subject<'a> {
+struct TestWorkload<'a> {
     cluster: &'a Cluster,
     kind: MachineKind,
-    history: History,
+    scenario: Scenario,
     /// The directory of its specification.
     dir: PathBuf,
-    service: Service,
-    /// The hosts of the primary, of the backup, and without a replica.
+    service: ServiceClient,
+    /// The primary's host, the backup's host, and the host without a replica.
     hosts: [usize; 3],
 }
 
-impl<'a> Subject<'a> {
-    /// Starts the workload of `dir/vm.toml`, and applies the history.
+impl<'a> TestWorkload<'a> {
+    /// Starts the workload of `dir/vm.toml`, and applies the scenario.
     fn start(
         cluster: &'a Cluster,
         kind: MachineKind,
-        history: History,
+        scenario: Scenario,
         dir: PathBuf,
         address: std::net::SocketAddr,
     ) -> Self {
-        cluster.succeed(0, &["run", "-d", &crate::common::path_in(&dir, "vm.toml")]);
-        let service = Service::connect(kind, address);
-        let mut subject = Self { cluster, kind, history, dir, service, hosts: [0; 3] };
-        if history != History::Fresh {
-            subject.apply_history();
+        cluster.run_ok(0, &["run", "-d", &crate::common::path_in(&dir, "vm.toml")]);
+        let service = ServiceClient::connect(kind, address);
+        let mut workload = Self { cluster, kind, scenario, dir, service, hosts: [0; 3] };
+        if scenario != Scenario::Fresh {
+            workload.apply_scenario();
         }
-        subject.wait_and_check();
-        subject
+        workload.wait_and_check();
+        workload
     }
 
-    fn apply_history(&mut self) {
+    fn apply_scenario(&mut self) {
         self.wait_and_check();
         let (cluster, [primary, backup, _]) = (self.cluster, self.hosts);
-        match self.history {
-            History::Fresh => {
+        match self.scenario {
+            Scenario::Fresh => {
                 self.json("restart --force vm");
                 self.service.check_restarted();
             }
-            History::Failover => _ = cluster.protected_after(|| cluster.signal_replica(primary, Signal::KILL)),
-            History::Switchover => _ = self.json("switchover vm"),
-            History::Reprotection => _ = cluster.protected_after(|| cluster.signal_replica(backup, Signal::KILL)),
+            Scenario::Failover => _ = cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL)),
+            Scenario::Switchover => _ = self.json("switchover vm"),
+            Scenario::Reprotection => {
+                _ = cluster.wait_for_new_pair_after(|| cluster.signal_replica(backup, Signal::KILL))
+            }
         }
         self.wait_and_check();
     }
 
     /// Waits for protection, and checks that nothing was lost.
     fn wait_and_check(&mut self) -> [usize; 3] {
-        let [primary, backup] = self.cluster.protected();
+        let [primary, backup] = self.cluster.wait_for_primary_and_backup();
         self.hosts = [primary, backup, 3 - primary - backup];
         self.service.check();
         self.hosts
@@ -82,7 +84,7 @@ impl<'a> Subject<'a> {
     /// Runs a command with `--json` on the host without a replica. `args` are separated by spaces.
     #[track_caller]
     fn json(&self, args: &str) -> Value {
-        self.cluster.json(self.hosts[2], &args.split(' ').collect::<Vec<_>>())
+        self.cluster.run_json(self.hosts[2], &args.split(' ').collect::<Vec<_>>())
     }
 
     fn status(&self) -> ReplicaStatus {
@@ -91,7 +93,7 @@ impl<'a> Subject<'a> {
 
     /// The output of a shell script inside a native workload.
     fn shell(&self, script: &str) -> String {
-        self.cluster.succeed(self.hosts[2], &["exec", "vm", "/bin/sh", "-c", script]).trim().to_owned()
+        self.cluster.run_ok(self.hosts[2], &["exec", "vm", "/bin/sh", "-c", script]).trim().to_owned()
     }
 
     fn path(&self, name: &str) -> String {
@@ -99,35 +101,35 @@ impl<'a> Subject<'a> {
     }
 }
 
-type Check = fn(&mut Subject<'_>);
+type Check = fn(&mut TestWorkload<'_>);
 
 /// The name of a host.
-fn host(index: usize) -> String {
+fn host_name(index: usize) -> String {
     format!("host{}", index + 1)
 }
 
-/// Runs all rows for one kind. The histories run in parallel, because they mostly wait.
+/// Runs all rows for one machine kind. The scenarios run in parallel, because they mostly wait.
 fn run(kind: MachineKind) {
     std::thread::scope(|scope| {
-        for history in [History::Fresh, History::Failover, History::Switchover, History::Reprotection] {
-            let thread = std::thread::Builder::new().name(format!("{kind}, {history:?}"));
+        for scenario in [Scenario::Fresh, Scenario::Failover, Scenario::Switchover, Scenario::Reprotection] {
+            let thread = std::thread::Builder::new().name(format!("{kind}, {scenario:?}"));
             let rows = move || {
                 let cluster = Cluster::start(3);
-                commands::check(&cluster, kind, history);
-                keys::check(&cluster, kind, history);
+                commands::check(&cluster, kind, scenario);
+                keys::check(&cluster, kind, scenario);
             };
-            thread.spawn_scoped(scope, rows).expect("a thread");
+            thread.spawn_scoped(scope, rows).expect("spawn the thread");
         }
     });
 }
 
 #[test]
-fn vm_passes_all_rows_after_every_history() {
+fn vm_passes_all_rows_in_every_scenario() {
     run(MachineKind::Riscv);
 }
 
 #[test]
-fn native_passes_all_rows_after_every_history() {
+fn native_passes_all_rows_in_every_scenario() {
     run(MachineKind::Native);
 }
 
@@ -142,7 +144,7 @@ fn support_reference_is_up_to_date() {
         keys::table()
     );
     if std::env::var_os("POLLUX_BLESS").is_some() {
-        std::fs::write(path, &text).expect("writable");
+        std::fs::write(path, &text).expect("write support.md");
     }
     assert_eq!(std::fs::read_to_string(path).unwrap_or_default(), text);
 }

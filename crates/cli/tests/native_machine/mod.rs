@@ -1,5 +1,5 @@
-//! The native machine under unusual and hostile programs (`guest.c`). The host process is never harmed, and
-//! it reports why a workload has ended.
+//! Runs unusual and hostile programs (`guest.c`) as native workloads. They must not harm the `pollux` process, which
+//! must report why a workload has ended.
 
 use crate::common::{Process, eventually, pollux, spawn, strings};
 use std::process::Command;
@@ -11,10 +11,10 @@ struct Guest(TempDir);
 
 impl Guest {
     fn new() -> Self {
-        let guest = Self(tempfile::tempdir().expect("a directory"));
+        let guest = Self(tempfile::tempdir().expect("create a temporary directory"));
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/native_machine/guest.c");
-        let built = Command::new("cc").args(["-g", "-static", "-w", source, "-o", &guest.path("guest")]).status();
-        assert!(built.expect("there is a C compiler").success());
+        let status = Command::new("cc").args(["-g", "-static", "-w", source, "-o", &guest.path("guest")]).status();
+        assert!(status.expect("run cc").success());
         guest
     }
 
@@ -36,9 +36,9 @@ impl Guest {
     }
 
     /// Records a scenario that must exit with `status`, and replays it. Returns both outputs.
-    fn record_and_replay(&self, scenario: &str, status: i32, more: &[&str]) -> [String; 2] {
+    fn record_and_replay(&self, scenario: &str, status: i32, extra_flags: &[&str]) -> [String; 2] {
         let log = self.path(&format!("{scenario}.rec"));
-        let (exit_status, output) = self.run(scenario, &[&["debug", "record", "--log", &log], more].concat());
+        let (exit_status, output) = self.run(scenario, &[&["debug", "record", "--log", &log], extra_flags].concat());
         assert_eq!(exit_status, status, "{scenario}: {output}");
         let (exit_status, replay_output) = pollux(self.0.path(), &["debug", "replay", &log]);
         assert_eq!(exit_status, Some(0), "{scenario}: {replay_output}");
@@ -104,11 +104,11 @@ fn gdb_shows_the_backtrace_of_a_sleeping_program() {
     pollux_testing::require!("gdb");
     let guest = Guest::new();
     let vm = guest.start("sleeper", &["run"]);
-    eventually("it sleeps", || vm.log().contains("asleep").then_some(()));
-    eventually("it has a status", || {
-        crate::common::status(guest.0.path(), "vm").ok().filter(|status| status.role.is_running())
+    eventually("the program is asleep", || vm.log().contains("asleep").then_some(()));
+    eventually("the workload is running", || {
+        crate::common::status(guest.0.path(), "vm").ok().filter(|status| status.role.is_primary())
     });
-    eventually("gdb finds it asleep", || {
+    eventually("gdb shows the sleeping function", || {
         let (_, output) = pollux(guest.0.path(), &["debug", "gdb", "vm", "--", "-nx", "-batch", "-ex", "bt"]);
         assert!(!output.contains("ptrace: "), "gdb cannot attach: {output}");
         println!("{output}");

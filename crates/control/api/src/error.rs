@@ -1,4 +1,4 @@
-//! Errors that cross a socket, and how any error is shown to a user.
+//! The error type of the control API, and the formatting of error chains for users.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -94,13 +94,13 @@ impl Error {
         Self { hint: Some(hint.into()), ..self }
     }
 
-    /// Flattens `error` and its causes.
+    /// Flattens `error` and its causes into one message.
     ///
-    /// The code is that of the first [`Error`] among them, else that of an I/O error. The hint is the outermost one; any
-    /// error may end its text with a line `hint: …`.
+    /// The code comes from the first [`Error`] in the chain, or else from an I/O error. The outermost hint is kept. Any
+    /// error in the chain can supply a hint by ending its text with a line `hint: …`.
     pub fn from_chain(error: &(dyn std::error::Error + 'static)) -> Self {
         let (mut message, mut hint) = (String::new(), None);
-        for cause in chain(error) {
+        for cause in error_chain(error) {
             let text = cause.to_string();
             let mut parts = text.split("\nhint: ");
             let text = parts.next().unwrap_or_default();
@@ -110,13 +110,13 @@ impl Error {
                 message = if message.is_empty() { text.into() } else { format!("{message}: {text}") };
             }
         }
-        let code = chain(error).find_map(|error| Some(error.downcast_ref::<Self>()?.code));
-        let code = code.or_else(|| chain(error).find_map(|error| ErrorCode::from_io(error.downcast_ref()?)));
+        let code = error_chain(error).find_map(|error| Some(error.downcast_ref::<Self>()?.code));
+        let code = code.or_else(|| error_chain(error).find_map(|error| ErrorCode::from_io(error.downcast_ref()?)));
         Self { code: code.unwrap_or(ErrorCode::Failed), message, hint }
     }
 }
 
-fn chain<'a>(
+fn error_chain<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error), |error| error.source())
@@ -141,34 +141,34 @@ mod tests {
     use super::*;
 
     #[derive(Debug)]
-    struct Outer(&'static str, Error);
+    struct WrapperError(&'static str, Error);
 
-    impl fmt::Display for Outer {
+    impl fmt::Display for WrapperError {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str(self.0)
         }
     }
 
-    impl std::error::Error for Outer {
+    impl std::error::Error for WrapperError {
         fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
             Some(&self.1)
         }
     }
 
     #[test]
-    fn a_hint_in_a_message_is_moved_behind_the_causes() {
+    fn hint_is_split_from_message_and_placed_after_causes() {
         let inner = Error::new(ErrorCode::Failed, "locked");
-        let flat = Error::from_chain(&Outer("cannot open x\nhint: stop the VM", inner));
-        assert_eq!((&*flat.message, flat.hint.as_deref()), ("cannot open x: locked", Some("stop the VM")));
+        let flattened = Error::from_chain(&WrapperError("cannot open x\nhint: stop the VM", inner));
+        assert_eq!((&*flattened.message, flattened.hint.as_deref()), ("cannot open x: locked", Some("stop the VM")));
     }
 
     #[test]
-    fn a_chain_keeps_the_code_and_hint_and_names_each_cause_once() {
+    fn flattening_keeps_code_and_hint_and_lists_each_cause_once() {
         let inner = Error::new(ErrorCode::NotFound, "no such file").hint("create it");
         for outer in ["cannot open x", "cannot open x: no such file"] {
-            let flat = Error::from_chain(&Outer(outer, inner.clone()));
-            assert_eq!(flat.code, ErrorCode::NotFound);
-            assert_eq!(flat.to_string(), "cannot open x: no such file\nhint: create it");
+            let flattened = Error::from_chain(&WrapperError(outer, inner.clone()));
+            assert_eq!(flattened.code, ErrorCode::NotFound);
+            assert_eq!(flattened.to_string(), "cannot open x: no such file\nhint: create it");
         }
     }
 }

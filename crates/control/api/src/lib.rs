@@ -1,7 +1,7 @@
-//! The interface of Pollux: the workload specification, typed status, requests, events and error codes, and a client.
+//! The control API of Pollux: the workload specification, typed status, requests, events and error codes, and a client.
 //!
-//! The command line, the daemon and the replicas share these types. One protocol ([`wire`]) carries every [`Request`], on
-//! the daemon's socket, on a replica's socket, on a switch's socket, and between daemons.
+//! The command line, the daemon and the replicas share these types. One protocol ([`wire`]) carries every [`Request`]:
+//! on the sockets of the daemon, of a replica and of a virtual network switch, and between daemons.
 #![forbid(unsafe_code)]
 
 mod client;
@@ -14,11 +14,12 @@ mod status;
 mod units;
 pub mod wire;
 
-pub use client::{Client, Connection, Endpoint, Workload};
+pub use client::{Client, Connection, Endpoint, WorkloadClient};
 pub use error::{Error, ErrorCode, describe};
 pub use pollux_cluster::{DesiredState, Diagnosis, Event, EventKind, HostName, State, TaskResult};
 pub use request::{
-    ExecRequest, FrozenState, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest, Task,
+    ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,
+    Task,
 };
 pub use spec::Spec;
 pub use status::*;

@@ -1,4 +1,4 @@
-//! Where the sockets of daemons, replicas and switches are.
+//! Socket and directory paths of daemons, replicas and virtual network switches.
 
 use crate::error::{Error, ErrorCode};
 use std::fs::DirBuilder;
@@ -7,11 +7,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 /// The extension of a replica's socket.
-pub const REPLICA: &str = "sock";
+pub const REPLICA_EXTENSION: &str = "sock";
 /// The extension of a switch's status socket.
-pub const SWITCH: &str = "switch";
+pub const SWITCH_EXTENSION: &str = "switch";
 
-fn from_env(name: &str) -> Option<PathBuf> {
+fn path_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
@@ -19,11 +19,11 @@ fn from_env(name: &str) -> Option<PathBuf> {
 /// `$XDG_STATE_HOME/pollux/host`.
 #[must_use]
 pub fn default_host_dir() -> PathBuf {
-    from_env("POLLUX_HOST_DIR").unwrap_or_else(|| {
+    path_from_env("POLLUX_HOST_DIR").unwrap_or_else(|| {
         if rustix::process::geteuid().is_root() {
             return "/var/lib/pollux/host".into();
         }
-        let state = from_env("XDG_STATE_HOME").or_else(|| Some(from_env("HOME")?.join(".local/state")));
+        let state = path_from_env("XDG_STATE_HOME").or_else(|| Some(path_from_env("HOME")?.join(".local/state")));
         state.map_or_else(|| run_dir().join("host"), |state| state.join("pollux/host"))
     })
 }
@@ -34,13 +34,14 @@ pub fn daemon_socket(host_dir: &Path) -> PathBuf {
     host_dir.join("daemon.sock")
 }
 
-/// The directory with the sockets of that daemon's replicas.
+/// The directory with the sockets of the replicas that the daemon in `host_dir` runs.
 #[must_use]
 pub fn host_run_dir(host_dir: &Path) -> PathBuf {
     host_dir.join("run")
 }
 
-/// The socket of the replica or switch `name` in `directory`. `extension` is [`REPLICA`] or [`SWITCH`].
+/// The socket of the replica or switch `name` in `directory`. `extension` is [`REPLICA_EXTENSION`] or
+/// [`SWITCH_EXTENSION`].
 #[must_use]
 pub fn socket(directory: &Path, name: &str, extension: &str) -> PathBuf {
     directory.join(format!("{name}.{extension}"))
@@ -50,8 +51,8 @@ pub fn socket(directory: &Path, name: &str, extension: &str) -> PathBuf {
 /// `/tmp/pollux-UID`.
 #[must_use]
 pub fn run_dir() -> PathBuf {
-    from_env("POLLUX_RUN_DIR")
-        .or_else(|| Some(from_env("XDG_RUNTIME_DIR")?.join("pollux")))
+    path_from_env("POLLUX_RUN_DIR")
+        .or_else(|| Some(path_from_env("XDG_RUNTIME_DIR")?.join("pollux")))
         .unwrap_or_else(|| format!("/tmp/pollux-{}", rustix::process::getuid().as_raw()).into())
 }
 
@@ -59,33 +60,35 @@ pub fn run_dir() -> PathBuf {
 pub fn create_run_dir() -> Result<PathBuf, Error> {
     let directory = run_dir();
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-    let user = rustix::process::geteuid().as_raw();
-    created.and_then(|()| check_private(&directory, user)).map_err(|error| unusable(&directory, &error))?;
+    let uid = rustix::process::geteuid().as_raw();
+    created.and_then(|()| check_private(&directory, uid)).map_err(|error| run_dir_error(&directory, &error))?;
     Ok(directory)
 }
 
-/// [`run_dir`], unless another user could have put a socket there. Root may look into any user's directory.
+/// Returns [`run_dir`]. Fails if another user could have put a socket there, unless the caller is root.
 pub fn trusted_run_dir() -> Result<PathBuf, Error> {
-    let (directory, user) = (run_dir(), rustix::process::geteuid());
-    match check_private(&directory, user.as_raw()) {
-        Err(error) if !user.is_root() && error.kind() != io::ErrorKind::NotFound => Err(unusable(&directory, &error)),
+    let (directory, uid) = (run_dir(), rustix::process::geteuid());
+    match check_private(&directory, uid.as_raw()) {
+        Err(error) if !uid.is_root() && error.kind() != io::ErrorKind::NotFound => {
+            Err(run_dir_error(&directory, &error))
+        }
         _ => Ok(directory),
     }
 }
 
-fn unusable(directory: &Path, error: &io::Error) -> Error {
+fn run_dir_error(directory: &Path, error: &io::Error) -> Error {
     Error::new(ErrorCode::Failed, format!("cannot use the run directory {}: {error}", directory.display()))
         .hint("set POLLUX_RUN_DIR to a directory that only this user can write to")
 }
 
-fn check_private(directory: &Path, user: u32) -> io::Result<()> {
-    let found = std::fs::symlink_metadata(directory)?;
-    let cause = if !found.is_dir() {
+fn check_private(directory: &Path, uid: u32) -> io::Result<()> {
+    let metadata = std::fs::symlink_metadata(directory)?;
+    let cause = if !metadata.is_dir() {
         "not a directory".into()
-    } else if found.uid() != user {
-        format!("it belongs to user {}, not to user {user}", found.uid())
-    } else if found.mode() & 0o022 != 0 {
-        format!("other users may write to it (mode {:o})", found.mode() & 0o7777)
+    } else if metadata.uid() != uid {
+        format!("it belongs to user {}, not to user {uid}", metadata.uid())
+    } else if metadata.mode() & 0o022 != 0 {
+        format!("other users may write to it (mode {:o})", metadata.mode() & 0o7777)
     } else {
         return Ok(());
     };
@@ -98,18 +101,18 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_run_directory_that_others_could_write_to_is_refused() {
+    fn run_directory_writable_by_others_is_rejected() {
         let parent = tempfile::tempdir().unwrap();
         let (directory, link) = (parent.path().join("run"), parent.path().join("link"));
         std::fs::create_dir(&directory).unwrap();
         std::os::unix::fs::symlink(&directory, &link).unwrap();
         let set_mode = |mode| std::fs::set_permissions(&directory, PermissionsExt::from_mode(mode)).unwrap();
-        let user = rustix::process::geteuid().as_raw();
+        let uid = rustix::process::geteuid().as_raw();
         set_mode(0o700);
-        assert!(check_private(&directory, user).is_ok());
-        assert!(check_private(&directory, user + 1).is_err());
-        assert!(check_private(&link, user).is_err());
+        assert!(check_private(&directory, uid).is_ok());
+        assert!(check_private(&directory, uid + 1).is_err());
+        assert!(check_private(&link, uid).is_err());
         set_mode(0o777);
-        assert!(check_private(&directory, user).is_err());
+        assert!(check_private(&directory, uid).is_err());
     }
 }

@@ -1,7 +1,8 @@
-//! The messages of the protocol. [`crate::wire`] has their framing.
+//! Requests and responses of the control API. [`crate::wire`] defines their framing.
 //!
-//! A connection carries one [`Request`] and one [`Response`]. After the responses `Attached` and `Frozen`, the client
-//! sends [`StreamRequest`]s and the server further responses, until either closes the connection.
+//! A connection carries one [`Request`] and one [`Response`]. The responses `Attached` and `Frozen` start a streaming
+//! *session*: the client then sends [`StreamRequest`]s and the server sends further responses, until either side closes
+//! the connection.
 
 use crate::error::Error;
 use crate::spec::{Spec, Strategy};
@@ -11,7 +12,8 @@ use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session; [`Response::StdinConsumed`] frees them.
+/// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
+/// [`Response::StdinConsumed`] reopens the window.
 pub const STDIN_WINDOW: usize = 4096;
 
 /// A request to a daemon. A replica serves `Get`, `Stop` and `Replica`; a switch serves `SwitchStatus`.
@@ -24,7 +26,7 @@ pub enum Request {
     List,
     /// Returns [`Response::Workload`].
     Get { name: String },
-    /// Creates a stopped workload, and copies the files that `spec` names by absolute paths into the daemon's directory.
+    /// Creates a stopped workload, and copies the files at the absolute paths in `spec` into the daemon's directory.
     Create { spec: Box<Spec> },
     /// Starts a workload on the host that has its newest disks.
     Start { name: String },
@@ -34,7 +36,7 @@ pub enum Request {
     Remove { name: String },
     /// Sets `protection.enabled`, and the strategy if one is given.
     Protect { name: String, enabled: bool, strategy: Option<Strategy> },
-    /// Returns [`Response::Task`].
+    /// Queues a switchover, migration or kill. Returns [`Response::Task`].
     Task { name: String, task: Task },
     /// A request to one replica. A daemon forwards it to that replica's host; a replica ignores `name` and `side`.
     Replica { name: String, side: Side, request: ReplicaRequest },
@@ -42,13 +44,13 @@ pub enum Request {
     Hosts,
     /// Moves all replicas off a host, or allows replicas there again.
     Drain { host: HostName, enabled: bool },
-    /// Removes a host from the cluster. `force` gives up the disks that only this host has.
+    /// Removes a host from the cluster. `force` abandons disks that exist only on this host.
     RemoveHost { host: HostName, force: bool },
-    /// Returns [`Response::Events`] with numbers above `after`.
+    /// Returns [`Response::Events`] with sequence numbers greater than `after`.
     Events { after: u64 },
     /// Makes the daemon exit. Its workloads keep running.
     Shutdown,
-    /// Between hosts only. Returns [`Response::Membership`] to a host that has just used a token.
+    /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
     Membership,
     /// Between hosts only. Returns [`Response::File`] for a boot file of a workload.
     File { name: String, file: String },
@@ -90,38 +92,40 @@ pub enum ReplicaRequest {
     Stop {
         timeout: Interval,
     },
-    /// Makes the replica exit, unless it runs the workload or could take over.
+    /// Makes the replica exit, unless it is the primary or could take over.
     Leave,
-    /// Stops or continues the guest's execution, and returns when that has happened. A failover continues it.
+    /// Pauses or resumes the guest, and returns once that has taken effect. A failover resumes the guest.
     Pause {
         paused: bool,
     },
-    /// Starts a copy to the backup that waits at `address`. An existing backup stays until the new one has caught up.
+    /// Starts the initial sync to the backup that waits at `address`. An existing backup stays until the new one has
+    /// caught up.
     AddBackup {
         address: String,
     },
-    /// Starts a copy to `pollux snapshot create`, which waits at `address` and authenticates the primary by `secret`.
+    /// Starts to copy the workload to `pollux snapshot create`, which waits at `address` and authenticates the primary
+    /// by `secret`.
     Snapshot {
         address: String,
         secret: [u8; 32],
         bandwidth: Option<ByteSize>,
     },
-    /// Cancels the copy in progress.
+    /// Cancels the copy to a new backup or snapshot that is in progress.
     CancelJoin,
-    /// Releases the backup, or stops waiting for the first one.
+    /// Dismisses the backup, or stops waiting for the first backup.
     Unprotect,
     /// Starts a handover to the backup.
     Switchover,
     SetStrategy {
         strategy: Strategy,
     },
-    /// Sets the findings in the status.
+    /// Stores the guest problems that `pollux observe watch` has detected, for status reports.
     Findings {
         findings: Vec<String>,
     },
     /// Returns [`Response::Disks`] once both replicas have read their disks.
     VerifyDisks,
-    /// Returns [`Response::Unsupported`].
+    /// Lists the syscalls that the workload used and the library OS lacks. Returns [`Response::Unsupported`].
     Unsupported,
     /// Returns [`Response::Attached`], then the console's output. Accepts `Stdin`.
     Console,
@@ -131,11 +135,13 @@ pub enum ReplicaRequest {
     },
     /// Returns [`Response::Attached`], then the program's output and `Exited`. Accepts `Stdin`, `CloseStdin` and `Signal`.
     Exec(ExecRequest),
-    /// Returns [`Response::Frozen`]. Accepts `Read`, `Gather`, `Find` and `Snapshot` for up to 10 s.
+    /// Starts read access to a copy-on-write snapshot of the guest. Returns [`Response::Frozen`]. Accepts `Read`,
+    /// `Gather`, `Find` and `Snapshot` for up to 10 s.
     Inspect,
 }
 
-/// A program to run inside a native workload. What is not set is that of the workload's first process.
+/// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
+/// workload's first process.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ExecRequest {
     pub command: Vec<String>,
@@ -146,7 +152,7 @@ pub struct ExecRequest {
     pub workdir: Option<String>,
 }
 
-/// What a client sends during a session.
+/// A message from the client during a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StreamRequest {
@@ -155,23 +161,24 @@ pub enum StreamRequest {
     CloseStdin,
     /// A signal number for the program.
     Signal(u32),
-    /// Guest physical memory: at most 256 KiB. Returns [`Response::Memory`].
+    /// Reads at most 256 KiB of guest physical memory. Returns [`Response::Memory`].
     Read {
         address: u64,
         length: u32,
     },
-    /// 256 bytes at each of at most 160 guest physical addresses. Returns [`Response::Memory`].
+    /// Reads 256 bytes at each of at most 160 guest physical addresses. Returns [`Response::Memory`].
     Gather(Vec<u64>),
-    /// The first page at or after `from` that starts with `text`. Returns [`Response::Page`].
+    /// Finds the first page at or after `from` that starts with `text`. Returns [`Response::Page`].
     Find {
         from: u64,
         text: String,
     },
-    /// The next part of the machine's snapshot. Returns [`Response::Memory`], which is absent after the last part.
+    /// Reads the next part of the machine's snapshot. Returns [`Response::Memory`], with `present` false after the last
+    /// part.
     Snapshot,
 }
 
-/// What a server sends.
+/// A message from the server.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Response {
@@ -181,7 +188,7 @@ pub enum Response {
     Workloads(Vec<WorkloadInfo>),
     /// The number of the new task.
     Task(u64),
-    /// `stale` tells why the list is out of date, if the store does not respond.
+    /// If the store does not respond, `stale` gives the reason why the list may be out of date.
     Hosts {
         hosts: Vec<HostInfo>,
         stale: Option<String>,
@@ -208,7 +215,7 @@ pub enum Response {
     /// The session is over: the exit status, or 128 plus the signal number.
     Exited(i32),
     /// An inspection session has started.
-    Frozen(FrozenState),
+    Frozen(InspectSnapshotInfo),
     /// If `present`, the payload is the requested bytes.
     Memory {
         present: bool,
@@ -217,25 +224,25 @@ pub enum Response {
     Page(Option<u64>),
 }
 
-/// The instant that an inspection session shows.
+/// Describes the snapshot that an inspection session reads. `icount` is the guest's instruction count at the snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FrozenState {
+pub struct InspectSnapshotInfo {
     pub icount: u64,
     /// The start and the end of guest physical memory.
     pub memory: (u64, u64),
-    /// The registers of each hart, by name.
+    /// The registers of each hart (virtual CPU), by name.
     pub harts: Vec<Vec<(String, u64)>>,
 }
 
-/// What a new host learns about its cluster.
+/// The cluster configuration that a newly enrolled host receives.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Membership {
     /// The new host's name.
     pub name: HostName,
-    /// The URL of the cluster's store.
+    /// The URL of the cluster's shared store.
     pub store: String,
-    /// The witnesses that the cluster trusts, each a line of the known-peers file.
+    /// The witnesses (tie-breaker servers) that the cluster trusts, each as a line of the known-peers file.
     pub witnesses: Vec<String>,
-    /// The contents of the certificates and keys for etcd, by their parameter in the URL.
+    /// The contents of the certificate and key files for etcd, keyed by their parameter name in the URL.
     pub files: BTreeMap<String, String>,
 }

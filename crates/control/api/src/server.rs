@@ -1,4 +1,4 @@
-//! The server side of the protocol on a Unix socket.
+//! Serves the control API on a Unix socket.
 
 use crate::error::{Error, ErrorCode};
 use crate::request::{Request, Response};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 
 /// How long a client may take to send its whole request, and to read a response.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// Clients that are served at once. Each holds a thread and a descriptor; further ones are disconnected.
-const CLIENTS_MAX: usize = 96;
+/// Maximum number of concurrent clients. Each uses a thread and a descriptor; further clients are disconnected.
+const MAX_CLIENTS: usize = 96;
 
-/// The result of a handler. `Ok(None)`: the handler has run a session and sent its responses itself.
-pub type Outcome = Result<Option<Response>, Error>;
+/// The result of a handler. `Ok(None)` means that the handler ran a streaming session and sent its own responses.
+pub type HandlerResult = Result<Option<Response>, Error>;
 
 /// A socket that is being served. Dropping it removes the socket file.
 #[derive(Debug)]
@@ -34,15 +34,15 @@ impl Drop for Server {
 /// serves `path`.
 pub fn serve(
     path: &Path,
-    handler: impl Fn(Request, &mut BufReader<&UnixStream>) -> Outcome + Send + Sync + 'static,
+    handler: impl Fn(Request, &mut BufReader<&UnixStream>) -> HandlerResult + Send + Sync + 'static,
 ) -> io::Result<Server> {
     let listener = pollux_fs::socket::bind(path)?;
     let server = Server(path.into());
-    let (handler, limit) = (Arc::new(handler), ConnectionLimit::new(CLIENTS_MAX));
+    let (handler, limit) = (Arc::new(handler), ConnectionLimit::new(MAX_CLIENTS));
     std::thread::Builder::new().name("api".into()).spawn(move || {
         pollux_fs::socket::serve(&listener, "API socket", |stream| {
             let (Some(permit), handler) = (limit.try_acquire(), handler.clone()) else { return };
-            // Without a thread the client is disconnected, and may retry.
+            // If no thread can be spawned, the client is disconnected and may retry.
             let _ = std::thread::Builder::new().name("api-client".into()).spawn(move || {
                 let _permit = permit;
                 let _ = respond(&stream, &*handler);
@@ -52,12 +52,15 @@ pub fn serve(
     Ok(server)
 }
 
-fn respond(stream: &UnixStream, handler: &dyn Fn(Request, &mut BufReader<&UnixStream>) -> Outcome) -> io::Result<()> {
+fn respond(
+    stream: &UnixStream,
+    handler: &dyn Fn(Request, &mut BufReader<&UnixStream>) -> HandlerResult,
+) -> io::Result<()> {
     stream.set_write_timeout(Some(TIMEOUT))?;
     // A client sends nothing more before the first response, so this buffer holds no bytes of the session.
-    let request = wire::receive(&mut BufReader::new(Deadline(stream, Instant::now() + TIMEOUT)));
+    let request = wire::receive(&mut BufReader::new(DeadlineReader(stream, Instant::now() + TIMEOUT)));
     stream.set_read_timeout(None)?;
-    let outcome = match request {
+    let result = match request {
         Ok((request, _)) => handler(request, &mut BufReader::new(stream)),
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             Err(Error::new(ErrorCode::InvalidRequest, format!("cannot parse the request: {error}"))
@@ -65,17 +68,17 @@ fn respond(stream: &UnixStream, handler: &dyn Fn(Request, &mut BufReader<&UnixSt
         }
         Err(error) => return Err(error),
     };
-    let response = outcome.unwrap_or_else(|error| Some(Response::Error(error)));
+    let response = result.unwrap_or_else(|error| Some(Response::Error(error)));
     response.map_or(Ok(()), |response| wire::send(stream, &response, &[]))
 }
 
-/// Bounds the time of all reads together, so that a client that sends a byte now and then cannot keep its thread.
-struct Deadline<'a>(&'a UnixStream, Instant);
+/// A reader with one deadline for all reads, so that a client cannot occupy a thread by trickling bytes.
+struct DeadlineReader<'a>(&'a UnixStream, Instant);
 
-impl Read for Deadline<'_> {
+impl Read for DeadlineReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.1.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
-        self.0.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
+        let remaining = self.1.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero());
+        self.0.set_read_timeout(Some(remaining.ok_or(ErrorKind::TimedOut)?))?;
         self.0.read(buffer)
     }
 }
@@ -86,7 +89,7 @@ mod tests {
     use crate::Endpoint;
     use std::io::Write;
 
-    fn start() -> (tempfile::TempDir, Server) {
+    fn start_server() -> (tempfile::TempDir, Server) {
         let directory = tempfile::tempdir().unwrap();
         let server = serve(&directory.path().join("s"), |_, _| Ok(Some(Response::Ok))).unwrap();
         (directory, server)
@@ -94,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_malformed_request_gets_an_error_response() {
-        let (_directory, server) = start();
+        let (_directory, server) = start_server();
         let mut stream = UnixStream::connect(&server.0).unwrap();
         writeln!(stream, "garbage").unwrap();
         let (response, _) = wire::receive(&mut BufReader::new(stream)).unwrap();
@@ -102,11 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn silent_clients_are_bounded_and_give_their_threads_back() {
-        let (_directory, server) = start();
-        let mut silent: Vec<_> = (0..=CLIENTS_MAX).map(|_| UnixStream::connect(&server.0).unwrap()).collect();
-        assert_eq!(silent[CLIENTS_MAX].read(&mut [0]).unwrap(), 0);
-        drop(silent);
+    fn idle_clients_are_limited_and_release_their_threads() {
+        let (_directory, server) = start_server();
+        let mut idle_clients: Vec<_> = (0..=MAX_CLIENTS).map(|_| UnixStream::connect(&server.0).unwrap()).collect();
+        assert_eq!(idle_clients[MAX_CLIENTS].read(&mut [0]).unwrap(), 0);
+        drop(idle_clients);
         let (endpoint, started) = (Endpoint::new(&server.0), Instant::now());
         while endpoint.call(&Request::List).is_err() {
             assert!(started.elapsed() < Duration::from_secs(20));

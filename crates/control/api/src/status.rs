@@ -1,4 +1,8 @@
-//! What replicas, daemons and switches report. These types are also the `--json` output of the command line.
+//! Status types that replicas, daemons and virtual network switches report. They are also the `--json` output of the
+//! command line.
+//!
+//! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
+//! *join* is the initial sync of a new backup. The *store* is the cluster's shared storage.
 
 use crate::spec::{MachineKind, Spec, Strategy};
 use pollux_cluster::{DesiredState, Diagnosis, Event, HostName, TaskResult};
@@ -13,7 +17,7 @@ pub struct WorkloadInfo {
     pub name: String,
     pub kind: MachineKind,
     pub desired: DesiredState,
-    /// The state, its cause and the next step.
+    /// The state, its cause and the suggested action.
     #[serde(flatten)]
     pub diagnosis: Diagnosis,
     /// The primary's host. `None` if the workload does not run, or runs in the foreground.
@@ -22,7 +26,7 @@ pub struct WorkloadInfo {
     pub backup: Option<HostName>,
     /// The hosts that have a replica process in any state.
     pub processes: Vec<HostName>,
-    /// The number of the task in progress.
+    /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
@@ -33,13 +37,13 @@ pub struct WorkloadInfo {
 impl WorkloadInfo {
     /// Whether task `number` has succeeded or failed. A workload runs its tasks in order.
     #[must_use]
-    pub fn has_finished(&self, number: u64) -> bool {
+    pub fn has_finished_task(&self, number: u64) -> bool {
         self.done.as_ref().is_some_and(|done| done.task >= number)
     }
 
     /// Whether `host` has a replica, or was chosen for one.
     #[must_use]
-    pub fn is_on(&self, host: &HostName) -> bool {
+    pub fn uses_host(&self, host: &HostName) -> bool {
         self.primary.iter().chain(&self.backup).chain(&self.processes).any(|other| other == host)
     }
 }
@@ -52,7 +56,7 @@ pub struct HostInfo {
     pub address: String,
     pub rack: Option<String>,
     pub state: HostState,
-    /// The name and version of its build. This and the following fields are empty while the host is down.
+    /// The name and version of the host's Pollux build. This and the following fields are empty while the host is down.
     pub software: Option<String>,
     /// Whether its build can replicate with that of every other live host.
     pub compatible: bool,
@@ -99,12 +103,12 @@ pub enum Role {
     Joining,
     /// Can take over.
     Backup,
-    /// Has lost its peer and waits for the arbiter.
+    /// Has lost its peer and waits for the result of its claim.
     Claiming,
     /// Has won the claim and replays the rest of the log.
     Draining,
     /// Runs the workload without a backup.
-    Solo,
+    Unprotected,
     /// Runs the workload with a backup.
     Primary,
     /// Has stopped executing so that the backup can take over.
@@ -114,10 +118,10 @@ pub enum Role {
 }
 
 impl Role {
-    /// Whether the replica runs the workload.
+    /// Whether the replica is the primary, with or without a backup.
     #[must_use]
-    pub fn is_running(self) -> bool {
-        matches!(self, Self::Solo | Self::Primary)
+    pub fn is_primary(self) -> bool {
+        matches!(self, Self::Unprotected | Self::Primary)
     }
 
     /// Whether the replica is one of a pair.
@@ -152,7 +156,7 @@ pub struct ReplicaStatus {
     pub kind: MachineKind,
     pub role: Role,
     pub protection: ProtectionState,
-    /// Rises with each start, takeover and loss of a backup. 0 without a store.
+    /// Increases with each start, takeover and loss of a backup. 0 without a store.
     pub generation: u64,
     /// The address of the current or last peer.
     pub peer: Option<String>,
@@ -166,10 +170,10 @@ pub struct ReplicaStatus {
     /// Whether an operator has paused the guest.
     pub paused: bool,
     /// The copy to a new backup, while one is in progress.
-    pub join: Option<Join>,
+    pub join: Option<JoinProgress>,
     /// Why the last attempt to add a backup failed.
     pub join_error: Option<String>,
-    /// What `pollux observe watch` has reported in the last 30 s. `None` if no observer runs.
+    /// The guest problems that `pollux observe watch` has reported in the last 30 s. `None` if it is not running.
     pub findings: Option<Vec<String>>,
     pub machine: MachineStats,
     pub log: LogStats,
@@ -185,7 +189,7 @@ pub struct ReplicaStatus {
 /// Progress of the guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct MachineStats {
-    /// Steps since boot: instructions of a VM, syscalls of a native workload.
+    /// The logical clock, in *steps* since boot: instructions of a VM, syscalls of a native workload.
     pub icount: u64,
     /// Guest time since boot.
     pub time_ns: u64,
@@ -197,18 +201,18 @@ pub struct MachineStats {
 /// The replication log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LogStats {
-    /// The newest record.
+    /// Sequence number of the newest record.
     pub lsn: u64,
-    /// The newest record that the backup has received.
+    /// Sequence number of the newest record that the backup has received.
     pub acked: u64,
     /// Bytes sent to the current peer.
     pub sent_bytes: u64,
     /// How far the backup's execution is behind, in guest time.
     pub lag_ns: u64,
     pub lag_max_ns: u64,
-    /// The share of time that the primary runs so that the backup keeps up, in 1/1000.
+    /// The primary's CPU share in permille. Below 1000 while it is throttled for a lagging backup.
     pub share_permille: u16,
-    /// State digests that matched the peer's.
+    /// Number of state digests (hashes) that matched the peer's.
     pub digests_agreed: u64,
 }
 
@@ -220,7 +224,7 @@ pub struct Latency {
     pub max_ns: u64,
 }
 
-/// Outputs under the output rule.
+/// Outputs, which the primary holds until the backup has acknowledged the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OutputStats {
     /// Outputs that wait for an acknowledgement now.
@@ -234,18 +238,18 @@ pub struct OutputStats {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CheckpointStats {
     pub count: u64,
-    /// Their size before compression.
+    /// Total size before compression.
     pub bytes: u64,
-    /// How long the guest stopped for one.
+    /// How long the guest paused for each checkpoint.
     pub pause: Latency,
 }
 
-/// The cost to the guest of copying it to new backups.
+/// How much copying the workload to new backups has delayed the guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CopyStats {
-    /// How long the guest stopped at a time; pauses below 10 µs are not counted.
+    /// Duration of each guest pause; pauses below 10 µs are not counted.
     pub pause: Latency,
-    /// The most CPU time that the guest's thread spent on the copy at a time.
+    /// The longest single stretch of CPU time that the guest's thread spent on the copy.
     pub work_max_ns: u64,
 }
 
@@ -260,14 +264,15 @@ pub struct DeviceStats {
     pub disks_hung: Vec<u8>,
 }
 
-/// When things last happened, in nanoseconds of the host's monotonic clock; 0 if they have not.
+/// The time of the last occurrence of each event, in nanoseconds of the host's monotonic clock; 0 if it has not
+/// occurred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
     /// The machine started on this replica.
     pub started_ns: u64,
-    /// The peer was suspected, or a handover started.
+    /// The peer was suspected to have failed, or a handover started.
     pub suspected_ns: u64,
-    /// The arbiter granted the claim.
+    /// This replica won its claim.
     pub won_ns: u64,
     /// The log was replayed to its end.
     pub replayed_ns: u64,
@@ -279,20 +284,20 @@ pub struct Timeline {
 
 /// The progress of a copy to a new backup, or to a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Join {
+pub struct JoinProgress {
     /// The address of the receiver.
     pub backup: String,
     pub stage: JoinStage,
     /// Bytes of the machine that have been sent.
     pub sent_bytes: u64,
-    /// Bytes of the machine; its memory size until they have been counted.
+    /// Total bytes of machine state. Equal to the memory size until the snapshot has been measured.
     pub total_bytes: u64,
     pub disk_sent_bytes: u64,
-    /// Bytes of disks that are known to differ still.
+    /// Disk bytes that are known to differ and have not been sent yet.
     pub disk_left_bytes: u64,
     /// The recent rate, machine and disks together.
     pub bytes_per_s: u64,
-    /// The estimated seconds left, if the size is known.
+    /// The estimated time remaining in seconds, if the size is known.
     pub left_s: Option<u64>,
     /// The start, in nanoseconds of the host's monotonic clock.
     pub since_ns: u64,
@@ -308,13 +313,13 @@ pub enum JoinStage {
     #[default]
     Preflight,
     Disks,
-    /// Waits for an instant at which the machine can be frozen.
+    /// Waits for a moment at which the machine can be snapshotted.
     Snapshot,
     /// Sends the machine.
     Stream,
     /// The new backup replays the log since the snapshot.
     CatchUp,
-    /// The old backup stays until the arbiter responds.
+    /// The old backup stays until the store responds.
     Arbiter,
 }
 
@@ -351,7 +356,7 @@ pub struct SwitchStatus {
     /// Frames to the gateway.
     pub frames_in: u64,
     pub frames_out: u64,
-    /// Frames that the gateway could not parse or would not carry.
+    /// Frames that the gateway could not parse or refused to forward.
     pub refused: u64,
     pub tcp_opened: u64,
     /// Connections that ended in a reset or a timeout.
@@ -364,7 +369,7 @@ pub struct SwitchStatus {
 /// The counters of one interface on a switch.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SwitchPort {
-    /// Never reused.
+    /// Unique port ID, never reused.
     pub id: u64,
     /// The address that the replica connected from.
     pub peer: String,

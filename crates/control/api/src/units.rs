@@ -44,8 +44,8 @@ impl fmt::Display for ByteSize {
 #[serde(try_from = "String", into = "String")]
 pub struct Interval(pub Duration);
 
-/// The bound keeps sums of deadlines far from overflow.
-const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+/// The longest accepted interval. The limit prevents overflow in deadline arithmetic.
+const MAX_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl Interval {
     /// An interval of `ms` milliseconds.
@@ -66,7 +66,7 @@ impl FromStr for Interval {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match humantime::parse_duration(text) {
-            Ok(duration) if duration <= INTERVAL_MAX => Ok(Self(duration)),
+            Ok(duration) if duration <= MAX_INTERVAL => Ok(Self(duration)),
             Ok(_) => Err(format!("duration {text:?} is longer than one year")),
             Err(_) => Err(format!("invalid duration {text:?}: expected a number and a unit, such as 300ms or 5s")),
         }

@@ -1,5 +1,5 @@
-//! Framing. A message is one line of JSON. If it has a payload, the line ends with a tab and the payload's length in
-//! decimal, and the payload follows the newline.
+//! Message framing of the control API. A message is one line of JSON. If it has a payload, the line ends with a tab and
+//! the payload's length in decimal, and the payload follows the newline.
 //!
 //! ```text
 //! {"get":{"name":"db"}}\n
@@ -10,16 +10,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, BufRead, ErrorKind, Read, Write};
 
-/// The longest line, and the longest payload, in bytes. A system's list of certificates has about 200 KiB.
-const BYTES_MAX: u64 = 16 << 20;
+/// Maximum length of a line, and of a payload, in bytes. For comparison, a message may carry a system's CA bundle of
+/// about 200 KiB.
+const MAX_BYTES: u64 = 16 << 20;
 
 /// Writes one message with a single `write_all`. Fails with `InvalidData` if it contains a path that is not UTF-8.
-pub fn send(mut to: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
-    to.write_all(&encode(message, payload)?)?;
-    to.flush()
+pub fn send(mut writer: impl Write, message: &impl Serialize, payload: &[u8]) -> io::Result<()> {
+    writer.write_all(&encode(message, payload)?)?;
+    writer.flush()
 }
 
-/// The bytes of one message.
+/// Encodes one message with its payload.
 pub fn encode(message: &impl Serialize, payload: &[u8]) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(message)?;
     if !payload.is_empty() {
@@ -34,29 +35,30 @@ pub fn encode(message: &impl Serialize, payload: &[u8]) -> io::Result<Vec<u8>> {
 ///
 /// Fails with `UnexpectedEof` if the peer has closed the connection, and with `InvalidData` if the message is malformed or
 /// longer than 16 MiB.
-pub fn receive<T: DeserializeOwned>(from: &mut dyn BufRead) -> io::Result<(T, Vec<u8>)> {
-    let (json, payload) = receive_frame(from)?;
+pub fn receive<T: DeserializeOwned>(reader: &mut dyn BufRead) -> io::Result<(T, Vec<u8>)> {
+    let (json, payload) = receive_frame(reader)?;
     let message = serde_json::from_str(&json).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
     Ok((message, payload))
 }
 
-fn receive_frame(from: &mut dyn BufRead) -> io::Result<(String, Vec<u8>)> {
+fn receive_frame(reader: &mut dyn BufRead) -> io::Result<(String, Vec<u8>)> {
     let too_long = || io::Error::new(ErrorKind::InvalidData, "the message is too long");
     let mut line = String::new();
-    let read = from.take(BYTES_MAX).read_line(&mut line)?;
+    let read = reader.take(MAX_BYTES).read_line(&mut line)?;
     if line.pop() != Some('\n') {
-        return Err(if read as u64 == BYTES_MAX { too_long() } else { ErrorKind::UnexpectedEof.into() });
+        return Err(if read as u64 == MAX_BYTES { too_long() } else { ErrorKind::UnexpectedEof.into() });
     }
-    let Some((json, length)) = line.rsplit_once('\t').and_then(|(json, n)| Some((json.len(), n.parse::<u64>().ok()?)))
+    let Some((json_len, length)) =
+        line.rsplit_once('\t').and_then(|(json_len, n)| Some((json_len.len(), n.parse::<u64>().ok()?)))
     else {
         return Ok((line, Vec::new()));
     };
-    if length > BYTES_MAX {
+    if length > MAX_BYTES {
         return Err(too_long());
     }
-    line.truncate(json);
+    line.truncate(json_len);
     let mut payload = vec![0; length as usize];
-    from.read_exact(&mut payload)?;
+    reader.read_exact(&mut payload)?;
     Ok((line, payload))
 }
 
@@ -66,13 +68,13 @@ mod tests {
     use crate::{Request, Response};
 
     #[test]
-    fn messages_with_and_without_payload_follow_each_other() {
+    fn consecutive_messages_with_and_without_payload_round_trip() {
         let get = Request::Get { name: "a\tb\n".into() };
         let bytes = [encode(&Response::Stdout, b"1\t2\n").unwrap(), encode(&get, &[]).unwrap()].concat();
-        let mut from = &bytes[..];
-        assert_eq!(receive(&mut from).unwrap(), (Response::Stdout, b"1\t2\n".to_vec()));
-        assert_eq!(receive(&mut from).unwrap(), (get, Vec::new()));
-        assert_eq!(receive::<Request>(&mut from).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        let mut reader = &bytes[..];
+        assert_eq!(receive(&mut reader).unwrap(), (Response::Stdout, b"1\t2\n".to_vec()));
+        assert_eq!(receive(&mut reader).unwrap(), (get, Vec::new()));
+        assert_eq!(receive::<Request>(&mut reader).unwrap_err().kind(), ErrorKind::UnexpectedEof);
     }
 
     #[test]
@@ -82,6 +84,6 @@ mod tests {
         assert_eq!(kind(b"\"stdout\"\t5\nabc"), ErrorKind::UnexpectedEof);
         assert_eq!(kind(b"\"stdout\"\t99999999999\n"), ErrorKind::InvalidData);
         assert_eq!(kind(b"garbage\n"), ErrorKind::InvalidData);
-        assert_eq!(kind(&vec![b' '; BYTES_MAX as usize + 1]), ErrorKind::InvalidData);
+        assert_eq!(kind(&vec![b' '; MAX_BYTES as usize + 1]), ErrorKind::InvalidData);
     }
 }

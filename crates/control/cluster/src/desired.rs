@@ -1,4 +1,6 @@
-//! The cluster's records: hosts, workloads and events. Every update is a compare-and-swap.
+//! The cluster's records in the shared store: hosts, workloads and events. Every update is a compare-and-swap.
+//!
+//! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -7,14 +9,14 @@ use serde::{Deserialize, Serialize};
 
 /// The newest format of a workload's record that this version reads. A host never writes a record of a newer
 /// format, because it would drop the fields that it does not know.
-pub const FORMAT: u32 = 2;
+pub const RECORD_FORMAT: u32 = 2;
 
 /// A host's name in its cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct HostName(pub String);
 
-/// A workload's name, as used by the cluster, the arbiter and the command line.
+/// A workload's name, as used by the cluster, the store and the command line.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WorkloadName(pub String);
@@ -35,21 +37,21 @@ impl fmt::Display for WorkloadName {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Host {
     pub name: HostName,
-    /// `IP:PORT` of its daemon.
+    /// `IP:PORT` of the host's daemon.
     pub address: String,
-    /// Its public key.
+    /// The host's public key.
     #[serde(default)]
     pub key: String,
-    /// Its failure domain. The replicas of a workload never share one.
+    /// The host's failure domain. The replicas of a workload never share one.
     #[serde(default)]
     pub rack: Option<String>,
     /// Whether all replicas must move to other hosts.
     #[serde(default)]
     pub draining: bool,
-    /// Whether it serves a switch to which the other hosts can connect.
+    /// Whether the host serves a virtual network switch to which the other hosts can connect.
     #[serde(default)]
     pub has_switch: bool,
-    /// Whether it was removed from the cluster. The record remains, so that every host learns of the removal.
+    /// Whether the host was removed from the cluster. The record remains, so that every host learns of the removal.
     #[serde(default)]
     pub is_removed: bool,
 }
@@ -131,15 +133,15 @@ pub struct Requirements {
     /// The memory of each replica.
     pub memory_bytes: u64,
     /// Whether the workload needs a backup.
-    pub backup: bool,
+    pub needs_backup: bool,
     /// Hosts for backups, best first.
-    pub prefer: Vec<HostName>,
+    pub preferred_hosts: Vec<HostName>,
 }
 
 /// A workload's record: the desired state, and the decisions of the reconcilers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WorkloadState {
-    /// See [`FORMAT`].
+    /// See [`RECORD_FORMAT`].
     pub format: u32,
     pub name: WorkloadName,
     /// Derived from the specification in the same record, and not stored.
@@ -150,23 +152,23 @@ pub struct WorkloadState {
     /// How long the guest may take to shut down, in milliseconds.
     #[serde(default)]
     pub stop_timeout_ms: u64,
-    /// The workload has had no backup since an operator started it. If it requires one, the guest does not
-    /// run until it has one.
+    /// Set from an operator's start until the first backup exists. A workload that requires a backup does not run while
+    /// this is set.
     #[serde(default)]
     pub awaits_backup: bool,
-    /// The host on which it was created or ran last, which has its newest disks.
+    /// The host on which the workload was created or last ran. That host has the newest disks.
     pub home: HostName,
-    /// Whether it had a backup when the record was written.
+    /// Whether the workload had a backup when the record was written.
     #[serde(default)]
     pub is_protected: bool,
-    /// The last number of a removed workload with the same name. Claims up to this number do not belong to
-    /// this workload.
+    /// The last number used by a removed workload with the same name. Primary elections won by processes with numbers
+    /// up to this one are ignored.
     #[serde(default)]
     pub base_number: u64,
     /// The last number that was assigned to a start, a backup or a task.
     #[serde(default)]
     pub last_number: u64,
-    /// The number of the start that the host `home` must execute.
+    /// The number of the pending start, which the host `home` must execute.
     #[serde(default)]
     pub start: Option<u64>,
     /// The host that was chosen for the backup.
@@ -184,8 +186,8 @@ pub struct WorkloadState {
 }
 
 impl WorkloadState {
-    /// Allocates an unused number.
-    pub fn next_number(&mut self) -> u64 {
+    /// Allocates an unused number for a start, a backup or a task.
+    pub fn allocate_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
@@ -230,7 +232,7 @@ pub enum EventKind {
     Stopped,
     TaskDone,
     TaskFailed,
-    /// An observer has found a problem in the guest.
+    /// `pollux observe watch` has found a problem in the guest.
     Finding,
     FindingsCleared,
     HostDown,

@@ -1,5 +1,7 @@
-//! The report that each host writes periodically. A host is alive while its report changes, so clocks are
-//! never compared between hosts.
+//! The report that each host writes to the shared store periodically. A host is alive while its report changes, so
+//! clocks are never compared between hosts.
+//!
+//! A *clone* is the initial sync of a new backup. A *generation* is the workload's failover number.
 
 use crate::desired::{HostName, WorkloadName};
 use alloc::string::String;
@@ -35,7 +37,7 @@ pub struct HostReport {
     pub boot: String,
     /// The host's version of Pollux.
     pub software: String,
-    /// The versions that its replicas support.
+    /// The versions that the host's replicas support.
     pub versions: VersionRange,
     /// The memory that is available for workloads.
     pub memory_bytes: u64,
@@ -49,11 +51,11 @@ pub struct HostReport {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaReport {
     pub vm: WorkloadName,
-    /// The number of the last process that was started on this host.
+    /// The sequence number of the workload's last process that was started on this host.
     pub number: u64,
     /// The state of that process.
     pub state: ReplicaState,
-    /// The address on which it listens, or listened, for the primary.
+    /// The address on which that process listens, or listened, for the primary.
     #[serde(default)]
     pub address: Option<String>,
     /// This primary's recent failed attempts to start a backup, at most one per host.
@@ -70,7 +72,7 @@ pub enum ReplicaState {
     Absent,
     /// Exited with an error.
     Failed {
-        /// The end of its error output.
+        /// The end of the process's error output.
         cause: String,
     },
     /// Started, but not yet responding.
@@ -84,14 +86,14 @@ pub enum ReplicaState {
         /// The primary's generation.
         generation: u64,
     },
-    /// Has lost its peer, and is claiming the next generation or replaying the rest of the log.
+    /// Has lost its peer, and is trying to become primary for the next generation or replaying the rest of the log.
     TakingOver {
-        /// The generation before the claim.
+        /// The generation before the takeover.
         generation: u64,
     },
     /// The primary.
     Primary {
-        /// Its generation.
+        /// The current generation.
         generation: u64,
         /// The address of the backup that can take over, if there is one.
         backup: Option<String>,
@@ -127,11 +129,11 @@ pub struct FailedAttempt {
 impl ReplicaState {
     /// Returns whether a process exists.
     #[must_use]
-    pub fn is_running(&self) -> bool {
+    pub fn has_process(&self) -> bool {
         !matches!(self, Self::Absent | Self::Failed { .. })
     }
 
-    /// Returns whether this process can become the primary with the arbiter's consent alone.
+    /// Returns whether this process could become the primary without any help from a daemon.
     #[must_use]
     pub fn may_become_primary(&self) -> bool {
         matches!(self, Self::Backup { .. } | Self::TakingOver { .. } | Self::Primary { .. } | Self::Unresponsive)
@@ -141,7 +143,7 @@ impl ReplicaState {
 impl HostReport {
     /// Returns this host's entry for `vm`.
     #[must_use]
-    pub fn replica(&self, vm: &WorkloadName) -> Option<&ReplicaReport> {
-        self.replicas.iter().find(|replica| replica.vm == *vm)
+    pub fn replica(&self, workload: &WorkloadName) -> Option<&ReplicaReport> {
+        self.replicas.iter().find(|replica| replica.vm == *workload)
     }
 }

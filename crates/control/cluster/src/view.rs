@@ -1,4 +1,6 @@
 //! One host's view of its cluster. Any record in it may be stale.
+//!
+//! A *claim* is the record in the shared store that makes a process the primary of a workload.
 
 use crate::desired::{Host, HostName, WorkloadName, WorkloadState};
 use crate::reconciler::HOST_TIMEOUT;
@@ -6,7 +8,7 @@ use crate::report::{HostReport, ReplicaReport, ReplicaState};
 use alloc::collections::BTreeMap;
 use core::time::Duration;
 
-/// The arbiter's newest claim for a workload that has no known primary.
+/// The state of the newest claim, for a workload that has no known primary.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClaimState {
     /// The workload has never run.
@@ -20,17 +22,17 @@ pub enum ClaimState {
     },
     /// A process holds the claim.
     Held {
-        /// The holder's host.
+        /// The host of the process that holds the claim.
         by: Option<HostName>,
-        /// The holder was a process on this host, and it has exited or the host has rebooted.
+        /// The process ran on this host, and has exited or was lost in a reboot.
         is_dead: bool,
     },
 }
 
 impl ClaimState {
-    /// Returns the host with the newest disks, according to the arbiter.
+    /// Returns the host that ran the workload last, and therefore has the newest disks.
     #[must_use]
-    pub fn host(&self) -> Option<&HostName> {
+    pub fn last_primary_host(&self) -> Option<&HostName> {
         match self {
             Self::Unclaimed => None,
             Self::Released { by, .. } | Self::Held { by, .. } => by.as_ref(),
@@ -46,8 +48,8 @@ pub struct ClusterView {
     /// The latest report of each host.
     pub reports: BTreeMap<HostName, HostReport>,
     /// The workloads.
-    pub vms: BTreeMap<WorkloadName, WorkloadState>,
-    /// The arbiter's claims, for the workloads for which they were read.
+    pub workloads: BTreeMap<WorkloadName, WorkloadState>,
+    /// The state of the newest claim, for the workloads for which it was read.
     pub claims: BTreeMap<WorkloadName, ClaimState>,
     /// The time since each host's last heartbeat. [`crate::Reconciler::observe`] fills it in. A host without
     /// an entry has sent none since this daemon started.
@@ -60,11 +62,11 @@ pub(crate) struct PrimaryInfo<'a> {
     pub(crate) host: &'a HostName,
     pub(crate) replica: &'a ReplicaReport,
     pub(crate) generation: u64,
-    /// The address of its backup.
+    /// The address of the primary's backup.
     pub(crate) backup: Option<&'a str>,
-    /// Whether a clone is in progress.
+    /// Whether the initial sync of a new backup is in progress.
     pub(crate) is_cloning: bool,
-    /// Why the last clone failed.
+    /// Why the last initial sync failed.
     pub(crate) failure: Option<&'a str>,
 }
 
@@ -75,23 +77,24 @@ impl ClusterView {
         self.heartbeat_age.get(host).is_some_and(|heartbeat_age| *heartbeat_age < HOST_TIMEOUT)
     }
 
-    /// Returns what `host` reports about `vm`, if the host is alive.
+    /// Returns what `host` reports about `workload`, if the host is alive.
     #[must_use]
-    pub fn replica(&self, host: &HostName, vm: &WorkloadName) -> Option<&ReplicaReport> {
-        self.reports.get(host).filter(|_| self.is_alive(host)).and_then(|report| report.replica(vm))
+    pub fn replica(&self, host: &HostName, workload: &WorkloadName) -> Option<&ReplicaReport> {
+        self.reports.get(host).filter(|_| self.is_alive(host)).and_then(|report| report.replica(workload))
     }
 
-    /// Returns what all hosts that are alive report about `vm`.
+    /// Returns what all hosts that are alive report about `workload`.
     pub(crate) fn replicas<'a>(
         &'a self,
-        vm: &'a WorkloadName,
+        workload: &'a WorkloadName,
     ) -> impl Iterator<Item = (&'a HostName, &'a ReplicaReport)> + 'a {
-        self.reports.keys().filter_map(move |host| Some((host, self.replica(host, vm)?)))
+        self.reports.keys().filter_map(move |host| Some((host, self.replica(host, workload)?)))
     }
 
-    /// Returns the primary of `vm`. If two hosts report one, the report with the older generation is stale.
-    pub(crate) fn primary<'a>(&'a self, vm: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
-        let primary = self.replicas(vm).filter_map(|(host, replica)| match &replica.state {
+    /// Returns the primary of `workload`. If two hosts report one, the report with the older generation (failover
+    /// number) is stale.
+    pub(crate) fn primary<'a>(&'a self, workload: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
+        let primary = self.replicas(workload).filter_map(|(host, replica)| match &replica.state {
             ReplicaState::Primary { generation, backup, clone, failure } => Some(PrimaryInfo {
                 host,
                 replica,
@@ -105,9 +108,9 @@ impl ClusterView {
         primary.max_by_key(|primary| primary.generation)
     }
 
-    /// Returns the host of the primary of `vm`.
+    /// Returns the host of the primary of `workload`.
     #[must_use]
-    pub fn primary_host<'a>(&'a self, vm: &'a WorkloadName) -> Option<&'a HostName> {
-        self.primary(vm).map(|primary| primary.host)
+    pub fn primary_host<'a>(&'a self, workload: &'a WorkloadName) -> Option<&'a HostName> {
+        self.primary(workload).map(|primary| primary.host)
     }
 }

@@ -1,302 +1,318 @@
-//! The reconciler's rules, one test each, in a simulated cluster with a reliable store.
+//! One test for each rule of the reconciler, in a simulated cluster with a reliable store.
 
 mod world;
 
 use pollux_cluster::*;
 use std::time::Duration;
-use world::{World, host, vm_name};
+use world::{SimCluster, host, workload_name};
 
-const SOON: Duration = Duration::from_secs(8);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(8);
 
-fn protected_cluster() -> World {
+fn protected_cluster() -> SimCluster {
     protected_cluster_with_seed(7)
 }
 
-fn protected_cluster_with_seed(seed: u64) -> World {
-    let mut world = World::new(seed, &[("a", None), ("b", None), ("c", None)]);
-    world.create("vm", "a");
-    assert!(world.run(SOON, |world| world.backup_host("vm").is_some()), "{}", world.describe());
-    world.run(Duration::from_secs(2), |_| false);
-    world
+fn protected_cluster_with_seed(seed: u64) -> SimCluster {
+    let mut cluster = SimCluster::new(seed, &[("a", None), ("b", None), ("c", None)]);
+    cluster.create_workload("vm", "a");
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm").is_some()), "{}", cluster.describe());
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    cluster
 }
 
-/// Returns whether the primary and the backup reach these hosts.
-fn converges_to(world: &mut World, runs: &str, backup: &str) -> bool {
-    let [runs, backup] = [runs, backup].map(|name| Some(host(name)));
-    world.run(Duration::from_secs(40), |world| world.primary_host("vm") == runs && world.backup_host("vm") == backup)
+/// Runs the simulation, and returns whether the primary and the backup end up on these hosts.
+fn converges_to(cluster: &mut SimCluster, primary: &str, backup: &str) -> bool {
+    let [primary, backup] = [primary, backup].map(|name| Some(host(name)));
+    cluster.run_until(Duration::from_secs(40), |cluster| {
+        cluster.primary_host("vm") == primary && cluster.backup_host("vm") == backup
+    })
 }
 
 #[test]
 fn repeated_failovers_restore_protection_quickly() {
-    let mut world = protected_cluster();
+    let mut cluster = protected_cluster();
     for round in 0..10 {
-        let lost = world.primary_host("vm").expect("it runs");
-        world.kill_host(&lost.0);
-        let start = world.tick;
-        let is_protected = world.run(SOON, |world| world.backup_host("vm").is_some());
-        assert!(is_protected, "round {round}: {}", world.describe());
+        let failed_host = cluster.primary_host("vm").expect("find the primary");
+        cluster.kill_host(&failed_host.0);
+        let start = cluster.tick;
+        let is_protected = cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm").is_some());
+        assert!(is_protected, "round {round}: {}", cluster.describe());
         // The reconciler does not try the host that has just failed.
-        assert!(world.tick - start < 40, "round {round}: {} ticks", world.tick - start);
-        assert_ne!(world.backup_host("vm"), Some(lost.clone()));
-        world.start_host(&lost.0);
-        world.run(Duration::from_secs(4), |_| false);
+        assert!(cluster.tick - start < 40, "round {round}: {} ticks", cluster.tick - start);
+        assert_ne!(cluster.backup_host("vm"), Some(failed_host.clone()));
+        cluster.start_host(&failed_host.0);
+        cluster.run_until(Duration::from_secs(4), |_| false);
     }
 }
 
 #[test]
 fn daemon_exit_keeps_protection() {
-    let mut world = protected_cluster();
-    let at = [world.primary_host("vm"), world.backup_host("vm")].map(|at| at.expect("it is protected"));
-    world.steps.clear();
-    for host in &at {
-        world.machine(&host.0).reconciler = None;
+    let mut cluster = protected_cluster();
+    let replica_hosts = [cluster.primary_host("vm"), cluster.backup_host("vm")]
+        .map(|replica_hosts| replica_hosts.expect("find both replicas"));
+    cluster.steps.clear();
+    for host in &replica_hosts {
+        cluster.host_mut(&host.0).reconciler = None;
     }
-    world.run(Duration::from_secs(60), |_| false);
-    assert_eq!(world.steps, [], "no other backup is started");
-    let other = ["a", "b", "c"].map(host).into_iter().find(|host| !at.contains(host)).expect("find the third host");
-    let diagnosis = world.diagnose(&other.0, "vm");
+    cluster.run_until(Duration::from_secs(60), |_| false);
+    assert_eq!(cluster.steps, [], "no other backup is started");
+    let other =
+        ["a", "b", "c"].map(host).into_iter().find(|host| !replica_hosts.contains(host)).expect("find the third host");
+    let diagnosis = cluster.diagnose(&other.0, "vm");
     assert!(
         diagnosis.hint.as_deref().unwrap_or_default().contains("bring") && diagnosis.cause.contains("down"),
         "no daemon reports the workload: {diagnosis:?}"
     );
-    world.machine(&at[1].0).reconciler = Some(Reconciler::new(at[1].clone()));
-    world.run(Duration::from_secs(5), |_| false);
-    let diagnosis = world.diagnose(&other.0, "vm");
+    cluster.host_mut(&replica_hosts[1].0).reconciler = Some(Reconciler::new(replica_hosts[1].clone()));
+    cluster.run_until(Duration::from_secs(5), |_| false);
+    let diagnosis = cluster.diagnose(&other.0, "vm");
     assert!(
         diagnosis.state == State::Protected
             && diagnosis.hint.as_deref().unwrap_or_default().contains("pollux serve daemon --detach"),
         "{diagnosis:?}"
     );
-    for host in &at {
-        world.machine(&host.0).reconciler = Some(Reconciler::new(host.clone()));
+    for host in &replica_hosts {
+        cluster.host_mut(&host.0).reconciler = Some(Reconciler::new(host.clone()));
     }
-    world.run(Duration::from_secs(20), |_| false);
-    assert_eq!(world.steps, [], "the returning daemons change nothing");
+    cluster.run_until(Duration::from_secs(20), |_| false);
+    assert_eq!(cluster.steps, [], "the returning daemons change nothing");
 }
 
 #[test]
 fn protects_as_soon_as_a_host_is_eligible() {
-    let mut world = World::new(3, &[("a", None), ("b", None), ("c", Some("x"))]);
-    world.create("vm", "a");
-    world.member("b").draining = true;
-    world.kill_host("c");
-    world.run(Duration::from_secs(20), |_| false);
-    let diagnosis = world.diagnose("a", "vm");
+    let mut cluster = SimCluster::new(3, &[("a", None), ("b", None), ("c", Some("x"))]);
+    cluster.create_workload("vm", "a");
+    cluster.member_mut("b").draining = true;
+    cluster.kill_host("c");
+    cluster.run_until(Duration::from_secs(20), |_| false);
+    let diagnosis = cluster.diagnose("a", "vm");
     assert_eq!(diagnosis.state, State::Unprotected);
     for text in ["b: it is being drained", "c: it is down", "bring c back"] {
         assert!(format!("{diagnosis:?}").contains(text), "{text}: {diagnosis:?}");
     }
-    world.start_host("c");
-    assert!(world.run(SOON, |world| world.backup_host("vm") == Some(host("c"))));
-    world.run(Duration::from_secs(2), |_| false);
-    assert_eq!(world.diagnose("b", "vm").state, State::Protected);
+    cluster.start_host("c");
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm") == Some(host("c"))));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    assert_eq!(cluster.diagnose("b", "vm").state, State::Protected);
 }
 
 #[test]
 fn cold_start_uses_the_newest_disk() {
-    let mut world = protected_cluster();
-    let [first, second] = [world.primary_host("vm"), world.backup_host("vm")].map(|at| at.expect("protected"));
-    world.kill_host(&first.0);
-    assert!(world.run(SOON, |world| world.primary_host("vm") == Some(second.clone())));
-    ["a", "b", "c"].iter().for_each(|name| world.kill_host(name));
+    let mut cluster = protected_cluster();
+    let [first, second] =
+        [cluster.primary_host("vm"), cluster.backup_host("vm")].map(|candidate| candidate.expect("find both replicas"));
+    cluster.kill_host(&first.0);
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm") == Some(second.clone())));
+    ["a", "b", "c"].iter().for_each(|name| cluster.kill_host(name));
     // The simulation checks the disk's content at every start.
-    world.start_host(&first.0);
-    world.run(Duration::from_secs(30), |_| false);
-    assert_eq!(world.primary_host("vm"), None, "its disk is older");
-    let diagnosis = world.diagnose(&first.0, "vm");
+    cluster.start_host(&first.0);
+    cluster.run_until(Duration::from_secs(30), |_| false);
+    assert_eq!(cluster.primary_host("vm"), None, "a host with a stale disk does not start the workload");
+    let diagnosis = cluster.diagnose(&first.0, "vm");
     assert!(diagnosis.cause.contains(&format!("newest disks are on {second}")), "{diagnosis:?}");
-    world.start_host(&second.0);
-    assert!(world.run(Duration::from_secs(20), |world| world.primary_host("vm") == Some(second.clone())));
-    assert!(world.run(SOON, |world| world.backup_host("vm").is_some()), "{}", world.describe());
+    cluster.start_host(&second.0);
+    assert!(cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm") == Some(second.clone())));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm").is_some()), "{}", cluster.describe());
 }
 
 #[test]
 fn assigned_backup_does_not_block_a_cold_start() {
-    let mut world = protected_cluster();
-    let at = world.primary_host("vm").expect("it runs");
-    ["a", "b", "c"].iter().for_each(|name| world.kill_host(name));
-    let vm = world.vm("vm");
-    let number = vm.next_number();
-    vm.backup = Some(BackupAssignment { host: at.clone(), number, address: None });
-    ["a", "b", "c"].iter().for_each(|name| world.start_host(name));
+    let mut cluster = protected_cluster();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    ["a", "b", "c"].iter().for_each(|name| cluster.kill_host(name));
+    let workload = cluster.workload_mut("vm");
+    let number = workload.allocate_number();
+    workload.backup = Some(BackupAssignment { host: primary.clone(), number, address: None });
+    ["a", "b", "c"].iter().for_each(|name| cluster.start_host(name));
     assert!(
-        world.run(Duration::from_secs(20), |world| world.primary_host("vm") == Some(at.clone())),
+        cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm") == Some(primary.clone())),
         "{}",
-        world.describe()
+        cluster.describe()
     );
-    assert!(world.run(SOON, |world| world.backup_host("vm").is_some()), "{}", world.describe());
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm").is_some()), "{}", cluster.describe());
 }
 
 #[test]
 fn restarts_after_a_crash_but_not_after_a_shutdown() {
-    let mut world = World::new(5, &[("a", None)]);
-    world.create("vm", "a");
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_some()));
-    world.run(Duration::from_secs(2), |_| false);
-    world.machine("a").processes.remove(&vm_name("vm"));
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_some()), "{}", world.describe());
-    world.run(Duration::from_secs(2), |_| false);
-    world.stop(&host("a"), &vm_name("vm"));
-    world.run(Duration::from_secs(20), |_| false);
-    assert_eq!(world.primary_host("vm"), None);
-    assert_eq!(world.vm("vm").desired, DesiredState::Stopped);
-    assert!(world.diagnose("a", "vm").cause.contains("exited"));
+    let mut cluster = SimCluster::new(5, &[("a", None)]);
+    cluster.create_workload("vm", "a");
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    cluster.host_mut("a").processes.remove(&workload_name("vm"));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()), "{}", cluster.describe());
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    cluster.shut_down_guest(&host("a"), &workload_name("vm"));
+    cluster.run_until(Duration::from_secs(20), |_| false);
+    assert_eq!(cluster.primary_host("vm"), None);
+    assert_eq!(cluster.workload_mut("vm").desired, DesiredState::Stopped);
+    assert!(cluster.diagnose("a", "vm").cause.contains("exited"));
 }
 
 #[test]
 fn retries_an_interrupted_start() {
-    let mut world = World::new(5, &[("a", None)]);
-    world.create("vm", "a");
-    // The power failed after the start's number was stored and before the claim.
-    world.machine("a").disks.insert(vm_name("vm"), (1, 0));
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_some()), "{}", world.describe());
-    world.run(Duration::from_secs(2), |_| false);
-    // The same for a later start.
-    world.vm("vm").desired = DesiredState::Stopped;
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_none()));
-    world.run(Duration::from_secs(2), |_| false);
-    let vm = world.vm("vm");
-    let number = vm.next_number();
-    (vm.desired, vm.start) = (DesiredState::Running, Some(number));
-    world.machine("a").disks.get_mut(&vm_name("vm")).expect("find the disk").0 = number;
-    let runs = world.run(Duration::from_secs(20), |world| world.primary_host("vm").is_some());
-    assert!(runs, "{}", world.describe());
+    let mut cluster = SimCluster::new(5, &[("a", None)]);
+    cluster.create_workload("vm", "a");
+    // Simulate a power failure after the start was recorded on disk, but before the process became primary.
+    cluster.host_mut("a").disks.insert(workload_name("vm"), (1, 0));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()), "{}", cluster.describe());
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    // Simulate the same failure for a later start.
+    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    let workload = cluster.workload_mut("vm");
+    let number = workload.allocate_number();
+    (workload.desired, workload.start) = (DesiredState::Running, Some(number));
+    cluster.host_mut("a").disks.get_mut(&workload_name("vm")).expect("find the disk").0 = number;
+    let is_running = cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm").is_some());
+    assert!(is_running, "{}", cluster.describe());
 }
 
 #[test]
 fn start_during_shutdown_runs_afterwards() {
-    let mut world = protected_cluster();
-    let at = world.primary_host("vm").expect("it runs");
-    let vm = world.vm("vm");
-    let number = vm.next_number();
-    vm.start = Some(number);
-    world.run(Duration::from_secs(2), |_| false);
-    world.stop(&at, &vm_name("vm"));
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_some()), "{}", world.describe());
-    world.run(Duration::from_secs(2), |_| false);
-    assert_eq!(world.vm("vm").start, None);
+    let mut cluster = protected_cluster();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    let workload = cluster.workload_mut("vm");
+    let number = workload.allocate_number();
+    workload.start = Some(number);
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    cluster.shut_down_guest(&primary, &workload_name("vm"));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()), "{}", cluster.describe());
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    assert_eq!(cluster.workload_mut("vm").start, None);
 }
 
 #[test]
 fn unreachable_workload_is_not_reported_stopped() {
-    let mut world = protected_cluster();
-    let at = world.primary_host("vm").expect("it runs");
-    let other = ["a", "b", "c"].into_iter().find(|name| *name != at.0).expect("find another host");
-    world.machine(&at.0).reconciler = None;
-    world.run(Duration::from_secs(5), |_| false);
-    world.vm("vm").desired = DesiredState::Stopped;
-    world.run(Duration::from_secs(10), |_| false);
-    let diagnosis = world.diagnose(other, "vm");
-    assert!(diagnosis.state != State::Stopped && world.primary_host("vm").is_some(), "{diagnosis:?}");
-    world.machine(&at.0).reconciler = Some(Reconciler::new(at.clone()));
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_none()));
-    world.run(Duration::from_secs(2), |_| false);
-    assert_eq!(world.diagnose(other, "vm").state, State::Stopped);
+    let mut cluster = protected_cluster();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    let other = ["a", "b", "c"].into_iter().find(|name| *name != primary.0).expect("find another host");
+    cluster.host_mut(&primary.0).reconciler = None;
+    cluster.run_until(Duration::from_secs(5), |_| false);
+    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    cluster.run_until(Duration::from_secs(10), |_| false);
+    let diagnosis = cluster.diagnose(other, "vm");
+    assert!(diagnosis.state != State::Stopped && cluster.primary_host("vm").is_some(), "{diagnosis:?}");
+    cluster.host_mut(&primary.0).reconciler = Some(Reconciler::new(primary.clone()));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    assert_eq!(cluster.diagnose(other, "vm").state, State::Stopped);
 }
 
 #[test]
 fn deletes_a_workload_of_a_removed_host() {
-    let mut world = World::new(5, &[("a", None), ("b", None)]);
-    world.create("vm", "a");
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_some()));
-    world.run(Duration::from_secs(2), |_| false);
-    ["a", "b"].iter().for_each(|name| world.kill_host(name));
-    world.vm("vm").desired = DesiredState::Deleted;
-    world.start_host("b");
-    world.run(Duration::from_secs(10), |_| false);
-    assert!(world.is_recorded("vm"), "its disks are still on a");
-    world.remove("a");
-    assert!(world.run(SOON, |world| !world.is_recorded("vm")), "{}", world.describe());
+    let mut cluster = SimCluster::new(5, &[("a", None), ("b", None)]);
+    cluster.create_workload("vm", "a");
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    ["a", "b"].iter().for_each(|name| cluster.kill_host(name));
+    cluster.workload_mut("vm").desired = DesiredState::Deleted;
+    cluster.start_host("b");
+    cluster.run_until(Duration::from_secs(10), |_| false);
+    assert!(cluster.has_workload_record("vm"), "the record stays while host a has the disks");
+    cluster.remove_host("a");
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| !cluster.has_workload_record("vm")), "{}", cluster.describe());
 }
 
 #[test]
 fn does_not_restart_during_a_takeover() {
     for seed in 1..20 {
-        let mut world = protected_cluster_with_seed(seed);
-        let [first, second] = [world.primary_host("vm"), world.backup_host("vm")].map(|at| at.expect("protected"));
-        world.machine(&first.0).processes.clear();
-        assert!(world.run(SOON, |world| world.primary_host("vm") == Some(second.clone())), "{}", world.describe());
-        assert!(!world.events.iter().any(|event| event.kind == EventKind::Restarted));
+        let mut cluster = protected_cluster_with_seed(seed);
+        let [first, second] = [cluster.primary_host("vm"), cluster.backup_host("vm")]
+            .map(|candidate| candidate.expect("find both replicas"));
+        cluster.host_mut(&first.0).processes.clear();
+        assert!(
+            cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm") == Some(second.clone())),
+            "{}",
+            cluster.describe()
+        );
+        assert!(!cluster.events.iter().any(|event| event.kind == EventKind::Restarted));
     }
 }
 
 #[test]
 fn drain_moves_primaries_and_backups() {
-    let mut world = protected_cluster();
-    let [first, second] = [world.primary_host("vm"), world.backup_host("vm")].map(|at| at.expect("protected"));
+    let mut cluster = protected_cluster();
+    let [first, second] =
+        [cluster.primary_host("vm"), cluster.backup_host("vm")].map(|candidate| candidate.expect("find both replicas"));
     let third =
         ["a", "b", "c"].map(host).into_iter().find(|h| ![&first, &second].contains(&h)).expect("find the third host");
-    world.member(&first.0).draining = true;
-    assert!(converges_to(&mut world, &second.0, &third.0), "{}", world.describe());
-    let restarts = world.events.iter().filter(|event| event.kind == EventKind::Restarted).count();
+    cluster.member_mut(&first.0).draining = true;
+    assert!(converges_to(&mut cluster, &second.0, &third.0), "{}", cluster.describe());
+    let restarts = cluster.events.iter().filter(|event| event.kind == EventKind::Restarted).count();
     assert_eq!(restarts, 0, "the workload has moved without a restart");
-    world.member(&first.0).draining = false;
-    world.member(&third.0).draining = true;
-    assert!(converges_to(&mut world, &second.0, &first.0), "{}", world.describe());
+    cluster.member_mut(&first.0).draining = false;
+    cluster.member_mut(&third.0).draining = true;
+    assert!(converges_to(&mut cluster, &second.0, &first.0), "{}", cluster.describe());
 }
 
 #[test]
 fn tasks_complete_or_report_failure() {
-    let mut world = protected_cluster();
+    let mut cluster = protected_cluster();
     for kind in [
         TaskKind::MovePrimary { to: host("c") },
         TaskKind::MoveBackup { to: host("a") },
         TaskKind::SwitchOver { from: host("c") },
         TaskKind::TestFailover { from: host("a") },
     ] {
-        let task = world.add_task("vm", kind.clone());
-        world.run(Duration::from_secs(40), |world| world.is_done("vm", task));
-        let done = world.vm("vm").done.clone();
-        assert_eq!(done, Some(TaskResult { task, failure: None }), "{kind:?}: {}", world.describe());
-        world.run(Duration::from_secs(5), |_| false);
+        let task = cluster.add_task("vm", kind.clone());
+        cluster.run_until(Duration::from_secs(40), |cluster| cluster.is_task_done("vm", task));
+        let done = cluster.workload_mut("vm").done.clone();
+        assert_eq!(done, Some(TaskResult { task, failure: None }), "{kind:?}: {}", cluster.describe());
+        cluster.run_until(Duration::from_secs(5), |_| false);
     }
-    let number = world.vm("vm").backup.as_ref().expect("protected").number;
-    let task = world.add_task("vm", TaskKind::TestBackupLoss { number });
-    assert!(world.run(Duration::from_secs(40), |world| world.is_done("vm", task)), "{}", world.describe());
-    let at = world.primary_host("vm").expect("it runs");
-    let task = world.add_task("vm", TaskKind::MoveBackup { to: at });
-    assert!(world.run(SOON, |world| world.is_done("vm", task)));
-    let failure = world.vm("vm").done.clone().and_then(|done| done.failure).expect("the task fails");
+    let number = cluster.workload_mut("vm").backup.as_ref().expect("find the backup assignment").number;
+    let task = cluster.add_task("vm", TaskKind::TestBackupLoss { number });
+    assert!(
+        cluster.run_until(Duration::from_secs(40), |cluster| cluster.is_task_done("vm", task)),
+        "{}",
+        cluster.describe()
+    );
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    let task = cluster.add_task("vm", TaskKind::MoveBackup { to: primary });
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.is_task_done("vm", task)));
+    let failure = cluster.workload_mut("vm").done.clone().and_then(|done| done.failure).expect("the task fails");
     assert!(failure.contains("runs on"), "{failure}");
 }
 
 #[test]
 fn drain_moves_an_unprotected_workload() {
-    let mut world = protected_cluster();
-    world.vm("vm").requirements.backup = false;
-    assert!(world.run(SOON, |world| world.backup_host("vm").is_none()));
-    world.run(Duration::from_secs(5), |_| false);
-    let at = world.primary_host("vm").expect("it runs");
-    world.member(&at.0).draining = true;
-    let moved = world.run(Duration::from_secs(30), |world| world.primary_host("vm").is_some_and(|host| host != at));
-    assert!(moved, "{}", world.describe());
-    world.run(Duration::from_secs(10), |_| false);
-    assert_eq!(world.backup_host("vm"), None);
-    world.vm("vm").desired = DesiredState::Stopped;
-    assert!(world.run(SOON, |world| world.primary_host("vm").is_none()));
-    world.vm("vm").desired = DesiredState::Deleted;
-    world.run(SOON, |_| false);
-    assert!(world.machines.values().all(|machine| machine.disks.is_empty()), "{}", world.describe());
+    let mut cluster = protected_cluster();
+    cluster.workload_mut("vm").requirements.needs_backup = false;
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.backup_host("vm").is_none()));
+    cluster.run_until(Duration::from_secs(5), |_| false);
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    cluster.member_mut(&primary.0).draining = true;
+    let moved = cluster
+        .run_until(Duration::from_secs(30), |cluster| cluster.primary_host("vm").is_some_and(|host| host != primary));
+    assert!(moved, "{}", cluster.describe());
+    cluster.run_until(Duration::from_secs(10), |_| false);
+    assert_eq!(cluster.backup_host("vm"), None);
+    cluster.workload_mut("vm").desired = DesiredState::Stopped;
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
+    cluster.workload_mut("vm").desired = DesiredState::Deleted;
+    cluster.run_until(SHORT_TIMEOUT, |_| false);
+    assert!(cluster.hosts.values().all(|machine| machine.disks.is_empty()), "{}", cluster.describe());
 }
 
 #[test]
 fn takeover_is_not_reported_as_protected() {
     let mut view = ClusterView::default();
-    let vm = WorkloadState {
-        name: vm_name("vm"),
+    let workload = WorkloadState {
+        name: workload_name("vm"),
         desired: DesiredState::Running,
         home: host("a"),
         ..WorkloadState::default()
     };
     for (name, state) in [("a", ReplicaState::Absent), ("b", ReplicaState::Backup { generation: 1 })] {
-        let replica = ReplicaReport { vm: vm.name.clone(), state, ..ReplicaReport::default() };
+        let replica = ReplicaReport { vm: workload.name.clone(), state, ..ReplicaReport::default() };
         view.reports.insert(host(name), HostReport { replicas: vec![replica], ..HostReport::default() });
         view.heartbeat_age.insert(host(name), Duration::ZERO);
     }
-    let diagnosis = view.diagnose(&vm);
+    let diagnosis = view.diagnose(&workload);
     assert!(diagnosis.state == State::Starting && diagnosis.cause.contains("on b takes over"), "{diagnosis:?}");
     view.heartbeat_age.remove(&host("a"));
-    assert_eq!(view.diagnose(&vm).state, State::Protected, "the primary may still run");
+    assert_eq!(view.diagnose(&workload).state, State::Protected, "the primary may still run");
 }
 
 #[test]
@@ -311,33 +327,33 @@ fn every_rejected_host_has_a_reason() {
         ("f", None, false),
         ("g", None, false),
     ];
-    for (name, rack, drains) in members {
+    for (name, rack, draining) in members {
         let name = host(name);
-        let member = Host { name: name.clone(), rack: rack.map(Into::into), draining: drains, ..Host::default() };
+        let member = Host { name: name.clone(), rack: rack.map(Into::into), draining: draining, ..Host::default() };
         view.hosts.insert(name.clone(), member);
         let report =
             HostReport { versions: SUPPORTED_VERSIONS, memory_bytes: 1 << 30, cpus: 1, ..HostReport::default() };
         view.reports.insert(name.clone(), report);
         view.heartbeat_age.insert(name, Duration::ZERO);
     }
-    let vm = WorkloadState {
-        name: vm_name("vm"),
-        requirements: Requirements { memory_bytes: 600 << 20, backup: true, prefer: Vec::new() },
+    let workload = WorkloadState {
+        name: workload_name("vm"),
+        requirements: Requirements { memory_bytes: 600 << 20, needs_backup: true, preferred_hosts: Vec::new() },
         ..WorkloadState::default()
     };
     let newer = VersionRange { oldest: SUPPORTED_VERSIONS.newest + 1, newest: SUPPORTED_VERSIONS.newest + 2 };
     view.reports.get_mut(&host("d")).expect("find the report").versions = newer;
     view.heartbeat_age.remove(&host("e"));
     let other = WorkloadState {
-        name: vm_name("other"),
+        name: workload_name("other"),
         backup: Some(BackupAssignment { host: host("f"), number: 1, address: None }),
-        ..vm.clone()
+        ..workload.clone()
     };
-    view.vms.insert(other.name.clone(), other);
-    let check = |view: &ClusterView, at: &str| {
-        check_eligible(view, &vm, &host("a"), &host(at), HOST_TIMEOUT).map_err(|error| error.to_string())
+    view.workloads.insert(other.name.clone(), other);
+    let check = |view: &ClusterView, candidate: &str| {
+        check_eligible(view, &workload, &host("a"), &host(candidate), HOST_TIMEOUT).map_err(|error| error.to_string())
     };
-    for (at, text) in [
+    for (candidate, text) in [
         ("a", "primary is there"),
         ("b", "rack x"),
         ("c", "drained"),
@@ -346,52 +362,53 @@ fn every_rejected_host_has_a_reason() {
         ("f", "424 MiB"),
         ("z", "no such host"),
     ] {
-        let error = check(&view, at).expect_err(at);
-        assert!(error.contains(text), "{at}: {error}");
+        let error = check(&view, candidate).expect_err(candidate);
+        assert!(error.contains(text), "{candidate}: {error}");
     }
-    assert_eq!(choose_host(&view, &vm, &host("a"), HOST_TIMEOUT), Ok(host("g")), "only g is eligible");
+    assert_eq!(choose_host(&view, &workload, &host("a"), HOST_TIMEOUT), Ok(host("g")), "only g is eligible");
     view.reports.get_mut(&host("a")).expect("find the report").versions = newer;
-    assert!(check(&view, "g").expect_err("now it is too old").contains("too old"));
+    assert!(check(&view, "g").expect_err("host g is now too old for the primary's host").contains("too old"));
 }
 
 #[test]
 fn placement_prefers_listed_hosts_then_existing_disks() {
-    let mut world = World::new(11, &[("a", None), ("b", None), ("c", None), ("d", None)]);
-    world.create("vm", "a");
-    world.vm("vm").requirements.prefer = vec![host("c"), host("b")];
-    assert!(converges_to(&mut world, "a", "c"));
-    world.run(Duration::from_secs(2), |_| false);
-    world.vm("vm").requirements.prefer.clear();
-    world.machine("c").processes.clear();
-    world.run(Duration::from_secs(1), |_| false);
-    assert!(converges_to(&mut world, "a", "c"), "c already has the disks: {}", world.describe());
+    let mut cluster = SimCluster::new(11, &[("a", None), ("b", None), ("c", None), ("d", None)]);
+    cluster.create_workload("vm", "a");
+    cluster.workload_mut("vm").requirements.preferred_hosts = vec![host("c"), host("b")];
+    assert!(converges_to(&mut cluster, "a", "c"));
+    cluster.run_until(Duration::from_secs(2), |_| false);
+    cluster.workload_mut("vm").requirements.preferred_hosts.clear();
+    cluster.host_mut("c").processes.clear();
+    cluster.run_until(Duration::from_secs(1), |_| false);
+    assert!(converges_to(&mut cluster, "a", "c"), "c already has the disks: {}", cluster.describe());
 }
 
 #[test]
 fn newer_and_restored_records_stop_no_process() {
-    let mut world = protected_cluster();
-    world.vm("vm").format = FORMAT + 1;
-    world.steps.clear();
-    let at = world.primary_host("vm").expect("it runs");
-    world.run(Duration::from_secs(10), |_| false);
-    assert_eq!(world.steps, []);
-    assert!(world.diagnose(&at.0, "vm").hint.as_deref().unwrap_or_default().contains("upgrade"));
+    let mut cluster = protected_cluster();
+    cluster.workload_mut("vm").format = RECORD_FORMAT + 1;
+    cluster.steps.clear();
+    let primary = cluster.primary_host("vm").expect("find the primary");
+    cluster.run_until(Duration::from_secs(10), |_| false);
+    assert_eq!(cluster.steps, []);
+    assert!(cluster.diagnose(&primary.0, "vm").hint.as_deref().unwrap_or_default().contains("upgrade"));
     // Simulate a store that was restored from an old copy.
-    let vm = world.vm("vm");
-    (vm.format, vm.last_number, vm.backup, vm.start) = (FORMAT, 0, None, None);
-    world.run(Duration::from_secs(20), |_| false);
-    assert!(world.backup_host("vm").is_some());
-    let ended = world.steps.iter().any(|(_, step)| matches!(step, Step::StopReplica(..) | Step::Unprotect(_)));
-    assert!(!ended, "{:?}", world.steps);
+    let workload = cluster.workload_mut("vm");
+    (workload.format, workload.last_number, workload.backup, workload.start) = (RECORD_FORMAT, 0, None, None);
+    cluster.run_until(Duration::from_secs(20), |_| false);
+    assert!(cluster.backup_host("vm").is_some());
+    let has_stopped_replica =
+        cluster.steps.iter().any(|(_, step)| matches!(step, Step::StopReplica(..) | Step::Unprotect(_)));
+    assert!(!has_stopped_replica, "{:?}", cluster.steps);
 }
 
 #[test]
 fn host_is_alive_only_while_its_report_changes() {
-    let report = |name: &str, beat| HostReport { host: host(name), heartbeat: beat, ..HostReport::default() };
+    let report = |name: &str, heartbeat| HostReport { host: host(name), heartbeat: heartbeat, ..HostReport::default() };
     let mut reconciler = Reconciler::new(host("a"));
-    let mut is_alive = |now: Duration, beat| {
+    let mut is_alive = |now: Duration, heartbeat| {
         let mut view = ClusterView::default();
-        view.reports.extend([report("a", 1), report("b", beat)].map(|report| (report.host.clone(), report)));
+        view.reports.extend([report("a", 1), report("b", heartbeat)].map(|report| (report.host.clone(), report)));
         reconciler.observe(now, &mut view);
         view.is_alive(&host("b"))
     };

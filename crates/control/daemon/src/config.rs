@@ -1,8 +1,8 @@
-//! The state directory of a host:
+//! The daemon's configuration, and the layout of its state directory:
 //!
 //! ```text
 //!  host.json     the host's name, address and store
-//!  trust/        its key, and the peers that it knows
+//!  trust/        the host's key and its known peers
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
 //!  run/          the sockets of the replicas
 //!  daemon.sock   the socket of the daemon
@@ -18,7 +18,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// The longest path of the directory. The path of a socket has at most 107 bytes, and includes a workload's name.
+/// Maximum length of the state directory's path. A socket path has at most 107 bytes, and must also fit a workload's
+/// name.
 const MAX_PATH_BYTES: usize = 60;
 
 /// The content of `host.json`.
@@ -28,7 +29,7 @@ pub struct Config {
     pub name: HostName,
     /// `IP:PORT` of the daemon. Backups listen on the same IP address.
     pub address: String,
-    /// The URL of the cluster's store.
+    /// The URL of the cluster's shared store.
     pub store: String,
     /// The failure domain. The replicas of a workload never share one.
     pub rack: Option<String>,
@@ -58,7 +59,7 @@ impl HostDir {
     }
 
     /// The configuration; `None` if the host is in no cluster.
-    pub fn config(&self) -> io::Result<Option<Config>> {
+    pub fn read_config(&self) -> io::Result<Option<Config>> {
         match std::fs::read(self.0.join("host.json")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => Ok(Some(serde_json::from_slice(&read?)?)),
@@ -80,25 +81,25 @@ impl HostDir {
         Trust::at(self.0.join("trust"))
     }
 
-    /// How this host authenticates TCP connections, also on loopback.
+    /// Returns the policy for authenticating TCP connections. It also applies on loopback.
     #[must_use]
-    pub fn policy(&self) -> Policy {
+    pub fn auth_policy(&self) -> Policy {
         Policy::new(Some(self.trust().directory().into()), false)
     }
 
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
-        let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA);
+        let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA_EXTENSION);
         ReplicaProcess::new(name.clone(), self.0.join("vms").join(&name.0), socket)
     }
 
-    /// A temporary directory for the files of a new workload. The daemon's next start removes what is left there.
-    pub(crate) fn staging_dir(&self) -> io::Result<tempfile::TempDir> {
+    /// Creates a temporary directory for the files of a new workload. The daemon's next start removes leftovers.
+    pub(crate) fn create_staging_dir(&self) -> io::Result<tempfile::TempDir> {
         std::fs::create_dir_all(self.0.join("staging"))?;
         tempfile::tempdir_in(self.0.join("staging"))
     }
 
     /// The workloads that have a directory on this host.
-    pub(crate) fn workloads(&self) -> io::Result<Vec<WorkloadName>> {
+    pub(crate) fn list_workloads(&self) -> io::Result<Vec<WorkloadName>> {
         let entries = std::fs::read_dir(self.0.join("vms"))?;
         let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
         Ok(names.filter(|name| pollux_arbiter::validate_name(name).is_ok()).map(WorkloadName).collect())

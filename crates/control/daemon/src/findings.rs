@@ -1,7 +1,7 @@
-//! Turns the findings of observers on this host into cluster events.
+//! Turns *findings* (guest problems that `pollux observe watch` has detected) on this host into cluster events.
 //!
-//! A guest controls how often its findings change, and the event log is bounded, so each workload gets at
-//! most one event per minute.
+//! A guest controls how often its findings change, and the event log is bounded, so each workload gets at most one
+//! event per minute.
 
 use pollux_cluster::{Event, EventKind, WorkloadName};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const MIN_EVENT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The last event of each workload, and its time.
+/// The last logged findings of each workload, and the time of that event.
 #[derive(Debug, Default)]
 pub(crate) struct FindingEvents(BTreeMap<WorkloadName, (String, Duration)>);
 
@@ -17,7 +17,7 @@ impl FindingEvents {
     /// Calls `log_event` if an event is due. If that fails, the event remains due.
     pub(crate) fn update<E>(
         &mut self,
-        vm: &WorkloadName,
+        workload: &WorkloadName,
         findings: &[String],
         now: Duration,
         log_event: impl FnOnce(Event) -> Result<(), E>,
@@ -27,16 +27,16 @@ impl FindingEvents {
         let without_numbers = text.replace(|c: char| c.is_ascii_digit(), "");
         if self
             .0
-            .get(vm)
+            .get(workload)
             .map_or(text.is_empty(), |(last, at)| *last == without_numbers || now < *at + MIN_EVENT_INTERVAL)
         {
             return Ok(());
         }
         log_event(match findings {
-            [] => Event::new(EventKind::FindingsCleared, format!("all findings in {vm} are resolved")),
-            _ => Event::new(EventKind::Finding, format!("in {vm}: {text}")),
+            [] => Event::new(EventKind::FindingsCleared, format!("all findings in {workload} are resolved")),
+            _ => Event::new(EventKind::Finding, format!("in {workload}: {text}")),
         })?;
-        self.0.insert(vm.clone(), (without_numbers, now));
+        self.0.insert(workload.clone(), (without_numbers, now));
         Ok(())
     }
 }
@@ -47,9 +47,9 @@ mod tests {
 
     #[test]
     fn logs_each_change_once_and_limits_the_rate() {
-        let (mut last, vm, mut texts) = (FindingEvents::default(), WorkloadName("db".into()), Vec::new());
-        assert!(last.update(&vm, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
-        for (second, found) in [
+        let (mut events, workload, mut texts) = (FindingEvents::default(), WorkloadName("db".into()), Vec::new());
+        assert!(events.update(&workload, &["hung for 1 s".into()], Duration::ZERO, |_| Err(())).is_err());
+        for (second, finding) in [
             (0, None),
             (1, Some("hung for 2 s")),
             (2, Some("oops")),
@@ -57,12 +57,12 @@ mod tests {
             (71, None),
             (200, None),
         ] {
-            let findings = Vec::from_iter(found.map(String::from));
+            let findings = Vec::from_iter(finding.map(String::from));
             let collect = |event: Event| {
                 texts.push(event.text);
                 Ok::<_, ()>(())
             };
-            last.update(&vm, &findings, Duration::from_secs(second), collect).expect("log the event");
+            events.update(&workload, &findings, Duration::from_secs(second), collect).expect("log the event");
         }
         assert_eq!(texts, ["in db: hung for 2 s", "all findings in db are resolved"]);
     }

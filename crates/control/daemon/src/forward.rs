@@ -1,5 +1,5 @@
-//! Forwards a request to a replica, on this host or through the daemon of another, and then relays the connection's bytes
-//! in both directions without parsing them.
+//! Forwards an API request to a replica, on this host or through another host's daemon, and then relays the
+//! connection's bytes in both directions without parsing them.
 
 use crate::config::HostDir;
 use crate::remote;
@@ -11,14 +11,14 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 
 /// How much of an exited replica's log `pollux logs` shows.
-const LOG_BYTES: usize = 256 << 10;
+const LOG_TAIL_BYTES: usize = 256 << 10;
 
 /// A connection that one thread can read while another writes.
 pub(crate) trait Duplex: Sync {
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize>;
     fn transmit(&self, bytes: &[u8]) -> io::Result<()>;
-    /// Removes the timeouts, because a session may be idle for any time.
-    fn start_session(&self) -> io::Result<()>;
+    /// Removes the timeouts, because a streaming session may be idle indefinitely.
+    fn disable_timeouts(&self) -> io::Result<()>;
     fn close(&self);
 }
 
@@ -31,7 +31,7 @@ impl Duplex for UnixStream {
         (&*self).write_all(bytes)
     }
 
-    fn start_session(&self) -> io::Result<()> {
+    fn disable_timeouts(&self) -> io::Result<()> {
         self.set_read_timeout(None).and_then(|()| self.set_write_timeout(None))
     }
 
@@ -49,7 +49,7 @@ impl Duplex for Stream {
         (&*self).write_all(bytes).and_then(|()| (&*self).flush())
     }
 
-    fn start_session(&self) -> io::Result<()> {
+    fn disable_timeouts(&self) -> io::Result<()> {
         remote::set_timeouts(self, None)
     }
 
@@ -70,7 +70,7 @@ pub(crate) fn to_local(
         if matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. })
             && dir.replica(name).is_dead()
         {
-            let (mut bytes, log) = (Vec::new(), dir.replica(name).log_tail(LOG_BYTES));
+            let (mut bytes, log) = (Vec::new(), dir.replica(name).log_tail(LOG_TAIL_BYTES));
             for (response, payload) in
                 [(Response::Attached, &[][..]), (Response::Stdout, &log), (Response::Exited(0), &[])]
             {
@@ -95,8 +95,8 @@ pub(crate) fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dy
 
 /// Returns when either side has closed its connection. The protocol has no half-close.
 fn relay(client: &dyn Duplex, server: &dyn Duplex) -> io::Result<()> {
-    client.start_session()?;
-    server.start_session()?;
+    client.disable_timeouts()?;
+    server.disable_timeouts()?;
     let copy = |from: &dyn Duplex, to: &dyn Duplex| {
         let mut buffer = vec![0; 64 << 10];
         loop {

@@ -1,22 +1,23 @@
-//! The API's view of the cluster's records.
+//! Converts the cluster's records into the status types of the API.
 
-use crate::records::Record;
+use crate::records::WorkloadRecord;
 use pollux_api::{HostInfo, HostState, WorkloadInfo};
 use pollux_cluster::{ClusterView, Host, HostName};
 
-pub(crate) fn workload(view: &ClusterView, record: &Record) -> WorkloadInfo {
-    let vm = &record.state;
-    let has_process = |host: &&HostName| view.replica(host, &vm.name).is_some_and(|replica| replica.state.is_running());
+pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
+    let state = &record.state;
+    let has_process =
+        |host: &&HostName| view.replica(host, &state.name).is_some_and(|replica| replica.state.has_process());
     WorkloadInfo {
-        name: vm.name.0.clone(),
+        name: state.name.0.clone(),
         kind: record.spec.machine.kind(),
-        desired: vm.desired,
-        diagnosis: view.diagnose(vm),
-        primary: view.primary_host(&vm.name).cloned(),
-        backup: vm.backup.as_ref().map(|backup| backup.host.clone()),
+        desired: state.desired,
+        diagnosis: view.diagnose(state),
+        primary: view.primary_host(&state.name).cloned(),
+        backup: state.backup.as_ref().map(|backup| backup.host.clone()),
         processes: view.reports.keys().filter(has_process).cloned().collect(),
-        task: vm.task.as_ref().map(|task| task.number),
-        done: vm.done.clone(),
+        task: state.task.as_ref().map(|task| task.number),
+        done: state.done.clone(),
         spec: record.spec.clone(),
     }
 }
@@ -39,6 +40,6 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
-        workloads: replicas.filter(|replica| replica.state.is_running()).map(|replica| replica.vm.0.clone()).collect(),
+        workloads: replicas.filter(|replica| replica.state.has_process()).map(|replica| replica.vm.0.clone()).collect(),
     }
 }

@@ -1,5 +1,5 @@
-//! The daemon of a host: it starts replicas as separate processes, reports them to the store, carries out the steps of the
-//! reconciler, and serves the API for the whole cluster.
+//! The per-host daemon. It starts replicas as separate processes, reports their state to the cluster's shared store,
+//! carries out the steps of the reconciler, and serves the API for the whole cluster.
 //!
 //! ```text
 //!  pollux … ── daemon.sock ──► Handler ── records ──► store ◄── records, heartbeats ── reconcile loop of every host
@@ -7,7 +7,8 @@
 //!                                 └── forwards, also through other daemons ──► replica ◄───┘ starts, instructs
 //! ```
 //!
-//! Invariant: a workload needs no daemon. A new daemon finds the replicas again by their locks and sockets.
+//! Invariant: a running workload survives the exit of its daemon. A new daemon finds the replicas again by their locks
+//! and sockets.
 //!
 //! `pollux-cluster` decides what to do next, `pollux-vmm` runs a replica, and `pollux-store` keeps the records.
 #![forbid(unsafe_code)]
@@ -29,7 +30,7 @@ mod replica_id;
 mod state;
 
 pub use config::{Config, HostDir};
-pub use members::{announce_switch, membership, trust_members};
+pub use members::{announce_switch, fetch_membership, trust_members};
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
 
@@ -37,7 +38,7 @@ use handler::Handler;
 use pollux_api::{Error, paths, server};
 use pollux_cluster::Host;
 use reconcile::Daemon;
-use state::Shared;
+use state::ClusterStateCache;
 use std::io;
 use std::net::TcpListener;
 
@@ -49,19 +50,20 @@ pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Resul
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
 pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpListener) -> io::Result<()> {
-    // A host that was removed meanwhile must lose its access before any connection is accepted.
+    // A host that was removed while this daemon was down must lose its access before any connection is accepted.
     if let Err(error) = trust_members(&dir.trust(), &mut store.clone()) {
         tracing::warn!(%error, "cannot read the list of members");
     }
     if !pollux_api::Endpoint::new(&paths::daemon_socket(dir.path())).is_listening() {
         let _ = std::fs::remove_dir_all(dir.path().join("staging"));
     }
-    let shared = Shared::default();
-    let handler = Handler { config: config.clone(), dir: dir.clone(), store: store.clone(), shared: shared.clone() };
-    let local = handler.clone();
+    let state_cache = ClusterStateCache::default();
+    let handler =
+        Handler { config: config.clone(), dir: dir.clone(), store: store.clone(), state_cache: state_cache.clone() };
+    let local_handler = handler.clone();
     let _server = server::serve(&paths::daemon_socket(dir.path()), move |request, connection| {
-        local.clone().handle(request, connection.get_ref())
+        local_handler.clone().handle(request, connection.get_ref())
     })?;
     peers::serve(peers, handler)?;
-    Daemon::new(config, dir, store, shared).run()
+    Daemon::new(config, dir, store, state_cache).run()
 }

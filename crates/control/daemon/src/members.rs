@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// How often the store is checked for a new host's record.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns the configuration for `peer`, which has just joined with a token.
+/// Returns the configuration for `peer`, which has just enrolled with a join token.
 pub(crate) fn membership_for(
     config: &Config,
     dir: &HostDir,
@@ -25,10 +25,10 @@ pub(crate) fn membership_for(
     peer: &Peer,
 ) -> io::Result<Membership> {
     wait_until_registered(store, peer)?;
-    let known = dir.trust().known().map_err(io::Error::other)?;
+    let known = dir.trust().known_peers().map_err(io::Error::other)?;
     let witnesses =
         known.peers().iter().filter(|peer| peer.has_any_role(&[Role::Witness])).map(Peer::to_string).collect();
-    let (name, files) = (HostName(peer.name.clone()), store_files(&config.store)?);
+    let (name, files) = (HostName(peer.name.clone()), read_store_files(&config.store)?);
     Ok(Membership { name, store: config.store.clone(), witnesses, files })
 }
 
@@ -40,7 +40,7 @@ fn etcd_location(store: &str) -> Option<EtcdUrl> {
 }
 
 /// Reads the TLS files that a host needs to connect to the store.
-fn store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
+fn read_store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
     let location = etcd_location(store);
     let read = |(name, path): (&str, &Path)| {
         let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
@@ -54,27 +54,27 @@ fn store_files(store: &str) -> io::Result<BTreeMap<String, String>> {
 fn save_store_files(dir: &HostDir, store: &str, files: &BTreeMap<String, String>) -> io::Result<String> {
     let Some(location) = etcd_location(store).filter(|_| !files.is_empty()) else { return Ok(store.into()) };
     // The URL must not depend on the daemon's working directory.
-    let own_dir = std::path::absolute(dir.path())?;
-    let mut own = BTreeMap::new();
+    let host_dir = std::path::absolute(dir.path())?;
+    let mut saved_paths = BTreeMap::new();
     for (name, path) in location.files() {
         let Some(text) = files.get(name) else { continue };
-        let saved = own_dir.join(format!("etcd.{name}"));
+        let saved = host_dir.join(format!("etcd.{name}"));
         pollux_fs::replace(&saved, 0o600, text.as_bytes())?;
-        own.insert(path.to_owned(), saved);
+        saved_paths.insert(path.to_owned(), saved);
     }
-    let location = location.clone().map_files(|path| own.get(path).cloned().unwrap_or_else(|| path.into()));
+    let location = location.clone().map_files(|path| saved_paths.get(path).cloned().unwrap_or_else(|| path.into()));
     Ok(StoreUrl::Etcd(location).to_string())
 }
 
-/// Creates a preliminary record for a peer that has joined with a token. The peer completes it later, but a
-/// witness admits only hosts that have a record.
+/// Creates a preliminary record for a peer that has enrolled with a join token. The peer completes the record later,
+/// but a witness (the tie-breaker server) accepts only hosts that have one.
 pub(crate) fn register_peer(store: &mut impl Store, peer: Peer) -> io::Result<()> {
     let (key, address) = (peer.key.to_string(), peer.addresses.into_iter().next().unwrap_or_default());
     let host = Host { name: HostName(peer.name), address, key, ..Host::default() };
     records::register_host(store, &host).map_err(io::Error::other)
 }
 
-/// The peer's request may arrive before [`register_peer`] has written its record.
+/// Waits for the peer's record, because the peer's request may arrive before [`register_peer`] has written it.
 fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> {
     let (start, key) = (Instant::now(), peer.key.to_string());
     while start.elapsed() < remote::TIMEOUT / 2 {
@@ -89,13 +89,13 @@ fn wait_until_registered(store: &mut impl Store, peer: &Peer) -> io::Result<()> 
 
 /// Fetches the cluster's configuration from the host that issued the token, and adds the cluster's witnesses
 /// to the trust directory.
-pub fn membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membership> {
+pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membership> {
     let mut last_error = io::Error::other("the token contains no address");
     for address in addresses {
         let result = remote::send(dir, address, &Request::Membership).and_then(|stream| {
             let mut membership = match remote::receive(&mut BufReader::new(stream))? {
                 Response::Membership(membership) => membership,
-                other => return Err(io::Error::other(other.unexpected())),
+                other => return Err(io::Error::other(other.into_unexpected_error())),
             };
             membership.store = save_store_files(dir, &membership.store, &membership.files)?;
             trust_witnesses(&dir.trust(), &membership.witnesses).map_err(io::Error::other)?;
@@ -126,17 +126,18 @@ pub fn trust_members(trust: &Trust, store: &mut impl Store) -> Result<(), Error>
 
 /// Updates `trust` from `members`. A failure for one host does not prevent the update of the others.
 pub(crate) fn trust_hosts(trust: &Trust, members: &[Host]) -> Result<(), TrustError> {
-    let own = trust.key()?;
+    let local_key = trust.key()?;
     let others = members.iter().filter_map(|member| Some((member, member.key.parse::<PublicKey>().ok()?)));
     let results: Vec<_> =
-        others.filter(|(_, key)| *key != own).map(|(member, key)| trust_host(trust, member, key)).collect();
+        others.filter(|(_, key)| *key != local_key).map(|(member, key)| trust_host(trust, member, key)).collect();
     results.into_iter().collect()
 }
 
 fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustError> {
-    let known = trust.known()?;
+    let known = trust.known_peers()?;
     let (peer, name) = (known.by_key(&key), &member.name.0);
-    // The host has rotated its key or was reinstalled. A switch with the same name is a different peer.
+    // An entry with this name and another key means that the host has rotated its key or was reinstalled. A switch with
+    // the same name is a different peer.
     let old = known.by_name(name).filter(|old| old.key != key && old.has_any_role(&[Role::Host]));
     for stale in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
         trust.forget(&stale.name)?;
@@ -153,24 +154,24 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
     })
 }
 
-/// Records in the store that this host serves a switch, so that all members trust it in that role.
+/// Records in the store that this host serves a virtual network switch, so that all members trust it in that role.
 pub fn announce_switch(config: &Config, store: &mut impl Store) -> Result<(), Error> {
-    records::change_host(store, &config.name, |host| host.has_switch = true)
+    records::modify_host(store, &config.name, |host| host.has_switch = true)
 }
 
 /// Writes this host's key to its record, if the key was rotated.
-pub(crate) fn publish_key(trust: &Trust, store: &mut impl Store, own: &Host) -> Result<(), Error> {
+pub(crate) fn publish_key(trust: &Trust, store: &mut impl Store, local_record: &Host) -> Result<(), Error> {
     let to_error = |error: TrustError| Error::from_chain(&error);
     let key = trust.key().map_err(to_error)?.to_string();
     // This host may have been removed, and its name given to another.
     let is_own_key = |recorded: &str| {
         recorded.parse::<PublicKey>().is_ok_and(|recorded| trust.is_previous_key(&recorded).unwrap_or(false))
     };
-    if own.is_removed || own.key == key || !is_own_key(&own.key) {
+    if local_record.is_removed || local_record.key == key || !is_own_key(&local_record.key) {
         return Ok(());
     }
-    records::change_host(store, &own.name, |host| {
-        if host.key == own.key {
+    records::modify_host(store, &local_record.name, |host| {
+        if host.key == local_record.key {
             host.key.clone_from(&key);
         }
     })
@@ -189,35 +190,37 @@ mod tests {
 
     #[test]
     fn trust_follows_the_host_records() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let [here, there, reinstalled, switch] =
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let [local_trust, peer_trust, reinstalled, switch] =
             ["here", "there", "anew", "switch"].map(|name| Trust::at(dir.path().join(name)));
-        let known = || here.known().expect("readable").peers().to_vec();
+        let known = || local_trust.known_peers().expect("read the known peers").peers().to_vec();
         let keys = || known().iter().map(|peer| peer.key).collect::<Vec<_>>();
-        trust_hosts(&here, &[member("here", &here), member("b", &there)]).expect("readable");
-        assert_eq!(keys(), [there.key().unwrap()]);
-        there.rotate().expect("a new key");
-        trust_hosts(&here, &[member("b", &there)]).expect("accept the rotated key");
-        assert_eq!(keys(), [there.key().unwrap()]);
-        trust_hosts(&here, &[member("b", &reinstalled)]).expect("accept the reinstalled host");
+        trust_hosts(&local_trust, &[member("here", &local_trust), member("b", &peer_trust)])
+            .expect("trust the members");
+        assert_eq!(keys(), [peer_trust.key().unwrap()]);
+        peer_trust.rotate().expect("rotate the key");
+        trust_hosts(&local_trust, &[member("b", &peer_trust)]).expect("accept the rotated key");
+        assert_eq!(keys(), [peer_trust.key().unwrap()]);
+        trust_hosts(&local_trust, &[member("b", &reinstalled)]).expect("accept the reinstalled host");
         assert_eq!((keys(), &*known()[0].name), (vec![reinstalled.key().unwrap()], "b"));
-        trust_hosts(&here, &[Host { has_switch: true, ..member("b", &reinstalled) }]).expect("readable");
+        trust_hosts(&local_trust, &[Host { has_switch: true, ..member("b", &reinstalled) }])
+            .expect("add the switch role");
         assert_eq!(known()[0].roles, [Role::Host, Role::Switch], "the host now also serves a switch");
-        trust_hosts(&here, &[Host { is_removed: true, ..member("b", &reinstalled) }]).expect("readable");
+        trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &reinstalled) }]).expect("remove the host");
         assert_eq!(known(), []);
         // A host and an unrelated switch may have the same name.
         let key = switch.key().unwrap();
         let peer = Peer { name: "b".into(), roles: vec![Role::Switch], key, addresses: Vec::new() };
-        here.update_known(|known| known.add(peer.clone())).expect("new");
-        trust_hosts(&here, &[member("b", &there)]).expect("readable");
+        local_trust.update_known(|known| known.add(peer.clone())).expect("add the switch");
+        trust_hosts(&local_trust, &[member("b", &peer_trust)]).expect("trust the host");
         assert_eq!((known().len(), &known()[0]), (2, &peer));
-        trust_hosts(&here, &[Host { is_removed: true, ..member("b", &there) }]).expect("readable");
+        trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &peer_trust) }]).expect("remove the host");
         assert_eq!(known(), [peer]);
     }
 
     #[test]
     fn joining_host_receives_the_store_files() {
-        let [first, second] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().expect("create a temporary directory"));
         let file = |name: &str| first.path().join(name).display().to_string();
         for name in ["ca.pem", "own.pem", "own.key"] {
             fs::write(file(name), name).unwrap();
@@ -225,8 +228,8 @@ mod tests {
         let [ca, cert, key] = ["ca.pem", "own.pem", "own.key"].map(file);
         let store = format!("etcd:a:2379/pollux?ca={ca}&cert={cert}&key={key}");
         let dir = HostDir(second.path().into());
-        let there = save_store_files(&dir, &store, &store_files(&store).expect("readable")).unwrap();
-        let location = etcd_location(&there).expect("parse the URL");
+        let saved_url = save_store_files(&dir, &store, &read_store_files(&store).expect("read the TLS files")).unwrap();
+        let location = etcd_location(&saved_url).expect("parse the URL");
         assert_eq!(location.endpoints, ["a:2379"]);
         for ((name, path), text) in location.files().iter().zip(["ca.pem", "own.pem", "own.key"]) {
             assert!(path.starts_with(second.path()), "{name}");
@@ -234,7 +237,7 @@ mod tests {
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600, "{name}");
         }
         fs::remove_file(file("own.key")).unwrap();
-        assert!(store_files(&store).expect_err("the key file is missing").to_string().contains("own.key"));
+        assert!(read_store_files(&store).expect_err("the key file is missing").to_string().contains("own.key"));
         assert_eq!(
             save_store_files(&dir, "/srv/pollux", &BTreeMap::new()).expect("accept a directory store"),
             "/srv/pollux"
@@ -243,18 +246,18 @@ mod tests {
 
     #[test]
     fn host_publishes_only_its_own_rotated_key() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         let [trust, other] = ["trust", "other"].map(|name| Trust::at(dir.path().join(name)));
         DirectoryStore::init(&dir.path().join("store")).unwrap();
         let mut store = DirectoryStore::open(&dir.path().join("store")).unwrap();
-        records::register_host(&mut store, &member("a", &trust)).expect("reachable");
-        let own = |store: &mut DirectoryStore| records::hosts(store).expect("reachable").remove(0);
-        trust.rotate().expect("a new key");
-        let recorded = own(&mut store);
-        publish_key(&trust, &mut store, &recorded).expect("reachable");
-        let recorded = own(&mut store);
+        records::register_host(&mut store, &member("a", &trust)).expect("register the host");
+        let read_record = |store: &mut DirectoryStore| records::hosts(store).expect("read the host records").remove(0);
+        trust.rotate().expect("rotate the key");
+        let recorded = read_record(&mut store);
+        publish_key(&trust, &mut store, &recorded).expect("publish the rotated key");
+        let recorded = read_record(&mut store);
         assert_eq!(recorded, member("a", &trust));
-        publish_key(&other, &mut store, &recorded).expect("reachable");
-        assert_eq!(own(&mut store), recorded);
+        publish_key(&other, &mut store, &recorded).expect("publish with another host's key");
+        assert_eq!(read_record(&mut store), recorded);
     }
 }

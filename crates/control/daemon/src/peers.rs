@@ -1,11 +1,12 @@
-//! The requests that a daemon serves to other hosts: the membership of a new host, boot files, and requests to its replicas.
+//! The requests that a daemon serves to other hosts: the cluster configuration for a new host, boot files, and requests
+//! to this host's replicas.
 //!
 //! Invariant: only a peer that authenticates as a host gets a response.
 
 use crate::handler::Handler;
 use crate::records::{self, Store};
 use crate::{forward, members, remote};
-use pollux_api::server::Outcome;
+use pollux_api::server::HandlerResult;
 use pollux_api::{Error, ErrorCode, Request, Response, wire};
 use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Role, Service, Stream};
 use std::fs::File;
@@ -13,7 +14,7 @@ use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-/// Connections that are served at once, including sessions.
+/// Maximum number of concurrent connections, including streaming sessions.
 const MAX_CONNECTIONS: usize = 128;
 
 /// Serves `listener` on background threads.
@@ -21,17 +22,17 @@ pub(crate) fn serve(listener: TcpListener, handler: Handler<impl Store>) -> io::
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     let accept = move || {
         loop {
-            let Ok((socket, from)) = listener.accept() else {
+            let Ok((socket, peer_address)) = listener.accept() else {
                 // Errors such as `EMFILE` are temporary.
                 std::thread::sleep(Duration::from_millis(100));
                 continue;
             };
             let (Some(permit), mut handler) = (limit.try_acquire(), handler.clone()) else { continue };
-            // Without a thread the peer is disconnected, and may retry.
+            // If no thread can be spawned, the peer is disconnected and may retry.
             let _ = std::thread::Builder::new().name("peer".into()).spawn(move || {
                 let _permit = permit;
                 if let Err(error) = respond(socket, &mut handler) {
-                    tracing::info!(%from, %error, "cannot respond to a peer");
+                    tracing::info!(%peer_address, %error, "cannot respond to a peer");
                 }
             });
         }
@@ -55,22 +56,22 @@ fn respond(socket: TcpStream, handler: &mut Handler<impl Store>) -> io::Result<(
     response.map_or(Ok(()), |response| wire::send(&stream, &response, &[]))
 }
 
-fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>) -> Outcome {
+fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>) -> HandlerResult {
     let Handler { config, dir, store, .. } = handler;
-    let failed = |error: io::Error| Error::from_chain(&error);
+    let to_api_error = |error: io::Error| Error::from_chain(&error);
     match request {
-        Request::Membership => {
-            Ok(Some(Response::Membership(members::membership_for(config, dir, store, stream.peer()).map_err(failed)?)))
-        }
+        Request::Membership => Ok(Some(Response::Membership(
+            members::membership_for(config, dir, store, stream.peer()).map_err(to_api_error)?,
+        ))),
         Request::File { name, file } => {
             let record = records::get(store, name)?;
-            // Disks change, and only a join copies them consistently.
+            // Serve only boot files. Disks change, and only a backup's initial sync copies them consistently.
             let replica = dir.replica(&record.state.name);
             if !record.spec.machine.boot_files().contains(&file.as_ref()) || !replica.belongs_to(record.id) {
                 return Err(Error::new(ErrorCode::NotFound, format!("{name} has no boot file {file:?}")));
             }
-            let mut file = File::open(replica.directory().join(file)).map_err(failed)?;
-            let bytes = file.metadata().map_err(failed)?.len();
+            let mut file = File::open(replica.directory().join(file)).map_err(to_api_error)?;
+            let bytes = file.metadata().map_err(to_api_error)?.len();
             // After a failure the receiver sees a short file.
             let _ = wire::send(stream, &Response::File { bytes }, &[])
                 .and_then(|()| io::copy(&mut file, &mut &*stream))
@@ -78,6 +79,6 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
             Ok(None)
         }
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
-        _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is not served to other hosts")),
+        _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),
     }
 }

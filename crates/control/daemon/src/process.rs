@@ -1,12 +1,14 @@
-//! The replica process of one workload on this host.
+//! Starts and monitors the replica process of one workload on this host.
 //!
-//! The process outlives the daemon that started it. It holds a lock on a file in the workload's directory as its standard
-//! input, from its first instruction to its exit. So a free lock proves that it is dead, also after a reboot, and no
-//! process id has to be trusted.
+//! The process outlives the daemon that started it. Its standard input is a locked file in the workload's directory, so
+//! it holds that lock for its whole lifetime. A free lock therefore proves that the process is dead, also after a
+//! reboot, and no process ID has to be trusted.
+//!
+//! Each process has a *number* that is unique for its workload.
 //!
 //! Invariant: a host has at most one replica process of a workload.
 
-use pollux_api::{Error, ErrorCode, ReplicaRequest, ReplicaStatus, Role, Workload};
+use pollux_api::{Error, ErrorCode, ReplicaRequest, ReplicaStatus, Role, WorkloadClient};
 use pollux_cluster::{CloneProgress, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
@@ -25,22 +27,23 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// A process that does not listen this long after its start counts as hung.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// The bytes at the end of a log in which the cause of a failure is searched.
-const CAUSE_BYTES: usize = 1000;
+/// Number of bytes at the end of the log that are searched for the cause of a failure.
+const CAUSE_SEARCH_BYTES: usize = 1000;
 
-/// The file `last`: the newest process that was started here.
+/// The content of the file `last`, which describes the newest process that was started here.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Started {
+struct StartRecord {
     number: u64,
     /// Valid only while the lock is held.
     pid: u32,
-    /// By the host's monotonic clock.
+    /// Start time on the host's monotonic clock.
     since_ns: u64,
 }
 
-/// The file `end`: how a process has exited, if its daemon was still running then.
+/// The content of the file `end`, which describes how a process exited. It is written only if the daemon was still
+/// running then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Exited {
+struct ExitRecord {
     number: u64,
     failure: Option<String>,
 }
@@ -66,23 +69,23 @@ impl ReplicaProcess {
         &self.socket
     }
 
-    fn read<T: DeserializeOwned + Default>(&self, file: &str) -> T {
+    fn read_json<T: DeserializeOwned + Default>(&self, file: &str) -> T {
         serde_json::from_slice(&fs::read(self.directory.join(file)).unwrap_or_default()).unwrap_or_default()
     }
 
-    fn write(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
+    fn write_json(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
         pollux_fs::replace(&self.directory.join(file), 0o600, &serde_json::to_vec(value)?)
     }
 
     /// Whether the directory belongs to the record with this `id`.
     pub(crate) fn belongs_to(&self, id: u64) -> bool {
-        self.read::<u64>("id") == id
+        self.read_json::<u64>("id") == id
     }
 
-    /// Makes the directory that of record `id`, with the files in `staged` if it is new.
+    /// Makes the directory belong to the workload record `id`. A new directory gets the files in `staged`.
     ///
     /// A directory of an earlier workload is renamed to `NAME~TIME`, because it may hold the only copy of a disk.
-    pub(crate) fn adopt(&self, id: u64, staged: Option<&Path>) -> io::Result<()> {
+    pub(crate) fn prepare_directory(&self, id: u64, staged: Option<&Path>) -> io::Result<()> {
         if self.belongs_to(id) {
             return Ok(());
         }
@@ -90,12 +93,12 @@ impl ReplicaProcess {
             return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
         }
         if self.directory.exists() {
-            let to = self.directory.with_file_name(format!("{}~{}", self.name, clock::now().0));
-            tracing::warn!(directory = %to.display(), "keeping the files of an earlier workload; remove them if not needed");
-            fs::rename(&self.directory, to)?;
+            let renamed = self.directory.with_file_name(format!("{}~{}", self.name, clock::now().0));
+            tracing::warn!(directory = %renamed.display(), "keeping the files of an earlier workload; remove them if not needed");
+            fs::rename(&self.directory, renamed)?;
         }
         staged.map_or_else(|| fs::create_dir(&self.directory), |staged| fs::rename(staged, &self.directory))?;
-        self.write("id", &id).and_then(|()| pollux_fs::sync_parent(&self.directory))
+        self.write_json("id", &id).and_then(|()| pollux_fs::sync_parent(&self.directory))
     }
 
     /// The last `bytes` bytes of the newest process's log.
@@ -105,7 +108,7 @@ impl ReplicaProcess {
     }
 
     /// Takes the lock, unless a process holds it.
-    fn lock(&self) -> io::Result<Option<File>> {
+    fn try_lock(&self) -> io::Result<Option<File>> {
         let file = File::options().create(true).append(true).open(self.directory.join("lock"))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(file)),
@@ -116,25 +119,25 @@ impl ReplicaProcess {
 
     /// Whether it is proven that no process of this workload runs here.
     pub(crate) fn is_dead(&self) -> bool {
-        !self.directory.exists() || self.lock().is_ok_and(|lock| lock.is_some())
+        !self.directory.exists() || self.try_lock().is_ok_and(|lock| lock.is_some())
     }
 
     /// Starts `command` as process `number`. Returns false if a process is running.
     pub(crate) fn start(&self, number: u64, mut command: Command) -> io::Result<bool> {
-        let Some(lock) = self.lock()? else { return Ok(false) };
+        let Some(lock) = self.try_lock()? else { return Ok(false) };
         // The daemon keeps the lock until it has recorded the exit, so a free lock implies a current `end` file.
-        let held = lock.try_clone()?;
-        let mut started = Started { number, pid: 0, since_ns: clock::now().0 };
-        self.write("last", &started)?;
+        let daemon_lock = lock.try_clone()?;
+        let mut started = StartRecord { number, pid: 0, since_ns: clock::now().0 };
+        self.write_json("last", &started)?;
         command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(File::create(self.directory.join("log"))?);
         // Signals from the daemon's terminal must not reach the replica.
         let child = command.process_group(0).spawn()?;
         started.pid = child.id();
-        self.write("last", &started)?;
+        self.write_json("last", &started)?;
         let process = self.clone();
         std::thread::Builder::new().name("wait".into()).spawn(move || {
             process.record_exit(number, child);
-            drop(held);
+            drop(daemon_lock);
         })?;
         Ok(true)
     }
@@ -143,7 +146,7 @@ impl ReplicaProcess {
         let Ok(status) = child.wait() else { return };
         // A killed process has not failed: it is treated like one whose host has died.
         let failure = status.code().filter(|code| *code != 0).map(|code| {
-            let tail = String::from_utf8_lossy(&self.log_tail(CAUSE_BYTES)).into_owned();
+            let tail = String::from_utf8_lossy(&self.log_tail(CAUSE_SEARCH_BYTES)).into_owned();
             let is_cause =
                 |line: &&str| !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "));
             let cause = tail.lines().rfind(is_cause);
@@ -151,28 +154,28 @@ impl ReplicaProcess {
             let without_code = cause.strip_prefix("error[").and_then(|rest| rest.split_once("]: "));
             format!("status {code}: {}", without_code.map_or(cause, |(_, message)| message))
         });
-        if let Err(error) = self.write("end", &Exited { number, failure }) {
+        if let Err(error) = self.write_json("end", &ExitRecord { number, failure }) {
             tracing::warn!(workload = %self.name, %error, "cannot record the exit of a replica");
         }
     }
 
     /// Records that process `number` could not be started.
-    pub(crate) fn fail(&self, number: u64, cause: String) -> io::Result<()> {
-        self.write("last", &Started { number, ..Started::default() })?;
-        self.write("end", &Exited { number, failure: Some(cause) })
+    pub(crate) fn record_start_failure(&self, number: u64, cause: String) -> io::Result<()> {
+        self.write_json("last", &StartRecord { number, ..StartRecord::default() })?;
+        self.write_json("end", &ExitRecord { number, failure: Some(cause) })
     }
 
     pub(crate) fn status(&self) -> Result<ReplicaStatus, Error> {
-        Workload::at(&self.socket).with_timeout(Some(STATUS_TIMEOUT)).status()
+        WorkloadClient::for_socket(&self.socket).with_timeout(Some(STATUS_TIMEOUT)).status()
     }
 
     pub(crate) fn call(&self, request: ReplicaRequest) -> Result<(), Error> {
-        Workload::at(&self.socket).with_timeout(Some(REQUEST_TIMEOUT)).call(request).map(drop)
+        WorkloadClient::for_socket(&self.socket).with_timeout(Some(REQUEST_TIMEOUT)).call(request).map(drop)
     }
 
-    /// Whether the process serves its socket. Before that, it has not touched the workload.
+    /// Whether the process listens on its socket. Until it does, it has not modified the workload.
     fn is_listening(&self) -> bool {
-        Workload::at(&self.socket).endpoint.is_listening()
+        WorkloadClient::for_socket(&self.socket).endpoint.is_listening()
     }
 
     /// The entry for this host's report, and the status if the process responds. `None` if there is no directory.
@@ -180,7 +183,7 @@ impl ReplicaProcess {
         if !self.directory.exists() {
             return None;
         }
-        let started: Started = self.read("last");
+        let started: StartRecord = self.read_json("last");
         let replica = |state, address| ReplicaReport {
             vm: self.name.clone(),
             number: started.number,
@@ -189,24 +192,25 @@ impl ReplicaProcess {
             ..ReplicaReport::default()
         };
         if self.is_dead() {
-            let exited: Exited = self.read("end");
+            let exited: ExitRecord = self.read_json("end");
             let failure = exited.failure.filter(|_| exited.number == started.number);
             return Some((
                 replica(failure.map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }), None),
                 None,
             ));
         }
-        let is_young = Duration::from_nanos(clock::now().0.saturating_sub(started.since_ns)) < START_TIMEOUT;
+        let is_within_start_timeout =
+            Duration::from_nanos(clock::now().0.saturating_sub(started.since_ns)) < START_TIMEOUT;
         Some(match self.status() {
             Ok(status) => (replica(state_of(&status), status.listen.clone()), Some(status)),
             // A process that listens may run the workload, however slowly it responds.
-            Err(_) if is_young && !self.is_listening() => (replica(ReplicaState::Starting, None), None),
+            Err(_) if is_within_start_timeout && !self.is_listening() => (replica(ReplicaState::Starting, None), None),
             Err(_) => (replica(ReplicaState::Unresponsive, None), None),
         })
     }
 
     /// Asks process `number` to exit. The process refuses if the workload depends on it.
-    pub(crate) fn leave(&self, number: u64) {
+    pub(crate) fn request_exit(&self, number: u64) {
         match self.call(ReplicaRequest::Leave) {
             Err(error) if error.code == ErrorCode::Unreachable && !self.is_listening() => self.kill(number),
             response => tracing::debug!(workload = %self.name, ?response, "asked a replica to leave"),
@@ -215,7 +219,7 @@ impl ReplicaProcess {
 
     /// Sends SIGKILL to process `number`, if that is the running one.
     pub(crate) fn kill(&self, number: u64) {
-        let started: Started = self.read("last");
+        let started: StartRecord = self.read_json("last");
         let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| started.number == number && !self.is_dead()) {
             let _ = kill_process(pid, Signal::KILL);
@@ -231,7 +235,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
         Role::Joining => ReplicaState::Joining,
         Role::Backup => ReplicaState::Backup { generation },
         Role::Claiming | Role::Draining => ReplicaState::TakingOver { generation },
-        Role::Solo | Role::Primary | Role::HandingOver => {
+        Role::Unprotected | Role::Primary | Role::HandingOver => {
             let backup = status.peer.clone().filter(|_| status.role == Role::Primary);
             let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| CloneProgress {
                 stage: join.stage.to_string(),
@@ -272,8 +276,8 @@ mod tests {
         let (first, second) = (process(directory.path()), process(directory.path()));
         assert!(first.start(3, shell("exec sleep 1000")).unwrap());
         assert!(!second.start(4, shell("true")).unwrap());
-        let (found, _) = second.observe().unwrap();
-        assert_eq!((found.number, found.state), (3, ReplicaState::Starting));
+        let (report, _) = second.observe().unwrap();
+        assert_eq!((report.number, report.state), (3, ReplicaState::Starting));
         second.kill(4);
         assert!(!second.is_dead());
         second.kill(3);
@@ -289,7 +293,7 @@ mod tests {
         assert_eq!(process.observe().unwrap().0.state, ReplicaState::Unresponsive);
         drop(socket);
         wait_for(&process, &ReplicaState::Starting);
-        process.leave(1);
+        process.request_exit(1);
         wait_for(&process, &ReplicaState::Absent);
     }
 

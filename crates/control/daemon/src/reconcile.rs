@@ -1,20 +1,22 @@
-//! The reconcile loop: observes the local replicas, reads the store, and executes the steps that the
+//! The reconcile loop: observes the local replicas, reads the cluster's shared store, and executes the steps that the
 //! reconciler returns.
+//!
+//! A *claim* is the record in the store that makes a process the primary of a workload.
 //!
 //! A running workload does not depend on this loop, so a daemon can hang or restart at any time.
 
 use crate::config::{Config, HostDir};
 use crate::findings::FindingEvents;
 use crate::process::ReplicaProcess;
-use crate::records::{self, Record, Records, Store, unavailable};
+use crate::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::replica_id::{self, ReplicaId};
-use crate::state::{ClusterReading, READ_TIMEOUT, Shared};
+use crate::state::{ClusterSnapshot, ClusterStateCache, READ_TIMEOUT};
 use crate::{members, remote};
 use pollux_api::{Error, ErrorCode, Interval, ProtectionState, ReplicaRequest, ReplicaStatus, Request, Response, Spec};
 use pollux_arbiter::Decision;
 use pollux_arbiter::kv::{Entry, StoreRevision as Revision};
 use pollux_cluster::{
-    ClaimState, ClusterView, Event, EventKind, FORMAT, HOST_TIMEOUT, Host, HostName, HostReport, Reconciler,
+    ClaimState, ClusterView, Event, EventKind, HOST_TIMEOUT, Host, HostName, HostReport, RECORD_FORMAT, Reconciler,
     ReplicaReport, SUPPORTED_VERSIONS, Step, WorkloadName,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the loop waits for a change in the store before it observes its replicas again.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait after no host could supply a boot file.
-const FETCH_RETRY: Duration = Duration::from_secs(2);
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The memory that is not offered to workloads by default, in percent.
 const MEMORY_RESERVED_PERCENT: u64 = 10;
 
@@ -40,31 +42,44 @@ pub(crate) struct Daemon<S> {
     config: Config,
     dir: HostDir,
     store: S,
-    shared: Shared,
+    state_cache: ClusterStateCache,
     reconciler: Reconciler,
     started: Instant,
     /// The last report, and when it was sent.
-    sent: Option<(HostReport, Instant)>,
+    last_report: Option<(HostReport, Instant)>,
     /// The threads that fetch boot files.
     fetches: BTreeMap<WorkloadName, JoinHandle<()>>,
     /// The host records whose keys are in the trust directory.
-    trusted: Vec<Host>,
+    trusted_hosts: Vec<Host>,
     /// Why the trust directory could not be updated, so that it is logged once.
     trust_error: Option<String>,
     /// The hosts that were up in the last iteration.
-    alive: Option<BTreeSet<HostName>>,
+    alive_hosts: Option<BTreeSet<HostName>>,
     findings: FindingEvents,
 }
 
-fn failed(error: io::Error) -> Error {
+fn to_api_error(error: io::Error) -> Error {
     Error::from_chain(&error)
 }
 
 impl<S: Store> Daemon<S> {
-    pub(crate) fn new(config: Config, dir: HostDir, store: S, shared: Shared) -> Self {
+    pub(crate) fn new(config: Config, dir: HostDir, store: S, state_cache: ClusterStateCache) -> Self {
         let (reconciler, started) = (Reconciler::new(config.name.clone()), Instant::now());
         let (sent, fetches, trusted, trust_error, alive, findings) = Default::default();
-        Self { config, dir, store, shared, reconciler, started, sent, fetches, trusted, trust_error, alive, findings }
+        Self {
+            config,
+            dir,
+            store,
+            state_cache,
+            reconciler,
+            started,
+            last_report: sent,
+            fetches,
+            trusted_hosts: trusted,
+            trust_error,
+            alive_hosts: alive,
+            findings,
+        }
     }
 
     pub(crate) fn run(mut self) -> ! {
@@ -82,7 +97,8 @@ impl<S: Store> Daemon<S> {
                     if last_error.replace(error.clone()).as_ref() != Some(&error) {
                         tracing::warn!("{error}; the workloads on this host keep running");
                     }
-                    self.shared.update(|reading| (reading.error, reading.started_at) = (Some(error), started_at));
+                    self.state_cache
+                        .update(|snapshot| (snapshot.error, snapshot.started_at) = (Some(error), started_at));
                 }
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -90,26 +106,27 @@ impl<S: Store> Daemon<S> {
     }
 
     fn reconcile(&mut self, started_at: Option<Instant>) -> Result<Revision, Error> {
-        let (replicas, statuses): (Vec<ReplicaReport>, Vec<Option<ReplicaStatus>>) = self.observe().into_iter().unzip();
-        let Records { hosts, workloads, entries, reports, revision } = records::read(&mut self.store)?;
+        let (replicas, statuses): (Vec<ReplicaReport>, Vec<Option<ReplicaStatus>>) =
+            self.observe_replicas().into_iter().unzip();
+        let ClusterRecords { hosts, workloads, entries, reports, revision } = records::read(&mut self.store)?;
         self.update_trust(&hosts);
         let hosts = hosts.into_iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host)).collect();
-        let vms = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
-        let mut view = ClusterView { hosts, vms, reports, ..ClusterView::default() };
-        view.reports.insert(self.config.name.clone(), self.report(replicas.clone()));
+        let states = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
+        let mut view = ClusterView { hosts, workloads: states, reports, ..ClusterView::default() };
+        view.reports.insert(self.config.name.clone(), self.build_report(replicas.clone()));
         self.reconciler.observe(self.started.elapsed(), &mut view);
         self.send_report(&view)?;
-        view.claims = self.claims(&view)?;
-        self.shared.update(|reading| {
-            *reading = ClusterReading { view: view.clone(), records: workloads.clone(), error: None, started_at };
+        view.claims = self.read_claim_states(&view)?;
+        self.state_cache.update(|snapshot| {
+            *snapshot = ClusterSnapshot { view: view.clone(), records: workloads.clone(), error: None, started_at };
         });
-        // A removed host must not start a workload from disks that the cluster has given up.
+        // A removed host must not start a workload from disks that the cluster has abandoned.
         if !view.hosts.contains_key(&self.config.name) {
             return Ok(revision);
         }
         self.log_host_changes(&view)?;
         for (name, record) in &workloads {
-            let Some(step) = self.reconciler.next(&view, &record.state) else { continue };
+            let Some(step) = self.reconciler.next_step(&view, &record.state) else { continue };
             tracing::debug!(?step, "executing a step");
             match self.execute(record, &entries[name], step) {
                 Err(error) if error.code == ErrorCode::StoreUnavailable => return Err(error),
@@ -118,7 +135,7 @@ impl<S: Store> Daemon<S> {
             }
         }
         for (ReplicaReport { vm: name, .. }, status) in replicas.iter().zip(&statuses) {
-            let Some(record) = workloads.get(name).filter(|record| record.state.format <= FORMAT) else {
+            let Some(record) = workloads.get(name).filter(|record| record.state.format <= RECORD_FORMAT) else {
                 continue;
             };
             self.fetch_boot_files(&view, record);
@@ -135,16 +152,18 @@ impl<S: Store> Daemon<S> {
     /// Publishes this host's key and trusts the members' keys. A failure here does not stop the loop.
     fn update_trust(&mut self, hosts: &[Host]) {
         let trust = self.dir.trust();
-        let own = hosts.iter().find(|host| host.name == self.config.name);
-        if let Some(Err(error)) = own.map(|own| members::publish_key(&trust, &mut self.store, own)) {
+        let local_record = hosts.iter().find(|host| host.name == self.config.name);
+        if let Some(Err(error)) =
+            local_record.map(|local_record| members::publish_key(&trust, &mut self.store, local_record))
+        {
             tracing::warn!(%error, "cannot publish this host's new key");
         }
-        if self.trusted == hosts {
+        if self.trusted_hosts == hosts {
             return;
         }
         let error = members::trust_hosts(&trust, hosts).err().map(|error| error.to_string());
         match &error {
-            None => self.trusted = hosts.to_vec(),
+            None => self.trusted_hosts = hosts.to_vec(),
             Some(cause) if self.trust_error != error => {
                 tracing::warn!(cause, "cannot store the other hosts' keys")
             }
@@ -154,21 +173,21 @@ impl<S: Store> Daemon<S> {
     }
 
     /// Observes all local replicas in parallel, so that one that hangs delays no other.
-    fn observe(&self) -> Vec<(ReplicaReport, Option<ReplicaStatus>)> {
+    fn observe_replicas(&self) -> Vec<(ReplicaReport, Option<ReplicaStatus>)> {
         let dir = &self.dir;
         std::thread::scope(|scope| {
-            let names = dir.workloads().unwrap_or_default().into_iter();
+            let names = dir.list_workloads().unwrap_or_default().into_iter();
             let threads: Vec<_> = names.map(|name| scope.spawn(move || dir.replica(&name).observe())).collect();
             threads.into_iter().filter_map(|thread| thread.join().ok()?).collect()
         })
     }
 
-    fn report(&self, replicas: Vec<ReplicaReport>) -> HostReport {
+    fn build_report(&self, replicas: Vec<ReplicaReport>) -> HostReport {
         let info = rustix::system::sysinfo();
         let total_bytes = u64::from(info.mem_unit).saturating_mul(info.totalram as _);
         HostReport {
             host: self.config.name.clone(),
-            heartbeat: self.sent.as_ref().map_or(0, |(report, _)| report.heartbeat),
+            heartbeat: self.last_report.as_ref().map_or(0, |(report, _)| report.heartbeat),
             boot: fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().into(),
             software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
             versions: SUPPORTED_VERSIONS,
@@ -181,7 +200,7 @@ impl<S: Store> Daemon<S> {
     /// Sends this host's report if it has changed, or if a heartbeat is due.
     fn send_report(&mut self, view: &ClusterView) -> Result<(), Error> {
         let report = &view.reports[&self.config.name];
-        if self.sent.as_ref().is_some_and(|(old, at)| old == report && at.elapsed() < HEARTBEAT_INTERVAL) {
+        if self.last_report.as_ref().is_some_and(|(old, at)| old == report && at.elapsed() < HEARTBEAT_INTERVAL) {
             return Ok(());
         }
         // A restarted daemon must not repeat a value that its host has sent before.
@@ -189,16 +208,17 @@ impl<S: Store> Daemon<S> {
         let report = HostReport { heartbeat, ..report.clone() };
         self.store
             .heartbeat(&self.config.name.0, &serde_json::to_vec(&report).unwrap_or_default())
-            .map_err(unavailable)?;
-        self.sent = Some((report, Instant::now()));
+            .map_err(store_unavailable)?;
+        self.last_report = Some((report, Instant::now()));
         Ok(())
     }
 
-    /// A host that has a workload's disks may have to start it one day, so it fetches the boot files in the background.
-    fn fetch_boot_files(&mut self, view: &ClusterView, record: &Record) {
+    /// Fetches missing boot files in the background, because any host with a workload's disks may have to start it
+    /// later.
+    fn fetch_boot_files(&mut self, view: &ClusterView, record: &WorkloadRecord) {
         self.fetches.retain(|_, thread| !thread.is_finished());
         let (name, mut machine) = (&record.state.name, record.spec.machine.clone());
-        machine.forget_snapshot();
+        machine.clear_snapshot();
         let directory = self.dir.replica(name).directory().to_owned();
         let files = machine.boot_files().into_iter().filter(|file| !record.has_file(&directory, file));
         let missing: Vec<(PathBuf, u64)> =
@@ -215,11 +235,11 @@ impl<S: Store> Daemon<S> {
         let (dir, workload) = (self.dir.clone(), name.clone());
         let spawned = std::thread::Builder::new().name("fetch".into()).spawn(move || {
             for (file, bytes) in missing {
-                let attempts = sources.iter().map(|from| fetch(&dir, from, &workload, &file, bytes));
+                let attempts = sources.iter().map(|from| fetch_boot_file(&dir, from, &workload, &file, bytes));
                 let errors: Vec<_> = attempts.map_while(Result::err).collect();
                 if errors.len() == sources.len() {
                     tracing::warn!(%workload, ?file, ?errors, "cannot fetch a boot file; a start on this host needs it");
-                    return std::thread::sleep(FETCH_RETRY);
+                    return std::thread::sleep(FETCH_RETRY_INTERVAL);
                 }
             }
         });
@@ -229,108 +249,123 @@ impl<S: Store> Daemon<S> {
         }
     }
 
-    /// The first live host, by name, logs hosts that go down and come up.
+    /// Logs events for hosts that go down or come up. Only the live host whose name sorts first does this.
     fn log_host_changes(&mut self, view: &ClusterView) -> Result<(), Error> {
         let alive: BTreeSet<_> = view.hosts.keys().filter(|host| view.is_alive(host)).cloned().collect();
-        let Some(before) = self.alive.replace(alive.clone()) else { return Ok(()) };
+        let Some(previously_alive) = self.alive_hosts.replace(alive.clone()) else { return Ok(()) };
         // A daemon that has just started sees every host for the first time.
         if alive.first() != Some(&self.config.name) || self.started.elapsed() < HOST_TIMEOUT {
             return Ok(());
         }
-        let down = before.difference(&alive).map(|host| (host, EventKind::HostDown, "down"));
-        for (host, kind, state) in down.chain(alive.difference(&before).map(|host| (host, EventKind::HostUp, "up"))) {
+        let down = previously_alive.difference(&alive).map(|host| (host, EventKind::HostDown, "down"));
+        for (host, kind, state) in
+            down.chain(alive.difference(&previously_alive).map(|host| (host, EventKind::HostUp, "up")))
+        {
             records::log_event(&mut self.store, &host.0, &Event::new(kind, format!("{host} is {state}")))?;
         }
         Ok(())
     }
 
-    /// Asks the arbiter about each workload that has no visible primary.
-    fn claims(&mut self, view: &ClusterView) -> Result<BTreeMap<WorkloadName, ClaimState>, Error> {
+    /// Reads the newest claim of each workload that has no visible primary.
+    fn read_claim_states(&mut self, view: &ClusterView) -> Result<BTreeMap<WorkloadName, ClaimState>, Error> {
         let mut claims = BTreeMap::new();
-        for vm in view.vms.values().filter(|vm| view.primary_host(&vm.name).is_none()) {
+        for state in view.workloads.values().filter(|state| view.primary_host(&state.name).is_none()) {
             let started = Instant::now();
-            match self.store.newest(&vm.name.0) {
-                Ok(newest) => {
-                    let is_dead = || self.dir.replica(&vm.name).is_dead();
+            match self.store.latest_claim(&state.name.0) {
+                Ok(latest_claim) => {
+                    let is_dead = || self.dir.replica(&state.name).is_dead();
                     claims.insert(
-                        vm.name.clone(),
-                        replica_id::claim_state(newest.as_ref(), vm, &self.config.name, is_dead),
+                        state.name.clone(),
+                        replica_id::claim_state(latest_claim.as_ref(), state, &self.config.name, is_dead),
                     );
                 }
                 // An unreadable claim affects one workload; a store that hangs affects all.
                 Err(error) if started.elapsed() < READ_TIMEOUT => {
-                    tracing::debug!(workload = %vm.name, %error, "cannot read the newest claim");
+                    tracing::debug!(workload = %state.name, %error, "cannot read the newest claim");
                 }
-                Err(error) => return Err(unavailable(error)),
+                Err(error) => return Err(store_unavailable(error)),
             }
         }
         Ok(claims)
     }
 
-    fn execute(&mut self, record: &Record, entry: &Entry, step: Step) -> Result<(), Error> {
-        let (vm, process) = (&record.state, self.dir.replica(&record.state.name));
+    fn execute(&mut self, record: &WorkloadRecord, entry: &Entry, step: Step) -> Result<(), Error> {
+        let (state, process) = (&record.state, self.dir.replica(&record.state.name));
         match step {
-            Step::Update(state, event) => {
-                if records::replace(&mut self.store, entry, &Record { state: *state, ..record.clone() })?
+            Step::Update(new_state, event) => {
+                if records::replace(&mut self.store, entry, &WorkloadRecord { state: *new_state, ..record.clone() })?
                     && let Some(event) = event
                 {
                     tracing::info!("{}", event.text);
-                    records::log_event(&mut self.store, &vm.name.0, &event)?;
+                    records::log_event(&mut self.store, &state.name.0, &event)?;
                 }
             }
-            Step::DeleteRecord(_) => drop(self.store.remove(entry).map_err(unavailable)?),
+            Step::DeleteRecord(_) => drop(self.store.remove(entry).map_err(store_unavailable)?),
             Step::Start(_, number) => self.start_primary(record, &process, number)?,
             Step::StartBackup(_, number) => {
-                process.adopt(record.id, None).map_err(failed)?;
+                process.prepare_directory(record.id, None).map_err(to_api_error)?;
                 let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
                 self.spawn(record.spec.clone(), &process, number, &["backup", "--listen", &format!("{ip}:0")])?;
             }
             Step::Protect(_, address) => {
-                if let (Err(error), Some(backup)) = (process.call(ReplicaRequest::AddBackup { address }), &vm.backup) {
-                    self.reconciler.record_failure(&vm.name, &backup.host, error.message);
+                if let (Err(error), Some(backup)) = (process.call(ReplicaRequest::AddBackup { address }), &state.backup)
+                {
+                    self.reconciler.record_failure(&state.name, &backup.host, error.message);
                 }
             }
             Step::Unprotect(_) => process.call(ReplicaRequest::Unprotect)?,
             Step::SwitchOver(_) => process.call(ReplicaRequest::Switchover)?,
-            // It fails if the replica has exited meanwhile, and is repeated otherwise.
-            Step::Stop(_) => _ = process.call(ReplicaRequest::Stop { timeout: Interval::millis(vm.stop_timeout_ms) }),
-            Step::StopReplica(_, number) => process.leave(number),
+            // Ignore errors: either the replica has already exited, or the step is repeated.
+            Step::Stop(_) => {
+                _ = process.call(ReplicaRequest::Stop { timeout: Interval::millis(state.stop_timeout_ms) })
+            }
+            Step::StopReplica(_, number) => process.request_exit(number),
             Step::Kill(_, number) => process.kill(number),
-            Step::RemoveFiles(_) if process.is_dead() => fs::remove_dir_all(process.directory()).map_err(failed)?,
+            Step::RemoveFiles(_) if process.is_dead() => {
+                fs::remove_dir_all(process.directory()).map_err(to_api_error)?
+            }
             Step::RemoveFiles(_) => {}
         }
         Ok(())
     }
 
-    fn start_primary(&mut self, record: &Record, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
-        let (vm, mut spec) = (&record.state, record.spec.clone());
-        let newest = self.store.newest(&vm.name.0).map_err(unavailable)?;
-        if replica_id::claim_state(newest.as_ref(), vm, &self.config.name, || false) != ClaimState::Unclaimed {
-            spec.machine.forget_snapshot();
+    fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+        let (state, mut spec) = (&record.state, record.spec.clone());
+        let latest_claim = self.store.latest_claim(&state.name.0).map_err(store_unavailable)?;
+        if replica_id::claim_state(latest_claim.as_ref(), state, &self.config.name, || false) != ClaimState::Unclaimed {
+            spec.machine.clear_snapshot();
         }
-        process.adopt(record.id, None).map_err(failed)?;
-        // The replica would create an empty volume in place of a lost one.
-        if let Some(file) = records::own_files(&spec).iter().find(|file| !record.has_file(process.directory(), file)) {
+        process.prepare_directory(record.id, None).map_err(to_api_error)?;
+        // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
+        if let Some(file) = records::local_files(&spec).iter().find(|file| !record.has_file(process.directory(), file))
+        {
             let cause = format!("{} is missing or has the wrong size", process.directory().join(file).display());
-            return process.fail(number, cause).map_err(failed);
+            return process.record_start_failure(number, cause).map_err(to_api_error);
         }
-        // Ends a claim of a dead process of this host, or of a removed workload. No backup can take over after that.
-        if let Some(claim) = newest.filter(|claim| !claim.is_tombstone()) {
-            let is_dead = |id: ReplicaId| id.predates(vm) || id.host == self.config.name && process.is_dead();
+        // Release a claim held by a dead process of this host or by a removed workload. No backup can take over after
+        // that.
+        if let Some(claim) = latest_claim.filter(|claim| !claim.is_tombstone()) {
+            let is_dead = |id: ReplicaId| {
+                id.belongs_to_removed_workload(state) || id.host == self.config.name && process.is_dead()
+            };
             if !ReplicaId::from_claim(&claim).is_some_and(is_dead)
-                || self.store.retire(&vm.name.0, claim.generation, &claim.holder).map_err(unavailable)? != Decision::Won
+                || self.store.retire(&state.name.0, claim.generation, &claim.holder).map_err(store_unavailable)?
+                    != Decision::Won
             {
                 return Ok(());
             }
         }
-        let role: &[&str] =
-            if vm.awaits_backup && vm.requirements.backup { &["primary", "--await-backup"] } else { &["primary"] };
+        let role: &[&str] = if state.awaits_backup && state.requirements.needs_backup {
+            &["primary", "--await-backup"]
+        } else {
+            &["primary"]
+        };
         self.spawn(spec, process, number, role)
     }
 
     /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
     fn spawn(&self, mut spec: Spec, process: &ReplicaProcess, number: u64, role: &[&str]) -> Result<(), Error> {
-        // Hosts may share the directory.
+        // Add the host's name, because several hosts may share the history directory.
         spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
         let (directory, text) = (process.directory(), spec.to_toml()?);
         let file = directory.join("spec.toml");
@@ -352,7 +387,7 @@ impl<S: Store> Daemon<S> {
     }
 }
 
-/// Passes the keys that can change at run time on to a primary. A refused request is repeated in the next iteration.
+/// Sends a primary the settings that can change at run time. A refused request is repeated in the next iteration.
 fn apply_settings(process: &ReplicaProcess, spec: &Spec, status: &ReplicaStatus) {
     let strategy = spec.protection.strategy().with_defaults();
     let request = match status.protection {
@@ -360,7 +395,7 @@ fn apply_settings(process: &ReplicaProcess, spec: &Spec, status: &ReplicaStatus)
         _ if status.strategy != strategy => ReplicaRequest::SetStrategy { strategy },
         _ => return,
     };
-    if status.role.is_running()
+    if status.role.is_primary()
         && let Err(error) = process.call(request)
     {
         tracing::debug!(workload = status.name, "{}", error.message);
@@ -368,7 +403,7 @@ fn apply_settings(process: &ReplicaProcess, spec: &Spec, status: &ReplicaStatus)
 }
 
 /// Fetches a boot file of `bytes` bytes from the daemon at `from`. A partial file is never visible.
-fn fetch(dir: &HostDir, from: &str, name: &WorkloadName, file: &Path, bytes: u64) -> io::Result<()> {
+fn fetch_boot_file(dir: &HostDir, from: &str, name: &WorkloadName, file: &Path, bytes: u64) -> io::Result<()> {
     let request = Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned() };
     let mut reader = BufReader::new(remote::send(dir, from, &request)?);
     let wrong_size = || io::Error::new(io::ErrorKind::InvalidData, format!("{from} has not sent {bytes} bytes"));

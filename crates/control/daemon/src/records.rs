@@ -1,14 +1,14 @@
-//! The cluster's records in its store, as JSON: `hosts/NAME`, `vms/NAME` and `events/NUMBER`. The hosts' reports are
-//! heartbeats.
+//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `vms/NAME` and `events/NUMBER`. Host reports are
+//! stored as the payload of the store's heartbeats.
 //!
-//! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without a
-//! response may have been applied, so the caller reads again.
+//! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
+//! a response may have been applied, so the caller reads again.
 
 use pollux_api::spec::DiskMode;
 use pollux_api::{Error, ErrorCode, LoggedEvent, Spec};
 use pollux_arbiter::Arbiter;
 use pollux_arbiter::kv::{Entry, KvStore, StoreRevision as Revision, WriteOutcome};
-use pollux_cluster::{Event, FORMAT, Host, HostName, HostReport, Requirements, WorkloadName, WorkloadState};
+use pollux_cluster::{Event, Host, HostName, HostReport, RECORD_FORMAT, Requirements, WorkloadName, WorkloadState};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,19 +17,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// How often a compare-and-swap is attempted.
-const ATTEMPTS: u32 = 20;
-/// The number of events that are kept at least.
-const EVENTS_KEPT: u64 = 1000;
-/// Old events are removed after every this many new ones.
-const SWEEP_INTERVAL: u64 = 50;
+/// Maximum number of attempts of a compare-and-swap.
+const MAX_ATTEMPTS: u32 = 20;
+/// Minimum number of events that are retained.
+const MIN_EVENTS_RETAINED: u64 = 1000;
+/// Old events are removed each time this many new ones have been logged.
+const PRUNE_INTERVAL_EVENTS: u64 = 50;
 
-/// A key-value store that is also an arbiter.
+/// The shared store: a key-value store that also provides primary election.
 pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
 
 impl<S: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static> Store for S {}
 
-pub(crate) fn unavailable(error: impl Display) -> Error {
+pub(crate) fn store_unavailable(error: impl Display) -> Error {
     Error::new(ErrorCode::StoreUnavailable, format!("cannot reach the cluster's store: {error}"))
 }
 
@@ -37,14 +37,14 @@ pub(crate) fn not_found(name: &str) -> Error {
     Error::new(ErrorCode::NotFound, format!("cannot find workload {name:?}")).hint("`pollux ls` lists the workloads")
 }
 
-/// Checks a name from a request. It becomes part of keys and paths.
+/// Validates a workload name from a request, because it becomes part of keys and paths.
 pub(crate) fn name(name: &str) -> Result<WorkloadName, Error> {
     pollux_arbiter::validate_name(name).map(|()| WorkloadName(name.into())).map_err(|_| not_found(name))
 }
 
 /// The record of a workload.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct WorkloadRecord {
     /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
     pub(crate) id: u64,
     /// The desired state and the reconciler's decisions.
@@ -55,18 +55,18 @@ pub(crate) struct Record {
     pub(crate) files: BTreeMap<PathBuf, u64>,
 }
 
-impl Record {
+impl WorkloadRecord {
     /// The record of a workload whose files are in `directory`.
     pub(crate) fn new(state: WorkloadState, spec: Spec, directory: &Path) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
-        let files = own_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
         Ok(Self { id, state, spec, files })
     }
 
     /// Whether `file` is in `directory` with the recorded size.
     pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
-        directory.join(file).metadata().is_ok_and(|found| Some(&found.len()) == self.files.get(file))
+        directory.join(file).metadata().is_ok_and(|metadata| Some(&metadata.len()) == self.files.get(file))
     }
 
     /// Parses an entry. A record of a newer format keeps only its format and name.
@@ -83,32 +83,33 @@ impl Record {
         let parse_error = |error: serde_json::Error| error.to_string();
         let Header { format, name } = serde_json::from_slice::<AnyFormat>(&entry.value).map_err(parse_error)?.state;
         check_key(entry, &name.0)?;
-        if format > FORMAT {
+        if format > RECORD_FORMAT {
             return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
         }
         let mut record: Self = serde_json::from_slice(&entry.value).map_err(parse_error)?;
         let Self { state, spec, .. } = &mut record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
-        let is_plain = |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
-        if spec.name != name.0 || !own_files(spec).iter().all(is_plain) {
+        let is_simple_file_name =
+            |file: &PathBuf| file.to_str().is_some_and(|file| pollux_arbiter::validate_name(file).is_ok());
+        if spec.name != name.0 || !local_files(spec).iter().all(is_simple_file_name) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
         state.requirements = Requirements {
             memory_bytes: spec.memory_bytes(),
-            backup: spec.protection.enabled == Some(true),
-            prefer: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+            needs_backup: spec.protection.enabled == Some(true),
+            preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
         };
         Ok(record)
     }
 }
 
-/// The boot files and the replicated disks.
-pub(crate) fn own_files(spec: &Spec) -> Vec<PathBuf> {
+/// Returns the files that each host keeps in the workload's directory: the boot files and the replicated disks.
+pub(crate) fn local_files(spec: &Spec) -> Vec<PathBuf> {
     let disks = spec.machine.disks().into_iter().filter(|disk| disk.mode == DiskMode::Replicated);
     spec.machine.boot_files().into_iter().map(Into::into).chain(disks.map(|disk| disk.path)).collect()
 }
 
-/// A name is also that of a directory on each host, so it must be valid and match the key.
+/// Checks that `name` is valid and matches the entry's key, because it is also used as a directory name on each host.
 fn check_key(entry: &Entry, name: &str) -> Result<(), String> {
     let matches = entry.key.rsplit_once('/').is_some_and(|(_, key)| key == name);
     let is_valid = matches && pollux_arbiter::validate_name(name).is_ok();
@@ -129,32 +130,32 @@ fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
         .map_err(|error| Error::new(ErrorCode::InvalidSpec, format!("cannot store the record: {error}")))
 }
 
-/// One invalid record must not hide the others.
-fn or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
+/// Logs and skips an invalid record, so that it does not hide the others.
+fn ok_or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
     decoded.inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster")).ok()
 }
 
 /// All records except the events.
 #[derive(Debug, Default)]
-pub(crate) struct Records {
+pub(crate) struct ClusterRecords {
     /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
-    pub(crate) workloads: BTreeMap<WorkloadName, Record>,
+    pub(crate) workloads: BTreeMap<WorkloadName, WorkloadRecord>,
     /// The entries that `workloads` were read from.
     pub(crate) entries: BTreeMap<WorkloadName, Entry>,
     pub(crate) reports: BTreeMap<HostName, HostReport>,
     pub(crate) revision: Revision,
 }
 
-pub(crate) fn read(store: &mut impl Store) -> Result<Records, Error> {
-    let (entries, revision) = store.list("vms/").map_err(unavailable)?;
-    let mut records = Records { revision, hosts: hosts(store)?, ..Records::default() };
+pub(crate) fn read(store: &mut impl Store) -> Result<ClusterRecords, Error> {
+    let (entries, revision) = store.list("vms/").map_err(store_unavailable)?;
+    let mut records = ClusterRecords { revision, hosts: hosts(store)?, ..ClusterRecords::default() };
     for entry in entries {
-        let Some(record) = or_warn(&entry, Record::decode(&entry)) else { continue };
+        let Some(record) = ok_or_warn(&entry, WorkloadRecord::decode(&entry)) else { continue };
         records.entries.insert(record.state.name.clone(), entry);
         records.workloads.insert(record.state.name.clone(), record);
     }
-    for (host, report) in store.heartbeats().map_err(unavailable)? {
+    for (host, report) in store.heartbeats().map_err(store_unavailable)? {
         records.reports.extend(serde_json::from_slice(&report).ok().map(|report| (HostName(host), report)));
     }
     Ok(records)
@@ -162,14 +163,14 @@ pub(crate) fn read(store: &mut impl Store) -> Result<Records, Error> {
 
 /// The members, and removed hosts.
 pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
-    let entries = store.list("hosts/").map_err(unavailable)?.0;
-    Ok(entries.iter().filter_map(|entry| or_warn(entry, decode_host(entry))).collect())
+    let entries = store.list("hosts/").map_err(store_unavailable)?.0;
+    Ok(entries.iter().filter_map(|entry| ok_or_warn(entry, decode_host(entry))).collect())
 }
 
 /// The record of one workload.
-pub(crate) fn get(store: &mut impl Store, workload: &str) -> Result<Record, Error> {
-    let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(unavailable)?;
-    entry.and_then(|entry| or_warn(&entry, Record::decode(&entry))).ok_or_else(|| not_found(workload))
+pub(crate) fn get(store: &mut impl Store, workload: &str) -> Result<WorkloadRecord, Error> {
+    let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
+    entry.and_then(|entry| ok_or_warn(&entry, WorkloadRecord::decode(&entry))).ok_or_else(|| not_found(workload))
 }
 
 /// Adds `host`, or updates its record.
@@ -178,7 +179,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
     if create(store, &key, host)? {
         return Ok(());
     }
-    change(store, &key, decode_host, |old| {
+    modify_record(store, &key, decode_host, |old| {
         if !old.is_removed && old.key != host.key {
             return Err(Error::new(
                 ErrorCode::AlreadyExists,
@@ -186,36 +187,36 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             )
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        // A switch announces itself only when it starts.
+        // Keep the flag, because a virtual network switch announces itself only when it starts.
         let has_switch = host.has_switch || (old.has_switch && old.key == host.key);
         *old = Host { has_switch, ..host.clone() };
         Ok(())
     })
 }
 
-/// Replaces `before`. Returns false if the entry has changed since it was read.
-pub(crate) fn replace(store: &mut impl Store, before: &Entry, value: &impl Serialize) -> Result<bool, Error> {
-    Ok(matches!(store.replace(before, &encode(value)?).map_err(unavailable)?, WriteOutcome::Committed(_)))
+/// Replaces `expected`. Returns false if the entry has changed since it was read.
+pub(crate) fn replace(store: &mut impl Store, expected: &Entry, value: &impl Serialize) -> Result<bool, Error> {
+    Ok(matches!(store.replace(expected, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
-/// Returns false if the key exists.
+/// Creates an entry. Returns false if the key exists.
 fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
-    Ok(matches!(store.create(key, &encode(value)?).map_err(unavailable)?, WriteOutcome::Committed(_)))
+    Ok(matches!(store.create(key, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
-/// Returns false if the name is taken.
-pub(crate) fn create_workload(store: &mut impl Store, record: &Record) -> Result<bool, Error> {
+/// Creates a workload's record. Returns false if the name is taken.
+pub(crate) fn create_workload(store: &mut impl Store, record: &WorkloadRecord) -> Result<bool, Error> {
     create(store, &format!("vms/{}", record.state.name), record)
 }
 
 /// Applies `modify` to the current record until the compare-and-swap succeeds.
-pub(crate) fn change_workload<O>(
+pub(crate) fn modify_workload<O>(
     store: &mut impl Store,
     workload: &str,
-    mut modify: impl FnMut(&mut Record) -> Result<O, Error>,
+    mut modify: impl FnMut(&mut WorkloadRecord) -> Result<O, Error>,
 ) -> Result<O, Error> {
-    let changed = change(store, &format!("vms/{}", name(workload)?), Record::decode, |record| {
-        if record.state.format > FORMAT {
+    let changed = modify_record(store, &format!("vms/{}", name(workload)?), WorkloadRecord::decode, |record| {
+        if record.state.format > RECORD_FORMAT {
             let message = format!("cannot change {workload}: its record has a newer format");
             return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
         }
@@ -224,25 +225,25 @@ pub(crate) fn change_workload<O>(
     changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
 }
 
-/// Like [`change_workload`], for a host.
-pub(crate) fn change_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
-    change(store, &format!("hosts/{host}"), decode_host, |host| {
+/// Like [`modify_workload`], for a host.
+pub(crate) fn modify_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
+    modify_record(store, &format!("hosts/{host}"), decode_host, |host| {
         modify(host);
         Ok(())
     })
 }
 
-fn change<T: Serialize, O>(
+fn modify_record<T: Serialize, O>(
     store: &mut impl Store,
     key: &str,
     decode: fn(&Entry) -> Result<T, String>,
     mut modify: impl FnMut(&mut T) -> Result<O, Error>,
 ) -> Result<O, Error> {
     let change_error = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         let entry = store
             .get(key)
-            .map_err(unavailable)?
+            .map_err(store_unavailable)?
             .ok_or_else(|| change_error(ErrorCode::NotFound, "it does not exist"))?;
         let mut record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
         let outcome = modify(&mut record)?;
@@ -260,21 +261,21 @@ fn event_key(number: u64) -> String {
 /// The retained events with numbers above `after`, oldest first.
 pub(crate) fn events(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEvent>, Error> {
     // A client that follows the log usually has the newest event, which two reads can confirm.
-    let mut exists = |number| store.get(&event_key(number)).map(|found| found.is_some()).map_err(unavailable);
+    let mut exists = |number| store.get(&event_key(number)).map(|entry| entry.is_some()).map_err(store_unavailable);
     if after > 0 && exists(after)? && !exists(after.saturating_add(1))? {
         return Ok(Vec::new());
     }
-    let entries = store.list("events/").map_err(unavailable)?.0;
+    let entries = store.list("events/").map_err(store_unavailable)?.0;
     let newer = entries.iter().filter(|entry| *entry.key > *event_key(after));
-    Ok(newer.filter_map(|entry| or_warn(entry, decode(entry))).collect())
+    Ok(newer.filter_map(|entry| ok_or_warn(entry, decode(entry))).collect())
 }
 
 /// Appends an event about the workload or host `subject`.
 pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
-    let entries = store.list("events/").map_err(unavailable)?.0;
+    let entries = store.list("events/").map_err(store_unavailable)?.0;
     let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
     let at_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    for number in (1..=ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
+    for number in (1..=MAX_ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
         if !create(
             store,
             &event_key(number),
@@ -282,10 +283,10 @@ pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) ->
         )? {
             continue;
         }
-        if number.is_multiple_of(SWEEP_INTERVAL) {
-            let oldest_kept = event_key(number.saturating_sub(EVENTS_KEPT));
+        if number.is_multiple_of(PRUNE_INTERVAL_EVENTS) {
+            let oldest_kept = event_key(number.saturating_sub(MIN_EVENTS_RETAINED));
             for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
-                store.remove(entry).map_err(unavailable)?;
+                store.remove(entry).map_err(store_unavailable)?;
             }
         }
         return Ok(());
@@ -314,10 +315,10 @@ mod tests {
             let disks = vec![Disk { path: disk.into(), ..Disk::default() }];
             let machine = Machine::Riscv(Riscv { kernel: Some(kernel.into()), disks, ..Riscv::default() });
             let spec = Spec { name: name.into(), machine, ..Spec::default() };
-            let record = Record {
+            let record = WorkloadRecord {
                 state: WorkloadState { name: WorkloadName(name.into()), ..WorkloadState::default() },
                 spec,
-                ..Record::default()
+                ..WorkloadRecord::default()
             };
             assert!(create(&mut store, &format!("vms/{key}"), &record).unwrap());
             assert!(

@@ -8,7 +8,7 @@ use std::io::{self, BufReader};
 use std::net::ToSocketAddrs;
 use std::time::Duration;
 
-/// How long a peer may take to connect, and for each read and write outside a session.
+/// Timeout for connecting to a peer, and for each read and write outside a streaming session.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the daemon at `address` and sends `request`.

@@ -1,11 +1,12 @@
-//! The id by which a daemon recognises its replicas in the arbiter's claims.
+//! The ID by which a daemon recognises its replica processes in *claims*, the records in the shared store that make a
+//! process the primary.
 //!
 //! ```text
-//!  at.HOST.NUMBER-PID-TIME      the holder of a claim
-//!  └── the id ──┘
+//!  at.HOST.NUMBER-PID-TIME      the holder field of a claim
+//!  └── the ID ──┘
 //! ```
 //!
-//! Invariant: an id fits into a claim unchanged, whatever its host is called.
+//! Invariant: every valid host name gives an ID that fits into a claim without truncation.
 
 use pollux_arbiter::{Claim, MAX_NAME_BYTES, NameError, validate_name};
 use pollux_cluster::{ClaimState, HostName, WorkloadState};
@@ -37,7 +38,7 @@ pub fn check_host_name(name: &str) -> Result<(), HostNameError> {
     validate_name(name).map_err(|error| HostNameError::Name(name.into(), error))
 }
 
-/// Identifies a replica process by its host and its number.
+/// Identifies a replica process by its host and its per-workload sequence number.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReplicaId {
     pub(crate) host: HostName,
@@ -51,7 +52,7 @@ impl fmt::Display for ReplicaId {
 }
 
 impl ReplicaId {
-    /// Parses the holder of a claim. Returns `None` if no daemon has started it.
+    /// Parses the holder field of a claim. Returns `None` if the process was not started by a daemon.
     pub(crate) fn from_holder(holder: &str) -> Option<Self> {
         // The ID is followed by the process ID and the start time.
         let id = holder.strip_prefix(PREFIX)?.rsplitn(3, '-').nth(2)?;
@@ -65,23 +66,22 @@ impl ReplicaId {
         Self::from_holder(holder)
     }
 
-    /// Returns whether the ID belongs to a removed workload with the same name as `vm`.
-    pub(crate) fn predates(&self, vm: &WorkloadState) -> bool {
-        self.number <= vm.base_number
+    /// Returns whether the ID belongs to a removed workload with the same name as `workload`.
+    pub(crate) fn belongs_to_removed_workload(&self, workload: &WorkloadState) -> bool {
+        self.number <= workload.base_number
     }
 }
 
-/// Interprets the arbiter's newest claim for `vm`. `is_dead` tells whether the workload has no process on
-/// `local_host`.
+/// Interprets the newest claim for `workload`. `is_dead` tells whether the workload has no process on `local_host`.
 pub(crate) fn claim_state(
-    newest: Option<&Claim>,
-    vm: &WorkloadState,
+    latest_claim: Option<&Claim>,
+    workload: &WorkloadState,
     local_host: &HostName,
     is_dead: impl FnOnce() -> bool,
 ) -> ClaimState {
-    let Some(claim) = newest else { return ClaimState::Unclaimed };
+    let Some(claim) = latest_claim else { return ClaimState::Unclaimed };
     let id = ReplicaId::from_claim(claim);
-    if id.as_ref().is_some_and(|id| id.predates(vm)) {
+    if id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)) {
         return ClaimState::Unclaimed;
     }
     let (by, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
@@ -97,8 +97,8 @@ mod tests {
     use super::*;
     use pollux_arbiter::{Secret, decode, encode};
 
-    fn holder(id: &str, pid: u32, since_ns: u64) -> String {
-        format!("{id}-{pid}-{since_ns}")
+    fn holder(id: &str, pid: u32, start_ns: u64) -> String {
+        format!("{id}-{pid}-{start_ns}")
     }
 
     #[test]
@@ -116,8 +116,8 @@ mod tests {
             assert_eq!(check_host_name(name), Ok(()));
             let id = ReplicaId { host: HostName(name.into()), number: u64::MAX };
             let holder = holder(&id.to_string(), 4_194_304, 9_000_000_000_000_000_000);
-            let (vm, generation, secret) = ("castor".into(), Default::default(), Secret::default());
-            let claim = Claim { vm, generation, holder, predecessor: None, secret };
+            let (workload, generation, secret) = ("castor".into(), Default::default(), Secret::default());
+            let claim = Claim { vm: workload, generation, holder, predecessor: None, secret };
             let claim = decode(&encode(&claim)).expect("decode the claim");
             assert_eq!(ReplicaId::from_claim(&claim), Some(id));
         }
@@ -137,14 +137,14 @@ mod tests {
             predecessor: None,
             secret: Secret::default(),
         };
-        let ended = Claim::tombstone("castor", held.generation, &holder);
+        let tombstone = Claim::tombstone("castor", held.generation, &holder);
         let state_of = |base_number, claim| {
             claim_state(Some(claim), &WorkloadState { base_number, ..WorkloadState::default() }, &local_host, || true)
         };
         let by = Some(local_host.clone());
         assert_eq!(state_of(6, &held), ClaimState::Held { by: by.clone(), is_dead: true });
-        assert_eq!(state_of(6, &ended), ClaimState::Released { by, number: 7 });
-        for claim in [&held, &ended] {
+        assert_eq!(state_of(6, &tombstone), ClaimState::Released { by, number: 7 });
+        for claim in [&held, &tombstone] {
             assert_eq!(state_of(7, claim), ClaimState::Unclaimed);
         }
     }

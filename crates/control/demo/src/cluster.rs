@@ -1,12 +1,12 @@
-//! A cluster of real daemons on this machine, for the demo, the tests and the lab. It needs no root.
+//! A cluster of real daemons on this machine, for the demo, the tests and `pollux-lab`. It does not need root.
 //!
-//! Replicas outlive their daemon by design, so the process tree does not tell which processes belong to a host. Each
-//! process inherits an environment variable that does. A watchdog process kills them all when its pipe closes, which also
-//! happens if this process is killed.
+//! Replicas outlive their daemon by design, so the process tree does not show which processes belong to a host.
+//! Instead, each process inherits an environment variable that names its host. A watchdog process kills them all when
+//! its pipe closes, which also happens if this process is killed.
 
-use crate::processes::{PARENT, free_address, prefixed, wait_until};
+use crate::processes::{PARENT_PID_ENV, command_with_prefix, free_address, wait_until};
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{Client, Endpoint, HostName, Role, State, Workload, WorkloadInfo, paths};
+use pollux_api::{Client, Endpoint, HostName, Role, State, WorkloadClient, WorkloadInfo, paths};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// The variable that marks the processes of one host. Its value is the host's directory.
-const MARKER: &str = "POLLUX_LOCAL_HOST";
+const HOST_MARKER_ENV: &str = "POLLUX_LOCAL_HOST";
 /// How long a daemon or a switch may take to respond after its start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the processes of a host may take to exit. A guest without a backup shuts down first.
@@ -28,8 +28,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long protection may take. It covers a copy of the whole disk and a retry on a busy machine.
 const PROTECT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// `$1` is the marker and `$2` the cluster's directory, which stays if the pipe has carried any text.
-const WATCHDOG: &str = r#"
+/// `$1` is the marker variable and `$2` the cluster's directory. The directory is kept if any text was written to the
+/// watchdog's pipe.
+const WATCHDOG_SCRIPT: &str = r#"
 trap '' HUP INT TERM
 keep=$(cat)
 while pids=$(grep -lsF "$1=$2/" /proc/[0-9]*/environ | cut -d/ -f3); [ -n "$pids" ]; do kill -KILL $pids; done
@@ -45,7 +46,8 @@ pub struct HostOptions {
     pub address: String,
 }
 
-/// Hosts named `host1`, `host2` and so on; the methods count them from 0. Dropping it kills all their processes.
+/// A set of hosts named `host1`, `host2` and so on; the methods index them from 0. Dropping the cluster kills all their
+/// processes.
 #[derive(Debug)]
 pub struct LocalCluster {
     pollux: PathBuf,
@@ -69,19 +71,23 @@ impl LocalCluster {
         let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in("/tmp");
         let directory = directory.context("cannot create the cluster's directory")?;
         let mut watchdog = Command::new("sh");
-        watchdog.args(["-c", WATCHDOG, "pollux-watchdog", MARKER]).arg(directory.path()).process_group(0);
+        watchdog
+            .args(["-c", WATCHDOG_SCRIPT, "pollux-watchdog", HOST_MARKER_ENV])
+            .arg(directory.path())
+            .process_group(0);
         watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let watchdog = watchdog.spawn().context("cannot start the watchdog")?;
         let (pollux, directory) = (pollux.into(), directory.keep());
         let cluster = Self { pollux, directory, hosts, children: Mutex::default(), watchdog };
         let store = store.map_or_else(|| cluster.directory.join("store").display().to_string(), Into::into);
         for (host, HostOptions { address, .. }) in cluster.hosts.iter().enumerate() {
-            let (name, own) = (Self::host_name(host).0, ["--no-start", "--address", address]);
+            let (name, host_flags) = (Self::host_name(host).0, ["--no-start", "--address", address]);
             if host == 0 {
-                cluster.run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &own[..]].concat())?;
+                cluster
+                    .run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &host_flags[..]].concat())?;
             } else {
                 let token = cluster.run(0, &["cluster", "token", &name])?;
-                cluster.run(host, &[&["cluster", "join", token.trim()], &own[..]].concat())?;
+                cluster.run(host, &[&["cluster", "join", token.trim()], &host_flags[..]].concat())?;
             }
             cluster.restart_host(host)?;
         }
@@ -119,15 +125,15 @@ impl LocalCluster {
         }
     }
 
-    /// `pollux` without arguments, as a process of `host`.
+    /// Returns a `pollux` command, without arguments, that runs as a process of `host`.
     #[must_use]
     pub fn command(&self, host: usize) -> Command {
         self.command_in(&self.host_dir(host), &self.hosts[host].prefix)
     }
 
     fn command_in(&self, host_dir: &Path, prefix: &[String]) -> Command {
-        let mut command = prefixed(prefix, &self.pollux);
-        command.env(MARKER, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT);
+        let mut command = command_with_prefix(prefix, &self.pollux);
+        command.env(HOST_MARKER_ENV, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT_PID_ENV);
         command.env("POLLUX_RUN_DIR", host_dir.with_extension("run")).stdin(Stdio::null());
         command
     }
@@ -135,8 +141,8 @@ impl LocalCluster {
     /// Runs `pollux ARGS` on a host and returns its standard output. The error includes its standard error.
     pub fn run(&self, host: usize, args: &[&str]) -> Result<String> {
         let output = self.command(host).args(args).output().context("cannot start pollux")?;
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "cannot run `pollux {}`: {}", args.join(" "), errors.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot run `pollux {}`: {}", args.join(" "), stderr.trim());
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -148,11 +154,16 @@ impl LocalCluster {
 
     /// The replica of workload `name` on a host, reached without the daemon.
     #[must_use]
-    pub fn replica(&self, host: usize, name: &str) -> Workload {
-        Workload::at(&paths::socket(&paths::host_run_dir(&self.host_dir(host)), name, paths::REPLICA))
+    pub fn replica(&self, host: usize, name: &str) -> WorkloadClient {
+        WorkloadClient::for_socket(&paths::socket(
+            &paths::host_run_dir(&self.host_dir(host)),
+            name,
+            paths::REPLICA_EXTENSION,
+        ))
     }
 
-    /// Starts a switch that belongs to no host. `ports` are values of `--publish`, such as `127.0.0.1:0:6379`.
+    /// Starts a virtual network switch that belongs to no host. `ports` are values of `--publish`, such as
+    /// `127.0.0.1:0:6379`.
     ///
     /// Returns the value for `--net`, and the host address of each port.
     pub fn start_switch(&self, ports: &[&str]) -> Result<(String, Vec<SocketAddr>)> {
@@ -163,8 +174,8 @@ impl LocalCluster {
         let mut command = self.command_in(&directory, &[]);
         command.args(["serve", "switch", "--listen", &address]);
         command.args(ports.iter().flat_map(|port| ["--publish", port]));
-        let endpoint = Endpoint::new(&paths::socket(&directory.with_extension("run"), "net", paths::SWITCH));
-        let status = self.serve(command, &directory, || endpoint.switch_status().ok())?;
+        let endpoint = Endpoint::new(&paths::socket(&directory.with_extension("run"), "net", paths::SWITCH_EXTENSION));
+        let status = self.spawn_until_ready(command, &directory, || endpoint.switch_status().ok())?;
         Ok((format!("switch={address}"), status.published))
     }
 
@@ -172,10 +183,10 @@ impl LocalCluster {
     pub fn restart_host(&self, host: usize) -> Result<()> {
         let mut command = self.command(host);
         command.args(["serve", "daemon"]);
-        self.serve(command, &self.host_dir(host), || self.client(host).daemon().list().ok().map(drop))
+        self.spawn_until_ready(command, &self.host_dir(host), || self.client(host).daemon().list().ok().map(drop))
     }
 
-    fn serve<T>(&self, mut command: Command, directory: &Path, ready: impl Fn() -> Option<T>) -> Result<T> {
+    fn spawn_until_ready<T>(&self, mut command: Command, directory: &Path, ready: impl Fn() -> Option<T>) -> Result<T> {
         let path = directory.with_extension("log");
         let log = File::options().create(true).append(true).open(&path)?;
         let mut child = command.stdout(log.try_clone()?).stderr(log).process_group(0).spawn()?;
@@ -193,18 +204,18 @@ impl LocalCluster {
     /// Sends `signal` to every process of a host: its daemon, its replicas and their children.
     ///
     /// Waits up to 90 s until they have exited, unless the signal is SIGSTOP or SIGCONT. Returns the time of the first
-    /// signal in nanoseconds of the monotonic clock, which is that of a replica's timeline.
+    /// signal in nanoseconds of the monotonic clock, which replica status reports also use.
     pub fn signal_host(&self, host: usize, signal: Signal) -> Result<u64> {
         let (mut signalled, mut first_ns) = (BTreeSet::new(), None);
         let exited = wait_until(EXIT_TIMEOUT, || {
             // The daemon may start a replica between the scan and its signal.
-            let new: Vec<_> = self.processes(host).difference(&signalled).copied().collect();
+            let unsignalled: Vec<_> = self.processes(host).difference(&signalled).copied().collect();
             let first_ns = *first_ns.get_or_insert(pollux_io::clock::now().0);
-            new.iter().filter_map(|pid| Pid::from_raw(*pid)).for_each(|pid| _ = kill_process(pid, signal));
-            signalled.extend(&new);
+            unsignalled.iter().filter_map(|pid| Pid::from_raw(*pid)).for_each(|pid| _ = kill_process(pid, signal));
+            signalled.extend(&unsignalled);
             let is_done = [Signal::STOP, Signal::CONT].contains(&signal)
                 || signalled.iter().all(|pid| parent_if_alive(*pid).is_none());
-            Ok((new.is_empty() && is_done).then_some(first_ns))
+            Ok((unsignalled.is_empty() && is_done).then_some(first_ns))
         });
         exited.with_context(|| format!("cannot stop the processes {:?} of host{}", self.processes(host), host + 1))
     }
@@ -212,14 +223,14 @@ impl LocalCluster {
     /// The ids of a host's live processes.
     #[must_use]
     pub fn processes(&self, host: usize) -> BTreeSet<i32> {
-        let entry = format!("{MARKER}={}", self.host_dir(host).display());
+        let entry = format!("{HOST_MARKER_ENV}={}", self.host_dir(host).display());
         let is_marked = |pid: i32| {
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environment.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
         };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        // A native workload's runner has an empty environment.
+        // Check the parent too, because the process that runs a native workload has an empty environment.
         pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent))).collect()
     }
 
@@ -231,7 +242,7 @@ impl LocalCluster {
             let Some(list) = lists.next() else { return Ok(None) };
             let info = list.into_iter().find(|info| info.name == name).context("no such workload")?;
             cause.clone_from(&info.diagnosis.cause);
-            // The store lags behind a failure.
+            // Ask the replicas too, because the store may not reflect a recent failure.
             let generation = |host: &Option<HostName>, role| {
                 let status = self.replica(self.host_index(host.as_ref()).ok()?, name).status().ok()?;
                 (status.role == role).then_some(status.generation)
@@ -245,7 +256,8 @@ impl LocalCluster {
     }
 }
 
-/// The parent of a process, unless all its threads have exited and so released its locks and sockets.
+/// Returns the parent's process ID, or `None` if all threads of the process have exited and so released its locks and
+/// sockets.
 fn parent_if_alive(pid: i32) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // proc_pid_stat(5), from field 3 on: state, ppid, and num_threads as field 20.
@@ -260,7 +272,7 @@ impl Drop for LocalCluster {
             self.keep_directory();
             eprintln!("the cluster's logs are in {}", self.directory.display());
         }
-        // `wait` closes the pipe first.
+        // `wait` closes the pipe first, which triggers the watchdog.
         let _ = self.watchdog.wait();
         for child in self.children.get_mut().unwrap_or_else(PoisonError::into_inner) {
             let _ = child.kill();
@@ -274,7 +286,8 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A cluster without daemons, whose `pollux` leaves an orphan that has a child with an empty environment.
+    /// Returns a cluster without daemons. Its fake `pollux` script leaves an orphan process, whose child has an empty
+    /// environment.
     fn cluster_of_orphans(scripts: &Path) -> LocalCluster {
         let script = scripts.join("pollux");
         fs::write(&script, "#!/bin/sh\n(env -i sleep 20; :) >/dev/null 2>&1 &\n").unwrap();
@@ -296,7 +309,7 @@ mod tests {
         cluster.signal_host(0, Signal::TERM).unwrap();
         assert!(first.iter().all(|pid| parent_if_alive(*pid).is_none()));
         assert_eq!(cluster.processes(1), second);
-        let orphan = second.iter().find_map(|pid| parent_if_alive(*pid).filter(|of| second.contains(of)));
+        let orphan = second.iter().find_map(|pid| parent_if_alive(*pid).filter(|parent| second.contains(parent)));
         let directory = cluster.directory().to_owned();
         drop(cluster);
         wait_until(START_TIMEOUT, || Ok(parent_if_alive(orphan.unwrap()).is_none().then_some(()))).unwrap();

@@ -54,7 +54,7 @@ pub struct DebianSource {
 pub type OverlayFile = (&'static str, &'static [u8], u32);
 
 impl DebianSource {
-    fn options(&self, packages: &[&str]) -> BuildOptions {
+    fn build_options(&self, packages: &[&str]) -> BuildOptions {
         BuildOptions {
             packages: packages.iter().copied().map(str::to_owned).collect(),
             cache_dir: self.cache.clone(),
@@ -72,13 +72,13 @@ impl DebianSource {
         let overlay = cache.join(overlay);
         write_overlay(&overlay, files)?;
         let options =
-            BuildOptions { size_bytes, cache_dir: Some(cache), overlay: Some(overlay), ..self.options(packages) };
+            BuildOptions { size_bytes, cache_dir: Some(cache), overlay: Some(overlay), ..self.build_options(packages) };
         pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")
     }
 
     /// Builds an x86-64 root file system with `packages`.
-    pub fn build_root(&self, packages: &[&str]) -> Result<PathBuf> {
-        pollux_image::build_root(&self.options(packages), &mut ProgressDisplay::default())
+    pub fn build_rootfs(&self, packages: &[&str]) -> Result<PathBuf> {
+        pollux_image::build_root(&self.build_options(packages), &mut ProgressDisplay::default())
             .context("cannot fetch Debian's packages")
     }
 }
@@ -102,7 +102,7 @@ fn write_overlay(overlay: &Path, files: &[OverlayFile]) -> Result<()> {
 
 /// The files and settings of a guest.
 pub struct GuestFiles {
-    /// `None` for the built-in guest and for native workloads.
+    /// `None` for the built-in guest and for native workloads (sandboxed Linux processes).
     pub kernel: Option<PathBuf>,
     /// Initial RAM disk.
     pub initrd: Option<PathBuf>,
@@ -163,16 +163,16 @@ impl GuestFiles {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
         print("preparing Debian's amd64 packages (they are downloaded once)");
         let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
-        let root =
+        let rootfs =
             pollux_image::build_root_subset(&options, &[REDIS_COMMAND[0].into()], &mut ProgressDisplay::default())
                 .context("cannot fetch redis from Debian")?;
         let port = "127.0.0.1:0:6379";
-        let program = Some((root, &REDIS_COMMAND[..]));
+        let program = Some((rootfs, &REDIS_COMMAND[..]));
         Ok(Self { kernel: None, initrd: None, disk: None, command_line: String::new(), port, program })
     }
 
     /// Returns the built-in guest.
-    pub fn tiny() -> Self {
+    pub fn built_in() -> Self {
         Self {
             kernel: None,
             initrd: None,
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn unchanged_overlay_file_is_not_rewritten() {
         let files: [OverlayFile; 2] = [("etc/inittab", b"one", 0o644), ("bench/driver", b"two", 0o755)];
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         write_overlay(directory.path(), &files).unwrap();
         let inode_and_time = |name: &str| {
             let meta = fs::metadata(directory.path().join(name)).unwrap();

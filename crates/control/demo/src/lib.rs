@@ -14,5 +14,5 @@ mod progress;
 pub mod redis;
 
 pub use demo::{DemoArgs, run};
-pub use processes::{PARENT, free_address};
+pub use processes::{PARENT_PID_ENV, free_address};
 pub use progress::ProgressDisplay;

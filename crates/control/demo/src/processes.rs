@@ -1,7 +1,7 @@
 //! Starts `pollux` processes, each with a runtime directory and a log file, and waits until they are ready.
 
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::{ReplicaStatus, Workload, paths};
+use pollux_api::{ReplicaStatus, WorkloadClient, paths};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 /// How long a helper process may take to be ready.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The environment variable that makes `pollux` exit when the process with this ID, its parent, exits.
-pub const PARENT: &str = "POLLUX_PARENT";
+/// The environment variable that holds a parent's process ID. `pollux` exits when that parent exits.
+pub const PARENT_PID_ENV: &str = "POLLUX_PARENT";
 
-/// The `pollux` binary to start. `pollux-lab` sets it; unset, it is the running executable.
+/// The `pollux` binary to start. `pollux-lab` sets it; the default is the running executable.
 pub static BINARY: OnceLock<PathBuf> = OnceLock::new();
 
 /// The path of the `pollux` binary: see [`BINARY`].
@@ -29,20 +29,21 @@ pub fn binary() -> Result<PathBuf> {
 /// *thread*, so this has an effect only on the main thread.
 pub fn exit_with_parent(command: &mut Command) {
     if std::thread::current().name() == Some("main") {
-        command.env(PARENT, std::process::id().to_string());
+        command.env(PARENT_PID_ENV, std::process::id().to_string());
     }
 }
 
-/// A free loopback address that no recent call has returned: the kernel may offer a port again before it is in use.
+/// Returns a free loopback address that no recent call has returned. The kernel may offer a port again before its first
+/// user has bound it.
 pub fn free_address() -> Result<String> {
-    const REMEMBERED: usize = 512;
+    const MAX_RECENT_ADDRESSES: usize = 512;
     static RECENT: Mutex<VecDeque<SocketAddr>> = Mutex::new(VecDeque::new());
     let mut recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    for _ in 0..REMEMBERED {
+    for _ in 0..MAX_RECENT_ADDRESSES {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         if !recent.contains(&address) {
             recent.push_front(address);
-            recent.truncate(REMEMBERED);
+            recent.truncate(MAX_RECENT_ADDRESSES);
             return Ok(address.to_string());
         }
     }
@@ -50,8 +51,8 @@ pub fn free_address() -> Result<String> {
 }
 
 /// The replica whose socket is `INSTANCE.sock` in `directory`.
-pub fn replica(directory: &Path, instance: &str) -> Workload {
-    Workload::at(&paths::socket(directory, instance, paths::REPLICA))
+pub fn replica(directory: &Path, instance: &str) -> WorkloadClient {
+    WorkloadClient::for_socket(&paths::socket(directory, instance, paths::REPLICA_EXTENSION))
 }
 
 /// The status of [`replica`].
@@ -59,16 +60,17 @@ pub fn status_of(directory: &Path, instance: &str) -> Result<ReplicaStatus> {
     Ok(replica(directory, instance).status()?)
 }
 
-/// `pollux` without arguments, behind `prefix` (such as `ip netns exec NAME`). Its output is appended to `NAME.log`.
+/// Returns a `pollux` command without arguments, run through `prefix` (such as `ip netns exec NAME`). Its output is
+/// appended to `NAME.log`.
 pub fn command(directory: &Path, name: &str, prefix: &[String]) -> Result<Command> {
     let log = File::options().create(true).append(true).open(directory.join(format!("{name}.log")))?;
-    let mut command = prefixed(prefix, &binary()?);
+    let mut command = command_with_prefix(prefix, &binary()?);
     exit_with_parent(&mut command);
     command.env("POLLUX_RUN_DIR", directory).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     Ok(command)
 }
 
-pub(crate) fn prefixed(prefix: &[String], program: &Path) -> Command {
+pub(crate) fn command_with_prefix(prefix: &[String], program: &Path) -> Command {
     let [first, args @ ..] = prefix else { return Command::new(program) };
     let mut command = Command::new(first);
     command.args(args).arg(program);
@@ -94,10 +96,10 @@ pub fn wait_until<T>(timeout: Duration, mut ready: impl FnMut() -> Result<Option
     }
 }
 
-/// Polls `ready` until it returns a value. Fails if `child` exits, and kills it after 20 s.
-pub fn wait_for<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -> Option<T>) -> Result<T> {
+/// Polls `ready` until it returns a value. Fails if `child` exits. After 20 s, kills the child and fails.
+pub fn wait_until_ready<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -> Option<T>) -> Result<T> {
     let result = wait_until(START_TIMEOUT, || match (ready(), child.borrow_mut().try_wait()?) {
-        (None, Some(status)) => bail!("it has exited ({status})"),
+        (None, Some(status)) => bail!("the process has exited ({status})"),
         (value, _) => Ok(value),
     });
     result.inspect_err(|_| _ = child.borrow_mut().kill()).with_context(|| format!("cannot start {name}"))
@@ -107,7 +109,8 @@ pub fn wait_for<T>(name: &str, child: &RefCell<Child>, mut ready: impl FnMut() -
 mod tests {
     #[test]
     fn free_addresses_are_distinct() {
-        let all: std::collections::BTreeSet<_> = (0..400).map(|_| super::free_address().expect("a port")).collect();
+        let all: std::collections::BTreeSet<_> =
+            (0..400).map(|_| super::free_address().expect("find a free address")).collect();
         assert_eq!(all.len(), 400);
     }
 }

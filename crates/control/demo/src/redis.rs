@@ -35,16 +35,16 @@ impl Connection {
     /// Sends the queued commands in one write, and waits for the next reply.
     pub fn receive(&mut self) -> Result<Option<String>> {
         self.reader.get_mut().write_all(std::mem::take(&mut self.queued).as_bytes())?;
-        let line = self.line()?;
+        let line = self.read_line()?;
         match line.split_at_checked(1) {
             Some(("+" | ":", text)) => Ok(Some(text.into())),
             Some(("$", "-1")) => Ok(None),
-            Some(("$", _)) => Ok(Some(self.line()?)),
+            Some(("$", _)) => Ok(Some(self.read_line()?)),
             _ => bail!("unexpected reply from redis: {line:?}"),
         }
     }
 
-    fn line(&mut self) -> Result<String> {
+    fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
         ensure!(self.reader.read_line(&mut line)? > 0, "the connection was closed");
         Ok(line.trim_end().into())

@@ -1,6 +1,6 @@
-//! Conformance suite that every arbiter implementation runs from its tests.
+//! Conformance suite for primary election ([`Arbiter`]). Every store implementation runs it from its tests.
 //!
-//! To add a store, implement [`TestStore`], then call [`check`] for claims and
+//! To add a store, implement [`TestStore`], then call [`check`] for primary election and
 //! [`crate::kv::conformance::check`] for the key-value interface. Both panic on a violation.
 //!
 //! This `no_std` crate has no threads, so each store tests concurrent claims itself.
@@ -27,7 +27,7 @@ pub trait ArbiterTestStore: TestStore<Client: Arbiter<Error: Debug>> {}
 
 impl<P: TestStore<Client: Arbiter<Error: Debug>>> ArbiterTestStore for P {}
 
-/// Name of the VM that the tests claim.
+/// Name of the workload that the tests use.
 const VM: &str = "castor";
 
 fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
@@ -40,7 +40,7 @@ fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
     }
 }
 
-fn lost<E>(holder: &str) -> Result<Decision, E> {
+fn lost_to<E>(holder: &str) -> Result<Decision, E> {
     Ok(Decision::Lost { holder: holder.into() })
 }
 
@@ -59,7 +59,7 @@ pub fn check<P: ArbiterTestStore>(mut new_store: impl FnMut() -> P) {
     claim_requires_predecessor(&mut new_store());
     claims_are_visible_to_all_clients(&mut new_store());
     only_holder_can_retire(&mut new_store());
-    retire_skips_generations_won_unknowingly(&mut new_store());
+    retire_handles_claim_with_lost_response(&mut new_store());
     unreachable_store_makes_no_decision(&mut new_store());
 }
 
@@ -72,18 +72,18 @@ fn each_generation_has_one_holder<P: ArbiterTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
     assert_ok_eq("first claim", a.claim(&claim(1, "a", None)), Decision::Won);
     assert_ok_eq("retry", a.claim(&claim(1, "a", None)), Decision::Won);
-    let other = b.claim(&claim(1, "b", None));
+    let competing = b.claim(&claim(1, "b", None));
     assert!(
-        other.is_ok_and(|decision| Ok::<_, ()>(decision) == lost("a")),
+        competing.is_ok_and(|decision| Ok::<_, ()>(decision) == lost_to("a")),
         "a generation is granted once, and the loser learns the holder"
     );
-    let secret = Claim { secret: Secret::default(), ..claim(1, "a", None) };
-    assert!(b.claim(&secret).is_ok_and(|d| d != Decision::Won), "the holder ID without the secret does not win");
+    let wrong_secret = Claim { secret: Secret::default(), ..claim(1, "a", None) };
+    assert!(b.claim(&wrong_secret).is_ok_and(|d| d != Decision::Won), "the holder ID without the secret does not win");
     assert_ok_eq("another VM", b.claim(&Claim { vm: "castor.2".into(), ..claim(1, "b", None) }), Decision::Won);
     assert_ok_eq("next generation", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
-    assert_ok_eq("a retired generation keeps its holder", a.claim(&claim(1, "a", None)), Decision::Won);
+    assert_ok_eq("an earlier generation keeps its holder", a.claim(&claim(1, "a", None)), Decision::Won);
     assert!(
-        a.claim(&claim(2, "a", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost("b")),
+        a.claim(&claim(2, "a", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost_to("b")),
         "the next generation has only one holder"
     );
 }
@@ -94,23 +94,27 @@ fn claim_requires_predecessor<P: ArbiterTestStore>(store: &mut P) {
     assert_ok_eq("no predecessor, but not generation 1", a.claim(&claim(2, "b", None)), Decision::WrongStore);
     assert_ok_eq("first claim", a.claim(&claim(1, "c", None)), Decision::Won);
     assert_ok_eq("another pair's store", a.claim(&claim(2, "b", Some("a"))), Decision::WrongStore);
-    assert_ok_eq("an old copy", a.claim(&claim(3, "c", Some("c"))), Decision::WrongStore);
-    assert_ok_eq("no claim was recorded", a.newest(VM), Some(claim(1, "c", None)));
+    assert_ok_eq("an old copy of the store", a.claim(&claim(3, "c", Some("c"))), Decision::WrongStore);
+    assert_ok_eq("no claim was recorded", a.latest_claim(VM), Some(claim(1, "c", None)));
 }
 
 fn claims_are_visible_to_all_clients<P: ArbiterTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
-    assert_ok_eq("no claim yet", b.newest(VM), None);
+    assert_ok_eq("no claim yet", b.latest_claim(VM), None);
     assert_ok_eq("no claim yet", b.get_claim(VM, Generation(1)), None);
     for generation in 1..=12 {
         let predecessor = (generation > 1).then_some("a");
         assert_ok_eq("claim", a.claim(&claim(generation, "a", predecessor)), Decision::Won);
-        assert_ok_eq("generations are ordered numerically", b.newest(VM), Some(claim(generation, "a", predecessor)));
+        assert_ok_eq(
+            "generations are ordered numerically",
+            b.latest_claim(VM),
+            Some(claim(generation, "a", predecessor)),
+        );
     }
     assert_ok_eq("the claim includes its secret", b.get_claim(VM, Generation(2)), Some(claim(2, "a", Some("a"))));
     assert_ok_eq("unclaimed generation", b.get_claim(VM, Generation(13)), None);
-    assert_ok_eq("VM whose name is a prefix", b.newest("casto"), None);
-    assert_ok_eq("VM whose name has the same prefix", b.newest("castor.generation-1"), None);
+    assert_ok_eq("VM whose name is a prefix", b.latest_claim("casto"), None);
+    assert_ok_eq("VM whose name has the same prefix", b.latest_claim("castor.generation-1"), None);
 }
 
 fn only_holder_can_retire<P: ArbiterTestStore>(store: &mut P) {
@@ -118,25 +122,25 @@ fn only_holder_can_retire<P: ArbiterTestStore>(store: &mut P) {
     assert_ok_eq("retire a VM that never started", a.retire(VM, Generation(1), "a"), Decision::WrongStore);
     assert_ok_eq("claim", a.claim(&claim(1, "a", None)), Decision::Won);
     assert_ok_eq("retire by a non-holder", b.retire(VM, Generation(1), "b"), Decision::WrongStore);
-    assert_ok_eq("a non-holder writes no tombstone", b.newest(VM), Some(claim(1, "a", None)));
+    assert_ok_eq("a non-holder writes no tombstone", b.latest_claim(VM), Some(claim(1, "a", None)));
     assert_ok_eq("takeover", b.claim(&claim(2, "b", Some("a"))), Decision::Won);
     assert!(a.retire(VM, Generation(1), "a").is_ok_and(|d| d != Decision::Won), "the old primary cannot retire the VM");
-    assert_ok_eq("the new primary still holds the VM", a.newest(VM), Some(claim(2, "b", Some("a"))));
+    assert_ok_eq("the new primary still holds the VM", a.latest_claim(VM), Some(claim(2, "b", Some("a"))));
     for _ in 0..2 {
         assert_ok_eq("retire is idempotent", b.retire(VM, Generation(2), "b"), Decision::Won);
     }
-    assert_ok_eq("the newest claim is a tombstone", a.newest(VM), Some(Claim::tombstone(VM, Generation(2), "b")));
+    assert_ok_eq("the newest claim is a tombstone", a.latest_claim(VM), Some(Claim::tombstone(VM, Generation(2), "b")));
     assert!(
         a.claim(&claim(3, "a", Some("b"))).is_ok_and(|d| d != Decision::Won),
         "a stale replica loses to the tombstone"
     );
-    let newest = a.newest(VM).expect("read the newest claim");
-    let predecessor = newest.as_ref().map(|end| end.holder.clone());
+    let newest = a.latest_claim(VM).expect("read the newest claim");
+    let predecessor = newest.as_ref().map(|tombstone| tombstone.holder.clone());
     assert_eq!(first_generation(newest.as_ref()), Ok(Generation(4)), "a restart follows the tombstone");
     assert_ok_eq("restart", a.claim(&Claim { predecessor, ..claim(4, "a", None) }), Decision::Won);
 }
 
-fn retire_skips_generations_won_unknowingly<P: ArbiterTestStore>(store: &mut P) {
+fn retire_handles_claim_with_lost_response<P: ArbiterTestStore>(store: &mut P) {
     let mut a = store.connect();
     for (generation, predecessor) in [(1, None), (2, Some("a"))] {
         assert_ok_eq("claim", a.claim(&claim(generation, "a", predecessor)), Decision::Won);
@@ -144,7 +148,7 @@ fn retire_skips_generations_won_unknowingly<P: ArbiterTestStore>(store: &mut P) 
     assert_ok_eq("retire", a.retire(VM, Generation(1), "a"), Decision::Won);
     assert_ok_eq(
         "the tombstone follows the newest claim",
-        a.newest(VM),
+        a.latest_claim(VM),
         Some(Claim::tombstone(VM, Generation(2), "a")),
     );
 }
@@ -153,15 +157,15 @@ fn unreachable_store_makes_no_decision<P: ArbiterTestStore>(store: &mut P) {
     let mut a = store.connect();
     assert_ok_eq("claim", a.claim(&claim(1, "a", None)), Decision::Won);
     store.set_reachable(false);
-    for expected in [claim(2, "a", Some("a")), claim(1, "b", None), claim(7, "b", Some("a"))] {
-        let response = a.claim(&expected);
+    for requested in [claim(2, "a", Some("a")), claim(1, "b", None), claim(7, "b", Some("a"))] {
+        let response = a.claim(&requested);
         let decided = matches!(response, Ok(Decision::Won | Decision::Lost { .. }));
         assert!(!decided, "unreachable store made a decision: {response:?}");
     }
     store.set_reachable(true);
     // The claim may have been recorded and its response lost. A retry must win either way.
     assert_ok_eq("retry", a.claim(&claim(2, "a", Some("a"))), Decision::Won);
-    assert!(a.claim(&claim(2, "b", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost("a")), "another holder loses");
+    assert!(a.claim(&claim(2, "b", Some("a"))).is_ok_and(|d| Ok::<_, ()>(d) == lost_to("a")), "another holder loses");
 }
 
 /// In-memory stores that can drop requests or responses.
@@ -172,7 +176,7 @@ pub(crate) mod fake {
     use core::cell::RefCell;
 
     #[derive(Clone, Copy, PartialEq)]
-    pub(crate) enum Loss {
+    pub(crate) enum MessageLoss {
         Nothing,
         /// The request does not reach the store.
         Request,
@@ -181,7 +185,7 @@ pub(crate) mod fake {
     }
 
     /// A client of a shared store that may be unreachable.
-    pub(crate) struct FakeClient<S>(Rc<RefCell<(S, Loss)>>);
+    pub(crate) struct FakeClient<S>(Rc<RefCell<(S, MessageLoss)>>);
 
     impl<S> Clone for FakeClient<S> {
         fn clone(&self) -> Self {
@@ -193,11 +197,11 @@ pub(crate) mod fake {
         /// Sends a request. `Err(None)` means that the request or its response was lost.
         pub(crate) fn request<T, E>(&self, request: impl FnOnce(&mut S) -> Result<T, E>) -> Result<T, Option<E>> {
             let (store, loss) = &mut *self.0.borrow_mut();
-            if *loss == Loss::Request {
+            if *loss == MessageLoss::Request {
                 return Err(None);
             }
             let response = request(store).map_err(Some)?;
-            if *loss == Loss::Nothing { Ok(response) } else { Err(None) }
+            if *loss == MessageLoss::Nothing { Ok(response) } else { Err(None) }
         }
 
         /// Reads the store directly, without simulated loss.
@@ -207,11 +211,11 @@ pub(crate) mod fake {
     }
 
     /// A store, and the kind of loss to simulate while it is unreachable.
-    pub(crate) struct FakeStore<S>(FakeClient<S>, Loss);
+    pub(crate) struct FakeStore<S>(FakeClient<S>, MessageLoss);
 
     impl<S> FakeStore<S> {
-        pub(crate) fn new(store: S, loss: Loss) -> Self {
-            Self(FakeClient(Rc::new(RefCell::new((store, Loss::Nothing)))), loss)
+        pub(crate) fn new(store: S, loss: MessageLoss) -> Self {
+            Self(FakeClient(Rc::new(RefCell::new((store, MessageLoss::Nothing)))), loss)
         }
     }
 
@@ -223,14 +227,14 @@ pub(crate) mod fake {
         }
 
         fn set_reachable(&mut self, reachable: bool) {
-            self.0.0.borrow_mut().1 = if reachable { Loss::Nothing } else { self.1 };
+            self.0.0.borrow_mut().1 = if reachable { MessageLoss::Nothing } else { self.1 };
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::fake::{FakeClient, FakeStore, Loss};
+    use super::fake::{FakeClient, FakeStore, MessageLoss};
     use super::*;
     use crate::{ArbiterId, MemoryArbiter};
     use alloc::rc::Rc;
@@ -249,12 +253,12 @@ mod tests {
             self.peek(MemoryArbiter::id)
         }
 
-        fn claim(&mut self, expected: &Claim) -> Result<Decision, Self::Error> {
-            self.request(|arbiter| arbiter.claim(expected))
+        fn claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error> {
+            self.request(|arbiter| arbiter.claim(requested))
         }
 
-        fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
-            self.request(|arbiter| Ok(MemoryArbiter::newest(arbiter, vm).cloned()))
+        fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
+            self.request(|arbiter| Ok(MemoryArbiter::latest_claim(arbiter, vm).cloned()))
         }
 
         fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn memory_arbiter_conforms_under_message_loss() {
-        for loss in [Loss::Request, Loss::Response] {
+        for loss in [MessageLoss::Request, MessageLoss::Response] {
             let mut arbiters = arbiters();
             check(|| FakeStore::new(arbiters.next().expect("create an arbiter"), loss));
         }
@@ -280,23 +284,23 @@ mod tests {
             self.0.borrow().id()
         }
 
-        fn claim(&mut self, expected: &Claim) -> Result<Decision, ()> {
+        fn claim(&mut self, requested: &Claim) -> Result<Decision, ()> {
             let mut replacement = MemoryArbiter::new(self.id());
-            let previous = self.0.borrow().newest(&expected.vm).cloned();
-            if let Some(previous) = previous.filter(|previous| previous.generation != expected.generation) {
+            let previous = self.0.borrow().latest_claim(&requested.vm).cloned();
+            if let Some(previous) = previous.filter(|previous| previous.generation != requested.generation) {
                 let _ = replacement.claim(&previous);
             }
-            let Ok(decision) = replacement.claim(expected);
+            let Ok(decision) = replacement.claim(requested);
             *self.0.borrow_mut() = replacement;
             Ok(decision)
         }
 
-        fn newest(&mut self, vm: &str) -> Result<Option<Claim>, ()> {
-            Ok(self.0.borrow().newest(vm).cloned())
+        fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, ()> {
+            Ok(self.0.borrow().latest_claim(vm).cloned())
         }
 
         fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, ()> {
-            self.newest(vm).map(|newest| newest.filter(|claim| claim.generation == generation))
+            self.latest_claim(vm).map(|newest| newest.filter(|claim| claim.generation == generation))
         }
     }
 

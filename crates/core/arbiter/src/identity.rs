@@ -1,7 +1,8 @@
-//! Arbiter IDs, marker files and claim secrets.
+//! The ID of a store, the *marker* record that holds this ID, and the secret with which replicas authenticate each
+//! other.
 //!
-//! Invariant: an arbiter is identified by its marker, not by its path. `pollux cluster store init` generates
-//! the random ID once. Both replicas compare the ID when they pair, and every claim checks it again.
+//! Invariant: a store is identified by its ID, not by its path. `pollux cluster store init` generates the random ID
+//! once. Both replicas compare the ID when they pair, and every primary election checks it again.
 
 use crate::ClaimError;
 use alloc::string::{String, ToString};
@@ -12,18 +13,18 @@ use crc::{CRC_32_ISCSI, Crc};
 /// First line of a stored marker.
 const HEADER: &str = "pollux-arbiter 1";
 
-/// Random ID of an arbiter, generated once. It is not secret.
+/// Random ID of a store, generated once. It is not secret.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct ArbiterId(pub [u8; 16]);
 
 impl fmt::Display for ArbiterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&encode_hex(&self.0))
     }
 }
 
-/// A secret stored in the claim of a running VM. A peer that knows the secret has read access to the same
-/// arbiter.
+/// A secret that the primary writes to the store with its claim. A peer that knows the secret has read access to the
+/// same store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Secret(pub [u8; 32]);
 
@@ -34,12 +35,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Encodes a marker as text. The last line is the CRC32C of the other lines.
+/// Encodes the record that holds a store's ID as text. The last line is the CRC32C of the other lines.
 #[must_use]
 pub fn encode_marker(id: ArbiterId) -> Vec<u8> {
     let text = alloc::format!("{HEADER}\nid {id}\n");
-    let check = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
-    alloc::format!("{text}check {check:08x}\n").into_bytes()
+    let checksum = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
+    alloc::format!("{text}check {checksum:08x}\n").into_bytes()
 }
 
 /// Decodes a stored marker. Accepts only the exact output of [`encode_marker`].
@@ -53,7 +54,7 @@ pub fn decode_marker(bytes: &[u8]) -> Result<ArbiterId, ClaimError> {
         }
         _ => return Err(ClaimError::Malformed("missing arbiter marker header")),
     }
-    let id = lines.next().and_then(|line| line.strip_prefix("id ")).and_then(unhex);
+    let id = lines.next().and_then(|line| line.strip_prefix("id ")).and_then(decode_hex);
     let id = ArbiterId(id.ok_or(ClaimError::Malformed("invalid arbiter ID"))?);
     if encode_marker(id) != bytes {
         return Err(ClaimError::Corrupt);
@@ -61,11 +62,11 @@ pub fn decode_marker(bytes: &[u8]) -> Result<ArbiterId, ClaimError> {
     Ok(id)
 }
 
-pub(crate) fn hex(bytes: &[u8]) -> String {
+pub(crate) fn encode_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| alloc::format!("{byte:02x}")).collect()
 }
 
-pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(crate) fn decode_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N || !text.is_ascii() {
         return None;
     }

@@ -1,14 +1,14 @@
 //! The cluster's key-value store: small entries updated by compare-and-swap, and heartbeats.
 //!
-//! Invariant: an error means that the outcome is unknown. The write may have been committed, so the caller
-//! must read again. Only [`WriteOutcome::Conflict`] guarantees that nothing was written.
+//! Invariant: an error means that the outcome is unknown. The write may have been committed, so the caller must read
+//! again. Only [`WriteOutcome::Conflict`] guarantees that nothing was written.
 //!
 //! A read may be stale, because a store such as a network file system has caches, and another host may write
-//! immediately afterwards. Only a committed write proves that a condition held, so callers pass the entry
-//! that they read to [`KvStore::compare_and_swap`].
+//! immediately afterwards. Only a committed write proves that a condition held, so callers pass the entry that they
+//! read to [`KvStore::compare_and_swap`].
 //!
-//! This store provides no mutual exclusion: claims decide which host may run a VM ([`crate::Arbiter`]).
-//! Heartbeats only indicate which hosts are up. They contain no timestamp; each reader uses its own clock to
+//! This interface provides no mutual exclusion: primary election ([`crate::Arbiter`]) decides which host may run a
+//! workload. Heartbeats only indicate which hosts are up. They contain no timestamp; each reader uses its own clock to
 //! measure the time since a heartbeat last changed.
 //!
 //! `pollux-cluster` defines the content of the entries.
@@ -42,7 +42,7 @@ pub struct StoreRevision(pub u64);
 /// An entry as it was read.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Entry {
-    /// Components joined by `/`. Each component follows the rules for VM names.
+    /// Components joined by `/`. Each component must pass [`validate_name`].
     pub key: String,
     pub value: Vec<u8>,
     /// Revision of the write that produced this value.
@@ -58,7 +58,7 @@ pub enum WriteOutcome {
     Conflict,
 }
 
-/// A store of entries and heartbeats. Implemented by a directory, a witness and a cluster store.
+/// A store of entries and heartbeats. Implemented for a directory, a witness and etcd.
 pub trait KvStore {
     /// A failure that leaves the outcome unknown.
     type Error;
@@ -79,9 +79,9 @@ pub trait KvStore {
         new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, Self::Error>;
 
-    /// Waits up to `timeout` for a change under `prefix` since the listing that returned `seen`. May return
+    /// Waits up to `timeout` for a change under `prefix` since the listing that returned `listed_revision`. May return
     /// spuriously, so the caller must list again after every return.
-    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), Self::Error>;
+    fn wait(&mut self, prefix: &str, listed_revision: StoreRevision, timeout: Duration) -> Result<(), Self::Error>;
 
     /// Replaces the heartbeat of `sender` with `payload`. The store may drop a heartbeat at any time, and
     /// drops it eventually if it is not renewed.
@@ -139,7 +139,7 @@ pub fn validate_entry(key: &str, value: &[u8]) -> Result<(), EntryError> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemoryKvStore {
     /// Number of committed writes, over all entries.
-    newest: Revision,
+    last_revision: Revision,
     entries: BTreeMap<String, Entry>,
     heartbeats: BTreeMap<String, Vec<u8>>,
 }
@@ -150,13 +150,13 @@ impl MemoryKvStore {
     pub fn restore(newest: Revision, entries: Vec<Entry>) -> Self {
         let newest = entries.iter().map(|entry| entry.revision).fold(newest, Ord::max);
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-        Self { newest, entries, heartbeats: BTreeMap::new() }
+        Self { last_revision: newest, entries, heartbeats: BTreeMap::new() }
     }
 
     /// Returns the revision of the last write.
     #[must_use]
-    pub fn newest(&self) -> Revision {
-        self.newest
+    pub fn last_revision(&self) -> Revision {
+        self.last_revision
     }
 
     /// Returns all entries, sorted by key.
@@ -179,9 +179,9 @@ impl KvStore for MemoryKvStore {
     }
 
     fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), EntryError> {
-        let from = self.entries.range(prefix.to_string()..);
-        let found = from.take_while(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry.clone());
-        Ok((found.collect(), StoreRevision(self.newest.0)))
+        let tail = self.entries.range(prefix.to_string()..);
+        let matching = tail.take_while(|(key, _)| key.starts_with(prefix)).map(|(_, entry)| entry.clone());
+        Ok((matching.collect(), StoreRevision(self.last_revision.0)))
     }
 
     fn compare_and_swap(
@@ -194,8 +194,8 @@ impl KvStore for MemoryKvStore {
         if !self.is_current(key, expected) {
             return Ok(WriteOutcome::Conflict);
         }
-        self.newest.0 += 1;
-        let revision = self.newest;
+        self.last_revision.0 += 1;
+        let revision = self.last_revision;
         match new_value {
             Some(value) => {
                 let entry = Entry { key: key.into(), value: value.into(), revision };
@@ -234,21 +234,24 @@ mod tests {
         for bad in ["", "/", "a/", "/a", "a//b", "a/../b", "a b", "a~b", "a@1", &"x/".repeat(120)] {
             assert!(validate_key(bad).is_err(), "{bad}");
         }
-        let long = alloc::vec![0; MAX_VALUE_BYTES + 1];
-        assert_eq!(validate_entry("a", &long), Err(EntryError::ValueLength(MAX_VALUE_BYTES + 1)));
-        assert_eq!(MemoryKvStore::default().create("a", &long[1..]), Ok(WriteOutcome::Committed(Revision(1))));
+        let oversized_value = alloc::vec![0; MAX_VALUE_BYTES + 1];
+        assert_eq!(validate_entry("a", &oversized_value), Err(EntryError::ValueLength(MAX_VALUE_BYTES + 1)));
+        assert_eq!(
+            MemoryKvStore::default().create("a", &oversized_value[1..]),
+            Ok(WriteOutcome::Committed(Revision(1)))
+        );
     }
 
     #[test]
     fn restored_store_continues_revision_count() {
-        let mut entries = MemoryKvStore::default();
+        let mut store = MemoryKvStore::default();
         for key in ["a", "b"] {
-            assert!(matches!(entries.create(key, b"1"), Ok(WriteOutcome::Committed(_))));
+            assert!(matches!(store.create(key, b"1"), Ok(WriteOutcome::Committed(_))));
         }
-        let [a, b] = ["a", "b"].map(|key| entries.get(key).expect("read the entry").expect("the entry exists"));
-        assert!(matches!(entries.remove(&b), Ok(WriteOutcome::Committed(Revision(3)))));
-        let mut restored = MemoryKvStore::restore(entries.newest(), entries.iter().cloned().collect());
-        assert_eq!(restored, entries);
+        let [a, b] = ["a", "b"].map(|key| store.get(key).expect("read the entry").expect("the entry exists"));
+        assert!(matches!(store.remove(&b), Ok(WriteOutcome::Committed(Revision(3)))));
+        let mut restored = MemoryKvStore::restore(store.last_revision(), store.iter().cloned().collect());
+        assert_eq!(restored, store);
         assert_eq!(restored.replace(&a, b"2"), Ok(WriteOutcome::Committed(Revision(4))));
     }
 }

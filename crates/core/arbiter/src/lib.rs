@@ -1,18 +1,22 @@
-//! The arbiter's rules, without I/O: an atomic test-and-set on (VM, generation), and the stored format of a
-//! claim.
+//! Primary election, without I/O: the rules, and the stored format of a claim.
 //!
-//! Invariant: at most one holder wins each generation of a VM (Scales et al. 2010, 2.4). The implementation
-//! provides atomicity; the directory store in `pollux-store` uses `link(2)`. [`decide`] makes the decision.
-//! It is idempotent, so a holder can retry after a lost response.
+//! A *generation* is a workload's failover number. To become primary, a replica writes a *claim* on the next generation
+//! to the *store*, the shared storage (a directory, a witness or etcd). The replica whose claim is recorded is the
+//! generation's *holder*. [`Arbiter`] is the store's election interface: an atomic test-and-set on (workload,
+//! generation).
 //!
-//! A generation is never granted twice, even after the VM has exited. Otherwise a replica that was suspended
-//! during the exit could win it and resume from stale state. An exiting VM therefore keeps its claims and
-//! writes a tombstone in the next generation ([`Claim::tombstone`]). The next start uses the generation after
-//! the tombstone ([`first_generation`]).
+//! Invariant: at most one holder wins each generation (Scales et al. 2010, 2.4). The store provides atomicity; the
+//! directory store in `pollux-store` uses `link(2)`. [`decide`] makes the decision. It is idempotent, so a holder can
+//! retry after a lost response.
 //!
-//! Each claim names the holder of the previous generation ([`Claim::predecessor`]). A store without that
-//! claim ([`has_predecessor`]) is the wrong store, for example an empty mount point, a different directory or
-//! an old copy. Such a store makes no decision.
+//! A generation is never granted twice, even after the workload has exited. Otherwise a replica that was suspended
+//! during the exit could win it and resume from stale state. On exit, the primary therefore keeps its claims and writes
+//! a tombstone in the next generation ([`Claim::tombstone`]). The next start uses the generation after the tombstone
+//! ([`first_generation`]).
+//!
+//! Each claim names the holder of the previous generation ([`Claim::predecessor`]). A store without that claim
+//! ([`has_predecessor`]) is the wrong store, for example an empty mount point, a different directory or an old copy.
+//! Such a store makes no decision.
 //!
 //! `pollux-protocol` decides when to claim.
 #![no_std]
@@ -34,27 +38,27 @@ use pollux_types::Generation;
 
 /// First line of a stored claim.
 const HEADER: &str = "pollux-claim 2";
-/// Maximum length of a VM name or holder ID in bytes.
+/// Maximum length of a workload name or holder ID in bytes.
 pub const MAX_NAME_BYTES: usize = 100;
 /// Highest accepted generation. A higher value indicates corruption or an attack, and could make the counter
 /// overflow.
 pub const MAX_GENERATION: Generation = Generation(u64::MAX >> 1);
 /// Holder of a tombstone. It cannot collide with a real holder ID, because those never start with a dot.
 const TOMBSTONE_HOLDER: &str = ".ended";
-/// Stored in place of the predecessor in a VM's first claim.
+/// Stored in place of the predecessor in a workload's first claim.
 const NO_PREDECESSOR: &str = ".nothing";
 
-/// A claim on one generation of a VM.
+/// A replica's request to become primary for one generation of a workload.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Claim {
-    /// Name of the VM.
+    /// Name of the workload.
     pub vm: String,
     pub generation: Generation,
-    /// Holder ID, unique for each process start on any host.
+    /// ID of the claiming replica, unique for each process start on any host.
     pub holder: String,
     /// Holder of the previous generation as known to the claimant; `None` for the first generation.
     pub predecessor: Option<String>,
-    /// Known only to hosts that can read the claim.
+    /// Shared secret with which the replicas authenticate each other. Only hosts that can read the store know it.
     pub secret: Secret,
 }
 
@@ -72,14 +76,14 @@ impl Claim {
         }
     }
 
-    /// Returns whether this claim records that the VM has exited.
+    /// Returns whether this claim records that the workload has exited.
     #[must_use]
     pub fn is_tombstone(&self) -> bool {
         self.holder == TOMBSTONE_HOLDER
     }
 }
 
-/// Returns the generation in which a VM may start, given its newest claim. Fails if that claim is not a
+/// Returns the generation in which a workload may start, given its newest claim. Fails if that claim is not a
 /// tombstone.
 pub fn first_generation(newest: Option<&Claim>) -> Result<Generation, HeldError> {
     match newest {
@@ -131,7 +135,7 @@ pub enum NameError {
     Character(char),
 }
 
-/// The VM cannot start because its newest generation is still held.
+/// The workload cannot start because its newest generation is still held.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("generation {generation} is held by {holder}: the VM is running elsewhere or did not shut down cleanly")]
 pub struct HeldError {
@@ -140,34 +144,33 @@ pub struct HeldError {
     pub holder: String,
 }
 
-/// Decides atomically which claim on a generation came first. Implemented by a directory, a witness and a
-/// cluster store.
+/// The store's primary-election interface: decides atomically which claim on a generation came first. Implemented for a
+/// directory, a witness and etcd.
 ///
-/// An error means that the outcome is unknown, not that the claim was denied. The claim may have been
-/// recorded, in which case a retry with the same claim wins. Only [`Decision::Lost`] means that another
-/// holder has the generation. Every implementation must pass the `conformance` suite, which the feature of
-/// that name enables.
+/// An error means that the outcome is unknown, not that the claim was denied. The claim may have been recorded, in
+/// which case a retry with the same claim wins. Only [`Decision::Lost`] means that another holder has the generation.
+/// Every implementation must pass the `conformance` suite, which the feature of that name enables.
 pub trait Arbiter {
     /// A failure that leaves the outcome unknown.
     type Error;
 
-    /// Returns the unique ID of this arbiter, which is the same on every host.
+    /// Returns the unique ID of the store, which is the same on every host.
     fn id(&self) -> ArbiterId;
 
     /// Test-and-set: records the claim if its generation is free and its predecessor is in this store.
     fn claim(&mut self, requested: &Claim) -> Result<Decision, Self::Error>;
 
     /// Returns the claim with the highest generation, if any.
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error>;
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error>;
 
     /// Returns the claim on `generation`, if any.
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error>;
 
-    /// Records the clean exit of a VM that `holder` ran in generation `owned`. Writes a tombstone in the next
+    /// Records the clean exit of a workload that `holder` ran in generation `owned`. Writes a tombstone in the next
     /// generation, so that a suspended replica cannot win it.
     ///
-    /// Returns `Won` on success, `Lost` if another holder has the VM, and `WrongStore` if `holder` does not
-    /// hold `owned` in this store. Nothing is written in the last two cases.
+    /// Returns `Won` on success, `Lost` if another replica has taken over, and `WrongStore` if `holder` does not hold
+    /// `owned` in this store. Nothing is written in the last two cases.
     fn retire(&mut self, vm: &str, owned: Generation, holder: &str) -> Result<Decision, Self::Error> {
         let mut owned = owned;
         let mut is_first = true;
@@ -200,9 +203,9 @@ impl MemoryArbiter {
         Self { id, claims: BTreeMap::new() }
     }
 
-    /// Returns the claim on the VM's newest generation.
+    /// Returns the claim on the workload's newest generation.
     #[must_use]
-    pub fn newest(&self, vm: &str) -> Option<&Claim> {
+    pub fn latest_claim(&self, vm: &str) -> Option<&Claim> {
         let (first, last) = ((vm.to_string(), Generation(0)), (vm.to_string(), Generation(u64::MAX)));
         self.claims.range(first..=last).next_back().map(|(_, claim)| claim)
     }
@@ -225,8 +228,8 @@ impl Arbiter for MemoryArbiter {
         Ok(decide(self.claims.entry(key).or_insert_with(|| requested.clone()), requested))
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
-        Ok(Self::newest(self, vm).cloned())
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, Self::Error> {
+        Ok(Self::latest_claim(self, vm).cloned())
     }
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, Self::Error> {
@@ -250,7 +253,7 @@ pub fn decide(existing: &Claim, requested: &Claim) -> Decision {
     if existing == requested { Decision::Won } else { Decision::Lost { holder: existing.holder.clone() } }
 }
 
-/// Checks that a VM name is safe to use in file names.
+/// Checks that a workload name is safe to use in file names.
 pub fn validate_name(name: &str) -> Result<(), NameError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Err(NameError::Length);
@@ -269,12 +272,12 @@ pub fn validate_name(name: &str) -> Result<(), NameError> {
 pub fn encode(claim: &Claim) -> Vec<u8> {
     let Claim { vm, generation, holder, predecessor, secret } = claim;
     let predecessor = predecessor.as_deref().unwrap_or(NO_PREDECESSOR);
-    let secret = identity::hex(&secret.0);
+    let secret = identity::encode_hex(&secret.0);
     let text = alloc::format!(
         "{HEADER}\nvm {vm}\ngeneration {generation}\nholder {holder}\nafter {predecessor}\nsecret {secret}\n"
     );
-    let check = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
-    alloc::format!("{text}check {check:08x}\n").into_bytes()
+    let checksum = Crc::<u32>::new(&CRC_32_ISCSI).checksum(text.as_bytes());
+    alloc::format!("{text}check {checksum:08x}\n").into_bytes()
 }
 
 /// Decodes a stored claim. Accepts only the exact output of [`encode`].
@@ -300,15 +303,15 @@ pub fn decode(bytes: &[u8]) -> Result<Claim, ClaimError> {
     let holder = field("holder")?.to_string();
     let predecessor =
         Some(field("after")?).filter(|predecessor| *predecessor != NO_PREDECESSOR).map(ToString::to_string);
-    let secret = identity::unhex(field("secret")?).ok_or(ClaimError::Malformed("invalid secret"))?;
+    let secret = identity::decode_hex(field("secret")?).ok_or(ClaimError::Malformed("invalid secret"))?;
     let generation = Generation(number.parse().map_err(|_| ClaimError::Malformed("invalid generation"))?);
     let claim = Claim { vm, generation, holder, predecessor, secret: Secret(secret) };
     // Re-encoding detects truncation, corruption, trailing bytes and non-canonical forms.
     if encode(&claim) != bytes {
         return Err(ClaimError::Corrupt);
     }
-    let others = [Some(&claim.holder), claim.predecessor.as_ref()].into_iter().flatten();
-    for name in others.filter(|name| *name != TOMBSTONE_HOLDER).chain([&claim.vm]) {
+    let holders = [Some(&claim.holder), claim.predecessor.as_ref()].into_iter().flatten();
+    for name in holders.filter(|name| *name != TOMBSTONE_HOLDER).chain([&claim.vm]) {
         validate_name(name).map_err(|error| ClaimError::Name(name.clone(), error))?;
     }
     Ok(claim)
@@ -319,10 +322,10 @@ mod tests {
     use super::*;
 
     fn claim(holder: &str) -> Claim {
-        claim_of(3, holder)
+        claim_for_generation(3, holder)
     }
 
-    fn claim_of(generation: u64, holder: &str) -> Claim {
+    fn claim_for_generation(generation: u64, holder: &str) -> Claim {
         let predecessor = (generation > 1).then(|| "before".into());
         let secret = Secret([0xa5; 32]);
         Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
@@ -332,7 +335,7 @@ mod tests {
     fn arbiter() -> MemoryArbiter {
         let mut arbiter = MemoryArbiter::default();
         for generation in [1, 2] {
-            assert_eq!(arbiter.claim(&claim_of(generation, "before")), Ok(Decision::Won));
+            assert_eq!(arbiter.claim(&claim_for_generation(generation, "before")), Ok(Decision::Won));
         }
         arbiter
     }
@@ -379,9 +382,9 @@ mod tests {
         assert_eq!(arbiter.claim(&claim("a")), won);
         assert_eq!(arbiter.claim(&claim("b")), Ok(Decision::Lost { holder: "a".into() }));
         assert_eq!(arbiter.claim(&claim("a")), won, "a retry after a lost response wins again");
-        assert_eq!(arbiter.claim(&Claim { vm: "other".into(), ..claim_of(1, "b") }), won);
-        assert_eq!(arbiter.claim(&Claim { predecessor: Some("a".into()), ..claim_of(4, "b") }), won);
-        assert_eq!(arbiter.newest("castor").map(|c| c.generation), Some(Generation(4)));
+        assert_eq!(arbiter.claim(&Claim { vm: "other".into(), ..claim_for_generation(1, "b") }), won);
+        assert_eq!(arbiter.claim(&Claim { predecessor: Some("a".into()), ..claim_for_generation(4, "b") }), won);
+        assert_eq!(arbiter.latest_claim("castor").map(|c| c.generation), Some(Generation(4)));
     }
 
     #[test]
@@ -389,12 +392,12 @@ mod tests {
         let mut arbiter = arbiter();
         let [primary, backup] = ["p", "b"].map(claim);
         assert_eq!(arbiter.claim(&primary), Ok(Decision::Won));
-        let end = Claim::tombstone("castor", primary.generation, "p");
-        assert_eq!(arbiter.claim(&end), Ok(Decision::Won));
+        let tombstone = Claim::tombstone("castor", primary.generation, "p");
+        assert_eq!(arbiter.claim(&tombstone), Ok(Decision::Won));
         let predecessor = Some("p".into());
         let late = Claim { generation: backup.generation.next(), predecessor, ..backup };
         assert!(matches!(arbiter.claim(&late), Ok(Decision::Lost { .. })));
-        assert_eq!(decode(&encode(&end)), Ok(end));
+        assert_eq!(decode(&encode(&tombstone)), Ok(tombstone));
     }
 
     #[test]
@@ -407,9 +410,9 @@ mod tests {
             wrong_store,
             "different store"
         );
-        assert_eq!(arbiter.claim(&claim_of(4, "b")), wrong_store, "old copy of the store");
+        assert_eq!(arbiter.claim(&claim_for_generation(4, "b")), wrong_store, "old copy of the store");
         assert_eq!(
-            arbiter.claim(&Claim { predecessor: None, ..claim_of(2, "b") }),
+            arbiter.claim(&Claim { predecessor: None, ..claim_for_generation(2, "b") }),
             wrong_store,
             "no predecessor, but not generation 1"
         );
@@ -418,15 +421,15 @@ mod tests {
             wrong_store,
             "no predecessor, in an empty store"
         );
-        assert_eq!(arbiter.newest("castor").map(|c| c.generation), Some(Generation(2)), "no claim was recorded");
+        assert_eq!(arbiter.latest_claim("castor").map(|c| c.generation), Some(Generation(2)), "no claim was recorded");
         assert_eq!(arbiter.claim(&claim("b")), Ok(Decision::Won));
     }
 
     #[test]
     fn vm_restarts_only_after_tombstone() {
         assert_eq!(first_generation(None), Ok(Generation(1)));
-        let end = Claim::tombstone("castor", Generation(3), "a");
-        assert_eq!(first_generation(Some(&end)), Ok(Generation(5)));
+        let tombstone = Claim::tombstone("castor", Generation(3), "a");
+        assert_eq!(first_generation(Some(&tombstone)), Ok(Generation(5)));
         let held = first_generation(Some(&claim("a"))).expect_err("the generation is held");
         assert_eq!((held.generation, held.holder.as_str()), (Generation(3), "a"));
     }

@@ -1,4 +1,5 @@
-//! Encoding of checkpoint parts: the payload of a Checkpoint frame, after its LSN.
+//! Wire encoding of the parts in which an incremental checkpoint is sent: disk operations, machine state and an end
+//! marker. A part follows the log sequence number in a Checkpoint frame.
 //!
 //! See `docs/internals/wire.md` for the layout. The machine state is opaque to this module.
 
@@ -27,10 +28,10 @@ const MIN_ACTION_BYTES: usize = 3;
 
 pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
     match value {
-        CheckpointPart::Disks(steps) => {
+        CheckpointPart::Disks(actions) => {
             out.push(part::DISKS);
-            varint::put(out, steps.len() as u64);
-            steps.iter().for_each(|step| put_action(out, step));
+            varint::put(out, actions.len() as u64);
+            actions.iter().for_each(|action| put_action(out, action));
         }
         CheckpointPart::Machine(bytes) => {
             out.push(part::MACHINE);
@@ -40,8 +41,8 @@ pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
     }
 }
 
-fn put_action(out: &mut Vec<u8>, step: &DiskAction) {
-    match step {
+fn put_action(out: &mut Vec<u8>, action: &DiskAction) {
+    match action {
         DiskAction::Request(DiskRequest { slot, request, op }) => {
             let tag = match op {
                 DiskOp::Read { .. } => step::READ,

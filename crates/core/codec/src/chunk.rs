@@ -1,8 +1,8 @@
-//! Splits long frames into chunks. Short messages can then be sent between chunks, and the receiver on a slow
-//! link gets complete frames frequently.
+//! Splits long frames into chunks. Short messages can then be sent between chunks, and the receiver on a slow link gets
+//! complete frames frequently.
 //!
-//! The payload of a chunk is the next part of an encoded Records frame, including its header. Invariant: a
-//! receiver buffers no more than it has received, and never more than the maximum frame size.
+//! Only frames with log records are split. The payloads of the chunks, concatenated, are the original frame including
+//! its header. Invariant: a receiver buffers no more than it has received, and never more than the maximum frame size.
 //!
 //! See `docs/internals/wire.md` for the layout. The host decides what to send between chunks.
 

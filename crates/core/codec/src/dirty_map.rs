@@ -1,14 +1,14 @@
-//! The dirty map: a file next to a disk image that records when each extent was last written.
+//! The dirty map: a file next to a disk image that records when each 64 KiB extent was last written, so that a resync
+//! copies only changed extents.
 //!
-//! Time is counted in *eras*. A new era starts at each [`SyncPoint`], when the image is known to equal
-//! another host's image. The map stores the era of each extent's last write, so one number per extent gives
-//! the changes since any sync point.
+//! A [`SyncPoint`] is a moment at which the image was known to equal another host's image. An *era* is the numbered
+//! interval from one sync point to the next. The map stores the era of each extent's last write, so one number per
+//! extent gives the changes since any sync point.
 //!
 //! Invariants: a header that is corrupt or has another version is rejected. An era later than the current one
 //! invalidates the map.
 //!
-//! See `docs/internals/wire.md` for the layout. The host manages the file and decides when the map can be
-//! trusted.
+//! See `docs/internals/wire.md` for the layout. The host manages the file and decides when the map can be trusted.
 
 use crate::crc32c;
 use crate::resync::SyncPoint;
@@ -37,7 +37,7 @@ pub struct DirtyMapHeader {
     pub closed: bool,
     /// Time of the last write to the image, in nanoseconds since the Unix epoch. Exact if `closed`, otherwise
     /// approximate.
-    pub written_ns: u64,
+    pub last_write_ns: u64,
     /// The current era.
     pub era: u16,
     /// The sync points that started the most recent eras, newest first.
@@ -55,7 +55,7 @@ impl DirtyMapHeader {
         out.extend(self.image_bytes.to_le_bytes());
         out.extend(self.inode.to_le_bytes());
         out.extend(self.boot_id);
-        out.extend(self.written_ns.to_le_bytes());
+        out.extend(self.last_write_ns.to_le_bytes());
         out.extend(self.era.to_le_bytes());
         let points = &self.sync_points[..self.sync_points.len().min(MAX_SYNC_POINTS)];
         out.extend((points.len() as u16).to_le_bytes());
@@ -90,7 +90,15 @@ impl DirtyMapHeader {
         }
         let padded = cursor.rest().iter().all(|byte| *byte == 0);
         let is_valid = count <= MAX_SYNC_POINTS && count <= usize::from(era) && padded;
-        is_valid.then_some(Self { image_bytes, inode, boot_id: boot, closed, written_ns, era, sync_points: points })
+        is_valid.then_some(Self {
+            image_bytes,
+            inode,
+            boot_id: boot,
+            closed,
+            last_write_ns: written_ns,
+            era,
+            sync_points: points,
+        })
     }
 
     /// Returns the era that started at `point`, or `None` if the sync point is unknown.
@@ -102,12 +110,12 @@ impl DirtyMapHeader {
 }
 
 /// Decodes the era of each extent's last write (0 if never written). Returns `None` if an era is later than
-/// `newest`.
+/// `current_era`.
 #[must_use]
-pub fn decode_eras(bytes: &[u8], newest: u16) -> Option<Vec<u16>> {
+pub fn decode_eras(bytes: &[u8], current_era: u16) -> Option<Vec<u16>> {
     let (pairs, []) = bytes.as_chunks::<2>() else { return None };
     let eras: Vec<_> = pairs.iter().map(|pair| u16::from_le_bytes(*pair)).collect();
-    eras.iter().all(|era| *era <= newest).then_some(eras)
+    eras.iter().all(|era| *era <= current_era).then_some(eras)
 }
 
 /// A dirty map in memory.
@@ -183,7 +191,7 @@ mod tests {
             inode: 7,
             boot_id: [9; 16],
             closed: true,
-            written_ns: 8,
+            last_write_ns: 8,
             era: 300,
             sync_points: points,
         }

@@ -124,7 +124,7 @@ pub(crate) struct Frame {
     pub(crate) version: u8,
     /// Message kind; see [`crate::message::kind`].
     pub(crate) kind: u8,
-    /// The sender's generation; 0 if it has none yet.
+    /// The sender's generation (failover number); 0 if it has none yet.
     pub(crate) generation: Generation,
     pub(crate) payload: Vec<u8>,
 }
@@ -149,7 +149,7 @@ pub fn encode(out: &mut Vec<u8>, kind: u8, generation: Generation, payload: &[u8
     out.push(kind);
     out.push(if compressed.is_some() { FLAG_LZ4 } else { 0 });
     out.extend_from_slice(&[0; 2]);
-    // Saturating is safe, because decoders reject that length too.
+    // A saturated length exceeds the maximum payload size, so decoders reject the frame.
     out.extend_from_slice(&u32::try_from(stored.len()).unwrap_or(u32::MAX).to_le_bytes());
     out.extend_from_slice(&generation.0.to_le_bytes());
     out.extend_from_slice(&crc32c(stored).to_le_bytes());
@@ -270,7 +270,7 @@ pub struct FrameDecoder {
     reassembler: Reassembler,
     /// Set for files, in which frames are never split.
     reject_chunks: bool,
-    failed: Option<FrameError>,
+    error: Option<FrameError>,
 }
 
 impl FrameDecoder {
@@ -288,7 +288,7 @@ impl FrameDecoder {
 
     /// Appends the next bytes of the stream. Ignores them after an error.
     pub fn push(&mut self, bytes: &[u8]) {
-        if self.failed.is_some() {
+        if self.error.is_some() {
             return;
         }
         // Compact only when at least half is consumed, which keeps the amortised cost per byte constant.
@@ -302,11 +302,11 @@ impl FrameDecoder {
     /// Returns the next complete message, or `None` if more input is needed. A corrupt frame or an invalid
     /// message is a permanent error.
     pub fn poll(&mut self) -> Result<Option<WireMessage>, FrameError> {
-        if let Some(error) = &self.failed {
+        if let Some(error) = &self.error {
             return Err(error.clone());
         }
         self.next_message().inspect_err(|error| {
-            self.failed = Some(error.clone());
+            self.error = Some(error.clone());
             // Leave the offset at the start of the bad frame. All earlier data is valid.
             self.offset = error.offset();
             self.buffer = Vec::new();

@@ -1,17 +1,17 @@
 //! Persistent and wire formats: snapshots, recordings and messages between replicas.
 //!
-//! `docs/internals/wire.md` specifies the formats, and `cargo xtask tidy` checks it against this crate.
+//! `docs/internals/wire.md` specifies the formats, and `cargo xtask tidy` checks that document against this crate.
 //!
 //! Invariants:
-//! - Magic, version and checksum precede all content at fixed offsets, so a version mismatch is always
-//!   reported as such and data is never misinterpreted.
-//! - Input is untrusted. No decoder panics or allocates more than a fixed multiple of its input. For LZ4 the
-//!   multiple is 255, capped at [`frame::MAX_PAYLOAD_BYTES`].
+//! - Magic, version and checksum precede all content at fixed offsets, so a version mismatch is always reported as such
+//!   and data is never misinterpreted.
+//! - Input is untrusted. No decoder panics or allocates more than a fixed multiple of its input. For LZ4 the multiple
+//!   is 255, capped at [`frame::MAX_PAYLOAD_BYTES`].
 //! - Data written by version 1 stays decodable. The golden files in `tests/golden/` enforce this.
 //!
-//! [`crc`] and [`varint`] are the primitives. [`frame`] wraps a payload in a checksummed envelope, and
-//! [`chunk`] splits long frames. [`record`] encodes log records, [`message`] the messages between replicas,
-//! [`logfile`] recordings and [`snapshot`] the container for machine state.
+//! [`crc`] and [`varint`] are the primitives. [`frame`] wraps a payload in a checksummed envelope, and [`chunk`] splits
+//! long frames. [`record`] encodes log records, and [`message`] encodes the messages between replicas. [`logfile`] is
+//! the file format of recordings, and [`snapshot`] is the container format for machine state.
 //!
 //! The crate performs no I/O.
 #![no_std]

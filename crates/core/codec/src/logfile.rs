@@ -1,14 +1,14 @@
-//! The recording format: a header, the initial snapshot, and frames of records.
+//! The file format of a recording (log file): a header, the initial snapshot, and frames of log records.
 //!
-//! [`LogHeader::encode`], [`encode_records`] and [`encode_end`] return the bytes to write, and [`LogReader`]
-//! consumes bytes as they are read. Incomplete frames are ignored, so a writer may crash at any byte.
+//! [`LogHeader::encode`], [`encode_records`] and [`encode_end`] return the bytes to write, and [`LogReader`] consumes
+//! bytes as they are read. Incomplete frames are ignored, so a writer may crash at any byte.
 //!
-//! Invariant: the reader distinguishes three endings. A *closed* recording ends with an End frame that
-//! contains the record count. A *truncated* recording (killed process, full disk, or zeros left by a power
-//! loss) is valid up to its last complete frame, whose end is reported. Anything else is *corrupt* and
-//! produces an error with the byte offset.
+//! Invariant: the reader distinguishes three endings. A *closed* recording ends with an End frame that contains the
+//! record count. A *truncated* recording (killed process, full disk, or zeros left by a power loss) is valid up to its
+//! last complete frame, whose end is reported. Anything else is *corrupt* and produces an error with the byte offset.
 //!
-//! See `docs/internals/wire.md` for the layout.
+//! Records are ordered by log sequence number (LSN) and by the machine's logical clock (icount). See
+//! `docs/internals/wire.md` for the layout.
 
 use crate::crc::crc32c;
 use crate::frame::{FrameDecoder, FrameError};
@@ -21,8 +21,8 @@ use pollux_types::{Generation, Icount, Lsn, Record};
 /// The first eight bytes of every log file.
 pub const MAGIC: [u8; 8] = *b"POLLUXLG";
 /// The version of the file that this build writes, and the only one it reads.
-pub const FORMAT: u16 = 1;
-/// Maximum length of the VM name in bytes.
+pub const FORMAT_VERSION: u16 = 1;
+/// Maximum length of the workload name in bytes.
 pub const MAX_VM_NAME_BYTES: usize = 255;
 /// Maximum size of the configuration in bytes.
 pub const MAX_CONFIG_BYTES: usize = 1 << 20;
@@ -32,11 +32,11 @@ const FIXED_HEADER_BYTES: usize = 40;
 /// The header of a recording.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LogHeader {
-    /// The generation in which the recording started; 0 if unspecified.
+    /// The generation (failover number) in which the recording started; 0 if unspecified.
     pub generation: Generation,
-    /// The VM's name; empty if unspecified.
+    /// The workload's name; empty if unspecified.
     pub vm: String,
-    /// Opaque VM configuration in the writer's encoding; may be empty.
+    /// Opaque workload configuration in the writer's encoding; may be empty.
     pub config: Vec<u8>,
     /// Size in bytes of the snapshot that follows the header. The snapshot has its own checksums.
     pub snapshot_bytes: u64,
@@ -50,7 +50,7 @@ impl LogHeader {
         let total_len = FIXED_HEADER_BYTES + self.vm.len() + self.config.len() + 4;
         let mut out = Vec::with_capacity(total_len);
         out.extend_from_slice(&MAGIC);
-        out.extend_from_slice(&FORMAT.to_le_bytes());
+        out.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 2]);
         out.extend_from_slice(&(total_len as u32).to_le_bytes());
         out.extend_from_slice(&self.generation.0.to_le_bytes());
@@ -65,7 +65,7 @@ impl LogHeader {
     }
 }
 
-/// Encodes a header without a VM name, generation or configuration.
+/// Encodes a header without a workload name, generation or configuration.
 #[must_use]
 pub fn encode_header(snapshot_bytes: u64) -> Vec<u8> {
     LogHeader { snapshot_bytes, ..LogHeader::default() }.encode()
@@ -98,7 +98,7 @@ pub enum LogError {
     },
     /// The format version is not supported.
     #[error(
-        "unsupported log format version {found} (this build reads version {FORMAT})\n\
+        "unsupported log format version {found} (this build reads version {FORMAT_VERSION})\n\
          hint: use the version of Pollux that wrote the log"
     )]
     UnknownFormat { found: u16 },
@@ -203,10 +203,10 @@ pub struct LogReader {
     buffer: Vec<u8>,
     frames: FrameDecoder,
     /// Total number of bytes pushed.
-    pushed: u64,
+    bytes_pushed: u64,
     /// Number of records polled so far.
-    records: u64,
-    last: Option<(Lsn, Icount)>,
+    record_count: u64,
+    last_position: Option<(Lsn, Icount)>,
 }
 
 impl LogReader {
@@ -216,15 +216,15 @@ impl LogReader {
             stage: Stage::Header,
             buffer: Vec::new(),
             frames: FrameDecoder::new(),
-            pushed: 0,
-            records: 0,
-            last: None,
+            bytes_pushed: 0,
+            record_count: 0,
+            last_position: None,
         }
     }
 
     /// Appends the next bytes of the file.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.pushed = self.pushed.saturating_add(bytes.len() as u64);
+        self.bytes_pushed = self.bytes_pushed.saturating_add(bytes.len() as u64);
         match self.stage {
             Stage::Header | Stage::Snapshot { .. } => self.buffer.extend_from_slice(bytes),
             Stage::Frames | Stage::Closed => self.frames.push(bytes),
@@ -250,7 +250,7 @@ impl LogReader {
 
     /// Returns how the file ends. Call this after pushing and polling all input.
     pub fn finish(&self) -> Result<LogEnd, LogError> {
-        let at = self.pushed;
+        let at = self.bytes_pushed;
         match &self.stage {
             Stage::Header => Err(LogError::TruncatedStart { part: "header", at }),
             Stage::Snapshot { .. } => Err(LogError::TruncatedStart { part: "snapshot", at }),
@@ -274,13 +274,13 @@ impl LogReader {
     }
 
     fn poll_snapshot(&mut self, bytes: u64, done: u64) -> Result<Option<LogItem>, LogError> {
-        let left = bytes - done;
-        if left == 0 {
+        let remaining = bytes - done;
+        if remaining == 0 {
             self.frames.push(&core::mem::take(&mut self.buffer));
             self.stage = Stage::Frames;
             return self.poll_frames();
         }
-        let len = usize::try_from(left).unwrap_or(usize::MAX).min(self.buffer.len());
+        let len = usize::try_from(remaining).unwrap_or(usize::MAX).min(self.buffer.len());
         let rest = self.buffer.split_off(len);
         let chunk = core::mem::replace(&mut self.buffer, rest);
         self.stage = Stage::Snapshot { bytes, done: done + len as u64 };
@@ -296,16 +296,16 @@ impl LogReader {
             return if let Stage::Failed(error) = &self.stage { Err(error.clone()) } else { Ok(None) };
         }
         let at = self.frames.offset();
-        let Some(wire) = self.frames.poll().map_err(LogError::Corrupt)? else { return Ok(None) };
-        match wire {
+        let Some(message) = self.frames.poll().map_err(LogError::Corrupt)? else { return Ok(None) };
+        match message {
             WireMessage::Records { records, .. } if matches!(self.stage, Stage::Frames) => {
                 self.check_order(at, &records)?;
-                self.records += records.len() as u64;
+                self.record_count += records.len() as u64;
                 Ok(Some(LogItem::Records(records)))
             }
             WireMessage::End { records } if matches!(self.stage, Stage::Frames) => {
-                if records != self.records {
-                    return Err(LogError::CountMismatch { found: self.records, expected: records });
+                if records != self.record_count {
+                    return Err(LogError::CountMismatch { found: self.record_count, expected: records });
                 }
                 self.stage = Stage::Closed;
                 // Detect a frame after the End frame immediately.
@@ -317,13 +317,13 @@ impl LogReader {
 
     /// Checks that LSNs increase and icounts do not decrease.
     fn check_order(&mut self, at: u64, records: &[Record]) -> Result<(), LogError> {
-        if let (Some(first), Some((last_lsn, last_icount))) = (records.first(), self.last)
+        if let (Some(first), Some((last_lsn, last_icount))) = (records.first(), self.last_position)
             && (first.lsn <= last_lsn || first.icount < last_icount)
         {
             let (lsn, icount) = (first.lsn, first.icount);
             return Err(LogError::OutOfOrder { at, lsn, icount, last_lsn, last_icount });
         }
-        self.last = records.last().map(|last| (last.lsn, last.icount)).or(self.last);
+        self.last_position = records.last().map(|last| (last.lsn, last.icount)).or(self.last_position);
         Ok(())
     }
 
@@ -358,14 +358,14 @@ fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
     }
     cursor.take(MAGIC.len());
     let Some(version) = cursor.u16() else { return Ok(None) };
-    if version != FORMAT {
+    if version != FORMAT_VERSION {
         return Err(LogError::UnknownFormat { found: version });
     }
-    let mut fixed = || {
+    let mut read_fixed_fields = || {
         let (reserved, len) = (cursor.u16()?, cursor.u32()?);
         Some((reserved, len, cursor.u64()?, cursor.u64()?, cursor.u32()?, cursor.u32()?))
     };
-    let Some((reserved, len, generation, snapshot_bytes, name_len, config_len)) = fixed() else {
+    let Some((reserved, len, generation, snapshot_bytes, name_len, config_len)) = read_fixed_fields() else {
         return Ok(None);
     };
     let corrupt = |reason| LogError::HeaderCorrupt { reason };
@@ -378,8 +378,8 @@ fn parse_header(bytes: &[u8]) -> Result<Option<(LogHeader, usize)>, LogError> {
     if len as usize != total_len || reserved != 0 {
         return Err(corrupt("inconsistent header length"));
     }
-    let mut rest = || Some((cursor.take(name_len)?, cursor.take(config_len)?, cursor.u32()?));
-    let Some((name, config, crc)) = rest() else { return Ok(None) };
+    let mut read_variable_fields = || Some((cursor.take(name_len)?, cursor.take(config_len)?, cursor.u32()?));
+    let Some((name, config, crc)) = read_variable_fields() else { return Ok(None) };
     if crc32c(&bytes[..total_len - 4]) != crc {
         return Err(corrupt("checksum mismatch"));
     }

@@ -1,7 +1,10 @@
 //! Messages between replicas: handshake, machine state, log records and heartbeats.
 //!
-//! Invariant: a payload contains exactly the fields of its message kind. Missing or extra bytes are an error.
-//! Each frame header carries the format version ([`crate::frame::VERSION`]).
+//! A *generation* is the workload's failover number, an *LSN* is a log sequence number, and an *icount* is a value of
+//! the machine's logical clock.
+//!
+//! Invariant: a payload contains exactly the fields of its message kind. Missing or extra bytes are an error. Each
+//! frame header carries the format version ([`crate::frame::VERSION`]).
 //!
 //! See `docs/internals/wire.md` for the layout. `pollux-protocol` decides when each message is sent.
 
@@ -16,20 +19,20 @@ use alloc::vec::Vec;
 use pollux_types::{CheckpointPart, Digest, Generation, Icount, Lsn, MACHINE_REVISION, Record, SlotId, VirtTime};
 use serde::{Deserialize, Serialize};
 
-/// The primary's description of the VM to replicate.
+/// The primary's description of the workload to replicate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
     /// Human-readable name and version of the primary's software.
     pub software: String,
-    /// The VM's name.
+    /// The workload's name.
     pub vm: String,
-    /// The VM's generation.
+    /// The workload's generation.
     pub generation: Generation,
-    /// Number of harts.
+    /// Number of virtual CPUs.
     pub harts: u32,
     /// Size of RAM in bytes.
     pub ram_bytes: u64,
-    pub disks: Vec<DiskHello>,
+    pub disks: Vec<DiskInfo>,
     /// Heartbeat interval in nanoseconds.
     pub heartbeat_ns: u64,
     /// Failure timeout in nanoseconds, which applies in both directions.
@@ -60,7 +63,7 @@ struct HelloV2 {
     generation: Generation,
     harts: u32,
     ram_bytes: u64,
-    disks: Vec<DiskHello>,
+    disks: Vec<DiskInfo>,
     heartbeat_ns: u64,
     failure_ns: u64,
     snapshot_bytes: u64,
@@ -87,13 +90,13 @@ impl From<HelloV2> for Hello {
 /// Identifies the primary to a backup, before any information about the machine is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Greet {
-    /// The VM's name.
+    /// The workload's name.
     pub vm: String,
-    /// The VM's generation.
+    /// The workload's generation.
     pub generation: Generation,
-    /// ID of the arbiter that granted the generation.
+    /// ID of the store in which the primary won the generation.
     pub arbiter: [u8; 16],
-    /// Holder of the generation.
+    /// ID under which the primary won the generation.
     pub holder: String,
     /// Random value, unique to this connection.
     pub nonce: [u8; 32],
@@ -101,7 +104,7 @@ pub struct Greet {
 
 /// A disk of the primary's machine.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DiskHello {
+pub struct DiskInfo {
     pub slot: SlotId,
     /// Whether both hosts access the same image. Otherwise each host has its own copy.
     pub shared: bool,
@@ -130,13 +133,13 @@ pub struct AckV1 {
 
 /// A message on the replication channel or in a log file.
 ///
-/// Greet, Challenge and Proof (kinds 13 to 15) precede Hello. With them, each side proves that it knows the
-/// claim's secret.
+/// Greet, Challenge and Proof (kinds 13 to 15) precede Hello and authenticate both sides: each proves that it knows the
+/// secret that the primary wrote to the shared store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WireMessage {
-    /// From the primary: describes the VM.
+    /// From the primary: describes the workload.
     Hello(Hello),
-    /// From the backup: accepts the VM and requests its state.
+    /// From the backup: accepts the workload and requests its state.
     Welcome,
     /// From either side: refuses to pair.
     Refuse {
@@ -163,7 +166,7 @@ pub enum WireMessage {
     Records {
         /// The primary's generation.
         generation: Generation,
-        /// All outputs covered by records up to this LSN have been released.
+        /// The primary has sent all guest outputs that depend only on records up to this LSN.
         released: Lsn,
         /// Consecutive records.
         records: Vec<Record>,
@@ -179,10 +182,10 @@ pub enum WireMessage {
     Goodbye {
         /// The sender's generation.
         generation: Generation,
-        /// 0: the VM has exited. 1: the sender leaves the pair. 2: the sender has diverged.
+        /// 0: the workload has exited. 1: the sender leaves the pair. 2: the sender has diverged.
         reason: u8,
     },
-    /// From the primary: the first message of a connection.
+    /// From the primary: the first message of a connection, which states the primary's identity.
     Greet(Greet),
     /// From the backup: a challenge for the primary, with the backup's own proof.
     Challenge {
@@ -193,14 +196,14 @@ pub enum WireMessage {
     },
     /// From the primary: proves that it knows the secret.
     Proof { proof: [u8; 32] },
-    /// From the primary, before Hello: the VM is already running. Its state and disks are copied while it
-    /// runs, and the backup then joins.
+    /// From the primary, before Hello: the workload is already running. Its state and disks are copied while it runs,
+    /// and the receiver then becomes its backup.
     Running,
     /// From the primary, before the snapshot: the LSN of the last record that the snapshot includes.
     SnapshotLsn { lsn: Lsn },
-    /// From either side, while a running VM is copied: a disk resync message ([`crate::resync`]).
+    /// From either side, while a running workload is copied: a disk resync message ([`crate::resync`]).
     Disks { frame: Vec<u8> },
-    /// From the primary: the joining backup is now a full backup.
+    /// From the primary: the initial sync is complete, and the receiver may now take over if the primary fails.
     Joined {
         /// The sender's generation.
         generation: Generation,
@@ -214,7 +217,7 @@ pub enum WireMessage {
         /// LSN of the final record.
         last: Lsn,
     },
-    /// From the backup: reports whether it can reach the service network.
+    /// From the backup: reports whether it can reach the network on which the workload serves clients.
     Network {
         /// The generation that the backup replicates.
         generation: Generation,
@@ -246,10 +249,10 @@ pub enum WireMessage {
         /// Total number of parts received.
         parts: u64,
     },
-    /// From the backup: responses for the guest about the Orbit tasks that the backup's host runs
+    /// From the backup: results of functions that the guest runs in a forked machine on the backup's host
     /// ([`crate::orbit`]).
     Orbit {
-        /// Complete lines.
+        /// Complete lines of the Orbit line protocol.
         lines: Vec<u8>,
     },
     /// In log files only: marks a clean end.
@@ -369,15 +372,15 @@ impl WireMessage {
             }
             Self::Heartbeat { generation } => put(out, kind::HEARTBEAT, *generation, &[]),
             Self::Goodbye { generation, reason } => put(out, kind::GOODBYE, *generation, &[*reason]),
-            Self::Greet(greet) => put(out, kind::GREET, greet.generation, &to_postcard(greet)),
+            Self::Greet(identity) => put(out, kind::GREET, identity.generation, &to_postcard(identity)),
             Self::Challenge { nonce, proof } => put(out, kind::CHALLENGE, no_generation, &[*nonce, *proof].concat()),
             Self::Proof { proof } => put(out, kind::PROOF, no_generation, proof),
-            Self::Handover { generation, last } => put(out, kind::HANDOVER, *generation, &number(last.0)),
+            Self::Handover { generation, last } => put(out, kind::HANDOVER, *generation, &encode_varint(last.0)),
             Self::Running => put(out, kind::RUNNING, no_generation, &[]),
-            Self::SnapshotLsn { lsn } => put(out, kind::SNAPSHOT_LSN, no_generation, &number(lsn.0)),
+            Self::SnapshotLsn { lsn } => put(out, kind::SNAPSHOT_LSN, no_generation, &encode_varint(lsn.0)),
             Self::Orbit { lines } => put(out, kind::ORBIT, no_generation, lines),
             Self::Disks { frame } => frame::encode(out, kind::DISKS, no_generation, frame, Compression::Lz4),
-            Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &number(last.0)),
+            Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &encode_varint(last.0)),
             Self::Network { generation, reachable } => {
                 put(out, kind::NETWORK, *generation, &[u8::from(*reachable)]);
             }
@@ -387,12 +390,14 @@ impl WireMessage {
                 put(out, kind::DISK_CHECKSUMS, *generation, &payload);
             }
             Self::Checkpoint { generation, lsn, number: count, part } => {
-                let mut payload = number(lsn.0);
+                let mut payload = encode_varint(lsn.0);
                 varint::put(&mut payload, *count);
                 checkpoint::put(&mut payload, part);
                 frame::encode(out, kind::CHECKPOINT, *generation, &payload, Compression::Lz4);
             }
-            Self::CheckpointAck { generation, parts } => put(out, kind::CHECKPOINT_ACK, *generation, &number(*parts)),
+            Self::CheckpointAck { generation, parts } => {
+                put(out, kind::CHECKPOINT_ACK, *generation, &encode_varint(*parts))
+            }
             Self::End { records } => put(out, kind::END, no_generation, &records.to_le_bytes()),
         }
     }
@@ -432,7 +437,7 @@ impl WireMessage {
     pub(crate) fn decode(frame: Frame) -> Result<Self, FrameError> {
         let offset = frame.offset;
         let generation = frame.generation;
-        let name = name_of(frame.kind).ok_or(FrameError::UnknownKind { offset, kind: frame.kind })?;
+        let name = kind_name(frame.kind).ok_or(FrameError::UnknownKind { offset, kind: frame.kind })?;
         if frame.kind == kind::RECORDS {
             let batch = record::decode(&frame.payload).map_err(|error| FrameError::Records { offset, error })?;
             return Ok(Self::Records { generation, released: batch.0, records: batch.1 });
@@ -441,7 +446,7 @@ impl WireMessage {
     }
 }
 
-const fn name_of(kind: u8) -> Option<&'static str> {
+const fn kind_name(kind: u8) -> Option<&'static str> {
     Some(match kind {
         kind::HELLO => "Hello",
         kind::WELCOME => "Welcome",
@@ -471,9 +476,9 @@ const fn name_of(kind: u8) -> Option<&'static str> {
     })
 }
 
-fn number(number: u64) -> Vec<u8> {
+fn encode_varint(value: u64) -> Vec<u8> {
     let mut payload = Vec::new();
-    varint::put(&mut payload, number);
+    varint::put(&mut payload, value);
     payload
 }
 
@@ -513,7 +518,7 @@ fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
-fn hello(frame: &Frame) -> Option<WireMessage> {
+fn decode_hello(frame: &Frame) -> Option<WireMessage> {
     let (hello, rest) = if frame.version >= MACHINE_NAME_MIN_VERSION {
         postcard::take_from_bytes::<Hello>(&frame.payload).ok()?
     } else {
@@ -523,9 +528,9 @@ fn hello(frame: &Frame) -> Option<WireMessage> {
     (hello.generation == frame.generation).then(|| WireMessage::Hello(Hello { spec: rest.to_vec(), ..hello }))
 }
 
-fn greet(frame: &Frame) -> Option<WireMessage> {
+fn decode_greet(frame: &Frame) -> Option<WireMessage> {
     match postcard::take_from_bytes::<Greet>(&frame.payload) {
-        Ok((greet, [])) if greet.generation == frame.generation => Some(WireMessage::Greet(greet)),
+        Ok((identity, [])) if identity.generation == frame.generation => Some(WireMessage::Greet(identity)),
         _ => None,
     }
 }
@@ -541,8 +546,8 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
     let generation = frame.generation;
     let mut cursor = Cursor::new(&frame.payload);
     let message = match frame.kind {
-        kind::HELLO => return hello(frame),
-        kind::GREET => return greet(frame),
+        kind::HELLO => return decode_hello(frame),
+        kind::GREET => return decode_greet(frame),
         kind::CHALLENGE => return decode_challenge(frame),
         kind::PROOF => return Some(WireMessage::Proof { proof: frame.payload.as_slice().try_into().ok()? }),
         kind::WELCOME => WireMessage::Welcome,

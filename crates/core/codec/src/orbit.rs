@@ -1,11 +1,11 @@
-//! The line protocol between a guest program and its hosts on the Orbit port. Fields are separated by spaces,
-//! numbers are decimal and data is hex.
+//! The line protocol of Orbit, which lets a guest program run a function (a *task*) in a forked copy of its whole
+//! machine. The host schedules tasks, and `pollux-replay` runs them.
 //!
-//! An Orbit task is a function call that runs in a copy of the whole machine. The host schedules tasks, and
-//! `pollux-replay` runs them.
+//! The guest and its hosts exchange lines on a dedicated virtio port. Fields are separated by spaces, numbers are
+//! decimal and data is hex.
 //!
-//! Invariant: [`COPY`] and [`LOST`] never occur in a line, so they are recognised anywhere, even in the
-//! middle of a line.
+//! Invariant: [`COPY`] and [`LOST`] never occur in a line, so they are recognised anywhere, even in the middle of a
+//! line.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -27,7 +27,7 @@ pub struct TaskLimits {
     /// 4 KiB pages written, to memory and disks combined.
     pub pages: u64,
     /// Host time since the call, in milliseconds.
-    pub ms: u64,
+    pub timeout_ms: u64,
 }
 
 /// A line from the guest. Only a copy sends `Data`, `Returned` and `Crashed`.
@@ -39,7 +39,7 @@ pub enum GuestMessage {
     Call {
         /// Call ID, chosen by the guest.
         id: u64,
-        /// Calls with the same orbit run sequentially.
+        /// ID of the registered task function. Calls to the same function run sequentially.
         orbit: u64,
         limits: TaskLimits,
     },
@@ -63,11 +63,11 @@ pub enum TaskStatus {
     /// The task crashed, or its machine stopped.
     Crashed = 1,
     /// The task reached its instruction limit.
-    Steps = 2,
+    StepLimit = 2,
     /// The task wrote or sent too much data.
-    Pages = 3,
+    PageLimit = 3,
     /// The task reached its time limit.
-    Time = 4,
+    Timeout = 4,
     /// The host cannot create a copy, or has reached its limit of copies.
     Refused = 5,
     /// The process that ran the copy has died.
@@ -104,9 +104,10 @@ impl TaskOutcome {
     /// Decodes an outcome. Returns `None` if it is incomplete or invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        use TaskStatus::{Crashed, Lost, Pages, Refused, Returned, Steps, Time};
+        use TaskStatus::{Crashed, Lost, PageLimit, Refused, Returned, StepLimit, Timeout};
         let mut cursor = crate::varint::Cursor::new(bytes);
-        let status = *[Returned, Crashed, Steps, Pages, Time, Refused, Lost].get(usize::from(cursor.u8()?))?;
+        let status =
+            *[Returned, Crashed, StepLimit, PageLimit, Timeout, Refused, Lost].get(usize::from(cursor.u8()?))?;
         let (value, len, data) = (cursor.u64()?, cursor.u64()?, cursor.rest());
         (data.len() as u64 == len).then(|| Self { status, value, data: data.to_vec() })
     }
@@ -143,7 +144,7 @@ fn parse(line: &[u8]) -> Option<GuestMessage> {
         "call" => GuestMessage::Call {
             id: number()?,
             orbit: number()?,
-            limits: TaskLimits { steps: number()?, pages: number()?, ms: number()? },
+            limits: TaskLimits { steps: number()?, pages: number()?, timeout_ms: number()? },
         },
         "cancel" => GuestMessage::Cancel(number()?),
         "fetch" => GuestMessage::Fetch(number()?),
@@ -183,12 +184,13 @@ mod tests {
 
     #[test]
     fn reader_handles_any_chunking_and_skips_invalid_lines() {
-        let long = "00".repeat(MAX_LINE_BYTES);
-        let text = format!("open\ncall 1 2 3 4 5\ncall 1\ndata 0\ndata {long}\nfetch 1 2\n\u{e4}\ndata 00fF\ncancel 7");
+        let long_hex = "00".repeat(MAX_LINE_BYTES);
+        let text =
+            format!("open\ncall 1 2 3 4 5\ncall 1\ndata 0\ndata {long_hex}\nfetch 1 2\n\u{e4}\ndata 00fF\ncancel 7");
         for size in [1, 7, text.len()] {
             let (mut reader, mut messages) = (LineReader::default(), Vec::new());
             text.as_bytes().chunks(size).for_each(|chunk| reader.push(chunk, |message| messages.push(message)));
-            let call = GuestMessage::Call { id: 1, orbit: 2, limits: TaskLimits { steps: 3, pages: 4, ms: 5 } };
+            let call = GuestMessage::Call { id: 1, orbit: 2, limits: TaskLimits { steps: 3, pages: 4, timeout_ms: 5 } };
             assert_eq!(messages, [GuestMessage::Open, call, GuestMessage::Data(vec![0, 255])]);
         }
     }

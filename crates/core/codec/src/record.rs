@@ -1,7 +1,8 @@
 //! Encoding of a batch of log records: the payload of a Records frame.
 //!
-//! Most records are small and close together, so LSNs, icounts and times are stored as varint deltas. Record
-//! tags are explicit constants, so a change to `pollux-types` cannot silently change the wire format.
+//! Most records are small and close together, so log sequence numbers (LSNs), logical clock values (icounts) and times
+//! are stored as varint deltas. Record tags are explicit constants, so a change to `pollux-types` cannot silently
+//! change the wire format.
 //!
 //! Invariant: in a decoded batch, LSNs increase and icounts do not decrease. Any other batch is rejected.
 //!
@@ -110,7 +111,7 @@ pub fn encode(released: Lsn, records: &[Record]) -> (Vec<u8>, &[Record]) {
     (out, &records[count..])
 }
 
-/// Decodes a batch into the released LSN and the records.
+/// Decodes a batch. Returns the LSN up to which the primary has released its outputs, and the records.
 pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
     let mut cursor = Cursor::new(batch);
     let malformed = |index, at| RecordError::Malformed { index, at };
@@ -119,8 +120,8 @@ pub fn decode(batch: &[u8]) -> Result<(Lsn, Vec<Record>), RecordError> {
         Some(found) => return Err(RecordError::Version { found }),
         None => return Err(malformed(0, 0)),
     }
-    let mut head = || Some((cursor.varint()?, cursor.varint()?));
-    let (released, count) = head().ok_or(malformed(0, 1))?;
+    let mut read_header = || Some((cursor.varint()?, cursor.varint()?));
+    let (released, count) = read_header().ok_or(malformed(0, 1))?;
     if count > MAX_BATCH_RECORDS as u64 {
         return Err(RecordError::TooMany { count });
     }
@@ -158,7 +159,7 @@ fn put_record(out: &mut Vec<u8>, base: &mut DeltaBase, record: &Record) {
 
 const fn tag_of(body: &RecordBody) -> u8 {
     match body {
-        RecordBody::Mark => tag::MARK,
+        RecordBody::OutputBarrier => tag::MARK,
         RecordBody::Progress => tag::PROGRESS,
         RecordBody::DiskDoneLocal { status: DiskStatus::Ok, .. } => tag::DISK_LOCAL_OK,
         RecordBody::DiskDoneLocal { status: DiskStatus::IoError, .. } => tag::DISK_LOCAL_ERROR,
@@ -181,7 +182,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
 
 fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
     match body {
-        RecordBody::Mark | RecordBody::Progress | RecordBody::Control(Control::Stop) => {}
+        RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(Control::Stop) => {}
         RecordBody::DiskDoneLocal { slot, request, status: _ } => {
             out.push(*slot);
             varint::put(out, *request);
@@ -197,9 +198,7 @@ fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
             let encoded = epochs.map_or(0, |EpochConfig { steps, wait }| u64::from(steps.get()) << 1 | u64::from(wait));
             varint::put(out, encoded);
         }
-        RecordBody::Control(Control::Checkpoints(checkpoints)) => {
-            varint::put(out, encode_checkpoint_config(*checkpoints))
-        }
+        RecordBody::Control(Control::Checkpoints(config)) => varint::put(out, encode_checkpoint_config(*config)),
         // Zero means `None`, because the checkpoint interval is never zero.
         RecordBody::Control(Control::Auto(selection)) => {
             varint::put(out, selection.map_or(0, encode_checkpoint_config))
@@ -214,7 +213,7 @@ fn encode_checkpoint_config(CheckpointConfig { every_ms, cold }: CheckpointConfi
     u64::from(every_ms.get()) << 1 | u64::from(cold)
 }
 
-fn checkpoints(encoded: u64) -> Option<CheckpointConfig> {
+fn decode_checkpoint_config(encoded: u64) -> Option<CheckpointConfig> {
     let every_ms = NonZeroU32::new(u32::try_from(encoded >> 1).ok()?)?;
     Some(CheckpointConfig { every_ms, cold: encoded & 1 == 1 })
 }
@@ -252,13 +251,13 @@ fn record(cursor: &mut Cursor<'_>, base: &mut DeltaBase) -> Option<Record> {
     base.lsn = base.lsn.wrapping_add(delta);
     base.icount = base.icount.wrapping_add(cursor.varint()?);
     let (lsn, icount) = (Lsn(base.lsn), Icount(base.icount));
-    Some(Record { lsn, icount, body: body(cursor, base, first & !tag::LSN_DELTA)? })
+    Some(Record { lsn, icount, body: decode_body(cursor, base, first & !tag::LSN_DELTA)? })
 }
 
-fn body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option<RecordBody> {
+fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option<RecordBody> {
     let status = |error| if tag == error { DiskStatus::IoError } else { DiskStatus::Ok };
     Some(match tag {
-        tag::MARK => RecordBody::Mark,
+        tag::MARK => RecordBody::OutputBarrier,
         tag::PROGRESS => RecordBody::Progress,
         tag::DISK_LOCAL_OK | tag::DISK_LOCAL_ERROR => RecordBody::DiskDoneLocal {
             slot: cursor.u8()?,
@@ -303,10 +302,10 @@ fn body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option<Record
                 Some(EpochConfig { steps: NonZeroU32::new(u32::try_from(encoded >> 1).ok()?)?, wait: encoded & 1 == 1 })
             }
         })),
-        tag::CHECKPOINTS => RecordBody::Control(Control::Checkpoints(checkpoints(cursor.varint()?)?)),
+        tag::CHECKPOINTS => RecordBody::Control(Control::Checkpoints(decode_checkpoint_config(cursor.varint()?)?)),
         tag::AUTO => RecordBody::Control(Control::Auto(match cursor.varint()? {
             0 => None,
-            encoded => Some(checkpoints(encoded)?),
+            encoded => Some(decode_checkpoint_config(encoded)?),
         })),
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),
         _ => return None,
@@ -331,8 +330,8 @@ pub(crate) fn put_digest(out: &mut Vec<u8>, digest: &Digest) {
 
 /// Decodes the output of [`put_digest`].
 pub(crate) fn digest(cursor: &mut Cursor<'_>) -> Option<Digest> {
-    let harts = hashes(cursor)?;
-    let devices = hashes(cursor)?;
+    let harts = decode_hashes(cursor)?;
+    let devices = decode_hashes(cursor)?;
     let ram = cursor.u64()?;
     let count = cursor.count(1 + 8)?;
     let mut changed = Vec::with_capacity(count);
@@ -344,7 +343,7 @@ pub(crate) fn digest(cursor: &mut Cursor<'_>) -> Option<Digest> {
     Some(Digest { harts, devices, ram, changed })
 }
 
-fn hashes(cursor: &mut Cursor<'_>) -> Option<Vec<u64>> {
+fn decode_hashes(cursor: &mut Cursor<'_>) -> Option<Vec<u64>> {
     let count = cursor.count(8)?;
     (0..count).map(|_| cursor.u64()).collect()
 }

@@ -1,11 +1,11 @@
-//! Messages for resynchronising a disk while its VM runs.
+//! Messages for copying a disk to a new backup while the workload runs.
 //!
-//! The source is the primary's host and the target is the joining backup's host. The transport must preserve
-//! message order and boundaries and provide checksums. Data is sent in *blocks* of 4 KiB. Changes are
-//! tracked, and first compared, in *extents* of 16 blocks.
+//! The source is the primary's host and the target is the new backup's host. The transport must preserve message order
+//! and boundaries and provide checksums. Data is sent in *blocks* of 4 KiB. Change tracking and the first checksum
+//! comparison use *extents* of 16 blocks.
 //!
-//! Invariants: the extents in a message are in ascending order, so the encoding is canonical. No decoder
-//! allocates more than a fixed multiple of its input.
+//! Invariants: the extents in a message are in ascending order, so the encoding is canonical. No decoder allocates more
+//! than a fixed multiple of its input.
 //!
 //! See `docs/internals/wire.md` for the layout. The host decides when each message is sent.
 
@@ -205,21 +205,21 @@ impl ResyncMessage {
         {
             return Err(ResyncDecodeError::Version(*version));
         }
-        let frame = match kind {
-            kind::BEGIN => begin(&mut cursor),
-            kind::TARGET_STATES => {
-                list(&mut cursor, 1, target_state).filter(|disks| disks.len() <= MAX_DISKS).map(Self::TargetStates)
-            }
+        let message = match kind {
+            kind::BEGIN => decode_begin(&mut cursor),
+            kind::TARGET_STATES => decode_list(&mut cursor, 1, target_state)
+                .filter(|disks| disks.len() <= MAX_DISKS)
+                .map(Self::TargetStates),
             kind::CHECKSUMS => checksums(&mut cursor),
-            kind::MISMATCHES => mismatches(&mut cursor),
-            kind::DATA => data(&mut cursor),
-            kind::ZERO => zero(&mut cursor),
+            kind::MISMATCHES => decode_mismatches(&mut cursor),
+            kind::DATA => decode_data(&mut cursor),
+            kind::ZERO => decode_zero(&mut cursor),
             kind::END => point(&mut cursor).map(|point| Self::End { point }),
             kind::COMPLETE => Some(Self::Complete),
             kind::FAILED => core::str::from_utf8(cursor.rest()).ok().map(|text| Self::Failed { reason: text.into() }),
             _ => None,
         };
-        frame.filter(|_| cursor.remaining() == 0).ok_or(ResyncDecodeError::Malformed(kind))
+        message.filter(|_| cursor.remaining() == 0).ok_or(ResyncDecodeError::Malformed(kind))
     }
 }
 
@@ -241,7 +241,7 @@ fn put_target_state(out: &mut Vec<u8>, target_state: &TargetState) {
     }
 }
 
-fn list<T>(
+fn decode_list<T>(
     cursor: &mut Cursor<'_>,
     min_item_bytes: usize,
     mut decode_item: impl FnMut(&mut Cursor<'_>) -> Option<T>,
@@ -258,15 +258,15 @@ fn point(cursor: &mut Cursor<'_>) -> Option<SyncPoint> {
     cursor.take(16)?.try_into().ok()
 }
 
-fn begin(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+fn decode_begin(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     cursor.u8()?;
     let seed = cursor.u64()?;
-    let disks = list(cursor, 4, |cursor| {
+    let disks = decode_list(cursor, 4, |cursor| {
         Some(SourceDisk {
             slot: cursor.u8()?,
             bytes: cursor.varint()?,
             data_bytes: cursor.varint()?,
-            sync_points: list(cursor, 16, point)?,
+            sync_points: decode_list(cursor, 16, point)?,
         })
     })?;
     (disks.len() <= MAX_DISKS).then_some(ResyncMessage::Begin { seed, disks })
@@ -279,7 +279,7 @@ fn target_state(cursor: &mut Cursor<'_>) -> Option<TargetState> {
         2 => {
             let point = point(cursor)?;
             let mut next = 0u64;
-            let runs = list(cursor, 2, |cursor| {
+            let runs = decode_list(cursor, 2, |cursor| {
                 let first = next.checked_add(cursor.varint()?)?;
                 let len = cursor.varint()?;
                 next = first.checked_add(len)?;
@@ -300,13 +300,13 @@ fn extent(cursor: &mut Cursor<'_>, next: &mut u64) -> Option<u64> {
 
 fn checksums(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     let (slot, mut next) = (cursor.u8()?, 0);
-    let checksums = list(cursor, 9, |cursor| Some((extent(cursor, &mut next)?, cursor.u64()?)))?;
+    let checksums = decode_list(cursor, 9, |cursor| Some((extent(cursor, &mut next)?, cursor.u64()?)))?;
     Some(ResyncMessage::Checksums { slot, checksums })
 }
 
-fn mismatches(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+fn decode_mismatches(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     let (slot, mut next) = (cursor.u8()?, 0);
-    let extents = list(cursor, 1 + 8 * EXTENT_BLOCKS, |cursor| {
+    let extents = decode_list(cursor, 1 + 8 * EXTENT_BLOCKS, |cursor| {
         let extent = extent(cursor, &mut next)?;
         let mut checksums = [0; EXTENT_BLOCKS];
         for checksum in &mut checksums {
@@ -317,14 +317,14 @@ fn mismatches(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     Some(ResyncMessage::Mismatches { slot, extents })
 }
 
-fn data(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+fn decode_data(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     let (slot, offset) = (cursor.u8()?, cursor.varint()?);
     let bytes = cursor.rest();
     let is_valid = (1..=MAX_DATA_BYTES).contains(&bytes.len()) && offset.checked_add(bytes.len() as u64).is_some();
     is_valid.then(|| ResyncMessage::Data { slot, offset, bytes: bytes.to_vec() })
 }
 
-fn zero(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
+fn decode_zero(cursor: &mut Cursor<'_>) -> Option<ResyncMessage> {
     let (slot, offset, len) = (cursor.u8()?, cursor.varint()?, cursor.varint()?);
     offset.checked_add(len).filter(|_| len > 0).map(|_| ResyncMessage::Zero { slot, offset, len })
 }
@@ -356,12 +356,12 @@ mod tests {
 
     #[test]
     fn messages_round_trip_and_truncation_is_rejected() {
-        for frame in examples() {
-            let bytes = frame.encode();
-            assert_eq!(ResyncMessage::decode(&bytes).as_ref(), Ok(&frame));
-            if !matches!(frame, ResyncMessage::Data { .. } | ResyncMessage::Failed { .. }) {
+        for message in examples() {
+            let bytes = message.encode();
+            assert_eq!(ResyncMessage::decode(&bytes).as_ref(), Ok(&message));
+            if !matches!(message, ResyncMessage::Data { .. } | ResyncMessage::Failed { .. }) {
                 for len in 0..bytes.len() {
-                    assert!(ResyncMessage::decode(&bytes[..len]).is_err(), "{frame:?} truncated to {len}");
+                    assert!(ResyncMessage::decode(&bytes[..len]).is_err(), "{message:?} truncated to {len}");
                 }
             }
         }

@@ -18,7 +18,7 @@ pub use reader::{Item, Reader};
 /// The first eight bytes of every snapshot.
 pub const MAGIC: [u8; 8] = *b"POLLUXSN";
 /// The version of the container that this build writes, and the only one it reads.
-pub const FORMAT: u16 = 1;
+pub const FORMAT_VERSION: u16 = 1;
 /// Size of the container header in bytes.
 pub const HEADER_BYTES: usize = 28;
 /// Size of a section header in bytes.
@@ -35,7 +35,7 @@ pub enum ContainerError {
     },
     /// The container version is not supported.
     #[error(
-        "unsupported snapshot format version {found} (this build reads version {FORMAT})\n\
+        "unsupported snapshot format version {found} (this build reads version {FORMAT_VERSION})\n\
          hint: use the version of Pollux that wrote the snapshot"
     )]
     UnknownFormat { found: u16 },
@@ -95,7 +95,7 @@ pub fn encode<'a>(sections: impl IntoIterator<Item = Section<'a>>) -> Vec<u8> {
 pub fn header(total: u64, sections: u32) -> [u8; HEADER_BYTES] {
     let mut out = [0; HEADER_BYTES];
     out[0..8].copy_from_slice(&MAGIC);
-    out[8..10].copy_from_slice(&FORMAT.to_le_bytes());
+    out[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     // Bytes 10 and 11 are reserved and zero.
     out[12..20].copy_from_slice(&total.to_le_bytes());
     out[20..24].copy_from_slice(&sections.to_le_bytes());
@@ -165,7 +165,8 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Appends a section whose bytes `content` appends to the buffer. Each kind must occur only once.
+    /// Appends a section. The `content` callback appends the section's bytes to the buffer. Each kind must occur only
+    /// once.
     pub fn section(&mut self, kind: u16, version: u16, content: impl FnOnce(&mut Vec<u8>)) {
         let start = self.out.len();
         let content_start = start + SECTION_HEADER_BYTES;
@@ -235,7 +236,7 @@ fn parse_header(bytes: &[u8]) -> Result<(u64, u32), ContainerError> {
     let truncated = ContainerError::Truncated { at: len, expected: HEADER_BYTES as u64 };
     let mut cursor = Cursor::new(bytes);
     let version = cursor.take(MAGIC.len()).and_then(|_| cursor.u16()).ok_or_else(|| truncated.clone())?;
-    if version != FORMAT {
+    if version != FORMAT_VERSION {
         return Err(ContainerError::UnknownFormat { found: version });
     }
     let mut fields = || Some((cursor.u16()?, cursor.u64()?, cursor.u32()?, cursor.u32()?));

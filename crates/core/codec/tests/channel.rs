@@ -2,7 +2,7 @@
 //! offset.
 
 use crate::common;
-use crate::common::{decode_all, every_message, every_record, handover, network, record, records};
+use crate::common::{decode_all, every_message, every_record, handover_message, network_messages, record, records};
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
 use pollux_codec::message::WireMessage;
 use pollux_codec::record::{MAX_BATCH_RECORDS, RecordError};
@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 const RECORDS: u8 = pollux_codec::message::kind::RECORDS;
 
-fn frame_of(kind: u8, payload: &[u8], compression: Compression) -> Vec<u8> {
+fn encode_frame(kind: u8, payload: &[u8], compression: Compression) -> Vec<u8> {
     let mut out = Vec::new();
     frame::encode(&mut out, kind, Generation(1), payload, compression);
     out
@@ -31,14 +31,14 @@ fn messages_round_trip_in_any_chunking() {
     let bytes: Vec<u8> = messages.iter().flat_map(WireMessage::encode).collect();
     for chunk_size in [1, 3, 16, bytes.len()] {
         let mut decoder = FrameDecoder::new();
-        let mut read = Vec::new();
+        let mut decoded = Vec::new();
         for chunk in bytes.chunks(chunk_size) {
             decoder.push(chunk);
             while let Some(message) = decoder.poll().expect("decode the frame") {
-                read.push(message);
+                decoded.push(message);
             }
         }
-        assert_eq!(read, messages);
+        assert_eq!(decoded, messages);
         assert_eq!((decoder.offset(), decoder.pending_bytes()), (bytes.len() as u64, 0));
     }
 }
@@ -46,19 +46,19 @@ fn messages_round_trip_in_any_chunking() {
 #[test]
 fn bit_flip_is_detected_after_preceding_messages() {
     let messages = every_message();
-    let mut starts = vec![0];
+    let mut frame_offsets = vec![0];
     let mut bytes = Vec::new();
     for message in &messages {
         message.encode_into(&mut bytes);
-        starts.push(bytes.len());
+        frame_offsets.push(bytes.len());
     }
     for bit in 0..bytes.len() * 8 {
         let mut corrupted = bytes.clone();
         corrupted[bit / 8] ^= 1 << (bit % 8);
-        let (read, error) = decode_all(&corrupted);
-        let corrupted_frame = starts.iter().filter(|&&start| start <= bit / 8).count() - 1;
-        assert_eq!(read[..], messages[..corrupted_frame], "bit {bit}");
-        assert_eq!(error.map(|e| e.offset()), Some(starts[corrupted_frame] as u64), "bit {bit}");
+        let (decoded, error) = decode_all(&corrupted);
+        let corrupted_frame = frame_offsets.iter().filter(|&&start| start <= bit / 8).count() - 1;
+        assert_eq!(decoded[..], messages[..corrupted_frame], "bit {bit}");
+        assert_eq!(error.map(|e| e.offset()), Some(frame_offsets[corrupted_frame] as u64), "bit {bit}");
     }
 }
 
@@ -88,10 +88,10 @@ fn unsupported_version_is_reported_first() {
 
 #[test]
 fn oversized_frame_is_rejected_from_header() {
-    let big = vec![0; frame::MAX_PAYLOAD_BYTES + 1];
-    let bytes = frame_of(4, &big, Compression::Uncompressed);
+    let oversized = vec![0; frame::MAX_PAYLOAD_BYTES + 1];
+    let bytes = encode_frame(4, &oversized, Compression::Uncompressed);
     let (_, error) = decode_all(&bytes[..HEADER_BYTES]);
-    assert_eq!(error, Some(FrameError::TooLong { offset: 0, bytes: big.len() as u64 }));
+    assert_eq!(error, Some(FrameError::TooLong { offset: 0, bytes: oversized.len() as u64 }));
 }
 
 #[test]
@@ -104,9 +104,9 @@ fn only_compressible_payloads_are_compressed() {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33) as u8
     };
-    let noise = WireMessage::State { offset: 0, bytes: (0..1 << 16).map(|_| random()).collect() };
-    assert_eq!(noise.encode().len(), HEADER_BYTES + 8 + (1 << 16));
-    assert_eq!(decode_all(&noise.encode()).0, [noise]);
+    let random_state = WireMessage::State { offset: 0, bytes: (0..1 << 16).map(|_| random()).collect() };
+    assert_eq!(random_state.encode().len(), HEADER_BYTES + 8 + (1 << 16));
+    assert_eq!(decode_all(&random_state.encode()).0, [random_state]);
 }
 
 #[test]
@@ -120,38 +120,38 @@ fn long_states_and_batches_are_split_and_stay_in_order() {
     }
     assert_eq!(next, 5 + (9 << 20));
     let packet = |lsn| record(lsn, lsn, RecordBody::Input(Input::Packet { slot: 0, frame: vec![1; 9 << 20] }));
-    let marks = (4..200_000).map(|lsn| record(lsn, lsn, RecordBody::Mark));
-    let records: Vec<_> = (1..4).map(packet).chain(marks).collect();
+    let barriers = (4..200_000).map(|lsn| record(lsn, lsn, RecordBody::OutputBarrier));
+    let records: Vec<_> = (1..4).map(packet).chain(barriers).collect();
     let message = WireMessage::Records { generation: Generation(1), released: Lsn(0), records: records.clone() };
-    let (read, error) = decode_all(&message.encode());
+    let (decoded, error) = decode_all(&message.encode());
     assert_eq!(error, None);
-    assert!(read.len() >= 6, "{}", read.len());
-    assert!(concat_records(read) == records);
+    assert!(decoded.len() >= 6, "{}", decoded.len());
+    assert!(concat_records(decoded) == records);
 }
 
 #[test]
 fn small_records_encode_compactly() {
-    let cost = |records: Vec<Record>| {
+    let bytes_per_record = |records: Vec<Record>| {
         let count = records.len();
         let message = |records| WireMessage::Records { generation: Generation(9), released: Lsn(1 << 40), records };
         (message(records).encode().len() - message(vec![]).encode().len()) / count
     };
-    let at = |i: u64| (1 + (1 << 40) + i, (1 << 50) + i * 100_000);
-    let marks = (0..1000).map(|i| record(at(i).0, at(i).1, RecordBody::Mark)).collect();
-    assert!(cost(marks) <= 4);
+    let position = |i: u64| (1 + (1 << 40) + i, (1 << 50) + i * 100_000);
+    let barriers = (0..1000).map(|i| record(position(i).0, position(i).1, RecordBody::OutputBarrier)).collect();
+    assert!(bytes_per_record(barriers) <= 4);
     let clock = |i: u64| {
         let (time, rate) = (VirtTime((1 << 50) + i * 1_000_000), ClockRate((10 << 32) + i * 1000));
-        record(at(i).0, at(i).1, RecordBody::Input(Input::Clock { time, rate }))
+        record(position(i).0, position(i).1, RecordBody::Input(Input::Clock { time, rate }))
     };
-    assert!(cost((0..1000).map(clock).collect()) <= 10);
+    assert!(bytes_per_record((0..1000).map(clock).collect()) <= 10);
 }
 
 #[test]
 fn unordered_or_oversized_batch_is_rejected() {
-    let (first, second) = (record(5, 100, RecordBody::Mark), record(6, 99, RecordBody::Mark));
+    let (first, second) = (record(5, 100, RecordBody::OutputBarrier), record(6, 99, RecordBody::OutputBarrier));
     let (batch, _) = pollux_codec::record::encode(Lsn(0), &[first.clone(), second]);
     let error = RecordError::OutOfOrder { index: 1, lsn: Lsn(6), icount: Icount(99) };
-    let (_, found) = decode_all(&frame_of(RECORDS, &batch, Compression::Uncompressed));
+    let (_, found) = decode_all(&encode_frame(RECORDS, &batch, Compression::Uncompressed));
     assert_eq!(found, Some(FrameError::Records { offset: 0, error }));
     let (batch, _) = pollux_codec::record::encode(Lsn(0), &[first.clone(), first]);
     assert!(matches!(pollux_codec::record::decode(&batch), Err(RecordError::OutOfOrder { index: 1, .. })));
@@ -166,7 +166,7 @@ fn unordered_or_oversized_batch_is_rejected() {
 fn decompressed_size_is_bounded() {
     let decode_compressed = |len: u32, block: &[u8]| {
         let payload = [&len.to_le_bytes()[..], block].concat();
-        let mut bytes = frame_of(4, &payload, Compression::Uncompressed);
+        let mut bytes = encode_frame(4, &payload, Compression::Uncompressed);
         bytes[5] = 1;
         let crc = pollux_codec::crc32c(&bytes[..24]);
         bytes[24..28].copy_from_slice(&crc.to_le_bytes());
@@ -181,7 +181,8 @@ fn decompressed_size_is_bounded() {
 /// Version 1 messages must stay decodable.
 #[test]
 fn golden_channel_v1_decodes() {
-    for (name, messages) in [("every-message", every_message()), ("handover", vec![handover()]), ("network", network())]
+    for (name, messages) in
+        [("every-message", every_message()), ("handover", vec![handover_message()]), ("network", network_messages())]
     {
         let path = format!("{}/tests/golden/channel/v1/{name}", env!("CARGO_MANIFEST_DIR"));
         let bytes = std::fs::read(&path).expect("read the golden file");
@@ -196,9 +197,9 @@ proptest! {
     ) {
         let _ = decode_all(&bytes);
         let compression = if lz4 { Compression::Lz4 } else { Compression::Uncompressed };
-        let _ = decode_all(&frame_of(kind, &bytes, compression));
+        let _ = decode_all(&encode_frame(kind, &bytes, compression));
         let versioned = [&[1], &bytes[..]].concat();
-        let _ = decode_all(&frame_of(RECORDS, &versioned, compression));
+        let _ = decode_all(&encode_frame(RECORDS, &versioned, compression));
     }
 
     #[test]
@@ -213,7 +214,7 @@ proptest! {
             payload[at] = byte;
             payload.truncate(cut.index(payload.len()) + 1);
         }
-        let _ = decode_all(&frame_of(kind, &payload, Compression::Uncompressed));
+        let _ = decode_all(&encode_frame(kind, &payload, Compression::Uncompressed));
     }
 
     #[test]
@@ -238,9 +239,9 @@ proptest! {
     fn truncated_stream_yields_prefix(cut: prop::sample::Index) {
         let messages = every_message();
         let bytes: Vec<u8> = messages.iter().flat_map(WireMessage::encode).collect();
-        let (read, error) = decode_all(&bytes[..cut.index(bytes.len())]);
+        let (decoded, error) = decode_all(&bytes[..cut.index(bytes.len())]);
         prop_assert_eq!(error, None);
-        prop_assert!(messages.starts_with(&read));
+        prop_assert!(messages.starts_with(&decoded));
     }
 }
 

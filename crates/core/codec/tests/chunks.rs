@@ -1,7 +1,8 @@
 //! Tests for chunked frames: round trips, interleaving rules and reassembly limits.
 
 use crate::common::{
-    auto_strategy, checkpoint, controls, decode_all, disk_checksums, every_message, handover, joining, network, record,
+    auto_strategy_messages, checkpoint_messages, control_messages, decode_all, disk_checksum_messages, every_message,
+    handover_message, join_messages, network_messages, record,
 };
 use pollux_codec::chunk::MAX_CHUNK_BYTES;
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
@@ -9,10 +10,10 @@ use pollux_codec::message::{WireMessage, kind};
 use pollux_types::*;
 
 const GENERATION: Generation = Generation(3);
-const CHANNEL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel");
+const GOLDEN_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel");
 
 /// Returns incompressible bytes.
-fn noise(bytes: usize) -> Vec<u8> {
+fn random_bytes(bytes: usize) -> Vec<u8> {
     let mut seed = 1u64;
     let mut next = || {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -22,12 +23,13 @@ fn noise(bytes: usize) -> Vec<u8> {
 }
 
 fn long_records(bytes: usize) -> WireMessage {
-    let body = RecordBody::Input(Input::DiskDone { slot: 0, request: 9, status: DiskStatus::Ok, data: noise(bytes) });
-    let records = vec![record(1, 5, body), record(2, 6, RecordBody::Mark)];
+    let body =
+        RecordBody::Input(Input::DiskDone { slot: 0, request: 9, status: DiskStatus::Ok, data: random_bytes(bytes) });
+    let records = vec![record(1, 5, body), record(2, 6, RecordBody::OutputBarrier)];
     WireMessage::Records { generation: GENERATION, released: Lsn(0), records }
 }
 
-fn frames(bytes: &[u8]) -> Vec<&[u8]> {
+fn split_frames(bytes: &[u8]) -> Vec<&[u8]> {
     let mut rest = bytes;
     std::iter::from_fn(|| {
         let (frame, tail) = rest.split_at(frame::frame_len(rest)?);
@@ -45,12 +47,12 @@ fn chunk_frame(generation: u64, payload: &[u8]) -> Vec<u8> {
 
 #[test]
 fn record_frames_are_split_into_chunks() {
-    for wire in [long_records(0), long_records(MAX_CHUNK_BYTES), long_records(300_000), long_records(3 << 20)] {
-        let bytes = wire.encode_chunked();
-        assert!(frames(&bytes).iter().all(|frame| frame.len() <= HEADER_BYTES + MAX_CHUNK_BYTES));
-        let cost = bytes.len() as f64 / wire.encode().len() as f64;
-        assert!(cost < 1.01, "{cost}");
-        assert!(decode_all(&bytes) == decode_all(&wire.encode()), "chunked and unchunked frames decode identically");
+    for message in [long_records(0), long_records(MAX_CHUNK_BYTES), long_records(300_000), long_records(3 << 20)] {
+        let bytes = message.encode_chunked();
+        assert!(split_frames(&bytes).iter().all(|frame| frame.len() <= HEADER_BYTES + MAX_CHUNK_BYTES));
+        let size_ratio = bytes.len() as f64 / message.encode().len() as f64;
+        assert!(size_ratio < 1.01, "{size_ratio}");
+        assert!(decode_all(&bytes) == decode_all(&message.encode()), "chunked and unchunked frames decode identically");
         assert_eq!(decode_all(&bytes).1, None);
     }
     let small = WireMessage::Heartbeat { generation: GENERATION };
@@ -60,12 +62,13 @@ fn record_frames_are_split_into_chunks() {
 #[test]
 fn only_heartbeats_and_acks_interleave_with_chunks() {
     let bytes = long_records(100_000).encode_chunked();
-    let chunks = frames(&bytes);
-    let with = |between: &WireMessage| [chunks[0], &between.encode(), &chunks[1..].concat()].concat();
+    let chunks = split_frames(&bytes);
+    let insert_after_first_chunk =
+        |message: &WireMessage| [chunks[0], &message.encode(), &chunks[1..].concat()].concat();
     let heartbeat = WireMessage::Heartbeat { generation: GENERATION };
-    assert_eq!(decode_all(&with(&heartbeat)), (vec![heartbeat, long_records(100_000)], None));
-    for other in every_message().into_iter().chain([handover()]) {
-        let (read, error) = decode_all(&with(&other));
+    assert_eq!(decode_all(&insert_after_first_chunk(&heartbeat)), (vec![heartbeat, long_records(100_000)], None));
+    for other in every_message().into_iter().chain([handover_message()]) {
+        let (read, error) = decode_all(&insert_after_first_chunk(&other));
         let may_interleave = matches!(other, WireMessage::Heartbeat { .. } | WireMessage::Ack(_));
         assert_eq!(
             (read.len(), error.is_none()),
@@ -102,7 +105,7 @@ fn invalid_chunks_are_rejected() {
     assert!(rejection_reason(&chunk_frame(3, &encoded[..MAX_CHUNK_BYTES + 1])).contains("too long"));
     assert!(rejection_reason(&chunk_frame(3, &encoded[..HEADER_BYTES - 1])).contains("header"));
     assert!(rejection_reason(&chunk_frame(4, &encoded[..1000])).contains("generation"));
-    let state = WireMessage::State { offset: 0, bytes: noise(1000) }.encode();
+    let state = WireMessage::State { offset: 0, bytes: random_bytes(1000) }.encode();
     assert!(rejection_reason(&chunk_frame(0, &state)).contains("records"), "only Records frames may be chunked");
     let nested = chunk_frame(3, &chunk_frame(3, &encoded[..1000]));
     assert!(rejection_reason(&nested).contains("records"));
@@ -123,13 +126,13 @@ fn file_decoder_rejects_chunks() {
 
 /// Fails if a message kind has no golden file, because a change to its encoding would go undetected.
 fn assert_every_kind_has_golden_file() {
-    let files = |dir: &str| -> Vec<_> {
+    let list_dir = |dir: &str| -> Vec<_> {
         let entries = std::fs::read_dir(dir).expect("read the directory");
         entries.map(|entry| entry.expect("read the directory entry").path().display().to_string()).collect()
     };
     let read = |file: String| std::fs::read(file).expect("read the golden file");
-    let golden: Vec<_> = files(CHANNEL).iter().flat_map(|version| files(version)).map(read).collect();
-    let has_golden_frame = |kind| golden.iter().flat_map(|bytes| frames(bytes)).any(|frame| frame[4] == kind);
+    let golden: Vec<_> = list_dir(GOLDEN_DIR).iter().flat_map(|version| list_dir(version)).map(read).collect();
+    let has_golden_frame = |kind| golden.iter().flat_map(|bytes| split_frames(bytes)).any(|frame| frame[4] == kind);
     for kind in 0..=u8::MAX {
         let mut empty = Vec::new();
         frame::encode(&mut empty, kind, GENERATION, &[], Compression::Uncompressed);
@@ -147,31 +150,31 @@ fn assert_every_kind_has_golden_file() {
 /// missing files.
 #[test]
 fn golden_channel_v2_and_v3_decode() {
-    let all_messages = [every_message(), vec![handover()], network()].concat();
+    let all_messages = [every_message(), vec![handover_message()], network_messages()].concat();
     let encoded: Vec<u8> = all_messages.iter().flat_map(WireMessage::encode).collect();
-    let between = {
+    let interleaved_bytes = {
         let bytes = long_records(40_000).encode_chunked();
-        let chunks = frames(&bytes);
+        let chunks = split_frames(&bytes);
         let heartbeat = WireMessage::Heartbeat { generation: GENERATION }.encode();
         [chunks[0], &heartbeat, &chunks[1..].concat()].concat()
     };
     let interleaved = vec![WireMessage::Heartbeat { generation: GENERATION }, long_records(40_000)];
-    let added = |name, messages: Vec<WireMessage>| {
+    let v3_case = |name, messages: Vec<WireMessage>| {
         let written = messages.iter().flat_map(WireMessage::encode).collect();
         (3, name, messages, written)
     };
     for (version, name, messages, written) in [
         (2, "every-message", all_messages.clone(), encoded.clone()),
-        (2, "pieces", interleaved, between),
+        (2, "pieces", interleaved, interleaved_bytes),
         (3, "every-message", all_messages, encoded),
-        added("joining", joining()),
-        added("checkpoint", checkpoint()),
-        added("disk-sums", disk_checksums()),
-        added("controls", controls()),
-        added("chosen", auto_strategy()),
-        added("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
+        v3_case("joining", join_messages()),
+        v3_case("checkpoint", checkpoint_messages()),
+        v3_case("disk-sums", disk_checksum_messages()),
+        v3_case("controls", control_messages()),
+        v3_case("chosen", auto_strategy_messages()),
+        v3_case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
     ] {
-        let path = format!("{CHANNEL}/v{version}/{name}");
+        let path = format!("{GOLDEN_DIR}/v{version}/{name}");
         if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(&path).exists() {
             std::fs::write(&path, &written).expect("write the golden file");
         }

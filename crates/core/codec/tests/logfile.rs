@@ -19,19 +19,19 @@ fn header() -> LogHeader {
 }
 
 /// Returns an unclosed recording with two batches, and the offset of the second batch.
-fn open_recording() -> (Vec<u8>, usize) {
+fn unclosed_recording() -> (Vec<u8>, usize) {
     let mut bytes = header().encode();
     bytes.extend_from_slice(SNAPSHOT);
     let records = every_record();
     let (first, second) = records.split_at(9);
     bytes.extend_from_slice(&logfile::encode_records(first));
-    let middle = bytes.len();
+    let second_batch_offset = bytes.len();
     bytes.extend_from_slice(&logfile::encode_records(second));
-    (bytes, middle)
+    (bytes, second_batch_offset)
 }
 
-fn recording() -> Vec<u8> {
-    let (mut bytes, _) = open_recording();
+fn closed_recording() -> Vec<u8> {
+    let (mut bytes, _) = unclosed_recording();
     bytes.extend_from_slice(&logfile::encode_end(every_record().len() as u64));
     bytes
 }
@@ -67,7 +67,7 @@ fn read(bytes: &[u8], chunk_size: usize) -> (Contents, Result<LogEnd, LogError>)
 
 #[test]
 fn closed_recording_round_trips_in_any_chunking() {
-    let bytes = recording();
+    let bytes = closed_recording();
     for chunk_size in [1, 7, bytes.len()] {
         let (contents, end) = read(&bytes, chunk_size);
         assert_eq!(end, Ok(LogEnd::Closed));
@@ -78,7 +78,7 @@ fn closed_recording_round_trips_in_any_chunking() {
 
 #[test]
 fn truncated_recording_reports_valid_length() {
-    let (bytes, middle) = open_recording();
+    let (bytes, second_batch_offset) = unclosed_recording();
     let start = header().encode().len() + SNAPSHOT.len();
     for cut in 1..=bytes.len() {
         let (contents, end) = read(&bytes[..cut], 64);
@@ -86,7 +86,7 @@ fn truncated_recording_reports_valid_length() {
             assert!(matches!(end, Err(LogError::TruncatedStart { at, .. }) if at == cut as u64), "{cut}: {end:?}");
             continue;
         }
-        let valid = [bytes.len(), middle, start].into_iter().find(|&valid| valid <= cut).unwrap_or(0);
+        let valid = [bytes.len(), second_batch_offset, start].into_iter().find(|&valid| valid <= cut).unwrap_or(0);
         let torn_bytes = (cut - valid) as u64;
         let expected = LogEnd::Truncated { valid_bytes: valid as u64, torn_bytes };
         assert_eq!(end, Ok(expected), "{cut}");
@@ -96,7 +96,7 @@ fn truncated_recording_reports_valid_length() {
 
 #[test]
 fn trailing_zeros_are_truncation_unless_followed_by_data() {
-    let (mut bytes, _) = open_recording();
+    let (mut bytes, _) = unclosed_recording();
     let good_bytes = bytes.len() as u64;
     bytes.extend_from_slice(&[0; 5000]);
     for chunk_size in [1, 100, bytes.len()] {
@@ -111,10 +111,12 @@ fn trailing_zeros_are_truncation_unless_followed_by_data() {
 
 #[test]
 fn truncated_recording_can_be_resumed() {
-    let (mut bytes, middle) = open_recording();
+    let (mut bytes, second_batch_offset) = unclosed_recording();
     bytes.truncate(bytes.len() - 1);
-    assert!(matches!(read(&bytes, 64).1, Ok(LogEnd::Truncated { valid_bytes, .. }) if valid_bytes == middle as u64));
-    bytes.truncate(middle);
+    assert!(
+        matches!(read(&bytes, 64).1, Ok(LogEnd::Truncated { valid_bytes, .. }) if valid_bytes == second_batch_offset as u64)
+    );
+    bytes.truncate(second_batch_offset);
     bytes.extend_from_slice(&logfile::encode_records(&every_record()[9..]));
     bytes.extend_from_slice(&logfile::encode_end(every_record().len() as u64));
     let (contents, end) = read(&bytes, 64);
@@ -123,7 +125,7 @@ fn truncated_recording_can_be_resumed() {
 
 #[test]
 fn bit_flip_is_reported_as_corruption() {
-    let bytes = recording();
+    let bytes = closed_recording();
     let snapshot = header().encode().len()..header().encode().len() + SNAPSHOT.len();
     for bit in 0..bytes.len() * 8 {
         if snapshot.contains(&(bit / 8)) {
@@ -141,10 +143,10 @@ fn bit_flip_is_reported_as_corruption() {
 #[test]
 fn wrong_magic_version_and_message_are_distinguished() {
     assert!(matches!(read(b"PK\x03\x04 a zip file", 64).1, Err(LogError::NotALog { .. })));
-    let mut newer = recording();
-    newer[8] = 2;
-    assert_eq!(read(&newer, 64).1, Err(LogError::UnknownFormat { found: 2 }));
-    let (mut bytes, _) = open_recording();
+    let mut newer_version = closed_recording();
+    newer_version[8] = 2;
+    assert_eq!(read(&newer_version, 64).1, Err(LogError::UnknownFormat { found: 2 }));
+    let (mut bytes, _) = unclosed_recording();
     let at = bytes.len() as u64;
     bytes.extend_from_slice(&WireMessage::Welcome.encode());
     assert_eq!(read(&bytes, 64).1, Err(LogError::UnexpectedMessage { at, name: "Welcome" }));
@@ -152,14 +154,14 @@ fn wrong_magic_version_and_message_are_distinguished() {
 
 #[test]
 fn missing_unordered_and_trailing_records_are_rejected() {
-    let (open, _) = open_recording();
-    let read_with_suffix = |more: Vec<u8>| read(&[open.clone(), more].concat(), 64).1;
+    let (unclosed, _) = unclosed_recording();
+    let read_with_suffix = |suffix: Vec<u8>| read(&[unclosed.clone(), suffix].concat(), 64).1;
     let found = every_record().len() as u64;
     assert_eq!(read_with_suffix(logfile::encode_end(99)), Err(LogError::CountMismatch { found, expected: 99 }));
-    let old = logfile::encode_records([record(1, u64::MAX, RecordBody::Mark)]);
-    assert!(matches!(read_with_suffix(old), Err(LogError::OutOfOrder { lsn: Lsn(1), .. })));
-    let early = logfile::encode_records([record(1 << 40, 1, RecordBody::Mark)]);
-    assert!(matches!(read_with_suffix(early), Err(LogError::OutOfOrder { icount: Icount(1), .. })));
+    let stale_lsn = logfile::encode_records([record(1, u64::MAX, RecordBody::OutputBarrier)]);
+    assert!(matches!(read_with_suffix(stale_lsn), Err(LogError::OutOfOrder { lsn: Lsn(1), .. })));
+    let stale_icount = logfile::encode_records([record(1 << 40, 1, RecordBody::OutputBarrier)]);
+    assert!(matches!(read_with_suffix(stale_icount), Err(LogError::OutOfOrder { icount: Icount(1), .. })));
     let end = logfile::encode_end(found);
     assert!(matches!(read_with_suffix([end.clone(), end.clone()].concat()), Err(LogError::UnexpectedMessage { .. })));
     assert!(matches!(
@@ -174,10 +176,10 @@ fn missing_unordered_and_trailing_records_are_rejected() {
 
 #[test]
 fn header_lengths_are_bounded() {
-    let long = LogHeader { vm: "x".repeat(256), ..header() }.encode();
-    assert!(matches!(read(&long, 64).1, Err(LogError::HeaderCorrupt { .. })));
-    let endless = LogHeader { snapshot_bytes: u64::MAX, ..header() }.encode();
-    assert!(matches!(read(&endless, 64).1, Err(LogError::TruncatedStart { part: "snapshot", .. })));
+    let long_name_header = LogHeader { vm: "x".repeat(256), ..header() }.encode();
+    assert!(matches!(read(&long_name_header, 64).1, Err(LogError::HeaderCorrupt { .. })));
+    let huge_snapshot_header = LogHeader { snapshot_bytes: u64::MAX, ..header() }.encode();
+    assert!(matches!(read(&huge_snapshot_header, 64).1, Err(LogError::TruncatedStart { part: "snapshot", .. })));
 }
 
 /// Version 1 files with version 1 frames must stay readable.
@@ -205,7 +207,7 @@ proptest! {
     fn arbitrary_input_does_not_panic(
         junk in proptest::collection::vec(any::<u8>(), 0..200), keep: prop::sample::Index, chunk_size in 1usize..80,
     ) {
-        let bytes = recording();
+        let bytes = closed_recording();
         let kept = &bytes[..keep.index(bytes.len())];
         let _ = read(&[kept, &junk].concat(), chunk_size);
         let _ = read(&junk, chunk_size);

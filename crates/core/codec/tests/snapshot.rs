@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 const SECTIONS: [Section<'static>; 3] = [(1, 1, b"first"), (0xff03, 7, b""), (2, 2, &[9; 100])];
 
-fn sample() -> Vec<u8> {
+fn sample_snapshot() -> Vec<u8> {
     snapshot::encode(SECTIONS)
 }
 
@@ -26,15 +26,15 @@ fn read(bytes: &[u8], chunk_size: usize) -> Result<Vec<(u16, u16, Vec<u8>)>, Con
     Ok(sections)
 }
 
-fn owned(sections: &[Section<'_>]) -> Vec<(u16, u16, Vec<u8>)> {
+fn to_owned_sections(sections: &[Section<'_>]) -> Vec<(u16, u16, Vec<u8>)> {
     sections.iter().map(|(kind, version, bytes)| (*kind, *version, bytes.to_vec())).collect()
 }
 
 #[test]
 fn streaming_reader_matches_decode() {
-    let bytes = sample();
+    let bytes = sample_snapshot();
     for chunk_size in [1, 3, 19, 64, bytes.len()] {
-        assert_eq!(read(&bytes, chunk_size), Ok(owned(&SECTIONS)));
+        assert_eq!(read(&bytes, chunk_size), Ok(to_owned_sections(&SECTIONS)));
         assert_eq!(read(&snapshot::encode([]), chunk_size), Ok(vec![]));
         for len in 0..bytes.len() {
             let expected = snapshot::decode(&bytes[..len]).expect_err("the snapshot is truncated");
@@ -47,20 +47,20 @@ fn streaming_reader_matches_decode() {
         }
         let longer = [&bytes[..], &[0]].concat();
         assert!(matches!(read(&longer, chunk_size), Err(ContainerError::TrailingBytes { .. })));
-        let twice = snapshot::encode([(5, 1, &b"a"[..]), (5, 1, b"b")]);
-        assert_eq!(read(&twice, chunk_size), Err(ContainerError::Duplicate { kind: 5 }));
+        let duplicate = snapshot::encode([(5, 1, &b"a"[..]), (5, 1, b"b")]);
+        assert_eq!(read(&duplicate, chunk_size), Err(ContainerError::Duplicate { kind: 5 }));
     }
 }
 
 #[test]
 fn sections_round_trip_in_order() {
-    assert_eq!(snapshot::decode(&sample()), Ok(SECTIONS.to_vec()));
+    assert_eq!(snapshot::decode(&sample_snapshot()), Ok(SECTIONS.to_vec()));
     assert_eq!(snapshot::decode(&snapshot::encode([])), Ok(vec![]));
 }
 
 #[test]
 fn truncation_reports_offset() {
-    let bytes = sample();
+    let bytes = sample_snapshot();
     assert_eq!(snapshot::decode(&[]), Err(ContainerError::NotASnapshot { found: vec![] }));
     for len in 1..bytes.len() {
         let error = snapshot::decode(&bytes[..len]).expect_err("the snapshot is truncated");
@@ -73,7 +73,7 @@ fn truncation_reports_offset() {
 
 #[test]
 fn bit_flip_is_detected() {
-    let good = sample();
+    let good = sample_snapshot();
     for bit in 0..good.len() * 8 {
         let mut bytes = good.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -85,9 +85,9 @@ fn bit_flip_is_detected() {
 fn wrong_magic_and_version_are_distinguished() {
     let error = snapshot::decode(b"\x7fELF\x02\x01\x01\x00rest").expect_err("an ELF file is not a snapshot");
     assert!(error.to_string().starts_with("not a Pollux snapshot"), "{error}");
-    let mut newer = sample();
-    newer[8] = 2;
-    assert_eq!(snapshot::decode(&newer), Err(ContainerError::UnknownFormat { found: 2 }));
+    let mut newer_version = sample_snapshot();
+    newer_version[8] = 2;
+    assert_eq!(snapshot::decode(&newer_version), Err(ContainerError::UnknownFormat { found: 2 }));
 }
 
 #[test]
@@ -102,11 +102,11 @@ fn golden_snapshot_v1_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/snapshot/v1/three-sections");
     // A format change needs a new version number and a golden file in a new directory.
     if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(path).exists() {
-        std::fs::write(path, sample()).expect("write the golden file");
+        std::fs::write(path, sample_snapshot()).expect("write the golden file");
     }
     let bytes = std::fs::read(path).expect("read the golden file");
     assert_eq!(snapshot::decode(&bytes), Ok(SECTIONS.to_vec()));
-    assert!(sample() == bytes, "the encoding has changed: add a new version with its own golden file");
+    assert!(sample_snapshot() == bytes, "the encoding has changed: add a new version with its own golden file");
 }
 
 proptest! {
@@ -124,7 +124,7 @@ proptest! {
     fn arbitrary_input_does_not_panic(
         junk in proptest::collection::vec(any::<u8>(), 0..200), keep: prop::sample::Index,
     ) {
-        let bytes = sample();
+        let bytes = sample_snapshot();
         let _ = snapshot::decode(&[&bytes[..keep.index(bytes.len())], &junk].concat());
         let _ = snapshot::decode(&junk);
     }

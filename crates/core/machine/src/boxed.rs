@@ -1,6 +1,6 @@
-//! Forwards the machine traits through `Box`, so that a host can hold any machine as a `Box<dyn Freeze>`.
+//! Forwards the machine traits through `Box`, so that a host can hold any machine as a `Box<dyn CowSnapshot>`.
 
-use crate::{Freeze, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
+use crate::{CowSnapshot, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
@@ -56,18 +56,18 @@ impl<M: Replayable + ?Sized> Replayable for Box<M> {
     }
 }
 
-impl<M: Freeze + ?Sized> Freeze for Box<M> {
-    fn freeze(&mut self) {
-        (**self).freeze();
+impl<M: CowSnapshot + ?Sized> CowSnapshot for Box<M> {
+    fn begin_snapshot(&mut self) {
+        (**self).begin_snapshot();
     }
-    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
-        (**self).measure_frozen(max_pages)
+    fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64> {
+        (**self).compute_snapshot_size(max_pages)
     }
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
-        (**self).read_frozen(max_pages, out)
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        (**self).read_snapshot(max_pages, out)
     }
-    fn thaw(&mut self) {
-        (**self).thaw();
+    fn discard_snapshot(&mut self) {
+        (**self).discard_snapshot();
     }
     fn inspector(&self) -> Option<&dyn Inspect> {
         (**self).inspector()

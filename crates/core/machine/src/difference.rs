@@ -1,6 +1,7 @@
 //! Describes the first difference between two machines, or between a recording and its replay.
 //!
-//! The `divergence` module of `pollux-replica` finds the difference.
+//! The `divergence` module of `pollux-replica` finds the difference by comparing state digests (hashes of the CPUs,
+//! devices and memory).
 
 use alloc::string::String;
 use core::fmt;
@@ -9,7 +10,7 @@ use pollux_types::PAGE_BYTES;
 /// The first difference found between the local machine and the remote one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Difference {
-    /// The machines have different numbers of harts or devices.
+    /// The machines have different numbers of harts (virtual CPUs) or devices.
     Topology {
         /// Number of harts: local, remote.
         harts: [usize; 2],
@@ -81,7 +82,10 @@ impl fmt::Display for Difference {
                 DisplayHash(*remote)
             ),
             Self::Memory { local, remote } => {
-                write!(f, "RAM differs ({local:#018x} locally, {remote:#018x} remotely) in pages changed earlier")
+                write!(
+                    f,
+                    "RAM differs ({local:#018x} locally, {remote:#018x} remotely); the page could not be identified"
+                )
             }
             Self::Hart(hart) => write!(f, "the registers of hart {hart} differ"),
             Self::Device(device) => write!(f, "the state of device section {device} differs"),

@@ -1,12 +1,12 @@
-//! Traits that every kind of machine implements.
+//! Traits that every kind of machine implements. A *machine* is a RISC-V VM or a native workload (a sandboxed Linux
+//! process on a library OS).
 //!
-//! Replication, recording and observation use only these traits, so they do not depend on a particular kind
-//! of machine.
+//! Replication, recording and observation use only these traits, so they do not depend on a particular kind of machine.
 //!
-//! Every machine can be run ([`Machine`]), replayed ([`Replayable`]), snapshotted while it runs ([`Freeze`])
-//! and built from a snapshot ([`Restore`]). Each optional capability is a separate trait that a required
-//! method returns as an `Option`: [`Preempt`], [`TrackChanges`], [`Inspect`]. None of these traits has a
-//! default method, and all except [`Restore`] are object-safe.
+//! Every machine can be run ([`Machine`]), replayed ([`Replayable`]), snapshotted while it runs ([`CowSnapshot`]) and
+//! built from a snapshot ([`Restore`]). The optional capabilities are [`Preempt`], [`TrackChanges`] and [`Inspect`]; an
+//! accessor returns `None` if the machine lacks the capability. None of these traits has a default method, and all
+//! except [`Restore`] are object-safe.
 //!
 //! [`MemorySource`] allocates guest memory. [`Difference`] describes how two machines differ.
 #![no_std]
@@ -14,15 +14,15 @@
 extern crate alloc;
 
 mod boxed;
+mod cow_snapshot;
 mod difference;
-mod freeze;
 mod machine;
 mod memory;
 mod replay;
 mod restore;
 
+pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
-pub use freeze::{DeviceState, Freeze, Inspect, SnapshotChunks};
 pub use machine::{Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
 pub use replay::{Replayable, TrackChanges};

@@ -1,7 +1,9 @@
 //! The interface for running a machine.
 //!
-//! Invariant: `run(a); run(b)` produces the same state as `run(b)`. The guest cannot observe where a run
-//! stops.
+//! A machine advances in *steps*: an instruction for a VM, a syscall for a native workload. The *icount* is the number
+//! of steps so far, and is the machine's logical clock.
+//!
+//! Invariant: `run(a); run(b)` produces the same state as `run(b)`. The guest cannot observe where a run stops.
 
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Icount, Input, Output, SlotId, VirtTime};
@@ -14,14 +16,14 @@ pub enum StopReason {
     Limit,
     /// [`Machine::take_output`] has at least one output, produced at the current icount.
     Output,
-    /// Every hart is waiting for an interrupt, and only an [`Input`] can wake the machine.
+    /// Every virtual CPU is waiting for an interrupt, and only an [`Input`] can wake the machine.
     Idle {
         /// Virtual time of the earliest armed timer, if any. Apply an [`Input::Clock`] that reaches this time
         /// to fire it.
         wake: Option<VirtTime>,
     },
-    /// The guest powered off, or reset a machine that exits on reset. The last output tells which. Further
-    /// calls to `run` do nothing.
+    /// The guest powered off, or reset a machine that exits on reset. The last output distinguishes the two cases.
+    /// Further calls to `run` do nothing.
     Halted,
 }
 
@@ -38,9 +40,9 @@ pub trait Machine {
     /// Applies an event at the current icount. Events that the guest cannot accept (a packet without a
     /// receive buffer, a completion for an unknown request) are dropped, identically on every replica.
     fn apply(&mut self, input: &Input);
-    /// Returns whether the guest has computed since its last step, or a set of changes is partly applied.
-    /// Memory then matches no state that a replica can reproduce, so no digest can be taken. Inputs are still
-    /// attributed to the last step.
+    /// Returns whether the guest has computed since its last step, or a checkpoint is partly applied. Memory then
+    /// matches no state that a replica can reproduce, so no state digest can be taken. Inputs are still attributed to
+    /// the last step.
     fn is_mid_step(&self) -> bool;
     /// Returns how often the guest has rebooted in place.
     fn reboot_count(&self) -> u64;
@@ -64,11 +66,11 @@ pub trait Machine {
 pub trait Preempt {
     /// Returns whether the last run returned in the middle of a long step. No input may be applied until a
     /// later run completes the step. Implies [`Machine::is_mid_step`].
-    fn is_busy(&self) -> bool;
-    /// Preempts a task that has computed for a long time while other tasks wait. With `force`, preempts any
-    /// task, to bring the machine to a step boundary.
+    fn is_in_long_step(&self) -> bool;
+    /// Preempts a guest thread that has computed for a long time while other threads wait. With `force`, preempts any
+    /// thread, to bring the machine to a step boundary.
     ///
-    /// The returned input makes a replica at this step identical to this machine. Apply it to both at the
-    /// current icount, and call again until the result is `None`.
+    /// The returned input reproduces the preemption on a replica. The caller must apply it to both machines at the
+    /// current icount, and call this method again until the result is `None`.
     fn interrupt(&mut self, force: bool) -> Option<Input>;
 }

@@ -1,12 +1,13 @@
-//! Traits for keeping a replica identical to a machine, by replaying its inputs or by transferring its
-//! changes.
+//! Traits for keeping a replica identical to a machine, by replaying the machine's inputs or by transferring
+//! incremental checkpoints.
 
 use crate::Machine;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::Digest;
 
-/// A deterministic machine: the same inputs at the same steps produce the same state, which digests verify.
+/// A deterministic machine: the same inputs at the same logical times produce the same state. Replicas verify this by
+/// comparing digests (state hashes).
 pub trait Replayable: Machine {
     /// Hashes up to `max_pages` pages ahead of the next [`Replayable::digest`]. Returns true if no pages
     /// remain. Does not affect the value of the digest.
@@ -14,7 +15,7 @@ pub trait Replayable: Machine {
     /// Computes a digest of the complete current state. The cost is proportional to the number of pages that
     /// changed since the previous call and that [`Replayable::prepare_digest`] has not hashed.
     fn digest(&mut self) -> Digest;
-    /// Returns `Some` if this kind of machine supports the checkpoint strategies.
+    /// Returns `Some` if this kind of machine supports incremental checkpoints.
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges>;
 }
 
@@ -23,18 +24,17 @@ pub trait TrackChanges {
     /// Starts tracking changes relative to the current state.
     fn start_tracking(&mut self);
     /// Captures the changes since the previous call, or since [`TrackChanges::start_tracking`], for
-    /// [`TrackChanges::read_changes`]. The machine may continue to run while they are read. Call this only at
-    /// a step boundary, after the previous capture has been read completely.
+    /// [`TrackChanges::read_changes`]. The machine may continue to run while they are read. Call this only while
+    /// [`Machine::is_mid_step`] is false, and after the previous capture has been read completely.
     fn capture_changes(&mut self);
     /// Appends the next chunk of the captured changes, with up to `max_pages` pages of memory. Returns false
     /// at the end.
     fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
-    /// Starts applying captured changes; [`TrackChanges::continue_apply_changes`] completes the work. This
-    /// machine may be at any point of execution between the start and the end of the changes. On error, the
-    /// machine is unchanged.
+    /// Starts applying captured changes; [`TrackChanges::continue_apply_changes`] completes the work. This machine may
+    /// have executed to any point between the previous capture and this one. On error, the machine is unchanged.
     fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String>;
-    /// Applies up to `max_pages` more pages. Returns false when all are applied. Until then the machine is
-    /// mid-step, and no other operation is allowed.
+    /// Applies up to `max_pages` more pages. Returns false when all are applied. Until then [`Machine::is_mid_step`] is
+    /// true, and no other operation is allowed.
     fn continue_apply_changes(&mut self, max_pages: usize) -> bool;
     /// Stops tracking and frees the captured changes.
     fn stop_tracking(&mut self);

@@ -37,7 +37,7 @@ pub trait RestoreBuilder {
 /// The properties of a machine that a host needs to run it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MachineLayout {
-    /// Number of harts.
+    /// Number of virtual CPUs.
     pub harts: u32,
     /// Size of guest memory in bytes.
     pub memory_bytes: u64,

@@ -1,4 +1,4 @@
-//! The backup's state machine.
+//! The backup's state machine: receives and acknowledges the log, detects the primary's failure, and takes over.
 //!
 //! ```text
 //!  Joining ── Joined ──► Backup     Joining ── timeout, link lost, goodbye, newer generation ──► Halted
@@ -11,12 +11,16 @@
 //!     └── goodbye (also in Claiming) ► Ending ─┘ log empty
 //! ```
 //!
-//! Invariants: the backup acknowledges a record on receipt and replays every acknowledged record before it
-//! takes over, so it never contradicts a released output. Once it starts to claim, it accepts and
+//! To take over, the backup *claims* the next generation (failover number) from the arbiter, the shared store's
+//! election interface. It then *drains* (replays) the rest of its log. An LSN is a log sequence number, and an icount
+//! is a value of the machine's logical clock.
+//!
+//! Invariants: the backup acknowledges a record on receipt and replays every acknowledged record before it takes over,
+//! so its state is consistent with every output that clients have seen. Once it starts to claim, it accepts and
 //! acknowledges nothing more, and the records that it holds become the final log.
 //!
-//! See `joining` for joining a running VM, `claim` for arbiter requests and `failure_detector` for timeouts.
-//! `pollux-replica` applies the records.
+//! See `joining` for the initial sync with a running primary, `claim` for arbiter requests and `failure_detector` for
+//! timeouts. `pollux-replica` applies the records.
 
 mod checkpoints;
 mod joining;
@@ -30,7 +34,7 @@ use crate::peer::PeerId;
 use crate::stall::StallDetector;
 use crate::strategy::Strategy;
 use crate::timer::Timer;
-use crate::types::{ClaimResult, GoodbyeReason, HaltReason, HostTime, Message, ProtocolConfig, record_weight};
+use crate::types::{ClaimResult, GoodbyeReason, HaltReason, HostTime, Message, ProtocolConfig, record_buffer_bytes};
 use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
@@ -50,7 +54,7 @@ const MAX_COMMANDS: usize = 4;
 pub enum BackupCommand {
     /// Claim this generation from the arbiter.
     Claim(Generation),
-    /// This replica is now a full backup, and its disks belong to the VM in this generation.
+    /// The initial sync is complete. This replica's disks are now a valid copy for this generation.
     Joined(Generation),
     /// Become the primary: the claim is won and the log is fully replayed.
     TakeOver {
@@ -65,24 +69,24 @@ pub enum BackupCommand {
 
 #[derive(Clone, Hash, Debug)]
 enum State {
-    /// Copied from a running VM, but not yet its backup ([`joining`]).
+    /// The initial sync with a running primary is in progress, and this replica may not take over ([`joining`]).
     Joining,
     Backup,
     Claiming(PendingClaim),
     Draining(Generation),
-    /// The VM has exited, and this replica is replaying the rest of the log.
+    /// The workload has exited, and this replica is replaying the rest of the log.
     Ending,
     Active,
     Halted,
 }
 
 /// An event that can trigger a state transition.
-enum Cause {
+enum Trigger {
     /// The primary has accepted this replica as its backup.
     Joined(HostTime),
     /// The primary timed out, the link was lost, or a newer generation was seen.
     PrimaryGone(HostTime),
-    /// The primary has handed the VM over.
+    /// The primary has handed its role over to this replica.
     HandedOver(HostTime),
     /// The arbiter granted the next generation to this replica.
     Won,
@@ -90,12 +94,12 @@ enum Cause {
     Lost,
     /// The log may now be fully replayed.
     Replayed,
-    /// The VM exited cleanly.
-    Ended,
+    /// The workload exited cleanly.
+    WorkloadExited,
     /// The primary continues without this backup.
-    Released,
+    Dismissed,
     /// The primary violated the protocol.
-    Fault(String),
+    ProtocolViolation(String),
     /// This replica has pending records but makes no progress.
     Stalled,
     /// The caller asked this replica to leave the pair.
@@ -110,32 +114,32 @@ enum Cause {
 /// [`Backup::handle_executed`]. After every input, poll messages and then commands until each returns `None`.
 #[derive(Clone, Hash, Debug)]
 pub struct Backup {
-    settings: ProtocolConfig,
+    config: ProtocolConfig,
     state: State,
     generation: Generation,
     primary: PeerId,
     log: VecDeque<Record>,
     log_bytes: u64,
-    incoming: IncomingCheckpoints,
-    received: Lsn,
+    checkpoints: IncomingCheckpoints,
+    received_lsn: Lsn,
     received_icount: Icount,
-    executed: Lsn,
+    executed_lsn: Lsn,
     icount: Icount,
     time: VirtTime,
-    /// The primary has reported that all outputs covered by records up to this LSN are released.
-    released: Lsn,
+    /// The primary has reported that it has sent all outputs up to this LSN.
+    released_lsn: Lsn,
     ack_due: bool,
     /// Whether the backup has received or executed more than its last acknowledgement reported.
     has_unreported_progress: bool,
     /// When the last acknowledgement was queued.
     ack_queued_at: HostTime,
     /// Whether the primary has sent a message in this generation, which proves that it holds the generation.
-    has_received: bool,
+    has_heard_from_primary: bool,
     detector: FailureDetector,
     stall_detector: StallDetector<(Lsn, Icount)>,
     /// Earliest time at which this replica may take over.
     takeover_not_before: HostTime,
-    /// Whether this host can reach the service network.
+    /// Whether this host can reach the network on which the workload serves clients (the service network).
     has_network: bool,
     messages: VecDeque<Message>,
     commands: VecDeque<BackupCommand>,
@@ -144,30 +148,30 @@ pub struct Backup {
 impl Backup {
     /// Creates a backup of `primary` in `generation`. Its machine must be in the state that precedes LSN 1.
     #[must_use]
-    pub fn new(settings: ProtocolConfig, generation: Generation, now: HostTime, primary: PeerId) -> Self {
+    pub fn new(config: ProtocolConfig, generation: Generation, now: HostTime, primary: PeerId) -> Self {
         // Detect a stall earlier than the primary does, so that the backup can leave with a goodbye message.
-        let stall_ns = settings.stall_timeout_ns / 4 * 3;
-        let stall_detector = StallDetector::new(stall_ns, settings.heartbeat_interval_ns.saturating_mul(2), now);
+        let stall_ns = config.stall_timeout_ns / 4 * 3;
+        let stall_detector = StallDetector::new(stall_ns, config.heartbeat_interval_ns.saturating_mul(2), now);
         Self {
-            detector: FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now),
+            detector: FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now),
             // A control record in the log sets the actual strategy.
-            settings: ProtocolConfig { strategy: Strategy::Lockstep, ..settings },
+            config: ProtocolConfig { strategy: Strategy::Lockstep, ..config },
             state: State::Backup,
             generation,
             primary,
             log: VecDeque::new(),
             log_bytes: 0,
-            incoming: IncomingCheckpoints::default(),
-            received: Lsn(0),
+            checkpoints: IncomingCheckpoints::default(),
+            received_lsn: Lsn(0),
             received_icount: Icount(0),
-            executed: Lsn(0),
+            executed_lsn: Lsn(0),
             icount: Icount(0),
             time: VirtTime(0),
-            released: Lsn(0),
+            released_lsn: Lsn(0),
             ack_due: false,
             has_unreported_progress: false,
             ack_queued_at: now,
-            has_received: false,
+            has_heard_from_primary: false,
             stall_detector,
             takeover_not_before: HostTime(0),
             has_network: true,
@@ -178,24 +182,24 @@ impl Backup {
 
     /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
-        self.follow_generation(from, message.generation());
+        self.adopt_generation(from, message.generation());
         if message.generation() > self.generation {
             // A newer generation counts only once the arbiter confirms it. In either case, expect no more
             // messages from the current primary.
-            self.transition(Cause::PrimaryGone(now));
+            self.transition(Trigger::PrimaryGone(now));
         } else if message.generation() == self.generation && from == self.primary {
-            self.has_received = true;
+            self.has_heard_from_primary = true;
             self.detector.handle_received(now);
             match message {
                 Message::Records { released, records, .. } => self.handle_records(now, released, records),
-                Message::Goodbye { reason: GoodbyeReason::Leaving, .. } => self.transition(Cause::Released),
-                Message::Goodbye { .. } => self.transition(Cause::Ended),
+                Message::Goodbye { reason: GoodbyeReason::Leaving, .. } => self.transition(Trigger::Dismissed),
+                Message::Goodbye { .. } => self.transition(Trigger::WorkloadExited),
                 Message::Joined { last, .. } => self.handle_joined(now, last),
-                Message::Checkpoint { lsn, number, part, .. } => self.handle_part(lsn, number, part),
+                Message::Checkpoint { lsn, number, part, .. } => self.handle_checkpoint_part(lsn, number, part),
                 // Act on a handover only when the log is complete. Missing records may still arrive; if they
                 // do not, the failure timeout triggers the takeover.
-                Message::Handover { last, .. } if last <= self.received => {
-                    self.transition(Cause::HandedOver(now));
+                Message::Handover { last, .. } if last <= self.received_lsn => {
+                    self.transition(Trigger::HandedOver(now));
                 }
                 Message::Heartbeat { .. }
                 | Message::Ack { .. }
@@ -217,19 +221,19 @@ impl Backup {
     }
 
     fn handle_records(&mut self, now: HostTime, released: Lsn, records: Vec<Record>) {
-        // Accept and acknowledge nothing after the claim starts. The primary could release the output of a
-        // record that is acknowledged but never replayed, and this replica would then contradict it.
+        // Accept and acknowledge nothing after the claim starts. Otherwise the primary could release the output of a
+        // record that is acknowledged but never replayed, and clients would see state roll back.
         if !self.accepts_records() {
             return;
         }
-        let is_urgent = self.settings.strategy.needs_immediate_ack(&records);
+        let is_urgent = self.config.strategy.needs_immediate_ack(&records);
         for record in records {
             if let Err(reason) = self.receive(record) {
-                self.transition(Cause::Fault(reason));
+                self.transition(Trigger::ProtocolViolation(reason));
                 return;
             }
         }
-        self.released = self.released.max(released.min(self.received));
+        self.released_lsn = self.released_lsn.max(released.min(self.received_lsn));
         // Acknowledge on receipt, not on execution.
         if is_urgent {
             self.queue_ack(now);
@@ -239,11 +243,11 @@ impl Backup {
     }
 
     fn receive(&mut self, record: Record) -> Result<(), String> {
-        if record.lsn <= self.received {
+        if record.lsn <= self.received_lsn {
             return Ok(());
         }
-        if record.lsn != self.received.next() {
-            return Err(format!("gap in the log: record {} follows record {}", record.lsn, self.received));
+        if record.lsn != self.received_lsn.next() {
+            return Err(format!("gap in the log: record {} follows record {}", record.lsn, self.received_lsn));
         }
         if record.icount < self.received_icount {
             return Err(format!(
@@ -251,9 +255,9 @@ impl Backup {
                 record.lsn, self.received_icount, record.icount
             ));
         }
-        self.received = record.lsn;
+        self.received_lsn = record.lsn;
         self.received_icount = record.icount;
-        self.log_bytes = self.log_bytes.saturating_add(record_weight(&record));
+        self.log_bytes = self.log_bytes.saturating_add(record_buffer_bytes(&record));
         self.on_record_received(&record);
         self.log.push_back(record);
         if self.log_bytes > self.max_log_bytes() {
@@ -263,23 +267,23 @@ impl Backup {
     }
 
     fn max_log_bytes(&self) -> u64 {
-        self.settings.send_window_bytes.saturating_mul(MAX_BUFFERED_WINDOWS)
+        self.config.send_window_bytes.saturating_mul(MAX_BUFFERED_WINDOWS)
     }
 
     /// Handles the permanent loss of the link. Records already received are kept.
     pub fn handle_link_lost(&mut self, now: HostTime, from: PeerId) {
         if from == self.primary {
-            self.transition(Cause::PrimaryGone(now));
+            self.transition(Trigger::PrimaryGone(now));
         }
         self.check_invariants();
     }
 
     /// Handles the arbiter's response to a claim.
-    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
+    pub fn handle_claim_result(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
-            Some(ClaimOutcome::Won) => self.transition(Cause::Won),
-            Some(ClaimOutcome::Lost) => self.transition(Cause::Lost),
+            Some(ClaimOutcome::Won) => self.transition(Trigger::Won),
+            Some(ClaimOutcome::Lost) => self.transition(Trigger::Lost),
             None => {}
         }
         self.check_invariants();
@@ -291,19 +295,19 @@ impl Backup {
         let timers = self.timers();
         match &self.state {
             State::Joining | State::Backup => {
-                let has_work = !self.log.is_empty() && self.should_execute() && !self.incoming.is_installing;
-                let position = has_work.then_some((self.executed, self.icount));
+                let has_work = !self.log.is_empty() && self.should_execute() && !self.checkpoints.is_installing;
+                let position = has_work.then_some((self.executed_lsn, self.icount));
                 let stalled = self.stall_detector.check(now, position);
                 if stalled {
-                    self.transition(Cause::Stalled);
+                    self.transition(Trigger::Stalled);
                 } else if timers.is_expired(Timer::Failure, now) {
-                    self.transition(Cause::PrimaryGone(now));
+                    self.transition(Trigger::PrimaryGone(now));
                 } else if timers.is_expired(Timer::Heartbeat, now) {
                     self.queue_ack(now);
                 }
             }
             State::Claiming(_) => self.claim_if_due(now),
-            State::Draining(_) => self.transition(Cause::Replayed),
+            State::Draining(_) => self.transition(Trigger::Replayed),
             State::Ending | State::Active | State::Halted => {}
         }
         self.check_invariants();
@@ -316,8 +320,8 @@ impl Backup {
 
     /// Returns when the next unsolicited acknowledgement is due: soon after progress, otherwise at the
     /// heartbeat interval.
-    fn heartbeat_at(&self) -> HostTime {
-        let interval_ns = self.settings.heartbeat_interval_ns;
+    fn next_ack_at(&self) -> HostTime {
+        let interval_ns = self.config.heartbeat_interval_ns;
         self.ack_queued_at.after(if self.has_unreported_progress {
             interval_ns.min(PROGRESS_ACK_INTERVAL_NS)
         } else {
@@ -325,75 +329,76 @@ impl Backup {
         })
     }
 
-    /// Performs all state transitions. Ignores a cause that does not apply to the current state.
-    fn transition(&mut self, cause: Cause) {
-        match (&self.state, cause) {
-            (State::Joining, cause) => self.transition_while_joining(cause),
+    /// Performs all state transitions. Ignores a trigger that does not apply to the current state.
+    fn transition(&mut self, trigger: Trigger) {
+        match (&self.state, trigger) {
+            (State::Joining, trigger) => self.transition_while_joining(trigger),
             // A primary that never sent a message may never have won its generation, so do not take over from
             // it.
-            (State::Backup, Cause::PrimaryGone(_)) if !self.has_received => self.halt(HaltReason::NeverReceived),
-            (State::Backup, Cause::PrimaryGone(now)) => {
-                self.wait_for_lease_expiry();
+            (State::Backup, Trigger::PrimaryGone(_)) if !self.has_heard_from_primary => self.halt(HaltReason::NoMessageFromPrimary),
+            (State::Backup, Trigger::PrimaryGone(now)) => {
+                self.defer_takeover_until_lease_expiry();
                 self.start_claim(now, self.has_network);
             }
             // Claim immediately, even without the service network: the primary does not compete after a
             // handover.
-            (State::Backup, Cause::HandedOver(now)) => self.start_claim(now, true),
-            (State::Backup, Cause::Stalled) => self.leave_with(HaltReason::Stalled),
-            (State::Claiming(_), Cause::Won) => {
+            (State::Backup, Trigger::HandedOver(now)) => self.start_claim(now, true),
+            (State::Backup, Trigger::Stalled) => self.leave_with(HaltReason::Stalled),
+            (State::Claiming(_), Trigger::Won) => {
                 self.state = State::Draining(self.generation.next());
                 self.take_over_if_replayed();
             }
             // The loser of a claim must halt.
-            (State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
-            (State::Draining(_), Cause::Replayed) => self.take_over_if_replayed(),
-            (State::Ending, Cause::Replayed) => self.halt_if_replayed(),
+            (State::Claiming(_), Trigger::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
+            (State::Draining(_), Trigger::Replayed) => self.take_over_if_replayed(),
+            (State::Ending, Trigger::Replayed) => self.halt_if_replayed(),
             // A clean exit is not a failure, even if the backup already suspected one. Replay the rest of the
             // log, so that both replicas end with identical disks.
-            (State::Backup | State::Claiming(_), Cause::Ended) => {
+            (State::Backup | State::Claiming(_), Trigger::WorkloadExited) => {
                 self.state = State::Ending;
                 self.ack_due = false;
                 self.halt_if_replayed();
             }
-            (State::Backup, Cause::Fault(reason)) => self.leave_with(HaltReason::PeerFault(reason)),
-            (State::Backup, Cause::LeaveRequested) => self.leave_with(HaltReason::Left),
-            (State::Ending, Cause::LeaveRequested) => self.halt(HaltReason::Left),
-            // A backup that the primary has released must not claim.
-            (State::Backup, Cause::Released) => self.halt(HaltReason::Released),
+            (State::Backup, Trigger::ProtocolViolation(reason)) => self.leave_with(HaltReason::ProtocolViolation(reason)),
+            (State::Backup, Trigger::LeaveRequested) => self.leave_with(HaltReason::Left),
+            (State::Ending, Trigger::LeaveRequested) => self.halt(HaltReason::Left),
+            // A backup that the primary has dismissed must not claim.
+            (State::Backup, Trigger::Dismissed) => self.halt(HaltReason::Dismissed),
             // The same applies while the claim is delayed for lack of the service network. A claim that was
             // already sent may have won.
-            (State::Claiming(claim), Cause::Released) if !claim.is_sent() => {
+            (State::Claiming(claim), Trigger::Dismissed) if !claim.is_sent() => {
                 self.commands.clear();
-                self.halt(HaltReason::Released);
+                self.halt(HaltReason::Dismissed);
             }
-            // The arbiter may already have granted the claim, so it is unknown whether the VM continues
+            // The arbiter may already have granted the claim, so it is unknown whether the workload continues
             // elsewhere.
-            (State::Claiming(_), Cause::LeaveRequested) => {
-                self.halt(HaltReason::LeftClaiming(self.generation.next()));
+            (State::Claiming(_), Trigger::LeaveRequested) => {
+                self.halt(HaltReason::LeftDuringClaim(self.generation.next()));
             }
-            (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Diverged) => {
+            (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Trigger::Diverged) => {
                 self.halt_diverged();
             }
             (State::Active | State::Halted, _)
-            | (State::Backup | State::Draining(_) | State::Ending, Cause::Won | Cause::Lost)
-            | (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Joined(_))
+            | (State::Backup | State::Draining(_) | State::Ending, Trigger::Won | Trigger::Lost)
+            | (State::Backup | State::Claiming(_) | State::Draining(_) | State::Ending, Trigger::Joined(_))
             | (
                 State::Claiming(_) | State::Draining(_) | State::Ending,
-                Cause::PrimaryGone(_) | Cause::HandedOver(_) | Cause::Fault(_) | Cause::Stalled,
+                Trigger::PrimaryGone(_) | Trigger::HandedOver(_) | Trigger::ProtocolViolation(_) | Trigger::Stalled,
             )
-            | (State::Backup | State::Claiming(_), Cause::Replayed)
-            | (State::Ending, Cause::Ended)
-            | (State::Claiming(_) | State::Draining(_) | State::Ending, Cause::Released)
-            // The winner owns the VM and cannot leave. It can only stop the VM after the takeover.
-            | (State::Draining(_), Cause::Ended | Cause::LeaveRequested) => {}
+            | (State::Backup | State::Claiming(_), Trigger::Replayed)
+            | (State::Ending, Trigger::WorkloadExited)
+            | (State::Claiming(_) | State::Draining(_) | State::Ending, Trigger::Dismissed)
+            // The winner is responsible for the workload and cannot leave. It can only stop the workload after the
+            // takeover.
+            | (State::Draining(_), Trigger::WorkloadExited | Trigger::LeaveRequested) => {}
         }
     }
 
-    /// Delays the takeover until the primary's lease has expired, if late outputs would be harmful. After a
-    /// failure timeout the lease has already expired. After a lost link, the primary may be unaware and still
-    /// hold it.
-    fn wait_for_lease_expiry(&mut self) {
-        if self.settings.wait_for_lease_expiry {
+    /// If configured, delays the takeover until the old primary can no longer send outputs (its lease has expired).
+    /// After a failure timeout the lease has already expired. After a lost link, the primary may not have noticed and
+    /// may still hold the lease.
+    fn defer_takeover_until_lease_expiry(&mut self) {
+        if self.config.wait_for_lease_expiry {
             self.takeover_not_before = self.detector.peer_lease_expiry();
         }
     }
@@ -401,7 +406,7 @@ impl Backup {
     /// Starts to claim the next generation, which a takeover requires. Stops all acknowledgements.
     fn start_claim(&mut self, now: HostTime, has_network: bool) {
         let next = self.generation.next();
-        self.state = State::Claiming(PendingClaim::new(&self.settings, now, next, has_network));
+        self.state = State::Claiming(PendingClaim::new(&self.config, now, next, has_network));
         self.ack_due = false;
         self.claim_if_due(now);
     }
@@ -436,18 +441,18 @@ impl Backup {
     /// strategy requires.
     fn take_over_if_replayed(&mut self) {
         if let State::Draining(generation) = self.state
-            && self.detector.ticked_at() >= self.takeover_not_before
-            && self.settings.strategy.may_take_over(self.log.len())
+            && self.detector.last_tick_at() >= self.takeover_not_before
+            && self.config.strategy.may_take_over(self.log.len())
         {
             self.state = State::Active;
-            self.commands.push_back(BackupCommand::TakeOver { generation, next_lsn: self.received.next() });
+            self.commands.push_back(BackupCommand::TakeOver { generation, next_lsn: self.received_lsn.next() });
         }
     }
 
-    /// Halts once the log of an exited VM is fully replayed.
+    /// Halts once the log of an exited workload is fully replayed.
     fn halt_if_replayed(&mut self) {
         if self.log.is_empty() {
-            self.halt(HaltReason::PeerEnded);
+            self.halt(HaltReason::WorkloadExited);
         }
     }
 
@@ -488,11 +493,11 @@ impl Backup {
             return None;
         }
         let record = self.log.pop_front()?;
-        self.log_bytes = self.log_bytes.saturating_sub(record_weight(&record));
-        self.executed = record.lsn;
+        self.log_bytes = self.log_bytes.saturating_sub(record_buffer_bytes(&record));
+        self.executed_lsn = record.lsn;
         self.on_record_executed(&record);
         self.has_unreported_progress = true;
-        self.transition(Cause::Replayed);
+        self.transition(Trigger::Replayed);
         self.check_invariants();
         Some(record)
     }
@@ -502,22 +507,22 @@ impl Backup {
         self.has_unreported_progress |= icount > self.icount || time > self.time;
         self.icount = icount;
         self.time = time;
-        if self.accepts_records() && self.has_unreported_progress && now >= self.heartbeat_at() {
+        if self.accepts_records() && self.has_unreported_progress && now >= self.next_ack_at() {
             self.queue_ack(now);
         }
         self.check_invariants();
     }
 
-    /// Leaves the pair, at an operator's request or after a local disk fault. Has no effect once the claim is
-    /// won: the caller must then stop the VM after the takeover.
+    /// Leaves the pair, at an operator's request or after a local disk fault. Has no effect once the claim is won: the
+    /// caller must then stop the workload after the takeover.
     pub fn leave(&mut self) {
-        self.transition(Cause::LeaveRequested);
+        self.transition(Trigger::LeaveRequested);
         self.check_invariants();
     }
 
     /// Leaves the pair because this replica has diverged from the primary.
     pub fn handle_divergence(&mut self) {
-        self.transition(Cause::Diverged);
+        self.transition(Trigger::Diverged);
         self.check_invariants();
     }
 
@@ -527,14 +532,14 @@ impl Backup {
             self.has_unreported_progress = false;
             Message::Ack {
                 generation: self.generation,
-                received: self.received,
-                executed: self.executed,
+                received: self.received_lsn,
+                executed: self.executed_lsn,
                 icount: self.icount,
                 time: self.time,
                 buffered_bytes: self.log_bytes,
             }
-        } else if core::mem::take(&mut self.incoming.ack_due) {
-            Message::CheckpointAck { generation: self.generation, parts: self.incoming.parts_received }
+        } else if core::mem::take(&mut self.checkpoints.ack_due) {
+            Message::CheckpointAck { generation: self.generation, parts: self.checkpoints.parts_received }
         } else {
             self.messages.pop_front()?
         };
@@ -550,12 +555,11 @@ impl Backup {
         Some(command)
     }
 
-    /// Returns the LSN up to which the primary has released all covered outputs. Later outputs may or may not
-    /// have been released. This is an LSN because one icount can have several output marks with events
-    /// between them.
+    /// Returns the LSN up to which the primary has sent all outputs. Later outputs may or may not have been sent. This
+    /// is an LSN because one icount can have several output barriers with events between them.
     #[must_use]
-    pub fn released(&self) -> Lsn {
-        self.released
+    pub fn released_lsn(&self) -> Lsn {
+        self.released_lsn
     }
 
     /// Returns the ID of the primary.
@@ -565,7 +569,7 @@ impl Backup {
     }
 
     /// Returns the last reported reachability of the service network from this host.
-    pub(crate) fn reaches_network(&self) -> bool {
+    pub(crate) fn has_network(&self) -> bool {
         self.has_network
     }
 }

@@ -1,14 +1,15 @@
-//! A claim in progress: requests the next generation from the arbiter until the arbiter decides.
+//! Retry logic for a *claim*: a replica's attempt to become primary for the next generation (failover number). The
+//! request is repeated until the arbiter, the shared store's election interface, decides.
 //!
 //! ```text
-//!  created ──► sent ── won ──► this replica owns the VM
-//!              │ ▲  ── lost ─► another replica owns the VM
+//!  created ──► sent ── won ──► this replica is the primary
+//!              │ ▲  ── lost ─► another replica is the primary
 //!              ▼ │
 //!           unreachable or no response: retry, with backoff from 100 ms to 1 s
 //! ```
 //!
-//! The primary and the backup claim in the same way and differ only in how they use the result. Retries are
-//! safe, because the same holder wins again.
+//! The primary and the backup claim in the same way and differ only in how they use the result. Retries are safe,
+//! because the winner wins again.
 
 use crate::types::{ClaimResult, HostTime, ProtocolConfig};
 use pollux_types::Generation;
@@ -37,14 +38,14 @@ impl PendingClaim {
     ///
     /// If `has_network` is false, the first attempt is delayed, so that a replica that clients can reach
     /// claims first.
-    pub(crate) fn new(settings: &ProtocolConfig, now: HostTime, requested: Generation, has_network: bool) -> Self {
-        let max_retry_ns = settings.max_claim_retry_ns.max(1);
-        let retry_ns = settings.claim_retry_ns.clamp(1, max_retry_ns);
-        let next_attempt_at = if has_network { now } else { now.after(settings.isolated_claim_delay_ns) };
+    pub(crate) fn new(config: &ProtocolConfig, now: HostTime, requested: Generation, has_network: bool) -> Self {
+        let max_retry_ns = config.max_claim_retry_ns.max(1);
+        let retry_ns = config.claim_retry_ns.clamp(1, max_retry_ns);
+        let next_attempt_at = if has_network { now } else { now.after(config.isolated_claim_delay_ns) };
         Self { requested, retry_ns, max_retry_ns, next_attempt_at, is_sent: false }
     }
 
-    /// Cancels the delay because the service network is reachable again.
+    /// Cancels the delay because clients can reach this host again.
     pub(crate) fn handle_network_restored(&mut self, now: HostTime) {
         self.next_attempt_at = now;
     }
@@ -79,8 +80,7 @@ impl PendingClaim {
         }
     }
 
-    /// Records that the claim was sent. From now on this replica may own the VM, regardless of other
-    /// messages.
+    /// Records that the claim was sent. From now on this replica may have won, regardless of other messages.
     pub(crate) fn handle_sent(&mut self) {
         self.is_sent = true;
     }
@@ -100,20 +100,20 @@ impl PendingClaim {
 mod tests {
     use super::*;
 
-    const REQUESTED: Generation = Generation(2);
+    const REQUESTED_GENERATION: Generation = Generation(2);
 
     fn new_claim(has_network: bool) -> PendingClaim {
-        let settings = ProtocolConfig {
+        let config = ProtocolConfig {
             claim_retry_ns: 10,
             max_claim_retry_ns: 40,
             isolated_claim_delay_ns: 100,
             ..ProtocolConfig::default()
         };
-        PendingClaim::new(&settings, HostTime(0), REQUESTED, has_network)
+        PendingClaim::new(&config, HostTime(0), REQUESTED_GENERATION, has_network)
     }
 
     fn attempt_times(claim: &mut PendingClaim, times: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        times.into_iter().filter(|at| claim.poll_request(HostTime(*at)) == Some(REQUESTED)).collect()
+        times.into_iter().filter(|now_ns| claim.poll_request(HostTime(*now_ns)) == Some(REQUESTED_GENERATION)).collect()
     }
 
     use alloc::vec::Vec;
@@ -127,10 +127,10 @@ mod tests {
     fn unreachable_arbiter_is_retried_with_backoff() {
         let mut claim = new_claim(true);
         let mut attempts = Vec::new();
-        for at in 0..130 {
-            if claim.poll_request(HostTime(at)).is_some() {
-                attempts.push(at);
-                assert_eq!(claim.handle_result(HostTime(at), REQUESTED, ClaimResult::Unreachable), None);
+        for now_ns in 0..130 {
+            if claim.poll_request(HostTime(now_ns)).is_some() {
+                attempts.push(now_ns);
+                assert_eq!(claim.handle_result(HostTime(now_ns), REQUESTED_GENERATION, ClaimResult::Unreachable), None);
             }
         }
         assert_eq!(attempts, [0, 10, 30, 70, 110]);
@@ -142,8 +142,8 @@ mod tests {
         for other in [Generation(1), Generation(3)] {
             assert_eq!(claim.handle_result(HostTime(1), other, ClaimResult::Won), None);
         }
-        assert_eq!(claim.handle_result(HostTime(1), REQUESTED, ClaimResult::Lost), Some(ClaimOutcome::Lost));
-        assert_eq!(claim.handle_result(HostTime(1), REQUESTED, ClaimResult::Won), Some(ClaimOutcome::Won));
+        assert_eq!(claim.handle_result(HostTime(1), REQUESTED_GENERATION, ClaimResult::Lost), Some(ClaimOutcome::Lost));
+        assert_eq!(claim.handle_result(HostTime(1), REQUESTED_GENERATION, ClaimResult::Won), Some(ClaimOutcome::Won));
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Statistics on how long outputs are held: a fixed-size histogram with eight buckets per power of two.
+//! Statistics on how long the primary holds outputs before it releases them: a fixed-size histogram with eight buckets
+//! per power of two.
 
 use core::hash::{Hash, Hasher};
 
@@ -55,7 +56,7 @@ fn upper_bound(bucket: usize) -> u64 {
 
 impl HoldStats {
     /// Adds one sample.
-    pub fn count(&mut self, ns: u64) {
+    pub fn add_sample(&mut self, ns: u64) {
         let bucket = &mut self.buckets[bucket_of(ns).min(BUCKETS - 1)];
         *bucket = bucket.saturating_add(1);
         self.count += 1;
@@ -79,10 +80,10 @@ impl HoldStats {
     pub fn summary(&self) -> HoldSummary {
         let percentile = |permille: u64| {
             let rank = (self.count * permille).div_ceil(1000);
-            let mut seen = 0;
+            let mut cumulative = 0;
             for (bucket, count) in self.buckets.iter().enumerate() {
-                seen += u64::from(*count);
-                if seen >= rank {
+                cumulative += u64::from(*count);
+                if cumulative >= rank {
                     return upper_bound(bucket).min(self.max_ns);
                 }
             }
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bucket_bound_is_close_above_duration() {
+    fn bucket_upper_bound_is_within_one_eighth_of_sample() {
         for ns in (0..2000).chain([12_345_678, u64::from(u32::MAX), 1 << 40]) {
             let bound = upper_bound(bucket_of(ns));
             assert!(bound >= ns && bound <= ns + ns / 8 + 1, "{ns} in a bucket up to {bound}");
@@ -108,7 +109,7 @@ mod tests {
     fn percentiles_match_uniform_samples() {
         let mut stats = HoldStats::default();
         for ns in 1..=1000 {
-            stats.count(ns * 1000);
+            stats.add_sample(ns * 1000);
         }
         let summary = stats.summary();
         assert!((500_000..=570_000).contains(&summary.p50_ns), "{summary:?}");

@@ -1,10 +1,10 @@
-//! Execution lag and its feedback controller (Scales et al. 2010, 2.3). The primary is throttled gradually
-//! while its backup lags, and recovers afterwards.
+//! Measures how far the backup's execution lags, and throttles the primary accordingly (Scales et al. 2010, 2.3). The
+//! primary is slowed gradually while its backup lags, and recovers afterwards.
 //!
-//! The lag is the difference in virtual time between the two machines, capped at the age of the oldest
-//! unexecuted record minus the link's round-trip time (RTT). The cap is needed because a ten-second idle wait
-//! advances virtual time by ten seconds in a single record. The RTT is subtracted because a backup that is 60
-//! ms away and executes immediately does not lag.
+//! The lag is the difference in virtual time between the two machines, capped at the age of the oldest unexecuted
+//! record minus the link's round-trip time (RTT). The cap is needed because a ten-second idle wait advances virtual
+//! time by ten seconds in a single record. The RTT is subtracted because a backup that is 60 ms away and executes
+//! immediately does not lag.
 
 use crate::types::HostTime;
 use alloc::collections::VecDeque;
@@ -31,8 +31,8 @@ const RTT_WINDOW_NS: u64 = 500_000_000;
 
 /// Send times of the records that the backup has not executed.
 #[derive(Clone, Hash, Debug, Default)]
-pub(crate) struct UnexecutedLog {
-    /// For each batch, its last LSN and the send time of its first record.
+pub(crate) struct UnexecutedRecords {
+    /// For each batch, the sequence number of its last record and the send time of its first record.
     batches: VecDeque<(Lsn, HostTime)>,
     rtt: RttEstimator,
 }
@@ -42,7 +42,7 @@ pub(crate) struct UnexecutedLog {
 #[derive(Clone, Hash, Debug, Default)]
 struct RttEstimator {
     /// Prevents a repeated acknowledgement from producing another sample.
-    last_sampled: Lsn,
+    last_sampled_lsn: Lsn,
     window_start: HostTime,
     min_ns: Option<u64>,
     previous_min_ns: Option<u64>,
@@ -56,12 +56,12 @@ impl RttEstimator {
         self.min_ns = Some(self.min_ns.map_or(ns, |min| min.min(ns)));
     }
 
-    fn ns(&self) -> u64 {
+    fn rtt_ns(&self) -> u64 {
         self.min_ns.into_iter().chain(self.previous_min_ns).min().unwrap_or(0)
     }
 }
 
-impl UnexecutedLog {
+impl UnexecutedRecords {
     pub(crate) fn handle_sent(&mut self, now: HostTime, newest: Lsn) {
         let full = self.batches.len() >= MAX_BATCHES;
         match self.batches.back_mut() {
@@ -75,9 +75,9 @@ impl UnexecutedLog {
     pub(crate) fn handle_received(&mut self, now: HostTime, received: Lsn) {
         let acked_count = self.batches.partition_point(|(last, _)| *last <= received);
         if let Some((last, sent_at)) = acked_count.checked_sub(1).and_then(|index| self.batches.get(index))
-            && *last > self.rtt.last_sampled
+            && *last > self.rtt.last_sampled_lsn
         {
-            self.rtt.last_sampled = *last;
+            self.rtt.last_sampled_lsn = *last;
             self.rtt.handle_sample(now, now.since(*sent_at));
         }
     }
@@ -92,7 +92,7 @@ impl UnexecutedLog {
     /// all records are executed.
     pub(crate) fn age_ns(&self, now: HostTime) -> u64 {
         let age = self.batches.front().map_or(0, |(_, sent_at)| now.since(*sent_at));
-        age.saturating_sub(self.rtt.ns())
+        age.saturating_sub(self.rtt.rtt_ns())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -168,7 +168,7 @@ impl LagController {
         self.share_permille.min(1000 - cut as u16)
     }
 
-    /// Restores full speed after the VM has lost its backup.
+    /// Restores full speed after the primary has lost its backup.
     pub fn reset(&mut self) {
         self.lag_ns = 0;
         self.share_permille = 1000;
@@ -185,15 +185,15 @@ mod tests {
         let mut lag = LagController::new(100_000_000);
         // The backup executes at 60 % of the primary's full speed.
         let (mut now, mut primary, mut backup) = (0u64, 0f64, 0f64);
-        let mut worst: f64 = 0.0;
+        let mut max_lag: f64 = 0.0;
         for _ in 0..3000 {
             now += 10_000_000;
             primary += 10e6 * f64::from(lag.share_permille()) / 1000.0;
             backup = (backup + 6e6).min(primary);
             lag.handle_measurement(HostTime(now), (primary - backup) as u64);
-            worst = worst.max(primary - backup);
+            max_lag = max_lag.max(primary - backup);
         }
-        assert!(worst < 100e6, "the lag stays below its target: {worst}");
+        assert!(max_lag < 100e6, "the lag stays below its target: {max_lag}");
         assert!(primary / (now as f64) > 0.5, "the primary is not over-throttled: {}", primary / now as f64);
         for _ in 0..200 {
             now += 10_000_000;
@@ -205,23 +205,23 @@ mod tests {
     #[test]
     fn throughput_stays_close_to_backup_speed() {
         // Speed of the backup at each millisecond, in permille of the primary's full speed.
-        let backups: [fn(u64) -> u64; 3] =
+        let backup_speeds: [fn(u64) -> u64; 3] =
             [|_| 600, |ms| if ms / 400 % 2 == 0 { 1000 } else { 550 }, |ms| if ms % 1000 < 80 { 0 } else { 1000 }];
-        for speed in backups {
-            let (mut lag, mut log) = (LagController::new(80_000_000), UnexecutedLog::default());
-            let (mut sent, mut executed, mut possible) = (0, 0, 0);
+        for speed in backup_speeds {
+            let (mut lag, mut log) = (LagController::new(80_000_000), UnexecutedRecords::default());
+            let (mut sent, mut executed, mut backup_capacity) = (0, 0, 0);
             for ms in 0..20_000 {
                 let now = HostTime(ms * 1_000_000);
                 lag.handle_measurement(now, log.age_ns(now));
                 assert!(lag.lag_ns() <= 100_000_000, "{} at {ms}", lag.lag_ns());
                 sent += u64::from(lag.share_permille());
                 log.handle_sent(now, Lsn(sent));
-                (executed, possible) = (sent.min(executed + speed(ms)), possible + speed(ms));
+                (executed, backup_capacity) = (sent.min(executed + speed(ms)), backup_capacity + speed(ms));
                 if ms % 10 == 3 {
                     log.handle_executed(Lsn(executed));
                 }
             }
-            assert!(executed * 100 >= possible * 95, "{executed} of {possible}");
+            assert!(executed * 100 >= backup_capacity * 95, "{executed} of {backup_capacity}");
         }
     }
 
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn age_is_that_of_oldest_unexecuted_record() {
         let at = |ms: u64| HostTime(ms * 1_000_000);
-        let mut log = UnexecutedLog::default();
+        let mut log = UnexecutedRecords::default();
         log.handle_sent(at(1), Lsn(1));
         log.handle_sent(at(5), Lsn(2));
         assert_eq!(log.age_ns(at(10)), 9_000_000);
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn link_latency_is_not_lag() {
-        let (mut log, mut worst) = (UnexecutedLog::default(), 0);
+        let (mut log, mut max_lag) = (UnexecutedRecords::default(), 0);
         // The RTT grows by 60 ms. Two seconds later it drops to 2 ms, and the backup takes 70 ms to execute.
         let delays = |ms: u64| match ms {
             ..1000 => (1, 0),
@@ -264,17 +264,17 @@ mod tests {
             log.handle_received(now, Lsn(ms.saturating_sub(rtt_ms)));
             log.handle_executed(Lsn(ms.saturating_sub(rtt_ms + execute_ms)));
             if (2100..3000).contains(&ms) {
-                worst = worst.max(log.age_ns(now));
+                max_lag = max_lag.max(log.age_ns(now));
             }
         }
-        assert!(worst <= 2_000_000, "the backup has executed every received record: {worst}");
+        assert!(max_lag <= 2_000_000, "the backup has executed every received record: {max_lag}");
         assert_eq!(log.age_ns(HostTime(5_999_000_000)), 69_000_000, "slow execution counts as lag");
     }
 
     #[test]
     fn repeated_ack_does_not_inflate_rtt() {
         let at = |ms: u64| HostTime(ms * 1_000_000);
-        let mut log = UnexecutedLog::default();
+        let mut log = UnexecutedRecords::default();
         log.handle_sent(at(1), Lsn(1));
         // The backup receives the record after 2 ms, then acknowledges every 5 ms for three seconds without
         // executing it.
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn batch_list_is_bounded() {
-        let mut log = UnexecutedLog::default();
+        let mut log = UnexecutedRecords::default();
         for n in 1..20_000 {
             log.handle_sent(HostTime(n * BATCH_GRANULARITY_NS), Lsn(n));
         }

@@ -1,17 +1,19 @@
-//! The primary's view of one backup: its log position, execution progress, liveness and network reachability,
-//! and the resulting lease.
+//! The primary's view of one backup: its log position, execution progress, liveness and network reachability.
 //!
-//! The lease is derived from acknowledgements. After a backup receives a record, it waits for the failure
-//! timeout before it takes over, and it cannot have received the record before the primary queued it. No
-//! takeover can therefore happen within one failure timeout of queueing the newest acknowledged record,
-//! whatever happens to later messages, to this process or to the link. A backup whose link breaks does not
-//! wait, unless `ProtocolConfig::wait_for_lease_expiry` is set.
+//! From the backup's acknowledgements, the primary derives its *lease*: the period in which the backup cannot have
+//! taken over, so that outputs may be released. After a backup receives a record, it waits for the failure timeout
+//! before it takes over, and it cannot have received the record before the primary queued it. No takeover can therefore
+//! happen within one failure timeout of queueing the newest acknowledged record, whatever happens to later messages, to
+//! this process or to the link. A backup whose link breaks does not wait, unless
+//! `ProtocolConfig::wait_for_lease_expiry` is set.
 //!
-//! A [`PeerId`] is local: the host assigns one to each connection and never sends it.
-//! `docs/internals/protocol.md` describes which parts support more than one backup.
+//! An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or syscalls).
+//!
+//! A [`PeerId`] is local: the host assigns one to each connection and never sends it. `docs/internals/protocol.md`
+//! describes which parts support more than one backup.
 
 use crate::failure_detector::FailureDetector;
-use crate::lag::UnexecutedLog;
+use crate::lag::UnexecutedRecords;
 use crate::stall::StallDetector;
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolConfig};
@@ -38,11 +40,11 @@ impl fmt::Display for PeerId {
 pub(crate) struct Peer {
     pub(crate) id: PeerId,
     /// Newest record queued for the backup.
-    pub(crate) sent: Lsn,
+    pub(crate) sent_lsn: Lsn,
     /// Newest record that the backup has received.
-    pub(crate) acked: Lsn,
+    pub(crate) acked_lsn: Lsn,
     /// Newest record that the backup has executed.
-    pub(crate) executed: Lsn,
+    pub(crate) executed_lsn: Lsn,
     in_flight: VecDeque<(Lsn, u64)>,
     in_flight_bytes: u64,
     /// Bytes of log that the backup has received but not executed.
@@ -53,16 +55,16 @@ pub(crate) struct Peer {
     parts_queued: u64,
     parts_acked: u64,
     unacked_part_sizes: VecDeque<u64>,
-    /// Whether the backup last reported that it can reach the service network.
+    /// Whether the backup last reported that it can reach the clients' network.
     pub(crate) has_network: bool,
     detector: FailureDetector,
     /// When the last message to the backup was queued.
-    queued_at: HostTime,
+    last_queued_at: HostTime,
     /// Sampled queue times of unacknowledged records, oldest first.
-    unacked: VecDeque<(Lsn, HostTime)>,
+    unacked_queue_times: VecDeque<(Lsn, HostTime)>,
     /// Queue time of an acknowledged record. The backup's failure timeout started no earlier than this.
     lease_start: HostTime,
-    unexecuted: UnexecutedLog,
+    unexecuted: UnexecutedRecords,
     /// Watches execution progress while records are pending. Received records do not count as progress,
     /// because heartbeats are records too.
     execution_stall: StallDetector<(Lsn, Icount, u64)>,
@@ -73,13 +75,14 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// Creates the state for a backup whose machine includes all records up to `lsn`.
-    pub(crate) fn new(id: PeerId, settings: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
-        let (stall_ns, max_step_ns) = (settings.stall_timeout_ns, settings.heartbeat_interval_ns.saturating_mul(2));
+    pub(crate) fn new(id: PeerId, config: &ProtocolConfig, now: HostTime, lsn: Lsn) -> Self {
+        let (stall_ns, max_check_interval_ns) =
+            (config.stall_timeout_ns, config.heartbeat_interval_ns.saturating_mul(2));
         Self {
             id,
-            sent: lsn,
-            acked: lsn,
-            executed: lsn,
+            sent_lsn: lsn,
+            acked_lsn: lsn,
+            executed_lsn: lsn,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             buffered_bytes: 0,
@@ -89,17 +92,17 @@ impl Peer {
             parts_acked: 0,
             unacked_part_sizes: VecDeque::new(),
             has_network: true,
-            detector: FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now),
-            queued_at: now,
-            unacked: VecDeque::new(),
+            detector: FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now),
+            last_queued_at: now,
+            unacked_queue_times: VecDeque::new(),
             lease_start: now,
-            unexecuted: UnexecutedLog::default(),
-            execution_stall: StallDetector::new(stall_ns, max_step_ns, now),
-            window_stall: StallDetector::new(stall_ns, max_step_ns, now),
+            unexecuted: UnexecutedRecords::default(),
+            execution_stall: StallDetector::new(stall_ns, max_check_interval_ns, now),
+            window_stall: StallDetector::new(stall_ns, max_check_interval_ns, now),
         }
     }
 
-    /// Handles a complete message of the current generation.
+    /// Records that a complete message has arrived from the backup.
     pub(crate) fn handle_received(&mut self, now: HostTime) {
         self.detector.handle_received(now);
     }
@@ -119,19 +122,19 @@ impl Peer {
     /// Handles an acknowledgement. Returns false if it refers to records that the backup cannot have; the
     /// caller must then stop trusting the backup.
     pub(crate) fn handle_ack(&mut self, now: HostTime, received: Lsn, executed: Lsn) -> bool {
-        if received > self.sent || executed > received {
+        if received > self.sent_lsn || executed > received {
             return false;
         }
-        self.acked = self.acked.max(received);
-        while let Some((lsn, queued_at)) = self.unacked.front().copied()
+        self.acked_lsn = self.acked_lsn.max(received);
+        while let Some((lsn, queued_at)) = self.unacked_queue_times.front().copied()
             && lsn <= received
         {
             self.lease_start = queued_at;
-            self.unacked.pop_front();
+            self.unacked_queue_times.pop_front();
         }
         self.unexecuted.handle_received(now, received);
         self.unexecuted.handle_executed(executed);
-        self.executed = self.executed.max(executed);
+        self.executed_lsn = self.executed_lsn.max(executed);
         while self.in_flight.front().is_some_and(|(lsn, _)| *lsn <= received) {
             if let Some((_, bytes)) = self.in_flight.pop_front() {
                 self.in_flight_bytes -= bytes;
@@ -146,31 +149,31 @@ impl Peer {
     }
 
     /// Accounts for a new record that the backup must receive.
-    pub(crate) fn handle_admitted(&mut self, lsn: Lsn, bytes: u64) {
+    pub(crate) fn handle_record_logged(&mut self, lsn: Lsn, bytes: u64) {
         self.in_flight.push_back((lsn, bytes));
         self.in_flight_bytes += bytes;
     }
 
     /// Records that all records up to and including `newest` are queued.
     pub(crate) fn handle_records_queued(&mut self, now: HostTime, newest: Lsn) {
-        self.sent = newest;
+        self.sent_lsn = newest;
         let granularity_ns = self.detector.failure_timeout_ns() / LEASE_GRANULARITY;
-        if self.unacked.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > granularity_ns) {
-            self.unacked.push_back((newest, now));
+        if self.unacked_queue_times.back().is_none_or(|(_, queued_at)| now.since(*queued_at) > granularity_ns) {
+            self.unacked_queue_times.push_back((newest, now));
         }
         self.unexecuted.handle_sent(now, newest);
     }
 
     /// Records that a message was queued, which postpones the next heartbeat.
     pub(crate) fn handle_queued(&mut self, now: HostTime) {
-        self.queued_at = now;
+        self.last_queued_at = now;
     }
 
-    /// Restarts failure detection and the lease when a joining backup becomes a full backup.
-    pub(crate) fn start_failure_detection(&mut self, settings: &ProtocolConfig, now: HostTime) {
-        self.detector = FailureDetector::new(settings.failure_timeout_ns, settings.stall_timeout_ns, now);
-        self.unacked.clear();
-        (self.queued_at, self.lease_start) = (now, now);
+    /// Restarts failure detection and the lease when a new backup completes its initial sync.
+    pub(crate) fn start_failure_detection(&mut self, config: &ProtocolConfig, now: HostTime) {
+        self.detector = FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now);
+        self.unacked_queue_times.clear();
+        (self.last_queued_at, self.lease_start) = (now, now);
     }
 
     /// Discards the in-flight accounting of a backup that receives nothing more.
@@ -179,24 +182,24 @@ impl Peer {
         self.in_flight_bytes = 0;
         self.buffered_bytes = 0;
         self.unexecuted.clear();
-        self.unacked.clear();
+        self.unacked_queue_times.clear();
     }
 
     /// Returns the time before which this backup cannot have taken over because of a failure timeout.
-    pub(crate) fn lease(&self) -> HostTime {
+    pub(crate) fn lease_expiry(&self) -> HostTime {
         self.lease_start.after(self.detector.failure_timeout_ns())
     }
 
-    /// Returns whether the backup has made no execution progress, or kept the window full, for the stall
-    /// timeout. Such a backup is alive, but delays the VM without protecting it.
+    /// Updates the stall detectors. Returns whether the backup has made no execution progress, or kept the window full,
+    /// for the stall timeout. Such a backup is alive, but delays the workload without protecting it.
     ///
-    /// A backup that does not execute only has to acknowledge checkpoint parts. It monitors its own disk
-    /// while it installs a checkpoint.
-    pub(crate) fn is_stalled(&mut self, now: HostTime, window_bytes: u64, executes: bool) -> bool {
-        let has_work = if executes { !self.unexecuted.is_empty() } else { !self.unacked_part_sizes.is_empty() };
-        let position = has_work.then_some((self.executed, self.icount, self.parts_acked));
-        let full = self.is_window_full(window_bytes).then_some(self.parts_acked);
-        self.execution_stall.check(now, position) | self.window_stall.check(now, full)
+    /// A backup that does not execute only has to acknowledge checkpoint parts. It monitors its own disk while it
+    /// installs a checkpoint.
+    pub(crate) fn check_stalled(&mut self, now: HostTime, window_bytes: u64, backup_executes: bool) -> bool {
+        let has_work = if backup_executes { !self.unexecuted.is_empty() } else { !self.unacked_part_sizes.is_empty() };
+        let position = has_work.then_some((self.executed_lsn, self.icount, self.parts_acked));
+        let full_window_position = self.is_window_full(window_bytes).then_some(self.parts_acked);
+        self.execution_stall.check(now, position) | self.window_stall.check(now, full_window_position)
     }
 
     /// Returns whether the backup's backlog exceeds the send window.
@@ -253,8 +256,8 @@ impl Peer {
     }
 
     /// Returns when a heartbeat is due if nothing else is sent.
-    pub(crate) fn heartbeat_at(&self, settings: &ProtocolConfig) -> HostTime {
-        self.queued_at.after(settings.heartbeat_interval_ns)
+    pub(crate) fn next_heartbeat_at(&self, config: &ProtocolConfig) -> HostTime {
+        self.last_queued_at.after(config.heartbeat_interval_ns)
     }
 
     /// Returns when the backup counts as failed if nothing more is received.
@@ -263,13 +266,13 @@ impl Peer {
     }
 
     /// Adds this backup's deadlines to `table`.
-    pub(crate) fn timers(&self, table: TimerTable, settings: &ProtocolConfig) -> TimerTable {
-        table.with(Timer::Heartbeat, self.heartbeat_at(settings)).with(Timer::Failure, self.detector.deadline())
+    pub(crate) fn timers(&self, table: TimerTable, config: &ProtocolConfig) -> TimerTable {
+        table.with(Timer::Heartbeat, self.next_heartbeat_at(config)).with(Timer::Failure, self.detector.deadline())
     }
 
     /// Asserts the invariants that hold between public calls.
     pub(crate) fn check_invariants(&self, newest: Lsn) {
-        assert!(self.acked <= self.sent && self.sent <= newest, "acknowledged ≤ sent ≤ written");
+        assert!(self.acked_lsn <= self.sent_lsn && self.sent_lsn <= newest, "acknowledged ≤ sent ≤ written");
         assert!(
             self.in_flight.is_empty() == (self.in_flight_bytes == 0),
             "the byte count matches the records in flight"

@@ -1,21 +1,26 @@
-//! The primary's state machine.
+//! The primary's state machine: logs inputs, holds outputs until the backup has acknowledged the log, and handles the
+//! loss of the backup.
 //!
 //! ```text
-//!  Solo ── a joining backup has caught up ──► Primary
+//!  Unprotected ── a new backup has caught up (joined) ──► Primary
 //!
-//!  Primary ── backup timed out or stalled, link lost, goodbye, ──────► Claiming ── Won ──► Solo
+//!  Primary ── backup timed out or stalled, link lost, goodbye, ──────► Claiming ── Won ──► Unprotected
 //!     │ │     newer generation seen, backup replaced                      ▲   │ Lost
 //!     │ └── handover requested ──► HandingOver ── timeout, link lost, ────┘   ▼
 //!     │                                           backup has taken over     Halted
-//!     └────────── VM exited (also in Solo and Claiming) ────────────────────►
+//!     └── workload exited (also in Unprotected and Claiming) ───────────────►
 //! ```
 //!
-//! Invariants: every input enters through [`Primary::admit`] and gets the next LSN. Every output leaves
-//! through the [`OutputGate`]. While claiming or handing over, the gate is neither acknowledged nor polled,
-//! so no output is released until the arbiter has decided.
+//! To continue without its backup, the primary must *claim* the next generation (failover number) from the arbiter, the
+//! shared store's election interface. An LSN is a log sequence number, and an icount is a value of the machine's
+//! logical clock. An *output barrier* is the record that the backup must acknowledge before earlier outputs are
+//! released. The *lease* is the period in which the backup cannot have taken over.
 //!
-//! See `joining` for adding a backup, `peer` for per-backup state, `claim` for arbiter requests,
-//! `failure_detector` for timeouts and `lag` for throttling.
+//! Invariants: every input enters through [`Primary::append_record`] and gets the next LSN. Every output leaves through
+//! the [`OutputGate`]. While the primary claims or hands over, no output is released until the arbiter has decided.
+//!
+//! See `joining` for adding a backup, `peer` for per-backup state, `claim` for arbiter requests, `failure_detector` for
+//! timeouts and `lag` for throttling.
 
 mod checkpoints;
 mod handover;
@@ -33,17 +38,17 @@ use crate::output_gate::OutputGate;
 use crate::peer::{Peer, PeerId};
 use crate::timer::Timer;
 use crate::types::{
-    ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, output_weight,
-    record_weight,
+    ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, output_buffer_bytes,
+    record_buffer_bytes,
 };
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use core::hash::{Hash, Hasher};
 use pollux_types::{Generation, Icount, Lsn, Output, Record, RecordBody, VirtTime};
 
-/// Maximum number of held outputs. The VM pauses above this limit.
+/// Maximum number of held outputs. The workload pauses above this limit.
 pub const MAX_HELD_OUTPUTS: usize = 65_536;
-/// Maximum total size of held outputs in bytes. The VM pauses above this limit.
+/// Maximum total size of held outputs in bytes. The workload pauses above this limit.
 pub const MAX_HELD_BYTES: u64 = 256 << 20;
 /// Upper bound on queued commands: between two polls at most one backup joins, no state is entered twice, and
 /// a queued claim is not duplicated.
@@ -58,12 +63,12 @@ pub enum PrimaryCommand {
     BackupStalled,
     /// The backup is lost.
     BackupLost,
-    /// This peer is the VM's new backup.
+    /// This peer is the workload's new backup.
     Joined(PeerId),
     /// The joining backup was dropped. The caller can free the remaining snapshot.
     JoinFailed(JoinFailure),
-    /// The VM continues without a backup.
-    BecameSolo {
+    /// The workload continues without a backup.
+    BecameUnprotected {
         /// The generation that was won.
         generation: Generation,
     },
@@ -73,7 +78,7 @@ pub enum PrimaryCommand {
 
 #[derive(Clone, Hash, Debug)]
 enum State {
-    Solo,
+    Unprotected,
     Primary,
     /// Waiting for the backup to take over. At this deadline the primary claims the next generation itself.
     HandingOver(HostTime),
@@ -82,43 +87,43 @@ enum State {
 }
 
 /// An event that can trigger a state transition.
-enum Cause {
+enum Trigger {
     /// The backup timed out, left or violated the protocol, or a newer generation was seen.
     BackupGone(HostTime),
     /// The caller requested a handover.
-    HandOver(HostTime),
+    HandoverRequested(HostTime),
     /// The wait for the backup is over, and the arbiter must tell whether it took over.
-    HandedOver(HostTime),
+    HandoverWaitEnded(HostTime),
     /// The arbiter granted the next generation to this replica.
     Won,
     /// The arbiter granted the next generation to another replica.
     Lost,
-    /// The VM exited cleanly.
-    Ended,
+    /// The workload exited cleanly.
+    WorkloadExited,
 }
 
 /// An output and the time at which it entered the gate.
 #[derive(Clone, Debug)]
 struct HeldOutput {
-    output: Output,
-    since: HostTime,
+    console_output: Output,
+    held_since: HostTime,
 }
 
 impl Hash for HeldOutput {
-    /// Ignores `since`, which is used only for statistics.
+    /// Ignores `held_since`, which is used only for statistics.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.output.hash(hasher);
+        self.console_output.hash(hasher);
     }
 }
 
 /// The state machine of a primary, with or without a backup.
 ///
-/// Report external events with `handle_*`, and the machine's activity with [`Primary::admit`],
-/// [`Primary::hold`] and [`Primary::flush`]. After every input, poll releases, then messages, then commands,
+/// Report external events with `handle_*`, and the machine's activity with [`Primary::append_record`],
+/// [`Primary::hold_output`] and [`Primary::flush`]. After every input, poll releases, then messages, then commands,
 /// until each returns `None`.
 #[derive(Clone, Hash, Debug)]
 pub struct Primary {
-    settings: ProtocolConfig,
+    config: ProtocolConfig,
     state: State,
     generation: Generation,
     /// LSN of the newest record.
@@ -126,7 +131,7 @@ pub struct Primary {
     /// Icount of the newest record or held output.
     icount: Icount,
     /// The newest record that every backup has acknowledged.
-    acked: Lsn,
+    acked_lsn: Lsn,
     gate: OutputGate<HeldOutput>,
     held_bytes: u64,
     unsent: Vec<Record>,
@@ -138,9 +143,9 @@ pub struct Primary {
     heartbeats_due: BTreeSet<PeerId>,
     progress_at: HostTime,
     progress_icount: Icount,
-    /// Icount and LSN of the last output mark for which the VM itself had to wait.
-    awaited_mark: (Icount, Lsn),
-    /// Whether the VM was handed over and has not been reclaimed.
+    /// Icount and LSN of the last output barrier for which the workload itself had to wait.
+    awaited_barrier: (Icount, Lsn),
+    /// Whether this replica has handed over and has not won the primary role back.
     handed_over: bool,
     checkpoints: CheckpointState,
     network: NetworkState,
@@ -154,27 +159,27 @@ pub struct Primary {
 impl Primary {
     /// Creates an unprotected primary whose next record gets `next_lsn`.
     #[must_use]
-    pub fn new_solo(settings: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn) -> Self {
-        Self::new(settings, generation, now, next_lsn, State::Solo)
+    pub fn new_unprotected(config: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn) -> Self {
+        Self::new(config, generation, now, next_lsn, State::Unprotected)
     }
 
     /// Creates a primary whose backup has the same machine state. The log starts at LSN 1.
     #[must_use]
-    pub fn new_protected(settings: ProtocolConfig, generation: Generation, now: HostTime, backup: PeerId) -> Self {
-        let peer = Peer::new(backup, &settings, now, Lsn(0));
-        Self { peers: [peer].into(), ..Self::new(settings, generation, now, Lsn(1), State::Primary) }
+    pub fn new_protected(config: ProtocolConfig, generation: Generation, now: HostTime, backup: PeerId) -> Self {
+        let peer = Peer::new(backup, &config, now, Lsn(0));
+        Self { peers: [peer].into(), ..Self::new(config, generation, now, Lsn(1), State::Primary) }
     }
 
-    fn new(settings: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn, state: State) -> Self {
+    fn new(config: ProtocolConfig, generation: Generation, now: HostTime, next_lsn: Lsn, state: State) -> Self {
         let lsn = Lsn(next_lsn.0.saturating_sub(1));
         Self {
-            lag: LagController::new(settings.lag_target_ns),
-            settings,
+            lag: LagController::new(config.lag_target_ns),
+            config,
             state,
             generation,
             lsn,
             icount: Icount(0),
-            acked: lsn,
+            acked_lsn: lsn,
             gate: OutputGate::default(),
             held_bytes: 0,
             unsent: Vec::new(),
@@ -183,7 +188,7 @@ impl Primary {
             heartbeats_due: BTreeSet::new(),
             progress_at: now,
             progress_icount: Icount(0),
-            awaited_mark: (Icount(0), Lsn(0)),
+            awaited_barrier: (Icount(0), Lsn(0)),
             handed_over: false,
             checkpoints: CheckpointState::default(),
             network: NetworkState::new(now),
@@ -202,7 +207,7 @@ impl Primary {
             // A newer generation counts only once the arbiter confirms it, and no output is released until
             // then. An unprotected primary ignores it, because only a backup could have won the next
             // generation.
-            self.transition(Cause::BackupGone(now));
+            self.transition(Trigger::BackupGone(now));
         } else if message.generation() < self.generation {
             self.handle_stale_message(from, &message);
         } else if self.is_joining_peer(from) {
@@ -214,16 +219,16 @@ impl Primary {
                     peer.handle_position(icount, time, buffered_bytes);
                     if peer.handle_ack(now, received, executed) {
                         self.update_acked();
-                        self.end_checkpoint();
+                        self.finish_checkpoint_if_installed();
                     } else {
-                        self.transition(Cause::BackupGone(now));
+                        self.transition(Trigger::BackupGone(now));
                     }
                 }
-                Message::Goodbye { .. } => self.transition(Cause::BackupGone(now)),
+                Message::Goodbye { .. } => self.transition(Trigger::BackupGone(now)),
                 Message::Network { reachable, .. } => peer.has_network = reachable,
                 // Stop trusting a backup that acknowledges parts that were never sent.
                 Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
-                    self.transition(Cause::BackupGone(now));
+                    self.transition(Trigger::BackupGone(now));
                 }
                 Message::CheckpointAck { .. } => {}
                 Message::Heartbeat { .. }
@@ -253,9 +258,9 @@ impl Primary {
 
     /// Advances the gate to the lowest LSN that all backups have acknowledged.
     fn update_acked(&mut self) {
-        let acked = self.peers.iter().map(|peer| peer.acked).min();
-        self.acked = self.acked.max(acked.unwrap_or(self.acked));
-        self.gate.ack(self.acked);
+        let acked = self.peers.iter().map(|peer| peer.acked_lsn).min();
+        self.acked_lsn = self.acked_lsn.max(acked.unwrap_or(self.acked_lsn));
+        self.gate.ack(self.acked_lsn);
     }
 
     /// Handles the permanent loss of the link to a backup.
@@ -264,18 +269,18 @@ impl Primary {
             self.drop_joining_backup(JoinFailure::LinkLost);
         }
         if find_peer(&mut self.peers, from).is_some() {
-            self.transition(Cause::BackupGone(now));
-            self.transition(Cause::HandedOver(now));
+            self.transition(Trigger::BackupGone(now));
+            self.transition(Trigger::HandoverWaitEnded(now));
         }
         self.check_invariants();
     }
 
     /// Handles the arbiter's response to a claim.
-    pub fn handle_arbiter(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
+    pub fn handle_claim_result(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
-            Some(ClaimOutcome::Won) => self.transition(Cause::Won),
-            Some(ClaimOutcome::Lost) => self.transition(Cause::Lost),
+            Some(ClaimOutcome::Won) => self.transition(Trigger::Won),
+            Some(ClaimOutcome::Lost) => self.transition(Trigger::Lost),
             None => {}
         }
         self.check_invariants();
@@ -290,75 +295,81 @@ impl Primary {
         match &self.state {
             State::Primary => {
                 if timers.is_expired(Timer::Failure, now) {
-                    self.transition(Cause::BackupGone(now));
-                } else if self.is_stalled(now) {
+                    self.transition(Trigger::BackupGone(now));
+                } else if self.check_stalled(now) {
                     self.commands.push_back(PrimaryCommand::BackupStalled);
-                    self.transition(Cause::BackupGone(now));
+                    self.transition(Trigger::BackupGone(now));
                 } else if timers.is_expired(Timer::Heartbeat, now) {
                     self.write_heartbeat(now);
                 }
             }
-            // If the backup does not take over in time, try to reclaim the VM.
+            // If the backup does not take over in time, try to win the primary role back.
             State::HandingOver(_) if timers.is_expired(Timer::Handover, now) => {
-                self.transition(Cause::HandedOver(now));
+                self.transition(Trigger::HandoverWaitEnded(now));
             }
             State::Claiming(_) => self.claim_if_due(now),
-            State::HandingOver(_) | State::Solo | State::Halted => {}
+            State::HandingOver(_) | State::Unprotected | State::Halted => {}
         }
         self.check_invariants();
     }
 
-    fn is_stalled(&mut self, now: HostTime) -> bool {
-        let (window_bytes, executes) = (self.settings.send_window_bytes, self.settings.strategy.backup_executes());
+    fn check_stalled(&mut self, now: HostTime) -> bool {
+        let (window_bytes, backup_executes) = (self.config.send_window_bytes, self.config.strategy.backup_executes());
         let mut stalled = false;
         for peer in &mut self.peers {
-            stalled |= peer.is_stalled(now, window_bytes, executes);
+            stalled |= peer.check_stalled(now, window_bytes, backup_executes);
         }
         stalled
     }
 
     /// Sends a Progress record as the heartbeat, so that its acknowledgement renews the lease.
     fn write_heartbeat(&mut self, now: HostTime) {
-        self.admit(self.icount, RecordBody::Progress);
-        self.send(now, self.icount);
+        self.append_record(self.icount, RecordBody::Progress);
+        self.send_records(now, self.icount);
     }
 
-    /// Performs all state transitions. Ignores a cause that does not apply to the current state.
-    fn transition(&mut self, cause: Cause) {
-        match (&self.state, cause) {
-            (State::Primary, Cause::BackupGone(now)) => self.handle_backup_lost(now),
-            (State::Primary, Cause::HandOver(now)) => {
+    /// Performs all state transitions. Ignores a trigger that does not apply to the current state.
+    fn transition(&mut self, trigger: Trigger) {
+        match (&self.state, trigger) {
+            (State::Primary, Trigger::BackupGone(now)) => self.handle_backup_lost(now),
+            (State::Primary, Trigger::HandoverRequested(now)) => {
                 let (generation, last) = (self.generation, self.lsn);
                 self.drop_joining_backup(JoinFailure::Moved);
                 self.queue_for_all(now, Message::Handover { generation, last });
                 self.handed_over = true;
-                self.state = State::HandingOver(now.after(self.settings.handover_timeout_ns));
+                self.state = State::HandingOver(now.after(self.config.handover_timeout_ns));
             }
-            (State::HandingOver(_), Cause::HandedOver(now)) => self.start_claim(now),
-            (State::Claiming(_), Cause::Won) => self.become_solo(),
+            (State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.start_claim(now),
+            (State::Claiming(_), Trigger::Won) => self.become_unprotected(),
             // The loser of a claim must halt.
-            (State::Claiming(_), Cause::Lost) if self.handed_over => {
+            (State::Claiming(_), Trigger::Lost) if self.handed_over => {
                 self.halt(HaltReason::HandedOver(self.generation.next()));
             }
-            (State::Claiming(_), Cause::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
-            (State::Primary | State::Claiming(_), Cause::Ended) => {
+            (State::Claiming(_), Trigger::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),
+            (State::Primary | State::Claiming(_), Trigger::WorkloadExited) => {
                 self.drop_joining_backup(JoinFailure::Ended);
                 let (generation, reason) = (self.generation, GoodbyeReason::Ended);
                 let goodbye = |peer: &Peer| (peer.id, Message::Goodbye { generation, reason });
                 self.messages.extend(self.peers.iter().map(goodbye));
                 self.state = State::Halted;
             }
-            (State::Solo, Cause::Ended) => {
+            (State::Unprotected, Trigger::WorkloadExited) => {
                 self.drop_joining_backup(JoinFailure::Ended);
                 self.state = State::Halted;
             }
-            (State::Solo | State::Primary | State::HandingOver(_) | State::Halted, Cause::Won | Cause::Lost)
-            | (
-                State::Solo | State::HandingOver(_) | State::Claiming(_) | State::Halted,
-                Cause::BackupGone(_) | Cause::HandOver(_),
+            (
+                State::Unprotected | State::Primary | State::HandingOver(_) | State::Halted,
+                Trigger::Won | Trigger::Lost,
             )
-            | (State::Solo | State::Primary | State::Claiming(_) | State::Halted, Cause::HandedOver(_))
-            | (State::HandingOver(_) | State::Halted, Cause::Ended) => {}
+            | (
+                State::Unprotected | State::HandingOver(_) | State::Claiming(_) | State::Halted,
+                Trigger::BackupGone(_) | Trigger::HandoverRequested(_),
+            )
+            | (
+                State::Unprotected | State::Primary | State::Claiming(_) | State::Halted,
+                Trigger::HandoverWaitEnded(_),
+            )
+            | (State::HandingOver(_) | State::Halted, Trigger::WorkloadExited) => {}
         }
     }
 
@@ -370,7 +381,7 @@ impl Primary {
 
     fn start_claim(&mut self, now: HostTime) {
         let next = self.generation.next();
-        self.state = State::Claiming(PendingClaim::new(&self.settings, now, next, self.network.reachable));
+        self.state = State::Claiming(PendingClaim::new(&self.config, now, next, self.network.reachable));
         self.unsent.clear();
         self.peers.iter_mut().for_each(Peer::clear_pending);
         self.checkpoints = CheckpointState::default();
@@ -389,19 +400,19 @@ impl Primary {
         }
     }
 
-    fn become_solo(&mut self) {
+    fn become_unprotected(&mut self) {
         self.generation = self.generation.next();
-        self.state = State::Solo;
+        self.state = State::Unprotected;
         self.peers.clear();
         self.handed_over = false;
         self.open_gate();
-        self.commands.push_back(PrimaryCommand::BecameSolo { generation: self.generation });
+        self.commands.push_back(PrimaryCommand::BecameUnprotected { generation: self.generation });
     }
 
-    /// Makes all currently held outputs releasable, because there is no backup to wait for. Later outputs
-    /// need another seal.
+    /// Makes all currently held outputs releasable, because there is no backup to wait for. Later outputs need another
+    /// call.
     fn open_gate(&mut self) {
-        self.gate.seal(self.lsn);
+        self.gate.assign_barrier(self.lsn);
         self.gate.ack(self.lsn);
     }
 
@@ -416,7 +427,7 @@ impl Primary {
 
     /// Appends a record to the log. This is the only way for an event to enter the machine. `icount` is the
     /// current icount, and the caller must apply the event there.
-    pub fn admit(&mut self, icount: Icount, body: RecordBody) -> Record {
+    pub fn append_record(&mut self, icount: Icount, body: RecordBody) -> Record {
         self.advance_icount(icount);
         self.lsn = self.lsn.next();
         let record = Record { lsn: self.lsn, icount, body };
@@ -427,8 +438,8 @@ impl Primary {
             joining.push_record(&record);
         }
         if matches!(self.state, State::Primary) {
-            let bytes = record_weight(&record);
-            self.peers.iter_mut().for_each(|peer| peer.handle_admitted(record.lsn, bytes));
+            let bytes = record_buffer_bytes(&record);
+            self.peers.iter_mut().for_each(|peer| peer.handle_record_logged(record.lsn, bytes));
             self.unsent.push(record.clone());
         }
         record
@@ -436,73 +447,73 @@ impl Primary {
 
     /// Puts an output that the machine produced at `icount` into the gate. `icount` must not exceed that of
     /// the next flush.
-    pub fn hold(&mut self, now: HostTime, icount: Icount, output: Output) {
+    pub fn hold_output(&mut self, now: HostTime, icount: Icount, console_output: Output) {
         self.advance_icount(icount);
-        self.held_bytes += output_weight(&output);
-        self.gate.hold(HeldOutput { output, since: now });
+        self.held_bytes += output_buffer_bytes(&console_output);
+        self.gate.hold(HeldOutput { console_output, held_since: now });
     }
 
-    /// Enforces a monotonic icount, which ensures that an output mark follows every output that it covers.
+    /// Enforces a monotonic icount, which ensures that an output barrier follows every output that waits for it.
     fn advance_icount(&mut self, icount: Icount) {
         assert!(icount >= self.icount, "icount moves back from {} to {icount}", self.icount);
         self.icount = icount;
     }
 
-    /// Seals the held outputs if the strategy allows it here, and sends pending records. All inputs and
-    /// outputs up to `icount` must have been admitted and held. If there are no other records, logs progress
+    /// Writes an output barrier for the held outputs if the strategy allows it here, and sends pending records. All
+    /// inputs and outputs up to `icount` must have been logged and held. If there are no other records, logs progress
     /// periodically.
     pub fn flush(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         self.advance_icount(icount);
         match self.state {
-            State::Solo => {
+            State::Unprotected => {
                 if self.joining.is_some() {
-                    self.seal_or_log_progress(now, icount);
+                    self.log_barrier_or_progress(now, icount);
                 }
                 self.open_gate();
-                self.feed_joining_backup(now, icount, time);
+                self.send_log_to_joining_backup(now, icount, time);
             }
             State::Primary => {
-                self.seal_or_log_progress(now, icount);
+                self.log_barrier_or_progress(now, icount);
                 self.measure_lag(now, icount, time);
-                self.send(now, icount);
-                self.feed_joining_backup(now, icount, time);
+                self.send_records(now, icount);
+                self.send_log_to_joining_backup(now, icount, time);
             }
             State::HandingOver(_) | State::Claiming(_) | State::Halted => {}
         }
         self.check_invariants();
     }
 
-    /// Writes an output mark if one is needed, or else a Progress record if one is due.
-    fn seal_or_log_progress(&mut self, now: HostTime, icount: Icount) {
-        let waits = icount > self.awaited_mark.0 && self.settings.strategy.waits_at(icount);
-        if (waits || self.gate.has_unsealed())
-            && let Some(body) = self.settings.strategy.seal(icount)
+    /// Writes an output barrier if one is needed, or else a Progress record if one is due.
+    fn log_barrier_or_progress(&mut self, now: HostTime, icount: Icount) {
+        let must_wait = icount > self.awaited_barrier.0 && self.config.strategy.waits_at(icount);
+        if (must_wait || self.gate.has_unassigned())
+            && let Some(body) = self.config.strategy.barrier_record(icount)
         {
-            let covering = self.admit(icount, body);
-            self.gate.seal(covering.lsn);
-            if waits {
-                self.awaited_mark = (icount, covering.lsn);
+            let barrier = self.append_record(icount, body);
+            self.gate.assign_barrier(barrier.lsn);
+            if must_wait {
+                self.awaited_barrier = (icount, barrier.lsn);
             }
         } else if self.unsent.is_empty()
             && icount > self.progress_icount
-            && now.since(self.progress_at) >= self.settings.progress_interval_ns
+            && now.since(self.progress_at) >= self.config.progress_interval_ns
         {
-            self.admit(icount, RecordBody::Progress);
+            self.append_record(icount, RecordBody::Progress);
         }
     }
 
     /// Feeds the lag of the slowest backup to the lag controller.
     fn measure_lag(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
-        let worst = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
-        self.lag_steps = worst(&|peer| peer.lag_steps(icount));
-        let lag_ns = match self.settings.strategy.checkpoint_interval_ns() {
+        let max_over_peers = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
+        self.lag_steps = max_over_peers(&|peer| peer.lag_steps(icount));
+        let lag_ns = match self.config.strategy.checkpoint_interval_ns() {
             Some(interval_ns) => self.checkpoint_lag_ns(interval_ns),
-            None => worst(&|peer| peer.lag_ns(now, time)),
+            None => max_over_peers(&|peer| peer.lag_ns(now, time)),
         };
         self.lag.handle_measurement(now, lag_ns);
     }
 
-    fn send(&mut self, now: HostTime, icount: Icount) {
+    fn send_records(&mut self, now: HostTime, icount: Icount) {
         if self.unsent.is_empty() || self.can_defer_send(now) {
             return;
         }
@@ -524,9 +535,9 @@ impl Primary {
         }
     }
 
-    /// Tells the backups that the VM exited cleanly, so that they do not take over.
+    /// Tells the backups that the workload exited cleanly, so that they do not take over.
     pub fn queue_goodbye(&mut self) {
-        self.transition(Cause::Ended);
+        self.transition(Trigger::WorkloadExited);
         self.check_invariants();
     }
 
@@ -534,20 +545,20 @@ impl Primary {
     /// reports it as released.
     pub fn poll_release(&mut self, now: HostTime) -> Option<Output> {
         let may_release = match self.state {
-            State::Solo => true,
+            State::Unprotected => true,
             // After the lease expires, the backup may have taken over. Wait for an acknowledgement to renew
             // the lease, or for the arbiter.
-            State::Primary => now < self.lease(),
+            State::Primary => now < self.lease_expiry(),
             State::HandingOver(_) => false,
             State::Claiming(_) | State::Halted => false,
         };
         if !may_release {
             return None;
         }
-        let HeldOutput { output, since } = self.gate.release()?;
-        self.held_bytes -= output_weight(&output);
-        self.hold_stats.count(now.since(since));
-        Some(output)
+        let HeldOutput { console_output, held_since } = self.gate.release()?;
+        self.held_bytes -= output_buffer_bytes(&console_output);
+        self.hold_stats.add_sample(now.since(held_since));
+        Some(console_output)
     }
 
     /// Returns the next message to send, with its recipient.
@@ -557,7 +568,7 @@ impl Primary {
             None => (self.heartbeats_due.pop_first()?, Message::Heartbeat { generation: self.generation }),
         };
         if let Message::Records { released, .. } = &mut message {
-            *released = self.gate.released();
+            *released = self.gate.released_lsn();
         }
         Some((to, message))
     }
@@ -567,19 +578,21 @@ impl Primary {
         self.commands.pop_front()
     }
 
-    /// Returns whether the strategy requires the VM to pause until the backups have acknowledged the log.
+    /// Returns whether the strategy requires the workload to pause until the backups have acknowledged the log.
     #[must_use]
     pub fn is_waiting_for_ack(&self) -> bool {
-        matches!(self.state, State::Primary) && self.awaited_mark.1 > self.acked && self.awaited_mark.0 == self.icount
+        matches!(self.state, State::Primary)
+            && self.awaited_barrier.1 > self.acked_lsn
+            && self.awaited_barrier.0 == self.icount
     }
 
     /// Returns the lease expiry: the local time before which no backup can have taken over because of a
     /// failure timeout. Released outputs that are still queued may leave the host only before this time.
     #[must_use]
-    pub fn lease(&self) -> HostTime {
+    pub fn lease_expiry(&self) -> HostTime {
         match self.state {
-            State::Solo => HostTime(u64::MAX),
-            State::Primary => self.peers.iter().map(Peer::lease).min().unwrap_or(HostTime(0)),
+            State::Unprotected => HostTime(u64::MAX),
+            State::Primary => self.peers.iter().map(Peer::lease_expiry).min().unwrap_or(HostTime(0)),
             State::HandingOver(_) | State::Claiming(_) | State::Halted => HostTime(0),
         }
     }

@@ -1,11 +1,13 @@
-//! Decides which replica retires a VM's generation at the arbiter when the VM exits.
+//! Decides whether an exiting replica *retires* its generation (failover number): records in the shared store that the
+//! workload has ended and may be started again.
 //!
-//! Invariant: an exit leaves either a VM that can be restarted or a known holder, and never takes the VM from
-//! its holder. Only the primary retires the generation, and only if the guest exited or an operator stopped
-//! it. A replica that the protocol halted does not, because the VM may be running elsewhere.
+//! Invariant: after an exit, the store shows either that the workload has ended or which replica is its primary. An
+//! exit never takes the workload away from that primary. Only the primary retires the generation, and only if the guest
+//! exited or an operator stopped it. A replica that the protocol halted does not, because the workload may be running
+//! elsewhere.
 //!
-//! [`crate::primary`] and [`crate::backup`] handle the goodbye message and the final replay. `pollux-arbiter`
-//! stores the tombstone.
+//! [`crate::primary`] and [`crate::backup`] handle the goodbye message and the final replay. `pollux-arbiter` stores
+//! the tombstone that records the exit.
 
 use pollux_types::Generation;
 
@@ -21,13 +23,13 @@ pub enum ExitKind {
 /// The role of a replica when it exited.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum ReplicaRole {
-    /// The replica ran the VM.
+    /// The replica was the primary.
     Active,
     /// The replica was a backup.
     Standby,
 }
 
-/// Returns the generation to retire, or `None` if the VM may still be running elsewhere.
+/// Returns the generation to retire, or `None` if the workload may still be running elsewhere.
 #[must_use]
 pub fn generation_to_retire(role: ReplicaRole, exit: ExitKind, generation: Generation) -> Option<Generation> {
     match (role, exit) {
@@ -52,7 +54,7 @@ mod tests {
             assert_eq!(
                 generation_to_retire(role, exit, generation),
                 None,
-                "{role:?} {exit:?}: the VM may be running elsewhere"
+                "{role:?} {exit:?}: the workload may be running elsewhere"
             );
         }
     }

@@ -8,21 +8,21 @@ use crate::types::HostTime;
 pub(crate) struct StallDetector<T> {
     timeout_ns: u64,
     /// Maximum time counted between two checks, so that a pause of this process does not count as a stall.
-    max_step_ns: u64,
+    max_check_interval_ns: u64,
     checked_at: HostTime,
     last_position: Option<T>,
     stalled_ns: u64,
 }
 
 impl<T: PartialEq> StallDetector<T> {
-    pub(crate) fn new(timeout_ns: u64, max_step_ns: u64, now: HostTime) -> Self {
-        Self { timeout_ns, max_step_ns, checked_at: now, last_position: None, stalled_ns: 0 }
+    pub(crate) fn new(timeout_ns: u64, max_check_interval_ns: u64, now: HostTime) -> Self {
+        Self { timeout_ns, max_check_interval_ns, checked_at: now, last_position: None, stalled_ns: 0 }
     }
 
     /// Records the current `position`, which is `None` if there is no work. Returns true if it has been
     /// unchanged for the timeout.
     pub(crate) fn check(&mut self, now: HostTime, position: Option<T>) -> bool {
-        let elapsed_ns = now.since(self.checked_at).min(self.max_step_ns);
+        let elapsed_ns = now.since(self.checked_at).min(self.max_check_interval_ns);
         self.checked_at = now;
         self.stalled_ns = match &position {
             Some(_) if self.last_position == position => self.stalled_ns.saturating_add(elapsed_ns),
@@ -39,13 +39,13 @@ mod tests {
 
     #[test]
     fn only_observed_time_without_progress_counts() {
-        let mut stall = StallDetector::new(100, 50, HostTime(0));
-        assert!(!stall.check(HostTime(40), Some(1)), "first observation");
-        assert!(!stall.check(HostTime(80), Some(1)));
-        assert!(!stall.check(HostTime(130), Some(2)), "progress");
-        assert!(!stall.check(HostTime(180), None) && !stall.check(HostTime(200), Some(2)), "no work");
-        assert!(!stall.check(HostTime(900), Some(2)), "a pause of this process is capped");
-        assert!(!stall.check(HostTime(949), Some(2)));
-        assert!(stall.check(HostTime(950), Some(2)));
+        let mut detector = StallDetector::new(100, 50, HostTime(0));
+        assert!(!detector.check(HostTime(40), Some(1)), "first observation");
+        assert!(!detector.check(HostTime(80), Some(1)));
+        assert!(!detector.check(HostTime(130), Some(2)), "progress");
+        assert!(!detector.check(HostTime(180), None) && !detector.check(HostTime(200), Some(2)), "no work");
+        assert!(!detector.check(HostTime(900), Some(2)), "a pause of this process is capped");
+        assert!(!detector.check(HostTime(949), Some(2)));
+        assert!(detector.check(HostTime(950), Some(2)));
     }
 }

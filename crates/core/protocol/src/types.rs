@@ -1,4 +1,9 @@
 //! Configuration, messages, results and status types of the protocol.
+//!
+//! A *generation* is the workload's failover number. A *claim* is a replica's attempt to become primary for a
+//! generation, and the *arbiter* is the shared store's interface that decides it. A *join* is a new backup's initial
+//! sync. An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or
+//! syscalls).
 
 use crate::hold_stats::HoldSummary;
 use crate::strategy::Strategy;
@@ -41,20 +46,20 @@ pub struct ProtocolConfig {
     /// Upper target for the execution lag. The primary is throttled from half of this value. The default is
     /// below the design limit of 100 ms, because measurements arrive late.
     pub lag_target_ns: u64,
-    /// Maximum interval between Progress records while the VM executes.
+    /// Maximum interval between Progress records while the workload executes.
     pub progress_interval_ns: u64,
     /// Initial delay before retrying an unreachable arbiter. Doubles up to `max_claim_retry_ns`.
     pub claim_retry_ns: u64,
     /// Maximum delay between claim attempts.
     pub max_claim_retry_ns: u64,
-    /// How long the primary waits after a handover before it tries to reclaim the VM.
+    /// How long the primary waits after a handover before it tries to win the primary role back.
     pub handover_timeout_ns: u64,
     /// Time without execution progress, or with a full window, after which a backup counts as failed.
     pub stall_timeout_ns: u64,
-    /// Whether a backup whose link broke waits for the primary's lease to expire before it takes over. Needed
-    /// when a late output is harmful rather than a duplicate, such as a write to a shared disk.
+    /// Whether a backup whose link broke waits until the old primary can no longer release outputs (its lease has
+    /// expired). Needed when a late output is harmful rather than a duplicate, such as a write to a shared disk.
     pub wait_for_lease_expiry: bool,
-    /// Delay before a replica that cannot reach the service network claims.
+    /// Delay before a replica claims if it cannot reach the clients' network (the service network).
     pub isolated_claim_delay_ns: u64,
     /// Maximum bytes of log buffered for a joining backup. Above this limit the join fails.
     pub max_join_log_bytes: u64,
@@ -94,7 +99,7 @@ pub enum Message {
     Records {
         /// The primary's generation.
         generation: Generation,
-        /// All outputs covered by records up to this LSN have been released.
+        /// The primary has sent all guest outputs that depend only on records up to this LSN.
         released: Lsn,
         /// Consecutive records.
         records: Vec<Record>,
@@ -103,7 +108,7 @@ pub enum Message {
     Ack {
         /// The generation that the backup replicates.
         generation: Generation,
-        /// Newest record received. The output rule uses this value.
+        /// Newest record received. The primary releases outputs up to this record.
         received: Lsn,
         /// Newest record executed.
         executed: Lsn,
@@ -186,9 +191,9 @@ impl Message {
 /// Why a replica sends a goodbye.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum GoodbyeReason {
-    /// The VM has exited.
+    /// The workload has exited.
     Ended,
-    /// The pair is dissolved, and the VM continues without the backup.
+    /// The pair is dissolved, and the workload continues without the backup.
     Leaving,
     /// The sender has diverged from its peer.
     Diverged,
@@ -211,7 +216,7 @@ pub enum HaltReason {
     /// The arbiter granted the generation to the other replica.
     #[error("generation {0} belongs to the other replica, which now runs the VM")]
     LostClaim(Generation),
-    /// This replica handed the VM over.
+    /// This replica handed the primary role over.
     #[error("the VM was handed over to the other replica in generation {0}")]
     HandedOver(Generation),
     /// The primary failed before it sent any message.
@@ -220,16 +225,16 @@ pub enum HaltReason {
          the VM\n\
          hint: start the pair again"
     )]
-    NeverReceived,
+    NoMessageFromPrimary,
     /// The primary failed or cancelled the join before this replica became its backup.
     #[error("the copy of the running VM was interrupted before this replica became its backup")]
     NotJoined,
-    /// The VM has exited on the primary.
+    /// The workload has exited on the primary.
     #[error("the VM has exited on the primary")]
-    PeerEnded,
-    /// The primary released this backup.
+    WorkloadExited,
+    /// The primary dismissed this backup.
     #[error("this backup is no longer needed; the VM continues without it")]
-    Released,
+    Dismissed,
     /// This replica made no progress on its log.
     #[error(
         "this replica left the pair because its replay stalled; the VM continues without it\n\
@@ -244,10 +249,10 @@ pub enum HaltReason {
         "this replica was stopped while claiming generation {0}; if the other replica has failed, \
          the VM is not running anywhere"
     )]
-    LeftClaiming(Generation),
+    LeftDuringClaim(Generation),
     /// The peer violated the protocol.
     #[error("this backup left the pair after a protocol violation by the primary: {0}")]
-    PeerFault(String),
+    ProtocolViolation(String),
 }
 
 /// Why a joining backup did not become a full backup.
@@ -273,9 +278,9 @@ pub enum JoinFailure {
     TooSlow,
     /// The primary's host has too little memory for the snapshot.
     NoMemory,
-    /// The VM has exited.
+    /// The workload has exited.
     Ended,
-    /// The VM has moved to another host.
+    /// The workload has moved to another host.
     Moved,
 }
 
@@ -304,18 +309,18 @@ pub enum RunMode {
     /// Run with the given CPU share in permille. The share is below 1000 while the backup lags.
     Run { share_permille: u16 },
     /// Pause until the protocol state changes.
-    Wait,
+    Pause,
 }
 
 /// The current role of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Role {
-    /// Runs the VM without a backup.
+    /// Runs the workload without a backup.
     #[default]
-    Solo,
-    /// Runs the VM with a backup.
+    Unprotected,
+    /// Runs the workload with a backup.
     Primary,
-    /// Has handed the VM over to its backup and no longer executes.
+    /// Has handed the workload over to its backup and no longer executes.
     HandingOver,
     /// Has lost its peer and is waiting for the arbiter.
     Claiming,
@@ -323,7 +328,7 @@ pub enum Role {
     Joining,
     /// Replays the log.
     Backup,
-    /// Replays the rest of the log after winning the claim, or after the VM has exited.
+    /// Replays the rest of the log after winning the claim, or after the workload has exited.
     Draining,
     /// Must not run.
     Halted,
@@ -332,7 +337,7 @@ pub enum Role {
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Solo => "solo",
+            Self::Unprotected => "unprotected",
             Self::Primary => "primary",
             Self::HandingOver => "handing-over",
             Self::Claiming => "claiming",
@@ -347,18 +352,18 @@ impl fmt::Display for Role {
 /// The status of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ProtocolStatus {
-    pub state: Role,
+    pub role: Role,
     pub generation: Generation,
     /// Newest record.
     pub lsn: Lsn,
     /// Newest record that all backups have acknowledged (primary), or that has been executed (backup).
     pub acked: Lsn,
-    /// Number of outputs in the gate.
-    pub held: usize,
+    /// Number of outputs that wait for the backup's acknowledgement.
+    pub held_outputs: usize,
     /// Number of outputs released so far.
-    pub released: u64,
+    pub released_outputs: u64,
     /// How long outputs were held.
-    pub hold: HoldSummary,
+    pub hold_times: HoldSummary,
     /// Execution lag of the backup in nanoseconds, as defined in [`crate::lag`].
     pub lag_ns: u64,
     /// Lag of the backup in steps, according to its last acknowledgement.
@@ -372,7 +377,7 @@ pub struct ProtocolStatus {
 /// Estimates the buffer space of a record in bytes: its payload plus a fixed overhead. This is not its
 /// encoded size.
 #[must_use]
-pub fn record_weight(record: &Record) -> u64 {
+pub fn record_buffer_bytes(record: &Record) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
     let payload = match &record.body {
         RecordBody::Input(Input::Packet { frame, .. }) => frame.len(),
@@ -384,11 +389,11 @@ pub fn record_weight(record: &Record) -> u64 {
     OVERHEAD_BYTES + payload as u64
 }
 
-/// Estimates the space of an output in the gate, in bytes.
+/// Estimates the buffer space of a held output in bytes.
 #[must_use]
-pub fn output_weight(output: &Output) -> u64 {
+pub fn output_buffer_bytes(console_output: &Output) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
-    let payload = match output {
+    let payload = match console_output {
         Output::Packet { frame, .. } => frame.len(),
         Output::Console { bytes, .. } => bytes.len(),
         Output::Disk(request) => match &request.op {
@@ -402,13 +407,13 @@ pub fn output_weight(output: &Output) -> u64 {
 
 /// Estimates the buffer space of a checkpoint part in bytes.
 #[must_use]
-pub fn part_weight(part: &CheckpointPart) -> u64 {
-    let step = |step: &DiskAction| match step {
+pub fn part_buffer_bytes(part: &CheckpointPart) -> u64 {
+    let data_bytes = |data_bytes: &DiskAction| match data_bytes {
         DiskAction::Request(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => data.len() as u64,
         _ => 0,
     };
     let content = match part {
-        CheckpointPart::Disks(steps) => steps.iter().map(|action| 64 + step(action)).sum(),
+        CheckpointPart::Disks(actions) => actions.iter().map(|action| 64 + data_bytes(action)).sum(),
         CheckpointPart::Machine(bytes) => bytes.len() as u64,
         CheckpointPart::End => 0,
     };

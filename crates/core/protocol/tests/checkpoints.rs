@@ -3,7 +3,7 @@
 use pollux_protocol::*;
 use pollux_types::*;
 
-const G1: Generation = Generation(1);
+const GENERATION_1: Generation = Generation(1);
 /// The other replica.
 const PEER: PeerId = PeerId(3);
 const MS: u64 = 1_000_000;
@@ -12,15 +12,15 @@ fn at(ms: u64) -> HostTime {
     HostTime(ms * MS)
 }
 
-fn strategy() -> Strategy {
+fn checkpoint_strategy() -> Strategy {
     Strategy::Checkpoint(CheckpointConfig { every_ms: 10.try_into().expect("value is non-zero"), cold: false })
 }
 
 /// Returns a primary whose backup has acknowledged the switch to checkpoints.
 fn primary() -> Primary {
-    let settings = ProtocolConfig { strategy: strategy(), ..ProtocolConfig::default() };
-    let mut primary = Primary::new_protected(settings, G1, at(0), PEER);
-    primary.admit(Icount(0), RecordBody::Control(strategy().control()));
+    let config = ProtocolConfig { strategy: checkpoint_strategy(), ..ProtocolConfig::default() };
+    let mut primary = Primary::new_protected(config, GENERATION_1, at(0), PEER);
+    primary.append_record(Icount(0), RecordBody::Control(checkpoint_strategy().control_record()));
     primary.flush(at(0), Icount(0), VirtTime(0));
     while primary.poll_message().is_some() {}
     primary.handle_message(at(0), PEER, ack(1, 1));
@@ -30,18 +30,18 @@ fn primary() -> Primary {
 fn ack(received: u64, executed: u64) -> Message {
     let (received, executed) = (Lsn(received), Lsn(executed));
     let (icount, time) = (Icount(0), VirtTime(0));
-    Message::Ack { generation: G1, received, executed, icount, time, buffered_bytes: 0 }
+    Message::Ack { generation: GENERATION_1, received, executed, icount, time, buffered_bytes: 0 }
 }
 
 /// Writes a Progress record and begins a checkpoint, as the replication loop does.
 fn begin_checkpoint(primary: &mut Primary, now: HostTime, icount: u64) -> Option<Lsn> {
     primary.flush(now, Icount(icount), VirtTime(0));
-    primary.admit(Icount(icount), RecordBody::Progress);
+    primary.append_record(Icount(icount), RecordBody::Progress);
     primary.flush(now, Icount(icount), VirtTime(0));
     primary.begin_checkpoint()
 }
 
-fn machine(byte: u8) -> CheckpointPart {
+fn machine_part(byte: u8) -> CheckpointPart {
     CheckpointPart::Machine(vec![byte])
 }
 
@@ -65,9 +65,9 @@ fn checkpoint_is_due_after_interval_one_at_a_time() {
 #[test]
 fn checkpoint_end_waits_for_output_release() {
     let mut p = primary();
-    p.hold(at(10), Icount(100), Output::Console { console: ConsoleId::Uart, bytes: vec![1] });
+    p.hold_output(at(10), Icount(100), Output::Console { console: ConsoleId::Uart, bytes: vec![1] });
     let lsn = begin_checkpoint(&mut p, at(10), 100).expect("begin the checkpoint");
-    assert!(p.can_send_part(&machine(1)) && !p.can_send_part(&CheckpointPart::End));
+    assert!(p.can_send_part(&machine_part(1)) && !p.can_send_part(&CheckpointPart::End));
     p.handle_message(at(11), PEER, ack(lsn.0, 1));
     assert!(!p.can_send_part(&CheckpointPart::End), "the output is acknowledged but not yet released");
     assert!(p.poll_release(at(11)).is_some());
@@ -78,54 +78,56 @@ fn checkpoint_end_waits_for_output_release() {
 fn parts_in_flight_are_bounded() {
     let mut p = primary();
     begin_checkpoint(&mut p, at(10), 100).expect("begin the checkpoint");
-    let part = |kib: usize| CheckpointPart::Machine(vec![0; kib << 10]);
-    let queue = |p: &mut Primary| {
-        (0..).take_while(|_| p.can_send_part(&part(64)).then(|| p.queue_part(part(64))).is_some()).count()
+    let part_of_size = |kib: usize| CheckpointPart::Machine(vec![0; kib << 10]);
+    let queue_until_full = |p: &mut Primary| {
+        (0..)
+            .take_while(|_| p.can_send_part(&part_of_size(64)).then(|| p.queue_part(part_of_size(64))).is_some())
+            .count()
     };
-    assert_eq!(queue(&mut p), 7);
-    p.handle_message(at(11), PEER, Message::CheckpointAck { generation: G1, parts: 3 });
-    assert_eq!(queue(&mut p), 3);
-    assert!(!p.can_send_part(&part(9000)));
-    p.handle_message(at(12), PEER, Message::CheckpointAck { generation: G1, parts: 10 });
-    assert!(p.can_send_part(&part(9000)), "a large part may be sent alone");
-    p.handle_message(at(13), PEER, Message::CheckpointAck { generation: G1, parts: 11 });
-    assert_eq!(p.status().state, Role::Claiming, "acknowledging an unsent part is a protocol violation");
+    assert_eq!(queue_until_full(&mut p), 7);
+    p.handle_message(at(11), PEER, Message::CheckpointAck { generation: GENERATION_1, parts: 3 });
+    assert_eq!(queue_until_full(&mut p), 3);
+    assert!(!p.can_send_part(&part_of_size(9000)));
+    p.handle_message(at(12), PEER, Message::CheckpointAck { generation: GENERATION_1, parts: 10 });
+    assert!(p.can_send_part(&part_of_size(9000)), "a large part may be sent alone");
+    p.handle_message(at(13), PEER, Message::CheckpointAck { generation: GENERATION_1, parts: 11 });
+    assert_eq!(p.status().role, Role::Claiming, "acknowledging an unsent part is a protocol violation");
 }
 
 #[test]
 fn only_clock_records_are_deferred_to_heartbeat() {
     let clock = |ms| RecordBody::Input(Input::Clock { time: VirtTime(ms * MS), rate: ClockRate(1 << 32) });
-    let sent = |p: &mut Primary| match p.poll_message() {
+    let next_record_count = |p: &mut Primary| match p.poll_message() {
         Some((_, Message::Records { records, .. })) => records.len(),
         Some(other) => panic!("{other:?}"),
         None => 0,
     };
     let mut p = primary();
     for ms in 1..5 {
-        p.admit(Icount(ms), clock(ms));
+        p.append_record(Icount(ms), clock(ms));
         p.flush(at(ms), Icount(ms), VirtTime(ms * MS));
-        assert_eq!(sent(&mut p), 0);
+        assert_eq!(next_record_count(&mut p), 0);
     }
     p.handle_tick(p.next_timeout().expect("a heartbeat is scheduled"));
-    assert_eq!(sent(&mut p), 5, "four clock records and the heartbeat");
+    assert_eq!(next_record_count(&mut p), 5, "four clock records and the heartbeat");
     let packet = RecordBody::Input(Input::Packet { slot: 0, frame: vec![0; 60] });
     for body in [clock(60), packet] {
-        p.admit(Icount(60), body);
+        p.append_record(Icount(60), body);
         p.flush(at(60), Icount(60), VirtTime(60 * MS));
     }
-    assert_eq!(sent(&mut p), 2);
+    assert_eq!(next_record_count(&mut p), 2);
     // A handover must flush deferred records, even if the icount has not advanced.
-    p.admit(Icount(60), clock(61));
+    p.append_record(Icount(60), clock(61));
     assert!(p.hand_over(at(61), Icount(60), VirtTime(61 * MS)));
-    assert_eq!(sent(&mut p), 2);
+    assert_eq!(next_record_count(&mut p), 2);
 }
 
 #[test]
-fn late_checkpoints_throttle_vm() {
+fn late_checkpoints_throttle_workload() {
     let mut p = primary();
     let share = |p: &Primary, ms| match p.run_mode(at(ms)) {
         RunMode::Run { share_permille } => share_permille,
-        RunMode::Wait => 0,
+        RunMode::Pause => 0,
     };
     begin_checkpoint(&mut p, at(10), 100).expect("begin the checkpoint");
     for ms in 10..300 {
@@ -138,23 +140,23 @@ fn late_checkpoints_throttle_vm() {
 
 /// Returns a backup that has received records 1 to `newest`. Record 3 switches to checkpoints.
 fn backup(newest: u64) -> Backup {
-    let mut backup = Backup::new(ProtocolConfig::default(), G1, at(0), PEER);
+    let mut backup = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     let body = |lsn| match lsn {
-        3 => RecordBody::Control(strategy().control()),
-        _ => RecordBody::Mark,
+        3 => RecordBody::Control(checkpoint_strategy().control_record()),
+        _ => RecordBody::OutputBarrier,
     };
     let record = |lsn| Record { lsn: Lsn(lsn), icount: Icount(lsn * 10), body: body(lsn) };
     let records = (1..=newest).map(record).collect();
-    backup.handle_message(at(0), PEER, Message::Records { generation: G1, released: Lsn(0), records });
+    backup.handle_message(at(0), PEER, Message::Records { generation: GENERATION_1, released: Lsn(0), records });
     backup
 }
 
-fn part(backup: &mut Backup, lsn: u64, number: u64, part: CheckpointPart) {
-    backup.handle_message(at(1), PEER, Message::Checkpoint { generation: G1, lsn: Lsn(lsn), number, part });
+fn deliver_part(backup: &mut Backup, lsn: u64, number: u64, part: CheckpointPart) {
+    backup.handle_message(at(1), PEER, Message::Checkpoint { generation: GENERATION_1, lsn: Lsn(lsn), number, part });
 }
 
 /// Executes all available records and returns the last LSN, or 0 if there were none.
-fn execute(backup: &mut Backup) -> u64 {
+fn execute_all(backup: &mut Backup) -> u64 {
     let mut executed = 0;
     while let Some(record) = backup.next_record() {
         executed = record.lsn.0;
@@ -166,13 +168,13 @@ fn execute(backup: &mut Backup) -> u64 {
 #[test]
 fn checkpoint_requires_all_parts_and_base_record() {
     let mut b = backup(8);
-    part(&mut b, 6, 1, machine(1));
-    part(&mut b, 6, 1, machine(1));
-    part(&mut b, 6, 2, machine(2));
+    deliver_part(&mut b, 6, 1, machine_part(1));
+    deliver_part(&mut b, 6, 1, machine_part(1));
+    deliver_part(&mut b, 6, 2, machine_part(2));
     assert_eq!(b.poll_checkpoint(), None, "End has not arrived");
-    part(&mut b, 6, 3, CheckpointPart::End);
+    deliver_part(&mut b, 6, 3, CheckpointPart::End);
     assert_eq!(b.poll_checkpoint(), None, "record 3 has not been executed");
-    assert_eq!(execute(&mut b), 3, "execution stops at the strategy record");
+    assert_eq!(execute_all(&mut b), 3, "execution stops at the strategy record");
     let checkpoint = b.poll_checkpoint().expect("the checkpoint is complete");
     assert_eq!((checkpoint.lsn, checkpoint.machine), (Lsn(6), vec![1, 2]), "a duplicate part is ignored");
     while b.poll_message().is_some() {}
@@ -181,57 +183,57 @@ fn checkpoint_requires_all_parts_and_base_record() {
         matches!(b.poll_message(), Some((_, Message::Ack { executed: Lsn(6), .. }))),
         "the installation is acknowledged immediately"
     );
-    let report = b.status();
-    assert_eq!((report.acked, report.lsn), (Lsn(6), Lsn(8)));
-    assert_eq!(execute(&mut b), 0, "the backup does not execute");
-    assert_eq!(b.released(), Lsn(6), "End implies that the outputs are released");
+    let status = b.status();
+    assert_eq!((status.acked, status.lsn), (Lsn(6), Lsn(8)));
+    assert_eq!(execute_all(&mut b), 0, "the backup does not execute");
+    assert_eq!(b.released_lsn(), Lsn(6), "End implies that the outputs are released");
 }
 
 #[test]
 fn claiming_backup_ignores_parts_and_executes_log() {
     let mut b = backup(8);
-    execute(&mut b);
-    part(&mut b, 6, 1, machine(1));
+    execute_all(&mut b);
+    deliver_part(&mut b, 6, 1, machine_part(1));
     b.handle_link_lost(at(2), PEER);
-    part(&mut b, 6, 2, CheckpointPart::End);
+    deliver_part(&mut b, 6, 2, CheckpointPart::End);
     assert_eq!(b.poll_checkpoint(), None);
-    assert_eq!(execute(&mut b), 8);
+    assert_eq!(execute_all(&mut b), 8);
 }
 
 #[test]
 fn invalid_part_is_protocol_violation() {
     for (lsn, number) in [(6, 2), (9, 1)] {
         let mut b = backup(8);
-        part(&mut b, lsn, number, machine(1));
+        deliver_part(&mut b, lsn, number, machine_part(1));
         assert!(
-            matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::PeerFault(_)))),
+            matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::ProtocolViolation(_)))),
             "part {number} at record {lsn}"
         );
     }
-    let settings = ProtocolConfig { max_checkpoint_bytes: 1000, ..ProtocolConfig::default() };
-    let mut b = Backup::new(settings, G1, at(0), PEER);
-    b.handle_message(at(0), PEER, Message::Heartbeat { generation: G1 });
-    (1..100).for_each(|number| part(&mut b, 0, number, machine(1)));
+    let config = ProtocolConfig { max_checkpoint_bytes: 1000, ..ProtocolConfig::default() };
+    let mut b = Backup::new(config, GENERATION_1, at(0), PEER);
+    b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
+    (1..100).for_each(|number| deliver_part(&mut b, 0, number, machine_part(1)));
     assert!(
-        matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::PeerFault(_)))),
+        matches!(b.poll_command(), Some(BackupCommand::Halt(HaltReason::ProtocolViolation(_)))),
         "the checkpoint exceeds the size limit"
     );
 }
 
 #[test]
-fn warm_backup_executes_and_skips_old_checkpoints() {
+fn replay_ahead_backup_skips_old_checkpoints() {
     let mut b = backup(12);
-    execute(&mut b);
+    execute_all(&mut b);
     b.handle_executed(at(1), Icount(30), VirtTime(0));
     assert_eq!(b.steps_behind(), 90);
-    b.set_warm(true);
+    b.set_replay_ahead(true);
     while b.next_record().is_some_and(|record| record.lsn <= Lsn(7)) {
         b.pop_record();
     }
-    b.set_warm(false);
-    assert_eq!((execute(&mut b), b.status().acked), (0, Lsn(7)));
-    part(&mut b, 6, 1, CheckpointPart::End);
+    b.set_replay_ahead(false);
+    assert_eq!((execute_all(&mut b), b.status().acked), (0, Lsn(7)));
+    deliver_part(&mut b, 6, 1, CheckpointPart::End);
     assert_eq!(b.poll_checkpoint(), None, "the backup has executed past this checkpoint");
-    part(&mut b, 10, 2, CheckpointPart::End);
+    deliver_part(&mut b, 10, 2, CheckpointPart::End);
     assert_eq!(b.poll_checkpoint().map(|checkpoint| checkpoint.lsn), Some(Lsn(10)));
 }

@@ -1,8 +1,8 @@
 //! Runs two fake machines under the real protocol in virtual time, with seeded random faults.
 //!
-//! The checker verifies that at most one replica releases outputs in each generation, that no two released
-//! outputs contradict each other, and that the survivor has produced every released output at the same
-//! icount. `POLLUX_SEEDS=from..to` selects the seeds, and a failure reports its seed.
+//! The test verifies that at most one replica releases outputs in each generation (failover number), that outputs are
+//! consistent across failover, and that the survivor has produced every released output at the same logical time
+//! (icount). `POLLUX_SEEDS=from..to` selects the seeds, and a failure reports its seed.
 
 #[path = "../../../../tests/prng.rs"]
 mod prng;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 const MS: u64 = 1_000_000;
 const STEPS_PER_MS: u64 = 10;
 
-fn peer_of(host: usize) -> PeerId {
+fn peer_id(host: usize) -> PeerId {
     PeerId(host as u16)
 }
 
@@ -50,7 +50,7 @@ impl FakeMachine {
 enum Replica {
     Active(Box<Primary>),
     Standby(Box<Backup>),
-    Gone,
+    Stopped,
 }
 
 struct Host {
@@ -64,28 +64,28 @@ struct Host {
     claim_results: VecDeque<(u64, Generation, ClaimResult)>,
 }
 
-struct World {
+struct Simulation {
     random: Random,
     now: u64,
     hosts: Vec<Host>,
     partitioned: bool,
-    arbiter: BTreeMap<u64, usize>,
+    generation_winners: BTreeMap<u64, usize>,
     arbiter_down_until: u64,
-    released: Vec<(u64, usize, u64, u64)>,
+    released_outputs: Vec<(u64, usize, u64, u64)>,
 }
 
-fn encode(icount: u64, value: u64) -> Output {
+fn encode_output(icount: u64, value: u64) -> Output {
     let bytes = [icount.to_le_bytes(), value.to_le_bytes()].concat();
     Output::Console { console: ConsoleId::Uart, bytes }
 }
 
-fn decode(output: &Output) -> (u64, u64) {
+fn decode_output(output: &Output) -> (u64, u64) {
     let Output::Console { bytes, .. } = output else { panic!("the fake machine produces only console output") };
     let read_u64 = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("the slice has eight bytes"));
     (read_u64(0), read_u64(8))
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let host = |replica, peer| Host {
             replica,
@@ -96,17 +96,17 @@ impl World {
             link_lost_at: None,
             claim_results: VecDeque::new(),
         };
-        let settings = ProtocolConfig::default();
-        let primary = Primary::new_protected(settings.clone(), Generation(1), HostTime(0), peer_of(1));
-        let backup = Backup::new(settings, Generation(1), HostTime(0), peer_of(0));
+        let config = ProtocolConfig::default();
+        let primary = Primary::new_protected(config.clone(), Generation(1), HostTime(0), peer_id(1));
+        let backup = Backup::new(config, Generation(1), HostTime(0), peer_id(0));
         Self {
             random: Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
             now: 0,
             hosts: vec![host(Replica::Active(Box::new(primary)), 1), host(Replica::Standby(Box::new(backup)), 0)],
             partitioned: false,
-            arbiter: BTreeMap::new(),
+            generation_winners: BTreeMap::new(),
             arbiter_down_until: 0,
-            released: Vec::new(),
+            released_outputs: Vec::new(),
         }
     }
 
@@ -123,10 +123,10 @@ impl World {
 
     fn claim(&mut self, host: usize, generation: Generation) {
         let at = self.now + 1 + self.random.below(20);
-        // The arbiter may record the claim even though its response is lost.
+        // The store may record the attempt to become primary even though its response is lost.
         let recorded = self.now >= self.arbiter_down_until || self.random.one_in(2);
         let answered = self.now >= self.arbiter_down_until;
-        let holder = if recorded { Some(*self.arbiter.entry(generation.0).or_insert(host)) } else { None };
+        let holder = if recorded { Some(*self.generation_winners.entry(generation.0).or_insert(host)) } else { None };
         let result = match (answered, holder) {
             (true, Some(holder)) if holder == host => ClaimResult::Won,
             (true, Some(_)) => ClaimResult::Lost,
@@ -139,7 +139,7 @@ impl World {
         let host = self.random.below(self.hosts.len() as u64) as usize;
         match self.random.below(40) {
             0 => {
-                self.hosts[host].replica = Replica::Gone;
+                self.hosts[host].replica = Replica::Stopped;
                 let at = self.now + self.random.below(10);
                 let peer = self.hosts[host].peer;
                 self.hosts[peer].link_lost_at = Some(at);
@@ -163,18 +163,18 @@ impl World {
             return;
         }
         let now = HostTime(self.now * MS);
-        let peer = peer_of(self.hosts[index].peer);
+        let peer = peer_id(self.hosts[index].peer);
         match &mut self.hosts[index].replica {
             Replica::Active(p) => p.handle_tick(now),
             Replica::Standby(b) => b.handle_tick(now),
-            Replica::Gone => return,
+            Replica::Stopped => return,
         }
         while self.hosts[index].inbox.front().is_some_and(|(at, _)| *at <= self.now) {
             let (_, message) = self.hosts[index].inbox.pop_front().expect("the queue is not empty");
             match &mut self.hosts[index].replica {
                 Replica::Active(p) => p.handle_message(now, peer, message),
                 Replica::Standby(b) => b.handle_message(now, peer, message),
-                Replica::Gone => {}
+                Replica::Stopped => {}
             }
         }
         // The end of the stream arrives after all of its messages.
@@ -183,50 +183,50 @@ impl World {
             match &mut self.hosts[index].replica {
                 Replica::Active(p) => p.handle_link_lost(now, peer),
                 Replica::Standby(b) => b.handle_link_lost(now, peer),
-                Replica::Gone => {}
+                Replica::Stopped => {}
             }
         }
         while self.hosts[index].claim_results.front().is_some_and(|(at, ..)| *at <= self.now) {
             let (_, generation, result) = self.hosts[index].claim_results.pop_front().expect("the queue is not empty");
             match &mut self.hosts[index].replica {
-                Replica::Active(p) => p.handle_arbiter(now, generation, result),
-                Replica::Standby(b) => b.handle_arbiter(now, generation, result),
-                Replica::Gone => {}
+                Replica::Active(p) => p.handle_claim_result(now, generation, result),
+                Replica::Standby(b) => b.handle_claim_result(now, generation, result),
+                Replica::Stopped => {}
             }
         }
         self.run_host(index, now);
     }
 
     fn run_host(&mut self, index: usize, now: HostTime) {
-        let mut out = Vec::new();
+        let mut outgoing = Vec::new();
         let mut claims = Vec::new();
         let host = &mut self.hosts[index];
-        let mut next = None;
+        let mut next_state = None;
         match &mut host.replica {
             Replica::Active(p) => {
                 if matches!(p.run_mode(now), RunMode::Run { .. }) {
                     if self.random.one_in(3) {
                         let bytes = vec![self.random.next() as u8];
                         let input = Input::Console { console: ConsoleId::Uart, bytes: bytes.clone() };
-                        p.admit(Icount(host.machine.icount), RecordBody::Input(input));
+                        p.append_record(Icount(host.machine.icount), RecordBody::Input(input));
                         host.machine.apply(&bytes);
                     }
                     let until = host.machine.icount + STEPS_PER_MS;
                     for (icount, value) in host.machine.run(until) {
-                        p.hold(now, Icount(icount), encode(icount, value));
+                        p.hold_output(now, Icount(icount), encode_output(icount, value));
                     }
                     p.flush(now, Icount(host.machine.icount), VirtTime(host.machine.icount * 100_000));
                 }
                 let generation = p.status().generation.0;
                 while let Some(output) = p.poll_release(now) {
-                    let (icount, value) = decode(&output);
-                    self.released.push((generation, index, icount, value));
+                    let (icount, value) = decode_output(&output);
+                    self.released_outputs.push((generation, index, icount, value));
                 }
-                out.extend(std::iter::from_fn(|| p.poll_message()));
+                outgoing.extend(std::iter::from_fn(|| p.poll_message()));
                 for command in std::iter::from_fn(|| p.poll_command()) {
                     match command {
                         PrimaryCommand::Claim(generation) => claims.push(generation),
-                        PrimaryCommand::Halt(_) => next = Some(Replica::Gone),
+                        PrimaryCommand::Halt(_) => next_state = Some(Replica::Stopped),
                         _ => {}
                     }
                 }
@@ -242,53 +242,54 @@ impl World {
                     b.pop_record();
                 }
                 b.handle_executed(now, Icount(host.machine.icount), VirtTime(host.machine.icount * 100_000));
-                out.extend(std::iter::from_fn(|| b.poll_message()));
+                outgoing.extend(std::iter::from_fn(|| b.poll_message()));
                 for command in std::iter::from_fn(|| b.poll_command()) {
                     match command {
                         BackupCommand::Claim(generation) => claims.push(generation),
-                        BackupCommand::Halt(_) => next = Some(Replica::Gone),
+                        BackupCommand::Halt(_) => next_state = Some(Replica::Stopped),
                         BackupCommand::Joined(_) => {}
                         BackupCommand::TakeOver { generation, next_lsn } => {
-                            let primary = Primary::new_solo(ProtocolConfig::default(), generation, now, next_lsn);
-                            next = Some(Replica::Active(Box::new(primary)));
+                            let primary =
+                                Primary::new_unprotected(ProtocolConfig::default(), generation, now, next_lsn);
+                            next_state = Some(Replica::Active(Box::new(primary)));
                         }
                     }
                 }
             }
-            Replica::Gone => {}
+            Replica::Stopped => {}
         }
-        if let Some(replica) = next {
+        if let Some(replica) = next_state {
             host.replica = replica;
         }
         for generation in claims {
             self.claim(index, generation);
         }
-        for (to, message) in out {
+        for (to, message) in outgoing {
             self.send(to, message);
         }
     }
 
-    /// Checks the externally visible invariants.
-    fn check(&self, seed: u64) {
-        let mut owner = BTreeMap::new();
+    /// Checks the externally visible invariants. Each released output is (generation, host, icount, value).
+    fn assert_invariants(&self, seed: u64) {
+        let mut releasing_hosts = BTreeMap::new();
         let mut values = BTreeMap::new();
-        for &(generation, host, icount, value) in &self.released {
-            let first = *owner.entry(generation).or_insert(host);
+        for &(generation, host, icount, value) in &self.released_outputs {
+            let first = *releasing_hosts.entry(generation).or_insert(host);
             assert_eq!(first, host, "seed {seed}: two hosts released in generation {generation}");
             let earlier = *values.entry(icount).or_insert(value);
-            assert_eq!(earlier, value, "seed {seed}: the output of icount {icount} was contradicted");
+            assert_eq!(earlier, value, "seed {seed}: two different outputs were released at icount {icount}");
         }
-        let solo_count = self
+        let unprotected_count = self
             .hosts
             .iter()
-            .filter(|h| matches!(&h.replica, Replica::Active(p) if p.status().state == Role::Solo))
+            .filter(|h| matches!(&h.replica, Replica::Active(p) if p.status().role == Role::Unprotected))
             .count();
-        assert!(solo_count <= 1, "seed {seed}: two unprotected primaries");
+        assert!(unprotected_count <= 1, "seed {seed}: two unprotected primaries");
         for host in &self.hosts {
             if let Replica::Active(p) = &host.replica
-                && p.status().state == Role::Solo
+                && p.status().role == Role::Unprotected
             {
-                for &(_, _, icount, value) in self.released.iter().filter(|r| r.2 <= host.machine.icount) {
+                for &(_, _, icount, value) in self.released_outputs.iter().filter(|r| r.2 <= host.machine.icount) {
                     assert_eq!(
                         host.machine.outputs.get(&icount),
                         Some(&value),
@@ -302,42 +303,42 @@ impl World {
     }
 
     fn run(seed: u64) -> Self {
-        let mut world = Self::new(seed);
+        let mut sim = Self::new(seed);
         for _ in 0..2500 {
-            world.now += 1;
-            if world.now < 1500 && world.random.one_in(50) {
-                world.inject_fault();
+            sim.now += 1;
+            if sim.now < 1500 && sim.random.one_in(50) {
+                sim.inject_fault();
             }
-            let hosts = world.hosts.len();
-            let first = world.random.below(hosts as u64) as usize;
+            let hosts = sim.hosts.len();
+            let first = sim.random.below(hosts as u64) as usize;
             for host in (first..hosts).chain(0..first) {
-                world.step_host(host);
+                sim.step_host(host);
             }
-            if world.now.is_multiple_of(50) {
-                world.check(seed);
+            if sim.now.is_multiple_of(50) {
+                sim.assert_invariants(seed);
             }
         }
-        world.check(seed);
-        world
+        sim.assert_invariants(seed);
+        sim
     }
 }
 
 #[test]
-fn random_faults_cause_no_contradiction_or_split_brain() {
+fn random_faults_cause_no_inconsistent_output_or_split_brain() {
     let range = std::env::var("POLLUX_SEEDS").ok().and_then(|text| {
         let (from, to) = text.split_once("..")?;
         Some(from.parse::<u64>().ok()?..to.parse::<u64>().ok()?)
     });
-    let (mut failovers, mut solos, mut outputs) = (0, 0, 0);
+    let (mut failovers, mut backup_losses, mut outputs) = (0, 0, 0);
     for seed in range.unwrap_or(1..2001) {
-        let world = World::run(seed);
-        failovers += u32::from(world.released.iter().any(|r| r.0 == 2 && r.1 == 1));
-        solos += u32::from(world.released.iter().any(|r| r.0 == 2 && r.1 == 0));
-        outputs += world.released.len();
+        let sim = Simulation::run(seed);
+        failovers += u32::from(sim.released_outputs.iter().any(|r| r.0 == 2 && r.1 == 1));
+        backup_losses += u32::from(sim.released_outputs.iter().any(|r| r.0 == 2 && r.1 == 0));
+        outputs += sim.released_outputs.len();
     }
-    println!("{failovers} failovers, {solos} primaries continued unprotected, {outputs} outputs checked");
+    println!("{failovers} failovers, {backup_losses} primaries continued unprotected, {outputs} outputs checked");
     assert!(
-        std::env::var_os("POLLUX_SEEDS").is_some() || (failovers > 200 && solos > 200),
+        std::env::var_os("POLLUX_SEEDS").is_some() || (failovers > 200 && backup_losses > 200),
         "the faults must cause enough failovers and backup losses"
     );
 }

@@ -1,23 +1,24 @@
-//! Tests for adding a backup to a running VM.
+//! Tests for a *join*: the initial sync that adds a backup to a running workload. A *claim* is a replica's attempt to
+//! become primary for the next generation (failover number).
 
 use pollux_protocol::*;
 use pollux_types::*;
 
-const G1: Generation = Generation(1);
-const G2: Generation = Generation(2);
+const GENERATION_1: Generation = Generation(1);
+const GENERATION_2: Generation = Generation(2);
 /// The primary's ID at the joining backup.
 const PRIMARY: PeerId = PeerId(2);
 /// The joining backup's ID at the primary.
-const NEW: PeerId = PeerId(5);
+const NEW_BACKUP: PeerId = PeerId(5);
 /// The ID of the existing backup.
-const OLD: PeerId = PeerId(1);
+const OLD_BACKUP: PeerId = PeerId(1);
 const MS: u64 = 1_000_000;
 
 fn at(ms: u64) -> HostTime {
     HostTime(ms * MS)
 }
 
-fn output(byte: u8) -> Output {
+fn console_output(byte: u8) -> Output {
     Output::Console { console: ConsoleId::Uart, bytes: vec![byte] }
 }
 
@@ -27,27 +28,27 @@ fn drain<T>(poll: impl FnMut() -> Option<T>) -> Vec<T> {
 
 fn ack(received: u64, executed: u64) -> Message {
     let (received, executed, icount, time) = (Lsn(received), Lsn(executed), Icount(0), VirtTime(0));
-    Message::Ack { generation: G1, received, executed, icount, time, buffered_bytes: 0 }
+    Message::Ack { generation: GENERATION_1, received, executed, icount, time, buffered_bytes: 0 }
 }
 
 /// Returns an unprotected primary that has begun a join at record 7.
 fn primary_after_snapshot() -> Primary {
-    let mut p = Primary::new_solo(ProtocolConfig::default(), G1, at(0), Lsn(8));
+    let mut p = Primary::new_unprotected(ProtocolConfig::default(), GENERATION_1, at(0), Lsn(8));
     p.flush(at(0), Icount(100), VirtTime(0));
     assert_eq!(p.begin_join(at(0)), Some(Lsn(7)));
     p
 }
 
-/// Optionally produces an output at `icount`, flushes, and collects the released outputs and then the
+/// Optionally produces an output at logical time `icount`, flushes, and collects the released outputs and then the
 /// messages.
 fn iterate(p: &mut Primary, now: HostTime, icount: u64, output_byte: Option<u8>) -> (Vec<Output>, Vec<Message>) {
     if let Some(byte) = output_byte {
-        p.hold(now, Icount(icount), output(byte));
+        p.hold_output(now, Icount(icount), console_output(byte));
     }
     p.flush(now, Icount(icount), VirtTime(icount));
     let released = drain(|| p.poll_release(now));
     let sent = drain(|| p.poll_message()).into_iter().map(|(to, message)| {
-        assert_eq!(to, NEW);
+        assert_eq!(to, NEW_BACKUP);
         message
     });
     let sent = sent.collect();
@@ -61,7 +62,7 @@ fn deliver(joining_backup: &mut Backup, now: HostTime, messages: Vec<Message>) {
 }
 
 fn joining_backup() -> Backup {
-    Backup::new_joining(ProtocolConfig::default(), G1, at(0), PRIMARY, Lsn(7))
+    Backup::new_joining(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY, Lsn(7))
 }
 
 #[test]
@@ -71,14 +72,14 @@ fn outputs_do_not_wait_for_joining_backup() {
         let (released, sent) = iterate(&mut p, at(ms * 1000), ms * 1000, Some(ms as u8));
         assert_eq!(
             (released, sent),
-            (vec![output(ms as u8)], vec![]),
+            (vec![console_output(ms as u8)], vec![]),
             "outputs do not wait while the backup restores its machine"
         );
         p.handle_tick(at(ms * 1000));
     }
-    p.handle_joining_backup_ready(at(9_001), NEW);
+    p.handle_joining_backup_ready(at(9_001), NEW_BACKUP);
     let (released, sent) = iterate(&mut p, at(9_001), 10_000, Some(99));
-    assert_eq!(released, [output(99)]);
+    assert_eq!(released, [console_output(99)]);
     assert!(matches!(&sent[..], [Message::Records { records, .. }, ..] if records[0].lsn == Lsn(8)), "{sent:?}");
 }
 
@@ -86,7 +87,7 @@ fn outputs_do_not_wait_for_joining_backup() {
 fn joining_backup_receives_full_log_then_joins() {
     let (mut p, mut b) = (primary_after_snapshot(), joining_backup());
     iterate(&mut p, at(1), 200, Some(1));
-    p.handle_joining_backup_ready(at(2), NEW);
+    p.handle_joining_backup_ready(at(2), NEW_BACKUP);
     let mut joined = false;
     for ms in 2..100 {
         let (_, sent) = iterate(&mut p, at(ms), 200 + ms, Some(2));
@@ -94,64 +95,65 @@ fn joining_backup_receives_full_log_then_joins() {
         deliver(&mut b, at(ms), sent);
         b.handle_executed(at(ms), Icount(200 + ms), VirtTime(200 + ms));
         for message in drain(|| b.poll_message()) {
-            p.handle_message(at(ms), NEW, message.1);
+            p.handle_message(at(ms), NEW_BACKUP, message.1);
         }
-        assert_eq!(b.status().state == Role::Backup, joined, "at {ms} ms");
-        assert_eq!(p.status().state == Role::Primary, joined);
+        assert_eq!(b.status().role == Role::Backup, joined, "at {ms} ms");
+        assert_eq!(p.status().role == Role::Primary, joined);
     }
-    assert!(joined && drain(|| p.poll_command()).contains(&PrimaryCommand::Joined(NEW)));
-    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Joined(G1)]);
-    assert_eq!((p.status().generation, b.status().generation), (G1, G1), "no claim was needed");
+    assert!(joined && drain(|| p.poll_command()).contains(&PrimaryCommand::Joined(NEW_BACKUP)));
+    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Joined(GENERATION_1)]);
+    assert_eq!((p.status().generation, b.status().generation), (GENERATION_1, GENERATION_1), "no claim was needed");
 }
 
 /// Returns a primary whose backup has just joined, and the messages that it sent. Outputs were produced
 /// during the join.
-fn joined() -> (Primary, Vec<Message>) {
+fn has_joined() -> (Primary, Vec<Message>) {
     let mut p = primary_after_snapshot();
     // Give the backup a record to catch up on.
     iterate(&mut p, at(1), 150, Some(1));
-    p.handle_joining_backup_ready(at(1), NEW);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
     let (released, mut sent) = iterate(&mut p, at(1), 190, Some(1));
-    assert_eq!((released, p.status().state), (vec![output(1)], Role::Solo));
+    assert_eq!((released, p.status().role), (vec![console_output(1)], Role::Unprotected));
     let newest = p.status().lsn.0;
-    p.handle_message(at(1), NEW, ack(newest, newest));
+    p.handle_message(at(1), NEW_BACKUP, ack(newest, newest));
     let (released, last) = iterate(&mut p, at(1), 200, Some(1));
-    assert_eq!(released, [output(1)], "the output was produced before the join completed");
+    assert_eq!(released, [console_output(1)], "the output was produced before the join completed");
     sent.extend(last);
-    assert!(matches!(sent.last(), Some(Message::Joined { generation: G1, .. })), "{sent:?}");
+    assert!(matches!(sent.last(), Some(Message::Joined { generation: GENERATION_1, .. })), "{sent:?}");
     (p, sent)
 }
 
 #[test]
 fn outputs_wait_for_backup_after_join() {
-    let (mut p, _) = joined();
+    let (mut p, _) = has_joined();
     let newest = p.status().lsn.0;
     assert_eq!(iterate(&mut p, at(2), 300, Some(2)).0, []);
-    p.handle_message(at(3), NEW, ack(newest, newest));
+    p.handle_message(at(3), NEW_BACKUP, ack(newest, newest));
     assert_eq!(p.poll_release(at(3)), None);
-    p.handle_message(at(3), NEW, ack(newest + 1, newest));
-    assert_eq!(p.poll_release(at(3)), Some(output(2)));
+    p.handle_message(at(3), NEW_BACKUP, ack(newest + 1, newest));
+    assert_eq!(p.poll_release(at(3)), Some(console_output(2)));
 }
 
 #[test]
 fn log_reaches_current_icount_before_join() {
-    let (_, sent) = joined();
-    let (mut records, mut reported) = (Vec::new(), Lsn(0));
+    let (_, sent) = has_joined();
+    let (mut records, mut released_lsn) = (Vec::new(), Lsn(0));
     for message in &sent {
         match message {
-            Message::Records { records: more, released, .. } => {
-                records.extend(more.clone());
-                reported = *released;
+            Message::Records { records: batch, released, .. } => {
+                records.extend(batch.clone());
+                released_lsn = *released;
             }
             Message::Joined { last, .. } => {
-                let end = records.last().expect("the log is not empty");
-                assert_eq!((end.icount, end.lsn), (Icount(200), *last));
+                let last_record = records.last().expect("the log is not empty");
+                assert_eq!((last_record.icount, last_record.lsn), (Icount(200), *last));
             }
             other => panic!("{other:?}"),
         }
     }
-    let mark = records.iter().rfind(|record| record.body == RecordBody::Mark).expect("the log has an output mark");
-    assert!(reported >= mark.lsn, "the backup knows that the outputs are released");
+    let barrier =
+        records.iter().rfind(|record| record.body == RecordBody::OutputBarrier).expect("the log has an output barrier");
+    assert!(released_lsn >= barrier.lsn, "the backup knows that the outputs are released");
 }
 
 #[test]
@@ -160,15 +162,21 @@ fn joining_backup_never_claims() {
     let faults: [(&str, Fault); 5] = [
         ("timeout", |b| (1..200).for_each(|n| b.handle_tick(at(n * 100)))),
         ("link lost", |b| b.handle_link_lost(at(5), PRIMARY)),
-        ("newer generation", |b| b.handle_message(at(5), OLD, Message::Heartbeat { generation: G2 })),
-        ("handover", |b| b.handle_message(at(5), PRIMARY, Message::Handover { generation: G1, last: Lsn(7) })),
+        ("newer generation", |b| b.handle_message(at(5), OLD_BACKUP, Message::Heartbeat { generation: GENERATION_2 })),
+        ("handover", |b| {
+            b.handle_message(at(5), PRIMARY, Message::Handover { generation: GENERATION_1, last: Lsn(7) })
+        }),
         ("goodbye", |b| {
-            b.handle_message(at(5), PRIMARY, Message::Goodbye { generation: G1, reason: GoodbyeReason::Leaving });
+            b.handle_message(
+                at(5),
+                PRIMARY,
+                Message::Goodbye { generation: GENERATION_1, reason: GoodbyeReason::Leaving },
+            );
         }),
     ];
     for (name, fault) in faults {
         let mut b = joining_backup();
-        b.handle_message(at(1), PRIMARY, Message::Heartbeat { generation: G1 });
+        b.handle_message(at(1), PRIMARY, Message::Heartbeat { generation: GENERATION_1 });
         fault(&mut b);
         assert_eq!(drain(|| b.poll_command()), [BackupCommand::Halt(HaltReason::NotJoined)], "{name}");
     }
@@ -176,94 +184,100 @@ fn joining_backup_never_claims() {
 
 #[test]
 fn joined_backup_claims_on_link_loss() {
-    let (_, sent) = joined();
+    let (_, sent) = has_joined();
     let mut b = joining_backup();
     deliver(&mut b, at(2), sent);
-    assert_eq!((b.status().state, drain(|| b.poll_command())), (Role::Backup, vec![BackupCommand::Joined(G1)]));
+    assert_eq!(
+        (b.status().role, drain(|| b.poll_command())),
+        (Role::Backup, vec![BackupCommand::Joined(GENERATION_1)])
+    );
     b.handle_link_lost(at(3), PRIMARY);
-    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Claim(G2)]);
+    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Claim(GENERATION_2)]);
 }
 
 #[test]
 fn join_with_missing_records_is_rejected() {
     let mut b = joining_backup();
-    b.handle_message(at(1), PRIMARY, Message::Joined { generation: G1, last: Lsn(9) });
-    assert!(matches!(drain(|| b.poll_command())[..], [BackupCommand::Halt(HaltReason::PeerFault(_))]));
+    b.handle_message(at(1), PRIMARY, Message::Joined { generation: GENERATION_1, last: Lsn(9) });
+    assert!(matches!(drain(|| b.poll_command())[..], [BackupCommand::Halt(HaltReason::ProtocolViolation(_))]));
 }
 
 #[test]
 fn failed_join_needs_no_claim_and_can_be_retried() {
     type Fault = fn(&mut Primary);
     let faults: [(JoinFailure, Fault); 6] = [
-        (JoinFailure::LinkLost, |p| p.handle_link_lost(at(5), NEW)),
+        (JoinFailure::LinkLost, |p| p.handle_link_lost(at(5), NEW_BACKUP)),
         (JoinFailure::Timeout, |p| (1..80).for_each(|n| p.handle_tick(at(n * 100)))),
         (JoinFailure::Cancelled, |p| p.cancel_join()),
-        (JoinFailure::ProtocolViolation, |p| p.handle_message(at(5), NEW, ack(99, 99))),
+        (JoinFailure::ProtocolViolation, |p| p.handle_message(at(5), NEW_BACKUP, ack(99, 99))),
         (JoinFailure::Left, |p| {
             let reason = GoodbyeReason::Leaving;
-            p.handle_message(at(5), NEW, Message::Goodbye { generation: G1, reason });
+            p.handle_message(at(5), NEW_BACKUP, Message::Goodbye { generation: GENERATION_1, reason });
         }),
         (JoinFailure::Diverged, |p| {
             let reason = GoodbyeReason::Diverged;
-            p.handle_message(at(5), NEW, Message::Goodbye { generation: G1, reason });
+            p.handle_message(at(5), NEW_BACKUP, Message::Goodbye { generation: GENERATION_1, reason });
         }),
     ];
-    for (end, fault) in faults {
+    for (failure, fault) in faults {
         let mut p = primary_after_snapshot();
-        p.handle_joining_backup_ready(at(1), NEW);
+        p.handle_joining_backup_ready(at(1), NEW_BACKUP);
         fault(&mut p);
-        assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(end)]);
-        assert_eq!((p.status().state, p.status().generation, p.lease()), (Role::Solo, G1, HostTime(u64::MAX)));
-        assert_eq!(iterate_solo(&mut p), [output(7)]);
+        assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(failure)]);
+        assert_eq!(
+            (p.status().role, p.status().generation, p.lease_expiry()),
+            (Role::Unprotected, GENERATION_1, HostTime(u64::MAX))
+        );
+        assert_eq!(iterate_unprotected(&mut p), [console_output(7)]);
         assert!(p.begin_join(at(20_000)).is_some());
     }
 }
 
 /// Produces one output on an unprotected primary and returns the released outputs.
-fn iterate_solo(p: &mut Primary) -> Vec<Output> {
-    p.hold(at(10_000), Icount(10_000), output(7));
+fn iterate_unprotected(p: &mut Primary) -> Vec<Output> {
+    p.hold_output(at(10_000), Icount(10_000), console_output(7));
     p.flush(at(10_000), Icount(10_000), VirtTime(0));
     drain(|| p.poll_release(at(10_000)))
 }
 
 #[test]
-fn no_join_during_another_or_after_exit() {
+fn join_is_refused_during_another_join_or_after_exit() {
     let mut p = primary_after_snapshot();
     assert_eq!(p.begin_join(at(1)), None);
-    let (mut p, _) = joined();
+    let (mut p, _) = has_joined();
     p.queue_goodbye();
     assert_eq!(p.begin_join(at(2)), None);
 }
 
 #[test]
 fn outputs_are_released_before_snapshot() {
-    let mut p = Primary::new_solo(ProtocolConfig::default(), G1, at(0), Lsn(8));
-    p.hold(at(0), Icount(100), output(1));
+    let mut p = Primary::new_unprotected(ProtocolConfig::default(), GENERATION_1, at(0), Lsn(8));
+    p.hold_output(at(0), Icount(100), console_output(1));
     p.flush(at(0), Icount(100), VirtTime(0));
     assert_eq!(p.begin_join(at(0)), None, "the new backup could not reproduce the held output");
-    assert_eq!(p.poll_release(at(0)), Some(output(1)));
+    assert_eq!(p.poll_release(at(0)), Some(console_output(1)));
     assert_eq!(p.begin_join(at(0)), Some(Lsn(7)));
 }
 
 #[test]
 fn losing_joined_backup_requires_claim() {
-    let (mut p, _) = joined();
+    let (mut p, _) = has_joined();
     drain(|| p.poll_command());
-    p.hold(at(2), Icount(300), output(2));
+    p.hold_output(at(2), Icount(300), console_output(2));
     p.flush(at(2), Icount(300), VirtTime(0));
-    p.handle_link_lost(at(3), NEW);
-    assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(G2)]);
+    p.handle_link_lost(at(3), NEW_BACKUP);
+    assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]);
     assert_eq!(p.poll_release(at(3)), None);
-    p.handle_arbiter(at(4), G2, ClaimResult::Won);
-    assert_eq!((p.poll_release(at(4)), p.status().generation), (Some(output(2)), G2));
+    p.handle_claim_result(at(4), GENERATION_2, ClaimResult::Won);
+    assert_eq!((p.poll_release(at(4)), p.status().generation), (Some(console_output(2)), GENERATION_2));
     p.flush(at(5), Icount(300), VirtTime(0));
     assert!(p.begin_join(at(5)).is_some(), "another backup can join in the new generation");
 }
 
 #[test]
 fn lease_starts_at_join() {
-    let (p, _) = joined();
-    assert_eq!(p.lease(), at(301));
+    let (p, _) = has_joined();
+    assert_eq!(p.lease_expiry(), at(301));
 }
 
 #[test]
@@ -271,29 +285,29 @@ fn log_overflow_aborts_only_the_join() {
     let mut p = primary_after_snapshot();
     for n in 0..600 {
         let frame = vec![0; 1 << 20];
-        p.admit(Icount(200 + n), RecordBody::Input(Input::Packet { slot: 0, frame }));
+        p.append_record(Icount(200 + n), RecordBody::Input(Input::Packet { slot: 0, frame }));
     }
     p.flush(at(5), Icount(1000), VirtTime(0));
     assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(JoinFailure::TooFarBehind)]);
     assert_eq!(p.run_mode(at(5)), RunMode::Run { share_permille: 1000 });
 }
 
-/// Simulates a joining backup that lags by `lag_ms(t)` at each millisecond `t`, for `max_ms` or until the
-/// join fails. Returns the end time, the VM's lowest CPU share and the primary's commands.
+/// Simulates a joining backup that lags by `lag_ms(t)` at each millisecond `t`, for `max_ms` or until the join fails.
+/// Returns the end time, the workload's lowest CPU share and the primary's commands.
 fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16, Vec<PrimaryCommand>) {
     let mut p = primary_after_snapshot();
-    p.admit(Icount(150), RecordBody::Progress);
-    p.handle_joining_backup_ready(at(1), NEW);
-    let (mut min_share, mut reported) = (1000, Vec::new());
+    p.append_record(Icount(150), RecordBody::Progress);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
+    let (mut min_share, mut commands) = (1000, Vec::new());
     for ms in 1..max_ms {
         p.handle_tick(at(ms));
         p.flush(at(ms), Icount(200 + ms), VirtTime((50_000 + ms) * MS));
         drain(|| p.poll_message());
-        reported.extend(drain(|| p.poll_command()));
-        let RunMode::Run { share_permille } = p.run_mode(at(ms)) else { panic!("a join never pauses the VM") };
-        if !reported.is_empty() {
-            assert_eq!((share_permille, p.status().state), (1000, Role::Solo));
-            return (ms, min_share, reported);
+        commands.extend(drain(|| p.poll_command()));
+        let RunMode::Run { share_permille } = p.run_mode(at(ms)) else { panic!("a join never pauses the workload") };
+        if !commands.is_empty() {
+            assert_eq!((share_permille, p.status().role), (1000, Role::Unprotected));
+            return (ms, min_share, commands);
         }
         min_share = min_share.min(share_permille);
         let newest = p.status().lsn.0;
@@ -302,64 +316,64 @@ fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16,
         let time = VirtTime((50_000 + ms - lag_ms(ms)) * MS);
         p.handle_message(
             at(ms),
-            NEW,
-            Message::Ack { generation: G1, received, executed, icount, time, buffered_bytes: 1 },
+            NEW_BACKUP,
+            Message::Ack { generation: GENERATION_1, received, executed, icount, time, buffered_bytes: 1 },
         );
     }
-    (max_ms, min_share, reported)
+    (max_ms, min_share, commands)
 }
 
 #[test]
-fn join_throttles_vm_to_at_least_40_percent() {
-    let (_, min_share, reported) = simulate_lagging_join(|_| 1_000, 5_000);
-    assert_eq!((min_share, reported), (400, vec![]));
+fn join_never_throttles_workload_below_40_percent() {
+    let (_, min_share, commands) = simulate_lagging_join(|_| 1_000, 5_000);
+    assert_eq!((min_share, commands), (400, vec![]));
 }
 
 #[test]
 fn non_converging_join_is_aborted() {
-    let (ms, min_share, reported) = simulate_lagging_join(|_| 1_000, 60_000);
-    assert_eq!((min_share, reported), (400, vec![PrimaryCommand::JoinFailed(JoinFailure::TooSlow)]));
+    let (ms, min_share, commands) = simulate_lagging_join(|_| 1_000, 60_000);
+    assert_eq!((min_share, commands), (400, vec![PrimaryCommand::JoinFailed(JoinFailure::TooSlow)]));
     assert!((5_000..8_000).contains(&ms), "{ms}");
-    let (_, min_share, reported) = simulate_lagging_join(|ms| 20_000 - ms / 5, 20_000);
-    assert_eq!((min_share, reported), (400, vec![]), "a slowly converging join continues");
+    let (_, min_share, commands) = simulate_lagging_join(|ms| 20_000 - ms / 5, 20_000);
+    assert_eq!((min_share, commands), (400, vec![]), "a slowly converging join continues");
 }
 
 #[test]
-fn released_backup_never_claims() {
-    let (mut p, sent) = joined();
+fn dismissed_backup_never_claims() {
+    let (mut p, sent) = has_joined();
     let mut b = joining_backup();
     deliver(&mut b, at(2), sent);
     while p.poll_command().is_some() || b.poll_command().is_some() {}
-    p.release_backup(at(3));
-    assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(G2)]);
+    p.dismiss_backup(at(3));
+    assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]);
     deliver(&mut b, at(4), drain(|| p.poll_message()).into_iter().map(|(_, message)| message).collect());
     b.handle_link_lost(at(5), PRIMARY);
-    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Halt(HaltReason::Released)]);
-    p.handle_arbiter(at(6), G2, ClaimResult::Won);
-    assert_eq!((p.status().state, p.status().generation), (Role::Solo, G2));
+    assert_eq!(drain(|| b.poll_command()), [BackupCommand::Halt(HaltReason::Dismissed)]);
+    p.handle_claim_result(at(6), GENERATION_2, ClaimResult::Won);
+    assert_eq!((p.status().role, p.status().generation), (Role::Unprotected, GENERATION_2));
 }
 
 #[test]
-fn release_cancels_unsent_claim() {
-    let leaving = Message::Goodbye { generation: G1, reason: GoodbyeReason::Leaving };
+fn dismissal_cancels_unsent_claim() {
+    let leaving = Message::Goodbye { generation: GENERATION_1, reason: GoodbyeReason::Leaving };
     for has_network in [false, true] {
-        let mut b = Backup::new(ProtocolConfig::default(), G1, at(0), PRIMARY);
-        b.handle_message(at(1), PRIMARY, Message::Heartbeat { generation: G1 });
+        let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY);
+        b.handle_message(at(1), PRIMARY, Message::Heartbeat { generation: GENERATION_1 });
         b.handle_network(at(1), has_network);
         (1..10).for_each(|tick| b.handle_tick(at(tick * 50)));
-        assert_eq!(b.status().state, Role::Claiming, "the primary has timed out");
+        assert_eq!(b.status().role, Role::Claiming, "the primary has timed out");
         let before_goodbye = drain(|| b.poll_command());
         b.handle_message(at(500), PRIMARY, leaving.clone());
         (10..100).for_each(|tick| b.handle_tick(at(tick * 50)));
         let after_goodbye = drain(|| b.poll_command());
         if has_network {
-            assert_eq!(before_goodbye, [BackupCommand::Claim(G2)]);
+            assert_eq!(before_goodbye, [BackupCommand::Claim(GENERATION_2)]);
             assert!(
-                !after_goodbye.contains(&BackupCommand::Halt(HaltReason::Released)),
+                !after_goodbye.contains(&BackupCommand::Halt(HaltReason::Dismissed)),
                 "the claim may already have won"
             );
         } else {
-            assert_eq!((before_goodbye, after_goodbye), (vec![], vec![BackupCommand::Halt(HaltReason::Released)]));
+            assert_eq!((before_goodbye, after_goodbye), (vec![], vec![BackupCommand::Halt(HaltReason::Dismissed)]));
         }
     }
 }
@@ -368,104 +382,114 @@ fn release_cancels_unsent_claim() {
 type Iteration = (Vec<Output>, [Vec<Message>; 2]);
 
 /// A primary with a backup, and a restored replacement backup that was copied at record 1.
-struct Replacement {
+struct ReplacementFixture {
     primary: Primary,
-    new: Backup,
+    new_backup: Backup,
 }
 
-impl Replacement {
+impl ReplacementFixture {
     fn start() -> Self {
-        let mut primary = Primary::new_protected(ProtocolConfig::default(), G1, at(0), OLD);
-        primary.hold(at(0), Icount(50), output(0));
+        let mut primary = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), OLD_BACKUP);
+        primary.hold_output(at(0), Icount(50), console_output(0));
         primary.flush(at(0), Icount(50), VirtTime(50));
-        assert_eq!(primary.begin_join(at(0)), Some(Lsn(1)), "the output is sealed but still held");
-        primary.handle_joining_backup_ready(at(0), NEW);
-        let new = Backup::new_joining(ProtocolConfig::default(), G1, at(0), PRIMARY, Lsn(1));
-        Self { primary, new }
+        assert_eq!(
+            primary.begin_join(at(0)),
+            Some(Lsn(1)),
+            "the join begins although an output still waits for its acknowledgement"
+        );
+        primary.handle_joining_backup_ready(at(0), NEW_BACKUP);
+        let new = Backup::new_joining(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY, Lsn(1));
+        Self { primary, new_backup: new }
     }
 
     /// Produces an output, then lets the joining backup receive, execute and acknowledge all messages.
     fn iterate(&mut self, ms: u64) -> Iteration {
         let (now, icount) = (at(ms), 100 * ms);
-        self.primary.hold(now, Icount(icount), output(ms as u8));
+        self.primary.hold_output(now, Icount(icount), console_output(ms as u8));
         self.primary.flush(now, Icount(icount), VirtTime(icount));
         let released = drain(|| self.primary.poll_release(now));
         let (old, new): (Vec<_>, Vec<_>) =
-            drain(|| self.primary.poll_message()).into_iter().partition(|(to, _)| *to == OLD);
+            drain(|| self.primary.poll_message()).into_iter().partition(|(to, _)| *to == OLD_BACKUP);
         let [old, new] = [old, new].map(|sent| sent.into_iter().map(|(_, message)| message).collect::<Vec<_>>());
-        deliver(&mut self.new, now, new.clone());
-        self.new.handle_executed(now, Icount(icount), VirtTime(icount));
-        for (_, message) in drain(|| self.new.poll_message()) {
-            self.primary.handle_message(now, NEW, message);
+        deliver(&mut self.new_backup, now, new.clone());
+        self.new_backup.handle_executed(now, Icount(icount), VirtTime(icount));
+        for (_, message) in drain(|| self.new_backup.poll_message()) {
+            self.primary.handle_message(now, NEW_BACKUP, message);
         }
         (released, [old, new])
     }
 
-    fn old_acks(&mut self, ms: u64, lsn: u64) {
-        self.primary.handle_message(at(ms), OLD, ack(lsn, lsn));
+    fn ack_from_old_backup(&mut self, ms: u64, lsn: u64) {
+        self.primary.handle_message(at(ms), OLD_BACKUP, ack(lsn, lsn));
     }
 }
 
-fn is_released(sent: &[Message]) -> bool {
+fn contains_dismissal(sent: &[Message]) -> bool {
     sent.iter().any(|message| matches!(message, Message::Goodbye { reason: GoodbyeReason::Leaving, .. }))
 }
 
 #[test]
 fn old_backup_stays_until_replacement_catches_up() {
-    let mut r = Replacement::start();
+    let mut fixture = ReplacementFixture::start();
     for ms in 1..5 {
-        let (released, [old, _]) = r.iterate(ms);
-        assert!(released.is_empty() && !is_released(&old), "the output from before the snapshot is still held");
+        let (released, [old, _]) = fixture.iterate(ms);
+        assert!(released.is_empty() && !contains_dismissal(&old), "the output from before the snapshot is still held");
     }
-    r.old_acks(5, r.primary.status().lsn.0);
-    let (released, [old, _]) = r.iterate(5);
+    fixture.ack_from_old_backup(5, fixture.primary.status().lsn.0);
+    let (released, [old, _]) = fixture.iterate(5);
     assert_eq!(released.len(), 5, "the old backup's acknowledgement suffices");
-    assert!(!is_released(&old), "the old backup is not released in the same iteration");
+    assert!(!contains_dismissal(&old), "the old backup is not dismissed in the same iteration");
     assert!(
-        !is_released(&r.iterate(6).1[0]) && r.primary.is_replacement_ready(),
+        !contains_dismissal(&fixture.iterate(6).1[0]) && fixture.primary.is_replacement_ready(),
         "the old backup stays until the caller replaces it"
     );
-    r.primary.replace_backup(at(6));
-    assert!(is_released(&r.iterate(6).1[0]), "the old backup is released once the new one is ready");
-    assert_eq!(drain(|| r.primary.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(G2)]);
-    let (released, [old, new]) = r.iterate(7);
-    assert!(released.is_empty() && old.is_empty() && new.is_empty(), "nothing is sent or released during the claim");
-    r.primary.handle_arbiter(at(8), G2, ClaimResult::Won);
-    assert_eq!(r.primary.status().state, Role::Solo);
-    for ms in 8..10 {
-        r.iterate(ms);
-    }
-    assert_eq!((r.primary.status().state, r.primary.status().generation), (Role::Primary, G2));
+    fixture.primary.replace_backup(at(6));
+    assert!(contains_dismissal(&fixture.iterate(6).1[0]), "the old backup is dismissed once the new one is ready");
     assert_eq!(
-        drain(|| r.new.poll_command()),
-        [BackupCommand::Joined(G2)],
+        drain(|| fixture.primary.poll_command()),
+        [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]
+    );
+    let (released, [old, new]) = fixture.iterate(7);
+    assert!(released.is_empty() && old.is_empty() && new.is_empty(), "nothing is sent or released during the claim");
+    fixture.primary.handle_claim_result(at(8), GENERATION_2, ClaimResult::Won);
+    assert_eq!(fixture.primary.status().role, Role::Unprotected);
+    for ms in 8..10 {
+        fixture.iterate(ms);
+    }
+    assert_eq!((fixture.primary.status().role, fixture.primary.status().generation), (Role::Primary, GENERATION_2));
+    assert_eq!(
+        drain(|| fixture.new_backup.poll_command()),
+        [BackupCommand::Joined(GENERATION_2)],
         "the backup joins in the primary's new generation"
     );
-    r.new.handle_link_lost(at(10), PRIMARY);
-    assert_eq!(drain(|| r.new.poll_command()), [BackupCommand::Claim(Generation(3))]);
+    fixture.new_backup.handle_link_lost(at(10), PRIMARY);
+    assert_eq!(drain(|| fixture.new_backup.poll_command()), [BackupCommand::Claim(Generation(3))]);
 }
 
 #[test]
 fn join_continues_when_old_backup_fails() {
-    let mut r = Replacement::start();
-    r.iterate(1);
-    r.primary.handle_link_lost(at(2), OLD);
-    assert_eq!(drain(|| r.primary.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(G2)]);
-    r.primary.handle_arbiter(at(3), G2, ClaimResult::Won);
+    let mut fixture = ReplacementFixture::start();
+    fixture.iterate(1);
+    fixture.primary.handle_link_lost(at(2), OLD_BACKUP);
+    assert_eq!(
+        drain(|| fixture.primary.poll_command()),
+        [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]
+    );
+    fixture.primary.handle_claim_result(at(3), GENERATION_2, ClaimResult::Won);
     for ms in 3..8 {
-        r.iterate(ms);
+        fixture.iterate(ms);
     }
-    assert_eq!(drain(|| r.new.poll_command()), [BackupCommand::Joined(G2)]);
+    assert_eq!(drain(|| fixture.new_backup.poll_command()), [BackupCommand::Joined(GENERATION_2)]);
 }
 
 #[test]
-fn join_is_aborted_when_vm_moves() {
-    let mut r = Replacement::start();
-    r.primary.hand_over(at(1), Icount(60), VirtTime(60));
-    assert!(drain(|| r.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
-    let mut r = Replacement::start();
-    r.primary.handle_link_lost(at(2), OLD);
-    r.primary.handle_arbiter(at(3), G2, ClaimResult::Lost);
-    assert!(drain(|| r.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
-    assert_eq!(r.primary.status().state, Role::Halted);
+fn join_is_aborted_when_workload_moves() {
+    let mut fixture = ReplacementFixture::start();
+    fixture.primary.hand_over(at(1), Icount(60), VirtTime(60));
+    assert!(drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
+    let mut fixture = ReplacementFixture::start();
+    fixture.primary.handle_link_lost(at(2), OLD_BACKUP);
+    fixture.primary.handle_claim_result(at(3), GENERATION_2, ClaimResult::Lost);
+    assert!(drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
+    assert_eq!(fixture.primary.status().role, Role::Halted);
 }

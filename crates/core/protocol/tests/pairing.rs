@@ -1,10 +1,13 @@
-//! Tests for the individual pairing rules. The model checker in `crates/dev/sim` tests both sides together,
-//! with faults at every step.
+//! Tests for the individual rules of the pairing handshake. The model checker in `crates/dev/sim` tests both sides
+//! together, with faults at every step.
+//!
+//! A primary *claims* a generation (failover number) in the shared store before it starts, and *retires* it (marks it
+//! as ended) if the start fails.
 
 use pollux_protocol::pairing::{
     AUTH_TIMEOUT_NS, BackupAction, BackupInput, BackupPairing, BackupRequirements, CONNECT_TIMEOUT_NS, ClaimLookup,
     HANDSHAKE_TIMEOUT_NS, HandshakeMessage, LocalDisk, OfferedDisk, PairingFailure, PeerIdentity, PeerRole,
-    PrimaryAction, PrimaryInput, PrimaryPairing, VmOffer,
+    PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
 use pollux_protocol::{ClaimResult, HostTime};
 use pollux_types::{Digest, Generation};
@@ -16,8 +19,8 @@ fn identity() -> PeerIdentity {
     PeerIdentity { vm, generation, arbiter: [1; 16], holder, nonce: [0; 32] }
 }
 
-fn offer() -> VmOffer {
-    VmOffer {
+fn offer() -> WorkloadOffer {
+    WorkloadOffer {
         vm: "vm".into(),
         generation: Generation(3),
         ram_bytes: 4096,
@@ -34,11 +37,11 @@ fn disk() -> LocalDisk {
 }
 
 fn lookup() -> ClaimLookup {
-    ClaimLookup { arbiter: [1; 16], holder: Some("a".into()), is_retired: false }
+    ClaimLookup { arbiter: [1; 16], holder: Some("a".into()), is_superseded: false }
 }
 
 /// Feeds `inputs` to a primary that pairs with a backup, and returns it with its actions.
-fn primary(inputs: &[PrimaryInput]) -> (PrimaryPairing, Vec<PrimaryAction>) {
+fn run_primary(inputs: &[PrimaryInput]) -> (PrimaryPairing, Vec<PrimaryAction>) {
     let mut pairing = PrimaryPairing::new(identity(), Some(offer()), T0);
     let mut actions: Vec<_> = std::iter::from_fn(|| pairing.poll_action()).collect();
     for input in inputs {
@@ -60,7 +63,7 @@ fn primary_inputs() -> Vec<PrimaryInput> {
         PrimaryInput::Received(HandshakeMessage::Welcome),
         PrimaryInput::Sent,
         PrimaryInput::Received(HandshakeMessage::Ready(Digest::default())),
-        PrimaryInput::Compared(None),
+        PrimaryInput::DigestsCompared(None),
         PrimaryInput::Attached,
     ]
 }
@@ -69,8 +72,8 @@ fn primary_inputs() -> Vec<PrimaryInput> {
 fn backup_inputs() -> Vec<BackupInput> {
     vec![
         BackupInput::Received(HandshakeMessage::Greet(identity())),
-        BackupInput::LookedUp(Ok(lookup())),
-        BackupInput::Proved { nonce: [3; 32], proof: [4; 32] },
+        BackupInput::ClaimLookedUp(Ok(lookup())),
+        BackupInput::ProofComputed { nonce: [3; 32], proof: [4; 32] },
         BackupInput::Received(HandshakeMessage::Proof([5; 32])),
         BackupInput::ProofVerified(true),
         BackupInput::Received(HandshakeMessage::Hello(offer())),
@@ -82,12 +85,12 @@ fn backup_inputs() -> Vec<BackupInput> {
         BackupInput::Received(HandshakeMessage::StateEnd(10)),
         BackupInput::Built { ram_bytes: 4096, read_only: vec![(0, false)] },
         BackupInput::DevicesAttached,
-        BackupInput::Digested(Digest::default()),
+        BackupInput::DigestComputed(Digest::default()),
         BackupInput::Sent,
     ]
 }
 
-fn backup(inputs: &[BackupInput]) -> (BackupPairing, Vec<BackupAction>) {
+fn run_backup(inputs: &[BackupInput]) -> (BackupPairing, Vec<BackupAction>) {
     let mut pairing = BackupPairing::new(BackupRequirements::default(), T0);
     let mut actions = Vec::new();
     for input in inputs {
@@ -98,11 +101,11 @@ fn backup(inputs: &[BackupInput]) -> (BackupPairing, Vec<BackupAction>) {
 }
 
 /// Feeds the first `steps` successful inputs and then `last` to a backup, and returns its actions.
-fn backup_until(steps: usize, last: BackupInput) -> Vec<BackupAction> {
+fn run_backup_until(steps: usize, last: BackupInput) -> Vec<BackupAction> {
     let mut inputs = backup_inputs();
     inputs.truncate(steps);
     inputs.push(last);
-    backup(&inputs).1
+    run_backup(&inputs).1
 }
 
 fn abort_reason(actions: &[BackupAction]) -> &PairingFailure {
@@ -122,27 +125,27 @@ fn sent_names(actions: &[BackupAction]) -> Vec<&'static str> {
 
 #[test]
 fn compatible_hosts_pair() {
-    let (pairing, actions) = primary(&primary_inputs());
+    let (pairing, actions) = run_primary(&primary_inputs());
     assert_eq!(actions.last(), Some(&PrimaryAction::Run));
     assert!(pairing.is_finished());
-    let (pairing, actions) = backup(&backup_inputs());
+    let (pairing, actions) = run_backup(&backup_inputs());
     assert_eq!(actions.last(), Some(&BackupAction::StartBackup));
     assert!(pairing.is_finished());
     assert_eq!(sent_names(&actions), ["Challenge", "Welcome", "Ready"]);
-    let mut solo = PrimaryPairing::new(identity(), None, T0);
-    solo.handle(T0, PrimaryInput::Claimed(ClaimResult::Won));
-    solo.handle(T0, PrimaryInput::DisksLabeled);
-    let actions: Vec<_> = std::iter::from_fn(|| solo.poll_action()).collect();
+    let mut unprotected = PrimaryPairing::new(identity(), None, T0);
+    unprotected.handle(T0, PrimaryInput::Claimed(ClaimResult::Won));
+    unprotected.handle(T0, PrimaryInput::DisksLabeled);
+    let actions: Vec<_> = std::iter::from_fn(|| unprotected.poll_action()).collect();
     assert_eq!(actions, [PrimaryAction::Claim(Generation(3)), PrimaryAction::LabelDisks, PrimaryAction::Run]);
 }
 
 #[test]
 fn primary_sends_nothing_before_winning() {
     for result in [ClaimResult::Lost, ClaimResult::Unreachable] {
-        let (_, actions) = primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(result)]);
+        let (_, actions) = run_primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(result)]);
         assert!(!actions.iter().any(|action| matches!(action, PrimaryAction::Send(_))), "{actions:?}");
     }
-    let (_, actions) = primary(&primary_inputs());
+    let (_, actions) = run_primary(&primary_inputs());
     let position_of =
         |predicate: fn(&PrimaryAction) -> bool| actions.iter().position(predicate).expect("the action was requested");
     assert!(
@@ -158,27 +161,27 @@ fn failed_start_retires_only_its_own_generation() {
             let mut inputs = primary_inputs();
             inputs.truncate(steps);
             inputs.extend([fault, PrimaryInput::Retired]);
-            let (_, actions) = primary(&inputs);
+            let (_, actions) = run_primary(&inputs);
             let claimed = actions.iter().any(|action| matches!(action, PrimaryAction::Claim(_)));
             assert_eq!(actions.contains(&retire), claimed, "after {steps} steps: {actions:?}");
             assert!(matches!(actions.last(), Some(PrimaryAction::Abort(_))), "{actions:?}");
             assert!(!actions.contains(&PrimaryAction::Run));
         }
     }
-    let (_, actions) = primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(ClaimResult::Lost)]);
-    assert!(!actions.contains(&retire), "another holder has the generation");
-    let (_, actions) = primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(ClaimResult::Unreachable)]);
+    let (_, actions) = run_primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(ClaimResult::Lost)]);
+    assert!(!actions.contains(&retire), "another replica has won the generation");
+    let (_, actions) = run_primary(&[PrimaryInput::Connected, PrimaryInput::Claimed(ClaimResult::Unreachable)]);
     assert_eq!(actions.last(), Some(&retire), "the claim may have won with its response lost");
 }
 
 #[test]
 fn connect_is_retried_until_timeout() {
     let mut pairing = PrimaryPairing::new(identity(), Some(offer()), T0);
-    let (mut now, mut tries) = (T0, 0);
+    let (mut now, mut attempts) = (T0, 0);
     let last = loop {
         match pairing.poll_action() {
             Some(PrimaryAction::Connect) => {
-                tries += 1;
+                attempts += 1;
                 pairing.handle(now, PrimaryInput::NotConnected);
             }
             Some(other) => break other,
@@ -190,7 +193,7 @@ fn connect_is_retried_until_timeout() {
     };
     assert_eq!(last, PrimaryAction::Abort(PairingFailure::Unreachable), "nothing was claimed");
     assert!(now.since(T0) >= CONNECT_TIMEOUT_NS && now.since(T0) < 2 * CONNECT_TIMEOUT_NS);
-    assert!(tries > 100, "{tries}");
+    assert!(attempts > 100, "{attempts}");
 }
 
 #[test]
@@ -200,34 +203,37 @@ fn unauthenticated_peer_receives_only_challenge() {
         Ok(ClaimLookup { arbiter: [9; 16], ..lookup() }),
         Ok(ClaimLookup { holder: None, ..lookup() }),
         Ok(ClaimLookup { holder: Some("b".into()), ..lookup() }),
-        Ok(ClaimLookup { is_retired: true, ..lookup() }),
+        Ok(ClaimLookup { is_superseded: true, ..lookup() }),
     ];
     for lookup in bad_lookups {
         let greet = BackupInput::Received(HandshakeMessage::Greet(identity()));
-        let proved = BackupInput::Proved { nonce: [3; 32], proof: [4; 32] };
+        let proof_computed = BackupInput::ProofComputed { nonce: [3; 32], proof: [4; 32] };
         let proof = BackupInput::Received(HandshakeMessage::Proof([5; 32]));
-        let (_, actions) = backup(&[greet, BackupInput::LookedUp(lookup), proved, proof]);
-        assert!(matches!(actions[1], BackupAction::Prove { known: false, .. }), "a random secret is used: {actions:?}");
+        let (_, actions) = run_backup(&[greet, BackupInput::ClaimLookedUp(lookup), proof_computed, proof]);
+        assert!(
+            matches!(actions[1], BackupAction::ComputeProof { use_claim_secret: false, .. }),
+            "a random secret is used: {actions:?}"
+        );
         assert_eq!(sent_names(&actions), ["Challenge"]);
         assert!(
             matches!(abort_reason(&actions), PairingFailure::Unauthenticated(PeerRole::Primary, Some(_))),
             "{actions:?}"
         );
     }
-    let actions = backup_until(4, BackupInput::ProofVerified(false));
+    let actions = run_backup_until(4, BackupInput::ProofVerified(false));
     assert_eq!(sent_names(&actions), ["Challenge"]);
     assert_eq!(abort_reason(&actions), &PairingFailure::Unauthenticated(PeerRole::Primary, None));
     for steps in 0..5 {
         for fault in [BackupInput::Rejected("a disk".into()), BackupInput::Stop, BackupInput::Failed] {
-            let actions = backup_until(steps, fault);
+            let actions = run_backup_until(steps, fault);
             assert!(!sent_names(&actions).contains(&"Refuse"), "after {steps} steps: {actions:?}");
         }
     }
-    let other = HandshakeMessage::Hello(VmOffer { vm: "other".into(), ..offer() });
+    let other = HandshakeMessage::Hello(WorkloadOffer { vm: "other".into(), ..offer() });
     assert_eq!(
-        sent_names(&backup_until(5, BackupInput::Received(other))),
+        sent_names(&run_backup_until(5, BackupInput::Received(other))),
         ["Challenge"],
-        "the peer authenticated for another VM"
+        "the peer authenticated for another workload"
     );
 }
 
@@ -236,10 +242,10 @@ fn primary_sends_no_offer_before_authentication() {
     let mut inputs = primary_inputs();
     inputs.truncate(5);
     inputs.push(PrimaryInput::ProofVerified(None));
-    let (_, actions) = primary(&inputs);
+    let (_, actions) = run_primary(&inputs);
     let sent_count = actions.iter().filter(|action| matches!(action, PrimaryAction::Send(_))).count();
     assert_eq!(sent_count, 1, "only Greet is sent: {actions:?}");
-    let (mut pairing, _) = primary(&inputs);
+    let (mut pairing, _) = run_primary(&inputs);
     pairing.handle(T0, PrimaryInput::Retired);
     assert_eq!(
         pairing.poll_action(),
@@ -250,7 +256,7 @@ fn primary_sends_no_offer_before_authentication() {
 #[test]
 fn every_wait_for_peer_times_out() {
     for steps in 0..primary_inputs().len() {
-        let (mut pairing, _) = primary(&primary_inputs()[..steps]);
+        let (mut pairing, _) = run_primary(&primary_inputs()[..steps]);
         if !matches!(primary_inputs()[steps], PrimaryInput::Received(_) | PrimaryInput::Sent) {
             continue;
         }
@@ -264,7 +270,7 @@ fn every_wait_for_peer_times_out() {
         assert_eq!(pairing.poll_action(), Some(PrimaryAction::Abort(PairingFailure::Timeout)));
     }
     for steps in 0..backup_inputs().len() {
-        let (mut pairing, _) = backup(&backup_inputs()[..steps]);
+        let (mut pairing, _) = run_backup(&backup_inputs()[..steps]);
         if !matches!(backup_inputs()[steps], BackupInput::Received(_) | BackupInput::Sent) {
             continue;
         }
@@ -277,9 +283,9 @@ fn every_wait_for_peer_times_out() {
 }
 
 #[test]
-fn disk_size_does_not_extend_deadline_of_running_vm() {
+fn disk_size_does_not_extend_deadline_of_running_workload() {
     let disk = OfferedDisk { slot: 0, shared: false, bytes: 1 << 50, content_hash: None };
-    let offer = VmOffer { running: true, disks: vec![disk], ..offer() };
+    let offer = WorkloadOffer { running: true, disks: vec![disk], ..offer() };
     let mut pairing = PrimaryPairing::new(identity(), Some(offer), T0);
     pairing.handle(T0, PrimaryInput::Connected);
     for input in &primary_inputs()[3..6] {
@@ -294,7 +300,7 @@ fn local_processing_does_not_count_against_peer() {
     inputs.truncate(9);
     inputs.insert(5, BackupInput::Received(HandshakeMessage::Running));
     inputs.push(BackupInput::Received(HandshakeMessage::Disks));
-    let (mut pairing, actions) = backup(&inputs);
+    let (mut pairing, actions) = run_backup(&inputs);
     assert_eq!(actions.last(), Some(&BackupAction::ApplyResync));
     let late = T0.after(3 * HANDSHAKE_TIMEOUT_NS);
     pairing.handle(late, BackupInput::Stored);
@@ -317,16 +323,16 @@ fn unauthenticated_peer_cannot_extend_deadline() {
 #[test]
 fn backup_failure_before_ready_sends_refusal() {
     for steps in 6..15 {
-        let actions = backup_until(steps, BackupInput::Rejected("no NIC".into()));
+        let actions = run_backup_until(steps, BackupInput::Rejected("no NIC".into()));
         assert_eq!(sent_names(&actions).last(), Some(&"Refuse"), "after {steps} steps: {actions:?}");
         assert_eq!(abort_reason(&actions), &PairingFailure::Rejected("no NIC".into()));
     }
-    let (_, actions) = backup(&backup_inputs());
+    let (_, actions) = run_backup(&backup_inputs());
     let position_of =
         |predicate: fn(&BackupAction) -> bool| actions.iter().position(predicate).expect("the action was requested");
     let ready = position_of(|a| matches!(a, BackupAction::Send(HandshakeMessage::Ready(_))));
     assert!(position_of(|a| matches!(a, BackupAction::AttachDevices)) < ready, "Ready follows all steps that can fail");
-    let (_, before_sent) = backup(&backup_inputs()[..15]);
+    let (_, before_sent) = run_backup(&backup_inputs()[..15]);
     assert!(!before_sent.contains(&BackupAction::StartBackup), "the backup does not start before Ready is sent");
 }
 
@@ -334,22 +340,22 @@ fn backup_failure_before_ready_sends_refusal() {
 fn primary_aborts_on_digest_mismatch_or_refusal() {
     let mut inputs = primary_inputs();
     inputs.truncate(9);
-    inputs.extend([PrimaryInput::Compared(Some("page 7".into())), PrimaryInput::Retired]);
-    let (_, actions) = primary(&inputs);
+    inputs.extend([PrimaryInput::DigestsCompared(Some("page 7".into())), PrimaryInput::Retired]);
+    let (_, actions) = run_primary(&inputs);
     assert_eq!(actions.last(), Some(&PrimaryAction::Abort(PairingFailure::DigestMismatch("page 7".into()))));
-    let refused = PrimaryInput::Received(HandshakeMessage::Refuse("not today".into()));
+    let refusal = PrimaryInput::Received(HandshakeMessage::Refuse("not today".into()));
     for steps in [4, 6, 8] {
         let mut inputs = primary_inputs();
         inputs.truncate(steps);
-        inputs.extend([refused.clone(), PrimaryInput::Retired]);
-        let (_, actions) = primary(&inputs);
+        inputs.extend([refusal.clone(), PrimaryInput::Retired]);
+        let (_, actions) = run_primary(&inputs);
         assert_eq!(actions.last(), Some(&PrimaryAction::Abort(PairingFailure::Refused("not today".into()))));
     }
 }
 
 #[test]
 fn incompatible_offer_is_refused_before_transfer() {
-    let refused = |offer: VmOffer, requirements: BackupRequirements, disks: Vec<LocalDisk>| {
+    let refusal_reason = |offer: WorkloadOffer, requirements: BackupRequirements, disks: Vec<LocalDisk>| {
         let mut pairing = BackupPairing::new(requirements, T0);
         let mut inputs = backup_inputs();
         inputs.truncate(7);
@@ -360,12 +366,12 @@ fn incompatible_offer_is_refused_before_transfer() {
         assert!(!sent_names(&actions).contains(&"Welcome"), "{actions:?}");
         abort_reason(&actions).to_string()
     };
-    let small = BackupRequirements { ram: Some((512, "512".into())) };
-    assert!(refused(offer(), small, vec![disk()]).contains("--memory 512"));
-    let bad_timeouts = VmOffer { heartbeat_ns: 2, failure_ns: 3, ..offer() };
-    assert!(refused(bad_timeouts, BackupRequirements::default(), vec![disk()]).contains("invalid timeouts"));
-    assert!(refused(offer(), BackupRequirements::default(), vec![]).contains("no --disk"));
-    let actions = backup_until(8, BackupInput::CapacityChecked(Err("no room".into())));
+    let wrong_ram = BackupRequirements { ram: Some((512, "512".into())) };
+    assert!(refusal_reason(offer(), wrong_ram, vec![disk()]).contains("--memory 512"));
+    let bad_timeouts = WorkloadOffer { heartbeat_ns: 2, failure_ns: 3, ..offer() };
+    assert!(refusal_reason(bad_timeouts, BackupRequirements::default(), vec![disk()]).contains("invalid timeouts"));
+    assert!(refusal_reason(offer(), BackupRequirements::default(), vec![]).contains("no --disk"));
+    let actions = run_backup_until(8, BackupInput::CapacityChecked(Err("no room".into())));
     assert_eq!(sent_names(&actions), ["Challenge", "Refuse"]);
 }
 
@@ -380,7 +386,7 @@ fn invalid_snapshot_is_refused() {
         (12, BackupInput::Built { ram_bytes: 8192, read_only: vec![(0, false)] }),
         (12, BackupInput::Built { ram_bytes: 4096, read_only: vec![(0, true)] }),
     ] {
-        let actions = backup_until(steps, input.clone());
+        let actions = run_backup_until(steps, input.clone());
         assert_eq!(sent_names(&actions), ["Challenge", "Welcome", "Refuse"], "{input:?}");
         assert!(!actions.contains(&BackupAction::AttachDevices), "{input:?}");
     }
@@ -389,7 +395,7 @@ fn invalid_snapshot_is_refused() {
 #[test]
 fn unexpected_message_aborts_handshake() {
     for steps in [0, 3, 5, 9] {
-        let actions = backup_until(steps, BackupInput::Received(HandshakeMessage::Other("Records")));
+        let actions = run_backup_until(steps, BackupInput::Received(HandshakeMessage::Other("Records")));
         assert!(
             matches!(abort_reason(&actions), PairingFailure::UnexpectedMessage { got: "Records", .. }),
             "{actions:?}"
@@ -398,7 +404,7 @@ fn unexpected_message_aborts_handshake() {
     let mut inputs = primary_inputs();
     inputs.truncate(6);
     inputs.push(PrimaryInput::Received(HandshakeMessage::Ready(Digest::default())));
-    let (mut pairing, _) = primary(&inputs);
+    let (mut pairing, _) = run_primary(&inputs);
     pairing.handle(T0, PrimaryInput::Retired);
     let expected = PairingFailure::UnexpectedMessage { expected: "Welcome", got: "Ready" };
     assert_eq!(pairing.poll_action(), Some(PrimaryAction::Abort(expected)));

@@ -1,11 +1,16 @@
 //! The replication loop of the primary, with or without a backup.
 //!
-//! Invariants: nondeterminism enters only through [`Primary::admit`], and each input is applied at the icount
-//! at which it is logged. Outputs leave only through the output gate, even without a backup. Writes to a
-//! *replicated* disk are not outputs, because both replicas perform them.
+//! The machine advances in *steps* (instructions of a VM, syscalls of a native workload), and the *icount* is the
+//! number of steps so far. The *output gate* holds outputs until the backup has acknowledged the log. *Fences* stop
+//! queued I/O while this replica may have been replaced. To *claim* is to try to become primary for the next generation
+//! (failover number).
 //!
-//! This module contains the main loop. See `inbox` for pending input, `digests` for state digests, `shutdown`
-//! for VM exit, `handover` for planned handover and `pacer` for virtual time.
+//! Invariants: nondeterminism enters only through [`Primary::append_record`], and each input is applied at the icount
+//! at which it is logged. Outputs leave only through the output gate, even without a backup. Writes to a *replicated*
+//! disk are not outputs, because both replicas perform them.
+//!
+//! This module contains the main loop. See `inbox` for pending input, `digests` for state digests, `shutdown` for the
+//! workload's exit, `handover` for planned handover and `pacer` for virtual time.
 
 use crate::checkpoints::CheckpointBuilder;
 use crate::digests::DigestSchedule;
@@ -39,7 +44,7 @@ pub struct Active<M> {
     pub(crate) protocol: Primary,
     pacer: Pacer,
     pub(crate) disks: DiskModes,
-    pub(crate) settings: ReplicaConfig,
+    pub(crate) config: ReplicaConfig,
     pub(crate) inbox: Inbox,
     pub(crate) digests: DigestSchedule,
     pub(crate) checkpoints: CheckpointBuilder,
@@ -48,7 +53,7 @@ pub struct Active<M> {
     reboot_count: u64,
     pub(crate) handover: HandoverState,
     /// `Some` while the machine waits for an interrupt. Contains the time of its next timer, if any.
-    idle: Option<Option<VirtTime>>,
+    idle_wait: Option<Option<VirtTime>>,
     /// Whether an operator has paused the guest.
     pub(crate) is_paused: bool,
     /// See [`Event::AwaitBackup`].
@@ -56,7 +61,7 @@ pub struct Active<M> {
     /// Whether the next loss of the backup was requested, and so is not a failure.
     is_releasing_backup: bool,
     /// Icount at which the last idle wait ended.
-    woke_at: Option<Icount>,
+    last_wake_icount: Option<Icount>,
     /// End of the current throttling pause.
     run_not_before: HostTime,
     /// Limits the next run to one step, because a caller needs the machine at a step boundary.
@@ -66,38 +71,38 @@ pub struct Active<M> {
 }
 
 impl<M: Replayable> Active<M> {
-    /// Creates the loop for a machine that has not run yet or has just been taken over. `adopted` contains
+    /// Creates the loop for a machine that has not run yet or has just been taken over. `unlogged_completions` contains
     /// disk completions from this host that are not in the log yet.
     pub fn new(
         machine: M,
         protocol: Primary,
-        settings: ReplicaConfig,
+        config: ReplicaConfig,
         now: HostTime,
-        adopted: Vec<DiskCompletion>,
+        unlogged_completions: Vec<DiskCompletion>,
     ) -> Self {
-        let pacer = Pacer::new(settings.pacing, now, machine.time());
+        let pacer = Pacer::new(config.pacing, now, machine.time());
         // Log any strategy other than lockstep, so that it survives a takeover.
         let logged_strategy = Some(protocol.strategy()).filter(Strategy::must_be_logged);
         Self {
             reboot_count: machine.reboot_count(),
-            disks: DiskModes::new(settings.disk_modes.clone()),
+            disks: DiskModes::new(config.disk_modes.clone()),
             pacer,
             protocol,
             machine,
-            digests: DigestSchedule::new(settings.digest_interval_ns, now),
+            digests: DigestSchedule::new(config.digest_interval_ns, now),
             checkpoints: CheckpointBuilder::default(),
             run_not_before: now,
             wants_step_boundary: false,
             force_step_boundary: false,
-            settings,
-            inbox: Inbox::new(adopted, logged_strategy),
+            config,
+            inbox: Inbox::new(unlogged_completions, logged_strategy),
             shutdown: ShutdownState::default(),
             handover: HandoverState::default(),
             is_releasing_backup: false,
-            idle: None,
+            idle_wait: None,
             is_paused: false,
             awaits_backup: false,
-            woke_at: None,
+            last_wake_icount: None,
         }
     }
 
@@ -112,7 +117,7 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Runs one iteration: handles events, admits input, runs a time slice, then seals and releases outputs.
+    /// Runs one iteration: handles events, delivers input, runs a time slice, then sends the log and releases outputs.
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
         let now = io.now();
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
@@ -132,12 +137,12 @@ impl<M: Replayable> Active<M> {
             return next;
         }
         let share = match self.protocol.run_mode(now) {
-            RunMode::Wait => return self.wait_until(now, [None, None]),
+            RunMode::Pause => return self.wait_until(now, [None, None]),
             RunMode::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
         };
         // Pause only at a step boundary, where a snapshot or a takeover is possible.
         if (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested() && !self.machine.is_mid_step() {
-            // Keep flushing, so that a new backup can join while the VM is paused.
+            // Keep flushing, so that a new backup can join while the workload is paused.
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
             return self
                 .process_protocol_effects(io)
@@ -154,9 +159,9 @@ impl<M: Replayable> Active<M> {
         if let Some(next) = self.end_idle_wait(now, io) {
             return next;
         }
-        self.admit_pending(io);
-        let ran_ns = self.run_slice(io);
-        self.protocol.add_run_time(ran_ns.min(MAX_COUNTED_SLICE_NS));
+        self.deliver_pending_input(io);
+        let run_ns = self.run_slice(io);
+        self.protocol.add_run_time(run_ns.min(MAX_COUNTED_SLICE_NS));
         let now = io.now();
         if self.shutdown.has_exited() {
             return self.step_shutdown(io, now);
@@ -167,8 +172,8 @@ impl<M: Replayable> Active<M> {
         }
         // Hash after the release, so that outputs do not wait for it.
         self.advance_digest(io, now);
-        if share < 1000 && ran_ns > 0 {
-            let counted_ns = ran_ns.min(MAX_COUNTED_SLICE_NS);
+        if share < 1000 && run_ns > 0 {
+            let counted_ns = run_ns.min(MAX_COUNTED_SLICE_NS);
             self.run_not_before = now.after(counted_ns * (1000 - share) / share);
             return self.wait_until(now, [Some(self.run_not_before), None]);
         }
@@ -189,9 +194,9 @@ impl<M: Replayable> Active<M> {
             Event::Console { console, bytes } => self.inbox.push_console_input(console, bytes),
             Event::Entropy { slot, request, bytes } => self.inbox.push_entropy(slot, request, bytes),
             Event::Message(from, message) => self.protocol.handle_message(now, from, message),
-            Event::LinkBytes(from) => self.protocol.handle_bytes(now, from),
+            Event::PartialMessage(from) => self.protocol.handle_bytes(now, from),
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
-            Event::ClaimResult(generation, result) => self.protocol.handle_arbiter(now, generation, result),
+            Event::ClaimResult(generation, result) => self.protocol.handle_claim_result(now, generation, result),
             Event::Stop => self.shutdown.request_stop(),
             Event::HandOver(cause) => self.handover.request(now, cause),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
@@ -203,8 +208,8 @@ impl<M: Replayable> Active<M> {
                 self.inbox.press_power_button();
             }
             Event::Unprotect => {
-                self.is_releasing_backup |= self.protocol.status().state == Role::Primary;
-                self.protocol.release_backup(now);
+                self.is_releasing_backup |= self.protocol.status().role == Role::Primary;
+                self.protocol.dismiss_backup(now);
             }
             Event::ReplaceBackup => {
                 self.is_releasing_backup |= self.protocol.is_replacement_ready();
@@ -229,7 +234,7 @@ impl<M: Replayable> Active<M> {
                 }
                 Output::PowerOff { status } => outcome = Some(Outcome::PoweredOff { status }),
                 Output::Reset => outcome = Some(Outcome::Reset),
-                other => io.release(other),
+                other => io.emit_output(other),
             }
         }
         // Send messages after the outputs, because a message may report them as released.
@@ -259,10 +264,10 @@ impl<M: Replayable> Active<M> {
                         ReplicaEvent::BackupSuspected
                     });
                 }
-                PrimaryCommand::BecameSolo { generation } => {
-                    self.handover.handle_became_solo();
+                PrimaryCommand::BecameUnprotected { generation } => {
+                    self.handover.handle_became_unprotected();
                     io.open_fences(generation);
-                    io.report_event(ReplicaEvent::BecameSolo(generation));
+                    io.report_event(ReplicaEvent::BecameUnprotected(generation));
                 }
                 PrimaryCommand::Halt(reason) => return Some(Outcome::Halted(HaltCause::Protocol(reason))),
             }
@@ -276,9 +281,10 @@ impl<M: Replayable> Active<M> {
 
     pub(crate) fn send_messages(&mut self, io: &mut impl HostIo) {
         while let Some((to, message)) = self.protocol.poll_message() {
-            // Queued outputs must be subject to a lease before the new backup learns that it may take over.
+            // Limit how long queued outputs may still leave (the lease) before the new backup learns that it may take
+            // over.
             if matches!(message, Message::Joined { .. }) {
-                io.set_lease(self.protocol.lease());
+                io.set_lease(self.protocol.lease_expiry());
             }
             io.send_message(to, message);
         }
@@ -286,10 +292,10 @@ impl<M: Replayable> Active<M> {
 
     /// If the machine is idle, either ends the wait with a clock record or returns how long to wait.
     fn end_idle_wait(&mut self, now: HostTime, io: &mut impl HostIo) -> Option<NextStep> {
-        let wake = self.idle?;
-        let timer_expired = wake.is_some_and(|virt| self.pacer.should_wake(now, virt));
+        let wake_time = self.idle_wait?;
+        let timer_expired = wake_time.is_some_and(|virt| self.pacer.should_wake(now, virt));
         if !timer_expired && !self.has_pending_input() {
-            let at = wake.map(|virt| self.pacer.host_time_of(virt));
+            let at = wake_time.map(|virt| self.pacer.host_time_of(virt));
             let has_more = self.advance_digest(io, now);
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
             return Some(match self.process_protocol_effects(io) {
@@ -298,10 +304,10 @@ impl<M: Replayable> Active<M> {
                 None => self.wait_until(now, [at, self.next_digest_time()]),
             });
         }
-        let clock = self.pacer.end_idle_wait(now, self.machine.time(), if timer_expired { wake } else { None });
-        self.admit(io, RecordBody::Input(clock));
-        self.idle = None;
-        self.woke_at = Some(self.machine.icount());
+        let clock = self.pacer.end_idle_wait(now, self.machine.time(), if timer_expired { wake_time } else { None });
+        self.log_and_apply(io, RecordBody::Input(clock));
+        self.idle_wait = None;
+        self.last_wake_icount = Some(self.machine.icount());
         None
     }
 
@@ -310,14 +316,16 @@ impl<M: Replayable> Active<M> {
     /// would never reach an epoch boundary.
     pub(crate) fn may_deliver(&self) -> bool {
         let at = self.machine.icount();
-        !self.machine.preemption().is_some_and(|preemption| preemption.is_busy())
-            && (self.protocol.strategy().can_deliver_at(at) || self.woke_at == Some(at) || self.machine.is_mid_step())
+        !self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step())
+            && (self.protocol.strategy().can_deliver_at(at)
+                || self.last_wake_icount == Some(at)
+                || self.machine.is_mid_step())
     }
 
     /// Logs a record and, if it is an input, applies it to the machine at the same icount.
-    pub(crate) fn admit(&mut self, io: &mut impl HostIo, body: RecordBody) {
-        let record = self.protocol.admit(self.machine.icount(), body);
-        io.record(&record, None);
+    pub(crate) fn log_and_apply(&mut self, io: &mut impl HostIo, body: RecordBody) {
+        let record = self.protocol.append_record(self.machine.icount(), body);
+        io.append_to_recording(&record, None);
         if let RecordBody::Input(input) = &record.body {
             self.machine.apply(input);
         }
@@ -334,7 +342,7 @@ impl<M: Replayable> Active<M> {
             && let Some(clock) =
                 self.pacer.poll_adjustment(started_at, self.machine.time(), self.machine.preemption().is_some())
         {
-            self.admit(io, RecordBody::Input(clock));
+            self.log_and_apply(io, RecordBody::Input(clock));
         }
         let force_step_boundary = core::mem::take(&mut self.force_step_boundary);
         if self.may_deliver() && self.preempt_step(io, force_step_boundary) && force_step_boundary {
@@ -349,17 +357,17 @@ impl<M: Replayable> Active<M> {
         let until = self.protocol.strategy().run_limit(from, slice_end);
         loop {
             let stop = self.machine.run(until);
-            let mut urgent = false;
+            let mut is_urgent = false;
             while let Some(output) = self.machine.take_output() {
-                urgent |= matches!(output, Output::Packet { .. } | Output::Disk(_) | Output::EntropyWanted { .. });
-                urgent |=
+                is_urgent |= matches!(output, Output::Packet { .. } | Output::Disk(_) | Output::EntropyWanted { .. });
+                is_urgent |=
                     matches!(&output, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
                 self.handle_output(io, output);
             }
             match stop {
                 // A few steps can produce many outputs, so a full gate ends the time slice.
-                StopReason::Output if !urgent && self.protocol.run_mode(started_at) != RunMode::Wait => continue,
-                StopReason::Idle { wake } => self.idle = Some(wake),
+                StopReason::Output if !is_urgent && self.protocol.run_mode(started_at) != RunMode::Pause => continue,
+                StopReason::Idle { wake } => self.idle_wait = Some(wake),
                 StopReason::Halted => self.shutdown.set_exited(),
                 StopReason::Output | StopReason::Limit => {}
             }
@@ -369,20 +377,20 @@ impl<M: Replayable> Active<M> {
             self.reboot_count = self.machine.reboot_count();
             io.report_event(ReplicaEvent::Rebooted(self.reboot_count));
         }
-        let spent = io.now().0.saturating_sub(started_at.0);
-        self.pacer.handle_sample(self.machine.icount().since(from), spent);
-        spent
+        let spent_ns = io.now().0.saturating_sub(started_at.0);
+        self.pacer.handle_sample(self.machine.icount().since(from), spent_ns);
+        spent_ns
     }
 
-    /// Preempts a long computation if the machine or `force_step_boundary` requires it, and admits the
-    /// resulting inputs. Large results take several iterations, during which the machine does not run.
-    /// Returns whether any input was admitted.
+    /// Preempts a long computation if the machine or `force_step_boundary` requires it, and logs the resulting inputs.
+    /// Large results take several iterations, during which the machine does not run. Returns whether any input was
+    /// logged.
     fn preempt_step(&mut self, io: &mut impl HostIo, force_step_boundary: bool) -> bool {
         let mut was_preempted = false;
         while let Some(input) =
             self.machine.preemption_mut().and_then(|preemption| preemption.interrupt(force_step_boundary))
         {
-            self.admit(io, RecordBody::Input(input));
+            self.log_and_apply(io, RecordBody::Input(input));
             was_preempted = true;
         }
         was_preempted
@@ -396,12 +404,12 @@ impl<M: Replayable> Active<M> {
                 io.submit_disk(request);
             }
             // An entropy request is not externally visible, and its response is logged.
-            Output::EntropyWanted { .. } => io.release(output),
+            Output::EntropyWanted { .. } => io.emit_output(output),
             Output::PowerOff { .. } | Output::Reset => {
                 self.shutdown.set_exited();
-                self.protocol.hold(io.now(), self.machine.icount(), output);
+                self.protocol.hold_output(io.now(), self.machine.icount(), output);
             }
-            other => self.protocol.hold(io.now(), self.machine.icount(), other),
+            other => self.protocol.hold_output(io.now(), self.machine.icount(), other),
         }
     }
 
@@ -427,6 +435,6 @@ impl<M: Replayable> Active<M> {
     /// Returns how virtual time relates to host time.
     #[must_use]
     pub fn pacing(&self) -> Pacing {
-        self.settings.pacing
+        self.config.pacing
     }
 }

@@ -73,22 +73,22 @@ impl<M: Replayable> Standby<M> {
         if self.machine.change_tracker().is_some_and(|tracker| tracker.continue_apply_changes(MAX_APPLY_PAGES_PER_STEP))
         {
             // Yield between batches, so that heartbeats are sent.
-            self.has_more = true;
+            self.has_more_work = true;
             return Ok(false);
         }
         if !install.requests.is_empty() {
-            return self.retry_failed(io).map(|()| false);
+            return self.retry_failed_requests(io).map(|()| false);
         }
         if let Some(RecordBody::Digest(remote)) = self.protocol.record(lsn).map(|record| &record.body) {
             if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
-                self.has_more = true;
+                self.has_more_work = true;
                 return Ok(false);
             }
             let local = self.machine.digest();
             let difference = compare(&local, remote);
             io.on_digest(self.machine.icount(), &local);
             if let Some(mismatch) = difference {
-                return Err(self.diverged(mismatch));
+                return Err(self.divergence_outcome(mismatch));
             }
         }
         self.protocol.skip_to(lsn);
@@ -104,11 +104,13 @@ impl<M: Replayable> Standby<M> {
             None => Err("this kind of machine does not track changes".into()),
         };
         if let Err(reason) = result {
-            return Err(self.diverged(alloc::format!("cannot apply the checkpoint at record {lsn}: {reason}").into()));
+            return Err(
+                self.divergence_outcome(alloc::format!("cannot apply the checkpoint at record {lsn}: {reason}").into())
+            );
         }
         // The checkpoint skips records and their disk read data, which leaves a gap in the recording.
         io.mark_recording_gap();
-        // The primary has released all outputs that the checkpoint covers.
+        // The primary has released all outputs from before the checkpoint.
         self.clear_unconfirmed();
         let disk_key = |output| match output {
             Output::Disk(disk_key) => Some((disk_key.slot, disk_key.request)),
@@ -167,24 +169,24 @@ impl<M: Replayable> Standby<M> {
     /// These must not be repeated: an old write on top of a newer one would leave the disk in a state that
     /// never existed.
     fn count_executed_actions(&self, actions: &[DiskAction]) -> usize {
-        let is_last = |action: &DiskAction| matches!(action, DiskAction::Request(pending_request) if Some((pending_request.slot, pending_request.request)) == self.last_submitted);
-        actions.iter().position(is_last).map_or(0, |last| last + 1)
+        let is_last_submitted = |action: &DiskAction| matches!(action, DiskAction::Request(pending_request) if Some((pending_request.slot, pending_request.request)) == self.last_submitted);
+        actions.iter().position(is_last_submitted).map_or(0, |last| last + 1)
     }
 
     /// If the first request has failed and all others have finished, resubmits all of them in order.
-    fn retry_failed(&mut self, io: &mut impl HostIo) -> Result<(), Box<Outcome>> {
-        let (now, role) = (io.now(), self.protocol.status().state);
+    fn retry_failed_requests(&mut self, io: &mut impl HostIo) -> Result<(), Box<Outcome>> {
+        let (now, role) = (io.now(), self.protocol.status().role);
         let all_completed = self.in_flight.values().all(Option::is_some);
         let Some(CheckpointInstall { requests, retry, .. }) = &mut self.install else { return Ok(()) };
         let Some((first, Some(local))) = requests.front() else { return Ok(()) };
         let (slot, request, local) = (first.slot, first.request, *local);
-        let (since, at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL_NS)));
-        if now.since(since) >= retry_timeout_ns(role) {
+        let (first_failed_at, retry_at) = *retry.get_or_insert((now, now.after(RETRY_INTERVAL_NS)));
+        if now.since(first_failed_at) >= retry_timeout_ns(role) {
             let remote = DiskStatus::Ok;
             return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
         }
-        if now >= at && all_completed && requests.iter().all(|(_, status)| status.is_some()) {
-            *retry = Some((since, now.after(RETRY_INTERVAL_NS)));
+        if now >= retry_at && all_completed && requests.iter().all(|(_, status)| status.is_some()) {
+            *retry = Some((first_failed_at, now.after(RETRY_INTERVAL_NS)));
             for (request, status) in requests {
                 *status = None;
                 io.submit_disk(request.clone());

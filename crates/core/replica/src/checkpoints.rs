@@ -1,8 +1,9 @@
-//! Checkpoint creation on the primary. Changes are captured at a step boundary. Some pages are read
-//! immediately and the rest while the guest runs. Parts are sent as flow control allows.
+//! Checkpoint creation on the primary. Changes are captured at a step boundary (between two instructions or syscalls).
+//! Some pages are read immediately and the rest while the guest runs. The checkpoint is sent in *parts*, as flow
+//! control allows.
 //!
-//! Invariant: a checkpoint describes a single icount, directly after a flush. It contains the machine state
-//! there and all earlier requests to replicated disks, in order.
+//! Invariant: a checkpoint describes a single point of execution, directly after the log was flushed. It contains the
+//! machine state there and all earlier requests to replicated disks, in order.
 //!
 //! `checkpoint_install` is the receiving side. `pollux-protocol` decides when a checkpoint is due.
 
@@ -23,7 +24,7 @@ const PART_CAPACITY: usize = 72 << 10;
 const EAGER_PAGES: usize = 2048;
 /// Target size in bytes of a part with disk requests. A single request may exceed it.
 const PART_BYTES: u64 = 64 << 10;
-/// Bytes of disk writes since the last checkpoint that trigger the next one. Above [`MAX_DISK_BYTES`], the VM
+/// Bytes of disk writes since the last checkpoint that trigger the next one. Above [`MAX_DISK_BYTES`], the workload
 /// pauses.
 const DISK_TRIGGER_BYTES: u64 = 16 << 20;
 const MAX_DISK_BYTES: u64 = 64 << 20;
@@ -69,7 +70,7 @@ impl CheckpointBuilder {
         self.disk_actions.push(action);
     }
 
-    fn flush_disk_actions(&mut self) {
+    fn queue_disk_parts(&mut self) {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for action in self.disk_actions.drain(..) {
             bytes += action_bytes(&action);
@@ -115,7 +116,7 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Returns whether the VM must pause until its disk writes have been sent.
+    /// Returns whether the workload must pause until its disk writes have been sent.
     pub(crate) fn is_waiting_for_checkpoint(&self) -> bool {
         self.protocol.is_checkpointing() && self.checkpoints.disk_bytes > MAX_DISK_BYTES
     }
@@ -172,7 +173,7 @@ impl<M: Replayable> Active<M> {
         }
         let started_at = io.now();
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
-        // Each checkpoint ends with a record of its own. Use a digest if one is due, so that the backup can
+        // Each checkpoint ends with a record of its own. Use a state digest if one is due, so that the backup can
         // verify the result.
         if self.digests.is_due(now)
             && (self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) || self.digests.is_overdue(now))
@@ -180,7 +181,7 @@ impl<M: Replayable> Active<M> {
             self.digests.handle_taken(now);
             self.take_digest(io);
         } else {
-            self.admit(io, RecordBody::Progress);
+            self.log_and_apply(io, RecordBody::Progress);
         }
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
         if self.protocol.begin_checkpoint().is_none() {
@@ -191,7 +192,7 @@ impl<M: Replayable> Active<M> {
         }
         // Unsent parts of the previous checkpoint are obsolete, because the backup has executed past it.
         self.checkpoints.parts.clear();
-        self.checkpoints.flush_disk_actions();
+        self.checkpoints.queue_disk_parts();
         (self.checkpoints.is_reading, self.checkpoints.is_requested) = (true, false);
         self.checkpoints.count += 1;
         for _ in 0..EAGER_PAGES / PART_PAGES {
@@ -199,7 +200,7 @@ impl<M: Replayable> Active<M> {
                 break;
             }
         }
-        self.checkpoints.pauses.count(io.now().since(started_at));
+        self.checkpoints.pauses.add_sample(io.now().since(started_at));
     }
 
     /// Reads the next part. Returns false at the end.

@@ -1,14 +1,14 @@
-//! Applies logged completions of replicated disks on the backup. The backup's own request must have finished,
-//! and its result may differ from the primary's.
+//! Applies logged completions of replicated disks on the backup. The backup's own request must have finished, and its
+//! result may differ from the primary's.
 //!
-//! Invariants: the guest reads the same data on both replicas, or the backup halts. A transient disk failure
-//! does not halt a replica. Both hold whether or not the primary is alive.
+//! Invariants: the guest reads the same data on both replicas, or the backup halts. A transient disk failure does not
+//! halt a replica. Both hold whether or not the primary is alive.
 //!
-//! - *Failed on the backup only*: the request is retried until a timeout, once the disk has finished its
-//!   other requests. Those are resubmitted after it in order, so that overlapping writes keep their order.
-//!   There is no timeout during a claim.
-//! - *Failed on the primary*: the guest gets the same error. A failed write leaves its range undefined until
-//!   the range is overwritten. The backup cannot reproduce a successful read from such a range.
+//! - *Failed on the backup only*: once the disk has finished its other requests, the backup retries the request until a
+//!   timeout. It resubmits the other requests after it in order, so that overlapping writes keep their order. There is
+//!   no timeout while a primary election is in progress.
+//! - *Failed on the primary*: the guest gets the same error. A failed write leaves its range undefined until the range
+//!   is overwritten. The backup cannot reproduce a successful read from such a range.
 //!
 //! `Standby::take_over` handles requests that have no completion in the log.
 
@@ -28,7 +28,7 @@ use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, Record, Reque
 pub(crate) const RETRY_INTERVAL_NS: u64 = 20_000_000;
 /// How long a backup retries before it leaves the pair.
 const BACKUP_RETRY_TIMEOUT_NS: u64 = 1_000_000_000;
-/// How long a replica retries after winning its claim. This is longer because no other replica remains.
+/// How long a replica retries after winning the primary election. This is longer because no other replica remains.
 const TAKEOVER_RETRY_TIMEOUT_NS: u64 = 60_000_000_000;
 /// Maximum number of tracked undefined ranges. Beyond that, a disk's ranges are merged into one.
 const MAX_UNDEFINED_RANGES: usize = 1024;
@@ -70,7 +70,7 @@ fn byte_range(op: &DiskOp) -> (Range<u64>, bool) {
     }
 }
 
-const fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
+const fn ranges_overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
     a.start < b.end && b.start < a.end
 }
 
@@ -88,9 +88,9 @@ impl DiskFailures {
 
     fn mark_defined(&mut self, slot: SlotId, written: &Range<u64>) {
         let mut remaining = Vec::new();
-        for (other, range) in self.undefined.drain(..) {
-            if other != slot || !overlap(&range, written) {
-                remaining.push((other, range));
+        for (other_slot, range) in self.undefined.drain(..) {
+            if other_slot != slot || !ranges_overlap(&range, written) {
+                remaining.push((other_slot, range));
                 continue;
             }
             let parts = [range.start..written.start.max(range.start), written.end.min(range.end)..range.end];
@@ -110,14 +110,14 @@ impl DiskFailures {
         self.mark_defined(slot, &written);
         self.undefined.push((slot, written));
         if self.undefined.len() > MAX_UNDEFINED_RANGES {
-            let ranges = self.undefined.extract_if(.., |(other, _)| *other == slot).map(|(_, range)| range);
+            let ranges = self.undefined.extract_if(.., |(other_slot, _)| *other_slot == slot).map(|(_, range)| range);
             let merged = ranges.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
             self.undefined.extend(merged.map(|merged| (slot, merged)));
         }
     }
 
     fn is_undefined(&self, slot: SlotId, read: &Range<u64>) -> bool {
-        self.undefined.iter().any(|(other, range)| *other == slot && overlap(range, read))
+        self.undefined.iter().any(|(other_slot, range)| *other_slot == slot && ranges_overlap(range, read))
     }
 }
 
@@ -134,7 +134,7 @@ impl<M: Replayable> Standby<M> {
             None => {
                 let description =
                     format!("the log completes request {request} of disk {slot}, which this replica never issued");
-                return Err(self.diverged(description.into()));
+                return Err(self.divergence_outcome(description.into()));
             }
             Some(None) => return Ok(ApplyResult::WaitingForDisk),
             Some(Some(completion)) => completion.status,
@@ -155,7 +155,7 @@ impl<M: Replayable> Standby<M> {
         }
         if let Some(Some(completion)) = self.in_flight.remove(&(slot, request)) {
             let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
-            io.record(record, Some(&data));
+            io.append_to_recording(record, Some(&data));
             self.machine.apply(&Input::DiskDone { slot, request, status: remote, data });
         }
         Ok(ApplyResult::Done)
@@ -178,15 +178,15 @@ impl<M: Replayable> Standby<M> {
         local: DiskStatus,
         remote: DiskStatus,
     ) -> Result<ApplyResult, Box<Outcome>> {
-        let (now, role) = (io.now(), self.protocol.status().state);
-        let first = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL_NS) };
-        let retry = *self.failures.retry.get_or_insert(first);
+        let (now, role) = (io.now(), self.protocol.status().role);
+        let initial_retry = Retry { role, since: now, due_at: now.after(RETRY_INTERVAL_NS) };
+        let retry = *self.failures.retry.get_or_insert(initial_retry);
         if retry.role != role {
-            self.failures.retry = Some(first);
+            self.failures.retry = Some(initial_retry);
         } else if now.since(retry.since) >= retry_timeout_ns(role) {
             return Err(Outcome::Halted(HaltCause::DiskMismatch { slot, request, local, remote }).into());
         } else if now >= retry.due_at
-            && self.in_flight.iter().all(|((other, _), completion)| *other != slot || completion.is_some())
+            && self.in_flight.iter().all(|((other_slot, _), completion)| *other_slot != slot || completion.is_some())
         {
             self.failures.retry = Some(Retry { due_at: now.after(RETRY_INTERVAL_NS), ..retry });
             self.resubmit(io, slot);

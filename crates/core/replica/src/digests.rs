@@ -1,7 +1,8 @@
-//! Schedules the state digests that the primary writes to the log for the backup to verify.
+//! Schedules the state digests (hashes of the machine state) that the primary writes to the log for the backup to
+//! verify.
 //!
-//! Pages are hashed in advance, one batch per iteration, so that outputs and acknowledgements do not wait for
-//! the complete hash. `divergence` compares digests.
+//! Pages are hashed in advance, one batch per iteration, so that outputs and acknowledgements do not wait for the
+//! complete hash. `divergence` compares digests.
 
 use crate::MAX_DIGEST_PAGES_PER_STEP;
 use crate::active::Active;
@@ -18,13 +19,13 @@ pub(crate) struct DigestSchedule {
     taken_at: HostTime,
     /// When hashing for the next digest started.
     started_at: Option<HostTime>,
-    /// Icount of the last digest triggered by the step interval.
-    last_step_digest: Icount,
+    /// The machine's step count (icount) at the last digest that `digest_interval_steps` triggered.
+    last_digest_icount: Icount,
 }
 
 impl DigestSchedule {
     pub(crate) fn new(interval_ns: u64, now: HostTime) -> Self {
-        Self { interval_ns, taken_at: now, started_at: None, last_step_digest: Icount(0) }
+        Self { interval_ns, taken_at: now, started_at: None, last_digest_icount: Icount(0) }
     }
 
     /// Returns when the next digest is due.
@@ -56,15 +57,15 @@ impl<M: Replayable> Active<M> {
 
     /// Returns the icount of the next digest, if a step interval is configured.
     pub(crate) fn next_digest_icount(&self) -> Option<Icount> {
-        let interval = self.settings.digest_interval_steps;
-        (interval > 0).then(|| self.digests.last_step_digest.after(interval))
+        let interval = self.config.digest_interval_steps;
+        (interval > 0).then(|| self.digests.last_digest_icount.after(interval))
     }
 
     /// If a digest is due, hashes one batch of pages, and takes the digest after the last batch. Returns true
     /// if more work remains. If the guest dirties pages too quickly, the digest is forced after one interval.
     pub(crate) fn advance_digest(&mut self, io: &mut impl HostIo, now: HostTime) -> bool {
         if self.next_digest_icount().is_some_and(|at| self.machine.icount() >= at) && !self.machine.is_mid_step() {
-            self.digests.last_step_digest = self.machine.icount();
+            self.digests.last_digest_icount = self.machine.icount();
             self.take_digest(io);
         }
         if !self.digests.is_due(now) {
@@ -92,6 +93,6 @@ impl<M: Replayable> Active<M> {
         let digest = self.machine.digest();
         let icount = self.machine.icount();
         io.on_digest(icount, &digest);
-        self.admit(io, RecordBody::Digest(digest));
+        self.log_and_apply(io, RecordBody::Digest(digest));
     }
 }

@@ -6,10 +6,12 @@ use pollux_types::SlotId;
 /// Whether the replicas have separate images or share one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum DiskMode {
-    /// Each host has its own image and performs every request on it. Writes are not outputs.
+    /// Each host has its own image and performs every request on it. Writes do not wait for the backup's
+    /// acknowledgement.
     #[default]
     Replicated,
-    /// Both hosts access one image. Requests are outputs of the primary, and read data is sent in the log.
+    /// Both hosts access one image. Only the primary submits requests, after the backup has acknowledged the log. Read
+    /// data is sent in the log.
     Shared,
 }
 

@@ -1,4 +1,4 @@
-//! Compares two digests and identifies the first difference.
+//! Compares two state digests (hashes of a machine's CPUs, devices and memory) and identifies the first difference.
 
 use pollux_machine::Difference;
 use pollux_types::Digest;

@@ -1,17 +1,18 @@
-//! Fences stop released outputs that are still queued when this replica loses the right to run. An I/O worker
+//! Fences block outputs that are already queued for I/O when this replica may no longer be the primary. An I/O worker
 //! checks its fence before each operation, so a replaced primary completes at most the operation in progress.
 //!
 //! ```text
-//!  Open ── this replica may be replaced ──► Held ── claim won ──► Open
-//!    └──────── VM exited or claim lost ─────────► Closed
+//!  Open ── this replica may be replaced ──► Held ── election won ──► Open
+//!    └──── workload exited or election lost ────► Closed
 //! ```
 //!
-//! An open fence also blocks once the lease has expired. When a suspended process resumes, its I/O threads
-//! may run before the replication loop has noticed the pause.
+//! An open fence also blocks after the *lease* has expired. The lease is the period in which the backup cannot have
+//! taken over. This check is needed because, when a suspended process resumes, its I/O threads may run before the
+//! replication loop has noticed the pause.
 //!
-//! The host keeps one fence for each resource that it shares with the other replica, and updates all of them
-//! from [`crate::HostIo::hold_fences`], [`crate::HostIo::open_fences`] and [`crate::HostIo::set_lease`].
-//! `pollux-protocol` computes the lease.
+//! The host keeps one fence for each resource that it shares with the other replica, and updates all of them from
+//! [`crate::HostIo::hold_fences`], [`crate::HostIo::open_fences`] and [`crate::HostIo::set_lease`]. `pollux-protocol`
+//! computes the lease.
 
 use pollux_protocol::HostTime;
 
@@ -43,23 +44,23 @@ pub enum FenceStatus {
 pub struct Fence {
     state: State,
     /// Time before which no other replica can have taken over.
-    lease: HostTime,
+    lease_expiry: HostTime,
 }
 
 impl Default for Fence {
     /// Returns an open fence with an unlimited lease, because no other replica can own the resource yet.
     fn default() -> Self {
-        Self { state: State::Open, lease: NO_EXPIRY }
+        Self { state: State::Open, lease_expiry: NO_EXPIRY }
     }
 }
 
 impl Fence {
-    /// Blocks new operations, because another replica may now win the right to run.
+    /// Blocks new operations, because another replica may now become the primary.
     pub fn hold(&mut self) {
         self.set_state(State::Held);
     }
 
-    /// Allows operations, because this replica has the right to run.
+    /// Allows operations, because this replica is the primary.
     pub fn open(&mut self) {
         self.set_state(State::Open);
     }
@@ -79,12 +80,12 @@ impl Fence {
     /// Sets the lease expiry. The replication loop calls this after it has applied any state change to the
     /// fence.
     pub fn set_lease(&mut self, until: HostTime) {
-        self.lease = until;
+        self.lease_expiry = until;
     }
 
     /// Removes the lease limit after the replication loop has exited cleanly and no longer renews it.
     pub fn set_unlimited_lease(&mut self) {
-        self.lease = NO_EXPIRY;
+        self.lease_expiry = NO_EXPIRY;
     }
 
     /// Returns whether an operation may start at `now`.
@@ -93,8 +94,8 @@ impl Fence {
         match self.state {
             State::Closed => FenceStatus::Closed,
             State::Held => FenceStatus::Held,
-            // Released outputs may leave only while the lease is valid.
-            State::Open if now >= self.lease => FenceStatus::LeaseExpired,
+            // Queued outputs may leave only while the lease is valid.
+            State::Open if now >= self.lease_expiry => FenceStatus::LeaseExpired,
             State::Open => FenceStatus::Open,
         }
     }
@@ -120,15 +121,15 @@ mod tests {
 
     #[test]
     fn open_fence_blocks_after_lease_expiry() {
-        let (mut fence, late) = (Fence::default(), HostTime(u64::MAX - 1));
-        assert_eq!(fence.status(late), FenceStatus::Open, "a new fence has an unlimited lease");
+        let (mut fence, far_future) = (Fence::default(), HostTime(u64::MAX - 1));
+        assert_eq!(fence.status(far_future), FenceStatus::Open, "a new fence has an unlimited lease");
         fence.set_lease(NOW);
         assert_eq!(fence.status(HostTime(NOW.0 - 1)), FenceStatus::Open);
         assert_eq!(fence.status(NOW), FenceStatus::LeaseExpired);
         fence.set_lease(NOW.after(1));
-        assert_eq!(fence.status(NOW), FenceStatus::Open, "renewed");
+        assert_eq!(fence.status(NOW), FenceStatus::Open, "a renewed lease unblocks the fence");
         fence.set_unlimited_lease();
-        assert_eq!(fence.status(late), FenceStatus::Open);
+        assert_eq!(fence.status(far_future), FenceStatus::Open);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Planned handover on the primary: when it may start, and what happens if the backup does not take over.
 //!
-//! Invariant: no request to a *shared* disk is in flight at the handover, because it could reach the image
-//! after the new primary's requests. The machine pauses until the last one has completed. Requests to
-//! replicated disks affect only this host's image.
+//! Invariant: no request to a *shared* disk is in flight at the handover, because it could reach the image after the
+//! new primary's requests. The machine pauses until the last such request has completed. Requests to replicated disks
+//! affect only this host's image.
 //!
 //! `pollux-protocol` decides which replica runs afterwards.
 
@@ -27,7 +27,7 @@ pub(crate) struct HandoverState {
     shared_in_flight: BTreeSet<(SlotId, RequestId)>,
     /// Whether a handover to the current backup has failed. If so, there is no automatic retry.
     has_failed: bool,
-    /// Whether the VM is paused until the backup has the final checkpoint.
+    /// Whether the workload is paused until the backup has the final checkpoint.
     is_paused: bool,
 }
 
@@ -50,7 +50,7 @@ impl HandoverState {
     }
 
     /// Re-enables automatic handover, for a backup that joins later.
-    pub(crate) fn handle_became_solo(&mut self) {
+    pub(crate) fn handle_became_unprotected(&mut self) {
         self.has_failed = false;
     }
 
@@ -69,7 +69,7 @@ impl<M: Replayable> Active<M> {
     /// Requests a handover after a local disk has failed or hung, so that the guest is not affected while a
     /// backup exists.
     pub(crate) fn handle_disk_failure(&mut self, now: HostTime, slot: SlotId) {
-        if !self.handover.has_failed && self.protocol.status().state == Role::Primary {
+        if !self.handover.has_failed && self.protocol.status().role == Role::Primary {
             self.handover.request(now, HandoverCause::Disk(slot));
         }
     }
@@ -80,7 +80,7 @@ impl<M: Replayable> Active<M> {
             self.handover.request(now, HandoverCause::Network);
         }
         let HandoverRequest { cause, deadline } = self.handover.pending?;
-        match self.protocol.status().state {
+        match self.protocol.status().role {
             // After a disk failure, hand over without waiting for a checkpoint.
             Role::Primary
                 if now < deadline
@@ -95,8 +95,8 @@ impl<M: Replayable> Active<M> {
             }
             Role::Primary if self.handover.shared_in_flight.is_empty() => {
                 if self.protocol.hand_over(now, self.machine.icount(), self.machine.time()) {
-                    // Hold the fences before the message is sent, because the backup may take over as soon as
-                    // it arrives.
+                    // Block queued I/O before the message is sent, because the backup may take over as soon as it
+                    // arrives.
                     io.hold_fences();
                     io.report_event(ReplicaEvent::HandingOver(cause));
                 }
@@ -106,7 +106,7 @@ impl<M: Replayable> Active<M> {
                 self.protocol.flush(now, self.machine.icount(), self.machine.time());
                 Some(self.finish_step(io, now, Some(deadline)))
             }
-            state @ (Role::Primary | Role::Solo) => {
+            state @ (Role::Primary | Role::Unprotected) => {
                 (self.handover.pending, self.handover.has_failed) = (None, state == Role::Primary);
                 self.handover.is_paused = false;
                 if cause == HandoverCause::Terminate {
@@ -119,8 +119,8 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Sends a checkpoint of the icount at which the VM stops, so that the backup has nothing to replay. The
-    /// VM keeps running until that checkpoint is small. Returns true once the backup is up to date.
+    /// Sends a checkpoint of the state in which the workload stops, so that the backup has nothing to replay. The
+    /// workload keeps running until that checkpoint is small. Returns true once the backup is up to date.
     fn prepare_final_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime, deadline: HostTime) -> bool {
         if self.protocol.is_checkpointed_within(0) {
             return true;

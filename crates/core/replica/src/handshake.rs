@@ -1,11 +1,11 @@
-//! Converts between handshake messages and wire messages, as `wire` does for an established pair. This is not
-//! in `pollux-protocol`, which does not depend on the codec.
+//! Converts between the pairing handshake's messages and wire messages, as the `wire` module does for an established
+//! pair. This is not in `pollux-protocol`, which does not depend on the codec.
 //!
 //! Snapshot chunks and disk resync messages carry data that only the host has, so the host builds them.
 
 use alloc::string::ToString;
 use pollux_codec::message::{Greet, Hello, WireMessage};
-use pollux_protocol::pairing::{HandshakeMessage, OfferedDisk, PeerIdentity, VmOffer};
+use pollux_protocol::pairing::{HandshakeMessage, OfferedDisk, PeerIdentity, WorkloadOffer};
 
 /// Converts a handshake message to its wire form. `hello` supplies the content of a Hello. Returns `None` for
 /// messages that the host must build.
@@ -66,14 +66,14 @@ pub fn to_greet(identity: PeerIdentity) -> Greet {
 
 /// Extracts the offer from a Hello. `running` is false, because a separate earlier message sets it.
 #[must_use]
-pub fn to_offer(hello: &Hello) -> VmOffer {
+pub fn to_offer(hello: &Hello) -> WorkloadOffer {
     let disks = hello.disks.iter().map(|disk| OfferedDisk {
         slot: disk.slot,
         shared: disk.shared,
         bytes: disk.bytes,
         content_hash: disk.content_hash,
     });
-    VmOffer {
+    WorkloadOffer {
         vm: hello.vm.clone(),
         generation: hello.generation,
         ram_bytes: hello.ram_bytes,

@@ -1,9 +1,11 @@
-//! The interface between the replication loop and its host, implemented by the real host and by the
-//! simulator. Operations return no errors; failures arrive as an [`Event`], because the loop must continue
-//! either way.
+//! The interface between the replication loop and its host, implemented by the real host and by the simulator.
+//! Operations return no errors; failures arrive as an [`Event`], because the loop must continue either way.
 //!
-//! Invariant: every method that safety depends on has no default, so that no host can omit it. A
-//! [`ReplicaEvent`] is informational, and a host can safely drop it.
+//! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
+//! *join* is a new backup's initial sync. An *icount* is a value of the machine's logical clock.
+//!
+//! Invariant: every method that safety depends on has no default, so that no host can omit it. A [`ReplicaEvent`] is
+//! informational, and a host can safely drop it.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -40,16 +42,16 @@ pub enum Event {
     /// A message from another replica.
     Message(PeerId, Message),
     /// Bytes of an incomplete message arrived from another replica.
-    LinkBytes(PeerId),
+    PartialMessage(PeerId),
     /// The link to another replica is permanently lost.
     LinkLost(PeerId),
     /// The result of a claim.
     ClaimResult(Generation, ClaimResult),
-    /// An operator wants to stop the VM now.
+    /// An operator wants to stop the workload now.
     Stop,
-    /// This host should hand the VM over to a healthy backup.
+    /// This host should hand the workload over to a healthy backup.
     HandOver(HandoverCause),
-    /// Whether this host can reach the service network. It is initially assumed reachable.
+    /// Whether this host can reach the clients' network (the service network). It is initially assumed reachable.
     Network { reachable: bool },
     /// An operator pauses (true) or resumes (false) the guest. This is not logged, so the guest runs after a
     /// takeover.
@@ -59,30 +61,30 @@ pub enum Event {
     AwaitBackup(bool),
     /// An operator pressed the power button.
     PowerButton,
-    /// An operator wants the VM to continue without its backup.
+    /// An operator wants the workload to continue without its backup.
     Unprotect,
-    /// Release the current backup if a replacement is ready ([`crate::Replicator::is_replacement_ready`]).
+    /// Dismiss the current backup if a replacement is ready ([`crate::Replicator::is_replacement_ready`]).
     ReplaceBackup,
-    /// Wakes the loop so that the host can do its own work between two steps.
+    /// Wakes the loop so that the host can do its own work between two iterations.
     Wakeup,
     /// An operator wants to compare this range of a replicated disk.
     ChecksumDisk(DiskRange),
     /// An operator sets the replication strategy.
     Strategy(Strategy),
-    /// A new selection for a VM with the automatic strategy ([`Strategy::Auto`]).
+    /// A new selection for a workload with the automatic strategy ([`Strategy::Auto`]).
     AutoSelect(Option<CheckpointConfig>),
 }
 
-/// Why a host hands its VM over. The cause determines what happens if the handover fails.
+/// Why a host hands its workload over. The cause determines what happens if the handover fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandoverCause {
-    /// This process must exit. If the handover fails, the VM stops.
+    /// This process must exit. If the handover fails, the workload stops.
     Terminate,
-    /// An operator requested it. If the handover fails, the VM stays.
+    /// An operator requested it. If the handover fails, the workload keeps running here.
     Operator,
-    /// This host has lost the service network. If the handover fails, the VM stays.
+    /// This host has lost the service network. If the handover fails, the workload keeps running here.
     Network,
-    /// A local disk has failed or hung. If the handover fails, the VM stays.
+    /// A local disk has failed or hung. If the handover fails, the workload keeps running here.
     Disk(SlotId),
 }
 
@@ -125,18 +127,18 @@ pub enum ReplicaEvent {
     /// The backup is alive, but has made no progress or kept the window full for too long.
     BackupStalled,
     /// The primary continues without a backup in this generation.
-    BecameSolo(Generation),
+    BecameUnprotected(Generation),
     /// The primary has stopped executing and releasing outputs, and has asked its backup to take over.
     HandingOver(HandoverCause),
-    /// No backup took over. The VM stays or stops on this host.
+    /// No backup took over. The workload keeps running or stops on this host.
     HandoverFailed(HandoverCause),
     /// The primary has asked this replica to take over.
     TakeoverRequested,
-    /// This replica has joined the running VM as its backup.
+    /// This replica has completed its initial sync and is now the backup.
     Joined,
     /// The primary timed out or the link broke.
     PrimarySuspected,
-    /// The arbiter granted this generation to this replica.
+    /// This replica has won the election for this generation.
     ClaimWon(Generation),
     /// The entire log has been replayed.
     Replayed(Icount),
@@ -170,26 +172,26 @@ pub trait HostIo {
     /// Sends a message to another replica without blocking for long. A failure is reported as
     /// [`Event::LinkLost`].
     fn send_message(&mut self, to: PeerId, message: Message);
-    /// Emits an output. The caller has already enforced the output rule.
-    fn release(&mut self, output: Output);
+    /// Emits an output. The caller has already waited for the backup's acknowledgement.
+    fn emit_output(&mut self, output: Output);
     /// Submits a request to a local disk. The result arrives as [`Event::DiskDone`].
     fn submit_disk(&mut self, request: DiskRequest);
     /// Checksums a range of a local replicated disk after all earlier requests have completed. The host
     /// compares the checksums.
     fn checksum_disk(&mut self, _range: &DiskRange) {}
-    /// Claims a generation from the arbiter. The result arrives as [`Event::ClaimResult`]. The fences are
-    /// already held.
+    /// Tries to become primary for a generation through the shared store. The result arrives as [`Event::ClaimResult`].
+    /// Queued I/O is already blocked by [`HostIo::hold_fences`].
     fn claim(&mut self, generation: Generation);
-    /// Holds every fence ([`crate::fence`]), because another replica may now win the right to run.
+    /// Blocks queued I/O to shared resources ([`crate::fence`]), because another replica may now become the primary.
     fn hold_fences(&mut self);
-    /// Opens every fence, because this replica exclusively owns the VM, its disks and its addresses in
+    /// Unblocks that I/O, because this replica exclusively owns the workload, its disks and its addresses in
     /// `generation`.
     fn open_fences(&mut self, generation: Generation);
-    /// Records that the local replicated disks belong to the VM in `generation`, after this replica has
-    /// joined as its backup.
-    fn adopt_disks(&mut self, generation: Generation);
-    /// Sets the lease expiry in host time. Released outputs that are still queued may leave only before it.
-    /// Called at the end of every iteration, and before a new backup learns that it may take over.
+    /// Records that the local replicated disks are a valid copy for `generation`, after this replica has become the
+    /// backup.
+    fn label_disks(&mut self, generation: Generation);
+    /// Sets the lease expiry: the host time until which queued outputs may still leave. Called at the end of every
+    /// iteration, and before a new backup learns that it may take over.
     fn set_lease(&mut self, until: HostTime);
     /// Reports that a join has completed or failed. The host's search for a backup waits for this call.
     fn finish_join(&mut self, result: Result<(), JoinFailure>);
@@ -197,20 +199,20 @@ pub trait HostIo {
     fn announce_addresses(&mut self);
     /// Appends a record to the recording, if there is one. `read_data` is the data of a
     /// [`pollux_types::RecordBody::DiskDoneLocal`].
-    fn record(&mut self, record: &Record, read_data: Option<&[u8]>);
+    fn append_to_recording(&mut self, record: &Record, read_data: Option<&[u8]>);
     /// Marks a gap in the recording, because records were skipped.
     fn mark_recording_gap(&mut self) {}
-    /// Shows console output to the host before it is released. Return true to stop the machine at this step
-    /// for the rest of the iteration.
+    /// Shows console output to the host before it is released. Return true to stop the machine at this point for the
+    /// rest of the iteration.
     fn on_console_output(&mut self, _console: ConsoleId, _bytes: &[u8]) -> bool {
         false
     }
     /// Returns whether a backup that receives checkpoints should execute its log in this iteration.
-    fn should_execute_warm(&mut self, _steps_behind: u64) -> bool {
+    fn should_replay_ahead(&mut self, _steps_behind: u64) -> bool {
         false
     }
     /// Reports an informational event. Correctness must not depend on it.
     fn report_event(&mut self, event: ReplicaEvent);
-    /// Called with each digest that this replica computes.
+    /// Called with each state digest that this replica computes.
     fn on_digest(&mut self, _icount: Icount, _digest: &Digest) {}
 }

@@ -1,9 +1,8 @@
-//! Queues of pending guest input: packets, console input, disk completions, random bytes and the power
-//! button.
+//! Queues of pending guest input: packets, console input, disk completions, random bytes and the power button.
 //!
-//! Invariants: the queues are bounded. An event is admitted only if the strategy allows delivery at this
-//! icount and both the guest and the log have capacity. It is applied to the machine at the icount at which
-//! it is logged.
+//! Invariants: the queues are bounded. An event is delivered only if the replication strategy allows it at this point
+//! and both the guest and the log have capacity. The event is logged and applied to the machine at the same logical
+//! time (icount).
 
 use crate::active::Active;
 use crate::disks::DiskMode;
@@ -36,9 +35,9 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Creates an inbox. `adopted` contains disk completions from this host that are not in the log yet.
-    pub(crate) fn new(adopted: Vec<DiskCompletion>, strategy: Option<Strategy>) -> Self {
-        Self { completions: adopted.into(), strategy, ..Self::default() }
+    /// Creates an inbox. `unlogged_completions` contains disk completions from this host that are not in the log yet.
+    pub(crate) fn new(unlogged_completions: Vec<DiskCompletion>, strategy: Option<Strategy>) -> Self {
+        Self { completions: unlogged_completions.into(), strategy, ..Self::default() }
     }
 
     pub(crate) fn push_packet(&mut self, slot: SlotId, frame: Vec<u8>) {
@@ -73,7 +72,7 @@ impl Inbox {
         self.strategy = Some(strategy);
     }
 
-    /// Logs the strategy again for a newly joined backup, unless an operator's change is already pending.
+    /// Logs the strategy again for a new backup, unless an operator's change is already pending.
     pub(crate) fn resend_strategy(&mut self, strategy: Strategy) {
         self.strategy.get_or_insert(strategy);
     }
@@ -106,57 +105,57 @@ impl<M: Replayable> Active<M> {
         self.shutdown.is_stop_requested() || self.inbox.has_deliverable_input(&self.machine)
     }
 
-    /// Pops the next item of `queue`, unless the send window or the output gate is full.
-    fn pop_if_admissible<T>(&mut self, queue: impl Fn(&mut Inbox) -> &mut VecDeque<T>, now: HostTime) -> Option<T> {
-        if self.protocol.run_mode(now) == RunMode::Wait {
+    /// Pops the next item of `queue`, unless too much log or too many outputs are waiting for the backup.
+    fn pop_if_deliverable<T>(&mut self, queue: impl Fn(&mut Inbox) -> &mut VecDeque<T>, now: HostTime) -> Option<T> {
+        if self.protocol.run_mode(now) == RunMode::Pause {
             return None;
         }
         queue(&mut self.inbox).pop_front()
     }
 
-    /// Admits all pending input that the guest and the log can accept now.
-    pub(crate) fn admit_pending(&mut self, io: &mut impl HostIo) {
-        if !self.may_deliver() || self.admit_stop(io) {
+    /// Logs and applies all pending input that the guest and the log can accept now.
+    pub(crate) fn deliver_pending_input(&mut self, io: &mut impl HostIo) {
+        if !self.may_deliver() || self.log_stop_request(io) {
             return;
         }
         if let Some(strategy) = self.inbox.strategy.take() {
             let strategy = if self.begin_strategy(io, strategy) { strategy } else { Strategy::Lockstep };
-            self.admit(io, RecordBody::Control(strategy.control()));
+            self.log_and_apply(io, RecordBody::Control(strategy.control_record()));
             self.protocol.set_strategy(strategy);
         }
         // Do this before any input that could unblock a disk request, so that both replicas have submitted
         // the same requests at this record.
         while let Some(range) = self.inbox.checksum_requests.pop_front() {
-            self.admit(io, RecordBody::Control(Control::ChecksumDisk(range)));
+            self.log_and_apply(io, RecordBody::Control(Control::ChecksumDisk(range)));
             self.record_disk_action(|| DiskAction::Checksum(range));
             io.checksum_disk(&range);
         }
         if core::mem::take(&mut self.inbox.power_button) {
-            self.admit(io, RecordBody::Input(Input::PowerButton));
+            self.log_and_apply(io, RecordBody::Input(Input::PowerButton));
         }
         let now = io.now();
-        while let Some(completion) = self.pop_if_admissible(|inbox| &mut inbox.completions, now) {
-            self.admit_completion(io, completion);
+        while let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now) {
+            self.deliver_completion(io, completion);
         }
-        while let Some((slot, request, bytes)) = self.pop_if_admissible(|inbox| &mut inbox.entropy, now) {
-            self.admit(io, RecordBody::Input(Input::Entropy { slot, request, bytes }));
+        while let Some((slot, request, bytes)) = self.pop_if_deliverable(|inbox| &mut inbox.entropy, now) {
+            self.log_and_apply(io, RecordBody::Input(Input::Entropy { slot, request, bytes }));
         }
-        self.admit_packets(io, now);
+        self.deliver_packets(io, now);
         for index in 0..self.inbox.console_input.len() {
             let (console, queued) = &self.inbox.console_input[index];
             let (console, capacity) = (*console, self.machine.console_capacity(*console).min(queued.len()));
-            if capacity > 0 && self.protocol.run_mode(now) != RunMode::Wait {
+            if capacity > 0 && self.protocol.run_mode(now) != RunMode::Pause {
                 let bytes = self.inbox.console_input[index].1.drain(..capacity).collect();
-                self.admit(io, RecordBody::Input(Input::Console { console, bytes }));
+                self.log_and_apply(io, RecordBody::Input(Input::Console { console, bytes }));
             }
         }
     }
 
-    fn admit_packets(&mut self, io: &mut impl HostIo, now: HostTime) {
+    fn deliver_packets(&mut self, io: &mut impl HostIo, now: HostTime) {
         let mut undelivered = VecDeque::new();
-        while let Some((slot, frame)) = self.pop_if_admissible(|inbox| &mut inbox.packets, now) {
+        while let Some((slot, frame)) = self.pop_if_deliverable(|inbox| &mut inbox.packets, now) {
             if self.machine.can_receive_packet(slot) {
-                self.admit(io, RecordBody::Input(Input::Packet { slot, frame }));
+                self.log_and_apply(io, RecordBody::Input(Input::Packet { slot, frame }));
             } else {
                 undelivered.push_back((slot, frame));
             }
@@ -165,7 +164,7 @@ impl<M: Replayable> Active<M> {
         self.inbox.packets = undelivered;
     }
 
-    fn admit_completion(&mut self, io: &mut impl HostIo, completion: DiskCompletion) {
+    fn deliver_completion(&mut self, io: &mut impl HostIo, completion: DiskCompletion) {
         let DiskCompletion { slot, request, status, data } = completion;
         match self.disks.mode(slot) {
             DiskMode::Replicated => {
@@ -173,12 +172,12 @@ impl<M: Replayable> Active<M> {
                     self.record_disk_failure(slot, request);
                 }
                 let body = RecordBody::DiskDoneLocal { slot, request, status };
-                let record = self.protocol.admit(self.machine.icount(), body);
-                io.record(&record, Some(&data));
+                let record = self.protocol.append_record(self.machine.icount(), body);
+                io.append_to_recording(&record, Some(&data));
                 self.machine.apply(&Input::DiskDone { slot, request, status, data });
             }
             DiskMode::Shared => {
-                self.admit(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
+                self.log_and_apply(io, RecordBody::Input(Input::DiskDone { slot, request, status, data }));
             }
         }
     }

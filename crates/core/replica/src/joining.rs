@@ -1,12 +1,12 @@
-//! Adds a backup to a running VM: chooses the icount at which the snapshot is taken.
+//! Starts a *join*, the initial sync that adds a backup to a running workload, by choosing the moment of the snapshot.
 //!
 //! ```text
-//!  begin_join ──► Ready: the caller freezes machine and disks, and sends them while the VM runs
+//!  begin_join ──► Ready: the caller snapshots machine and disks, and sends them while the workload runs
 //!  handle_joining_backup_ready ──► the log since the snapshot is sent until the backup has caught up
 //! ```
 //!
-//! Invariant: [`Replicator::begin_join`] flushes, and the machine does not run until it is frozen. All
-//! outputs so far are therefore sealed, and each output is covered by either the snapshot or the log.
+//! Invariant: [`Replicator::begin_join`] flushes the log, and the machine does not run until the snapshot has begun.
+//! Each output is therefore accounted for by either the snapshot or the log.
 //!
 //! The host transfers the snapshot. `pollux-protocol` decides when the join is complete.
 
@@ -24,27 +24,27 @@ const PREHASH_TIMEOUT_NS: u64 = 500_000_000;
 /// Describes the snapshot for a joining backup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinSnapshot {
-    /// The VM's current generation.
+    /// The workload's current generation (failover number).
     pub generation: Generation,
-    /// LSN of the last record that the snapshot includes.
+    /// Sequence number of the last log record that the snapshot includes.
     pub lsn: Lsn,
-    /// The digest that the restored machine must have.
+    /// The state digest that the restored machine must have.
     pub digest: Digest,
 }
 
 /// The result of [`Replicator::begin_join`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum JoinStart {
-    /// Freeze the machine and its disks before the next step.
+    /// Begin a snapshot of the machine and its disks before the next [`Replicator::step`].
     Ready(JoinSnapshot),
-    /// Run a step and call again.
+    /// Call [`Replicator::step`] and try again.
     Retry,
-    /// No backup can join: this replica does not run the VM, or a join is in progress.
+    /// No backup can join: this replica is not the primary, or a join is in progress.
     Unavailable,
 }
 
 impl<M: Replayable> Replicator<M> {
-    /// Prepares a snapshot for a joining backup. Call this between steps until the result is not `Retry`.
+    /// Prepares a snapshot for a joining backup. Call this between loop iterations until the result is not `Retry`.
     /// `requested_at` is the time of the first call.
     pub fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
         match self {
@@ -53,8 +53,8 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
-    /// Returns whether the machine is at a step boundary, where a snapshot is consistent. If not, makes it
-    /// stop at one soon.
+    /// Returns whether the machine is at a step boundary (between two instructions or syscalls), where a snapshot is
+    /// consistent. If not, makes it stop at one soon.
     pub fn request_step_boundary(&mut self) -> bool {
         let is_mid_step = self.machine().is_mid_step();
         if let Self::Active(active) = self {
@@ -114,16 +114,16 @@ impl<M: Replayable> Replicator<M> {
 
 impl<M: Replayable> Active<M> {
     fn begin_join(&mut self, io: &mut impl HostIo, requested_at: HostTime) -> JoinStart {
-        let role = self.protocol.status().state;
-        if !matches!(role, Role::Solo | Role::Primary) || self.shutdown.has_exited() {
+        let role = self.protocol.status().role;
+        if !matches!(role, Role::Unprotected | Role::Primary) || self.shutdown.has_exited() {
             return JoinStart::Unavailable;
         }
         if self.machine.is_mid_step() {
             (self.wants_step_boundary, self.force_step_boundary) = (true, true);
             return JoinStart::Retry;
         }
-        // Outputs repeated after a takeover are released in the next step.
-        if role == Role::Solo && self.protocol.status().held > 0 {
+        // Outputs repeated after a takeover are released in the next iteration.
+        if role == Role::Unprotected && self.protocol.status().held_outputs > 0 {
             return JoinStart::Retry;
         }
         let now = io.now();
@@ -134,7 +134,7 @@ impl<M: Replayable> Active<M> {
         let digest = self.machine.digest();
         io.on_digest(self.machine.icount(), &digest);
         // Log the digest, so that the replay of a recording verifies it like any other.
-        self.admit(io, RecordBody::Digest(digest.clone()));
+        self.log_and_apply(io, RecordBody::Digest(digest.clone()));
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
         let generation = self.protocol.status().generation;
         match self.protocol.begin_join(now) {

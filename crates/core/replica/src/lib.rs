@@ -1,15 +1,17 @@
-//! The replication loop, which connects a machine to the protocol and is generic over [`HostIo`].
+//! The replication loop, which connects a machine to the replication protocol.
 //!
-//! The crate performs no I/O. Time, packets, disks and the arbiter are accessed through [`HostIo`], so the
-//! same loop runs on a real host and in the simulator. Each replica is a [`Replicator`]. Call
-//! [`Replicator::step`] repeatedly; its result says whether to continue, wait or stop.
+//! The crate performs no I/O. Time, packets, disks and primary election are accessed through [`HostIo`], so the same
+//! loop runs on a real host and in the simulator. Each replica is a [`Replicator`], either *active* (the primary) or on
+//! *standby* (the backup). Call [`Replicator::step`] repeatedly; its result says whether to continue, wait or stop.
 //!
 //! ```text
-//!            takeover (claim won, log replayed through its last output mark)
+//!            takeover (election won, log replayed through its last output barrier)
 //!  Standby ────────────────────────────────────────────────────────────► Active
-//!     │ divergence, disk fault, lost claim, goodbye                        │ lost claim, power-off, reset
+//!     │ divergence, disk fault, lost election, goodbye                     │ lost election, power-off, reset
 //!     └───────────────────────────────► Finished(Outcome) ◄────────────────┘
 //! ```
+//!
+//! `pollux-protocol` defines the terms generation, claim, LSN, icount and lease.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -49,9 +51,9 @@ pub use pollux_protocol::{HostTime, PeerId};
 use pollux_types::{DiskStatus, RequestId, SlotId};
 pub use standby::Standby;
 
-/// Maximum events handled per step, so that a flood cannot starve acknowledgements and execution.
+/// Maximum events handled per loop iteration, so that a flood cannot starve acknowledgements and execution.
 const MAX_EVENTS_PER_STEP: usize = 1024;
-/// Maximum pages hashed for a digest before events are polled again. This takes about one time slice.
+/// Maximum pages hashed for a state digest before events are polled again. This takes about one time slice.
 const MAX_DIGEST_PAGES_PER_STEP: usize = 256;
 
 /// Configuration of the replication loop. Both replicas of a pair use the same values.
@@ -65,16 +67,16 @@ pub struct ReplicaConfig {
     pub disk_modes: Vec<(SlotId, DiskMode)>,
     /// Host nanoseconds between state digests in the log; 0 disables them.
     pub digest_interval_ns: u64,
-    /// Steps between additional digests, which pause the machine; 0 disables them.
+    /// Guest steps (instructions or syscalls) between additional digests, which pause the machine; 0 disables them.
     pub digest_interval_steps: u64,
 }
 
-/// What the caller must do after a step.
+/// What the caller must do after one iteration of the loop.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NextStep {
-    /// Step again immediately.
+    /// Call [`Replicator::step`] again immediately.
     Continue,
-    /// Step again when an event arrives, or at this time at the latest.
+    /// Call [`Replicator::step`] again when an event arrives, or at this time at the latest.
     WaitUntil(HostTime),
     /// The replica has finished.
     Finished(Outcome),
@@ -95,7 +97,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Classifies the outcome for the decision whether to retire the generation.
+    /// Classifies the outcome. After a clean exit, the primary records the exit in the store.
     #[must_use]
     pub const fn exit_kind(&self) -> ExitKind {
         match self {
@@ -134,7 +136,7 @@ pub enum HaltCause {
 /// The replication loop of one replica.
 #[derive(Debug)]
 pub enum Replicator<M> {
-    /// The replica runs the VM as the primary.
+    /// The replica runs the workload as the primary.
     Active(Box<Active<M>>),
     /// The replica replays the log as a backup.
     Standby(Box<Standby<M>>),
@@ -143,7 +145,7 @@ pub enum Replicator<M> {
 }
 
 impl<M: Replayable> Replicator<M> {
-    /// Runs one iteration of the loop, and then passes the current lease to the host.
+    /// Runs one iteration of the loop, and then tells the host until when it may send outputs (the lease).
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
         let next = self.step_inner(io);
         io.set_lease(self.lease());
@@ -186,7 +188,7 @@ impl<M: Replayable> Replicator<M> {
         matches!(self, Self::Active(active) if active.is_paused)
     }
 
-    /// Returns the guest's measured speed in steps per second; 0 on standby.
+    /// Returns the guest's measured speed in steps (instructions or syscalls) per second; 0 on standby.
     pub fn steps_per_s(&self) -> u64 {
         match self {
             Self::Active(active) => active.steps_per_s(),
@@ -198,7 +200,7 @@ impl<M: Replayable> Replicator<M> {
     /// lease is unlimited.
     fn lease(&self) -> HostTime {
         match self {
-            Self::Active(active) => active.protocol.lease(),
+            Self::Active(active) => active.protocol.lease_expiry(),
             Self::Standby(_) => HostTime(u64::MAX),
             Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
         }

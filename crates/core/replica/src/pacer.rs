@@ -1,12 +1,15 @@
-//! Keeps virtual time close to real time by generating clock adjustments.
+//! Keeps the guest's virtual time close to real time by generating clock adjustments.
 //!
-//! Each adjustment is an event in the log, so the backup never reads a host clock. Virtual time follows
-//! `origin + host time` and is monotonic. For a busy guest, a small gap is closed by slewing: the clock runs
-//! at between half and twice the rate derived from the guest's measured speed. The clock jumps only after an
+//! Virtual time advances by a fixed amount per *step* (an instruction of a VM, a syscall of a native workload). An
+//! adjustment sets the time and that rate. Each adjustment is an event in the log, so the backup never reads a host
+//! clock.
+//!
+//! Virtual time follows `origin + host time` and is monotonic. For a busy guest, a small gap is closed by slewing: the
+//! clock runs at between half and twice the rate derived from the guest's measured speed. The clock jumps only after an
 //! idle wait, or over a gap so large that the host must have been suspended.
 //!
-//! The guest's speed is measured between adjustments. Host interference can only make the guest look slower,
-//! so a faster sample is used immediately and a slower one only after a second sample confirms it.
+//! The guest's speed is measured between adjustments. Host interference can only make the guest look slower, so a
+//! faster sample is used immediately and a slower one only after a second sample confirms it.
 
 use pollux_protocol::HostTime;
 use pollux_types::{ClockRate, Input, VirtTime};
@@ -55,7 +58,7 @@ pub struct Pacer {
     steps: u64,
     spent_ns: u64,
     adjusted_at: HostTime,
-    adjusted_virt: VirtTime,
+    adjusted_virt_time: VirtTime,
 }
 
 impl Pacer {
@@ -71,13 +74,13 @@ impl Pacer {
             steps: 0,
             spent_ns: 0,
             adjusted_at: host,
-            adjusted_virt: virt,
+            adjusted_virt_time: virt,
         }
     }
 
     /// Returns the virtual time that corresponds to `now`.
     #[must_use]
-    pub fn target(&self, now: HostTime) -> VirtTime {
+    pub fn target_time(&self, now: HostTime) -> VirtTime {
         VirtTime(self.origin_virt.0.saturating_add(now.since(self.origin_host)))
     }
 
@@ -96,18 +99,19 @@ impl Pacer {
         }
     }
 
-    /// Returns a clock adjustment if one is due for a busy guest whose clock shows `virt`.
+    /// Returns a clock adjustment if one is due for a busy guest whose clock shows `virt`. `has_variable_steps` is set
+    /// if a step can take unbounded time, as in a native workload.
     pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, has_variable_steps: bool) -> Option<Input> {
         let spent_ns = now.since(self.adjusted_at);
-        let virt_elapsed_ns = virt.0.saturating_sub(self.adjusted_virt.0);
+        let virt_elapsed_ns = virt.0.saturating_sub(self.adjusted_virt_time.0);
         if self.pacing == Pacing::Virtual || spent_ns.max(virt_elapsed_ns) < ADJUST_INTERVAL_NS {
             return None;
         }
-        self.measure(spent_ns);
+        self.add_speed_sample(spent_ns);
         if has_variable_steps && self.steps < MIN_SAMPLE_STEPS {
             self.samples = [SPARSE_PS_PER_STEP; 3];
         }
-        let target = self.target(now);
+        let target = self.target_time(now);
         // A computing native workload takes no steps, so no rate could close the gap.
         let should_jump = has_variable_steps || target.0.saturating_sub(virt.0) > JUMP_THRESHOLD_NS;
         let time = if should_jump { target.max(virt) } else { virt };
@@ -120,18 +124,18 @@ impl Pacer {
         if self.pacing == Pacing::Virtual {
             return Input::Clock { time: wake.unwrap_or(virt).max(virt), rate: ClockRate::default() };
         }
-        self.measure(self.spent_ns);
-        self.adjustment(now, self.target(now).max(virt))
+        self.add_speed_sample(self.spent_ns);
+        self.adjustment(now, self.target_time(now).max(virt))
     }
 
     /// Returns whether an idle guest that waits for `wake` should be woken now.
     #[must_use]
     pub fn should_wake(&self, now: HostTime, wake: VirtTime) -> bool {
-        self.pacing == Pacing::Virtual || self.target(now) >= wake
+        self.pacing == Pacing::Virtual || self.target_time(now) >= wake
     }
 
     /// Adds a speed sample for the steps since the last adjustment, which took `ns` nanoseconds.
-    fn measure(&mut self, ns: u64) {
+    fn add_speed_sample(&mut self, ns: u64) {
         if let Some(sample) = ps_per_step(self.steps, ns) {
             self.samples = [sample, self.samples[0], self.samples[1]];
         }
@@ -139,7 +143,7 @@ impl Pacer {
 
     /// Returns the expected host picoseconds per step: the lower of the newest sample and the median of the
     /// last three.
-    fn expected_ps(&self) -> u64 {
+    fn expected_ps_per_step(&self) -> u64 {
         let [newest, b, c] = self.samples;
         let median = newest.min(b).max(newest.max(b).min(c));
         newest.min(median)
@@ -147,14 +151,14 @@ impl Pacer {
 
     /// Returns an adjustment that continues from `time` at a rate that closes the gap to host time.
     fn adjustment(&mut self, now: HostTime, time: VirtTime) -> Input {
-        (self.adjusted_at, self.adjusted_virt) = (now, time);
+        (self.adjusted_at, self.adjusted_virt_time) = (now, time);
         (self.steps, self.spent_ns) = (0, 0);
-        let target = self.target(now);
+        let target = self.target_time(now);
         let (behind, ahead) = (target.0.saturating_sub(time.0), time.0.saturating_sub(target.0));
         // Virtual time to cover during the next `CATCH_UP_NS` of host time, including the gap.
         let advance_ns = CATCH_UP_NS.saturating_add(behind).saturating_sub(ahead);
         let advance_ns = advance_ns.clamp(CATCH_UP_NS / MAX_RATE_FACTOR, CATCH_UP_NS * MAX_RATE_FACTOR);
-        let nominal_rate = (u128::from(self.expected_ps()) << 32) / 1000;
+        let nominal_rate = (u128::from(self.expected_ps_per_step()) << 32) / 1000;
         let rate = (nominal_rate * u128::from(advance_ns) / u128::from(CATCH_UP_NS)).max(1) as u64;
         Input::Clock { time, rate: ClockRate(rate) }
     }

@@ -7,29 +7,29 @@ const MS: u64 = 1_000_000;
 /// Simulates a guest and its host: time slices, clock adjustments and pauses.
 struct Simulation {
     pacer: Pacer,
-    host: u64,
+    host_ns: u64,
     /// Virtual time in units of 2^-32 ns.
     virt: u128,
     rate: u64,
     /// Largest clock jump that the guest saw while busy.
-    max_jump: u64,
+    max_jump_ns: u64,
 }
 
 impl Simulation {
     fn new() -> Self {
         let pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
-        Self { pacer, host: 0, virt: 0, rate: ClockRate::default().0, max_jump: 0 }
+        Self { pacer, host_ns: 0, virt: 0, rate: ClockRate::default().0, max_jump_ns: 0 }
     }
 
     fn virt(&self) -> u64 {
         (self.virt >> 32) as u64
     }
 
-    fn adjust(&mut self, input: Option<Input>, busy: bool) {
+    fn apply_adjustment(&mut self, input: Option<Input>, busy: bool) {
         let Some(Input::Clock { time, rate }) = input else { return };
         let jump = time.0.checked_sub(self.virt()).expect("time never runs backwards");
         if busy {
-            self.max_jump = self.max_jump.max(jump);
+            self.max_jump_ns = self.max_jump_ns.max(jump);
         }
         if jump > 0 {
             self.virt = u128::from(time.0) << 32;
@@ -37,28 +37,28 @@ impl Simulation {
         self.rate = rate.0;
     }
 
-    /// Runs one time slice at `ps` picoseconds per step, after a host pause of `pause` nanoseconds.
-    fn slice(&mut self, ps: u64, pause: u64) {
-        let due = self.pacer.poll_adjustment(HostTime(self.host), VirtTime(self.virt()), false);
-        self.adjust(due, true);
+    /// Runs one time slice at `ps` picoseconds per guest step (instruction), after a host pause of `pause_ns`.
+    fn run_slice(&mut self, ps: u64, pause_ns: u64) {
+        let adjustment = self.pacer.poll_adjustment(HostTime(self.host_ns), VirtTime(self.virt()), false);
+        self.apply_adjustment(adjustment, true);
         let steps = self.pacer.steps_in(200_000).max(1000);
-        let spent = pause + steps * ps / 1000;
-        self.host += spent;
+        let spent_ns = pause_ns + steps * ps / 1000;
+        self.host_ns += spent_ns;
         self.virt += u128::from(steps) * u128::from(self.rate);
-        self.pacer.handle_sample(steps, spent);
+        self.pacer.handle_sample(steps, spent_ns);
     }
 
     /// Runs for `ns` of host time. Returns the speed of the guest clock in permille of the host clock.
-    fn compute(&mut self, ns: u64, ps: u64) -> u64 {
-        let (host, virt) = (self.host, self.virt());
-        while self.host < host + ns {
-            self.slice(ps, 0);
+    fn run_for(&mut self, ns: u64, ps: u64) -> u64 {
+        let (host, virt) = (self.host_ns, self.virt());
+        while self.host_ns < host + ns {
+            self.run_slice(ps, 0);
         }
-        (self.virt() - virt) * 1000 / (self.host - host)
+        (self.virt() - virt) * 1000 / (self.host_ns - host)
     }
 
-    fn gap(&self) -> u64 {
-        self.virt().abs_diff(self.host)
+    fn clock_error_ns(&self) -> u64 {
+        self.virt().abs_diff(self.host_ns)
     }
 }
 
@@ -73,11 +73,11 @@ fn clock_converges_within_300_ms_of_speed_change() {
     for from in [100, 300, 1_000, 10_000, 60_000] {
         for to in [100, 300, 1_000, 10_000, 60_000] {
             let mut sim = Simulation::new();
-            sim.compute(100 * MS, from);
-            sim.compute(300 * MS, to);
-            let rate_permille = sim.compute(10 * MS, to);
+            sim.run_for(100 * MS, from);
+            sim.run_for(300 * MS, to);
+            let rate_permille = sim.run_for(10 * MS, to);
             assert!((900..=1100).contains(&rate_permille), "from {from} to {to} ps per step: {rate_permille} permille");
-            assert!(sim.gap() < MS, "from {from} to {to} ps per step: {} ns", sim.gap());
+            assert!(sim.clock_error_ns() < MS, "from {from} to {to} ps per step: {} ns", sim.clock_error_ns());
         }
     }
 }
@@ -87,11 +87,11 @@ fn short_intervals_are_accurate_within_factor_two() {
     for from in [100, 300, 1_000, 10_000, 60_000] {
         for to in [100, 300, 1_000, 10_000] {
             let mut sim = Simulation::new();
-            sim.compute(200 * MS, from);
+            sim.run_for(200 * MS, from);
             // Skip the time slices that run before the pacer has measured the new speed.
-            sim.compute(2 * MS, to);
+            sim.run_for(2 * MS, to);
             for window in 0..10 {
-                let rate_permille = sim.compute(10 * MS, to);
+                let rate_permille = sim.run_for(10 * MS, to);
                 assert!(
                     (500..=2000).contains(&rate_permille),
                     "from {from} to {to}, window {window}: {rate_permille} permille"
@@ -103,29 +103,29 @@ fn short_intervals_are_accurate_within_factor_two() {
 
 #[test]
 fn short_host_pause_is_slewed() {
-    for pause in [MS, 5 * MS, 20 * MS, 90 * MS] {
+    for pause_ns in [MS, 5 * MS, 20 * MS, 90 * MS] {
         let mut sim = Simulation::new();
-        sim.compute(200 * MS, 300);
-        sim.slice(300, pause);
+        sim.run_for(200 * MS, 300);
+        sim.run_slice(300, pause_ns);
         for window in 0..200 {
-            let rate_permille = sim.compute(2 * MS, 300);
-            assert!((500..=2050).contains(&rate_permille), "{pause} ns, window {window}: {rate_permille} permille");
+            let rate_permille = sim.run_for(2 * MS, 300);
+            assert!((500..=2050).contains(&rate_permille), "{pause_ns} ns, window {window}: {rate_permille} permille");
         }
-        assert_eq!(sim.max_jump, 0);
-        assert!(sim.gap() < MS, "{pause} ns pause: a gap of {} ns remains", sim.gap());
+        assert_eq!(sim.max_jump_ns, 0);
+        assert!(sim.clock_error_ns() < MS, "{pause_ns} ns pause: a gap of {} ns remains", sim.clock_error_ns());
     }
 }
 
 #[test]
 fn large_gap_causes_one_jump() {
     let mut sim = Simulation::new();
-    sim.compute(50 * MS, 300);
-    sim.slice(300, 3_000 * MS);
-    sim.compute(5 * MS, 300);
-    assert!(sim.max_jump > 2_900 * MS && sim.gap() < 10 * MS);
-    sim.max_jump = 0;
-    sim.compute(500 * MS, 300);
-    assert_eq!(sim.max_jump, 0);
+    sim.run_for(50 * MS, 300);
+    sim.run_slice(300, 3_000 * MS);
+    sim.run_for(5 * MS, 300);
+    assert!(sim.max_jump_ns > 2_900 * MS && sim.clock_error_ns() < 10 * MS);
+    sim.max_jump_ns = 0;
+    sim.run_for(500 * MS, 300);
+    assert_eq!(sim.max_jump_ns, 0);
 }
 
 #[test]
@@ -135,22 +135,22 @@ fn rate_stays_within_factor_two_of_nominal() {
         let mut sim = Simulation::new();
         for _ in 0..300 {
             let ps = 50 << random_below(&mut seed, 12);
-            let pause = if random_below(&mut seed, 10) == 0 { random_below(&mut seed, 30 * MS) } else { 0 };
-            sim.slice(ps, pause);
+            let pause_ns = if random_below(&mut seed, 10) == 0 { random_below(&mut seed, 30 * MS) } else { 0 };
+            sim.run_slice(ps, pause_ns);
             if random_below(&mut seed, 8) == 0 {
-                sim.host += random_below(&mut seed, 5 * MS);
-                let end = sim.pacer.end_idle_wait(HostTime(sim.host), VirtTime(sim.virt()), None);
-                sim.adjust(Some(end), false);
+                sim.host_ns += random_below(&mut seed, 5 * MS);
+                let adjustment = sim.pacer.end_idle_wait(HostTime(sim.host_ns), VirtTime(sim.virt()), None);
+                sim.apply_adjustment(Some(adjustment), false);
             }
-            let nominal_rate = (u128::from(sim.pacer.expected_ps()) << 32) / 1000;
+            let nominal_rate = (u128::from(sim.pacer.expected_ps_per_step()) << 32) / 1000;
             let rate = u128::from(sim.rate);
-            let first = sim.rate == ClockRate::default().0;
+            let has_initial_rate = sim.rate == ClockRate::default().0;
             let adjusted = sim.pacer.steps == 0;
             assert!(
-                first || !adjusted || (nominal_rate / 2 <= rate + 1 && rate <= nominal_rate * 2),
+                has_initial_rate || !adjusted || (nominal_rate / 2 <= rate + 1 && rate <= nominal_rate * 2),
                 "rate {rate}, nominal rate {nominal_rate}"
             );
-            assert!(sim.max_jump == 0 || sim.max_jump > JUMP_THRESHOLD_NS);
+            assert!(sim.max_jump_ns == 0 || sim.max_jump_ns > JUMP_THRESHOLD_NS);
         }
     }
 }
@@ -158,8 +158,8 @@ fn rate_stays_within_factor_two_of_nominal() {
 #[test]
 fn idle_wait_ends_at_host_time() {
     let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
-    let end = pacer.end_idle_wait(HostTime(7 * MS), VirtTime(MS), Some(VirtTime(7 * MS)));
-    assert!(matches!(end, Input::Clock { time: VirtTime(7_000_000), .. }), "{end:?}");
+    let adjustment = pacer.end_idle_wait(HostTime(7 * MS), VirtTime(MS), Some(VirtTime(7 * MS)));
+    assert!(matches!(adjustment, Input::Clock { time: VirtTime(7_000_000), .. }), "{adjustment:?}");
     let ahead = pacer.end_idle_wait(HostTime(8 * MS), VirtTime(9 * MS), None);
     assert!(matches!(ahead, Input::Clock { time: VirtTime(9_000_000), .. }), "time never runs backwards: {ahead:?}");
 }
@@ -168,8 +168,8 @@ fn idle_wait_ends_at_host_time() {
 fn time_conversions_saturate() {
     let pacer = Pacer::new(Pacing::RealTime, HostTime(7), VirtTime(1));
     assert_eq!(pacer.host_time_of(VirtTime(u64::MAX)), HostTime(u64::MAX));
-    let late = Pacer::new(Pacing::RealTime, HostTime(7), VirtTime(u64::MAX - 1));
-    assert_eq!(late.target(HostTime(100)), VirtTime(u64::MAX));
+    let near_overflow = Pacer::new(Pacing::RealTime, HostTime(7), VirtTime(u64::MAX - 1));
+    assert_eq!(near_overflow.target_time(HostTime(100)), VirtTime(u64::MAX));
 }
 
 #[test]
@@ -187,6 +187,6 @@ fn adjustments_are_one_millisecond_apart() {
 #[test]
 fn clock_advances_without_steps() {
     let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(0));
-    let due = pacer.poll_adjustment(HostTime(4_000_000), VirtTime(0), true);
-    assert!(matches!(due, Some(Input::Clock { time: VirtTime(4_000_000), .. })), "{due:?}");
+    let adjustment = pacer.poll_adjustment(HostTime(4_000_000), VirtTime(0), true);
+    assert!(matches!(adjustment, Some(Input::Clock { time: VirtTime(4_000_000), .. })), "{adjustment:?}");
 }

@@ -1,7 +1,7 @@
-//! Replays a recording on a machine in its initial state. The log must contain every input, including disk
-//! data.
+//! Replays a recording on a machine in its initial state. The log must contain every input, including disk data.
 //!
-//! This works like [`crate::standby`], with the same delivery points and digest checks, but without a
+//! Each record is applied at its *icount*: the number of steps (instructions or syscalls) that the machine has
+//! executed. This works like [`crate::standby`], with the same delivery points and state digest checks, but without a
 //! protocol, disks or a peer.
 
 use crate::divergence::compare;
@@ -20,8 +20,8 @@ pub struct Replay<M> {
     machine: M,
     slice_steps: u64,
     digests_matched: u64,
-    records: u64,
-    inputs: u64,
+    records_applied: u64,
+    inputs_applied: u64,
 }
 
 /// The result of [`Replay::step`].
@@ -31,14 +31,14 @@ pub enum ReplayProgress {
     Running,
     /// The record has been applied. Pass the next one.
     Applied,
-    /// The recording stops the VM here.
+    /// The recording stops the workload here.
     Ended,
 }
 
 impl<M: Replayable> Replay<M> {
     /// Starts a replay from the current state of `machine`.
     pub fn new(machine: M) -> Self {
-        Self { machine, slice_steps: DEFAULT_SLICE_STEPS, digests_matched: 0, records: 0, inputs: 0 }
+        Self { machine, slice_steps: DEFAULT_SLICE_STEPS, digests_matched: 0, records_applied: 0, inputs_applied: 0 }
     }
 
     /// Sets the number of steps that one call executes before it returns.
@@ -51,7 +51,7 @@ impl<M: Replayable> Replay<M> {
     /// Appends all outputs to `outputs`.
     pub fn step(&mut self, record: &Record, outputs: &mut Vec<Output>) -> Result<ReplayProgress, Divergence> {
         if self.machine.icount() > record.icount {
-            return Err(self.diverged(format!(
+            return Err(self.divergence(format!(
                 "record {} is at icount {}, which the replay has already passed",
                 record.lsn, record.icount
             )));
@@ -59,7 +59,7 @@ impl<M: Replayable> Replay<M> {
         if !self.run_towards(record.icount, record, outputs)? {
             return Ok(ReplayProgress::Running);
         }
-        self.records += 1;
+        self.records_applied += 1;
         let applied = self.apply(record);
         while let Some(output) = self.machine.take_output() {
             outputs.push(output);
@@ -88,19 +88,19 @@ impl<M: Replayable> Replay<M> {
             StopReason::Limit | StopReason::Output => Ok(()),
             // The recorded machine also became idle or halted at this icount.
             StopReason::Idle { .. } | StopReason::Halted if self.machine.icount() >= limit => Ok(()),
-            StopReason::Idle { .. } => Err(self.stopped_early("is idle", next)),
-            StopReason::Halted => Err(self.stopped_early("has halted", next)),
+            StopReason::Idle { .. } => Err(self.early_stop_divergence("is idle", next)),
+            StopReason::Halted => Err(self.early_stop_divergence("has halted", next)),
         }
     }
 
     fn apply(&mut self, record: &Record) -> Result<ReplayProgress, Divergence> {
         match &record.body {
             RecordBody::Input(input) => {
-                self.inputs += 1;
+                self.inputs_applied += 1;
                 self.machine.apply(input);
             }
             RecordBody::DiskDoneLocal { slot, request, .. } => {
-                return Err(self.diverged(format!(
+                return Err(self.divergence(format!(
                     "request {request} of disk {slot} completes without its data: this is a \
                      replication log, not a recording"
                 )));
@@ -108,22 +108,22 @@ impl<M: Replayable> Replay<M> {
             RecordBody::Digest(remote) => {
                 let local = self.machine.digest();
                 if let Some(difference) = compare(&local, remote) {
-                    return Err(self.diverged(difference));
+                    return Err(self.divergence(difference));
                 }
                 self.digests_matched += 1;
             }
             RecordBody::Control(Control::Stop) => return Ok(ReplayProgress::Ended),
-            RecordBody::Mark | RecordBody::Progress | RecordBody::Control(_) => {}
+            RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(_) => {}
         }
         Ok(ReplayProgress::Applied)
     }
 
-    fn stopped_early(&self, state: &str, next: &Record) -> Divergence {
+    fn early_stop_divergence(&self, state: &str, next: &Record) -> Divergence {
         let (lsn, icount) = (next.lsn, next.icount);
-        self.diverged(format!("the replay {state}, but the recording continues to record {lsn} at icount {icount}"))
+        self.divergence(format!("the replay {state}, but the recording continues to record {lsn} at icount {icount}"))
     }
 
-    fn diverged(&self, difference: impl Into<Difference>) -> Divergence {
+    fn divergence(&self, difference: impl Into<Difference>) -> Divergence {
         Divergence { icount: self.machine.icount(), difference: difference.into() }
     }
 
@@ -146,6 +146,6 @@ impl<M: Replayable> Replay<M> {
     /// Returns the numbers of applied records, applied inputs and matched digests.
     #[must_use]
     pub fn counts(&self) -> (u64, u64, u64) {
-        (self.records, self.inputs, self.digests_matched)
+        (self.records_applied, self.inputs_applied, self.digests_matched)
     }
 }

@@ -1,9 +1,9 @@
-//! VM shutdown on the primary, initiated by the guest or by an operator.
+//! Shutdown of the workload on the primary, initiated by the guest or by an operator.
 //!
-//! Invariants: the VM's final output is released last. The log extends to the icount of the exit, so that a
-//! replay stops exactly there.
+//! Invariants: the workload's final output is released last. The log extends to the logical time (icount) of the exit,
+//! so that a replay stops exactly there.
 //!
-//! `standby` handles the backup's side, and `pollux-arbiter` decides whether the VM may restart.
+//! `standby` handles the backup's side, and `pollux-arbiter` decides whether the workload may restart.
 
 use crate::active::Active;
 use crate::host_io::HostIo;
@@ -17,14 +17,14 @@ use pollux_types::{Control, Output, RecordBody};
 pub(crate) struct ShutdownState {
     /// An operator has requested a stop.
     stop_requested: bool,
-    /// The VM has exited, and its final output is in the gate.
+    /// The workload has exited, and its final output is waiting to be released.
     exited: bool,
     /// The log extends to the icount of the exit.
     log_closed: bool,
 }
 
 impl ShutdownState {
-    /// Creates the state after a takeover, when the VM may have exited or a stop may be pending.
+    /// Creates the state after a takeover, when the workload may have exited or a stop may be pending.
     pub(crate) fn after_takeover(stop_requested: bool, exited: bool) -> Self {
         Self { stop_requested, exited, log_closed: false }
     }
@@ -49,20 +49,20 @@ impl ShutdownState {
 }
 
 impl<M: Replayable> Active<M> {
-    /// Logs a pending stop request. Returns true if this stopped the VM.
-    pub(crate) fn admit_stop(&mut self, io: &mut impl HostIo) -> bool {
+    /// Logs a pending stop request. Returns true if this stopped the workload.
+    pub(crate) fn log_stop_request(&mut self, io: &mut impl HostIo) -> bool {
         let stop_requested = core::mem::take(&mut self.shutdown.stop_requested);
         if stop_requested {
-            self.admit(io, RecordBody::Control(Control::Stop));
+            self.log_and_apply(io, RecordBody::Control(Control::Stop));
             let icount = self.machine.icount();
-            self.protocol.hold(io.now(), icount, Output::PowerOff { status: 0 });
+            self.protocol.hold_output(io.now(), icount, Output::PowerOff { status: 0 });
             // A replay ends at the Stop record, so the log needs no closing record.
             (self.shutdown.exited, self.shutdown.log_closed) = (true, true);
         }
         stop_requested
     }
 
-    /// Runs one iteration after the VM has exited: closes the log and releases the remaining outputs.
+    /// Runs one iteration after the workload has exited: closes the log and releases the remaining outputs.
     pub(crate) fn step_shutdown(&mut self, io: &mut impl HostIo, now: HostTime) -> NextStep {
         if !self.shutdown.log_closed && !self.close_log(io) {
             return NextStep::Continue;
@@ -74,11 +74,11 @@ impl<M: Replayable> Active<M> {
         }
     }
 
-    /// Writes a final record at the current icount, so that a replay reaches the exit. Returns false if the
-    /// final digest needs more hashing.
+    /// Writes a final record at the current icount, so that a replay reaches the exit. Returns false if the final state
+    /// digest needs more hashing.
     fn close_log(&mut self, io: &mut impl HostIo) -> bool {
         if self.digests.interval_ns == 0 || self.machine.is_mid_step() {
-            self.admit(io, RecordBody::Progress);
+            self.log_and_apply(io, RecordBody::Progress);
         } else if self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
             self.take_digest(io);
         } else {

@@ -1,12 +1,14 @@
-//! The replication loop of the backup. It executes the log, performs replicated disk requests on its own
-//! images, suppresses all other outputs and is ready to take over.
+//! The replication loop of the backup. It executes the log, performs replicated disk requests on its own images,
+//! suppresses all other outputs and is ready to take over.
 //!
-//! Invariants: each record is applied at exactly its icount. A completion is applied only after this host's
-//! own request has finished. The machine never runs past the last received record. A divergence is reported
-//! and halts only this replica.
+//! The machine advances in *steps* (instructions or syscalls), and the *icount* is the number of steps so far.
 //!
-//! `completions` handles disk results that differ from the primary's. `pollux-protocol` decides when to
-//! acknowledge and when to take over.
+//! Invariants: each record is applied at exactly its icount. A completion is applied only after this host's own request
+//! has finished. The machine never runs past the last received record. A divergence is reported and halts only this
+//! replica.
+//!
+//! `completions` handles disk results that differ from the primary's. `pollux-protocol` decides when to acknowledge and
+//! when to take over.
 
 use crate::active::Active;
 use crate::checkpoint_install::CheckpointInstall;
@@ -35,7 +37,7 @@ pub struct Standby<M> {
     pub(crate) machine: M,
     pub(crate) protocol: Backup,
     disks: DiskModes,
-    settings: ReplicaConfig,
+    config: ReplicaConfig,
     /// Requests submitted on this host but not yet applied, with their completions once available.
     pub(crate) in_flight: BTreeMap<(SlotId, RequestId), Option<DiskCompletion>>,
     /// The last disk request that this replica's own machine issued.
@@ -47,17 +49,17 @@ pub struct Standby<M> {
     /// The checkpoint that is being installed.
     pub(crate) install: Option<CheckpointInstall>,
     /// Whether more work is ready, although no record was replayed.
-    pub(crate) has_more: bool,
+    pub(crate) has_more_work: bool,
     /// Whether the host has asked to stop the machine at the current step for this iteration.
     yield_requested: bool,
-    /// Whether the machine has produced its final output, or an operator has stopped the VM.
+    /// Whether the machine has produced its final output, or an operator has stopped the workload.
     exited: bool,
     /// Steps in the next time slice.
     slice_steps: u64,
     /// A local disk fault that makes this replica unusable.
     disk_fault: Option<(SlotId, DiskFault)>,
-    /// Whether an operator has stopped this replica. If it has already won the claim, it stops the VM after
-    /// the takeover.
+    /// Whether an operator has stopped this replica. If it has already won the primary election, it stops the workload
+    /// after the takeover.
     stop_requested: bool,
     /// Whether the primary has asked this replica to take over.
     handover_received: bool,
@@ -85,19 +87,19 @@ pub(crate) enum ApplyResult {
 
 impl<M: Replayable> Standby<M> {
     /// Creates the loop for a machine in the pair's initial state.
-    pub fn new(machine: M, protocol: Backup, settings: ReplicaConfig) -> Self {
+    pub fn new(machine: M, protocol: Backup, config: ReplicaConfig) -> Self {
         Self {
-            disks: DiskModes::new(settings.disk_modes.clone()),
+            disks: DiskModes::new(config.disk_modes.clone()),
             reboot_count: machine.reboot_count(),
             machine,
             protocol,
-            settings,
+            config,
             in_flight: BTreeMap::new(),
             last_submitted: None,
             failures: DiskFailures::default(),
             unconfirmed: UnconfirmedOutputs::default(),
             install: None,
-            has_more: false,
+            has_more_work: false,
             yield_requested: false,
             exited: false,
             slice_steps: *SLICE_STEPS_RANGE.start(),
@@ -136,8 +138,9 @@ impl<M: Replayable> Standby<M> {
         }
         if !self.protocol.strategy().backup_executes() {
             // Keep executing while a failed request needs a retry, even if the host has no spare time.
-            let is_warm = io.should_execute_warm(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
-            self.protocol.set_warm(is_warm);
+            let replay_ahead =
+                io.should_replay_ahead(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
+            self.protocol.set_replay_ahead(replay_ahead);
         }
         let (started_at, from) = (io.now(), self.machine.icount());
         match self.replay_slice(io) {
@@ -156,8 +159,8 @@ impl<M: Replayable> Standby<M> {
                 Ok(match progress {
                     Progress::Advanced => NextStep::Continue,
                     Progress::Blocked => {
-                        let due = self.install.as_ref().and_then(CheckpointInstall::retry_at);
-                        let timeouts = [self.protocol.next_timeout(), self.failures.retry_at(), due];
+                        let install_retry_at = self.install.as_ref().and_then(CheckpointInstall::retry_at);
+                        let timeouts = [self.protocol.next_timeout(), self.failures.retry_at(), install_retry_at];
                         let at = timeouts.into_iter().flatten().min();
                         NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
                     }
@@ -179,13 +182,13 @@ impl<M: Replayable> Standby<M> {
                 self.handover_received |= matches!(message, Message::Handover { .. });
                 self.protocol.handle_message(now, from, message);
             }
-            Event::LinkBytes(from) => self.protocol.handle_bytes(now, from),
+            Event::PartialMessage(from) => self.protocol.handle_bytes(now, from),
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
             Event::ClaimResult(generation, result) => {
                 if result == pollux_protocol::ClaimResult::Won {
                     io.report_event(ReplicaEvent::ClaimWon(generation));
                 }
-                self.protocol.handle_arbiter(now, generation, result);
+                self.protocol.handle_claim_result(now, generation, result);
             }
             Event::DiskDone(completion) => {
                 if self.install.as_mut().is_some_and(|install| install.handle_completion(&completion)) {
@@ -200,7 +203,7 @@ impl<M: Replayable> Standby<M> {
                 self.disk_fault = Some((slot, fault));
                 self.protocol.leave();
             }
-            // The VM continues without this replica.
+            // The workload continues without this replica.
             Event::Stop | Event::HandOver(HandoverCause::Terminate) => {
                 self.stop_requested = true;
                 self.protocol.leave();
@@ -239,7 +242,7 @@ impl<M: Replayable> Standby<M> {
                     io.claim(generation);
                 }
                 BackupCommand::Joined(generation) => {
-                    io.adopt_disks(generation);
+                    io.label_disks(generation);
                     io.report_event(ReplicaEvent::Joined);
                 }
                 BackupCommand::TakeOver { generation, next_lsn } => {
@@ -259,8 +262,8 @@ impl<M: Replayable> Standby<M> {
 
     fn replay_slice(&mut self, io: &mut impl HostIo) -> Result<Progress, alloc::boxed::Box<Outcome>> {
         if !self.advance_install(io)? {
-            let has_more = core::mem::take(&mut self.has_more);
-            return Ok(if has_more { Progress::Advanced } else { Progress::Blocked });
+            let has_more_work = core::mem::take(&mut self.has_more_work);
+            return Ok(if has_more_work { Progress::Advanced } else { Progress::Blocked });
         }
         let limit = self.machine.icount().after(self.slice_steps);
         let mut advanced = false;
@@ -268,9 +271,9 @@ impl<M: Replayable> Standby<M> {
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
-                return Err(
-                    self.diverged("the log contains a record at an icount that this replica has already passed".into())
-                );
+                return Err(self.divergence_outcome(
+                    "the log contains a record at an icount that this replica has already passed".into(),
+                ));
             }
             if self.machine.icount() < at {
                 self.run_towards(io, at.min(limit))?;
@@ -287,7 +290,7 @@ impl<M: Replayable> Standby<M> {
             }
             advanced = true;
             self.protocol.pop_record();
-            self.unconfirmed.discard_released(self.protocol.released());
+            self.unconfirmed.discard_released(self.protocol.released_lsn());
         }
         Ok(if advanced { Progress::Advanced } else { Progress::Blocked })
     }
@@ -303,10 +306,13 @@ impl<M: Replayable> Standby<M> {
                 // The primary also became idle or halted at this icount.
                 StopReason::Idle { .. } | StopReason::Halted if self.machine.icount() >= until => return Ok(()),
                 StopReason::Idle { .. } => {
-                    return Err(self.diverged("this replica is idle where the primary continued to execute".into()));
+                    return Err(
+                        self.divergence_outcome("this replica is idle where the primary continued to execute".into())
+                    );
                 }
                 StopReason::Halted => {
-                    return Err(self.diverged("this replica has halted where the primary continued to execute".into()));
+                    return Err(self
+                        .divergence_outcome("this replica has halted where the primary continued to execute".into()));
                 }
             }
         }
@@ -339,7 +345,7 @@ impl<M: Replayable> Standby<M> {
     fn apply(&mut self, io: &mut impl HostIo, record: &Record) -> Result<ApplyResult, alloc::boxed::Box<Outcome>> {
         match &record.body {
             RecordBody::Input(input) => {
-                io.record(record, None);
+                io.append_to_recording(record, None);
                 self.machine.apply(input);
             }
             RecordBody::DiskDoneLocal { slot, request, status } => {
@@ -355,19 +361,19 @@ impl<M: Replayable> Standby<M> {
                 let local = self.machine.digest();
                 io.on_digest(record.icount, &local);
                 if let Some(difference) = compare(&local, remote) {
-                    return Err(self.diverged(difference));
+                    return Err(self.divergence_outcome(difference));
                 }
-                io.record(record, None);
+                io.append_to_recording(record, None);
                 io.report_event(ReplicaEvent::DigestMatched(record.icount));
             }
             // The machine produces no PowerOff for an operator's stop, so synthesise one as the primary does.
             RecordBody::Control(Control::Stop) => {
-                io.record(record, None);
+                io.append_to_recording(record, None);
                 self.exited = true;
                 self.unconfirmed.push(record.icount, Output::PowerOff { status: 0 });
             }
             RecordBody::Control(Control::ChecksumDisk(range)) => io.checksum_disk(range),
-            RecordBody::Mark => self.unconfirmed.handle_mark(record.lsn),
+            RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes.
             RecordBody::Progress
             | RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {}
@@ -378,7 +384,7 @@ impl<M: Replayable> Standby<M> {
         Ok(ApplyResult::Done)
     }
 
-    pub(crate) fn diverged(&self, difference: Difference) -> alloc::boxed::Box<Outcome> {
+    pub(crate) fn divergence_outcome(&self, difference: Difference) -> alloc::boxed::Box<Outcome> {
         Outcome::Halted(HaltCause::Diverged(Divergence { icount: self.machine.icount(), difference })).into()
     }
 
@@ -387,18 +393,18 @@ impl<M: Replayable> Standby<M> {
     /// First queues the outputs that the old primary may not have released, because duplicates are safer than
     /// gaps. Then announces the guest's addresses and reissues every uncompleted request.
     pub fn take_over(mut self, io: &mut impl HostIo, grant: &TakeoverGrant) -> Active<M> {
-        self.unconfirmed.discard_released(self.protocol.released());
+        self.unconfirmed.discard_released(self.protocol.released_lsn());
         io.report_event(ReplicaEvent::Replayed(self.machine.icount()));
         let now = io.now();
-        self.settings.protocol.strategy = self.protocol.strategy();
-        let (settings, TakeoverGrant { generation, next_lsn }) = (self.settings.protocol.clone(), *grant);
-        let mut protocol = Primary::from_backup(&self.protocol, settings, generation, now, next_lsn);
+        self.config.protocol.strategy = self.protocol.strategy();
+        let (config, TakeoverGrant { generation, next_lsn }) = (self.config.protocol.clone(), *grant);
+        let mut protocol = Primary::from_backup(&self.protocol, config, generation, now, next_lsn);
         while let Some((icount, output)) = self.unconfirmed.pop() {
-            protocol.hold(now, icount, output);
+            protocol.hold_output(now, icount, output);
         }
         let in_flight: BTreeMap<_, _> = self.in_flight.keys().map(|key| (*key, ())).collect();
-        let adopted = self.in_flight.into_values().flatten().collect();
-        let mut active = Active::new(self.machine, protocol, self.settings, now, adopted);
+        let unlogged_completions = self.in_flight.into_values().flatten().collect();
+        let mut active = Active::new(self.machine, protocol, self.config, now, unlogged_completions);
         active.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
         io.announce_addresses();
         active.reissue(io, &in_flight);
@@ -424,12 +430,12 @@ fn clone_record(record: Option<&Record>) -> Record {
     record.cloned().unwrap_or(Record { lsn: Lsn(0), icount: Icount(0), body: RecordBody::Progress })
 }
 
-/// Permission to take over, from the arbiter and the protocol.
+/// Permission to take over: this replica has won the primary election and replayed its log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TakeoverGrant {
-    /// The generation that was won.
+    /// The generation (failover number) that was won.
     pub generation: Generation,
-    /// LSN of the next record to write.
+    /// Sequence number of the next log record to write.
     pub next_lsn: Lsn,
 }
 
@@ -441,10 +447,14 @@ mod tests {
     fn slice_size_adapts_to_execution_speed_only() {
         let slow = |slice: u64| next_slice_steps(slice, slice, slice * 10);
         let fast = |slice: u64| next_slice_steps(slice, slice, slice / 4);
-        let after = |fit: &dyn Fn(u64) -> u64, first: u64| (0..20).fold(first, |slice, _| fit(slice));
-        assert_eq!(after(&slow, 1_000_000), 10_000, "10 ns per step");
-        assert_eq!(after(&fast, 10_000), 320_000, "0.25 ns per step: between half a time slice and a full one");
-        assert_eq!(next_slice_steps(80_000, 100, 5 * SLICE_NS), 80_000, "hashing");
+        let converge = |next_size: &dyn Fn(u64) -> u64, first: u64| (0..20).fold(first, |slice, _| next_size(slice));
+        assert_eq!(converge(&slow, 1_000_000), 10_000, "10 ns per step");
+        assert_eq!(converge(&fast, 10_000), 320_000, "0.25 ns per step: between half a time slice and a full one");
+        assert_eq!(
+            next_slice_steps(80_000, 100, 5 * SLICE_NS),
+            80_000,
+            "time spent on hashing does not shrink the slice"
+        );
         assert_eq!(next_slice_steps(80_000, 100, 10), 80_000, "a record ended the slice early");
     }
 }

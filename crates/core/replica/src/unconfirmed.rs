@@ -1,12 +1,12 @@
-//! Outputs that the backup's machine has produced and that the primary has not reported as released. They are
+//! Outputs that the backup's machine has produced and that the primary has not reported as sent (*released*). They are
 //! repeated after a takeover.
 //!
-//! Invariant: a takeover may duplicate outputs, but never loses one. An output is discarded only when the
-//! primary reports its covering output mark as released. The icount is not sufficient, because one icount can
-//! have several marks with events and outputs between them.
+//! Invariant: a takeover may duplicate outputs, but never loses one. An output is discarded only when the primary
+//! reports that it has released everything up to the next *output barrier* record. The machine's logical clock (icount)
+//! is not sufficient, because one icount can have several barriers with events and outputs between them.
 
 use alloc::collections::VecDeque;
-use pollux_protocol::output_weight;
+use pollux_protocol::output_buffer_bytes;
 use pollux_protocol::primary::{MAX_HELD_BYTES, MAX_HELD_OUTPUTS};
 use pollux_types::{Icount, Lsn, Output};
 
@@ -19,8 +19,8 @@ const MAX_UNCONFIRMED_BYTES: u64 = 2 * MAX_HELD_BYTES;
 #[derive(Debug)]
 struct UnconfirmedOutput {
     icount: Icount,
-    /// The first output mark that follows this output in the log, once that mark has been replayed.
-    covering: Option<Lsn>,
+    /// Log sequence number of the first output barrier after this output, once that barrier has been replayed.
+    barrier_lsn: Option<Lsn>,
     output: Output,
 }
 
@@ -34,24 +34,24 @@ pub(crate) struct UnconfirmedOutputs {
 impl UnconfirmedOutputs {
     /// Adds an output that the machine produced at `icount`.
     pub(crate) fn push(&mut self, icount: Icount, output: Output) {
-        self.bytes += output_weight(&output);
-        self.outputs.push_back(UnconfirmedOutput { icount, covering: None, output });
+        self.bytes += output_buffer_bytes(&output);
+        self.outputs.push_back(UnconfirmedOutput { icount, barrier_lsn: None, output });
         while self.outputs.len() > MAX_UNCONFIRMED_OUTPUTS || self.bytes > MAX_UNCONFIRMED_BYTES {
             self.pop();
         }
     }
 
-    /// Assigns `mark` to all outputs that have no covering mark yet.
-    pub(crate) fn handle_mark(&mut self, mark: Lsn) {
-        let uncovered = self.outputs.iter_mut().rev().take_while(|entry| entry.covering.is_none());
-        uncovered.for_each(|entry| entry.covering = Some(mark));
+    /// Assigns the barrier at `lsn` to all outputs that have none yet.
+    pub(crate) fn handle_barrier(&mut self, lsn: Lsn) {
+        let without_barrier = self.outputs.iter_mut().rev().take_while(|entry| entry.barrier_lsn.is_none());
+        without_barrier.for_each(|entry| entry.barrier_lsn = Some(lsn));
     }
 
-    /// Discards the outputs covered by marks up to `released`. Keeps PowerOff and Reset: the primary may fail
-    /// before its goodbye, and the new primary must then exit too.
+    /// Discards the outputs whose barrier is at or before `released`. Keeps PowerOff and Reset: the primary may fail
+    /// before it announces the exit, and the new primary must then exit too.
     pub(crate) fn discard_released(&mut self, released: Lsn) {
         let is_released = |entry: &UnconfirmedOutput| {
-            entry.covering.is_some_and(|mark| mark <= released)
+            entry.barrier_lsn.is_some_and(|lsn| lsn <= released)
                 && !matches!(entry.output, Output::PowerOff { .. } | Output::Reset)
         };
         while self.outputs.front().is_some_and(is_released) {
@@ -62,7 +62,7 @@ impl UnconfirmedOutputs {
     /// Removes and returns the oldest output with its icount.
     pub(crate) fn pop(&mut self) -> Option<(Icount, Output)> {
         let UnconfirmedOutput { icount, output, .. } = self.outputs.pop_front()?;
-        self.bytes -= output_weight(&output);
+        self.bytes -= output_buffer_bytes(&output);
         Some((icount, output))
     }
 }
@@ -73,7 +73,7 @@ mod tests {
     use alloc::vec;
     use pollux_types::ConsoleId;
 
-    fn text(len: usize) -> Output {
+    fn console_output(len: usize) -> Output {
         Output::Console { console: ConsoleId::Uart, bytes: vec![0; len] }
     }
 
@@ -81,7 +81,7 @@ mod tests {
     fn keeps_as_many_outputs_as_primary_can_hold() {
         let mut outputs = UnconfirmedOutputs::default();
         for n in 0..=MAX_HELD_OUTPUTS as u64 {
-            outputs.push(Icount(n), text(1));
+            outputs.push(Icount(n), console_output(1));
         }
         assert_eq!(outputs.pop().map(|(icount, _)| icount), Some(Icount(0)));
     }
@@ -90,11 +90,11 @@ mod tests {
     fn outputs_are_bounded_in_count_and_bytes() {
         let mut outputs = UnconfirmedOutputs::default();
         for n in 0..=MAX_UNCONFIRMED_OUTPUTS as u64 {
-            outputs.push(Icount(n), text(1));
+            outputs.push(Icount(n), console_output(1));
         }
         assert_eq!(outputs.outputs.len(), MAX_UNCONFIRMED_OUTPUTS);
         for n in 0..9 {
-            outputs.push(Icount(MAX_UNCONFIRMED_OUTPUTS as u64 + n), text(64 << 20));
+            outputs.push(Icount(MAX_UNCONFIRMED_OUTPUTS as u64 + n), console_output(64 << 20));
         }
         assert!(outputs.bytes <= MAX_UNCONFIRMED_BYTES);
         while outputs.pop().is_some() {}

@@ -16,11 +16,11 @@ fn digest_hashing_does_not_delay_outputs() {
         outputs_at: (1..10_000_u64).map(|n| (n * 10_000, vec![console_byte(n as u8)])).collect(),
         ..FakeMachine::default()
     };
-    let settings = ReplicaConfig { digest_interval_ns: 1, ..settings() };
-    let (mut replicator, mut host) = (solo(machine, settings), FakeHost::default());
+    let config = ReplicaConfig { digest_interval_ns: 1, ..test_config() };
+    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
     host.now = 100;
     let mut released_before = 0;
-    while host.digests() == 0 {
+    while host.digest_count() == 0 {
         assert_eq!(host.released.len(), released_before, "outputs are released before a batch is hashed");
         replicator.step(&mut host);
         released_before = (replicator.machine().icount / 10_000) as usize;
@@ -32,31 +32,32 @@ fn digest_hashing_does_not_delay_outputs() {
 #[test]
 fn idle_guest_is_hashed_in_batches() {
     let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
-    let settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
-    let (mut replicator, mut host) = (solo(machine, settings), FakeHost::default());
+    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
     run_until_blocked(&mut replicator, &mut host);
     host.now = 2 * MS;
     run_until_blocked(&mut replicator, &mut host);
     assert!(max_hash_batch(&mut replicator) < 1000);
-    assert_eq!((host.digests(), replicator.machine().dirty_pages), (1, 0));
+    assert_eq!((host.digest_count(), replicator.machine().dirty_pages), (1, 0));
 }
 
 #[test]
 fn digest_completes_despite_high_dirty_rate() {
-    let settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
-    let mut replicator = solo(FakeMachine { pages_dirtied_per_run: 5_000, ..FakeMachine::default() }, settings);
+    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let mut replicator =
+        unprotected_primary(FakeMachine { pages_dirtied_per_run: 5_000, ..FakeMachine::default() }, config);
     let mut host = FakeHost { clock_step_ns: MS / 20, ..FakeHost::default() };
     while host.now < 10 * MS {
         replicator.step(&mut host);
     }
-    assert!(host.digests() >= 3);
+    assert!(host.digest_count() >= 3);
 }
 
 #[test]
-fn full_gate_ends_time_slice() {
+fn too_many_held_outputs_end_time_slice() {
     let outputs_at = (1..=300).map(|n| (n, vec![console_byte(b'x'); 1000])).collect();
     let (mut replicator, mut host) =
-        (solo(FakeMachine { outputs_at, ..FakeMachine::default() }, settings()), FakeHost::default());
+        (unprotected_primary(FakeMachine { outputs_at, ..FakeMachine::default() }, test_config()), FakeHost::default());
     replicator.step(&mut host);
     let held = host.released.len();
     assert!((60_000..70_000).contains(&held), "{held} outputs were held at once");
@@ -65,22 +66,22 @@ fn full_gate_ends_time_slice() {
 }
 
 /// Queues an acknowledgement that all sent records are received and none is executed.
-fn acknowledge(host: &mut FakeHost) {
-    let received = host.log().last().map_or(Lsn(0), |record| record.lsn);
+fn queue_ack(host: &mut FakeHost) {
+    let received = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);
     let (icount, time) = (Icount(0), VirtTime(0));
-    let ack = Message::Ack { generation: G1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 };
+    let ack = Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 };
     host.events.push_back(Event::Message(PEER, ack));
 }
 
 #[test]
 fn events_do_not_bypass_throttling() {
-    let mut settings = settings();
-    settings.protocol.lag_target_ns = 1;
-    let mut replicator = primary(FakeMachine::default(), settings);
+    let mut config = test_config();
+    config.protocol.lag_target_ns = 1;
+    let mut replicator = protected_primary(FakeMachine::default(), config);
     let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
     let mut next = NextStep::Continue;
     while replicator.status().share_permille > 100 || !matches!(next, NextStep::WaitUntil(_)) {
-        acknowledge(&mut host);
+        queue_ack(&mut host);
         next = replicator.step(&mut host);
     }
     host.clock_step_ns = 1;
@@ -93,27 +94,27 @@ fn events_do_not_bypass_throttling() {
     let NextStep::WaitUntil(at) = next else { unreachable!("the loop above exits only on WaitUntil") };
     host.now = at.0;
     replicator.step(&mut host);
-    assert!(replicator.machine().icount > paused_icount, "the VM resumes after the pause");
+    assert!(replicator.machine().icount > paused_icount, "the workload resumes after the pause");
 }
 
 #[test]
 fn host_delay_does_not_lengthen_throttling_pause() {
-    let mut settings = settings();
-    settings.protocol.lag_target_ns = 1;
-    let mut replicator = primary(FakeMachine::default(), settings);
+    let mut config = test_config();
+    config.protocol.lag_target_ns = 1;
+    let mut replicator = protected_primary(FakeMachine::default(), config);
     let mut host = FakeHost { clock_step_ns: 50_000, ..FakeHost::default() };
     while replicator.status().share_permille > 100 {
-        acknowledge(&mut host);
+        queue_ack(&mut host);
         replicator.step(&mut host);
     }
     host.now += 100 * MS;
     host.clock_step_ns = 30 * MS;
-    acknowledge(&mut host);
+    queue_ack(&mut host);
     replicator.step(&mut host);
     let (paused_icount, pause_start) = (replicator.machine().icount, host.now);
     host.clock_step_ns = 0;
     while replicator.machine().icount == paused_icount {
-        acknowledge(&mut host);
+        queue_ack(&mut host);
         let next = replicator.step(&mut host);
         if let NextStep::WaitUntil(at) = next {
             host.now = at.0;
@@ -124,9 +125,9 @@ fn host_delay_does_not_lengthen_throttling_pause() {
 
 #[test]
 fn blocked_primary_does_not_wake_for_digest() {
-    let mut settings = ReplicaConfig { digest_interval_ns: MS, ..settings() };
-    settings.protocol.send_window_bytes = 1;
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings), FakeHost::default());
+    let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    config.protocol.send_window_bytes = 1;
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), config), FakeHost::default());
     host.events.push_back(Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] });
     let next = run_until_blocked(&mut replicator, &mut host);
     let NextStep::WaitUntil(at) = next else { panic!("the window is full: {next:?}") };
@@ -139,16 +140,15 @@ fn blocked_primary_does_not_wake_for_digest() {
 fn maximum_wake_time_does_not_overflow() {
     let machine = FakeMachine { idle: Some((5, Some(VirtTime(u64::MAX)))), ..FakeMachine::default() };
     let mut host = FakeHost { now: MS, ..FakeHost::default() };
-    let mut replicator = solo(machine, settings());
+    let mut replicator = unprotected_primary(machine, test_config());
     let NextStep::WaitUntil(at) = run_until_blocked(&mut replicator, &mut host) else {
         panic!("the guest must be idle")
     };
     assert_eq!(at, HostTime(u64::MAX));
 }
 
-/// Returns a guest that produces its final outputs and powers off at icount 30000, well within one time
-/// slice.
-fn short_lived() -> FakeMachine {
+/// Returns a guest that produces its final outputs and powers off after 30000 steps, well within one time slice.
+fn short_lived_machine() -> FakeMachine {
     let frame = Output::Packet { slot: 2, frame: vec![1] };
     let outputs = vec![frame, console_byte(b'!'), Output::PowerOff { status: 3 }];
     FakeMachine { outputs_at: BTreeMap::from([(30_000, outputs)]), dirty_pages: 10_000, ..FakeMachine::default() }
@@ -156,15 +156,18 @@ fn short_lived() -> FakeMachine {
 
 #[test]
 fn recording_extends_to_power_off() {
-    for digest_every_ns in [0, MS] {
-        let mut replicator = solo(short_lived(), ReplicaConfig { digest_interval_ns: digest_every_ns, ..settings() });
+    for digest_interval_ns in [0, MS] {
+        let mut replicator = unprotected_primary(
+            short_lived_machine(),
+            ReplicaConfig { digest_interval_ns: digest_interval_ns, ..test_config() },
+        );
         let mut host = FakeHost { clock_step_ns: 1000, ..FakeHost::default() };
         assert_eq!(
             run_until_blocked(&mut replicator, &mut host),
             NextStep::Finished(Outcome::PoweredOff { status: 3 })
         );
         assert!(max_hash_batch(&mut replicator) < 1000);
-        let (mut replay, mut outputs) = (Replay::new(short_lived()), Vec::new());
+        let (mut replay, mut outputs) = (Replay::new(short_lived_machine()), Vec::new());
         for record in &host.recorded {
             while replay.step(record, &mut outputs).expect("the replay matches the recording")
                 == ReplayProgress::Running
@@ -174,7 +177,7 @@ fn recording_extends_to_power_off() {
         assert_eq!(outputs.last(), Some(&Output::PowerOff { status: 3 }));
         assert_eq!(
             replay.counts().2,
-            u64::from(digest_every_ns > 0),
+            u64::from(digest_interval_ns > 0),
             "the final digest is verified if digests are enabled"
         );
     }
@@ -191,22 +194,23 @@ fn replay_returns_outputs_of_last_record() {
 
 #[test]
 fn exited_primary_does_not_wake_for_digest() {
-    let mut replicator = primary(short_lived(), ReplicaConfig { digest_interval_ns: MS, ..settings() });
+    let mut replicator =
+        protected_primary(short_lived_machine(), ReplicaConfig { digest_interval_ns: MS, ..test_config() });
     let mut host = FakeHost::default();
     let next = run_until_blocked(&mut replicator, &mut host);
-    assert!(host.log().iter().any(|record| matches!(record.body, RecordBody::Digest(_))));
+    assert!(host.sent_records().iter().any(|record| matches!(record.body, RecordBody::Digest(_))));
     host.now = 5 * MS;
     assert_eq!(replicator.step(&mut host), next);
-    acknowledge(&mut host);
+    queue_ack(&mut host);
     assert_eq!(run_until_blocked(&mut replicator, &mut host), NextStep::Finished(Outcome::PoweredOff { status: 3 }));
 }
 
 #[test]
 fn queued_input_does_not_overfill_window() {
-    let mut settings = settings();
-    settings.protocol.send_window_bytes = 10_000;
-    settings.disk_modes = vec![(1, DiskMode::Shared)];
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings), FakeHost::default());
+    let mut config = test_config();
+    config.protocol.send_window_bytes = 10_000;
+    config.disk_modes = vec![(1, DiskMode::Shared)];
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), config), FakeHost::default());
     for request in 1..=100 {
         host.events.push_back(Event::DiskDone(DiskCompletion { data: vec![0; 1000], ..completion(request) }));
         host.events.push_back(Event::Packet { slot: 2, frame: vec![0; 1000] });
@@ -215,7 +219,7 @@ fn queued_input_does_not_overfill_window() {
         replicator.step(&mut host);
         assert!(replicator.status().buffered_bytes <= 12_000, "the window is exceeded by at most one record");
         if iteration % 10 == 9 {
-            acknowledge(&mut host);
+            queue_ack(&mut host);
         }
     }
     let is_io_input = |input: &&(u64, Input)| matches!(input.1, Input::DiskDone { .. } | Input::Packet { .. });
@@ -224,16 +228,17 @@ fn queued_input_does_not_overfill_window() {
 
 #[test]
 fn event_flood_does_not_starve_loop() {
-    let key = Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] };
-    let mut host = FakeHost { flood: Some(key), ..FakeHost::default() };
-    for mut replicator in [solo(FakeMachine::default(), settings()), standby(FakeMachine::default())] {
+    let keystroke = Event::Console { console: ConsoleId::Uart, bytes: vec![b'a'] };
+    let mut host = FakeHost { repeated_event: Some(keystroke), ..FakeHost::default() };
+    for mut replicator in [unprotected_primary(FakeMachine::default(), test_config()), standby(FakeMachine::default())]
+    {
         assert!(!matches!(replicator.step(&mut host), NextStep::Finished(_)));
     }
 }
 
 #[test]
 fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
-    let (mut replicator, mut host) = (solo(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (unprotected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     let mut step = |event| {
         host.events.push_back(event);
         replicator.step(&mut host);

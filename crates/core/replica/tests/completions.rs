@@ -12,11 +12,11 @@ fn disk_request(request: RequestId, op: DiskOp) -> Output {
     Output::Disk(DiskRequest { slot: 1, request, op })
 }
 
-fn read(request: RequestId, offset: u64) -> Output {
+fn read_request(request: RequestId, offset: u64) -> Output {
     disk_request(request, DiskOp::Read { offset, len: 512 })
 }
 
-fn write(request: RequestId, offset: u64) -> Output {
+fn write_request(request: RequestId, offset: u64) -> Output {
     disk_request(request, DiskOp::Write { offset, data: vec![9; 1024] })
 }
 
@@ -30,11 +30,11 @@ fn local_completion(request: RequestId, status: DiskStatus) -> Event {
 }
 
 /// Returns a backup that replays these requests in sequence, each with its status on the primary.
-fn replaying(requests: &[(Output, DiskStatus)]) -> (Replicator<FakeMachine>, FakeHost) {
-    replaying_as(standby, requests)
+fn backup_replaying(requests: &[(Output, DiskStatus)]) -> (Replicator<FakeMachine>, FakeHost) {
+    replica_replaying(standby, requests)
 }
 
-fn replaying_as(
+fn replica_replaying(
     new_replica: fn(FakeMachine) -> Replicator<FakeMachine>,
     requests: &[(Output, DiskStatus)],
 ) -> (Replicator<FakeMachine>, FakeHost) {
@@ -49,7 +49,7 @@ fn replaying_as(
         .zip(requests)
         .map(|(number, (_, status))| (number * 50 + 10, logged_completion(number, *status)))
         .collect();
-    host.events.push_back(records(1, 0, &log));
+    host.events.push_back(records_event(1, 0, &log));
     run_until_blocked(&mut replicator, &mut host);
     (replicator, host)
 }
@@ -60,7 +60,7 @@ fn advance_time(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost, m
     for _ in 0..ms.div_ceil(10) {
         if !matches!(next, NextStep::Finished(_)) {
             host.now += 10 * MS;
-            host.events.push_back(Event::Message(PEER, Message::Heartbeat { generation: G1 }));
+            host.events.push_back(Event::Message(PEER, Message::Heartbeat { generation: GENERATION_1 }));
             next = run_until_blocked(replicator, host);
         }
     }
@@ -78,12 +78,12 @@ fn applied_completions(replicator: &mut Replicator<FakeMachine>) -> Vec<(Request
 
 #[test]
 fn local_failure_is_retried_until_success() {
-    let (mut replicator, mut host) = replaying(&[(read(1, 0), DiskStatus::Ok)]);
-    for tries in 1..5 {
-        assert_eq!(host.submitted.len(), tries);
+    let (mut replicator, mut host) = backup_replaying(&[(read_request(1, 0), DiskStatus::Ok)]);
+    for attempts in 1..5 {
+        assert_eq!(host.submitted.len(), attempts);
         host.events.push_back(local_completion(1, DiskStatus::IoError));
         run_until_blocked(&mut replicator, &mut host);
-        assert!(tries > 1 || host.submitted.len() == 1, "the retry is delayed");
+        assert!(attempts > 1 || host.submitted.len() == 1, "the retry is delayed");
         advance_time(&mut replicator, &mut host, 30);
     }
     assert_eq!(applied_completions(&mut replicator), []);
@@ -94,11 +94,13 @@ fn local_failure_is_retried_until_success() {
 
 #[test]
 fn later_requests_are_resubmitted_in_order() {
-    let machine =
-        FakeMachine { outputs_at: BTreeMap::from([(50, vec![write(1, 0), read(2, 0)])]), ..FakeMachine::default() };
+    let machine = FakeMachine {
+        outputs_at: BTreeMap::from([(50, vec![write_request(1, 0), read_request(2, 0)])]),
+        ..FakeMachine::default()
+    };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
     let log = [(100, logged_completion(1, DiskStatus::Ok)), (100, logged_completion(2, DiskStatus::Ok))];
-    host.events.push_back(records(1, 0, &log));
+    host.events.push_back(records_event(1, 0, &log));
     host.events.push_back(local_completion(1, DiskStatus::IoError));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(local_completion(1, DiskStatus::IoError));
@@ -115,13 +117,13 @@ fn persistent_failure_halts_backup_but_winner_retries_longer() {
     let is_mismatch =
         |next: &NextStep| matches!(next, NextStep::Finished(Outcome::Halted(HaltCause::DiskMismatch { .. })));
     for (new_replica, has_won) in
-        [(standby as fn(FakeMachine) -> Replicator<FakeMachine>, false), (joining, false), (standby, true)]
+        [(standby as fn(FakeMachine) -> Replicator<FakeMachine>, false), (joining_backup, false), (standby, true)]
     {
-        let (mut replicator, mut host) = replaying_as(new_replica, &[(read(1, 0), DiskStatus::Ok)]);
+        let (mut replicator, mut host) = replica_replaying(new_replica, &[(read_request(1, 0), DiskStatus::Ok)]);
         if has_won {
-            take_over(&mut host);
+            queue_takeover_events(&mut host);
             run_until_blocked(&mut replicator, &mut host);
-            assert_eq!(replicator.status().state, Role::Draining);
+            assert_eq!(replicator.status().role, Role::Draining);
         }
         let (mut next, mut ms) = (NextStep::Continue, 0);
         while ms < 10_000 && !matches!(next, NextStep::Finished(_)) {
@@ -133,28 +135,32 @@ fn persistent_failure_halts_backup_but_winner_retries_longer() {
         if has_won {
             host.events.push_back(local_completion(1, DiskStatus::Ok));
             run_until_blocked(&mut replicator, &mut host);
-            assert_eq!(replicator.status().state, Role::Solo);
+            assert_eq!(replicator.status().role, Role::Unprotected);
         }
     }
 }
 
 #[test]
 fn retries_do_not_time_out_during_claim() {
-    let (mut replicator, mut host) = replaying(&[(read(1, 0), DiskStatus::Ok)]);
+    let (mut replicator, mut host) = backup_replaying(&[(read_request(1, 0), DiskStatus::Ok)]);
     host.events.push_back(Event::LinkLost(PEER));
     for _ in 0..100 {
         host.events.push_back(local_completion(1, DiskStatus::IoError));
-        host.events.push_back(Event::ClaimResult(G2, ClaimResult::Unreachable));
+        host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Unreachable));
         host.now += 1000 * MS;
         assert!(!matches!(run_until_blocked(&mut replicator, &mut host), NextStep::Finished(_)));
     }
-    assert_eq!(replicator.status().state, Role::Claiming);
+    assert_eq!(replicator.status().role, Role::Claiming);
 }
 
 #[test]
 fn primary_errors_are_replayed() {
-    let requests = [(read(1, 0), DiskStatus::IoError), (flush(2), DiskStatus::IoError), (read(3, 0), DiskStatus::Ok)];
-    let (mut replicator, mut host) = replaying(&requests);
+    let requests = [
+        (read_request(1, 0), DiskStatus::IoError),
+        (flush_request(2), DiskStatus::IoError),
+        (read_request(3, 0), DiskStatus::Ok),
+    ];
+    let (mut replicator, mut host) = backup_replaying(&requests);
     for request in 1..=3 {
         host.events.push_back(local_completion(request, DiskStatus::Ok));
         run_until_blocked(&mut replicator, &mut host);
@@ -165,20 +171,20 @@ fn primary_errors_are_replayed() {
 
 #[test]
 fn only_read_of_undefined_range_halts_replica() {
-    let torn = (write(1, 4096), DiskStatus::IoError);
-    let rewrite = |offset| (write(2, offset), DiskStatus::Ok);
+    let failed_write = (write_request(1, 4096), DiskStatus::IoError);
+    let rewrite = |offset| (write_request(2, offset), DiskStatus::Ok);
     let is_content_unknown =
         |next: &NextStep| matches!(next, NextStep::Finished(Outcome::Halted(HaltCause::DiskContentUnknown { .. })));
     for (requests, should_halt) in [
-        (vec![torn.clone(), (read(2, 4608), DiskStatus::Ok)], true),
-        (vec![torn.clone(), (read(2, 5120), DiskStatus::Ok)], false),
-        (vec![torn.clone(), (read(2, 3584), DiskStatus::Ok)], false),
-        (vec![torn.clone(), rewrite(4096), (read(3, 4096), DiskStatus::Ok)], false),
-        (vec![torn.clone(), rewrite(4608), (read(3, 4608), DiskStatus::Ok)], false),
-        (vec![torn.clone(), rewrite(4608), (read(3, 4096), DiskStatus::Ok)], true),
+        (vec![failed_write.clone(), (read_request(2, 4608), DiskStatus::Ok)], true),
+        (vec![failed_write.clone(), (read_request(2, 5120), DiskStatus::Ok)], false),
+        (vec![failed_write.clone(), (read_request(2, 3584), DiskStatus::Ok)], false),
+        (vec![failed_write.clone(), rewrite(4096), (read_request(3, 4096), DiskStatus::Ok)], false),
+        (vec![failed_write.clone(), rewrite(4608), (read_request(3, 4608), DiskStatus::Ok)], false),
+        (vec![failed_write.clone(), rewrite(4608), (read_request(3, 4096), DiskStatus::Ok)], true),
     ] {
-        let (mut replicator, mut host) = replaying(&requests);
-        take_over(&mut host);
+        let (mut replicator, mut host) = backup_replaying(&requests);
+        queue_takeover_events(&mut host);
         let mut next = run_until_blocked(&mut replicator, &mut host);
         for request in 1..=requests.len() as u64 {
             if !matches!(next, NextStep::Finished(_)) {
@@ -187,6 +193,6 @@ fn only_read_of_undefined_range_halts_replica() {
             }
         }
         assert_eq!(is_content_unknown(&next), should_halt, "{requests:?}: {next:?}");
-        assert!(should_halt || replicator.status().state == Role::Solo, "{requests:?}");
+        assert!(should_halt || replicator.status().role == Role::Unprotected, "{requests:?}");
     }
 }

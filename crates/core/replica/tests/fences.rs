@@ -1,11 +1,14 @@
-//! Tests for fences and leases.
+//! Tests that the replication loop blocks queued I/O whenever this replica may not be the primary.
+//!
+//! *Fences* block that I/O during a *claim*, an attempt to become primary. The *lease* is the time until which queued
+//! outputs may still leave.
 
 use crate::common::*;
 use pollux_protocol::{ClaimResult, Message};
 use pollux_replica::{Event, HandoverCause, HostTime, Replicator};
 
 /// Returns the safety-relevant host calls, except lease updates.
-fn calls(host: &FakeHost) -> Vec<HostCall> {
+fn calls_without_lease_updates(host: &FakeHost) -> Vec<HostCall> {
     host.calls.iter().copied().filter(|call| !matches!(call, HostCall::SetLease(_))).collect()
 }
 
@@ -18,34 +21,40 @@ fn run_steps(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) {
 
 #[test]
 fn primary_holds_fences_until_claim_is_won() {
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     replicator.step(&mut host);
     host.calls.clear();
     host.events.push_back(Event::LinkLost(PEER));
     run_steps(&mut replicator, &mut host);
-    assert_eq!(calls(&host), [HostCall::HoldFences, HostCall::HoldFences, HostCall::Claim(G2)]);
-    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Unreachable));
+    assert_eq!(
+        calls_without_lease_updates(&host),
+        [HostCall::HoldFences, HostCall::HoldFences, HostCall::Claim(GENERATION_2)]
+    );
+    host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Unreachable));
     run_steps(&mut replicator, &mut host);
-    assert!(!host.calls.contains(&HostCall::OpenFences(G2)), "the outcome of the claim is unknown");
-    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
+    assert!(!host.calls.contains(&HostCall::OpenFences(GENERATION_2)), "the outcome of the claim is unknown");
+    host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Won));
     run_steps(&mut replicator, &mut host);
-    assert_eq!(calls(&host).iter().filter(|call| **call == HostCall::OpenFences(G2)).count(), 1);
+    assert_eq!(
+        calls_without_lease_updates(&host).iter().filter(|call| **call == HostCall::OpenFences(GENERATION_2)).count(),
+        1
+    );
 }
 
 #[test]
 fn isolated_primary_holds_fences_before_delayed_claim() {
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     host.events.push_back(Event::Network { reachable: false });
     replicator.step(&mut host);
     host.calls.clear();
     host.events.push_back(Event::LinkLost(PEER));
     run_steps(&mut replicator, &mut host);
-    assert_eq!(calls(&host), [HostCall::HoldFences]);
+    assert_eq!(calls_without_lease_updates(&host), [HostCall::HoldFences]);
 }
 
 #[test]
 fn primary_holds_fences_before_sending_handover() {
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     replicator.step(&mut host);
     host.calls.clear();
     host.events.push_back(Event::HandOver(HandoverCause::Terminate));
@@ -58,31 +67,32 @@ fn primary_holds_fences_before_sending_handover() {
 #[test]
 fn backup_holds_fences_until_takeover() {
     let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
-    host.events.push_back(records(1, 0, &[]));
+    host.events.push_back(records_event(1, 0, &[]));
     run_steps(&mut replicator, &mut host);
     host.calls.clear();
-    take_over(&mut host);
+    queue_takeover_events(&mut host);
     run_steps(&mut replicator, &mut host);
-    let actual = calls(&host);
-    assert_eq!(actual[..2], [HostCall::HoldFences, HostCall::Claim(G2)]);
-    let open = actual.iter().position(|call| *call == HostCall::OpenFences(G2)).expect("the fences are opened");
-    assert!(open > 1 && !actual[..open].contains(&HostCall::Release), "{actual:?}");
+    let actual = calls_without_lease_updates(&host);
+    assert_eq!(actual[..2], [HostCall::HoldFences, HostCall::Claim(GENERATION_2)]);
+    let open_index =
+        actual.iter().position(|call| *call == HostCall::OpenFences(GENERATION_2)).expect("the fences are opened");
+    assert!(open_index > 1 && !actual[..open_index].contains(&HostCall::Release), "{actual:?}");
 }
 
 #[test]
 fn lease_is_set_before_joined_is_sent() {
-    let (mut replicator, mut host) = (solo(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (unprotected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     add_backup(&mut replicator, &mut host);
     assert!(matches!(host.sent.last(), Some(Message::Joined { .. })), "{:?}", host.sent.last());
     let joined_index = host.calls.iter().rposition(|call| *call == HostCall::Send).expect("Joined was sent");
-    let before = host.calls[..joined_index].iter().rev().find(|call| matches!(call, HostCall::SetLease(_)));
-    let expiry = HostTime(host.now + settings().protocol.failure_timeout_ns);
-    assert_eq!(before, Some(&HostCall::SetLease(expiry)), "{:?}", host.calls);
+    let last_lease_update = host.calls[..joined_index].iter().rev().find(|call| matches!(call, HostCall::SetLease(_)));
+    let expiry = HostTime(host.now + test_config().protocol.failure_timeout_ns);
+    assert_eq!(last_lease_update, Some(&HostCall::SetLease(expiry)), "{:?}", host.calls);
 }
 
 #[test]
 fn every_step_ends_by_setting_lease() {
-    let (mut replicator, mut host) = (primary(FakeMachine::default(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (protected_primary(FakeMachine::default(), test_config()), FakeHost::default());
     let step = |replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost| {
         host.calls.clear();
         replicator.step(host);
@@ -90,11 +100,11 @@ fn every_step_ends_by_setting_lease() {
         assert_eq!(leases, 1, "one lease update per step");
         host.calls.last().copied()
     };
-    let failure_ns = settings().protocol.failure_timeout_ns;
+    let failure_ns = test_config().protocol.failure_timeout_ns;
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(failure_ns))), "protected primary");
     host.events.push_back(Event::LinkLost(PEER));
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(0))), "claiming primary");
-    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
+    host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Won));
     assert_eq!(step(&mut replicator, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "unprotected primary");
     let mut backup = standby(FakeMachine::default());
     assert_eq!(step(&mut backup, &mut host), Some(HostCall::SetLease(HostTime(u64::MAX))), "backup");

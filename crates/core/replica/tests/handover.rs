@@ -17,13 +17,13 @@ fn periodic_output_machine() -> FakeMachine {
     }
 }
 
-fn handovers(host: &FakeHost) -> usize {
+fn handover_count(host: &FakeHost) -> usize {
     host.sent.iter().filter(|message| matches!(message, Message::Handover { .. })).count()
 }
 
-fn ack_of(received: Lsn) -> Message {
+fn ack_message(received: Lsn) -> Message {
     let (icount, time) = (Icount(0), VirtTime(0));
-    Message::Ack { generation: G1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 }
+    Message::Ack { generation: GENERATION_1, received, executed: Lsn(0), icount, time, buffered_bytes: 0 }
 }
 
 fn step_with(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost, event: Event) -> NextStep {
@@ -32,24 +32,24 @@ fn step_with(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost, even
 }
 
 fn claim_result(result: ClaimResult) -> Event {
-    Event::ClaimResult(G2, result)
+    Event::ClaimResult(GENERATION_2, result)
 }
 
 #[test]
 fn terminating_primary_hands_over_and_halts() {
-    let (mut replicator, mut host) = (primary(periodic_output_machine(), settings()), FakeHost::default());
+    let (mut replicator, mut host) = (protected_primary(periodic_output_machine(), test_config()), FakeHost::default());
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Terminate));
-    assert_eq!((handovers(&host), replicator.status().state), (1, Role::HandingOver));
+    assert_eq!((handover_count(&host), replicator.status().role), (1, Role::HandingOver));
     let paused_icount = replicator.machine().icount;
     for _ in 0..5 {
         replicator.step(&mut host);
     }
     assert_eq!((replicator.machine().icount, host.released.len()), (paused_icount, 0));
-    step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: G2 }));
-    assert_eq!(host.claims, [G2]);
+    step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: GENERATION_2 }));
+    assert_eq!(host.claims, [GENERATION_2]);
     let next = step_with(&mut replicator, &mut host, claim_result(ClaimResult::Lost));
-    let halted = Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(G2)));
+    let halted = Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(GENERATION_2)));
     assert_eq!((next, host.released.len()), (NextStep::Finished(halted), 0));
 }
 
@@ -65,34 +65,40 @@ fn failed_completion() -> Event {
 #[test]
 fn disk_fault_triggers_handover_without_guest_error() {
     for fault in [failed_completion(), Event::DiskFault { slot: 1, fault: DiskFault::Hung }] {
-        let machine = FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush(1)])]), ..FakeMachine::default() };
-        let (mut replicator, mut host) = (primary(machine, settings()), FakeHost::default());
+        let machine =
+            FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..FakeMachine::default() };
+        let (mut replicator, mut host) = (protected_primary(machine, test_config()), FakeHost::default());
         replicator.step(&mut host);
         step_with(&mut replicator, &mut host, fault);
-        assert_eq!((handovers(&host), replicator.status().state), (1, Role::HandingOver));
-        assert_eq!(completion_count(&mut replicator), 0, "no error is admitted");
-        step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: G2 }));
+        assert_eq!((handover_count(&host), replicator.status().role), (1, Role::HandingOver));
+        assert_eq!(completion_count(&mut replicator), 0, "the guest receives no disk error");
+        step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: GENERATION_2 }));
         let next = step_with(&mut replicator, &mut host, claim_result(ClaimResult::Lost));
-        let halted = Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(G2)));
+        let halted = Outcome::Halted(HaltCause::Protocol(HaltReason::HandedOver(GENERATION_2)));
         assert_eq!(next, NextStep::Finished(halted));
     }
 }
 
 #[test]
 fn disk_error_reaches_guest_without_backup() {
-    let machine = || FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush(1)])]), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (solo(machine(), settings()), FakeHost::default());
+    let machine =
+        || FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..FakeMachine::default() };
+    let (mut replicator, mut host) = (unprotected_primary(machine(), test_config()), FakeHost::default());
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, failed_completion());
-    assert_eq!((handovers(&host), completion_count(&mut replicator)), (0, 1));
+    assert_eq!((handover_count(&host), completion_count(&mut replicator)), (0, 1));
 }
 
 #[test]
-fn failed_handover_stops_vm_only_on_terminate() {
+fn failed_handover_stops_workload_only_on_terminate() {
     for (cause, should_exit) in [(HandoverCause::Terminate, true), (HandoverCause::Network, false)] {
         for protected in [true, false] {
             let machine = periodic_output_machine();
-            let mut replicator = if protected { primary(machine, settings()) } else { solo(machine, settings()) };
+            let mut replicator = if protected {
+                protected_primary(machine, test_config())
+            } else {
+                unprotected_primary(machine, test_config())
+            };
             let mut host = FakeHost::default();
             let mut last = step_with(&mut replicator, &mut host, Event::HandOver(cause));
             if protected {
@@ -104,9 +110,9 @@ fn failed_handover_stops_vm_only_on_terminate() {
                     last = replicator.step(&mut host);
                 }
             }
-            let ended = last == NextStep::Finished(Outcome::PoweredOff { status: 0 });
+            let has_exited = last == NextStep::Finished(Outcome::PoweredOff { status: 0 });
             assert_eq!(
-                (ended, replicator.status().state == Role::Solo),
+                (has_exited, replicator.status().role == Role::Unprotected),
                 (should_exit, !should_exit),
                 "{cause:?} {protected}"
             );
@@ -116,29 +122,34 @@ fn failed_handover_stops_vm_only_on_terminate() {
 
 #[test]
 fn handover_drains_shared_disk_or_times_out() {
-    let shared = || ReplicaConfig { disk_modes: vec![(1, DiskMode::Shared)], ..settings() };
-    let machine = || FakeMachine { outputs_at: BTreeMap::from([(500, vec![flush(1)])]), ..FakeMachine::default() };
+    let shared_disk_config = || ReplicaConfig { disk_modes: vec![(1, DiskMode::Shared)], ..test_config() };
+    let machine =
+        || FakeMachine { outputs_at: BTreeMap::from([(500, vec![flush_request(1)])]), ..FakeMachine::default() };
     let start_handover = || {
-        let (mut replicator, mut host) = (primary(machine(), shared()), FakeHost::default());
+        let (mut replicator, mut host) = (protected_primary(machine(), shared_disk_config()), FakeHost::default());
         replicator.step(&mut host);
-        let received = host.log().last().expect("the log has an output mark").lsn;
-        host.events.push_back(Event::Message(PEER, ack_of(received)));
+        let received = host.sent_records().last().expect("the log has an output barrier").lsn;
+        host.events.push_back(Event::Message(PEER, ack_message(received)));
         replicator.step(&mut host);
         assert_eq!(host.submitted, [1]);
         step_with(&mut replicator, &mut host, Event::HandOver(HandoverCause::Network));
-        assert_eq!((handovers(&host), replicator.status().state), (0, Role::Primary), "a request is in flight");
+        assert_eq!((handover_count(&host), replicator.status().role), (0, Role::Primary), "a request is in flight");
         (replicator, host)
     };
     let (mut replicator, mut host) = start_handover();
     step_with(&mut replicator, &mut host, Event::DiskDone(completion(1)));
-    assert_eq!((handovers(&host), replicator.status().state), (1, Role::HandingOver));
+    assert_eq!((handover_count(&host), replicator.status().role), (1, Role::HandingOver));
     let (mut replicator, mut host) = start_handover();
     for _ in 0..30 {
         host.now += 50 * MS;
-        let received = host.log().last().expect("the log has an output mark").lsn;
-        step_with(&mut replicator, &mut host, Event::Message(PEER, ack_of(received)));
+        let received = host.sent_records().last().expect("the log has an output barrier").lsn;
+        step_with(&mut replicator, &mut host, Event::Message(PEER, ack_message(received)));
     }
-    assert_eq!((handovers(&host), replicator.status().state), (0, Role::Primary), "the VM stays after the timeout");
+    assert_eq!(
+        (handover_count(&host), replicator.status().role),
+        (0, Role::Primary),
+        "the workload keeps running after the timeout"
+    );
 }
 
 #[test]
@@ -151,32 +162,33 @@ fn terminating_backup_leaves_without_claiming() {
 
 #[test]
 fn failed_handover_is_retried_with_new_backup() {
-    let machine = FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush(1)])]), ..periodic_output_machine() };
-    let (mut replicator, mut host) = (primary(machine, settings()), FakeHost::default());
+    let machine =
+        FakeMachine { outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]), ..periodic_output_machine() };
+    let (mut replicator, mut host) = (protected_primary(machine, test_config()), FakeHost::default());
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, failed_completion());
     step_with(&mut replicator, &mut host, Event::LinkLost(PEER));
     step_with(&mut replicator, &mut host, claim_result(ClaimResult::Won));
     replicator.step(&mut host);
-    assert_eq!((replicator.status().state, handovers(&host)), (Role::Solo, 1));
+    assert_eq!((replicator.status().role, handover_count(&host)), (Role::Unprotected, 1));
     add_backup(&mut replicator, &mut host);
     step_with(&mut replicator, &mut host, failed_completion());
-    assert_eq!((replicator.status().state, handovers(&host)), (Role::HandingOver, 2));
+    assert_eq!((replicator.status().role, handover_count(&host)), (Role::HandingOver, 2));
 }
 
 #[test]
 fn isolated_new_primary_hands_over_to_connected_backup() {
     let (mut replicator, mut host) = (standby(periodic_output_machine()), FakeHost::default());
-    step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: G1 }));
+    step_with(&mut replicator, &mut host, Event::Message(PEER, Message::Heartbeat { generation: GENERATION_1 }));
     step_with(&mut replicator, &mut host, Event::Network { reachable: false });
     step_with(&mut replicator, &mut host, Event::LinkLost(PEER));
     host.now += 3_000 * MS;
     replicator.step(&mut host);
     step_with(&mut replicator, &mut host, claim_result(ClaimResult::Won));
-    assert_eq!(replicator.status().state, Role::Solo, "the isolated backup took over");
+    assert_eq!(replicator.status().role, Role::Unprotected, "the backup without network access took over");
 
     add_backup(&mut replicator, &mut host);
     host.now += 1_000 * MS;
     replicator.step(&mut host);
-    assert_eq!((replicator.status().state, handovers(&host)), (Role::HandingOver, 1));
+    assert_eq!((replicator.status().role, handover_count(&host)), (Role::HandingOver, 1));
 }

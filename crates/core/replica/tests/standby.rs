@@ -1,4 +1,4 @@
-//! Tests for the backup's replication loop.
+//! Tests for the backup's replication loop. An *icount* is a value of the machine's logical clock.
 
 use crate::common::*;
 use pollux_protocol::{GoodbyeReason, HaltReason, Message};
@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 #[test]
 fn unblocked_request_can_complete_at_same_icount() {
     let machine = FakeMachine {
-        outputs_at: BTreeMap::from([(50, vec![flush(1)])]),
-        outputs_on_completion: BTreeMap::from([(1, vec![flush(2)])]),
+        outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]),
+        outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
-    host.events.push_back(records(1, 0, &[(100, completion_record(1)), (100, completion_record(2))]));
+    host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, completion_record(2))]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskDone(completion(1)));
     let next = run_until_blocked(&mut replicator, &mut host);
@@ -29,16 +29,16 @@ fn unblocked_request_can_complete_at_same_icount() {
 #[test]
 fn request_unblocked_by_last_record_is_submitted_once() {
     let machine = FakeMachine {
-        outputs_at: BTreeMap::from([(50, vec![flush(1)])]),
-        outputs_on_completion: BTreeMap::from([(1, vec![flush(2)])]),
+        outputs_at: BTreeMap::from([(50, vec![flush_request(1)])]),
+        outputs_on_completion: BTreeMap::from([(1, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
-    host.events.push_back(records(1, 0, &[(100, completion_record(1))]));
+    host.events.push_back(records_event(1, 0, &[(100, completion_record(1))]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskDone(completion(1)));
     run_until_blocked(&mut replicator, &mut host);
-    take_over(&mut host);
+    queue_takeover_events(&mut host);
     for _ in 0..5 {
         replicator.step(&mut host);
     }
@@ -46,20 +46,20 @@ fn request_unblocked_by_last_record_is_submitted_once() {
 }
 
 #[test]
-fn output_under_later_mark_at_same_icount_is_repeated() {
+fn output_before_unreleased_barrier_at_same_icount_is_repeated() {
     let machine = FakeMachine {
-        outputs_at: BTreeMap::from([(50, vec![flush(1)]), (100, vec![console_byte(b'a')])]),
+        outputs_at: BTreeMap::from([(50, vec![flush_request(1)]), (100, vec![console_byte(b'a')])]),
         outputs_on_completion: BTreeMap::from([(1, vec![console_byte(b'b')])]),
         ..FakeMachine::default()
     };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
-    let log = [(100, RecordBody::Mark), (100, completion_record(1)), (100, RecordBody::Mark)];
-    host.events.push_back(records(1, 0, &log));
+    let log = [(100, RecordBody::OutputBarrier), (100, completion_record(1)), (100, RecordBody::OutputBarrier)];
+    host.events.push_back(records_event(1, 0, &log));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskDone(completion(1)));
-    host.events.push_back(records(4, 1, &[]));
+    host.events.push_back(records_event(4, 1, &[]));
     run_until_blocked(&mut replicator, &mut host);
-    take_over(&mut host);
+    queue_takeover_events(&mut host);
     for _ in 0..5 {
         replicator.step(&mut host);
     }
@@ -69,36 +69,36 @@ fn output_under_later_mark_at_same_icount_is_repeated() {
 #[test]
 fn released_power_off_is_repeated_at_takeover() {
     let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
-    let log = [(100, RecordBody::Input(Input::PowerButton)), (100, RecordBody::Mark)];
-    host.events.push_back(records(1, 0, &log));
-    host.events.push_back(records(3, 2, &[]));
+    let log = [(100, RecordBody::Input(Input::PowerButton)), (100, RecordBody::OutputBarrier)];
+    host.events.push_back(records_event(1, 0, &log));
+    host.events.push_back(records_event(3, 2, &[]));
     run_until_blocked(&mut replicator, &mut host);
-    take_over(&mut host);
+    queue_takeover_events(&mut host);
     let next = run_until_blocked(&mut replicator, &mut host);
     assert_eq!(next, NextStep::Finished(Outcome::PoweredOff { status: 0 }));
     assert_eq!(host.released, Vec::<Output>::new());
 }
 
 #[test]
-fn stopped_vm_stays_stopped_at_takeover() {
+fn stopped_workload_stays_stopped_at_takeover() {
     let machine =
         FakeMachine { outputs_at: BTreeMap::from([(150, vec![console_byte(b'x')])]), ..FakeMachine::default() };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
-    let log = [(100, RecordBody::Control(Control::Stop)), (100, RecordBody::Mark)];
-    host.events.push_back(records(1, 0, &log));
+    let log = [(100, RecordBody::Control(Control::Stop)), (100, RecordBody::OutputBarrier)];
+    host.events.push_back(records_event(1, 0, &log));
     run_until_blocked(&mut replicator, &mut host);
-    take_over(&mut host);
+    queue_takeover_events(&mut host);
     let next = run_until_blocked(&mut replicator, &mut host);
     assert_eq!(next, NextStep::Finished(Outcome::PoweredOff { status: 0 }));
-    assert_eq!((replicator.machine().icount, &host.released), (100, &Vec::new()), "the VM executes nothing more");
+    assert_eq!((replicator.machine().icount, &host.released), (100, &Vec::new()), "the workload executes nothing more");
 }
 
 #[test]
-fn stop_during_drain_takes_effect_after_takeover() {
-    let machine = FakeMachine { outputs_at: BTreeMap::from([(90, vec![flush(1)])]), ..FakeMachine::default() };
+fn stop_during_final_replay_takes_effect_after_takeover() {
+    let machine = FakeMachine { outputs_at: BTreeMap::from([(90, vec![flush_request(1)])]), ..FakeMachine::default() };
     let (mut replicator, mut host) = (standby(machine), FakeHost::default());
-    host.events.push_back(records(1, 0, &[(100, completion_record(1)), (100, RecordBody::Mark)]));
-    take_over(&mut host);
+    host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (100, RecordBody::OutputBarrier)]));
+    queue_takeover_events(&mut host);
     let next = run_until_blocked(&mut replicator, &mut host);
     assert!(matches!(next, NextStep::WaitUntil(_)), "the local request has not completed: {next:?}");
     host.events.push_back(Event::Stop);
@@ -116,44 +116,46 @@ fn standby_acknowledges_between_hash_batches() {
     let (mut replicator, mut host) =
         (standby(FakeMachine { dirty_pages: 10_000, ..FakeMachine::default() }), FakeHost::default());
     let digest = Digest { harts: vec![100], ..Digest::default() };
-    host.events.push_back(records(1, 0, &[(100, RecordBody::Digest(digest))]));
+    host.events.push_back(records_event(1, 0, &[(100, RecordBody::Digest(digest))]));
     replicator.step(&mut host);
-    host.events.push_back(records(2, 0, &[(101, RecordBody::Mark)]));
+    host.events.push_back(records_event(2, 0, &[(101, RecordBody::OutputBarrier)]));
     assert_eq!(replicator.step(&mut host), NextStep::Continue);
-    let acked = |message: &Message| matches!(message, Message::Ack { received: Lsn(2), executed: Lsn(0), .. });
-    assert!(host.sent.iter().any(acked), "{:?}", host.sent);
+    let is_expected_ack =
+        |message: &Message| matches!(message, Message::Ack { received: Lsn(2), executed: Lsn(0), .. });
+    assert!(host.sent.iter().any(is_expected_ack), "{:?}", host.sent);
     run_until_blocked(&mut replicator, &mut host);
     assert_eq!(replicator.machine().icount, 101);
     assert!(max_hash_batch(&mut replicator) < 1000);
     assert_eq!(replicator.machine().hash_batches.iter().sum::<usize>(), 10_000);
 }
 
-fn goodbye() -> Event {
-    Event::Message(PEER, Message::Goodbye { generation: G1, reason: GoodbyeReason::Ended })
+fn exit_notification() -> Event {
+    Event::Message(PEER, Message::Goodbye { generation: GENERATION_1, reason: GoodbyeReason::Ended })
 }
 
-/// Returns a backup with the complete log, a goodbye and the link loss queued, and nothing executed.
+/// Returns a backup that has executed nothing. The complete log, the primary's exit notification and the link loss are
+/// queued.
 fn backup_after_goodbye() -> (Replicator<FakeMachine>, FakeHost) {
     let machine = FakeMachine {
-        outputs_at: BTreeMap::from([(50, vec![flush(1)]), (900_000, vec![flush(2)])]),
+        outputs_at: BTreeMap::from([(50, vec![flush_request(1)]), (900_000, vec![flush_request(2)])]),
         ..FakeMachine::default()
     };
     let mut host = FakeHost::default();
     let stop = RecordBody::Control(Control::Stop);
-    host.events.push_back(records(1, 0, &[(100, completion_record(1)), (1_000_000, stop)]));
-    host.events.push_back(goodbye());
+    host.events.push_back(records_event(1, 0, &[(100, completion_record(1)), (1_000_000, stop)]));
+    host.events.push_back(exit_notification());
     host.events.push_back(Event::LinkLost(PEER));
     (standby(machine), host)
 }
 
 #[test]
-fn backup_replays_to_vm_exit_before_leaving() {
+fn backup_replays_to_workload_exit_before_leaving() {
     let (mut replicator, mut host) = backup_after_goodbye();
     let next = run_until_blocked(&mut replicator, &mut host);
     assert!(matches!(next, NextStep::WaitUntil(_)), "the local request has not completed: {next:?}");
     assert_eq!(host.submitted, [1]);
     host.events.push_back(Event::DiskDone(completion(1)));
-    let ended = Outcome::Halted(HaltCause::Protocol(HaltReason::PeerEnded));
+    let ended = Outcome::Halted(HaltCause::Protocol(HaltReason::WorkloadExited));
     assert_eq!(run_until_blocked(&mut replicator, &mut host), NextStep::Finished(ended));
     assert_eq!(host.submitted, [1, 2], "the backup submits the same disk requests as the primary");
     assert_eq!(host.claims, []);
@@ -162,7 +164,7 @@ fn backup_replays_to_vm_exit_before_leaving() {
 #[test]
 fn backup_with_hung_disk_leaves_with_goodbye() {
     let (mut replicator, mut host) = (standby(FakeMachine::default()), FakeHost::default());
-    host.events.push_back(records(1, 0, &[(100, RecordBody::Progress)]));
+    host.events.push_back(records_event(1, 0, &[(100, RecordBody::Progress)]));
     run_until_blocked(&mut replicator, &mut host);
     host.events.push_back(Event::DiskFault { slot: 1, fault: DiskFault::Hung });
     let cause = HaltCause::DiskFault { slot: 1, fault: DiskFault::Hung };
@@ -179,11 +181,13 @@ fn final_replay_aborts_on_hung_disk() {
 }
 
 #[test]
-fn warm_backup_submits_checkpoint_requests_once() {
+fn replay_ahead_backup_submits_checkpoint_requests_once() {
     use pollux_types::{CheckpointConfig, CheckpointPart, Control, DiskAction, DiskOp, DiskRequest, Lsn};
-    let machine =
-        FakeMachine { outputs_at: (1..=3).map(|n| (10 * n, vec![flush(n)])).collect(), ..FakeMachine::default() };
-    let (mut replicator, mut host) = (standby(machine), FakeHost { is_warm: true, ..FakeHost::default() });
+    let machine = FakeMachine {
+        outputs_at: (1..=3).map(|n| (10 * n, vec![flush_request(n)])).collect(),
+        ..FakeMachine::default()
+    };
+    let (mut replicator, mut host) = (standby(machine), FakeHost { replay_ahead: true, ..FakeHost::default() });
     let control = Control::Checkpoints(CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: true });
     let log = [
         (0, RecordBody::Control(control)),
@@ -191,7 +195,7 @@ fn warm_backup_submits_checkpoint_requests_once() {
         (25, completion_record(2)),
         (35, completion_record(3)),
     ];
-    for event in [records(1, 0, &log), Event::DiskDone(completion(1))] {
+    for event in [records_event(1, 0, &log), Event::DiskDone(completion(1))] {
         host.events.push_back(event);
         run_until_blocked(&mut replicator, &mut host);
     }
@@ -200,7 +204,7 @@ fn warm_backup_submits_checkpoint_requests_once() {
     for (number, part) in
         (1..).zip([CheckpointPart::Disks(actions.collect()), CheckpointPart::Machine(vec![35]), CheckpointPart::End])
     {
-        let message = pollux_protocol::Message::Checkpoint { generation: G1, lsn: Lsn(4), number, part };
+        let message = pollux_protocol::Message::Checkpoint { generation: GENERATION_1, lsn: Lsn(4), number, part };
         host.events.push_back(Event::Message(PEER, message));
     }
     run_until_blocked(&mut replicator, &mut host);
@@ -216,8 +220,11 @@ fn host_can_stop_machine_at_console_output() {
         ..FakeMachine::default()
     };
     for (mut replicator, log) in [
-        (standby(machine()), Some(records(1, 0, &[(10, RecordBody::Mark), (99, RecordBody::Mark)]))),
-        (solo(machine(), settings()), None),
+        (
+            standby(machine()),
+            Some(records_event(1, 0, &[(10, RecordBody::OutputBarrier), (99, RecordBody::OutputBarrier)])),
+        ),
+        (unprotected_primary(machine(), test_config()), None),
     ] {
         let mut host =
             FakeHost { stops_on_console_output: true, events: log.into_iter().collect(), ..FakeHost::default() };

@@ -3,10 +3,10 @@
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Hashes of the complete machine state at one icount. Equal digests imply equal machines.
+/// Hashes of the complete machine state at one point of execution. Equal digests imply equal machines.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Digest {
-    /// One hash per hart: registers, CSRs, privilege, reservation.
+    /// One hash per hart (virtual CPU): registers, CSRs, privilege, reservation.
     pub harts: Vec<u64>,
     /// One hash per device section, in the order that the board defines.
     pub devices: Vec<u64>,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Index of a virtio-mmio slot, from 0 to 7. Slot 8 is reserved for the power button.
 pub type SlotId = u8;
-/// Per-device sequence number of a request. Never reused during the lifetime of a VM.
+/// Per-device sequence number of a request. Never reused during the lifetime of a machine.
 pub type RequestId = u64;
 
 /// Identifies a guest console.
@@ -21,7 +21,7 @@ pub enum ConsoleId {
     Virtio(SlotId),
 }
 
-/// An external event, applied to the machine at an exact icount.
+/// An external event, applied to the machine at an exact value of its logical clock (icount).
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Input {
     /// An Ethernet frame (no virtio header, no FCS) arrived at the network device in `slot`.

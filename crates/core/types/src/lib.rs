@@ -1,8 +1,8 @@
 //! Shared types: machine inputs and outputs, log records, and their units.
 //!
-//! This crate depends on no other Pollux crate. A guest machine is a pure function of its initial state and
-//! of the [`Input`]s applied to it, each at an exact [`Icount`]. Its only effect on the outside is a sequence
-//! of [`Output`]s. The log, a sequence of [`Record`]s, stores the inputs.
+//! This crate depends on no other Pollux crate. A guest machine is a pure function of its initial state and of the
+//! [`Input`]s applied to it, each at an exact value of its logical clock ([`Icount`]). Its only effect on the outside
+//! is a sequence of [`Output`]s. The log, a sequence of [`Record`]s, stores the inputs.
 //!
 //! `pollux-codec` encodes these types, and `pollux-protocol` implements the replication rules.
 #![no_std]

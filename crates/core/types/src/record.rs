@@ -1,4 +1,7 @@
 //! Log records. The same log serves as replication stream, recording and audit trail.
+//!
+//! Each record has a log sequence number (LSN) and an *icount*, the number of steps (instructions or syscalls) that the
+//! machine had executed.
 
 use crate::checkpoint::CheckpointConfig;
 use crate::digest::Digest;
@@ -30,9 +33,9 @@ pub enum RecordBody {
         /// The result on the primary.
         status: DiskStatus,
     },
-    /// Output mark: covers all outputs produced up to this icount. A backup replays through its last mark
-    /// before it takes over (Scales et al. 2010, 2.2).
-    Mark,
+    /// The primary releases the outputs produced up to this icount once the backup has acknowledged this record. A
+    /// backup replays through its last barrier before it takes over (Scales et al. 2010, 2.2).
+    OutputBarrier,
     /// No input occurred up to this icount, so the backup may run this far.
     Progress,
     /// An operator action.
@@ -44,7 +47,7 @@ pub enum RecordBody {
 /// An operation that both replicas perform at the same icount.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Control {
-    /// Stop the VM on both replicas.
+    /// Stop the workload on both replicas.
     Stop,
     /// Checksum a range of a replicated disk on both replicas, for comparison.
     ChecksumDisk(DiskRange),
@@ -64,7 +67,7 @@ pub enum Control {
 pub struct EpochConfig {
     /// Steps per epoch. An epoch ends at every multiple of this value, and when the machine becomes idle.
     pub steps: NonZeroU32,
-    /// If true (original protocol), the VM waits at each boundary until its backups have the complete log. If
+    /// If true (original protocol), the workload waits at each boundary until its backups have the complete log. If
     /// false (revised protocol), only its outputs wait.
     pub wait: bool,
 }

@@ -1,7 +1,7 @@
-//! Newtypes for instruction counts, log positions, generations, guest addresses and virtual time.
+//! Newtypes for the logical clock (icount), log positions, failover numbers, guest addresses and virtual time.
 //!
-//! Invariant: virtual time is a function of icount. [`Clock`] implements that function in integer arithmetic,
-//! so every host computes the same result.
+//! Invariant: virtual time is a function of icount. [`Clock`] implements that function in integer arithmetic, so every
+//! host computes the same result.
 
 use core::fmt;
 use serde::{Deserialize, Serialize};
@@ -21,8 +21,11 @@ macro_rules! unit {
 }
 
 unit! {
-    /// Steps since reset, summed over all harts. Each attempted instruction is one step, whether it retires
-    /// or traps. Taking an interrupt is not a step. This is the machine's only source of time.
+    /// The machine's logical clock: steps since reset, summed over all virtual CPUs. This is the machine's only source
+    /// of time.
+    ///
+    /// In a VM, each attempted instruction is one step, whether it retires or traps; taking an interrupt is not a step.
+    /// In a native workload, the steps are syscalls.
     Icount
 }
 unit! {
@@ -30,7 +33,8 @@ unit! {
     Lsn
 }
 unit! {
-    /// Counts how often ownership of the VM has changed. The arbiter grants each generation once.
+    /// The workload's failover number, which increases at each primary election. The shared store grants each
+    /// generation to one replica.
     Generation
 }
 unit! {
@@ -95,13 +99,12 @@ pub struct Clock {
 impl Clock {
     /// Returns the virtual time at `icount`, or `base` if `icount` precedes `base_icount`.
     #[must_use]
-    pub const fn at(&self, icount: Icount) -> VirtTime {
+    pub const fn time_at(&self, icount: Icount) -> VirtTime {
         let ns = (icount.since(self.base_icount) as u128 * self.rate.0 as u128) >> 32;
         VirtTime(self.base.0.saturating_add(if ns > u64::MAX as u128 { u64::MAX } else { ns as u64 }))
     }
 
-    /// Returns the first icount at which [`Clock::at`] reaches `time`, or `Icount(u64::MAX)` if it never
-    /// does.
+    /// Returns the first icount at which [`Clock::time_at`] reaches `time`, or `Icount(u64::MAX)` if it never does.
     #[must_use]
     pub const fn icount_reaching(&self, time: VirtTime) -> Icount {
         if time.0 <= self.base.0 {
@@ -119,7 +122,7 @@ impl Clock {
     /// the current time, because virtual time is monotonic.
     #[must_use]
     pub fn adjusted(&self, icount: Icount, time: VirtTime, rate: ClockRate) -> Self {
-        Self { base_icount: icount, base: time.max(self.at(icount)), rate }
+        Self { base_icount: icount, base: time.max(self.time_at(icount)), rate }
     }
 }
 
@@ -133,8 +136,8 @@ mod tests {
             let clock = Clock { base_icount: Icount(1000), base: VirtTime(77), rate: ClockRate(rate) };
             for ns in [78u64, 79, 100, 1_000, 123_456_789] {
                 let at = clock.icount_reaching(VirtTime(ns));
-                assert!(clock.at(at) >= VirtTime(ns), "rate {rate} ns {ns}");
-                assert!(clock.at(Icount(at.0 - 1)) < VirtTime(ns), "rate {rate} ns {ns}");
+                assert!(clock.time_at(at) >= VirtTime(ns), "rate {rate} ns {ns}");
+                assert!(clock.time_at(Icount(at.0 - 1)) < VirtTime(ns), "rate {rate} ns {ns}");
             }
         }
     }
@@ -142,8 +145,8 @@ mod tests {
     #[test]
     fn adjustment_never_moves_time_backwards() {
         let clock = Clock::default();
-        let now = clock.at(Icount(1_000_000));
+        let now = clock.time_at(Icount(1_000_000));
         let adjusted = clock.adjusted(Icount(1_000_000), VirtTime(5), ClockRate(1));
-        assert_eq!(adjusted.at(Icount(1_000_000)), now);
+        assert_eq!(adjusted.time_at(Icount(1_000_000)), now);
     }
 }

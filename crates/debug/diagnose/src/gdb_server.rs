@@ -75,7 +75,7 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
         None => recording::timeline(&args.target, args.memory.0, args.engine)?,
     };
     if args.at.is_some() {
-        recording::go_to(&mut timeline, args.at)?;
+        recording::seek_to(&mut timeline, args.at)?;
     }
     let mut target = GdbTarget::new(timeline, Box::new(LinuxGuest::default()));
     loop {

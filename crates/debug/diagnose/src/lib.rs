@@ -24,7 +24,7 @@ pub use top::{TopArgs, top};
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
-use pollux_api::{ByteSize, Client, Error, ErrorCode, Interval, Side, Workload};
+use pollux_api::{ByteSize, Client, Error, ErrorCode, Interval, Side, WorkloadClient};
 use pollux_replay::Timeline;
 use pollux_vmm::recording::{self, RecordingReader};
 use pollux_vmm::snapshot::SnapshotOptions;
@@ -41,14 +41,14 @@ pub struct Options {
 }
 
 impl Options {
-    fn workload(&self, name: &str, backup: bool) -> Result<Workload, Error> {
+    fn workload(&self, name: &str, backup: bool) -> Result<WorkloadClient, Error> {
         let side = if backup { Side::Backup } else { Side::Primary };
-        Ok(Workload { side, ..self.client.workload(name)? })
+        Ok(WorkloadClient { side, ..self.client.workload(name)? })
     }
 
     /// Returns the workload that `target` names, or `None` if it is a file. A running workload takes
     /// precedence.
-    fn target(&self, target: &Path, backup: bool) -> Result<Option<Workload>, Error> {
+    fn target(&self, target: &Path, backup: bool) -> Result<Option<WorkloadClient>, Error> {
         let Some(name) = target.to_str().filter(|name| !name.contains('/')) else { return Ok(None) };
         let workload = self.workload(name, backup);
         if !target.exists() {
@@ -114,7 +114,7 @@ impl RecordingArgs {
     /// Replays the recording up to the icount (instruction count) `at`, or to its end.
     fn open_at(&self, at: Option<u64>) -> Result<Timeline<RecordingReader>> {
         let mut timeline = recording::timeline(&self.recording, self.memory.0, self.engine)?;
-        recording::go_to(&mut timeline, at)?;
+        recording::seek_to(&mut timeline, at)?;
         Ok(timeline)
     }
 }

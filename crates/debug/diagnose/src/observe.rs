@@ -10,8 +10,8 @@ use crate::{Options, unsupported};
 use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
 use pollux_api::spec::Engine;
-use pollux_api::{ReplicaStatus, Workload, paths};
-use pollux_machine::Freeze;
+use pollux_api::{ReplicaStatus, WorkloadClient, paths};
+use pollux_machine::CowSnapshot;
 use pollux_observer::{CachedKernelInfo, Kernel, KernelInfo, MemoryView, SnapshotView};
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::recording;
@@ -72,12 +72,12 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
-            recording::go_to(&mut timeline, args.at)?;
+            recording::seek_to(&mut timeline, args.at)?;
             show(&view, json, &SnapshotView::new(timeline.machine()), &mut KernelInfoCache::default())
         }
         (Command::View(view), None) => {
             let mut machine = recording::load_snapshot(path)?;
-            machine.freeze();
+            machine.begin_snapshot();
             sandbox::enter(SandboxScope::Process, view.file())?;
             show(&view, json, &SnapshotView::new(&machine), &mut KernelInfoCache::default())
         }
@@ -101,7 +101,7 @@ struct KernelInfoCache {
 
 impl KernelInfoCache {
     /// Opens an inspection session and the cache. The cache is optional: without it an inspection is slower.
-    fn open_with_session(workload: &Workload) -> Result<(InspectClient, Self)> {
+    fn open_with_session(workload: &WorkloadClient) -> Result<(InspectClient, Self)> {
         let boot = boot_id(&workload.status()?);
         let session = InspectClient::open(workload)?;
         // A failover or reboot between the two status queries would attribute the memory snapshot to the wrong boot.

@@ -8,7 +8,7 @@ use pollux_api::spec::Engine;
 use pollux_codec::logfile::LogEnd;
 use pollux_io::files::read_chunks;
 use pollux_io::outfile::{self, Content};
-use pollux_machine::{Freeze, HeapMemory, Restore, RestoreBuilder, SnapshotChunks};
+use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder, SnapshotChunks};
 use pollux_native::NativeMachine;
 use pollux_replica::Divergence;
 use pollux_replica::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayProgress};
@@ -54,7 +54,7 @@ pub struct ReplayArgs {
 }
 
 /// What a replay needs from a machine.
-trait ReplayTarget: Restore + Freeze {
+trait ReplayTarget: Restore + CowSnapshot {
     /// Returns the RISC-V machine, which supports `--engine`, `--cold` and `--flip`.
     fn as_riscv(&mut self) -> Option<&mut Computer>;
 }
@@ -89,7 +89,7 @@ fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {
     }
     let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
     match machine.as_riscv() {
-        Some(riscv_machine) => riscv_machine.set_engine(engine::choose(args.engine)?),
+        Some(riscv_machine) => riscv_machine.set_engine(engine::create(args.engine)?),
         None => ensure!(
             args.engine.is_none() && args.flip.is_none() && args.cold.is_none(),
             unsupported(format!(

@@ -7,7 +7,7 @@ use crate::top_view::{GuestSummary, Sample, Screen, SortOrder};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use pollux_api::{Interval, Workload, describe};
+use pollux_api::{Interval, WorkloadClient, describe};
 use pollux_observer::Kernel;
 use pollux_observer::detect::Thresholds;
 use pollux_vmm::inspect::InspectClient;
@@ -63,7 +63,7 @@ pub fn top(args: TopArgs, options: &Options) -> Result<u8> {
 }
 
 /// Samples until the receiver is dropped.
-fn sample_loop(workload: &Workload, interval: Duration, sender: &SyncSender<Result<Sample, String>>) {
+fn sample_loop(workload: &WorkloadClient, interval: Duration, sender: &SyncSender<Result<Sample, String>>) {
     loop {
         let started = Instant::now();
         if sender.send(sample(workload).map_err(|error| describe(&error))).is_err() {
@@ -73,14 +73,14 @@ fn sample_loop(workload: &Workload, interval: Duration, sender: &SyncSender<Resu
     }
 }
 
-fn sample(workload: &Workload) -> Result<Sample> {
+fn sample(workload: &WorkloadClient) -> Result<Sample> {
     let status = workload.status()?;
     let guest = inspect_guest(workload).map_err(|error| describe(&error));
     Ok(Sample { at: Instant::now(), status, guest })
 }
 
 /// Parses guest memory in a separate, sandboxed thread.
-fn inspect_guest(workload: &Workload) -> Result<GuestSummary> {
+fn inspect_guest(workload: &WorkloadClient) -> Result<GuestSummary> {
     let session = InspectClient::open(workload)?;
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name(INSPECT_THREAD.into());

@@ -10,7 +10,7 @@ use crate::views::{finding_lines, sanitize};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use pollux_api::{Interval, ReplicaRequest, Request, Side, Workload, describe, spec};
+use pollux_api::{Interval, ReplicaRequest, Request, Side, WorkloadClient, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{FINDING_NAMES, Finding, Thresholds};
 use pollux_vmm::inspect::InspectClient;
@@ -132,7 +132,7 @@ impl WatchArgs {
     }
 }
 
-pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -> Result<u8> {
+pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Options) -> Result<u8> {
     let spec = workload.spec()?;
     let settings = args.merge(&spec.watch.unwrap_or_default())?;
     ensure!(
@@ -159,7 +159,7 @@ pub(crate) fn run(mut args: WatchArgs, workload: &Workload, options: &Options) -
 }
 
 fn check_repeatedly(
-    workload: &Workload,
+    workload: &WorkloadClient,
     (interval, thresholds): (Duration, Thresholds),
     limit: Option<u64>,
     cancel: &Cancellation,
@@ -290,7 +290,7 @@ impl ActionQueue {
 
 fn run_action(
     action: &Action,
-    workload: &Workload,
+    workload: &WorkloadClient,
     (kind, json): (&str, &str),
     options: &SnapshotOptions,
     cancel: &Cancellation,
@@ -302,7 +302,7 @@ fn run_action(
         Ok(directory.join(format!("{name}.{kind}.{now}")))
     };
     // These actions apply to the workload, also when its backup is watched.
-    let primary = Workload { side: Side::Primary, ..workload.clone() };
+    let primary = WorkloadClient { side: Side::Primary, ..workload.clone() };
     match action {
         Action::Exec(command) => run_command(command, name, kind, json),
         Action::Webhook(url) => post_webhook(url, json),
@@ -312,7 +312,7 @@ fn run_action(
         Action::Stop => {
             // Without a daemon, the request may reach a backup, which would stop only itself.
             let role = primary.status()?.role;
-            ensure!(role.is_running(), "cannot stop {name}: this replica is {role}, not the primary");
+            ensure!(role.is_primary(), "cannot stop {name}: this replica is {role}, not the primary");
             // Use a zero timeout, because a crashed or hung guest would not react to the power button.
             primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Interval::millis(0) })?;
             Ok(())
@@ -321,7 +321,7 @@ fn run_action(
 }
 
 /// Links or copies the current and the previous recording to `to`, so that pruning does not remove them.
-fn preserve_recordings(workload: &Workload, to: &Path, json: &str) -> Result<()> {
+fn preserve_recordings(workload: &WorkloadClient, to: &Path, json: &str) -> Result<()> {
     let spec = workload.spec()?;
     let history = spec.history.with_context(|| format!("{} keeps no history", spec.name))?.dir;
     let names = pollux_vmm::history::recordings(&history, &spec.name);

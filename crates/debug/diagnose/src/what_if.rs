@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::Interval;
 use pollux_api::spec::Engine;
-use pollux_machine::{Freeze, Restore};
+use pollux_machine::{CowSnapshot, Restore};
 use pollux_observer::SnapshotView;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
@@ -17,7 +17,7 @@ use pollux_replay::isolated::{IsolatedVm, RunResult, SavedVm};
 use pollux_vmm::engine;
 use pollux_vmm::readonly_disks::ReadOnlyDisks;
 use pollux_vmm::recording::load_snapshot;
-use pollux_vmm::snapshot::{self, MACHINE, disk_name};
+use pollux_vmm::snapshot::{self, MACHINE_FILE, disk_name};
 use pollux_vmm::termination::Cancellation;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -110,7 +110,7 @@ fn helps(comparisons: &[Comparison]) -> bool {
 }
 
 fn open_snapshot(directory: &Path) -> Result<SavedVm<ReadOnlyDisks>> {
-    let machine = load_snapshot(&directory.join(MACHINE))?;
+    let machine = load_snapshot(&directory.join(MACHINE_FILE))?;
     let paths = machine.layout().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot))));
     Ok(IsolatedVm::new(machine, ReadOnlyDisks::open(paths)?, 1).save())
 }
@@ -122,7 +122,7 @@ fn run_copy(
     text: Option<&str>,
     cancel: &Cancellation,
 ) -> Result<(FindingHistory, String)> {
-    let mut vm = saved.resume(engine::choose(args.engine)?)?;
+    let mut vm = saved.resume(engine::create(args.engine)?)?;
     let mut watch = Watch::new(Thresholds::default(), None);
     let mut history = FindingHistory::new();
     for second in 0..WARMUP_SECONDS + args.seconds() {
@@ -138,9 +138,9 @@ fn run_copy(
             second.saturating_sub(WARMUP_SECONDS)
         );
         let machine = vm.machine();
-        machine.freeze();
+        machine.begin_snapshot();
         let changes = watch.check(&SnapshotView::new(&*machine)).context("cannot inspect the guest")?;
-        machine.thaw();
+        machine.discard_snapshot();
         for change in changes {
             match change {
                 Change::Found(finding) => {

@@ -74,7 +74,7 @@ impl<'a, M: Inspect> SnapshotView<'a, M> {
 
 impl<M: Inspect> MemoryView for SnapshotView<'_, M> {
     fn icount(&self) -> Icount {
-        self.0.frozen_at().unwrap_or_default()
+        self.0.snapshot_icount().unwrap_or_default()
     }
 
     fn memory(&self) -> Range<u64> {

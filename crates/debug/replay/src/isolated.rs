@@ -8,7 +8,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_machine::{Freeze, HeapMemory, Machine, Restore, RestoreBuilder, SnapshotChunks, StopReason};
+use pollux_machine::{CowSnapshot, HeapMemory, Machine, Restore, RestoreBuilder, SnapshotChunks, StopReason};
 use pollux_riscv::Computer;
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
@@ -320,7 +320,7 @@ impl<D: BaseDisks + Clone> SavedVm<D> {
         self.machine.iter().try_for_each(|chunk| builder.push(chunk))?;
         let mut machine = builder.finish()?;
         machine.set_engine(engine);
-        machine.thaw();
+        machine.discard_snapshot();
         let mut vm = IsolatedVm::new(machine, self.disks.clone(), self.rng_state);
         vm.block_data = self.block_data.clone();
         Ok(vm)

@@ -39,10 +39,10 @@ pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLi
             None if result == RunResult::Halted || vm.machine().reboot_count() != reboots_before => {
                 TaskStatus::Crashed.into()
             }
-            _ if pages as u64 > limits.pages || data.len() > MAX_RESULT_BYTES => TaskStatus::Pages.into(),
+            _ if pages as u64 > limits.pages || data.len() > MAX_RESULT_BYTES => TaskStatus::PageLimit.into(),
             Some(Ok(value)) => TaskOutcome { status: TaskStatus::Returned, value, data },
             Some(Err(value)) => TaskOutcome { value, ..TaskStatus::Crashed.into() },
-            None if result == RunResult::StepLimit => TaskStatus::Steps.into(),
+            None if result == RunResult::StepLimit => TaskStatus::StepLimit.into(),
             None => continue,
         };
     }

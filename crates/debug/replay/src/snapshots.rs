@@ -6,7 +6,7 @@
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_machine::{Freeze, Machine, MemorySource, Restore, RestoreBuilder};
+use pollux_machine::{CowSnapshot, Machine, MemorySource, Restore, RestoreBuilder};
 use pollux_riscv::Computer;
 use pollux_types::Icount;
 use xxhash_rust::xxh3::xxh3_128;
@@ -50,16 +50,16 @@ impl<P> Snapshots<P> {
         if self.snapshots.get(index).is_some_and(|existing| existing.at == at) {
             return;
         }
-        machine.freeze();
-        while machine.measure_frozen(usize::MAX).is_none() {}
+        machine.begin_snapshot();
+        while machine.compute_snapshot_size(usize::MAX).is_none() {}
         let (mut chunks, mut chunk) = (Vec::new(), Vec::new());
-        while machine.read_frozen(1, &mut chunk) {
+        while machine.read_snapshot(1, &mut chunk) {
             if !chunk.is_empty() {
                 chunks.push(self.intern(&chunk));
                 chunk.clear();
             }
         }
-        machine.thaw();
+        machine.discard_snapshot();
         self.snapshots.insert(index, Snapshot { at, position, chunks });
         while self.bytes() > self.max_bytes && self.drop_every_second() {}
     }

@@ -10,7 +10,7 @@ use crate::traffic::Traffic;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::fmt;
-use pollux_machine::{Freeze, HeapMemory, Inspect, Machine};
+use pollux_machine::{CowSnapshot, HeapMemory, Inspect, Machine};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_riscv::engine::Engine;
@@ -149,8 +149,8 @@ impl<R: RecordSource> Timeline<R> {
     /// Returns the machine, with a snapshot of the current instant active for inspection.
     pub fn machine(&mut self) -> &Computer {
         let machine = self.replay.machine();
-        if machine.frozen_at() != Some(machine.icount()) {
-            machine.freeze();
+        if machine.snapshot_icount() != Some(machine.icount()) {
+            machine.begin_snapshot();
         }
         machine
     }
@@ -308,7 +308,7 @@ impl<R: RecordSource> Timeline<R> {
         until: Icount,
         should_continue: &mut dyn FnMut() -> bool,
     ) -> Result<StopReason, SeekError<R::Error>> {
-        self.replay.machine().thaw();
+        self.replay.machine().discard_snapshot();
         loop {
             let slice = self.icount().after(SLICE_STEPS).min(until);
             match self.advance(slice)? {

@@ -75,10 +75,10 @@ fn timelines() -> Vec<Timeline<Log>> {
 }
 
 fn pc(machine: &mut Computer) -> u64 {
-    use pollux_machine::Freeze;
-    machine.freeze();
+    use pollux_machine::CowSnapshot;
+    machine.begin_snapshot();
     let pc = machine.inspect_harts()[0].iter().find(|(name, _)| name == "pc").map(|(_, pc)| *pc);
-    machine.thaw();
+    machine.discard_snapshot();
     pc.expect("a hart has a pc")
 }
 

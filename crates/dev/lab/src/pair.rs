@@ -2,8 +2,8 @@
 
 use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
-use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, Workload};
-use pollux_demo::processes::{replica, wait_for, wait_until};
+use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient};
+use pollux_demo::processes::{replica, wait_until, wait_until_ready};
 use pollux_store::DirectoryStore;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl Launcher {
     }
 
     /// Returns a client for the replica that was started as `instance`.
-    pub fn replica(&self, instance: &str) -> Workload {
+    pub fn replica(&self, instance: &str) -> WorkloadClient {
         replica(&self.directory, instance)
     }
 
@@ -59,7 +59,7 @@ impl Launcher {
             StartAs::Backup(address) => command.args(["--role", "backup", "--listen", address]),
         };
         let child = RefCell::new(command.spawn().with_context(|| format!("cannot start {instance}"))?);
-        wait_for(instance, &child, || replica.status().ok().filter(|status| status.role != Role::Starting))?;
+        wait_until_ready(instance, &child, || replica.status().ok().filter(|status| status.role != Role::Starting))?;
         Ok(child.into_inner())
     }
 
@@ -102,7 +102,7 @@ pub fn linux(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv
 /// Copies the disk image `source` to `path`, unless a replica has left its image there.
 pub fn copy_disk(source: &Path, path: PathBuf) -> Result<Disk> {
     if !path.exists() {
-        pollux_image::fresh_disk_copy(source, &path)
+        pollux_image::copy_disk_image(source, &path)
             .with_context(|| format!("cannot copy the disk to {}", path.display()))?;
         // Otherwise the guest's first flush would write the whole copy.
         std::fs::File::open(&path)?.sync_all()?;

@@ -14,7 +14,7 @@ use crate::machines::{BLOCK, DISK, MachineKind, MachineTrace, TracedMachine};
 use crate::plan::{MS, Plan};
 use crate::random::Rng;
 use crate::world::{SimEvent, World};
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_protocol::{Backup, Primary};
 use pollux_replica::{Active, DiskMode, Event, Pacing, ReplicaConfig, Replicator, Standby};
 use pollux_types::{Generation, Lsn};
@@ -83,7 +83,7 @@ impl ProcessConfig {
 
     /// Creates the machine in its initial state.
     pub(crate) fn machine(&self) -> InitialMachine {
-        let machine: Box<dyn Freeze> = match self.machine {
+        let machine: Box<dyn CowSnapshot> = match self.machine {
             MachineKind::Model => Box::new(Model::new()),
             MachineKind::Guest => Box::new(self.prepared.machine()),
         };
@@ -149,7 +149,7 @@ impl World {
         }
     }
 
-    /// Runs the backup after a successful handshake. If the VM is already running, `join_lsn` is the last
+    /// Runs the backup after a successful handshake. If the VM is already running, `snapshot_lsn` is the last
     /// record that the copied machine has seen and `digests` is the number of digests taken until then.
     pub(crate) fn start_backup(
         &mut self,

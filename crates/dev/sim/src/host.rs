@@ -145,7 +145,7 @@ impl Host {
         lease_checker: LeaseChecker,
     ) {
         self.is_backup = matches!(replicator, Replicator::Standby(_));
-        self.state = ProcessState::Running(replicator.status().state);
+        self.state = ProcessState::Running(replicator.status().role);
         self.replicator = Some(replicator);
         self.peer = Some(peer);
         self.lease_checker = lease_checker;
@@ -167,7 +167,7 @@ impl Host {
 
     /// Returns whether the process is an unprotected primary.
     pub(crate) fn is_unprotected(&self) -> bool {
-        self.state == ProcessState::Running(Role::Solo) && matches!(self.replicator, Some(Replicator::Active(_)))
+        self.state == ProcessState::Running(Role::Unprotected) && matches!(self.replicator, Some(Replicator::Active(_)))
     }
 
     /// Returns whether the process is a primary with a backup.

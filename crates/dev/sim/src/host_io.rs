@@ -112,7 +112,7 @@ impl<'a> SimIo<'a> {
 }
 
 impl HostIo for SimIo<'_> {
-    fn should_execute_warm(&mut self, _: u64) -> bool {
+    fn should_replay_ahead(&mut self, _: u64) -> bool {
         self.world.plan.backup_may_replay_at(self.at_ns())
     }
 
@@ -179,7 +179,7 @@ impl HostIo for SimIo<'_> {
         }
     }
 
-    fn release(&mut self, output: Output) {
+    fn emit_output(&mut self, output: Output) {
         if let Output::EntropyWanted { slot, request, len } = output {
             if self.begin_effect() {
                 let at = self.at_ns();
@@ -247,7 +247,7 @@ impl HostIo for SimIo<'_> {
         self.world.last_primary = self.host_id;
     }
 
-    fn adopt_disks(&mut self, _generation: Generation) {}
+    fn label_disks(&mut self, _generation: Generation) {}
 
     fn set_lease(&mut self, until: HostTime) {
         self.lease = until;
@@ -268,7 +268,7 @@ impl HostIo for SimIo<'_> {
         }
     }
 
-    fn record(&mut self, _record: &Record, _read: Option<&[u8]>) {}
+    fn append_to_recording(&mut self, _record: &Record, _read: Option<&[u8]>) {}
 
     fn report_event(&mut self, notice: ReplicaEvent) {
         if !matches!(notice, ReplicaEvent::DigestMatched(_)) {

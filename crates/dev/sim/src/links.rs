@@ -130,7 +130,7 @@ impl World {
                 },
                 Ok(None) => {
                     if !got_message {
-                        self.deliver_event(direction.to, Event::LinkBytes(peer_of(direction.from)));
+                        self.deliver_event(direction.to, Event::PartialMessage(peer_of(direction.from)));
                     }
                     return;
                 }

@@ -102,7 +102,7 @@ impl WrongStore {
             let _ = store.claim(&Claim::tombstone(VM, Generation(1), PREVIOUS_HOLDER));
         }
         if matches!(self, Self::Swapped) {
-            let end = store.newest(VM).map(|end| end.holder.clone());
+            let end = store.latest_claim(VM).map(|end| end.holder.clone());
             let _ = store.claim(&claim(FIRST_GENERATION, "foreign", end));
         }
         store
@@ -215,7 +215,7 @@ impl ArbiterStore {
     /// Returns the generation in which `host` may start the VM, and the previous holder.
     pub(crate) fn find_free_generation(&mut self, now_ns: u64, host: HostId) -> Option<(Generation, Option<String>)> {
         let delivery = self.delivery(now_ns, host);
-        let newest = self.ledger_for(delivery, host)?.newest(VM);
+        let newest = self.ledger_for(delivery, host)?.latest_claim(VM);
         let generation = first_generation(newest).ok()?;
         Some((generation, newest.map(|claim| claim.holder.clone())))
     }
@@ -234,7 +234,7 @@ impl ArbiterStore {
             let held = held.filter(|claim| !claim.is_tombstone());
             let secret = held.as_ref().map(|claim| claim.secret);
             let holder = held.map(|claim| claim.holder);
-            (ClaimLookup { arbiter: ledger.id().0, holder, is_retired: next.is_some() }, secret)
+            (ClaimLookup { arbiter: ledger.id().0, holder, is_superseded: next.is_some() }, secret)
         });
         let at = self.response_ns(now_ns, host, found.is_some());
         (at, found.ok_or_else(|| "the arbiter is unreachable".into()))
@@ -267,7 +267,7 @@ impl ArbiterStore {
 
     /// Returns the public part of the newest claim: its generation and holder.
     pub(crate) fn public_claim(&self) -> (Generation, String) {
-        let newest = self.ledger.newest(VM);
+        let newest = self.ledger.latest_claim(VM);
         newest.map_or((FIRST_GENERATION, PREVIOUS_HOLDER.into()), |claim| (claim.generation, claim.holder.clone()))
     }
 
@@ -278,7 +278,7 @@ impl ArbiterStore {
 
     /// Returns whether the VM may be started.
     pub(crate) fn may_start(&self) -> bool {
-        first_generation(self.ledger.newest(VM)).is_ok()
+        first_generation(self.ledger.latest_claim(VM)).is_ok()
     }
 
     /// Returns the holder of `generation`.
@@ -288,7 +288,7 @@ impl ArbiterStore {
 
     /// Returns the holder of the newest generation, or `None` if the VM has shut down.
     pub(crate) fn newest_holder(&self) -> Option<Process> {
-        let newest = self.ledger.newest(VM).filter(|claim| !claim.is_tombstone())?;
+        let newest = self.ledger.latest_claim(VM).filter(|claim| !claim.is_tombstone())?;
         self.holder(newest.generation.0)
     }
 }

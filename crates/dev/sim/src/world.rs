@@ -273,7 +273,7 @@ impl World {
     /// fault.
     fn is_failing_over(&self) -> bool {
         let has = |role| self.hosts.iter().any(|host| host.state == ProcessState::Running(role));
-        has(Role::Claiming) || has(Role::Solo) && has(Role::Backup)
+        has(Role::Claiming) || has(Role::Unprotected) && has(Role::Backup)
     }
 
     /// Returns whether the VM has a backup.
@@ -285,7 +285,7 @@ impl World {
 
     /// Returns whether a primary is running.
     fn is_serving(&self) -> bool {
-        self.hosts.iter().any(|host| matches!(host.state, ProcessState::Running(Role::Solo | Role::Primary)))
+        self.hosts.iter().any(|host| matches!(host.state, ProcessState::Running(Role::Unprotected | Role::Primary)))
     }
 
     fn check(&mut self) -> Result<(), Failure> {
@@ -436,20 +436,20 @@ impl World {
             host.lease_checker.handle_lease(host_id, lease)?;
         }
         host.busy_until_ns = ended;
-        host.state = ProcessState::Running(report.state);
+        host.state = ProcessState::Running(report.role);
         if let Some(failure) = failure {
             return Err(failure);
         }
         let generation = report.generation.0;
         let holder = self.storage.holder(generation).filter(|holder| *holder == process);
         let holder = holder.map(|holder| holder.host);
-        self.checks.exclusive.handle_iteration(host_id, report.state, generation, released, holder)?;
+        self.checks.exclusive.handle_iteration(host_id, report.role, generation, released, holder)?;
         if killed {
             self.crash_process(host_id);
             return Ok(());
         }
-        if report.state == Role::Solo && was_primary && report.held > 0 {
-            let description = format!("{} is unprotected but holds {} outputs", NAMES[host_id], report.held);
+        if report.role == Role::Unprotected && was_primary && report.held_outputs > 0 {
+            let description = format!("{} is unprotected but holds {} outputs", NAMES[host_id], report.held_outputs);
             return Err(Failure(JOIN_HOLDS_NO_OUTPUT, description));
         }
         match next {

@@ -51,7 +51,7 @@ pub(crate) struct Debs {
 }
 
 /// The downloaded packages of an installation, in apt's installation order.
-pub(crate) struct Selection {
+pub(crate) struct PackageSelection {
     /// The name and file of each package.
     pub(crate) debs: Vec<(String, PathBuf)>,
     /// The output of `apt-get --simulate`, one step per line.
@@ -120,8 +120,8 @@ impl Apt {
         // apt-get update can exit with 0 after a failed fetch if it has an older list, so check its output
         // too.
         let text = output_tail(&output);
-        let broken = text.lines().any(|line| line.starts_with("E:")) || is_signature_error(&text);
-        if output.status.success() && !broken {
+        let has_errors = text.lines().any(|line| line.starts_with("E:")) || is_signature_error(&text);
+        if output.status.success() && !has_errors {
             return Ok(());
         }
         let error = classify_error(OPERATION, text.clone());
@@ -137,12 +137,12 @@ impl Apt {
     }
 
     /// Downloads `wanted` and its dependencies that are not yet installed.
-    pub(crate) fn select(
+    pub(crate) fn download_with_dependencies(
         &self,
         wanted: &[&str],
         recommends: bool,
         progress: &mut dyn Progress,
-    ) -> Result<Selection, ImageError> {
+    ) -> Result<PackageSelection, ImageError> {
         let flag = if recommends { "--install-recommends" } else { "--no-install-recommends" };
         let install = ["install", "-y", "-q", flag];
         self.fetch(&install, wanted, progress)?;
@@ -151,7 +151,7 @@ impl Apt {
             self.command("apt-get").args(install).args(["--simulate"]).args(wanted),
         )?;
         let simulation = String::from_utf8_lossy(&list.stdout).into_owned();
-        Ok(Selection { debs: self.deb_files(&simulation)?, simulation })
+        Ok(PackageSelection { debs: self.deb_files(&simulation)?, simulation })
     }
 
     /// Downloads the packages needed to install `wanted`, skipping cached files.
@@ -181,7 +181,11 @@ impl Apt {
     }
 
     /// Downloads all packages of a minimal guest, skipping cached files.
-    pub(crate) fn download(&self, options: &BuildOptions, progress: &mut dyn Progress) -> Result<Debs, ImageError> {
+    pub(crate) fn download_minimal_guest(
+        &self,
+        options: &BuildOptions,
+        progress: &mut dyn Progress,
+    ) -> Result<Debs, ImageError> {
         let kernel = self.kernel_name()?;
         let wanted: Vec<&str> =
             BASE_PACKAGES.iter().copied().chain(options.packages.iter().map(String::as_str)).collect();
@@ -200,7 +204,7 @@ impl Apt {
         if packages.is_empty() {
             return Err(ImageError::Missing("packages"));
         }
-        let kernel = self.deb(&kernel, None)?.ok_or(ImageError::Missing("kernel package"))?;
+        let kernel = self.find_deb(&kernel, None)?.ok_or(ImageError::Missing("kernel package"))?;
         Ok(Debs { packages: packages.into_iter().map(|(_, file)| file).collect(), kernel })
     }
 
@@ -208,22 +212,22 @@ impl Apt {
     fn deb_files(&self, simulation: &str) -> Result<Vec<(String, PathBuf)>, ImageError> {
         let mut packages = Vec::new();
         for (name, version) in simulation.lines().filter_map(parse_inst_line) {
-            let file = self.deb(&name, Some(&version))?.ok_or(ImageError::Missing("downloaded package"))?;
+            let file = self.find_deb(&name, Some(&version))?.ok_or(ImageError::Missing("downloaded package"))?;
             packages.push((name, file));
         }
         Ok(packages)
     }
 
     /// Finds the downloaded file of a package.
-    fn deb(&self, name: &str, version: Option<&str>) -> Result<Option<PathBuf>, ImageError> {
+    fn find_deb(&self, name: &str, version: Option<&str>) -> Result<Option<PathBuf>, ImageError> {
         let archives = self.state_dir.join("cache/archives");
         let entries = fs::read_dir(&archives).map_err(io_error("cannot read", &archives))?;
-        let start = match version {
+        let prefix = match version {
             Some(version) => format!("{name}_{}_", version.replace(':', "%3a")),
             None => format!("{name}_"),
         };
         let files = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        Ok(files.filter(|f| f.starts_with(&start) && f.ends_with(".deb")).max().map(|f| archives.join(f)))
+        Ok(files.filter(|f| f.starts_with(&prefix) && f.ends_with(".deb")).max().map(|f| archives.join(f)))
     }
 
     /// Returns the package that the kernel metapackage depends on.
@@ -280,7 +284,7 @@ fn sources(options: &BuildOptions) -> Result<String, ImageError> {
     let keyring = options.keyring.clone().unwrap_or_else(|| DEBIAN_KEYRING.into());
     let keyring = std::path::absolute(&keyring).unwrap_or(keyring);
     let line = |uri: &str, suite: &str| format!("deb [signed-by={}] {uri} {suite} main\n", keyring.display());
-    let uri = archive(options)?;
+    let uri = archive_uri(options)?;
     let mut text = line(&uri, SUITE);
     if let InitSystem::Systemd(system) = &options.init
         && system.updates
@@ -295,11 +299,11 @@ fn sources(options: &BuildOptions) -> Result<String, ImageError> {
 /// Returns the `(URI, suite)` pairs for updates. Mirrors keep security updates next to the archive, in
 /// `debian-security`.
 fn update_suites(uri: &str) -> Vec<(String, String)> {
-    let plain = uri.trim_end_matches('/');
+    let base_uri = uri.trim_end_matches('/');
     UPDATE_SUFFIXES
         .iter()
         .map(|suffix| {
-            let uri = if *suffix == "-security" { format!("{plain}-security") } else { plain.to_owned() };
+            let uri = if *suffix == "-security" { format!("{base_uri}-security") } else { base_uri.to_owned() };
             (uri, format!("{SUITE}{suffix}"))
         })
         .collect()
@@ -307,11 +311,11 @@ fn update_suites(uri: &str) -> Vec<(String, String)> {
 
 /// Returns the guest's `debian.sources`.
 pub(crate) fn guest_sources(options: &BuildOptions) -> Result<String, ImageError> {
-    const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
+    const GUEST_KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
     let stanza = |uri: &str, suites: &str| {
-        format!("Types: deb\nURIs: {uri}\nSuites: {suites}\nComponents: main\nSigned-By: {KEYS}\n")
+        format!("Types: deb\nURIs: {uri}\nSuites: {suites}\nComponents: main\nSigned-By: {GUEST_KEYRING}\n")
     };
-    let uri = archive(options)?;
+    let uri = archive_uri(options)?;
     let updates = update_suites(&uri);
     let mut text = stanza(&uri, SUITE);
     for (uri, suite) in &updates {
@@ -321,7 +325,7 @@ pub(crate) fn guest_sources(options: &BuildOptions) -> Result<String, ImageError
 }
 
 /// Returns the configured mirror, or else the host's Debian archive.
-fn archive(options: &BuildOptions) -> Result<String, ImageError> {
+fn archive_uri(options: &BuildOptions) -> Result<String, ImageError> {
     if let Some(mirror) = &options.mirror {
         return Ok(mirror.clone());
     }
@@ -357,8 +361,8 @@ fn debian_uri(text: &str) -> Option<String> {
             let line = stanza.lines().find(|line| line.to_ascii_lowercase().starts_with(name))?;
             Some(line[name.len()..].split_whitespace().map(str::to_owned).collect::<Vec<_>>())
         };
-        let off = field("enabled:").is_some_and(|fields| fields.first().is_some_and(|word| word == "no"));
-        if off || !field("types:").unwrap_or_default().iter().any(|kind| kind == "deb") {
+        let is_disabled = field("enabled:").is_some_and(|fields| fields.first().is_some_and(|word| word == "no"));
+        if is_disabled || !field("types:").unwrap_or_default().iter().any(|kind| kind == "deb") {
             continue;
         }
         let suites = field("suites:").unwrap_or_default();
@@ -377,22 +381,22 @@ mod tests {
 
     #[test]
     fn finds_debian_uri_in_both_formats() {
-        let old = "# deb x://no bookworm main\ndeb [signed-by=/k arch=amd64] x://a/debian bookworm main contrib\n";
-        assert_eq!(debian_uri(old).as_deref(), Some("x://a/debian"));
-        let new = "Types: deb\nURIs: x://tools\nSuites: nodistro\n\nTypes: deb\nURIs: x://b/debian\nSuites: trixie trixie-updates\nComponents: main\n";
-        assert_eq!(debian_uri(new).as_deref(), Some("x://b/debian"));
+        let one_line = "# deb x://no bookworm main\ndeb [signed-by=/k arch=amd64] x://a/debian bookworm main contrib\n";
+        assert_eq!(debian_uri(one_line).as_deref(), Some("x://a/debian"));
+        let deb822 = "Types: deb\nURIs: x://tools\nSuites: nodistro\n\nTypes: deb\nURIs: x://b/debian\nSuites: trixie trixie-updates\nComponents: main\n";
+        assert_eq!(debian_uri(deb822).as_deref(), Some("x://b/debian"));
         assert_eq!(debian_uri("deb x://ubuntu noble main\n"), None);
     }
 
     #[test]
     fn skips_disabled_and_source_only_entries() {
-        let off = "Enabled: no\nTypes: deb\nURIs: x://a\nSuites: trixie\nComponents: main\n";
+        let disabled = "Enabled: no\nTypes: deb\nURIs: x://a\nSuites: trixie\nComponents: main\n";
         let source = "Types: deb-src\nURIs: x://b\nSuites: trixie\nComponents: main\n";
-        assert_eq!(debian_uri(off), None);
+        assert_eq!(debian_uri(disabled), None);
         assert_eq!(debian_uri(source), None);
         assert_eq!(debian_uri("deb-src x://c trixie main\n# deb x://d trixie main\n"), None);
-        let on = format!("{off}\n{source}\nTypes: deb deb-src\nURIs: x://e\nSuites: trixie\n");
-        assert_eq!(debian_uri(&on).as_deref(), Some("x://e"));
+        let enabled = format!("{disabled}\n{source}\nTypes: deb deb-src\nURIs: x://e\nSuites: trixie\n");
+        assert_eq!(debian_uri(&enabled).as_deref(), Some("x://e"));
     }
 
     #[test]

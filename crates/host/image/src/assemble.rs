@@ -27,7 +27,7 @@ const POWER_BUTTON: &str = include_str!("guest/power-button");
 const REDIS: &str = include_str!("guest/redis");
 
 /// Returns all built-in image content, for the cache key.
-pub(crate) fn recipe() -> String {
+pub(crate) fn builtin_content() -> String {
     [RC, SHELL, INITTAB, POWER_BUTTON, REDIS, include_str!("guest/init"), COMMAND_LINE].concat()
 }
 
@@ -111,7 +111,7 @@ fn write(root: &Path, path: &str, text: &str, mode: u32) -> Result<(), ImageErro
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(io_error("cannot set permissions on", &path))
 }
 
-/// Creates the essential users, name files and directories that package scripts would normally create.
+/// Creates the essential users, name resolution files and directories that package scripts would normally create.
 pub(crate) fn create_base_files(root: &Path) -> Result<(), ImageError> {
     let read = |path: &str| {
         let path = root.join(path);
@@ -180,14 +180,14 @@ pub(crate) fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError
 /// Creates an ext4 image of `root` with all files owned by root.
 pub(crate) fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), ImageError> {
     let mke2fs = find("mke2fs").ok_or(ImageError::MissingTool { tool: "mke2fs", package: "e2fsprogs" })?;
-    let arguments = |command: &mut Command| {
+    let add_arguments = |command: &mut Command| {
         command.env("LC_ALL", "C").args(["-q", "-F", "-t", "ext4", "-m", "0", "-L", "pollux"]);
         command.args(["-E", "root_owner=0:0,lazy_itable_init=0,lazy_journal_init=0", "-d"]).arg(root).arg(to);
         command.arg(format!("{}k", bytes / 1024));
     };
     if rustix::process::geteuid().is_root() {
         let mut command = Command::new(&mke2fs);
-        arguments(&mut command);
+        add_arguments(&mut command);
         return run("mke2fs", &mut command).map(drop);
     }
     // In a user namespace or under fakeroot, the caller's files appear to belong to root.
@@ -198,7 +198,7 @@ pub(crate) fn create_disk(to: &Path, root: &Path, bytes: u64) -> Result<(), Imag
         if works {
             let mut command = Command::new(program);
             command.args(options).arg(&mke2fs);
-            arguments(&mut command);
+            add_arguments(&mut command);
             return run("mke2fs", &mut command).map(drop);
         }
     }

@@ -12,7 +12,7 @@ pub(crate) struct BootEntry {
 }
 
 /// Returns the default entry of an `extlinux.conf`, which U-Boot also uses.
-pub(crate) fn extlinux(text: &str) -> Option<BootEntry> {
+pub(crate) fn parse_extlinux(text: &str) -> Option<BootEntry> {
     let mut default = None;
     let mut entries: Vec<(String, BootEntry)> = Vec::new();
     for line in text.lines() {
@@ -33,7 +33,7 @@ pub(crate) fn extlinux(text: &str) -> Option<BootEntry> {
 }
 
 /// Returns the first (default) entry of a `grub.cfg` from `grub-mkconfig`.
-pub(crate) fn grub(text: &str) -> Option<BootEntry> {
+pub(crate) fn parse_grub(text: &str) -> Option<BootEntry> {
     let mut entry: Option<BootEntry> = None;
     for line in text.lines() {
         let mut words = line.split_whitespace();
@@ -59,7 +59,7 @@ pub(crate) fn grub(text: &str) -> Option<BootEntry> {
 
 /// Returns the newest `vmlinuz-VERSION`, `vmlinux-VERSION` or `Image` among the `names` in directory
 /// `prefix`.
-pub(crate) fn newest(names: &[String], prefix: &str) -> Option<BootEntry> {
+pub(crate) fn newest_kernel(names: &[String], prefix: &str) -> Option<BootEntry> {
     let version = |name: &str| {
         let version = name.strip_prefix("vmlinuz-").or_else(|| name.strip_prefix("vmlinux-"))?;
         // 6.12.9 is older than 6.12.10.
@@ -76,8 +76,8 @@ pub(crate) fn newest(names: &[String], prefix: &str) -> Option<BootEntry> {
             command_line: String::new(),
         });
     }
-    let plain = names.iter().find(|name| *name == "Image")?;
-    Some(BootEntry { kernel: format!("{prefix}/{plain}"), ..BootEntry::default() })
+    let unversioned = names.iter().find(|name| *name == "Image")?;
+    Some(BootEntry { kernel: format!("{prefix}/{unversioned}"), ..BootEntry::default() })
 }
 
 #[cfg(test)]
@@ -93,10 +93,10 @@ mod tests {
         let text = "## generated\ndefault l0r\nmenu title x\n\nlabel l0\n\tmenu label Debian\n\tlinux /boot/vmlinux-6\n\
             \tinitrd /boot/initrd.img-6\n\tfdtdir /usr/lib/\n\tappend root=UUID=1 ro quiet\n\nlabel l0r\n\
             \tlinux /boot/vmlinux-6\n\tinitrd /boot/initrd.img-6\n\tappend root=UUID=1 ro single\n";
-        assert_eq!(extlinux(text), Some(entry("/boot/vmlinux-6", "/boot/initrd.img-6", "root=UUID=1 ro single")));
-        let first = extlinux(&text.replace("default l0r", "default gone"));
+        assert_eq!(parse_extlinux(text), Some(entry("/boot/vmlinux-6", "/boot/initrd.img-6", "root=UUID=1 ro single")));
+        let first = parse_extlinux(&text.replace("default l0r", "default gone"));
         assert_eq!(first.expect("fall back to the first entry").command_line, "root=UUID=1 ro quiet");
-        assert_eq!(extlinux("label a\nappend x\n"), None, "the entry has no kernel");
+        assert_eq!(parse_extlinux("label a\nappend x\n"), None, "the entry has no kernel");
     }
 
     #[test]
@@ -104,9 +104,9 @@ mod tests {
         let text = "set timeout=5\nmenuentry 'Debian' --class debian {\n\tinsmod gzio\n\techo 'Loading Linux'\n\
             \tlinux\t($root)/boot/vmlinux-6 root=PARTUUID=2 ro $extra console=ttyS0\n\techo x\n\tinitrd\t/boot/initrd.img-6\n}\n\
             menuentry 'old' {\n\tlinux /boot/vmlinux-5\n}\n";
-        let wanted = entry("/boot/vmlinux-6", "/boot/initrd.img-6", "root=PARTUUID=2 ro console=ttyS0");
-        assert_eq!(grub(text), Some(wanted));
-        assert_eq!(grub("menuentry x {\n}\n"), None);
+        let expected = entry("/boot/vmlinux-6", "/boot/initrd.img-6", "root=PARTUUID=2 ro console=ttyS0");
+        assert_eq!(parse_grub(text), Some(expected));
+        assert_eq!(parse_grub("menuentry x {\n}\n"), None);
     }
 
     #[test]
@@ -114,7 +114,10 @@ mod tests {
         let names =
             ["vmlinux-6.12.9-a", "vmlinux-6.12.10-a", "initrd.img-6.12.9-a", "initrd.img-6.12.10-a", "config-6"];
         let names = names.map(str::to_owned);
-        assert_eq!(newest(&names, "/boot"), Some(entry("/boot/vmlinux-6.12.10-a", "/boot/initrd.img-6.12.10-a", "")));
-        assert_eq!(newest(&names[2..], "/boot"), None);
+        assert_eq!(
+            newest_kernel(&names, "/boot"),
+            Some(entry("/boot/vmlinux-6.12.10-a", "/boot/initrd.img-6.12.10-a", ""))
+        );
+        assert_eq!(newest_kernel(&names[2..], "/boot"), None);
     }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 /// An image requested more recently than this is never pruned, because it may be about to be used.
 pub const MIN_UNUSED_AGE: Duration = Duration::from_secs(3600);
 
-/// A cached VM image, or the root file system archive of a native workload.
+/// A cached VM image, or the root file system archive of a sandboxed process (native workload).
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct CacheEntry {
     /// The name of the directory or file.
@@ -53,21 +53,21 @@ pub struct PruneReport {
 
 /// Lists the images in `cache`, sorted by name.
 pub fn list(cache: &Path) -> Result<Vec<CacheEntry>, ImageError> {
-    let mut found = Vec::new();
-    for (name, has_files) in [("images", false), ("roots", true)] {
+    let mut entries = Vec::new();
+    for (name, entries_are_archives) in [("images", false), ("roots", true)] {
         let images = cache.join(name);
         if !images.exists() {
             continue;
         }
         for entry in fs::read_dir(&images).map_err(io_error("cannot read", &images))? {
             let entry_path = entry.map_err(io_error("cannot read", &images))?.path();
-            if has_files || entry_path.is_dir() {
-                found.push(inspect_entry(entry_path));
+            if entries_are_archives || entry_path.is_dir() {
+                entries.push(inspect_entry(entry_path));
             }
         }
     }
-    found.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(found)
+    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(entries)
 }
 
 fn inspect_entry(path: PathBuf) -> CacheEntry {
@@ -75,16 +75,17 @@ fn inspect_entry(path: PathBuf) -> CacheEntry {
     // Images being built or removed have temporary names.
     let has_final_name = !name.starts_with('.') && path.extension().is_none_or(|_| path.is_file());
     let image = Image::open(&path).ok().filter(|_| has_final_name);
-    let parts = parts(&path).filter(|_| has_final_name);
+    let files = image_files(&path).filter(|_| has_final_name);
     let timestamp_paths = [path.join("manifest.json"), path.clone()];
-    let used = timestamp_paths.iter().find_map(|candidate| candidate.metadata().and_then(|meta| meta.modified()).ok());
-    let unused = used.and_then(|used| SystemTime::now().duration_since(used).ok()).unwrap_or_default();
+    let last_used =
+        timestamp_paths.iter().find_map(|candidate| candidate.metadata().and_then(|meta| meta.modified()).ok());
+    let unused = last_used.and_then(|last_used| SystemTime::now().duration_since(last_used).ok()).unwrap_or_default();
     CacheEntry {
         name,
         bytes: disk_usage(&path),
         unused_s: unused.as_secs(),
-        in_use: parts.as_ref().is_some_and(|parts| try_lock_all(parts).is_none()),
-        complete: parts.is_some(),
+        in_use: files.as_ref().is_some_and(|files| try_lock_all(files).is_none()),
+        complete: files.is_some(),
         packages: image.map_or(0, |image| image.packages.len()),
         path,
     }
@@ -98,7 +99,7 @@ pub(crate) fn mark_used(file: &Path) {
 }
 
 /// Returns the files of a complete image.
-fn parts(entry_path: &Path) -> Option<Vec<PathBuf>> {
+fn image_files(entry_path: &Path) -> Option<Vec<PathBuf>> {
     if entry_path.is_file() {
         return Some(vec![entry_path.to_owned()]);
     }
@@ -141,8 +142,8 @@ pub fn prune(cache: &Path, options: PruneOptions) -> Result<PruneReport, ImageEr
 
 /// Removes an image. Returns `false` if another process has started to use it.
 fn remove(entry: &CacheEntry) -> Result<bool, ImageError> {
-    let locks = match parts(&entry.path).filter(|_| entry.complete) {
-        Some(parts) => match try_lock_all(&parts) {
+    let locks = match image_files(&entry.path).filter(|_| entry.complete) {
+        Some(files) => match try_lock_all(&files) {
             Some(locks) => locks,
             None => return Ok(false),
         },
@@ -156,20 +157,20 @@ fn remove(entry: &CacheEntry) -> Result<bool, ImageError> {
     Ok(true)
 }
 
-/// Locks all files of an image. Returns `NotAnImage` if one is in use.
-fn try_lock_all(parts: &[PathBuf]) -> Option<Vec<FileLock>> {
-    parts.iter().map(|path| FileLock::try_exclusive(File::open(path).ok()?).ok()).collect()
+/// Locks all files of an image. Returns `None` if one is in use.
+fn try_lock_all(files: &[PathBuf]) -> Option<Vec<FileLock>> {
+    files.iter().map(|path| FileLock::try_exclusive(File::open(path).ok()?).ok()).collect()
 }
 
 /// Returns the allocated bytes, because images are sparse.
 fn disk_usage(path: &Path) -> u64 {
     use std::os::unix::fs::MetadataExt;
     let Ok(meta) = path.symlink_metadata() else { return 0 };
-    let inside: u64 = match fs::read_dir(path) {
+    let children_bytes: u64 = match fs::read_dir(path) {
         Ok(entries) if meta.is_dir() => entries.flatten().map(|entry| disk_usage(&entry.path())).sum(),
         _ => 0,
     };
-    meta.blocks() * 512 + inside
+    meta.blocks() * 512 + children_bytes
 }
 
 #[cfg(test)]
@@ -182,14 +183,14 @@ mod tests {
     fn image(cache: &Path, name: &str, age: Duration) -> Image {
         let dir = cache.join("images").join(name);
         fs::create_dir_all(&dir).expect("create the directory");
-        let part = |part: &str| {
-            fs::write(dir.join(part), vec![7; 8192]).expect("write the file");
-            dir.join(part)
+        let write_file = |write_file: &str| {
+            fs::write(dir.join(write_file), vec![7; 8192]).expect("write the file");
+            dir.join(write_file)
         };
         let image = Image {
-            kernel: part("kernel"),
-            initrd: part("initrd"),
-            disk: part("disk.img"),
+            kernel: write_file("kernel"),
+            initrd: write_file("initrd"),
+            disk: write_file("disk.img"),
             command_line: String::new(),
             packages: vec!["redis_1_riscv64".into()],
         };
@@ -224,19 +225,19 @@ mod tests {
         let kernel = File::open(&booted.kernel).expect("open the kernel");
         flock(&kernel, FlockOperation::NonBlockingLockShared).expect("lock the kernel");
         let all = PruneOptions { unused: Duration::ZERO, downloads: true, dry_run: false };
-        let building = File::create(cache.join("lock")).expect("create the lock file");
-        let building = FileLock::try_exclusive(building).expect("lock the cache");
+        let build_lock = File::create(cache.join("lock")).expect("create the lock file");
+        let build_lock = FileLock::try_exclusive(build_lock).expect("lock the cache");
         assert!(matches!(prune(cache, all), Err(ImageError::CacheLocked)));
-        drop(building);
+        drop(build_lock);
         let week = PruneOptions { unused: 7 * DAY, downloads: false, dry_run: true };
-        let preview = prune(cache, week).expect("prune");
+        let preview = prune(cache, week).expect("preview the pruning");
         assert_eq!((preview.removed, names(cache).len()), (vec!["half.new".to_owned(), "old".to_owned()], 7));
-        let pruned = prune(cache, PruneOptions { dry_run: false, ..week }).expect("prune");
+        let pruned = prune(cache, PruneOptions { dry_run: false, ..week }).expect("prune the cache");
         assert!(pruned.removed == ["half.new", "old"] && pruned.bytes >= 3 * 8192, "{pruned:?}");
-        assert_eq!(prune(cache, all).expect("prune").removed, ["week"]);
+        assert_eq!(prune(cache, all).expect("prune the cache").removed, ["week"]);
         assert_eq!(names(cache), ["booted", "lately", "root.tar", "used"]);
         drop([disk, kernel, root].map(FileLock));
-        assert_eq!(prune(cache, all).expect("prune").removed, ["booted", "root.tar", "used"]);
+        assert_eq!(prune(cache, all).expect("prune the cache").removed, ["booted", "root.tar", "used"]);
     }
 
     #[test]

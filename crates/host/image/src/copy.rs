@@ -15,7 +15,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Copies a disk image, with a reflink if possible and otherwise preserving holes. An existing destination
 /// must be a regular file that is neither the source nor in use.
-pub fn fresh_disk_copy(from: &Path, to: &Path) -> io::Result<()> {
+pub fn copy_disk_image(from: &Path, to: &Path) -> io::Result<()> {
     let source = File::open(from)?;
     check_replaceable(&source, to)?;
     pollux_fs::replace_with(to, 0o666, |target| {
@@ -31,16 +31,16 @@ fn check_replaceable(source: &File, to: &Path) -> io::Result<()> {
     let refuse = |problem: &str| {
         Err(io::Error::other(format!("the destination is {problem} and was left unchanged\nhint: choose another file")))
     };
-    let found = match fs::metadata(to) {
-        Ok(found) => found,
+    let existing = match fs::metadata(to) {
+        Ok(existing) => existing,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
     let original = source.metadata()?;
-    if !found.is_file() {
+    if !existing.is_file() {
         return refuse("not a regular file");
     }
-    if (found.dev(), found.ino()) == (original.dev(), original.ino()) {
+    if (existing.dev(), existing.ino()) == (original.dev(), original.ino()) {
         return refuse("the source file");
     }
     // VMs lock their disks. Not every file system has locks.
@@ -97,7 +97,7 @@ mod tests {
         file.set_len(64 << 20).expect("extend the source");
         file.write_all_at(b"middle", 32 << 20).expect("write the source");
         fs::write(&to, "a former one").expect("write the destination");
-        fresh_disk_copy(&from, &to).expect("copy the disk");
+        copy_disk_image(&from, &to).expect("copy the disk");
         assert_eq!(fs::read(&from).expect("read the source"), fs::read(&to).expect("read the copy"));
         assert!(fs::metadata(&to).expect("stat the copy").blocks() * 512 < 8 << 20, "the holes are kept");
         assert_eq!(fs::read_dir(dir.path()).expect("list the directory").count(), 2, "no temporary file remains");
@@ -110,16 +110,16 @@ mod tests {
         fs::write(&from, "new").expect("write the source");
         fs::write(&to, "precious").expect("write the destination");
         // A directory can be opened but not copied.
-        assert!(fresh_disk_copy(dir.path(), &to).is_err());
+        assert!(copy_disk_image(dir.path(), &to).is_err());
         assert_eq!(fs::read(&to).expect("read the destination"), b"precious");
-        let refused = fresh_disk_copy(&from, &from).expect_err("the destination is the source").to_string();
-        assert!(refused.contains("left unchanged"), "{refused}");
+        let error = copy_disk_image(&from, &from).expect_err("the destination is the source").to_string();
+        assert!(error.contains("left unchanged"), "{error}");
         assert_eq!(fs::read(&from).expect("read the source"), b"new");
-        assert!(fresh_disk_copy(&from, Path::new("/dev/null")).is_err(), "a device is not a regular file");
-        let used = File::open(&to).expect("open the destination");
-        let _used = FileLock::try_exclusive(used).expect("lock the destination");
-        let refused = fresh_disk_copy(&from, &to).expect_err("the destination is locked").to_string();
-        assert!(refused.contains("in use"), "{refused}");
+        assert!(copy_disk_image(&from, Path::new("/dev/null")).is_err(), "a device is not a regular file");
+        let destination = File::open(&to).expect("open the destination");
+        let _lock = FileLock::try_exclusive(destination).expect("lock the destination");
+        let error = copy_disk_image(&from, &to).expect_err("the destination is locked").to_string();
+        assert!(error.contains("in use"), "{error}");
         assert_eq!(fs::read_dir(dir.path()).expect("list the directory").count(), 2, "no temporary file remains");
     }
 }

@@ -12,7 +12,7 @@ use crate::assemble::commit_image;
 use crate::bootconfig::{self, BootEntry};
 use crate::file_lock::FileLock;
 use crate::tools::{find, run};
-use crate::{Image, ImageError, Progress, fresh_disk_copy, io_error};
+use crate::{Image, ImageError, Progress, copy_disk_image, io_error};
 use ext4_view::{Ext4, Ext4Read};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -34,12 +34,12 @@ struct PartitionReader {
 }
 
 impl Ext4Read for PartitionReader {
-    fn read(&mut self, at: u64, into: &mut [u8]) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-        let end = at.checked_add(into.len() as u64);
+    fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let end = offset.checked_add(buffer.len() as u64);
         if end.is_none_or(|end| end > self.bytes) {
             return Err("read beyond the end of the partition".into());
         }
-        Ok(self.disk.read_exact_at(into, self.start + at)?)
+        Ok(self.disk.read_exact_at(buffer, self.start + offset)?)
     }
 }
 
@@ -108,16 +108,16 @@ fn import_into(
 
 /// Copies a raw or qcow2 image to a raw file.
 fn copy_raw(from: &Path, to: &Path) -> Result<(), ImageError> {
-    let mut head = Vec::new();
-    let open = File::open(from).map_err(io_error("cannot open", from))?;
-    if !open.metadata().map_err(io_error("cannot read", from))?.is_file() {
+    let mut header = Vec::new();
+    let file = File::open(from).map_err(io_error("cannot open", from))?;
+    if !file.metadata().map_err(io_error("cannot read", from))?.is_file() {
         return Err(ImageError::InvalidInput(format!("{} is not a regular file", from.display())));
     }
-    open.take(104).read_to_end(&mut head).map_err(io_error("cannot read", from))?;
-    if !head.starts_with(b"QFI\xfb") {
-        return fresh_disk_copy(from, to).map_err(io_error("cannot copy", from));
+    file.take(104).read_to_end(&mut header).map_err(io_error("cannot read", from))?;
+    if !header.starts_with(b"QFI\xfb") {
+        return copy_disk_image(from, to).map_err(io_error("cannot copy", from));
     }
-    reject_external_files(&head, from)?;
+    reject_external_files(&header, from)?;
     let program = find("qemu-img").ok_or_else(|| {
         ImageError::InvalidInput(format!(
             "cannot read qcow2 image {}: qemu-img is not installed\n\
@@ -132,12 +132,13 @@ fn copy_raw(from: &Path, to: &Path) -> Result<(), ImageError> {
 }
 
 /// Rejects qcow2 images with a backing or external data file, which could expose any host file.
-fn reject_external_files(head: &[u8], from: &Path) -> Result<(), ImageError> {
-    let number =
-        |at: usize, bytes: usize| head.get(at..at + bytes).map(|b| b.iter().fold(0u64, |n, b| n << 8 | u64::from(*b)));
-    let backing = number(8, 8) != Some(0);
+fn reject_external_files(header: &[u8], from: &Path) -> Result<(), ImageError> {
+    let read_be = |offset: usize, bytes: usize| {
+        header.get(offset..offset + bytes).map(|b| b.iter().fold(0u64, |n, b| n << 8 | u64::from(*b)))
+    };
+    let backing = read_be(8, 8) != Some(0);
     // From version 3, feature bit 2 indicates an external data file.
-    let external = number(4, 4) != Some(2) && number(72, 8).is_none_or(|features| features & 4 != 0);
+    let external = read_be(4, 4) != Some(2) && read_be(72, 8).is_none_or(|features| features & 4 != 0);
     if backing || external {
         return Err(ImageError::InvalidInput(format!(
             "qcow2 image {} needs another file\nhint: flatten it with `qemu-img convert -O raw`",
@@ -188,39 +189,47 @@ fn partitions(disk: &Path) -> Result<Vec<Partition>, ImageError> {
     let file = File::open(disk).map_err(io_error("cannot open", disk))?;
     let total = file.metadata().map_err(io_error("cannot read", disk))?.len();
     let entire_disk = Partition { number: 0, start: 0, bytes: total };
-    let inside = |p: &Partition| p.bytes > 0 && p.start.checked_add(p.bytes).is_some_and(|end| end <= total);
+    let is_within_disk = |p: &Partition| p.bytes > 0 && p.start.checked_add(p.bytes).is_some_and(|end| end <= total);
     let gpt = gpt::GptConfig::new().writable(false).only_valid_headers(true).open(disk);
     let mut found: Vec<Partition> = match gpt {
         Ok(table) => {
-            let of = |(number, p): (&u32, &gpt::partition::Partition)| {
+            let to_partition = |(number, p): (&u32, &gpt::partition::Partition)| {
                 let sectors = p.last_lba.checked_sub(p.first_lba)?.checked_add(1)?;
                 let start = p.first_lba.checked_mul(SECTOR_BYTES)?;
                 Some(Partition { number: *number, start, bytes: sectors.checked_mul(SECTOR_BYTES)? })
             };
-            table.partitions().iter().filter(|(_, p)| p.is_used()).take(MAX_PARTITIONS).filter_map(of).collect()
+            table
+                .partitions()
+                .iter()
+                .filter(|(_, p)| p.is_used())
+                .take(MAX_PARTITIONS)
+                .filter_map(to_partition)
+                .collect()
         }
         Err(_) => {
             let mut sector = [0; SECTOR_BYTES as usize];
             match file.read_exact_at(&mut sector, 0) {
-                Ok(()) => mbr(&sector),
+                Ok(()) => parse_mbr(&sector),
                 Err(_) => Vec::new(),
             }
         }
     };
-    found.retain(inside);
+    found.retain(is_within_disk);
     if found.is_empty() { Ok(vec![entire_disk]) } else { Ok(found) }
 }
 
 /// Parses the four primary partitions of an MBR.
-fn mbr(sector: &[u8; SECTOR_BYTES as usize]) -> Vec<Partition> {
+fn parse_mbr(sector: &[u8; SECTOR_BYTES as usize]) -> Vec<Partition> {
     if sector[510..] != [0x55, 0xaa] {
         return Vec::new();
     }
-    let word = |at: usize| u64::from(u32::from_le_bytes([sector[at], sector[at + 1], sector[at + 2], sector[at + 3]]));
+    let read_le32 = |offset: usize| {
+        u64::from(u32::from_le_bytes([sector[offset], sector[offset + 1], sector[offset + 2], sector[offset + 3]]))
+    };
     (0..4u32)
         .map(|index| {
-            let at = 446 + 16 * index as usize;
-            let (start, bytes) = (word(at + 8) * SECTOR_BYTES, word(at + 12) * SECTOR_BYTES);
+            let offset = 446 + 16 * index as usize;
+            let (start, bytes) = (read_le32(offset + 8) * SECTOR_BYTES, read_le32(offset + 12) * SECTOR_BYTES);
             Partition { number: index + 1, start, bytes }
         })
         .collect()
@@ -232,14 +241,14 @@ fn read_boot_files(filesystem: &Ext4, prefix: &str, root: Option<Partition>) -> 
         let text = read_limited(filesystem, &format!("{prefix}/{name}"), MAX_CONFIG_BYTES).ok()?;
         Some(String::from_utf8_lossy(&text).into_owned())
     };
-    let entry = config("extlinux/extlinux.conf").and_then(|text| bootconfig::extlinux(&text));
-    let entry = entry.or_else(|| config("grub/grub.cfg").and_then(|text| bootconfig::grub(&text)));
-    let Some(entry) = entry.or_else(|| newest(filesystem, prefix)) else { return Ok(None) };
+    let entry = config("extlinux/extlinux.conf").and_then(|text| bootconfig::parse_extlinux(&text));
+    let entry = entry.or_else(|| config("grub/grub.cfg").and_then(|text| bootconfig::parse_grub(&text)));
+    let Some(entry) = entry.or_else(|| newest_kernel(filesystem, prefix)) else { return Ok(None) };
     // A path may be relative to the root file system or to the boot partition.
     let read = |path: &str, limit: u64| {
         let path = format!("/{}", path.trim_start_matches('/'));
-        let other = path.strip_prefix("/boot").filter(|_| prefix.is_empty()).map(str::to_owned);
-        let candidates = [Some(path.clone()), other, Some(format!("{prefix}{path}"))];
+        let without_boot_prefix = path.strip_prefix("/boot").filter(|_| prefix.is_empty()).map(str::to_owned);
+        let candidates = [Some(path.clone()), without_boot_prefix, Some(format!("{prefix}{path}"))];
         let found = candidates.into_iter().flatten().find(|p| filesystem.exists(p.as_str()).unwrap_or(false));
         let found = found.ok_or_else(|| {
             ImageError::InvalidInput(format!("the boot loader configuration refers to {path}, which does not exist"))
@@ -281,11 +290,11 @@ fn version_needing_initrd(filesystem: &Ext4, kernel: &str) -> Option<String> {
 }
 
 /// Returns the newest kernel in `prefix`, for images without a boot loader configuration.
-fn newest(filesystem: &Ext4, prefix: &str) -> Option<BootEntry> {
+fn newest_kernel(filesystem: &Ext4, prefix: &str) -> Option<BootEntry> {
     let dir = if prefix.is_empty() { "/" } else { prefix };
     let names = filesystem.read_dir(dir).ok()?.filter_map(Result::ok);
     let names: Vec<_> = names.filter_map(|entry| Some(entry.file_name().as_str().ok()?.to_owned())).collect();
-    bootconfig::newest(&names, prefix)
+    bootconfig::newest_kernel(&names, prefix)
 }
 
 /// Reads a file of at most `limit` bytes.
@@ -302,13 +311,16 @@ fn read_limited(filesystem: &Ext4, path: &str, limit: u64) -> Result<Vec<u8>, Im
 }
 
 /// Adds a root device and a serial console to the command line if they are missing.
-fn command_line(given: &str, root: Option<Partition>) -> String {
-    let mut args: Vec<String> = given.split_whitespace().map(str::to_owned).collect();
-    if !args.iter().any(|word| word.starts_with("root=")) {
-        let number = root.map_or(0, |p| p.number);
-        args.insert(0, if number == 0 { "root=/dev/vda".into() } else { format!("root=/dev/vda{number}") });
+fn command_line(configured: &str, root: Option<Partition>) -> String {
+    let mut args: Vec<String> = configured.split_whitespace().map(str::to_owned).collect();
+    if !args.iter().any(|arg| arg.starts_with("root=")) {
+        let partition_number = root.map_or(0, |p| p.number);
+        args.insert(
+            0,
+            if partition_number == 0 { "root=/dev/vda".into() } else { format!("root=/dev/vda{partition_number}") },
+        );
     }
-    if !args.iter().any(|word| word.starts_with("console=ttyS0")) {
+    if !args.iter().any(|arg| arg.starts_with("console=ttyS0")) {
         args.push("console=ttyS0".into());
     }
     args.join(" ")
@@ -327,8 +339,8 @@ pub fn resize(disk: &Path, bytes: u64) -> Result<bool, ImageError> {
             disk.display()
         )));
     }
-    let mut head = [0; 4];
-    if file.read_exact_at(&mut head, 0).is_ok() && head == *b"QFI\xfb" {
+    let mut header = [0; 4];
+    if file.read_exact_at(&mut header, 0).is_ok() && header == *b"QFI\xfb" {
         return Err(ImageError::InvalidInput(format!(
             "cannot resize qcow2 image {}\nhint: import it first",
             disk.display()

@@ -6,14 +6,14 @@ use std::io::{Seek, SeekFrom, Write};
 
 const MIB: u64 = 1 << 20;
 
-fn kernel() -> Vec<u8> {
+fn fake_kernel() -> Vec<u8> {
     let mut bytes = vec![7; 4096];
     bytes[56..60].copy_from_slice(b"RSC\x05");
     bytes
 }
 
 /// Returns an ext4 image that contains `files`.
-fn ext4(dir: &Path, files: &[(&str, &[u8])]) -> Vec<u8> {
+fn build_ext4(dir: &Path, files: &[(&str, &[u8])]) -> Vec<u8> {
     let tree = dir.join("tree");
     let _ = fs::remove_dir_all(&tree);
     for (name, content) in files {
@@ -27,7 +27,7 @@ fn ext4(dir: &Path, files: &[(&str, &[u8])]) -> Vec<u8> {
 }
 
 /// Writes a GPT disk with an EFI partition and a root partition that holds `content`.
-fn gpt_disk(path: &Path, content: &[u8]) {
+fn write_gpt_disk(path: &Path, content: &[u8]) {
     let mut file =
         File::options().read(true).write(true).create(true).truncate(true).open(path).expect("create the disk");
     file.set_len(64 * MIB).expect("extend the disk");
@@ -41,7 +41,7 @@ fn gpt_disk(path: &Path, content: &[u8]) {
     assert_eq!((first, root), (1, 2));
     let start = table.partitions()[&root].first_lba * SECTOR_BYTES;
     let mut file = table.write().expect("write the GPT");
-    file.seek(SeekFrom::Start(start)).expect("seek");
+    file.seek(SeekFrom::Start(start)).expect("seek to the partition");
     file.write_all(content).expect("write the partition");
 }
 
@@ -59,31 +59,31 @@ fn imports_debian_cloud_layout() {
     let grub = b"menuentry 'Debian' {\n linux /boot/vmlinux-6.1-riscv64 root=PARTUUID=1 ro console=tty0 console=ttyS0,115200\n \
         initrd /boot/initrd.img-6.1-riscv64\n}\n";
     let files: [(&str, &[u8]); 4] = [
-        ("boot/vmlinux-6.1-riscv64", &kernel()),
+        ("boot/vmlinux-6.1-riscv64", &fake_kernel()),
         ("boot/initrd.img-6.1-riscv64", b"initial"),
         ("boot/grub/grub.cfg", grub),
         ("etc/fstab", b""),
     ];
     let disk = dir.path().join("cloud.raw");
-    gpt_disk(&disk, &ext4(dir.path(), &files));
+    write_gpt_disk(&disk, &build_ext4(dir.path(), &files));
     let before = fs::read(&disk).expect("read the disk");
-    let image = reimport(dir.path(), &disk).expect("import");
-    assert_eq!(fs::read(&image.kernel).expect("read the kernel"), kernel());
+    let image = reimport(dir.path(), &disk).expect("import the raw image");
+    assert_eq!(fs::read(&image.kernel).expect("read the kernel"), fake_kernel());
     assert_eq!(fs::read(&image.initrd).expect("read the initrd"), b"initial");
     assert_eq!(image.command_line, "root=PARTUUID=1 ro console=tty0 console=ttyS0,115200");
     assert!(
         fs::read(&image.disk).expect("read the copy") == before && fs::read(&disk).expect("read the disk") == before
     );
     assert_eq!(Image::open(image.disk.parent().expect("the path has a parent")).expect("open the image"), image);
-    let again = import(&disk, &dir.path().join("imported"), &mut ());
-    assert!(again.expect_err("the destination exists").to_string().contains("already exists"));
+    let second_import = import(&disk, &dir.path().join("imported"), &mut ());
+    assert!(second_import.expect_err("the destination exists").to_string().contains("already exists"));
 
     // Repeat with qcow2.
     let qcow2 = dir.path().join("cloud.qcow2");
     let convert = Command::new("qemu-img").args(["convert", "-O", "qcow2"]).arg(&disk).arg(&qcow2).output();
-    assert!(convert.expect("cannot run qemu-img").status.success());
-    let image = reimport(dir.path(), &qcow2).expect("import");
-    assert_eq!(fs::read(&image.kernel).expect("read the kernel"), kernel());
+    assert!(convert.expect("run qemu-img").status.success());
+    let image = reimport(dir.path(), &qcow2).expect("import the qcow2 image");
+    assert_eq!(fs::read(&image.kernel).expect("read the kernel"), fake_kernel());
 }
 
 #[test]
@@ -92,16 +92,19 @@ fn uses_newest_kernel_without_boot_loader() {
     pollux_testing::require!("mke2fs");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let files: [(&str, &[u8]); 3] =
-        [("boot/vmlinuz-6.9", b"old"), ("boot/vmlinuz-6.10", &kernel()), ("etc/fstab", b"")];
-    let system = ext4(dir.path(), &files);
+        [("boot/vmlinuz-6.9", b"old"), ("boot/vmlinuz-6.10", &fake_kernel()), ("etc/fstab", b"")];
+    let filesystem = build_ext4(dir.path(), &files);
     let disk = dir.path().join("plain.raw");
-    gpt_disk(&disk, &system);
-    let image = reimport(dir.path(), &disk).expect("import");
+    write_gpt_disk(&disk, &filesystem);
+    let image = reimport(dir.path(), &disk).expect("import the partitioned disk");
     assert_eq!(image.command_line, "root=/dev/vda2 console=ttyS0");
     assert!(fs::read(&image.initrd).expect("read the initrd").is_empty());
     // An unpartitioned disk.
-    fs::write(&disk, &system).expect("write the disk");
-    assert_eq!(reimport(dir.path(), &disk).expect("import").command_line, "root=/dev/vda console=ttyS0");
+    fs::write(&disk, &filesystem).expect("write the disk");
+    assert_eq!(
+        reimport(dir.path(), &disk).expect("import the unpartitioned disk").command_line,
+        "root=/dev/vda console=ttyS0"
+    );
 }
 
 #[test]
@@ -110,30 +113,31 @@ fn missing_required_initrd_is_rejected() {
     pollux_testing::require!("mke2fs");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let module = "usr/lib/modules/6.12-riscv64/kernel/drivers/block/virtio_blk.ko.xz";
-    let files: [(&str, &[u8]); 3] = [("boot/vmlinux-6.12-riscv64", &kernel()), (module, b"module"), ("etc/fstab", b"")];
+    let files: [(&str, &[u8]); 3] =
+        [("boot/vmlinux-6.12-riscv64", &fake_kernel()), (module, b"module"), ("etc/fstab", b"")];
     let disk = dir.path().join("upgraded.raw");
-    fs::write(&disk, ext4(dir.path(), &files)).expect("write the disk");
-    let refused = reimport(dir.path(), &disk).expect_err("the initrd is missing").to_string();
-    assert!(refused.contains("update-initramfs -c -k 6.12-riscv64"), "{refused}");
+    fs::write(&disk, build_ext4(dir.path(), &files)).expect("write the disk");
+    let error = reimport(dir.path(), &disk).expect_err("the initrd is missing").to_string();
+    assert!(error.contains("update-initramfs -c -k 6.12-riscv64"), "{error}");
 }
 
 #[test]
 fn qcow2_with_external_files_is_rejected() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = dir.path().join("bad.qcow2");
-    let mut head = vec![0; 512];
-    head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
-    head[15] = 112;
-    fs::write(&disk, &head).expect("write the disk");
+    let mut header = vec![0; 512];
+    header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+    header[15] = 112;
+    fs::write(&disk, &header).expect("write the disk");
     assert!(
         reimport(dir.path(), &disk)
             .expect_err("the image has a backing file")
             .to_string()
             .contains("needs another file")
     );
-    head[15] = 0;
-    head[79] = 4;
-    fs::write(&disk, &head).expect("write the disk");
+    header[15] = 0;
+    header[79] = 4;
+    fs::write(&disk, &header).expect("write the disk");
     assert!(
         reimport(dir.path(), &disk)
             .expect_err("the image has an external data file")
@@ -170,9 +174,9 @@ fn unbootable_disk_reports_what_is_missing() {
         assert!(reimport(dir.path(), &disk).expect_err("the disk is random data").to_string().contains("ext4"));
     }
     let files: [(&str, &[u8]); 2] = [("boot/vmlinuz-6", b"MZ compressed"), ("etc/fstab", b"")];
-    fs::write(&disk, ext4(dir.path(), &files)).expect("write the disk");
+    fs::write(&disk, build_ext4(dir.path(), &files)).expect("write the disk");
     assert!(reimport(dir.path(), &disk).expect_err("the kernel is compressed").to_string().contains("uncompressed"));
-    fs::write(&disk, ext4(dir.path(), &[("etc/fstab", b"")])).expect("write the disk");
+    fs::write(&disk, build_ext4(dir.path(), &[("etc/fstab", b"")])).expect("write the disk");
     assert!(reimport(dir.path(), &disk).expect_err("there is no kernel").to_string().contains("extlinux.conf"));
 }
 
@@ -182,11 +186,11 @@ fn resize_grows_file_system_and_never_shrinks() {
     pollux_testing::require!("mke2fs");
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let disk = dir.path().join("disk.img");
-    fs::write(&disk, ext4(dir.path(), &[("etc/fstab", b"x")])).expect("write the disk");
-    assert!(resize(&disk, 64 * MIB).expect("resize"), "the file system was resized");
+    fs::write(&disk, build_ext4(dir.path(), &[("etc/fstab", b"x")])).expect("write the disk");
+    assert!(resize(&disk, 64 * MIB).expect("resize the disk"), "the file system was resized");
     assert_eq!(fs::metadata(&disk).expect("stat the disk").len(), 64 * MIB);
     let blocks = fs::read(&disk).expect("read the disk")[1024 + 4..1024 + 8].to_vec();
-    let kib = u64::from(u32::from_le_bytes(blocks.try_into().expect("four bytes")));
+    let kib = u64::from(u32::from_le_bytes(blocks.try_into().expect("the block count has four bytes")));
     assert!(kib * 1024 == 64 * MIB || kib * 4096 == 64 * MIB, "{kib} blocks");
     assert!(resize(&disk, 32 * MIB).expect_err("shrinking is rejected").to_string().contains("smaller"));
     let lock = File::open(&disk).expect("open the disk");

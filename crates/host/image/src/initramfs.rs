@@ -47,13 +47,13 @@ pub(crate) fn write(
         add(dir, DIRECTORY_MODE, b"").map_err(write_error())?;
     }
     add("bin/busybox", EXECUTABLE_MODE, &busybox).map_err(write_error())?;
-    let mut list = String::new();
+    let mut order_text = String::new();
     for path in &order {
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or("module").trim_end_matches(".xz");
-        add(&format!("modules/{name}"), FILE_MODE, &module::strip_module(unpack(path)?)).map_err(write_error())?;
-        list.push_str(&format!("{name}\n"));
+        add(&format!("modules/{name}"), FILE_MODE, &module::strip_module(read_module(path)?)).map_err(write_error())?;
+        order_text.push_str(&format!("{name}\n"));
     }
-    add("modules/order", FILE_MODE, list.as_bytes()).map_err(write_error())?;
+    add("modules/order", FILE_MODE, order_text.as_bytes()).map_err(write_error())?;
     add("init", EXECUTABLE_MODE, init.as_bytes()).map_err(write_error())?;
     cpio::newc::trailer(&mut out).and_then(|out| out.flush()).map_err(write_error())
 }
@@ -76,7 +76,7 @@ pub(crate) fn write_program(to: &Path, program: &[u8]) -> std::io::Result<()> {
 }
 
 /// Reads a module, decompressing it if necessary.
-fn unpack(path: &Path) -> Result<Vec<u8>, ImageError> {
+fn read_module(path: &Path) -> Result<Vec<u8>, ImageError> {
     let file = File::open(path).map_err(io_error("cannot open", path))?;
     let mut content = Vec::new();
     if path.extension().is_some_and(|e| e == "xz") {
@@ -92,21 +92,21 @@ fn unpack(path: &Path) -> Result<Vec<u8>, ImageError> {
 ///
 /// Dependencies come from the modules themselves, because `modules.dep` exists only after installation.
 fn load_order(modules: &Path, extra_modules: &[&str]) -> Result<Vec<PathBuf>, ImageError> {
-    let mut all = Vec::new();
-    list(&modules.join("kernel"), &mut all);
+    let mut module_files = Vec::new();
+    collect_module_files(&modules.join("kernel"), &mut module_files);
     let find = |name: &str| {
         let normalize = |n: &str| n.replace('-', "_");
         let matches = |p: &&PathBuf| {
             let file = p.file_name().and_then(|f| f.to_str()).unwrap_or_default();
             file.split(".ko").next().is_some_and(|stem| normalize(stem) == normalize(name))
         };
-        all.iter().find(matches).cloned()
+        module_files.iter().find(matches).cloned()
     };
     let mut order = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     // A missing module is assumed to be built in.
     for path in MODULES.iter().chain(&["crc32c_generic"]).chain(extra_modules).filter_map(|name| find(name)) {
-        add_with_dependencies(path, &find, &mut seen, &mut order)?;
+        add_with_dependencies(path, &find, &mut visited, &mut order)?;
     }
     // ext4 requests "crc32c" by name on first use, so load it first.
     order.sort_by_key(|path: &PathBuf| !path.to_string_lossy().contains("crc32c_generic"));
@@ -116,16 +116,16 @@ fn load_order(modules: &Path, extra_modules: &[&str]) -> Result<Vec<PathBuf>, Im
 fn add_with_dependencies(
     path: PathBuf,
     find: &dyn Fn(&str) -> Option<PathBuf>,
-    seen: &mut BTreeSet<PathBuf>,
+    visited: &mut BTreeSet<PathBuf>,
     order: &mut Vec<PathBuf>,
 ) -> Result<(), ImageError> {
-    if !seen.insert(path.clone()) {
+    if !visited.insert(path.clone()) {
         return Ok(());
     }
-    let content = unpack(&path)?;
-    for name in depends(&content) {
+    let content = read_module(&path)?;
+    for name in parse_dependencies(&content) {
         if let Some(dependency) = find(&name) {
-            add_with_dependencies(dependency, find, seen, order)?;
+            add_with_dependencies(dependency, find, visited, order)?;
         }
     }
     order.push(path);
@@ -133,20 +133,20 @@ fn add_with_dependencies(
 }
 
 /// Parses `depends=` from a module's `.modinfo`.
-fn depends(module: &[u8]) -> Vec<String> {
+fn parse_dependencies(module: &[u8]) -> Vec<String> {
     const KEY: &[u8] = b"\0depends=";
-    let Some(at) = module.windows(KEY.len()).position(|window| window == KEY) else { return Vec::new() };
-    let rest = &module[at + KEY.len()..];
+    let Some(offset) = module.windows(KEY.len()).position(|window| window == KEY) else { return Vec::new() };
+    let rest = &module[offset + KEY.len()..];
     let value = &rest[..rest.iter().position(|b| *b == 0).unwrap_or(0)];
     String::from_utf8_lossy(value).split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-fn list(dir: &Path, files: &mut Vec<PathBuf>) {
+fn collect_module_files(dir: &Path, files: &mut Vec<PathBuf>) {
     let mut entries: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path()).collect();
     entries.sort();
     for path in entries {
         if path.is_dir() {
-            list(&path, files);
+            collect_module_files(&path, files);
         } else if path.to_string_lossy().contains(".ko") {
             files.push(path);
         }
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn parses_module_dependencies() {
         let module = b"junk\0license=GPL\0depends=mbcache,jbd2,crc16\0name=ext4\0";
-        assert_eq!(depends(module), ["mbcache", "jbd2", "crc16"]);
-        assert!(depends(b"junk\0depends=\0x").is_empty());
-        assert!(depends(b"junk").is_empty());
+        assert_eq!(parse_dependencies(module), ["mbcache", "jbd2", "crc16"]);
+        assert!(parse_dependencies(b"junk\0depends=\0x").is_empty());
+        assert!(parse_dependencies(b"junk").is_empty());
     }
 }

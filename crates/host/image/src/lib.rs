@@ -33,7 +33,7 @@ mod tools;
 mod tree;
 
 pub use config::{ImageConfig, has_file};
-pub use copy::fresh_disk_copy;
+pub use copy::copy_disk_image;
 pub use import::{import, resize};
 pub use oci::{OciError, fuzz_image, fuzz_layer};
 pub use root::{build_root, build_root_subset, import_container};
@@ -59,7 +59,7 @@ pub struct BuildOptions {
     pub packages: Vec<String>,
     /// Size of the root disk in bytes.
     pub size_bytes: u64,
-    /// Cache for images and downloads. `NotAnImage` selects the user's cache directory.
+    /// Cache for images and downloads. `None` selects the user's cache directory.
     #[serde(skip)]
     pub cache_dir: Option<PathBuf>,
     /// A directory to copy over the root file system.
@@ -112,7 +112,7 @@ pub struct Image {
     pub kernel: PathBuf,
     /// Initial RAM disk.
     pub initrd: PathBuf,
-    /// Root file system, ext4 in a raw image. Copy it ([`fresh_disk_copy`]) before a VM writes to it.
+    /// Root file system, ext4 in a raw image. Copy it ([`copy_disk_image`]) before a VM writes to it.
     pub disk: PathBuf,
     /// The kernel command line.
     pub command_line: String,
@@ -276,7 +276,7 @@ pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Imag
         progress.step("updating package lists", 1, 5);
         apt.update()?;
         progress.step("downloading packages", 2, 5);
-        let debs = apt.download(options, progress)?;
+        let debs = apt.download_minimal_guest(options, progress)?;
         assemble::assemble(options, &debs, dir, progress)
     })
 }
@@ -293,7 +293,7 @@ pub fn build_with(
     }
 }
 
-/// Returns the cached image `key`, building it if necessary.
+/// Returns the cached image named `cache_key`, building it if necessary.
 fn find_or_build(
     cache: &Path,
     cache_key: &str,
@@ -306,7 +306,7 @@ fn find_or_build(
         progress.finish();
         return Ok(image);
     }
-    tools::check()?;
+    tools::check_installed()?;
     fs::create_dir_all(cache).map_err(io_error("cannot create the cache directory", cache))?;
     // Check again under the lock, because another process may have built the image.
     let _lock = lock(cache, progress)?;
@@ -363,8 +363,11 @@ fn clean_up_failed_build(dir: &Path, mut error: ImageError) -> ImageError {
 }
 
 fn cache_key(options: &BuildOptions) -> String {
-    let text =
-        format!("{RECIPE_VERSION} {} {}", serde_json::to_string(options).unwrap_or_default(), assemble::recipe());
+    let text = format!(
+        "{RECIPE_VERSION} {} {}",
+        serde_json::to_string(options).unwrap_or_default(),
+        assemble::builtin_content()
+    );
     cache_name(&(text + &options.overlay.as_deref().map(fingerprint).unwrap_or_default()))
 }
 
@@ -412,11 +415,11 @@ impl Image {
         let text = fs::read_to_string(&path).map_err(io_error("cannot read", &path))?;
         let mut image: Self = serde_json::from_str(&text).map_err(|e| io_error("cannot parse", &path)(e.into()))?;
         // Resolve the files relative to `dir`, so that an image can be moved or copied.
-        for part in [&mut image.kernel, &mut image.initrd, &mut image.disk] {
-            *part = dir.join(part.file_name().unwrap_or_default());
+        for file in [&mut image.kernel, &mut image.initrd, &mut image.disk] {
+            *file = dir.join(file.file_name().unwrap_or_default());
         }
-        for part in [&image.kernel, &image.initrd, &image.disk] {
-            File::open(part).map_err(io_error("cannot open", part))?;
+        for file in [&image.kernel, &image.initrd, &image.disk] {
+            File::open(file).map_err(io_error("cannot open", file))?;
         }
         Ok(image)
     }
@@ -448,24 +451,24 @@ mod tests {
     #[test]
     fn moved_image_opens() {
         let dir = tempfile::tempdir().expect("create a temporary directory");
-        let (here, there) = (dir.path().join("a"), dir.path().join("b"));
-        fs::create_dir(&here).expect("create the directory");
+        let (old_dir, new_dir) = (dir.path().join("a"), dir.path().join("b"));
+        fs::create_dir(&old_dir).expect("create the directory");
         for name in ["kernel", "initrd", "disk.img"] {
-            fs::write(here.join(name), "").expect("write the file");
+            fs::write(old_dir.join(name), "").expect("write the file");
         }
         let image = Image {
-            kernel: here.join("kernel"),
-            initrd: here.join("initrd"),
-            disk: here.join("disk.img"),
+            kernel: old_dir.join("kernel"),
+            initrd: old_dir.join("initrd"),
+            disk: old_dir.join("disk.img"),
             command_line: "quiet".into(),
             packages: Vec::new(),
         };
-        fs::write(here.join("manifest.json"), serde_json::to_string(&image).expect("serialize the manifest"))
+        fs::write(old_dir.join("manifest.json"), serde_json::to_string(&image).expect("serialize the manifest"))
             .expect("write the manifest");
-        assert_eq!(Image::open(&here).expect("open the image"), image);
-        fs::rename(&here, &there).expect("move the image");
-        assert_eq!(Image::open(&there).expect("open the moved image").disk, there.join("disk.img"));
-        fs::remove_file(there.join("initrd")).expect("remove the initrd");
-        assert!(Image::open(&there).is_err(), "the initrd is missing");
+        assert_eq!(Image::open(&old_dir).expect("open the image"), image);
+        fs::rename(&old_dir, &new_dir).expect("move the image");
+        assert_eq!(Image::open(&new_dir).expect("open the moved image").disk, new_dir.join("disk.img"));
+        fs::remove_file(new_dir.join("initrd")).expect("remove the initrd");
+        assert!(Image::open(&new_dir).is_err(), "the initrd is missing");
     }
 }

@@ -1,7 +1,6 @@
 //! Finds the interpreter and the shared libraries of an x86-64 program without running anything.
 //!
-//! Invariant: a program chooses the names of what it needs and could name any file of the host, so only x86-64 ELF files
-//! are returned.
+//! Invariant: only x86-64 ELF files are returned, because a malicious program could list any host file as a library.
 //!
 //! Source: the search order of ld.so(8).
 
@@ -22,12 +21,12 @@ const MAX_INCLUDE_DEPTH: u32 = 4;
 
 /// A file or directory: where it is read on the host, and the absolute path under which the guest looks for it.
 #[derive(Clone, Debug)]
-pub(crate) struct Located {
+pub(crate) struct HostGuestPath {
     pub(crate) host: PathBuf,
     pub(crate) guest: PathBuf,
 }
 
-impl Located {
+impl HostGuestPath {
     pub(crate) fn in_root(root: &Path, path: &Path) -> Self {
         Self { host: root.join(path.strip_prefix("/").unwrap_or(path)), guest: path.to_owned() }
     }
@@ -39,7 +38,7 @@ impl Located {
 
 /// The dynamic linking information of an ELF file.
 #[derive(Default)]
-struct Dynamic {
+struct DynamicInfo {
     interpreter: Option<PathBuf>,
     needed: Vec<PathBuf>,
     rpath: Vec<PathBuf>,
@@ -50,8 +49,9 @@ fn path_of(bytes: &[u8]) -> PathBuf {
     OsStr::from_bytes(bytes).into()
 }
 
-/// `NotAnImage`: the file is missing, damaged, or not an x86-64 executable or library.
-fn read_dynamic(path: &Path) -> Option<Dynamic> {
+/// Reads the dynamic linking information of `path`. Returns `None` if the file is missing, damaged, or not an x86-64
+/// executable or library.
+fn read_dynamic(path: &Path) -> Option<DynamicInfo> {
     let data = &ReadCache::new(path.is_file().then(|| File::open(path))?.ok()?);
     let header = FileHeader64::<LE>::parse(data).ok()?;
     if header.e_machine(LE) != elf::EM_X86_64 || ![elf::ET_EXEC, elf::ET_DYN].contains(&header.e_type(LE)) {
@@ -59,7 +59,7 @@ fn read_dynamic(path: &Path) -> Option<Dynamic> {
     }
     let segments = header.program_headers(LE, data).ok()?;
     let interpreter = segments.iter().find_map(|segment| segment.interpreter(LE, data).ok()?);
-    let mut dynamic = Dynamic { interpreter: interpreter.map(path_of), ..Dynamic::default() };
+    let mut dynamic = DynamicInfo { interpreter: interpreter.map(path_of), ..DynamicInfo::default() };
     let entries = segments.iter().find_map(|segment| segment.dynamic(LE, data).ok()?).unwrap_or_default();
     let entries = entries.iter().take_while(|entry| entry.d_tag(LE) != elf::DT_NULL);
     let Some(table) = entries.clone().find(|entry| entry.d_tag(LE) == elf::DT_STRTAB) else {
@@ -67,8 +67,12 @@ fn read_dynamic(path: &Path) -> Option<Dynamic> {
     };
     // Section headers may be stripped, so the string table is found by its address, as the dynamic linker does.
     let strings = segments.iter().filter(|segment| segment.p_type(LE) == elf::PT_LOAD).find_map(|segment| {
-        let within = table.d_val(LE).checked_sub(segment.p_vaddr(LE)).filter(|&at| at < segment.p_filesz(LE))?;
-        Some(segment.p_offset(LE).checked_add(within)?..segment.p_offset(LE).checked_add(segment.p_filesz(LE))?)
+        let offset_in_segment =
+            table.d_val(LE).checked_sub(segment.p_vaddr(LE)).filter(|&at| at < segment.p_filesz(LE))?;
+        Some(
+            segment.p_offset(LE).checked_add(offset_in_segment)?
+                ..segment.p_offset(LE).checked_add(segment.p_filesz(LE))?,
+        )
     })?;
     for entry in entries {
         let string = || data.read_bytes_at_until(strings.start.checked_add(entry.d_val(LE))?..strings.end, 0).ok();
@@ -83,30 +87,33 @@ fn read_dynamic(path: &Path) -> Option<Dynamic> {
     Some(dynamic)
 }
 
-/// Expands `$ORIGIN`, the directory of `file`. Relative paths depend on the working directory and give `NotAnImage`.
-fn expand(root: &Path, file: &Located, path: &Path) -> Option<Located> {
+/// Expands `$ORIGIN`, the directory of `file`. Returns `None` for other relative paths, which depend on the working
+/// directory.
+fn expand_origin(root: &Path, file: &HostGuestPath, path: &Path) -> Option<HostGuestPath> {
     match path.strip_prefix("$ORIGIN").or_else(|_| path.strip_prefix("${ORIGIN}")) {
-        Ok(rest) => Some(Located { host: file.host.parent()?.join(rest), guest: file.guest.parent()?.join(rest) }),
-        Err(_) => path.is_absolute().then(|| Located::in_root(root, path)),
+        Ok(rest) => {
+            Some(HostGuestPath { host: file.host.parent()?.join(rest), guest: file.guest.parent()?.join(rest) })
+        }
+        Err(_) => path.is_absolute().then(|| HostGuestPath::in_root(root, path)),
     }
 }
 
-/// The interpreter and all libraries of `program`, an absolute path within `root`. `directories` are searched after those
-/// that the files name. Libraries that are not found are left out.
-pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) -> Vec<Located> {
-    let mut program = Located::in_root(root, program);
+/// Returns the interpreter and all libraries of `program`, an absolute path within `root`. `directories` are searched
+/// after each file's `DT_RPATH` or `DT_RUNPATH`. Libraries that are not found are left out.
+pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) -> Vec<HostGuestPath> {
+    let mut program = HostGuestPath::in_root(root, program);
     // The `$ORIGIN` of an executable comes from `/proc/self/exe`, which has no symlinks.
     program.host = program.host.canonicalize().unwrap_or(program.host);
     let Some(dynamic) = read_dynamic(&program.host) else { return Vec::new() };
     let interpreter = dynamic.interpreter.as_ref().filter(|path| path.is_absolute());
-    let mut seen: BTreeSet<PathBuf> =
+    let mut visited: BTreeSet<PathBuf> =
         interpreter.and_then(|path| path.file_name()).map(Into::into).into_iter().collect();
-    let interpreter = interpreter.map(|path| Located::in_root(root, path));
+    let interpreter = interpreter.map(|path| HostGuestPath::in_root(root, path));
     let mut found: Vec<_> = interpreter.filter(|file| read_dynamic(&file.host).is_some()).into_iter().collect();
     let mut queue = VecDeque::from([(program, dynamic, Vec::new())]);
     while let Some((file, dynamic, inherited)) = queue.pop_front() {
         let expanded =
-            |paths: &[PathBuf]| paths.iter().filter_map(|path| expand(root, &file, path)).collect::<Vec<_>>();
+            |paths: &[PathBuf]| paths.iter().filter_map(|path| expand_origin(root, &file, path)).collect::<Vec<_>>();
         // `DT_RPATH` also applies to transitive dependencies. `DT_RUNPATH` does not, and overrides it.
         let (rpath, mut search) = if dynamic.runpath.is_empty() {
             let rpath = [expanded(&dynamic.rpath), inherited].concat();
@@ -115,16 +122,16 @@ pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) ->
             (inherited, expanded(&dynamic.runpath))
         };
         search.extend(expanded(directories));
-        for name in dynamic.needed.iter().filter(|&name| seen.insert(name.clone())) {
+        for name in dynamic.needed.iter().filter(|&name| visited.insert(name.clone())) {
             let candidates = match name.as_os_str().as_bytes().contains(&b'/') {
                 true => expanded(std::slice::from_ref(name)),
                 false => search.iter().map(|directory| directory.join(name)).collect(),
             };
-            if let Some((needs, library)) =
+            if let Some((library_info, library)) =
                 candidates.into_iter().find_map(|file| Some((read_dynamic(&file.host)?, file)))
             {
                 found.push(library.clone());
-                queue.push_back((library, needs, rpath.clone()));
+                queue.push_back((library, library_info, rpath.clone()));
             }
         }
     }
@@ -133,19 +140,19 @@ pub(crate) fn needed_by(root: &Path, program: &Path, directories: &[PathBuf]) ->
 
 /// The directories of the host's `/etc/ld.so.conf`, then the default ones.
 pub(crate) fn host_directories() -> Vec<PathBuf> {
-    let mut directories = configured(Path::new("/etc/ld.so.conf"), MAX_INCLUDE_DEPTH);
+    let mut directories = parse_ld_so_conf(Path::new("/etc/ld.so.conf"), MAX_INCLUDE_DEPTH);
     directories.extend(DEFAULT_DIRECTORIES.map(PathBuf::from));
     directories
 }
 
-fn configured(file: &Path, depth: u32) -> Vec<PathBuf> {
+fn parse_ld_so_conf(file: &Path, depth: u32) -> Vec<PathBuf> {
     let mut directories = Vec::new();
     for line in fs::read_to_string(file).unwrap_or_default().lines() {
         let mut fields = line.split('#').next().unwrap_or_default().split_whitespace();
         match fields.next() {
             Some("include") if depth > 0 => {
-                let files = fields.flat_map(|pattern| matching(&file.with_file_name(pattern)));
-                directories.extend(files.flat_map(|included| configured(&included, depth - 1)));
+                let files = fields.flat_map(|pattern| glob(&file.with_file_name(pattern)));
+                directories.extend(files.flat_map(|included| parse_ld_so_conf(&included, depth - 1)));
             }
             Some(directory) if directory.starts_with('/') => directories.push(directory.into()),
             _ => {}
@@ -155,7 +162,7 @@ fn configured(file: &Path, depth: u32) -> Vec<PathBuf> {
 }
 
 /// The files that match a pattern with at most one `*`, in its last component.
-fn matching(pattern: &Path) -> BTreeSet<PathBuf> {
+fn glob(pattern: &Path) -> BTreeSet<PathBuf> {
     let Some((start, end)) = pattern.file_name().and_then(|name| name.to_str()?.split_once('*')) else {
         return [pattern.to_owned()].into();
     };
@@ -180,7 +187,7 @@ mod tests {
         ] {
             fs::write(directory.path().join(name), text).expect("write the file");
         }
-        let found = configured(&directory.path().join("conf"), MAX_INCLUDE_DEPTH);
+        let found = parse_ld_so_conf(&directory.path().join("conf"), MAX_INCLUDE_DEPTH);
         assert_eq!(found, ["/first", "/a", "/b", "/last"].map(PathBuf::from));
     }
 }

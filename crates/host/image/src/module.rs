@@ -46,14 +46,14 @@ fn strip_labels(module: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let mut tables = sections.iter().enumerate().filter(|(_, section)| section.sh_type(LE) == elf::SHT_SYMTAB);
-    let ((at, table), None) = (tables.next()?, tables.next()) else { return None };
+    let ((symtab_index, table), None) = (tables.next()?, tables.next()) else { return None };
     let symbols: &[Sym64<LE>] = table.data_as_array(LE, module).ok()?;
     let mut keep: Vec<_> = symbols.iter().map(|symbol| symbol.st_info.0 != 0).collect();
     *keep.first_mut()? = true;
     let relocations = sections.iter().filter(|section| section.sh_type(LE) == elf::SHT_RELA);
     for relocation in relocations.clone() {
         let (entries, link) = relocation.rela(LE, module).ok()??;
-        if link.0 != at {
+        if link.0 != symtab_index {
             return None;
         }
         for entry in entries {
@@ -69,32 +69,33 @@ fn strip_labels(module: &[u8]) -> Option<Vec<u8>> {
     }
     let start = table.sh_offset(LE) as usize;
     let end = start + size_of_val(symbols);
-    let moved = |offset: u64| if offset >= end as u64 { offset - removed_bytes as u64 } else { offset };
+    let shifted_offset = |offset: u64| if offset >= end as u64 { offset - removed_bytes as u64 } else { offset };
     let mut out = [&module[..start], kept].concat();
     out.resize(end - removed_bytes, 0);
     out.extend_from_slice(&module[end..]);
     // Map old symbol indices to new ones.
-    let numbers = keep.iter().scan(0u32, |next, keep| {
+    let new_indices = keep.iter().scan(0u32, |next, keep| {
         *next += u32::from(*keep);
         Some(next.saturating_sub(1))
     });
-    let numbers: Vec<_> = numbers.collect();
+    let new_indices: Vec<_> = new_indices.collect();
     for relocation in relocations {
-        let bytes =
-            out.get_mut(moved(relocation.sh_offset(LE)) as usize..)?.get_mut(..relocation.sh_size(LE) as usize)?;
+        let bytes = out
+            .get_mut(shifted_offset(relocation.sh_offset(LE)) as usize..)?
+            .get_mut(..relocation.sh_size(LE) as usize)?;
         for entry in slice_from_all_bytes_mut::<Rela64<LE>>(bytes).ok()? {
-            entry.set_r_info(LE, false, *numbers.get(entry.r_sym(LE, false) as usize)?, entry.r_type(LE, false));
+            entry.set_r_info(LE, false, *new_indices.get(entry.r_sym(LE, false) as usize)?, entry.r_type(LE, false));
         }
     }
-    let headers_at = moved(header.e_shoff(LE));
-    from_bytes_mut::<FileHeader64<LE>>(&mut out).ok()?.0.e_shoff.set(LE, headers_at);
+    let headers_offset = shifted_offset(header.e_shoff(LE));
+    from_bytes_mut::<FileHeader64<LE>>(&mut out).ok()?.0.e_shoff.set(LE, headers_offset);
     let (headers, _) =
-        slice_from_bytes_mut::<SectionHeader64<LE>>(out.get_mut(headers_at as usize..)?, sections.len()).ok()?;
+        slice_from_bytes_mut::<SectionHeader64<LE>>(out.get_mut(headers_offset as usize..)?, sections.len()).ok()?;
     for section in headers.iter_mut() {
-        section.sh_offset.set(LE, moved(section.sh_offset(LE)));
+        section.sh_offset.set(LE, shifted_offset(section.sh_offset(LE)));
     }
-    headers[at].sh_size.set(LE, kept.len() as u64);
-    headers[at].sh_info.set(LE, locals as u32);
+    headers[symtab_index].sh_size.set(LE, kept.len() as u64);
+    headers[symtab_index].sh_info.set(LE, locals as u32);
     Some(out)
 }
 
@@ -127,13 +128,15 @@ mod tests {
         out[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
         (out[16], out[0x3a], out[0x3c]) = (1, SECTION_BYTES as u8, 3);
         out.extend_from_slice(&symbols);
-        let at = out.len();
+        let relocations_offset = out.len();
         out.extend_from_slice(&relocations);
         let headers = out.len();
         out[0x28..0x30].copy_from_slice(&(headers as u64).to_le_bytes());
-        for (kind, offset, bytes, link) in
-            [(0u32, 0, 0, 0u32), (elf::SHT_SYMTAB.0, 64, symbols.len(), 0), (elf::SHT_RELA.0, at, relocations.len(), 1)]
-        {
+        for (kind, offset, bytes, link) in [
+            (0u32, 0, 0, 0u32),
+            (elf::SHT_SYMTAB.0, 64, symbols.len(), 0),
+            (elf::SHT_RELA.0, relocations_offset, relocations.len(), 1),
+        ] {
             let mut header = [0; SECTION_BYTES];
             header[4..8].copy_from_slice(&kind.to_le_bytes());
             header[24..32].copy_from_slice(&(offset as u64).to_le_bytes());
@@ -146,12 +149,12 @@ mod tests {
 
     #[test]
     fn stripping_preserves_relocations() {
-        let short = strip_module(module());
-        assert!(short.len() + SHIFT_ALIGNMENT * 5 <= module().len(), "{} of {}", short.len(), module().len());
-        let header = FileHeader64::<LE>::parse(&short[..]).expect("parse the header");
-        let sections = header.section_headers(LE, &short[..]).expect("parse the sections");
-        let symbols: &[Sym64<LE>] = sections[1].data_as_array(LE, &short[..]).expect("parse the symbols");
-        let relocations: &[Rela64<LE>] = sections[2].data_as_array(LE, &short[..]).expect("parse the relocations");
+        let stripped = strip_module(module());
+        assert!(stripped.len() + SHIFT_ALIGNMENT * 5 <= module().len(), "{} of {}", stripped.len(), module().len());
+        let header = FileHeader64::<LE>::parse(&stripped[..]).expect("parse the header");
+        let sections = header.section_headers(LE, &stripped[..]).expect("parse the sections");
+        let symbols: &[Sym64<LE>] = sections[1].data_as_array(LE, &stripped[..]).expect("parse the symbols");
+        let relocations: &[Rela64<LE>] = sections[2].data_as_array(LE, &stripped[..]).expect("parse the relocations");
         assert_eq!(symbols.len(), 4, "the null symbol, a label, a function and a global symbol");
         assert_eq!(sections[1].sh_info(LE), 3, "three symbols are local");
         let target_of = |entry: usize| symbols[relocations[entry].r_sym(LE, false) as usize].st_value.get(LE);
@@ -173,8 +176,8 @@ mod tests {
     #[test]
     fn malformed_module_is_unchanged() {
         let original = module();
-        for cut in 0..original.len() {
-            assert_eq!(strip_module(original[..cut].to_vec()), original[..cut], "truncated at {cut}");
+        for length in 0..original.len() {
+            assert_eq!(strip_module(original[..length].to_vec()), original[..length], "truncated at {length}");
         }
         let signed = [&[0; 8][..], &9u32.to_be_bytes(), SIGNATURE_MAGIC].concat();
         assert_eq!(strip_module(signed.clone()), signed, "the signature length exceeds the file");

@@ -32,7 +32,7 @@ const MAX_TOTAL_LAYER_BYTES: u64 = 64 << 30;
 const MAX_LAYERS: usize = 127;
 /// Maximum nesting of image indexes.
 const MAX_INDEX_DEPTH: usize = 4;
-/// The architecture of native workloads.
+/// The architecture of native workloads (sandboxed processes).
 const ARCHITECTURE: &str = "amd64";
 
 /// An error from importing a container image.
@@ -103,10 +103,10 @@ impl<R: Read + Seek> ImageSource<R> {
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let name = String::from_utf8_lossy(&entry.path_bytes()).trim_start_matches("./").to_owned();
-            let (at, size) = (entry.raw_file_position(), entry.size());
+            let (offset, size) = (entry.raw_file_position(), entry.size());
             match entry.header().entry_type() {
-                EntryType::Regular if at.checked_add(size).is_some_and(|end| end <= len) => {
-                    files.insert(name, (at, size));
+                EntryType::Regular if offset.checked_add(size).is_some_and(|end| end <= len) => {
+                    files.insert(name, (offset, size));
                 }
                 // Docker saves a layer once, and links to it.
                 EntryType::Symlink | EntryType::Link => {
@@ -128,8 +128,8 @@ impl<R: Read + Seek> ImageSource<R> {
         let missing = || OciError::Missing(name.to_owned());
         match self {
             Self::Archive(file, files) => {
-                let (at, size) = *files.get(name).ok_or_else(missing)?;
-                file.seek(SeekFrom::Start(at))?;
+                let (offset, size) = *files.get(name).ok_or_else(missing)?;
+                file.seek(SeekFrom::Start(offset))?;
                 Ok(Box::new(file.take(size)))
             }
             Self::Directory(dir) => match File::open(dir.join(name)) {
@@ -177,7 +177,7 @@ struct Descriptor {
 
 impl Descriptor {
     /// Returns the path of the blob.
-    fn file(&self) -> Result<String, OciError> {
+    fn blob_path(&self) -> Result<String, OciError> {
         let digits = self.digest.strip_prefix("sha256:").unwrap_or_default();
         if digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Ok(format!("blobs/sha256/{digits}"));
@@ -229,13 +229,13 @@ struct ImageFiles {
 }
 
 /// Finds the single linux/amd64 image in `source`.
-fn find<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciError> {
+fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciError> {
     match source.read_json::<Vec<DockerManifest>>("manifest.json") {
-        Ok(mut saved) if saved.len() == 1 => {
-            let DockerManifest { config, layers } = saved.remove(0);
+        Ok(mut manifests) if manifests.len() == 1 => {
+            let DockerManifest { config, layers } = manifests.remove(0);
             return Ok(ImageFiles { config, layers });
         }
-        Ok(saved) => return Err(OciError::MultipleImages(saved.len())),
+        Ok(manifests) => return Err(OciError::MultipleImages(manifests.len())),
         Err(OciError::Missing(_)) => {}
         Err(error) => return Err(error),
     }
@@ -246,8 +246,8 @@ fn find<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciEr
             manifest => manifest?,
         };
         if let Some(config) = manifest.config {
-            let layers = manifest.layers.iter().map(Descriptor::file).collect::<Result<_, _>>()?;
-            return Ok(ImageFiles { config: config.file()?, layers });
+            let layers = manifest.layers.iter().map(Descriptor::blob_path).collect::<Result<_, _>>()?;
+            return Ok(ImageFiles { config: config.blob_path()?, layers });
         }
         let all = manifest.manifests;
         let matches_platform = |image: &&Descriptor| {
@@ -255,7 +255,7 @@ fn find<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciEr
         };
         let matching: Vec<_> = all.iter().filter(matches_platform).collect();
         name = match (&matching[..], &all[..]) {
-            ([image], _) => image.file()?,
+            ([image], _) => image.blob_path()?,
             ([], [other, ..]) => {
                 let platform = other.platform.as_ref();
                 let name = platform.map_or_else(String::new, |p| format!("{} {}", p.os, p.architecture));
@@ -269,11 +269,15 @@ fn find<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciEr
 
 /// Decompresses a layer into `scratch` and returns it with its digest. `remaining` is the byte budget for all
 /// layers.
-fn unpack(mut layer: Box<dyn Read + '_>, scratch: File, remaining: &mut u64) -> Result<(File, String), OciError> {
-    let mut first = Vec::new();
-    layer.by_ref().take(4).read_to_end(&mut first)?;
-    let kind = (first.starts_with(&[0x1f, 0x8b]), first == [0x28, 0xb5, 0x2f, 0xfd]);
-    let stream = Cursor::new(first).chain(layer);
+fn decompress_layer(
+    mut layer: Box<dyn Read + '_>,
+    scratch: File,
+    remaining: &mut u64,
+) -> Result<(File, String), OciError> {
+    let mut magic = Vec::new();
+    layer.by_ref().take(4).read_to_end(&mut magic)?;
+    let kind = (magic.starts_with(&[0x1f, 0x8b]), magic == [0x28, 0xb5, 0x2f, 0xfd]);
+    let stream = Cursor::new(magic).chain(layer);
     let mut reader: Box<dyn Read + '_> = match kind {
         (true, _) => Box::new(MultiGzDecoder::new(stream)),
         (_, true) => return Err(OciError::Zstd),
@@ -299,32 +303,32 @@ pub(crate) fn convert<R: Read + Seek>(
     mut scratch: impl FnMut() -> io::Result<File>,
     to: impl Write,
 ) -> Result<ImageConfig, OciError> {
-    let found = find(source)?;
-    let configuration: Configuration = source.read_json(&found.config)?;
+    let files = find_image(source)?;
+    let configuration: Configuration = source.read_json(&files.config)?;
     if configuration.architecture != ARCHITECTURE {
         return Err(OciError::Architecture(configuration.architecture));
     }
-    if found.layers.len() > MAX_LAYERS {
+    if files.layers.len() > MAX_LAYERS {
         return Err(OciError::TooLarge);
     }
-    let ids = configuration.rootfs.diff_ids;
+    let diff_ids = configuration.rootfs.diff_ids;
     let (mut tree, mut remaining) = (LayerTree::default(), MAX_TOTAL_LAYER_BYTES);
-    for (index, layer) in found.layers.iter().enumerate() {
+    for (index, layer) in files.layers.iter().enumerate() {
         let number = index + 1;
-        let (unpacked, digest) = unpack(source.open(layer)?, scratch()?, &mut remaining)?;
-        if ids.get(index).and_then(|id| id.strip_prefix("sha256:")) != Some(digest.as_str()) {
+        let (unpacked, digest) = decompress_layer(source.open(layer)?, scratch()?, &mut remaining)?;
+        if diff_ids.get(index).and_then(|id| id.strip_prefix("sha256:")) != Some(digest.as_str()) {
             return Err(OciError::DigestMismatch(number));
         }
         tree.add_layer(unpacked).map_err(|reason| OciError::Layer { number, reason })?;
     }
-    let run = configuration.config.unwrap_or_default();
+    let runtime_config = configuration.config.unwrap_or_default();
     let image_config = ImageConfig {
-        entrypoint: run.entrypoint.unwrap_or_default(),
-        command: run.cmd.unwrap_or_default(),
-        env: run.env.unwrap_or_default(),
-        user: run.user.unwrap_or_default(),
-        workdir: run.working_dir.unwrap_or_default(),
-        ports: run.exposed_ports.unwrap_or_default().into_keys().collect(),
+        entrypoint: runtime_config.entrypoint.unwrap_or_default(),
+        command: runtime_config.cmd.unwrap_or_default(),
+        env: runtime_config.env.unwrap_or_default(),
+        user: runtime_config.user.unwrap_or_default(),
+        workdir: runtime_config.working_dir.unwrap_or_default(),
+        ports: runtime_config.exposed_ports.unwrap_or_default().into_keys().collect(),
     };
     let text = serde_json::to_vec(&image_config).map_err(io::Error::other)?;
     tree.write((config::CONFIG_FILE_NAME, &text), to)?;
@@ -332,8 +336,8 @@ pub(crate) fn convert<R: Read + Seek>(
 }
 
 /// Returns an ID derived from the image's configuration, which contains the digests of all layers.
-pub(crate) fn identity<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<String, OciError> {
-    let config = find(source)?.config;
+pub(crate) fn image_id<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<String, OciError> {
+    let config = find_image(source)?.config;
     let hash = Sha256::digest(source.read_bytes(&config)?);
     Ok(hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect())
 }
@@ -344,10 +348,10 @@ pub(crate) fn open(path: &Path, scratch: impl FnOnce() -> io::Result<File>) -> R
         return Ok(ImageSource::Directory(path.to_owned()));
     }
     let mut file = File::open(path)?;
-    let mut first = [0; 2];
-    let read = file.read(&mut first)?;
+    let mut magic = [0; 2];
+    let read = file.read(&mut magic)?;
     file.rewind()?;
-    if read < 2 || first != [0x1f, 0x8b] {
+    if read < 2 || magic != [0x1f, 0x8b] {
         return ImageSource::archive(file);
     }
     let mut unpacked = scratch()?;
@@ -359,12 +363,12 @@ pub(crate) fn open(path: &Path, scratch: impl FnOnce() -> io::Result<File>) -> R
 #[doc(hidden)]
 pub fn fuzz_image(bytes: &[u8]) -> bool {
     let Ok(mut source) = ImageSource::archive(Cursor::new(bytes)) else { return false };
-    let memory = || {
+    let create_memfd = || {
         let file = rustix::fs::memfd_create("layer", rustix::fs::MemfdFlags::CLOEXEC)?;
         Ok(File::from(file))
     };
     let mut written = Vec::new();
-    let is_valid = convert(&mut source, memory, &mut written).is_ok();
+    let is_valid = convert(&mut source, create_memfd, &mut written).is_ok();
     if is_valid {
         LayerTree::default().add_layer(Cursor::new(&written[..])).expect("the output is a valid layer");
     }

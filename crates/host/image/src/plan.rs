@@ -1,9 +1,8 @@
-//! The installation order for the second stage.
+//! Computes the order in which the second stage (`stage2`, package installation inside a VM) installs packages.
 //!
-//! Package scripts cannot run until dpkg's own dependencies are present. Like debootstrap, the plan installs
-//! a few core packages in a fixed order, then unpacks all required packages while ignoring dependencies
-//! (`second_stage_install` in debootstrap's `scripts/debian-common`). The remaining order comes from a
-//! simulated apt installation.
+//! Package scripts cannot run until dpkg's own dependencies are present. Like debootstrap, the plan installs a few core
+//! packages in a fixed order, then unpacks all required packages while ignoring dependencies (`second_stage_install` in
+//! debootstrap's `scripts/debian-common`). The remaining order comes from a simulated apt installation.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

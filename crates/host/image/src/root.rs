@@ -1,8 +1,7 @@
-//! Root file system archives for native workloads, built from Debian's amd64 packages or from a container
-//! image.
+//! Root file system archives for sandboxed processes (native workloads), built from Debian's amd64 packages or from a
+//! container image.
 //!
-//! No package scripts run. The archive has only the users and directories that `assemble::create_base_files`
-//! adds.
+//! No package scripts run. The archive has only the users and directories that `assemble::create_base_files` adds.
 
 use crate::config::ImageConfig;
 use crate::libraries;
@@ -46,7 +45,7 @@ pub fn build_root_subset(
         progress.finish();
         return Ok(archive);
     }
-    tools::check()?;
+    tools::check_installed()?;
     fs::create_dir_all(&dir).map_err(io_error("cannot create", &dir))?;
     let _lock = lock(&cache, progress)?;
     let staging = archive.with_extension("new");
@@ -77,7 +76,7 @@ fn build_archive(
     apt.update()?;
     progress.step("downloading packages", 2, 4);
     let wanted: Vec<&str> = BASE_PACKAGES.into_iter().chain(options.packages.iter().map(String::as_str)).collect();
-    let debs = apt.select(&wanted, false, progress)?.debs;
+    let debs = apt.download_with_dependencies(&wanted, false, progress)?.debs;
     progress.step("unpacking packages", 3, 4);
     assemble::merge_usr(&root, &["bin", "sbin", "lib", "lib64"])?;
     for (index, (name, deb)) in debs.iter().enumerate() {
@@ -92,9 +91,9 @@ fn build_archive(
     }
     progress.step("archiving the root file system", 4, 4);
     let packed = staging.join("root.tar");
-    let names = selected_paths(&root, only)?;
+    let paths = selected_paths(&root, only)?;
     fs::File::create(&packed)
-        .and_then(|file| crate::rootfs::pack_as_root(&root, &names, std::io::BufWriter::new(file)))
+        .and_then(|file| crate::rootfs::pack_as_root(&root, &paths, std::io::BufWriter::new(file)))
         .map_err(io_error("cannot write", &packed))?;
     fs::rename(&packed, archive).map_err(io_error("cannot rename to", archive))
 }
@@ -144,15 +143,15 @@ pub fn import_container(
     fs::create_dir_all(&dir).map_err(io_error("cannot create", &dir))?;
     let scratch = || tempfile::tempfile_in(&dir);
     let mut source = oci::open(path, scratch).map_err(import_error)?;
-    let name = format!("container-{RECIPE_VERSION}-{}", oci::identity(&mut source).map_err(import_error)?);
+    let name = format!("container-{RECIPE_VERSION}-{}", oci::image_id(&mut source).map_err(import_error)?);
     let archive = dir.join(name).with_extension("tar");
     if let Ok(mut file) = fs::File::open(&archive) {
         // The configuration is at the start of the archive.
-        let mut first = Vec::new();
-        let read = file.by_ref().take(CONFIG_PREFIX_BYTES).read_to_end(&mut first);
+        let mut prefix = Vec::new();
+        let read = file.by_ref().take(CONFIG_PREFIX_BYTES).read_to_end(&mut prefix);
         read.map_err(io_error("cannot read", &archive))?;
         cache::mark_used(&archive);
-        return Ok((archive, ImageConfig::from_archive(&first)));
+        return Ok((archive, ImageConfig::from_archive(&prefix)));
     }
     let _lock = lock(&cache, progress)?;
     progress.step("merging the container image's layers", 1, 1);

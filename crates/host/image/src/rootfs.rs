@@ -1,6 +1,7 @@
-//! Root file systems of native workloads, packed from the host's files as the tar archives that `pollux-libos` reads.
+//! Packs host files into the tar archive that `pollux-libos` uses as the root file system of a sandboxed process
+//! (native workload).
 
-use crate::libraries::{self, Located};
+use crate::libraries::{self, HostGuestPath};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, Write};
@@ -41,11 +42,11 @@ pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
     let root = Path::new("/");
     let mut files = libraries::needed_by(root, &program, &libraries::host_directories());
     if !files.is_empty() {
-        let runtime = RUNTIME_FILES.into_iter().map(|path| Located::in_root(root, Path::new(path)));
+        let runtime = RUNTIME_FILES.into_iter().map(|path| HostGuestPath::in_root(root, Path::new(path)));
         files.extend(runtime.filter(|file| file.host.exists()));
     }
     let mut archive = Archive { follows_symlinks: true, ..Archive::new(Vec::new()) };
-    for Located { host, guest } in [Located::in_root(root, &program)].into_iter().chain(files) {
+    for HostGuestPath { host, guest } in [HostGuestPath::in_root(root, &program)].into_iter().chain(files) {
         let name = archive.resolve_dots(&guest)?;
         archive.add(&host, &name)?;
     }
@@ -63,13 +64,14 @@ fn pack_error(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("cannot pack {}: {error}", path.display()))
 }
 
-/// `tar::Builder::append_dir_all` would copy hard links, fail at sockets, and write sparse entries, which libos refuses.
+/// A tar archive writer. `tar::Builder::append_dir_all` is unsuitable: it would copy hard links, fail at sockets, and
+/// write sparse entries, which libos rejects.
 struct Archive<W: Write> {
     builder: tar::Builder<W>,
     follows_symlinks: bool,
     keeps_owners: bool,
     names: BTreeSet<PathBuf>,
-    /// The first name of each file that has several, by device and inode number.
+    /// The first archived name of each file with several hard links, by device and inode number.
     hard_links: BTreeMap<(u64, u64), PathBuf>,
 }
 
@@ -169,22 +171,22 @@ mod tests {
     #[test]
     fn directory_keeps_links_modes_and_owners_and_skips_sockets() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (at, long) = (|name: &str| directory.path().join(name), "x".repeat(150));
-        fs::write(at("a"), "data").expect("write the file");
-        fs::set_permissions(at("a"), fs::Permissions::from_mode(0o4750)).expect("set the mode");
-        fs::hard_link(at("a"), at(&long)).expect("create the hard link");
-        fs::create_dir(at("d")).expect("create the directory");
-        symlink(format!("../{long}"), at("d/link")).expect("create the symlink");
-        let _socket = std::os::unix::net::UnixListener::bind(at("socket")).expect("bind the socket");
+        let (path_of, long_name) = (|name: &str| directory.path().join(name), "x".repeat(150));
+        fs::write(path_of("a"), "data").expect("write the file");
+        fs::set_permissions(path_of("a"), fs::Permissions::from_mode(0o4750)).expect("set the mode");
+        fs::hard_link(path_of("a"), path_of(&long_name)).expect("create the hard link");
+        fs::create_dir(path_of("d")).expect("create the directory");
+        symlink(format!("../{long_name}"), path_of("d/link")).expect("create the symlink");
+        let _socket = std::os::unix::net::UnixListener::bind(path_of("socket")).expect("bind the socket");
 
         let found = entries(&pack_directory(directory.path()).expect("pack the directory"));
-        assert!(found.keys().eq([".", "a", "d", "d/link", &long].map(Path::new)), "{found:?}");
-        let (file, uid) = (&found[Path::new("a")].0, at("a").metadata().expect("stat the file").uid());
+        assert!(found.keys().eq([".", "a", "d", "d/link", &long_name].map(Path::new)), "{found:?}");
+        let (file, uid) = (&found[Path::new("a")].0, path_of("a").metadata().expect("stat the file").uid());
         assert_eq!((file.mode().ok(), file.size().ok(), file.uid().ok()), (Some(0o4750), Some(4), Some(uid.into())));
         let link = |name: &str| (found[Path::new(name)].0.entry_type(), found[Path::new(name)].1.clone());
-        assert_eq!(link(&long), (EntryType::Link, Some("a".into())));
-        assert_eq!(link("d/link"), (EntryType::Symlink, Some(format!("../{long}").into())));
-        let error = pack_directory(&at("a")).expect_err("a file is not a directory").to_string();
+        assert_eq!(link(&long_name), (EntryType::Link, Some("a".into())));
+        assert_eq!(link("d/link"), (EntryType::Symlink, Some(format!("../{long_name}").into())));
+        let error = pack_directory(&path_of("a")).expect_err("a file is not a directory").to_string();
         assert!(error.starts_with("cannot pack /"), "{error}");
     }
 

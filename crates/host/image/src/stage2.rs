@@ -74,7 +74,7 @@ pub(crate) struct InstallJob<'a> {
 }
 
 /// Returns the scripts, for the cache key.
-pub(crate) fn recipe() -> String {
+pub(crate) fn builtin_content() -> String {
     SCRIPTS.iter().map(|(_, text)| *text).collect()
 }
 
@@ -85,10 +85,10 @@ pub(crate) fn install(
     runner: &mut dyn VmRunner,
     progress: &mut dyn Progress,
 ) -> Result<(), ImageError> {
-    let second = staging.join("second.img");
+    let second_disk_path = staging.join("second.img");
     let tree = staging.join("second");
     populate_second_disk(job, &tree)?;
-    create_disk(&second, &tree, bytes_under(&tree) / 8 * 9 + SPARE_BYTES)?;
+    create_disk(&second_disk_path, &tree, bytes_under(&tree) / 8 * 9 + SPARE_BYTES)?;
     fs::remove_dir_all(&tree).map_err(io_error("cannot remove", &tree))?;
     let log_path = staging.join("install.log");
     let log = File::create(&log_path).map_err(io_error("cannot create", &log_path))?;
@@ -98,16 +98,16 @@ pub(crate) fn install(
         kernel: &staging.join("kernel"),
         initrd: &staging.join("initrd"),
         disk: &staging.join("disk.img"),
-        second_disk: &second,
+        second_disk: &second_disk_path,
         command_line: &format!("{COMMAND_LINE} init=/mnt/stage2 pollux.second-disk=/dev/vdb"),
         ram_bytes: RAM_BYTES,
     };
     let run_result = runner.run(&boot, &mut |line| console.push_line(line, progress));
-    let verdict = console.verdict();
-    if let (Ok(()), Ok(())) = (&run_result, &verdict) {
-        return fs::remove_file(&second).map_err(io_error("cannot remove", &second));
+    let guest_result = console.result();
+    if let (Ok(()), Ok(())) = (&run_result, &guest_result) {
+        return fs::remove_file(&second_disk_path).map_err(io_error("cannot remove", &second_disk_path));
     }
-    let reason = run_result.err().or(verdict.err()).unwrap_or_default();
+    let reason = run_result.err().or(guest_result.err()).unwrap_or_default();
     Err(ImageError::SecondStage { context: reason, log: log_path, output: console.tail() })
 }
 
@@ -119,16 +119,16 @@ fn populate_second_disk(job: &InstallJob<'_>, tree: &Path) -> Result<(), ImageEr
         let to = debs.join(from.file_name().unwrap_or_default());
         fs::hard_link(from, &to).or_else(|_| fs::copy(from, &to).map(drop)).map_err(io_error("cannot copy to", &to))?;
     }
-    let program = |name: &str, content: &[u8]| {
+    let write_executable = |name: &str, content: &[u8]| {
         let path = tree.join(name);
         fs::write(&path, content).map_err(io_error("cannot write", &path))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))
             .map_err(io_error("cannot set permissions on", &path))
     };
     for (name, text) in SCRIPTS {
-        program(name, text.as_bytes())?;
+        write_executable(name, text.as_bytes())?;
     }
-    program("busybox", &fs::read(job.busybox).map_err(io_error("cannot read", job.busybox))?)?;
+    write_executable("busybox", &fs::read(job.busybox).map_err(io_error("cannot read", job.busybox))?)?;
     for (name, text) in [("plan", &job.plan)].into_iter().chain(job.extra_files.iter().map(|(n, t)| (*n, t))) {
         let path = tree.join(name);
         fs::write(&path, text).map_err(io_error("cannot write", &path))?;
@@ -152,16 +152,24 @@ fn bytes_under(dir: &Path) -> u64 {
 struct ConsoleLog<W: Write> {
     log: W,
     logged_bytes: u64,
-    last: VecDeque<String>,
+    last_lines: VecDeque<String>,
     done: bool,
-    failed: Option<String>,
+    first_error: Option<String>,
     steps: u64,
     steps_total: u64,
 }
 
 impl<W: Write> ConsoleLog<W> {
     fn new(log: W, steps_total: u64) -> Self {
-        Self { log, logged_bytes: 0, last: VecDeque::new(), done: false, failed: None, steps: 0, steps_total }
+        Self {
+            log,
+            logged_bytes: 0,
+            last_lines: VecDeque::new(),
+            done: false,
+            first_error: None,
+            steps: 0,
+            steps_total,
+        }
     }
 
     fn push_line(&mut self, line: &str, progress: &mut dyn Progress) {
@@ -178,29 +186,29 @@ impl<W: Write> ConsoleLog<W> {
         }
         if let Some(message) = line.strip_prefix("pollux-stage2: ") {
             self.done = line == DONE_MARKER;
-            if !self.done && self.failed.is_none() {
-                self.failed = Some(message.to_owned());
+            if !self.done && self.first_error.is_none() {
+                self.first_error = Some(message.to_owned());
             }
         }
         if !line.is_empty() {
-            self.last.push_back(line.to_owned());
+            self.last_lines.push_back(line.to_owned());
         }
-        if self.last.len() > ERROR_TAIL_LINES {
-            self.last.pop_front();
+        if self.last_lines.len() > ERROR_TAIL_LINES {
+            self.last_lines.pop_front();
         }
     }
 
     /// Fails unless the guest reported success and no error.
-    fn verdict(&mut self) -> Result<(), String> {
+    fn result(&mut self) -> Result<(), String> {
         let _ = self.log.flush();
-        if self.done && self.failed.is_none() {
+        if self.done && self.first_error.is_none() {
             return Ok(());
         }
-        Err(self.failed.clone().unwrap_or_else(|| "the guest stopped before the installation finished".into()))
+        Err(self.first_error.clone().unwrap_or_else(|| "the guest stopped before the installation finished".into()))
     }
 
     fn tail(&self) -> String {
-        Vec::from_iter(self.last.iter().map(String::as_str)).join("\n")
+        Vec::from_iter(self.last_lines.iter().map(String::as_str)).join("\n")
     }
 }
 
@@ -216,11 +224,11 @@ mod tests {
 
     #[test]
     fn success_requires_done_marker() {
-        assert!(console_with(&["Setting up a (1) ...\r", "pollux-stage2: done\r"]).verdict().is_ok());
-        assert!(console_with(&["Setting up a (1) ..."]).verdict().is_err(), "the done marker is missing");
-        let failed = console_with(&["pollux-stage2: cannot configure x", "pollux-stage2: failed"]).verdict();
+        assert!(console_with(&["Setting up a (1) ...\r", "pollux-stage2: done\r"]).result().is_ok());
+        assert!(console_with(&["Setting up a (1) ..."]).result().is_err(), "the done marker is missing");
+        let failed = console_with(&["pollux-stage2: cannot configure x", "pollux-stage2: failed"]).result();
         assert_eq!(failed.expect_err("the guest reported a failure"), "cannot configure x");
-        let both = console_with(&["pollux-stage2: cannot configure x", "pollux-stage2: done"]).verdict();
+        let both = console_with(&["pollux-stage2: cannot configure x", "pollux-stage2: done"]).result();
         assert!(both.is_err(), "the done marker does not clear a failure");
     }
 
@@ -229,7 +237,7 @@ mod tests {
         let mut console = ConsoleLog::new(std::io::sink(), 1);
         let long = "x".repeat(1 << 20);
         (0..64).for_each(|_| console.push_line(&long, &mut ()));
-        assert!(console.last.len() <= ERROR_TAIL_LINES);
+        assert!(console.last_lines.len() <= ERROR_TAIL_LINES);
         assert!(console.logged_bytes > MAX_LOG_BYTES, "the log limit was exceeded");
     }
 }

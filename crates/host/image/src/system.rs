@@ -10,13 +10,13 @@
 //!       access: --hostname, --ssh-key, --root-password, …  ─► images/ACCESS
 //! ```
 
-use crate::apt::{Apt, KERNEL_METAPACKAGE, Selection, guest_sources};
+use crate::apt::{Apt, KERNEL_METAPACKAGE, PackageSelection, guest_sources};
 use crate::assemble::{COMMAND_LINE, commit_image, create_disk, extract_kernel, merge_usr};
 use crate::settings;
 use crate::stage2::{self, InstallJob, VmRunner};
 use crate::tools::{command, run};
 use crate::{
-    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, find_or_build, fingerprint, fresh_disk_copy,
+    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, copy_disk_image, find_or_build, fingerprint,
     initramfs, io_error, plan,
 };
 use serde::Serialize;
@@ -146,12 +146,12 @@ impl AccessOptions {
     }
 
     /// Rejects values that would fail silently inside the guest.
-    fn check(&self) -> Result<(), ImageError> {
+    fn validate(&self) -> Result<(), ImageError> {
         let invalid = |text: String| Err(ImageError::InvalidInput(text));
         if let Some(name) = &self.hostname {
-            let legal = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
-            let edge = name.starts_with(['-', '.']) || name.ends_with(['-', '.']);
-            if name.is_empty() || name.len() > MAX_HOSTNAME_BYTES || edge || !name.chars().all(legal) {
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
+            let has_invalid_edge = name.starts_with(['-', '.']) || name.ends_with(['-', '.']);
+            if name.is_empty() || name.len() > MAX_HOSTNAME_BYTES || has_invalid_edge || !name.chars().all(is_allowed) {
                 return invalid(format!(
                     "invalid host name {name:?}: expected 1 to {MAX_HOSTNAME_BYTES} letters, \
                      digits, hyphens and dots"
@@ -181,7 +181,7 @@ pub(crate) fn build(
     runner: &mut dyn VmRunner,
     progress: &mut dyn Progress,
 ) -> Result<Image, ImageError> {
-    system.access.check()?;
+    system.access.validate()?;
     if options.size_bytes < BASE_DISK_BYTES {
         return Err(ImageError::InvalidInput(format!(
             "a systemd image requires at least --size {}G",
@@ -198,8 +198,9 @@ pub(crate) fn build(
     }
     let cache = options.cache()?;
     let builder = Builder { options: &options, system, cache: &cache };
-    let base_name = builder.name(&[RECIPE_VERSION.to_string(), recipe()]);
-    let base = find_or_build(&cache, &base_name, progress, |dir, progress| builder.base(dir, runner, progress))?;
+    let base_name = builder.layer_name(&[RECIPE_VERSION.to_string(), builtin_content()]);
+    let base =
+        find_or_build(&cache, &base_name, progress, |dir, progress| builder.build_base_layer(dir, runner, progress))?;
     let overlay = options.overlay.as_deref();
     let description = serde_json::to_string(&options).unwrap_or_default();
     let name = cache_name(&format!("{base_name} {description}{}", overlay.map(fingerprint).unwrap_or_default()));
@@ -207,21 +208,23 @@ pub(crate) fn build(
     let image = if is_base_only {
         base
     } else {
-        find_or_build(&cache, &name, progress, |dir, progress| builder.packages(&base, dir, runner, progress))?
+        find_or_build(&cache, &name, progress, |dir, progress| {
+            builder.build_packages_layer(&base, dir, runner, progress)
+        })?
     };
     if system.access == AccessOptions::default() {
         return Ok(image);
     }
     // A cache key derived from the password would allow offline guessing, so use a random key and always
     // rebuild.
-    let salt = if system.access.root_password.is_some() { random_text()? } else { String::new() };
+    let salt = if system.access.root_password.is_some() { random_salt()? } else { String::new() };
     let access = serde_json::to_string(&system.access).unwrap_or_default();
     let description = if salt.is_empty() { access } else { salt };
     let name = cache_name(&format!("{name} {description}"));
-    find_or_build(&cache, &name, progress, |dir, progress| builder.access(&image, dir, runner, progress))
+    find_or_build(&cache, &name, progress, |dir, progress| builder.build_access_layer(&image, dir, runner, progress))
 }
 
-fn random_text() -> Result<String, ImageError> {
+fn random_salt() -> Result<String, ImageError> {
     let path = Path::new("/dev/urandom");
     let mut bytes = [0; 16];
     fs::File::open(path).and_then(|mut f| f.read_exact(&mut bytes)).map_err(io_error("cannot read", path))?;
@@ -229,11 +232,11 @@ fn random_text() -> Result<String, ImageError> {
 }
 
 /// Returns all built-in content of the base system, for the cache key.
-fn recipe() -> String {
+fn builtin_content() -> String {
     let lists =
         [&REQUIRED_PACKAGES[..], &SYSTEM_PACKAGES, &initramfs::SYSTEMD_MODULES].map(|list| list.join(" ")).concat();
     let files = settings::FILES.map(|(path, text)| [path, text].concat()).concat();
-    [lists, stage2::recipe(), files, [INITRD_PACKAGE, COMMAND_LINE, INIT, AUTOLOGIN].concat()].concat()
+    [lists, stage2::builtin_content(), files, [INITRD_PACKAGE, COMMAND_LINE, INIT, AUTOLOGIN].concat()].concat()
 }
 
 struct Builder<'a> {
@@ -243,12 +246,12 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn name(&self, parts: &[String]) -> String {
+    fn layer_name(&self, parts: &[String]) -> String {
         let options = (&self.options.mirror, &self.options.keyring, self.system);
         cache_name(&format!("systemd {} {}", parts.join(" "), serde_json::to_string(&options).unwrap_or_default()))
     }
 
-    fn apt(&self, status: &str, total: usize, progress: &mut dyn Progress) -> Result<Apt, ImageError> {
+    fn prepare_apt(&self, status: &str, total: usize, progress: &mut dyn Progress) -> Result<Apt, ImageError> {
         let status = format!("{status}{}", status_entry(INITRD_PACKAGE));
         let apt = Apt::prepare(&self.cache.join("apt"), self.options, &status, ARCHITECTURE)?;
         progress.step("updating package lists", 1, total);
@@ -258,23 +261,32 @@ impl Builder<'_> {
     }
 
     /// Builds the base layer.
-    fn base(&self, dir: &Path, runner: &mut dyn VmRunner, progress: &mut dyn Progress) -> Result<Image, ImageError> {
+    fn build_base_layer(
+        &self,
+        dir: &Path,
+        runner: &mut dyn VmRunner,
+        progress: &mut dyn Progress,
+    ) -> Result<Image, ImageError> {
         const STEPS: usize = 5;
-        let apt = self.apt("", STEPS, progress)?;
-        let tools = apt.select(&["busybox-static"], false, progress)?;
-        let required: BTreeSet<_> =
-            apt.select(&REQUIRED_PACKAGES, false, progress)?.debs.into_iter().map(|(name, _)| name).collect();
+        let apt = self.prepare_apt("", STEPS, progress)?;
+        let tools = apt.download_with_dependencies(&["busybox-static"], false, progress)?;
+        let required: BTreeSet<_> = apt
+            .download_with_dependencies(&REQUIRED_PACKAGES, false, progress)?
+            .debs
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
         let wanted: Vec<_> = REQUIRED_PACKAGES.iter().chain(&SYSTEM_PACKAGES).copied().collect();
-        let all = apt.select(&wanted, false, progress)?;
+        let selection = apt.download_with_dependencies(&wanted, false, progress)?;
         let staging = fresh_staging(dir)?;
         let (root, kernel, busybox) = (staging.join("root"), staging.join("kernel-package"), staging.join("tools"));
         progress.step("unpacking the base system", 3, STEPS);
         for path in [&root, &kernel, &busybox] {
             fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
         }
-        first_stage(&root, &required, &all, progress)?;
+        first_stage(&root, &required, &selection, progress)?;
         let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != KERNEL_METAPACKAGE;
-        let kernel_deb = &all.debs.iter().find(image).ok_or(ImageError::Missing("kernel package"))?.1;
+        let kernel_deb = &selection.debs.iter().find(image).ok_or(ImageError::Missing("kernel package"))?.1;
         unpack(kernel_deb, &kernel)?;
         let tool = |(name, _): &&(String, PathBuf)| name == "busybox-static";
         unpack(&tools.debs.iter().find(tool).ok_or(ImageError::Missing("busybox"))?.1, &busybox)?;
@@ -282,36 +294,36 @@ impl Builder<'_> {
         initramfs::write(&staging.join("initrd"), &busybox, &kernel, INIT, &initramfs::SYSTEMD_MODULES)?;
         let bytes = fs::read(initramfs::busybox(&busybox)?).map_err(io_error("cannot read", &busybox))?;
         // The upper layers need busybox too.
-        let kept = staging.join("busybox");
-        fs::write(&kept, bytes).map_err(io_error("cannot write", &kept))?;
+        let saved_busybox = staging.join("busybox");
+        fs::write(&saved_busybox, bytes).map_err(io_error("cannot write", &saved_busybox))?;
         create_disk(&staging.join("disk.img"), &root, BASE_DISK_BYTES)?;
         for path in [&root, &kernel, &busybox] {
             fs::remove_dir_all(path).map_err(io_error("cannot remove", path))?;
         }
-        self.base_files(&staging.join("files"))?;
+        self.write_base_files(&staging.join("files"))?;
         let initrd_placeholder = initrd_placeholder(&staging)?;
-        let mut debs = all.debs.clone();
+        let mut debs = selection.debs.clone();
         debs.push(("pollux-initrd".into(), initrd_placeholder.clone()));
         // Install the placeholder right after the required packages, before its dependents.
-        let simulation = format!("Inst pollux-initrd (1)\nConf pollux-initrd (1)\n{}", all.simulation);
+        let simulation = format!("Inst pollux-initrd (1)\nConf pollux-initrd (1)\n{}", selection.simulation);
         let job = InstallJob {
             plan: plan::plan(&required, &debs, &simulation),
             debs: &debs,
             files: &staging.join("files"),
             extra_files: vec![("base", String::new()), ("hostname", "pollux\n".into())],
-            busybox: &kept,
+            busybox: &saved_busybox,
         };
         progress.step("installing the base system in a VM", 4, STEPS);
         stage2::install(&job, &staging, runner, progress)?;
         fs::remove_file(&initrd_placeholder).map_err(io_error("cannot remove", &initrd_placeholder))?;
         progress.step("storing the image", 5, STEPS);
         let status = staging.join("status");
-        fs::write(&status, dpkg_status(&all)?).map_err(io_error("cannot write", &status))?;
-        finish(&staging, dir, &[], &all)
+        fs::write(&status, dpkg_status(&selection)?).map_err(io_error("cannot write", &status))?;
+        commit_layer(&staging, dir, &[], &selection)
     }
 
     /// Writes Pollux's configuration files for the base system.
-    fn base_files(&self, files: &Path) -> Result<(), ImageError> {
+    fn write_base_files(&self, files: &Path) -> Result<(), ImageError> {
         for (path, text) in settings::FILES {
             write(files, path, text)?;
         }
@@ -319,7 +331,7 @@ impl Builder<'_> {
     }
 
     /// Builds the packages layer.
-    fn packages(
+    fn build_packages_layer(
         &self,
         base: &Image,
         dir: &Path,
@@ -330,9 +342,9 @@ impl Builder<'_> {
         let lower = base.disk.parent().unwrap_or(Path::new("."));
         let status = lower.join("status");
         let status = fs::read_to_string(&status).map_err(io_error("cannot read", &status))?;
-        let apt = self.apt(&status, STEPS, progress)?;
+        let apt = self.prepare_apt(&status, STEPS, progress)?;
         let wanted: Vec<_> = self.options.packages.iter().map(String::as_str).collect();
-        let chosen = apt.select(&wanted, self.system.recommends, progress)?;
+        let selection = apt.download_with_dependencies(&wanted, self.system.recommends, progress)?;
         let staging = fresh_staging(dir)?;
         copy_lower_layer(lower, &staging, self.options.size_bytes)?;
         let files = staging.join("files");
@@ -344,8 +356,8 @@ impl Builder<'_> {
             run("copying the overlay", Command::new("cp").args(copy).arg(from).arg(&files))?;
         }
         let job = InstallJob {
-            plan: plan::plan(&BTreeSet::new(), &chosen.debs, &chosen.simulation),
-            debs: &chosen.debs,
+            plan: plan::plan(&BTreeSet::new(), &selection.debs, &selection.simulation),
+            debs: &selection.debs,
             files: &files,
             extra_files: Vec::new(),
             busybox: &staging.join("busybox"),
@@ -353,11 +365,11 @@ impl Builder<'_> {
         progress.step("installing packages in a VM", 3, STEPS);
         stage2::install(&job, &staging, runner, progress)?;
         progress.step("storing the image", 4, STEPS);
-        finish(&staging, dir, &base.packages, &chosen)
+        commit_layer(&staging, dir, &base.packages, &selection)
     }
 
     /// Builds the access layer.
-    fn access(
+    fn build_access_layer(
         &self,
         lower: &Image,
         dir: &Path,
@@ -399,8 +411,8 @@ impl Builder<'_> {
         progress.step("configuring access in a VM", 1, 2);
         stage2::install(&job, &staging, runner, progress)?;
         progress.step("storing the image", 2, 2);
-        let empty = Selection { debs: Vec::new(), simulation: String::new() };
-        finish(&staging, dir, &lower.packages, &empty)
+        let empty = PackageSelection { debs: Vec::new(), simulation: String::new() };
+        commit_layer(&staging, dir, &lower.packages, &empty)
     }
 }
 
@@ -429,11 +441,11 @@ fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
 fn first_stage(
     root: &Path,
     required: &BTreeSet<String>,
-    all: &Selection,
+    selection: &PackageSelection,
     progress: &mut dyn Progress,
 ) -> Result<(), ImageError> {
     merge_usr(root, &["bin", "sbin", "lib"])?;
-    let debs: Vec<_> = all.debs.iter().filter(|(name, _)| required.contains(name)).collect();
+    let debs: Vec<_> = selection.debs.iter().filter(|(name, _)| required.contains(name)).collect();
     for (index, (_, deb)) in debs.iter().enumerate() {
         progress.advance(index as u64, debs.len() as u64);
         unpack(deb, root)?;
@@ -442,7 +454,7 @@ fn first_stage(
         let path = root.join(name);
         fs::create_dir_all(&path).map_err(io_error("cannot create", &path))?;
     }
-    let dpkg = control_of(&find(all, "dpkg")?)?;
+    let dpkg = control_of(&find_deb(selection, "dpkg")?)?;
     write(root, "var/lib/dpkg/status", &status_entry(&dpkg))?;
     for name in ["var/lib/dpkg/available", "var/lib/dpkg/info/dpkg.list", "etc/fstab"] {
         write(root, name, "")?;
@@ -455,8 +467,8 @@ fn first_stage(
     Ok(())
 }
 
-fn find(all: &Selection, name: &str) -> Result<PathBuf, ImageError> {
-    all.debs.iter().find(|(n, _)| n == name).map(|(_, p)| p.clone()).ok_or(ImageError::Missing("dpkg"))
+fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageError> {
+    selection.debs.iter().find(|(n, _)| n == name).map(|(_, p)| p.clone()).ok_or(ImageError::Missing("dpkg"))
 }
 
 /// Returns a package's control fields.
@@ -471,8 +483,8 @@ fn status_entry(control: &str) -> String {
 }
 
 /// Returns a dpkg status file in which all selected packages are installed.
-fn dpkg_status(all: &Selection) -> Result<String, ImageError> {
-    all.debs.iter().map(|(_, deb)| Ok(status_entry(&control_of(deb)?))).collect()
+fn dpkg_status(selection: &PackageSelection) -> Result<String, ImageError> {
+    selection.debs.iter().map(|(_, deb)| Ok(status_entry(&control_of(deb)?))).collect()
 }
 
 /// Builds the placeholder package from [`INITRD_PACKAGE`].
@@ -492,9 +504,9 @@ fn initrd_placeholder(staging: &Path) -> Result<PathBuf, ImageError> {
 fn copy_lower_layer(lower: &Path, staging: &Path, bytes: u64) -> Result<(), ImageError> {
     for name in ["kernel", "initrd", "busybox", "disk.img"] {
         let (from, to) = (lower.join(name), staging.join(name));
-        let shared = name != "disk.img" && fs::hard_link(&from, &to).is_ok();
-        if !shared {
-            fresh_disk_copy(&from, &to).map_err(io_error("cannot copy to", &to))?;
+        let is_hard_linked = name != "disk.img" && fs::hard_link(&from, &to).is_ok();
+        if !is_hard_linked {
+            copy_disk_image(&from, &to).map_err(io_error("cannot copy to", &to))?;
         }
     }
     let path = staging.join("disk.img");
@@ -504,14 +516,19 @@ fn copy_lower_layer(lower: &Path, staging: &Path, bytes: u64) -> Result<(), Imag
 }
 
 /// Writes the manifest and moves the image to its final name.
-fn finish(staging: &Path, dir: &Path, lower: &[String], chosen: &Selection) -> Result<Image, ImageError> {
+fn commit_layer(
+    staging: &Path,
+    dir: &Path,
+    lower: &[String],
+    selection: &PackageSelection,
+) -> Result<Image, ImageError> {
     let name = |path: &PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
     let image = Image {
         kernel: dir.join("kernel"),
         initrd: dir.join("initrd"),
         disk: dir.join("disk.img"),
         command_line: COMMAND_LINE.into(),
-        packages: lower.iter().cloned().chain(chosen.debs.iter().map(|(_, path)| name(path))).collect(),
+        packages: lower.iter().cloned().chain(selection.debs.iter().map(|(_, path)| name(path))).collect(),
     };
     commit_image(&image, staging, dir)?;
     Ok(image)
@@ -523,16 +540,17 @@ mod tests {
 
     #[test]
     fn invalid_access_options_are_rejected() {
-        let check = |access: AccessOptions| access.check();
-        let named = |name: &str| check(AccessOptions { hostname: Some(name.into()), ..AccessOptions::default() });
-        assert!(named("db-1.example").is_ok());
+        let check = |access: AccessOptions| access.validate();
+        let check_hostname =
+            |name: &str| check(AccessOptions { hostname: Some(name.into()), ..AccessOptions::default() });
+        assert!(check_hostname("db-1.example").is_ok());
         for bad in ["", "-a", "a b", "a_b", &"x".repeat(65)] {
-            assert!(named(bad).is_err(), "{bad:?}");
+            assert!(check_hostname(bad).is_err(), "{bad:?}");
         }
-        let keyed = |keys: &str| check(AccessOptions { ssh_keys: Some(keys.into()), ..AccessOptions::default() });
-        assert!(keyed("# mine\nssh-ed25519 AAAA me\n").is_ok());
+        let check_keys = |keys: &str| check(AccessOptions { ssh_keys: Some(keys.into()), ..AccessOptions::default() });
+        assert!(check_keys("# mine\nssh-ed25519 AAAA me\n").is_ok());
         for bad in ["", "hello", "-----BEGIN OPENSSH PRIVATE KEY-----\nssh-"] {
-            assert!(keyed(bad).is_err(), "{bad:?}");
+            assert!(check_keys(bad).is_err(), "{bad:?}");
         }
         let password = |p: &str| check(AccessOptions { root_password: Some(p.into()), ..AccessOptions::default() });
         assert!(password("open sesame").is_ok() && password("").is_err() && password("a\nroot2:b").is_err());

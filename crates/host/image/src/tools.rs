@@ -32,11 +32,11 @@ const TOOLS: [(&str, &str); 4] =
     [("apt-get", "apt"), ("apt-cache", "apt"), ("dpkg-deb", "dpkg"), ("mke2fs", "e2fsprogs")];
 
 /// Fails with the name of the first program that is missing.
-pub(crate) fn check() -> Result<(), ImageError> {
-    check_in(&search_dirs())
+pub(crate) fn check_installed() -> Result<(), ImageError> {
+    check_installed_in(&search_dirs())
 }
 
-fn check_in(search_dirs: &[PathBuf]) -> Result<(), ImageError> {
+fn check_installed_in(search_dirs: &[PathBuf]) -> Result<(), ImageError> {
     match TOOLS.iter().find(|(tool, _)| find_in(tool, search_dirs).is_none()) {
         Some((tool, package)) => Err(ImageError::MissingTool { tool, package }),
         None => Ok(()),
@@ -63,7 +63,7 @@ fn is_executable(file: &Path) -> bool {
     file.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
 }
 
-/// Creates a command for a tool that [`check`] has found.
+/// Creates a command for a tool that [`check_installed`] has found.
 pub(crate) fn command(tool: &'static str) -> Command {
     let mut command = Command::new(find(tool).unwrap_or_else(|| tool.into()));
     command.env("LC_ALL", "C").stdin(std::process::Stdio::null());
@@ -78,28 +78,28 @@ pub(crate) fn run(operation: &str, command: &mut Command) -> Result<Output, Imag
 
 /// Runs a command until it exits or the build is interrupted, calling `on_poll` periodically.
 pub(crate) fn output(operation: &str, command: &mut Command, on_poll: &mut dyn FnMut()) -> Result<Output, ImageError> {
-    let failed = |error: io::Error| classify_error(operation, error.to_string());
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
-    let (stdout, stderr) = (child.stdout.take().map(collect), child.stderr.take().map(collect));
-    let mut pause = Duration::from_millis(1);
+    let spawn_error = |error: io::Error| classify_error(operation, error.to_string());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(spawn_error)?;
+    let (stdout, stderr) = (child.stdout.take().map(spawn_reader), child.stderr.take().map(spawn_reader));
+    let mut poll_interval = Duration::from_millis(1);
     let status = loop {
         if is_interrupted() {
             let _ = child.kill();
             let _ = child.wait();
             return Err(ImageError::Interrupted);
         }
-        if let Some(status) = child.try_wait().map_err(failed)? {
+        if let Some(status) = child.try_wait().map_err(spawn_error)? {
             break status;
         }
         on_poll();
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(MAX_POLL_INTERVAL);
+        std::thread::sleep(poll_interval);
+        poll_interval = (poll_interval * 2).min(MAX_POLL_INTERVAL);
     };
     let join_reader = |reader: Option<JoinHandle<Vec<u8>>>| reader.and_then(|r| r.join().ok()).unwrap_or_default();
     Ok(Output { status, stdout: join_reader(stdout), stderr: join_reader(stderr) })
 }
 
-fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
+fn spawn_reader(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         let _ = from.read_to_end(&mut bytes);
@@ -168,11 +168,11 @@ mod tests {
                 fs::write(&file, "").expect("write the tool");
                 fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("set the mode");
             }
-            let error = check_in(&[dir.path().into()]).expect_err("a tool is missing").to_string();
+            let error = check_installed_in(&[dir.path().into()]).expect_err("a tool is missing").to_string();
             assert!(error.contains(missing) && error.contains(package), "{error}");
             assert!(error.contains("--kernel") && error.contains("--disk"), "{error}");
             fs::write(dir.path().join(missing), "").expect("write the tool");
-            assert!(check_in(&[dir.path().into()]).is_err(), "a non-executable file does not count");
+            assert!(check_installed_in(&[dir.path().into()]).is_err(), "a non-executable file does not count");
         }
     }
 
@@ -186,8 +186,8 @@ mod tests {
         let classify = |text: &str| classify_error("x", text.into());
         let unknown = classify("Reading lists\nE: Unable to locate package nosuch");
         assert!(matches!(unknown, ImageError::NoPackage { name } if name == "nosuch"));
-        let empty = classify("E: Package 'awk' has no installation candidate");
-        assert!(matches!(empty, ImageError::NoPackage { name } if name == "awk"));
+        let virtual_package = classify("E: Package 'awk' has no installation candidate");
+        assert!(matches!(virtual_package, ImageError::NoPackage { name } if name == "awk"));
         assert!(matches!(classify("W: GPG error: x: NO_PUBKEY 6ED0E7B82643E131"), ImageError::Signature { .. }));
         assert!(matches!(classify("mke2fs: Could not allocate block in ext2 filesystem"), ImageError::DiskTooSmall));
         assert!(matches!(

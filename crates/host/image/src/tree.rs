@@ -86,13 +86,13 @@ fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a header's UID or GID. Some tools leave the field blank, which means root.
-fn owner(field: [u8; 8], read: io::Result<u64>) -> io::Result<u64> {
-    if field.iter().all(|byte| matches!(byte, 0 | b' ')) { Ok(0) } else { read }
+fn owner(field: [u8; 8], parsed: io::Result<u64>) -> io::Result<u64> {
+    if field.iter().all(|byte| matches!(byte, 0 | b' ')) { Ok(0) } else { parsed }
 }
 
 fn directory_inode() -> Inode {
-    let (link, bytes) = (Vec::new(), (0, 0, 0));
-    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent: bytes }
+    let (link, extent) = (Vec::new(), (0, 0, 0));
+    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent: extent }
 }
 
 impl<R: Read + Seek> LayerTree<R> {
@@ -102,18 +102,18 @@ impl<R: Read + Seek> LayerTree<R> {
         let len = archive.seek(SeekFrom::End(0))?;
         archive.rewind()?;
         let mut archive = Archive::new(archive);
-        let mut hidden = BTreeSet::new();
+        let mut applied_whiteouts = BTreeSet::new();
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             let name = entry.path_bytes().into_owned();
             let invalid_entry =
                 |problem| TreeError::Entry { name: String::from_utf8_lossy(&name).into_owned(), problem };
             let (kind, header) = (entry.header().entry_type(), entry.header());
-            let (at, size) = (entry.raw_file_position(), entry.size());
+            let (offset, size) = (entry.raw_file_position(), entry.size());
             if matches!(kind, EntryType::XGlobalHeader) {
                 continue;
             }
-            if at.checked_add(size).is_none_or(|end| end > len) {
+            if offset.checked_add(size).is_none_or(|end| end > len) {
                 return Err(invalid_entry("extends past the end of the archive"));
             }
             if self.inodes.len() >= MAX_ENTRIES {
@@ -133,30 +133,35 @@ impl<R: Read + Seek> LayerTree<R> {
                 mtime: header.mtime().unwrap_or(0),
                 device,
                 link: entry.link_name_bytes().unwrap_or_default().into_owned(),
-                extent: (layer, at, size),
+                extent: (layer, offset, size),
             };
-            self.add(&name, inode, &mut hidden).map_err(invalid_entry)?;
+            self.add(&name, inode, &mut applied_whiteouts).map_err(invalid_entry)?;
         }
         self.layers.push(archive.into_inner());
         Ok(())
     }
 
-    fn add(&mut self, name: &[u8], inode: Inode, hidden: &mut BTreeSet<Vec<u8>>) -> Result<(), &'static str> {
+    fn add(
+        &mut self,
+        name: &[u8],
+        inode: Inode,
+        applied_whiteouts: &mut BTreeSet<Vec<u8>>,
+    ) -> Result<(), &'static str> {
         let layer = inode.extent.0;
         let components = components(name)?;
         // The root itself.
         let Some((last, parents)) = components.split_last() else { return Ok(()) };
         let dir = self.resolve_directory(parents, Some(layer))?;
         if *last == OPAQUE {
-            if hidden.insert(dir.clone()) {
-                self.hide(&dir, Some(layer));
+            if applied_whiteouts.insert(dir.clone()) {
+                self.remove_children(&dir, Some(layer));
             }
             return Ok(());
         }
         if let Some(removed) = last.strip_prefix(WHITEOUT) {
             let path = join(&dir, removed);
-            if !removed.is_empty() && hidden.insert(path.clone()) {
-                self.hide(&path, Some(layer));
+            if !removed.is_empty() && applied_whiteouts.insert(path.clone()) {
+                self.remove_children(&path, Some(layer));
                 if self.paths.get(&path).is_some_and(|entry| entry.layer < layer) {
                     self.paths.remove(&path);
                 }
@@ -167,17 +172,17 @@ impl<R: Read + Seek> LayerTree<R> {
         if path.len() > PATH_MAX {
             return Err("has too long a name");
         }
-        let number = match inode.kind {
+        let inode_index = match inode.kind {
             EntryType::Link => {
                 let target = self::components(&inode.link)?;
                 let (name, parents) = target.split_last().ok_or("is a hard link with an empty target")?;
                 let target = join(&self.resolve_directory(parents, None)?, name);
                 let found = self.paths.get(&target).filter(|found| !self.is_directory(**found));
-                let number = found.ok_or("is a hard link to a missing file")?.inode;
+                let inode_index = found.ok_or("is a hard link to a missing file")?.inode;
                 if target == path {
                     return Ok(());
                 }
-                number
+                inode_index
             }
             EntryType::Regular
             | EntryType::Symlink
@@ -190,11 +195,11 @@ impl<R: Read + Seek> LayerTree<R> {
             }
             _ => return Err("has an unsupported file type"),
         };
-        let is_directory = self.inodes[number].kind == EntryType::Directory;
+        let is_directory = self.inodes[inode_index].kind == EntryType::Directory;
         if !is_directory || self.paths.get(&path).is_some_and(|old| !self.is_directory(*old)) {
-            self.hide(&path, None);
+            self.remove_children(&path, None);
         }
-        self.paths.insert(path, Entry { inode: number, layer });
+        self.paths.insert(path, Entry { inode: inode_index, layer });
         Ok(())
     }
 
@@ -203,10 +208,10 @@ impl<R: Read + Seek> LayerTree<R> {
     }
 
     /// Removes a directory's content, or only the content from layers lower than `below`.
-    fn hide(&mut self, dir: &[u8], below: Option<usize>) {
+    fn remove_children(&mut self, dir: &[u8], below: Option<usize>) {
         let prefix = if dir.is_empty() { Vec::new() } else { join(dir, b"") };
-        let inside = self.paths.range(prefix.clone()..).take_while(|(path, _)| path.starts_with(&prefix));
-        let removed = inside.filter(|(_, entry)| below.is_none_or(|layer| entry.layer < layer));
+        let children = self.paths.range(prefix.clone()..).take_while(|(path, _)| path.starts_with(&prefix));
+        let removed = children.filter(|(_, entry)| below.is_none_or(|layer| entry.layer < layer));
         let removed: Vec<_> = removed.map(|(path, _)| path.clone()).collect();
         removed.iter().for_each(|path| {
             self.paths.remove(path);
@@ -217,17 +222,17 @@ impl<R: Read + Seek> LayerTree<R> {
     /// layer.
     fn resolve_directory(&mut self, components: &[&[u8]], layer: Option<usize>) -> Result<Vec<u8>, &'static str> {
         let mut rest: Vec<Vec<u8>> = components.iter().rev().map(|part| part.to_vec()).collect();
-        let (mut at, mut links) = (Vec::new(), 0);
+        let (mut resolved, mut links) = (Vec::new(), 0);
         while let Some(part) = rest.pop() {
             match &part[..] {
                 b"" | b"." => continue,
                 b".." => {
-                    at.truncate(at.iter().rposition(|&byte| byte == b'/').unwrap_or(0));
+                    resolved.truncate(resolved.iter().rposition(|&byte| byte == b'/').unwrap_or(0));
                     continue;
                 }
                 _ => {}
             }
-            let path = join(&at, &part);
+            let path = join(&resolved, &part);
             if path.len() > PATH_MAX || rest.len() > PATH_MAX {
                 return Err("has too long a name");
             }
@@ -240,17 +245,17 @@ impl<R: Read + Seek> LayerTree<R> {
                 (Place::Vacant(slot), Some(layer)) => {
                     self.inodes.push(directory_inode());
                     slot.insert(Entry { inode: self.inodes.len() - 1, layer });
-                    at = path;
+                    resolved = path;
                     continue;
                 }
                 (Place::Vacant(_), None) => return Err("is in a missing directory"),
             };
             match found.kind {
-                EntryType::Directory => at = path,
+                EntryType::Directory => resolved = path,
                 EntryType::Symlink if links < MAX_SYMLINKS => {
                     links += 1;
                     if found.link.starts_with(b"/") {
-                        at.clear();
+                        resolved.clear();
                     }
                     rest.extend(found.link.split(|&byte| byte == b'/').rev().map(<[u8]>::to_vec));
                 }
@@ -258,16 +263,16 @@ impl<R: Read + Seek> LayerTree<R> {
                 _ => return Err("has a parent that is not a directory"),
             }
         }
-        Ok(at)
+        Ok(resolved)
     }
 
-    /// Reads up to `max` bytes of a file, following symlinks. Returns `NotAnImage` if it does not exist.
+    /// Reads up to `max` bytes of a file, following symlinks. Returns `None` if it does not exist.
     pub fn read(&mut self, path: &[u8], max: u64) -> Option<Vec<u8>> {
         let path = self.real_path(path)?;
-        let (layer, at, size) = self.inodes[self.paths.get(&path)?.inode].extent;
+        let (layer, offset, size) = self.inodes[self.paths.get(&path)?.inode].extent;
         let layer = self.layers.get_mut(layer)?;
         let mut bytes = Vec::new();
-        layer.seek(SeekFrom::Start(at)).ok()?;
+        layer.seek(SeekFrom::Start(offset)).ok()?;
         layer.take(size.min(max)).read_to_end(&mut bytes).ok()?;
         Some(bytes)
     }
@@ -329,9 +334,9 @@ impl<R: Read + Seek> LayerTree<R> {
                     builder.append_link(&mut header, name, Path::new(OsStr::from_bytes(&inode.link)))?;
                 }
                 EntryType::Regular => {
-                    let (layer, at, size) = inode.extent;
+                    let (layer, offset, size) = inode.extent;
                     let layer = &mut layers[layer];
-                    layer.seek(SeekFrom::Start(at))?;
+                    layer.seek(SeekFrom::Start(offset))?;
                     header.set_size(size);
                     builder.append_data(&mut header, name, layer.take(size))?;
                 }

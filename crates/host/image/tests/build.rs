@@ -10,10 +10,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 
-const CHILD: &str = "POLLUX_TEST_IMAGE_CHILD";
+const CHILD_ENV: &str = "POLLUX_TEST_IMAGE_CHILD";
 
 /// Runs a build with the given fake tools (name, shell script) and returns its error output.
-fn build_error(programs: &[(&str, &str)], keyring: bool) -> String {
+fn build_error(programs: &[(&str, &str)], has_keyring: bool) -> String {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let bin = dir.path().join("bin");
     fs::create_dir(&bin).expect("create the directory");
@@ -21,23 +21,23 @@ fn build_error(programs: &[(&str, &str)], keyring: bool) -> String {
         fs::write(bin.join(name), format!("#!/bin/sh\n{script}\n")).expect("write the tool");
         fs::set_permissions(bin.join(name), fs::Permissions::from_mode(0o755)).expect("set the mode");
     }
-    if keyring {
+    if has_keyring {
         fs::write(dir.path().join("keys.gpg"), "").expect("write the keyring");
     }
     let output = Command::new(std::env::current_exe().expect("find the test binary"))
         .args(["--exact", "missing_apt_is_reported", "--nocapture"])
         .current_dir(dir.path())
         .env("PATH", &bin)
-        .env(CHILD, "1")
+        .env(CHILD_ENV, "1")
         .output()
         .expect("run the child");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-const APT_CACHE: &str = "echo linux-image-riscv64; echo '  Depends: linux-image-6.12.0-riscv64'";
+const FAKE_APT_CACHE_SCRIPT: &str = "echo linux-image-riscv64; echo '  Depends: linux-image-6.12.0-riscv64'";
 
 fn build_error_with_apt(apt_get: &str) -> String {
-    build_error(&[("apt-get", apt_get), ("apt-cache", APT_CACHE), ("dpkg-deb", ""), ("mke2fs", "")], true)
+    build_error(&[("apt-get", apt_get), ("apt-cache", FAKE_APT_CACHE_SCRIPT), ("dpkg-deb", ""), ("mke2fs", "")], true)
 }
 
 /// Prints the error of a build with the fake tools on `PATH`.
@@ -55,7 +55,7 @@ fn build_in_child() {
 #[test]
 fn missing_apt_is_reported() {
     // `build_error` runs this test as its child process.
-    if std::env::var_os(CHILD).is_some() {
+    if std::env::var_os(CHILD_ENV).is_some() {
         return build_in_child();
     }
     let text = build_error(&[], true);
@@ -100,9 +100,9 @@ fn apt_config_uses_absolute_paths() {
 }
 
 #[derive(Default)]
-struct Steps(Vec<String>);
+struct StepRecorder(Vec<String>);
 
-impl Progress for Steps {
+impl Progress for StepRecorder {
     fn step(&mut self, name: &str, _index: usize, _total: usize) {
         self.0.push(name.into());
     }
@@ -123,21 +123,21 @@ fn soak_real_image_is_built_and_cached() {
         size_bytes: 512 << 20,
         ..BuildOptions::default()
     };
-    let mut steps = Steps::default();
+    let mut steps = StepRecorder::default();
     let image = pollux_image::build(&options, &mut steps).expect("build the image");
     assert_eq!(steps.0.len(), 5, "{:?}", steps.0);
-    let at = |path: &Path, offset: u64, bytes: usize| {
+    let read_at = |path: &Path, offset: u64, bytes: usize| {
         let mut buffer = vec![0; bytes];
         let file = fs::File::open(path).expect("open the file");
         file.read_exact_at(&mut buffer, offset).expect("read the file");
         buffer
     };
-    assert_eq!(at(&image.kernel, 56, 4), b"RSC\x05", "a Linux Image for RISC-V");
-    assert_eq!(at(&image.initrd, 0, 6), b"070701", "a newc archive, not compressed");
-    assert_eq!(at(&image.disk, 1024 + 0x38, 2), [0x53, 0xef], "an ext4 superblock");
+    assert_eq!(read_at(&image.kernel, 56, 4), b"RSC\x05", "a Linux Image for RISC-V");
+    assert_eq!(read_at(&image.initrd, 0, 6), b"070701", "a newc archive, not compressed");
+    assert_eq!(read_at(&image.disk, 1024 + 0x38, 2), [0x53, 0xef], "an ext4 superblock");
     let disk = fs::metadata(&image.disk).expect("stat the disk");
     assert_eq!(disk.len(), 512 << 20);
-    assert!(disk.blocks() * 512 < disk.len(), "sparse");
+    assert!(disk.blocks() * 512 < disk.len(), "the disk image must be sparse");
     assert!(image.packages.iter().any(|name| name.starts_with("redis-server_")), "{:?}", image.packages);
 
     // Check ownership and the overlay with debugfs, which ships with mke2fs.
@@ -153,9 +153,9 @@ fn soak_real_image_is_built_and_cached() {
     }
     assert_eq!(debugfs("cat /ours"), "laid over");
 
-    let mut again = Steps::default();
-    assert_eq!(pollux_image::build(&options, &mut again).expect("find the cached image"), image);
-    assert!(again.0.is_empty(), "a cached image needs no build steps");
+    let mut cached_steps = StepRecorder::default();
+    assert_eq!(pollux_image::build(&options, &mut cached_steps).expect("find the cached image"), image);
+    assert!(cached_steps.0.is_empty(), "a cached image needs no build steps");
     assert_eq!(Image::open(image.disk.parent().expect("the path has a parent")).expect("open the image"), image);
 
     let unknown = BuildOptions { packages: vec!["no-such-package-anywhere".into()], ..options.clone() };

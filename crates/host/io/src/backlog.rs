@@ -1,5 +1,5 @@
-//! The link's send buffer: frames that the kernel has not accepted yet. It tracks frame boundaries so that a
-//! heartbeat can overtake a long log.
+//! The link's send buffer: frames that the kernel has not accepted yet. It tracks frame boundaries so that a heartbeat
+//! can overtake queued log records.
 //!
 //! Invariant: frames are never interleaved, and are sent in push order except for [`Backlog::push_ahead`].
 
@@ -103,13 +103,13 @@ mod tests {
         backlog.push(&sent, 0);
         let mut received = Vec::new();
         while !backlog.is_empty() {
-            let offer = |bytes: &[u8]| {
+            let write = |bytes: &[u8]| {
                 assert!(bytes.len() <= WRITE_CHUNK_BYTES);
                 let written = bytes.len().min(100_003);
                 received.extend_from_slice(&bytes[..written]);
                 Ok(written)
             };
-            backlog.drain(offer).expect("drain the backlog");
+            backlog.drain(write).expect("drain the backlog");
         }
         assert!(received == sent && backlog.frames.is_empty());
     }
@@ -119,36 +119,36 @@ mod tests {
         let mut backlog = Backlog::default();
         backlog.push(&vec![7; 64 * WRITE_CHUNK_BYTES], 0);
         let mut offered = 0;
-        let offer = |bytes: &[u8]| {
+        let write = |bytes: &[u8]| {
             offered += bytes.len();
             Ok(0)
         };
-        backlog.drain(offer).expect("drain the backlog");
+        backlog.drain(write).expect("drain the backlog");
         assert_eq!((offered, backlog.len()), (WRITE_CHUNK_BYTES, 64 * WRITE_CHUNK_BYTES));
     }
 
     #[test]
     fn push_ahead_inserts_after_first_frame() {
-        let long: Vec<u8> = (0..4).flat_map(heartbeat).collect();
+        let queued_frames: Vec<u8> = (0..4).flat_map(heartbeat).collect();
         let frame_len = heartbeat(0).len();
-        for left in [0, 5, frame_len, frame_len + 5] {
+        for already_sent in [0, 5, frame_len, frame_len + 5] {
             let mut backlog = Backlog::default();
-            backlog.push(&long, left);
+            backlog.push(&queued_frames, already_sent);
             backlog.push_ahead(&heartbeat(9));
-            let mut received = long[..left].to_vec();
+            let mut received = queued_frames[..already_sent].to_vec();
             while !backlog.is_empty() {
-                let offer = |bytes: &[u8]| {
+                let write = |bytes: &[u8]| {
                     received.extend_from_slice(&bytes[..1]);
                     Ok(1)
                 };
-                backlog.drain(offer).expect("drain the backlog");
+                backlog.drain(write).expect("drain the backlog");
             }
-            let first = left / frame_len;
+            let first = already_sent / frame_len;
             let order: Vec<u64> = (0..=first as u64).chain([9]).chain(first as u64 + 1..4).collect();
             assert_eq!(
                 received,
                 order.into_iter().flat_map(heartbeat).collect::<Vec<u8>>(),
-                "{left} bytes already sent"
+                "{already_sent} bytes already sent"
             );
         }
     }

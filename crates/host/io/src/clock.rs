@@ -1,7 +1,7 @@
 //! The host's clock. The replication loop gets its time only from this module.
 //!
-//! The clock keeps running while the host is suspended. A replica therefore notices the gap after a resume,
-//! and consults the arbiter before it releases any output.
+//! The clock keeps running while the host is suspended. A replica therefore notices the gap after a resume, and checks
+//! with the shared store that it is still the primary before it releases any output.
 
 use pollux_replica::HostTime;
 use rustix::time::{ClockId, clock_gettime};

@@ -4,10 +4,10 @@
 //! skip destructors call [`restore_terminal`]. As in QEMU, `Ctrl-A x` quits and `Ctrl-A Ctrl-A` sends one
 //! `Ctrl-A`.
 
+use crate::console_clients::ConsoleClients;
 use crate::events::EventSender;
 use crate::outfile::{self, Content};
-use crate::queue::{OutputQueue, Unit};
-use crate::viewers::Viewers;
+use crate::queue::{ItemKind, OutputQueue};
 use pollux_replica::Event;
 use pollux_types::ConsoleId;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -34,23 +34,23 @@ pub enum ConsoleTarget {
     None,
 }
 
-/// The host side of one guest console. A separate thread writes the output, because a terminal can block
-/// indefinitely (a suspended laptop, a pager) and the VM must keep running.
+/// The host side of one guest console. A separate thread writes the output, because a terminal can block indefinitely
+/// (a suspended laptop, a pager) and the workload must keep running.
 #[derive(Debug)]
 pub struct Console {
     /// Declared before `terminal`, so that the last output is written before the terminal is restored.
     queue: Option<OutputQueue>,
-    viewers: Option<Viewers>,
+    clients: Option<ConsoleClients>,
     _terminal: Option<RawTerminal>,
 }
 
 impl Console {
-    /// Opens the guest's main console. Output also goes to `viewers`, and input goes to `events`.
+    /// Opens the guest's main console. Output also goes to `clients`, and input goes to `events`.
     ///
     /// If the target is [`ConsoleTarget::Stdio`], `on_eof` is sent when standard input reaches end of file.
     pub fn open(
         target: &ConsoleTarget,
-        viewers: Viewers,
+        clients: ConsoleClients,
         events: &EventSender,
         on_eof: Option<Event>,
     ) -> io::Result<Self> {
@@ -64,12 +64,12 @@ impl Console {
                 // Not `io::Stdout`: a write that blocks on the terminal must not hold its lock.
                 Some(spawn_writer(File::from(io::stdout().as_fd().try_clone_to_owned()?))?)
             }
-            ConsoleTarget::Socket(path) => viewers.serve(path, ConsoleId::Uart, events).map(|()| None)?,
+            ConsoleTarget::Socket(path) => clients.serve(path, ConsoleId::Uart, events).map(|()| None)?,
             ConsoleTarget::File(path) => {
                 let file = outfile::open(path, Content::Text).map_err(io::Error::other)?;
                 // Truncated at the first output, so that a failed start keeps the output of the previous run.
                 let mut needs_truncation = true;
-                Some(OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), Unit::Bytes, move |batch| {
+                Some(OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), ItemKind::Bytes, move |batch| {
                     if std::mem::take(&mut needs_truncation) {
                         let _ = outfile::truncate(&file);
                     }
@@ -79,18 +79,18 @@ impl Console {
             }
             ConsoleTarget::None => None,
         };
-        Ok(Self { queue, viewers: Some(viewers), _terminal: terminal })
+        Ok(Self { queue, clients: Some(clients), _terminal: terminal })
     }
 
     /// Creates a console without input whose output goes to `queue`.
     #[must_use]
     pub fn from_queue(queue: OutputQueue) -> Self {
-        Self { queue: Some(queue), viewers: None, _terminal: None }
+        Self { queue: Some(queue), clients: None, _terminal: None }
     }
 
     /// Queues the guest's output, or drops it if the queue is full.
     pub fn write(&self, bytes: Vec<u8>) {
-        self.viewers.iter().for_each(|viewers| viewers.broadcast(&bytes));
+        self.clients.iter().for_each(|clients| clients.broadcast(&bytes));
         if let Some(queue) = &self.queue {
             queue.try_push(bytes);
         }
@@ -98,21 +98,21 @@ impl Console {
 
     /// Closes the output queues. Queued output is still written.
     pub fn close(&mut self) {
-        self.viewers.iter().for_each(Viewers::close);
+        self.clients.iter().for_each(ConsoleClients::close);
         self.queue.iter_mut().for_each(OutputQueue::close);
     }
 
     /// After [`Console::close`], waits until the queued output is written, at most until `deadline`.
     pub fn wait_closed(&self, deadline: Instant) {
-        self.viewers.iter().for_each(|viewers| viewers.wait_closed(deadline));
+        self.clients.iter().for_each(|clients| clients.wait_closed(deadline));
         self.queue.iter().for_each(|queue| _ = queue.wait_closed(deadline));
     }
 }
 
-/// Spawns a queue that writes to `file`. Write errors are ignored, because a closed terminal must not stop
-/// the VM.
+/// Spawns a queue that writes to `file`. Write errors are ignored, because a closed terminal must not stop the
+/// workload.
 fn spawn_writer(mut file: File) -> io::Result<OutputQueue> {
-    OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), Unit::Bytes, move |batch| {
+    OutputQueue::spawn(OUTPUT_THREAD_NAME.into(), ItemKind::Bytes, move |batch| {
         let _ = file.write_all(&batch.concat());
         true
     })
@@ -197,8 +197,8 @@ mod tests {
         let path = directory.path().join("pipe");
         mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create the FIFO");
         let reader = File::options().read(true).write(true).open(&path).expect("open the file");
-        let console =
-            Console::open(&ConsoleTarget::File(path), Viewers::default(), &inbox().0, None).expect("open the console");
+        let console = Console::open(&ConsoleTarget::File(path), ConsoleClients::default(), &inbox().0, None)
+            .expect("open the console");
         for _ in 0..64 {
             console.write(vec![b'x'; 64 * 1024]);
         }
@@ -211,7 +211,7 @@ mod tests {
     fn drop_flushes_pending_output() {
         let file = tempfile::NamedTempFile::new().expect("create a temporary file");
         let target = ConsoleTarget::File(file.path().into());
-        let console = Console::open(&target, Viewers::default(), &inbox().0, None).expect("open the console");
+        let console = Console::open(&target, ConsoleClients::default(), &inbox().0, None).expect("open the console");
         for chunk in ["reboot: ", "Power ", "down\n"] {
             console.write(chunk.into());
         }

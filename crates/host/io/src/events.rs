@@ -1,14 +1,13 @@
-//! The event channel of the replication loop. Every input thread sends into it, and the loop blocks on
-//! nothing else.
+//! The event channel of the replication loop. Every input thread sends into it, and the loop blocks on nothing else.
 //!
 //! Invariant: the channel is bounded.
 //! - Packets are limited in number. When the limit is reached, new packets are dropped, as on any network.
-//! - Messages from the other replica are limited in bytes. When the limit is reached, the link's reader
-//!   blocks and TCP flow control slows the peer.
-//! - Other events (completions, verdicts, operator requests) are never dropped. The loop's own requests bound
-//!   their number.
+//! - Messages from the other replica are limited in bytes. When the limit is reached, the link's reader blocks and TCP
+//!   flow control slows the peer.
+//! - Other events (I/O completions, election results, operator requests) are never dropped. The loop's own requests
+//!   bound their number.
 
-use pollux_protocol::{Message, part_weight, record_weight};
+use pollux_protocol::{Message, part_buffer_bytes, record_buffer_bytes};
 use pollux_replica::{Event, HandoverCause};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -19,7 +18,7 @@ use std::time::Duration;
 pub const MAX_QUEUED_PACKETS: usize = 1024;
 
 /// Maximum size of the queued messages from the other replica, in bytes as counted by
-/// [`pollux_protocol::record_weight`]. A larger message is accepted when no other is queued.
+/// [`pollux_protocol::record_buffer_bytes`]. A larger message is accepted when no other is queued.
 pub const MAX_QUEUED_LINK_BYTES: u64 = 8 << 20;
 /// Bytes charged for each message in addition to its records.
 const MESSAGE_OVERHEAD_BYTES: u64 = 64;
@@ -119,10 +118,10 @@ impl EventSender {
 fn link_bytes(event: &Event) -> Option<u64> {
     match event {
         Event::Message(_, Message::Records { records, .. }) => {
-            Some(records.iter().map(record_weight).fold(MESSAGE_OVERHEAD_BYTES, u64::saturating_add))
+            Some(records.iter().map(record_buffer_bytes).fold(MESSAGE_OVERHEAD_BYTES, u64::saturating_add))
         }
-        Event::Message(_, Message::Checkpoint { part, .. }) => Some(part_weight(part)),
-        Event::Message(..) | Event::LinkBytes(_) => Some(MESSAGE_OVERHEAD_BYTES),
+        Event::Message(_, Message::Checkpoint { part, .. }) => Some(part_buffer_bytes(part)),
+        Event::Message(..) | Event::PartialMessage(_) => Some(MESSAGE_OVERHEAD_BYTES),
         _ => None,
     }
 }
@@ -130,14 +129,14 @@ fn link_bytes(event: &Event) -> Option<u64> {
 impl LinkQuota {
     /// Reserves `bytes`, blocking until they fit or the inbox is closed.
     fn reserve(&self, bytes: u64) -> Result<(), InboxClosed> {
-        let mut waiting = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
-        while !waiting.closed && waiting.bytes > 0 && waiting.bytes.saturating_add(bytes) > MAX_QUEUED_LINK_BYTES {
-            waiting = self.changed.wait(waiting).unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        while !usage.closed && usage.bytes > 0 && usage.bytes.saturating_add(bytes) > MAX_QUEUED_LINK_BYTES {
+            usage = self.changed.wait(usage).unwrap_or_else(PoisonError::into_inner);
         }
-        if waiting.closed {
+        if usage.closed {
             return Err(InboxClosed);
         }
-        waiting.bytes = waiting.bytes.saturating_add(bytes);
+        usage.bytes = usage.bytes.saturating_add(bytes);
         Ok(())
     }
 
@@ -156,7 +155,7 @@ impl Drop for Inbox {
 
 impl PacketQuota {
     fn reserve(&self) -> bool {
-        let increment = |waiting| (waiting < MAX_QUEUED_PACKETS).then_some(waiting + 1);
+        let increment = |usage| (usage < MAX_QUEUED_PACKETS).then_some(usage + 1);
         let reserved = self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).is_ok();
         if !reserved {
             self.dropped.fetch_add(1, Ordering::Relaxed);
@@ -226,8 +225,8 @@ mod tests {
             progress.recv_timeout(Duration::from_secs(20)).expect("sends within the quota do not block");
         }
         std::thread::sleep(Duration::from_millis(200));
-        let waiting = min_accepted + progress.try_iter().count();
-        assert!(waiting <= MAX_QUEUED_LINK_BYTES as usize / RECORD_BYTES, "{waiting} MiB are queued");
+        let queued_mib = min_accepted + progress.try_iter().count();
+        assert!(queued_mib <= MAX_QUEUED_LINK_BYTES as usize / RECORD_BYTES, "{queued_mib} MiB are queued");
         for lsn in 1..=40 {
             let event = inbox.wait(Duration::from_secs(5));
             assert_eq!(event, Some(records(lsn, RECORD_BYTES)), "all messages must arrive in order");
@@ -248,9 +247,9 @@ mod tests {
             sender.send(Event::PowerButton).expect("send the message");
         }
         assert_eq!(inbox.packets_dropped(), 10);
-        let out: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
-        assert_eq!(out.len(), MAX_QUEUED_PACKETS + 10);
-        assert_eq!(out.last(), Some(&Event::PowerButton));
+        let received: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
+        assert_eq!(received.len(), MAX_QUEUED_PACKETS + 10);
+        assert_eq!(received.last(), Some(&Event::PowerButton));
         sender.send(Event::Packet { slot: 0, frame: vec![1; 60] }).expect("send the message");
         assert!(matches!(inbox.try_next(), Some(Event::Packet { .. })), "packets must be accepted again");
     }

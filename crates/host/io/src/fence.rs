@@ -1,7 +1,8 @@
-//! A thread-safe fence: the state machine of `pollux_replica::fence` behind a mutex, driven by the host's
-//! clock.
+//! Output fencing: blocks writes to shared disks and networks while the other replica may have become primary.
 //!
-//! Threads that write to shared disks or networks call [`Fence::wait_until_open`] before each operation.
+//! This is the state machine of `pollux_replica::fence` behind a mutex, driven by the host's clock. Writes are allowed
+//! only during a lease, the period in which the peer cannot have taken over yet. Writer threads call
+//! [`Fence::wait_until_open`] before each operation.
 
 use crate::clock;
 use pollux_replica::HostTime;
@@ -21,13 +22,13 @@ pub struct Fence {
 }
 
 impl Fence {
-    /// Blocks new operations until [`Fence::open`], because the other replica may now win the arbiter.
+    /// Blocks new operations until [`Fence::open`], because the other replica may now win the primary election.
     pub fn hold(&self) {
         self.state().hold();
         self.changed.notify_all();
     }
 
-    /// Allows operations again, after this replica has won the right to run.
+    /// Allows operations again, after this replica has won the primary election.
     pub fn open(&self) {
         self.state().open();
         self.changed.notify_all();

@@ -1,16 +1,15 @@
 //! The link between two replicas: framed messages over one connection ([`stream`]; TCP, or memory in tests).
 //!
-//! Sending never blocks the VM. Bytes that the kernel does not accept wait in a backlog, which the protocol
-//! bounds through its window of unacknowledged log. The log is sent in short frames, so heartbeats can
-//! overtake it.
+//! Sending never blocks the workload. Bytes that the kernel does not accept wait in a backlog, which is bounded because
+//! the protocol limits the unacknowledged log. The log is sent in short frames, so heartbeats can overtake it.
 //!
-//! A separate thread decodes received frames, and also reports progress on incomplete messages. It blocks
-//! when the event channel is full ([`crate::events`]), which applies TCP back pressure to the peer.
-//! Corruption, end of file and I/O errors all produce a single [`Event::LinkLost`].
+//! A separate thread decodes received frames, and also reports progress on incomplete messages. It blocks when the
+//! event channel is full ([`crate::events`]), which applies TCP back pressure to the peer. Corruption, end of file and
+//! I/O errors all produce a single [`Event::LinkLost`].
 
 pub mod memory;
 pub mod stream;
-mod trusted;
+mod tls;
 
 use crate::backlog::Backlog;
 use crate::events::EventSender;
@@ -38,7 +37,7 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// earlier.
 #[derive(Clone, Debug)]
 pub struct Deadline {
-    until: Instant,
+    expires_at: Instant,
     stop: Option<EventSender>,
 }
 
@@ -46,7 +45,7 @@ impl Deadline {
     /// Creates a deadline that expires after `timeout`, or as soon as `stop` reports a stop request.
     #[must_use]
     pub fn new(timeout: Duration, stop: Option<&EventSender>) -> Self {
-        Self { until: Instant::now() + timeout, stop: stop.cloned() }
+        Self { expires_at: Instant::now() + timeout, stop: stop.cloned() }
     }
 
     /// Returns the timeout for the next blocking call. Fails if the deadline has passed or a stop was
@@ -55,7 +54,7 @@ impl Deadline {
         if self.stop.as_ref().is_some_and(EventSender::is_stopping) {
             return Err(LinkError::Stopped);
         }
-        match self.until.saturating_duration_since(Instant::now()) {
+        match self.expires_at.saturating_duration_since(Instant::now()) {
             Duration::ZERO => Err(LinkError::TimedOut),
             remaining => Ok(remaining.min(STOP_POLL_INTERVAL)),
         }
@@ -138,8 +137,8 @@ impl LinkReader {
     /// Blocks until the next message arrives.
     pub fn receive(&mut self) -> Result<WireMessage, LinkError> {
         loop {
-            if let Some(wire) = self.poll()? {
-                return Ok(wire);
+            if let Some(message) = self.poll()? {
+                return Ok(message);
             }
             self.read(None)?;
         }
@@ -169,8 +168,8 @@ impl LinkReader {
     /// Receives one complete message before `deadline`. Used during the handshake.
     pub fn receive_within(&mut self, deadline: &Deadline) -> Result<WireMessage, LinkError> {
         loop {
-            if let Some(wire) = self.poll()? {
-                return Ok(wire);
+            if let Some(message) = self.poll()? {
+                return Ok(message);
             }
             self.read(Some(deadline.next_timeout()?))?;
         }
@@ -188,13 +187,13 @@ impl LinkReader {
     fn receive_with_progress(&mut self, peer: PeerId, events: &EventSender) -> Result<WireMessage, LinkError> {
         let mut has_read = false;
         loop {
-            if let Some(wire) = self.poll()? {
-                return Ok(wire);
+            if let Some(message) = self.poll()? {
+                return Ok(message);
             }
             if has_read && self.last_progress_event.is_none_or(|sent_at| sent_at.elapsed() >= PROGRESS_EVENT_INTERVAL) {
                 self.last_progress_event = Some(Instant::now());
                 // A closed inbox is detected when the complete message is sent.
-                let _ = events.send(Event::LinkBytes(peer));
+                let _ = events.send(Event::PartialMessage(peer));
             }
             has_read = self.read(None)?;
         }
@@ -202,8 +201,8 @@ impl LinkReader {
 
     /// Spawns a thread that forwards the messages of `peer` to the replication loop.
     ///
-    /// Messages that are not part of the replication protocol (disk checksums, Orbit results) go to
-    /// `out_of_band`.
+    /// Messages that are not part of the replication protocol go to `out_of_band`: disk checksums, and the results of
+    /// orbit calls (guest functions that run in a forked VM).
     pub fn spawn(
         mut self,
         peer: PeerId,
@@ -213,11 +212,11 @@ impl LinkReader {
         std::thread::Builder::new().name("link".into()).spawn(move || {
             loop {
                 let event = match self.receive_with_progress(peer, &events) {
-                    Ok(wire @ (WireMessage::DiskChecksums { .. } | WireMessage::Orbit { .. })) => {
-                        out_of_band(wire);
+                    Ok(message @ (WireMessage::DiskChecksums { .. } | WireMessage::Orbit { .. })) => {
+                        out_of_band(message);
                         continue;
                     }
-                    Ok(wire) => match pollux_replica::wire::from_wire(wire) {
+                    Ok(message) => match pollux_replica::wire::from_wire(message) {
                         Some(message) => Event::Message(peer, message),
                         None => {
                             tracing::error!("unexpected handshake message from the peer; closing the link");
@@ -243,12 +242,12 @@ impl LinkReader {
 
 impl LinkSender {
     /// Sends or queues a message. Errors are reported by the receiving half.
-    pub fn send(&mut self, wire: &WireMessage) {
+    pub fn send(&mut self, message: &WireMessage) {
         if self.broken {
             return;
         }
-        let bytes = wire.encode_chunked();
-        if matches!(wire, WireMessage::Heartbeat { .. }) && !self.backlog.is_empty() {
+        let bytes = message.encode_chunked();
+        if matches!(message, WireMessage::Heartbeat { .. }) && !self.backlog.is_empty() {
             self.sent_bytes += bytes.len() as u64;
             self.backlog.push_ahead(&bytes);
             return;
@@ -262,8 +261,8 @@ impl LinkSender {
             return;
         }
         self.sent_bytes += bytes.len() as u64;
-        // A non-empty backlog means that the socket buffer is full. `pump` retries once per iteration instead
-        // of once per message.
+        // A non-empty backlog means that the socket buffer is full. `flush_backlog` retries once per loop iteration
+        // instead of once per message.
         let written = if self.backlog.is_empty() { self.try_write(bytes) } else { 0 };
         self.backlog.push(bytes, written);
         if self.backlog.len() > MAX_BACKLOG_BYTES {
@@ -273,7 +272,7 @@ impl LinkSender {
     }
 
     /// Writes as much of the backlog as the kernel accepts. Returns true if unsent data remains.
-    pub fn pump(&mut self) -> bool {
+    pub fn flush_backlog(&mut self) -> bool {
         if !self.broken {
             let stream = &mut self.stream;
             if self.backlog.drain(|bytes| stream.try_write(bytes)).is_err() {
@@ -297,8 +296,8 @@ impl LinkSender {
 
     /// Sends a message and waits until the kernel has accepted it or `deadline` expires. Used during the
     /// handshake.
-    pub fn send_within(&mut self, wire: &WireMessage, deadline: &Deadline) -> Result<(), LinkError> {
-        let bytes = wire.encode();
+    pub fn send_within(&mut self, message: &WireMessage, deadline: &Deadline) -> Result<(), LinkError> {
+        let bytes = message.encode();
         self.sent_bytes += bytes.len() as u64;
         let mut remaining = &bytes[..];
         while !remaining.is_empty() {
@@ -438,8 +437,8 @@ mod tests {
             client.send(&heartbeat);
             assert_eq!(server_reader.receive_within(&short_deadline()).expect("receive the message"), heartbeat);
             let bytes = (0..2 << 20).flat_map(|i: u64| i.wrapping_pow(7).to_le_bytes()).collect();
-            let long = WireMessage::State { offset: 0, bytes };
-            let sent = client.send_within(&long, &Deadline::new(Duration::from_secs(1), None));
+            let large_message = WireMessage::State { offset: 0, bytes };
+            let sent = client.send_within(&large_message, &Deadline::new(Duration::from_secs(1), None));
             assert!(
                 matches!(sent, Err(LinkError::TimedOut)),
                 "send must time out while the peer does not read: {sent:?}"
@@ -471,11 +470,12 @@ mod tests {
         let released = pollux_types::Lsn(0);
         sender.send(&WireMessage::Records { generation, released, records: vec![record] });
         sender.send(&WireMessage::Heartbeat { generation });
-        let reading = std::thread::spawn(move || [reader.receive(), reader.receive()]);
-        while sender.pump() {
+        let reader_thread = std::thread::spawn(move || [reader.receive(), reader.receive()]);
+        while sender.flush_backlog() {
             std::thread::yield_now();
         }
-        let names = reading.join().expect("join the thread").map(|wire| wire.expect("receive the message").name());
+        let names =
+            reader_thread.join().expect("join the thread").map(|message| message.expect("receive the message").name());
         assert_eq!(names, ["Heartbeat", "Records"]);
     }
 
@@ -502,13 +502,13 @@ mod tests {
         for n in 1..=200 {
             sender.send(&message(n));
         }
-        assert!(sender.pump(), "the data must exceed the socket buffer");
-        let reading = std::thread::spawn(move || (1..=200).map(|_| reader.receive()).collect::<Vec<_>>());
-        while sender.pump() {
+        assert!(sender.flush_backlog(), "the data must exceed the socket buffer");
+        let reader_thread = std::thread::spawn(move || (1..=200).map(|_| reader.receive()).collect::<Vec<_>>());
+        while sender.flush_backlog() {
             std::thread::yield_now();
         }
-        for (n, wire) in (1..).zip(reading.join().expect("join the thread")) {
-            assert_eq!(wire.expect("receive the message"), message(n));
+        for (n, received) in (1..).zip(reader_thread.join().expect("join the thread")) {
+            assert_eq!(received.expect("receive the message"), message(n));
         }
     }
 }

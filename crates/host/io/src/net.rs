@@ -1,14 +1,14 @@
 //! Connects a guest NIC to a port of the user-space switch or to a TAP device.
 //!
-//! Sending never blocks: frames are dropped instead of stalling the VM. If the switch disappears, the port
-//! reconnects, and the caller announces the guest's address again.
+//! Sending never blocks: frames are dropped instead of stalling the workload. If the switch disappears, the port
+//! reconnects, and the caller announces the guest's MAC address again.
 
 use crate::events::EventSender;
 use crate::fence::Fence;
-use crate::queue::{OutputQueue, Unit};
+use crate::queue::{ItemKind, OutputQueue};
 use crate::sys::tap;
 use pollux_replica::Event;
-use pollux_switch::{Claim, PortClient, PortCloser, PortError, PortReceiver, PortSender, SwitchAddr};
+use pollux_switch::{MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, SwitchAddr};
 use pollux_trust::Policy;
 use pollux_types::SlotId;
 use std::fs::File;
@@ -73,15 +73,15 @@ pub struct NetPort {
 #[derive(Debug, Default)]
 struct Connection {
     fence: Fence,
-    /// The sender to the switch, while connected.
-    stream: Mutex<Option<PortSender>>,
+    /// The sending half of the connection to the switch, while connected.
+    sender: Mutex<Option<PortSender>>,
     /// Closes the most recent stream.
     closer: Mutex<Option<PortCloser>>,
     closed: AtomicBool,
     connected: AtomicBool,
-    /// The claim on the MAC address, and whether it has been sent on the current stream. It is sent before
-    /// the next frame.
-    claim: Mutex<(Option<Claim>, bool)>,
+    /// The MAC address registration, and whether it has been sent on the current stream. It is sent before the next
+    /// frame.
+    registration: Mutex<(Option<MacRegistration>, bool)>,
     /// Set on reconnection, and cleared by [`NetPort::take_reconnected`].
     reconnected: AtomicBool,
     /// Number of frames that could not be sent.
@@ -99,14 +99,14 @@ impl NetPort {
             NetTarget::Switch(addr, policy) => {
                 let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)
                     .map_err(|e| NetError::Switch { addr: addr.to_string(), reason: e.to_string() })?;
-                let receiver = connection.connect(client);
+                let receiver = connection.attach(client);
                 let endpoint = (addr.clone(), policy.clone());
                 thread
                     .spawn(move || receive_from_switch(&endpoint, slot, receiver, &shared, &events))
                     .map_err(NetError::Thread)?;
                 let connection = connection.clone();
                 Some(
-                    OutputQueue::spawn(queue_name, Unit::Frames, move |frames| connection.send(&frames))
+                    OutputQueue::spawn(queue_name, ItemKind::Frames, move |frames| connection.send(&frames))
                         .map_err(NetError::Thread)?,
                 )
             }
@@ -119,7 +119,7 @@ impl NetPort {
                 thread.spawn(move || receive_tap(receiver, &name, slot, &shared, &events)).map_err(NetError::Thread)?;
                 let connection = connection.clone();
                 let write = move |frames: Vec<Vec<u8>>| connection.send_tap(&sender, &frames);
-                Some(OutputQueue::spawn(queue_name, Unit::Frames, write).map_err(NetError::Thread)?)
+                Some(OutputQueue::spawn(queue_name, ItemKind::Frames, write).map_err(NetError::Thread)?)
             }
             NetTarget::None => None,
         };
@@ -138,10 +138,10 @@ impl NetPort {
         &self.connection.fence
     }
 
-    /// Sets the claim that is sent before the next frame. The switch assigns the MAC address to this port if
-    /// the claim is newer than the one it knows.
-    pub fn claim(&self, claim: Claim) {
-        *lock(&self.connection.claim) = (Some(claim), false);
+    /// Sets the MAC address registration that is sent before the next frame. The switch assigns the address to this
+    /// port if the registration is newer than the one it knows.
+    pub fn register_mac(&self, registration: MacRegistration) {
+        *lock(&self.connection.registration) = (Some(registration), false);
     }
 
     /// Returns the number of frames that were queued but could not be sent.
@@ -186,11 +186,11 @@ impl Drop for NetPort {
 }
 
 impl Connection {
-    fn connect(&self, client: PortClient) -> PortReceiver {
+    fn attach(&self, client: PortClient) -> PortReceiver {
         *lock(&self.closer) = Some(client.closer());
         let (sender, receiver) = client.split();
-        let mut stream = lock(&self.stream);
-        lock(&self.claim).1 = false;
+        let mut stream = lock(&self.sender);
+        lock(&self.registration).1 = false;
         *stream = Some(sender);
         drop(stream);
         self.connected.store(true, Ordering::Relaxed);
@@ -203,7 +203,7 @@ impl Connection {
 
     fn disconnect(&self) {
         self.connected.store(false, Ordering::Relaxed);
-        *lock(&self.stream) = None;
+        *lock(&self.sender) = None;
     }
 
     fn close(&self) {
@@ -220,17 +220,17 @@ impl Connection {
         if !self.fence.wait_until_open() {
             return false;
         }
-        let mut stream = lock(&self.stream);
+        let mut stream = lock(&self.sender);
         let Some(sender) = stream.as_mut() else {
             self.count_dropped(frames.len());
             return true;
         };
-        let mut claim = lock(&self.claim);
-        if let (Some(pending_claim), false) = &*claim {
-            sender.claim(pending_claim);
-            claim.1 = true;
+        let mut registration = lock(&self.registration);
+        if let (Some(pending), false) = &*registration {
+            sender.register_mac(pending);
+            registration.1 = true;
         }
-        drop(claim);
+        drop(registration);
         for frame in frames {
             match sender.send(frame) {
                 Ok(()) => {}
@@ -307,7 +307,7 @@ fn receive_from_switch(
                 }
             }
         };
-        receiver = connection.connect(client);
+        receiver = connection.attach(client);
         connection.reconnected.store(true, Ordering::Release);
         tracing::warn!(slot, %addr, "reconnected to the switch");
     }
@@ -326,7 +326,7 @@ fn receive_tap(mut device: File, name: &str, slot: SlotId, connection: &Connecti
             Err(error) => error,
         };
         connection.connected.store(false, Ordering::Relaxed);
-        tracing::error!(slot, name, %error, "cannot read from the TAP device; the guest has no network until the VM is restarted");
+        tracing::error!(slot, name, %error, "cannot read from the TAP device; the guest has no network until the workload is restarted");
         return;
     }
 }
@@ -334,7 +334,7 @@ fn receive_tap(mut device: File, name: &str, slot: SlotId, connection: &Connecti
 /// Builds a reverse ARP request (RFC 903) from `mac`, which makes switches learn the guest's new location. It
 /// needs no IP address and has no other effect on hosts.
 #[must_use]
-pub fn announcement(mac: [u8; 6]) -> Vec<u8> {
+pub fn rarp_announcement(mac: [u8; 6]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(60);
     frame.extend_from_slice(&[0xff; 6]);
     frame.extend_from_slice(&mac);

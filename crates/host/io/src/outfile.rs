@@ -129,8 +129,8 @@ pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
         return Err(OutFileError::InUse { path: path.into() });
     }
     let mut header = [0; HEADER_BYTES];
-    let metadata = file.read_at(&mut header, 0).map_err(io_error)?;
-    if !content.matches(&header[..metadata]) {
+    let len = file.read_at(&mut header, 0).map_err(io_error)?;
+    if !content.matches(&header[..len]) {
         return Err(OutFileError::Content { path: path.into(), expected: content.name() });
     }
     Ok(file)
@@ -191,12 +191,12 @@ mod tests {
     #[test]
     fn input_is_detected_through_hard_link() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let (disk, other) = (directory.path().join("disk"), directory.path().join("other"));
+        let (disk, hard_link) = (directory.path().join("disk"), directory.path().join("other"));
         std::fs::write(&disk, "text").expect("write the test file");
-        std::fs::hard_link(&disk, &other).expect("create the hard link");
+        std::fs::hard_link(&disk, &hard_link).expect("create the hard link");
         let mut inputs = InputFiles::default();
         inputs.add("disk", &disk);
-        let error = inputs.check_output(&other).expect_err("a hard link to an input must be rejected").to_string();
+        let error = inputs.check_output(&hard_link).expect_err("a hard link to an input must be rejected").to_string();
         assert!(error.contains("is also the disk"), "{error}");
         assert!(inputs.check_output(&directory.path().join("new")).is_ok());
     }

@@ -22,7 +22,7 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The type of item in a queue, which is also the unit in which drops are counted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Unit {
+pub enum ItemKind {
     /// Chunks of a byte stream, which may be merged.
     Bytes,
     /// Complete lines, which may be merged.
@@ -31,7 +31,7 @@ pub enum Unit {
     Frames,
 }
 
-impl Unit {
+impl ItemKind {
     fn name(self) -> &'static str {
         match self {
             Self::Bytes => "bytes",
@@ -49,8 +49,8 @@ struct QueueState {
 }
 
 #[derive(Debug)]
-struct Queue {
-    unit: Unit,
+struct SharedQueue {
+    unit: ItemKind,
     state: Mutex<QueueState>,
     changed: Condvar,
     dropped: AtomicU64,
@@ -59,7 +59,7 @@ struct Queue {
 /// A bounded queue and its writer thread. Dropping it waits up to [`DRAIN_TIMEOUT`] for the thread.
 #[derive(Debug)]
 pub struct OutputQueue {
-    queue: Arc<Queue>,
+    queue: Arc<SharedQueue>,
     /// Carries no messages. It disconnects when the thread exits.
     exited: Receiver<()>,
 }
@@ -69,12 +69,12 @@ impl OutputQueue {
     /// queue closes when `write` returns false.
     pub fn spawn(
         name: String,
-        unit: Unit,
+        unit: ItemKind,
         mut write: impl FnMut(Vec<Vec<u8>>) -> bool + Send + 'static,
     ) -> io::Result<Self> {
         let (exit_guard, exited) = sync_channel(0);
         let (state, changed, dropped) = Default::default();
-        let queue = Arc::new(Queue { unit, state, changed, dropped });
+        let queue = Arc::new(SharedQueue { unit, state, changed, dropped });
         let shared = queue.clone();
         std::thread::Builder::new().name(name.clone()).spawn(move || {
             let _exit_guard = exit_guard;
@@ -97,7 +97,7 @@ impl OutputQueue {
 
     /// Queues `chunk`. Returns false if it was dropped because the queue is full or closed.
     pub fn try_push(&self, chunk: Vec<u8>) -> bool {
-        let size = if self.queue.unit == Unit::Bytes { chunk.len() as u64 } else { 1 };
+        let size = if self.queue.unit == ItemKind::Bytes { chunk.len() as u64 } else { 1 };
         let accepted = self.queue.push(chunk);
         if !accepted {
             self.queue.dropped.fetch_add(size, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl Drop for OutputQueue {
     }
 }
 
-impl Queue {
+impl SharedQueue {
     /// Locks the state. The lock is never held during a write.
     fn state(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -135,7 +135,7 @@ impl Queue {
     fn push(&self, chunk: Vec<u8>) -> bool {
         let mut state = self.state();
         let fits = state.bytes + chunk.len() <= MAX_QUEUED_BYTES
-            && (self.unit != Unit::Frames || state.chunks.len() < MAX_QUEUED_FRAMES);
+            && (self.unit != ItemKind::Frames || state.chunks.len() < MAX_QUEUED_FRAMES);
         if state.closed || !fits {
             return false;
         }
@@ -145,7 +145,7 @@ impl Queue {
         // A serial port produces one chunk per character. Without merging, the allocation overhead would be
         // many times the data.
         let merged = match state.chunks.back_mut() {
-            Some(last) if self.unit != Unit::Frames && last.len() + chunk.len() <= BATCH_BYTES => {
+            Some(last) if self.unit != ItemKind::Frames && last.len() + chunk.len() <= BATCH_BYTES => {
                 last.extend_from_slice(&chunk);
                 true
             }
@@ -197,7 +197,7 @@ mod tests {
 
     /// Returns a queue whose writer blocks until the returned sender is dropped, and a receiver for the
     /// written batches.
-    fn blocked_queue(unit: Unit) -> (OutputQueue, Sender<()>, Receiver<Vec<Vec<u8>>>) {
+    fn blocked_queue(unit: ItemKind) -> (OutputQueue, Sender<()>, Receiver<Vec<Vec<u8>>>) {
         let (unblock, gate) = channel::<()>();
         let (written, batches) = channel();
         let queue = OutputQueue::spawn("test-out".into(), unit, move |batch| {
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn stalled_queue_drops_entire_frames_without_blocking() {
-        let (queue, unblock, batches) = blocked_queue(Unit::Frames);
+        let (queue, unblock, batches) = blocked_queue(ItemKind::Frames);
         let chunk = |n: usize| (n as u64).to_le_bytes().repeat(128);
         let accepted: Vec<usize> = (0..8000).filter(|n| queue.try_push(chunk(*n))).collect();
         assert!((4096..8000).contains(&accepted.len()), "{} of 8000 KiB", accepted.len());
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn small_chunks_are_merged_and_bounded_in_bytes() {
-        let (queue, unblock, batches) = blocked_queue(Unit::Bytes);
+        let (queue, unblock, batches) = blocked_queue(ItemKind::Bytes);
         let accepted = (0..MAX_QUEUED_BYTES + 3 * BATCH_BYTES).filter(|n| queue.try_push(vec![*n as u8])).count();
         assert!(accepted >= MAX_QUEUED_BYTES, "{accepted} characters");
         assert_eq!(queue.queue.dropped.load(Ordering::Relaxed), (MAX_QUEUED_BYTES + 3 * BATCH_BYTES - accepted) as u64);

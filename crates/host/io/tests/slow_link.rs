@@ -65,40 +65,43 @@ fn slow_transfer_does_not_trigger_failure_detection() {
     let mut primary = Primary::new_protected(settings.clone(), GENERATION, now(), PeerId(0));
     let mut backup = Backup::new(settings.clone(), GENERATION, now(), PeerId(0));
     let data = (0..RECORD_BYTES as u64 / 8).flat_map(|i| i.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
-    let done = Input::DiskDone { slot: 0, request: 1, status: DiskStatus::Ok, data: data.collect() };
-    primary.admit(Icount(1), RecordBody::Input(done));
+    let disk_completion = Input::DiskDone { slot: 0, request: 1, status: DiskStatus::Ok, data: data.collect() };
+    primary.append_record(Icount(1), RecordBody::Input(disk_completion));
     primary.flush(now(), Icount(1), VirtTime(0));
-    let mut received = None;
-    while received.is_none() && started.elapsed() < Duration::from_secs(8) {
+    let mut transfer_time = None;
+    while transfer_time.is_none() && started.elapsed() < Duration::from_secs(8) {
         primary.handle_tick(now());
         while let Some(event) = primary_inbox.try_next() {
             match event {
                 Event::Message(from, message) => primary.handle_message(now(), from, message),
-                Event::LinkBytes(from) => primary.handle_bytes(now(), from),
+                Event::PartialMessage(from) => primary.handle_bytes(now(), from),
                 other => panic!("{other:?}"),
             }
         }
         while let Some((_, message)) = primary.poll_message() {
             send(&mut primary_end, message);
         }
-        primary_end.pump();
+        primary_end.flush_backlog();
         backup.handle_tick(now());
         while let Some(event) = backup_inbox.try_next() {
             match event {
                 Event::Message(from, message) => backup.handle_message(now(), from, message),
-                Event::LinkBytes(from) => backup.handle_bytes(now(), from),
+                Event::PartialMessage(from) => backup.handle_bytes(now(), from),
                 other => panic!("{other:?}"),
             }
         }
         while let Some((_, message)) = backup.poll_message() {
             send(&mut backup_end, message);
         }
-        received = (backup.status().lsn >= Lsn(1)).then(|| started.elapsed());
+        transfer_time = (backup.status().lsn >= Lsn(1)).then(|| started.elapsed());
         let commands = (primary.poll_command(), backup.poll_command());
         assert_eq!(commands, (None, None), "after {:?}", started.elapsed());
         thread::sleep(Duration::from_millis(5));
     }
-    let received = received.expect("the record arrives");
-    assert!(received.as_nanos() > u128::from(3 * settings.failure_timeout_ns), "the transfer took only {received:?}");
-    assert_eq!((primary.status().state, backup.status().state), (Role::Primary, Role::Backup));
+    let transfer_time = transfer_time.expect("the backup must receive the record");
+    assert!(
+        transfer_time.as_nanos() > u128::from(3 * settings.failure_timeout_ns),
+        "the transfer took only {transfer_time:?}"
+    );
+    assert_eq!((primary.status().role, backup.status().role), (Role::Primary, Role::Backup));
 }

@@ -1,13 +1,15 @@
-//! The dirty map of a disk image (`IMAGE.pollux-changes`). It records when each extent was last written, so
-//! that a returning host receives only the differences.
+//! The dirty map of a disk image (`IMAGE.pollux-changes`). It records when each extent was last written, so that a host
+//! that becomes a backup again receives only the differences.
 //!
-//! The disk thread updates the map before it writes to the image, without syncing. The map therefore survives
-//! a killed process but not a power loss. It stores the boot ID, and after a reboot it is trusted only if it
-//! was closed cleanly, with image and map on stable storage. Writes by other programs are detected through
-//! the image's modification time.
+//! A sync point identifies an instant at which two hosts had identical images. Each sync point starts a new numbered
+//! interval (era), and the map stores the era of each extent's last write.
 //!
-//! Invariant: an extent that the map does not list is unchanged. A map that may be wrong is discarded, and
-//! the entire disk is compared.
+//! The disk thread updates the map before it writes to the image, without syncing. The map therefore survives a killed
+//! process but not a power loss. It stores the boot ID, and after a reboot it is trusted only if it was closed cleanly,
+//! with image and map on stable storage. Writes by other programs are detected through the image's modification time.
+//!
+//! Invariant: an extent that the map does not list is unchanged. A map that may be wrong is discarded, and the entire
+//! disk is compared.
 //!
 //! The file format is in `docs/internals/wire.md`. Block devices have no dirty map.
 
@@ -44,7 +46,7 @@ fn mtime_ns(metadata: &std::fs::Metadata) -> u64 {
 }
 
 fn now_ns() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |elapsed| elapsed.as_nanos() as u64)
 }
 
 /// Returns the kernel's ID of the current boot.
@@ -58,12 +60,12 @@ fn boot_id() -> io::Result<[u8; 16]> {
 /// Returns whether the map with this header still describes the image.
 fn is_valid(header: &DirtyMapHeader, image: &std::fs::Metadata, boot_id: &[u8; 16]) -> bool {
     let mtime = mtime_ns(image);
-    let is_same = header.image_bytes == image.len() && header.inode == image.ino();
-    let expected_mtime =
-        header.written_ns.saturating_sub(MTIME_GRANULARITY_NS)..=header.written_ns.saturating_add(TIMESTAMP_SLACK_NS);
-    is_same
+    let is_same_file = header.image_bytes == image.len() && header.inode == image.ino();
+    let expected_mtime = header.last_write_ns.saturating_sub(MTIME_GRANULARITY_NS)
+        ..=header.last_write_ns.saturating_add(TIMESTAMP_SLACK_NS);
+    is_same_file
         && if header.closed {
-            mtime == header.written_ns
+            mtime == header.last_write_ns
         } else {
             header.boot_id == *boot_id && expected_mtime.contains(&mtime)
         }
@@ -80,18 +82,18 @@ impl DirtyMapFile {
         let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(map_path)?;
         let existing = read(&file, extents).filter(|(header, _)| is_valid(header, &metadata, &boot_id));
         let is_new = existing.is_none();
-        let (header, stamps) = existing.unwrap_or_else(|| (DirtyMapHeader::default(), vec![0; extents]));
+        let (header, extent_eras) = existing.unwrap_or_else(|| (DirtyMapHeader::default(), vec![0; extents]));
         let header = DirtyMapHeader {
             image_bytes: metadata.len(),
             inode: metadata.ino(),
             boot_id,
             closed: false,
-            written_ns: mtime_ns(&metadata),
+            last_write_ns: mtime_ns(&metadata),
             ..header
         };
-        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras: stamps }, last_timestamp: None };
+        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras: extent_eras }, last_timestamp: None };
         if is_new {
-            // Clear the old stamps first, so that a crash cannot leave them under the new header.
+            // Clear the old extent eras first, so that a crash cannot leave them under the new header.
             dirty_map.file.set_len(0)?;
             dirty_map.file.write_all_at(&vec![0; extents * 2], HEADER_BYTES as u64)?;
         }
@@ -114,17 +116,17 @@ impl DirtyMapFile {
     /// Records that the image now equals another host's image. Both hosts name this instant `point`.
     pub(crate) fn add_sync_point(&mut self, point: SyncPoint) -> io::Result<()> {
         if self.map.reset_if_exhausted() {
-            // Write the header first, which invalidates the map until the renumbered stamps are written.
+            // Write the header first, which invalidates the map until the renumbered extent eras are written.
             self.write_header()?;
-            self.write_stamps(0..self.map.extent_eras.len())?;
+            self.write_extent_eras(0..self.map.extent_eras.len())?;
         }
         self.map.begin_era(point);
         self.write_header()
     }
 
-    fn write_stamps(&self, extents: Range<usize>) -> io::Result<()> {
+    fn write_extent_eras(&self, extents: Range<usize>) -> io::Result<()> {
         let offset = HEADER_BYTES + 2 * extents.start;
-        let bytes: Vec<u8> = self.map.extent_eras[extents].iter().flat_map(|stamp| stamp.to_le_bytes()).collect();
+        let bytes: Vec<u8> = self.map.extent_eras[extents].iter().flat_map(|era| era.to_le_bytes()).collect();
         self.file.write_all_at(&bytes, offset as u64)
     }
 
@@ -132,11 +134,11 @@ impl DirtyMapFile {
     pub(crate) fn mark_dirty(&mut self, bytes: &Range<u64>) -> io::Result<()> {
         if self.last_timestamp.is_none_or(|last_timestamp| last_timestamp.elapsed() >= TIMESTAMP_INTERVAL) {
             self.last_timestamp = Some(Instant::now());
-            self.map.header.written_ns = now_ns();
+            self.map.header.last_write_ns = now_ns();
             self.write_header()?;
         }
         let extents = (bytes.start / EXTENT_BYTES) as usize..bytes.end.div_ceil(EXTENT_BYTES) as usize;
-        self.map.mark_dirty(extents).map_or(Ok(()), |changed| self.write_stamps(changed))
+        self.map.mark_dirty(extents).map_or(Ok(()), |changed| self.write_extent_eras(changed))
     }
 
     /// Returns the runs of extents, as (first, count), that may have been written since `point`, or `None` if
@@ -148,7 +150,7 @@ impl DirtyMapFile {
     /// Marks the map as cleanly closed. The image must be synced and must not be written again.
     pub(crate) fn close(&mut self, image: &File) -> io::Result<()> {
         self.file.sync_data()?;
-        self.map.header.written_ns = mtime_ns(&image.metadata()?);
+        self.map.header.last_write_ns = mtime_ns(&image.metadata()?);
         self.map.header.closed = true;
         self.write_header()?;
         self.file.sync_data()
@@ -165,17 +167,17 @@ pub(crate) fn remove(image: &Path) {
     }
 }
 
-/// Reads the header and stamps. Returns `None` if the file is not a valid map for `extents` extents.
+/// Reads the header and the era of each extent. Returns `None` if the file is not a valid map for `extents` extents.
 fn read(file: &File, extents: usize) -> Option<(DirtyMapHeader, Vec<u16>)> {
     if file.metadata().ok()?.len() != (HEADER_BYTES + 2 * extents) as u64 {
         return None;
     }
-    let (mut header, mut rest) = ([0; HEADER_BYTES], vec![0; 2 * extents]);
+    let (mut header, mut era_bytes) = ([0; HEADER_BYTES], vec![0; 2 * extents]);
     file.read_exact_at(&mut header, 0).ok()?;
-    file.read_exact_at(&mut rest, HEADER_BYTES as u64).ok()?;
+    file.read_exact_at(&mut era_bytes, HEADER_BYTES as u64).ok()?;
     let header = DirtyMapHeader::decode(&header)?;
-    let stamps = decode_eras(&rest, header.era)?;
-    Some((header, stamps))
+    let extent_eras = decode_eras(&era_bytes, header.era)?;
+    Some((header, extent_eras))
 }
 
 #[cfg(test)]
@@ -207,7 +209,7 @@ pub(crate) mod tests {
         image
     }
 
-    fn since(image: &DiskImage) -> Option<Vec<(u64, u64)>> {
+    fn dirty_extents(image: &DiskImage) -> Option<Vec<(u64, u64)>> {
         image.with_dirty_map(|dirty_map| Ok(dirty_map.dirty_since(&SYNC_POINT))).expect("access the dirty map")
     }
 
@@ -223,22 +225,22 @@ pub(crate) mod tests {
         File::create(&path).and_then(|file| file.set_len(100 * EXTENT_BYTES)).expect("write the test file");
         let image = open(&path);
         write(&image, 3, 512);
-        assert_eq!(since(&image), None, "the sync point does not exist yet");
+        assert_eq!(dirty_extents(&image), None, "the sync point does not exist yet");
         image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
-        assert_eq!(since(&image), Some(vec![]));
+        assert_eq!(dirty_extents(&image), Some(vec![]));
         write(&image, 5, 512);
         write(&image, 6, EXTENT_BYTES as usize);
         // Simulate a kill: the map is not closed.
         drop(image);
         let image = open(&path);
-        assert_eq!(since(&image), Some(vec![(5, 3)]));
+        assert_eq!(dirty_extents(&image), Some(vec![(5, 3)]));
         image.with_dirty_map(|dirty_map| dirty_map.add_sync_point([8; 16])).expect("access the dirty map");
         write(&image, 20, 512);
         image.close().expect("close the image");
         drop(image);
         // A cleanly closed map stays valid across a reboot.
         let image = open(&path);
-        assert_eq!(since(&image), Some(vec![(5, 3), (20, 1)]), "an older sync point must still be known");
+        assert_eq!(dirty_extents(&image), Some(vec![(5, 3), (20, 1)]), "an older sync point must still be known");
     }
 
     #[test]
@@ -255,7 +257,7 @@ pub(crate) mod tests {
         let (path, image) = create("power");
         drop(image);
         simulate_power_loss(&path);
-        assert_eq!(since(&open(&path)), None);
+        assert_eq!(dirty_extents(&open(&path)), None);
 
         let (path, image) = create("written");
         image.close().expect("close the image");
@@ -263,14 +265,14 @@ pub(crate) mod tests {
         let other = OpenOptions::new().write(true).open(&path).expect("open the file");
         other.write_all_at(&[9; 512], 0).expect("write the data");
         other.set_modified(SystemTime::now() + Duration::from_secs(1)).expect("set the modification time");
-        assert_eq!(since(&open(&path)), None);
+        assert_eq!(dirty_extents(&open(&path)), None);
 
         let (path, image) = create("copied");
         image.close().expect("close the image");
         drop(image);
         let copy = directory.path().join("copy");
         std::fs::copy(&path, &copy).and_then(|_| std::fs::rename(&copy, &path)).expect("write the test file");
-        assert_eq!(since(&open(&path)), None, "a different inode must invalidate the map");
+        assert_eq!(dirty_extents(&open(&path)), None, "a different inode must invalidate the map");
 
         let (path, image) = create("damaged");
         drop(image);
@@ -281,7 +283,7 @@ pub(crate) mod tests {
             .open(map_path)
             .and_then(|map| map.write_all_at(&[9], 5000))
             .expect("write the test file");
-        assert_eq!(since(&open(&path)), None);
+        assert_eq!(dirty_extents(&open(&path)), None);
     }
 
     #[test]
@@ -299,9 +301,9 @@ pub(crate) mod tests {
         image.with_dirty_map(exhaust_eras).expect("access the dirty map");
         write(&image, 6, 512);
         image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(SYNC_POINT)).expect("access the dirty map");
-        assert_eq!(since(&image), Some(vec![]));
+        assert_eq!(dirty_extents(&image), Some(vec![]));
         write(&image, 7, 512);
         drop(image);
-        assert_eq!(since(&open(&path)), Some(vec![(7, 1)]));
+        assert_eq!(dirty_extents(&open(&path)), Some(vec![(7, 1)]));
     }
 }

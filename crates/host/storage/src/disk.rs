@@ -1,15 +1,15 @@
 //! The threads that serve disk requests.
 //!
-//! One thread per disk performs requests in submission order, so both hosts serialize overlapping requests
-//! identically, whatever the kernel does. A flush completes only after `fdatasync` has returned.
+//! One thread per disk performs requests in submission order, so both hosts serialize overlapping requests identically,
+//! whatever the kernel does. A flush completes only after `fdatasync` has returned.
 //!
-//! Only the replica that holds the right to run may write to a shared image. Its thread waits at a [`Fence`],
-//! and a replica that loses drops the requests that it has not started. A replicated image is private to this
-//! host. All its requests are performed and flushed before the replica exits, so two replicas that exit
-//! together leave identical images.
+//! A *shared* image is on storage that both hosts access, and only the primary may write to it. Its thread waits at a
+//! [`Fence`], and a replica that loses the primary election drops the requests that it has not started. A *replicated*
+//! image is private to this host. All its requests are performed and flushed before the replica exits, so two replicas
+//! that exit together leave identical images.
 //!
-//! A short transfer or host error is logged, and reported to the guest as an I/O error. A request that does
-//! not return is reported as a hang and does not delay shutdown.
+//! A short transfer or host error is logged, and reported to the guest as an I/O error. A request that does not return
+//! is reported as a hang and does not delay shutdown.
 
 #[cfg(any(test, feature = "fault-injection"))]
 use crate::fault::DiskFaults;
@@ -85,7 +85,7 @@ impl DiskImage {
         let image = Arc::new(self);
         let tracker = WriteTracker::new(slot, &image);
         let (worker_fence, worker_monitor) = (fence.clone(), monitor.clone());
-        let mut server = Worker {
+        let mut worker = Worker {
             image,
             tracker: tracker.clone(),
             fence: worker_fence,
@@ -95,8 +95,8 @@ impl DiskImage {
             faults: DiskFaults::from_env(),
             _exit_guard: exit_guard,
         };
-        configure(&mut server);
-        std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || server.serve(&inbox))?;
+        configure(&mut worker);
+        std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
         Ok(DiskServer {
             requests: Some(requests),
             tracker,
@@ -112,9 +112,9 @@ impl DiskImage {
 /// A command for the disk thread. Commands are executed in order.
 enum Command {
     Request(DiskRequest),
-    /// Marks the instant that a resync copies: it includes exactly the earlier requests.
-    Freeze,
-    /// Computes the checksums of a range as the earlier requests leave it.
+    /// Marks the snapshot point of a resync: the copy includes exactly the earlier requests.
+    BeginSnapshot,
+    /// Computes the checksums of a range after all earlier requests have completed.
     Checksum(DiskRange, ChecksumCallback),
 }
 
@@ -137,8 +137,8 @@ impl Worker {
         while let Ok(command) = inbox.recv() {
             let DiskRequest { slot, request, op } = match command {
                 Command::Request(request) => request,
-                Command::Freeze => {
-                    self.tracker.freeze();
+                Command::BeginSnapshot => {
+                    self.tracker.begin_snapshot();
                     continue;
                 }
                 Command::Checksum(range, callback) => {
@@ -213,13 +213,13 @@ impl DiskServer {
         self.send(Command::Request(request));
     }
 
-    /// Fixes the content of the running resync: it includes all requests submitted so far, and no later ones.
-    pub fn freeze(&self) {
-        self.send(Command::Freeze);
+    /// Sets the snapshot point of the running resync: the copy includes all requests submitted so far, and no later
+    /// ones.
+    pub fn begin_snapshot(&self) {
+        self.send(Command::BeginSnapshot);
     }
 
-    /// Computes the checksums of `range` as the requests submitted so far leave it, and passes them to
-    /// `callback`.
+    /// Computes the checksums of `range` as of the requests submitted so far, and passes them to `callback`.
     pub fn checksum(&self, range: DiskRange, callback: ChecksumCallback) {
         self.send(Command::Checksum(range, callback));
     }
@@ -259,11 +259,11 @@ impl DiskServer {
     pub fn take_hang(&self, now: HostTime) -> Option<Duration> {
         let started = self.monitor.hung_since(now, self.hang_timeout)?;
         let is_new = self.monitor.reported_ns.swap(started, Ordering::AcqRel) != started;
-        let hung = Duration::from_nanos(now.0.saturating_sub(started));
+        let hang_duration = Duration::from_nanos(now.0.saturating_sub(started));
         if is_new {
-            tracing::error!(path = self.path, ms = hung.as_millis() as u64, "disk is not responding");
+            tracing::error!(path = self.path, ms = hang_duration.as_millis() as u64, "disk is not responding");
         }
-        is_new.then_some(hung)
+        is_new.then_some(hang_duration)
     }
 }
 
@@ -310,11 +310,11 @@ mod tests {
             server.submit(DiskRequest { slot: 3, request: request as u64, op });
         }
         drop(server);
-        let done: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
-        let Event::DiskDone(read) = &done[2] else { panic!("expected a disk completion") };
+        let completions: Vec<_> = std::iter::from_fn(|| inbox.try_next()).collect();
+        let Event::DiskDone(read) = &completions[2] else { panic!("expected a disk completion") };
         assert_eq!((read.status, read.data.clone()), (DiskStatus::Ok, vec![8; 512]));
-        let Event::DiskDone(beyond) = &done[4] else { panic!("expected a disk completion") };
-        assert_eq!(beyond.status, DiskStatus::IoError);
+        let Event::DiskDone(past_end) = &completions[4] else { panic!("expected a disk completion") };
+        assert_eq!(past_end.status, DiskStatus::IoError);
     }
 
     fn write(request: u64, fill: u8) -> DiskRequest {
@@ -353,10 +353,11 @@ mod tests {
         server.submit(write(2, 4));
         server.fence().expect("a shared disk has a fence").open();
         for request in 1..=2 {
-            let Event::DiskDone(done) = inbox.wait(Duration::from_secs(60)).expect("the request completes") else {
+            let Event::DiskDone(completion) = inbox.wait(Duration::from_secs(60)).expect("the request completes")
+            else {
                 panic!("expected a disk completion")
             };
-            assert_eq!((done.request, done.status), (request, DiskStatus::Ok));
+            assert_eq!((completion.request, completion.status), (request, DiskStatus::Ok));
         }
         assert_eq!(std::fs::read(file.path()).expect("read the file")[..512], [4; 512]);
     }
@@ -437,7 +438,7 @@ mod tests {
             std::fs::write(&control_file, state).expect("write the test file");
             server.submit(request);
             match inbox.wait(Duration::from_secs(60)) {
-                Some(Event::DiskDone(done)) => done.status,
+                Some(Event::DiskDone(completion)) => completion.status,
                 other => panic!("{other:?}"),
             }
         };

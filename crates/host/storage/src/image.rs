@@ -1,12 +1,12 @@
 //! Raw disk images: validation, and the execution of disk requests.
 //!
-//! Invariant: a completed write to a *shared* image is visible to every host, even if this host then loses
-//! power. The VM continues on the other host and would never learn that cached data was lost. Shared images
-//! therefore use direct I/O and `O_DSYNC`. A replicated image fails together with its host, so unflushed data
-//! may stay in the page cache.
+//! Invariant: a completed write to a *shared* image (one that both hosts access) is visible to every host, even if this
+//! host then loses power. The workload continues on the other host and would never learn that cached data was lost.
+//! Shared images therefore use direct I/O and `O_DSYNC`. A *replicated* image (one copy per host) fails together with
+//! its host, so unflushed data may stay in the page cache.
 //!
-//! Invariant: a discarded or zeroed range reads as zeros on every file system and device, so that both
-//! replicas read the same data. Space is freed where the file system supports it.
+//! Invariant: a discarded or zeroed range reads as zeros on every file system and device, so that both replicas read
+//! the same data. Space is freed where the file system supports it.
 
 use crate::dirty_map::{self, DirtyMapFile};
 use pollux_io::lock::lock_with_retry;
@@ -111,11 +111,11 @@ struct AlignedBuffer {
 impl AlignedBuffer {
     fn new(len: usize) -> Self {
         let bytes = vec![0; len + MEMORY_ALIGN];
-        let from = bytes.as_ptr().align_offset(MEMORY_ALIGN).min(MEMORY_ALIGN);
-        Self { bytes, start: from, len }
+        let start = bytes.as_ptr().align_offset(MEMORY_ALIGN).min(MEMORY_ALIGN);
+        Self { bytes, start: start, len }
     }
 
-    fn slice(&mut self) -> &mut [u8] {
+    fn as_mut_slice(&mut self) -> &mut [u8] {
         &mut self.bytes[self.start..][..self.len]
     }
 }
@@ -172,7 +172,7 @@ impl DiskImage {
     fn probe_block_size(&self) -> Result<u64, DiskError> {
         let mut last_error = io::Error::from(Errno::INVAL);
         for block_size in DIRECT_IO_BLOCK_SIZES {
-            match self.file.read_at(AlignedBuffer::new(block_size as usize).slice(), 0) {
+            match self.file.read_at(AlignedBuffer::new(block_size as usize).as_mut_slice(), 0) {
                 Ok(_) => return Ok(block_size),
                 Err(error) => last_error = error,
             }
@@ -181,8 +181,8 @@ impl DiskImage {
     }
 
     fn reject_non_raw_formats(&self) -> Result<(), DiskError> {
-        let mut start = AlignedBuffer::new(MEMORY_ALIGN);
-        let magic = start.slice();
+        let mut header = AlignedBuffer::new(MEMORY_ALIGN);
+        let magic = header.as_mut_slice();
         let count = self.file.read_at(magic, 0).unwrap_or(0);
         let format = match &magic[..count.min(8)] {
             [b'Q', b'F', b'I', 0xfb, ..] => "qcow2",
@@ -337,21 +337,21 @@ impl DiskImage {
             self.file.read_exact_at(&mut data, offset)?;
             return Ok(data);
         };
-        let (start, mut blocks) = self.aligned_buffer_for(offset, len, block_size);
-        self.file.read_exact_at(blocks.slice(), start)?;
-        Ok(blocks.slice()[(offset - start) as usize..][..len].to_vec())
+        let (start, mut buffer) = self.aligned_buffer_for(offset, len, block_size);
+        self.file.read_exact_at(buffer.as_mut_slice(), start)?;
+        Ok(buffer.as_mut_slice()[(offset - start) as usize..][..len].to_vec())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let Some(block_size) = self.block_size else { return self.file.write_all_at(data, offset) };
-        let (start, mut blocks) = self.aligned_buffer_for(offset, data.len(), block_size);
-        if blocks.len > data.len() {
-            // Read-modify-write of partial blocks. It cannot race, because only the running replica writes,
-            // one request at a time.
-            self.file.read_exact_at(blocks.slice(), start)?;
+        let (start, mut buffer) = self.aligned_buffer_for(offset, data.len(), block_size);
+        if buffer.len > data.len() {
+            // Read-modify-write of partial blocks. It cannot race, because only the primary writes, one request at a
+            // time.
+            self.file.read_exact_at(buffer.as_mut_slice(), start)?;
         }
-        blocks.slice()[(offset - start) as usize..][..data.len()].copy_from_slice(data);
-        self.file.write_all_at(blocks.slice(), start)
+        buffer.as_mut_slice()[(offset - start) as usize..][..data.len()].copy_from_slice(data);
+        self.file.write_all_at(buffer.as_mut_slice(), start)
     }
 
     /// Zeroes a range. With `unmap`, its space may be freed.
@@ -516,8 +516,8 @@ pub(crate) mod tests {
             shared.perform(&DiskOp::Write { offset: 0, data: vec![1; 64 << 10] }).expect("perform the disk request");
             shared.perform(&DiskOp::Write { offset, data: vec![2; len as usize] }).expect("perform the disk request");
             let all = shared.perform(&DiskOp::Read { offset: 0, len: 64 << 10 }).expect("perform the disk request");
-            let expected = |at: usize| 1 + u8::from((3 * 512..12 * 512).contains(&at));
-            assert!(all.iter().enumerate().all(|(at, byte)| *byte == expected(at)), "blocks of {block_size}");
+            let expected = |index: usize| 1 + u8::from((3 * 512..12 * 512).contains(&index));
+            assert!(all.iter().enumerate().all(|(index, byte)| *byte == expected(index)), "blocks of {block_size}");
             assert_eq!(
                 shared.perform(&DiskOp::Read { offset, len }).expect("perform the disk request"),
                 vec![2; len as usize]
@@ -525,7 +525,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn blocks(file: &tempfile::NamedTempFile) -> u64 {
+    fn allocated_blocks(file: &tempfile::NamedTempFile) -> u64 {
         use std::os::unix::fs::MetadataExt;
         file.as_file().sync_all().expect("sync the file");
         file.as_file().metadata().expect("stat the file").blocks()
@@ -538,13 +538,17 @@ pub(crate) mod tests {
             file.as_file().set_len(4 << 20).expect("set the file size");
             let disk = DiskImage::open(file.path(), false, exclusive).expect("open the image");
             disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
-            let full = blocks(&file);
+            let blocks_before = allocated_blocks(&file);
             let (offset, len) = (512, 3 << 20);
             disk.perform(&DiskOp::Zero { offset, len, unmap: true }).expect("perform the disk request");
             let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
-            let expected = |at: usize| if (512..512 + (3 << 20)).contains(&at) { 0 } else { 7 };
-            assert!(read.iter().enumerate().all(|(at, byte)| *byte == expected(at)));
-            assert!(blocks(&file) < full / 2, "{} of {full} blocks", blocks(&file));
+            let expected = |index: usize| if (512..512 + (3 << 20)).contains(&index) { 0 } else { 7 };
+            assert!(read.iter().enumerate().all(|(index, byte)| *byte == expected(index)));
+            assert!(
+                allocated_blocks(&file) < blocks_before / 2,
+                "{} of {blocks_before} blocks",
+                allocated_blocks(&file)
+            );
         }
     }
 

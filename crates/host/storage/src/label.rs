@@ -1,18 +1,19 @@
-//! Disk labels: which VM an image belongs to, and in which generation it was last written.
+//! Disk labels: a small file that records which workload an image belongs to, and in which generation (failover number)
+//! the image was last written.
 //!
-//! A failed host leaves behind an image that is bootable but stale, because the VM has continued elsewhere.
-//! Starting it would create a second instance with the same addresses. Every writable image of a VM with an
-//! arbiter therefore has a label, which is checked at startup: without an arbiter the image is rejected, and
-//! with one it must be from the VM's last run.
+//! A failed host leaves behind an image that is bootable but stale, because the workload has continued elsewhere.
+//! Starting it would create a second instance with the same addresses. Every writable image of a workload that uses a
+//! store (the shared storage that elects its primary) therefore has a label, which is checked at startup: without a
+//! store the image is rejected, and with one it must be from the workload's last run.
 //!
-//! The label is the file `IMAGE.pollux`, not an extended attribute. A file works on every file system (NFS,
-//! tmpfs and FAT lack user attributes), operators can read and remove it, and a copy of an image starts out
-//! unlabeled. Symbolic links to an image resolve to the same label. Block devices have no label.
+//! The label is the file `IMAGE.pollux`, not an extended attribute. A file works on every file system (NFS, tmpfs and
+//! FAT lack user attributes), operators can read and remove it, and a copy of an image starts out unlabeled. Symbolic
+//! links to an image resolve to the same label. Block devices have no label.
 //!
-//! Invariant: a label never names a later generation than the one in which its image was written. It is
-//! written atomically before the VM runs, and by a background thread ([`Labeler`]) after each change of
-//! generation, so a hung disk does not delay a takeover. A late update only makes the image look older, which
-//! causes a rejection that the operator can override.
+//! Invariant: a label never names a later generation than the one in which its image was written. It is written
+//! atomically before the workload runs, and by a background thread ([`Labeler`]) after each change of generation, so a
+//! hung disk does not delay a takeover. A late update only makes the image look older, which causes a rejection that
+//! the operator can override.
 
 use pollux_store::StoreUrl;
 use pollux_types::Generation;
@@ -36,11 +37,11 @@ const MAX_LABEL_BYTES: u64 = 16 << 10;
 #[serde(deny_unknown_fields)]
 pub struct DiskLabel {
     version: u32,
-    /// The name of the VM.
+    /// The name of the workload.
     pub vm: String,
     /// The generation in which the image was last written.
     pub generation: u64,
-    /// The ID of the arbiter that granted the generation.
+    /// The ID of the store that granted the generation.
     pub arbiter: String,
     /// The store's URL, used only in messages.
     #[serde(rename = "folder")]
@@ -52,18 +53,18 @@ pub struct DiskLabel {
 
 /// Identifies a label in `--allow-stale-disk`: `VM@GENERATION`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LabelName {
+pub struct LabelId {
     pub vm: String,
     pub generation: u64,
 }
 
-impl fmt::Display for LabelName {
+impl fmt::Display for LabelId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.vm, self.generation)
     }
 }
 
-impl std::str::FromStr for LabelName {
+impl std::str::FromStr for LabelId {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -80,11 +81,11 @@ impl std::str::FromStr for LabelName {
 /// The intended use of an image.
 #[derive(Clone, Copy, Debug)]
 pub enum ImageUse<'a> {
-    /// By a VM without an arbiter.
+    /// Used by a workload that has no store.
     Standalone,
-    /// By a VM that starts in `generation`, which the arbiter has not granted yet.
+    /// Used by a primary that starts in `generation`, which the store with ID `arbiter` has not granted yet.
     Primary { vm: &'a str, generation: Generation, arbiter: &'a str },
-    /// By a joining backup, which overwrites the image with the running VM's disk.
+    /// Used by a new backup, which overwrites the image with the primary's disk.
     ResyncTarget { vm: &'a str, arbiter: &'a str },
 }
 
@@ -152,15 +153,15 @@ impl DiskLabel {
             return Some((format!("the image does not belong to {vm}"), "give each VM its own image".into()));
         }
         if arbiter != self.arbiter {
-            let reason = "the image was labeled under a different arbiter".into();
+            let reason = "the image was labeled with a different store".into();
             return Some((reason, format!("start the VM with `pollux start` in the cluster whose store is {store}")));
         }
         let generation = generation?;
         match generation.checked_sub(self.generation) {
-            // The image is from the last run. An orderly exit retires one more generation.
+            // The image is from the last run. An orderly exit uses up one more generation.
             Some(1..=2) => None,
             None | Some(0) => {
-                let reason = format!("the arbiter is only at generation {generation}, so it was told to forget the VM");
+                let reason = format!("the store is only at generation {generation}, so it was told to forget the VM");
                 Some((reason, "use the image with the highest generation among the VM's hosts".into()))
             }
             Some(_) => {
@@ -230,8 +231,8 @@ pub fn remove(image: &Path) -> Result<(), LabelError> {
     }
 }
 
-/// Fails if the label shows that `image` is stale or belongs to another VM, unless the label is in `allowed`.
-pub fn check(image: &Path, usage: ImageUse<'_>, allowed: &[LabelName]) -> Result<(), LabelError> {
+/// Fails if the label shows that `image` is stale or belongs to another workload, unless the label is in `allowed`.
+pub fn check(image: &Path, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<(), LabelError> {
     let Some(label) = read(image)? else { return Ok(()) };
     let Some((reason, hint)) = label.rejection_reason(usage) else { return Ok(()) };
     if allowed.iter().any(|name| name.vm == label.vm && name.generation == label.generation) {
@@ -241,7 +242,7 @@ pub fn check(image: &Path, usage: ImageUse<'_>, allowed: &[LabelName]) -> Result
     Err(LabelError::Refused { image: image.into(), label: Box::new(label), reason, hint })
 }
 
-/// A thread that updates the labels of a VM's images, so that a hung disk does not block the caller.
+/// A thread that updates the labels of a workload's images, so that a hung disk does not block the caller.
 #[derive(Debug)]
 pub struct Labeler {
     requests: Sender<Generation>,
@@ -250,9 +251,9 @@ pub struct Labeler {
 
 impl Labeler {
     /// Starts the thread. `label` is the template in which each update replaces the generation.
-    pub fn usage(images: Vec<PathBuf>, label: DiskLabel) -> io::Result<Self> {
-        let (expected, inbox) = channel::<Generation>();
-        let (outbox, done) = channel();
+    pub fn spawn(images: Vec<PathBuf>, label: DiskLabel) -> io::Result<Self> {
+        let (requests, inbox) = channel::<Generation>();
+        let (outbox, completions) = channel();
         std::thread::Builder::new().name("labeler".into()).spawn(move || {
             for generation in inbox {
                 let label = DiskLabel { generation: generation.0, ..label.clone() };
@@ -262,7 +263,7 @@ impl Labeler {
                 }
             }
         })?;
-        Ok(Self { requests: expected, completions: done })
+        Ok(Self { requests: requests, completions: completions })
     }
 
     /// Requests that the images be labeled with `generation`. Does not block.
@@ -276,7 +277,7 @@ impl Labeler {
         let deadline = Instant::now() + timeout;
         loop {
             match self.completions.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(done) if done >= generation => return true,
+                Ok(completed) if completed >= generation => return true,
                 Ok(_) => {}
                 Err(_) => return false,
             }
@@ -291,7 +292,7 @@ impl Labeler {
     }
 }
 
-/// Writes one label. A failure is only logged, because it must not stop the VM or leave it unprotected.
+/// Writes one label. A failure is only logged, because it must not stop the workload or leave it unprotected.
 fn update_label(image: &Path, label: &DiskLabel) {
     // The peer may already have labeled a shared image with a later generation.
     let is_later = |old: &DiskLabel| {
@@ -304,11 +305,11 @@ fn update_label(image: &Path, label: &DiskLabel) {
         Ok(true) => {}
         Ok(false) => tracing::info!(
             image = %image.display(),
-            "a block device cannot be labeled; nothing prevents starting it without its arbiter"
+            "a block device cannot be labeled, so a stale copy of it will not be detected at startup"
         ),
         Err(error) => tracing::warn!(
             %error,
-            "cannot label the disk image; nothing prevents starting it without its arbiter"
+            "cannot label the disk image, so it will not be recognized as stale at startup"
         ),
     }
 }
@@ -337,36 +338,37 @@ mod tests {
     fn stale_or_foreign_image_is_rejected_unless_allowed() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let image = image(directory.path());
-        let rejection = |start, allowed: &[LabelName]| check(&image, start, allowed).err().map(|e| e.to_string());
+        let rejection = |usage, allowed: &[LabelId]| check(&image, usage, allowed).err().map(|e| e.to_string());
         assert_eq!(rejection(ImageUse::Standalone, &[]), None, "an unlabeled image must be accepted");
         assert!(write(&image, &label(3)).expect("write the label"));
         let other = ImageUse::Primary { vm: "other", generation: Generation(4), arbiter: ARBITER_ID };
         let other_arbiter = ImageUse::Primary { vm: "vm", generation: Generation(4), arbiter: "b2" };
-        for (start, expected) in [
+        for (usage, expected) in [
             (ImageUse::Standalone, "/srv/arbiter"),
             (primary_in(6), "is stale"),
             (primary_in(3), "forget"),
             (primary_in(1), "forget"),
             (other, "does not belong to other"),
-            (other_arbiter, "different arbiter"),
+            (other_arbiter, "different store"),
         ] {
-            let error = rejection(start, &[]).expect("the label is rejected");
+            let error = rejection(usage, &[]).expect("the label is rejected");
             for fragment in [expected, "disk.img", "--allow-stale-disk vm@3"] {
                 assert!(error.contains(fragment), "{fragment}: {error}");
             }
-            let names = |names: &[&str]| names.iter().map(|n| n.parse().expect("parse the text")).collect::<Vec<_>>();
+            let names =
+                |names: &[&str]| names.iter().map(|n| n.parse().expect("parse the label ID")).collect::<Vec<_>>();
             assert!(
-                rejection(start, &names(&["vm@2", "other@3"])).is_some(),
+                rejection(usage, &names(&["vm@2", "other@3"])).is_some(),
                 "allowing other labels must have no effect"
             );
-            assert_eq!(rejection(start, &names(&["vm@2", "vm@3"])), None);
+            assert_eq!(rejection(usage, &names(&["vm@2", "vm@3"])), None);
         }
         for generation in 4..=5 {
             assert_eq!(rejection(primary_in(generation), &[]), None, "an image from the last run must be accepted");
         }
         assert!(write(&image, &label(3).unfinished()).expect("write the label"));
-        for start in [ImageUse::Standalone, primary_in(4)] {
-            let error = rejection(start, &[]).expect("the label is rejected");
+        for usage in [ImageUse::Standalone, primary_in(4)] {
+            let error = rejection(usage, &[]).expect("the label is rejected");
             assert!(error.contains("interrupted"), "{error}");
         }
         assert!(write(&image, &label(3)).expect("write the label"));
@@ -378,13 +380,13 @@ mod tests {
                 None,
                 "a resync may overwrite any generation of the same VM"
             );
-            for (start, expected) in [
+            for (usage, expected) in [
                 (resync_target("other", ARBITER_ID), "does not belong to other"),
-                (resync_target("vm", "b2"), "different arbiter"),
+                (resync_target("vm", "b2"), "different store"),
             ] {
-                let error = rejection(start, &[]).expect("the label is rejected");
+                let error = rejection(usage, &[]).expect("the label is rejected");
                 assert!(error.contains(expected) && error.contains("--allow-stale-disk vm@3"), "{error}");
-                assert_eq!(rejection(start, &["vm@3".parse().expect("parse the text")]), None);
+                assert_eq!(rejection(usage, &["vm@3".parse().expect("parse the label ID")]), None);
             }
         }
         remove(&image).expect("remove the label");
@@ -425,7 +427,7 @@ mod tests {
     fn labeler_never_lowers_generation() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let image = image(directory.path());
-        let labeler = Labeler::usage(vec![image.clone()], label(0)).expect("start the labeler");
+        let labeler = Labeler::spawn(vec![image.clone()], label(0)).expect("start the labeler");
         labeler.set_generation(Generation(2));
         assert!(labeler.wait(Generation(2), Duration::from_secs(20)));
         labeler.set_generation(Generation(1));
@@ -439,11 +441,11 @@ mod tests {
 
     #[test]
     fn label_name_round_trips() {
-        let name: LabelName = "vm-1.x@7".parse().expect("parse the text");
+        let name: LabelId = "vm-1.x@7".parse().expect("parse the label ID");
         assert_eq!((name.vm.as_str(), name.generation), ("vm-1.x", 7));
         assert_eq!(name.to_string(), "vm-1.x@7");
         for text in ["", "vm", "vm@", "@3", "vm@x", "../vm@3", "vm@-1"] {
-            assert!(text.parse::<LabelName>().is_err(), "{text}");
+            assert!(text.parse::<LabelId>().is_err(), "{text}");
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Host-side disks:
+//! Host-side storage for the disks and volumes of workloads.
 //!
 //! - [`image`]: raw disk images, served by the threads of [`disk`].
 //! - [`label`]: records which workload last wrote to an image.
-//! - [`resync`]: copies disks to a joining backup.
+//! - [`resync`]: copies disks to a new backup.
 //! - [`verify`]: compares the disks of two replicas.
-//! - [`volume`]: volume images of native workloads.
+//! - [`volume`]: volume images of native workloads (sandboxed processes).
 #![forbid(unsafe_code)]
 
 mod dirty_map;

@@ -1,10 +1,10 @@
 //! Online comparison of the primary's and the backup's disks (`pollux volume verify`).
 //!
-//! A log record names a disk range, and each replica checksums the range at that record
-//! ([`crate::resync::checksum`]). The backup sends its checksums over the link. The first differing chunk
-//! becomes the next range, until the difference is narrowed down to one block.
+//! A record in the replication log names a disk range, and each replica checksums the range when it reaches that record
+//! ([`crate::resync::checksum`]). The backup sends its checksums to the primary. The first differing chunk becomes the
+//! next range, until the difference is narrowed down to one block.
 //!
-//! Invariant: replication does not depend on a comparison, and the VM never waits for one.
+//! Invariant: replication does not depend on a comparison, and the workload never waits for one.
 
 use crate::resync::checksum::chunk_bytes;
 use pollux_api::DiskReport;
@@ -21,10 +21,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Collects and compares the checksums of both replicas. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Verifier(Arc<(Mutex<State>, Condvar)>);
+pub struct Verifier(Arc<(Mutex<VerifierState>, Condvar)>);
 
 #[derive(Debug, Default)]
-struct State {
+struct VerifierState {
     /// The replicated disks: slot, image path, size in bytes.
     disks: Vec<(SlotId, PathBuf, u64)>,
     /// The ID of the latest request, while a comparison is running.
@@ -49,7 +49,7 @@ pub enum VerifyError {
     #[error("this replica is not a primary with a backup")]
     NotPrimary,
     /// Another comparison is running.
-    #[error("a disk comparison is already running")]
+    #[error("verification of the backup's disk is already running")]
     Busy,
     /// One replica cannot read its disk.
     #[error("{} cannot read disk {slot}; see its log for the cause", if *.is_local { "this host" } else { "the backup's host" })]
@@ -61,7 +61,7 @@ pub enum VerifyError {
 }
 
 impl Verifier {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, VerifierState> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,8 +1,9 @@
-//! Volume images (`pollux-volume`) as host files: creation from a directory, reading, and export.
+//! Volume images as host files: creation from a directory, reading, and export. A volume (`pollux-volume`) is the
+//! persistent file system of a sandboxed process (native workload).
 //!
-//! Invariants: a new image gets its final name only when it is complete. An export stays inside the
-//! destination directory, because names in a volume cannot be paths. A volume can be read while a machine
-//! writes to it; the result is its state at one instant.
+//! Invariants: a new image gets its final name only when it is complete. An export stays inside the destination
+//! directory, because names in a volume cannot be paths. A volume can be read while a workload writes to it; the result
+//! is its state at one instant.
 
 use pollux_types::DiskOp;
 use pollux_volume::{
@@ -21,7 +22,7 @@ use std::time::{Duration, SystemTime};
 /// Approximate size of one transaction, and of one record, when a volume is created.
 const TRANSACTION_BYTES: usize = 1 << 20;
 const RECORD_BYTES: usize = 256 << 10;
-/// Number of times a seemingly damaged volume is read, because a machine may be writing to it.
+/// Number of times a seemingly damaged volume is read, because a workload may be writing to it.
 const READ_ATTEMPTS: usize = 5;
 
 /// A failure to create, read or export a volume.
@@ -58,7 +59,8 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> VolumeError + '_ {
     move |source| VolumeError::File { path: path.into(), source }
 }
 
-/// Parses `file` as a volume. Returns the reader, with everything before any damage, and the damage.
+/// Parses `file` as a volume. Returns the reader, which holds everything before the first corruption, and that
+/// corruption if there is one.
 fn scan(file: &File) -> io::Result<(VolumeReader, std::result::Result<(), Corruption>)> {
     let bytes = file.metadata()?.len();
     let mut reader = VolumeReader::new(bytes, u64::MAX / 2);
@@ -69,8 +71,8 @@ fn scan(file: &File) -> io::Result<(VolumeReader, std::result::Result<(), Corrup
             return Ok((reader, Err(Corruption { offset, reason: "file is too short to be a volume" })));
         }
         result?;
-        if let Err(damage) = reader.feed(&chunk) {
-            return Ok((reader, Err(damage)));
+        if let Err(corruption) = reader.feed(&chunk) {
+            return Ok((reader, Err(corruption)));
         }
     }
     Ok((reader, Ok(())))
@@ -83,8 +85,8 @@ pub fn read(image: &Path) -> Result<VolumeTree> {
     loop {
         match scan(&file).map_err(file_error(image))? {
             (reader, Ok(())) => return Ok(reader.into_parts().0),
-            (_, Err(damage)) if attempts == READ_ATTEMPTS => {
-                return Err(VolumeError::Damaged { path: image.into(), cause: damage });
+            (_, Err(corruption)) if attempts == READ_ATTEMPTS => {
+                return Err(VolumeError::Damaged { path: image.into(), cause: corruption });
             }
             _ => attempts += 1,
         }
@@ -99,12 +101,12 @@ pub fn salvage(image: &Path) -> Result<VolumeTree> {
 
 /// Creates a volume image with the given capacity, optionally filled from the host directory `from`.
 pub fn create(image: &Path, capacity_bytes: u64, from: Option<&Path>) -> Result<()> {
-    let mut filled = Ok(());
-    let replaced = pollux_fs::replace_with(image, 0o666, |file| {
-        filled = fill(file, image, image_bytes(capacity_bytes), from);
-        filled.as_ref().map_err(|_| io::ErrorKind::Other.into()).copied()
+    let mut fill_result = Ok(());
+    let replace_result = pollux_fs::replace_with(image, 0o666, |file| {
+        fill_result = fill(file, image, image_bytes(capacity_bytes), from);
+        fill_result.as_ref().map_err(|_| io::ErrorKind::Other.into()).copied()
     });
-    filled.and(replaced.map_err(file_error(image)))
+    fill_result.and(replace_result.map_err(file_error(image)))
 }
 
 fn fill(file: &File, path: &Path, bytes: u64, from: Option<&Path>) -> Result<()> {
@@ -129,7 +131,7 @@ fn fill(file: &File, path: &Path, bytes: u64, from: Option<&Path>) -> Result<()>
 struct Importer<'a> {
     file: &'a File,
     writer: VolumeWriter,
-    payload: Transaction,
+    transaction: Transaction,
     next_id: u64,
     bytes: u64,
     /// The volume IDs of files with several hard links, by device and inode number.
@@ -142,7 +144,7 @@ impl<'a> Importer<'a> {
         // The ID only has to differ from those of other writers.
         let _ = rustix::rand::getrandom(&mut writer_id, rustix::rand::GetRandomFlags::empty());
         let writer = VolumeWriter::new(position, 0, u64::from_le_bytes(writer_id).max(1));
-        Self { file, writer, payload: Transaction::default(), next_id: ROOT + 1, bytes: 0, links: BTreeMap::new() }
+        Self { file, writer, transaction: Transaction::default(), next_id: ROOT + 1, bytes: 0, links: BTreeMap::new() }
     }
 
     /// Imports `path` recursively as `id`. `name` is the parent's ID and the entry name, or `None` for the
@@ -151,9 +153,9 @@ impl<'a> Importer<'a> {
         let metadata = path.symlink_metadata().map_err(file_error(path))?;
         let target =
             if metadata.is_symlink() { std::fs::read_link(path).map_err(file_error(path))? } else { PathBuf::new() };
-        self.payload.push(&Record::File { id, kept: 0, meta: meta(&metadata, target) });
+        self.transaction.push(&Record::File { id, kept: 0, meta: to_file_metadata(&metadata, target) });
         if let Some((directory, name)) = name {
-            self.payload.push(&Record::Link { directory, name, id });
+            self.transaction.push(&Record::Link { directory, name, id });
         }
         self.bytes += 4096;
         if metadata.is_file() {
@@ -174,7 +176,7 @@ impl<'a> Importer<'a> {
             let key = (metadata.dev(), metadata.ino());
             match self.links.get(&key) {
                 Some(&existing_id) if !metadata.is_dir() => {
-                    self.payload.push(&Record::Link { directory: id, name: name.as_bytes(), id: existing_id });
+                    self.transaction.push(&Record::Link { directory: id, name: name.as_bytes(), id: existing_id });
                 }
                 _ => {
                     self.next_id += 1;
@@ -195,7 +197,7 @@ impl<'a> Importer<'a> {
                 return Ok(());
             }
             if chunk[..read].iter().any(|&byte| byte != 0) {
-                self.payload.push(&Record::Data { id, offset, bytes: &chunk[..read] });
+                self.transaction.push(&Record::Data { id, offset, bytes: &chunk[..read] });
             }
             offset += read as u64;
             self.commit(false)?;
@@ -204,10 +206,10 @@ impl<'a> Importer<'a> {
 
     /// Writes the pending records as a transaction if there are enough of them, or if `force` is set.
     fn commit(&mut self, force: bool) -> io::Result<()> {
-        if self.payload.len() < TRANSACTION_BYTES && !force || self.payload.is_empty() {
+        if self.transaction.len() < TRANSACTION_BYTES && !force || self.transaction.is_empty() {
             return Ok(());
         }
-        if !self.writer.commit(std::mem::take(&mut self.payload)) {
+        if !self.writer.commit(std::mem::take(&mut self.transaction)) {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
                 "the volume is too small\nhint: increase size=SIZE",
@@ -229,7 +231,7 @@ impl<'a> Importer<'a> {
     }
 }
 
-fn meta(metadata: &Metadata, target: PathBuf) -> FileMetadata {
+fn to_file_metadata(metadata: &Metadata, target: PathBuf) -> FileMetadata {
     let ns = |seconds: i64, ns: i64| (seconds.max(0) as u64).saturating_mul(1_000_000_000) + ns.max(0) as u64;
     let times = [
         ns(metadata.atime(), metadata.atime_nsec()),
@@ -270,7 +272,7 @@ fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u6
         let _ = lchown(to, Some(*uid), Some(*gid));
         return Ok(0);
     } else if node.is_file() {
-        write(node, to).map_err(file_error(to))?;
+        export_file(node, to).map_err(file_error(to))?;
         exported.insert(id, to.into());
     } else {
         return Ok(1);
@@ -289,7 +291,7 @@ fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u6
     Ok(skipped)
 }
 
-fn write(node: &VolumeInode, to: &Path) -> io::Result<()> {
+fn export_file(node: &VolumeInode, to: &Path) -> io::Result<()> {
     let file = File::create_new(to)?;
     for (number, page) in &node.pages {
         let offset = number * 4096;
@@ -317,11 +319,12 @@ mod tests {
         create(&image, 16 << 20, Some(&directory)).expect("create the volume");
         let tree = read(&image).expect("read the volume");
         assert_eq!(export(&tree, ROOT, &out).expect("export the volume"), 0);
-        let same =
+        let diff_status =
             std::process::Command::new("diff").args(["-r", "--no-dereference"]).args([&directory, &out]).status();
-        assert!(same.expect("run diff").success());
-        let [large, also] = ["x/large", "also"].map(|name| out.join(name).metadata().expect("stat the file").ino());
-        assert_eq!(large, also);
+        assert!(diff_status.expect("run diff").success());
+        let [large, hard_link] =
+            ["x/large", "also"].map(|name| out.join(name).metadata().expect("stat the file").ino());
+        assert_eq!(large, hard_link);
         assert_eq!(out.join("x").metadata().expect("stat the file").mode() & 0o7777, 0o750);
         let time = |directory: &Path| {
             directory.join("empty").metadata().expect("stat the file").modified().expect("read the modification time")

@@ -14,7 +14,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const BYTES: u64 = 8 << 20;
+const DISK_BYTES: u64 = 8 << 20;
 /// Set in the child process to `ROLE DIRECTORY`. The directory contains the socket and the images.
 const CHILD_ENV_VAR: &str = "POLLUX_TEST_MIRROR_PART";
 
@@ -45,46 +45,46 @@ fn spawn_receiver(mut stream: UnixStream) -> Receiver<Vec<u8>> {
 }
 
 /// A served disk with a generator of random writes.
-struct Guest {
+struct FakeGuest {
     server: DiskServer,
     inbox: Inbox,
     rng_state: u64,
 }
 
-impl Guest {
+impl FakeGuest {
     fn new(image: &Path, seed: u64) -> Self {
         let (events, inbox) = inbox();
         let image = DiskImage::open(image, false, true).expect("open the image");
         Self { server: image.serve(0, events).expect("start the disk thread"), inbox, rng_state: seed }
     }
 
-    fn random_below(&mut self, below: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.rng_state >> 33) % below
+        (self.rng_state >> 33) % bound
     }
 
-    fn write(&mut self) {
-        let (offset, fill) = (self.random_below(BYTES / 512 - 64) * 512, self.random_below(256) as u8);
+    fn write_random(&mut self) {
+        let (offset, fill) = (self.random_below(DISK_BYTES / 512 - 64) * 512, self.random_below(256) as u8);
         let data = vec![fill; 512 * (1 + self.random_below(64) as usize)];
         self.server.submit(DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset, data } });
         assert!(self.inbox.wait(TIMEOUT).is_some());
     }
 }
 
-/// Runs the source side. The guest stops writing at the freeze, so that the images can be compared. Returns
-/// false if the peer disconnects.
-fn run_source(guest: &mut Guest, mut stream: UnixStream) -> bool {
+/// Runs the source side. The guest stops writing at the resync's snapshot point, so that the images can be compared.
+/// Returns false if the peer disconnects.
+fn run_source(guest: &mut FakeGuest, mut stream: UnixStream) -> bool {
     let responses = spawn_receiver(stream.try_clone().expect("clone the socket"));
     let trackers = vec![guest.server.tracker().expect("the disk is replicated").clone()];
     let mut source = ResyncSource::new(trackers).expect("start the resync");
-    let (started, mut is_frozen) = (Instant::now(), false);
+    let (started, mut has_snapshot) = (Instant::now(), false);
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
-        if !is_frozen {
-            guest.write();
+        if !has_snapshot {
+            guest.write_random();
             if source.has_converged() {
-                guest.server.freeze();
-                is_frozen = true;
+                guest.server.begin_snapshot();
+                has_snapshot = true;
             }
         }
         match source.poll().expect("poll the source") {
@@ -103,7 +103,7 @@ fn run_source(guest: &mut Guest, mut stream: UnixStream) -> bool {
 /// Runs the target side. Returns false if the peer disconnects.
 fn run_target(image: &Path, mut stream: UnixStream) -> bool {
     let image = DiskImage::open(image, false, true).expect("open the image");
-    let label = DiskLabel::new("vm", Generation(1), "a1", &"/".parse().expect("parse the text"));
+    let label = DiskLabel::new("vm", Generation(1), "a1", &"/".parse().expect("parse the store URL"));
     let mut target = ResyncTarget::new(vec![(0, image)], label);
     while !target.is_complete() {
         let Ok(frame) = receive(&mut stream) else { return false };
@@ -125,7 +125,7 @@ fn run_child(child_args: std::ffi::OsString) {
     let stream = UnixStream::connect(directory.join("socket")).expect("connect to the socket");
     let done = match role {
         "target" => run_target(&directory.join("to"), stream),
-        _ => run_source(&mut Guest::new(&directory.join("from"), u64::from(std::process::id())), stream),
+        _ => run_source(&mut FakeGuest::new(&directory.join("from"), u64::from(std::process::id())), stream),
     };
     assert!(done, "the parent disconnected");
 }
@@ -141,7 +141,7 @@ impl Fixture {
         let listener = UnixListener::bind(directory.path().join("socket")).expect("bind the socket");
         for name in ["from", "to"] {
             std::fs::File::create(directory.path().join(name))
-                .and_then(|file| file.set_len(BYTES))
+                .and_then(|file| file.set_len(DISK_BYTES))
                 .expect("write the test file");
         }
         Self { directory, listener }
@@ -152,7 +152,7 @@ impl Fixture {
     }
 
     /// Spawns a child in `role`, and returns it with its connection.
-    fn start(&self, role: &str) -> (Child, UnixStream) {
+    fn spawn_peer(&self, role: &str) -> (Child, UnixStream) {
         let child = Command::new(std::env::current_exe().expect("find the test executable"))
             .args(["--exact", "resync_recovers_from_killed_target"])
             .env(CHILD_ENV_VAR, format!("{role} {}", self.directory.path().display()))
@@ -172,7 +172,7 @@ impl Fixture {
         })
     }
 
-    fn assert_equal(&self) {
+    fn assert_images_equal(&self) {
         let [from, to] = ["from", "to"].map(|name| std::fs::read(self.path(name)).expect("read the file"));
         assert!(from == to, "the images differ");
         assert!(from.iter().any(|byte| *byte != 0), "nothing was written");
@@ -187,27 +187,27 @@ fn resync_recovers_from_killed_target() {
         return run_child(child_args);
     }
     let fixture = Fixture::new();
-    let mut guest = Guest::new(&fixture.path("from"), 7);
-    (0..200).for_each(|_| guest.write());
+    let mut guest = FakeGuest::new(&fixture.path("from"), 7);
+    (0..200).for_each(|_| guest.write_random());
     for round in 0..8 {
-        let (child, stream) = fixture.start("target");
+        let (child, stream) = fixture.spawn_peer("target");
         let killer = Fixture::kill_later(child, round);
         // The resync may finish before the kill.
         run_source(&mut guest, stream);
         killer.join().expect("join the thread");
-        (0..20).for_each(|_| guest.write());
+        (0..20).for_each(|_| guest.write_random());
     }
-    let (mut child, stream) = fixture.start("target");
+    let (mut child, stream) = fixture.spawn_peer("target");
     assert!(run_source(&mut guest, stream), "the undisturbed resync must complete");
     assert!(child.wait().expect("wait for the child").success());
-    fixture.assert_equal();
+    fixture.assert_images_equal();
 }
 
 #[test]
 fn resync_recovers_from_killed_source() {
     let fixture = Fixture::new();
     for round in 0..8 {
-        let (child, stream) = fixture.start("source");
+        let (child, stream) = fixture.spawn_peer("source");
         let killer = Fixture::kill_later(child, round);
         let complete = run_target(&fixture.path("to"), stream);
         killer.join().expect("join the thread");
@@ -215,8 +215,8 @@ fn resync_recovers_from_killed_source() {
         // If the source was killed before it sent data, the image is unchanged and may have no label.
         assert!(!complete || label.is_some_and(|label| !label.unfinished), "round {round}");
     }
-    let (mut child, stream) = fixture.start("source");
+    let (mut child, stream) = fixture.spawn_peer("source");
     assert!(run_target(&fixture.path("to"), stream), "the undisturbed resync must complete");
     assert!(child.wait().expect("wait for the child").success());
-    fixture.assert_equal();
+    fixture.assert_images_equal();
 }

@@ -1,4 +1,4 @@
-//! An enum that dispatches to any store back end.
+//! [`AnyStore`]: an enum that dispatches to whichever store back end is configured.
 
 use crate::directory::{DirectoryError, DirectoryStore};
 use crate::etcd::{EtcdError, EtcdStore};
@@ -8,8 +8,8 @@ use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision};
 use pollux_types::Generation;
 use std::time::Duration;
 
-/// An arbiter and key-value store with any back end. Clones refer to the same store; each thread uses its own
-/// clone.
+/// A store with any back end. It implements primary election (`Arbiter`) and `KvStore`. Clones refer to the same store;
+/// each thread uses its own clone.
 #[derive(Clone, Debug)]
 pub enum AnyStore {
     /// A directory on storage that all hosts share.
@@ -41,13 +41,13 @@ macro_rules! dispatch {
 }
 
 impl AnyStore {
-    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
-    /// must get the operator's confirmation.
+    /// Deletes all claims (primary election records) of the workload `vm` and returns their number. The workload must
+    /// not be running anywhere; the caller must get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, StoreError> {
         dispatch!(self, one => one.forget(vm))
     }
 
-    /// Removes files left by crashed claimants and returns their number. Safe to call at any time.
+    /// Removes files left by crashed writers and returns their number. Safe to call at any time.
     pub fn sweep(&mut self) -> Result<usize, StoreError> {
         match self {
             Self::Directory(directory) => Ok(directory.sweep()?),
@@ -72,8 +72,8 @@ impl Arbiter for AnyStore {
         dispatch!(self, one => one.claim(requested))
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, StoreError> {
-        dispatch!(self, one => one.newest(vm))
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, StoreError> {
+        dispatch!(self, one => one.latest_claim(vm))
     }
 
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, StoreError> {
@@ -101,8 +101,8 @@ impl KvStore for AnyStore {
         dispatch!(self, one => one.compare_and_swap(key, before, after))
     }
 
-    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), StoreError> {
-        dispatch!(self, one => one.wait(prefix, seen, timeout))
+    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), StoreError> {
+        dispatch!(self, one => one.wait(prefix, last_revision, timeout))
     }
 
     fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), StoreError> {

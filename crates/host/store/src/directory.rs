@@ -1,18 +1,20 @@
-//! The directory back end: a directory on shared storage with a marker file and one file per generation. The
+//! The directory back end: a directory on shared storage with a store ID file and one claim file per generation. The
 //! key-value store ([`kv`]) uses the same directory.
 //!
-//! The atomic test-and-set is a `link(2)` of a complete, synced temporary file to the generation's name. It
-//! fails with `EEXIST` if the name exists, on local file systems and on every NFS version (`O_EXCL` needs
-//! NFSv3, and `rename` would overwrite). A lost NFS reply can make a successful `link` report `EEXIST`, so
-//! the winner is always determined by *reading* the file. A running VM never removes a claim, so no
-//! generation is won twice.
+//! To become primary for a generation (failover number), a replica creates that generation's file: its *claim*. The
+//! replica named in the file is the generation's *holder*.
+//!
+//! The atomic test-and-set is a `link(2)` of a complete, synced temporary file to the generation's name. It fails with
+//! `EEXIST` if the name exists, on local file systems and on every NFS version (`O_EXCL` needs NFSv3, and `rename`
+//! would overwrite). A lost NFS reply can make a successful `link` report `EEXIST`, so the winner is always determined
+//! by *reading* the file. A running workload never removes a claim, so no generation is won twice.
 //!
 //! Invariants:
-//! - The directory is opened once and its path is never resolved again, so later mounts and unmounts cannot
-//!   redirect the store.
-//! - Only [`DirectoryStore::init`] creates the marker. A directory without a marker is not a store.
-//! - A claim is decided only if the marker is unchanged and the previous generation has the holder that the
-//!   claimant expects ([`pollux_arbiter::follows`]). Otherwise the store counts as unreachable.
+//! - The directory is opened once and its path is never resolved again, so later mounts and unmounts cannot redirect
+//!   the store.
+//! - Only [`DirectoryStore::init`] creates the ID file. A directory without one is not a store.
+//! - A claim is decided only if the store ID is unchanged and the previous generation has the holder that the claimant
+//!   expects (`has_predecessor`). Otherwise the store counts as unreachable.
 //!
 //! Any call may hang on a dead file server. Callers that must not block use a separate thread.
 
@@ -36,19 +38,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The name of the file that identifies a directory as a store.
-pub const MARKER: &str = "pollux-arbiter";
+pub const ID_FILE_NAME: &str = "pollux-arbiter";
 /// The name prefix of temporary files.
 const TEMP_PREFIX: &str = ".claiming.";
 /// A temporary file older than this, by this host's clock, was left by a dead process.
 const MAX_TEMP_AGE: Duration = Duration::from_secs(3600);
-/// Read limit for a claim or marker, far above their actual size.
+/// Read limit for a claim or the ID file, far above their actual size.
 const MAX_FILE_BYTES: u64 = 4096;
 /// Claims contain a secret, so only the owner and group may read them.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o640);
 /// The mode of a directory that `init` creates.
 const DIRECTORY_MODE: u32 = 0o770;
 
-/// An arbiter and key-value store in a directory.
+/// A store in a directory. It implements primary election (`Arbiter`) and `KvStore`.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
     /// The path at the time of opening, used only in messages.
@@ -74,7 +76,7 @@ pub enum DirectoryError {
          hint: remove the file if its VM is not running anywhere"
     )]
     Damaged { path: PathBuf, reason: String },
-    /// The store's marker is missing.
+    /// The store's ID file is missing.
     #[error(
         "store {path} is not initialized\n\
          hint: if the shared storage is mounted and the store is new, run `pollux cluster store init \
@@ -85,7 +87,7 @@ pub enum DirectoryError {
     #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
         path: PathBuf,
-        /// The ID in the marker.
+        /// The ID that is now stored.
         found: ArbiterId,
         /// The ID when the store was opened.
         expected: ArbiterId,
@@ -108,8 +110,8 @@ fn claim_file_name(vm: &str, generation: Generation) -> String {
     format!("{vm}.generation-{generation}")
 }
 
-/// Returns the generation if `name` is a claim file of `vm`. The match is exact, because another VM's name
-/// may have the same prefix.
+/// Returns the generation if `name` is a claim file of `vm`. The match is exact, because another workload's name may
+/// have the same prefix.
 fn parse_generation(name: &str, vm: &str) -> Option<Generation> {
     let digits = name.strip_prefix(vm)?.strip_prefix(".generation-")?;
     let generation = Generation(digits.parse().ok()?);
@@ -124,18 +126,18 @@ impl DirectoryStore {
         std::fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(directory).map_err(io_error)?;
         let id = ArbiterId(random_bytes().map_err(io_error)?);
         let store = Self::open_directory(directory, id)?;
-        match store.create_file(MARKER, &encode_marker(id)) {
+        match store.create_file(ID_FILE_NAME, &encode_marker(id)) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
             result => result?,
         }
         store.sync_directory()?;
-        store.read_marker()
+        store.read_store_id()
     }
 
     /// Opens a store that [`DirectoryStore::init`] has initialized.
     pub fn open(directory: &Path) -> Result<Self, DirectoryError> {
         let mut store = Self::open_directory(directory, ArbiterId::default())?;
-        store.id = store.read_marker()?;
+        store.id = store.read_store_id()?;
         Ok(store)
     }
 
@@ -146,9 +148,9 @@ impl DirectoryStore {
         Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache: kv::VersionCache::new() })
     }
 
-    fn read_marker(&self) -> Result<ArbiterId, DirectoryError> {
-        let path = self.path.join(MARKER);
-        match fault::inject().and_then(|()| self.read_file(MARKER, MAX_FILE_BYTES)) {
+    fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
+        let path = self.path.join(ID_FILE_NAME);
+        match fault::inject().and_then(|()| self.read_file(ID_FILE_NAME, MAX_FILE_BYTES)) {
             Ok(bytes) => {
                 decode_marker(&bytes).map_err(|error| DirectoryError::Damaged { path, reason: error.to_string() })
             }
@@ -160,8 +162,8 @@ impl DirectoryStore {
     }
 
     /// Fails if the store's ID has changed since it was opened.
-    fn check_marker(&self) -> Result<(), DirectoryError> {
-        let found = self.read_marker()?;
+    fn check_store_id(&self) -> Result<(), DirectoryError> {
+        let found = self.read_store_id()?;
         if found == self.id {
             return Ok(());
         }
@@ -170,7 +172,7 @@ impl DirectoryStore {
     }
 
     /// Lists the names and inode numbers of all files.
-    fn files(&self) -> Result<Vec<(String, u64)>, DirectoryError> {
+    fn list_files(&self) -> Result<Vec<(String, u64)>, DirectoryError> {
         let io_error = |errno: Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
         let mut files = Vec::new();
         for entry in Dir::read_from(&*self.directory).map_err(io_error)? {
@@ -180,32 +182,32 @@ impl DirectoryStore {
         Ok(files)
     }
 
-    fn names(&self) -> Result<Vec<String>, DirectoryError> {
-        Ok(self.files()?.into_iter().map(|(name, _)| name).collect())
+    fn file_names(&self) -> Result<Vec<String>, DirectoryError> {
+        Ok(self.list_files()?.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Returns the claim with the highest generation of `vm`, if any.
     pub fn newest(&self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
-        match self.names()?.iter().filter_map(|name| parse_generation(name, vm)).max() {
+        match self.file_names()?.iter().filter_map(|name| parse_generation(name, vm)).max() {
             None => Ok(None),
             Some(generation) if generation > MAX_GENERATION => Err(DirectoryError::Damaged {
                 path: self.path.join(claim_file_name(vm, generation)),
                 reason: format!("generation {generation} is out of range"),
             }),
-            Some(generation) => self.version_cache(vm, generation).map(Some),
+            Some(generation) => self.read_claim(vm, generation).map(Some),
         }
     }
 
     /// Returns the claim on `generation`, if any. Opens the file by name, because a directory listing may be
     /// stale.
     pub fn get_claim(&self, vm: &str, generation: Generation) -> Result<Option<Claim>, DirectoryError> {
-        match self.version_cache(vm, generation) {
+        match self.read_claim(vm, generation) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
             read => read.map(Some),
         }
     }
 
-    fn version_cache(&self, vm: &str, generation: Generation) -> Result<Claim, DirectoryError> {
+    fn read_claim(&self, vm: &str, generation: Generation) -> Result<Claim, DirectoryError> {
         let name = claim_file_name(vm, generation);
         let path = self.path.join(&name);
         let bytes = self
@@ -264,12 +266,12 @@ impl DirectoryStore {
 
     /// Claims a generation with an atomic test-and-set. Blocks for as long as the storage does.
     pub fn claim(&self, requested: &Claim) -> Result<Decision, DirectoryError> {
-        self.check_marker()?;
-        let before = match requested.generation.0.checked_sub(1) {
-            Some(before) => self.get_claim(&requested.vm, Generation(before))?,
+        self.check_store_id()?;
+        let predecessor = match requested.generation.0.checked_sub(1) {
+            Some(predecessor) => self.get_claim(&requested.vm, Generation(predecessor))?,
             None => None,
         };
-        if !has_predecessor(before.as_ref(), requested) {
+        if !has_predecessor(predecessor.as_ref(), requested) {
             let (path, Claim { vm, generation, .. }) = (self.path.display(), requested);
             tracing::warn!(
                 "{path} lacks the claim that precedes generation {generation} of {vm}; the store \
@@ -281,7 +283,7 @@ impl DirectoryStore {
             Err(DirectoryError::Io { source, .. }) if source.kind() == io::ErrorKind::AlreadyExists => {}
             result => result?,
         }
-        let decision = decide(&self.version_cache(&requested.vm, requested.generation)?, requested);
+        let decision = decide(&self.read_claim(&requested.vm, requested.generation)?, requested);
         match &decision {
             // Sync even if the file already existed: an earlier call by this holder may have failed before
             // its sync.
@@ -306,10 +308,10 @@ impl DirectoryStore {
         }
     }
 
-    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
-    /// must get the operator's confirmation.
+    /// Deletes all claims of `vm` and returns their number. The workload must not be running anywhere; the caller must
+    /// get the operator's confirmation.
     pub fn forget(&self, vm: &str) -> Result<usize, DirectoryError> {
-        let mut names = self.names()?;
+        let mut names = self.file_names()?;
         names.retain(|name| parse_generation(name, vm).is_some());
         names.iter().try_for_each(|name| self.unlink(name))?;
         self.sync_directory()?;
@@ -322,7 +324,7 @@ impl DirectoryStore {
     /// Safe to call at any time: a claimant whose temporary file is removed fails to link it, and retries.
     pub fn sweep(&self) -> Result<usize, DirectoryError> {
         let mut removed = 0;
-        for name in self.names()?.iter().filter(|name| name.starts_with(TEMP_PREFIX)) {
+        for name in self.file_names()?.iter().filter(|name| name.starts_with(TEMP_PREFIX)) {
             if self.is_expired(name)? {
                 self.unlink(name)?;
                 removed += 1;
@@ -353,7 +355,7 @@ impl Arbiter for DirectoryStore {
         Self::claim(self, requested)
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, DirectoryError> {
         Self::newest(self, vm)
     }
 

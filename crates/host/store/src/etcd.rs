@@ -1,20 +1,20 @@
-//! The etcd back end. It stays available while a majority of etcd's members is running.
+//! The etcd back end of the store. It stays available while a majority of etcd's members is running.
 //!
-//! A claim is one transaction that creates the generation's key if the key does not exist, the previous claim
-//! is unchanged, and the store's marker matches. This is the equivalent of the directory back end's
-//! `link(2)`.
+//! To become primary for a generation (failover number), a replica creates that generation's key, its *claim*, in one
+//! transaction. The transaction requires that the key does not exist, that the previous claim is unchanged, and that
+//! the store ID record matches. This is the equivalent of the directory back end's `link(2)`.
 //!
 //! Invariants:
-//! - Mutual exclusion never relies on etcd leases, which depend on clocks and can all expire at once after a
-//!   leader stalls. Leases only delete old heartbeats.
-//! - A request without a response has an *unknown* outcome. The key is read again, and the stored claim
-//!   decides the winner.
-//! - A cluster that was restored from a backup may have lost claims, so responses with an unexpected cluster
-//!   ID are rejected.
+//! - Mutual exclusion never relies on etcd leases, which depend on clocks and can all expire at once after a leader
+//!   stalls. Leases only delete old heartbeats.
+//! - A request without a response has an *unknown* outcome. The key is read again, and the stored claim decides the
+//!   winner.
+//! - A cluster that was restored from a backup may have lost claims, so responses with an unexpected cluster ID are
+//!   rejected.
 //!
-//! Keys under the prefix: `arbiter` (the marker), `cluster` (the cluster ID at initialization),
-//! `claims/VM/GENERATION`, `entries/KEY` and `beats/HOST`. Claims and entries have the same encoding as in
-//! the directory back end.
+//! Keys under the prefix: `arbiter` (the store ID record), `cluster` (the cluster ID at initialization),
+//! `claims/WORKLOAD/GENERATION`, `entries/KEY` and `beats/HOST` (heartbeats). Claims and entries have the same encoding
+//! as in the directory back end.
 //!
 //! [`gateway`] handles member selection, timeouts and TLS.
 
@@ -26,7 +26,7 @@ pub use gateway::GatewayError;
 pub use url::{EtcdUrl, ParseEtcdUrlError};
 
 use crate::random::random_bytes;
-use gateway::{Gateway, Header, KeyValue, Reply, Txn, text};
+use gateway::{Gateway, Header, KeyValue, Reply, Txn, encode_bytes};
 use pollux_arbiter::kv::{
     Entry, EntryError, EntryVersion, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry,
 };
@@ -42,7 +42,7 @@ use std::time::{Duration, Instant};
 /// How long etcd keeps a heartbeat.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(600);
 
-/// An arbiter and key-value store in etcd.
+/// A store in etcd. It implements primary election (`Arbiter`) and `KvStore`.
 #[derive(Clone, Debug)]
 pub struct EtcdStore {
     url: EtcdUrl,
@@ -60,7 +60,7 @@ pub enum EtcdError {
     /// No member responded, or the client could not be configured.
     #[error("cannot reach the store etcd:{url}: {source}")]
     Unreachable { url: EtcdUrl, source: GatewayError },
-    /// The store's marker is missing.
+    /// The store ID record is missing.
     #[error(
         "store etcd:{0} is not initialized\n\
          hint: if it is new, run `pollux cluster store init etcd:{0}` once"
@@ -70,15 +70,15 @@ pub enum EtcdError {
     #[error("store etcd:{url} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
         url: EtcdUrl,
-        /// The ID in the marker.
+        /// The ID that is now stored.
         found: ArbiterId,
         /// The ID when the store was opened.
         expected: ArbiterId,
     },
     /// The etcd cluster is not the one in which the store was initialized.
     #[error(
-        "store etcd:{0} was restored into a new etcd cluster and may have lost claims\n\
-         hint: stop every VM that uses it (`pollux cluster store show` lists the known holders), \
+        "store etcd:{0} was restored into a new etcd cluster and may have lost primary election records\n\
+         hint: stop every workload that uses it (`pollux cluster store show` lists the last known primaries), \
          then run `pollux cluster store init etcd:{0}`"
     )]
     Restored(EtcdUrl),
@@ -95,7 +95,7 @@ pub enum EtcdError {
     )]
     ConcurrentUpdate {
         url: EtcdUrl,
-        /// The entry's key, or the VM's name.
+        /// The entry's key, or the workload's name.
         key: String,
     },
     /// The host cannot supply random bytes.
@@ -119,64 +119,67 @@ fn range_end(prefix: &str) -> Vec<u8> {
 }
 
 fn get(key: &str) -> Value {
-    json!({ "request_range": { "key": text(key) } })
+    json!({ "request_range": { "key": encode_bytes(key) } })
 }
 
 fn get_all(prefix: &str) -> Value {
-    json!({ "request_range": { "key": text(prefix), "range_end": text(range_end(prefix)) } })
+    json!({ "request_range": { "key": encode_bytes(prefix), "range_end": encode_bytes(range_end(prefix)) } })
 }
 
 fn put(key: &str, value: &[u8]) -> Value {
-    json!({ "request_put": { "key": text(key), "value": text(value) } })
+    json!({ "request_put": { "key": encode_bytes(key), "value": encode_bytes(value) } })
 }
 
 fn delete_all(prefix: &str) -> Value {
-    json!({ "request_delete_range": { "key": text(prefix), "range_end": text(range_end(prefix)) } })
+    json!({ "request_delete_range": { "key": encode_bytes(prefix), "range_end": encode_bytes(range_end(prefix)) } })
 }
 
 /// Returns the conditions that `key` still has the state `read`. `None` means that the key does not exist.
-fn unchanged(key: &str, read: Option<&KeyValue>) -> Vec<Value> {
+fn unchanged_conditions(key: &str, read: Option<&KeyValue>) -> Vec<Value> {
     let Some(read) = read else {
-        return vec![json!({ "key": text(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0" })];
+        return vec![
+            json!({ "key": encode_bytes(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0" }),
+        ];
     };
     // Also compare the value, because a restored cluster may reuse a revision number.
     vec![
-        json!({ "key": text(key), "target": "MOD", "result": "EQUAL", "mod_revision": read.mod_revision.to_string() }),
-        json!({ "key": text(key), "target": "VALUE", "result": "EQUAL", "value": text(&read.value) }),
+        json!({ "key": encode_bytes(key), "target": "MOD", "result": "EQUAL", "mod_revision": read.mod_revision.to_string() }),
+        json!({ "key": encode_bytes(key), "target": "VALUE", "result": "EQUAL", "value": encode_bytes(&read.value) }),
     ]
 }
 
 impl EtcdStore {
     /// Initializes the store and returns its ID. An existing store keeps its ID.
     ///
-    /// On a restored cluster, this call is the operator's confirmation that no VM runs under a lost claim.
+    /// On a restored cluster, this call is the operator's confirmation that no primary is still running whose claim was
+    /// lost.
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
         let id = ArbiterId(random_bytes()?);
-        let mut new = Self::with_gateway(url, id)?;
-        let (marker, cluster) = (new.key("arbiter"), new.key("cluster"));
-        let absent = unchanged(&marker, None);
-        let reply = new.gateway.txn(&absent, &[put(&marker, &encode_marker(id))], &[]);
-        let header = reply.map_err(|source| new.unreachable_error(source))?.response.header;
-        let reply = new.gateway.txn(&[], &[put(&cluster, &header.cluster_id.to_be_bytes())], &[]);
-        reply.map_err(|source| new.unreachable_error(source))?;
+        let mut store = Self::with_gateway(url, id)?;
+        let (id_key, cluster_key) = (store.key("arbiter"), store.key("cluster"));
+        let absent = unchanged_conditions(&id_key, None);
+        let reply = store.gateway.txn(&absent, &[put(&id_key, &encode_marker(id))], &[]);
+        let header = reply.map_err(|source| store.unreachable_error(source))?.response.header;
+        let reply = store.gateway.txn(&[], &[put(&cluster_key, &header.cluster_id.to_be_bytes())], &[]);
+        reply.map_err(|source| store.unreachable_error(source))?;
         Ok(Self::open(url)?.id)
     }
 
     /// Opens a store that [`EtcdStore::init`] has initialized.
     pub fn open(url: &EtcdUrl) -> Result<Self, EtcdError> {
-        let mut arbiter = Self::with_gateway(url, ArbiterId::default())?;
-        let (marker, cluster) = (arbiter.key("arbiter"), arbiter.key("cluster"));
-        let reply = arbiter.gateway.txn(&[], &[get(&marker), get(&cluster)], &[]);
-        let Txn { header, results, .. } = reply.map_err(|source| arbiter.unreachable_error(source))?.response;
-        arbiter.id = arbiter.parse_marker(results.first())?;
-        arbiter.cluster_id = arbiter.verify_cluster_id(header, results.get(1))?;
-        Ok(arbiter)
+        let mut store = Self::with_gateway(url, ArbiterId::default())?;
+        let (id_key, cluster_key) = (store.key("arbiter"), store.key("cluster"));
+        let reply = store.gateway.txn(&[], &[get(&id_key), get(&cluster_key)], &[]);
+        let Txn { header, results, .. } = reply.map_err(|source| store.unreachable_error(source))?.response;
+        store.id = store.parse_store_id(results.first())?;
+        store.cluster_id = store.verify_cluster_id(header, results.get(1))?;
+        Ok(store)
     }
 
     /// Returns the responding cluster's ID if it matches the stored one.
     fn verify_cluster_id(&self, header: Header, found: Option<&Vec<KeyValue>>) -> Result<u64, EtcdError> {
-        let cluster = found.and_then(|found| found.first());
-        if cluster.is_none_or(|cluster| cluster.value != header.cluster_id.to_be_bytes()) {
+        let cluster_record = found.and_then(|found| found.first());
+        if cluster_record.is_none_or(|cluster_record| cluster_record.value != header.cluster_id.to_be_bytes()) {
             return Err(EtcdError::Restored(self.url.clone()));
         }
         Ok(header.cluster_id)
@@ -185,8 +188,8 @@ impl EtcdStore {
     /// Accepts a changed cluster ID only if the operator has initialized the store again.
     fn check_cluster(&mut self, header: Header) -> Result<(), EtcdError> {
         if header.cluster_id != self.cluster_id {
-            let cluster = self.key("cluster");
-            let reply = self.gateway.txn(&[], &[get(&cluster)], &[]);
+            let cluster_key = self.key("cluster");
+            let reply = self.gateway.txn(&[], &[get(&cluster_key)], &[]);
             let Txn { header, results, .. } = reply.map_err(|source| self.unreachable_error(source))?.response;
             self.cluster_id = self.verify_cluster_id(header, results.first())?;
         }
@@ -214,14 +217,14 @@ impl EtcdStore {
         format!("{}/{name}", self.url.prefix)
     }
 
-    fn parse_marker(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
-        let marker = found.and_then(|found| found.first());
-        let marker = marker.ok_or_else(|| EtcdError::NotInitialized(self.url.clone()))?;
-        decode_marker(&marker.value).map_err(|reason| self.damaged_error(&self.key("arbiter"), reason))
+    fn parse_store_id(&self, found: Option<&Vec<KeyValue>>) -> Result<ArbiterId, EtcdError> {
+        let id_record = found.and_then(|found| found.first());
+        let id_record = id_record.ok_or_else(|| EtcdError::NotInitialized(self.url.clone()))?;
+        decode_marker(&id_record.value).map_err(|reason| self.damaged_error(&self.key("arbiter"), reason))
     }
 
-    /// Runs `then` if `compare` holds and the marker matches, and `otherwise` if `compare` fails. A marker
-    /// mismatch is an error.
+    /// Runs `then` if `compare` holds and the store ID matches, and `otherwise` if `compare` fails. A store ID mismatch
+    /// is an error.
     fn transact(
         &mut self,
         compare: Vec<Value>,
@@ -229,17 +232,17 @@ impl EtcdStore {
         otherwise: Vec<Value>,
     ) -> Result<Reply<Txn>, EtcdError> {
         crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
-        let marker = self.key("arbiter");
+        let id_key = self.key("arbiter");
         let mut conditions = compare;
         conditions.push(json!({
-            "key": text(&marker), "target": "VALUE", "result": "EQUAL", "value": text(encode_marker(self.id))
+            "key": encode_bytes(&id_key), "target": "VALUE", "result": "EQUAL", "value": encode_bytes(encode_marker(self.id))
         }));
-        let otherwise: Vec<_> = [get(&marker)].into_iter().chain(otherwise).collect();
+        let otherwise: Vec<_> = [get(&id_key)].into_iter().chain(otherwise).collect();
         let reply = self.gateway.txn(&conditions, &then, &otherwise);
         let mut reply = reply.map_err(|source| self.unreachable_error(source))?;
         self.check_cluster(reply.response.header)?;
         if !reply.response.succeeded {
-            let found = self.parse_marker(reply.response.results.first())?;
+            let found = self.parse_store_id(reply.response.results.first())?;
             if found != self.id {
                 let (url, expected) = (self.url.clone(), self.id);
                 return Err(EtcdError::IdMismatch { url, found, expected });
@@ -252,7 +255,7 @@ impl EtcdStore {
     /// Runs `operations` atomically and returns their results.
     fn read(&mut self, operations: Vec<Value>) -> Result<(Header, Vec<Vec<KeyValue>>), EtcdError> {
         let Txn { header, succeeded, results } = self.transact(Vec::new(), operations, Vec::new())?.response;
-        // The only condition was the marker, so a failure means that the marker changed and changed back.
+        // The only condition was the store ID, so a failure means that the ID changed and changed back.
         if succeeded { Ok((header, results)) } else { Err(self.conflict_error("arbiter")) }
     }
 
@@ -270,11 +273,11 @@ impl EtcdStore {
         Ok(Some(claim))
     }
 
-    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
-    /// must get the operator's confirmation.
+    /// Deletes all claims of `vm` and returns their number. The workload must not be running anywhere; the caller must
+    /// get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, EtcdError> {
-        let claims = self.key(&format!("claims/{vm}/"));
-        let (_, found) = self.read(vec![get_all(&claims), delete_all(&claims)])?;
+        let claims_prefix = self.key(&format!("claims/{vm}/"));
+        let (_, found) = self.read(vec![get_all(&claims_prefix), delete_all(&claims_prefix)])?;
         Ok(found.first().map_or(0, Vec::len))
     }
 
@@ -293,8 +296,8 @@ impl EtcdStore {
             #[serde(rename = "ID")]
             id: String,
         }
-        let usable = self.lease.filter(|(_, since)| since.elapsed() < HEARTBEAT_TTL / 2);
-        if let Some((lease, _)) = usable {
+        let fresh_lease = self.lease.filter(|(_, since)| since.elapsed() < HEARTBEAT_TTL / 2);
+        if let Some((lease, _)) = fresh_lease {
             return Ok(lease);
         }
         let request = json!({ "TTL": HEARTBEAT_TTL.as_secs().to_string() });
@@ -316,9 +319,9 @@ impl Arbiter for EtcdStore {
 
     fn claim(&mut self, requested: &Claim) -> Result<Decision, EtcdError> {
         let key = self.claim_key(&requested.vm, requested.generation);
-        let before = requested.generation.0.checked_sub(1).map(Generation);
-        let before = self.claim_key(&requested.vm, before.unwrap_or(MAX_GENERATION));
-        let (_, found) = self.read(vec![get(&before), get(&key)])?;
+        let predecessor = requested.generation.0.checked_sub(1).map(Generation);
+        let predecessor = self.claim_key(&requested.vm, predecessor.unwrap_or(MAX_GENERATION));
+        let (_, found) = self.read(vec![get(&predecessor), get(&key)])?;
         let first = |index: usize| found.get(index).and_then(|found| found.first());
         if !has_predecessor(self.parse_claim(first(0))?.as_ref(), requested) {
             tracing::warn!(
@@ -333,8 +336,8 @@ impl Arbiter for EtcdStore {
         if let Some(existing) = self.parse_claim(first(1))? {
             return Ok(decide(&existing, requested));
         }
-        let mut conditions = unchanged(&key, None);
-        conditions.extend(unchanged(&before, first(0)));
+        let mut conditions = unchanged_conditions(&key, None);
+        conditions.extend(unchanged_conditions(&predecessor, first(0)));
         match self.transact(conditions, vec![put(&key, &encode(requested))], vec![get(&key)]) {
             Ok(Reply { response: Txn { succeeded: true, .. }, .. }) => Ok(Decision::Won),
             Ok(Reply { response, .. }) => match self.parse_claim(response.results.first().and_then(|f| f.first()))? {
@@ -350,10 +353,10 @@ impl Arbiter for EtcdStore {
         }
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, EtcdError> {
-        let claims = self.key(&format!("claims/{vm}/"));
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, EtcdError> {
+        let claims_prefix = self.key(&format!("claims/{vm}/"));
         let newest = json!({ "request_range": {
-            "key": text(&claims), "range_end": text(range_end(&claims)),
+            "key": encode_bytes(&claims_prefix), "range_end": encode_bytes(range_end(&claims_prefix)),
             "sort_order": "DESCEND", "sort_target": "KEY", "limit": "1",
         } });
         let (_, found) = self.read(vec![newest])?;
@@ -398,25 +401,25 @@ impl KvStore for EtcdStore {
     fn compare_and_swap(
         &mut self,
         key: &str,
-        before: Option<&Entry>,
-        after: Option<&[u8]>,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, EtcdError> {
-        validate_entry(key, after.unwrap_or_default())?;
+        validate_entry(key, new_value.unwrap_or_default())?;
         let writer = random_bytes()?;
-        let name = self.key(&format!("entries/{key}"));
-        let (_, found) = self.read(vec![get(&name)])?;
+        let full_key = self.key(&format!("entries/{key}"));
+        let (_, found) = self.read(vec![get(&full_key)])?;
         let found = found.first().and_then(|found| found.first());
-        if found.map(|found| Ok::<_, EtcdError>(self.parse_entry(found)?.0)).transpose()?.as_ref() != before {
+        if found.map(|found| Ok::<_, EtcdError>(self.parse_entry(found)?.0)).transpose()?.as_ref() != expected {
             return Ok(WriteOutcome::Conflict);
         }
-        let value = after.map(Into::into);
+        let value = new_value.map(Into::into);
         let version = EntryVersion { key: key.into(), revision: Revision::default(), writer, value };
-        let write = match after {
-            Some(_) => put(&name, &version.encode()),
-            None => json!({ "request_delete_range": { "key": text(&name) } }),
+        let write = match new_value {
+            Some(_) => put(&full_key, &version.encode()),
+            None => json!({ "request_delete_range": { "key": encode_bytes(&full_key) } }),
         };
         let Reply { response, maybe_applied } =
-            self.transact(unchanged(&name, found), vec![write], vec![get(&name)])?;
+            self.transact(unchanged_conditions(&full_key, found), vec![write], vec![get(&full_key)])?;
         if response.succeeded {
             return Ok(WriteOutcome::Committed(Revision(response.header.revision)));
         }
@@ -429,11 +432,11 @@ impl KvStore for EtcdStore {
         }
     }
 
-    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), EtcdError> {
+    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), EtcdError> {
         crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
         let prefix = self.key(&format!("entries/{prefix}"));
         let range = (prefix.as_bytes(), &range_end(&prefix)[..]);
-        self.gateway.wait(range, seen.0, timeout).map_err(|source| self.unreachable_error(source))
+        self.gateway.wait(range, last_revision.0, timeout).map_err(|source| self.unreachable_error(source))
     }
 
     fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), EtcdError> {
@@ -442,7 +445,7 @@ impl KvStore for EtcdStore {
         let lease = self.heartbeat_lease()?;
         let key = self.key(&format!("beats/{host}"));
         let put_request = json!({ "request_put": {
-            "key": text(key), "value": text(payload), "lease": lease.to_string(),
+            "key": encode_bytes(key), "value": encode_bytes(payload), "lease": lease.to_string(),
         } });
         // A lost lease does not mean that a host has failed. The next heartbeat requests a new one.
         let reply = self.transact(Vec::new(), vec![put_request], Vec::new()).inspect_err(|_| self.lease = None)?;
@@ -450,10 +453,10 @@ impl KvStore for EtcdStore {
     }
 
     fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EtcdError> {
-        let heartbeats = self.key("beats/");
-        let (_, found) = self.read(vec![get_all(&heartbeats)])?;
-        let name = |key: &[u8]| String::from_utf8_lossy(key.get(heartbeats.len()..).unwrap_or_default()).into_owned();
-        Ok(found.into_iter().flatten().map(|beat| (name(&beat.key), beat.value)).collect())
+        let prefix = self.key("beats/");
+        let (_, found) = self.read(vec![get_all(&prefix)])?;
+        let name = |key: &[u8]| String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
+        Ok(found.into_iter().flatten().map(|heartbeat| (name(&heartbeat.key), heartbeat.value)).collect())
     }
 }
 

@@ -1,14 +1,15 @@
-//! Store back ends for claims and key-value entries: a shared directory, a witness, or etcd. A [`StoreUrl`]
-//! selects the back end.
+//! Back ends of the store, the storage that all hosts share: a directory, a witness (tie-breaker service), or etcd. A
+//! [`StoreUrl`] selects the back end.
 //!
-//! To add a back end, implement `pollux_arbiter::Arbiter` and `kv::KvStore` in a new module, run both
-//! conformance suites on it, and add a variant to [`StoreUrl`] and [`AnyStore`].
+//! A store has two interfaces: `pollux_arbiter::Arbiter` elects the primary, and `kv::KvStore` holds key-value entries.
+//! To add a back end, implement both in a new module, run both conformance suites on it, and add a variant to
+//! [`StoreUrl`] and [`AnyStore`].
 //!
-//! Invariant: [`StoreUrl::from_str`] is the only parser of store URLs, for both the command line and
-//! specification files.
+//! Invariant: [`StoreUrl::from_str`] is the only parser of store URLs, for both the command line and specification
+//! files.
 //!
-//! All calls are synchronous and have timeouts, except on a directory whose mount hangs. Callers that must
-//! not block use a separate thread. The arbitration rules are in `pollux_arbiter`.
+//! All calls are synchronous and have timeouts, except on a directory whose mount hangs. Callers that must not block
+//! use a separate thread. The election rules are in `pollux_arbiter`.
 #![forbid(unsafe_code)]
 
 mod any;
@@ -145,7 +146,7 @@ mod tests {
 
     #[test]
     fn store_url_round_trips() {
-        let kind = |text: &str| match text.parse::<StoreUrl>().expect("parse the text") {
+        let kind = |text: &str| match text.parse::<StoreUrl>().expect("parse the store URL") {
             StoreUrl::Directory(_) => "directory",
             StoreUrl::Witness(_) => "witness",
             StoreUrl::Etcd(_) => "etcd",
@@ -160,7 +161,7 @@ mod tests {
             ("etcd:a:2379,b:2379/pollux", "etcd"),
             ("etcd:a:2379/pollux?ca=/etc/ca.pem", "etcd"),
         ] {
-            assert_eq!(text.parse::<StoreUrl>().expect("parse the text").to_string(), text);
+            assert_eq!(text.parse::<StoreUrl>().expect("parse the store URL").to_string(), text);
             assert_eq!(kind(text), expected, "{text}");
         }
         for text in ["", "witness:", "witness:host", "witness::7", "witness:a:0", "etcd:", "etcd:a"] {

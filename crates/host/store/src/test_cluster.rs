@@ -20,7 +20,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct MemberHost {
     /// The command prefix: empty, or `ip netns exec NAME`.
-    pub wrapper: Vec<String>,
+    pub command_prefix: Vec<String>,
     /// The member's IP address, which must be reachable from this process.
     pub address: String,
 }
@@ -29,7 +29,7 @@ impl MemberHost {
     /// Returns the loopback host.
     #[must_use]
     pub fn local() -> Self {
-        Self { wrapper: Vec::new(), address: "127.0.0.1".into() }
+        Self { command_prefix: Vec::new(), address: "127.0.0.1".into() }
     }
 }
 
@@ -69,7 +69,7 @@ pub fn unavailable_reason() -> Option<String> {
 }
 
 /// Picks three free ports. Another process may take them before they are used.
-fn ports() -> io::Result<[u16; 3]> {
+fn pick_free_ports() -> io::Result<[u16; 3]> {
     let bind = || TcpListener::bind("127.0.0.1:0");
     let listeners = [bind()?, bind()?, bind()?];
     let [a, b, c] = listeners.map(|listener| listener.local_addr().map(|address| address.port()));
@@ -91,7 +91,7 @@ impl EtcdCluster {
         let members = hosts.into_iter().enumerate().map(|(index, host)| {
             let directory = directory.join(format!("etcd{index}"));
             std::fs::create_dir_all(&directory)?;
-            Ok(Member { host, directory, ports: ports()?, process: None })
+            Ok(Member { host, directory, ports: pick_free_ports()?, process: None })
         });
         let members = members.collect::<io::Result<Vec<_>>>()?;
         let token = format!("trial-{}", std::process::id());
@@ -142,7 +142,7 @@ impl EtcdCluster {
         let url = |port| format!("http://{}:{port}", member.host.address);
         let [mut client, peer, health] = member.ports.map(url);
         let log = File::options().create(true).append(true).open(member.directory.join("log"))?;
-        let args = member.host.wrapper.iter().map(String::as_str).chain(["etcd"]).collect::<Vec<_>>();
+        let args = member.host.command_prefix.iter().map(String::as_str).chain(["etcd"]).collect::<Vec<_>>();
         let mut command = Command::new(args[0]);
         command.args(&args[1..]).args(["--name", &format!("m{index}"), "--data-dir"]).arg(self.data_directory(index));
         if let Some(Certificates { ca, member: [certificate, key] }) = &self.certificates {
@@ -180,8 +180,8 @@ impl EtcdCluster {
         }
         let log = self.members[index].directory.join("log");
         let log = std::fs::read_to_string(log).unwrap_or_default();
-        let last = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
-        Err(io::Error::new(io::ErrorKind::TimedOut, format!("etcd member {index} did not become healthy:\n{last}")))
+        let log_tail = log.lines().rev().take(5).collect::<Vec<_>>().join("\n");
+        Err(io::Error::new(io::ErrorKind::TimedOut, format!("etcd member {index} did not become healthy:\n{log_tail}")))
     }
 
     /// Returns the index of the leader, or `None` if no member reports being the leader.

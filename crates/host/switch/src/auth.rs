@@ -26,7 +26,7 @@ pub(crate) struct Authenticator {
     pending_hosts: Arc<Mutex<Vec<String>>>,
     sender: Sender<(Stream, String)>,
     authenticated: Receiver<(Stream, String)>,
-    event: Arc<OwnedFd>,
+    wakeup_fd: Arc<OwnedFd>,
 }
 
 /// A handshake slot, released on drop.
@@ -38,8 +38,8 @@ struct HandshakePermit {
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut pending_hosts = lock(&self.pending_hosts);
-        if let Some(at) = pending_hosts.iter().position(|host| *host == self.host) {
-            pending_hosts.swap_remove(at);
+        if let Some(index) = pending_hosts.iter().position(|host| *host == self.host) {
+            pending_hosts.swap_remove(index);
         }
     }
 }
@@ -50,9 +50,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Authenticator {
     pub(crate) fn new(policy: Policy) -> io::Result<Self> {
-        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let (sender, authenticated) = channel();
-        Ok(Self { policy, pending_hosts: Arc::default(), sender, authenticated, event: Arc::new(event) })
+        Ok(Self { policy, pending_hosts: Arc::default(), sender, authenticated, wakeup_fd: Arc::new(wakeup_fd) })
     }
 
     /// Returns `stream` if it needs no authentication. Otherwise starts a handshake in the background and
@@ -64,22 +64,22 @@ impl Authenticator {
         }
         let (peer, host) = (peer.to_owned(), host_of(peer).to_owned());
         let mut pending_hosts = lock(&self.pending_hosts);
-        let from_host = pending_hosts.iter().filter(|other| **other == host).count();
-        if pending_hosts.len() >= MAX_HANDSHAKES || from_host >= MAX_HANDSHAKES_PER_HOST {
+        let pending_from_host = pending_hosts.iter().filter(|other| **other == host).count();
+        if pending_hosts.len() >= MAX_HANDSHAKES || pending_from_host >= MAX_HANDSHAKES_PER_HOST {
             warn!(%peer, "rejected client: too many pending handshakes");
             return None;
         }
         pending_hosts.push(host.clone());
         drop(pending_hosts);
         let permit = HandshakePermit { pending_hosts: self.pending_hosts.clone(), host };
-        let (policy, sender, event) = (self.policy.clone(), self.sender.clone(), self.event.clone());
+        let (policy, sender, wakeup_fd) = (self.policy.clone(), self.sender.clone(), self.wakeup_fd.clone());
         let thread = std::thread::Builder::new().name("handshake".into()).spawn(move || {
             let _permit = permit;
             if let Some(stream) = run_handshake(&policy, socket, &peer)
                 && sender.send((stream, peer)).is_ok()
             {
                 // Fails only if the counter is full, in which case a wakeup is already pending.
-                let _ = rustix::io::write(&*event, &1u64.to_ne_bytes());
+                let _ = rustix::io::write(&*wakeup_fd, &1u64.to_ne_bytes());
             }
         });
         if let Err(error) = thread {
@@ -90,7 +90,7 @@ impl Authenticator {
 
     /// Returns the streams authenticated since the last call.
     pub(crate) fn take_authenticated(&self) -> Vec<(Stream, String)> {
-        let _ = rustix::io::read(&*self.event, &mut [0; 8]);
+        let _ = rustix::io::read(&*self.wakeup_fd, &mut [0; 8]);
         self.authenticated.try_iter().collect()
     }
 }
@@ -118,6 +118,6 @@ fn run_handshake(policy: &Policy, socket: TcpStream, peer: &str) -> Option<Strea
 
 impl AsFd for Authenticator {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.event.as_fd()
+        self.wakeup_fd.as_fd()
     }
 }

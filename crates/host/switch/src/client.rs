@@ -1,16 +1,16 @@
-//! The VM's end of a port. One thread sends frames while another receives.
+//! The workload's end of a switch port. One thread sends frames while another receives.
 //!
-//! After any error the port is unusable and the caller must reconnect; the switch keeps the guest's
-//! connections meanwhile. Receiving nothing for [`HEARTBEAT_TIMEOUT`] is an error. [`PortReceiver::recv`]
-//! sends this side's heartbeats.
+//! After any error the port is unusable and the caller must reconnect; the switch keeps the guest's connections
+//! meanwhile. Receiving nothing for [`HEARTBEAT_TIMEOUT`] is an error. [`PortReceiver::recv`] sends this side's
+//! heartbeats.
 //!
 //! The caller decides when to reconnect and announces the MAC address after a failover.
 
 use crate::config::SwitchAddr;
 use crate::stream::Stream;
 use crate::wire::{
-    self, Claim, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MAX_FRAME_BYTES,
-    MIN_FRAME_BYTES, WireError,
+    self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MAX_FRAME_BYTES, MIN_FRAME_BYTES,
+    MacRegistration, WireError,
 };
 use pollux_trust::Policy;
 use std::io::{self, Read, Write};
@@ -89,7 +89,7 @@ impl PortClient {
         (&stream).write_all(&HELLO)?;
         (&stream).flush()?;
         let mut hello = [0; HELLO.len()];
-        (&stream).read_exact(&mut hello).map_err(closed_or_io)?;
+        (&stream).read_exact(&mut hello).map_err(classify_io_error)?;
         wire::check_hello(hello)?;
         stream.set_read_timeout(Some(HEARTBEAT_INTERVAL))?;
         Ok(Self { stream: Arc::new(stream) })
@@ -145,9 +145,9 @@ impl PortSender {
         if self.pending.len() >= SEND_BUFFER_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Queues a claim to a MAC address, ahead of all later frames.
-    pub fn claim(&mut self, claim: &Claim) {
-        claim.encode(&mut self.pending);
+    /// Queues a MAC address registration, ahead of all later frames.
+    pub fn register_mac(&mut self, registration: &MacRegistration) {
+        registration.encode(&mut self.pending);
     }
 
     /// Writes the queued data. If the socket stays full for two seconds, the port fails.
@@ -164,7 +164,7 @@ impl PortSender {
             // A partial frame may have been sent, which breaks the framing.
             self.stream.shutdown();
         }
-        written.map_err(closed_or_io)
+        written.map_err(classify_io_error)
     }
 }
 
@@ -188,13 +188,13 @@ impl PortReceiver {
                 frame.extend_from_slice(next);
                 return Ok(());
             }
-            let read = (&*self.stream).read(self.buffer.space());
+            let read = (&*self.stream).read(self.buffer.spare_capacity());
             self.send_heartbeat()?;
             match read {
                 Ok(0) => return Err(PortError::Closed),
                 Ok(n) => {
                     self.idle_intervals = 0;
-                    self.buffer.filled(n);
+                    self.buffer.commit_read(n);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
@@ -204,7 +204,7 @@ impl PortReceiver {
                         return Err(PortError::HeartbeatTimeout);
                     }
                 }
-                Err(error) => return Err(closed_or_io(error)),
+                Err(error) => return Err(classify_io_error(error)),
             }
         }
     }
@@ -220,12 +220,12 @@ impl PortReceiver {
         if written.is_err() {
             self.stream.shutdown();
         }
-        written.map_err(closed_or_io)
+        written.map_err(classify_io_error)
     }
 }
 
 /// Maps all disconnection errors to [`PortError::Closed`].
-fn closed_or_io(error: io::Error) -> PortError {
+fn classify_io_error(error: io::Error) -> PortError {
     match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => PortError::Closed,
         _ => PortError::Io(error),

@@ -97,11 +97,12 @@ impl Config {
         if current.into_iter().flatten().all(|address| subnet.has_host(address)) {
             return;
         }
-        let first = subnet.network.to_bits() & subnet.mask().to_bits();
-        let at = |number| Ipv4Addr::from(first.wrapping_add(number));
-        self.gateway = at(2);
-        self.dns = self.dns.map(|_| at(3));
-        self.dhcp_first = self.dhcp_first.map(|_| if subnet.has_host(at(15)) { at(15) } else { at(4) });
+        let network_address = subnet.network.to_bits() & subnet.mask().to_bits();
+        let nth_host = |number| Ipv4Addr::from(network_address.wrapping_add(number));
+        self.gateway = nth_host(2);
+        self.dns = self.dns.map(|_| nth_host(3));
+        self.dhcp_first =
+            self.dhcp_first.map(|_| if subnet.has_host(nth_host(15)) { nth_host(15) } else { nth_host(4) });
     }
 
     /// Returns the target of forwards that have no guest address.
@@ -114,9 +115,9 @@ impl Config {
         if !(8..=30).contains(&self.subnet.prefix) {
             return Err(format!("the subnet {} must have a prefix of 8 to 30 bits", self.subnet));
         }
-        let own = [Some(self.gateway), self.dns];
-        let named = own.into_iter().chain([self.dhcp_first]).flatten();
-        for address in named.chain(self.reservations.iter().map(|&(_, address)| address)) {
+        let gateway_addresses = [Some(self.gateway), self.dns];
+        let configured = gateway_addresses.into_iter().chain([self.dhcp_first]).flatten();
+        for address in configured.chain(self.reservations.iter().map(|&(_, address)| address)) {
             if !self.subnet.has_host(address) {
                 return Err(format!("{address} is not a host address in subnet {}", self.subnet));
             }
@@ -124,15 +125,17 @@ impl Config {
         if self.dns == Some(self.gateway) {
             return Err("the gateway and the resolver must have different addresses".to_owned());
         }
-        let taken = |address: Ipv4Addr| own.contains(&Some(address));
-        if self.dhcp_first.is_some_and(taken) || self.reservations.iter().any(|&(_, a)| taken(a)) {
+        let is_gateway_address = |address: Ipv4Addr| gateway_addresses.contains(&Some(address));
+        if self.dhcp_first.is_some_and(is_gateway_address)
+            || self.reservations.iter().any(|&(_, a)| is_gateway_address(a))
+        {
             return Err("the first DHCP address and reservations must differ from the gateway and resolver addresses"
                 .to_owned());
         }
         for forward in &self.forwards {
             match forward.guest.or(self.default_guest()) {
                 None => return Err(format!("forward {forward}: a guest address is required when DHCP is disabled")),
-                Some(guest) if !self.subnet.has_host(guest) || taken(guest) => {
+                Some(guest) if !self.subnet.has_host(guest) || is_gateway_address(guest) => {
                     return Err(format!("forward {forward}: {guest} is not a guest address in {}", self.subnet));
                 }
                 Some(_) if forward.guest_port == 0 => {
@@ -191,7 +194,7 @@ impl FromStr for SwitchAddr {
 /// An IPv4 network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subnet {
-    /// Any address in it.
+    /// Any address in the network.
     pub network: Ipv4Addr,
     /// Length of the network part, in bits.
     pub prefix: u8,
@@ -220,8 +223,8 @@ impl Subnet {
     /// Returns whether `address` is in the subnet and is neither its network nor its broadcast address.
     #[must_use]
     pub fn has_host(&self, address: Ipv4Addr) -> bool {
-        let first = Ipv4Addr::from(self.network.to_bits() & self.mask().to_bits());
-        self.contains(address) && address != first && address != self.broadcast()
+        let network_address = Ipv4Addr::from(self.network.to_bits() & self.mask().to_bits());
+        self.contains(address) && address != network_address && address != self.broadcast()
     }
 }
 
@@ -312,7 +315,7 @@ mod tests {
 
     #[test]
     fn set_subnet_assigns_valid_addresses() {
-        for (subnet, last) in [
+        for (subnet, expected) in [
             ("10.0.2.0/24", ["10.0.2.2", "10.0.2.3", "10.0.2.15"]),
             ("10.0.0.0/16", ["10.0.2.2", "10.0.2.3", "10.0.2.15"]),
             ("192.168.7.0/24", ["192.168.7.2", "192.168.7.3", "192.168.7.15"]),
@@ -323,7 +326,7 @@ mod tests {
             config.set_subnet(subnet.parse().unwrap());
             assert_eq!(config.check(), Ok(()), "{subnet}");
             let addresses = [Some(config.gateway), config.dns, config.dhcp_first];
-            assert_eq!(addresses, last.map(|address| Some(address.parse().unwrap())), "{subnet}");
+            assert_eq!(addresses, expected.map(|address| Some(address.parse().unwrap())), "{subnet}");
         }
         let mut config = Config::new(SwitchAddr::Unix("x".into()));
         config.set_subnet("10.9.9.0/30".parse().unwrap());
@@ -332,19 +335,19 @@ mod tests {
 
     #[test]
     fn addresses_outside_the_subnet_are_refused() {
-        let good = Config::new(SwitchAddr::Unix("x".into()));
-        assert_eq!(good.check(), Ok(()));
-        let bad = |change: &dyn Fn(&mut Config)| {
-            let mut config = good.clone();
+        let valid = Config::new(SwitchAddr::Unix("x".into()));
+        assert_eq!(valid.check(), Ok(()));
+        let assert_invalid = |change: &dyn Fn(&mut Config)| {
+            let mut config = valid.clone();
             change(&mut config);
             assert!(config.check().is_err(), "{config:?}");
         };
-        bad(&|c| c.gateway = Ipv4Addr::new(10, 0, 3, 2));
-        bad(&|c| c.gateway = Ipv4Addr::new(10, 0, 2, 255));
-        bad(&|c| c.dns = Some(c.gateway));
-        bad(&|c| c.dhcp_first = Some(c.gateway));
-        bad(&|c| c.subnet.prefix = 31);
-        bad(&|c| c.forwards = vec![Forward { guest: Some(c.gateway), ..Forward::loopback(Proto::Tcp, 1) }]);
-        bad(&|c| (c.dhcp_first, c.forwards) = (None, vec![Forward::loopback(Proto::Tcp, 1)]));
+        assert_invalid(&|c| c.gateway = Ipv4Addr::new(10, 0, 3, 2));
+        assert_invalid(&|c| c.gateway = Ipv4Addr::new(10, 0, 2, 255));
+        assert_invalid(&|c| c.dns = Some(c.gateway));
+        assert_invalid(&|c| c.dhcp_first = Some(c.gateway));
+        assert_invalid(&|c| c.subnet.prefix = 31);
+        assert_invalid(&|c| c.forwards = vec![Forward { guest: Some(c.gateway), ..Forward::loopback(Proto::Tcp, 1) }]);
+        assert_invalid(&|c| (c.dhcp_first, c.forwards) = (None, vec![Forward::loopback(Proto::Tcp, 1)]));
     }
 }

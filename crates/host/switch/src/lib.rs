@@ -1,7 +1,7 @@
 //! `pollux serve switch`: a user-space Ethernet switch with a NAT gateway, in its own process.
 //!
-//! Unprivileged hosts have no bridge for a VM, and the endpoint of a client's TCP connection must outlive the
-//! VM's process. The primary and the backup both connect to the switch. A failover only moves a MAC address
+//! Unprivileged hosts have no bridge for a workload, and the endpoint of a client's TCP connection must outlive the
+//! workload's process. The primary and the backup both connect to the switch. A failover only moves a MAC address
 //! between ports, so all connections through the gateway survive.
 //!
 //! ```text
@@ -13,15 +13,15 @@
 //!
 //! One thread runs the `epoll` event loop.
 //!
-//! Invariants: no input from a port, guest or network peer can make the switch panic, block or allocate
-//! without bound. A slow port loses frames, which are counted, and never delays other ports.
+//! Invariants: no input from a port, guest or network peer can make the switch panic, block or allocate without bound.
+//! A slow port loses frames, which are counted, and never delays other ports.
 //!
 //! - [`Config`], [`SwitchAddr`], [`Forward`]: configuration.
 //! - [`Switch`], [`StopHandle`], [`run`]: running the switch.
-//! - [`PortClient`]: the VM's end of a port.
+//! - [`PortClient`]: the workload's end of a port.
 //!
-//! The gateway supports only IPv4, but frames of any protocol are switched. `pollux_trust` authenticates TCP
-//! ports; file permissions protect the Unix socket.
+//! The gateway supports only IPv4, but frames of any protocol are switched. `pollux_trust` authenticates ports that
+//! connect over TCP; file permissions protect the Unix socket.
 #![forbid(unsafe_code)]
 
 mod auth;
@@ -41,4 +41,4 @@ pub use client::{PortClient, PortCloser, PortError, PortReceiver, PortSender};
 pub use config::{Config, Forward, MacAddr, ParseError, Proto, Subnet, SwitchAddr};
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};
 pub use switch::{BoundAddresses, StopHandle, Switch, SwitchError, run};
-pub use wire::{Claim, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, WireError};
+pub use wire::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, WireError};

@@ -9,7 +9,7 @@
 //! IPv6, including neighbour discovery, is not inspected.
 
 use crate::config::{Config, MacAddr, Subnet};
-use crate::fabric::{Fabric, PortId, addresses};
+use crate::fabric::{Fabric, PortId, frame_addresses};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Instant;
@@ -17,7 +17,7 @@ use std::time::Instant;
 pub(crate) const MAX_ADDRESSES_PER_PORT: usize = 32;
 const MAX_OWNERS: usize = 256 * MAX_ADDRESSES_PER_PORT;
 /// The UDP port of DHCP servers.
-const SERVER_PORT: u16 = 67;
+const DHCP_SERVER_PORT: u16 = 67;
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 /// VLAN tags (IEEE 802.1Q). Linux treats VLAN 0 as untagged.
@@ -79,7 +79,7 @@ fn serves_dhcp(packet: &[u8]) -> bool {
     let is_first_fragment = packet.get(6..8).is_some_and(|word| word[0] & 0x1f == 0 && word[1] == 0);
     is_first_fragment
         && packet.get(9) == Some(&17)
-        && packet.get(header..header + 2) == Some(&SERVER_PORT.to_be_bytes()[..])
+        && packet.get(header..header + 2) == Some(&DHCP_SERVER_PORT.to_be_bytes()[..])
 }
 
 impl AddressOwners {
@@ -95,16 +95,16 @@ impl AddressOwners {
 
     /// Checks the sender of a frame whose source MAC is already verified. The error names the impersonated
     /// party.
-    pub(crate) fn admit(
+    pub(crate) fn check_sender(
         &mut self,
         fabric: &Fabric,
         from: PortId,
         frame: &[u8],
         now: Instant,
     ) -> Result<(), &'static str> {
-        let (Some((_, source)), Some(sender)) = (addresses(frame), sender(frame)) else { return Ok(()) };
+        let (Some((_, source)), Some(sender)) = (frame_addresses(frame), sender(frame)) else { return Ok(()) };
         let Sender { address, arp_mac, serves_dhcp } = sender;
-        if arp_mac.is_some_and(|at| at != source) {
+        if arp_mac.is_some_and(|stated_mac| stated_mac != source) {
             return Err("another MAC");
         }
         if serves_dhcp && self.has_dhcp {
@@ -121,7 +121,7 @@ impl AddressOwners {
         }
         match self.table.get_mut(&address) {
             Some(owner) if owner.mac == source => owner.last_seen = now,
-            Some(owner) if fabric.is_elsewhere(owner.mac, from, now) => return Err("another guest"),
+            Some(owner) if fabric.is_on_other_port(owner.mac, from, now) => return Err("another guest"),
             // The guest is routing this packet from another network and does not own its source.
             _ if arp_mac.is_none() && !self.subnet.has_host(address) => {}
             _ => self.assign(fabric, address, source, now),
@@ -130,7 +130,7 @@ impl AddressOwners {
     }
 
     /// Records a DHCP lease. The DHCP server bounds the number of these entries.
-    pub(crate) fn grant(&mut self, address: Ipv4Addr, mac: MacAddr, now: Instant) {
+    pub(crate) fn record_lease(&mut self, address: Ipv4Addr, mac: MacAddr, now: Instant) {
         self.table.insert(address, Owner { mac, last_seen: now });
     }
 
@@ -141,9 +141,9 @@ impl AddressOwners {
 
     fn assign(&mut self, fabric: &Fabric, address: Ipv4Addr, mac: MacAddr, now: Instant) {
         let port = fabric.port_of(mac);
-        let own_entries = self.table.iter().filter(|(_, owner)| fabric.port_of(owner.mac) == port);
-        let evicted = if own_entries.clone().count() >= MAX_ADDRESSES_PER_PORT {
-            own_entries.min_by_key(|(_, owner)| owner.last_seen)
+        let port_entries = self.table.iter().filter(|(_, owner)| fabric.port_of(owner.mac) == port);
+        let evicted = if port_entries.clone().count() >= MAX_ADDRESSES_PER_PORT {
+            port_entries.min_by_key(|(_, owner)| owner.last_seen)
         } else if self.table.len() >= MAX_OWNERS {
             self.table.iter().min_by_key(|(_, owner)| owner.last_seen)
         } else {
@@ -166,41 +166,41 @@ mod tests {
     use super::*;
     use crate::config::SwitchAddr;
     use crate::fabric::FAILOVER_HOLD_TIME;
-    use crate::wire::Claim;
+    use crate::wire::MacRegistration;
 
     const GATEWAY: MacAddr = [0x52, 0x55, 10, 0, 2, 2];
     const A: PortId = PortId(1);
     const B: PortId = PortId(2);
 
-    struct Net {
+    struct TestNetwork {
         fabric: Fabric,
         owners: AddressOwners,
         now: Instant,
     }
 
-    fn mac(last: u8) -> MacAddr {
-        [2, 0, 0, 0, 0, last]
+    fn mac(last_octet: u8) -> MacAddr {
+        [2, 0, 0, 0, 0, last_octet]
     }
 
-    fn ip(last: u8) -> Ipv4Addr {
-        Ipv4Addr::new(10, 0, 2, last)
+    fn ip(last_octet: u8) -> Ipv4Addr {
+        Ipv4Addr::new(10, 0, 2, last_octet)
     }
 
-    fn net() -> Net {
+    fn net() -> TestNetwork {
         let mut config = Config::new(SwitchAddr::Unix("unused".into()));
         config.reservations = vec![(mac(9), ip(99))];
-        Net { fabric: Fabric::new(GATEWAY), owners: AddressOwners::new(&config), now: Instant::now() }
+        TestNetwork { fabric: Fabric::new(GATEWAY), owners: AddressOwners::new(&config), now: Instant::now() }
     }
 
-    fn arp(operation: u8, source: MacAddr, at: MacAddr, address: Ipv4Addr) -> Vec<u8> {
+    fn arp(operation: u8, source: MacAddr, stated_mac: MacAddr, address: Ipv4Addr) -> Vec<u8> {
         let header = [8, 6, 0, 1, 8, 0, 6, 4, 0, operation];
-        [&[0xff; 6][..], &source, &header, &at, &address.octets(), &[0; 6], &address.octets()].concat()
+        [&[0xff; 6][..], &source, &header, &stated_mac, &address.octets(), &[0; 6], &address.octets()].concat()
     }
 
-    impl Net {
+    impl TestNetwork {
         fn send(&mut self, from: PortId, frame: &[u8]) -> Result<(), &'static str> {
-            assert_ne!(self.fabric.switch(from, frame, self.now).1, crate::fabric::Learned::Refused);
-            self.owners.admit(&self.fabric, from, frame, self.now)
+            assert_ne!(self.fabric.forward(from, frame, self.now).1, crate::fabric::LearnResult::Refused);
+            self.owners.check_sender(&self.fabric, from, frame, self.now)
         }
     }
 
@@ -216,7 +216,7 @@ mod tests {
             assert_eq!(net.send(B, &arp(operation, mac(2), mac(2), ip(2))), Err("the gateway"));
             assert_eq!(net.send(B, &arp(operation, mac(2), mac(1), ip(16))), Err("another MAC"));
             let reserved = net.send(B, &arp(operation, mac(2), mac(2), ip(99)));
-            assert!(reserved.is_err_and(|victim| victim.contains("reserved")));
+            assert!(reserved.is_err_and(|impersonated| impersonated.contains("reserved")));
         }
         let mut packet = [&GATEWAY[..], &mac(2), &[8, 0, 0x45], &[0; 19]].concat();
         packet[26..30].copy_from_slice(&ip(15).octets());
@@ -236,8 +236,8 @@ mod tests {
         net.fabric.remove_port(A, net.now);
         assert_eq!(net.send(B, &arp(1, mac(2), mac(2), ip(15))), Ok(()));
 
-        let claim = Claim { generation: 1, instance: [0; 8], mac: mac(3), vm: b"vm".to_vec() };
-        net.fabric.claim(PortId(3), claim);
+        let claim = MacRegistration { generation: 1, instance: [0; 8], mac: mac(3), workload: b"vm".to_vec() };
+        net.fabric.register_mac(PortId(3), claim);
         net.send(PortId(3), &arp(1, mac(3), mac(3), ip(17))).unwrap();
         net.fabric.remove_port(PortId(3), net.now);
         assert_eq!(net.send(B, &arp(1, mac(2), mac(2), ip(17))), Err("another guest"));
@@ -248,9 +248,9 @@ mod tests {
     #[test]
     fn addresses_per_port_are_bounded() {
         let mut net = net();
-        for last in 0..200 {
+        for last_octet in 0..200 {
             net.now += std::time::Duration::from_millis(1);
-            net.send(A, &arp(1, mac(1), mac(1), Ipv4Addr::new(10, 0, 2, 20 + last % 60))).unwrap();
+            net.send(A, &arp(1, mac(1), mac(1), Ipv4Addr::new(10, 0, 2, 20 + last_octet % 60))).unwrap();
             assert!(net.owners.table.len() <= MAX_ADDRESSES_PER_PORT);
         }
         assert_eq!(net.owners.table.len(), MAX_ADDRESSES_PER_PORT);

@@ -1,10 +1,10 @@
 //! The switch's end of a port: a non-blocking stream with input and output buffers.
 //!
-//! The output queue is bounded and drops entire frames, which preserves the framing. The switch keeps reading
-//! a port that it cannot write to, so it never blocks the VM.
+//! The output queue is bounded and drops entire frames, which preserves the framing. The switch keeps reading a port
+//! that it cannot write to, so it never blocks the workload.
 
 use crate::poller::{Interest, Poller, Token};
-use crate::stats::{PortCounters, count};
+use crate::stats::{PortCounters, increment};
 use crate::stream::Stream;
 use crate::wire::{
     self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, PREFIX_BYTES, PortMessage, WireError,
@@ -131,11 +131,11 @@ impl Port {
         &self.counters.peer
     }
 
-    /// Reads up to the budget and passes each frame and claim to `deliver`.
+    /// Reads up to the budget and passes each frame and MAC registration to `deliver`.
     pub(crate) fn read(&mut self, now: Instant, mut deliver: impl FnMut(PortMessage<'_>)) -> Result<(), CloseReason> {
         let mut budget = READ_BUDGET_BYTES;
         loop {
-            let space = self.input.space();
+            let space = self.input.spare_capacity();
             let capacity = space.len();
             // Drain data buffered by TLS even when the budget is spent, because the poller cannot see it.
             let read = if budget > 0 { (&self.stream).read(space) } else { self.stream.read_buffered(space) };
@@ -149,7 +149,7 @@ impl Port {
                 }
                 Err(error) => return Err(error.into()),
             };
-            self.input.filled(n);
+            self.input.commit_read(n);
             self.last_received = now;
             if !self.hello_received {
                 let Some(hello) = self.input.take() else { return Ok(()) };
@@ -158,8 +158,8 @@ impl Port {
             }
             while let Some(message) = self.input.next_message()? {
                 if let PortMessage::Frame(frame) = &message {
-                    count(&self.counters.frames_in, 1);
-                    count(&self.counters.bytes_in, frame.len() as u64);
+                    increment(&self.counters.frames_in, 1);
+                    increment(&self.counters.bytes_in, frame.len() as u64);
                 }
                 deliver(message);
             }
@@ -172,7 +172,7 @@ impl Port {
 
     /// Counts a forged frame. If a log message is due, returns the number suppressed since the last one.
     pub(crate) fn record_forged(&mut self, now: Instant) -> Option<u64> {
-        count(&self.counters.forged, 1);
+        increment(&self.counters.forged, 1);
         if self.last_forged_log.is_some_and(|logged| now.saturating_duration_since(logged) < FORGED_LOG_INTERVAL) {
             self.suppressed_forged += 1;
             return None;
@@ -184,12 +184,12 @@ impl Port {
     /// Queues a frame for the port, or drops it if the port is too slow.
     pub(crate) fn queue(&mut self, frame: &[u8]) {
         if self.output.len() - self.written + frame.len() + PREFIX_BYTES > self.max_queue_bytes {
-            count(&self.counters.drops, 1);
+            increment(&self.counters.drops, 1);
             return;
         }
         wire::push_frame(&mut self.output, frame);
-        count(&self.counters.frames_out, 1);
-        count(&self.counters.bytes_out, frame.len() as u64);
+        increment(&self.counters.frames_out, 1);
+        increment(&self.counters.bytes_out, frame.len() as u64);
     }
 
     /// Stops waiting for the socket to become writable.

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// A handle to a switch's counters. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
-    shared: Arc<Shared>,
+    counters: Arc<SwitchCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SwitchCounters {
     ports: Mutex<Vec<Arc<PortCounters>>>,
     gateway: GatewayCounters,
     iterations: AtomicU64,
@@ -91,17 +91,17 @@ pub(crate) struct GatewayCounters {
 }
 
 /// Adds to a counter.
-pub(crate) fn count(counter: &AtomicU64, n: u64) {
+pub(crate) fn increment(counter: &AtomicU64, n: u64) {
     counter.fetch_add(n, Relaxed);
 }
 
 impl Stats {
     pub(crate) fn gateway(&self) -> &GatewayCounters {
-        &self.shared.gateway
+        &self.counters.gateway
     }
 
     pub(crate) fn count_iteration(&self) {
-        count(&self.shared.iterations, 1);
+        increment(&self.counters.iterations, 1);
     }
 
     /// Registers and returns the counters for a new port.
@@ -116,13 +116,13 @@ impl Stats {
     }
 
     fn ports(&self) -> std::sync::MutexGuard<'_, Vec<Arc<PortCounters>>> {
-        self.shared.ports.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counters.ports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads all counters.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
-        let gateway = &self.shared.gateway;
+        let gateway = &self.counters.gateway;
         Snapshot {
             ports: self.ports().iter().map(|port| port.snapshot()).collect(),
             gateway: GatewaySnapshot {
@@ -134,7 +134,7 @@ impl Stats {
                 udp_datagrams: gateway.udp_datagrams.load(Relaxed),
                 moves: gateway.moves.load(Relaxed),
             },
-            iterations: self.shared.iterations.load(Relaxed),
+            iterations: self.counters.iterations.load(Relaxed),
         }
     }
 }

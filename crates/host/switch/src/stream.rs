@@ -180,7 +180,7 @@ impl Listener {
     }
 
     /// Returns the bound address, including a port chosen by the kernel.
-    pub(crate) fn bound(&self) -> io::Result<SwitchAddr> {
+    pub(crate) fn local_addr(&self) -> io::Result<SwitchAddr> {
         Ok(match self {
             Self::Unix { path, .. } => SwitchAddr::Unix(path.clone()),
             Self::Tcp(listener) => SwitchAddr::Tcp(listener.local_addr()?.to_string()),
@@ -226,7 +226,7 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
             // A stale socket refuses connections. So does a file of another type, so check the type too.
             let is_socket = std::fs::symlink_metadata(path)?.file_type().is_socket();
             match UnixStream::connect(path) {
-                Err(refused) if is_socket && refused.kind() == io::ErrorKind::ConnectionRefused => {
+                Err(connect_error) if is_socket && connect_error.kind() == io::ErrorKind::ConnectionRefused => {
                     std::fs::remove_file(path)?;
                     UnixListener::bind(path)?
                 }
@@ -246,14 +246,14 @@ mod tests {
     #[test]
     fn both_ends_set_tcp_user_timeout() {
         let listener = Listener::bind(&SwitchAddr::Tcp("127.0.0.1:0".into())).unwrap();
-        let (addr, policy) = (listener.bound().unwrap(), Policy::default());
-        let near = Stream::connect(&addr, &policy, Duration::from_secs(5)).unwrap();
-        let far = loop {
-            if let Ok((far, _)) = listener.accept() {
-                break far;
+        let (addr, policy) = (listener.local_addr().unwrap(), Policy::default());
+        let client = Stream::connect(&addr, &policy, Duration::from_secs(5)).unwrap();
+        let server = loop {
+            if let Ok((server, _)) = listener.accept() {
+                break server;
             }
         };
-        for end in [near, far] {
+        for end in [client, server] {
             let Stream::Tcp(end) = end else { panic!("expected a TCP stream") };
             assert_eq!(sockopt::tcp_user_timeout(&end).unwrap(), TCP_USER_TIMEOUT_MS);
         }

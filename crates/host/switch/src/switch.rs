@@ -7,7 +7,7 @@
 
 use crate::auth::Authenticator;
 use crate::config::{Config, Proto, SwitchAddr};
-use crate::fabric::{Fabric, Learned, PortId, Verdict, addresses};
+use crate::fabric::{Fabric, LearnResult, PortId, Verdict, frame_addresses};
 use crate::gateway::{self, Gateway};
 use crate::poller::{Event, Interest, Poller, Token};
 use crate::port::Port;
@@ -103,7 +103,7 @@ pub struct Switch {
     max_ports_per_peer: usize,
     last_iteration: Instant,
     /// Whether forwards are paused because the connection limit is reached.
-    full: bool,
+    at_flow_limit: bool,
     /// Set while accepting is paused for lack of descriptors.
     accept_resume_at: Option<Instant>,
     /// Reusable buffer for the frames read from one port.
@@ -141,21 +141,21 @@ impl Switch {
         let authenticator = Authenticator::new(config.policy.clone())?;
         poller.add(&authenticator, Token::Authenticated, Interest::Read)?;
         let mut gateway = Gateway::new(config.clone(), stats.clone(), now);
-        let mut bound = BoundAddresses { listen: listener.bound()?, forwards: Vec::new() };
+        let mut bound = BoundAddresses { listen: listener.local_addr()?, forwards: Vec::new() };
         let mut forwards = Vec::new();
         for (index, forward) in config.forwards.iter().enumerate() {
             let address = forward.guest.or(config.default_guest()).unwrap_or(Ipv4Addr::UNSPECIFIED);
             let guest = SocketAddrV4::new(address, forward.guest_port);
-            let failed = |source| SwitchError::Bind { addr: forward.to_string(), source };
+            let bind_error = |source| SwitchError::Bind { addr: forward.to_string(), source };
             let host = match forward.proto {
                 Proto::Tcp => {
-                    let (reservation, host) = reserve_address(forward.host).map_err(failed)?;
+                    let (reservation, host) = reserve_address(forward.host).map_err(bind_error)?;
                     gateway.prober.add(index, guest, now);
                     forwards.push(TcpForward { index, _reservation: reservation, host, listener: None, guest });
                     host
                 }
                 Proto::Udp => {
-                    let socket = UdpSocket::bind(forward.host).map_err(failed)?;
+                    let socket = UdpSocket::bind(forward.host).map_err(bind_error)?;
                     socket.set_nonblocking(true)?;
                     let host = socket.local_addr()?;
                     gateway.add_udp_forward(&poller, index, socket, guest)?;
@@ -180,7 +180,7 @@ impl Switch {
             max_ports: config.max_ports,
             max_ports_per_peer: config.max_ports_per_peer,
             last_iteration: now,
-            full: false,
+            at_flow_limit: false,
             port_queue_bytes: config.port_queue_bytes,
             accept_resume_at: None,
             batch: FrameBatch::default(),
@@ -199,9 +199,9 @@ impl Switch {
         self.stats.clone()
     }
 
-    /// Runs the event loop until `stopper` is triggered.
-    pub fn run(mut self, stopper: &StopHandle) -> Result<(), SwitchError> {
-        self.poller.add(&*stopper.event, Token::Stop, Interest::Read)?;
+    /// Runs the event loop until `stop_handle` is triggered.
+    pub fn run(mut self, stop_handle: &StopHandle) -> Result<(), SwitchError> {
+        self.poller.add(&*stop_handle.event, Token::Stop, Interest::Read)?;
         let mut events = Vec::new();
         loop {
             let timeout = self.next_timeout(Instant::now());
@@ -256,7 +256,7 @@ impl Switch {
                     }
                 }
             }
-            Token::Port(id) => self.port_event(id, event, now),
+            Token::Port(id) => self.handle_port_event(id, event, now),
             Token::TcpForward(index) => self.accept_clients(index, now),
             Token::UdpForward(index) => self.gateway.handle_udp_forward_event(index, now),
             Token::TcpFlow(id) => self.gateway.handle_tcp_event(id, event, now),
@@ -286,8 +286,8 @@ impl Switch {
             return false;
         }
         let host = host_of(peer);
-        let from_host = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
-        if from_host >= self.max_ports_per_peer {
+        let ports_from_host = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
+        if ports_from_host >= self.max_ports_per_peer {
             warn!(%peer, max = self.max_ports_per_peer, "rejected port: per-host port limit reached");
             return false;
         }
@@ -310,7 +310,7 @@ impl Switch {
         for _ in 0..MAX_ACCEPT_BATCH {
             if !self.gateway.has_capacity() {
                 // Clients wait in the backlog until a connection closes.
-                self.full = true;
+                self.at_flow_limit = true;
                 return self.set_forward_interest(Interest::Disabled);
             }
             let Some(forward) = self.forwards.iter().find(|forward| forward.index == index) else { return };
@@ -337,7 +337,7 @@ impl Switch {
         if let Err(error) = self.poller.modify(&self.listener, Token::Listener, interest) {
             warn!(%error, "cannot update the listener's epoll interest");
         }
-        self.set_forward_interest(if self.full { Interest::Disabled } else { interest });
+        self.set_forward_interest(if self.at_flow_limit { Interest::Disabled } else { interest });
     }
 
     fn set_forward_interest(&self, interest: Interest) {
@@ -352,7 +352,7 @@ impl Switch {
     /// Opens or closes the listeners of forwards whose guests' reachability changed.
     fn open_and_close_forwards(&mut self, now: Instant) {
         for (index, open) in self.gateway.prober.take_changes() {
-            let is_paused = self.full || self.accept_resume_at.is_some();
+            let is_paused = self.at_flow_limit || self.accept_resume_at.is_some();
             let Some(forward) = self.forwards.iter_mut().find(|forward| forward.index == index) else {
                 continue;
             };
@@ -382,8 +382,8 @@ impl Switch {
 
     /// Resumes the forwards once connections are below the limit.
     fn resume_accepting_clients(&mut self) {
-        if self.full && self.gateway.has_capacity() {
-            self.full = false;
+        if self.at_flow_limit && self.gateway.has_capacity() {
+            self.at_flow_limit = false;
             if self.accept_resume_at.is_none() {
                 self.set_forward_interest(Interest::Read);
             }
@@ -391,7 +391,7 @@ impl Switch {
     }
 
     /// Reads a port and switches its frames.
-    fn port_event(&mut self, id: u64, event: Event, now: Instant) {
+    fn handle_port_event(&mut self, id: u64, event: Event, now: Instant) {
         let Some(port) = self.ports.get_mut(&id) else { return };
         if event.writable {
             port.unblock(&self.poller);
@@ -401,16 +401,16 @@ impl Switch {
         }
         let had_hello = port.hello_received();
         let mut batch = std::mem::take(&mut self.batch);
-        let mut claimed = None;
+        let mut new_registration = None;
         let read = port.read(now, |message| match message {
             PortMessage::Frame(frame) => batch.push(frame),
-            PortMessage::Claim(claim) => claimed = Some(claim),
+            PortMessage::Registration(registration) => new_registration = Some(registration),
         });
         if !had_hello && port.hello_received() {
             info!(port = id, peer = port.peer(), "port connected");
         }
-        if let Some(claim) = claimed {
-            self.fabric.claim(PortId(id), claim);
+        if let Some(registration) = new_registration {
+            self.fabric.register_mac(PortId(id), registration);
         }
         let mut start = 0;
         for &end in &batch.ends {
@@ -425,19 +425,19 @@ impl Switch {
     }
 
     fn switch_frame(&mut self, from: PortId, frame: &[u8], now: Instant) {
-        let (verdict, learned) = self.fabric.switch(from, frame, now);
-        if learned == Learned::Moved
-            && let Some((_, source)) = addresses(frame)
+        let (verdict, learned) = self.fabric.forward(from, frame, now);
+        if learned == LearnResult::Moved
+            && let Some((_, source)) = frame_addresses(frame)
         {
             self.gateway.guest_moved(source, now);
         }
         let admitted = match (from, learned) {
             (PortId::GATEWAY, _) => Ok(()),
-            (_, Learned::Refused) => Err("a MAC that the port does not own"),
-            _ => self.gateway.owners.admit(&self.fabric, from, frame, now),
+            (_, LearnResult::Refused) => Err("a MAC that the port does not own"),
+            _ => self.gateway.owners.check_sender(&self.fabric, from, frame, now),
         };
-        if let Err(victim) = admitted {
-            return self.drop_forged(from, victim, frame, now);
+        if let Err(impersonated) = admitted {
+            return self.drop_forged(from, impersonated, frame, now);
         }
         match verdict {
             Verdict::To(PortId::GATEWAY) => self.gateway.handle_frame(&self.poller, from, frame, now),
@@ -458,16 +458,22 @@ impl Switch {
     }
 
     /// Counts a spoofed frame and logs it, with rate limiting.
-    fn drop_forged(&mut self, from: PortId, victim: &'static str, frame: &[u8], now: Instant) {
+    fn drop_forged(&mut self, from: PortId, impersonated: &'static str, frame: &[u8], now: Instant) {
         let Some(port) = self.ports.get_mut(&from.0) else { return };
         if let Some(suppressed) = port.record_forged(now) {
-            let source = addresses(frame).map(|(_, source)| gateway::MacHex(source));
-            warn!(port = from.0, peer = port.peer(), ?source, suppressed, "dropped a frame that impersonates {victim}");
+            let source = frame_addresses(frame).map(|(_, source)| gateway::MacHex(source));
+            warn!(
+                port = from.0,
+                peer = port.peer(),
+                ?source,
+                suppressed,
+                "dropped a frame that impersonates {impersonated}"
+            );
         }
     }
 
     fn run_timers(&mut self, now: Instant) {
-        if self.accept_resume_at.is_some_and(|at| now >= at) {
+        if self.accept_resume_at.is_some_and(|resume_at| now >= resume_at) {
             self.accept_resume_at = None;
             self.set_listener_interest(Interest::Read);
         }
@@ -552,7 +558,7 @@ impl FrameBatch {
     }
 }
 
-/// Binds and runs a switch until `stopper` is triggered. Use [`Switch::bind`] to get the bound addresses.
-pub fn run(config: Config, stopper: &StopHandle) -> Result<(), SwitchError> {
-    Switch::bind(config)?.run(stopper)
+/// Binds and runs a switch until `stop_handle` is triggered. Use [`Switch::bind`] to get the bound addresses.
+pub fn run(config: Config, stop_handle: &StopHandle) -> Result<(), SwitchError> {
+    Switch::bind(config)?.run(stop_handle)
 }

@@ -1,15 +1,14 @@
-//! The port protocol, which carries Ethernet frames between a VM's process and the switch.
+//! The port protocol, which carries Ethernet frames between a workload's process and the switch.
 //!
 //! Each side sends an 8-byte hello and then messages, each prefixed by a little-endian `u32` length:
 //!
 //! - A frame has its destination address first and no FCS.
-//! - Length 0 is a heartbeat, sent after [`HEARTBEAT_INTERVAL`] without other output. A side closes the port
-//!   after [`HEARTBEAT_TIMEOUT`] without input; TCP alone would take minutes.
-//! - A length with the top bit set introduces a [`Claim`]. The VM's side sends one before its first frame and
-//!   whenever its generation changes.
+//! - Length 0 is a heartbeat, sent after [`HEARTBEAT_INTERVAL`] without other output. A side closes the port after
+//!   [`HEARTBEAT_TIMEOUT`] without input; TCP alone would take minutes.
+//! - A length with the top bit set introduces a [`MacRegistration`]. The workload's side sends one before its first
+//!   frame and whenever its generation (failover number) changes.
 //!
-//! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the
-//! framing is lost.
+//! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the framing is lost.
 
 use crate::config::MacAddr;
 use std::time::Duration;
@@ -24,12 +23,12 @@ pub(crate) const PREFIX_BYTES: usize = 4;
 pub(crate) const HELLO: [u8; 8] = *b"PLXP\x03\x00\x00\x00";
 /// The protocol version in [`HELLO`].
 const VERSION: u16 = 3;
-/// Marks a length prefix as a claim.
-const CLAIM_FLAG: u32 = 1 << 31;
-/// Bytes of a claim before the VM's name.
-const CLAIM_HEADER_BYTES: usize = 8 + 8 + 6;
+/// Set in a length prefix that introduces a MAC registration.
+const REGISTRATION_FLAG: u32 = 1 << 31;
+/// Bytes of a MAC registration before the workload's name.
+const REGISTRATION_HEADER_BYTES: usize = 8 + 8 + 6;
 /// Longer names are truncated.
-const MAX_CLAIM_NAME_BYTES: usize = 255;
+const MAX_WORKLOAD_NAME_BYTES: usize = 255;
 /// A zero length prefix.
 pub(crate) const HEARTBEAT: [u8; PREFIX_BYTES] = [0; PREFIX_BYTES];
 /// Idle time after which a side sends a heartbeat.
@@ -37,25 +36,25 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without input after which the peer is considered dead.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A VM process's claim to a MAC address on its port. The guest cannot send one.
+/// A request by a workload's process to bind a MAC address to its port. The guest cannot send one.
 ///
 /// Wire format: generation (u64 LE), instance, MAC, then the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Claim {
-    /// The VM's generation. A newer generation takes the MAC from an older one.
+pub struct MacRegistration {
+    /// The workload's generation. A newer generation takes the MAC from an older one.
     pub generation: u64,
     /// A random per-process ID. Within a generation, only the same process may reconnect.
     pub instance: [u8; 8],
     /// The NIC's address.
     pub mac: MacAddr,
-    /// The VM's name.
-    pub vm: Vec<u8>,
+    /// The workload's name.
+    pub workload: Vec<u8>,
 }
 
-impl Claim {
+impl MacRegistration {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let name = &self.vm[..self.vm.len().min(MAX_CLAIM_NAME_BYTES)];
-        out.extend_from_slice(&(CLAIM_FLAG | (CLAIM_HEADER_BYTES + name.len()) as u32).to_le_bytes());
+        let name = &self.workload[..self.workload.len().min(MAX_WORKLOAD_NAME_BYTES)];
+        out.extend_from_slice(&(REGISTRATION_FLAG | (REGISTRATION_HEADER_BYTES + name.len()) as u32).to_le_bytes());
         out.extend_from_slice(&self.generation.to_le_bytes());
         out.extend_from_slice(&self.instance);
         out.extend_from_slice(&self.mac);
@@ -65,30 +64,30 @@ impl Claim {
     fn parse(body: &[u8]) -> Option<Self> {
         let (generation, rest) = body.split_first_chunk()?;
         let (instance, rest) = rest.split_first_chunk()?;
-        let (mac, vm) = rest.split_first_chunk()?;
+        let (mac, workload) = rest.split_first_chunk()?;
         let generation = u64::from_le_bytes(*generation);
-        Some(Self { generation, instance: *instance, mac: *mac, vm: vm.to_vec() })
+        Some(Self { generation, instance: *instance, mac: *mac, workload: workload.to_vec() })
     }
 
-    /// Returns whether this claim may take the MAC from the holder of `old`.
+    /// Returns whether this registration may take the MAC from the port that registered `old`.
     pub(crate) fn replaces(&self, old: &Self) -> bool {
-        let same = self.generation == old.generation && self.instance == old.instance;
-        self.vm == old.vm && (self.generation > old.generation || same)
+        let is_same_process = self.generation == old.generation && self.instance == old.instance;
+        self.workload == old.workload && (self.generation > old.generation || is_same_process)
     }
 }
 
-/// A message from the VM's side, other than a heartbeat.
+/// A message from the workload's side, other than a heartbeat.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum PortMessage<'a> {
     Frame(&'a [u8]),
-    Claim(Claim),
+    Registration(MacRegistration),
 }
 
 /// A violation of the port protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WireError {
     /// The hello has the wrong magic number.
-    #[error("not a Pollux port: the hello starts with {0:02x?}, expected \"PLXP\"")]
+    #[error("the peer does not speak the Pollux switch protocol: bad magic {0:02x?}, expected \"PLXP\"")]
     Magic([u8; 4]),
     /// The peer uses another protocol version.
     #[error(
@@ -134,7 +133,7 @@ impl FrameBuffer {
     }
 
     /// Returns the free space to read into. It is never empty once all complete frames are consumed.
-    pub(crate) fn space(&mut self) -> &mut [u8] {
+    pub(crate) fn spare_capacity(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
         } else if self.bytes.len() - self.end < MAX_FRAME_BYTES + PREFIX_BYTES {
@@ -144,8 +143,8 @@ impl FrameBuffer {
         &mut self.bytes[self.end..]
     }
 
-    /// Notes that `n` bytes were read into [`FrameBuffer::space`].
-    pub(crate) fn filled(&mut self, n: usize) {
+    /// Records that `n` bytes were read into [`FrameBuffer::spare_capacity`].
+    pub(crate) fn commit_read(&mut self, n: usize) {
         self.end = (self.end + n).min(self.bytes.len());
     }
 
@@ -156,23 +155,23 @@ impl FrameBuffer {
         Some(taken)
     }
 
-    /// Returns the next complete frame or claim, skipping heartbeats.
+    /// Returns the next complete frame or MAC registration, skipping heartbeats.
     pub(crate) fn next_message(&mut self) -> Result<Option<PortMessage<'_>>, WireError> {
         self.skip_heartbeats();
         let buffered = &self.bytes[self.start..self.end];
         let Some(prefix) = buffered.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let raw_length = u32::from_le_bytes(*prefix);
-        if raw_length & CLAIM_FLAG == 0 {
+        if raw_length & REGISTRATION_FLAG == 0 {
             return Ok(self.next_frame()?.map(PortMessage::Frame));
         }
-        let length = (raw_length & !CLAIM_FLAG) as usize;
-        if !(CLAIM_HEADER_BYTES..=CLAIM_HEADER_BYTES + MAX_CLAIM_NAME_BYTES).contains(&length) {
+        let length = (raw_length & !REGISTRATION_FLAG) as usize;
+        if !(REGISTRATION_HEADER_BYTES..=REGISTRATION_HEADER_BYTES + MAX_WORKLOAD_NAME_BYTES).contains(&length) {
             return Err(WireError::Length(raw_length));
         }
         let Some(body) = buffered.get(PREFIX_BYTES..PREFIX_BYTES + length) else { return Ok(None) };
-        let claim = Claim::parse(body).ok_or(WireError::Length(raw_length))?;
+        let registration = MacRegistration::parse(body).ok_or(WireError::Length(raw_length))?;
         self.start += PREFIX_BYTES + length;
-        Ok(Some(PortMessage::Claim(claim)))
+        Ok(Some(PortMessage::Registration(registration)))
     }
 
     fn skip_heartbeats(&mut self) {
@@ -181,7 +180,7 @@ impl FrameBuffer {
         }
     }
 
-    /// Returns the next complete frame, skipping heartbeats. A claim is an error, because the switch never
+    /// Returns the next complete frame, skipping heartbeats. A MAC registration is an error, because the switch never
     /// sends one.
     pub(crate) fn next_frame(&mut self) -> Result<Option<&[u8]>, WireError> {
         self.skip_heartbeats();
@@ -195,9 +194,9 @@ impl FrameBuffer {
         if buffered.len() < total_len {
             return Ok(None);
         }
-        let at = self.start + PREFIX_BYTES;
+        let frame_start = self.start + PREFIX_BYTES;
         self.start += total_len;
-        Ok(Some(&self.bytes[at..at + length as usize]))
+        Ok(Some(&self.bytes[frame_start..frame_start + length as usize]))
     }
 }
 
@@ -214,20 +213,20 @@ mod tests {
         }
         for chunk in [1usize, 3, 1500, 70_000] {
             let mut buffer = FrameBuffer::new(0);
-            let mut got = Vec::new();
+            let mut received = Vec::new();
             let mut rest = &stream[..];
             while !rest.is_empty() {
-                let space = buffer.space();
+                let space = buffer.spare_capacity();
                 let n = chunk.min(space.len()).min(rest.len());
                 assert!(n > 0);
                 space[..n].copy_from_slice(&rest[..n]);
-                buffer.filled(n);
+                buffer.commit_read(n);
                 rest = &rest[n..];
                 while let Some(frame) = buffer.next_frame().unwrap() {
-                    got.push(frame.to_vec());
+                    received.push(frame.to_vec());
                 }
             }
-            assert_eq!(got, frames, "chunk {chunk}");
+            assert_eq!(received, frames, "chunk {chunk}");
         }
     }
 
@@ -237,38 +236,38 @@ mod tests {
         push_frame(&mut stream, &[7; 14]);
         stream.extend(HEARTBEAT);
         let mut buffer = FrameBuffer::new(0);
-        buffer.space()[..stream.len()].copy_from_slice(&stream);
-        buffer.filled(stream.len());
+        buffer.spare_capacity()[..stream.len()].copy_from_slice(&stream);
+        buffer.commit_read(stream.len());
         assert_eq!(buffer.next_frame(), Ok(Some(&[7; 14][..])));
         assert_eq!(buffer.next_frame(), Ok(None));
         assert_eq!((buffer.start, buffer.end), (stream.len(), stream.len()));
     }
 
     #[test]
-    fn claim_and_frame_round_trip() {
-        let claim = Claim { generation: 7, instance: [3; 8], mac: [2; 6], vm: b"web".to_vec() };
+    fn registration_and_frame_round_trip() {
+        let registration = MacRegistration { generation: 7, instance: [3; 8], mac: [2; 6], workload: b"web".to_vec() };
         let mut stream = Vec::new();
-        claim.encode(&mut stream);
+        registration.encode(&mut stream);
         push_frame(&mut stream, &[7; 14]);
         let mut buffer = FrameBuffer::new(0);
-        buffer.space()[..stream.len()].copy_from_slice(&stream);
-        buffer.filled(10);
-        assert_eq!(buffer.next_message(), Ok(None), "the claim is incomplete");
-        buffer.filled(stream.len() - 10);
-        assert_eq!(buffer.next_message(), Ok(Some(PortMessage::Claim(claim))));
+        buffer.spare_capacity()[..stream.len()].copy_from_slice(&stream);
+        buffer.commit_read(10);
+        assert_eq!(buffer.next_message(), Ok(None), "the registration is incomplete");
+        buffer.commit_read(stream.len() - 10);
+        assert_eq!(buffer.next_message(), Ok(Some(PortMessage::Registration(registration))));
         assert_eq!(buffer.next_message(), Ok(Some(PortMessage::Frame(&[7; 14]))));
         let mut buffer = FrameBuffer::new(0);
-        buffer.space()[..4].copy_from_slice(&(CLAIM_FLAG | 21).to_le_bytes());
-        buffer.filled(4);
-        assert_eq!(buffer.next_message(), Err(WireError::Length(CLAIM_FLAG | 21)));
+        buffer.spare_capacity()[..4].copy_from_slice(&(REGISTRATION_FLAG | 21).to_le_bytes());
+        buffer.commit_read(4);
+        assert_eq!(buffer.next_message(), Err(WireError::Length(REGISTRATION_FLAG | 21)));
     }
 
     #[test]
     fn invalid_length_is_rejected_early() {
         for length in [1u32, 13, MAX_FRAME_BYTES as u32 + 1, u32::MAX] {
             let mut buffer = FrameBuffer::new(0);
-            buffer.space()[..4].copy_from_slice(&length.to_le_bytes());
-            buffer.filled(4);
+            buffer.spare_capacity()[..4].copy_from_slice(&length.to_le_bytes());
+            buffer.commit_read(4);
             assert_eq!(buffer.next_frame(), Err(WireError::Length(length)));
         }
     }

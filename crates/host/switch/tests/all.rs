@@ -4,4 +4,4 @@ mod common;
 mod datagrams;
 mod gateway;
 mod ports;
-mod trusted;
+mod tls;

@@ -2,7 +2,9 @@
 //!
 //! The tests build frames by hand, to produce fragments that a real stack would not.
 
-use crate::common::{ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, Port, RunningSwitch, gratuitous_arp, port, start};
+use crate::common::{
+    ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, Port, RunningSwitch, gratuitous_arp, port, start_switch,
+};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{IpAddress, Ipv4Packet, UdpPacket, UdpRepr};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -36,7 +38,7 @@ fn datagram(from: u16, to: (Ipv4Addr, u16), payload: &[u8]) -> Vec<u8> {
 
 /// Builds a fragment with the bytes `range` of `datagram`.
 fn fragment(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<usize>) -> Vec<u8> {
-    let more = range.end < datagram.len();
+    let more_fragments = range.end < datagram.len();
     let mut frame = [&GATEWAY_MAC[..], &MAC, &[8, 0], &[0; 20]].concat();
     frame.extend_from_slice(&datagram[range.clone()]);
     let mut packet = Ipv4Packet::new_unchecked(&mut frame[14..]);
@@ -44,7 +46,7 @@ fn fragment(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<us
     packet.set_header_len(20);
     packet.set_total_len(20 + range.len() as u16);
     packet.set_ident(ident);
-    packet.set_more_frags(more);
+    packet.set_more_frags(more_fragments);
     packet.set_frag_offset(range.start as u16);
     packet.set_hop_limit(64);
     packet.set_next_header(smoltcp::wire::IpProtocol::Udp);
@@ -56,12 +58,12 @@ fn fragment(to: Ipv4Addr, ident: u16, datagram: &[u8], range: std::ops::Range<us
 
 fn fragments(to: Ipv4Addr, ident: u16, datagram: &[u8]) -> Vec<Vec<u8>> {
     let starts = (0..datagram.len()).step_by(MAX_FRAGMENT_BYTES);
-    starts.map(|at| fragment(to, ident, datagram, at..datagram.len().min(at + MAX_FRAGMENT_BYTES))).collect()
+    starts.map(|start| fragment(to, ident, datagram, start..datagram.len().min(start + MAX_FRAGMENT_BYTES))).collect()
 }
 
 /// Obtains a DHCP lease and returns the port for sending raw frames.
-fn guest(switch: &RunningSwitch) -> Port {
-    let mut port = Guest::up(1, port(switch.connect())).detach().unwrap();
+fn connect_guest(switch: &RunningSwitch) -> Port {
+    let mut port = Guest::with_lease(1, port(switch.connect())).detach().unwrap();
     send(&mut port, &[gratuitous_arp(MAC, GUEST)]);
     port
 }
@@ -117,19 +119,19 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 
 #[test]
 fn large_datagram_round_trips_through_nat() {
-    let switch = start(|_| {});
-    let mut port = guest(&switch);
-    let (server, at) = host_socket();
+    let switch = start_switch(|_| {});
+    let mut port = connect_guest(&switch);
+    let (server, server_port) = host_socket();
     let mut idents = Vec::new();
     for (ident, length) in LENGTHS.into_iter().enumerate() {
         let sent = pattern(length);
-        send(&mut port, &fragments(GATEWAY, ident as u16, &datagram(5000, (GATEWAY, at), &sent)));
-        let (arrived, from) = receive(&server);
-        assert!(arrived == sent, "{} of {length} bytes", arrived.len());
+        send(&mut port, &fragments(GATEWAY, ident as u16, &datagram(5000, (GATEWAY, server_port), &sent)));
+        let (received, from) = receive(&server);
+        assert!(received == sent, "{} of {length} bytes", received.len());
         server.send_to(&sent, from).unwrap();
-        let (sender, to, ident, back) = receive_on_port(&port);
-        assert_eq!((sender, to), ((GATEWAY, at), 5000));
-        assert!(back == sent, "{} of {length} bytes came back", back.len());
+        let (sender, to, ident, echoed) = receive_on_port(&port);
+        assert_eq!((sender, to), ((GATEWAY, server_port), 5000));
+        assert!(echoed == sent, "{} of {length} bytes came back", echoed.len());
         assert!(!idents.contains(&ident), "an identification is used once");
         idents.push(ident);
     }
@@ -140,83 +142,83 @@ fn large_datagram_round_trips_through_nat() {
 #[test]
 fn large_datagram_round_trips_through_forward() {
     let forward = pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT);
-    let switch = start(|config| config.forwards = vec![forward]);
-    let mut port = guest(&switch);
+    let switch = start_switch(|config| config.forwards = vec![forward]);
+    let mut port = connect_guest(&switch);
     let (client, _) = host_socket();
     for (ident, length) in LENGTHS.into_iter().enumerate() {
         let sent = pattern(length);
         client.send_to(&sent, switch.bound.forwards[0]).unwrap();
-        let (from, to, _, arrived) = receive_on_port(&port);
+        let (from, to, _, received) = receive_on_port(&port);
         assert_eq!(to, ECHO_PORT);
-        assert!(arrived == sent, "{} of {length} bytes", arrived.len());
+        assert!(received == sent, "{} of {length} bytes", received.len());
         send(&mut port, &fragments(GATEWAY, ident as u16, &datagram(ECHO_PORT, from, &sent)));
-        let (back, by) = receive(&client);
-        assert_eq!(by, switch.bound.forwards[0]);
-        assert!(back == sent, "{} of {length} bytes came back", back.len());
+        let (echoed, reply_source) = receive(&client);
+        assert_eq!(reply_source, switch.bound.forwards[0]);
+        assert!(echoed == sent, "{} of {length} bytes came back", echoed.len());
     }
 }
 
 #[test]
 fn reordered_and_duplicate_fragments_are_reassembled() {
-    let switch = start(|_| {});
-    let mut port = guest(&switch);
-    let (server, at) = host_socket();
+    let switch = start_switch(|_| {});
+    let mut port = connect_guest(&switch);
+    let (server, server_port) = host_socket();
     let sent = pattern(10_000);
-    let mut frames = fragments(GATEWAY, 7, &datagram(5000, (GATEWAY, at), &sent));
+    let mut frames = fragments(GATEWAY, 7, &datagram(5000, (GATEWAY, server_port), &sent));
     frames.reverse();
     frames.swap(1, 4);
     let last = frames.pop().unwrap();
-    let twice: Vec<_> = frames.iter().flat_map(|frame| [frame.clone(), frame.clone()]).collect();
-    send(&mut port, &twice);
+    let duplicated: Vec<_> = frames.iter().flat_map(|frame| [frame.clone(), frame.clone()]).collect();
+    send(&mut port, &duplicated);
     send(&mut port, &[last]);
     assert!(receive(&server).0 == sent);
 }
 
 #[test]
 fn overlapping_fragments_drop_only_their_datagram() {
-    let switch = start(|_| {});
-    let mut port = guest(&switch);
-    let (server, at) = host_socket();
-    let bad = datagram(5000, (GATEWAY, at), &pattern(4000));
+    let switch = start_switch(|_| {});
+    let mut port = connect_guest(&switch);
+    let (server, server_port) = host_socket();
+    let bad = datagram(5000, (GATEWAY, server_port), &pattern(4000));
     let range = |from, to| fragment(GATEWAY, 1, &bad, from..to);
     send(&mut port, &[range(0, 1480), range(1472, 2960), range(1480, 2960), range(2960, 4008)]);
     let good = pattern(3000);
-    send(&mut port, &fragments(GATEWAY, 2, &datagram(5000, (GATEWAY, at), &good)));
+    send(&mut port, &fragments(GATEWAY, 2, &datagram(5000, (GATEWAY, server_port), &good)));
     assert!(receive(&server).0 == good);
     assert_eq!(switch.stats.snapshot().gateway.refused, 3, "the overlapping fragment and all later ones are refused");
 }
 
 #[test]
 fn fragment_flood_does_not_block_datagrams() {
-    let switch = start(|_| {});
-    let mut port = guest(&switch);
-    let (server, at) = host_socket();
-    let long = datagram(5000, (GATEWAY, at), &pattern(4000));
+    let switch = start_switch(|_| {});
+    let mut port = connect_guest(&switch);
+    let (server, server_port) = host_socket();
+    let large_datagram = datagram(5000, (GATEWAY, server_port), &pattern(4000));
     for ident in 0..5000 {
-        send(&mut port, &[fragment(GATEWAY, ident, &long, 0..1480)]);
+        send(&mut port, &[fragment(GATEWAY, ident, &large_datagram, 0..1480)]);
     }
     let sent = pattern(3000);
-    send(&mut port, &fragments(GATEWAY, 6000, &datagram(5000, (GATEWAY, at), &sent)));
+    send(&mut port, &fragments(GATEWAY, 6000, &datagram(5000, (GATEWAY, server_port), &sent)));
     assert!(receive(&server).0 == sent);
 }
 
 #[test]
 fn fragments_between_guests_pass_unchanged() {
-    let switch = start(|_| {});
-    let mut one = guest(&switch);
-    let other = Guest::up(2, port(switch.connect())).detach().unwrap();
+    let switch = start_switch(|_| {});
+    let mut first_port = connect_guest(&switch);
+    let other = Guest::with_lease(2, port(switch.connect())).detach().unwrap();
     other.frames.try_iter().for_each(drop);
     // The second fragment starts with bytes that look like the DHCP ports but are payload.
-    let long = [&datagram(5000, (GATEWAY, 9), &[0; 1472])[..], &[0, 67, 0, 68], &[9; 100]].concat();
-    let mut frames = fragments(Ipv4Addr::new(10, 0, 2, 16), 1, &long);
+    let large_datagram = [&datagram(5000, (GATEWAY, 9), &[0; 1472])[..], &[0, 67, 0, 68], &[9; 100]].concat();
+    let mut frames = fragments(Ipv4Addr::new(10, 0, 2, 16), 1, &large_datagram);
     frames.iter_mut().for_each(|frame| frame[..6].copy_from_slice(&[0x52, 0x54, 0, 0, 0, 2]));
-    send(&mut one, &frames);
+    send(&mut first_port, &frames);
     for frame in &frames {
         assert!(other.frames.recv_timeout(TIMEOUT).expect("receive the fragment") == *frame);
     }
     let mut forged = datagram(5000, (GATEWAY, 9), &[0; 1472]);
     forged[..2].copy_from_slice(&[0, 67]);
-    send(&mut one, &[fragment(GATEWAY, 2, &[forged, vec![0; 100]].concat(), 0..1480)]);
+    send(&mut first_port, &[fragment(GATEWAY, 2, &[forged, vec![0; 100]].concat(), 0..1480)]);
     let forged = || switch.stats.snapshot().ports[0].forged;
     while forged() == 0 {
         std::thread::sleep(Duration::from_millis(1));

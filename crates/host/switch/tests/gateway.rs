@@ -1,6 +1,6 @@
 //! The gateway with a real stack on each side: a guest behind a port, and the host's own sockets.
 
-use crate::common::{ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, gratuitous_arp, port, start};
+use crate::common::{ECHO_PORT, GATEWAY, GATEWAY_MAC, GUEST, Guest, gratuitous_arp, port, start_switch};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::socket::{icmp, tcp, udp};
 use smoltcp::wire::{Icmpv4Packet, Icmpv4Repr, IpEndpoint};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-fn forward(config: &mut pollux_switch::Config) {
+fn add_echo_forward(config: &mut pollux_switch::Config) {
     config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, ECHO_PORT)];
 }
 
@@ -23,7 +23,7 @@ fn run_with<T>(guest: &mut Guest, host: JoinHandle<T>) -> T {
 }
 
 /// Connects as soon as the forward is open.
-fn client(address: SocketAddr) -> TcpStream {
+fn connect_client(address: SocketAddr) -> TcpStream {
     let started = Instant::now();
     let stream = loop {
         match TcpStream::connect(address) {
@@ -39,27 +39,27 @@ fn client(address: SocketAddr) -> TcpStream {
 
 #[test]
 fn dhcp_configures_guests() {
-    let switch = start(|config| config.dns_upstream = Some("127.0.0.1:9".parse().unwrap()));
-    let first = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(|config| config.dns_upstream = Some("127.0.0.1:9".parse().unwrap()));
+    let first = Guest::with_lease(1, port(switch.connect()));
     assert_eq!((first.address, first.dns), (Some(GUEST), Some(Ipv4Addr::new(10, 0, 2, 3))));
-    let second = Guest::up(2, port(switch.connect()));
+    let second = Guest::with_lease(2, port(switch.connect()));
     assert_eq!(second.address, Some(Ipv4Addr::new(10, 0, 2, 16)));
     drop(first);
-    let again = Guest::up(1, port(switch.connect()));
-    assert_eq!(again.address, Some(GUEST));
+    let reconnected = Guest::with_lease(1, port(switch.connect()));
+    assert_eq!(reconnected.address, Some(GUEST));
 }
 
 #[test]
 fn custom_subnet_works() {
-    let switch = start(|config| {
-        forward(config);
+    let switch = start_switch(|config| {
+        add_echo_forward(config);
         config.set_subnet("192.168.7.0/24".parse().unwrap());
     });
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     assert_eq!(guest.address, Some(Ipv4Addr::new(192, 168, 7, 15)));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
-        let mut stream = client(address);
+        let mut stream = connect_client(address);
         stream.write_all(b"hello").unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
         let mut echoed = Vec::new();
@@ -71,38 +71,38 @@ fn custom_subnet_works() {
 
 #[test]
 fn only_gateway_answers_ping() {
-    let switch = start(|_| {});
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(|_| {});
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let handle = guest.add_icmp(77);
-    for (target, answers) in [(GATEWAY, true), (Ipv4Addr::new(192, 0, 2, 1), false)] {
+    for (target, expects_reply) in [(GATEWAY, true), (Ipv4Addr::new(192, 0, 2, 1), false)] {
         let socket = guest.sockets.get_mut::<icmp::Socket>(handle);
         let repr = Icmpv4Repr::EchoRequest { ident: 77, seq_no: 1, data: b"pollux" };
         let payload = socket.send(repr.buffer_len(), target.into()).unwrap();
         repr.emit(&mut Icmpv4Packet::new_unchecked(payload), &ChecksumCapabilities::default());
-        let limit = if answers { TIMEOUT } else { Duration::from_millis(100) };
+        let limit = if expects_reply { TIMEOUT } else { Duration::from_millis(100) };
         let answered = guest.run_until(limit, |guest| guest.sockets.get_mut::<icmp::Socket>(handle).can_recv());
-        assert_eq!(answered, answers, "{target}");
+        assert_eq!(answered, expects_reply, "{target}");
         let _ = guest.sockets.get_mut::<icmp::Socket>(handle).recv();
     }
 }
 
 #[test]
 fn forward_propagates_data_and_eof() {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
-        let mut stream = client(address);
+        let mut stream = connect_client(address);
         let bytes: Vec<u8> = (0..3_000_000u32).map(|i| (i ^ (i >> 9)) as u8).collect();
         let mut writer = stream.try_clone().unwrap();
         let sent = bytes.clone();
-        let writing = thread::spawn(move || {
+        let writer_thread = thread::spawn(move || {
             writer.write_all(&sent).unwrap();
             writer.shutdown(Shutdown::Write).unwrap();
         });
         let mut echoed = Vec::new();
         stream.read_to_end(&mut echoed).unwrap();
-        writing.join().unwrap();
+        writer_thread.join().unwrap();
         assert!(echoed == bytes, "{} of {} bytes came back", echoed.len(), bytes.len());
     });
     run_with(&mut guest, host);
@@ -112,21 +112,21 @@ fn forward_propagates_data_and_eof() {
 
 #[test]
 fn concurrent_connections_are_isolated() {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
         for round in 0..8u8 {
-            let mut streams: Vec<TcpStream> = (0..4).map(|_| client(address)).collect();
+            let mut streams: Vec<TcpStream> = (0..4).map(|_| connect_client(address)).collect();
             for (i, stream) in streams.iter_mut().enumerate() {
                 stream.write_all(&[round, i as u8, 3]).unwrap();
             }
             for (i, stream) in streams.iter_mut().enumerate() {
-                let mut back = [0; 3];
-                stream.read_exact(&mut back).unwrap();
-                assert_eq!(back, [round, i as u8, 3]);
+                let mut echoed = [0; 3];
+                stream.read_exact(&mut echoed).unwrap();
+                assert_eq!(echoed, [round, i as u8, 3]);
                 stream.shutdown(Shutdown::Write).unwrap();
-                assert_eq!(stream.read(&mut back).unwrap(), 0);
+                assert_eq!(stream.read(&mut echoed).unwrap(), 0);
             }
         }
     });
@@ -135,10 +135,10 @@ fn concurrent_connections_are_isolated() {
 
 #[test]
 fn reset_propagates_both_ways() {
-    let switch = start(|config| {
+    let switch = start_switch(|config| {
         config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Tcp, 9000)];
     });
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let handle = guest.connect((GATEWAY, 1), 1); // Creates a socket that is reused as a listener below.
     let address = switch.bound.forwards[0];
     for guest_resets in [true, false] {
@@ -146,7 +146,7 @@ fn reset_propagates_both_ways() {
         guest.run_until(Duration::from_millis(20), |_| false);
         guest.tcp(handle).listen(9000).unwrap();
         let host = thread::spawn(move || {
-            let mut stream = client(address);
+            let mut stream = connect_client(address);
             stream.write_all(b"x").unwrap();
             if guest_resets {
                 return stream.read(&mut [0; 8]).map_err(|error| error.kind());
@@ -175,34 +175,34 @@ fn reset_propagates_both_ways() {
 
 #[test]
 fn unresponsive_guest_closes_forward() {
-    let switch = start(|config| {
-        forward(config);
+    let switch = start_switch(|config| {
+        add_echo_forward(config);
         config.connect_timeout = Duration::from_millis(300);
     });
     let address = switch.bound.forwards[0];
-    let mut guest = Guest::up(1, port(switch.connect()));
-    let open = || TcpStream::connect(address).is_ok();
-    assert!(guest.run_until(TIMEOUT, |_| open()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
+    let is_open = || TcpStream::connect(address).is_ok();
+    assert!(guest.run_until(TIMEOUT, |_| is_open()));
     // From here on, the guest is stalled but its port stays connected.
     let started = Instant::now();
-    let mut stream = client(address);
+    let mut stream = connect_client(address);
     let error = stream.read(&mut [0; 8]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!((250..2000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     // The gateway probes again and waits one second.
     thread::sleep(Duration::from_millis(1500));
-    assert!(!open(), "the forward is closed until the guest answers again");
-    assert!(guest.run_until(TIMEOUT, |_| open()));
+    assert!(!is_open(), "the forward is closed until the guest answers again");
+    assert!(guest.run_until(TIMEOUT, |_| is_open()));
 }
 
 #[test]
 fn one_refused_client_keeps_forward_open() {
-    let switch = start(forward);
+    let switch = start_switch(add_echo_forward);
     let address = switch.bound.forwards[0];
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     assert!(guest.run_until(TIMEOUT, |_| TcpStream::connect(address).is_ok()));
     guest.run_until(Duration::from_millis(100), |_| false);
-    let mut refused = client(address);
+    let mut refused = connect_client(address);
     let host = thread::spawn(move || refused.read(&mut [0; 8]).unwrap_err().kind());
     while !host.is_finished() {
         guest.refuse_pending_connections();
@@ -217,31 +217,31 @@ fn one_refused_client_keeps_forward_open() {
 
 #[test]
 fn forward_refuses_clients_without_guest() {
-    let switch = start(|config| {
-        forward(config);
+    let switch = start_switch(|config| {
+        add_echo_forward(config);
         config.connect_timeout = Duration::from_millis(700);
     });
     let address = switch.bound.forwards[0];
-    let refused = || TcpStream::connect(address).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
-    assert!(refused(), "no guest is connected");
+    let is_refused = || TcpStream::connect(address).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
+    assert!(is_refused(), "no guest is connected");
     let mut guest = Guest::new(1, port(switch.connect()));
     thread::sleep(Duration::from_millis(300));
-    assert!(refused(), "the guest is still booting");
+    assert!(is_refused(), "the guest is still booting");
     assert!(guest.run_until(TIMEOUT, |guest| guest.address.is_some()));
-    assert!(guest.run_until(TIMEOUT, |_| !refused()), "the guest is serving");
+    assert!(guest.run_until(TIMEOUT, |_| !is_refused()), "the guest is serving");
     // Let the last connection close.
     guest.run_until(Duration::from_millis(100), |_| false);
     let host = thread::spawn(move || {
-        let mut stream = client(address);
+        let mut stream = connect_client(address);
         stream.write_all(b"early").unwrap();
-        let mut back = [0; 5];
-        stream.read_exact(&mut back).unwrap();
-        back
+        let mut echoed = [0; 5];
+        stream.read_exact(&mut echoed).unwrap();
+        echoed
     });
     assert_eq!(&run_with(&mut guest, host), b"early");
     drop(guest.detach());
     let started = Instant::now();
-    while !refused() {
+    while !is_refused() {
         assert!(started.elapsed() < TIMEOUT, "the guest is gone and clients are still accepted");
         thread::sleep(Duration::from_millis(50));
     }
@@ -254,18 +254,18 @@ fn forward_refuses_clients_without_guest() {
 
 #[test]
 fn probe_is_invisible_to_guest_server() {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let frames = || switch.stats.snapshot().gateway.frames_out;
     let before = frames();
     guest.run_until(Duration::from_millis(500), |_| false);
     // One probe and its reset, then no more traffic.
-    let asked = frames() - before;
-    assert!((1..=4).contains(&asked), "{asked} frames");
+    let probe_frames = frames() - before;
+    assert!((1..=4).contains(&probe_frames), "{probe_frames} frames");
     assert!(!guest.had_connection, "the probe must not establish a connection");
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
-        let mut stream = client(address);
+        let mut stream = connect_client(address);
         stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0])).unwrap();
     });
     run_with(&mut guest, host);
@@ -274,16 +274,16 @@ fn probe_is_invisible_to_guest_server() {
 
 #[test]
 fn outbound_tcp_connects_or_is_refused() {
-    let switch = start(|_| {});
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(|_| {});
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let to = listener.local_addr().unwrap().port();
     let host = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let mut asked = Vec::new();
-        stream.read_to_end(&mut asked).unwrap();
+        let mut request = Vec::new();
+        stream.read_to_end(&mut request).unwrap();
         stream.write_all(b"and an answer").unwrap();
-        asked
+        request
     });
     let handle = guest.connect((GATEWAY, to), 40_000);
     assert!(guest.run_until(TIMEOUT, |guest| guest.tcp(handle).may_send()));
@@ -304,9 +304,9 @@ fn outbound_tcp_connects_or_is_refused() {
 fn outbound_udp_and_dns_round_trip() {
     let upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
     let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let dns_at = upstream.local_addr().unwrap();
-    let switch = start(|config| config.dns_upstream = Some(dns_at));
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let dns_address = upstream.local_addr().unwrap();
+    let switch = start_switch(|config| config.dns_upstream = Some(dns_address));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let handle = guest.add_udp(5000);
     let to_server = IpEndpoint::new(GATEWAY.into(), server.local_addr().unwrap().port());
     let to_dns = IpEndpoint::new(guest.dns.unwrap().into(), 53);
@@ -330,10 +330,10 @@ fn outbound_udp_and_dns_round_trip() {
 
 #[test]
 fn udp_forward_routes_replies_to_clients() {
-    let switch = start(|config| {
+    let switch = start_switch(|config| {
         config.forwards = vec![pollux_switch::Forward::loopback(pollux_switch::Proto::Udp, ECHO_PORT)];
     });
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
         let clients: Vec<UdpSocket> = (0..3).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
@@ -366,39 +366,39 @@ enum Recovery {
 /// Runs a request-response client across an `outage`. Returns the longest latency, and the time from recovery
 /// to the first response.
 fn measure_outage(recovery: Recovery, outage: Duration) -> (Duration, Duration) {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let mut backup = port(switch.connect());
     let address = switch.bound.forwards[0];
-    let (tx, answers) = channel();
+    let (tx, responses) = channel();
     let host = thread::spawn(move || {
-        let mut stream = client(address);
-        let mut longest = Duration::ZERO;
+        let mut stream = connect_client(address);
+        let mut max_latency = Duration::ZERO;
         let started = Instant::now();
         for round in 0u32.. {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             stream.write_all(&round.to_le_bytes()).unwrap();
-            let mut back = [0; 4];
-            stream.read_exact(&mut back).unwrap();
-            assert_eq!(back, round.to_le_bytes());
-            longest = longest.max(asked.elapsed());
+            let mut echoed = [0; 4];
+            stream.read_exact(&mut echoed).unwrap();
+            assert_eq!(echoed, round.to_le_bytes());
+            max_latency = max_latency.max(sent_at.elapsed());
             let _ = tx.send(Instant::now());
             if started.elapsed() > outage + Duration::from_millis(500) {
                 break;
             }
         }
-        longest
+        max_latency
     });
     guest.run_until(Duration::from_millis(200), |_| false);
     let old = guest.detach().unwrap();
     let old = if recovery == Recovery::AfterCrash { None } else { Some(old) };
     thread::sleep(outage);
-    answers.try_iter().for_each(drop);
-    let back = Instant::now();
+    responses.try_iter().for_each(drop);
+    let reconnected_at = Instant::now();
     match (recovery, old) {
         (Recovery::SamePort, Some(old)) => guest.resume(old),
         (Recovery::Unannounced, _) => {
-            backup.sender.claim(&guest.claim(2));
+            backup.sender.register_mac(&guest.registration(2));
             guest.resume(backup);
             // Any frame from the guest moves its MAC.
             guest.connect((GATEWAY, 1), 33_333);
@@ -407,11 +407,11 @@ fn measure_outage(recovery: Recovery, outage: Duration) -> (Duration, Duration) 
     }
     let mut first = None;
     guest.run_until(TIMEOUT, |_| {
-        first = first.or_else(|| answers.try_recv().ok());
+        first = first.or_else(|| responses.try_recv().ok());
         host.is_finished()
     });
-    let longest = host.join().expect("the connection survives");
-    (longest, first.expect("a response after the failover") - back)
+    let max_latency = host.join().expect("the connection survives");
+    (max_latency, first.expect("a response after the failover") - reconnected_at)
 }
 
 #[test]
@@ -419,43 +419,46 @@ fn connection_resumes_promptly_after_failover() {
     for recovery in [Recovery::OtherPort, Recovery::AfterCrash, Recovery::Unannounced] {
         // Retransmissions at 200 ms and 600 ms are lost; the next would come 750 ms after the outage.
         let outage = Duration::from_millis(650);
-        let (longest, after) = measure_outage(recovery, outage);
+        let (max_latency, first_response_delay) = measure_outage(recovery, outage);
         println!(
-            "{recovery:?}: outage {outage:?}: longest wait {longest:?}, first response {after:?} \
+            "{recovery:?}: outage {outage:?}: longest wait {max_latency:?}, first response {first_response_delay:?} \
              after recovery"
         );
-        assert!(longest >= outage / 2, "the outage must delay a request: {longest:?}");
-        assert!(longest < Duration::from_secs(2), "{longest:?}");
-        assert!(after < Duration::from_millis(400), "{after:?}");
+        assert!(max_latency >= outage / 2, "the outage must delay a request: {max_latency:?}");
+        assert!(max_latency < Duration::from_secs(2), "{max_latency:?}");
+        assert!(first_response_delay < Duration::from_millis(400), "{first_response_delay:?}");
     }
 }
 
 #[test]
 fn outage_without_failover_ends_at_retransmission() {
     let outage = Duration::from_millis(300);
-    let (longest, after) = measure_outage(Recovery::SamePort, outage);
-    println!("outage {outage:?}: longest wait {longest:?}, first response {after:?} after recovery");
+    let (max_latency, first_response_delay) = measure_outage(Recovery::SamePort, outage);
+    println!("outage {outage:?}: longest wait {max_latency:?}, first response {first_response_delay:?} after recovery");
     // The retransmission at 200 ms is lost, and the one at 600 ms arrives.
-    assert!(longest < Duration::from_millis(1500), "{longest:?}");
+    assert!(max_latency < Duration::from_millis(1500), "{max_latency:?}");
 }
 
 #[test]
 fn excess_clients_wait_in_backlog() {
-    let switch = start(|config| {
-        forward(config);
+    let switch = start_switch(|config| {
+        add_echo_forward(config);
         config.max_tcp_flows = 1;
     });
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
-        let mut first = client(address);
-        let mut second = client(address);
+        let mut first = connect_client(address);
+        let mut second = connect_client(address);
         let mut byte = [0];
         first.write_all(b"1").and_then(|()| first.read_exact(&mut byte)).unwrap();
         second.write_all(b"2").unwrap();
         second.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        let waits = second.read_exact(&mut byte).unwrap_err().kind();
-        assert!(matches!(waits, ErrorKind::WouldBlock | ErrorKind::TimedOut), "expected a timeout, got {waits}");
+        let error_kind = second.read_exact(&mut byte).unwrap_err().kind();
+        assert!(
+            matches!(error_kind, ErrorKind::WouldBlock | ErrorKind::TimedOut),
+            "expected a timeout, got {error_kind}"
+        );
         drop(first);
         second.set_read_timeout(Some(TIMEOUT)).unwrap();
         second.read_exact(&mut byte).unwrap();
@@ -466,11 +469,11 @@ fn excess_clients_wait_in_backlog() {
 
 #[test]
 fn unanswered_syn_refreshes_arp() {
-    let switch = start(forward);
-    let mut old = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut old = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let echo = move || {
-        let mut stream = client(address);
+        let mut stream = connect_client(address);
         let mut byte = [0];
         stream.write_all(b"x").and_then(|()| stream.read_exact(&mut byte)).unwrap();
     };
@@ -486,14 +489,14 @@ fn unanswered_syn_refreshes_arp() {
 
 #[test]
 fn spoofing_guest_receives_no_traffic() {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let mut attacker = port(switch.connect());
-    let [own, victim] = [[0x52, 0x54, 0, 0, 0, 66], guest.mac];
+    let [attacker_mac, victim] = [[0x52, 0x54, 0, 0, 0, 66], guest.mac];
     let forgeries = [
-        gratuitous_arp(own, GUEST),
+        gratuitous_arp(attacker_mac, GUEST),
         gratuitous_arp(victim, GUEST),
-        gratuitous_arp(own, GATEWAY),
+        gratuitous_arp(attacker_mac, GATEWAY),
         [&GATEWAY_MAC[..], &victim, &[0x88, 0xb5, 0]].concat(),
     ];
     let address = switch.bound.forwards[0];
@@ -502,7 +505,7 @@ fn spoofing_guest_receives_no_traffic() {
         attacker.frames.recv_timeout(Duration::from_millis(50)).ok();
         attacker.frames.try_iter().for_each(drop);
         let host = thread::spawn(move || {
-            let mut stream = client(address);
+            let mut stream = connect_client(address);
             let mut byte = [0];
             stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
             stream.write_all(b"x").and_then(|()| stream.read_exact(&mut byte)).unwrap();
@@ -517,13 +520,13 @@ fn spoofing_guest_receives_no_traffic() {
 
 #[test]
 fn idle_switch_does_not_spin() {
-    let switch = start(forward);
-    let mut guest = Guest::up(1, port(switch.connect()));
+    let switch = start_switch(add_echo_forward);
+    let mut guest = Guest::with_lease(1, port(switch.connect()));
     let address = switch.bound.forwards[0];
     let host = thread::spawn(move || {
-        let idle = client(address);
+        let idle = connect_client(address);
         // This client writes without reading until all buffers are full.
-        let full = client(address);
+        let full = connect_client(address);
         full.set_nonblocking(true).unwrap();
         let started = Instant::now();
         while started.elapsed() < Duration::from_millis(400) {
@@ -531,7 +534,7 @@ fn idle_switch_does_not_spin() {
                 thread::sleep(Duration::from_millis(5));
             }
         }
-        let half_closed = client(address);
+        let half_closed = connect_client(address);
         half_closed.shutdown(Shutdown::Write).unwrap();
         assert_eq!((&half_closed).read(&mut [0]).unwrap(), 0);
         (idle, full, half_closed)

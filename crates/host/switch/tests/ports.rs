@@ -1,18 +1,18 @@
 //! Switching between ports, MAC moves and misbehaving ports.
 use crate::common;
 use crate::common::link::FaultyLink;
-use crate::common::{GATEWAY_MAC, Guest, Port, gratuitous_arp, port, start};
+use crate::common::{GATEWAY_MAC, Guest, Port, gratuitous_arp, port, start_switch};
 use pollux_switch::{
-    Claim, Config, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, PortClient, PortError, Switch, SwitchAddr,
-    SwitchError,
+    Config, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, PortClient, PortError, Switch,
+    SwitchAddr, SwitchError,
 };
 use std::io::{Read, Write};
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-const A: [u8; 6] = [2, 0, 0, 0, 0, 1];
-const B: [u8; 6] = [2, 0, 0, 0, 0, 2];
+const MAC_A: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const MAC_B: [u8; 6] = [2, 0, 0, 0, 0, 2];
 const TIMEOUT: Duration = Duration::from_secs(5);
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
 
@@ -28,9 +28,9 @@ fn send(port: &mut Port, frame: &[u8]) {
 }
 
 /// Connects three ports and lets the switch learn the MACs of the first two.
-fn three_ports(switch: &common::RunningSwitch) -> [Port; 3] {
+fn connect_three_ports(switch: &common::RunningSwitch) -> [Port; 3] {
     let mut ports = [port(switch.connect()), port(switch.connect()), port(switch.connect())];
-    for (sender, mac) in [(0, A), (1, B)] {
+    for (sender, mac) in [(0, MAC_A), (1, MAC_B)] {
         let hello = frame([0xff; 6], mac, 60);
         // Retry, because connecting does not wait for the switch to read the hello.
         let deadline = Instant::now() + TIMEOUT;
@@ -50,27 +50,32 @@ fn three_ports(switch: &common::RunningSwitch) -> [Port; 3] {
 
 #[test]
 fn frames_follow_mac_moves() {
-    let switch = start(|_| {});
-    let [mut a, mut b, mut c] = three_ports(&switch);
+    let switch = start_switch(|_| {});
+    let [mut a, mut b, mut c] = connect_three_ports(&switch);
     for length in [14, 60, 1514, 9000, MAX_FRAME_BYTES] {
-        let sent = frame(A, B, length);
+        let sent = frame(MAC_A, MAC_B, length);
         send(&mut b, &sent);
         assert_eq!(a.frames.recv_timeout(TIMEOUT).unwrap(), sent);
     }
     assert!(c.frames.recv_timeout(QUIET_PERIOD).is_err(), "a known address is not flooded");
-    // Port C takes over A's MAC, but only once it claims a newer generation.
-    let claim = |generation| Claim { generation, instance: [generation as u8; 8], mac: A, vm: b"vm".to_vec() };
-    a.sender.claim(&claim(1));
-    send(&mut a, &frame(B, A, 60));
-    assert_eq!(b.frames.recv_timeout(TIMEOUT).unwrap(), frame(B, A, 60));
-    send(&mut c, &gratuitous_arp(A, Ipv4Addr::new(10, 0, 2, 15)));
+    // Port C takes over A's MAC, but only once it registers the MAC with a newer generation (failover number).
+    let registration = |generation| MacRegistration {
+        generation,
+        instance: [generation as u8; 8],
+        mac: MAC_A,
+        workload: b"vm".to_vec(),
+    };
+    a.sender.register_mac(&registration(1));
+    send(&mut a, &frame(MAC_B, MAC_A, 60));
+    assert_eq!(b.frames.recv_timeout(TIMEOUT).unwrap(), frame(MAC_B, MAC_A, 60));
+    send(&mut c, &gratuitous_arp(MAC_A, Ipv4Addr::new(10, 0, 2, 15)));
     assert!(b.frames.recv_timeout(QUIET_PERIOD).is_err(), "a MAC owned by another port is refused");
-    c.sender.claim(&claim(2));
-    send(&mut c, &gratuitous_arp(A, Ipv4Addr::new(10, 0, 2, 15)));
+    c.sender.register_mac(&registration(2));
+    send(&mut c, &gratuitous_arp(MAC_A, Ipv4Addr::new(10, 0, 2, 15)));
     a.frames.recv_timeout(TIMEOUT).unwrap();
     b.frames.recv_timeout(TIMEOUT).unwrap();
-    send(&mut b, &frame(A, B, 100));
-    assert_eq!(c.frames.recv_timeout(TIMEOUT).unwrap(), frame(A, B, 100));
+    send(&mut b, &frame(MAC_A, MAC_B, 100));
+    assert_eq!(c.frames.recv_timeout(TIMEOUT).unwrap(), frame(MAC_A, MAC_B, 100));
     assert!(a.frames.recv_timeout(QUIET_PERIOD).is_err(), "the old port receives nothing");
     assert_eq!(switch.stats.snapshot().gateway.moves, 1);
     // After C disconnects, frames to its MAC are flooded.
@@ -78,17 +83,17 @@ fn frames_follow_mac_moves() {
     while switch.stats.snapshot().ports.len() == 3 {
         std::thread::sleep(Duration::from_millis(1));
     }
-    send(&mut b, &frame(A, B, 101));
-    assert_eq!(a.frames.recv_timeout(TIMEOUT).unwrap(), frame(A, B, 101));
+    send(&mut b, &frame(MAC_A, MAC_B, 101));
+    assert_eq!(a.frames.recv_timeout(TIMEOUT).unwrap(), frame(MAC_A, MAC_B, 101));
     let ports = switch.stats.snapshot().ports;
     assert!(ports.iter().all(|port| port.drops == 0 && port.frames_in > 0 && port.bytes_out > 0), "{ports:?}");
-    send(&mut a, &frame(GATEWAY_MAC, A, 60));
+    send(&mut a, &frame(GATEWAY_MAC, MAC_A, 60));
 }
 
 #[test]
 fn slow_port_drops_frames_without_delaying_others() {
-    let switch = start(|config| config.port_queue_bytes = 256 * 1024);
-    let [mut a, b, c] = three_ports(&switch);
+    let switch = start_switch(|config| config.port_queue_bytes = 256 * 1024);
+    let [mut a, b, c] = connect_three_ports(&switch);
     let mut non_reader = UnixStream::connect(match &switch.bound.listen {
         SwitchAddr::Unix(path) => path,
         SwitchAddr::Tcp(_) => unreachable!(),
@@ -97,7 +102,7 @@ fn slow_port_drops_frames_without_delaying_others() {
     non_reader.write_all(b"PLXP\x03\0\0\0").unwrap();
     std::thread::sleep(QUIET_PERIOD);
     for _ in 0..2000 {
-        send(&mut a, &frame([0xff; 6], A, 1514));
+        send(&mut a, &frame([0xff; 6], MAC_A, 1514));
         // Drain the other ports in step, so that they drop nothing.
         for listener in [&b, &c] {
             listener.frames.recv_timeout(TIMEOUT).unwrap();
@@ -123,7 +128,7 @@ fn slow_port_drops_frames_without_delaying_others() {
 
 #[test]
 fn protocol_violation_closes_only_that_port() {
-    let switch = start(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
+    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
     let SwitchAddr::Tcp(address) = &switch.bound.listen else { unreachable!() };
     let hello = b"PLXP\x03\0\0\0";
     let oversize = [&hello[..], &(MAX_FRAME_BYTES as u32 + 1).to_le_bytes()].concat();
@@ -136,18 +141,18 @@ fn protocol_violation_closes_only_that_port() {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let _ = stream.write_all(bytes);
         let mut response = Vec::new();
-        let ended = stream.read_to_end(&mut response);
-        assert!(ended.is_ok() || ended.unwrap_err().kind() == std::io::ErrorKind::ConnectionReset);
+        let read_result = stream.read_to_end(&mut response);
+        assert!(read_result.is_ok() || read_result.unwrap_err().kind() == std::io::ErrorKind::ConnectionReset);
         assert!(response.len() <= hello.len());
     }
-    let guest = Guest::up(1, port(switch.connect()));
+    let guest = Guest::with_lease(1, port(switch.connect()));
     assert_eq!(guest.address, Some(common::GUEST));
     assert_eq!(switch.stats.snapshot().ports.len(), 1);
 }
 
 #[test]
 fn client_reports_invalid_frames_and_closed_switch() {
-    let switch = start(|_| {});
+    let switch = start_switch(|_| {});
     let (mut sender, mut receiver) = switch.connect().split();
     assert!(matches!(sender.send(&[0; 13]), Err(PortError::FrameLength(13))));
     assert!(matches!(sender.send(&vec![0; MAX_FRAME_BYTES + 1]), Err(PortError::FrameLength(_))));
@@ -174,50 +179,50 @@ fn eventually(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
 
 #[test]
 fn heartbeats_distinguish_partition_from_idle() {
-    let switch = start(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
-    let link = FaultyLink::to(&switch.bound.listen);
+    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
+    let link = FaultyLink::new(&switch.bound.listen);
     let (_sender, mut receiver) = PortClient::connect(&link.addr, Duration::from_secs(5)).unwrap().split();
-    let ended = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
+    let receiver_thread = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
     let ports = || switch.stats.snapshot().ports.len();
     assert!(eventually(Duration::from_secs(2), || ports() == 1));
     std::thread::sleep(HEARTBEAT_TIMEOUT + 2 * HEARTBEAT_INTERVAL);
-    assert!(!ended.is_finished() && ports() == 1, "an idle port stays connected");
+    assert!(!receiver_thread.is_finished() && ports() == 1, "an idle port stays connected");
     link.set_cut(true);
-    let cut = Instant::now();
+    let cut_at = Instant::now();
     // Allow five times the timeout, for busy machines.
     assert!(
-        eventually(5 * HEARTBEAT_TIMEOUT, || ended.is_finished() && ports() == 0),
+        eventually(5 * HEARTBEAT_TIMEOUT, || receiver_thread.is_finished() && ports() == 0),
         "the partition was not detected"
     );
-    assert!(cut.elapsed() + HEARTBEAT_INTERVAL * 2 > HEARTBEAT_TIMEOUT, "timed out too early");
-    assert!(matches!(ended.join().unwrap(), Err(PortError::HeartbeatTimeout)));
+    assert!(cut_at.elapsed() + HEARTBEAT_INTERVAL * 2 > HEARTBEAT_TIMEOUT, "timed out too early");
+    assert!(matches!(receiver_thread.join().unwrap(), Err(PortError::HeartbeatTimeout)));
     link.set_cut(false);
-    let back = PortClient::connect(&link.addr, Duration::from_secs(5));
-    assert!(back.is_ok() && eventually(Duration::from_secs(2), || ports() == 1));
+    let reconnected = PortClient::connect(&link.addr, Duration::from_secs(5));
+    assert!(reconnected.is_ok() && eventually(Duration::from_secs(2), || ports() == 1));
 }
 
 #[test]
 fn client_reports_version_mismatch() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = SwitchAddr::Tcp(listener.local_addr().unwrap().to_string());
-    let old = std::thread::spawn(move || {
+    let old_switch = std::thread::spawn(move || {
         let mut stream = listener.accept().unwrap().0;
         stream.write_all(b"PLXP\x01\0\0\0").unwrap();
         stream
     });
     let error = PortClient::connect(&addr, Duration::from_secs(5)).unwrap_err();
     assert!(error.to_string().contains("unsupported port protocol version 1"), "{error}");
-    drop(old.join());
+    drop(old_switch.join());
 }
 
 #[test]
 fn one_host_cannot_take_all_ports() {
-    let switch = start(|config| {
+    let switch = start_switch(|config| {
         config.listen = SwitchAddr::Tcp("127.0.0.1:0".into());
         (config.max_ports, config.max_ports_per_peer) = (3, 2);
     });
     let SwitchAddr::Tcp(addr) = switch.bound.listen.clone() else { panic!() };
-    let greedy: Vec<_> = (0..3).map(|_| std::net::TcpStream::connect(&addr).unwrap()).collect();
+    let same_host_connections: Vec<_> = (0..3).map(|_| std::net::TcpStream::connect(&addr).unwrap()).collect();
     assert!(eventually(Duration::from_secs(2), || switch.stats.snapshot().ports.len() == 2));
     // Another source address has its own limit.
     let other = rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None);
@@ -225,18 +230,18 @@ fn one_host_cannot_take_all_ports() {
     rustix::net::bind(&other, &"127.0.0.2:0".parse::<std::net::SocketAddrV4>().unwrap()).unwrap();
     rustix::net::connect(&other, &addr.parse::<std::net::SocketAddrV4>().unwrap()).unwrap();
     assert!(eventually(Duration::from_secs(2), || switch.stats.snapshot().ports.len() == 3));
-    drop(greedy);
+    drop(same_host_connections);
 }
 
 #[test]
 fn close_wakes_receiver() {
-    let switch = start(|_| {});
+    let switch = start_switch(|_| {});
     let client = switch.connect();
     let closer = client.closer();
     let (_sender, mut receiver) = client.split();
-    let waiting = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
+    let receiver_thread = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
     closer.close();
-    assert!(waiting.join().unwrap().is_err());
+    assert!(receiver_thread.join().unwrap().is_err());
 }
 
 #[test]

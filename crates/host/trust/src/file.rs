@@ -23,7 +23,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
     Ok(Some(text))
 }
 
-/// Atomically creates or replaces a file. Call it under [`locked`].
+/// Atomically creates or replaces a file. Call it under [`with_lock`].
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     pollux_fs::replace_with(path, 0o600, |file| {
         inherit_directory_owner(path, file)?;
@@ -42,7 +42,10 @@ fn inherit_directory_owner(path: &Path, file: &File) -> io::Result<()> {
 }
 
 /// Runs `change` under an exclusive lock on `directory`, creating the directory if necessary.
-pub(crate) fn locked<T, E: From<io::Error>>(directory: &Path, change: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+pub(crate) fn with_lock<T, E: From<io::Error>>(
+    directory: &Path,
+    change: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
     if !directory.is_dir() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }

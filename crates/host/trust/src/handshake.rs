@@ -10,13 +10,12 @@
 //!    ◄── Welcome, or the reason the token was rejected
 //! ```
 //!
-//! Invariants: the client sends no message before it has verified the server. The server reveals only its
-//! public keys to an unauthenticated client. Messages have a bounded length and share one deadline.
+//! Invariants: the client sends no message before it has verified the server. The server reveals only its public keys
+//! to an unauthenticated client. Messages have a bounded length and share one deadline.
 //!
-//! Wire format: a little-endian `u16` length, then a postcard-encoded message. ALPN names the service and its
-//! version.
+//! Wire format: a little-endian `u16` length, then a postcard-encoded message. ALPN names the service and its version.
 
-pub mod bytes;
+pub mod fuzz;
 use crate::key::PublicKey;
 use crate::known::{KnownPeersError, MAX_ADDRESSES, Peer, Role, check_address, check_name};
 use crate::stream::Stream;
@@ -43,7 +42,7 @@ pub enum Service {
     SwitchPort,
     /// Requests to a host's daemon.
     Daemon,
-    /// Claims at a witness, which decides who may run a VM.
+    /// Requests to a witness, the tie-breaker service that elects a workload's primary.
     Witness,
 }
 
@@ -210,7 +209,7 @@ pub enum ConnectError {
     },
     /// The server rejected this host.
     #[error(
-        "{address} rejected this host: it does not know this host's key ({own}) in the required \
+        "{address} rejected this host: it does not know this host's key ({own_key}) in the required \
          role\n\
          hint: check its log, and join with a token issued there"
     )]
@@ -218,7 +217,7 @@ pub enum ConnectError {
         /// The server's address.
         address: SocketAddr,
         /// This host's key.
-        own: PublicKey,
+        own_key: PublicKey,
     },
     /// The local trust directory is unusable.
     #[error(transparent)]
@@ -408,18 +407,18 @@ impl Trust {
         let timeouts = timeouts(&socket).map_err(ConnectError::Unreachable)?;
         let (mut tls, key, server_hello) = self.start_handshake(&socket, address, service.alpn(), deadline)?;
         let peer = self.verify_server(address, service, key, &server_hello)?;
-        let own = self.key()?;
+        let own_key = self.key()?;
         // In TLS 1.3, a client learns that its key was rejected only when a later read or write fails.
-        let rejected = |error: io::Error| match error.kind() {
+        let rejection_error = |error: io::Error| match error.kind() {
             ErrorKind::TimedOut => ConnectError::Handshake { address, reason: failure_reason(&error) },
-            _ => ConnectError::Rejected { address, own },
+            _ => ConnectError::Rejected { address, own_key },
         };
         let client_hello = ClientHello { rotations: self.rotations()?, join: None };
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
         let response = handshake.send(&client_hello).and_then(|()| handshake.receive());
-        match response.map_err(rejected)? {
+        match response.map_err(rejection_error)? {
             HandshakeResponse::Welcome => Stream::new(socket, tls, peer, timeouts).map_err(ConnectError::Unreachable),
-            HandshakeResponse::Refused(_) => Err(ConnectError::Rejected { address, own }),
+            HandshakeResponse::Refused(_) => Err(ConnectError::Rejected { address, own_key }),
         }
     }
 
@@ -431,13 +430,13 @@ impl Trust {
         alpn: &[u8],
         deadline: Instant,
     ) -> Result<(Connection, PublicKey, ServerHello), ConnectError> {
-        let failed = |reason: String| ConnectError::Handshake { address, reason };
+        let handshake_error = |reason: String| ConnectError::Handshake { address, reason };
         socket.set_nodelay(true).map_err(ConnectError::Unreachable)?;
         let key = self.host_key()?;
-        let mut tls = tls::client(&key, alpn, address.ip()).map_err(|error| failed(error.to_string()))?;
+        let mut tls = tls::client(&key, alpn, address.ip()).map_err(|error| handshake_error(error.to_string()))?;
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket, deadline } };
-        let server_hello = handshake.receive().map_err(|error| failed(failure_reason(&error)))?;
-        let key = tls::peer_key(&tls).ok_or_else(|| failed("the peer presented no key".into()))?;
+        let server_hello = handshake.receive().map_err(|error| handshake_error(failure_reason(&error)))?;
+        let key = tls::peer_key(&tls).ok_or_else(|| handshake_error("the peer presented no key".into()))?;
         Ok((tls, key, server_hello))
     }
 
@@ -449,14 +448,14 @@ impl Trust {
         key: PublicKey,
         server_hello: &ServerHello,
     ) -> Result<Peer, ConnectError> {
-        if let Some(peer) = self.recognise(key, &server_hello.rotations)? {
+        if let Some(peer) = self.identify_peer(key, &server_hello.rotations)? {
             if peer.has_any_role(service.server_roles()) {
                 return Ok(peer);
             }
             let roles = roles(&peer);
             return Err(ConnectError::Role { address, name: peer.name, roles, service });
         }
-        let known = self.known()?;
+        let known = self.known_peers()?;
         let matches_address = |peer: &&Peer| peer.has_any_role(service.server_roles()) && peer.has_ip(address.ip());
         Err(match known.peers().iter().find(matches_address) {
             Some(Peer { name, key: old, .. }) => {
@@ -479,8 +478,10 @@ impl Trust {
         let mut peer = Peer { name: name.clone(), roles, key: token.key, addresses };
         // Check first that the peer can be stored, so that a failure does not consume the token. Hosts at
         // different addresses may have the same name.
-        let known = self.known()?;
-        if !known.by_name(&peer.name).is_some_and(|other| other.addresses.iter().any(|at| peer.addresses.contains(at)))
+        let known = self.known_peers()?;
+        if !known
+            .by_name(&peer.name)
+            .is_some_and(|other| other.addresses.iter().any(|address| peer.addresses.contains(address)))
         {
             peer.name = known.unique_name(&peer.name, &peer.key);
         }
@@ -526,8 +527,8 @@ impl Trust {
     ) -> Result<PublicKey, JoinError> {
         let socket = tcp_connect(address, deadline)?;
         let (mut tls, key, server_hello) = self.start_handshake(&socket, address, JOIN_ALPN, deadline)?;
-        let follows = |step: &KeyRotation| step.starts_at(token.key);
-        if key != token.key && !KeyRotation::chain_to(&server_hello.rotations, key).any(follows) {
+        let starts_at_token_key = |rotation: &KeyRotation| rotation.starts_at(token.key);
+        if key != token.key && !KeyRotation::chain_to(&server_hello.rotations, key).any(starts_at_token_key) {
             return Err(JoinError::KeyMismatch { address, expected: token.key, found: key });
         }
         let addresses = own_addresses.iter().take(MAX_ADDRESSES).cloned().collect();
@@ -545,41 +546,45 @@ impl Trust {
     /// does.
     pub fn accept(&self, socket: TcpStream, service: Service, timeout: Duration) -> Result<Accepted, AcceptError> {
         let deadline = Instant::now() + timeout;
-        let failed = |error: io::Error| AcceptError::Handshake(failure_reason(&error));
-        socket.set_nodelay(true).map_err(failed)?;
-        let timeouts = timeouts(&socket).map_err(failed)?;
+        let handshake_error = |error: io::Error| AcceptError::Handshake(failure_reason(&error));
+        socket.set_nodelay(true).map_err(handshake_error)?;
+        let timeouts = timeouts(&socket).map_err(handshake_error)?;
         let mut tls = tls::server(&self.host_key()?, &[service.alpn(), JOIN_ALPN])
             .map_err(|error| AcceptError::Handshake(error.to_string()))?;
         let server_hello = ServerHello { rotations: self.rotations()? };
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
         let client_hello: ClientHello =
-            handshake.send(&server_hello).and_then(|()| handshake.receive()).map_err(failed)?;
+            handshake.send(&server_hello).and_then(|()| handshake.receive()).map_err(handshake_error)?;
         let key = tls::peer_key(&tls).ok_or_else(|| AcceptError::Handshake("the peer presented no key".into()))?;
         let is_join = tls.alpn_protocol() == Some(JOIN_ALPN);
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
         if let Some(join) = client_hello.join.filter(|_| is_join) {
-            return match self.admit(key, join)? {
+            return match self.validate_and_redeem(key, join)? {
                 Ok(peer) => {
-                    handshake.send(&HandshakeResponse::Welcome).map_err(failed)?;
+                    handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
                     Ok(Accepted::Joined(peer))
                 }
                 Err(reason) => {
-                    handshake.send(&HandshakeResponse::Refused(reason.clone())).map_err(failed)?;
+                    handshake.send(&HandshakeResponse::Refused(reason.clone())).map_err(handshake_error)?;
                     Err(AcceptError::Token(reason))
                 }
             };
         }
-        let peer = self.recognise(key, &client_hello.rotations)?.ok_or(AcceptError::Unknown(key))?;
+        let peer = self.identify_peer(key, &client_hello.rotations)?.ok_or(AcceptError::Unknown(key))?;
         if is_join || tls.alpn_protocol() != Some(service.alpn()) || !peer.has_any_role(service.client_roles()) {
             let roles = roles(&peer);
             return Err(AcceptError::Role { name: peer.name, roles, service });
         }
         let mut handshake = Handshake { tls: &mut tls, transport: DeadlineSocket { socket: &socket, deadline } };
-        handshake.send(&HandshakeResponse::Welcome).map_err(failed)?;
-        Stream::new(socket, tls, peer, timeouts).map(Accepted::Stream).map_err(failed)
+        handshake.send(&HandshakeResponse::Welcome).map_err(handshake_error)?;
+        Stream::new(socket, tls, peer, timeouts).map(Accepted::Stream).map_err(handshake_error)
     }
 
-    fn admit(&self, key: PublicKey, join: JoinRequest) -> Result<Result<Peer, TokenRejection>, TrustError> {
+    fn validate_and_redeem(
+        &self,
+        key: PublicKey,
+        join: JoinRequest,
+    ) -> Result<Result<Peer, TokenRejection>, TrustError> {
         let checked = check_name(&join.name)
             .and_then(|()| join.addresses.iter().take(MAX_ADDRESSES).try_for_each(|address| check_address(address)));
         match checked {

@@ -28,13 +28,13 @@ pub struct Invitation {
     /// The name assigned to the joining host. With `None`, it chooses its own.
     pub name: Option<String>,
     /// The role of the joining host.
-    pub joiner: Role,
+    pub joiner_role: Role,
     /// This host's role, as the joining host will record it.
-    pub issuer: Role,
+    pub issuer_role: Role,
     /// This host's addresses, as `HOST:PORT`.
     pub addresses: Vec<String>,
     /// The token's lifetime.
-    pub valid: Duration,
+    pub validity: Duration,
 }
 
 impl Invitation {
@@ -51,20 +51,20 @@ pub struct IssuedToken {
     /// The name assigned to the joining host, if any.
     pub name: Option<String>,
     /// The role of the joining host.
-    pub joiner: Role,
+    pub joiner_role: Role,
     /// The key that redeemed the token.
     pub used_by: Option<PublicKey>,
 }
 
 impl IssuedToken {
     fn parse(line: &str) -> Option<Self> {
-        let [hash, expires, name, joiner, used] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
+        let [hash, expires, name, joiner_role, used] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
             return None;
         };
         let optional = |word: &str| (word != "-").then(|| word.to_owned());
         let used_by = optional(used).map(|key| key.parse()).transpose().ok()?;
-        let (expires_s, joiner) = (expires.parse().ok()?, joiner.parse().ok()?);
-        Some(Self { hash: hash.into(), expires_s, name: optional(name), joiner, used_by })
+        let (expires_s, joiner_role) = (expires.parse().ok()?, joiner_role.parse().ok()?);
+        Some(Self { hash: hash.into(), expires_s, name: optional(name), joiner_role, used_by })
     }
 
     /// Returns whether the token is unused and has not expired.
@@ -78,7 +78,7 @@ impl fmt::Display for IssuedToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name.as_deref().unwrap_or("-");
         let used = self.used_by.map_or_else(|| "-".into(), |key| key.to_string());
-        write!(f, "{} {} {name} {} {used}", self.hash, self.expires_s, self.joiner)
+        write!(f, "{} {} {name} {} {used}", self.hash, self.expires_s, self.joiner_role)
     }
 }
 
@@ -94,27 +94,27 @@ fn hash(secret: &[u8; 32]) -> String {
 impl Trust {
     /// Issues a token. Any of this host's [`crate::Service`] listeners at the given addresses can redeem it.
     pub fn invite(&self, invitation: &Invitation) -> Result<Token, TrustError> {
-        let Invitation { name, joiner, issuer, addresses, valid } = invitation.clone();
+        let Invitation { name, joiner_role, issuer_role, addresses, validity } = invitation.clone();
         name.as_deref().map_or(Ok(()), check_name)?;
         addresses.iter().try_for_each(|address| check_address(address))?;
         let rng_error = |source: KeyError| TrustError::Key { path: self.directory().into(), source };
         let secret = random().map_err(rng_error)?;
         let (key, cluster) = (self.key()?, self.cluster()?);
-        let expires_s = now_s().saturating_add(valid.as_secs());
-        let issued = IssuedToken { hash: hash(&secret), expires_s, name, joiner, used_by: None };
-        self.locked(|| {
-            let mut tokens = self.issued()?;
+        let expires_s = now_s().saturating_add(validity.as_secs());
+        let issued = IssuedToken { hash: hash(&secret), expires_s, name, joiner_role, used_by: None };
+        self.with_lock(|| {
+            let mut tokens = self.issued_tokens()?;
             tokens.retain(|issued| issued.expires_s.saturating_add(RETENTION_S) > now_s());
             tokens.push(issued);
             let first = tokens.len().saturating_sub(MAX_ISSUED_TOKENS);
             self.write_issued(&tokens[first..])
         })?;
         let addresses = addresses.into_iter().take(MAX_ADDRESSES).collect();
-        Ok(Token { name: self.name(), role: issuer, key, addresses, cluster, expires_s, secret })
+        Ok(Token { name: self.name(), role: issuer_role, key, addresses, cluster, expires_s, secret })
     }
 
     /// Returns the stored records of issued tokens.
-    pub fn issued(&self) -> Result<Vec<IssuedToken>, TrustError> {
+    pub fn issued_tokens(&self) -> Result<Vec<IssuedToken>, TrustError> {
         Ok(self.read("tokens")?.unwrap_or_default().lines().filter_map(IssuedToken::parse).collect())
     }
 
@@ -125,7 +125,7 @@ impl Trust {
     /// Reassigns the tokens that `old` redeemed to `new`, or expires them if `new` is `None`. Call it under
     /// the lock.
     pub(crate) fn reassign_tokens(&self, old: &PublicKey, new: Option<PublicKey>) -> Result<(), TrustError> {
-        let mut tokens = self.issued()?;
+        let mut tokens = self.issued_tokens()?;
         let used: Vec<_> = tokens.iter_mut().filter(|issued| issued.used_by == Some(*old)).collect();
         if used.is_empty() {
             return Ok(());
@@ -142,14 +142,14 @@ impl Trust {
     /// Redeems a token for the client authenticated as `key`. The inner error is the reason for a rejection.
     pub(crate) fn redeem(&self, key: PublicKey, join: JoinRequest) -> Result<Result<Peer, TokenRejection>, TrustError> {
         let presented_hash = hash(&join.secret);
-        let found = self.locked(|| {
-            let mut tokens = self.issued()?;
+        let found = self.with_lock(|| {
+            let mut tokens = self.issued_tokens()?;
             // Comparing hashes leaks no timing information about the secret.
             let Some(issued) = tokens.iter_mut().find(|issued| issued.hash == presented_hash) else {
                 return Ok(Err(TokenRejection::Unknown));
             };
             match issued.used_by {
-                Some(by) if by != key => return Ok(Err(TokenRejection::Used)),
+                Some(redeemer) if redeemer != key => return Ok(Err(TokenRejection::Used)),
                 _ if now_s() >= issued.expires_s => {
                     return Ok(Err(TokenRejection::Expired { ago_s: now_s() - issued.expires_s }));
                 }
@@ -161,10 +161,10 @@ impl Trust {
             {
                 return Ok(Err(TokenRejection::ClusterMismatch { local }));
             }
-            let mut known = self.known()?;
+            let mut known = self.known_peers()?;
             // An assigned name must be unique. A self-chosen name gets a suffix if it is taken.
             let name = issued.name.clone().unwrap_or_else(|| known.unique_name(&join.name, &key));
-            let peer = Peer { name, roles: vec![issued.joiner], key, addresses: join.addresses };
+            let peer = Peer { name, roles: vec![issued.joiner_role], key, addresses: join.addresses };
             match known.add(peer) {
                 Ok(()) => {}
                 Err(KnownPeersError::KeyChanged { name, .. }) => return Ok(Err(TokenRejection::NameTaken { name })),

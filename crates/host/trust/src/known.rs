@@ -22,7 +22,7 @@ pub(crate) const MAX_ADDRESS_BYTES: usize = 260;
 /// A peer's role, which determines the services it may use or provide.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Runs VMs: may send and receive logs and connect VMs to switches.
+    /// Runs workloads: may send and receive replication logs and connect workloads to switches.
     Host,
     /// Runs `pollux serve switch`.
     Switch,
@@ -79,8 +79,8 @@ impl Peer {
 
     /// Returns whether one of the peer's addresses has this IP address.
     pub(crate) fn has_ip(&self, ip: IpAddr) -> bool {
-        let at = |address: &String| address.parse::<SocketAddr>().is_ok_and(|at| at.ip() == ip);
-        self.addresses.iter().any(at)
+        let matches_ip = |address: &String| address.parse::<SocketAddr>().is_ok_and(|matches_ip| matches_ip.ip() == ip);
+        self.addresses.iter().any(matches_ip)
     }
 }
 
@@ -130,17 +130,17 @@ pub enum KnownPeersError {
 
 /// Validates a peer name.
 pub(crate) fn check_name(name: &str) -> Result<(), KnownPeersError> {
-    let good = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(good);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed);
     if is_valid { Ok(()) } else { Err(KnownPeersError::Name(name.chars().take(80).collect())) }
 }
 
 /// Validates a `HOST:PORT` address.
 pub(crate) fn check_address(address: &str) -> Result<(), KnownPeersError> {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b',' && byte != b'#';
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && byte != b',' && byte != b'#';
     let parts = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
     let has_port = parts.is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if has_port && address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(is_plain) {
+    if has_port && address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(is_allowed) {
         return Ok(());
     }
     Err(KnownPeersError::Address(address.chars().take(80).collect()))
@@ -198,16 +198,16 @@ impl KnownPeers {
     /// Returns `wanted`, with a numeric suffix if a different key already has that name.
     #[must_use]
     pub fn unique_name(&self, wanted: &str, key: &PublicKey) -> String {
-        let short: String = wanted.chars().take(MAX_NAME_BYTES - 12).collect();
-        let numbered = (2..).map(|n: u64| format!("{short}-{n}"));
+        let truncated: String = wanted.chars().take(MAX_NAME_BYTES - 12).collect();
+        let numbered = (2..).map(|n: u64| format!("{truncated}-{n}"));
         let is_free = |name: &String| self.by_name(name).is_none_or(|peer| peer.key == *key);
         std::iter::once(wanted.to_owned()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
     /// Removes and returns the named peer. [`crate::Trust::forget`] also persists the removal.
     pub(crate) fn forget(&mut self, name: &str) -> Option<Peer> {
-        let at = self.peers.iter().position(|peer| peer.name == name)?;
-        Some(self.peers.remove(at))
+        let index = self.peers.iter().position(|peer| peer.name == name)?;
+        Some(self.peers.remove(index))
     }
 
     /// Replaces a peer's key after a rotation.
@@ -278,14 +278,16 @@ mod tests {
     #[test]
     fn known_peers_round_trip() {
         let mut known = KnownPeers::default();
-        known.add(peer("a", 1, "10.1.0.2:7878")).expect("add a");
-        known.add(peer("b", 2, "")).expect("add b");
-        known.add(Peer { roles: vec![Role::Switch], ..peer("c", 1, "[::1]:7") }).expect("merge into a");
+        known.add(peer("a", 1, "10.1.0.2:7878")).expect("add peer a");
+        known.add(peer("b", 2, "")).expect("add peer b");
+        known
+            .add(Peer { roles: vec![Role::Switch], ..peer("c", 1, "[::1]:7") })
+            .expect("merge an entry with the same key into peer a");
         assert_eq!(known.unique_name("a", &PublicKey([1; 32])), "a", "a key keeps its own name");
         assert_eq!(known.unique_name("a", &PublicKey([3; 32])), "a-2");
         let text = known.to_string();
         assert_eq!(text.parse::<KnownPeers>(), Ok(known.clone()), "{text}");
-        let a = known.by_name("a").expect("a keeps its name");
+        let a = known.by_name("a").expect("peer a keeps its name");
         assert!(a.has_any_role(&[Role::Host]) && a.has_any_role(&[Role::Switch]) && !a.has_any_role(&[Role::Operator]));
         assert_eq!(a.addresses, ["[::1]:7", "10.1.0.2:7878"], "the newest address comes first");
     }
@@ -293,31 +295,31 @@ mod tests {
     #[test]
     fn names_are_unique_and_addresses_move_to_newest_peer() {
         let mut known = KnownPeers::default();
-        known.add(peer("a", 1, "h:1")).expect("add a");
+        known.add(peer("a", 1, "h:1")).expect("add peer a");
         let error = known.add(peer("a", 2, "h:1")).expect_err("the name has another key");
         assert!(matches!(&error, KnownPeersError::KeyChanged { old, new, .. } if (old.0[0], new.0[0]) == (1, 2)));
         assert!(error.to_string().contains("pollux cluster trust forget a"), "{error}");
-        known.add(peer("b", 2, "h:1")).expect("add b");
-        assert!(known.by_name("a").expect("find a").addresses.is_empty(), "the address moved to b");
+        known.add(peer("b", 2, "h:1")).expect("add peer b");
+        assert!(known.by_name("a").expect("find peer a").addresses.is_empty(), "the address moved to b");
         assert!(known.forget("a").is_some() && known.forget("a").is_none());
         known.add(peer("a", 3, "")).expect("reuse the removed name");
     }
 
     #[test]
     fn invalid_line_rejects_file_with_line_number() {
-        let good = peer("a", 1, "h:1").to_string();
+        let valid_line = peer("a", 1, "h:1").to_string();
         for invalid in [
             "a".to_owned(),
-            good.replace("host", "king"),
-            good.replace("h:1", "h"),
-            good.replace("a host", "a/b host"),
-            good.replace("ed25519:", "rsa:"),
-            format!("{good} more"),
+            valid_line.replace("host", "king"),
+            valid_line.replace("h:1", "h"),
+            valid_line.replace("a host", "a/b host"),
+            valid_line.replace("ed25519:", "rsa:"),
+            format!("{valid_line} more"),
         ] {
             let error = format!("# first\n{}\n{invalid}\n", peer("z", 9, "")).parse::<KnownPeers>();
             assert!(matches!(error, Err(KnownPeersError::Line { line: 3, .. })), "{invalid}: {error:?}");
         }
-        let twice = format!("{good}\n{}", good.replace("a host", "b host"));
-        assert!(twice.parse::<KnownPeers>().is_err(), "a duplicate key is rejected");
+        let duplicate_key_file = format!("{valid_line}\n{}", valid_line.replace("a host", "b host"));
+        assert!(duplicate_key_file.parse::<KnownPeers>().is_err(), "a duplicate key is rejected");
     }
 }

@@ -39,7 +39,7 @@ pub use invite::{Invitation, IssuedToken};
 pub use key::{KeyError, PublicKey};
 pub use known::{KnownPeers, KnownPeersError, Peer, Role};
 pub use limit::{ConnectionLimit, ConnectionPermit};
-pub use policy::{Channel, Plain, Policy};
+pub use policy::{Channel, PlaintextMode, Policy};
 pub use stream::Stream;
 pub use token::{Token, TokenError};
 pub use trust::{Trust, TrustError};

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Which connections use plaintext.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Plain {
+pub enum PlaintextMode {
     /// Loopback connections only.
     #[default]
     Loopback,
@@ -30,7 +30,7 @@ pub enum Plain {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
     trust: Trust,
-    plaintext: Plain,
+    plaintext: PlaintextMode,
 }
 
 impl Default for Policy {
@@ -59,9 +59,9 @@ impl Policy {
     #[must_use]
     pub fn new(directory: Option<PathBuf>, insecure: bool) -> Self {
         let plain = match (insecure, &directory) {
-            (true, _) => Plain::Always,
-            (false, Some(_)) => Plain::Never,
-            (false, None) => Plain::Loopback,
+            (true, _) => PlaintextMode::Always,
+            (false, Some(_)) => PlaintextMode::Never,
+            (false, None) => PlaintextMode::Loopback,
         };
         Self { trust: Trust::at(directory.unwrap_or_else(Trust::default_directory)), plaintext: plain }
     }
@@ -76,9 +76,9 @@ impl Policy {
     #[must_use]
     pub fn is_plaintext(&self, ip: IpAddr) -> bool {
         match self.plaintext {
-            Plain::Always => true,
-            Plain::Never => false,
-            Plain::Loopback => ip.to_canonical().is_loopback(),
+            PlaintextMode::Always => true,
+            PlaintextMode::Never => false,
+            PlaintextMode::Loopback => ip.to_canonical().is_loopback(),
         }
     }
 
@@ -155,10 +155,14 @@ mod tests {
 
     #[test]
     fn wildcard_listener_expands_to_interface_addresses() {
-        let one: SocketAddr = "10.1.0.2:7878".parse().expect("parse the address");
-        assert_eq!(Policy::reachable_addresses(one).expect("resolve a specific address"), ["10.1.0.2:7878"]);
-        let all = Policy::reachable_addresses("0.0.0.0:7878".parse().expect("parse the address"))
+        let specific: SocketAddr = "10.1.0.2:7878".parse().expect("parse the address");
+        assert_eq!(Policy::reachable_addresses(specific).expect("resolve a specific address"), ["10.1.0.2:7878"]);
+        let expanded = Policy::reachable_addresses("0.0.0.0:7878".parse().expect("parse the address"))
             .expect("list the interfaces");
-        assert!(all.iter().all(|at| at.ends_with(":7878") && !at.starts_with("127.") && !at.starts_with("0.")));
+        assert!(
+            expanded.iter().all(|address| address.ends_with(":7878")
+                && !address.starts_with("127.")
+                && !address.starts_with("0."))
+        );
     }
 }

@@ -118,7 +118,7 @@ impl ClientCertVerifier for AnyKey {
     verify_signatures!();
 }
 
-fn certified(key: &HostKey) -> Result<Arc<CertifiedKey>, Error> {
+fn certified_key(key: &HostKey) -> Result<Arc<CertifiedKey>, Error> {
     let signing = provider().key_provider.load_private_key(key.for_tls())?;
     Ok(Arc::new(CertifiedKey::new(vec![CertificateDer::from(key.public().to_spki())], signing)))
 }
@@ -129,7 +129,7 @@ pub(crate) fn client(key: &HostKey, alpn: &[u8], ip: IpAddr) -> Result<Connectio
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyKey))
-        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(certified(key)?)));
+        .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(certified_key(key)?)));
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_sni = false;
@@ -141,7 +141,7 @@ pub(crate) fn server(key: &HostKey, alpn: &[&[u8]]) -> Result<Connection, Error>
     let mut config = ServerConfig::builder_with_provider(provider().clone())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(AnyKey))
-        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified(key)?)));
+        .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(certified_key(key)?)));
     config.alpn_protocols = alpn.iter().map(|alpn| alpn.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

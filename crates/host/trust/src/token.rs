@@ -117,7 +117,8 @@ impl FromStr for Token {
         let role = Role::ALL.into_iter().find(|role| *role as u8 == content.role);
         known::check_name(content.name).map_err(|error| invalid(&error))?;
         let addresses = content.addresses;
-        let checked: Result<(), KnownPeersError> = addresses.iter().try_for_each(|at| known::check_address(at));
+        let checked: Result<(), KnownPeersError> =
+            addresses.iter().try_for_each(|address| known::check_address(address));
         checked.map_err(|error| invalid(&error))?;
         if addresses.len() > known::MAX_ADDRESSES {
             return Err(invalid(&"too many addresses"));
@@ -168,11 +169,11 @@ mod tests {
         for end in PREFIX.len()..text.len() {
             assert_eq!(text[..end].parse::<Token>(), Err(TokenError::Damaged), "truncated at {end}");
         }
-        for at in PREFIX.len()..text.len() {
+        for position in PREFIX.len()..text.len() {
             let mut changed = text.clone().into_bytes();
-            changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
-            let changed = String::from_utf8(changed).expect("ASCII");
-            assert_eq!(changed.parse::<Token>(), Err(TokenError::Damaged), "changed at {at}");
+            changed[position] = if changed[position] == b'A' { b'B' } else { b'A' };
+            let changed = String::from_utf8(changed).expect("the token is ASCII");
+            assert_eq!(changed.parse::<Token>(), Err(TokenError::Damaged), "changed at {position}");
         }
         assert_eq!("10.1.0.2:7878".parse::<Token>(), Err(TokenError::Prefix));
     }

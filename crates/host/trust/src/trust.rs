@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 const ROTATION_CONTEXT: &[u8] = b"pollux key succession 1";
 /// Number of rotations that a host announces. A peer that missed more must join again.
 const MAX_ROTATIONS: usize = 8;
-/// Default for root, which may have no home directory when a VM starts at boot.
+/// Default for root, which may have no home directory when a workload starts at boot.
 const ROOT_DIRECTORY: &str = "/var/lib/pollux/trust";
 
 /// An error from using a trust directory.
@@ -89,14 +89,14 @@ impl KeyRotation {
         old.verify(&Self::message(old, new), &self.signature)
     }
 
-    /// Returns the validly signed rotations in `claimed` that lead to `key`, newest first.
-    pub(crate) fn chain_to(claimed: &[Self], key: PublicKey) -> impl Iterator<Item = &Self> {
-        let mut at = key.0;
-        let steps = claimed.iter().rev().take(MAX_ROTATIONS);
-        steps.take_while(move |step| {
-            let leads = step.new == at && step.is_valid();
-            at = step.old;
-            leads
+    /// Returns the validly signed rotations in `announced` that lead to `key`, newest first.
+    pub(crate) fn chain_to(announced: &[Self], key: PublicKey) -> impl Iterator<Item = &Self> {
+        let mut current_key = key.0;
+        let newest_first = announced.iter().rev().take(MAX_ROTATIONS);
+        newest_first.take_while(move |rotation| {
+            let is_link_valid = rotation.new == current_key && rotation.is_valid();
+            current_key = rotation.old;
+            is_link_valid
         })
     }
 
@@ -136,16 +136,16 @@ impl Trust {
     /// `/var/lib/pollux/trust` for root, otherwise `pollux/trust` in `$XDG_STATE_HOME` or `~/.local/state`.
     #[must_use]
     pub fn default_directory() -> PathBuf {
-        let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        if let Some(given) = set("STATE_DIRECTORY") {
+        let env_path = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        if let Some(state_directory) = env_path("STATE_DIRECTORY") {
             // The variable may hold a colon-separated list.
-            let first = given.to_string_lossy().split(':').next().map(PathBuf::from).unwrap_or_default();
+            let first = state_directory.to_string_lossy().split(':').next().map(PathBuf::from).unwrap_or_default();
             return first.join("trust");
         }
         if rustix::process::geteuid().is_root() {
             return ROOT_DIRECTORY.into();
         }
-        let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")));
+        let state = env_path("XDG_STATE_HOME").or_else(|| Some(env_path("HOME")?.join(".local/state")));
         state.map_or_else(|| ROOT_DIRECTORY.into(), |state| state.join("pollux/trust"))
     }
 
@@ -163,7 +163,7 @@ impl Trust {
     pub(crate) fn host_key(&self) -> Result<HostKey, TrustError> {
         let path = self.path("key.pem");
         if !path.exists() {
-            self.locked(|| {
+            self.with_lock(|| {
                 // Another process may have created the key meanwhile.
                 if path.exists() { Ok(()) } else { self.new_key().map(drop) }
             })?;
@@ -187,15 +187,15 @@ impl Trust {
     /// next handshake. Established connections are unaffected.
     pub fn rotate(&self) -> Result<[PublicKey; 2], TrustError> {
         self.host_key()?;
-        self.locked(|| {
+        self.with_lock(|| {
             let old = self.host_key()?;
             let key_error = |source| TrustError::Key { path: self.path("key.pem"), source };
             let (new, text) = HostKey::generate().map_err(key_error)?;
             let mut rotations = self.rotations()?;
             rotations.push(KeyRotation::sign(&old, new.public()));
-            let kept = rotations.len().saturating_sub(MAX_ROTATIONS);
+            let first_kept = rotations.len().saturating_sub(MAX_ROTATIONS);
             // Write the rotation first: after a crash between the writes, the old key is still valid.
-            self.write("successions", &rotations[kept..].iter().map(KeyRotation::line).collect::<String>())?;
+            self.write("successions", &rotations[first_kept..].iter().map(KeyRotation::line).collect::<String>())?;
             self.write("key.pem", &text)?;
             Ok([old.public(), new.public()])
         })
@@ -209,16 +209,16 @@ impl Trust {
     /// Returns the configured name, or else the system's host name.
     #[must_use]
     pub fn name(&self) -> String {
-        let set = self.read("name").ok().flatten().map(|name| name.trim().to_owned());
+        let configured = self.read("name").ok().flatten().map(|name| name.trim().to_owned());
         let system = || rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let name = set.filter(|name| check_name(name).is_ok()).unwrap_or_else(system);
+        let name = configured.filter(|name| check_name(name).is_ok()).unwrap_or_else(system);
         if check_name(&name).is_ok() { name } else { "host".into() }
     }
 
     /// Sets this host's name.
     pub fn set_name(&self, name: &str) -> Result<(), TrustError> {
         check_name(name)?;
-        self.locked(|| self.write("name", &format!("{name}\n")))
+        self.with_lock(|| self.write("name", &format!("{name}\n")))
     }
 
     /// Returns the name of this host's cluster, if any.
@@ -230,11 +230,11 @@ impl Trust {
     /// Sets the cluster name, or clears it with `None`.
     pub fn set_cluster(&self, cluster: Option<&str>) -> Result<(), TrustError> {
         cluster.map_or(Ok(()), check_name)?;
-        self.locked(|| self.write("cluster", &cluster.map(|cluster| format!("{cluster}\n")).unwrap_or_default()))
+        self.with_lock(|| self.write("cluster", &cluster.map(|cluster| format!("{cluster}\n")).unwrap_or_default()))
     }
 
     /// Reads the known peers.
-    pub fn known(&self) -> Result<KnownPeers, TrustError> {
+    pub fn known_peers(&self) -> Result<KnownPeers, TrustError> {
         let text = self.read("known")?.unwrap_or_default();
         text.parse().map_err(|source| TrustError::Known { path: self.path("known"), source })
     }
@@ -244,8 +244,8 @@ impl Trust {
         &self,
         change: impl FnOnce(&mut KnownPeers) -> Result<T, KnownPeersError>,
     ) -> Result<T, TrustError> {
-        self.locked(|| {
-            let before = self.known()?;
+        self.with_lock(|| {
+            let before = self.known_peers()?;
             let mut known = before.clone();
             let result = change(&mut known)?;
             if known != before {
@@ -257,8 +257,8 @@ impl Trust {
 
     /// Removes the named peer and expires the tokens that it redeemed. Returns `None` if the name is unknown.
     pub fn forget(&self, name: &str) -> Result<Option<Peer>, TrustError> {
-        self.locked(|| {
-            let mut known = self.known()?;
+        self.with_lock(|| {
+            let mut known = self.known_peers()?;
             let Some(removed) = known.forget(name) else { return Ok(None) };
             // Expire the tokens first: after a crash between the writes, the peer is still listed and the
             // removal can be repeated.
@@ -270,7 +270,7 @@ impl Trust {
 
     /// Returns whether `key` is a former key of this host.
     pub fn is_previous_key(&self, key: &PublicKey) -> Result<bool, TrustError> {
-        Ok(self.rotations()?.iter().any(|step| step.starts_at(*key)))
+        Ok(self.rotations()?.iter().any(|rotation| rotation.starts_at(*key)))
     }
 
     /// Returns this host as a peer with all roles, so that its processes trust each other.
@@ -279,23 +279,23 @@ impl Trust {
         Ok(Peer { name: self.name(), roles, key: self.key()?, addresses })
     }
 
-    /// Returns the known peer for the authenticated `key`. If the rotations in `claimed` lead from a known
-    /// key to `key`, pins `key` in its place.
-    pub(crate) fn recognise(&self, key: PublicKey, claimed: &[KeyRotation]) -> Result<Option<Peer>, TrustError> {
+    /// Returns the known peer for the authenticated `key`. If the rotations in `announced` lead from a known key to
+    /// `key`, pins `key` in its place.
+    pub(crate) fn identify_peer(&self, key: PublicKey, announced: &[KeyRotation]) -> Result<Option<Peer>, TrustError> {
         let local_peer = self.local_peer()?;
         if local_peer.key == key {
             return Ok(Some(local_peer));
         }
-        let known = self.known()?;
+        let known = self.known_peers()?;
         if let Some(peer) = known.by_key(&key) {
             return Ok(Some(peer.clone()));
         }
-        for step in KeyRotation::chain_to(claimed, key) {
-            let old = PublicKey(step.old);
+        for rotation in KeyRotation::chain_to(announced, key) {
+            let old = PublicKey(rotation.old);
             if let Some(peer) = known.by_key(&old) {
                 tracing::warn!(peer = peer.name, %old, new = %key, "peer rotated its key");
-                self.locked(|| {
-                    let mut known = self.known()?;
+                self.with_lock(|| {
+                    let mut known = self.known_peers()?;
                     known.replace_key(&old, key);
                     self.reassign_tokens(&old, Some(key))?;
                     self.write("known", &known.to_string())
@@ -306,8 +306,8 @@ impl Trust {
         Ok(None)
     }
 
-    pub(crate) fn locked<T>(&self, change: impl FnOnce() -> Result<T, TrustError>) -> Result<T, TrustError> {
-        file::locked(&self.directory, change)
+    pub(crate) fn with_lock<T>(&self, change: impl FnOnce() -> Result<T, TrustError>) -> Result<T, TrustError> {
+        file::with_lock(&self.directory, change)
     }
 
     pub(crate) fn read(&self, name: &str) -> Result<Option<String>, TrustError> {
@@ -351,37 +351,37 @@ mod tests {
     #[test]
     fn rotated_key_requires_signed_chain() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let [here, there, elsewhere] = ["a", "b", "c"].map(|name| Trust::at(directory.path().join(name)));
-        let old = there.key().expect("create the key");
+        let [local, peer_host, unknown_host] = ["a", "b", "c"].map(|name| Trust::at(directory.path().join(name)));
+        let old = peer_host.key().expect("create the key");
         let peer = Peer { name: "there".into(), roles: vec![Role::Host], key: old, addresses: Vec::new() };
-        here.update_known(|known| known.add(peer)).expect("add the peer");
-        elsewhere.rotate().expect("rotate the key");
-        let [_, outsider] = elsewhere.rotate().expect("rotate the key");
-        let claimed = elsewhere.rotations().expect("read the rotations");
+        local.update_known(|known| known.add(peer)).expect("add the peer");
+        unknown_host.rotate().expect("rotate the key");
+        let [_, unknown_key] = unknown_host.rotate().expect("rotate the key");
+        let announced = unknown_host.rotations().expect("read the rotations");
         assert_eq!(
-            here.recognise(outsider, &claimed).expect("look up the peer"),
+            local.identify_peer(unknown_key, &announced).expect("look up the peer"),
             None,
             "the chain starts at an unknown key"
         );
         // Miss the maximum number of rotations.
         let newest = (0..MAX_ROTATIONS)
-            .map(|_| there.rotate().expect("rotate the key")[1])
+            .map(|_| peer_host.rotate().expect("rotate the key")[1])
             .fold(None, |_, key| Some(key))
             .expect("at least one rotation");
-        let claimed = there.rotations().expect("read the rotations");
-        let forged: Vec<_> = claimed
+        let announced = peer_host.rotations().expect("read the rotations");
+        let forged: Vec<_> = announced
             .iter()
             .cloned()
-            .map(|mut step| {
-                step.signature[0] ^= 1;
-                step
+            .map(|mut rotation| {
+                rotation.signature[0] ^= 1;
+                rotation
             })
             .collect();
-        assert_eq!(here.recognise(newest, &forged).expect("look up the peer"), None, "invalid signatures");
-        assert_eq!(here.recognise(newest, &claimed[1..]).expect("look up the peer"), None, "incomplete chain");
-        let found = here.recognise(newest, &claimed).expect("look up the peer").expect("the chain is valid");
+        assert_eq!(local.identify_peer(newest, &forged).expect("look up the peer"), None, "invalid signatures");
+        assert_eq!(local.identify_peer(newest, &announced[1..]).expect("look up the peer"), None, "incomplete chain");
+        let found = local.identify_peer(newest, &announced).expect("look up the peer").expect("the chain is valid");
         assert_eq!((found.name.as_str(), found.key), ("there", newest));
-        assert_eq!(here.recognise(old, &[]).expect("look up the peer"), None, "the old key is no longer known");
-        assert!(here.recognise(newest, &[]).expect("look up the peer").is_some(), "the new key is pinned");
+        assert_eq!(local.identify_peer(old, &[]).expect("look up the peer"), None, "the old key is no longer known");
+        assert!(local.identify_peer(newest, &[]).expect("look up the peer").is_some(), "the new key is pinned");
     }
 }

@@ -4,7 +4,7 @@ mod common;
 #[path = "../../../../tests/proxy.rs"]
 mod proxy;
 
-use common::{TIMEOUT, accept_during, connected, host, join, listener};
+use common::{TIMEOUT, accept_during, connect_pair, host, join, listener};
 use pollux_trust::{AcceptError, ConnectError, Service};
 use proxy::record;
 use std::io::{Read, Write};
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 /// Sends `bytes` to `server` and returns the server's error and the bytes it sent back.
 fn send_raw(server: &common::Host, listener: &TcpListener, bytes: &[u8]) -> (AcceptError, Vec<u8>) {
     let run_client = || {
-        let mut socket = TcpStream::connect(listener.local_addr().expect("get the address")).expect("connect");
+        let mut socket =
+            TcpStream::connect(listener.local_addr().expect("get the address")).expect("connect to the server");
         socket.set_read_timeout(Some(TIMEOUT)).expect("set the timeout");
         let _ = socket.write_all(bytes);
         let _ = socket.shutdown(Shutdown::Write);
@@ -56,14 +57,14 @@ fn slow_handshake_times_out() {
     let (listener, address) = listener();
     let (stop_sender, stop) = channel();
     let slow_client = std::thread::spawn(move || {
-        let mut socket = TcpStream::connect(address).expect("connect");
+        let mut socket = TcpStream::connect(address).expect("connect to the server");
         // Announce a long record, then send it one byte at a time.
         let _ = socket.write_all(&[0x16, 3, 1, 0x3f, 0xff]);
         while stop.recv_timeout(Duration::from_millis(20)).is_err() {
             let _ = socket.write_all(&[1]);
         }
     });
-    let (socket, _) = listener.accept().expect("accept");
+    let (socket, _) = listener.accept().expect("accept the connection");
     let (timeout, started) = (Duration::from_millis(300), Instant::now());
     let error = b.trust.accept(socket, Service::Replication, timeout).expect_err("the handshake never completes");
     assert!(started.elapsed() >= timeout, "failed before the timeout: {error}");
@@ -74,12 +75,12 @@ fn slow_handshake_times_out() {
 
 #[test]
 fn foreign_and_removed_keys_are_rejected() {
-    let [a, b, outsider, accomplice] = ["a", "b", "outsider", "accomplice"].map(host);
+    let [a, b, attacker_host, attacker_peer] = ["a", "b", "outsider", "accomplice"].map(host);
     let (listener, address) = listener();
     join(&a.trust, &b.trust, &listener);
-    // The outsider has a key and peers of its own, but `b` knows none of them.
-    join(&outsider.trust, &accomplice.trust, &listener);
-    outsider
+    // The attacker has a key and peers of its own, but `b` knows none of them.
+    join(&attacker_host.trust, &attacker_peer.trust, &listener);
+    attacker_host
         .trust
         .update_known(|known| {
             known.add(pollux_trust::Peer {
@@ -90,15 +91,15 @@ fn foreign_and_removed_keys_are_rejected() {
             })
         })
         .expect("add the victim");
-    outsider.trust.forget("accomplice").expect("remove the peer");
+    attacker_host.trust.forget("accomplice").expect("remove the peer");
     b.trust.forget("a").expect("remove the peer").expect("the peer was known");
-    for attacker in [&outsider, &a] {
+    for attacker in [&attacker_host, &a] {
         let connect = || attacker.trust.connect(address, Service::Replication, TIMEOUT);
         let (result, error) = accept_during(&b.trust, &listener, Service::Replication, connect);
         assert!(matches!(result, Err(AcceptError::Unknown(_))), "{result:?}");
         assert!(matches!(error, Err(ConnectError::Rejected { .. })), "{error:?}");
     }
-    assert!(b.trust.known().expect("read the peers").peers().is_empty(), "no peer was added");
+    assert!(b.trust.known_peers().expect("read the peers").peers().is_empty(), "no peer was added");
 }
 
 #[test]
@@ -106,12 +107,12 @@ fn replayed_handshake_fails() {
     let [a, b] = ["a", "b"].map(host);
     let (target, target_address) = listener();
     join(&a.trust, &b.trust, &target);
-    let (between, address) = listener();
-    let recording = std::thread::spawn(move || record(&between, target_address));
+    let (proxy_listener, address) = listener();
+    let recording = std::thread::spawn(move || record(&proxy_listener, target_address));
     let run_client = || {
         let stream = a.trust.connect(address, Service::Replication, TIMEOUT).expect("connect through the proxy");
-        assert_eq!(stream.try_write(b"secret words").expect("write"), 12);
-        stream.shutdown(Shutdown::Both).expect("shut down");
+        assert_eq!(stream.try_write(b"secret words").expect("write to the stream"), 12);
+        stream.shutdown(Shutdown::Both).expect("shut down the stream");
     };
     let (accepted, ()) = accept_during(&b.trust, &target, Service::Replication, run_client);
     drop(accepted.expect("accept a known host"));
@@ -123,7 +124,7 @@ fn replayed_handshake_fails() {
     let (error, received) = send_raw(&b, &target, &recorded);
     assert!(matches!(error, AcceptError::Handshake(_)), "{error}");
     assert!(is_tls_only(&received), "the response must be encrypted");
-    connected(&a.trust, &b.trust, &target).expect("connect after the replay");
+    connect_pair(&a.trust, &b.trust, &target).expect("connect after the replay");
 }
 
 #[test]
@@ -131,12 +132,12 @@ fn injected_record_fails_the_stream() {
     let [a, b] = ["a", "b"].map(host);
     let (listener, _) = listener();
     join(&a.trust, &b.trust, &listener);
-    let [near, far] = connected(&a.trust, &b.trust, &listener).expect("connect");
+    let [client_end, server_end] = connect_pair(&a.trust, &b.trust, &listener).expect("connect the hosts");
     // Inject a record that is not encrypted with the session key.
-    let socket = std::os::fd::AsFd::as_fd(&near).try_clone_to_owned().expect("duplicate the descriptor");
-    TcpStream::from(socket).write_all(&[&[0x17, 3, 3, 0, 32][..], &[7; 32]].concat()).expect("write");
+    let socket = std::os::fd::AsFd::as_fd(&client_end).try_clone_to_owned().expect("duplicate the descriptor");
+    TcpStream::from(socket).write_all(&[&[0x17, 3, 3, 0, 32][..], &[7; 32]].concat()).expect("inject the record");
     let mut received = [0; 32];
-    let error = (&far).read(&mut received).expect_err("the record is forged");
+    let error = (&server_end).read(&mut received).expect_err("the record is forged");
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
     assert_eq!(received, [0; 32]);
 }

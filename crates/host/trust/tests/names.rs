@@ -15,16 +15,16 @@ fn chosen_names_get_suffix_and_assigned_names_conflict() {
         let token = switch.trust.invite(&Invitation { name, ..invitation(address) }).expect("issue a token");
         accept_during(&switch.trust, &listener, Service::Replication, || joining.trust.join(&token, &[], TIMEOUT)).1
     };
-    join(&first, None).expect("join");
-    join(&second, None).expect("join");
+    join(&first, None).expect("join the first host");
+    join(&second, None).expect("join the second host");
     let names = || {
-        let known = switch.trust.known().expect("read the peers");
+        let known = switch.trust.known_peers().expect("read the peers");
         known.peers().iter().map(|peer| peer.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(names(), ["debian", "debian-2"]);
     let error = join(&third, Some("debian")).expect_err("the name is taken");
     let JoinError::Refused { reason: reason @ TokenRejection::NameTaken { .. }, .. } = error else { panic!("{error}") };
     assert!(reason.to_string().contains("pollux cluster trust forget debian"), "{reason}");
-    join(&third, Some("third")).expect("join");
+    join(&third, Some("third")).expect("join with an assigned name");
     assert_eq!(names(), ["debian", "debian-2", "third"]);
 }

@@ -1,7 +1,9 @@
-//! The thread that sends claims to the arbiter while a VM runs.
+//! The thread that runs primary elections while a workload runs.
 //!
-//! Any call may hang on a dead server, so the thread reports verdicts as events. The protocol treats a
-//! missing verdict as "unreachable", and waits.
+//! A claim is this replica's attempt to become primary for a generation (failover number); the winner is the
+//! generation's holder. The arbiter, the primary-election interface of the shared store, decides each claim. Any call
+//! may hang on a dead server, so the thread reports results as events. The protocol treats a missing result as
+//! "unreachable", and waits.
 
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
 use pollux_protocol::ClaimResult;
@@ -15,7 +17,7 @@ use std::time::{Duration, Instant};
 /// The identity with which this replica claims generations, and the earlier holders that it knows.
 #[derive(Clone, Debug)]
 pub(crate) struct Claimant {
-    /// The name of the VM.
+    /// The name of the workload.
     pub vm: String,
     /// The name of this process.
     pub holder: String,
@@ -29,15 +31,14 @@ impl Claimant {
     /// Builds the claim on `generation`, or returns `None` if no earlier holder is known. The last known
     /// holder is named as the predecessor, because it may have won later generations too; the arbiter
     /// verifies this.
-    fn claim(&self, generation: Generation) -> Option<Claim> {
+    fn build_claim(&self, generation: Generation) -> Option<Claim> {
         let (_, predecessor) =
             self.known_holders.iter().rfind(|(known_generation, _)| *known_generation < generation)?;
-        let (vm, holder, after) = (self.vm.clone(), self.holder.clone(), Some(predecessor.clone()));
-        Some(Claim { vm, generation, holder, predecessor: after, secret: self.secret })
+        let (vm, holder, predecessor_name) = (self.vm.clone(), self.holder.clone(), Some(predecessor.clone()));
+        Some(Claim { vm, generation, holder, predecessor: predecessor_name, secret: self.secret })
     }
 
-    /// Spawns a thread that claims each generation sent to the returned channel, and reports the verdict to
-    /// `events`.
+    /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
     pub(crate) fn spawn<A>(mut self, mut arbiter: A, events: Sender<Event>) -> io::Result<Sender<Generation>>
     where
         A: Arbiter<Error: Display> + Send + 'static,
@@ -45,12 +46,12 @@ impl Claimant {
         let (claims, inbox) = channel::<Generation>();
         std::thread::Builder::new().name("arbiter".into()).spawn(move || {
             while let Ok(generation) = inbox.recv() {
-                let verdict = self.try_claim(&mut arbiter, generation);
-                if verdict == ClaimResult::Won {
+                let result = self.try_claim(&mut arbiter, generation);
+                if result == ClaimResult::Won {
                     self.known_holders.push((generation, self.holder.clone()));
                 }
-                tracing::info!(%generation, ?verdict, "arbiter responded");
-                if events.send(Event::ClaimResult(generation, verdict)).is_err() {
+                tracing::info!(%generation, ?result, "the store decided the primary election");
+                if events.send(Event::ClaimResult(generation, result)).is_err() {
                     return;
                 }
             }
@@ -59,8 +60,8 @@ impl Claimant {
     }
 
     fn try_claim(&self, arbiter: &mut impl Arbiter<Error: Display>, generation: Generation) -> ClaimResult {
-        let Some(claim) = self.claim(generation) else {
-            tracing::error!(%generation, "cannot claim the generation: the previous holder is unknown");
+        let Some(claim) = self.build_claim(generation) else {
+            tracing::error!(%generation, "cannot claim the generation: the previous primary is unknown");
             return ClaimResult::Unreachable;
         };
         match arbiter.claim(&claim) {
@@ -68,14 +69,14 @@ impl Claimant {
             Ok(Decision::Lost { .. }) => ClaimResult::Lost,
             Ok(Decision::WrongStore) => ClaimResult::Unreachable,
             Err(error) => {
-                tracing::warn!(%error, "arbiter is unreachable; waiting");
+                tracing::warn!(%error, "the store is unreachable; waiting");
                 ClaimResult::Unreachable
             }
         }
     }
 }
 
-/// Checks that the arbiter responds, before an operation that would block the VM's output if it does not.
+/// Checks that the store responds, before an operation that would block the workload's output if it does not.
 pub(crate) struct ArbiterProbe(pub(crate) Box<dyn FnMut() -> Result<(), String> + Send>);
 
 impl ArbiterProbe {
@@ -84,7 +85,7 @@ impl ArbiterProbe {
     where
         A: Arbiter<Error: Display> + Send + 'static,
     {
-        Self(Box::new(move || arbiter.newest(&vm).map(drop).map_err(|error| error.to_string())))
+        Self(Box::new(move || arbiter.latest_claim(&vm).map(drop).map_err(|error| error.to_string())))
     }
 
     /// Fails if the arbiter returns an error or takes longer than `timeout`. A hung call still blocks the
@@ -109,17 +110,17 @@ mod tests {
 
     #[test]
     fn claimant_wins_only_consecutive_generations() {
-        let mut ledger = MemoryArbiter::default();
+        let mut arbiter = MemoryArbiter::default();
         let (vm, holder, secret) = ("vm".to_owned(), "a".to_owned(), Secret([1; 32]));
         let first =
             Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
-        assert_eq!(ledger.claim(&first), Ok(Decision::Won));
+        assert_eq!(arbiter.claim(&first), Ok(Decision::Won));
         let known_holders = vec![(Generation(1), holder.clone())];
-        let (events, verdicts) = channel();
-        let claims = Claimant { vm, holder, secret, known_holders }.spawn(ledger, events).expect("spawn the thread");
+        let (events, results) = channel();
+        let claims = Claimant { vm, holder, secret, known_holders }.spawn(arbiter, events).expect("spawn the thread");
         let request = |generation| {
             claims.send(Generation(generation)).expect("send the message");
-            verdicts.recv().expect("receive from the channel")
+            results.recv().expect("receive from the channel")
         };
         assert!(matches!(request(2), Event::ClaimResult(Generation(2), ClaimResult::Won)));
         assert!(

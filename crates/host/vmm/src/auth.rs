@@ -1,13 +1,12 @@
-//! Challenge-response authentication with the secret of a claim, which only hosts with access to the same
-//! store can read.
+//! Challenge-response authentication between a primary and a backup. The shared secret is in the primary's claim (its
+//! election record in the store), so only hosts with access to the same store can read it.
 //!
-//! Invariant: a proof is valid for one connection (it covers a nonce from each side), one direction (it
-//! covers the proving side), and one VM, generation, arbiter and holder (it covers the entire `Greet`). The
-//! secret is never sent. Over TLS a proof is also bound to the session ([`bind_secret`]), so it cannot be
-//! relayed.
+//! Invariant: a proof is valid for one connection (it covers a nonce from each side), one direction (it covers the
+//! proving side), and one workload, generation, store and primary (it covers the entire first handshake message). The
+//! secret is never sent. Over TLS a proof is also bound to the session ([`bind_secret`]), so it cannot be relayed.
 //!
-//! `pollux_trust` provides encryption and host authorization. On a plain-text link, this module does not
-//! protect against an on-path attacker.
+//! `pollux_trust` provides encryption and host authorization. On a plain-text link, this module does not protect
+//! against an on-path attacker.
 
 use hmac::{Hmac, Mac};
 use pollux_arbiter::Secret;

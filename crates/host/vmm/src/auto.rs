@@ -1,12 +1,12 @@
 //! `--strategy auto`: uses lockstep while the backup keeps up, and checkpoints while it does not.
 //!
-//! In lockstep the backup repeats all of the VM's computation. If its host lacks the CPU time, the primary is
-//! throttled to the backup's speed; this module samples the throttling once per second. With checkpoints the
-//! backup executes nothing, so its speed is unknown. Lockstep is therefore retried after a minute, with
-//! exponential backoff. Measurements are in `docs/explanation/strategies.md`.
+//! In lockstep the backup repeats all of the workload's computation. If its host lacks the CPU time, the primary is
+//! throttled to the backup's speed; this module samples the throttling once per second. With checkpoints the backup
+//! only applies copies of the primary's state, so its speed is unknown. Lockstep is therefore retried after a minute,
+//! with exponential backoff. Measurements are in `docs/explanation/strategies.md`.
 //!
-//! The `auto` setting is recorded in the VM's log, so it survives a takeover. The strategies themselves are
-//! in `pollux_protocol::strategy`.
+//! The `auto` setting is recorded in the replication log, so it survives a takeover. The strategies themselves are in
+//! `pollux_protocol::strategy`.
 
 use crate::status::SharedStatus;
 use pollux_api::spec::StrategyKind;
@@ -23,14 +23,14 @@ use std::time::Duration;
 /// The size of the sliding window, and the number of throttled samples in it that triggers checkpoints.
 const WINDOW_SAMPLES: usize = 15;
 const THROTTLED_SAMPLES: usize = 10;
-/// A VM whose CPU share is below this value counts as throttled.
+/// A workload whose CPU share is below this value counts as throttled.
 const THROTTLED_BELOW_PERMILLE: u16 = 900;
 /// Initial and maximum number of samples before lockstep is retried.
 const BACKOFF_SAMPLES: [u32; 2] = [60, 3600];
 /// The backoff is reset after lockstep has lasted this many samples.
 const STABLE_SAMPLES: u32 = 600;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-const CHECKPOINTS: CheckpointConfig = CheckpointConfig { every_ms: NonZeroU32::new(50).unwrap(), cold: false };
+const CHECKPOINT_CONFIG: CheckpointConfig = CheckpointConfig { every_ms: NonZeroU32::new(50).unwrap(), cold: false };
 
 /// One observation of the replica's status.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,7 +39,7 @@ pub(crate) struct Sample {
     pub is_protected: bool,
     /// The backup executes the log, instead of applying checkpoints.
     pub backup_executes: bool,
-    /// The VM's CPU share after throttling for the backup, in 1/1000.
+    /// The workload's CPU share after throttling for the backup, in 1/1000.
     pub share_permille: u16,
 }
 
@@ -65,7 +65,7 @@ impl StrategySelector {
             self.throttled.push_back(sample.share_permille < THROTTLED_BELOW_PERMILLE);
             self.throttled.drain(..self.throttled.len().saturating_sub(WINDOW_SAMPLES));
             let throttled = self.throttled.iter().filter(|throttled| **throttled).count();
-            (throttled >= THROTTLED_SAMPLES).then_some(Some(CHECKPOINTS))
+            (throttled >= THROTTLED_SAMPLES).then_some(Some(CHECKPOINT_CONFIG))
         } else {
             (self.samples_since_switch >= self.backoff.max(BACKOFF_SAMPLES[0])).then_some(None)
         };
@@ -89,7 +89,7 @@ pub(crate) fn spawn(status: SharedStatus, events: EventSender) -> io::Result<()>
         let mut selector = StrategySelector::default();
         loop {
             std::thread::sleep(SAMPLE_INTERVAL);
-            let current = current(&status.lock());
+            let current = latest_sample(&status.lock());
             let Some(sample) = current else {
                 selector = StrategySelector::default();
                 continue;
@@ -107,7 +107,7 @@ pub(crate) fn spawn(status: SharedStatus, events: EventSender) -> io::Result<()>
 }
 
 /// Samples the status. Returns `None` if the operator has chosen a fixed strategy.
-fn current(status: &ReplicaStatus) -> Option<Sample> {
+fn latest_sample(status: &ReplicaStatus) -> Option<Sample> {
     let (is_protected, share_permille) = (status.role == Role::Primary, status.log.share_permille);
     let sample = Sample { is_protected, backup_executes: !status.checkpointing, share_permille };
     (status.strategy.kind == StrategyKind::Auto).then_some(sample)

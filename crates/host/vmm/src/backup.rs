@@ -1,15 +1,15 @@
-//! Starts a replica that waits for a running primary and joins it.
+//! Starts a backup: waits for a running primary, receives a copy of its workload, and begins replaying its log.
 
-use crate::claim::Claim;
-use crate::context::Context;
+use crate::claim::ElectionState;
+use crate::context::ReplicaContext;
 use crate::devices::{self, Images};
-use crate::listener::{Listener, Peer};
+use crate::listener::{AuthenticatedPeer, Listener};
 use crate::machine::AnyMachine;
 use crate::pairing::{self, BackupRequirements, ClaimLookup, PairingSession};
 use crate::receiver::{Receiver, offered_spec};
 use crate::settings::settings;
 use crate::sys::file_memory::FileMemory;
-use crate::sys::merged_memory::MergedMemory;
+use crate::sys::merged_memory::MergeableMemory;
 use anyhow::{Context as _, Result};
 use pollux_api::spec::{Machine, StrategyKind};
 use pollux_api::{Role, Spec, describe};
@@ -26,10 +26,10 @@ use std::time::Duration;
 /// How often a waiting backup checks for a stop request.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The peer ID that a backup uses for its primary.
-const PRIMARY: PeerId = PeerId(0);
+const PRIMARY_PEER_ID: PeerId = PeerId(0);
 
 /// A received copy of the workload. The primary is waiting for this replica to report that it is ready.
-struct Received {
+struct ReceivedWorkload {
     session: PairingSession,
     machine: AnyMachine,
     images: Images,
@@ -37,16 +37,19 @@ struct Received {
 }
 
 /// Waits at `listen` until a primary has sent the workload. Returns `None` if the replica is stopped before that.
-pub(crate) fn join(context: &mut Context, listen: &str) -> Result<Option<(Replicator<AnyMachine>, Claim)>> {
+pub(crate) fn join(
+    context: &mut ReplicaContext,
+    listen: &str,
+) -> Result<Option<(Replicator<AnyMachine>, ElectionState)>> {
     let store = context.host.store.clone().context("cannot start a backup without a store")?;
     let socket = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
     let address = socket.local_addr()?;
     let arbiter = store.open(&context.host.policy)?;
     context.open_console()?;
-    let lookup = arbiter.clone();
+    let lookup_store = arbiter.clone();
     let listener = Listener::open(socket, context.host.policy.clone(), move |link, reader| {
         Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |claim_info| {
-            lookup_claim(claim_info, &mut lookup.clone())
+            lookup_claim(claim_info, &mut lookup_store.clone())
         })?)
     })?;
     let mut status = context.io.status.lock();
@@ -59,7 +62,7 @@ pub(crate) fn join(context: &mut Context, listen: &str) -> Result<Option<(Replic
         if context.io.sender().is_stopping() {
             return Ok(None);
         }
-        let Some(Peer { address, session }) = listener.next(POLL_INTERVAL) else { continue };
+        let Some(AuthenticatedPeer { address, session }) = listener.next_peer(POLL_INTERVAL) else { continue };
         listener.set_busy(true);
         match receive(context, &store, session) {
             Ok(received) => {
@@ -70,69 +73,76 @@ pub(crate) fn join(context: &mut Context, listen: &str) -> Result<Option<(Replic
         }
         listener.set_busy(false);
     };
-    let claim = Claim::for_backup(arbiter, &store, context.host.holder(), &received.session.claim_info)?;
+    let claim =
+        ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.claim_info)?;
     let replicator = start_replay(context, received, &claim)?;
     tracing::info!(name = context.spec.name, generation = %claim.generation, "joining as the backup");
     Ok(Some((replicator, claim)))
 }
 
 /// Receives the workload, and adopts the primary's settings.
-fn receive(context: &mut Context, store: &StoreUrl, mut session: PairingSession) -> Result<Received> {
+fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingSession) -> Result<ReceivedWorkload> {
     // If the offered specification is invalid, the receiver rejects it and reports the reason to the primary.
     let offered = offered_spec(&session.hello);
     let memory_dir = context.host.state_dir.as_deref().filter(|_| offered.as_ref().is_ok_and(keeps_memory_on_disk));
     let memory = memory_dir.map(FileMemory::new);
     let source: Box<dyn MemorySource> = match &memory {
         Some(memory) => Box::new(memory.clone()),
-        None => Box::new(MergedMemory),
+        None => Box::new(MergeableMemory),
     };
     let (allow_stale, stop) = (&context.host.allow_stale, &context.io.sender());
     let (machine, images) = Receiver { spec: &context.spec, store, allow_stale, stop }.receive(&mut session, source)?;
     context.spec = context.spec.clone().with_settings_of(offered?);
     context.io.status.set_spec(&context.spec);
-    Ok(Received { session, machine, images, memory })
+    Ok(ReceivedWorkload { session, machine, images, memory })
 }
 
 fn keeps_memory_on_disk(spec: &Spec) -> bool {
-    // An Orbit task is a forked process, which would share file-backed memory with its parent.
-    let forks = matches!(&spec.machine, Machine::Riscv(riscv) if riscv.orbit);
-    spec.protection.strategy == StrategyKind::Journal && !forks
+    // An orbit task (a guest function run in a copy of the VM) is a forked process, which would share file-backed
+    // memory with its parent.
+    let uses_fork = matches!(&spec.machine, Machine::Riscv(riscv) if riscv.orbit);
+    spec.protection.strategy == StrategyKind::Journal && !uses_fork
 }
 
 /// Attaches the devices, and only then reports to the primary that this replica is ready.
-fn start_replay(context: &mut Context, received: Received, claim: &Claim) -> Result<Replicator<AnyMachine>> {
-    let Received { mut session, mut machine, images, memory } = received;
-    let joins_at = session.join_lsn().context("the primary did not send the LSN of its snapshot")?;
+fn start_replay(
+    context: &mut ReplicaContext,
+    received: ReceivedWorkload,
+    claim: &ElectionState,
+) -> Result<Replicator<AnyMachine>> {
+    let ReceivedWorkload { mut session, mut machine, images, memory } = received;
+    let snapshot_lsn = session.snapshot_lsn().context("the primary did not send the log position of its snapshot")?;
     let reader = session.take_reader().context("the link is closed")?;
     let attach = || -> Result<()> {
-        let Context { spec, host, io, .. } = &mut *context;
+        let ReplicaContext { spec, host, io, .. } = &mut *context;
         memory.into_iter().for_each(|memory| io.set_memory(memory));
         if spec.protection.warm {
-            io.keep_warm();
+            io.enable_replay_ahead();
         }
-        io.set_labeler(claim.labeler(spec)?);
+        io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;
         io.track_disk_changes();
         devices::attach_nets(machine.nics(), &spec.nets, &host.policy, io)?;
         io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
-        io.read_link(PRIMARY, reader)?;
+        io.spawn_link_reader(PRIMARY_PEER_ID, reader)?;
         context.accept_joins(&machine, Some(claim))
     };
-    let attached = attach();
-    let link = session.ready(&mut machine, attached.as_ref().copied().map_err(describe), &context.io.sender());
-    attached?;
-    context.io.set_link(PRIMARY, link?, &[]);
+    let attach_result = attach();
+    let link = session.ready(&mut machine, attach_result.as_ref().copied().map_err(describe), &context.io.sender());
+    attach_result?;
+    context.io.set_link(PRIMARY_PEER_ID, link?, &[]);
     let mut settings = settings(&context.spec);
-    // A backup learns the strategy from the log, at the step where it takes effect.
+    // A backup learns the strategy from the log, at the point where it takes effect.
     settings.protocol.strategy = Strategy::default();
-    let protocol = Backup::new_joining(settings.protocol.clone(), claim.generation, clock::now(), PRIMARY, joins_at);
+    let protocol =
+        Backup::new_joining(settings.protocol.clone(), claim.generation, clock::now(), PRIMARY_PEER_ID, snapshot_lsn);
     let mut standby = Standby::new(machine, protocol, settings);
     standby.submit_pending(&mut context.io);
     Ok(Replicator::Standby(Box::new(standby)))
 }
 
-/// Reads the claim that a peer says it holds, and that claim's secret. `pollux_protocol::pairing` evaluates
-/// the result.
+/// Reads the claim (election record) with which a peer says it became primary, and that claim's secret.
+/// `pollux_protocol::pairing` evaluates the result.
 fn lookup_claim(claim_info: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
     let Greet { vm, generation, .. } = claim_info;
     pollux_arbiter::validate_name(vm).map_err(|error| format!("invalid workload name {vm:?}: {error}"))?;
@@ -140,10 +150,10 @@ fn lookup_claim(claim_info: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLook
         return Err(format!("the primary's generation {generation} is out of range"));
     }
     let mut get_claim = |generation| arbiter.get_claim(vm, generation).map_err(|error| error.to_string());
-    let held = get_claim(*generation)?.filter(|claim| !claim.is_tombstone());
+    let active_claim = get_claim(*generation)?.filter(|claim| !claim.is_tombstone());
     let is_retired = get_claim(generation.next())?.is_some();
-    let (holder, secret) = held.map(|claim| (claim.holder, claim.secret)).unzip();
-    Ok((ClaimLookup { arbiter: arbiter.id().0, holder, is_retired }, secret))
+    let (holder, secret) = active_claim.map(|claim| (claim.holder, claim.secret)).unzip();
+    Ok((ClaimLookup { arbiter: arbiter.id().0, holder, is_superseded: is_retired }, secret))
 }
 
 #[cfg(test)]
@@ -157,17 +167,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
-        let mut claim = Claim::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
+        let mut claim = ElectionState::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
         let (claim_info, arbiter) = (claim.claim_info(), claim.arbiter.clone());
         let lookup = |generation| {
             let found =
                 lookup_claim(&Greet { generation: Generation(generation), ..claim_info.clone() }, &mut arbiter.clone());
-            found.map(|(found, secret)| (found.holder, found.is_retired, secret))
+            found.map(|(found, secret)| (found.holder, found.is_superseded, secret))
         };
         assert_eq!(lookup(1), Ok((None, false, None)));
         claim.acquire().unwrap();
         assert_eq!(lookup(1), Ok((Some("a".into()), false, Some(claim.secret))));
-        claim.end(Generation(1));
+        claim.retire(Generation(1));
         assert_eq!(lookup(1), Ok((Some("a".into()), true, Some(claim.secret))));
         assert_eq!(lookup(2), Ok((None, false, None)));
         assert!(lookup(u64::MAX).is_err());

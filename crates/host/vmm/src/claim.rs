@@ -1,7 +1,10 @@
-//! The generation in which this process runs or backs up a workload, and the disk labels that record it.
+//! This process's state in the primary election of one workload, and the disk labels that record it.
 //!
-//! Invariant: with a store, a workload runs only in a generation that this process has won. A process retires
-//! only a generation that it holds, so its exit never stops a workload that runs elsewhere.
+//! A generation is a failover number. A process claims a generation in the shared store, and the winner, its holder, is
+//! the primary. On an orderly exit the holder retires the generation, so that the workload can be started again.
+//!
+//! Invariant: with a store, a workload runs only in a generation that this process has won. A process retires only a
+//! generation that it holds, so its exit never stops a workload that runs elsewhere.
 
 use crate::arbiter::Claimant;
 use anyhow::{Context, Result};
@@ -10,16 +13,16 @@ use pollux_arbiter::{Arbiter, Decision, Secret};
 use pollux_codec::message::Greet;
 use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
-use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabelName, Labeler};
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabelId, Labeler};
 use pollux_store::random::random_bytes;
 use pollux_store::{AnyStore, StoreUrl};
 use pollux_trust::Policy;
 use pollux_types::Generation;
 use std::path::PathBuf;
 
-/// This process's arbitration state for one workload.
+/// This process's election state for one workload.
 #[derive(Clone, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct ElectionState {
     pub(crate) arbiter: AnyStore,
     /// The generation that this process starts in, or joins.
     pub(crate) generation: Generation,
@@ -34,37 +37,42 @@ pub(crate) struct Claim {
     predecessor: Option<String>,
 }
 
-impl Claim {
+impl ElectionState {
     /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
     pub(crate) fn find(store: &StoreUrl, policy: &Policy, name: &str, holder: String) -> Result<Self> {
         let mut arbiter = store.open(policy)?;
         if let Err(error) = arbiter.sweep() {
             tracing::warn!(%error, "cannot remove the temporary files of earlier claims");
         }
-        let newest = arbiter.newest(name)?;
-        let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held| {
-            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held}")).hint(format!(
+        let newest = arbiter.latest_claim(name)?;
+        let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held_error| {
+            Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held_error}")).hint(format!(
                 "if it is not running on any host, run `pollux cluster store forget {name} --store \
                      {store}`"
             ))
         })?;
         let (primary, predecessor) = (holder.clone(), newest.map(|claim| claim.holder));
         let (name, store) = (name.into(), store.clone());
-        Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor })
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor })
     }
 
     /// Creates the state for a backup whose primary has authenticated as `claim_info`.
     pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, claim_info: &Greet) -> Result<Self> {
         let (name, primary, generation) = (claim_info.vm.clone(), claim_info.holder.clone(), claim_info.generation);
         let store = store.clone();
-        Ok(Self { arbiter, generation, secret: secret()?, name, store, holder, primary, predecessor: None })
+        Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor: None })
     }
 
-    /// Claims the generation that [`Claim::find`] has found.
+    /// Claims the generation that [`ElectionState::find`] has found.
     pub(crate) fn acquire(&mut self) -> Result<Decision> {
-        let (vm, holder, after) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
-        let claim =
-            pollux_arbiter::Claim { vm, generation: self.generation, holder, predecessor: after, secret: self.secret };
+        let (vm, holder, previous_holder) = (self.name.clone(), self.holder.clone(), self.predecessor.clone());
+        let claim = pollux_arbiter::Claim {
+            vm,
+            generation: self.generation,
+            holder,
+            predecessor: previous_holder,
+            secret: self.secret,
+        };
         Ok(self.arbiter.claim(&claim)?)
     }
 
@@ -81,7 +89,7 @@ impl Claim {
     }
 
     /// Records that the workload has stopped, if this process holds `generation`.
-    pub(crate) fn end(&mut self, generation: Generation) {
+    pub(crate) fn retire(&mut self, generation: Generation) {
         let Self { name, store, .. } = self;
         if let Err(error) = self.arbiter.retire(name, generation, &self.holder) {
             tracing::warn!(
@@ -92,23 +100,24 @@ impl Claim {
         }
     }
 
-    /// Calls [`Claim::end`] if `outcome` means that the workload has stopped on this replica and runs nowhere else.
-    pub(crate) fn end_after(&mut self, role: ReplicaRole, outcome: &Outcome, generation: Generation) {
+    /// Calls [`ElectionState::retire`] if `outcome` means that the workload has stopped on this replica and runs
+    /// nowhere else.
+    pub(crate) fn retire_after(&mut self, role: ReplicaRole, outcome: &Outcome, generation: Generation) {
         if let Some(generation) = generation_to_retire(role, outcome.exit_kind(), generation) {
-            self.end(generation);
+            self.retire(generation);
         }
     }
 
     /// Refuses images that were not written in the workload's last generation.
-    pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelName]) -> Result<()> {
+    pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelId]) -> Result<()> {
         let arbiter = &self.arbiter.id().to_string();
         check_labels(spec, ImageUse::Primary { vm: &self.name, generation: self.generation, arbiter }, allowed)
     }
 
     /// Starts the thread that labels the images whenever the generation changes.
-    pub(crate) fn labeler(&self, spec: &Spec) -> Result<Labeler> {
+    pub(crate) fn spawn_labeler(&self, spec: &Spec) -> Result<Labeler> {
         let label = DiskLabel::new(&self.name, self.generation, &self.arbiter.id().to_string(), &self.store);
-        Labeler::usage(writable_images(spec), label).context("cannot spawn the labeler thread")
+        Labeler::spawn(writable_images(spec), label).context("cannot spawn the labeler thread")
     }
 }
 
@@ -118,20 +127,20 @@ fn writable_images(spec: &Spec) -> Vec<PathBuf> {
 }
 
 /// Refuses images whose labels forbid this use, unless they are `allowed`. Fails with `HeldElsewhere`.
-pub(crate) fn check_labels(spec: &Spec, start: ImageUse<'_>, allowed: &[LabelName]) -> Result<()> {
-    writable_images(spec).iter().try_for_each(|image| match label::check(image, start, allowed) {
+pub(crate) fn check_labels(spec: &Spec, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<()> {
+    writable_images(spec).iter().try_for_each(|image| match label::check(image, usage, allowed) {
         Err(error @ LabelError::Refused { .. }) => Err(Error::new(ErrorCode::HeldElsewhere, error.to_string()).into()),
         checked => Ok(checked?),
     })
 }
 
 /// Prepares a start without a store: rejects labeled images, and removes the labels that are `allowed`.
-pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelName]) -> Result<()> {
+pub(crate) fn remove_labels(spec: &Spec, allowed: &[LabelId]) -> Result<()> {
     check_labels(spec, ImageUse::Standalone, allowed)?;
     Ok(writable_images(spec).iter().try_for_each(|image| label::remove(image))?)
 }
 
-fn secret() -> Result<Secret> {
+fn random_secret() -> Result<Secret> {
     Ok(Secret(random_bytes().context("cannot read random bytes")?))
 }
 
@@ -144,14 +153,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
-        let find = |holder: &str| Claim::find(&store, &Policy::default(), "vm", holder.into());
+        let find = |holder: &str| ElectionState::find(&store, &Policy::default(), "vm", holder.into());
         let (mut first, mut second) = (find("a").unwrap(), find("b").unwrap());
         assert_eq!(first.acquire().unwrap(), Decision::Won);
         assert_ne!(second.acquire().unwrap(), Decision::Won);
         let exited = Outcome::PoweredOff { status: 0 };
-        second.end_after(ReplicaRole::Active, &exited, Generation(1));
+        second.retire_after(ReplicaRole::Active, &exited, Generation(1));
         assert_eq!(find("b").unwrap_err().downcast::<Error>().unwrap().code, ErrorCode::HeldElsewhere);
-        first.end_after(ReplicaRole::Active, &exited, Generation(1));
+        first.retire_after(ReplicaRole::Active, &exited, Generation(1));
         assert_eq!(find("b").unwrap().generation, Generation(3));
     }
 }

@@ -1,5 +1,5 @@
-//! Compresses checkpoint chunks on a separate thread, because compression takes longer than copying and would
-//! stall the VM.
+//! Compresses checkpoint chunks on a separate thread, because compression takes longer than copying and would stall the
+//! workload.
 //!
 //! Invariant: chunks stay in order, and never overtake log records that were sent before them.
 

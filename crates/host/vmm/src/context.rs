@@ -1,8 +1,8 @@
 //! The resources that a replica has in every role: its specification, host I/O, API server and background
 //! threads.
 
-use crate::claim::Claim;
-use crate::control::Control;
+use crate::claim::ElectionState;
+use crate::control::RequestHandler;
 use crate::exec::ExecSessions;
 use crate::history::HistoryWriter;
 use crate::host_io::SystemIo;
@@ -20,9 +20,9 @@ use pollux_api::server::{self, Server};
 use pollux_api::spec::{Console, OnTerm};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::clock;
-use pollux_io::viewers::Viewers;
+use pollux_io::console_clients::ConsoleClients;
 use pollux_replica::{Outcome, Replicator};
-use pollux_storage::label::LabelName;
+use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
 use pollux_trust::Policy;
 use std::io::ErrorKind;
@@ -34,16 +34,16 @@ use std::sync::mpsc::{Receiver, channel};
 pub struct HostSettings {
     /// Where the replica serves the API. Further runtime files get the same name with other extensions.
     pub socket: PathBuf,
-    /// The store whose arbiter decides which replica may run. Without it the workload cannot have a backup.
+    /// The shared store that elects the primary. Without it the workload cannot have a backup.
     pub store: Option<StoreUrl>,
     /// How TCP connections to peers, switches and the store are authenticated.
     pub policy: Policy,
-    /// The prefix of this process's name in claims. The default is the host name.
+    /// The prefix of this process's name in the store's election records. The default is the host name.
     pub id: Option<String>,
     /// A directory on disk in which a backup keeps the guest's memory under the `journal` strategy.
     pub state_dir: Option<PathBuf>,
     /// Labels of disk images that are used although they are stale or belong to another workload.
-    pub allow_stale: Vec<LabelName>,
+    pub allow_stale: Vec<LabelId>,
 }
 
 impl HostSettings {
@@ -53,8 +53,8 @@ impl HostSettings {
         Self { socket, store: None, policy, id: None, state_dir: None, allow_stale: Vec::new() }
     }
 
-    /// A name for claims that no other process on any host has: `ID-PID-NANOSECONDS`.
-    pub(crate) fn holder(&self) -> String {
+    /// Returns a name for primary elections that no other process on any host has: `ID-PID-NANOSECONDS`.
+    pub(crate) fn new_process_name(&self) -> String {
         let id = self.id.clone().unwrap_or_else(|| {
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
             host.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(32).collect()
@@ -65,20 +65,20 @@ impl HostSettings {
 
 /// Fields are dropped in declaration order: the NICs close before their embedded switch, and the socket file
 /// is removed last.
-pub(crate) struct Context {
+pub(crate) struct ReplicaContext {
     pub(crate) spec: Spec,
     pub(crate) host: HostSettings,
     pub(crate) io: SystemIo,
     pub(crate) switch: Option<EmbeddedSwitch>,
-    runner: RunLoop,
+    run_loop: RunLoop,
     copy_handle: CopyHandle,
     join_requests: Option<Receiver<JoinRequest>>,
-    viewers: Viewers,
+    console_clients: ConsoleClients,
     exec: Option<ExecSessions>,
     _server: Server,
 }
 
-impl Context {
+impl ReplicaContext {
     /// Starts the API server and the signal handler. No device is opened yet, so a duplicate name fails
     /// without side effects.
     pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
@@ -87,27 +87,29 @@ impl Context {
         status.set_spec(&spec);
         status.lock().pid = std::process::id();
         status.lock().version = env!("CARGO_PKG_VERSION").into();
-        let (copying, copy_handle) = MachineCopier::new(events.clone());
+        let (copier, copy_handle) = MachineCopier::new(events.clone());
         let (inspector, inspect) = Inspector::new(events.clone());
         let (requests, join_requests) = channel();
-        let viewers = Viewers::default();
-        let exec = machine::kind(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
-        let control = Control {
+        let console_clients = ConsoleClients::default();
+        let exec = machine::factory(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
+        let control = RequestHandler {
             status: status.clone(),
             events: events.clone(),
             join: io.join.clone(),
             join_requests: requests,
             has_store: host.store.is_some(),
             verifier: io.verifier.clone(),
-            viewers: viewers.clone(),
+            console_clients: console_clients.clone(),
             inspect,
             exec: exec.clone(),
             stop_deadline: Default::default(),
         };
         // Install the handler before the socket exists, because a client that sees the socket may send a
         // signal.
-        let policy = status.clone();
-        termination::handle_signals(events.clone(), move || policy.spec().protection.on_term == OnTerm::Handover)?;
+        let signal_status = status.clone();
+        termination::handle_signals(events.clone(), move || {
+            signal_status.spec().protection.on_term == OnTerm::Handover
+        })?;
         let server = server::serve(&host.socket, move |request, connection| control.handle(request, connection));
         let server = server.map_err(|error| {
             let message = format!("cannot serve {}: {error}", host.socket.display());
@@ -118,34 +120,45 @@ impl Context {
             }
         })?;
         auto::spawn(status, events)?;
-        let runner = RunLoop { copier: copying, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
+        let run_loop = RunLoop { copier: copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
         let (join_requests, switch) = (Some(join_requests), None);
-        Ok(Self { spec, host, io, switch, runner, copy_handle, join_requests, viewers, exec, _server: server })
+        Ok(Self {
+            spec,
+            host,
+            io,
+            switch,
+            run_loop,
+            copy_handle,
+            join_requests,
+            console_clients,
+            exec,
+            _server: server,
+        })
     }
 
     /// Opens the console, and connects the exec agent if the machine has one.
     pub(crate) fn open_console(&mut self) -> Result<()> {
         let on_eof = self.exec.as_ref().map(|exec| exec.connect(&mut self.io)).transpose()?;
-        devices::open_console(&self.spec, self.viewers.clone(), on_eof, &mut self.io)
+        devices::open_console(&self.spec, self.console_clients.clone(), on_eof, &mut self.io)
     }
 
     /// Starts accepting requests to copy `machine` to a backup or a snapshot. Its disks must be attached.
-    pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&Claim>) -> Result<()> {
+    pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&ElectionState>) -> Result<()> {
         let identity = match claim {
             Some(claim) => Identity::from_claim(claim),
-            None => Identity::unclaimed(&self.spec.name, self.host.holder()),
+            None => Identity::without_store(&self.spec.name, self.host.new_process_name()),
         };
         let requests = self.join_requests.take().context("joins are already being accepted")?;
         let (copy_handle, policy) = (self.copy_handle.clone(), self.host.policy.clone());
-        Ok(reprotect::spawn(&self.io, identity, machine.parts(), requests, copy_handle, policy)?)
+        Ok(reprotect::spawn(&self.io, identity, machine.layout(), requests, copy_handle, policy)?)
     }
 
     /// Runs the replication loop until it finishes.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> Outcome {
         self.io.status.lock().timeline.started_ns = clock::now().0;
-        let tasks = replicator.machine().orbit_runner(&self.spec);
-        self.runner.orbits = tasks.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
-        let outcome = self.runner.run(replicator, &mut self.io);
+        let orbit_runner = replicator.machine().orbit_runner(&self.spec);
+        self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
+        let outcome = self.run_loop.run(replicator, &mut self.io);
         if matches!(replicator, Replicator::Active(_)) {
             // The output is stored inside the machine, and would be lost on exit.
             let with_output = match self.spec.console {

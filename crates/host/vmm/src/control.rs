@@ -1,20 +1,22 @@
-//! Handlers for the API requests that a replica serves (`pollux_api::ReplicaRequest`). The guest's thread
-//! never waits for a client.
+//! Handlers for the API requests that a replica serves (`pollux_api::ReplicaRequest`). The guest's thread never waits
+//! for a client.
+//!
+//! A *join* copies the running workload to a new backup or to a snapshot.
 
 use crate::exec::ExecSessions;
 use crate::inspect::InspectSessions;
 use crate::join::{JoinRequest, JoinState};
 use crate::settings::to_protocol;
 use crate::status::SharedStatus;
-use pollux_api::server::{self, Outcome};
+use pollux_api::server::{self, HandlerResult};
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{
-    DesiredState, Diagnosis, Error, ErrorCode, Join, ProtectionState, ReplicaRequest, Request, Response, Role, State,
-    StreamRequest, WorkloadInfo, wire,
+    DesiredState, Diagnosis, Error, ErrorCode, JoinProgress, ProtectionState, ReplicaRequest, Request, Response, Role,
+    State, StreamRequest, WorkloadInfo, wire,
 };
 use pollux_arbiter::Secret;
+use pollux_io::console_clients::ConsoleClients;
 use pollux_io::events::EventSender;
-use pollux_io::viewers::Viewers;
 use pollux_replica::{Event, HandoverCause};
 use pollux_storage::verify::Verifier;
 use pollux_types::ConsoleId;
@@ -26,21 +28,21 @@ use std::sync::mpsc::Sender;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of observer findings in the status.
+/// Maximum number of guest problems, as reported by an observer process, in the status.
 const MAX_FINDINGS: usize = 32;
 /// How long the guest's thread may take to carry out a pause, and how often that is checked.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The replica state that the request handlers use.
-pub(crate) struct Control {
+pub(crate) struct RequestHandler {
     pub(crate) status: SharedStatus,
     pub(crate) events: EventSender,
     pub(crate) join: JoinState,
     pub(crate) join_requests: Sender<JoinRequest>,
     pub(crate) has_store: bool,
     pub(crate) verifier: Verifier,
-    pub(crate) viewers: Viewers,
+    pub(crate) console_clients: ConsoleClients,
     pub(crate) inspect: InspectSessions,
     /// `None` if the machine has no exec agent.
     pub(crate) exec: Option<ExecSessions>,
@@ -48,8 +50,8 @@ pub(crate) struct Control {
     pub(crate) stop_deadline: Mutex<Option<Instant>>,
 }
 
-impl Control {
-    pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> Outcome {
+impl RequestHandler {
+    pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
             Request::Get { .. } => Ok(Some(Response::Workload(Box::new(self.info())))),
             Request::Stop { timeout, .. } => self.stop(timeout.0).map(|()| Some(Response::Ok)),
@@ -60,7 +62,7 @@ impl Control {
         }
     }
 
-    fn serve(&self, request: ReplicaRequest, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    fn serve(&self, request: ReplicaRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
             ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.status.report())))),
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
@@ -68,9 +70,9 @@ impl Control {
             ReplicaRequest::Inspect => return self.inspect.serve(connection),
             ReplicaRequest::Console => return self.attach(connection, true),
             ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
-            ReplicaRequest::Exec(exec) => return self.agent("run a program in")?.exec(exec, connection),
+            ReplicaRequest::Exec(exec) => return self.require_exec_agent("run a program in")?.exec(exec, connection),
             ReplicaRequest::Unsupported => {
-                return self.agent("list the syscalls of")?.unsupported(connection);
+                return self.require_exec_agent("list the syscalls of")?.list_unsupported(connection);
             }
             ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
             ReplicaRequest::Leave => self.leave(),
@@ -116,7 +118,7 @@ impl Control {
 
     fn require_running(&self, verb: &str) -> Result<(), Error> {
         match self.role() {
-            role if role.is_running() => Ok(()),
+            role if role.is_primary() => Ok(()),
             role => Err(self.error(ErrorCode::WrongState, verb, &format!("this replica is {role}, not the primary"))),
         }
     }
@@ -129,7 +131,7 @@ impl Control {
         }
     }
 
-    /// Checks that the guest is executing, for requests that take effect at its next step.
+    /// Checks that the guest is executing, for requests that take effect only when it next runs.
     fn require_executing(&self, verb: &str) -> Result<(), Error> {
         self.require_running(verb)?;
         if self.awaits_backup() {
@@ -145,8 +147,8 @@ impl Control {
         let (status, spec) = (self.status.report(), self.status.spec());
         let state = match status.role {
             role if role.is_paired() => State::Protected,
-            Role::Solo if status.join.is_some_and(|join| !join.for_snapshot) => State::Protecting,
-            Role::Solo => State::Unprotected,
+            Role::Unprotected if status.join.is_some_and(|join| !join.for_snapshot) => State::Protecting,
+            Role::Unprotected => State::Unprotected,
             _ => State::Starting,
         };
         let cause = match self.has_store {
@@ -170,12 +172,12 @@ impl Control {
     /// Presses the power button, and forces a stop after `timeout`. A repeated request can only make the
     /// deadline earlier.
     fn stop(&self, timeout: Duration) -> Result<(), Error> {
-        if timeout.is_zero() || !self.role().is_running() || self.awaits_backup() {
+        if timeout.is_zero() || !self.role().is_primary() || self.awaits_backup() {
             return self.send(Event::Stop);
         }
         let mut deadline = self.stop_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = Instant::now() + timeout;
-        if deadline.is_some_and(|deadline| deadline <= new) {
+        let new_deadline = Instant::now() + timeout;
+        if deadline.is_some_and(|deadline| deadline <= new_deadline) {
             return Ok(());
         }
         let events = self.events.clone();
@@ -185,7 +187,7 @@ impl Control {
             let _ = events.send(Event::Stop);
         });
         timer.map_err(|error| self.error(ErrorCode::Failed, "stop", &error.to_string()))?;
-        if deadline.replace(new).is_none() { self.send(Event::PowerButton) } else { Ok(()) }
+        if deadline.replace(new_deadline).is_none() { self.send(Event::PowerButton) } else { Ok(()) }
     }
 
     fn leave(&self) -> Result<(), Error> {
@@ -235,7 +237,8 @@ impl Control {
         }
         // Set here, so that the status shows the join as soon as the response is sent.
         let (backup, for_snapshot) = (request.address.clone(), request.snapshot.is_some());
-        (status.join, status.join_error) = (Some(Join { backup, for_snapshot, ..Join::default() }), None);
+        (status.join, status.join_error) =
+            (Some(JoinProgress { backup, for_snapshot, ..JoinProgress::default() }), None);
         self.join.cancelled.store(false, Ordering::Release);
         drop(status);
         self.join_requests.send(request).map_err(|_| self.error(ErrorCode::WrongState, verb, "it is exiting"))
@@ -278,11 +281,11 @@ impl Control {
         let verb = "compare the disks of";
         self.require_backup(verb)?;
         self.require_executing(verb)?;
-        let compared = self.verifier.verify(&self.events, || self.role() == Role::Primary);
-        compared.map(Response::Disks).map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
+        let reports = self.verifier.verify(&self.events, || self.role() == Role::Primary);
+        reports.map(Response::Disks).map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
     }
 
-    fn agent(&self, verb: &str) -> Result<&ExecSessions, Error> {
+    fn require_exec_agent(&self, verb: &str) -> Result<&ExecSessions, Error> {
         let agent = self.exec.as_ref().ok_or_else(|| {
             self.error(ErrorCode::Unsupported, verb, "it is a VM with its own kernel")
                 .hint("use `pollux console` or `pollux vm ssh`")
@@ -292,9 +295,9 @@ impl Control {
 
     /// Streams the workload's output. An exec agent keeps it inside the machine, where it survives a
     /// failover; otherwise this host's copy is used.
-    fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         self.require_running("read the output of")?;
-        if let Ok(agent) = self.agent("") {
+        if let Ok(agent) = self.require_exec_agent("") {
             return agent.logs(follow, connection);
         }
         if follow {
@@ -302,23 +305,23 @@ impl Control {
         }
         let stream = *connection.get_ref();
         let _ = wire::send(stream, &Response::Attached, &[]);
-        let _ = wire::send(stream, &Response::Stdout, &self.viewers.backlog());
+        let _ = wire::send(stream, &Response::Stdout, &self.console_clients.backlog());
         Ok(Some(Response::Exited(0)))
     }
 
-    fn attach(&self, connection: &mut BufReader<&UnixStream>, has_input: bool) -> Outcome {
+    fn attach(&self, connection: &mut BufReader<&UnixStream>, has_input: bool) -> HandlerResult {
         let verb = "attach to";
         self.require_running(verb)?;
         if let (true, Some(console @ (Console::None | Console::File(_)))) = (has_input, self.status.spec().console) {
             let error = self.error(ErrorCode::Unsupported, verb, &format!("its console is `{console}`"));
             return Err(error.hint("use `pollux logs`"));
         }
-        let failed = |error: std::io::Error| self.error(ErrorCode::Failed, verb, &error.to_string());
+        let io_error = |error: std::io::Error| self.error(ErrorCode::Failed, verb, &error.to_string());
         let stream = *connection.get_ref();
-        let writer = stream.try_clone().map_err(failed)?;
-        writer.set_write_timeout(None).and_then(|()| wire::send(stream, &Response::Attached, &[])).map_err(failed)?;
+        let writer = stream.try_clone().map_err(io_error)?;
+        writer.set_write_timeout(None).and_then(|()| wire::send(stream, &Response::Attached, &[])).map_err(io_error)?;
         let send_output = move |bytes: &[u8]| wire::send(&writer, &Response::Stdout, bytes).is_ok();
-        let _subscription = self.viewers.subscribe(send_output).map_err(failed)?;
+        let _subscription = self.console_clients.subscribe(send_output).map_err(io_error)?;
         while let Ok((StreamRequest::Stdin, bytes)) = wire::receive(connection) {
             if !has_input || self.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
                 break;
@@ -337,9 +340,9 @@ mod tests {
     use crate::inspect::Inspector;
     use pollux_io::events::{Inbox, inbox};
 
-    fn control(role: Role) -> (Control, Inbox) {
+    fn control(role: Role) -> (RequestHandler, Inbox) {
         let (events, inbox) = inbox();
-        let control = Control {
+        let control = RequestHandler {
             status: SharedStatus::default(),
             inspect: Inspector::new(events.clone()).1,
             events,
@@ -347,7 +350,7 @@ mod tests {
             join_requests: std::sync::mpsc::channel().0,
             has_store: true,
             verifier: Verifier::default(),
-            viewers: Viewers::default(),
+            console_clients: ConsoleClients::default(),
             exec: None,
             stop_deadline: Mutex::default(),
         };
@@ -357,11 +360,11 @@ mod tests {
 
     #[test]
     fn leave_is_refused_when_workload_depends_on_replica() {
-        for (role, leaves) in
-            [(Role::Waiting, true), (Role::Solo, false), (Role::Primary, false), (Role::Backup, false)]
+        for (role, may_leave) in
+            [(Role::Waiting, true), (Role::Unprotected, false), (Role::Primary, false), (Role::Backup, false)]
         {
             let (control, inbox) = control(role);
-            assert_eq!((control.leave().is_ok(), inbox.try_next()), (leaves, leaves.then_some(Event::Stop)));
+            assert_eq!((control.leave().is_ok(), inbox.try_next()), (may_leave, may_leave.then_some(Event::Stop)));
         }
     }
 
@@ -377,7 +380,7 @@ mod tests {
 
     #[test]
     fn only_unprotect_resumes_guest_awaiting_backup() {
-        let (control, inbox) = control(Role::Solo);
+        let (control, inbox) = control(Role::Unprotected);
         control.status.lock().protection = ProtectionState::AwaitingBackup;
         assert_eq!(control.pause(false).unwrap_err().code, ErrorCode::WrongState);
         control.stop(Duration::from_secs(60)).unwrap();

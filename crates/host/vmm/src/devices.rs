@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Net};
 use pollux_io::console::{Console, ConsoleTarget};
+use pollux_io::console_clients::ConsoleClients;
 use pollux_io::net::{NetPort, NetTarget};
 use pollux_io::outfile::InputFiles;
-use pollux_io::viewers::Viewers;
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
 use pollux_trust::Policy;
@@ -59,7 +59,12 @@ pub(crate) fn attach_nets(
 }
 
 /// Opens the console. `on_eof` tells the guest that no more input follows, if the machine has a way to do so.
-pub(crate) fn open_console(spec: &Spec, viewers: Viewers, on_eof: Option<Event>, io: &mut SystemIo) -> Result<()> {
+pub(crate) fn open_console(
+    spec: &Spec,
+    console_clients: ConsoleClients,
+    on_eof: Option<Event>,
+    io: &mut SystemIo,
+) -> Result<()> {
     let (target, has_input) = match spec.console.clone().unwrap_or(ConsoleSpec::Stdio) {
         ConsoleSpec::Stdio => (ConsoleTarget::Stdio, true),
         ConsoleSpec::Attach => (ConsoleTarget::None, true),
@@ -73,7 +78,7 @@ pub(crate) fn open_console(spec: &Spec, viewers: Viewers, on_eof: Option<Event>,
     if let Some(event) = on_eof.clone().filter(|_| !has_input) {
         let _ = io.sender().send(event);
     }
-    let console = Console::open(&target, viewers, &io.sender(), on_eof);
+    let console = Console::open(&target, console_clients, &io.sender(), on_eof);
     let name = spec.console.as_ref().map(|console| format!(" {console}")).unwrap_or_default();
     io.add_console(ConsoleId::Uart, console.with_context(|| format!("cannot open the console{name}"))?);
     Ok(())

@@ -6,7 +6,7 @@ use pollux_jit::{CODE_BYTES, Jit};
 
 /// Creates the requested engine. Returns `None` for the interpreter. The default is the JIT on hosts that
 /// support it.
-pub fn choose(requested: Option<Engine>) -> Result<Option<Box<dyn pollux_riscv::engine::Engine>>> {
+pub fn create(requested: Option<Engine>) -> Result<Option<Box<dyn pollux_riscv::engine::Engine>>> {
     if requested == Some(Engine::Interpreter) {
         return Ok(None);
     }

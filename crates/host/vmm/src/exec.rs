@@ -1,15 +1,16 @@
-//! Connects API clients to the exec agent of the library OS: `pollux exec`, `logs`, and the unsupported syscalls.
+//! Connects API clients to the exec agent, the service inside the library OS that implements `pollux exec`, `pollux
+//! logs` and the list of unsupported syscalls.
 //!
-//! The agent is a console of the machine, so its sessions are replicated like any other input. Each session has an id that
-//! its client cannot choose, and its own queue, so a client that stops reading blocks no other.
+//! The agent is attached as a console of the machine, so its sessions are replicated like any other input. Each session
+//! has an ID that its client cannot choose, and its own queue, so a client that stops reading blocks no other.
 
 use crate::host_io::SystemIo;
-use pollux_api::server::Outcome;
+use pollux_api::server::HandlerResult;
 use pollux_api::spec::check_env;
 use pollux_api::{Error, ErrorCode, ExecRequest, Response, STDIN_WINDOW, StreamRequest, UnsupportedSyscall, wire};
 use pollux_io::console::Console;
 use pollux_io::events::EventSender;
-use pollux_io::queue::{OutputQueue, Unit};
+use pollux_io::queue::{ItemKind, OutputQueue};
 use pollux_libos::UnsupportedFeature;
 use pollux_libos::exec_agent::{
     AGENT_CONSOLE as AGENT, AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MAX_MESSAGE_BYTES, MessageDecoder,
@@ -40,7 +41,7 @@ impl ExecSessions {
     /// Attaches to the agent's console. Returns the event that closes the workload's standard input.
     pub(crate) fn connect(&self, io: &mut SystemIo) -> io::Result<Event> {
         let (sessions, mut messages) = (self.clone(), MessageDecoder::default());
-        let queue = OutputQueue::spawn("exec-agent".into(), Unit::Frames, move |batch| {
+        let queue = OutputQueue::spawn("exec-agent".into(), ItemKind::Frames, move |batch| {
             batch.iter().for_each(|bytes| messages.push(bytes));
             while let Some((id, response)) = messages.next_message::<AgentResponse>() {
                 sessions.dispatch(id, &response);
@@ -69,7 +70,7 @@ impl ExecSessions {
         self.events.send(Event::Console { console: AGENT, bytes: encode_message(id, request) }).is_ok()
     }
 
-    pub(crate) fn exec(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    pub(crate) fn exec(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let invalid = |cause| Error::new(ErrorCode::InvalidRequest, format!("cannot run the program: {cause}"));
         check_env(&exec.env).map_err(invalid)?;
         let request = AgentRequest::Exec(ExecSpec {
@@ -84,20 +85,20 @@ impl ExecSessions {
         self.run(&request, connection)
     }
 
-    pub(crate) fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    pub(crate) fn logs(&self, follow: bool, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         self.run(&AgentRequest::Log { follow }, connection)
     }
 
-    pub(crate) fn unsupported(&self, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    pub(crate) fn list_unsupported(&self, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         self.run(&AgentRequest::Unsupported, connection)
     }
 
     /// Runs a session until the client closes the connection.
-    fn run(&self, first: &AgentRequest, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    fn run(&self, first_request: &AgentRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let stream = *connection.get_ref();
-        let id = self.open(first, stream);
+        let id = self.open(first_request, stream);
         let id = id.map_err(|error| Error::new(ErrorCode::Failed, format!("cannot open a session: {error}")))?;
-        let mut is_open = self.send(id, first);
+        let mut is_open = self.send(id, first_request);
         while is_open {
             is_open = match wire::receive(connection) {
                 Ok((StreamRequest::Stdin, bytes)) if bytes.len() <= STDIN_WINDOW => {
@@ -117,17 +118,17 @@ impl ExecSessions {
         Ok(None)
     }
 
-    fn open(&self, first: &AgentRequest, stream: &UnixStream) -> io::Result<u64> {
+    fn open(&self, first_request: &AgentRequest, stream: &UnixStream) -> io::Result<u64> {
         let (id, writer) = (u64::from_le_bytes(random_bytes()?), stream.try_clone()?);
         writer.set_write_timeout(None)?;
-        if *first != AgentRequest::Unsupported {
+        if *first_request != AgentRequest::Unsupported {
             wire::send(stream, &Response::Attached, &[])?;
         }
         let (sessions, mut messages, mut unacknowledged) = (self.clone(), MessageDecoder::default(), 0);
-        let queue = OutputQueue::spawn("exec-out".into(), Unit::Frames, move |batch| {
+        let queue = OutputQueue::spawn("exec-out".into(), ItemKind::Frames, move |batch| {
             batch.iter().for_each(|bytes| messages.push(bytes));
             std::iter::from_fn(|| messages.next_message()).all(|(_, response)| {
-                let (response, payload) = translate(response);
+                let (response, payload) = to_api_response(response);
                 let is_written = wire::send(&writer, &response, &payload).is_ok();
                 // The agent sends at most one window of unacknowledged output, which slows the program down
                 // to the client's speed.
@@ -143,7 +144,7 @@ impl ExecSessions {
     }
 }
 
-fn translate(response: AgentResponse) -> (Response, Vec<u8>) {
+fn to_api_response(response: AgentResponse) -> (Response, Vec<u8>) {
     let syscall = |UnsupportedFeature { feature, program, args, count }| UnsupportedSyscall {
         syscall: feature,
         program,
@@ -156,7 +157,7 @@ fn translate(response: AgentResponse) -> (Response, Vec<u8>) {
         AgentResponse::Ack(bytes) => Response::StdinConsumed(bytes),
         AgentResponse::Exited(status) => Response::Exited(status),
         AgentResponse::Rejected(cause) => Response::Error(Error::new(ErrorCode::Failed, cause)),
-        AgentResponse::Unsupported(missing) => Response::Unsupported(missing.into_iter().map(syscall).collect()),
+        AgentResponse::Unsupported(features) => Response::Unsupported(features.into_iter().map(syscall).collect()),
     };
     (response, Vec::new())
 }

@@ -5,7 +5,7 @@ use pollux_replica::{DiskFault, HaltCause, Outcome};
 
 /// A failure outside the guest; the message gives the cause.
 pub const FAILED: u8 = 1;
-/// This replica must not continue, because another one holds the workload.
+/// This replica must not continue, because another one is the workload's primary.
 pub const HALTED: u8 = 70;
 /// The replicas, or a recording and its replay, have diverged.
 pub const DIVERGED: u8 = 71;
@@ -27,7 +27,8 @@ pub(crate) fn report(outcome: &Outcome) -> u8 {
             return RESET;
         }
         Outcome::Halted(HaltCause::Protocol(
-            reason @ (HaltReason::PeerEnded | HaltReason::Left | HaltReason::Released | HaltReason::HandedOver(_)),
+            reason
+            @ (HaltReason::WorkloadExited | HaltReason::Left | HaltReason::Dismissed | HaltReason::HandedOver(_)),
         )) => {
             tracing::info!("{reason}");
             return 0;

@@ -1,5 +1,6 @@
-//! The history: the recent execution of a running VM, stored as consecutive recordings that each start with a
-//! snapshot.
+//! The history: the recent execution of a running workload, stored as consecutive recordings that each start with a
+//! snapshot. A file name has the workload's name, the start time of the process, and the snapshot's icount (the number
+//! of instructions executed, the machine's logical clock).
 //!
 //! ```text
 //!  vm.1766518547.00000000000000000000.rec   a snapshot, and all inputs until the next recording
@@ -7,10 +8,10 @@
 //! ```
 //!
 //! Invariants:
-//! - The VM never waits for the history or its directory. If the disk is too slow, the recording ends at a
-//!   valid point, and the history has a gap until the next recording is due.
+//! - The workload never waits for the history or its directory. If the disk is too slow, the recording ends at a valid
+//!   point, and the history has a gap until the next recording is due.
 //! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
-//! - Joining backups and observers have priority for the machine's single copy-on-write snapshot.
+//! - The machine has a single copy-on-write snapshot. New backups and inspection sessions have priority for it.
 //!
 //! [`crate::recorder`] writes the files, and `pollux-replay` replays them.
 
@@ -22,7 +23,7 @@ use pollux_api::Spec;
 use pollux_api::spec::History;
 use pollux_codec::logfile;
 use pollux_io::clock;
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_replica::{HostTime, Replicator};
 use pollux_types::{Icount, Lsn, Record, RecordBody};
 use std::io;
@@ -42,7 +43,7 @@ const RETRY_DELAY_NS: u64 = 10_000_000;
 const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 /// Maximum duration of a snapshot, which retains copies of guest pages until it ends.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an exiting VM waits for the last recording to be written.
+/// How long an exiting workload waits for the last recording to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The file extension of recordings.
@@ -52,12 +53,12 @@ const SUFFIX: &str = ".rec";
 #[derive(Clone, Debug)]
 struct HistoryDir {
     directory: PathBuf,
-    /// The file name prefix of this VM's recordings.
+    /// The file name prefix of this workload's recordings.
     prefix: String,
     keep_bytes: u64,
 }
 
-/// Writes the history from the VM's thread.
+/// Writes the history from the guest's thread.
 #[derive(Debug)]
 pub(crate) struct HistoryWriter {
     storage: HistoryDir,
@@ -76,9 +77,9 @@ pub(crate) struct HistoryWriter {
 enum Stage {
     /// No snapshot is in progress.
     Idle,
-    /// The snapshot of this icount, started at this time, is being measured. `Reading` then writes it, and
-    /// holds the bytes that the recorder has not accepted yet.
-    Measuring(Icount, HostTime),
+    /// The size of the snapshot is being computed. The fields are its icount and start time. `Reading` then writes the
+    /// snapshot, and also holds the bytes that the recorder has not accepted yet.
+    Sizing(Icount, HostTime),
     Reading(Icount, HostTime, Vec<u8>),
 }
 
@@ -102,12 +103,12 @@ impl HistoryWriter {
 
     /// Returns whether the history holds the machine's copy-on-write snapshot.
     pub(crate) fn is_active(&self) -> bool {
-        matches!(self.stage, Stage::Measuring(..) | Stage::Reading(..))
+        matches!(self.stage, Stage::Sizing(..) | Stage::Reading(..))
     }
 
     /// Advances the history between iterations, and returns the time of the next call. `is_preempted` means
     /// that another job holds or has requested the snapshot.
-    pub(crate) fn poll<M: Freeze>(
+    pub(crate) fn poll<M: CowSnapshot>(
         &mut self,
         replicator: &mut Replicator<M>,
         io: &mut SystemIo,
@@ -123,27 +124,30 @@ impl HistoryWriter {
             Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY_NS),
             Stage::Idle if !replicator.request_step_boundary() => now,
             Stage::Idle => self.start_snapshot(replicator, io, now),
-            Stage::Measuring(at, since) | Stage::Reading(at, since, _)
+            Stage::Sizing(icount, started_at) | Stage::Reading(icount, started_at, _)
                 if is_preempted
-                    || replicator.machine().inspector().and_then(|image| image.frozen_at()) != Some(at)
-                    || self.should_abort(since, now, io) =>
+                    || replicator.machine().inspector().and_then(|inspector| inspector.snapshot_icount())
+                        != Some(icount)
+                    || self.should_abort(started_at, now, io) =>
             {
                 self.abort_snapshot(replicator, io, is_preempted);
                 now.after(RETRY_DELAY_NS)
             }
-            Stage::Measuring(at, since) => {
+            Stage::Sizing(icount, started_at) => {
                 let deadline = now.after(TIME_BUDGET_NS);
-                let mut measured = None;
-                while measured.is_none() && clock::now() < deadline {
-                    measured = replicator.machine().measure_frozen(PAGES_PER_BATCH);
+                let mut snapshot_size = None;
+                while snapshot_size.is_none() && clock::now() < deadline {
+                    snapshot_size = replicator.machine().compute_snapshot_size(PAGES_PER_BATCH);
                 }
-                self.stage = match measured {
-                    Some(bytes) => Stage::Reading(at, since, logfile::encode_header(bytes)),
-                    None => Stage::Measuring(at, since),
+                self.stage = match snapshot_size {
+                    Some(bytes) => Stage::Reading(icount, started_at, logfile::encode_header(bytes)),
+                    None => Stage::Sizing(icount, started_at),
                 };
                 now
             }
-            Stage::Reading(at, since, bytes) => self.read(replicator, io, (at, since), bytes),
+            Stage::Reading(icount, started_at, bytes) => {
+                self.write_snapshot_chunk(replicator, io, (icount, started_at), bytes)
+            }
         }
     }
 
@@ -161,29 +165,29 @@ impl HistoryWriter {
         is_due && memory::is_low()
     }
 
-    fn should_abort(&mut self, since: HostTime, now: HostTime, io: &mut SystemIo) -> bool {
-        now.since(since) > SNAPSHOT_TIMEOUT.as_nanos() as u64
+    fn should_abort(&mut self, started_at: HostTime, now: HostTime, io: &mut SystemIo) -> bool {
+        now.since(started_at) > SNAPSHOT_TIMEOUT.as_nanos() as u64
             || self.is_short_of_memory(now)
             || io.recorders.next.as_ref().is_none_or(Recorder::has_failed)
     }
 
-    /// Freezes the machine and starts the next recording. Inputs go to both recordings until the snapshot is
+    /// Starts a copy-on-write snapshot and the next recording. Inputs go to both recordings until the snapshot is
     /// complete.
-    fn start_snapshot<M: Freeze>(
+    fn start_snapshot<M: CowSnapshot>(
         &mut self,
         replicator: &mut Replicator<M>,
         io: &mut SystemIo,
         now: HostTime,
     ) -> HostTime {
         self.due_at = now.after(self.interval.as_nanos() as u64);
-        let at = replicator.machine().icount();
-        let name = format!("{}{}.{:020}{SUFFIX}", self.storage.prefix, self.started_s, at.0);
+        let icount = replicator.machine().icount();
+        let name = format!("{}{}.{:020}{SUFFIX}", self.storage.prefix, self.started_s, icount.0);
         let (path, storage) = (self.storage.directory.join(&name), self.storage.clone());
         match Recorder::spawn_nonblocking(path, move || storage.prune()) {
             Ok(recorder) => {
-                replicator.machine().freeze();
+                replicator.machine().begin_snapshot();
                 io.recorders.next = Some(recorder);
-                self.stage = Stage::Measuring(at, now);
+                self.stage = Stage::Sizing(icount, now);
                 now
             }
             Err(error) => {
@@ -193,58 +197,65 @@ impl HistoryWriter {
         }
     }
 
-    fn read<M: Freeze>(
+    fn write_snapshot_chunk<M: CowSnapshot>(
         &mut self,
         replicator: &mut Replicator<M>,
         io: &mut SystemIo,
-        (at, since): (Icount, HostTime),
+        (icount, started_at): (Icount, HostTime),
         mut bytes: Vec<u8>,
     ) -> HostTime {
         let deadline = clock::now().after(TIME_BUDGET_NS);
         let mut has_more = true;
         while has_more && bytes.len() < CHUNK_BYTES && clock::now() < deadline {
-            has_more = replicator.machine().read_frozen(PAGES_PER_BATCH, &mut bytes);
+            has_more = replicator.machine().read_snapshot(PAGES_PER_BATCH, &mut bytes);
         }
         let now = clock::now();
         let recorders = &mut io.recorders;
         let Some(recorder) = &mut recorders.next else { return now };
         if has_more && bytes.len() < CHUNK_BYTES {
-            self.stage = Stage::Reading(at, since, bytes);
+            self.stage = Stage::Reading(icount, started_at, bytes);
             return now;
         }
         if let Err(bytes) = recorder.try_write_snapshot(bytes) {
-            self.stage = Stage::Reading(at, since, bytes);
+            self.stage = Stage::Reading(icount, started_at, bytes);
             return now.after(RETRY_DELAY_NS);
         }
         if has_more {
-            self.stage = Stage::Reading(at, since, Vec::new());
+            self.stage = Stage::Reading(icount, started_at, Vec::new());
             return now;
         }
         recorder.finish_snapshot();
         if let Some(previous) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
             end_recording(previous, replicator.machine().icount());
         }
-        replicator.machine().thaw();
+        replicator.machine().discard_snapshot();
         now
     }
 
     /// Abandons the snapshot and continues the current recording. The next attempt follows within a second if
     /// this one was preempted, and on schedule otherwise.
-    fn abort_snapshot<M: Freeze>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo, is_preempted: bool) {
+    fn abort_snapshot<M: CowSnapshot>(
+        &mut self,
+        replicator: &mut Replicator<M>,
+        io: &mut SystemIo,
+        is_preempted: bool,
+    ) {
         if is_preempted {
             self.due_at = self.due_at.min(clock::now().after(1_000_000_000));
         } else {
             self.not_before = self.due_at;
             tracing::warn!("cannot write a history snapshot; continuing the current recording");
-            replicator.machine().thaw();
+            replicator.machine().discard_snapshot();
         }
         io.recorders.next = None;
     }
 
-    /// Ends the history at icount `at`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
-    pub(crate) fn close(&mut self, at: Icount, io: &mut SystemIo) {
+    /// Ends the history at `icount`, and waits up to [`CLOSE_TIMEOUT`] for the disk.
+    pub(crate) fn close(&mut self, icount: Icount, io: &mut SystemIo) {
         io.recorders.next = None;
-        let Some(thread) = io.recorders.current.take().and_then(|last| end_recording(last, at)) else { return };
+        let Some(thread) = io.recorders.current.take().and_then(|recorder| end_recording(recorder, icount)) else {
+            return;
+        };
         let started = Instant::now();
         while !thread.is_finished() {
             if started.elapsed() > CLOSE_TIMEOUT {
@@ -255,9 +266,9 @@ impl HistoryWriter {
     }
 }
 
-/// Ends a recording at icount `at`. The machine must have had no unrecorded input up to that point.
-fn end_recording(mut recorder: Recorder, at: Icount) -> Option<JoinHandle<io::Result<()>>> {
-    recorder.append(&Record { lsn: Lsn(0), icount: at, body: RecordBody::Progress }, None);
+/// Ends a recording at `icount`. The machine must have had no unrecorded input up to that point.
+fn end_recording(mut recorder: Recorder, icount: Icount) -> Option<JoinHandle<io::Result<()>>> {
+    recorder.append(&Record { lsn: Lsn(0), icount: icount, body: RecordBody::Progress }, None);
     recorder.finish_in_background()
 }
 
@@ -269,28 +280,28 @@ pub fn recordings(directory: &Path, vm: &str) -> Vec<String> {
 }
 
 impl HistoryDir {
-    /// Returns the names and sizes of this VM's recordings, oldest first.
+    /// Returns the names and sizes of this workload's recordings, oldest first.
     fn list(&self) -> Vec<(String, u64)> {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let mut all: Vec<(String, u64)> = entries
+        let mut recordings: Vec<(String, u64)> = entries
             .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())))
             .filter(|(name, _)| self.is_recording_name(name))
             .collect();
-        all.sort();
-        all
+        recordings.sort();
+        recordings
     }
 
-    /// Removes this VM's oldest recordings until the rest fit the size limit and the disk has space for
-    /// another one.
+    /// Removes this workload's oldest recordings until the rest fit the size limit and the disk has space for another
+    /// one.
     fn prune(&self) {
-        let mut all = self.list();
+        let mut recordings = self.list();
         // Keep the newest recording, which may be in progress. Its size is the estimate for the next one.
-        let Some((_, last)) = all.pop() else { return };
-        let mut bytes: u64 = all.iter().map(|(_, len)| len).sum();
+        let Some((_, newest_bytes)) = recordings.pop() else { return };
+        let mut bytes: u64 = recordings.iter().map(|(_, len)| len).sum();
         let mut free =
             rustix::fs::statvfs(&self.directory).map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
-        for (name, len) in all {
-            if bytes <= self.keep_bytes && free >= last {
+        for (name, len) in recordings {
+            if bytes <= self.keep_bytes && free >= newest_bytes {
                 break;
             }
             match std::fs::remove_file(self.directory.join(&name)) {
@@ -302,12 +313,12 @@ impl HistoryDir {
         }
     }
 
-    /// Returns whether `name` is a recording of this VM. The prefix is not enough, because another VM's name
-    /// may start with it.
+    /// Returns whether `name` is a recording of this workload. The prefix is not enough, because another workload's
+    /// name may start with it.
     fn is_recording_name(&self, name: &str) -> bool {
         let rest = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(SUFFIX));
         rest.and_then(|rest| rest.split_once('.'))
-            .is_some_and(|(since, at)| [since, at].iter().all(|number| number.parse::<u64>().is_ok()))
+            .is_some_and(|(started_s, icount)| [started_s, icount].iter().all(|number| number.parse::<u64>().is_ok()))
     }
 }
 

@@ -1,7 +1,10 @@
 //! The host I/O of the replication loop, implemented with real sockets, files, threads and the host's clock.
 //!
-//! Every event source is a thread that blocks on its descriptor and sends into one channel. The replication
-//! loop's thread blocks only on that channel.
+//! Every event source is a thread that blocks on its descriptor and sends into one channel. The replication loop's
+//! thread blocks only on that channel.
+//!
+//! A *generation* is a failover number, which a replica *claims* in the shared store to become primary. A *fence*
+//! blocks writes to a NIC or shared disk while the peer may have taken over.
 
 mod reporting;
 #[cfg(test)]
@@ -12,9 +15,9 @@ use crate::compression::Compressor;
 use crate::join::JoinState;
 use crate::orbit_port::{Replies, RequestBuffer};
 use crate::recorder::{Recorder, Recorders};
+use crate::replay_ahead::{self, ReplayAheadScheduler};
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
-use crate::warm::{self, WarmScheduler};
 use pollux_api::{ReplicaStatus, Role};
 use pollux_arbiter::Arbiter;
 use pollux_codec::message::WireMessage;
@@ -23,7 +26,7 @@ use pollux_io::console::Console;
 use pollux_io::events::{EventSender, Inbox, inbox};
 use pollux_io::fence::Fence;
 use pollux_io::link::{LinkReader, LinkSender};
-use pollux_io::net::{NetPort, announcement};
+use pollux_io::net::{NetPort, rarp_announcement};
 use pollux_io::queue::DRAIN_TIMEOUT;
 use pollux_io::rate::RateLimiter;
 use pollux_protocol::{JoinFailure, Message};
@@ -33,7 +36,7 @@ use pollux_storage::disk::DiskServer;
 use pollux_storage::label::Labeler;
 use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
-use pollux_switch::Claim;
+use pollux_switch::MacRegistration;
 use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Lsn, Output, Record, SlotId};
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
@@ -44,10 +47,10 @@ use std::time::{Duration, Instant};
 /// one may be lost.
 const ANNOUNCEMENTS: u32 = 3;
 const ANNOUNCE_INTERVAL_NS: u64 = 30_000_000;
-/// How long a warm backup's memory stays resident after it has executed.
+/// How long a checkpoint-based backup's memory stays resident after it has replayed log records.
 const PAGE_OUT_DELAY_NS: u64 = 5_000_000_000;
 
-/// The host resources of a replica: links, NICs, disks, consoles and the arbiter.
+/// The host resources of a replica: links, NICs, disks, consoles and the store connection.
 #[derive(Debug)]
 pub struct SystemIo {
     events: Inbox,
@@ -69,10 +72,11 @@ pub struct SystemIo {
     pub(crate) verifier: Verifier,
     /// The machine's memory, if it is file-backed.
     memory: Option<FileMemory>,
-    /// The LSN at which the memory was last paged out.
-    paged_out_at: Lsn,
-    /// Decides when a warm backup executes. Its memory is not paged out before `page_out_not_before`.
-    warm_scheduler: Option<WarmScheduler>,
+    /// The log sequence number at which the memory was last paged out.
+    paged_out_lsn: Lsn,
+    /// Decides when a checkpoint-based backup replays its log ahead of a takeover. Its memory is not paged out before
+    /// `page_out_not_before`.
+    replay_ahead: Option<ReplayAheadScheduler>,
     page_out_not_before: HostTime,
     /// The status that `pollux status` shows.
     pub(crate) status: SharedStatus,
@@ -113,8 +117,8 @@ impl Default for SystemIo {
             orbit_replies: Replies::default(),
             verifier: Verifier::default(),
             memory: None,
-            paged_out_at: Lsn(0),
-            warm_scheduler: None,
+            paged_out_lsn: Lsn(0),
+            replay_ahead: None,
             page_out_not_before: HostTime(0),
             status: SharedStatus::default(),
             join: JoinState::default(),
@@ -147,12 +151,12 @@ impl SystemIo {
         self.nets.push((slot, mac, port));
     }
 
-    /// Makes each NIC claim its MAC address for `generation` at the switch, before its next frame.
-    pub fn claim_macs(&self, generation: Generation) {
+    /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
+    pub fn register_macs(&self, generation: Generation) {
         let vm = self.status.lock().name.clone().into_bytes();
         for (_, mac, port) in &self.nets {
             let (generation, instance, vm) = (generation.0, self.instance, vm.clone());
-            port.claim(Claim { generation, instance, mac: *mac, vm });
+            port.register_mac(MacRegistration { generation, instance, mac: *mac, workload: vm });
         }
     }
 
@@ -170,15 +174,16 @@ impl SystemIo {
         self.disks.iter().filter_map(|(_, disk)| disk.tracker()).cloned().collect()
     }
 
-    /// Enables the dirty maps of the replicated disks, so that a returning host receives only the changes.
+    /// Enables the dirty maps of the replicated disks, so that a host that becomes a backup again receives only the
+    /// changes.
     pub(crate) fn track_disk_changes(&self) {
         self.disk_trackers().iter().for_each(WriteTracker::enable_dirty_map);
     }
 
-    /// Freezes the disks for a resync: the copy includes exactly the requests submitted so far. Does not
+    /// Sets the snapshot point of a disk resync: the copy includes exactly the requests submitted so far. Does not
     /// block.
-    pub fn freeze_disks(&self) {
-        self.disks.iter().for_each(|(_, disk)| disk.freeze());
+    pub fn begin_disk_snapshots(&self) {
+        self.disks.iter().for_each(|(_, disk)| disk.begin_snapshot());
     }
 
     /// Attaches a console.
@@ -201,7 +206,7 @@ impl SystemIo {
     }
 
     /// Starts the thread that receives the messages of `peer`.
-    pub(crate) fn read_link(&self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
+    pub(crate) fn spawn_link_reader(&self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
         let (verifier, replies, events) = (self.verifier.clone(), self.orbit_replies.clone(), self.sender());
         reader.spawn(peer, self.sender(), move |message| match message {
             WireMessage::DiskChecksums { id, checksums, .. } => {
@@ -242,16 +247,16 @@ impl SystemIo {
     }
 
     /// Makes a checkpoint-based backup execute its log whenever the host has spare CPU time.
-    pub fn keep_warm(&mut self) {
-        self.warm_scheduler = Some(WarmScheduler::for_host());
+    pub fn enable_replay_ahead(&mut self) {
+        self.replay_ahead = Some(ReplayAheadScheduler::for_host());
     }
 
-    /// Pages out the memory of a backup that has reached LSN `at` and is idle until the next checkpoint.
-    pub(crate) fn page_out(&mut self, at: Lsn) {
-        let is_due = self.paged_out_at != at && clock::now() >= self.page_out_not_before;
+    /// Pages out the memory of a backup that has reached log position `lsn` and is idle until the next checkpoint.
+    pub(crate) fn page_out(&mut self, lsn: Lsn) {
+        let is_due = self.paged_out_lsn != lsn && clock::now() >= self.page_out_not_before;
         if let Some(memory) = self.memory.as_ref().filter(|_| is_due) {
             memory.page_out();
-            self.paged_out_at = at;
+            self.paged_out_lsn = lsn;
         }
     }
 
@@ -266,7 +271,7 @@ impl SystemIo {
             return;
         }
         let mut remaining = until.0.saturating_sub(clock::now().0);
-        if self.pump() {
+        if self.flush_links() {
             remaining = remaining.min(1_000_000);
         }
         if self.announcements_left > 0 {
@@ -275,13 +280,13 @@ impl SystemIo {
         self.pending_event = self.events.wait(Duration::from_nanos(remaining));
     }
 
-    /// Shuts down the I/O after the replication loop has finished. Released output gets a short time to
-    /// drain, and disks complete their requests (a shared disk only the current one).
+    /// Shuts down the I/O after the replication loop has finished. Released output gets a short time to drain, and
+    /// disks complete their requests (a shared disk only the current one).
     ///
-    /// `is_owner` means that the VM exited on this replica and no other replica may run it. Otherwise the
-    /// fences are closed.
-    pub fn close(&mut self, is_owner: bool) {
-        self.fences().for_each(if is_owner { Fence::set_lease_forever } else { Fence::close });
+    /// `exited_as_primary` means that the workload exited on this replica and no other replica may run it. Otherwise
+    /// the fences are closed.
+    pub fn close(&mut self, exited_as_primary: bool) {
+        self.fences().for_each(if exited_as_primary { Fence::set_lease_forever } else { Fence::close });
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.consoles.iter_mut().for_each(|(_, console)| console.close());
         self.nets.iter_mut().for_each(|(.., port)| port.close());
@@ -295,7 +300,7 @@ impl SystemIo {
 
     /// Returns the slots of hung disks.
     #[must_use]
-    pub fn disks_hung(&self) -> Vec<SlotId> {
+    pub fn hung_disks(&self) -> Vec<SlotId> {
         let now = clock::now();
         self.disks.iter().filter(|(_, disk)| disk.is_hung(now)).map(|(slot, _)| *slot).collect()
     }
@@ -325,29 +330,29 @@ impl SystemIo {
     }
 
     /// Writes the pending data of all links without blocking. Returns true if unsent data remains.
-    fn pump(&mut self) -> bool {
+    fn flush_links(&mut self) -> bool {
         while let Some((to, bytes)) = self.compressor.as_ref().and_then(Compressor::poll) {
             if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
                 link.send_bytes(&bytes);
             }
         }
-        self.links.iter_mut().fold(false, |remaining, (_, link)| link.pump() | remaining)
+        self.links.iter_mut().fold(false, |has_unsent, (_, link)| link.flush_backlog() | has_unsent)
     }
 
     /// Performs the housekeeping that is due once per iteration. Call this before each step of the
     /// replication loop. `is_primary` means that the guest's output leaves through this host.
     pub fn begin_iteration(&mut self, is_primary: bool) {
-        self.pump();
+        self.flush_links();
         while let Ok((id, checksums)) = self.checksum_results.1.try_recv() {
             self.send_to_all(&WireMessage::DiskChecksums { generation: Generation(0), id, checksums });
         }
         let now = clock::now();
         self.recorders.tick(now);
-        let reached = self.nets.iter().all(|(.., port)| !port.is_down());
-        if reached != self.net_up {
-            self.net_up = reached;
-            self.net_event = Some(Event::Network { reachable: reached });
-            tracing::warn!(slots = ?self.nets_down(), "the guest's network is {}", if reached { "up again" } else { "down" });
+        let is_reachable = self.nets.iter().all(|(.., port)| !port.is_down());
+        if is_reachable != self.net_up {
+            self.net_up = is_reachable;
+            self.net_event = Some(Event::Network { reachable: is_reachable });
+            tracing::warn!(slots = ?self.nets_down(), "the guest's network is {}", if is_reachable { "up again" } else { "down" });
         }
         for (slot, disk) in &self.disks {
             if disk.take_hang(now).is_some() {
@@ -376,7 +381,7 @@ impl SystemIo {
 
     fn announce_once(&mut self) {
         for (_, mac, port) in &self.nets {
-            port.send(announcement(*mac));
+            port.send(rarp_announcement(*mac));
         }
         self.announcements_left = self.announcements_left.saturating_sub(1);
         self.announce_at = HostTime(clock::now().0 + ANNOUNCE_INTERVAL_NS);
@@ -407,7 +412,7 @@ impl HostIo for SystemIo {
         }
     }
 
-    fn release(&mut self, output: Output) {
+    fn emit_output(&mut self, output: Output) {
         match output {
             Output::Packet { slot, frame } => {
                 let nic = self.nets.iter().find(|(s, ..)| *s == slot);
@@ -476,18 +481,18 @@ impl HostIo for SystemIo {
     }
 
     fn open_fences(&mut self, generation: Generation) {
-        self.claim_macs(generation);
+        self.register_macs(generation);
         self.fences().for_each(Fence::open);
-        // Set the generation before the role: the role triggers re-protection, whose handshake uses the
+        // Set the generation before the role: the role change triggers adding a new backup, whose handshake uses the
         // generation.
         self.with_status(|s| s.generation = generation.0);
-        self.set_role(Role::Solo);
+        self.set_role(Role::Unprotected);
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation);
         }
     }
 
-    fn adopt_disks(&mut self, generation: Generation) {
+    fn label_disks(&mut self, generation: Generation) {
         self.set_role(Role::Backup);
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation);
@@ -516,29 +521,29 @@ impl HostIo for SystemIo {
         self.announce_once();
     }
 
-    fn record(&mut self, record: &Record, read: Option<&[u8]>) {
+    fn append_to_recording(&mut self, record: &Record, read: Option<&[u8]>) {
         self.recorders.append(record, read);
     }
 
     fn mark_recording_gap(&mut self) {
-        self.recorders.interrupt();
+        self.recorders.end_at_gap();
     }
 
     fn on_console_output(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
         self.orbit_requests.push(console, bytes)
     }
 
-    fn should_execute_warm(&mut self, steps_behind: u64) -> bool {
-        let Some(warm_scheduler) = &mut self.warm_scheduler else { return false };
+    fn should_replay_ahead(&mut self, steps_behind: u64) -> bool {
+        let Some(replay_ahead) = &mut self.replay_ahead else { return false };
         let now = clock::now();
-        let should_execute = warm_scheduler.should_execute(now, steps_behind, warm::runnable);
+        let should_execute = replay_ahead.should_execute(now, steps_behind, replay_ahead::runnable_threads);
         if should_execute {
             self.page_out_not_before = now.after(PAGE_OUT_DELAY_NS);
         }
         should_execute
     }
 
-    fn report_event(&mut self, notice: ReplicaEvent) {
-        self.report(&notice);
+    fn report_event(&mut self, event: ReplicaEvent) {
+        self.report(&event);
     }
 }

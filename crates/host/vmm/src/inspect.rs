@@ -1,25 +1,28 @@
-//! Inspection sessions: an observer reads a copy-on-write snapshot of the machine while the guest continues.
+//! Inspection sessions: an observer (a process that analyzes guest memory) reads a copy-on-write snapshot of the
+//! machine while the guest continues.
 //!
 //! ```text
-//!  observer (another process)          API server thread                    guest's thread, between two steps
-//!     Inspect ────────────────────────► InspectSession ───────────────────► freezes a snapshot
-//!     ◄── Frozen
+//!  observer (another process)          API server thread                    guest's thread, between iterations
+//!     Inspect ────────────────────────► InspectSession ───────────────────► begins a snapshot
+//!     ◄── the snapshot's CPU state
 //!     Read { address, length } ───────► request ──────────────────────────► copies from the snapshot
 //!     ◄── Memory, and the bytes
 //! ```
 //!
-//! Invariants: the VM never waits for an observer, and spends bounded time on it per iteration. An observer
-//! that hangs, crashes or misbehaves holds the snapshot for at most [`MAX_SESSION_DURATION`]. The session
-//! ends earlier if the host is short of memory or a joining backup needs the machine's single snapshot.
+//! Invariants: the VM never waits for an observer, and spends bounded time on it per iteration. An observer that hangs,
+//! crashes or misbehaves holds the snapshot for at most [`MAX_SESSION_DURATION`]. The session ends earlier if the host
+//! is short of memory or a new backup needs the machine's single snapshot.
 //!
 //! `pollux-observer` interprets the memory, and `pollux-riscv` implements the snapshot.
 
 use crate::memory;
-use pollux_api::server::Outcome;
-use pollux_api::{Connection, Error, ErrorCode, FrozenState, ReplicaRequest, Response, StreamRequest, Workload, wire};
+use pollux_api::server::HandlerResult;
+use pollux_api::{
+    Connection, Error, ErrorCode, InspectSnapshotInfo, ReplicaRequest, Response, StreamRequest, WorkloadClient, wire,
+};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
-use pollux_machine::{Freeze, Inspect};
+use pollux_machine::{CowSnapshot, Inspect};
 use pollux_replica::{Event, HostTime, Replicator};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 use std::io::BufReader;
@@ -41,7 +44,7 @@ pub const MAX_GATHER_ADDRESSES: usize = 160;
 const TIME_BUDGET_NS: u64 = 50_000;
 /// Pages processed between two reads of the clock.
 const PAGES_PER_BATCH: u64 = 64;
-/// How long a freeze waits for an instant at which no hart is in the middle of kernel work.
+/// How long a snapshot waits for an instant at which no CPU is in the middle of kernel work.
 const QUIESCE_TIMEOUT_NS: u64 = 20_000_000;
 /// How often the host's available memory is checked.
 const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
@@ -49,7 +52,7 @@ const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 /// A reply from the VM's thread.
 #[derive(Debug)]
 enum Reply {
-    Frozen(FrozenState),
+    SnapshotStarted(InspectSnapshotInfo),
     /// `None` if part of the range is not RAM.
     Bytes(Option<Vec<u8>>),
     Page(Option<u64>),
@@ -67,7 +70,7 @@ pub(crate) struct InspectSession {
 enum Stage {
     #[default]
     Idle,
-    /// A session has been waiting for a freeze since this time.
+    /// A session has been waiting for its snapshot since this time.
     Requested(InspectSession, HostTime),
     Active(ActiveSession),
     /// The session is searching, from this address on, for a page that starts with this text.
@@ -78,15 +81,15 @@ enum Stage {
 #[derive(Debug)]
 struct ActiveSession {
     session: InspectSession,
-    /// The icount of the snapshot.
-    at: Icount,
+    /// The instruction count at which the snapshot was taken.
+    icount: Icount,
     started: HostTime,
     last_request_at: HostTime,
 }
 
 impl ActiveSession {
     /// Handles a request. Returns the next stage, and whether more work is ready.
-    fn handle_request<M: Freeze>(self, request: StreamRequest, machine: &mut M, now: HostTime) -> (Stage, bool) {
+    fn handle_request<M: CowSnapshot>(self, request: StreamRequest, machine: &mut M, now: HostTime) -> (Stage, bool) {
         let bytes = match request {
             StreamRequest::Find { from, text } if text.len() <= PAGE_BYTES as usize => {
                 return (Stage::Searching(self, from, text), true);
@@ -134,7 +137,11 @@ impl Inspector {
 
     /// Advances the session between iterations. `is_preempted` means that another job holds or has requested
     /// the snapshot. Returns the time of the next call, if work remains.
-    pub(crate) fn poll<M: Freeze>(&mut self, replicator: &mut Replicator<M>, is_preempted: bool) -> Option<HostTime> {
+    pub(crate) fn poll<M: CowSnapshot>(
+        &mut self,
+        replicator: &mut Replicator<M>,
+        is_preempted: bool,
+    ) -> Option<HostTime> {
         let now = clock::now();
         let (stage, has_more) = match std::mem::take(&mut self.stage) {
             Stage::Idle => match self.sessions.try_recv().ok() {
@@ -148,24 +155,31 @@ impl Inspector {
                 ));
                 (Stage::Idle, true)
             }
-            Stage::Requested(session, since) => {
+            Stage::Requested(session, requested_at) => {
                 let machine = replicator.machine();
                 // A backup in the middle of applying a checkpoint has no consistent state. A machine without
                 // inspection support is rejected at once.
                 let is_ready = machine.inspector().is_none_or(|snapshot| {
-                    !machine.is_mid_step() && (snapshot.is_quiescent() || now.since(since) > QUIESCE_TIMEOUT_NS)
+                    !machine.is_mid_step() && (snapshot.is_quiescent() || now.since(requested_at) > QUIESCE_TIMEOUT_NS)
                 });
-                (if is_ready { start_session(session, machine, now) } else { Stage::Requested(session, since) }, true)
+                (
+                    if is_ready {
+                        start_session(session, machine, now)
+                    } else {
+                        Stage::Requested(session, requested_at)
+                    },
+                    true,
+                )
             }
             Stage::Active(active) | Stage::Searching(active, ..)
                 if is_preempted
                     || now > active.deadline()
-                    || replicator.machine().inspector().and_then(|snapshot| snapshot.frozen_at())
-                        != Some(active.at)
+                    || replicator.machine().inspector().and_then(|snapshot| snapshot.snapshot_icount())
+                        != Some(active.icount)
                     || self.is_short_of_memory(now) =>
             {
                 if !is_preempted {
-                    replicator.machine().thaw();
+                    replicator.machine().discard_snapshot();
                 }
                 (Stage::Idle, true)
             }
@@ -173,7 +187,7 @@ impl Inspector {
                 Ok(request) => active.handle_request(request, replicator.machine(), now),
                 Err(TryRecvError::Empty) => (Stage::Active(active), false),
                 Err(TryRecvError::Disconnected) => {
-                    replicator.machine().thaw();
+                    replicator.machine().discard_snapshot();
                     (Stage::Idle, true)
                 }
             },
@@ -208,19 +222,20 @@ impl Inspector {
     }
 }
 
-/// Freezes a snapshot and sends its state to the session.
-fn start_session<M: Freeze>(session: InspectSession, machine: &mut M, now: HostTime) -> Stage {
+/// Begins a snapshot and sends its state to the session.
+fn start_session<M: CowSnapshot>(session: InspectSession, machine: &mut M, now: HostTime) -> Stage {
     let Some(memory) = machine.inspector().map(|snapshot| snapshot.inspect_range()) else {
         let reason = "native workloads do not support this; use `pollux exec` or `pollux logs`";
         let _ = session.replies.try_send(Reply::Rejected(ErrorCode::Unsupported, reason));
         return Stage::Idle;
     };
-    machine.freeze();
+    machine.begin_snapshot();
     let Some(snapshot) = machine.inspector() else { return Stage::Idle };
-    let at = snapshot.frozen_at().unwrap_or_default();
-    let state = FrozenState { icount: at.0, memory: (memory.start, memory.end), harts: snapshot.inspect_harts() };
-    let _ = session.replies.try_send(Reply::Frozen(state));
-    Stage::Active(ActiveSession { session, at, started: now, last_request_at: now })
+    let icount = snapshot.snapshot_icount().unwrap_or_default();
+    let state =
+        InspectSnapshotInfo { icount: icount.0, memory: (memory.start, memory.end), harts: snapshot.inspect_harts() };
+    let _ = session.replies.try_send(Reply::SnapshotStarted(state));
+    Stage::Active(ActiveSession { session, icount, started: now, last_request_at: now })
 }
 
 /// Reads `bytes_per_address` bytes at each address. Returns `None` if any range is not RAM.
@@ -236,10 +251,10 @@ fn gather(machine: &dyn Inspect, addrs: &[u64], bytes_per_address: usize) -> Opt
 
 /// Returns the next chunk of the serialized snapshot: empty while its size is being measured, and `None`
 /// after the last one.
-fn next_snapshot_chunk<M: Freeze>(machine: &mut M) -> Option<Vec<u8>> {
+fn next_snapshot_chunk<M: CowSnapshot>(machine: &mut M) -> Option<Vec<u8>> {
     let mut chunk = Vec::new();
-    let is_measured = machine.measure_frozen(8 * PAGES_PER_BATCH as usize).is_some();
-    (!is_measured || machine.read_frozen(PAGES_PER_BATCH as usize, &mut chunk)).then_some(chunk)
+    let is_measured = machine.compute_snapshot_size(8 * PAGES_PER_BATCH as usize).is_some();
+    (!is_measured || machine.read_snapshot(PAGES_PER_BATCH as usize, &mut chunk)).then_some(chunk)
 }
 
 /// Searches for a page that starts with `prefix`. If `deadline` passes, returns `Err` with the address at
@@ -273,7 +288,7 @@ pub(crate) struct InspectSessions {
 
 impl InspectSessions {
     /// Serves an observer until it disconnects or its snapshot is released.
-    pub(crate) fn serve(&self, connection: &mut BufReader<&UnixStream>) -> Outcome {
+    pub(crate) fn serve(&self, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let (request_sender, requests) = sync_channel(1);
         let (replies, responses) = sync_channel(1);
         let error = |code, cause: &str| Error::new(code, format!("cannot inspect the machine: {cause}"));
@@ -283,7 +298,7 @@ impl InspectSessions {
         while self.events.send(Event::Wakeup).is_ok() {
             // Another observer may hold the snapshot for a full session first.
             let (response, payload) = match responses.recv_timeout(MAX_SESSION_DURATION * 2) {
-                Ok(Reply::Frozen(state)) => (Response::Frozen(state), Vec::new()),
+                Ok(Reply::SnapshotStarted(state)) => (Response::Frozen(state), Vec::new()),
                 Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
                 Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
                 Ok(Reply::Rejected(code, cause)) => return Err(error(code, cause)),
@@ -303,16 +318,16 @@ impl InspectSessions {
 #[derive(Debug)]
 pub struct InspectClient {
     connection: Connection,
-    /// The machine's state at the freeze.
-    pub state: FrozenState,
+    /// The machine's state when the snapshot began.
+    pub state: InspectSnapshotInfo,
 }
 
 impl InspectClient {
     /// Opens a session on a new snapshot of `workload`. Fails with `Unsupported` for a native workload.
-    pub fn open(workload: &Workload) -> Result<Self, Error> {
+    pub fn open(workload: &WorkloadClient) -> Result<Self, Error> {
         match workload.open(ReplicaRequest::Inspect)? {
             (Response::Frozen(state), connection) => Ok(Self { connection, state }),
-            (other, _) => Err(other.unexpected()),
+            (other, _) => Err(other.into_unexpected_error()),
         }
     }
 
@@ -320,11 +335,11 @@ impl InspectClient {
         self.connection.send(request, &[])?;
         match self.connection.receive()? {
             (Response::Memory { present }, bytes) => Ok(present.then_some(bytes)),
-            (other, _) => Err(other.unexpected()),
+            (other, _) => Err(other.into_unexpected_error()),
         }
     }
 
-    fn fill(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
+    fn read_into(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
         Ok(self
             .request_bytes(request)?
             .filter(|bytes| bytes.len() == to.len())
@@ -335,12 +350,12 @@ impl InspectClient {
     /// Copies at most [`MAX_READ_BYTES`] bytes of guest physical memory. Returns false if part of the range
     /// is not RAM.
     pub fn read(&mut self, address: u64, to: &mut [u8]) -> Result<bool, Error> {
-        self.fill(&StreamRequest::Read { address, length: to.len() as u32 }, to)
+        self.read_into(&StreamRequest::Read { address, length: to.len() as u32 }, to)
     }
 
     /// Like [`InspectClient::read`], for up to [`MAX_GATHER_ADDRESSES`] small ranges.
     pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; GATHER_BYTES]]) -> Result<bool, Error> {
-        self.fill(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
+        self.read_into(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
     }
 
     /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
@@ -353,7 +368,7 @@ impl InspectClient {
         self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
         match self.connection.receive()?.0 {
             Response::Page(page) => Ok(page),
-            other => Err(other.unexpected()),
+            other => Err(other.into_unexpected_error()),
         }
     }
 }

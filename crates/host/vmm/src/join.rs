@@ -1,4 +1,5 @@
-//! The state of a join that the guest's thread, the re-protection thread and the API server share.
+//! The shared state of a join: copying the running workload to a new backup or to a snapshot. The guest's thread, the
+//! `reprotect` thread and the API server share it.
 
 use crate::arbiter::ArbiterProbe;
 use pollux_arbiter::Secret;
@@ -24,7 +25,7 @@ pub(crate) struct JoinState {
     /// The join in progress has been cancelled.
     pub(crate) cancelled: Arc<AtomicBool>,
     /// The new backup has caught up, and waits for the old one to be released.
-    pub(crate) is_waiting: Arc<AtomicBool>,
+    pub(crate) is_replacement_ready: Arc<AtomicBool>,
     probe: Arc<Mutex<Option<ArbiterProbe>>>,
     outcome: Arc<Mutex<Option<Result<(), JoinFailure>>>>,
 }
@@ -39,7 +40,8 @@ impl JoinState {
         *self.probe.lock().unwrap_or_else(PoisonError::into_inner) = Some(probe);
     }
 
-    /// Checks that the arbiter responds. A primary that releases its backup holds all output until it does.
+    /// Checks that the store responds. A primary that releases its backup holds all output until the store has
+    /// confirmed it as primary.
     pub(crate) fn probe_arbiter(&self, timeout: Duration) -> Result<(), String> {
         let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         probe.as_mut().map_or(Ok(()), |probe| probe.check(timeout))

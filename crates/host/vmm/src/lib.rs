@@ -1,8 +1,9 @@
-//! The life cycle of a replica, as a library: startup, pairing, role changes, re-protection, snapshots,
-//! history, exec and shutdown.
+//! The life cycle of a replica (a workload's primary or backup process), as a library: startup, connecting to the peer,
+//! role changes, adding a new backup, snapshots, recorded history, exec and shutdown.
 //!
-//! [`Replica::run`] is the entry point. [`machine`] is the interface that each kind of machine implements.
-//! [`snapshot`] and [`restore`] copy a workload from outside its process. `unsafe` is confined to `sys`.
+//! [`Replica::run`] is the entry point. [`machine`] is the interface that each type of machine (RISC-V VM, native
+//! workload) implements. [`snapshot`] and [`restore`] copy a workload from outside its process. `unsafe` is confined to
+//! `sys`.
 
 mod arbiter;
 mod auth;
@@ -34,6 +35,7 @@ pub mod readonly_disks;
 mod receiver;
 mod recorder;
 pub mod recording;
+mod replay_ahead;
 mod replica;
 mod reprotect;
 pub mod restore;
@@ -45,9 +47,8 @@ mod status;
 mod sys;
 pub mod termination;
 mod throttle;
-mod warm;
 
 pub use context::HostSettings;
 pub use error_code::error_code;
-pub use machine::{bundle, serve_if_runner};
+pub use machine::{export_files, serve_if_runner};
 pub use replica::{Replica, StartAs};

@@ -1,9 +1,9 @@
-//! The backup's listener for primaries. It handles several connections concurrently, so an idle or slow peer
-//! blocks no other.
+//! The backup's listener for primaries. It handles several connections concurrently, so an idle or slow peer blocks no
+//! other.
 //!
-//! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that
-//! it uses the same arbiter, it is limited to a few seconds and to one of a bounded number of threads. A peer
-//! that arrives while the backup is busy gets a busy response.
+//! Invariants: a remote peer must authenticate as a known host (`pollux_trust`). Until a peer has proven that it uses
+//! the same store, it is limited to a few seconds and to one of a bounded number of threads. A peer that arrives while
+//! the backup is busy gets a busy response.
 
 use crate::pairing;
 use crate::pairing::PairingSession;
@@ -28,9 +28,9 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An authenticated peer that has sent its `Hello`.
 #[derive(Debug)]
-pub(crate) struct Peer {
+pub(crate) struct AuthenticatedPeer {
     pub address: SocketAddr,
-    /// The peer's offer, claim and link.
+    /// The handshake result and the connection.
     pub session: PairingSession,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Peer {
 #[derive(Debug)]
 pub(crate) struct Listener {
     is_busy: Arc<Mutex<bool>>,
-    peers: Receiver<Peer>,
+    peers: Receiver<AuthenticatedPeer>,
 }
 
 impl Listener {
@@ -58,7 +58,7 @@ impl Listener {
     }
 
     /// Waits up to `timeout` for the next authenticated peer.
-    pub(crate) fn next(&self, timeout: Duration) -> Option<Peer> {
+    pub(crate) fn next_peer(&self, timeout: Duration) -> Option<AuthenticatedPeer> {
         self.peers.recv_timeout(timeout).ok()
     }
 
@@ -83,7 +83,7 @@ struct Acceptor<M> {
     policy: Policy,
     connections: Arc<AtomicUsize>,
     authenticate: Arc<M>,
-    sender: Sender<Peer>,
+    sender: Sender<AuthenticatedPeer>,
 }
 
 /// One of the [`MAX_CONNECTIONS`] slots, released on drop.
@@ -122,7 +122,7 @@ where
         let is_overloaded = open_connections >= MAX_UNAUTHENTICATED;
         let (is_busy, authenticate, sender) = (self.is_busy.clone(), self.authenticate.clone(), self.sender.clone());
         let policy = self.policy.clone();
-        let spawned = std::thread::Builder::new().name("accepted".into()).spawn(move || {
+        let spawned = std::thread::Builder::new().name("peer-handshake".into()).spawn(move || {
             let _permit = permit;
             if is_overloaded && !policy.is_plaintext(peer.ip()) {
                 // A busy response would require a TLS handshake, for which there is no capacity.
@@ -149,7 +149,7 @@ where
                         tracing::debug!(%peer, "peer rejected: another peer authenticated first");
                         return session.reject_busy();
                     }
-                    let _ = sender.send(Peer { address: peer, session });
+                    let _ = sender.send(AuthenticatedPeer { address: peer, session });
                 }
                 Err(error) => tracing::warn!(%peer, "pairing failed: {}", describe(&error)),
             }
@@ -213,20 +213,21 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let address = listener.local_addr().expect("get the local address");
         let listener = Listener::open(listener, Policy::default(), move |link, reader| {
-            let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_retired: false };
+            let found = ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false };
             Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |_| Ok((found, Some(SECRET))))?)
         })
         .expect("start the listener");
         let connect =
             || link::split(TcpStream::connect(address).expect("connect to the listener")).expect("split the link");
-        let silent: Vec<_> = (0..5).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
+        let idle_connections: Vec<_> =
+            (0..5).map(|_| TcpStream::connect(address).expect("connect to the listener")).collect();
         let (mut late, mut late_reader) = connect();
         // A completed connect does not mean that the handler thread has started, so wait for its challenge.
         let late_nonce = request_challenge(&mut late, &mut late_reader);
         let (mut link, mut reader) = connect();
         let nonce = request_challenge(&mut link, &mut reader);
         send_proof_and_hello(&mut link, nonce);
-        let accepted = listener.next(Duration::from_secs(10)).expect("accept the authenticated peer");
+        let accepted = listener.next_peer(Duration::from_secs(10)).expect("accept the authenticated peer");
         assert_eq!(accepted.session.hello.vm, "vm");
         listener.set_busy(true);
         let (_link, mut reader) = connect();
@@ -236,6 +237,6 @@ mod tests {
         send_proof_and_hello(&mut late, late_nonce);
         let response = late_reader.receive_within(&deadline()).expect("receive the message");
         assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
-        drop(silent);
+        drop(idle_connections);
     }
 }

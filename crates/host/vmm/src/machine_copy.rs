@@ -1,17 +1,17 @@
-//! Copies the machine of a running VM. This code runs on the VM's thread, between iterations of the
-//! replication loop.
+//! Copies the machine of a running workload for a new backup or a snapshot. This code runs on the guest's thread,
+//! between iterations of the replication loop.
 //!
 //! ```text
-//!  reprotect thread                              VM thread
-//!     CopyRequest::Start ─────────────────────►  freezes the machine and its disks
-//!     ◄── CopyMessage::{Frozen, Size, Bytes, End}  reads a few pages per iteration
-//!     CopyRequest::AttachPeer ────────────────►  sends the log since the freeze to the new replica
+//!  reprotect thread                              guest's thread
+//!     CopyRequest::Start ─────────────────────►  begins a snapshot of the machine and its disks
+//!     ◄── SnapshotStarted, Size, Bytes, End      reads a few pages per iteration
+//!     CopyRequest::AttachPeer ────────────────►  sends the log since the snapshot to the new replica
 //! ```
 //!
-//! Invariants: the VM never waits for the consumer, the queue is bounded, and a cancelled copy releases all
-//! its resources.
+//! Invariants: the workload never waits for the consumer, the queue is bounded, and a cancelled copy releases all its
+//! resources.
 //!
-//! [`crate::reprotect`] transmits the copy, and `pollux-riscv` implements the copy-on-write snapshot.
+//! [`crate::reprotect`] transmits the copy, and the machine implements the copy-on-write snapshot.
 
 use crate::host_io::SystemIo;
 use crate::memory;
@@ -19,7 +19,7 @@ use pollux_api::{CopyStats, Latency};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_protocol::{HoldStats, JoinFailure};
 use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, PeerId, Replicator};
 use std::sync::atomic::Ordering;
@@ -42,11 +42,11 @@ const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 /// Shorter pauses are left out of the statistics.
 const MIN_PAUSE_NS: u64 = 10_000;
 
-/// A message from the VM's thread to the consumer of a copy.
+/// A message from the guest's thread to the consumer of a copy.
 #[derive(Debug)]
 pub(crate) enum CopyMessage {
-    /// The machine was frozen in this state.
-    Frozen(JoinSnapshot),
+    /// The copy-on-write snapshot was taken in this state.
+    SnapshotStarted(JoinSnapshot),
     /// The total size of the snapshot, in bytes.
     Size(u64),
     /// The next chunk of the snapshot.
@@ -55,7 +55,7 @@ pub(crate) enum CopyMessage {
     End,
 }
 
-/// A request to the VM's thread.
+/// A request to the guest's thread.
 #[derive(Debug)]
 pub(crate) enum CopyRequest {
     Start(SyncSender<CopyMessage>),
@@ -72,7 +72,7 @@ pub(crate) struct CopyHandle {
 
 impl CopyHandle {
     fn send(&self, request: CopyRequest) {
-        // If the VM has exited, the caller notices through the disconnected message channel.
+        // If the workload has exited, the caller notices through the disconnected message channel.
         let _ = self.requests.send(request);
         let _ = self.events.send(Event::Wakeup);
     }
@@ -96,7 +96,7 @@ impl CopyHandle {
         self.send(CopyRequest::Cancel);
     }
 
-    /// Returns the VM's event sender.
+    /// Returns the replication loop's event sender.
     #[must_use]
     pub(crate) fn events(&self) -> &EventSender {
         &self.events
@@ -107,14 +107,14 @@ impl CopyHandle {
 enum Stage {
     #[default]
     Idle,
-    /// A freeze is pending. The number is this thread's CPU time at the request.
+    /// A snapshot has been requested. The number is this thread's CPU time at the request.
     Requested(u64, SyncSender<CopyMessage>),
     /// The snapshot's size is being computed. The next stage reads its content.
-    Measuring(SyncSender<CopyMessage>),
+    Sizing(SyncSender<CopyMessage>),
     Reading(SyncSender<CopyMessage>),
 }
 
-/// The VM thread's side of a machine copy.
+/// The guest thread's side of a machine copy.
 #[derive(Debug)]
 pub(crate) struct MachineCopier {
     requests: Receiver<CopyRequest>,
@@ -142,16 +142,20 @@ impl MachineCopier {
     }
 
     /// Advances the copy. Call this between iterations. Returns the time of the next call, if work remains.
-    pub(crate) fn poll<M: Freeze>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) -> Option<HostTime> {
+    pub(crate) fn poll<M: CowSnapshot>(
+        &mut self,
+        replicator: &mut Replicator<M>,
+        io: &mut SystemIo,
+    ) -> Option<HostTime> {
         let started = (!matches!(self.stage, Stage::Idle)).then(|| (clock::now(), clock::thread_cpu_time_ns()));
         let next_poll = self.step(replicator, io);
-        io.join.is_waiting.store(replicator.is_replacement_ready(), Ordering::Release);
+        io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
         if let Some((started, cpu_ns)) = started {
             self.last_run_at = clock::now();
             let (paused_ns, cpu_ns) = (clock::now().since(started), clock::thread_cpu_time_ns() - cpu_ns);
             // Most iterations have nothing to do, and would dominate the percentiles.
             if paused_ns >= MIN_PAUSE_NS {
-                self.pauses.count(paused_ns);
+                self.pauses.add_sample(paused_ns);
             }
             self.max_cpu_ns = self.max_cpu_ns.max(cpu_ns);
             let pauses = self.pauses.summary();
@@ -166,7 +170,7 @@ impl MachineCopier {
         !matches!(self.stage, Stage::Idle)
     }
 
-    fn step<M: Freeze>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) -> Option<HostTime> {
+    fn step<M: CowSnapshot>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) -> Option<HostTime> {
         while let Ok(request) = self.requests.try_recv() {
             match request {
                 CopyRequest::Start(messages) => {
@@ -178,7 +182,7 @@ impl MachineCopier {
                     replicator.handle_joining_backup_ready(clock::now(), peer);
                     // Start reading only now, because the protocol must know the peer before its first
                     // message.
-                    if let Err(error) = io.read_link(peer, *reader) {
+                    if let Err(error) = io.spawn_link_reader(peer, *reader) {
                         tracing::warn!(%error, "cannot spawn the link thread for the new backup");
                         replicator.abort_join(JoinFailure::LinkLost);
                     }
@@ -191,51 +195,53 @@ impl MachineCopier {
         }
         match core::mem::take(&mut self.stage) {
             Stage::Idle => None,
-            Stage::Requested(since, messages) => self.try_freeze(replicator, io, since, messages),
+            Stage::Requested(requested_cpu_ns, messages) => {
+                self.try_begin_snapshot(replicator, io, requested_cpu_ns, messages)
+            }
             // The protocol has dropped the joining backup.
-            Stage::Measuring(_) | Stage::Reading(_) if replicator.join_backlog_bytes().is_none() => {
+            Stage::Sizing(_) | Stage::Reading(_) if replicator.join_backlog_bytes().is_none() => {
                 self.finish(replicator);
                 None
             }
-            // The snapshot can grow as large as the machine's RAM. Abort the copy before the host runs out of
-            // memory and kills the VM.
-            Stage::Measuring(_) | Stage::Reading(_) if self.is_short_of_memory() => {
+            // The snapshot can grow as large as the machine's RAM. Abort the copy before the host runs out of memory
+            // and kills the workload.
+            Stage::Sizing(_) | Stage::Reading(_) if self.is_short_of_memory() => {
                 replicator.abort_join(JoinFailure::NoMemory);
                 self.finish(replicator);
                 None
             }
-            Stage::Measuring(messages) => {
+            Stage::Sizing(messages) => {
                 let deadline = self.budget_deadline();
-                let mut measured = None;
-                while measured.is_none() && clock::now() < deadline {
-                    measured = replicator.machine().measure_frozen(PAGES_PER_BATCH);
+                let mut snapshot_size = None;
+                while snapshot_size.is_none() && clock::now() < deadline {
+                    snapshot_size = replicator.machine().compute_snapshot_size(PAGES_PER_BATCH);
                 }
-                // The queue has space, because it holds at most the `Frozen` message.
-                let _ = measured.map(|bytes| messages.try_send(CopyMessage::Size(bytes)));
-                self.stage = if measured.is_some() { Stage::Reading(messages) } else { Stage::Measuring(messages) };
+                // The queue has space, because it holds at most the `SnapshotStarted` message.
+                let _ = snapshot_size.map(|bytes| messages.try_send(CopyMessage::Size(bytes)));
+                self.stage = if snapshot_size.is_some() { Stage::Reading(messages) } else { Stage::Sizing(messages) };
                 Some(clock::now())
             }
             Stage::Reading(messages) => self.read(replicator, messages),
         }
     }
 
-    fn try_freeze<M: Freeze>(
+    fn try_begin_snapshot<M: CowSnapshot>(
         &mut self,
         replicator: &mut Replicator<M>,
         io: &mut SystemIo,
         requested_cpu_ns: u64,
         messages: SyncSender<CopyMessage>,
     ) -> Option<HostTime> {
-        // Measure in CPU time: while a busy host deschedules this thread, the loop cannot prepare the freeze.
+        // Measure in CPU time: while a busy host deschedules this thread, the loop cannot prepare the snapshot.
         let cpu_ns = clock::thread_cpu_time_ns() - requested_cpu_ns;
         let requested_at = HostTime(clock::now().0.saturating_sub(cpu_ns));
         match replicator.begin_join(io, requested_at) {
-            JoinStart::Ready(copied) => {
-                // Freeze both within one iteration, so that the machine and its disks are consistent.
-                replicator.machine().freeze();
-                io.freeze_disks();
-                let _ = messages.try_send(CopyMessage::Frozen(copied));
-                self.stage = Stage::Measuring(messages);
+            JoinStart::Ready(snapshot) => {
+                // Begin both snapshots within one iteration, so that the machine and its disks are consistent.
+                replicator.machine().begin_snapshot();
+                io.begin_disk_snapshots();
+                let _ = messages.try_send(CopyMessage::SnapshotStarted(snapshot));
+                self.stage = Stage::Sizing(messages);
                 Some(clock::now())
             }
             JoinStart::Retry => {
@@ -246,7 +252,7 @@ impl MachineCopier {
         }
     }
 
-    fn read<M: Freeze>(
+    fn read<M: CowSnapshot>(
         &mut self,
         replicator: &mut Replicator<M>,
         messages: SyncSender<CopyMessage>,
@@ -254,7 +260,7 @@ impl MachineCopier {
         let deadline = self.budget_deadline();
         let mut has_more = true;
         while has_more && self.bytes.len() < CHUNK_BYTES && clock::now() < deadline {
-            has_more = replicator.machine().read_frozen(PAGES_PER_BATCH, &mut self.bytes);
+            has_more = replicator.machine().read_snapshot(PAGES_PER_BATCH, &mut self.bytes);
         }
         if has_more && self.bytes.len() < CHUNK_BYTES {
             self.stage = Stage::Reading(messages);
@@ -299,9 +305,9 @@ impl MachineCopier {
     }
 
     /// Ends the copy and releases the snapshot.
-    fn finish<M: Freeze>(&mut self, replicator: &mut Replicator<M>) {
+    fn finish<M: CowSnapshot>(&mut self, replicator: &mut Replicator<M>) {
         self.stage = Stage::Idle;
         self.bytes = Vec::new();
-        replicator.machine().thaw();
+        replicator.machine().discard_snapshot();
     }
 }

@@ -1,16 +1,16 @@
-//! Orbit tasks (Jing and Huang, OSDI 2022) for an entire machine. When a guest program makes an Orbit call, a
-//! replica forks at that step, and the task runs in the child.
+//! Orbit tasks (Jing and Huang, OSDI 2022) for an entire machine. An orbit is a function that a guest program registers
+//! to run in a copy of the VM. When the program calls it, a replica forks at that instruction, and the task runs in the
+//! child.
 //!
 //! ```text
 //!  primary:  call ─► continues at once                  ┌─► an ordinary input: logged and replayed
 //!  backup:   call ─► fork ─► task in the child process ─► result, sent over the link
 //! ```
 //!
-//! Invariants: the VM never waits for a task. The backup runs the tasks if it executes the log, and the
-//! primary otherwise. Whenever that changes, the guest is told that its open calls are lost.
+//! Invariants: the VM never waits for a task. The backup runs the tasks if it executes the log, and the primary
+//! otherwise. Whenever that changes, the guest is told that its open calls are lost.
 //!
-//! See [`calls`] for the open calls, `pollux-replay` for task execution, and `pollux_codec::orbit` for the
-//! messages.
+//! See [`calls`] for the open calls, `pollux-replay` for task execution, and `pollux_codec::orbit` for the messages.
 
 mod calls;
 
@@ -39,7 +39,7 @@ impl TaskRole {
     fn of<M: Replayable>(replicator: &Replicator<M>) -> Self {
         let (report, is_primary) = (replicator.status(), matches!(replicator, Replicator::Active(_)));
         let backup_runs_tasks =
-            matches!(report.state, Role::Primary | Role::Backup) && replicator.strategy().backup_executes();
+            matches!(report.role, Role::Primary | Role::Backup) && replicator.strategy().backup_executes();
         Self { generation: report.generation, is_primary, runs_tasks: is_primary != backup_runs_tasks }
     }
 }

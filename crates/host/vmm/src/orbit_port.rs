@@ -1,4 +1,5 @@
-//! The two buffers of the Orbit port: the guest's requests, and the results that a backup sends back (`crate::orbit`).
+//! The two buffers of the orbit port, the virtio port through which a guest calls functions that run in a forked VM
+//! (`crate::orbit`). One holds the guest's requests, and the other the results that a backup sends back.
 
 use pollux_codec::orbit::{GuestMessage, LineReader};
 use pollux_io::events::EventSender;
@@ -6,7 +7,7 @@ use pollux_replica::Event;
 use pollux_types::ConsoleId;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Maximum number of requests accepted from one step of the guest.
+/// Maximum number of requests accepted from the guest in one loop iteration.
 const MAX_REQUESTS: usize = 32;
 /// Maximum size of the backup's replies that wait for the guest's thread.
 const MAX_REPLY_BYTES: usize = 64 << 10;
@@ -41,9 +42,9 @@ impl Replies {
     /// Queues replies and wakes the guest's thread. Replies that exceed the limit cannot have been requested,
     /// and are dropped.
     pub(crate) fn push(&self, lines: &[u8], events: &EventSender) {
-        let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !lines.is_empty() && waiting.len() + lines.len() <= MAX_REPLY_BYTES {
-            waiting.extend(lines);
+        let mut queued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if !lines.is_empty() && queued.len() + lines.len() <= MAX_REPLY_BYTES {
+            queued.extend(lines);
             let _ = events.send(Event::Wakeup);
         }
     }

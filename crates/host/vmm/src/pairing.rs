@@ -1,11 +1,13 @@
-//! Pairing of two hosts. This module performs the I/O, authentication and snapshot transfer that the state
-//! machines in [`pollux_protocol::pairing`] request. They decide the message order, deadlines and refusals.
+//! Pairing: the handshake that connects a primary to a backup. This module performs the I/O, authentication and
+//! snapshot transfer that the state machines in [`pollux_protocol::pairing`] request. The state machines decide the
+//! message order, deadlines and refusals.
 //!
-//! Invariant: each side proves that it knows the secret of the primary's claim ([`crate::auth`]) before it
-//! sends anything that an unauthenticated peer could use. A stop request interrupts any step.
+//! Invariant: each side proves that it knows the secret in the primary's claim, its election record in the shared store
+//! ([`crate::auth`]), before it sends anything that an unauthenticated peer could use. A stop request interrupts any
+//! step.
 //!
-//! Both sides start from a snapshot that the primary sends. The backup therefore needs neither the kernel nor
-//! the machine config, only its own images of the replicated disks.
+//! Both sides start from a snapshot that the primary sends. The backup therefore needs neither the kernel nor the
+//! machine config, only its own images of the replicated disks.
 //!
 //! The caller supplies connections, claims and devices through [`PrimaryHost`] and [`BackupHost`].
 
@@ -53,7 +55,7 @@ pub(crate) enum PairingError {
          hint: check that both hosts run the same version of Pollux, and test their memory"
     )]
     StateMismatch { difference: String },
-    /// The VM cannot start.
+    /// The workload cannot start.
     #[error("{0}")]
     NotStarted(PairingFailure),
 }

@@ -1,7 +1,8 @@
-//! Starts a replica that boots the workload.
+//! Starts a primary: boots the workload and, if there is a shared store, claims the next generation (failover number)
+//! in it.
 
-use crate::claim::{self, Claim};
-use crate::context::Context;
+use crate::claim::{self, ElectionState};
+use crate::context::ReplicaContext;
 use crate::devices::{self, Images};
 use crate::host_io::SystemIo;
 use crate::machine::{self, AnyMachine};
@@ -26,7 +27,10 @@ use std::time::Duration;
 const LABEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Boots the machine and, with a store, claims the next generation.
-pub(crate) fn start(context: &mut Context, await_backup: bool) -> Result<(Replicator<AnyMachine>, Option<Claim>)> {
+pub(crate) fn start(
+    context: &mut ReplicaContext,
+    await_backup: bool,
+) -> Result<(Replicator<AnyMachine>, Option<ElectionState>)> {
     if await_backup {
         // The pause is the first event, so the guest executes nothing until the first backup has joined.
         context.io.status.lock().protection = ProtectionState::AwaitingBackup;
@@ -36,7 +40,7 @@ pub(crate) fn start(context: &mut Context, await_backup: bool) -> Result<(Replic
     context.accept_joins(&machine, claim.as_ref())?;
     if let Some(claim) = &mut claim {
         context.io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
-        // Claim last, so that a local failure cannot leave a claim behind.
+        // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
         acquire(claim, &context.spec, &mut context.io)?;
         context.io.track_disk_changes();
     }
@@ -45,7 +49,11 @@ pub(crate) fn start(context: &mut Context, await_backup: bool) -> Result<(Replic
 }
 
 /// Boots the machine, and starts a recording with its snapshot.
-pub(crate) fn record(context: &mut Context, file: &Path, digest_steps: Option<u64>) -> Result<Replicator<AnyMachine>> {
+pub(crate) fn record(
+    context: &mut ReplicaContext,
+    file: &Path,
+    digest_steps: Option<u64>,
+) -> Result<Replicator<AnyMachine>> {
     anyhow::ensure!(context.host.store.is_none(), "cannot record a workload that has a store");
     anyhow::ensure!(context.spec.history.is_none(), "cannot record a workload that keeps a history");
     let (mut machine, _) = boot(context)?;
@@ -62,13 +70,14 @@ pub(crate) fn record(context: &mut Context, file: &Path, digest_steps: Option<u6
     Ok(start_active(machine, settings, Generation(0), &mut context.io))
 }
 
-fn boot(context: &mut Context) -> Result<(AnyMachine, Option<Claim>)> {
+fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionState>)> {
     let mut spec = context.spec.clone();
-    let kind = machine::kind(&context.spec);
-    kind.create_disks()?;
+    let factory = machine::factory(&context.spec);
+    factory.create_disks()?;
     let images: Images = devices::open_disks(&spec)?;
     let host = &context.host;
-    let claim = host.store.as_ref().map(|store| Claim::find(store, &host.policy, &spec.name, host.holder()));
+    let claim =
+        host.store.as_ref().map(|store| ElectionState::find(store, &host.policy, &spec.name, host.new_process_name()));
     let claim = claim.transpose()?;
     match &claim {
         Some(claim) => claim.check_labels(&spec, &host.allow_stale)?,
@@ -77,14 +86,14 @@ fn boot(context: &mut Context) -> Result<(AnyMachine, Option<Claim>)> {
     if !spec.ports.is_empty() {
         let switch = EmbeddedSwitch::start(&spec.ports, &host.socket.with_extension("ports"))?;
         spec.nets.push(switch.net());
-        context.io.status.lock().ports.clone_from(&switch.published);
+        context.io.status.lock().ports.clone_from(&switch.host_addresses);
         context.switch = Some(switch);
     }
     let disk_bytes: Vec<u64> = images.iter().map(|(_, image)| image.bytes()).collect();
-    let machine = kind.boot(&spec, &disk_bytes)?;
+    let machine = factory.boot(&spec, &disk_bytes)?;
     devices::attach_disks(&spec, images, &mut context.io)?;
     devices::attach_nets(machine.nics(), &spec.nets, &host.policy, &mut context.io)?;
-    context.io.claim_macs(claim.as_ref().map_or(Generation(0), |claim| claim.generation));
+    context.io.register_macs(claim.as_ref().map_or(Generation(0), |claim| claim.generation));
     context.open_console()?;
     Ok((machine, claim))
 }
@@ -96,17 +105,17 @@ fn start_active(
     io: &mut SystemIo,
 ) -> Replicator<AnyMachine> {
     let now = clock::now();
-    let protocol = Primary::new_solo(settings.protocol.clone(), generation, now, Lsn(1));
+    let protocol = Primary::new_unprotected(settings.protocol.clone(), generation, now, Lsn(1));
     let mut active = Active::new(machine, protocol, settings, now, Vec::new());
     active.reissue(io, &BTreeMap::new());
     Replicator::Active(Box::new(active))
 }
 
 /// Runs the startup protocol without a backup, which claims the generation and labels the disks.
-fn acquire(claim: &mut Claim, spec: &Spec, io: &mut SystemIo) -> Result<()> {
+fn acquire(claim: &mut ElectionState, spec: &Spec, io: &mut SystemIo) -> Result<()> {
     let (claim_info, secret, stop) = (claim.claim_info(), claim.secret, io.sender());
     let name = &spec.name;
-    match pairing::start((&claim_info, secret), None, &mut Acquisition { claim, spec, io }, &stop) {
+    match pairing::start((&claim_info, secret), None, &mut InitialStart { claim, spec, io }, &stop) {
         Ok(()) => Ok(()),
         Err((PairingError::NotStarted(PairingFailure::ClaimLost), _)) => {
             let message = format!("cannot start {name}: another process has just started it");
@@ -117,13 +126,13 @@ fn acquire(claim: &mut Claim, spec: &Spec, io: &mut SystemIo) -> Result<()> {
     }
 }
 
-struct Acquisition<'a> {
-    claim: &'a mut Claim,
+struct InitialStart<'a> {
+    claim: &'a mut ElectionState,
     spec: &'a Spec,
     io: &'a mut SystemIo,
 }
 
-impl PrimaryHost for Acquisition<'_> {
+impl PrimaryHost for InitialStart<'_> {
     type Error = anyhow::Error;
 
     fn connect(&mut self) -> Result<Option<(LinkSender, LinkReader)>> {
@@ -139,7 +148,7 @@ impl PrimaryHost for Acquisition<'_> {
     }
 
     fn write_labels(&mut self) -> Result<()> {
-        let (labeler, generation) = (self.claim.labeler(self.spec)?, self.claim.generation);
+        let (labeler, generation) = (self.claim.spawn_labeler(self.spec)?, self.claim.generation);
         labeler.set_generation(generation);
         if !labeler.wait(generation, LABEL_TIMEOUT) {
             tracing::warn!(
@@ -156,6 +165,6 @@ impl PrimaryHost for Acquisition<'_> {
     }
 
     fn retire(&mut self, generation: Generation) {
-        self.claim.end(generation);
+        self.claim.retire(generation);
     }
 }

@@ -31,9 +31,9 @@ fn forward(port: &Port) -> Forward {
 /// A switch on a thread of the replica's process. Dropping it stops the switch.
 pub(crate) struct EmbeddedSwitch {
     /// The host addresses of the ports, in order.
-    pub(crate) published: Vec<SocketAddr>,
+    pub(crate) host_addresses: Vec<SocketAddr>,
     listen: SwitchAddr,
-    stopper: StopHandle,
+    stop_handle: StopHandle,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -42,18 +42,18 @@ impl EmbeddedSwitch {
     pub(crate) fn start(ports: &[Port], socket: &Path) -> Result<Self> {
         let listen = SwitchAddr::Unix(socket.into());
         let switch = Switch::bind(switch_config(listen.clone(), ports)).context("cannot publish the ports")?;
-        let published = switch.bound().forwards.clone();
-        for (port, host) in ports.iter().zip(&published) {
+        let host_addresses = switch.bound().forwards.clone();
+        for (port, host) in ports.iter().zip(&host_addresses) {
             tracing::info!(%host, guest = port.guest_port, "published");
         }
-        let stopper = StopHandle::new().context("cannot publish the ports")?;
-        let stop = stopper.clone();
+        let stop_handle = StopHandle::new().context("cannot publish the ports")?;
+        let stop = stop_handle.clone();
         let thread = std::thread::Builder::new().name("switch".into()).spawn(move || {
             if let Err(error) = switch.run(&stop) {
                 tracing::error!(%error, "the ports are no longer published");
             }
         })?;
-        Ok(Self { published, listen, stopper, thread: Some(thread) })
+        Ok(Self { host_addresses, listen, stop_handle, thread: Some(thread) })
     }
 
     /// Returns the NIC settings that connect a guest to this switch.
@@ -65,7 +65,7 @@ impl EmbeddedSwitch {
 impl Drop for EmbeddedSwitch {
     fn drop(&mut self) {
         std::thread::sleep(LINGER);
-        self.stopper.stop();
+        self.stop_handle.stop();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
@@ -117,15 +117,15 @@ mod tests {
 
     #[test]
     fn limits_are_scaled_to_descriptor_limit() {
-        let fitted = |descriptors| {
+        let scaled_config = |descriptors| {
             let mut config = Config::new(SwitchAddr::Unix("x".into()));
             config.forwards = vec![forward(&"80".parse().unwrap()); 10];
             (scale_limits(&mut config, descriptors), config)
         };
-        let (is_reduced, config) = fitted(1 << 20);
+        let (is_reduced, config) = scaled_config(1 << 20);
         assert!(!is_reduced && config.max_tcp_flows == 4096 && config.max_tcp_flows_per_guest == 1024);
         for descriptors in [256, 1024, 4096] {
-            let (is_reduced, config) = fitted(descriptors);
+            let (is_reduced, config) = scaled_config(descriptors);
             let used = config.max_ports + 2 * config.max_udp_flows + config.max_tcp_flows;
             assert!(is_reduced && used + 2 * config.forwards.len() + RESERVED_DESCRIPTORS <= descriptors, "{config:?}");
             assert!(config.max_tcp_flows >= descriptors / 3 && config.max_ports >= descriptors / 16, "{config:?}");

@@ -11,7 +11,7 @@ use pollux_arbiter::ArbiterId;
 use pollux_codec::message::{Greet, Hello};
 use pollux_io::events::EventSender;
 use pollux_machine::MemorySource;
-use pollux_storage::label::{DiskLabel, ImageUse, LabelName};
+use pollux_storage::label::{DiskLabel, ImageUse, LabelId};
 use pollux_storage::resync::ResyncTarget;
 use pollux_store::StoreUrl;
 use std::fs::File;
@@ -36,7 +36,7 @@ pub(crate) struct Receiver<'a> {
     pub(crate) spec: &'a Spec,
     /// Written into the labels of the images.
     pub(crate) store: &'a StoreUrl,
-    pub(crate) allow_stale: &'a [LabelName],
+    pub(crate) allow_stale: &'a [LabelId],
     /// A stop request on this sender aborts the copy.
     pub(crate) stop: &'a EventSender,
 }
@@ -51,12 +51,13 @@ impl Receiver<'_> {
         let (hello, is_running) = (session.hello.clone(), session.is_running());
         let mut transfer =
             Transfer { receiver: self, hello, is_running, images: Vec::new(), label: None, target: None };
-        let builder = machine::kind(self.spec).builder(self.spec, memory);
+        let builder = machine::factory(self.spec).builder(self.spec, memory);
         let kind = self.spec.machine.kind().to_string();
-        let machine = session.receive_machine(&mut transfer, (builder, &kind, |machine| machine.parts()), self.stop)?;
+        let machine =
+            session.receive_machine(&mut transfer, (builder, &kind, |machine| machine.layout()), self.stop)?;
         ensure!(transfer.images.iter().all(|(_, image)| image.is_shared()), "the primary has not sent its disks");
-        let copied = transfer.target.map(ResyncTarget::into_images).transpose()?.unwrap_or_default();
-        Ok((machine, transfer.images.into_iter().chain(copied).collect()))
+        let resynced_images = transfer.target.map(ResyncTarget::into_images).transpose()?.unwrap_or_default();
+        Ok((machine, transfer.images.into_iter().chain(resynced_images).collect()))
     }
 }
 
@@ -72,7 +73,7 @@ struct Transfer<'a> {
 
 impl Transfer<'_> {
     /// Opens the disks on a thread that can be abandoned, because a disk may hang.
-    fn open(&self) -> Result<Images> {
+    fn open_images(&self) -> Result<Images> {
         let spec = self.receiver.spec.clone();
         ensure!(self.is_running, "the primary offers a workload that has not started");
         ensure!(spec.name == self.hello.vm, "this backup is for {}, not for {}", spec.name, self.hello.vm);
@@ -107,23 +108,23 @@ fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
 
 impl BackupHost for Transfer<'_> {
     fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String> {
-        self.images = self.open().map_err(|error| refusal(&error))?;
+        self.images = self.open_images().map_err(|error| refusal_message(&error))?;
         let disks = self.images.iter().zip(self.receiver.spec.machine.disks());
-        let own = disks.map(|((slot, image), disk)| LocalDisk {
+        let local_disks = disks.map(|((slot, image), disk)| LocalDisk {
             slot: *slot,
             shared: disk.mode == DiskMode::Shared,
             read_only: disk.readonly,
             bytes: image.bytes(),
             content_hash: None,
         });
-        Ok(own.collect())
+        Ok(local_disks.collect())
     }
 
     fn check_offer(&mut self, claim_info: &Greet, _: &Hello) -> Result<(), String> {
         let Receiver { spec, store, allow_stale, .. } = self.receiver;
         let (vm, arbiter) = (&claim_info.vm, &ArbiterId(claim_info.arbiter).to_string());
         self.label = Some(DiskLabel::new(vm, claim_info.generation, arbiter, store));
-        check_labels(spec, ImageUse::ResyncTarget { vm, arbiter }, allow_stale).map_err(|error| refusal(&error))
+        check_labels(spec, ImageUse::ResyncTarget { vm, arbiter }, allow_stale).map_err(|error| refusal_message(&error))
     }
 
     fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
@@ -139,6 +140,6 @@ impl BackupHost for Transfer<'_> {
 }
 
 /// Formats an error for the primary on one line. It keeps the hint, because the operator reads the primary's status.
-fn refusal(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
+fn refusal_message(error: &impl AsRef<dyn std::error::Error + 'static>) -> String {
     pollux_api::Error::from_chain(error.as_ref()).to_string().replace("\nhint: ", "; ")
 }

@@ -1,11 +1,11 @@
-//! Writes a recording: all admitted inputs, including disk data, so that it replays without the disks.
+//! Writes a recording: all inputs of a workload, including disk data, so that it replays without the disks.
 //!
 //! A recording is most useful after a crash, so inputs reach the file quickly: a partial batch is sent after
 //! [`MAX_BATCH_AGE_NS`], and the writer thread flushes whenever it is idle.
 //!
-//! The writer thread keeps a slow disk from slowing the VM. When its queue is full, a standalone recording
-//! blocks the VM, and a history recording ends. A write error is logged and ends the recording, but not the
-//! VM.
+//! The writer thread keeps a slow disk from slowing the workload. When its queue is full, a standalone recording blocks
+//! the workload, and a recording of the rolling history (`crate::history`) ends. A write error is logged and ends the
+//! recording, but not the workload.
 
 use pollux_codec::logfile;
 use pollux_io::outfile::{self, Content};
@@ -44,7 +44,7 @@ pub(crate) struct Recorder {
     bytes: u64,
     batches: Option<SyncSender<Vec<u8>>>,
     thread: Option<JoinHandle<io::Result<()>>>,
-    /// `Some` for a history recording, which never blocks the VM.
+    /// `Some` for a history recording, which never blocks the workload.
     queue: Option<OverflowQueue>,
 }
 
@@ -62,7 +62,7 @@ impl Recorders {
     }
 
     /// Ends the recordings because the machine has skipped records. They are valid up to this point.
-    pub(crate) fn interrupt(&mut self) {
+    pub(crate) fn end_at_gap(&mut self) {
         self.next = None;
         if let Some(recorder) = self.current.take() {
             tracing::warn!("ending the recording: a checkpoint-based backup does not execute the log");
@@ -75,7 +75,7 @@ impl Recorders {
     }
 }
 
-/// Buffers encoded records in memory instead of blocking the VM.
+/// Buffers encoded records in memory instead of blocking the workload.
 #[derive(Debug, Default)]
 struct OverflowQueue {
     chunks: VecDeque<Vec<u8>>,
@@ -208,7 +208,7 @@ impl Recorder {
         let thread = std::thread::Builder::new().name("recorder".into()).spawn(move || {
             let written = write_batches(&inbox, &mut file);
             if let Err(error) = &written {
-                tracing::error!(path = %log_path.display(), %error, "cannot write the recording; the VM continues without it");
+                tracing::error!(path = %log_path.display(), %error, "cannot write the recording; the workload continues without it");
             }
             written
         })?;
@@ -226,7 +226,7 @@ impl Recorder {
             record.body = RecordBody::Input(done);
         }
         self.records += 1;
-        // Recordings omit output marks, so the records are renumbered.
+        // Recordings omit the log's output barrier records, so the records are renumbered.
         record.lsn = pollux_types::Lsn(self.records);
         self.batch_bytes += match &record.body {
             RecordBody::Input(Input::DiskDone { data, .. }) => data.len(),

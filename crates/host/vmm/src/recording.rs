@@ -1,9 +1,9 @@
-//! Seekable reading of recording files, and timelines for debugging them.
+//! Seekable reading of recording files, and timelines (replays that can move backward and forward) for debugging them.
 
 use crate::engine;
 use crate::inspect::InspectClient;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use pollux_api::Workload;
+use pollux_api::WorkloadClient;
 use pollux_api::spec::Engine;
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
 use pollux_io::files::read_chunks;
@@ -206,7 +206,10 @@ pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> R
 }
 
 /// Returns a timeline with one instant: the current state of a running workload.
-pub fn timeline_of_workload(workload: &Workload, engine_choice: Option<Engine>) -> Result<Timeline<RecordingReader>> {
+pub fn timeline_of_workload(
+    workload: &WorkloadClient,
+    engine_choice: Option<Engine>,
+) -> Result<Timeline<RecordingReader>> {
     let (mut client, mut builder) = (InspectClient::open(workload)?, Computer::builder(Box::new(HeapMemory)));
     while let Some(chunk) = client.next_snapshot_chunk().context(
         "cannot copy the machine within one inspection session (`pollux snapshot create` has no \
@@ -225,16 +228,16 @@ fn new_timeline(
     engine_choice: Option<Engine>,
 ) -> Result<Timeline<RecordingReader>> {
     // Report an unavailable engine here, once, instead of at every rewind.
-    engine::choose(engine_choice)?;
-    let engines = Box::new(move || engine::choose(engine_choice).unwrap_or_default());
+    engine::create(engine_choice)?;
+    let engines = Box::new(move || engine::create(engine_choice).unwrap_or_default());
     Ok(Timeline::new(machine, log, engines, usize::try_from(memory)?)?)
 }
 
-/// Seeks to icount `at`, or to the end of the recording if it is `None`.
-pub fn go_to(timeline: &mut Timeline<RecordingReader>, at: Option<u64>) -> Result<()> {
-    let halt = timeline.seek(Icount(at.unwrap_or(u64::MAX)))?;
+/// Seeks to the instruction count `at`, or to the end of the recording if it is `None`.
+pub fn seek_to(timeline: &mut Timeline<RecordingReader>, at: Option<u64>) -> Result<()> {
+    let stop_reason = timeline.seek(Icount(at.unwrap_or(u64::MAX)))?;
     ensure!(
-        halt == StopReason::Reached || at.is_none_or(|at| at == timeline.icount().0),
+        stop_reason == StopReason::Reached || at.is_none_or(|at| at == timeline.icount().0),
         "icount is out of range: the recording covers {} to {}",
         timeline.start_icount(),
         timeline.icount()

@@ -1,15 +1,19 @@
-//! One replica, from its start to its exit.
+//! Runs one replica (a workload's primary or backup process), from its start to its exit.
 //!
 //! ```text
-//!  StartAs::Primary ─► starting ─► solo ◄──── backup lost ──── primary ─► handing-over ─► exit
-//!                                   ▲ └───── backup joins ───────▲
+//!  StartAs::Primary ─► starting ─► unprotected ◄── backup lost ── primary ─► handing-over ─► exit
+//!                                   ▲ └───── backup joins ──────────▲
 //!                                   └─ draining ◄─ claiming ◄─┐
 //!  StartAs::Backup ──► waiting ──► joining ──────► backup ────┘
 //! ```
 //!
-//! Every change of role happens within one call of [`Replica::run`], with the same specification and the same resources.
+//! A backup that has lost its primary asks the shared store to make it primary (claiming), and then replays the rest of
+//! its log (draining).
+//!
+//! Every change of role happens within one call of [`Replica::run`], with the same specification and the same
+//! resources.
 
-use crate::context::{Context, HostSettings};
+use crate::context::{HostSettings, ReplicaContext};
 use crate::{backup, exit, primary};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
@@ -18,7 +22,7 @@ use std::path::PathBuf;
 /// The role in which a replica starts.
 #[derive(Clone, Debug)]
 pub enum StartAs {
-    /// Boots the workload. With a store it claims a generation, and backups can join.
+    /// Boots the workload. With a store it registers as the primary, and backups can join.
     Primary {
         /// Does not run the guest until the first backup has joined, or until an `Unprotect` request.
         await_backup: bool,
@@ -31,7 +35,7 @@ pub enum StartAs {
     /// Boots the workload without a store, and writes a recording of all its inputs.
     Recorder {
         file: PathBuf,
-        /// Also records a state digest at this interval, in steps.
+        /// Also records a state digest at this interval of the machine's logical clock (icount).
         digest_steps: Option<u64>,
     },
 }
@@ -41,13 +45,13 @@ pub enum StartAs {
 pub struct Replica;
 
 impl Replica {
-    /// Runs a replica until the workload exits, the replica is stopped, or another replica holds the workload.
+    /// Runs a replica until the workload exits, the replica is stopped, or another replica has become the primary.
     ///
     /// Returns the exit status for the process ([`exit`]). The call serves the API on `host.socket` and handles SIGINT,
     /// SIGTERM and SIGHUP, and its threads live until the process exits: call it once per process.
     pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
         spec.validate().map_err(pollux_api::Error::from)?;
-        let mut context = Context::new(spec, host)?;
+        let mut context = ReplicaContext::new(spec, host)?;
         let (mut replicator, mut claim) = match &role {
             StartAs::Primary { await_backup } => primary::start(&mut context, *await_backup)?,
             StartAs::Recorder { file, digest_steps } => (primary::record(&mut context, file, *digest_steps)?, None),
@@ -58,7 +62,7 @@ impl Replica {
         };
         let outcome = context.run(&mut replicator);
         if let Some(claim) = &mut claim {
-            claim.end_after(replicator.role(), &outcome, replicator.status().generation);
+            claim.retire_after(replicator.role(), &outcome, replicator.status().generation);
         }
         if let StartAs::Recorder { file, .. } = &role {
             let finished = context.io.finish_recording();

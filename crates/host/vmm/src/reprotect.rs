@@ -1,17 +1,17 @@
-//! Copies a running workload to a new backup, or to a snapshot.
+//! Copies a running workload to a new backup (a *join*), or to a snapshot.
 //!
 //! ```text
 //!  preflight ──► disks ──► snapshot ──► stream ──► catch-up ──► protected
 //!      └──────────── fails, or is cancelled ───────────┴──► the workload continues as before
 //! ```
 //!
-//! Invariant: the guest never waits for this thread. The thread requests a copy of the machine from the
-//! guest's thread ([`crate::machine_copy`]), sends it, and releases all resources on failure.
-//! `pollux-protocol` decides when the new replica counts as the backup.
+//! Invariant: the guest never waits for this thread. The thread requests a copy of the machine from the guest's thread
+//! ([`crate::machine_copy`]), sends it, and releases all resources on failure. `pollux-protocol` decides when the new
+//! replica counts as the backup.
 
 mod handshake;
 
-use crate::claim::Claim;
+use crate::claim::ElectionState;
 use crate::host_io::SystemIo;
 use crate::join::{JoinRequest, JoinState};
 use crate::machine_copy::{CopyHandle, CopyMessage};
@@ -21,9 +21,9 @@ use crate::status::SharedStatus;
 use crate::throttle::Throttle;
 use handshake::Handshake;
 use pollux_api::spec::DiskMode;
-use pollux_api::{Join, JoinStage, Spec};
+use pollux_api::{JoinProgress, JoinStage, Spec};
 use pollux_arbiter::Secret;
-use pollux_codec::message::{DiskHello, Greet, Hello, WireMessage, machine_name};
+use pollux_codec::message::{DiskInfo, Greet, Hello, WireMessage, machine_name};
 use pollux_codec::resync::ResyncMessage;
 use pollux_io::clock;
 use pollux_io::events::EventSender;
@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long the arbiter may take to respond before an old backup is released.
+/// How long the store may take to respond before an old backup is released.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The refusal with which the receiver of a snapshot ends the handshake.
@@ -49,41 +49,41 @@ pub(crate) const SNAPSHOT_RECEIVED: &str = "the snapshot has been received";
 
 /// The credentials with which a primary authenticates to a backup.
 pub(crate) struct Identity {
-    /// Each handshake replaces the generation with the current one.
+    /// Each handshake replaces the generation (failover number) with the current one.
     claim_info: Greet,
     /// `None` without a store; then only snapshots are possible.
     secret: Option<Secret>,
 }
 
 impl Identity {
-    pub(crate) fn from_claim(claim: &Claim) -> Self {
+    pub(crate) fn from_claim(claim: &ElectionState) -> Self {
         Self { claim_info: claim.claim_info(), secret: Some(claim.secret) }
     }
 
-    pub(crate) fn unclaimed(name: &str, holder: String) -> Self {
+    pub(crate) fn without_store(name: &str, holder: String) -> Self {
         let claim_info = Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
         Self { claim_info, secret: None }
     }
 }
 
-/// Starts the thread that serves `requests`. The disks must be attached to `ports`.
+/// Starts the thread that serves `requests`. The disks must be attached to `io`.
 pub(crate) fn spawn(
     io: &SystemIo,
     identity: Identity,
-    parts: MachineLayout,
+    layout: MachineLayout,
     requests: Receiver<JoinRequest>,
     copy_handle: CopyHandle,
     policy: Policy,
 ) -> io::Result<()> {
     let (status, join, disks) = (io.status.clone(), io.join.clone(), io.disk_trackers());
-    let mut worker = Worker { identity, parts, policy, disks, status, copy_handle, join, last_peer: 0 };
+    let mut worker = Worker { identity, layout, policy, disks, status, copy_handle, join, last_peer: 0 };
     let serve = move || requests.iter().for_each(|request| worker.serve(&request));
     std::thread::Builder::new().name("reprotect".into()).spawn(serve).map(drop)
 }
 
 struct Worker {
     identity: Identity,
-    parts: MachineLayout,
+    layout: MachineLayout,
     policy: Policy,
     /// The replicated disks.
     disks: Vec<WriteTracker>,
@@ -110,22 +110,22 @@ impl Worker {
     }
 
     fn hello(&self, spec: &Spec, generation: Generation) -> Result<Hello, String> {
-        let disks = self.parts.disks.iter().zip(spec.machine.disks()).map(|(part, disk)| DiskHello {
-            slot: part.slot,
+        let disks = self.layout.disks.iter().zip(spec.machine.disks()).map(|(disk_layout, disk)| DiskInfo {
+            slot: disk_layout.slot,
             shared: disk.mode == DiskMode::Shared,
-            bytes: part.bytes,
+            bytes: disk_layout.bytes,
             content_hash: None,
         });
         Ok(Hello {
             software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
             vm: spec.name.clone(),
             generation,
-            harts: self.parts.harts,
-            ram_bytes: self.parts.memory_bytes,
+            harts: self.layout.harts,
+            ram_bytes: self.layout.memory_bytes,
             disks: disks.collect(),
             heartbeat_ns: spec.protection.heartbeat_interval.nanos(),
             failure_ns: spec.protection.failure_timeout.nanos(),
-            snapshot_bytes: max_snapshot_bytes(self.parts.memory_bytes),
+            snapshot_bytes: max_snapshot_bytes(self.layout.memory_bytes),
             machine: machine_name(&spec.machine.kind().to_string()),
             spec: serde_json::to_vec(spec).map_err(|error| error.to_string())?,
         })
@@ -135,9 +135,14 @@ impl Worker {
         let JoinRequest { address, bytes_per_s, snapshot } = request;
         let secret = snapshot.or(self.identity.secret).ok_or("the workload has no store")?;
         let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
-        let (backup, total_bytes, for_snapshot) = (address.clone(), self.parts.memory_bytes, snapshot.is_some());
-        self.status.lock().join =
-            Some(Join { backup, total_bytes, since_ns: clock::now().0, for_snapshot, ..Join::default() });
+        let (backup, total_bytes, for_snapshot) = (address.clone(), self.layout.memory_bytes, snapshot.is_some());
+        self.status.lock().join = Some(JoinProgress {
+            backup,
+            total_bytes,
+            since_ns: clock::now().0,
+            for_snapshot,
+            ..JoinProgress::default()
+        });
         *self.join.outcome() = None;
         let claim_info = Greet { generation, ..self.identity.claim_info.clone() };
         let hello = self.hello(&spec, generation)?;
@@ -148,10 +153,10 @@ impl Worker {
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
         let throttle =
             Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
-        let source = &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, copied: None };
-        let started =
+        let source = &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, snapshot: None };
+        let pairing_result =
             pairing::start((&claim_info, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
-        if let Err((cause, host_error)) = started {
+        if let Err((cause, host_error)) = pairing_result {
             let outcome = *self.join.outcome();
             copy_handle.cancel();
             return Err(match (outcome, host.connect_error, host_error) {
@@ -162,16 +167,16 @@ impl Worker {
                 _ => cause.to_string(),
             });
         }
-        // The receiver of a snapshot has not proven that it uses the same arbiter, so it must never become the backup.
+        // The receiver of a snapshot has not proven that it uses the same store, so it must never become the backup.
         if for_snapshot {
             copy_handle.cancel();
             return Err("the receiver of a snapshot tried to join as a backup".into());
         }
-        self.catch_up(stop)
+        self.wait_for_catch_up(stop)
     }
 
     /// Waits until the guest's thread has made the replica its backup, or has dropped it.
-    fn catch_up(&self, stop: &EventSender) -> Result<(), String> {
+    fn wait_for_catch_up(&self, stop: &EventSender) -> Result<(), String> {
         set_stage(&self.status, JoinStage::CatchUp);
         loop {
             std::thread::sleep(POLL_INTERVAL);
@@ -192,16 +197,16 @@ impl Worker {
         }
     }
 
-    /// Releases the old backup once the new one has caught up. The arbiter must be reachable, because all
-    /// output is held until it responds.
+    /// Releases the old backup once the new one has caught up. The store must be reachable, because all output is held
+    /// until it responds.
     fn replace_backup_if_ready(&self) {
-        if !self.join.is_waiting.load(Ordering::Acquire) {
+        if !self.join.is_replacement_ready.load(Ordering::Acquire) {
             return;
         }
         match self.join.probe_arbiter(PROBE_TIMEOUT) {
             Ok(()) => _ = self.copy_handle.events().send(Event::ReplaceBackup),
             Err(cause) => {
-                tracing::debug!(cause, "the new backup waits until the arbiter responds");
+                tracing::debug!(cause, "the new backup waits until the store responds");
                 set_stage(&self.status, JoinStage::Arbiter);
             }
         }
@@ -214,7 +219,7 @@ fn set_stage(status: &SharedStatus, stage: JoinStage) {
     }
 }
 
-/// Sends the disks and the machine of a running VM.
+/// Sends the disks and the machine of a running workload.
 struct LiveSource<'a> {
     copy_handle: &'a CopyHandle,
     disks: Vec<WriteTracker>,
@@ -224,7 +229,7 @@ struct LiveSource<'a> {
     /// One bandwidth limit for the machine and its disks together.
     throttle: Throttle,
     generation: Generation,
-    copied: Option<JoinSnapshot>,
+    snapshot: Option<JoinSnapshot>,
 }
 
 impl LiveSource<'_> {
@@ -342,12 +347,15 @@ impl LiveSource<'_> {
     ) -> Result<(), LinkError> {
         let wait = wait.map_or(Duration::ZERO, |wait| if wait.is_zero() { POLL_INTERVAL } else { wait });
         match machine.messages.recv_timeout(wait) {
-            Ok(CopyMessage::Frozen(copied)) => {
-                if copied.generation != self.generation {
-                    return Err(io::Error::other("the VM's generation changed during the copy").into());
+            Ok(CopyMessage::SnapshotStarted(snapshot)) => {
+                if snapshot.generation != self.generation {
+                    return Err(io::Error::other(
+                        "a failover or backup loss changed the workload's generation during the copy",
+                    )
+                    .into());
                 }
-                self.send_message(link, &WireMessage::SnapshotLsn { lsn: copied.lsn })?;
-                self.copied = Some(copied);
+                self.send_message(link, &WireMessage::SnapshotLsn { lsn: snapshot.lsn })?;
+                self.snapshot = Some(snapshot);
                 set_stage(&self.status, JoinStage::Stream);
             }
             Ok(CopyMessage::Size(bytes)) => machine.bytes = Some(bytes),
@@ -364,14 +372,14 @@ impl LiveSource<'_> {
             Ok(CopyMessage::End) => machine.is_complete = true,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
-                return Err(io::Error::other("the VM cannot accept a backup now").into());
+                return Err(io::Error::other("the workload cannot accept a backup now").into());
             }
         }
         Ok(())
     }
 }
 
-/// Forwards the peer's resync frames until the last one, an error, or `is_done`.
+/// Forwards the peer's resync frames until the last one, an error, or `is_task_done`.
 fn receive_resync_frames(
     reader: &mut LinkReader,
     is_done: &AtomicBool,
@@ -412,7 +420,7 @@ impl StateSource for LiveSource<'_> {
     }
 
     fn compare(&mut self, remote: &Digest) -> Option<String> {
-        let local = &self.copied.as_ref()?.digest;
+        let local = &self.snapshot.as_ref()?.digest;
         pollux_replica::divergence::compare(local, remote).map(|difference| difference.to_string())
     }
 }
@@ -426,7 +434,7 @@ mod tests {
     #[test]
     fn cancelled_join_does_not_end_next_join() {
         let mut io = SystemIo::default();
-        let next = || Some(Join { backup: "b:1".into(), ..Join::default() });
+        let next = || Some(JoinProgress { backup: "b:1".into(), ..JoinProgress::default() });
         io.status.lock().join = next();
         io.finish_join(Err(JoinFailure::Cancelled));
         assert_eq!(*io.join.outcome(), None);

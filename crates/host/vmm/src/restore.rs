@@ -1,10 +1,11 @@
 //! Point-in-time restore: reconstructs a VM at any instant after a snapshot.
 //!
-//! The history contains all inputs of the machine, so replaying it repeats every disk write. The writes are
-//! applied to copies of the snapshot's disks, and the machine state comes from the replay.
+//! The history (`crate::history`) records all inputs of the machine, so replaying it repeats every disk write. The
+//! writes are applied to copies of the snapshot's disks, and the machine state comes from the replay. Instants are
+//! identified by icount, the number of instructions executed.
 //!
-//! Invariant: the disks and the history belong to the same run. The replayed machine must equal the
-//! snapshot's machine at the snapshot's icount.
+//! Invariant: the disks and the history belong to the same run. The replayed machine must equal the snapshot's machine
+//! at the snapshot's icount.
 
 use crate::recording::{self, RESTORE_CONTEXT, RecordingReader};
 use crate::termination::Cancellation;
@@ -22,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-/// Steps between two checks of the guest's clock.
+/// Instructions between two checks of the guest's clock.
 const SLICE_STEPS: u64 = 1_000_000;
 const NS_PER_S: f64 = 1e9;
 
@@ -44,7 +45,7 @@ pub struct RestoreOptions {
 /// The instant to restore.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum RestorePoint {
-    Steps(Icount),
+    Icount(Icount),
     /// A time on the guest's clock, in nanoseconds since the Unix epoch.
     Clock(u64),
 }
@@ -53,7 +54,7 @@ impl std::str::FromStr for RestorePoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let steps = || text.parse().ok().map(|steps| Self::Steps(Icount(steps)));
+        let steps = || text.parse().ok().map(|steps| Self::Icount(Icount(steps)));
         let clock = |seconds: &str| {
             let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..1e10).contains(seconds))?;
             Some(Self::Clock((seconds * NS_PER_S) as u64))
@@ -67,7 +68,7 @@ impl RestorePoint {
     /// Returns whether `machine` is before (`Less`), at, or after this point.
     fn compare(self, machine: &Computer) -> Ordering {
         match self {
-            Self::Steps(at) => machine.icount().cmp(&at),
+            Self::Icount(at) => machine.icount().cmp(&at),
             Self::Clock(ns) => machine.config().rtc_base_ns.saturating_add(machine.time().0).cmp(&ns),
         }
     }
@@ -75,7 +76,7 @@ impl RestorePoint {
     /// Returns the highest icount that the replay may reach.
     fn limit(self) -> Icount {
         match self {
-            Self::Steps(at) => at,
+            Self::Icount(at) => at,
             Self::Clock(_) => Icount(u64::MAX),
         }
     }
@@ -112,8 +113,8 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Icount
     let base = read_snapshot(options)?;
     let histories = find_histories(options, base.icount)?;
     snapshot::in_new_directory(&options.directory, || {
-        let spec = options.snapshot.join(snapshot::SPEC);
-        fs::copy(&spec, options.directory.join(snapshot::SPEC))
+        let spec = options.snapshot.join(snapshot::SPEC_FILE);
+        fs::copy(&spec, options.directory.join(snapshot::SPEC_FILE))
             .with_context(|| format!("cannot copy {}", spec.display()))?;
         // Icount restarts at zero with each start, so only the machine state shows which history continues
         // the snapshot.
@@ -134,7 +135,7 @@ fn digest(machine: &mut Computer) -> Digest {
 }
 
 fn read_snapshot(options: &RestoreOptions) -> Result<BaseSnapshot> {
-    let mut machine = recording::load_snapshot(&options.snapshot.join(snapshot::MACHINE))?;
+    let mut machine = recording::load_snapshot(&options.snapshot.join(snapshot::MACHINE_FILE))?;
     let base = BaseSnapshot { icount: machine.icount(), digest: digest(&mut machine) };
     ensure!(
         options.at.compare(&machine).is_le(),
@@ -149,25 +150,26 @@ fn read_snapshot(options: &RestoreOptions) -> Result<BaseSnapshot> {
 fn find_histories(options: &RestoreOptions, base_icount: Icount) -> Result<Vec<Vec<Recording>>> {
     let directory = options.history.display();
     let entries = fs::read_dir(&options.history).with_context(|| format!("cannot read the history {directory}"))?;
-    let mut all: Vec<_> = entries.flatten().filter_map(|entry| Recording::from_path(entry.path())).collect();
-    all.retain(|recording| options.name.as_ref().is_none_or(|vm| *vm == recording.vm));
-    all.sort();
-    let names: BTreeSet<_> = all.iter().map(|recording| recording.vm.as_str()).collect();
+    let mut recordings: Vec<_> = entries.flatten().filter_map(|entry| Recording::from_path(entry.path())).collect();
+    recordings.retain(|recording| options.name.as_ref().is_none_or(|vm| *vm == recording.vm));
+    recordings.sort();
+    let names: BTreeSet<_> = recordings.iter().map(|recording| recording.vm.as_str()).collect();
     ensure!(
         names.len() < 2,
         "{directory} has recordings of several workloads: {names:?}\nhint: select one with --name"
     );
-    let histories = all.chunk_by(|one, next| one.started_s == next.started_s).rev().filter_map(|history| {
-        // Prefer a recording that starts before the snapshot. One with the same icount may start after inputs
-        // that the snapshot lacks.
-        let before = history.iter().rposition(|recording| recording.start < base_icount);
-        let first = before.or_else(|| history.iter().position(|recording| recording.start == base_icount))?;
-        let mut history = history[first..].to_vec();
-        // The newest recording's snapshot may be incomplete. Until it is complete, the previous recording has
-        // all records.
-        history.pop_if(|last| RecordingReader::open(&last.path, |_| Ok(())).is_err());
-        (!history.is_empty()).then_some(history)
-    });
+    let histories =
+        recordings.chunk_by(|previous, next| previous.started_s == next.started_s).rev().filter_map(|history| {
+            // Prefer a recording that starts before the snapshot. One with the same icount may start after inputs
+            // that the snapshot lacks.
+            let before = history.iter().rposition(|recording| recording.start < base_icount);
+            let first = before.or_else(|| history.iter().position(|recording| recording.start == base_icount))?;
+            let mut history = history[first..].to_vec();
+            // The newest recording's snapshot may be incomplete. Until it is complete, the previous recording has
+            // all records.
+            history.pop_if(|last| RecordingReader::open(&last.path, |_| Ok(())).is_err());
+            (!history.is_empty()).then_some(history)
+        });
     let histories: Vec<_> = histories.collect();
     ensure!(
         !histories.is_empty(),
@@ -179,14 +181,14 @@ fn find_histories(options: &RestoreOptions, base_icount: Icount) -> Result<Vec<V
 
 /// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
 fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, DiskImage)>> {
-    let path = options.snapshot.join(snapshot::CHECKSUMS);
+    let path = options.snapshot.join(snapshot::CHECKSUMS_FILE);
     let checksums = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut disks = BTreeMap::new();
     for slot in 0..=SlotId::MAX {
         let name = snapshot::disk_name(slot);
         let (from, to) = (options.snapshot.join(&name), options.directory.join(&name));
         if from.exists() {
-            pollux_image::fresh_disk_copy(&from, &to)
+            pollux_image::copy_disk_image(&from, &to)
                 .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
             let checksum = snapshot::checksum(&to)?;
             ensure!(
@@ -205,10 +207,10 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
 struct Restorer<'a> {
     options: &'a RestoreOptions,
     base: &'a BaseSnapshot,
-    stop: &'a Cancellation,
+    cancel: &'a Cancellation,
     disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
     /// The replayed machine has matched the snapshot.
-    passed_snapshot: bool,
+    matched_snapshot: bool,
 }
 
 /// Why the replay of one recording stopped.
@@ -228,24 +230,24 @@ fn replay(
     options: &RestoreOptions,
     base: &BaseSnapshot,
     recordings: &[Recording],
-    stop: &Cancellation,
+    cancel: &Cancellation,
 ) -> Result<Option<Icount>> {
     // Open all files first, because a running VM removes its oldest recordings.
     let files = recordings.iter().map(|recording| recording::open(&recording.path)).collect::<Result<Vec<_>>>()?;
-    let mut restorer = Restorer { options, base, stop, disks: copy_disks(options)?, passed_snapshot: false };
+    let mut restorer = Restorer { options, base, cancel, disks: copy_disks(options)?, matched_snapshot: false };
     for (index, (recording, file)) in recordings.iter().zip(files).enumerate() {
         tracing::info!(recording = %recording.path.display(), "replaying");
         let mut builder = Computer::builder(Box::new(HeapMemory));
         let mut log =
             RecordingReader::from_file(file, &recording.path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
         let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
-        machine.set_engine(engine::choose(options.engine)?);
+        machine.set_engine(engine::create(options.engine)?);
         let mut replay = Replay::new(machine).with_slice_steps(SLICE_STEPS);
         let next = recordings.get(index + 1).map(|next| next.start);
         restorer.check_snapshot(&mut replay);
         let reason = restorer.replay_recording(&mut replay, &mut log, next)?;
         let icount = replay.icount();
-        if !restorer.passed_snapshot && (icount >= base.icount || reason == StopReason::EndOfRecords) {
+        if !restorer.matched_snapshot && (icount >= base.icount || reason == StopReason::EndOfRecords) {
             return Ok(None);
         }
         match reason {
@@ -255,7 +257,7 @@ fn replay(
                     image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
                 }
                 drop(restorer);
-                return snapshot::save(&mut replay.into_machine(), &paths, &options.directory, stop).map(Some);
+                return snapshot::save(&mut replay.into_machine(), &paths, &options.directory, cancel).map(Some);
             }
             StopReason::NextRecording => {}
             StopReason::EndOfRecords => match next {
@@ -309,8 +311,8 @@ impl Restorer<'_> {
     /// Compares the machine with the snapshot if it is at the snapshot's icount. This runs after every
     /// record, because the snapshot may lie between any two records of that icount.
     fn check_snapshot(&mut self, replay: &mut Replay<Computer>) {
-        if !self.passed_snapshot && replay.icount() == self.base.icount {
-            self.passed_snapshot = digest(replay.machine()) == self.base.digest;
+        if !self.matched_snapshot && replay.icount() == self.base.icount {
+            self.matched_snapshot = digest(replay.machine()) == self.base.digest;
         }
     }
 
@@ -325,7 +327,7 @@ impl Restorer<'_> {
     /// Runs `step` and applies the machine's writes to the disks. Writes from before the snapshot are applied
     /// too; each block still ends with its latest write.
     fn advance<T>(&mut self, step: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
-        self.stop.check()?;
+        self.cancel.check()?;
         let mut outputs = Vec::new();
         let result = step(&mut outputs);
         for output in outputs {
@@ -345,7 +347,7 @@ impl Restorer<'_> {
     /// Returns whether the restore point is reached. This is never true before the snapshot, whose disks
     /// already contain the writes up to it.
     fn has_reached_target(&self, replay: &mut Replay<Computer>) -> bool {
-        self.passed_snapshot && self.options.at.compare(replay.machine()).is_ge()
+        self.matched_snapshot && self.options.at.compare(replay.machine()).is_ge()
     }
 }
 
@@ -355,7 +357,7 @@ mod tests {
 
     #[test]
     fn parses_icount_and_clock_time() {
-        assert_eq!("734120418833".parse(), Ok(RestorePoint::Steps(Icount(734_120_418_833))));
+        assert_eq!("734120418833".parse(), Ok(RestorePoint::Icount(Icount(734_120_418_833))));
         assert_eq!("@1766596800.5".parse(), Ok(RestorePoint::Clock(1_766_596_800_500_000_000)));
         for invalid in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
             assert!(invalid.parse::<RestorePoint>().is_err(), "{invalid}");
@@ -366,8 +368,8 @@ mod tests {
     fn parses_recording_file_name() {
         let path = PathBuf::from("/j/db.example.1766518547.00000000734120418833.rec");
         let found = Recording::from_path(path.clone()).expect("parse the file name");
-        let begin = Icount(734_120_418_833);
-        assert_eq!(found, Recording { vm: "db.example".into(), started_s: 1_766_518_547, start: begin, path });
+        let start_icount = Icount(734_120_418_833);
+        assert_eq!(found, Recording { vm: "db.example".into(), started_s: 1_766_518_547, start: start_icount, path });
         assert_eq!(Recording::from_path("/j/notes.txt".into()), None);
     }
 }

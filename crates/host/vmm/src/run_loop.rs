@@ -20,8 +20,8 @@ const STALL_NS: u64 = 100_000_000;
 /// How often the status is updated.
 const STATUS_INTERVAL_NS: u64 = 100_000_000;
 
-/// The jobs that run between two steps. A machine has only one copy-on-write snapshot; a machine copy has
-/// priority for it, then an inspection, then the history.
+/// The jobs that run between two iterations. A machine has only one copy-on-write snapshot; a machine copy has priority
+/// for it, then an inspection, then the history.
 pub(crate) struct RunLoop {
     pub(crate) copier: MachineCopier,
     pub(crate) inspector: Inspector,
@@ -33,9 +33,9 @@ impl RunLoop {
     /// Runs `replicator` until it finishes.
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Outcome {
         let Self { copier, inspector, history, orbits } = self;
-        let (mut status_at, mut stalls) = (0, RateLimiter::default());
+        let (mut status_at, mut stall_log_limiter) = (0, RateLimiter::default());
         loop {
-            let before = clock::now().0;
+            let iteration_start = clock::now().0;
             io.begin_iteration(matches!(replicator, Replicator::Active(_)));
             let next = replicator.step(io);
             if let Some(orbits) = orbits {
@@ -47,10 +47,10 @@ impl RunLoop {
             let is_snapshot_needed = copier.is_active() || history.as_ref().is_some_and(HistoryWriter::is_active);
             let inspect_at = inspector.poll(replicator, is_snapshot_needed);
             let now = clock::now().0;
-            if now - before > STALL_NS
-                && let Some(suppressed) = stalls.try_acquire()
+            if now - iteration_start > STALL_NS
+                && let Some(suppressed) = stall_log_limiter.try_acquire()
             {
-                let ms = (now - before) / 1_000_000;
+                let ms = (now - iteration_start) / 1_000_000;
                 tracing::warn!(ms, suppressed, "this host has stalled the guest; the peer may suspect a failure");
             }
             if now >= status_at {
@@ -82,14 +82,14 @@ fn latency(summary: HoldSummary) -> Latency {
 
 fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let (report, strategy, checkpoints) = (replicator.status(), replicator.strategy(), replicator.checkpoint_stats());
-    if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.state == Role::Backup {
+    if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.role == Role::Backup {
         io.page_out(report.acked);
     }
     let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
-    let (nets_down, disks_hung) = (io.nets_down(), io.disks_hung());
+    let (nets_down, disks_hung) = (io.nets_down(), io.hung_disks());
     let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, disks_hung };
     let mut status = io.status.lock();
-    (status.role, status.generation) = (settings::role(report.state), report.generation.0);
+    (status.role, status.generation) = (settings::role(report.role), report.generation.0);
     if status.role.is_paired() {
         status.protection = ProtectionState::Protected;
     }
@@ -103,6 +103,10 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     (log.lsn, log.acked, log.sent_bytes) = (report.lsn.0, report.acked.0, io.sent_bytes());
     (log.lag_ns, log.lag_max_ns) = (report.lag_ns, log.lag_max_ns.max(report.lag_ns));
     log.share_permille = report.share_permille;
-    status.outputs = OutputStats { held: report.held as u64, released: report.released, hold: latency(report.hold) };
+    status.outputs = OutputStats {
+        held: report.held_outputs as u64,
+        released: report.released_outputs,
+        hold: latency(report.hold_times),
+    };
     status.devices = devices;
 }

@@ -1,9 +1,8 @@
-//! A sandbox for processes that read guest memory. They can only use their open descriptors and write their
-//! output.
+//! A sandbox for processes that read guest memory. They can only use their open descriptors and write their output.
 //!
-//! The guest controls its memory, and the code that parses it may have bugs. An observer therefore first
-//! drops access to files (except the directory of its output file), programs, networks and new executable
-//! memory. seccomp restricts the syscalls, and Landlock the files.
+//! The guest controls its memory, and the code that parses it may have bugs. Such a process (an observer) therefore
+//! first drops access to files (except the directory of its output file), programs, networks and new executable memory.
+//! seccomp restricts the syscalls, and Landlock the files.
 //!
 //! The sandbox is best effort: a restriction that the kernel does not support is skipped and logged.
 

@@ -16,7 +16,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         heartbeat_interval_ns: protection.heartbeat_interval.nanos(),
         failure_timeout_ns: failure_ns,
         stall_timeout_ns: protection.stall_timeout.map_or(default.stall_timeout_ns.max(failure_ns), Interval::nanos),
-        // Longer than the peer needs to detect the failure and to claim.
+        // Longer than the peer needs to detect the failure and to request the primary role.
         isolated_claim_delay_ns: default.isolated_claim_delay_ns.max(failure_ns.saturating_mul(3)),
         network_loss_timeout_ns: default
             .network_loss_timeout_ns
@@ -43,9 +43,9 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
 /// Converts a strategy that has passed `Strategy::validate`.
 pub(crate) fn to_protocol(strategy: Strategy) -> protocol::Strategy {
     let Strategy { kind, epoch_length, checkpoint_interval } = strategy.with_defaults();
-    let positive = |value: Option<u32>| value.and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
-    let steps = positive(epoch_length);
-    let every_ms = positive(checkpoint_interval.map(|interval| interval.0.as_millis() as u32));
+    let nonzero = |value: Option<u32>| value.and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
+    let steps = nonzero(epoch_length);
+    let every_ms = nonzero(checkpoint_interval.map(|interval| interval.0.as_millis() as u32));
     match kind {
         StrategyKind::Lockstep => protocol::Strategy::Lockstep,
         StrategyKind::Auto => protocol::Strategy::Auto(None),
@@ -58,24 +58,24 @@ pub(crate) fn to_protocol(strategy: Strategy) -> protocol::Strategy {
 
 /// The inverse of [`to_protocol`].
 pub(crate) fn from_protocol(strategy: protocol::Strategy) -> Strategy {
-    let none = Strategy::default();
+    let defaults = Strategy::default();
     match strategy {
-        protocol::Strategy::Lockstep => none,
-        protocol::Strategy::Auto(_) => Strategy { kind: StrategyKind::Auto, ..none },
+        protocol::Strategy::Lockstep => defaults,
+        protocol::Strategy::Auto(_) => Strategy { kind: StrategyKind::Auto, ..defaults },
         protocol::Strategy::Epoch(EpochConfig { steps, wait }) => {
             let kind = if wait { StrategyKind::EpochOriginal } else { StrategyKind::Epoch };
-            Strategy { kind, epoch_length: Some(steps.get()), ..none }
+            Strategy { kind, epoch_length: Some(steps.get()), ..defaults }
         }
         protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold }) => {
             let kind = if cold { StrategyKind::Journal } else { StrategyKind::Checkpoint };
-            Strategy { kind, checkpoint_interval: Some(Interval::millis(every_ms.get().into())), ..none }
+            Strategy { kind, checkpoint_interval: Some(Interval::millis(every_ms.get().into())), ..defaults }
         }
     }
 }
 
 pub(crate) fn role(role: protocol::Role) -> Role {
     match role {
-        protocol::Role::Solo => Role::Solo,
+        protocol::Role::Unprotected => Role::Unprotected,
         protocol::Role::Primary => Role::Primary,
         protocol::Role::HandingOver => Role::HandingOver,
         protocol::Role::Claiming => Role::Claiming,

@@ -3,7 +3,7 @@
 //! The calling process receives what a new backup would, and then does not join. The guest therefore pauses as briefly as
 //! for a backup, keeps the backup that it has, and continues whatever happens to the copy.
 
-use crate::listener::{Listener, Peer};
+use crate::listener::{AuthenticatedPeer, Listener};
 use crate::machine::AnyMachine;
 use crate::pairing::{self, BackupRequirements, ClaimLookup};
 use crate::receiver::Receiver;
@@ -11,11 +11,11 @@ use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::spec::{Disk, DiskMode, Machine, Net, Protection, Riscv};
-use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, Workload};
+use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
-use pollux_machine::{Freeze, HeapMemory, SnapshotChunks};
+use pollux_machine::{CowSnapshot, HeapMemory, SnapshotChunks};
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
 use pollux_storage::label;
@@ -32,11 +32,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The file with the machine's state.
-pub const MACHINE: &str = "machine.snapshot";
-/// The specification that continues from the snapshot.
-pub const SPEC: &str = "spec.toml";
+pub const MACHINE_FILE: &str = "machine.snapshot";
+/// The file with the specification that starts a VM from the snapshot.
+pub const SPEC_FILE: &str = "spec.toml";
 /// The checksums of the disks, by which a restore detects that a VM has written to them since.
-pub(crate) const CHECKSUMS: &str = "disks.sums";
+pub(crate) const CHECKSUMS_FILE: &str = "disks.sums";
 
 /// How long the primary may take to connect, and how often that is checked.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ pub fn disk_name(slot: SlotId) -> String {
     format!("disk{slot}.img")
 }
 
-/// Computes the line for `disk` in [`CHECKSUMS`].
+/// Computes the line for `disk` in [`CHECKSUMS_FILE`].
 pub(crate) fn checksum(disk: &Path) -> Result<String> {
     let name = disk.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!("{:016x}  {name}", DiskImage::open(disk, true, true)?.content_hash()?))
@@ -67,17 +67,17 @@ pub struct SnapshotOptions {
 
 /// Copies `workload` into `directory`, which must not exist, and returns the instant. A failure removes the directory.
 pub fn create(
-    workload: &Workload,
+    workload: &WorkloadClient,
     directory: &Path,
     options: &SnapshotOptions,
     cancel: &Cancellation,
 ) -> Result<Icount> {
-    let spec = continuation(workload.spec()?)?;
+    let spec = spec_for_snapshot(workload.spec()?)?;
     in_new_directory(directory, || {
         let mut local = spec.clone();
         local.resolve_paths(directory);
         let mut machine = receive(workload, &local, directory, options, cancel)?;
-        pollux_fs::replace(&directory.join(SPEC), 0o600, spec.to_toml()?.as_bytes())?;
+        pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
         let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
         save(&mut machine, &disks, directory, cancel)
     })
@@ -93,7 +93,7 @@ pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Resul
 
 /// Returns the specification of a VM that continues from the snapshot. Its NICs are unconnected, because the
 /// original VM still uses their addresses.
-fn continuation(spec: Spec) -> Result<Spec, Error> {
+fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
     let unsupported =
         |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: {cause}", spec.name));
     let Machine::Riscv(riscv) = &spec.machine else {
@@ -109,7 +109,7 @@ fn continuation(spec: Spec) -> Result<Spec, Error> {
         initrd: None,
         bios: None,
         engine: None,
-        snapshot: Some(MACHINE.into()),
+        snapshot: Some(MACHINE_FILE.into()),
         disks: disks.collect(),
         ..riscv.clone()
     });
@@ -119,32 +119,36 @@ fn continuation(spec: Spec) -> Result<Spec, Error> {
 }
 
 fn receive(
-    workload: &Workload,
+    workload: &WorkloadClient,
     spec: &Spec,
     directory: &Path,
     options: &SnapshotOptions,
     cancel: &Cancellation,
 ) -> Result<AnyMachine> {
-    // The secret is sent over the API, which only the workload's owner can use. It replaces the secret of a
-    // claim.
+    // The secret is sent over the API, which only the workload's owner can use. It replaces the secret that a backup
+    // would read from the store.
     let secret = Secret(random_bytes().context("cannot read random bytes")?);
     let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
     let address = socket.local_addr()?.to_string();
     let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
-        let trusted = |claim_info: &Greet| {
+        let accept_any_claim = |claim_info: &Greet| {
             Ok((
-                ClaimLookup { arbiter: claim_info.arbiter, holder: Some(claim_info.holder.clone()), is_retired: false },
+                ClaimLookup {
+                    arbiter: claim_info.arbiter,
+                    holder: Some(claim_info.holder.clone()),
+                    is_superseded: false,
+                },
                 Some(secret),
             ))
         };
-        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), trusted)?)
+        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), accept_any_claim)?)
     })?;
     let generation = workload.status()?.generation;
     workload.call(ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth })?;
     let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;
     let started = Instant::now();
-    let Peer { mut session, .. } = loop {
-        if let Some(peer) = listener.next(POLL_INTERVAL) {
+    let AuthenticatedPeer { mut session, .. } = loop {
+        if let Some(peer) = listener.next_peer(POLL_INTERVAL) {
             break peer;
         }
         cancel.check()?;
@@ -162,9 +166,9 @@ fn receive(
     Ok(machine)
 }
 
-/// Cancels the copy if the generation changes: the primary then needs a new backup, and this copy can no
-/// longer succeed. The check runs until the returned guard is dropped.
-fn cancel_on_new_generation(workload: Workload, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
+/// Cancels the copy if the generation (failover number) changes: the primary then needs a new backup, and this copy can
+/// no longer succeed. The check runs until the returned guard is dropped.
+fn cancel_on_new_generation(workload: WorkloadClient, generation: u64, cancel: &Cancellation) -> Result<Arc<()>> {
     let (guard, events) = (Arc::new(()), cancel.events.clone());
     let is_copying = Arc::downgrade(&guard);
     std::thread::Builder::new().name("watchdog".into()).spawn(move || {
@@ -180,12 +184,12 @@ fn cancel_on_new_generation(workload: Workload, generation: u64, cancel: &Cancel
 
 /// Writes the machine state and the disk checksums into `directory`. `disks` must be complete and closed.
 pub(crate) fn save(
-    machine: &mut impl Freeze,
+    machine: &mut impl CowSnapshot,
     disks: &[PathBuf],
     directory: &Path,
     cancel: &Cancellation,
 ) -> Result<Icount> {
-    let path = directory.join(MACHINE);
+    let path = directory.join(MACHINE_FILE);
     let error_context = || format!("cannot write {}", path.display());
     let mut file = outfile::create(&path, Content::Snapshot)?;
     for chunk in SnapshotChunks::new(machine) {
@@ -194,7 +198,7 @@ pub(crate) fn save(
     }
     file.sync_all().with_context(error_context)?;
     let checksums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
-    pollux_fs::replace(&directory.join(CHECKSUMS), 0o600, checksums.as_bytes()).with_context(error_context)?;
+    pollux_fs::replace(&directory.join(CHECKSUMS_FILE), 0o600, checksums.as_bytes()).with_context(error_context)?;
     for disk in disks {
         // The images were labelled as those of a joining backup. Now they belong to no workload.
         label::remove(disk)?;

@@ -6,10 +6,11 @@ use pollux_replica::HostTime;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Findings older than this are not reported: their observer has stopped.
+/// Guest problems (findings) older than this are not reported, because the observer process that detected them has
+/// stopped.
 const FINDINGS_MAX_AGE: Duration = Duration::from_secs(30);
 
-/// Clones share the state.
+/// A handle to the replica's status and specification. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedStatus {
     status: Arc<Mutex<ReplicaStatus>>,

@@ -1,4 +1,4 @@
-//! Handling of SIGINT, SIGTERM and SIGHUP in a replica, and in commands that copy one.
+//! Handling of SIGINT, SIGTERM and SIGHUP in a replica, and in the snapshot and restore commands.
 
 use crate::exit;
 use anyhow::Result;

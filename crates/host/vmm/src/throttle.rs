@@ -33,11 +33,11 @@ impl Throttle {
     /// Returns the smoothed rate in bytes per second, or `None` if the sampling interval has not elapsed.
     pub(crate) fn sample_rate(&mut self, now: Instant) -> Option<u64> {
         let (since, bytes) = self.current_sample;
-        let seconds = now.saturating_duration_since(since);
-        if seconds < SAMPLE_INTERVAL {
+        let elapsed = now.saturating_duration_since(since);
+        if elapsed < SAMPLE_INTERVAL {
             return None;
         }
-        let latest = bytes as f64 / seconds.as_secs_f64();
+        let latest = bytes as f64 / elapsed.as_secs_f64();
         let speed = self.speed.map_or(latest, |speed| speed + SMOOTHING_FACTOR * (latest - speed));
         (self.speed, self.current_sample) = (Some(speed), (now, 0));
         Some(speed as u64)
@@ -59,20 +59,20 @@ mod tests {
     #[test]
     fn enforces_limit_without_accumulating_credit() {
         let started = Instant::now();
-        let (mut now, mut limit, mut sent) = (started, Throttle::new(started, Some(1_000_000)), 0);
+        let (mut now, mut throttle, mut sent) = (started, Throttle::new(started, Some(1_000_000)), 0);
         while now < started + Duration::from_secs(10) {
-            match limit.delay(now) {
+            match throttle.delay(now) {
                 Some(wait) => now += wait,
                 None => {
-                    limit.record(now, 65_536);
+                    throttle.record(now, 65_536);
                     sent += 65_536;
                 }
             }
         }
         assert!((9_900_000..=10_100_000).contains(&sent), "{sent}");
         now += Duration::from_secs(100);
-        limit.record(now, 1_000_000);
-        assert!(limit.delay(now).is_some_and(|wait| wait > Duration::from_millis(900)));
+        throttle.record(now, 1_000_000);
+        assert!(throttle.delay(now).is_some_and(|wait| wait > Duration::from_millis(900)));
         let mut unlimited = Throttle::new(now, None);
         unlimited.record(now, 1 << 40);
         assert_eq!(unlimited.delay(now), None);

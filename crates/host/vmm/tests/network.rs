@@ -6,7 +6,7 @@ mod link;
 
 use link::FaultyLink;
 use pollux_io::clock;
-use pollux_io::net::{NetPort, NetTarget, announcement};
+use pollux_io::net::{NetPort, NetTarget, rarp_announcement};
 use pollux_replica::{Event, HostIo, HostTime};
 use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchAddr, SwitchError};
 use pollux_trust::Policy;
@@ -17,19 +17,19 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const GUEST: [u8; 6] = [0x52, 0x54, 0, 0x12, 0x34, 0x56];
-const OTHER: [u8; 6] = [0x52, 0x54, 0, 0x65, 0x43, 0x21];
+const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0x12, 0x34, 0x56];
+const OTHER_MAC: [u8; 6] = [0x52, 0x54, 0, 0x65, 0x43, 0x21];
 
 struct RunningSwitch(StopHandle, JoinHandle<Result<(), SwitchError>>);
 
-fn start(path: &Path) -> RunningSwitch {
+fn start_switch(path: &Path) -> RunningSwitch {
     let switch = Switch::bind(Config::new(SwitchAddr::Unix(path.into()))).expect("bind the switch");
-    let stopper = StopHandle::new().expect("create the stopper");
+    let stop_handle = StopHandle::new().expect("create the stop handle");
     let thread = std::thread::spawn({
-        let stopper = stopper.clone();
-        move || switch.run(&stopper)
+        let stop_handle = stop_handle.clone();
+        move || switch.run(&stop_handle)
     });
-    RunningSwitch(stopper, thread)
+    RunningSwitch(stop_handle, thread)
 }
 
 impl RunningSwitch {
@@ -58,7 +58,7 @@ fn connected_io(path: &Path) -> SystemIo {
     let mut io = SystemIo::default();
     let target = NetTarget::Switch(SwitchAddr::Unix(path.into()), Policy::default());
     let port = NetPort::open(&target, 0, &io.sender()).expect("open the port");
-    io.add_net(0, GUEST, port);
+    io.add_net(0, GUEST_MAC, port);
     io
 }
 
@@ -87,12 +87,12 @@ fn run_until(io: &mut SystemIo, is_primary: bool, mut done: impl FnMut(&mut Syst
 fn port_reconnects_and_announces_guest() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
-    let first = start(&path);
+    let first = start_switch(&path);
     let mut io = connected_io(&path);
     first.stop();
     run_until(&mut io, true, |io| !io.nets_down().is_empty());
 
-    let second = start(&path);
+    let second = start_switch(&path);
     let (mut sender, receiver) = connect_other_port(&path);
     let frames = spawn_receiver(receiver);
     let mut received = None;
@@ -100,18 +100,20 @@ fn port_reconnects_and_announces_guest() {
         received = frames.try_recv().ok();
         received.is_some()
     });
-    assert_eq!(received, Some(announcement(GUEST)), "the announcement must be the first frame");
+    assert_eq!(received, Some(rarp_announcement(GUEST_MAC)), "the announcement must be the first frame");
     assert!(io.nets_down().is_empty());
 
-    sender.send(&frame(GUEST, OTHER, 1)).and_then(|()| sender.flush()).expect("send the frame");
+    sender.send(&frame(GUEST_MAC, OTHER_MAC, 1)).and_then(|()| sender.flush()).expect("send the frame");
     let mut event = None;
     run_until(&mut io, true, |io| {
         event = io.poll_event().filter(|event| !matches!(event, Event::Network { .. }));
         event.is_some()
     });
-    assert_eq!(event, Some(Event::Packet { slot: 0, frame: frame(GUEST, OTHER, 1) }));
-    io.release(Output::Packet { slot: 0, frame: frame(OTHER, GUEST, 2) });
-    while frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout") != frame(OTHER, GUEST, 2) {}
+    assert_eq!(event, Some(Event::Packet { slot: 0, frame: frame(GUEST_MAC, OTHER_MAC, 1) }));
+    io.emit_output(Output::Packet { slot: 0, frame: frame(OTHER_MAC, GUEST_MAC, 2) });
+    while frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout")
+        != frame(OTHER_MAC, GUEST_MAC, 2)
+    {}
     drop(io);
     second.stop();
 }
@@ -120,31 +122,31 @@ fn port_reconnects_and_announces_guest() {
 /// --nocapture`.
 #[test]
 fn network_outage_is_detected_and_port_recovers() {
-    let outage_s = std::env::var("POLLUX_CUT_S").map_or(5.0, |text| text.parse().expect("parse the text"));
+    let outage_s = std::env::var("POLLUX_CUT_S").map_or(5.0, |text| text.parse().expect("parse POLLUX_CUT_S"));
     let switch = Switch::bind(Config::new(SwitchAddr::Tcp("127.0.0.1:0".into()))).expect("bind the switch");
-    let link = FaultyLink::to(&switch.bound().listen);
-    let stopper = StopHandle::new().expect("create the stopper");
+    let link = FaultyLink::new(&switch.bound().listen);
+    let stop_handle = StopHandle::new().expect("create the stop handle");
     let thread = std::thread::spawn({
-        let stopper = stopper.clone();
-        move || switch.run(&stopper)
+        let stop_handle = stop_handle.clone();
+        move || switch.run(&stop_handle)
     });
     let mut io = SystemIo::default();
     let port = NetPort::open(&NetTarget::Switch(link.addr.clone(), Policy::default()), 0, &io.sender())
         .expect("open the port");
-    io.add_net(0, GUEST, port);
+    io.add_net(0, GUEST_MAC, port);
     link.set_cut(true);
     let outage_start = Instant::now();
     run_until(&mut io, true, |io| !io.nets_down().is_empty());
-    let noticed = outage_start.elapsed();
-    std::thread::sleep(Duration::from_secs_f64(outage_s).saturating_sub(noticed));
+    let detection_time = outage_start.elapsed();
+    std::thread::sleep(Duration::from_secs_f64(outage_s).saturating_sub(detection_time));
     link.set_cut(false);
     let restored_at = Instant::now();
     run_until(&mut io, true, |io| io.nets_down().is_empty());
     let recovery = restored_at.elapsed();
-    println!("outage of {outage_s} s: detected after {noticed:?}, port recovered {recovery:?} after it ended");
+    println!("outage of {outage_s} s: detected after {detection_time:?}, port recovered {recovery:?} after it ended");
     assert!(recovery < Duration::from_secs(10), "recovery took {recovery:?}; the target on an idle machine is 1.2 s");
     drop(io);
-    stopper.stop();
+    stop_handle.stop();
     thread.join().expect("join the thread").expect("the switch exits cleanly");
 }
 
@@ -152,16 +154,16 @@ fn network_outage_is_detected_and_port_recovers() {
 fn reconnecting_backup_does_not_announce_guest() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
-    let first = start(&path);
+    let first = start_switch(&path);
     let mut io = connected_io(&path);
     first.stop();
     run_until(&mut io, false, |io| !io.nets_down().is_empty());
-    let second = start(&path);
+    let second = start_switch(&path);
     let (mut sender, receiver) = connect_other_port(&path);
     let frames = spawn_receiver(receiver);
     run_until(&mut io, false, |io| io.nets_down().is_empty());
     // A received broadcast shows that the port works. The next iteration handles the reconnection.
-    sender.send(&frame([0xff; 6], OTHER, 1)).and_then(|()| sender.flush()).expect("send the frame");
+    sender.send(&frame([0xff; 6], OTHER_MAC, 1)).and_then(|()| sender.flush()).expect("send the frame");
     run_until(&mut io, false, |io| io.poll_event().is_some());
     io.begin_iteration(false);
     io.close(true);
@@ -174,14 +176,14 @@ fn reconnecting_backup_does_not_announce_guest() {
 fn fenced_replica_sends_no_frames() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
-    let switch = start(&path);
+    let switch = start_switch(&path);
     let mut io = connected_io(&path);
     let frames = spawn_receiver(connect_other_port(&path).1);
-    io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 1) });
-    assert_eq!(frames.recv().expect("receive from the channel"), frame([0xff; 6], GUEST, 1));
+    io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, 1) });
+    assert_eq!(frames.recv().expect("receive from the channel"), frame([0xff; 6], GUEST_MAC, 1));
     io.hold_fences();
     io.claim(Generation(1));
-    io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, 2) });
+    io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, 2) });
     io.close(false);
     drop(io);
     switch.stop();
@@ -192,19 +194,19 @@ fn fenced_replica_sends_no_frames() {
 fn newest_generation_owns_mac_address() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");
-    let switch = start(&path);
+    let switch = start_switch(&path);
     let (survivor, stale) = (connected_io(&path), connected_io(&path));
     let frames = spawn_receiver(connect_other_port(&path).1);
-    survivor.claim_macs(Generation(2));
-    stale.claim_macs(Generation(0));
+    survivor.register_macs(Generation(2));
+    stale.register_macs(Generation(0));
     let send_frame = |mut io: SystemIo, fill| {
-        io.release(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST, fill) });
+        io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, fill) });
         io
     };
     let survivor = send_frame(survivor, 1);
     assert_eq!(
         frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout"),
-        frame([0xff; 6], GUEST, 1)
+        frame([0xff; 6], GUEST_MAC, 1)
     );
     let stale = send_frame(stale, 2);
     assert!(
@@ -216,7 +218,7 @@ fn newest_generation_owns_mac_address() {
     let next = send_frame(next, 3);
     assert_eq!(
         frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout"),
-        frame([0xff; 6], GUEST, 3)
+        frame([0xff; 6], GUEST_MAC, 3)
     );
     drop((survivor, stale, next));
     switch.stop();

@@ -22,7 +22,7 @@ use crate::watchdog::Watchdog;
 use pollux_libos::LibosConfig;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_machine::{
-    Freeze, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason, TrackChanges,
+    CowSnapshot, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason, TrackChanges,
 };
 use pollux_types::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, SlotId, VirtTime};
 use std::collections::VecDeque;
@@ -411,7 +411,7 @@ impl Machine for NativeMachine {
     }
 
     fn time(&self) -> VirtTime {
-        self.clock.at(self.steps)
+        self.clock.time_at(self.steps)
     }
 
     fn run(&mut self, until: Icount) -> StopReason {
@@ -527,7 +527,7 @@ impl Machine for NativeMachine {
 }
 
 impl Preempt for NativeMachine {
-    fn is_busy(&self) -> bool {
+    fn is_in_long_step(&self) -> bool {
         self.is_run_in_progress
     }
 

@@ -1,7 +1,7 @@
 //! Tests that stores from translated code do not affect a copy-on-write snapshot.
 
 use pollux_jit::Jit;
-use pollux_machine::{Freeze, Machine};
+use pollux_machine::{CowSnapshot, Machine};
 use pollux_riscv::{Boot, Computer, Config};
 
 const CODE_BYTES: usize = 4 << 20;
@@ -28,17 +28,17 @@ fn translated_stores_do_not_change_frozen_image() {
     machine.run(machine.icount().after(100_000));
     for _ in 0..3 {
         let snapshot = machine.snapshot();
-        machine.freeze();
+        machine.begin_snapshot();
         machine.run(machine.icount().after(4_000));
-        while machine.measure_frozen(100).is_none() {
+        while machine.compute_snapshot_size(100).is_none() {
             machine.run(machine.icount().after(500));
         }
         let mut stream = Vec::new();
-        while machine.read_frozen(7, &mut stream) {
+        while machine.read_snapshot(7, &mut stream) {
             machine.run(machine.icount().after(100));
         }
         assert!(stream == snapshot);
         assert!(machine.snapshot() != snapshot, "the machine kept running");
-        machine.thaw();
+        machine.discard_snapshot();
     }
 }

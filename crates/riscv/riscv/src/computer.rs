@@ -194,7 +194,7 @@ impl Computer {
 
     /// Returns the current virtual time.
     pub(crate) fn now(&self) -> VirtTime {
-        self.clock.at(Icount(self.icount))
+        self.clock.time_at(Icount(self.icount))
     }
 
     /// Returns the steps per quantum. A single hart is never switched out, so its quantum is long.

@@ -4,7 +4,7 @@
 use crate::world;
 use crate::world::frames::udp;
 use crate::world::{NET, Random};
-use pollux_machine::{Freeze, Replayable, TrackChanges};
+use pollux_machine::{CowSnapshot, Replayable, TrackChanges};
 use pollux_riscv::{Boot, Computer, Config, Machine, OnReset};
 use pollux_types::{DiskOp, DiskStatus, Input, Output};
 
@@ -140,10 +140,10 @@ fn frozen_image_is_unaffected_by_applied_checkpoint() {
     world.run_until(|world| world.machine.icount() >= until);
     world.machine.capture_changes();
     let before = copy.snapshot();
-    copy.freeze();
+    copy.begin_snapshot();
     apply_checkpoint(&mut copy, &read(&mut world.machine, 100, |_| {})).expect("they fit");
-    let (mut stream, bytes) = (Vec::new(), copy.measure_frozen(usize::MAX));
-    while copy.read_frozen(100, &mut stream) {}
+    let (mut stream, bytes) = (Vec::new(), copy.compute_snapshot_size(usize::MAX));
+    while copy.read_snapshot(100, &mut stream) {}
     assert!(stream == before && bytes == Some(before.len() as u64));
     assert!(copy.snapshot() != before);
 }

@@ -6,7 +6,7 @@ use crate::world::frames::udp;
 use crate::world::{NET, Random};
 use pollux_codec::snapshot as container;
 use pollux_machine::{
-    Freeze, HeapMemory, Inspect, Memory, MemorySource, Replayable, Restore, RestoreBuilder, SnapshotChunks,
+    CowSnapshot, HeapMemory, Inspect, Memory, MemorySource, Replayable, Restore, RestoreBuilder, SnapshotChunks,
 };
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, RAM_BASE, StopReason};
@@ -41,13 +41,13 @@ fn run(machine: &mut Computer, steps: u64) {
 }
 
 fn frozen_size(machine: &mut Computer) -> u64 {
-    machine.measure_frozen(usize::MAX).expect("all of it")
+    machine.compute_snapshot_size(usize::MAX).expect("all of it")
 }
 
 /// Reads the rest of the snapshot stream.
 fn read_remaining(machine: &mut Computer, max_pages: usize) -> Vec<u8> {
     let mut stream = Vec::new();
-    while machine.read_frozen(max_pages, &mut stream) {}
+    while machine.read_snapshot(max_pages, &mut stream) {}
     stream
 }
 
@@ -63,19 +63,19 @@ fn frozen_stream_equals_snapshot_despite_guest_writes() {
     for steps in [0, 1_000, 20_000, 33_333] {
         run(&mut machine, steps);
         let snapshot = machine.snapshot();
-        machine.freeze();
+        machine.begin_snapshot();
         run(&mut machine, 2_000);
-        while machine.measure_frozen(100).is_none() {
+        while machine.compute_snapshot_size(100).is_none() {
             run(&mut machine, 500);
         }
         assert_eq!(frozen_size(&mut machine), snapshot.len() as u64);
         let mut stream = Vec::new();
-        while machine.read_frozen(7, &mut stream) {
+        while machine.read_snapshot(7, &mut stream) {
             run(&mut machine, 100);
         }
         assert!(stream == snapshot, "after {steps} steps");
         assert!(machine.snapshot() != snapshot, "the machine kept running");
-        machine.thaw();
+        machine.discard_snapshot();
     }
     let until = machine.icount();
     undisturbed.run(until);
@@ -87,7 +87,7 @@ fn frozen_stream_equals_snapshot_despite_guest_writes() {
 fn busy_machine_keeps_serving_while_frozen() {
     let mut world = world::busy("");
     let snapshot = world.machine.snapshot();
-    world.machine.freeze();
+    world.machine.begin_snapshot();
     world.send(Input::Packet { slot: NET, frame: udp("GET 1 2\n") });
     assert!(world.run_until(|world| world.frames.iter().any(|frame| frame.windows(3).any(|w| w == b"1 2"))));
     assert_eq!(frozen_size(&mut world.machine), snapshot.len() as u64);
@@ -109,7 +109,7 @@ fn chunked_snapshot_round_trips() {
     }
     assert!(all == snapshot);
     drop(pieces);
-    assert_eq!(machine.frozen_at(), None, "the image is released");
+    assert_eq!(machine.snapshot_icount(), None, "the image is released");
     assert!(builder.finish().unwrap().snapshot() == snapshot);
     for chunk in [61, 4096, 100_003] {
         assert!(restore_streamed(&snapshot, chunk).unwrap().snapshot() == snapshot, "in pieces of {chunk}");
@@ -167,12 +167,12 @@ fn frozen_image_survives_reboots() {
     };
     run_to_reboot(&mut machine, 1);
     let snapshot = machine.snapshot();
-    machine.freeze();
+    machine.begin_snapshot();
     run_to_reboot(&mut machine, 3);
     assert_eq!(frozen_size(&mut machine), snapshot.len() as u64);
     run_to_reboot(&mut machine, 4);
     assert!(read_remaining(&mut machine, 3) == snapshot);
-    machine.thaw();
+    machine.discard_snapshot();
     run_to_reboot(&mut machine, 6);
 }
 
@@ -186,17 +186,17 @@ fn inspection_shows_state_at_freeze() {
     machine.ram().read(addr, &mut at_freeze).expect("RAM");
     let (icount, mut harts) = (machine.icount(), machine.describe_hart(0));
     harts.push(("virtual_ns".into(), machine.time().0));
-    machine.freeze();
+    machine.begin_snapshot();
     run(&mut machine, 50_000);
     let (mut now, mut inspected) = ([0; 8], [0; 8]);
     machine.ram().read(addr, &mut now).expect("RAM");
     assert!(machine.inspect_memory(addr, &mut inspected));
     assert!(inspected == at_freeze && inspected != now, "{at_freeze:?} then, {inspected:?} seen, {now:?} now");
-    assert_eq!((machine.frozen_at(), machine.inspect_harts()), (Some(icount), vec![harts]));
+    assert_eq!((machine.snapshot_icount(), machine.inspect_harts()), (Some(icount), vec![harts]));
     let names: Vec<_> = machine.inspect_devices().iter().map(|device| device.name).collect();
     assert_eq!(names, ["clint", "plic", "uart", "rtc", "board", "virtio"]);
     assert!(!machine.inspect_memory(GuestAddr(RAM_BASE + RAM_BYTES - 4), &mut inspected), "the range ends outside RAM");
-    while machine.read_frozen(100, &mut Vec::new()) {}
+    while machine.read_snapshot(100, &mut Vec::new()) {}
     assert!(!machine.inspect_memory(addr, &mut inspected), "streamed pages are released");
 }
 

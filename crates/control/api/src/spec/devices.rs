@@ -1,6 +1,6 @@
 //! The devices of a workload: disks, volumes, network interfaces, published ports and the console.
 //!
-//! `FromStr` parses the form that a flag has.
+//! Each `FromStr` implementation parses the syntax of the corresponding command-line flag.
 
 use crate::units::{ByteSize, serde_as_text};
 use serde::{Deserialize, Serialize};
@@ -70,9 +70,9 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// The path of the image. It depends on whether `source` is a directory now.
+    /// Returns the path of the image: `source`, or `SOURCE.volume` if `source` is currently a directory.
     #[must_use]
-    pub fn image(&self) -> PathBuf {
+    pub fn image_path(&self) -> PathBuf {
         if !self.source.is_dir() {
             return self.source.clone();
         }
@@ -123,12 +123,13 @@ pub struct Net {
 }
 
 impl Net {
-    /// The address of interface `index` of `workload`. The default is locally administered and depends only on these two.
+    /// Returns the MAC address of interface `index` of `workload`. The default is a locally administered address
+    /// derived from these two arguments.
     #[must_use]
     pub fn mac(&self, workload: &str, index: usize) -> [u8; 6] {
         // FNV-1a.
-        let step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-        let [a, b, c, ..] = workload.bytes().fold(0xcbf2_9ce4_8422_2325, step).to_le_bytes();
+        let fnv_step = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        let [a, b, c, ..] = workload.bytes().fold(0xcbf2_9ce4_8422_2325, fnv_step).to_le_bytes();
         self.mac.map_or([0x52, 0x54, 0, a, b, c.wrapping_add(index as u8)], |mac| mac.0)
     }
 }

@@ -1,4 +1,4 @@
-//! The TOML form of a specification, and the line numbers in its errors.
+//! Reads and writes workload specifications as TOML, and adds line numbers to errors.
 
 use super::{Spec, SpecError};
 use crate::error::{Error, ErrorCode};
@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
 
 /// The largest file that is read, in bytes.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// The text of a specification file. It is kept so that later checks can name a line.
+/// The text of a specification file, kept so that validation errors can report a line number.
 #[derive(Clone, Debug)]
 pub struct SpecFile {
     path: PathBuf,
@@ -25,7 +25,7 @@ impl SpecFile {
                 return Err(std::io::Error::other("not a regular file"));
             }
             let mut text = String::new();
-            if std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)? as u64 > FILE_BYTES_MAX {
+            if std::fs::File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)? as u64 > MAX_FILE_BYTES {
                 return Err(std::io::Error::other("larger than 1 MiB"));
             }
             Ok(Self::new(std::path::absolute(path)?, text))
@@ -42,17 +42,18 @@ impl SpecFile {
         Self { path, text }
     }
 
-    /// Parses the file without [`Spec::validate`]. Paths become relative to the file, and the default name is its stem.
+    /// Parses the file without [`Spec::validate`]. Relative paths are resolved against the file's directory, and the
+    /// name defaults to the file's stem.
     pub fn parse(&self) -> Result<Spec, Error> {
         let mut spec: Spec = toml::from_str(&self.text).map_err(|error| {
             let offset = error.span().map(|span| span.start);
-            let keys = self.keys();
-            let innermost = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
-            let key = innermost.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
+            let keys = self.key_spans();
+            let enclosing_keys = keys.iter().filter(|(_, span)| offset.is_some_and(|at| span.contains(&at)));
+            let key = enclosing_keys.min_by_key(|(_, span)| span.len()).map(|(key, _)| key.clone());
             let hint =
                 "`pollux run --dry-run` prints a valid file; docs/reference/specification.md lists the keys".into();
             SpecError { key: key.unwrap_or_default(), cause: error.message().trim().into(), hint }
-                .at(Some(self.location(offset)))
+                .into_error(Some(self.location(offset)))
         })?;
         spec.resolve_paths(self.path.parent().unwrap_or(Path::new(".")));
         if spec.name.is_empty() {
@@ -64,8 +65,8 @@ impl SpecFile {
     /// Adds the file and the line of the key to `error`, if the file has that key.
     #[must_use]
     pub fn locate(&self, error: SpecError) -> Error {
-        let found = self.keys().into_iter().find(|(key, _)| *key == error.key);
-        error.at(found.map(|(_, span)| self.location(Some(span.start))))
+        let found = self.key_spans().into_iter().find(|(key, _)| *key == error.key);
+        error.into_error(found.map(|(_, span)| self.location(Some(span.start))))
     }
 
     fn location(&self, offset: Option<usize>) -> String {
@@ -73,8 +74,8 @@ impl SpecFile {
         format!("{}{}", self.path.display(), offset.map(|at| format!(":{}", line(at))).unwrap_or_default())
     }
 
-    /// The dotted path of each key, with the bytes from its name to the end of its value.
-    fn keys(&self) -> Vec<(String, Range<usize>)> {
+    /// Returns the dotted path of each key, with the byte range from its name to the end of its value.
+    fn key_spans(&self) -> Vec<(String, Range<usize>)> {
         let mut keys = Vec::new();
         if let Ok(table) = DeTable::parse(&self.text) {
             collect_keys(&DeValue::Table(table.into_inner()), "", &mut keys);

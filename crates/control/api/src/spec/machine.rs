@@ -52,13 +52,13 @@ impl Machine {
     pub fn disks(&self) -> Vec<Disk> {
         match self {
             Self::Native(native) => {
-                native.volumes.iter().map(|volume| Disk { path: volume.image(), ..Disk::default() }).collect()
+                native.volumes.iter().map(|volume| Disk { path: volume.image_path(), ..Disk::default() }).collect()
             }
             Self::Riscv(riscv) => riscv.disks.clone(),
         }
     }
 
-    /// The files that only a start reads. A backup does not need them.
+    /// The files that are read only when the workload starts. A backup does not need them.
     #[must_use]
     pub fn boot_files(&self) -> Vec<&Path> {
         let files = match self {
@@ -69,7 +69,7 @@ impl Machine {
     }
 
     /// Drops the snapshot. Once the workload has run, its disks no longer match that memory image.
-    pub fn forget_snapshot(&mut self) {
+    pub fn clear_snapshot(&mut self) {
         if let Self::Riscv(riscv) = self {
             riscv.snapshot = None;
         }
@@ -78,7 +78,7 @@ impl Machine {
     pub(super) fn resolve_paths(&mut self, base: &Path) {
         let paths: Vec<&mut PathBuf> = match self {
             Self::Native(native) => {
-                // Without a root file system the program is a file of the host.
+                // Without a root file system, the program's path refers to the host.
                 if native.rootfs.is_none()
                     && let Some(program) = native.entrypoint.iter_mut().chain(&mut native.command).next()
                     && program.contains('/')

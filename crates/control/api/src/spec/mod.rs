@@ -1,7 +1,7 @@
-//! The specification of a workload.
+//! The specification of a workload, which is either a RISC-V VM or a native workload (a sandboxed Linux process).
 //!
-//! The TOML file, the flags of `pollux run`, the record in the cluster's store and the pairing handshake all hold this one
-//! type. The doc comments of the fields are the source of docs/reference/specification.md.
+//! The TOML file, the flags of `pollux run`, the record in the cluster's store and the handshake between primary and
+//! backup all use this one type. The doc comments of the fields are the source of docs/reference/specification.md.
 
 mod devices;
 mod file;
@@ -108,9 +108,9 @@ impl Spec {
         }
     }
 
-    /// The specification of a backup: the primary's, with the resources that `self` names on the backup's host.
+    /// Returns the specification for a backup: the primary's settings, combined with the host resources in `self`.
     ///
-    /// Resources are files, network attachments, the console, the history directory and the execution engine.
+    /// Host resources are files, network attachments, the console, the history directory and the execution engine.
     #[must_use]
     pub fn with_settings_of(self, primary: Self) -> Self {
         let Self { machine, nets, console, history, ports, .. } = self;

@@ -61,14 +61,15 @@ impl Default for Protection {
 }
 
 impl Protection {
-    /// The three keys that describe the strategy.
+    /// Returns the strategy that the keys `strategy`, `epoch-length` and `checkpoint-interval` describe.
     #[must_use]
     pub fn strategy(&self) -> Strategy {
         let Self { strategy: kind, epoch_length, checkpoint_interval, .. } = *self;
         Strategy { kind, epoch_length, checkpoint_interval }
     }
 
-    /// Replaces these three keys, and clears `warm` if the new strategy has no checkpoints.
+    /// Sets the strategy and its parameters. Clears `warm` (replay-ahead on the backup) if the new strategy has no
+    /// checkpoints.
     pub fn set_strategy(&mut self, strategy: Strategy) {
         (self.strategy, self.epoch_length) = (strategy.kind, strategy.epoch_length);
         self.checkpoint_interval = strategy.checkpoint_interval;
@@ -96,7 +97,7 @@ pub enum StrategyKind {
 }
 
 impl StrategyKind {
-    /// Whether the machine must track its changes, at least at times.
+    /// Whether the strategy ever uses checkpoints, for which the machine must track its changes.
     #[must_use]
     pub fn uses_checkpoints(self) -> bool {
         matches!(self, Self::Auto | Self::Checkpoint | Self::Journal)
@@ -119,7 +120,7 @@ impl Strategy {
     pub fn with_defaults(mut self) -> Self {
         match self.kind {
             StrategyKind::Lockstep | StrategyKind::Auto => {}
-            // The length that Bressoud and Schneider measured most.
+            // The epoch length that Bressoud and Schneider used in most of their measurements.
             StrategyKind::Epoch | StrategyKind::EpochOriginal => _ = self.epoch_length.get_or_insert(32_768),
             StrategyKind::Checkpoint => _ = self.checkpoint_interval.get_or_insert(Interval::millis(50)),
             StrategyKind::Journal => _ = self.checkpoint_interval.get_or_insert(Interval::millis(2000)),

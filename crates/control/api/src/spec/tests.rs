@@ -1,4 +1,4 @@
-//! Parsing, validation and error locations of specifications.
+//! Tests for the parsing, validation and error locations of workload specifications.
 
 use super::*;
 use crate::{Error, ErrorCode};
@@ -10,13 +10,13 @@ fn load(text: &str) -> Result<Spec, Error> {
     Ok(spec)
 }
 
-const NATIVE: &str = "[machine.native]\nrootfs = 'root.tar'\n";
-const RISCV: &str = "[machine.riscv]\nkernel = 'Image'\n";
+const NATIVE_TABLE: &str = "[machine.native]\nrootfs = 'root.tar'\n";
+const RISCV_TABLE: &str = "[machine.riscv]\nkernel = 'Image'\n";
 
 #[test]
 fn paths_are_relative_to_the_file_and_the_name_defaults_to_its_stem() {
     let volume = "[[machine.native.volume]]\nsource = 'data'\ntarget = '/var//lib/./db/'\n";
-    let spec = load(&format!("console = 'file=out'\n[[net]]\nswitch = 'unix:sw'\n{NATIVE}{volume}")).unwrap();
+    let spec = load(&format!("console = 'file=out'\n[[net]]\nswitch = 'unix:sw'\n{NATIVE_TABLE}{volume}")).unwrap();
     assert_eq!(spec.name, "db");
     assert_eq!(spec.machine.boot_files(), [Path::new("/etc/pollux/root.tar")]);
     assert_eq!(spec.machine.disks()[0].path, Path::new("/etc/pollux/data"));
@@ -28,10 +28,11 @@ fn paths_are_relative_to_the_file_and_the_name_defaults_to_its_stem() {
 
 #[test]
 fn toml_and_json_round_trip() {
-    let more = "[[machine.riscv.disk]]\npath = 'a,b.img'\n[history]\ndir = 'h'\n[protection]\nstrategy = 'epoch'\n";
+    let extra_tables =
+        "[[machine.riscv.disk]]\npath = 'a,b.img'\n[history]\ndir = 'h'\n[protection]\nstrategy = 'epoch'\n";
     let seed = "ab".repeat(32);
-    let text = format!("rng-seed = '{seed}'\nports = ['[::1]:1:2/udp']\n{RISCV}{more}");
-    for spec in [load(&text).unwrap(), load(NATIVE).unwrap()] {
+    let text = format!("rng-seed = '{seed}'\nports = ['[::1]:1:2/udp']\n{RISCV_TABLE}{extra_tables}");
+    for spec in [load(&text).unwrap(), load(NATIVE_TABLE).unwrap()] {
         assert_eq!(load(&spec.to_toml().unwrap()).unwrap(), spec);
         assert_eq!(serde_json::from_value::<Spec>(serde_json::to_value(&spec).unwrap()).unwrap(), spec);
     }
@@ -41,26 +42,26 @@ fn toml_and_json_round_trip() {
 fn an_error_names_key_and_line_and_has_a_hint() {
     let volume = |target| format!("[[machine.native.volume]]\nsource = 'a'\ntarget = '{target}'\n");
     for (text, expected) in [
-        (format!("memroy = '1G'\n{RISCV}"), ":1: memroy:"),
-        (format!("\nmemory = 512\n{RISCV}"), ":2: memory:"),
-        (format!("memory = '17M'\n{RISCV}"), ":1: memory:"),
-        (format!("version = 2\n{RISCV}"), ":1: version:"),
-        (format!("{RISCV}rootfs = 'x'"), ":3: machine.riscv.rootfs:"),
-        (format!("{RISCV}cpus = 9"), ":3: machine.riscv.cpus:"),
-        (format!("{RISCV}[[machine.riscv.disk]]\npath = 'a'\nmode = 'x'"), ":5: machine.riscv.disk.mode:"),
-        (format!("{RISCV}[protection]\nfailure-timeout = '300'"), ":4: protection.failure-timeout:"),
-        (format!("{RISCV}[protection]\nfailure-timeout = '60ms'"), ":4: protection.failure-timeout:"),
-        (format!("{RISCV}[protection]\nepoch-length = 5000"), ":4: protection.epoch-length:"),
-        (format!("{RISCV}[protection]\nwarm = true"), ":4: protection.warm:"),
-        (format!("{NATIVE}[protection]\nstrategy = 'journal'"), ":4: protection.strategy:"),
-        (format!("{NATIVE}[history]\ndir = 'h'"), ":3: history:"),
-        (format!("{NATIVE}env = ['A']"), ":3: machine.native.env:"),
-        (format!("{NATIVE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),
-        (format!("{NATIVE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
-        (format!("{NATIVE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
-        (format!("ports = ['1:2']\n{NATIVE}[protection]\nenabled = true"), ":1: ports:"),
-        (format!("ports = ['1:2']\n[[net]]\n{NATIVE}"), ":1: ports:"),
-        (format!("{NATIVE}{RISCV}"), "machine"),
+        (format!("memroy = '1G'\n{RISCV_TABLE}"), ":1: memroy:"),
+        (format!("\nmemory = 512\n{RISCV_TABLE}"), ":2: memory:"),
+        (format!("memory = '17M'\n{RISCV_TABLE}"), ":1: memory:"),
+        (format!("version = 2\n{RISCV_TABLE}"), ":1: version:"),
+        (format!("{RISCV_TABLE}rootfs = 'x'"), ":3: machine.riscv.rootfs:"),
+        (format!("{RISCV_TABLE}cpus = 9"), ":3: machine.riscv.cpus:"),
+        (format!("{RISCV_TABLE}[[machine.riscv.disk]]\npath = 'a'\nmode = 'x'"), ":5: machine.riscv.disk.mode:"),
+        (format!("{RISCV_TABLE}[protection]\nfailure-timeout = '300'"), ":4: protection.failure-timeout:"),
+        (format!("{RISCV_TABLE}[protection]\nfailure-timeout = '60ms'"), ":4: protection.failure-timeout:"),
+        (format!("{RISCV_TABLE}[protection]\nepoch-length = 5000"), ":4: protection.epoch-length:"),
+        (format!("{RISCV_TABLE}[protection]\nwarm = true"), ":4: protection.warm:"),
+        (format!("{NATIVE_TABLE}[protection]\nstrategy = 'journal'"), ":4: protection.strategy:"),
+        (format!("{NATIVE_TABLE}[history]\ndir = 'h'"), ":3: history:"),
+        (format!("{NATIVE_TABLE}env = ['A']"), ":3: machine.native.env:"),
+        (format!("{NATIVE_TABLE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),
+        (format!("{NATIVE_TABLE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
+        (format!("{NATIVE_TABLE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
+        (format!("ports = ['1:2']\n{NATIVE_TABLE}[protection]\nenabled = true"), ":1: ports:"),
+        (format!("ports = ['1:2']\n[[net]]\n{NATIVE_TABLE}"), ":1: ports:"),
+        (format!("{NATIVE_TABLE}{RISCV_TABLE}"), "machine"),
         ("name = \n".into(), "db.toml:1:"),
         (String::new(), "machine.native.command:"),
     ] {
@@ -105,9 +106,9 @@ fn malformed_device_flags_are_rejected() {
 
 #[test]
 fn a_backup_takes_every_setting_from_the_primary_and_keeps_its_own_resources() {
-    let primary = load(&format!("clock = 'virtual'\n{RISCV}[protection]\non-term = 'stop'")).unwrap();
-    let own = load("console = 'none'\n[machine.riscv]\nkernel = 'other'\n").unwrap();
-    let backup = own.clone().with_settings_of(primary.clone());
+    let primary = load(&format!("clock = 'virtual'\n{RISCV_TABLE}[protection]\non-term = 'stop'")).unwrap();
+    let local_spec = load("console = 'none'\n[machine.riscv]\nkernel = 'other'\n").unwrap();
+    let backup = local_spec.clone().with_settings_of(primary.clone());
     assert_eq!((backup.clock, &backup.protection), (primary.clock, &primary.protection));
-    assert_eq!((backup.console, backup.machine), (own.console, own.machine));
+    assert_eq!((backup.console, backup.machine), (local_spec.console, local_spec.machine));
 }

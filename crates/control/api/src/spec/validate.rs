@@ -1,4 +1,5 @@
-//! Checks of values and combinations that the types of a specification cannot express. No check reads a file.
+//! Validates the values and combinations in a workload specification that its types cannot enforce. No check reads a
+//! file.
 
 use super::{
     Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind, VERSION,
@@ -8,7 +9,7 @@ use crate::units::Interval;
 use pollux_trust::Token;
 use std::time::Duration;
 
-/// The virtio slots of the RISC-V board.
+/// Number of virtio slots on the RISC-V board.
 const RISCV_SLOTS: usize = 8;
 /// Directories that the library OS provides.
 const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
@@ -23,9 +24,9 @@ pub struct SpecError {
 }
 
 impl SpecError {
-    /// The error for a user. `location` is `FILE:LINE` if the key comes from a file.
+    /// Converts this into a user-facing error. `location` is `FILE:LINE` if the key comes from a file.
     #[must_use]
-    pub fn at(self, location: Option<String>) -> Error {
+    pub fn into_error(self, location: Option<String>) -> Error {
         let parts = [location.unwrap_or_default(), self.key, self.cause];
         let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         let message = format!("cannot use the specification: {}", parts.join(": "));
@@ -35,39 +36,39 @@ impl SpecError {
 
 impl From<SpecError> for Error {
     fn from(error: SpecError) -> Self {
-        error.at(None)
+        error.into_error(None)
     }
 }
 
-type Check = Result<(), SpecError>;
+type ValidationResult = Result<(), SpecError>;
 
-fn check(holds: bool, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> Check {
-    if holds { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
+fn ensure(condition: bool, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> ValidationResult {
+    if condition { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
 }
 
 impl Spec {
-    /// Checks everything that holds for any replica of the workload.
-    pub fn validate(&self) -> Check {
+    /// Checks the rules that apply wherever the workload runs.
+    pub fn validate(&self) -> ValidationResult {
         let cause = format!("this build reads version {VERSION}, not {}", self.version);
-        check(self.version == VERSION, "version", cause, "use a build of Pollux that matches the file")?;
+        ensure(self.version == VERSION, "version", cause, "use a build of Pollux that matches the file")?;
         if let Err(error) = pollux_arbiter::validate_name(&self.name) {
-            check(false, "name", format!("{:?}: {error}", self.name), "use letters, digits, '-', '_' and '.'")?;
+            ensure(false, "name", format!("{:?}: {error}", self.name), "use letters, digits, '-', '_' and '.'")?;
         }
         let memory = self.memory_bytes();
         let is_valid = (16 << 20..=64 << 30).contains(&memory) && memory.is_multiple_of(2 << 20);
-        check(is_valid, "memory", "not a multiple of 2M from 16M to 64G", "write a size such as 512M")?;
+        ensure(is_valid, "memory", "not a multiple of 2M from 16M to 64G", "write a size such as 512M")?;
         let is_representable = self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
-        check(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
+        ensure(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
         self.validate_network()?;
         self.protection.validate(self.machine.kind())?;
         if let Some(history) = &self.history {
-            check(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
+            ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
         }
         if let Some(watch) = &self.watch {
             let is_positive = watch.interval.is_none_or(|interval| !interval.0.is_zero());
-            check(is_positive, "watch.interval", "zero", "write a duration such as 1s")?;
+            ensure(is_positive, "watch.interval", "zero", "write a duration such as 1s")?;
             let is_percent = watch.pressure.is_none_or(|percent| (1..=100).contains(&percent));
-            check(is_percent, "watch.pressure", "not from 1 to 100", "write a percentage")?;
+            ensure(is_percent, "watch.pressure", "not from 1 to 100", "write a percentage")?;
         }
         match &self.machine {
             Machine::Native(native) => self.validate_native(native),
@@ -76,29 +77,29 @@ impl Spec {
     }
 
     /// Checks the specification of a workload that runs in the foreground, without a daemon.
-    pub fn validate_foreground(&self) -> Check {
+    pub fn validate_foreground(&self) -> ValidationResult {
         self.validate()?;
         let (cause, hint) = ("only a daemon can keep a backup", "add -d to run the workload in the cluster");
-        check(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
-        check(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)
+        ensure(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
+        ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)
     }
 
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
-    pub fn validate_managed(&self) -> Check {
+    pub fn validate_managed(&self) -> ValidationResult {
         self.validate()?;
-        check(
+        ensure(
             matches!(self.console, None | Some(Console::Attach | Console::None)),
             "console",
             "a workload under a daemon has no terminal, file or socket that follows it to another host",
             "leave it out, and use `pollux console` and `pollux logs`",
         )?;
-        check(
+        ensure(
             self.clock == Clock::Real || self.nets.is_empty(),
             "clock",
             "a virtual clock skips idle time, so the guest's connections would time out while its outputs are held",
             "leave it out",
         )?;
-        check(
+        ensure(
             !self.nets.iter().filter_map(|net| net.switch.as_deref()).any(Token::looks_like_token),
             "net.switch",
             "a token admits one host, and the workload may run on any",
@@ -106,77 +107,77 @@ impl Spec {
         )
     }
 
-    fn validate_network(&self) -> Check {
+    fn validate_network(&self) -> ValidationResult {
         let is_attached_once = self.nets.iter().all(|net| net.switch.is_none() || net.tap.is_none());
-        check(is_attached_once, "net.tap", "an interface has both `switch` and `tap`", "keep one of them")?;
+        ensure(is_attached_once, "net.tap", "an interface has both `switch` and `tap`", "keep one of them")?;
         if self.ports.is_empty() {
             return Ok(());
         }
-        let same = |a: &Port, b: &Port| (a.host, a.protocol) == (b.host, b.protocol) && a.host.port() != 0;
-        let is_unique = self.ports.iter().all(|a| self.ports.iter().filter(|b| same(a, b)).count() < 2);
-        check(is_unique, "ports", "a host port is published twice", "remove one of the two")?;
+        let conflicts = |a: &Port, b: &Port| (a.host, a.protocol) == (b.host, b.protocol) && a.host.port() != 0;
+        let is_unique = self.ports.iter().all(|a| self.ports.iter().filter(|b| conflicts(a, b)).count() < 2);
+        ensure(is_unique, "ports", "a host port is published twice", "remove one of the two")?;
         let flags: String = self.ports.iter().map(|port| format!(" -p {port}")).collect();
         let switch = format!("`pollux serve switch --listen ADDRESS{flags}`");
         let cause = "with `net`, the switch publishes the ports";
-        check(self.nets.is_empty(), "ports", cause, format!("remove `ports`, and run {switch}"))?;
-        check(
+        ensure(self.nets.is_empty(), "ports", cause, format!("remove `ports`, and run {switch}"))?;
+        ensure(
             self.protection.enabled != Some(true),
             "ports",
             "the primary's process would hold these ports, and a failover would close them",
             format!("run {switch} outside the replicas' hosts and use --net switch=ADDRESS, or add --no-protect"),
         )?;
-        let has_guest = self.ports.iter().any(|port| port.guest_ip.is_some());
-        check(!has_guest, "ports", "a guest address is for a switch with several guests", "remove the address")
+        let has_guest_ip = self.ports.iter().any(|port| port.guest_ip.is_some());
+        ensure(!has_guest_ip, "ports", "a guest address is for a switch with several guests", "remove the address")
     }
 
-    fn validate_native(&self, native: &Native) -> Check {
+    fn validate_native(&self, native: &Native) -> ValidationResult {
         let (cause, hint) = ("not supported for native workloads", "remove it");
-        check(self.history.is_none(), "history", cause, hint)?;
-        check(self.watch.is_none(), "watch", cause, hint)?;
-        check(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
-        check(
+        ensure(self.history.is_none(), "history", cause, hint)?;
+        ensure(self.watch.is_none(), "watch", cause, hint)?;
+        ensure(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
+        ensure(
             native.rootfs.is_some() || !native.command.is_empty() || !native.entrypoint.is_empty(),
             "machine.native.command",
             "there is nothing to run",
             "name a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
         )?;
         if let Err(cause) = check_env(&native.env) {
-            check(false, "machine.native.env", cause, "write NAME=VALUE")?;
+            ensure(false, "machine.native.env", cause, "write NAME=VALUE")?;
         }
         let is_within = |path: &str, parent: &str| {
             path.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let key = "machine.native.volume.target";
-        let mut taken: Vec<String> = RESERVED_MOUNTS.map(Into::into).into();
+        let mut mount_points: Vec<String> = RESERVED_MOUNTS.map(Into::into).into();
         for volume in &native.volumes {
             let path = volume.mount_point();
-            let is_plain = !path.is_empty() && !path.split('/').any(|part| part == "..");
+            let is_normalized = !path.is_empty() && !path.split('/').any(|part| part == "..");
             let cause = format!("{:?} is not an absolute path below /", volume.target);
-            check(volume.target.starts_with('/') && is_plain, key, cause, "write a path such as /data")?;
-            if let Some(other) = taken.iter().find(|other| is_within(&path, other) || is_within(other, &path)) {
-                check(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
+            ensure(volume.target.starts_with('/') && is_normalized, key, cause, "write a path such as /data")?;
+            if let Some(other) = mount_points.iter().find(|other| is_within(&path, other) || is_within(other, &path)) {
+                ensure(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
             }
-            taken.push(path);
+            mount_points.push(path);
         }
         Ok(())
     }
 
-    fn validate_riscv(&self, riscv: &Riscv) -> Check {
-        check(
+    fn validate_riscv(&self, riscv: &Riscv) -> ValidationResult {
+        ensure(
             riscv.kernel.is_some() || riscv.bios.is_some() || riscv.snapshot.is_some(),
             "machine.riscv.kernel",
             "there is nothing to boot",
             "name a kernel or firmware; `pollux image build` makes a Debian guest",
         )?;
-        check((1..=8).contains(&riscv.cpus), "machine.riscv.cpus", "not from 1 to 8", "use 1 to 8 CPUs")?;
+        ensure((1..=8).contains(&riscv.cpus), "machine.riscv.cpus", "not from 1 to 8", "use 1 to 8 CPUs")?;
         for serial in riscv.disks.iter().filter_map(|disk| disk.serial.as_ref()) {
             let cause = format!("{serial:?} is not at most 20 ASCII characters");
-            check(serial.is_ascii() && serial.len() <= 20, "machine.riscv.disk.serial", cause, "shorten it")?;
+            ensure(serial.is_ascii() && serial.len() <= 20, "machine.riscv.disk.serial", cause, "shorten it")?;
         }
         let nets = self.nets.len() + usize::from(!self.ports.is_empty());
         let devices = riscv.disks.len() + nets + usize::from(riscv.rng) + usize::from(riscv.orbit);
         let cause = format!("{devices} devices do not fit the board's {RISCV_SLOTS} slots");
-        check(devices <= RISCV_SLOTS, "machine.riscv.disk", cause, "use fewer disks or interfaces")
+        ensure(devices <= RISCV_SLOTS, "machine.riscv.disk", cause, "use fewer disks or interfaces")
     }
 }
 
@@ -188,35 +189,35 @@ pub fn check_env(env: &[String]) -> Result<(), String> {
 
 impl Protection {
     /// Checks this table for a workload on `machine`.
-    pub fn validate(&self, machine: MachineKind) -> Check {
+    pub fn validate(&self, machine: MachineKind) -> ValidationResult {
         self.strategy().validate(machine)?;
         let cause = "only for the strategies auto, checkpoint and journal";
-        check(!self.warm || self.strategy.uses_checkpoints(), "protection.warm", cause, "remove it")?;
+        ensure(!self.warm || self.strategy.uses_checkpoints(), "protection.warm", cause, "remove it")?;
         let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
         let hint = "write a duration such as 50ms";
-        check(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
-        check(!self.disk_timeout.0.is_zero(), "protection.disk-timeout", "zero", "write a duration such as 5s")?;
-        check(
+        ensure(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
+        ensure(!self.disk_timeout.0.is_zero(), "protection.disk-timeout", "zero", "write a duration such as 5s")?;
+        ensure(
             heartbeat.0 * 2 <= failure.0,
             "protection.failure-timeout",
             format!("{failure} is less than twice heartbeat-interval ({heartbeat})"),
             "raise it; otherwise one late heartbeat causes a failover",
         )?;
-        check(
+        ensure(
             self.stall_timeout.is_none_or(|stall| stall >= failure),
             "protection.stall-timeout",
             format!("less than failure-timeout ({failure})"),
             "raise it, or leave it out",
         )?;
         let is_positive = self.clone_bandwidth.is_none_or(|bandwidth| bandwidth.0 > 0);
-        check(is_positive, "protection.clone-bandwidth", "zero", "leave it out for no limit")
+        ensure(is_positive, "protection.clone-bandwidth", "zero", "leave it out for no limit")
     }
 }
 
 impl Strategy {
     /// Checks that the parameter belongs to the strategy and is in range, and that `machine` supports the strategy.
-    pub fn validate(&self, machine: MachineKind) -> Check {
-        check(
+    pub fn validate(&self, machine: MachineKind) -> ValidationResult {
+        ensure(
             machine != MachineKind::Native || !self.kind.uses_checkpoints(),
             "protection.strategy",
             "native workloads do not support auto, checkpoint and journal",
@@ -225,17 +226,17 @@ impl Strategy {
         if let Some(length) = self.epoch_length {
             let key = "protection.epoch-length";
             let has_epochs = matches!(self.kind, StrategyKind::Epoch | StrategyKind::EpochOriginal);
-            check(has_epochs, key, "only for the strategies epoch and epoch-original", "remove it")?;
+            ensure(has_epochs, key, "only for the strategies epoch and epoch-original", "remove it")?;
             let cause = "not from 1000 to 10000000";
-            check((1000..=10_000_000).contains(&length), key, cause, "write a number of instructions")?;
+            ensure((1000..=10_000_000).contains(&length), key, cause, "write a number of instructions")?;
         }
         if let Some(Interval(interval)) = self.checkpoint_interval {
             let key = "protection.checkpoint-interval";
             let has_checkpoints = matches!(self.kind, StrategyKind::Checkpoint | StrategyKind::Journal);
-            check(has_checkpoints, key, "only for the strategies checkpoint and journal", "remove it")?;
+            ensure(has_checkpoints, key, "only for the strategies checkpoint and journal", "remove it")?;
             let is_in_range = (Duration::from_millis(1)..=Duration::from_secs(60)).contains(&interval);
             let is_whole = interval.subsec_nanos().is_multiple_of(1_000_000);
-            check(
+            ensure(
                 is_in_range && is_whole,
                 key,
                 "not whole milliseconds from 1ms to 60s",

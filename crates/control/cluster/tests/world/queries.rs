@@ -2,26 +2,29 @@
 
 use super::*;
 
-impl World {
-    /// Returns the diagnosis that `pollux status` would show on the host `at`.
-    pub fn diagnose(&self, at: &str, vm: &str) -> Diagnosis {
-        let view = self.views[&host(at)].clone();
-        view.diagnose(&self.store.vms[&vm_name(vm)])
+impl SimCluster {
+    /// Returns the diagnosis that `pollux status` would show on the host `host_name`.
+    pub fn diagnose(&self, host_name: &str, workload: &str) -> Diagnosis {
+        let view = self.views[&host(host_name)].clone();
+        view.diagnose(&self.store.workloads[&workload_name(workload)])
     }
 
-    pub fn is_done(&self, vm: &str, task: u64) -> bool {
-        self.store.vms[&vm_name(vm)].done.as_ref().is_some_and(|done| done.task == task)
+    pub fn is_task_done(&self, workload: &str, task: u64) -> bool {
+        self.store.workloads[&workload_name(workload)].done.as_ref().is_some_and(|done| done.task == task)
     }
 
     /// Describes the whole cluster, for a failure message.
     pub fn describe(&self) -> String {
         let mut text = format!("at {:?}\n", TICK * self.tick as u32);
-        for vm in self.store.vms.values() {
-            text += &format!("{vm:?}\n  arbiter: {:?}\n", self.ledger.newest(&vm.name.0));
+        for workload in self.store.workloads.values() {
+            text += &format!("{workload:?}\n  latest claim: {:?}\n", self.arbiter.latest_claim(&workload.name.0));
         }
-        for (name, machine) in &self.machines {
-            let (up, partitioned) = (machine.is_up, machine.is_partitioned);
-            text += &format!("{name}: up {up}, cut {partitioned}, {:?}, {:?}\n", machine.processes, machine.disks);
+        for (name, sim_host) in &self.hosts {
+            let (up, partitioned) = (sim_host.is_up, sim_host.is_partitioned);
+            text += &format!(
+                "{name}: up {up}, partitioned {partitioned}, {:?}, {:?}\n",
+                sim_host.processes, sim_host.disks
+            );
         }
         let last = self.steps.len().saturating_sub(12);
         self.steps[last..].iter().for_each(|(host, step)| text += &format!("{host}: {step:?}\n"));

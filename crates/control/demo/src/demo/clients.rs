@@ -1,4 +1,4 @@
-//! Runs the demo's two clients: one counts through a single connection, and one writes to disk. `redis` and
+//! Runs the demo's two clients: one increments a counter over a single connection, and one writes to disk. `redis` and
 //! `tiny` implement them for each guest.
 
 use super::history::Exchange;
@@ -18,27 +18,27 @@ pub struct Clients {
 
 /// What the clients observed.
 pub struct Observations {
-    /// The counting client's requests and replies, in order.
+    /// The counter client's requests and replies, in order.
     pub exchanges: Vec<Exchange>,
     /// The number of acknowledged writes.
-    pub written: usize,
+    pub acknowledged_writes: usize,
     /// The number of acknowledged writes that could not be read back.
-    pub lost: usize,
+    pub lost_writes: usize,
 }
 
 impl Clients {
-    /// Starts both clients, which run until their flag is set. `count_lost` gets the number of writes and
-    /// reads them back.
+    /// Starts both clients, which run until their stop flag is set. `count_lost` gets the number of acknowledged
+    /// writes, reads them back and returns how many are missing.
     pub fn start(
         count: impl FnOnce(&AtomicBool) -> Result<Vec<Exchange>> + Send + 'static,
         write: impl FnOnce(&AtomicBool) -> Result<u64> + Send + 'static,
         count_lost: impl FnOnce(u64) -> Result<usize> + 'static,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let counter = std::thread::spawn(move || count(&stopped));
-        let stopped = stop.clone();
-        let writer = std::thread::spawn(move || write(&stopped));
+        let stop_flag = stop.clone();
+        let counter = std::thread::spawn(move || count(&stop_flag));
+        let stop_flag = stop.clone();
+        let writer = std::thread::spawn(move || write(&stop_flag));
         Self { stop, counter, writer, count_lost: Box::new(count_lost) }
     }
 
@@ -55,11 +55,11 @@ impl Clients {
     /// Stops the clients and reads all writes back.
     pub fn finish(self) -> Result<Observations> {
         self.stop.store(true, Ordering::Relaxed);
-        let exchanges = self.counter.join().map_err(|_| anyhow!("the counting client crashed"))?;
-        let written = self.writer.join().map_err(|_| anyhow!("the writing client crashed"))?;
-        let exchanges = exchanges.context("the counting client's connection has failed")?;
-        let written = written.context("the writing client's connection has failed")?;
+        let exchanges = self.counter.join().map_err(|_| anyhow!("the counter client panicked"))?;
+        let written = self.writer.join().map_err(|_| anyhow!("the writer client panicked"))?;
+        let exchanges = exchanges.context("the counter client lost its connection")?;
+        let written = written.context("the writer client lost its connection")?;
         let lost = (self.count_lost)(written)?;
-        Ok(Observations { exchanges, written: written as usize, lost })
+        Ok(Observations { exchanges, acknowledged_writes: written as usize, lost_writes: lost })
     }
 }

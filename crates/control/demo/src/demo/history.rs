@@ -31,9 +31,9 @@ pub struct Failover {
     pub gap_ms: f64,
     /// From the kill until the backup detected it.
     pub detect_ms: f64,
-    /// From the detection until the arbiter's response.
+    /// From the detection until the store confirmed the backup as the new primary.
     pub arbiter_ms: f64,
-    /// From the arbiter's response until the log was replayed.
+    /// From the store's response until the log was replayed.
     pub replay_ms: f64,
     /// From the end of the replay until the backup was the primary.
     pub go_live_ms: f64,
@@ -41,12 +41,12 @@ pub struct Failover {
     pub resume_ms: f64,
     /// From the kill until the workload had a new backup.
     pub protected_ms: f64,
-    /// The longest pause of the guest during the clone to the new backup.
+    /// The longest pause of the guest during the initial sync of the new backup.
     pub pause_ms: f64,
     /// The 99th percentile of those pauses.
     pub pause_p99_ms: f64,
-    /// The longest CPU time of the clone within one pause. The rest of a pause is time in which other
-    /// processes had the CPU.
+    /// The most CPU time that the initial sync used within one pause. For the rest of a pause, other processes had the
+    /// CPU.
     pub copy_work_ms: f64,
     /// When the backup became the primary.
     live_ns: u64,
@@ -54,22 +54,22 @@ pub struct Failover {
 
 impl Failover {
     /// Computes the timing from the new primary's status, once it is protected again.
-    pub fn new(killed: &str, killed_ns: u64, survivor: &ReplicaStatus) -> Self {
-        let t = survivor.timeline;
-        let between = |from: u64, to: u64| ms(to.saturating_sub(from));
+    pub fn new(killed: &str, killed_ns: u64, new_primary: &ReplicaStatus) -> Self {
+        let timeline = new_primary.timeline;
+        let elapsed_ms = |from: u64, to: u64| ns_to_ms(to.saturating_sub(from));
         Self {
             killed: killed.into(),
             killed_ns,
-            protected_ns: t.joined_ns,
-            detect_ms: between(killed_ns, t.suspected_ns),
-            arbiter_ms: between(t.suspected_ns, t.won_ns),
-            replay_ms: between(t.won_ns, t.replayed_ns),
-            go_live_ms: between(t.replayed_ns, t.live_ns),
-            protected_ms: between(killed_ns, t.joined_ns),
-            pause_ms: ms(survivor.copy.pause.max_ns),
-            pause_p99_ms: ms(survivor.copy.pause.p99_ns),
-            copy_work_ms: ms(survivor.copy.work_max_ns),
-            live_ns: t.live_ns,
+            protected_ns: timeline.joined_ns,
+            detect_ms: elapsed_ms(killed_ns, timeline.suspected_ns),
+            arbiter_ms: elapsed_ms(timeline.suspected_ns, timeline.won_ns),
+            replay_ms: elapsed_ms(timeline.won_ns, timeline.replayed_ns),
+            go_live_ms: elapsed_ms(timeline.replayed_ns, timeline.live_ns),
+            protected_ms: elapsed_ms(killed_ns, timeline.joined_ns),
+            pause_ms: ns_to_ms(new_primary.copy.pause.max_ns),
+            pause_p99_ms: ns_to_ms(new_primary.copy.pause.p99_ns),
+            copy_work_ms: ns_to_ms(new_primary.copy.work_max_ns),
+            live_ns: timeline.live_ns,
             ..Self::default()
         }
     }
@@ -88,9 +88,10 @@ pub struct DemoReport {
     pub requests: usize,
     /// The median request latency.
     pub request_ms_p50: f64,
-    /// Requests per second while the workload was protected, and while it was being cloned.
+    /// Requests per second while the workload was protected, and during the initial sync of a new backup.
     pub requests_per_s: [f64; 2],
-    /// The longest time between two replies while the workload was protected, and while it was being cloned.
+    /// The longest time between two replies while the workload was protected, and during the initial sync of a new
+    /// backup.
     pub gap_ms: [f64; 2],
     /// The log's bandwidth until the first failover.
     pub log_mbit_s: f64,
@@ -98,7 +99,7 @@ pub struct DemoReport {
     pub lag_max_ms: f64,
     /// The number of outputs that were released until the first failover.
     pub outputs: u64,
-    /// How long those outputs were held: median, 99th percentile and maximum.
+    /// How long those outputs waited for the backup's acknowledgement: median, 99th percentile and maximum.
     pub held_ms: [f64; 3],
     /// The number of state digests that matched between the replicas.
     pub digests_agreed: u64,
@@ -106,13 +107,12 @@ pub struct DemoReport {
     pub writes: usize,
     /// The number of acknowledged disk writes that were lost.
     pub lost: usize,
-    /// The number of replies that contradict an earlier one.
+    /// The number of replies that are inconsistent with earlier replies.
     pub contradicted: usize,
 }
 
 impl DemoReport {
-    /// Checks the observations. `failovers` are in order, and only the counting client has changed the
-    /// counter.
+    /// Checks the observations. `failovers` must be in order, and only the counter client may have changed the counter.
     pub fn new(observations: &Observations, failovers: Vec<Failover>) -> Self {
         let mut report = Self { failovers, ..Self::default() };
         let exchanges = &observations.exchanges;
@@ -130,45 +130,46 @@ impl DemoReport {
         report.requests = exchanges.len();
         for pair in exchanges.windows(2) {
             let (from, to) = (pair[0].replied_ns, pair[1].replied_ns);
-            let during = |f: &&mut Failover| to >= f.killed_ns && from < f.protected_ns;
-            let longest = match report.failovers.iter_mut().find(during) {
+            let overlaps_failover = |f: &&mut Failover| to >= f.killed_ns && from < f.protected_ns;
+            let longest = match report.failovers.iter_mut().find(overlaps_failover) {
                 Some(failover) if from < failover.live_ns => &mut failover.gap_ms,
                 Some(_) => &mut report.gap_ms[1],
                 None => &mut report.gap_ms[0],
             };
-            *longest = longest.max(ms(to.saturating_sub(from)));
+            *longest = longest.max(ns_to_ms(to.saturating_sub(from)));
         }
         for failover in &mut report.failovers {
             let next = exchanges.iter().find(|e| e.replied_ns >= failover.live_ns);
             match next.filter(|_| failover.live_ns > 0) {
-                Some(next) => failover.resume_ms = ms(next.replied_ns - failover.live_ns),
+                Some(next) => failover.resume_ms = ns_to_ms(next.replied_ns - failover.live_ns),
                 None => report.faults.push(format!("no reply after {}", failover.killed)),
             }
         }
-        report.requests_per_s = report.rates(exchanges);
-        let mut times: Vec<u64> = exchanges.iter().map(|e| e.replied_ns - e.sent_ns).collect();
-        times.sort_unstable();
-        report.request_ms_p50 = ms(times.get(times.len() / 2).copied().unwrap_or(0));
-        (report.writes, report.lost) = (observations.written, observations.lost);
-        if observations.lost > 0 {
-            report
-                .faults
-                .push(format!("{} of {} acknowledged writes are lost", observations.lost, observations.written));
+        report.requests_per_s = report.request_rates(exchanges);
+        let mut latencies_ns: Vec<u64> = exchanges.iter().map(|e| e.replied_ns - e.sent_ns).collect();
+        latencies_ns.sort_unstable();
+        report.request_ms_p50 = ns_to_ms(latencies_ns.get(latencies_ns.len() / 2).copied().unwrap_or(0));
+        (report.writes, report.lost) = (observations.acknowledged_writes, observations.lost_writes);
+        if observations.lost_writes > 0 {
+            report.faults.push(format!(
+                "{} of {} acknowledged writes are lost",
+                observations.lost_writes, observations.acknowledged_writes
+            ));
         }
-        if observations.written == 0 {
+        if observations.acknowledged_writes == 0 {
             report.faults.push("no write was acknowledged".into());
         }
         report
     }
 
     /// Computes [`Self::requests_per_s`].
-    fn rates(&self, exchanges: &[Exchange]) -> [f64; 2] {
+    fn request_rates(&self, exchanges: &[Exchange]) -> [f64; 2] {
         let start = exchanges.first().map_or(0, |first| first.sent_ns);
         let end = exchanges.last().map_or(0, |last| last.replied_ns);
         let starts = [start].into_iter().chain(self.failovers.iter().map(|f| f.protected_ns));
         let protected = starts.zip(self.failovers.iter().map(|f| f.killed_ns).chain([end]));
-        let cloned = self.failovers.iter().map(|f| (f.live_ns, f.protected_ns));
-        [protected.collect::<Vec<_>>(), cloned.collect()].map(|spans| {
+        let syncing = self.failovers.iter().map(|f| (f.live_ns, f.protected_ns));
+        [protected.collect::<Vec<_>>(), syncing.collect()].map(|spans| {
             let replies_in = |(from, to): &(u64, u64)| {
                 let before = |at: u64| exchanges.partition_point(|e| e.replied_ns < at);
                 before(*to).saturating_sub(before(*from))
@@ -179,19 +180,19 @@ impl DemoReport {
     }
 
     /// Adds the statistics of the first primary, taken just before it was killed.
-    pub fn with_primary(mut self, primary: &ReplicaStatus) -> Self {
+    pub fn with_primary_stats(mut self, primary: &ReplicaStatus) -> Self {
         let killed_ns = self.failovers.first().map_or(0, |first| first.killed_ns);
         let run_s = killed_ns.saturating_sub(primary.timeline.started_ns) as f64 / 1e9;
         self.log_mbit_s = primary.log.sent_bytes as f64 * 8.0 / 1e6 / run_s.max(0.001);
-        self.lag_max_ms = ms(primary.log.lag_max_ns);
+        self.lag_max_ms = ns_to_ms(primary.log.lag_max_ns);
         self.outputs = primary.outputs.released;
         let hold = primary.outputs.hold;
-        self.held_ms = [hold.p50_ns, hold.p99_ns, hold.max_ns].map(ms);
+        self.held_ms = [hold.p50_ns, hold.p99_ns, hold.max_ns].map(ns_to_ms);
         self
     }
 }
 
-fn ms(ns: u64) -> f64 {
+fn ns_to_ms(ns: u64) -> f64 {
     ns as f64 / 1e6
 }
 
@@ -205,7 +206,11 @@ mod tests {
             let at = 10_000_000 * i as u64;
             Exchange { sent_ns: at, replied_ns: at + 5_000_000, value, increments }
         };
-        Observations { exchanges: values.iter().enumerate().map(exchange).collect(), written: 5, lost: 0 }
+        Observations {
+            exchanges: values.iter().enumerate().map(exchange).collect(),
+            acknowledged_writes: 5,
+            lost_writes: 0,
+        }
     }
 
     fn failover(killed: u64, live: u64, protected: u64) -> Failover {
@@ -216,13 +221,13 @@ mod tests {
     #[test]
     fn valid_history_passes_and_gaps_are_attributed() {
         let mut observations = observations(&[(1, true), (1, false), (2, true), (3, true), (4, true)]);
-        observations.exchanges[2..].iter_mut().for_each(|late| late.replied_ns += 30_000_000);
+        observations.exchanges[2..].iter_mut().for_each(|exchange| exchange.replied_ns += 30_000_000);
         observations.exchanges[4].replied_ns += 7_000_000;
         let report = DemoReport::new(&observations, vec![failover(16, 50, 60)]);
         assert!(report.faults.is_empty(), "{:?}", report.faults);
         assert_eq!((report.failovers[0].gap_ms, report.failovers[0].resume_ms), (40.0, 5.0));
         assert_eq!(report.gap_ms, [17.0, 10.0]);
-        // Three replies in 16 + 22 ms of protection, and one in the 10 ms of the clone.
+        // Three replies in 16 + 22 ms of protection, and one in the 10 ms of the initial sync.
         assert_eq!(report.requests_per_s.map(f64::round), [79.0, 100.0]);
     }
 
@@ -235,7 +240,8 @@ mod tests {
 
     #[test]
     fn lost_write_and_missing_reply_fail() {
-        let report = DemoReport::new(&Observations { lost: 1, ..observations(&[(1, true)]) }, vec![failover(7, 9, 12)]);
+        let report =
+            DemoReport::new(&Observations { lost_writes: 1, ..observations(&[(1, true)]) }, vec![failover(7, 9, 12)]);
         assert!(report.faults[0].contains("no reply"), "{:?}", report.faults);
         assert!(report.faults[1].contains("1 of 5"), "{:?}", report.faults);
     }

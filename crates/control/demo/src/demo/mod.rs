@@ -1,7 +1,7 @@
-//! `pollux demo`: a service on a cluster of three hosts, which are killed and shut down in turn.
+//! `pollux demo`: runs a service on a cluster of three hosts, which are killed and shut down in turn.
 //!
-//! One client counts through a single TCP connection, and another writes to the disk. At the end the demo checks every
-//! reply and reads every acknowledged write back.
+//! One client increments a counter over a single TCP connection, and another writes to the disk. At the end the demo
+//! checks every reply and reads every acknowledged write back.
 
 mod clients;
 mod history;
@@ -23,7 +23,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The workload's name.
-const NAME: &str = "demo";
+const WORKLOAD_NAME: &str = "demo";
 /// The built-in guest.
 const TINY_ELF: &[u8] = include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/tiny/tiny.elf"));
 const TINY_DISK_BYTES: u64 = 8 << 20;
@@ -58,30 +58,30 @@ pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     let guest = choose_guest(args)?;
     let cluster = LocalCluster::start(&binary()?, 3)?;
     print_step("started a cluster of host1, host2 and host3 on this machine");
-    let result = fail_hosts(args, &guest, &cluster);
-    if args.keep || !result.as_ref().is_ok_and(|verdict| verdict.faults.is_empty()) {
+    let result = run_failovers(args, &guest, &cluster);
+    if args.keep || !result.as_ref().is_ok_and(|report| report.faults.is_empty()) {
         cluster.keep_directory();
         print_step(&format!("the logs of all processes are in {}", cluster.directory().display()));
     }
-    let verdict = result?;
-    let text = if json { serde_json::to_string(&verdict)? + "\n" } else { table::render(&verdict) };
+    let report = result?;
+    let text = if json { serde_json::to_string(&report)? + "\n" } else { table::render(&report) };
     std::io::stdout().write_all(text.as_bytes())?;
-    Ok(verdict.faults.is_empty())
+    Ok(report.faults.is_empty())
 }
 
 fn choose_guest(args: &DemoArgs) -> Result<GuestFiles> {
-    let debian = if args.built_in {
-        return Ok(GuestFiles::tiny());
+    let redis_guest = if args.built_in {
+        return Ok(GuestFiles::built_in());
     } else if args.vm || args.source.kernel.is_some() {
         GuestFiles::debian(&args.source, print_step)
     } else {
         GuestFiles::native(&args.source, print_step)
     };
-    match debian {
+    match redis_guest {
         Err(error) if !args.no_fallback && !matches!(error.downcast_ref(), Some(ImageError::Interrupted)) => {
             print_step(&describe(&error));
             print_step("falling back to the built-in guest, a RISC-V VM with a counter over UDP and a disk");
-            Ok(GuestFiles::tiny())
+            Ok(GuestFiles::built_in())
         }
         other => other,
     }
@@ -89,54 +89,55 @@ fn choose_guest(args: &DemoArgs) -> Result<GuestFiles> {
 
 /// The flags of `pollux run` that describe the machine. Creates the built-in guest's files in `directory`.
 fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
-    let text = |path: &Path| path.display().to_string();
+    let path_text = |path: &Path| path.display().to_string();
     if let Some((rootfs, command)) = &guest.program {
-        let volume = format!("{}:{VOLUME_MOUNT_POINT},size={}", text(&directory.join("data")), ByteSize(VOLUME_BYTES));
-        let flags = ["--rootfs", &text(rootfs), "--volume", &volume, "--"];
+        let volume =
+            format!("{}:{VOLUME_MOUNT_POINT},size={}", path_text(&directory.join("data")), ByteSize(VOLUME_BYTES));
+        let flags = ["--rootfs", &path_text(rootfs), "--volume", &volume, "--"];
         return Ok(flags.iter().chain(*command).map(ToString::to_string).collect());
     }
     let (Some(kernel), Some(disk)) = (&guest.kernel, &guest.disk) else {
         let (kernel, disk) = (directory.join("tiny.elf"), directory.join("tiny.img"));
         std::fs::write(&kernel, TINY_ELF)?;
         std::fs::File::create(&disk)?.set_len(TINY_DISK_BYTES)?;
-        return Ok(vec!["--kernel".into(), text(&kernel), "--disk".into(), text(&disk)]);
+        return Ok(vec!["--kernel".into(), path_text(&kernel), "--disk".into(), path_text(&disk)]);
     };
-    let flags = ["--kernel", &text(kernel), "--disk", &text(disk), "--append", &guest.command_line];
-    let initrd = guest.initrd.iter().flat_map(|initrd| ["--initrd".into(), text(initrd)]);
+    let flags = ["--kernel", &path_text(kernel), "--disk", &path_text(disk), "--append", &guest.command_line];
+    let initrd = guest.initrd.iter().flat_map(|initrd| ["--initrd".into(), path_text(initrd)]);
     Ok(flags.map(String::from).into_iter().chain(initrd).collect())
 }
 
-/// Starts the workload with one command, and the clients once it responds. Also returns how long that took.
+/// Starts the workload with one command, and starts the clients once it responds. Also returns how long the start took.
 fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<(Clients, Duration)> {
     let (net, published) = cluster.start_switch(&[guest.port])?;
     let service = *published.first().context("cannot find the switch's published port")?;
     let (memory, machine) = (args.source.memory.to_string(), machine_flags(guest, cluster.directory())?);
-    let mut command = vec!["run", "-d", "--name", NAME, "--memory", &memory, "--net", &net];
+    let mut command = vec!["run", "-d", "--name", WORKLOAD_NAME, "--memory", &memory, "--net", &net];
     command.extend(machine.iter().map(String::as_str));
     let quote = |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
     print_step(&format!("host1$ pollux {}", command.iter().map(quote).collect::<Vec<_>>().join(" ")));
     let started = Instant::now();
     cluster.run(0, &command)?;
     let is_built_in = guest.kernel.is_none() && guest.program.is_none();
-    let responds = if is_built_in { tiny::responds } else { redis::responds };
-    wait_until(args.source.start_timeout.0, || Ok(responds(service).then_some(())))
+    let is_responding = if is_built_in { tiny::is_responding } else { redis::is_responding };
+    wait_until(args.source.start_timeout.0, || Ok(is_responding(service).then_some(())))
         .context("cannot reach the service")?;
-    let boot = started.elapsed();
-    print_step(&format!("the service responds at {service} after {:.1} s", boot.as_secs_f64()));
-    Ok((if is_built_in { tiny::start(service) } else { redis::start(service) }?, boot))
+    let boot_time = started.elapsed();
+    print_step(&format!("the service responds at {service} after {:.1} s", boot_time.as_secs_f64()));
+    Ok((if is_built_in { tiny::start(service) } else { redis::start(service) }?, boot_time))
 }
 
-/// The hosts of the primary and the backup, and the primary's status.
+/// Waits until the workload is protected. Returns the hosts of the primary and the backup, and the primary's status.
 fn wait_protected(cluster: &LocalCluster) -> Result<(usize, usize, ReplicaStatus)> {
-    let info = cluster.wait_protected(NAME)?;
+    let info = cluster.wait_protected(WORKLOAD_NAME)?;
     let primary = cluster.host_index(info.primary.as_ref())?;
-    Ok((primary, cluster.host_index(info.backup.as_ref())?, cluster.replica(primary, NAME).status()?))
+    Ok((primary, cluster.host_index(info.backup.as_ref())?, cluster.replica(primary, WORKLOAD_NAME).status()?))
 }
 
-fn fail_hosts(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<DemoReport> {
-    let (clients, boot) = start(args, guest, cluster)?;
+fn run_failovers(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<DemoReport> {
+    let (clients, boot_time) = start(args, guest, cluster)?;
     let mut clients = clients.run_for(args.interval.0)?;
-    let first = wait_protected(cluster)?.2;
+    let first_primary_status = wait_protected(cluster)?.2;
     let (mut failovers, mut digests_agreed) = (Vec::new(), 0);
     let faults = [(Signal::KILL, "killed"), (Signal::TERM, "shut down")];
     for (signal, verb) in faults.into_iter().cycle().take(args.failovers as usize) {
@@ -154,8 +155,8 @@ fn fail_hosts(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Re
         clients = clients.run_for(args.interval.0)?;
     }
     print_step("stopping the clients and reading every acknowledged write back");
-    let verdict = DemoReport::new(&clients.finish()?, failovers).with_primary(&first);
-    Ok(DemoReport { boot_s: boot.as_secs_f64(), digests_agreed, ..verdict })
+    let report = DemoReport::new(&clients.finish()?, failovers).with_primary_stats(&first_primary_status);
+    Ok(DemoReport { boot_s: boot_time.as_secs_f64(), digests_agreed, ..report })
 }
 
 fn print_step(text: &str) {

@@ -1,4 +1,4 @@
-//! Two clients of redis: one counts through a single connection, one writes to disk.
+//! The demo's two Redis clients: one increments a counter over a single connection, and one writes keys to disk.
 
 use super::clients::Clients;
 use super::history::Exchange;
@@ -16,25 +16,25 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const PIPELINE_DEPTH: usize = 100;
 
 /// Whether the service responds now.
-pub fn responds(service: SocketAddr) -> bool {
+pub fn is_responding(service: SocketAddr) -> bool {
     let ping = Connection::open(service, Duration::from_secs(2)).and_then(|mut c| c.call(&["PING"]));
     ping.is_ok_and(|reply| reply.as_deref() == Some("PONG"))
 }
 
 /// Starts both clients.
 pub fn start(service: SocketAddr) -> Result<Clients> {
-    let mut counting = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
-    counting.call(&["DEL", "counter"])?;
-    let writing = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
+    let mut counter_connection = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
+    counter_connection.call(&["DEL", "counter"])?;
+    let writer_connection = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
     Ok(Clients::start(
-        move |stop| count(counting, stop),
-        move |stop| write(writing, stop),
+        move |stop| run_counter(counter_connection, stop),
+        move |stop| run_writer(writer_connection, stop),
         move |written| count_lost(service, written),
     ))
 }
 
 /// Alternates `INCR` and `GET` on one connection.
-fn count(mut connection: Connection, stop: &AtomicBool) -> Result<Vec<Exchange>> {
+fn run_counter(mut connection: Connection, stop: &AtomicBool) -> Result<Vec<Exchange>> {
     let mut history = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let increments = history.len() % 2 == 0;
@@ -48,7 +48,7 @@ fn count(mut connection: Connection, stop: &AtomicBool) -> Result<Vec<Exchange>>
 }
 
 /// Writes new keys. With `appendfsync always`, `OK` means that the write is on disk.
-fn write(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
+fn run_writer(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
         let reply = connection.call(&["SET", &format!("key:{written}"), &format!("value:{written}")])?;
@@ -60,12 +60,12 @@ fn write(mut connection: Connection, stop: &AtomicBool) -> Result<u64> {
 
 /// Reads `written` keys back, and returns how many are missing or wrong.
 fn count_lost(service: SocketAddr, written: u64) -> Result<usize> {
-    let mut check = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
+    let mut connection = Connection::open(service, REPLY_TIMEOUT).context("cannot connect to redis")?;
     let (mut lost, keys) = (0, Vec::from_iter(0..written));
     for batch in keys.chunks(PIPELINE_DEPTH) {
-        batch.iter().for_each(|key| check.queue(&["GET", &format!("key:{key}")]));
+        batch.iter().for_each(|key| connection.queue(&["GET", &format!("key:{key}")]));
         for key in batch {
-            lost += usize::from(check.receive()? != Some(format!("value:{key}")));
+            lost += usize::from(connection.receive()? != Some(format!("value:{key}")));
         }
     }
     Ok(lost)

@@ -31,9 +31,9 @@ impl Client {
     }
 
     /// Sends a request until it gets a response. Returns the response's third word.
-    fn call(&mut self, verb: &str, rest: &str, timeout: Duration) -> Result<String> {
+    fn call(&mut self, verb: &str, args: &str, timeout: Duration) -> Result<String> {
         self.seq += 1;
-        let request = format!("{verb} {} {}{rest}\n", self.id, self.seq);
+        let request = format!("{verb} {} {}{args}\n", self.id, self.seq);
         let start = Instant::now();
         let mut buffer = [0; 512];
         while start.elapsed() < timeout {
@@ -56,21 +56,21 @@ impl Client {
 }
 
 /// Whether the service responds now.
-pub fn responds(service: SocketAddr) -> bool {
+pub fn is_responding(service: SocketAddr) -> bool {
     Client::new(service, 1).and_then(|mut client| client.call("GET", "", Duration::from_millis(200))).is_ok()
 }
 
 /// Starts both clients.
 pub fn start(service: SocketAddr) -> Result<Clients> {
-    let (counting, writing) = (Client::new(service, 2)?, Client::new(service, 3)?);
+    let (counter_client, writer_client) = (Client::new(service, 2)?, Client::new(service, 3)?);
     Ok(Clients::start(
-        move |stop| count(counting, stop),
-        move |stop| write(writing, stop),
+        move |stop| run_counter(counter_client, stop),
+        move |stop| run_writer(writer_client, stop),
         move |written| count_lost(service, written),
     ))
 }
 
-fn count(mut client: Client, stop: &AtomicBool) -> Result<Vec<Exchange>> {
+fn run_counter(mut client: Client, stop: &AtomicBool) -> Result<Vec<Exchange>> {
     let mut history = Vec::new();
     while !stop.load(Ordering::Relaxed) {
         let increments = history.len() % 2 == 0;
@@ -82,8 +82,8 @@ fn count(mut client: Client, stop: &AtomicBool) -> Result<Vec<Exchange>> {
     Ok(history)
 }
 
-/// Writes each write's number to the next block. A response means that the block is on disk.
-fn write(mut client: Client, stop: &AtomicBool) -> Result<u64> {
+/// Writes increasing sequence numbers to the blocks in turn. A response means that the block is on disk.
+fn run_writer(mut client: Client, stop: &AtomicBool) -> Result<u64> {
     let mut written = 0;
     while !stop.load(Ordering::Relaxed) {
         let response = client.call("PUT", &format!(" {} {:x}", written % BLOCKS, written + 1), TIMEOUT)?;
@@ -95,12 +95,12 @@ fn write(mut client: Client, stop: &AtomicBool) -> Result<u64> {
 
 /// Returns how many blocks do not contain their newest write.
 fn count_lost(service: SocketAddr, written: u64) -> Result<usize> {
-    let mut check = Client::new(service, 4)?;
+    let mut client = Client::new(service, 4)?;
     let mut lost = 0;
     for block in 0..BLOCKS.min(written) {
         // The newest write to this block.
         let newest = (written - 1 - block) / BLOCKS * BLOCKS + block + 1;
-        let response = check.call("CHK", &format!(" {block}"), TIMEOUT)?;
+        let response = client.call("CHK", &format!(" {block}"), TIMEOUT)?;
         lost += usize::from(u64::from_str_radix(&response, 16) != Ok(newest));
     }
     Ok(lost)

@@ -1,5 +1,5 @@
-//! Conformance suite that every key-value store runs from its tests. [`crate::conformance`] is the equivalent
-//! for claims.
+//! Conformance suite that every key-value store runs from its tests. [`crate::conformance`] is the equivalent for
+//! primary election.
 //!
 //! This `no_std` crate has no threads, so each store tests concurrent writes itself.
 
@@ -27,19 +27,19 @@ pub fn check<P: KvTestStore>(mut new_store: impl FnMut() -> P) {
     unacknowledged_write_commits_at_most_once(&mut new_store());
 }
 
-fn assert_committed<E: Debug>(change: Result<WriteOutcome, E>) {
-    assert!(matches!(change, Ok(WriteOutcome::Committed(_))), "expected a committed write: {change:?}");
+fn assert_committed<E: Debug>(outcome: Result<WriteOutcome, E>) {
+    assert!(matches!(outcome, Ok(WriteOutcome::Committed(_))), "expected a committed write: {outcome:?}");
 }
 
-fn assert_conflict<E: Debug>(change: Result<WriteOutcome, E>) {
-    assert!(matches!(change, Ok(WriteOutcome::Conflict)), "expected a conflict: {change:?}");
+fn assert_conflict<E: Debug>(outcome: Result<WriteOutcome, E>) {
+    assert!(matches!(outcome, Ok(WriteOutcome::Conflict)), "expected a conflict: {outcome:?}");
 }
 
 fn read(client: &mut impl KvStore<Error: Debug>, key: &str) -> Entry {
     client.get(key).expect("read the entry").expect("the entry exists")
 }
 
-fn keys(client: &mut impl KvStore<Error: Debug>, prefix: &str) -> Vec<String> {
+fn list_keys(client: &mut impl KvStore<Error: Debug>, prefix: &str) -> Vec<String> {
     let (entries, _) = client.list(prefix).expect("list the entries");
     entries.into_iter().map(|entry| entry.key).collect()
 }
@@ -72,13 +72,13 @@ fn stale_write_conflicts<P: KvTestStore>(store: &mut P) {
 
 fn list_filters_by_prefix<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
-    assert_eq!(keys(&mut a, ""), [""; 0]);
+    assert_eq!(list_keys(&mut a, ""), [""; 0]);
     for key in ["vms/b", "vms/a", "vms.old/a", "hosts/a", "vms/a/events/7"] {
         assert_committed(a.create(key, key.as_bytes()));
     }
-    assert_eq!(keys(&mut b, "vms/"), ["vms/a", "vms/a/events/7", "vms/b"]);
-    assert_eq!(keys(&mut b, "vms/a/"), ["vms/a/events/7"]);
-    assert_eq!(keys(&mut b, "vmt"), [""; 0]);
+    assert_eq!(list_keys(&mut b, "vms/"), ["vms/a", "vms/a/events/7", "vms/b"]);
+    assert_eq!(list_keys(&mut b, "vms/a/"), ["vms/a/events/7"]);
+    assert_eq!(list_keys(&mut b, "vmt"), [""; 0]);
     let (all, _) = b.list("").expect("list the entries");
     assert_eq!(all.len(), 5);
     assert!(all.is_sorted_by(|x, y| x.key < y.key));
@@ -94,7 +94,7 @@ fn removed_entry_can_be_recreated<P: KvTestStore>(store: &mut P) {
     let first = read(&mut b, "x");
     assert_committed(a.remove(&first));
     assert_eq!(b.get("x").expect("read the entry"), None);
-    assert_eq!(keys(&mut b, ""), [""; 0]);
+    assert_eq!(list_keys(&mut b, ""), [""; 0]);
     assert_conflict(b.replace(&first, b"2"));
     assert_conflict(b.remove(&first));
     assert_committed(b.create("x", b"1"));
@@ -105,15 +105,15 @@ fn removed_entry_can_be_recreated<P: KvTestStore>(store: &mut P) {
 fn wait_returns_on_change_or_timeout<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
     assert_committed(a.create("vms/a", b"1"));
-    let (_, seen) = b.list("vms/").expect("list the entries");
-    b.wait("vms/", seen, Duration::from_millis(20)).expect("wait for a change");
+    let (_, first_revision) = b.list("vms/").expect("list the entries");
+    b.wait("vms/", first_revision, Duration::from_millis(20)).expect("wait for a change");
     assert_committed(a.create("vms/b", b"2"));
     // An earlier change must end the wait immediately. A store that misses it hangs here.
-    b.wait("vms/", seen, Duration::from_secs(3600)).expect("wait for a change");
-    let (now, after) = b.list("vms/").expect("list the entries");
-    assert_eq!(now.len(), 2);
-    assert_committed(a.remove(&now[0]));
-    b.wait("vms/", after, Duration::from_secs(3600)).expect("wait for a change");
+    b.wait("vms/", first_revision, Duration::from_secs(3600)).expect("wait for a change");
+    let (entries, second_revision) = b.list("vms/").expect("list the entries");
+    assert_eq!(entries.len(), 2);
+    assert_committed(a.remove(&entries[0]));
+    b.wait("vms/", second_revision, Duration::from_secs(3600)).expect("wait for a change");
 }
 
 fn heartbeat_replaces_previous<P: KvTestStore>(store: &mut P) {
@@ -125,7 +125,7 @@ fn heartbeat_replaces_previous<P: KvTestStore>(store: &mut P) {
         let expected = [("a".to_string(), vec![n]), ("b".to_string(), vec![n, n])];
         assert_eq!(b.heartbeats().expect("read the heartbeats"), expected);
     }
-    assert_eq!(keys(&mut a, ""), [""; 0], "heartbeats are not listed as entries");
+    assert_eq!(list_keys(&mut a, ""), [""; 0], "heartbeats are not listed as entries");
 }
 
 fn invalid_entry_is_rejected<P: KvTestStore>(store: &mut P) {
@@ -135,10 +135,10 @@ fn invalid_entry_is_rejected<P: KvTestStore>(store: &mut P) {
     }
     assert!(a.create("a", &vec![0; MAX_VALUE_BYTES + 1]).is_err());
     assert!(a.heartbeat("a/b", b"1").is_err());
-    assert_eq!(keys(&mut a, ""), [""; 0]);
-    let all: Vec<u8> = (0..MAX_VALUE_BYTES).map(|n| n as u8).collect();
-    assert_committed(a.create("a", &all));
-    assert_eq!(read(&mut a, "a").value, all);
+    assert_eq!(list_keys(&mut a, ""), [""; 0]);
+    let max_value: Vec<u8> = (0..MAX_VALUE_BYTES).map(|n| n as u8).collect();
+    assert_committed(a.create("a", &max_value));
+    assert_eq!(read(&mut a, "a").value, max_value);
 }
 
 fn unacknowledged_write_commits_at_most_once<P: KvTestStore>(store: &mut P) {
@@ -146,13 +146,13 @@ fn unacknowledged_write_commits_at_most_once<P: KvTestStore>(store: &mut P) {
     assert_committed(a.create("x", b"1"));
     let first = read(&mut a, "x");
     store.set_reachable(false);
-    let changes = [a.replace(&first, b"2"), a.create("y", b"2"), a.replace(&first, b"2")];
-    assert!(changes.iter().all(Result::is_err), "unreachable store returned an outcome: {changes:?}");
+    let outcomes = [a.replace(&first, b"2"), a.create("y", b"2"), a.replace(&first, b"2")];
+    assert!(outcomes.iter().all(Result::is_err), "unreachable store returned an outcome: {outcomes:?}");
     assert!(a.heartbeat("a", b"1").is_err(), "unreachable store acknowledged a heartbeat");
     store.set_reachable(true);
-    let found = read(&mut b, "x");
-    assert!(found == first || found.value == b"2", "{found:?}");
-    assert_committed(a.replace(&found, b"3"));
+    let current = read(&mut b, "x");
+    assert!(current == first || current.value == b"2", "{current:?}");
+    assert_committed(a.replace(&current, b"3"));
     assert_eq!(read(&mut b, "x").value, b"3");
 }
 
@@ -160,7 +160,7 @@ fn unacknowledged_write_commits_at_most_once<P: KvTestStore>(store: &mut P) {
 mod tests {
     use super::super::{EntryError, MemoryKvStore, StoreRevision};
     use super::{Duration, Entry, KvStore, String, Vec, WriteOutcome, check};
-    use crate::conformance::fake::{FakeClient, FakeStore, Loss};
+    use crate::conformance::fake::{FakeClient, FakeStore, MessageLoss};
 
     impl KvStore for FakeClient<MemoryKvStore> {
         type Error = Option<EntryError>;
@@ -182,8 +182,8 @@ mod tests {
             self.request(|entries| entries.compare_and_swap(key, expected, new_value))
         }
 
-        fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), Self::Error> {
-            self.request(|entries| entries.wait(prefix, seen, timeout))
+        fn wait(&mut self, prefix: &str, first_revision: StoreRevision, timeout: Duration) -> Result<(), Self::Error> {
+            self.request(|entries| entries.wait(prefix, first_revision, timeout))
         }
 
         fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), Self::Error> {
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn memory_store_conforms_under_message_loss() {
-        for loss in [Loss::Request, Loss::Response] {
+        for loss in [MessageLoss::Request, MessageLoss::Response] {
             check(|| FakeStore::new(MemoryKvStore::default(), loss));
         }
     }

@@ -39,7 +39,7 @@ impl EntryVersion {
     pub fn encode(&self) -> Vec<u8> {
         let length = self.value.as_ref().map_or(REMOVED.into(), |value| value.len().to_string());
         let (key, Revision(revision)) = (&self.key, self.revision);
-        let writer = identity::hex(&self.writer);
+        let writer = identity::encode_hex(&self.writer);
         let text = alloc::format!("{HEADER}\nkey {key}\nrevision {revision}\nwriter {writer}\nbytes {length}\n");
         let crc = Crc::<u32>::new(&CRC_32_ISCSI);
         let mut digest = crc.digest();
@@ -74,7 +74,7 @@ impl EntryVersion {
             return Err(missing);
         };
         let revision = revision.parse().map_err(|_| ClaimError::Malformed("invalid revision"))?;
-        let writer = identity::unhex(writer).ok_or(ClaimError::Malformed("invalid writer ID"))?;
+        let writer = identity::decode_hex(writer).ok_or(ClaimError::Malformed("invalid writer ID"))?;
         let value = (length != REMOVED).then(|| rest.to_vec());
         let version = Self { key: key.into(), revision: Revision(revision), writer, value };
         // Re-encoding detects truncation, corruption, trailing bytes and non-canonical forms.

@@ -35,7 +35,7 @@ enum Stage {
         at: u64,
         remaining: u64,
         checksum: Crc32c,
-        expected: u32,
+        expected_crc: u32,
     },
 }
 
@@ -47,14 +47,21 @@ pub struct Reader {
     partial_header: Vec<u8>,
     /// Number of bytes consumed.
     position: u64,
-    total: u64,
-    count: u32,
-    kinds: Vec<u16>,
+    total_bytes: u64,
+    section_count: u32,
+    kinds_read: Vec<u16>,
 }
 
 impl Default for Reader {
     fn default() -> Self {
-        Self { stage: Stage::Header, partial_header: Vec::new(), position: 0, total: 0, count: 0, kinds: Vec::new() }
+        Self {
+            stage: Stage::Header,
+            partial_header: Vec::new(),
+            position: 0,
+            total_bytes: 0,
+            section_count: 0,
+            kinds_read: Vec::new(),
+        }
     }
 }
 
@@ -64,11 +71,11 @@ impl Reader {
     pub fn next<'a>(&mut self, bytes: &mut &'a [u8]) -> Result<Option<Item<'a>>, ContainerError> {
         if let Stage::Header = self.stage {
             if !self.fill_header(bytes, HEADER_BYTES) {
-                let magic = self.partial_header.len().min(MAGIC.len());
-                let bad_magic = self.partial_header[..magic] != MAGIC[..magic];
+                let magic_len = self.partial_header.len().min(MAGIC.len());
+                let bad_magic = self.partial_header[..magic_len] != MAGIC[..magic_len];
                 return if bad_magic { parse_header(&self.partial_header).map(|_| None) } else { Ok(None) };
             }
-            (self.total, self.count) = parse_header(&self.partial_header)?;
+            (self.total_bytes, self.section_count) = parse_header(&self.partial_header)?;
             self.partial_header.clear();
             self.stage = Stage::Sections;
         }
@@ -81,9 +88,9 @@ impl Reader {
     fn next_section<'a>(&mut self, bytes: &mut &'a [u8]) -> Result<Option<Item<'a>>, ContainerError> {
         let start = self.position - self.partial_header.len() as u64;
         let corrupt = |reason| ContainerError::SectionCorrupt { at: start, reason };
-        let remaining = self.total.saturating_sub(start);
+        let remaining = self.total_bytes.saturating_sub(start);
         if remaining == 0 {
-            if self.kinds.len() as u64 != u64::from(self.count) {
+            if self.kinds_read.len() as u64 != u64::from(self.section_count) {
                 return Err(corrupt("fewer sections than the header specifies"));
             }
             let extra = bytes.len() as u64;
@@ -95,26 +102,26 @@ impl Reader {
         if !self.fill_header(bytes, SECTION_HEADER_BYTES) {
             return Ok(None);
         }
-        let (kind, version, len, expected) = parse_section_header(&self.partial_header, start)?;
+        let (kind, version, len, expected_crc) = parse_section_header(&self.partial_header, start)?;
         self.partial_header.clear();
-        if len > self.total.saturating_sub(self.position) {
+        if len > self.total_bytes.saturating_sub(self.position) {
             return Err(corrupt("content extends past the end of the snapshot"));
         }
-        if self.kinds.contains(&kind) {
+        if self.kinds_read.contains(&kind) {
             return Err(ContainerError::Duplicate { kind });
         }
-        if self.kinds.len() as u64 >= u64::from(self.count) {
+        if self.kinds_read.len() as u64 >= u64::from(self.section_count) {
             return Err(corrupt("more sections than the header specifies"));
         }
-        self.kinds.push(kind);
-        self.stage = Stage::Content { kind, at: self.position, remaining: len, checksum: Crc32c::new(), expected };
+        self.kinds_read.push(kind);
+        self.stage = Stage::Content { kind, at: self.position, remaining: len, checksum: Crc32c::new(), expected_crc };
         Ok(Some(Item::Begin { kind, version, len }))
     }
 
     fn next_content<'a>(&mut self, bytes: &mut &'a [u8]) -> Result<Option<Item<'a>>, ContainerError> {
-        let Stage::Content { kind, at, remaining, checksum, expected } = &mut self.stage else { return Ok(None) };
+        let Stage::Content { kind, at, remaining, checksum, expected_crc } = &mut self.stage else { return Ok(None) };
         if *remaining == 0 {
-            if core::mem::take(checksum).finish() != *expected {
+            if core::mem::take(checksum).finish() != *expected_crc {
                 return Err(ContainerError::Checksum { kind: *kind, at: *at });
             }
             self.stage = Stage::Sections;
@@ -147,11 +154,11 @@ impl Reader {
         if let Stage::Header = self.stage {
             parse_header(&self.partial_header)?;
         }
-        if self.position < self.total {
-            return Err(ContainerError::Truncated { at: self.position, expected: self.total });
+        if self.position < self.total_bytes {
+            return Err(ContainerError::Truncated { at: self.position, expected: self.total_bytes });
         }
         match self.stage {
-            Stage::Sections if self.kinds.len() as u64 == u64::from(self.count) => Ok(()),
+            Stage::Sections if self.kinds_read.len() as u64 == u64::from(self.section_count) => Ok(()),
             _ => Err(ContainerError::SectionCorrupt {
                 at: self.position,
                 reason: "fewer sections than the header specifies",

@@ -2,7 +2,7 @@
 #![allow(dead_code, unreachable_pub, missing_docs)]
 
 use pollux_codec::frame::{FrameDecoder, FrameError};
-use pollux_codec::message::{AckV1, DiskHello, Hello, WireMessage};
+use pollux_codec::message::{AckV1, DiskInfo, Hello, WireMessage};
 use pollux_types::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -15,7 +15,7 @@ pub fn record(lsn: u64, icount: u64, body: RecordBody) -> Record {
 pub fn every_record() -> Vec<Record> {
     let input = RecordBody::Input;
     let disk = |status, data| Input::DiskDone { slot: 2, request: 300, status, data };
-    let local = |status| RecordBody::DiskDoneLocal { slot: 0, request: 9, status };
+    let local_completion = |status| RecordBody::DiskDoneLocal { slot: 0, request: 9, status };
     let clock = |time, rate| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) };
     let digest = Digest {
         harts: vec![1, u64::MAX],
@@ -27,9 +27,9 @@ pub fn every_record() -> Vec<Record> {
     let bodies = vec![
         input(clock(1_000, 10 << 32)),
         input(Input::Packet { slot: 1, frame: (0..60).collect() }),
-        RecordBody::Mark,
-        local(DiskStatus::Ok),
-        local(DiskStatus::IoError),
+        RecordBody::OutputBarrier,
+        local_completion(DiskStatus::Ok),
+        local_completion(DiskStatus::IoError),
         input(disk(DiskStatus::Ok, vec![0xa5; 512])),
         input(disk(DiskStatus::IoError, vec![])),
         input(console(ConsoleId::Uart)),
@@ -51,7 +51,7 @@ pub fn every_record() -> Vec<Record> {
 /// Returns one message of each kind in the first golden file.
 pub fn every_message() -> Vec<WireMessage> {
     let generation = Generation(3);
-    let disk = |slot, content_hash: Option<u64>| DiskHello {
+    let disk = |slot, content_hash: Option<u64>| DiskInfo {
         slot,
         shared: content_hash.is_none(),
         bytes: 1 << 33,
@@ -93,17 +93,17 @@ pub fn every_message() -> Vec<WireMessage> {
 }
 
 /// Returns a Handover message, added during version 1.
-pub fn handover() -> WireMessage {
+pub fn handover_message() -> WireMessage {
     WireMessage::Handover { generation: Generation(3), last: Lsn(1 << 40) }
 }
 
 /// Returns Network messages, added during version 1.
-pub fn network() -> Vec<WireMessage> {
+pub fn network_messages() -> Vec<WireMessage> {
     [false, true].map(|reachable| WireMessage::Network { generation: Generation(3), reachable }).into()
 }
 
-/// Returns the messages that a running VM sends to a joining backup, added during version 3.
-pub fn joining() -> Vec<WireMessage> {
+/// Returns the messages that a running primary sends to a new backup, added during version 3.
+pub fn join_messages() -> Vec<WireMessage> {
     vec![
         WireMessage::Running,
         WireMessage::Disks { frame: vec![7; 300] },
@@ -113,7 +113,7 @@ pub fn joining() -> Vec<WireMessage> {
 }
 
 /// Returns the parts of a checkpoint and their acknowledgement, added during version 3.
-pub fn checkpoint() -> Vec<WireMessage> {
+pub fn checkpoint_messages() -> Vec<WireMessage> {
     let generation = Generation(3);
     let ops = [
         DiskOp::Read { offset: 4096, len: 512 },
@@ -122,43 +122,45 @@ pub fn checkpoint() -> Vec<WireMessage> {
         DiskOp::Zero { offset: 8192, len: 1 << 20, unmap: true },
     ];
     let requests = ops.into_iter().zip(300..);
-    let mut steps: Vec<_> =
+    let mut actions: Vec<_> =
         requests.map(|(op, request)| DiskAction::Request(DiskRequest { slot: 1, request, op })).collect();
-    steps.push(DiskAction::FailedWrite { slot: 0, offset: 4096, len: 512 });
-    steps.push(DiskAction::Checksum(RANGE));
-    let parts = [CheckpointPart::Disks(steps), CheckpointPart::Machine((0..200).collect()), CheckpointPart::End];
-    let sent = parts.into_iter().zip(1..);
-    let sent = sent.map(|(part, number)| WireMessage::Checkpoint { generation, lsn: Lsn(1 << 33), number, part });
-    sent.chain([WireMessage::CheckpointAck { generation, parts: 3 }]).collect()
+    actions.push(DiskAction::FailedWrite { slot: 0, offset: 4096, len: 512 });
+    actions.push(DiskAction::Checksum(CHECKSUM_RANGE));
+    let parts = [CheckpointPart::Disks(actions), CheckpointPart::Machine((0..200).collect()), CheckpointPart::End];
+    let messages = parts.into_iter().zip(1..);
+    let messages =
+        messages.map(|(part, number)| WireMessage::Checkpoint { generation, lsn: Lsn(1 << 33), number, part });
+    messages.chain([WireMessage::CheckpointAck { generation, parts: 3 }]).collect()
 }
 
-const RANGE: DiskRange = DiskRange { id: 77, slot: 1, offset: 1 << 20, len: 1 << 16 };
+const CHECKSUM_RANGE: DiskRange = DiskRange { id: 77, slot: 1, offset: 1 << 20, len: 1 << 16 };
 
 /// Returns checksums of a readable and of an unreadable disk, added during version 3.
-pub fn disk_checksums() -> Vec<WireMessage> {
-    let message = |sums| WireMessage::DiskChecksums { generation: Generation(0), id: RANGE.id, checksums: sums };
+pub fn disk_checksum_messages() -> Vec<WireMessage> {
+    let message =
+        |sums| WireMessage::DiskChecksums { generation: Generation(0), id: CHECKSUM_RANGE.id, checksums: sums };
     vec![message(vec![1, u64::MAX]), message(vec![])]
 }
 
-/// Returns control records for a running VM, added during version 3.
-pub fn controls() -> Vec<WireMessage> {
+/// Returns control records for a running workload, added during version 3.
+pub fn control_messages() -> Vec<WireMessage> {
     let non_zero = |number: u32| number.try_into().expect("value is non-zero");
     let controls = [
-        Control::ChecksumDisk(RANGE),
+        Control::ChecksumDisk(CHECKSUM_RANGE),
         Control::Epochs(Some(EpochConfig { steps: non_zero(32_768), wait: true })),
         Control::Epochs(None),
         Control::Checkpoints(CheckpointConfig { every_ms: non_zero(50), cold: false }),
     ];
     let records =
-        controls.into_iter().zip(1..).map(|(control, at)| record(at, at * 1000, RecordBody::Control(control)));
+        controls.into_iter().zip(1..).map(|(control, lsn)| record(lsn, lsn * 1000, RecordBody::Control(control)));
     vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
 }
 
 /// Returns records for automatic strategy selection, added during version 3.
-pub fn auto_strategy() -> Vec<WireMessage> {
+pub fn auto_strategy_messages() -> Vec<WireMessage> {
     let checkpoints = CheckpointConfig { every_ms: 50.try_into().expect("value is non-zero"), cold: false };
     let controls = [Some(checkpoints), None].map(Control::Auto).into_iter().zip(1..);
-    let records = controls.map(|(control, at)| record(at, at * 1000, RecordBody::Control(control)));
+    let records = controls.map(|(control, lsn)| record(lsn, lsn * 1000, RecordBody::Control(control)));
     vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
 }
 
@@ -256,7 +258,7 @@ fn body() -> impl Strategy<Value = RecordBody> {
         4 => input().prop_map(RecordBody::Input),
         1 => (any::<u8>(), any::<u64>(), status())
             .prop_map(|(slot, request, status)| RecordBody::DiskDoneLocal { slot, request, status }),
-        1 => Just(RecordBody::Mark),
+        1 => Just(RecordBody::OutputBarrier),
         1 => Just(RecordBody::Progress),
         1 => Just(RecordBody::Control(Control::Stop)),
         1 => epochs().prop_map(|epochs| RecordBody::Control(Control::Epochs(epochs))),

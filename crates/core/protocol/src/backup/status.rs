@@ -8,7 +8,7 @@ impl Backup {
     /// Returns when [`Backup::handle_tick`] must be called next if no other event occurs.
     #[must_use]
     pub fn next_timeout(&self) -> Option<HostTime> {
-        self.timers().next()
+        self.timers().next_deadline()
     }
 
     /// Returns the deadlines of the current state.
@@ -16,10 +16,10 @@ impl Backup {
         let table = TimerTable::default();
         match &self.state {
             State::Joining | State::Backup => {
-                table.with(Timer::Heartbeat, self.heartbeat_at()).with(Timer::Failure, self.detector.deadline())
+                table.with(Timer::Heartbeat, self.next_ack_at()).with(Timer::Failure, self.detector.deadline())
             }
             State::Claiming(claim) => table.with(Timer::Claim, claim.next_attempt_at()),
-            State::Draining(_) if self.detector.ticked_at() < self.takeover_not_before => {
+            State::Draining(_) if self.detector.last_tick_at() < self.takeover_not_before => {
                 table.with(Timer::Lease, self.takeover_not_before)
             }
             State::Draining(_) | State::Ending | State::Active | State::Halted => table,
@@ -30,17 +30,17 @@ impl Backup {
     #[must_use]
     pub fn status(&self) -> ProtocolStatus {
         ProtocolStatus {
-            state: match self.state {
+            role: match self.state {
                 State::Joining => Role::Joining,
                 State::Backup => Role::Backup,
                 State::Claiming(_) => Role::Claiming,
                 State::Draining(_) | State::Ending => Role::Draining,
-                State::Active => Role::Solo,
+                State::Active => Role::Unprotected,
                 State::Halted => Role::Halted,
             },
             generation: self.generation,
-            lsn: self.received,
-            acked: self.executed,
+            lsn: self.received_lsn,
+            acked: self.executed_lsn,
             buffered_bytes: self.log_bytes,
             share_permille: 1000,
             ..ProtocolStatus::default()
@@ -49,9 +49,9 @@ impl Backup {
 
     /// Asserts the invariants that hold between public calls.
     pub(super) fn check_invariants(&self) {
-        assert!(self.executed <= self.received, "executed ≤ received");
+        assert!(self.executed_lsn <= self.received_lsn, "only received records are executed");
         assert!(
-            self.log.front().is_none_or(|first| first.lsn == self.executed.next()),
+            self.log.front().is_none_or(|first| first.lsn == self.executed_lsn.next()),
             "the log starts right after the last executed record"
         );
         assert!(self.log.is_empty() == (self.log_bytes == 0), "the byte count matches the buffered records");

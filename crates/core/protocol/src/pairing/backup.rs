@@ -1,13 +1,15 @@
-//! The backup's side of the pairing handshake: authenticate the primary, check its offer, restore its machine
-//! and report readiness.
+//! The backup's side of the pairing handshake: authenticate the primary, check the workload that it offers, restore its
+//! machine and report readiness.
 //!
-//! Invariant: an unauthenticated peer receives only a challenge, which looks the same whatever the peer sent.
-//! It learns neither whether the VM is known nor why authentication failed. [`super::primary`] is the other
-//! side.
+//! Authentication uses the secret in the primary's *claim*, the record in the shared store with which it won its
+//! generation (failover number).
+//!
+//! Invariant: an unauthenticated peer receives only a challenge, which looks the same whatever the peer sent. It learns
+//! neither whether the workload is known nor why authentication failed. [`super::primary`] is the other side.
 
 use super::disks::{check_disks, check_read_only};
 use super::types::{
-    BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, PairingFailure, PeerIdentity, PeerRole, VmOffer,
+    BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, PairingFailure, PeerIdentity, PeerRole, WorkloadOffer,
 };
 use super::{AUTH_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
 use crate::types::HostTime;
@@ -20,14 +22,14 @@ use pollux_types::{Digest, Lsn, SlotId};
 /// An action for the caller. The caller reports the result with the named [`BackupInput`].
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum BackupAction {
-    /// Look up the claim at this host's arbiter. Report `LookedUp`.
-    LookUp(PeerIdentity),
-    /// Generate a nonce and a proof. Report `Proved`.
-    Prove {
+    /// Look up the peer's claim in this host's store. Report `ClaimLookedUp`.
+    LookUpClaim(PeerIdentity),
+    /// Generate a nonce and a proof. Report `ProofComputed`.
+    ComputeProof {
         /// The identity that the peer presented.
         identity: PeerIdentity,
         /// Whether to use the claim's secret. If false, use a random one.
-        known: bool,
+        use_claim_secret: bool,
     },
     /// Send this message to the primary. After Ready, report `Sent`.
     Send(HandshakeMessage),
@@ -38,17 +40,17 @@ pub enum BackupAction {
     /// Open the local disks, and hash those that must be compared. Report `DisksOpened`.
     OpenDisks,
     /// Check this host's capacity and disk labels against the offer. Report `CapacityChecked`.
-    CheckCapacity(VmOffer),
+    CheckCapacity(WorkloadOffer),
     /// Store the last received snapshot chunk. Report `Stored`, or `Failed` if there is no space.
     StoreChunk,
     /// Apply the last disk resync message, report `Stored` and send the response. Report `Failed` on error.
     ApplyResync,
     /// Build the machine from the snapshot. Report `Built`.
     Build,
-    /// Attach disks, network, console and arbiter. Report `DevicesAttached`.
+    /// Attach disks, network, console and store. Report `DevicesAttached`.
     AttachDevices,
-    /// Compute the machine's digest. Report `Digested`.
-    Digest,
+    /// Compute the machine's state digest. Report `DigestComputed`.
+    ComputeDigest,
     /// Final action: run as the backup.
     StartBackup,
     /// Final action: close the connection.
@@ -60,10 +62,10 @@ pub enum BackupAction {
 pub enum BackupInput {
     /// A message from the peer.
     Received(HandshakeMessage),
-    /// The result of the lookup at this host's arbiter, or why the lookup failed.
-    LookedUp(Result<ClaimLookup, String>),
+    /// The result of the lookup in this host's store, or why the lookup failed.
+    ClaimLookedUp(Result<ClaimLookup, String>),
     /// The backup's nonce and proof.
-    Proved {
+    ProofComputed {
         /// Random value, unique to this connection.
         nonce: [u8; 32],
         /// Computed with the secret.
@@ -91,10 +93,10 @@ pub enum BackupInput {
     /// All devices are attached.
     DevicesAttached,
     /// The digest of the machine.
-    Digested(Digest),
+    DigestComputed(Digest),
     /// Ready has been sent.
     Sent,
-    /// This host cannot accept the VM, for the given reason.
+    /// This host cannot accept the workload, for the given reason.
     Rejected(String),
     /// The link closed, or a local operation failed.
     Failed,
@@ -106,20 +108,20 @@ pub enum BackupInput {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum State {
-    Waiting,
+    AwaitingGreet,
     LookingUp(PeerIdentity),
     /// Contains the reason if authentication is going to fail.
-    Proving(PeerIdentity, Option<String>),
+    ComputingProof(PeerIdentity, Option<String>),
     Challenging(PeerIdentity, Option<String>),
     Verifying(PeerIdentity),
     Authenticated(PeerIdentity),
-    Queued(VmOffer),
-    Opening(VmOffer),
-    CheckingCapacity(VmOffer, Vec<LocalDisk>),
-    Receiving(VmOffer, Vec<LocalDisk>, u64),
-    Building(VmOffer, Vec<LocalDisk>),
+    Queued(WorkloadOffer),
+    OpeningDisks(WorkloadOffer),
+    CheckingCapacity(WorkloadOffer, Vec<LocalDisk>),
+    Receiving(WorkloadOffer, Vec<LocalDisk>, u64),
+    Building(WorkloadOffer, Vec<LocalDisk>),
     Attaching,
-    Digesting,
+    ComputingDigest,
     SendingReady,
     Finished,
 }
@@ -129,9 +131,9 @@ enum State {
 pub struct BackupPairing {
     state: State,
     requirements: BackupRequirements,
-    /// Whether the offered VM is already running.
+    /// Whether the offered workload is already running.
     vm_running: bool,
-    /// For a running VM, the LSN of the last record that the snapshot includes.
+    /// For a running workload, the log sequence number (LSN) of the last record that the snapshot includes.
     snapshot_lsn: Option<Lsn>,
     deadline: Option<HostTime>,
     actions: VecDeque<BackupAction>,
@@ -143,16 +145,16 @@ impl BackupPairing {
     pub fn new(requirements: BackupRequirements, now: HostTime) -> Self {
         let deadline = Some(now.after(AUTH_TIMEOUT_NS));
         let actions = VecDeque::new();
-        Self { state: State::Waiting, requirements, vm_running: false, snapshot_lsn: None, deadline, actions }
+        Self { state: State::AwaitingGreet, requirements, vm_running: false, snapshot_lsn: None, deadline, actions }
     }
 
-    /// Returns whether the offered VM is already running.
+    /// Returns whether the offered workload is already running.
     #[must_use]
     pub fn vm_running(&self) -> bool {
         self.vm_running
     }
 
-    /// Returns the LSN of the last record that the snapshot of a running VM includes.
+    /// Returns the LSN of the last record that the snapshot of a running workload includes.
     #[must_use]
     pub fn snapshot_lsn(&self) -> Option<Lsn> {
         self.snapshot_lsn
@@ -186,12 +188,13 @@ impl BackupPairing {
             (_, In::Tick) if self.deadline.is_some_and(|deadline| now >= deadline) => {
                 self.fail(PairingFailure::Timeout);
             }
-            (State::LookingUp(identity), In::LookedUp(lookup)) => {
+            (State::LookingUp(identity), In::ClaimLookedUp(lookup)) => {
                 let auth_error = lookup.and_then(|lookup| verify_claim(&identity, &lookup)).err();
-                let prove = BackupAction::Prove { identity: identity.clone(), known: auth_error.is_none() };
-                self.enter(State::Proving(identity, auth_error), self.deadline, prove);
+                let prove =
+                    BackupAction::ComputeProof { identity: identity.clone(), use_claim_secret: auth_error.is_none() };
+                self.enter(State::ComputingProof(identity, auth_error), self.deadline, prove);
             }
-            (State::Proving(identity, auth_error), In::Proved { nonce, proof }) => {
+            (State::ComputingProof(identity, auth_error), In::ProofComputed { nonce, proof }) => {
                 let challenge = BackupAction::Send(HandshakeMessage::Challenge { nonce, proof });
                 self.enter(State::Challenging(identity, auth_error), self.deadline, challenge);
             }
@@ -202,16 +205,18 @@ impl BackupPairing {
                 self.fail(PairingFailure::Unauthenticated(PeerRole::Primary, None))
             }
             (State::Queued(offer), In::Admitted) => {
-                self.enter(State::Opening(offer), None, BackupAction::OpenDisks);
+                self.enter(State::OpeningDisks(offer), None, BackupAction::OpenDisks);
             }
             (State::Queued(_), In::Busy) => self.fail(PairingFailure::Rejected(BUSY_REASON.into())),
-            (State::Opening(offer), In::DisksOpened(disks)) => match check_offer(&offer, &self.requirements, &disks) {
-                Ok(()) => {
-                    let action = BackupAction::CheckCapacity(offer.clone());
-                    self.enter(State::CheckingCapacity(offer, disks), None, action);
+            (State::OpeningDisks(offer), In::DisksOpened(disks)) => {
+                match check_offer(&offer, &self.requirements, &disks) {
+                    Ok(()) => {
+                        let action = BackupAction::CheckCapacity(offer.clone());
+                        self.enter(State::CheckingCapacity(offer, disks), None, action);
+                    }
+                    Err(reason) => self.fail(PairingFailure::Rejected(reason)),
                 }
-                Err(reason) => self.fail(PairingFailure::Rejected(reason)),
-            },
+            }
             (State::CheckingCapacity(_, _), In::CapacityChecked(Err(reason))) => {
                 self.fail(PairingFailure::Rejected(reason))
             }
@@ -223,8 +228,10 @@ impl BackupPairing {
             (State::Building(offer, disks), In::Built { ram_bytes, read_only }) => {
                 self.handle_built(&offer, &disks, ram_bytes, &read_only);
             }
-            (State::Attaching, In::DevicesAttached) => self.enter(State::Digesting, None, BackupAction::Digest),
-            (State::Digesting, In::Digested(digest)) => {
+            (State::Attaching, In::DevicesAttached) => {
+                self.enter(State::ComputingDigest, None, BackupAction::ComputeDigest)
+            }
+            (State::ComputingDigest, In::DigestComputed(digest)) => {
                 // Ready is the last message. Everything that can fail on this host has already succeeded.
                 let deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
                 self.enter(State::SendingReady, deadline, BackupAction::Send(HandshakeMessage::Ready(digest)));
@@ -240,8 +247,8 @@ impl BackupPairing {
         }
     }
 
-    /// Restarts the timeout while a running VM is copied. The copy has no overall deadline, only one per
-    /// message. Local processing time is excluded, because a disk can be slow.
+    /// Restarts the timeout while a running workload is copied. The copy has no overall deadline, only one per message.
+    /// Local processing time is excluded, because a disk can be slow.
     fn extend_deadline(&mut self, now: HostTime) {
         if self.vm_running && matches!(self.state, State::Receiving(..)) {
             self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
@@ -250,8 +257,8 @@ impl BackupPairing {
 
     fn handle_message(&mut self, state: State, message: HandshakeMessage) {
         match (state, message) {
-            (State::Waiting, HandshakeMessage::Greet(identity)) => {
-                let action = BackupAction::LookUp(identity.clone());
+            (State::AwaitingGreet, HandshakeMessage::Greet(identity)) => {
+                let action = BackupAction::LookUpClaim(identity.clone());
                 self.enter(State::LookingUp(identity), self.deadline, action);
             }
             // An unknown peer is challenged like any other, and is not told why its proof fails.
@@ -263,7 +270,7 @@ impl BackupPairing {
             }
             (State::Authenticated(_), HandshakeMessage::Running) if !self.vm_running => self.vm_running = true,
             (State::Authenticated(identity), HandshakeMessage::Hello(offer)) => {
-                let offer = VmOffer { running: self.vm_running, ..offer };
+                let offer = WorkloadOffer { running: self.vm_running, ..offer };
                 if (&offer.vm, offer.generation) == (&identity.vm, identity.generation) {
                     // No deadline: while queued, the peer is waiting for this host.
                     self.enter(State::Queued(offer), None, BackupAction::RequestAdmission);
@@ -281,7 +288,7 @@ impl BackupPairing {
             (State::Receiving(offer, ..), HandshakeMessage::Disks) if offer.running => {
                 self.actions.push_back(BackupAction::ApplyResync);
             }
-            // A running VM must send its snapshot LSN before the snapshot.
+            // For a running workload, the snapshot LSN must arrive before the snapshot.
             (State::Receiving(offer, disks, received), HandshakeMessage::State { offset, bytes })
                 if offer.running == self.snapshot_lsn.is_some() =>
             {
@@ -299,7 +306,7 @@ impl BackupPairing {
             }
             (state, message) => {
                 let expected = match state {
-                    State::Waiting => "Greet",
+                    State::AwaitingGreet => "Greet",
                     State::Challenging(..) => "Proof",
                     State::Authenticated(_) => "Hello",
                     State::Receiving(..) => "State",
@@ -310,7 +317,13 @@ impl BackupPairing {
         }
     }
 
-    fn handle_built(&mut self, offer: &VmOffer, disks: &[LocalDisk], ram_bytes: u64, read_only: &[(SlotId, bool)]) {
+    fn handle_built(
+        &mut self,
+        offer: &WorkloadOffer,
+        disks: &[LocalDisk],
+        ram_bytes: u64,
+        read_only: &[(SlotId, bool)],
+    ) {
         let result = if ram_bytes == offer.ram_bytes {
             check_read_only(read_only, disks)
         } else {
@@ -328,12 +341,12 @@ impl BackupPairing {
         let peer_is_waiting = matches!(
             self.state,
             State::Queued(_)
-                | State::Opening(_)
+                | State::OpeningDisks(_)
                 | State::CheckingCapacity(..)
                 | State::Receiving(..)
                 | State::Building(..)
                 | State::Attaching
-                | State::Digesting
+                | State::ComputingDigest
         );
         let reply = match &failure {
             PairingFailure::Rejected(reason) => Some(reason.clone()),
@@ -359,8 +372,8 @@ impl BackupPairing {
 /// The refusal sent to a peer that this host cannot serve now.
 pub const BUSY_REASON: &str = "the backup is busy with another primary or with too many peers; try again later";
 
-/// Checks that both hosts use the same arbiter, that the peer is the holder of its generation there, and that
-/// the next generation is unclaimed.
+/// Checks that both hosts use the same store, that the peer won its generation there, and that the next generation is
+/// unclaimed.
 fn verify_claim(identity: &PeerIdentity, lookup: &ClaimLookup) -> Result<(), String> {
     let PeerIdentity { vm, generation, holder, .. } = identity;
     if identity.arbiter != lookup.arbiter {
@@ -369,15 +382,15 @@ fn verify_claim(identity: &PeerIdentity, lookup: &ClaimLookup) -> Result<(), Str
     if lookup.holder.as_ref() != Some(holder) {
         return Err(format!("generation {generation} of {vm} is not held by {holder} in this backup's store"));
     }
-    if lookup.is_retired {
+    if lookup.is_superseded {
         return Err(format!("generation {generation} of {vm} is retired: the next one has been claimed"));
     }
     Ok(())
 }
 
 /// Checks that the offer has the expected RAM size, valid timeouts, and disks that match the local ones.
-fn check_offer(offer: &VmOffer, requirements: &BackupRequirements, disks: &[LocalDisk]) -> Result<(), String> {
-    let VmOffer { ram_bytes, heartbeat_ns, failure_ns, .. } = offer;
+fn check_offer(offer: &WorkloadOffer, requirements: &BackupRequirements, disks: &[LocalDisk]) -> Result<(), String> {
+    let WorkloadOffer { ram_bytes, heartbeat_ns, failure_ns, .. } = offer;
     if let Some((expected, option_text)) = &requirements.ram
         && expected != ram_bytes
     {

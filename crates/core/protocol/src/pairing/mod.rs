@@ -1,13 +1,16 @@
-//! The handshake in which two hosts become a pair, from the first claim to the first instruction.
+//! The handshake in which two hosts become a primary and its backup.
+//!
+//! The primary first wins a generation (failover number) by writing a *claim* to the shared store. The claim contains a
+//! secret, and each side authenticates itself with a *proof* that it knows this secret.
 //!
 //! ```text
 //!  PrimaryPairing                          BackupPairing
 //!  connects to the backup
 //!  claims its first generation
-//!     │  Greet: VM, generation, nonce ────► │  looks up the claim at its own arbiter
+//!     │  Greet: name, generation, nonce ──► │  looks up the claim in its own store
 //!     │ ◄──────────────── Challenge (proof) │
 //!     │  Proof ───────────────────────────► │  the primary is now authenticated
-//!     │  Hello: VM, generation, machine,    │  checks the disks (slot, mode, size, content),
+//!     │  Hello: name, generation, machine,  │  checks the disks (slot, mode, size, content),
 //!     │  disks, timeouts, snapshot size ──► │  the expected RAM size and its own capacity
 //!     │ ◄────────────────── Welcome/Refuse  │
 //!     │  State, State, … StateEnd ────────► │  restores the machine and attaches devices
@@ -16,20 +19,19 @@
 //! ```
 //!
 //! Both state machines have the same interface and perform no I/O. [`PrimaryPairing::handle`] and
-//! [`BackupPairing::handle`] take an input: a message from the peer, the result of an action, a tick or a
-//! stop request. `poll_action` returns actions until `None`, and the final action gives the outcome.
-//! `deadline` returns when the current step times out.
+//! [`BackupPairing::handle`] take an input: a message from the peer, the result of an action, a tick or a stop request.
+//! `poll_action` returns actions until `None`, and the final action gives the outcome. `deadline` returns when the
+//! current step times out.
 //!
 //! Rules:
 //! - A backup learns of a generation only after the primary has won it.
-//! - A start that fails after claiming a generation retires that generation and no other.
-//! - A peer learns nothing until it proves access to the same arbiter. Even an unknown peer receives a
-//!   challenge.
+//! - If a start fails after winning a generation, it marks that generation, and no other, as ended in the store.
+//! - A peer learns nothing until it proves access to the same store. Even an unknown peer receives a challenge.
 //! - Incoming data does not extend the deadline of a step.
 //! - Everything that can fail on the backup's host happens before Ready, the backup's last handshake message.
 //!
-//! The host computes the proofs and performs all I/O. [`crate::primary`] and [`crate::backup`] run the pair
-//! afterwards, and [`crate::shutdown`] covers the VM's exit.
+//! The host computes the proofs and performs all I/O. [`crate::primary`] and [`crate::backup`] run the pair afterwards,
+//! and [`crate::shutdown`] covers the workload's exit.
 
 pub mod backup;
 pub mod disks;
@@ -40,7 +42,7 @@ pub use backup::{BackupAction, BackupInput, BackupPairing};
 pub use primary::{PrimaryAction, PrimaryInput, PrimaryPairing};
 pub use types::{
     BackupRequirements, ClaimLookup, HandshakeMessage, LocalDisk, OfferedDisk, PairingFailure, PeerIdentity, PeerRole,
-    VmOffer,
+    WorkloadOffer,
 };
 
 use crate::types::HostTime;

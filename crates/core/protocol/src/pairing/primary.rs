@@ -1,10 +1,14 @@
-//! The primary's side of the pairing handshake: connect to the backup if there is one, win the first
-//! generation, pair and run. A running VM pairs with a new backup in the same way, but skips the claim.
+//! The primary's side of the pairing handshake: connect to the backup if there is one, win the first generation, pair
+//! and run. A running workload pairs with a new backup in the same way, but has already won its generation.
 //!
-//! Invariants: the primary sends nothing and runs nothing before it has won the generation. A start that
-//! fails after claiming retires the generation before it aborts. [`super::backup`] is the other side.
+//! A *generation* is the workload's failover number. The primary *claims* it from the arbiter, the shared store's
+//! election interface. To *retire* a generation is to record in the store that it has ended, so that the workload can
+//! be started again.
+//!
+//! Invariants: the primary sends nothing and runs nothing before it has won the generation. A start that fails after
+//! claiming retires the generation before it aborts. [`super::backup`] is the other side.
 
-use super::types::{HandshakeMessage, PairingFailure, PeerIdentity, PeerRole, VmOffer};
+use super::types::{HandshakeMessage, PairingFailure, PeerIdentity, PeerRole, WorkloadOffer};
 use super::{CONNECT_RETRY_INTERVAL_NS, CONNECT_TIMEOUT_NS, HANDSHAKE_TIMEOUT_NS, step_deadline};
 use crate::types::{ClaimResult, HostTime};
 use alloc::collections::VecDeque;
@@ -18,7 +22,7 @@ pub enum PrimaryAction {
     Connect,
     /// Claim this generation from the arbiter. Report `Claimed`.
     Claim(Generation),
-    /// Write the generation to the disk labels. Report `DisksLabeled`.
+    /// Write the generation to the disk labels, which identify stale disks. Report `DisksLabeled`.
     LabelDisks,
     /// Generate a random nonce. Report `Nonce`.
     GenerateNonce,
@@ -34,16 +38,16 @@ pub enum PrimaryAction {
         proof: [u8; 32],
     },
     /// Send the snapshot in chunks, followed by StateEnd. Report `Sent`.
-    SendState,
-    /// Compare the machine's digest with this digest from the backup. Report `Compared`.
-    Compare(Digest),
+    SendSnapshot,
+    /// Compare the machine's state digest with this digest from the backup. Report `DigestsCompared`.
+    CompareDigests(Digest),
     /// Retire this generation if this process holds it. Report `Retired`, whatever the result.
     Retire(Generation),
-    /// Attach the link and the arbiter to the running VM. Report `Attached`.
+    /// Attach the link and the store to the running workload. Report `Attached`.
     Attach,
-    /// Final action: run the VM.
+    /// Final action: run the workload.
     Run,
-    /// Final action: do not run the VM.
+    /// Final action: do not run the workload.
     Abort(PairingFailure),
 }
 
@@ -67,8 +71,8 @@ pub enum PrimaryInput {
     /// The snapshot is sent.
     Sent,
     /// A description of how the machines differ, or `None` if they are identical.
-    Compared(Option<String>),
-    /// The link and the arbiter are attached.
+    DigestsCompared(Option<String>),
+    /// The link and the store are attached.
     Attached,
     /// The attempt to retire the generation has finished, successfully or not.
     Retired,
@@ -82,18 +86,18 @@ pub enum PrimaryInput {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum State {
-    /// `until` is the overall deadline. `retry_at` is set after a failed attempt.
+    /// `deadline_at` is the overall deadline. `retry_at` is set after a failed attempt.
     Connecting {
-        until: HostTime,
+        deadline_at: HostTime,
         retry_at: Option<HostTime>,
     },
     Claiming,
-    Labeling,
+    LabelingDisks,
     GeneratingNonce,
     AwaitingChallenge(PeerIdentity),
     Verifying,
     AwaitingWelcome,
-    Sending,
+    SendingSnapshot,
     AwaitingReady,
     Comparing,
     Attaching,
@@ -101,13 +105,13 @@ enum State {
     Finished,
 }
 
-/// The primary's state machine for starting a VM and pairing with a backup.
+/// The primary's state machine for starting a workload and pairing with a backup.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PrimaryPairing {
     state: State,
     identity: PeerIdentity,
-    /// The offer for the backup; `None` if the VM starts without one.
-    offer: Option<VmOffer>,
+    /// The description to send to the backup; `None` if the workload starts without a backup.
+    offer: Option<WorkloadOffer>,
     /// Whether a claim was sent and is not known to have lost.
     may_hold_generation: bool,
     deadline: Option<HostTime>,
@@ -115,10 +119,10 @@ pub struct PrimaryPairing {
 }
 
 impl PrimaryPairing {
-    /// Starts the handshake for the VM, generation and holder in `identity`. Its nonce is replaced later.
-    /// Pass an `offer` to pair with a backup.
+    /// Starts the handshake for the workload, generation and replica in `identity`. The nonce in `identity` is replaced
+    /// later. Pass an `offer` to pair with a backup.
     #[must_use]
-    pub fn new(identity: PeerIdentity, offer: Option<VmOffer>, now: HostTime) -> Self {
+    pub fn new(identity: PeerIdentity, offer: Option<WorkloadOffer>, now: HostTime) -> Self {
         let mut pairing = Self {
             state: State::Finished,
             identity,
@@ -128,8 +132,8 @@ impl PrimaryPairing {
             actions: VecDeque::new(),
         };
         if pairing.offer.is_some() {
-            let until = now.after(CONNECT_TIMEOUT_NS);
-            pairing.enter(State::Connecting { until, retry_at: None }, None, PrimaryAction::Connect);
+            let deadline_at = now.after(CONNECT_TIMEOUT_NS);
+            pairing.enter(State::Connecting { deadline_at, retry_at: None }, None, PrimaryAction::Connect);
         } else {
             pairing.claim();
         }
@@ -162,29 +166,30 @@ impl PrimaryPairing {
             (State::Retiring(_), _) => {}
             (_, In::Stop) => self.fail(PairingFailure::Stopped),
             (_, In::Failed) => self.fail(PairingFailure::Failed),
-            // A running VM already holds its generation, and a failure to pair must not retire it.
+            // A running workload already holds its generation, and a failure to pair must not retire it.
             (State::Connecting { .. }, In::Connected) if self.vm_running() => {
                 self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce);
             }
             (State::Connecting { .. }, In::NotConnected) if self.vm_running() => self.fail(PairingFailure::Unreachable),
             (State::Connecting { .. }, In::Connected) => self.claim(),
-            (State::Connecting { until, .. }, In::NotConnected) if now > until => {
+            (State::Connecting { deadline_at, .. }, In::NotConnected) if now > deadline_at => {
                 self.fail(PairingFailure::Unreachable);
             }
-            (State::Connecting { until, .. }, In::NotConnected) => {
+            (State::Connecting { deadline_at, .. }, In::NotConnected) => {
                 let retry_at = now.after(CONNECT_RETRY_INTERVAL_NS);
-                (self.state, self.deadline) = (State::Connecting { until, retry_at: Some(retry_at) }, Some(retry_at));
+                (self.state, self.deadline) =
+                    (State::Connecting { deadline_at, retry_at: Some(retry_at) }, Some(retry_at));
             }
-            (State::Connecting { until, retry_at: Some(retry_at) }, In::Tick) if now >= retry_at => {
-                self.enter(State::Connecting { until, retry_at: None }, None, PrimaryAction::Connect);
+            (State::Connecting { deadline_at, retry_at: Some(retry_at) }, In::Tick) if now >= retry_at => {
+                self.enter(State::Connecting { deadline_at, retry_at: None }, None, PrimaryAction::Connect);
             }
             (State::Connecting { .. }, In::Tick) => {}
             (_, In::Tick) if self.deadline.is_some_and(|deadline| now >= deadline) => {
                 self.fail(PairingFailure::Timeout);
             }
             (State::Claiming, In::Claimed(result)) => self.handle_claim_result(result),
-            (State::Labeling, In::DisksLabeled) if self.offer.is_none() => self.finish(PrimaryAction::Run),
-            (State::Labeling, In::DisksLabeled) => {
+            (State::LabelingDisks, In::DisksLabeled) if self.offer.is_none() => self.finish(PrimaryAction::Run),
+            (State::LabelingDisks, In::DisksLabeled) => {
                 self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce)
             }
             (State::GeneratingNonce, In::Nonce(nonce)) => self.send_greet(now, nonce),
@@ -192,17 +197,19 @@ impl PrimaryPairing {
             (State::Verifying, In::ProofVerified(None)) => {
                 self.fail(PairingFailure::Unauthenticated(PeerRole::Backup, None))
             }
-            (State::Sending, In::Sent) => {
+            (State::SendingSnapshot, In::Sent) => {
                 self.state = State::AwaitingReady;
                 if self.vm_running() {
                     self.deadline = Some(now.after(HANDSHAKE_TIMEOUT_NS));
                 }
             }
-            (State::Comparing, In::Compared(None)) => {
+            (State::Comparing, In::DigestsCompared(None)) => {
                 self.enter(State::Attaching, None, PrimaryAction::Attach);
             }
             (State::Attaching, In::Attached) => self.finish(PrimaryAction::Run),
-            (State::Comparing, In::Compared(Some(difference))) => self.fail(PairingFailure::DigestMismatch(difference)),
+            (State::Comparing, In::DigestsCompared(Some(difference))) => {
+                self.fail(PairingFailure::DigestMismatch(difference))
+            }
             (state, In::Received(message)) => self.handle_message(now, state, message),
             // Ignore the result of an action that was not requested.
             (_, _) => {}
@@ -218,12 +225,12 @@ impl PrimaryPairing {
             }
             (State::AwaitingWelcome, HandshakeMessage::Welcome) => {
                 let bytes = self.offer.as_ref().map_or(0, |offer| offer.snapshot_bytes);
-                // Copying a running VM has no deadline, because the VM does not wait for it.
-                let until = (!self.vm_running()).then(|| step_deadline(now, bytes));
-                self.enter(State::Sending, until, PrimaryAction::SendState);
+                // Copying a running workload has no deadline, because the workload does not wait for the copy.
+                let deadline_at = (!self.vm_running()).then(|| step_deadline(now, bytes));
+                self.enter(State::SendingSnapshot, deadline_at, PrimaryAction::SendSnapshot);
             }
             (State::AwaitingReady, HandshakeMessage::Ready(digest)) => {
-                self.enter(State::Comparing, None, PrimaryAction::Compare(digest));
+                self.enter(State::Comparing, None, PrimaryAction::CompareDigests(digest));
             }
             (state, message) => {
                 let expected = match state {
@@ -241,8 +248,8 @@ impl PrimaryPairing {
         self.offer.as_ref().is_some_and(|offer| offer.running)
     }
 
-    /// Claims the generation. This must succeed before the backup learns of it, or the backup could take over
-    /// a VM that never started.
+    /// Claims the generation. This must succeed before the backup learns of it, or the backup could take over a
+    /// workload that never started.
     fn claim(&mut self) {
         self.may_hold_generation = true;
         self.enter(State::Claiming, None, PrimaryAction::Claim(self.identity.generation));
@@ -250,7 +257,7 @@ impl PrimaryPairing {
 
     fn handle_claim_result(&mut self, result: ClaimResult) {
         match result {
-            ClaimResult::Won => self.enter(State::Labeling, None, PrimaryAction::LabelDisks),
+            ClaimResult::Won => self.enter(State::LabelingDisks, None, PrimaryAction::LabelDisks),
             ClaimResult::Lost => {
                 self.may_hold_generation = false;
                 self.fail(PairingFailure::ClaimLost);
@@ -262,17 +269,17 @@ impl PrimaryPairing {
 
     fn send_greet(&mut self, now: HostTime, nonce: [u8; 32]) {
         let identity = PeerIdentity { nonce, ..self.identity.clone() };
-        let until = now.after(HANDSHAKE_TIMEOUT_NS);
+        let deadline_at = now.after(HANDSHAKE_TIMEOUT_NS);
         self.enter(
             State::AwaitingChallenge(identity.clone()),
-            Some(until),
+            Some(deadline_at),
             PrimaryAction::Send(HandshakeMessage::Greet(identity)),
         );
     }
 
     fn send_offer(&mut self, now: HostTime, proof: [u8; 32]) {
         let Some(offer) = self.offer.clone() else { return };
-        // The disks of a running VM are copied later, so the backup does not hash them now.
+        // The disks of a running workload are copied later, so the backup does not hash them now.
         let hashed_disks = offer.disks.iter().filter(|_| !offer.running);
         let bytes = hashed_disks.map(|disk| disk.bytes).fold(0, u64::saturating_add);
         self.actions.push_back(PrimaryAction::Send(HandshakeMessage::Proof(proof)));
@@ -286,7 +293,7 @@ impl PrimaryPairing {
         );
     }
 
-    /// Aborts the start. If the generation was claimed, retires it first so that the VM can be started again.
+    /// Aborts the start. If the generation was claimed, retires it first so that the workload can be started again.
     fn fail(&mut self, reason: PairingFailure) {
         self.actions.clear();
         if self.may_hold_generation {

@@ -1,4 +1,7 @@
 //! Messages, lookup results and errors of the pairing handshake.
+//!
+//! A *generation* is the workload's failover number. A *claim* is the record in the shared store with which a replica,
+//! the *holder*, became primary for a generation.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -8,13 +11,13 @@ use pollux_types::{Digest, Generation, Lsn, SlotId};
 /// The identity that a primary presents to a backup.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PeerIdentity {
-    /// The VM's name.
+    /// The workload's name.
     pub vm: String,
-    /// The VM's generation.
+    /// The workload's generation.
     pub generation: Generation,
-    /// ID of the arbiter that granted the generation.
+    /// ID of the store in which the primary won the generation.
     pub arbiter: [u8; 16],
-    /// Holder of the generation.
+    /// ID under which the primary won the generation.
     pub holder: String,
     /// Random value, unique to this connection.
     pub nonce: [u8; 32],
@@ -46,12 +49,12 @@ pub struct LocalDisk {
     pub content_hash: Option<u64>,
 }
 
-/// The parts of the primary's Hello that the handshake logic uses.
+/// The primary's description of the workload: the parts of its Hello message that the handshake logic uses.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct VmOffer {
-    /// The VM's name.
+pub struct WorkloadOffer {
+    /// The workload's name.
     pub vm: String,
-    /// The VM's generation.
+    /// The workload's generation.
     pub generation: Generation,
     /// Size of RAM in bytes.
     pub ram_bytes: u64,
@@ -60,14 +63,13 @@ pub struct VmOffer {
     pub heartbeat_ns: u64,
     /// The failure timeout, which applies in both directions.
     pub failure_ns: u64,
-    /// Size in bytes of the snapshot that follows. For a running VM, an upper bound.
+    /// Size in bytes of the snapshot that follows. For a running workload, an upper bound.
     pub snapshot_bytes: u64,
-    /// Whether the VM is already running. If so, its state and disks are copied while it runs, and the backup
-    /// then joins.
+    /// Whether the workload is already running. If so, its state and disks are copied while it runs.
     pub running: bool,
 }
 
-/// Constraints that the backup's operator placed on the VM.
+/// Constraints that the backup's operator placed on the workload.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct BackupRequirements {
     /// The required RAM size, if any: in bytes, and as the operator wrote it.
@@ -83,22 +85,22 @@ pub enum HandshakeMessage {
     Challenge {
         /// Random value, unique to this connection.
         nonce: [u8; 32],
-        /// Proves that the backup knows the secret.
+        /// Proves that the backup knows the secret in the primary's claim.
         proof: [u8; 32],
     },
     /// From the primary: proves that it knows the secret.
     Proof([u8; 32]),
-    /// From the primary: the offered VM is already running.
+    /// From the primary: the offered workload is already running.
     Running,
-    /// From the primary: describes the VM.
-    Hello(VmOffer),
-    /// From the backup: accepts the VM and requests its state.
+    /// From the primary: describes the workload.
+    Hello(WorkloadOffer),
+    /// From the backup: accepts the workload and requests its state.
     Welcome,
     /// From the backup: refuses to pair, with the reason.
     Refuse(String),
-    /// From the primary: the LSN of the last record that the following snapshot includes.
+    /// From the primary: the sequence number of the last log record that the following snapshot includes.
     SnapshotLsn(Lsn),
-    /// From either side: a disk resync message for a running VM.
+    /// From either side: a disk resync message for a running workload.
     Disks,
     /// From the primary: a chunk of the snapshot.
     State {
@@ -137,34 +139,34 @@ impl HandshakeMessage {
     }
 }
 
-/// The state, at the backup's arbiter, of the generation that the peer presented.
+/// What the backup's store says about the generation that the peer presented.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ClaimLookup {
-    /// The id of the arbiter.
+    /// ID of the store.
     pub arbiter: [u8; 16],
-    /// Holder of the generation; `None` if it is unclaimed or a tombstone.
+    /// Holder of the generation; `None` if it is unclaimed or records the workload's exit.
     pub holder: Option<String>,
     /// Whether the next generation has been claimed.
-    pub is_retired: bool,
+    pub is_superseded: bool,
 }
 
 /// The role of a peer in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum PeerRole {
-    /// The host that runs the VM.
+    /// The host that runs the workload.
     Primary,
     /// The host that accepts the connection.
     Backup,
 }
 
-/// Why pairing or starting a VM failed.
+/// Why pairing or starting a workload failed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum PairingFailure {
     /// The backup cannot be reached.
     Unreachable,
     /// Another holder has the generation.
     ClaimLost,
-    /// The arbiter did not decide the claim.
+    /// The store did not decide the claim.
     ClaimUndecided,
     /// The peer refused, for the given reason.
     Refused(String),
@@ -188,8 +190,8 @@ impl fmt::Display for PairingFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreachable => f.write_str("cannot reach the backup"),
-            Self::ClaimLost => f.write_str("another process has just started the VM"),
-            Self::ClaimUndecided => f.write_str("the arbiter did not decide the claim on the VM"),
+            Self::ClaimLost => f.write_str("another process has just started the workload"),
+            Self::ClaimUndecided => f.write_str("the store did not confirm that this replica may become the primary"),
             Self::Refused(reason) | Self::Rejected(reason) | Self::DigestMismatch(reason) => f.write_str(reason),
             Self::Unauthenticated(_, Some(reason)) => f.write_str(reason),
             Self::Unauthenticated(_, None) => {

@@ -1,4 +1,5 @@
-//! Checkpoint handling on the primary: scheduling and flow control.
+//! Checkpoint handling on the primary: scheduling and flow control. A checkpoint is sent in *parts*, the last of which
+//! is End.
 //!
 //! ```text
 //!  Control::Checkpoints in the log ──► change tracking starts; the backup executes only up to here
@@ -7,16 +8,15 @@
 //!        └──────────── the backup installs it and acknowledges `lsn` as executed ◄───┘
 //! ```
 //!
-//! Invariants: at most one checkpoint is in flight, and it is sent after all records that it includes.
-//! Outputs wait for the log, so records never queue behind more than [`MAX_PART_BYTES_IN_FLIGHT`] of parts.
+//! Invariants: at most one checkpoint is in flight, and it is sent after all records that it includes. Outputs wait for
+//! the log, so records never queue behind more than [`MAX_PART_BYTES_IN_FLIGHT`] of parts.
 //!
-//! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica`
-//! reads them.
+//! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica` reads them.
 
 use super::{Primary, State};
 use crate::peer::Peer;
 use crate::strategy::Strategy;
-use crate::types::{HostTime, Message, part_weight};
+use crate::types::{HostTime, Message, part_buffer_bytes};
 use pollux_types::{CheckpointPart, Control, Input, Lsn, Record, RecordBody};
 
 /// Maximum size of unacknowledged parts in bytes. A single larger part may be sent alone.
@@ -24,16 +24,16 @@ const MAX_PART_BYTES_IN_FLIGHT: u64 = 512 << 10;
 /// A checkpoint is due, regardless of execution time, when a backup's backlog exceeds the send window divided
 /// by this value.
 const BACKLOG_TRIGGER_DIVISOR: u64 = 4;
-/// Number of checkpoint intervals that the VM may run ahead of the last installed checkpoint before it is
+/// Number of checkpoint intervals that the workload may run ahead of the last installed checkpoint before it is
 /// throttled.
-const MAX_UNCOVERED_INTERVALS: u64 = 2;
+const MAX_UNCHECKPOINTED_INTERVALS: u64 = 2;
 
 /// The primary's checkpoint state.
 #[derive(Clone, Hash, Debug, Default)]
 pub(super) struct CheckpointState {
     /// Whether the log has switched the backups to a checkpoint strategy.
     is_enabled: bool,
-    /// LSN of the last record that the in-flight checkpoint includes.
+    /// Log sequence number (LSN) of the last record that the in-flight checkpoint includes.
     in_flight: Option<Lsn>,
     /// Execution time since the newest checkpoint began, in nanoseconds.
     since_last_ns: u64,
@@ -42,8 +42,8 @@ pub(super) struct CheckpointState {
 }
 
 impl CheckpointState {
-    /// Returns the execution time that no installed checkpoint covers.
-    fn uncovered_ns(&self) -> u64 {
+    /// Returns the execution time since the last installed checkpoint.
+    fn uncheckpointed_ns(&self) -> u64 {
         self.since_last_ns.saturating_add(self.in_flight_ns)
     }
 }
@@ -51,13 +51,13 @@ impl CheckpointState {
 impl Primary {
     /// Sets the replication strategy.
     pub fn set_strategy(&mut self, strategy: Strategy) {
-        self.settings.strategy = strategy;
+        self.config.strategy = strategy;
     }
 
     /// Returns the replication strategy.
     #[must_use]
     pub fn strategy(&self) -> Strategy {
-        self.settings.strategy
+        self.config.strategy
     }
 
     /// Resets the checkpoint state if `control` changes the strategy.
@@ -75,7 +75,7 @@ impl Primary {
         self.checkpoints.is_enabled && matches!(self.state, State::Primary)
     }
 
-    /// Adds `ns` nanoseconds of VM execution time.
+    /// Adds `ns` nanoseconds of the workload's execution time.
     pub fn add_run_time(&mut self, ns: u64) {
         self.checkpoints.since_last_ns = self.checkpoints.since_last_ns.saturating_add(ns);
     }
@@ -83,11 +83,11 @@ impl Primary {
     /// Returns whether the execution time or the backups' backlog makes a checkpoint due.
     #[must_use]
     pub fn is_checkpoint_due(&self) -> bool {
-        let interval_ns = self.settings.strategy.checkpoint_interval_ns().unwrap_or(u64::MAX);
+        let interval_ns = self.config.strategy.checkpoint_interval_ns().unwrap_or(u64::MAX);
         let backlog = self.peers.iter().map(Peer::backlog_bytes).max().unwrap_or(0);
         self.may_begin_checkpoint()
             && (self.checkpoints.since_last_ns >= interval_ns
-                || backlog > self.settings.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
+                || backlog > self.config.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
     }
 
     /// Returns whether a checkpoint can begin now, due or not. Call [`Primary::flush`] first.
@@ -96,14 +96,15 @@ impl Primary {
         self.is_checkpointing() && self.checkpoints.in_flight.is_none()
     }
 
-    /// Begins a checkpoint of the current state, after a flush. Returns the LSN of the last record that it
-    /// includes, or `None` if no checkpoint can begin.
+    /// Begins a checkpoint of the current state, after a flush. Returns the LSN of the last record that it includes, or
+    /// `None` if no checkpoint can begin.
     ///
-    /// All outputs must be sealed, so that their release can be tracked. The checkpoint must include a record
-    /// that no backup has executed, because the acknowledgement of that record confirms the installation.
+    /// Every held output must already have its barrier record, so that its release can be tracked. The checkpoint must
+    /// include a record that no backup has executed, because the acknowledgement of that record confirms the
+    /// installation.
     pub fn begin_checkpoint(&mut self) -> Option<Lsn> {
-        let is_newer = self.peers.iter().all(|peer| peer.executed < self.lsn);
-        let is_flushed = !self.gate.has_unsealed() && self.unsent.is_empty();
+        let is_newer = self.peers.iter().all(|peer| peer.executed_lsn < self.lsn);
+        let is_flushed = !self.gate.has_unassigned() && self.unsent.is_empty();
         if !(self.may_begin_checkpoint() && is_newer && is_flushed) {
             return None;
         }
@@ -115,14 +116,15 @@ impl Primary {
 
     /// Returns whether `part` may be sent now.
     ///
-    /// Parts are limited so that they do not delay the log. End is sent only after all covered outputs are
-    /// released, because a backup that resumes from the checkpoint cannot reproduce them.
+    /// Parts are limited so that they do not delay the log. End is sent only after all outputs from before the
+    /// checkpoint are released, because a backup that resumes from the checkpoint cannot reproduce them.
     #[must_use]
     pub fn can_send_part(&self, part: &CheckpointPart) -> bool {
-        let is_released = |lsn: Lsn| self.gate.released() >= lsn;
+        let is_released = |lsn: Lsn| self.gate.released_lsn() >= lsn;
         self.is_checkpointing()
             && self.peers.iter().all(|peer| {
-                peer.part_bytes_in_flight().is_none_or(|bytes| bytes + part_weight(part) <= MAX_PART_BYTES_IN_FLIGHT)
+                peer.part_bytes_in_flight()
+                    .is_none_or(|bytes| bytes + part_buffer_bytes(part) <= MAX_PART_BYTES_IN_FLIGHT)
             })
             && (*part != CheckpointPart::End || self.checkpoints.in_flight.is_some_and(is_released))
     }
@@ -132,8 +134,9 @@ impl Primary {
         if let Some(lsn) = self.checkpoints.in_flight.filter(|_| self.is_checkpointing()) {
             let copies = core::iter::repeat_n(part, self.peers.len());
             for (peer, part) in self.peers.iter_mut().zip(copies) {
-                // A part does not count as a heartbeat, because only an acknowledged record renews the lease.
-                let (generation, number) = (self.generation, peer.handle_part_queued(part_weight(&part)));
+                // A part does not count as a heartbeat, because only an acknowledged record extends the time in which
+                // outputs may be released (the lease).
+                let (generation, number) = (self.generation, peer.handle_part_queued(part_buffer_bytes(&part)));
                 self.messages.push_back((peer.id, Message::Checkpoint { generation, lsn, number, part }));
             }
         }
@@ -147,12 +150,12 @@ impl Primary {
         self.is_checkpointing()
             && !self.unsent.is_empty()
             && self.unsent.iter().all(is_clock)
-            && self.peers.iter().all(|peer| now < peer.heartbeat_at(&self.settings))
+            && self.peers.iter().all(|peer| now < peer.next_heartbeat_at(&self.config))
     }
 
     /// Completes the in-flight checkpoint once all backups have installed it.
-    pub(super) fn end_checkpoint(&mut self) {
-        let executed = self.peers.iter().map(|peer| peer.executed).min();
+    pub(super) fn finish_checkpoint_if_installed(&mut self) {
+        let executed = self.peers.iter().map(|peer| peer.executed_lsn).min();
         if self.checkpoints.in_flight.is_some_and(|lsn| executed >= Some(lsn)) {
             (self.checkpoints.in_flight, self.checkpoints.in_flight_ns) = (None, 0);
         }
@@ -162,12 +165,12 @@ impl Primary {
     /// checkpoints.
     #[must_use]
     pub fn is_checkpointed_within(&self, ns: u64) -> bool {
-        !self.is_checkpointing() || self.checkpoints.uncovered_ns() <= ns
+        !self.is_checkpointing() || self.checkpoints.uncheckpointed_ns() <= ns
     }
 
-    /// Returns the lag to use for throttling: the uncovered execution time beyond the allowed number of
-    /// intervals.
+    /// Returns the lag to use for throttling: the execution time since the last installed checkpoint, minus the allowed
+    /// number of intervals.
     pub(super) fn checkpoint_lag_ns(&self, interval_ns: u64) -> u64 {
-        self.checkpoints.uncovered_ns().saturating_sub(interval_ns.saturating_mul(MAX_UNCOVERED_INTERVALS))
+        self.checkpoints.uncheckpointed_ns().saturating_sub(interval_ns.saturating_mul(MAX_UNCHECKPOINTED_INTERVALS))
     }
 }

@@ -1,38 +1,39 @@
-//! Adds a backup to a running VM, either as its first backup or as a replacement.
+//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, either as its first
+//! backup or as a replacement.
 //!
 //! ```text
-//!  none ── snapshot at record S ──► buffering ── restored ──► feeding ── caught up ──► backup
-//!   ▲                           (log since S)  │                 │       (once the primary is Solo)
-//!   └── dropped: timeout, link lost, left, too slow, too far behind, handover, lost claim, VM exit
+//!  none ── snapshot at record S ──► buffering ── restored ──► sending log ── caught up ──► backup
+//!   ▲                           (log since S)  │                 │       (once the primary is Unprotected)
+//!   └── dropped: timeout, link lost, left, too slow, too far behind, handover, lost claim, workload exit
 //! ```
 //!
-//! An existing backup stays until the new one has caught up and the caller, after checking that the arbiter
-//! responds, calls [`Primary::replace_backup`]. The primary then releases the old backup and claims the next
-//! generation, in which the new backup joins. The VM is unprotected only for the duration of that claim. A
-//! joining backup survives any claim that the primary wins, so the join also continues if the old backup
-//! fails.
+//! A *claim* is a replica's attempt to become primary for the next generation (failover number), decided by the shared
+//! store.
 //!
-//! Invariants: no output waits for a joining backup, and a joining backup may not claim. It becomes a full
-//! backup when [`Message::Joined`] is queued after all records so far. From then on, new outputs and the
-//! lease depend on its acknowledgements. Joining needs no claim, because the holder of a generation decides
-//! which replica may claim the next one.
+//! An existing backup stays until the new one has caught up and the caller, after checking that the store responds,
+//! calls [`Primary::replace_backup`]. The primary then dismisses the old backup and claims the next generation, in
+//! which the new backup joins. The workload is unprotected only for the duration of that claim. A joining backup
+//! survives any claim that the primary wins, so the join also continues if the old backup fails.
 //!
-//! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new
-//! backup.
+//! Invariants: no output waits for a joining backup, and a joining backup may not claim. It becomes a full backup when
+//! [`Message::Joined`] is queued after all records so far. From then on, new outputs wait for its acknowledgements.
+//! Joining needs no claim, because the current primary decides which replica may claim the next generation.
+//!
+//! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new backup.
 
-use super::{Cause, Primary, PrimaryCommand, State};
+use super::{Primary, PrimaryCommand, State, Trigger};
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
-use crate::types::{GoodbyeReason, HostTime, JoinFailure, Message, ProtocolConfig, record_weight};
+use crate::types::{GoodbyeReason, HostTime, JoinFailure, Message, ProtocolConfig, record_buffer_bytes};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_types::{Icount, Lsn, Record, RecordBody, VirtTime};
 
 /// Maximum bytes of log sent to a joining backup per flush, because queued records delay later messages.
-const MAX_FEED_BYTES: u64 = 4 << 20;
-/// Interval between adjustments of the VM's CPU share during a join.
+const MAX_SEND_BYTES_PER_FLUSH: u64 = 4 << 20;
+/// Interval between adjustments of the workload's CPU share during a join.
 const THROTTLE_INTERVAL_NS: u64 = 100_000_000;
-/// Minimum CPU share of the VM during a join, in permille.
+/// Minimum CPU share of the workload during a join, in permille.
 const MIN_SHARE_PERMILLE: u16 = 400;
 const SHARE_STEP_PERMILLE: u16 = 100;
 /// Interval between checks that the backup catches up at the minimum CPU share. The projected catch-up time
@@ -43,7 +44,7 @@ const MAX_CONVERGENCE_INTERVALS: u64 = 24;
 /// The primary's state for a joining backup.
 #[derive(Clone, Hash, Debug)]
 pub(super) struct JoiningBackup {
-    /// LSN of the last record that the snapshot includes.
+    /// Log sequence number (LSN) of the last record that the snapshot includes.
     snapshot_lsn: Lsn,
     /// Set once the backup has restored its machine.
     peer: Option<Peer>,
@@ -57,10 +58,10 @@ pub(super) struct JoiningBackup {
     is_ready: bool,
 }
 
-/// Throttles the VM so that a joining backup can catch up.
+/// Throttles the workload so that a joining backup can catch up.
 #[derive(Clone, Hash, Debug)]
 struct JoinThrottle {
-    permille: u16,
+    share_permille: u16,
     adjusted_at: HostTime,
     lag_ns: u64,
     /// Time and lag of the last convergence check.
@@ -68,8 +69,8 @@ struct JoinThrottle {
 }
 
 impl JoinThrottle {
-    fn full(now: HostTime) -> Self {
-        Self { permille: 1000, adjusted_at: now, lag_ns: 0, last_check: None }
+    fn full_speed(now: HostTime) -> Self {
+        Self { share_permille: 1000, adjusted_at: now, lag_ns: 0, last_check: None }
     }
 
     /// Lowers the CPU share by one step, to no less than 40 %, unless the lag shrank by at least a quarter of
@@ -79,7 +80,7 @@ impl JoinThrottle {
         if elapsed_ns >= THROTTLE_INTERVAL_NS {
             let is_catching_up = lag_ns.saturating_add(elapsed_ns / 4) <= self.lag_ns;
             if !is_catching_up && self.lag_ns > 0 {
-                self.permille = self.permille.saturating_sub(SHARE_STEP_PERMILLE).max(MIN_SHARE_PERMILLE);
+                self.share_permille = self.share_permille.saturating_sub(SHARE_STEP_PERMILLE).max(MIN_SHARE_PERMILLE);
             }
             (self.adjusted_at, self.lag_ns) = (now, lag_ns);
         }
@@ -87,8 +88,8 @@ impl JoinThrottle {
 
     /// Returns whether the backup would need more than two minutes to catch up, even at the minimum CPU
     /// share.
-    fn is_not_converging(&mut self, now: HostTime) -> bool {
-        if self.permille > MIN_SHARE_PERMILLE {
+    fn check_not_converging(&mut self, now: HostTime) -> bool {
+        if self.share_permille > MIN_SHARE_PERMILLE {
             return false;
         }
         let (since, previous_lag_ns) = *self.last_check.get_or_insert((now, self.lag_ns));
@@ -104,24 +105,24 @@ impl JoinThrottle {
 impl JoiningBackup {
     /// Buffers a record for the joining backup.
     pub(super) fn push_record(&mut self, record: &Record) {
-        self.log_bytes += record_weight(record);
+        self.log_bytes += record_buffer_bytes(record);
         self.log.push_back(record.clone());
     }
 
     /// Removes as many buffered records as may be sent now.
-    fn take_records(&mut self, settings: &ProtocolConfig) -> Vec<Record> {
+    fn take_records(&mut self, config: &ProtocolConfig) -> Vec<Record> {
         let mut records = Vec::new();
         let Some(peer) = &mut self.peer else { return records };
         let mut bytes = 0;
         // Use only half of the window, because a full window counts as a stall.
-        while bytes < MAX_FEED_BYTES
-            && !peer.is_window_full(settings.send_window_bytes / 2)
+        while bytes < MAX_SEND_BYTES_PER_FLUSH
+            && !peer.is_window_full(config.send_window_bytes / 2)
             && let Some(record) = self.log.pop_front()
         {
-            let weight = record_weight(&record);
-            bytes += weight;
-            self.log_bytes -= weight;
-            peer.handle_admitted(record.lsn, weight);
+            let record_bytes = record_buffer_bytes(&record);
+            bytes += record_bytes;
+            self.log_bytes -= record_bytes;
+            peer.handle_record_logged(record.lsn, record_bytes);
             records.push(record);
         }
         records
@@ -137,16 +138,16 @@ impl Primary {
     /// backup cannot reproduce them.
     pub fn begin_join(&mut self, now: HostTime) -> Option<Lsn> {
         let may_copy = match self.state {
-            State::Solo => self.gate.is_empty(),
+            State::Unprotected => self.gate.is_empty(),
             // Outputs that the current backup has not acknowledged are released later, and the join waits for
             // that.
-            State::Primary => !self.gate.has_unsealed(),
+            State::Primary => !self.gate.has_unassigned(),
             _ => false,
         };
         if !may_copy || self.joining.is_some() {
             return None;
         }
-        let (snapshot_lsn, throttle) = (self.lsn, JoinThrottle::full(now));
+        let (snapshot_lsn, throttle) = (self.lsn, JoinThrottle::full_speed(now));
         let (log, backlog_end) = (VecDeque::new(), snapshot_lsn);
         self.joining =
             Some(JoiningBackup { snapshot_lsn, peer: None, log, log_bytes: 0, backlog_end, throttle, is_ready: false });
@@ -156,9 +157,9 @@ impl Primary {
     /// Records that the joining backup has restored its machine and can receive the log.
     pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
         // Nothing depends on a joining backup, so use the longer stall timeout for failure detection.
-        let settings = ProtocolConfig { failure_timeout_ns: self.settings.stall_timeout_ns, ..self.settings.clone() };
+        let config = ProtocolConfig { failure_timeout_ns: self.config.stall_timeout_ns, ..self.config.clone() };
         if let Some(joining) = &mut self.joining {
-            joining.peer = Some(Peer::new(id, &settings, now, joining.snapshot_lsn));
+            joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
             joining.backlog_end = self.lsn;
         }
         self.check_invariants();
@@ -175,13 +176,13 @@ impl Primary {
         self.check_invariants();
     }
 
-    /// Releases the backup, which is notified and never claims. The primary still claims the next generation,
-    /// so that the labels of the old backup's disks identify them as stale.
-    pub fn release_backup(&mut self, now: HostTime) {
+    /// Tells the backup to leave without claiming. The primary still claims the next generation, so that the labels of
+    /// the old backup's disks identify them as stale.
+    pub fn dismiss_backup(&mut self, now: HostTime) {
         if matches!(self.state, State::Primary) {
             let goodbye = Message::Goodbye { generation: self.generation, reason: GoodbyeReason::Leaving };
             self.queue_for_all(now, goodbye);
-            self.transition(Cause::BackupGone(now));
+            self.transition(Trigger::BackupGone(now));
         }
         self.check_invariants();
     }
@@ -192,11 +193,11 @@ impl Primary {
         matches!(self.state, State::Primary) && self.joining.as_ref().is_some_and(|joining| joining.is_ready)
     }
 
-    /// Releases the current backup if a replacement is ready. No output is released until the arbiter
-    /// responds, so check first that the arbiter is reachable.
+    /// Dismisses the current backup if a replacement is ready. No output is released until the store responds, so check
+    /// first that the store is reachable.
     pub fn replace_backup(&mut self, now: HostTime) {
         if self.is_replacement_ready() {
-            self.release_backup(now);
+            self.dismiss_backup(now);
         }
     }
 
@@ -257,11 +258,11 @@ impl Primary {
         peer.handle_tick(now);
         if now >= peer.failure_deadline() {
             self.drop_joining_backup(JoinFailure::Timeout);
-        } else if *log_bytes > self.settings.max_join_log_bytes {
+        } else if *log_bytes > self.config.max_join_log_bytes {
             self.drop_joining_backup(JoinFailure::TooFarBehind);
-        } else if peer.is_stalled(now, self.settings.send_window_bytes, true) {
+        } else if peer.check_stalled(now, self.config.send_window_bytes, true) {
             self.drop_joining_backup(JoinFailure::Stalled);
-        } else if now >= peer.heartbeat_at(&self.settings) {
+        } else if now >= peer.next_heartbeat_at(&self.config) {
             peer.handle_queued(now);
             self.heartbeats_due.insert(peer.id);
         }
@@ -269,27 +270,27 @@ impl Primary {
 
     pub(super) fn join_timers(&self, table: TimerTable) -> TimerTable {
         self.joining_peer().map_or(table, |peer| {
-            let at = peer.heartbeat_at(&self.settings).min(peer.failure_deadline());
+            let at = peer.next_heartbeat_at(&self.config).min(peer.failure_deadline());
             table.with(Timer::Join, at)
         })
     }
 
     pub(super) fn join_share_permille(&self) -> u16 {
-        self.joining.as_ref().map_or(1000, |joining| joining.throttle.permille)
+        self.joining.as_ref().map_or(1000, |joining| joining.throttle.share_permille)
     }
 
     /// Sends buffered records to the joining backup, and completes the join once it has caught up. Called
     /// after a flush at `icount`.
-    pub(super) fn feed_joining_backup(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
+    pub(super) fn send_log_to_joining_backup(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         let Some(joining) = &mut self.joining else { return };
-        if icount > self.progress_icount && now.since(self.progress_at) >= self.settings.progress_interval_ns {
+        if icount > self.progress_icount && now.since(self.progress_at) >= self.config.progress_interval_ns {
             // The flush has just logged this progress.
             (self.progress_at, self.progress_icount) = (now, icount);
         }
-        if joining.log_bytes > self.settings.max_join_log_bytes {
+        if joining.log_bytes > self.config.max_join_log_bytes {
             return self.drop_joining_backup(JoinFailure::TooFarBehind);
         }
-        let records = joining.take_records(&self.settings);
+        let records = joining.take_records(&self.config);
         let Some(peer) = &mut joining.peer else { return };
         if let Some(newest) = records.last().map(|record| record.lsn) {
             peer.handle_records_queued(now, newest);
@@ -304,40 +305,40 @@ impl Primary {
         // The backup has caught up when its lag is within the normal range. The lag measurement is valid only
         // for records that were sent without buffering.
         let has_caught_up =
-            peer.executed >= joining.backlog_end && peer.lag_ns(now, time) <= self.settings.lag_target_ns / 2;
-        let outputs_released = self.gate.released() >= joining.snapshot_lsn;
+            peer.executed_lsn >= joining.backlog_end && peer.lag_ns(now, time) <= self.config.lag_target_ns / 2;
+        let outputs_released = self.gate.released_lsn() >= joining.snapshot_lsn;
         joining.is_ready = joining.log.is_empty() && has_caught_up && outputs_released;
         if !joining.is_ready {
             joining.throttle.adjust(now, peer.virtual_lag_ns(time));
-            if joining.throttle.is_not_converging(now) {
+            if joining.throttle.check_not_converging(now) {
                 self.drop_joining_backup(JoinFailure::TooSlow);
             }
-        } else if matches!(self.state, State::Solo) {
+        } else if matches!(self.state, State::Unprotected) {
             self.complete_join(now, icount);
         } else {
-            // Do not throttle the VM for a backup that is only waiting.
-            joining.throttle = JoinThrottle::full(now);
+            // Do not throttle the workload for a backup that is only waiting.
+            joining.throttle = JoinThrottle::full_speed(now);
         }
     }
 
-    /// Makes the joining backup a full backup. First sends the log up to the current icount, so that the
+    /// Makes the joining backup a full backup. First sends the log up to the machine's current position, so that the
     /// backup can reproduce every released output.
     fn complete_join(&mut self, now: HostTime, icount: Icount) {
-        self.admit(icount, RecordBody::Progress);
+        self.append_record(icount, RecordBody::Progress);
         self.open_gate();
         let Some(mut joining) = self.joining.take() else { return };
         let records: Vec<_> = joining.log.drain(..).collect();
         let Some(mut peer) = joining.peer else { return };
         let (id, generation, last) = (peer.id, self.generation, self.lsn);
         if !records.is_empty() {
-            records.iter().for_each(|record| peer.handle_admitted(record.lsn, record_weight(record)));
+            records.iter().for_each(|record| peer.handle_record_logged(record.lsn, record_buffer_bytes(record)));
             peer.handle_records_queued(now, last);
             self.messages.push_back((id, Message::Records { generation, released: Lsn(0), records }));
         }
         self.heartbeats_due.remove(&id);
         self.messages.push_back((id, Message::Joined { generation, last }));
         // The backup's failure timeout starts no earlier than this message.
-        peer.start_failure_detection(&self.settings, now);
+        peer.start_failure_detection(&self.config, now);
         self.peers.push(peer);
         self.state = State::Primary;
         (self.progress_at, self.progress_icount) = (now, icount);

@@ -1,4 +1,4 @@
-//! The primary's view of the service network, over which clients reach the VM.
+//! The primary's view of the *service network*, over which clients reach the workload.
 //!
 //! The host probes the network. `peer` tracks the same state for each backup.
 
@@ -10,12 +10,12 @@ use crate::types::HostTime;
 pub(super) struct NetworkState {
     pub(super) reachable: bool,
     /// When `reachable` last changed.
-    since: HostTime,
+    changed_at: HostTime,
 }
 
 impl NetworkState {
     pub(super) fn new(now: HostTime) -> Self {
-        Self { reachable: true, since: now }
+        Self { reachable: true, changed_at: now }
     }
 }
 
@@ -23,7 +23,7 @@ impl Primary {
     /// Records whether this host can reach the service network.
     pub fn handle_network(&mut self, now: HostTime, reachable: bool) {
         if self.network.reachable != reachable {
-            (self.network.reachable, self.network.since) = (reachable, now);
+            (self.network.reachable, self.network.changed_at) = (reachable, now);
             if let State::Claiming(claim) = &mut self.state
                 && reachable
             {
@@ -39,9 +39,9 @@ impl Primary {
     pub fn wants_handover(&self, now: HostTime) -> bool {
         let lost = !self.network.reachable
             && self
-                .settings
+                .config
                 .network_loss_timeout_ns
-                .is_some_and(|timeout_ns| now.since(self.network.since) >= timeout_ns);
+                .is_some_and(|timeout_ns| now.since(self.network.changed_at) >= timeout_ns);
         lost && self.peers.iter().any(|peer| peer.has_network) && matches!(self.state, State::Primary)
     }
 }

@@ -6,24 +6,24 @@ use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolStatus, Role, RunMode};
 
 impl Primary {
-    /// Returns whether the VM may execute, and with what CPU share.
+    /// Returns whether the workload may execute, and with what CPU share.
     #[must_use]
     pub fn run_mode(&self, _now: HostTime) -> RunMode {
         match self.state {
-            State::HandingOver(_) | State::Halted => RunMode::Wait,
-            // Stay at the icount from which the backup may resume.
-            State::Claiming(_) if self.handed_over => RunMode::Wait,
-            _ if self.is_window_full() || self.is_gate_full() => RunMode::Wait,
+            State::HandingOver(_) | State::Halted => RunMode::Pause,
+            // Stay at the point of execution from which the backup may resume.
+            State::Claiming(_) if self.handed_over => RunMode::Pause,
+            _ if self.is_window_full() || self.is_gate_full() => RunMode::Pause,
             _ => RunMode::Run { share_permille: self.lag.share_permille().min(self.join_share_permille()) },
         }
     }
 
-    /// Returns whether any backup's send window is full, which pauses the VM.
+    /// Returns whether any backup's send window is full, which pauses the workload.
     pub(super) fn is_window_full(&self) -> bool {
-        self.peers.iter().any(|peer| peer.is_window_full(self.settings.send_window_bytes))
+        self.peers.iter().any(|peer| peer.is_window_full(self.config.send_window_bytes))
     }
 
-    /// Returns whether the output gate is over its limits, which pauses the VM.
+    /// Returns whether too many outputs are waiting for the backup's acknowledgement, which pauses the workload.
     fn is_gate_full(&self) -> bool {
         self.gate.len() > MAX_HELD_OUTPUTS || self.held_bytes > MAX_HELD_BYTES
     }
@@ -31,21 +31,21 @@ impl Primary {
     /// Returns when [`Primary::handle_tick`] must be called next if no other event occurs.
     #[must_use]
     pub fn next_timeout(&self) -> Option<HostTime> {
-        self.timers().next()
+        self.timers().next_deadline()
     }
 
     /// Returns the deadlines of the current state.
     pub(super) fn timers(&self) -> TimerTable {
         let table = self.join_timers(TimerTable::default());
         match &self.state {
-            State::Primary => self.peers.iter().fold(table, |table, peer| peer.timers(table, &self.settings)),
+            State::Primary => self.peers.iter().fold(table, |table, peer| peer.timers(table, &self.config)),
             State::HandingOver(until) => table.with(Timer::Handover, *until),
             State::Claiming(claim) => table.with(Timer::Claim, claim.next_attempt_at()),
-            State::Solo | State::Halted => table,
+            State::Unprotected | State::Halted => table,
         }
     }
 
-    /// Returns the backups, excluding one that is still joining.
+    /// Returns the backups, excluding one whose initial sync is still in progress.
     pub fn backups(&self) -> impl Iterator<Item = PeerId> {
         self.peers.iter().map(|peer| peer.id)
     }
@@ -54,8 +54,8 @@ impl Primary {
     #[must_use]
     pub fn status(&self) -> ProtocolStatus {
         ProtocolStatus {
-            state: match self.state {
-                State::Solo => Role::Solo,
+            role: match self.state {
+                State::Unprotected => Role::Unprotected,
                 State::Primary => Role::Primary,
                 State::HandingOver(_) => Role::HandingOver,
                 State::Claiming(_) => Role::Claiming,
@@ -63,10 +63,10 @@ impl Primary {
             },
             generation: self.generation,
             lsn: self.lsn,
-            acked: self.acked,
-            held: self.gate.len(),
-            released: self.hold_stats.len(),
-            hold: self.hold_stats.summary(),
+            acked: self.acked_lsn,
+            held_outputs: self.gate.len(),
+            released_outputs: self.hold_stats.len(),
+            hold_times: self.hold_stats.summary(),
             lag_ns: self.lag.lag_ns(),
             lag_steps: self.lag_steps,
             share_permille: self.lag.share_permille(),
@@ -77,16 +77,16 @@ impl Primary {
     /// Asserts the invariants that hold between public calls.
     pub(super) fn check_invariants(&self) {
         self.peers.iter().for_each(|peer| peer.check_invariants(self.lsn));
-        assert!(self.acked <= self.lsn, "acknowledged ≤ written");
-        assert!(self.gate.released() <= self.lsn, "released ≤ written");
+        assert!(self.acked_lsn <= self.lsn, "only written records are acknowledged");
+        assert!(self.gate.released_lsn() <= self.lsn, "outputs are released only for written records");
         assert!(
-            matches!(self.state, State::Halted) || matches!(self.state, State::Solo) == self.peers.is_empty(),
+            matches!(self.state, State::Halted) || matches!(self.state, State::Unprotected) == self.peers.is_empty(),
             "only an unprotected primary has no backup"
         );
         assert!(!self.gate.is_empty() || self.held_bytes == 0, "an empty gate holds no bytes");
         assert!(
             self.joining.is_none() || !matches!(self.state, State::HandingOver(_) | State::Halted),
-            "only a replica that runs the VM has a joining backup"
+            "only a replica that runs the workload has a joining backup"
         );
         assert!(matches!(self.state, State::Primary) || self.unsent.is_empty(), "only a primary has records to send");
         assert!(self.commands.len() <= MAX_COMMANDS, "the command queue is bounded");

@@ -1,12 +1,12 @@
-//! Epochs (Bressoud and Schneider 1995): execution is divided into intervals with a fixed number of steps,
-//! and events are delivered only at their boundaries. In the *original* protocol, the VM waits at each
-//! boundary until its backups have the complete log. In the *revised* protocol, only its outputs wait, as in
-//! lockstep.
+//! The epoch strategy (Bressoud and Schneider 1995): execution is divided into intervals with a fixed number of steps
+//! (instructions or syscalls), and events are delivered only at their boundaries. The *icount* is the number of steps
+//! so far. In the *original* protocol, the workload waits at each boundary until its backups have the complete log. In
+//! the *revised* protocol, only its outputs wait, as in lockstep.
 //!
 //! | Rule in the paper | Implementation |
 //! |---|---|
 //! | P0, P1: buffer interrupts until the epoch ends and forward them | `pollux-replica` buffers and logs them |
-//! | P2: at the boundary, await acks, deliver, announce the end | [`waits_at`], [`can_deliver_at`], output mark |
+//! | P2: at the boundary, await acks, deliver, announce the end | [`waits_at`], [`can_deliver_at`], output barrier |
 //! | P3, P4: the backup buffers forwarded interrupts and ignores its own | common to all strategies |
 //! | P5: the backup ends its epoch after the primary does | the backup runs only as far as its log |
 //! | P6: after a failure, the backup first completes the epoch | it also delivers only at a boundary |
@@ -21,8 +21,8 @@ pub(super) fn can_deliver_at(epochs: EpochConfig, icount: Icount) -> bool {
     icount.0.is_multiple_of(u64::from(epochs.steps.get()))
 }
 
-/// Returns the last boundary up to `until`, so that pending events can be delivered there. In the original
-/// protocol, returns the first one, because the VM waits at every boundary.
+/// Returns the last boundary up to `until`, so that pending events can be delivered there. In the original protocol,
+/// returns the first one, because the workload waits at every boundary.
 pub(super) fn run_limit(epochs: EpochConfig, icount: Icount, until: Icount) -> Icount {
     let steps = u64::from(epochs.steps.get());
     match (icount.0 / steps + 1).checked_mul(steps) {
@@ -31,7 +31,7 @@ pub(super) fn run_limit(epochs: EpochConfig, icount: Icount, until: Icount) -> I
     }
 }
 
-/// Returns whether the VM must pause at `icount` until the backups acknowledge an output mark written there.
+/// Returns whether the workload must pause at `icount` until the backups acknowledge a barrier record written there.
 pub(super) fn waits_at(epochs: EpochConfig, icount: Icount) -> bool {
     epochs.wait && can_deliver_at(epochs, icount)
 }

@@ -1,9 +1,9 @@
-//! Lockstep (Scales et al. 2010): events are delivered at any instruction. Outputs wait for the backup, but
-//! the VM does not.
+//! The lockstep strategy (Scales et al. 2010): the backup replays the log continuously, and events are delivered at any
+//! instruction. Outputs wait for the backup, but the workload does not. Section numbers below refer to the paper.
 
 use pollux_types::{Icount, Record, RecordBody};
 
-/// Any icount is allowed, because the log records it and the backup stops exactly there.
+/// Any icount (logical time) is allowed, because the log records it and the backup stops exactly there.
 pub(super) fn can_deliver_at(_icount: Icount) -> bool {
     true
 }
@@ -13,16 +13,16 @@ pub(super) fn run_limit(_icount: Icount, until: Icount) -> Icount {
     until
 }
 
-/// An output mark covers the outputs before it (2.2). Without the mark, a backup could take over before an
-/// output, receive a new event there and contradict the output.
-pub(super) fn seal(_icount: Icount) -> Option<RecordBody> {
-    Some(RecordBody::Mark)
+/// Outputs wait until the backup has acknowledged a barrier record written after them (2.2). Without the barrier, a
+/// backup could take over before an output, receive a new event there and produce a different output.
+pub(super) fn barrier_record(_icount: Icount) -> Option<RecordBody> {
+    Some(RecordBody::OutputBarrier)
 }
 
-/// Acknowledges on receipt, not on execution (2.1), and immediately if outputs are waiting for an output
-/// mark.
+/// The backup acknowledges on receipt, not on execution (2.1), and immediately if the records contain an output
+/// barrier.
 pub(super) fn needs_immediate_ack(received: &[Record]) -> bool {
-    received.iter().any(|record| matches!(record.body, RecordBody::Mark))
+    received.iter().any(|record| matches!(record.body, RecordBody::OutputBarrier))
 }
 
 /// The backup follows the primary closely, which keeps failover short.
@@ -30,7 +30,7 @@ pub(super) fn backup_executes() -> bool {
     true
 }
 
-/// The backup must replay the entire log, including the last output mark, before it takes over (2.2).
+/// The backup must replay the entire log, including the last output barrier, before it takes over (2.2).
 pub(super) fn may_take_over(unexecuted: usize) -> bool {
     unexecuted == 0
 }
@@ -49,14 +49,14 @@ mod tests {
     }
 
     #[test]
-    fn mark_seals_outputs_and_needs_immediate_ack() {
-        assert_eq!(Lockstep.seal(Icount(5)), Some(RecordBody::Mark));
+    fn output_barrier_needs_immediate_ack() {
+        assert_eq!(Lockstep.barrier_record(Icount(5)), Some(RecordBody::OutputBarrier));
         let log = |bodies: &[RecordBody]| {
             let record = |body: &RecordBody| Record { lsn: Lsn(1), icount: Icount(5), body: body.clone() };
             bodies.iter().map(record).collect::<alloc::vec::Vec<_>>()
         };
         assert!(!Lockstep.needs_immediate_ack(&log(&[RecordBody::Progress])));
-        assert!(Lockstep.needs_immediate_ack(&log(&[RecordBody::Mark, RecordBody::Progress])));
+        assert!(Lockstep.needs_immediate_ack(&log(&[RecordBody::OutputBarrier, RecordBody::Progress])));
     }
 
     #[test]

@@ -1,17 +1,17 @@
 //! Replication strategies. They differ in four decisions:
 //!
 //! 1. When may an event be delivered? [`Strategy::can_deliver_at`], [`Strategy::run_limit`].
-//! 2. Which record covers an output, and does the VM wait? [`Strategy::seal`], [`Strategy::waits_at`].
-//! 3. What does the backup do with received records? [`Strategy::needs_immediate_ack`],
-//!    [`Strategy::backup_executes`].
+//! 2. Which record must the backup acknowledge before an output is released (its *output barrier*), and does the
+//!    workload wait? [`Strategy::barrier_record`], [`Strategy::waits_at`].
+//! 3. What does the backup do with received records? [`Strategy::needs_immediate_ack`], [`Strategy::backup_executes`].
 //! 4. When may the backup take over? [`Strategy::may_take_over`].
 //!
-//! Each strategy consists of a module, an arm in each `match` here, and a `Control` record that selects it in
-//! the log. All strategies share the log, the output gate, acknowledgements, failure detection, leases and
-//! claims. The decisions depend only on the icount and the log, so both replicas and a replay agree on them.
+//! Each strategy consists of a module, an arm in each `match` here, and a `Control` record that selects it in the log.
+//! All strategies share the log, the holding of outputs, acknowledgements, failure detection and primary election. The
+//! decisions depend only on the log and on the icount (the machine's logical clock), so both replicas and a replay
+//! agree on them.
 //!
-//! In every strategy, the clock record that ends an idle wait is delivered at the icount where the machine is
-//! waiting.
+//! In every strategy, the clock record that ends an idle wait is delivered at the icount where the machine is waiting.
 //!
 //! The *journal* strategy is checkpointing with long intervals and a backup that keeps guest memory on disk.
 
@@ -41,7 +41,7 @@ pub enum Strategy {
 impl Strategy {
     /// Returns the control record that selects this strategy.
     #[must_use]
-    pub fn control(self) -> Control {
+    pub fn control_record(self) -> Control {
         match self {
             Self::Lockstep => Control::Epochs(None),
             Self::Epoch(epochs) => Control::Epochs(Some(epochs)),
@@ -95,16 +95,16 @@ impl Strategy {
         }
     }
 
-    /// Returns the record to write at `icount` to cover all outputs so far, or `None` if they must wait for a
+    /// Returns the record to write at `icount` as the barrier for all outputs so far, or `None` if they must wait for a
     /// later record.
     #[must_use]
-    pub fn seal(self, icount: Icount) -> Option<RecordBody> {
+    pub fn barrier_record(self, icount: Icount) -> Option<RecordBody> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => lockstep::seal(icount),
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => lockstep::barrier_record(icount),
         }
     }
 
-    /// Returns whether the VM must pause at `icount` until the backups acknowledge an output mark written
+    /// Returns whether the workload must pause at `icount` until the backups acknowledge an output barrier written
     /// there.
     #[must_use]
     pub fn waits_at(self, icount: Icount) -> bool {
@@ -134,7 +134,7 @@ impl Strategy {
         }
     }
 
-    /// Returns whether a backup that has won its claim may take over with `unexecuted` records left.
+    /// Returns whether a backup that has won the primary election may take over with `unexecuted` records left.
     #[must_use]
     pub fn may_take_over(self, unexecuted: usize) -> bool {
         match self {

@@ -12,8 +12,8 @@ use pollux_replica::{
 use pollux_types::*;
 use std::collections::{BTreeMap, VecDeque};
 
-pub(crate) const G1: Generation = Generation(1);
-pub(crate) const G2: Generation = Generation(2);
+pub(crate) const GENERATION_1: Generation = Generation(1);
+pub(crate) const GENERATION_2: Generation = Generation(2);
 /// The other replica.
 pub(crate) const PEER: PeerId = PeerId(7);
 
@@ -23,7 +23,7 @@ pub(crate) struct FakeMachine {
     pub(crate) icount: u64,
     pub(crate) time: u64,
     pub(crate) outputs: VecDeque<Output>,
-    /// Outputs to produce at each icount.
+    /// Outputs to produce at each step count (icount).
     pub(crate) outputs_at: BTreeMap<u64, Vec<Output>>,
     /// Outputs to produce immediately when each request completes.
     pub(crate) outputs_on_completion: BTreeMap<RequestId, Vec<Output>>,
@@ -33,7 +33,7 @@ pub(crate) struct FakeMachine {
     /// Uncompleted requests.
     pub(crate) pending: Vec<Output>,
     pub(crate) applied: Vec<(u64, Input)>,
-    /// Pages that the next digest must hash. `hash_batches` records how many each call hashed.
+    /// Pages that the next state digest must hash. `hash_batches` records how many each call hashed.
     pub(crate) dirty_pages: usize,
     pub(crate) hash_batches: Vec<usize>,
     pub(crate) pages_dirtied_per_run: usize,
@@ -154,7 +154,7 @@ impl Replayable for FakeMachine {
 impl TrackChanges for FakeMachine {
     fn start_tracking(&mut self) {}
     fn capture_changes(&mut self) {}
-    fn read_changes(&mut self, _pages_max: usize, _out: &mut Vec<u8>) -> bool {
+    fn read_changes(&mut self, _max_pages: usize, _out: &mut Vec<u8>) -> bool {
         false
     }
 
@@ -163,7 +163,7 @@ impl TrackChanges for FakeMachine {
         (self.icount, self.pending) = (changes[0].into(), Vec::new());
         Ok(())
     }
-    fn continue_apply_changes(&mut self, _pages_max: usize) -> bool {
+    fn continue_apply_changes(&mut self, _max_pages: usize) -> bool {
         false
     }
 
@@ -178,15 +178,15 @@ pub(crate) struct FakeHost {
     pub(crate) clock_step_ns: u64,
     pub(crate) events: VecDeque<Event>,
     /// Returned endlessly once `events` is empty, to detect a step that polls without a limit.
-    pub(crate) flood: Option<Event>,
-    pub(crate) flood_count: usize,
+    pub(crate) repeated_event: Option<Event>,
+    pub(crate) repeated_event_polls: usize,
     pub(crate) sent: Vec<Message>,
     pub(crate) released: Vec<Output>,
     pub(crate) submitted: Vec<RequestId>,
     pub(crate) recorded: Vec<Record>,
     pub(crate) claims: Vec<Generation>,
-    pub(crate) joins: Vec<Result<(), JoinFailure>>,
-    pub(crate) is_warm: bool,
+    pub(crate) join_results: Vec<Result<(), JoinFailure>>,
+    pub(crate) replay_ahead: bool,
     /// Whether to stop the machine at every console output.
     pub(crate) stops_on_console_output: bool,
     /// The safety-relevant calls, in order.
@@ -198,7 +198,7 @@ pub(crate) struct FakeHost {
 pub(crate) enum HostCall {
     HoldFences,
     OpenFences(Generation),
-    AdoptDisks(Generation),
+    LabelDisks(Generation),
     Claim(Generation),
     Send,
     Release,
@@ -211,9 +211,9 @@ impl HostIo for FakeHost {
         HostTime(self.now)
     }
     fn poll_event(&mut self) -> Option<Event> {
-        let event = self.events.pop_front().or_else(|| self.flood.clone());
-        self.flood_count += usize::from(self.flood.is_some());
-        assert!(self.flood_count < 100_000, "a step polls events without a limit");
+        let event = self.events.pop_front().or_else(|| self.repeated_event.clone());
+        self.repeated_event_polls += usize::from(self.repeated_event.is_some());
+        assert!(self.repeated_event_polls < 100_000, "a step polls events without a limit");
         event
     }
     fn send_message(&mut self, to: PeerId, message: Message) {
@@ -221,7 +221,7 @@ impl HostIo for FakeHost {
         self.sent.push(message);
         self.calls.push(HostCall::Send);
     }
-    fn release(&mut self, output: Output) {
+    fn emit_output(&mut self, output: Output) {
         self.released.push(output);
         self.calls.push(HostCall::Release);
     }
@@ -238,23 +238,23 @@ impl HostIo for FakeHost {
     fn open_fences(&mut self, generation: Generation) {
         self.calls.push(HostCall::OpenFences(generation));
     }
-    fn adopt_disks(&mut self, generation: Generation) {
-        self.calls.push(HostCall::AdoptDisks(generation));
+    fn label_disks(&mut self, generation: Generation) {
+        self.calls.push(HostCall::LabelDisks(generation));
     }
     fn set_lease(&mut self, until: HostTime) {
         self.calls.push(HostCall::SetLease(until));
     }
     fn finish_join(&mut self, result: Result<(), JoinFailure>) {
-        self.joins.push(result);
+        self.join_results.push(result);
     }
-    fn should_execute_warm(&mut self, _: u64) -> bool {
-        self.is_warm
+    fn should_replay_ahead(&mut self, _: u64) -> bool {
+        self.replay_ahead
     }
     fn on_console_output(&mut self, _: ConsoleId, _: &[u8]) -> bool {
         self.stops_on_console_output
     }
     fn announce_addresses(&mut self) {}
-    fn record(&mut self, record: &Record, _read_data: Option<&[u8]>) {
+    fn append_to_recording(&mut self, record: &Record, _read_data: Option<&[u8]>) {
         self.recorded.push(record.clone());
     }
     fn report_event(&mut self, _event: ReplicaEvent) {}
@@ -262,12 +262,12 @@ impl HostIo for FakeHost {
 
 impl FakeHost {
     /// Returns the number of digests in the recording.
-    pub(crate) fn digests(&self) -> usize {
+    pub(crate) fn digest_count(&self) -> usize {
         self.recorded.iter().filter(|record| matches!(record.body, RecordBody::Digest(_))).count()
     }
 
     /// Returns the records sent to the backup, in order.
-    pub(crate) fn log(&self) -> Vec<Record> {
+    pub(crate) fn sent_records(&self) -> Vec<Record> {
         let records = self.sent.iter().filter_map(|message| match message {
             Message::Records { records, .. } => Some(records.clone()),
             _ => None,
@@ -281,7 +281,7 @@ pub(crate) fn max_hash_batch(replicator: &mut Replicator<FakeMachine>) -> usize 
     replicator.machine().hash_batches.iter().copied().max().unwrap_or(0)
 }
 
-pub(crate) fn settings() -> ReplicaConfig {
+pub(crate) fn test_config() -> ReplicaConfig {
     ReplicaConfig {
         protocol: pollux_protocol::ProtocolConfig::default(),
         pacing: Pacing::RealTime,
@@ -291,30 +291,30 @@ pub(crate) fn settings() -> ReplicaConfig {
     }
 }
 
-pub(crate) fn solo(machine: FakeMachine, settings: ReplicaConfig) -> Replicator<FakeMachine> {
-    let protocol = Primary::new_solo(settings.protocol.clone(), G1, HostTime(0), Lsn(1));
-    Replicator::Active(Box::new(Active::new(machine, protocol, settings, HostTime(0), Vec::new())))
+pub(crate) fn unprotected_primary(machine: FakeMachine, config: ReplicaConfig) -> Replicator<FakeMachine> {
+    let protocol = Primary::new_unprotected(config.protocol.clone(), GENERATION_1, HostTime(0), Lsn(1));
+    Replicator::Active(Box::new(Active::new(machine, protocol, config, HostTime(0), Vec::new())))
 }
 
-pub(crate) fn primary(machine: FakeMachine, settings: ReplicaConfig) -> Replicator<FakeMachine> {
-    let protocol = Primary::new_protected(settings.protocol.clone(), G1, HostTime(0), PEER);
-    Replicator::Active(Box::new(Active::new(machine, protocol, settings, HostTime(0), Vec::new())))
+pub(crate) fn protected_primary(machine: FakeMachine, config: ReplicaConfig) -> Replicator<FakeMachine> {
+    let protocol = Primary::new_protected(config.protocol.clone(), GENERATION_1, HostTime(0), PEER);
+    Replicator::Active(Box::new(Active::new(machine, protocol, config, HostTime(0), Vec::new())))
 }
 
 pub(crate) fn standby(machine: FakeMachine) -> Replicator<FakeMachine> {
-    let settings = settings();
-    let protocol = Backup::new(settings.protocol.clone(), G1, HostTime(0), PEER);
-    Replicator::Standby(Box::new(Standby::new(machine, protocol, settings)))
+    let config = test_config();
+    let protocol = Backup::new(config.protocol.clone(), GENERATION_1, HostTime(0), PEER);
+    Replicator::Standby(Box::new(Standby::new(machine, protocol, config)))
 }
 
-/// Returns a joining backup.
-pub(crate) fn joining(machine: FakeMachine) -> Replicator<FakeMachine> {
-    let settings = settings();
-    let protocol = Backup::new_joining(settings.protocol.clone(), G1, HostTime(0), PEER, Lsn(0));
-    Replicator::Standby(Box::new(Standby::new(machine, protocol, settings)))
+/// Returns a backup that is still in its initial sync.
+pub(crate) fn joining_backup(machine: FakeMachine) -> Replicator<FakeMachine> {
+    let config = test_config();
+    let protocol = Backup::new_joining(config.protocol.clone(), GENERATION_1, HostTime(0), PEER, Lsn(0));
+    Replicator::Standby(Box::new(Standby::new(machine, protocol, config)))
 }
 
-/// Adds a backup that keeps up to an unprotected primary.
+/// Adds a backup to an unprotected primary, and acknowledges all records until the backup has joined.
 pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut FakeHost) {
     let requested_at = HostTime(host.now);
     while replicator.begin_join(host, requested_at) == JoinStart::Retry {
@@ -323,18 +323,18 @@ pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut Fa
     replicator.handle_joining_backup_ready(HostTime(host.now), PEER);
     for _ in 0..1000 {
         host.now += 100_000;
-        let lsn = host.log().last().map_or(Lsn(0), |record| record.lsn);
+        let lsn = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);
         let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
         let generation = replicator.status().generation;
         let ack = Message::Ack { generation, received: lsn, executed: lsn, icount, time, buffered_bytes: 0 };
         host.events.push_back(Event::Message(PEER, ack));
         replicator.step(host);
-        if replicator.status().state == Role::Primary {
+        if replicator.status().role == Role::Primary {
             break;
         }
     }
-    assert_eq!(replicator.status().state, Role::Primary);
-    assert_eq!(host.joins, [Ok(())], "the host is notified of the join");
+    assert_eq!(replicator.status().role, Role::Primary);
+    assert_eq!(host.join_results, [Ok(())], "the host is notified of the join");
 }
 
 /// Steps until the replicator waits or finishes.
@@ -348,27 +348,30 @@ pub(crate) fn run_until_blocked(replicator: &mut Replicator<FakeMachine>, host: 
     panic!("the replicator never blocks")
 }
 
-/// Queues the loss of the primary and a won claim.
-pub(crate) fn take_over(host: &mut FakeHost) {
+/// Queues the loss of the primary and a won primary election.
+pub(crate) fn queue_takeover_events(host: &mut FakeHost) {
     host.events.push_back(Event::LinkLost(PEER));
-    host.events.push_back(Event::ClaimResult(G2, ClaimResult::Won));
+    host.events.push_back(Event::ClaimResult(GENERATION_2, ClaimResult::Won));
 }
 
-/// Returns a Records message whose LSNs start at `first`.
-pub(crate) fn records(first: u64, released: u64, bodies: &[(u64, RecordBody)]) -> Event {
+/// Returns a Records message whose log sequence numbers start at `first`.
+pub(crate) fn records_event(first: u64, released: u64, bodies: &[(u64, RecordBody)]) -> Event {
     let numbered = bodies.iter().zip(first..).map(|((icount, body), lsn)| Record {
         lsn: Lsn(lsn),
         icount: Icount(*icount),
         body: body.clone(),
     });
-    Event::Message(PEER, Message::Records { generation: G1, released: Lsn(released), records: numbered.collect() })
+    Event::Message(
+        PEER,
+        Message::Records { generation: GENERATION_1, released: Lsn(released), records: numbered.collect() },
+    )
 }
 
 pub(crate) fn console_byte(byte: u8) -> Output {
     Output::Console { console: ConsoleId::Uart, bytes: vec![byte] }
 }
 
-pub(crate) fn flush(request: RequestId) -> Output {
+pub(crate) fn flush_request(request: RequestId) -> Output {
     Output::Disk(DiskRequest { slot: 1, request, op: DiskOp::Flush })
 }
 

@@ -68,7 +68,7 @@ fn host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
 
 /// Measures the same programs on the host kernel, as a native workload and as a protected native workload.
 pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
-    let (archive, directory) = (args.debian.build_root(&["redis-server"])?, tempfile::tempdir()?);
+    let (archive, directory) = (args.debian.build_rootfs(&["redis-server"])?, tempfile::tempdir()?);
     let (root, mut processes) = (directory.path(), Processes::default());
     let unpacked = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(root).arg("--exclude=dev/*").status();
     ensure!(unpacked.context("cannot start tar")?.success(), "cannot unpack the root file system");
@@ -104,7 +104,7 @@ pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
 pub fn reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
     let (root, image);
     let guest = if is_native {
-        root = args.debian.build_root(&["redis-server"])?;
+        root = args.debian.build_rootfs(&["redis-server"])?;
         Guest::Native(&root)
     } else {
         image = papers::image(&args.debian, true)?;

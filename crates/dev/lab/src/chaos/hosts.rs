@@ -322,7 +322,7 @@ impl<'a> Hosts<'a> {
 
     /// Starts a copy to the next waiting host, if the workload has no backup and no copy is in progress. Returns that host.
     pub fn start_join(&self) -> Option<usize> {
-        let (primary_host, _) = self.find(0, |status| status.role == Role::Solo && status.join.is_none())?;
+        let (primary_host, _) = self.find(0, |status| status.role == Role::Unprotected && status.join.is_none())?;
         let (joiner, status) = self.find(primary_host, |status| status.role == Role::Waiting)?;
         self.request(primary_host, ReplicaRequest::AddBackup { address: status.listen? }).ok().map(|()| joiner)
     }

@@ -143,9 +143,9 @@ impl Network {
     /// Returns the location for a process on `host`, or next to the clients if that host does not exist.
     pub fn site(&self, host: usize) -> MemberHost {
         if host >= self.wires.len() {
-            return MemberHost { wrapper: Vec::new(), address: self.client_address() };
+            return MemberHost { command_prefix: Vec::new(), address: self.client_address() };
         }
-        MemberHost { wrapper: self.wrapper(host), address: format!("198.18.{}.{}", self.net, host + 2) }
+        MemberHost { command_prefix: self.wrapper(host), address: format!("198.18.{}.{}", self.net, host + 2) }
     }
 
     /// Returns the listen address of the switch.

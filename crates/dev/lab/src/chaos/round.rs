@@ -429,7 +429,7 @@ impl<'a, 'b> Round<'a, 'b> {
             let status: Vec<_> = (0..ROLE_NAMES.len()).map(query).collect();
             let running_sides: Vec<_> = (0..ROLE_NAMES.len()).filter(|side| ended[*side].is_none()).collect();
             let role = |side: usize| status[side].as_ref().map(|s| s.role);
-            let running = |side: usize| role(side).is_some_and(pollux_api::Role::is_running);
+            let running = |side: usize| role(side).is_some_and(pollux_api::Role::is_primary);
             let has_initial_role = |side: &usize| role(*side) == Some(ROLES[*side]);
             self.outcome.ending = match running_sides.as_slice() {
                 [] if self.winner_was_killed() => Ending::Double,

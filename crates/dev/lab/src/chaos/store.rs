@@ -134,7 +134,7 @@ impl Store {
     pub fn start_outage(&self, outage: OutageKind) -> Result<()> {
         match &mut *self.backend() {
             Backend::Directory(directory) => {
-                std::fs::rename(directory.join(pollux_store::directory::MARKER), directory.join("away"))?;
+                std::fs::rename(directory.join(pollux_store::directory::ID_FILE_NAME), directory.join("away"))?;
             }
             Backend::Witness(witness) => witness.start_outage(outage)?,
             Backend::Etcd(cluster, _) => (0..MEMBERS).for_each(|member| cluster.set_stopped(member, true)),
@@ -146,7 +146,7 @@ impl Store {
     pub fn end_outage(&self) -> Result<()> {
         match &mut *self.backend() {
             Backend::Directory(directory) => {
-                let (marker, away) = (directory.join(pollux_store::directory::MARKER), directory.join("away"));
+                let (marker, away) = (directory.join(pollux_store::directory::ID_FILE_NAME), directory.join("away"));
                 if away.exists() {
                     std::fs::rename(away, marker)?;
                 }
@@ -160,7 +160,7 @@ impl Store {
         Ok(())
     }
 
-    /// Fails the etcd member on `on_host`, or else the leader.
+    /// Fails the etcd member on `trace_on_host`, or else the leader.
     pub fn fail_member(&self, on_host: Option<usize>, outage: OutageKind) {
         if let Backend::Etcd(cluster, away) = &mut *self.backend() {
             let member = on_host.or_else(|| cluster.leader()).unwrap_or(0);

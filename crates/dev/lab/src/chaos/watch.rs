@@ -49,7 +49,7 @@ fn lock(observations: &Mutex<Observations>) -> MutexGuard<'_, Observations> {
 impl Observations {
     fn record_status(&mut self, host: usize, status: ReplicaStatus) {
         self.responses += 1;
-        if status.role.is_running() {
+        if status.role.is_primary() {
             self.active_hosts.entry(status.generation).or_default().insert(host);
         }
         self.last.insert(host, status);
@@ -133,7 +133,7 @@ impl Drop for SplitBrainMonitor {
 mod tests {
     use super::*;
 
-    use pollux_api::Role::{self, Backup, Claiming, Primary, Solo};
+    use pollux_api::Role::{self, Backup, Claiming, Primary, Unprotected};
 
     fn status(role: Role, generation: u64) -> ReplicaStatus {
         ReplicaStatus { role, generation, ..ReplicaStatus::default() }
@@ -142,12 +142,12 @@ mod tests {
     #[test]
     fn detects_two_primaries_in_one_generation() {
         let mut observations = Observations::default();
-        for (side, role, generation) in [(0, Primary, 1), (1, Backup, 1), (1, Claiming, 1), (1, Solo, 2)] {
+        for (side, role, generation) in [(0, Primary, 1), (1, Backup, 1), (1, Claiming, 1), (1, Unprotected, 2)] {
             observations.record_status(side, status(role, generation));
         }
         observations.record_status(0, status(Claiming, 2));
         assert_eq!(observations.faults(0), Vec::<String>::new());
-        observations.record_status(0, status(Solo, 2));
+        observations.record_status(0, status(Unprotected, 2));
         assert_eq!(observations.faults(0).len(), 1);
     }
 

@@ -38,7 +38,7 @@ pub fn run(lab: &Lab<'_>) -> Result<Page> {
     measure("VM with the job, checkpoints", &vm)?;
     drop(vm);
     if cfg!(target_arch = "x86_64") {
-        let root = lab.args.debian.build_root(&["redis-server"])?;
+        let root = lab.args.debian.build_rootfs(&["redis-server"])?;
         for (name, backup) in [("native, no backup", Backup::None), ("native, lockstep", Backup::Plain)] {
             measure(name, &Vm::start(&Guest::Native(&root), backup)?)?;
         }

@@ -9,7 +9,7 @@ use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Machine, Native, Riscv, Strategy, StrategyKind};
 use pollux_api::{ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths};
-use pollux_demo::processes::{command, spawn, status_of, wait_for, wait_until};
+use pollux_demo::processes::{command, spawn, status_of, wait_until, wait_until_ready};
 use pollux_image::Image;
 use std::cell::RefCell;
 use std::io::Write;
@@ -129,8 +129,8 @@ impl Vm {
             c.current_dir(self.directory()).args(["serve", "switch", "--listen", "unix:net"]);
             c.args(PORTS.map(|port| format!("--publish=127.0.0.1:0:{port}")));
         })?);
-        let endpoint = Endpoint::new(&paths::socket(self.directory(), "net", paths::SWITCH));
-        self.addresses = wait_for("the switch", &switch, || endpoint.switch_status().ok())?.published;
+        let endpoint = Endpoint::new(&paths::socket(self.directory(), "net", paths::SWITCH_EXTENSION));
+        self.addresses = wait_until_ready("the switch", &switch, || endpoint.switch_status().ok())?.published;
         self.processes.push(switch.into_inner());
         let role = if backup == Backup::None { StartAs::Solo } else { StartAs::Primary };
         let (command, spec) = (command(self.directory(), PRIMARY, &[])?, self.spec(guest, PRIMARY, backup)?);
@@ -158,7 +158,7 @@ impl Vm {
     /// Releases the backup. Its disk stays for the next one.
     pub fn unprotect(&mut self) -> Result<()> {
         self.launcher.replica(PRIMARY).call(ReplicaRequest::Unprotect)?;
-        self.wait_for_status("the backup is released", PRIMARY, |status| status.role == Role::Solo)?;
+        self.wait_for_status("the backup is released", PRIMARY, |status| status.role == Role::Unprotected)?;
         self.backup.kill_last();
         Ok(())
     }

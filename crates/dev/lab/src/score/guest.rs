@@ -116,8 +116,8 @@ pub fn prepare(debian: &DebianSource) -> Result<BaseSnapshot> {
     trial.run_for(2 * SECOND_NS, STEPS_PER_S);
     let mut watch = Watch::new(Thresholds::default(), None);
     let machine = trial.machine();
-    pollux_machine::Freeze::freeze(machine);
+    pollux_machine::CowSnapshot::begin_snapshot(machine);
     watch.check(&SnapshotView::new(&*machine)).context("cannot analyze the guest's kernel")?;
-    pollux_machine::Freeze::thaw(machine);
+    pollux_machine::CowSnapshot::discard_snapshot(machine);
     Ok(BaseSnapshot { saved: trial.save(), known: watch.take_update() })
 }

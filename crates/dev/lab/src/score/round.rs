@@ -4,7 +4,7 @@
 use super::faults::{ExtraEffect, Fault, NORMAL_WORKLOADS};
 use super::guest::{BaseSnapshot, RootDisk, SECOND_NS, STEPS_PER_S, engine};
 use anyhow::{Result, ensure};
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::{KernelInfo, SnapshotView};
@@ -48,9 +48,9 @@ impl ObservedGuest {
     fn new(base: &BaseSnapshot) -> Result<Self> {
         let mut trial = base.saved.resume(engine()?)?;
         let machine = trial.machine();
-        machine.freeze();
+        machine.begin_snapshot();
         let facts = base.known.as_ref().and_then(|known| KernelInfo::from_cache(known, &SnapshotView::new(&*machine)));
-        machine.thaw();
+        machine.discard_snapshot();
         Ok(Self { trial, watch: Watch::new(Thresholds::default(), facts), outcome: Outcome::default() })
     }
 
@@ -59,10 +59,10 @@ impl ObservedGuest {
         let ended = self.trial.run_for(SECOND_NS, STEPS_PER_S);
         let started = Instant::now();
         let machine = self.trial.machine();
-        machine.freeze();
+        machine.begin_snapshot();
         // A scan fails while no kernel is running.
         let changes = self.watch.check(&SnapshotView::new(&*machine)).unwrap_or_default();
-        machine.thaw();
+        machine.discard_snapshot();
         self.outcome.scans += 1;
         self.outcome.scan_time += started.elapsed();
         let found = changes.into_iter().filter_map(|change| match change {

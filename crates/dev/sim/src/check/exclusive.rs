@@ -37,10 +37,10 @@ impl ExclusionChecker {
     ) -> Result<(), Failure> {
         let name = NAMES[host];
         self.handle_exit(host);
-        if role == Role::Solo {
+        if role == Role::Unprotected {
             self.solo_hosts.insert(host);
         }
-        if role == Role::Solo && holder != Some(host) {
+        if role == Role::Unprotected && holder != Some(host) {
             return Err(Failure(
                 NAME,
                 format!("{name} runs unprotected in generation {generation}, which it has not won"),

@@ -62,7 +62,7 @@ impl LeaseChecker {
         match message {
             Message::Records { records, .. } => {
                 self.sent.extend(records.last().map(|newest| (newest.lsn.0, self.last_clock_read)));
-                let marks = records.iter().filter(|record| record.body == RecordBody::Mark);
+                let marks = records.iter().filter(|record| record.body == RecordBody::OutputBarrier);
                 self.marks.extend(marks.map(|mark| (mark.lsn.0, mark.icount)));
             }
             Message::Handover { .. } => self.needs_win = true,
@@ -185,7 +185,7 @@ mod tests {
     use pollux_types::{Generation, Lsn, Record, VirtTime};
 
     fn records(lsn: u64) -> Message {
-        let record = Record { lsn: Lsn(lsn), icount: Icount(0), body: RecordBody::Mark };
+        let record = Record { lsn: Lsn(lsn), icount: Icount(0), body: RecordBody::OutputBarrier };
         Message::Records { generation: Generation(1), released: Lsn(0), records: vec![record] }
     }
 

@@ -74,7 +74,7 @@ impl Halt<'_> {
         let history = self.history;
         match self.cause {
             HaltCause::Diverged(_) => false,
-            HaltCause::Protocol(HaltReason::PeerFault(_)) => self.has_gap,
+            HaltCause::Protocol(HaltReason::ProtocolViolation(_)) => self.has_gap,
             // Execution stalls while a failed request is retried.
             HaltCause::Protocol(HaltReason::Stalled) => self.disk_hangs || self.disk_failed,
             HaltCause::DiskMismatch { .. } | HaltCause::DiskContentUnknown { .. } | HaltCause::DiskFault { .. } => {
@@ -85,11 +85,11 @@ impl Halt<'_> {
             HaltCause::Protocol(HaltReason::HandedOver(_)) => {
                 (history.handover_requested || self.disk_failed) && !self.is_holder
             }
-            HaltCause::Protocol(HaltReason::NeverReceived) => !self.has_received,
-            HaltCause::Protocol(HaltReason::PeerEnded) => self.vm_exited,
+            HaltCause::Protocol(HaltReason::NoMessageFromPrimary) => !self.has_received,
+            HaltCause::Protocol(HaltReason::WorkloadExited) => self.vm_exited,
             HaltCause::Protocol(HaltReason::NotJoined) => history.is_joining && !self.has_joined,
-            HaltCause::Protocol(HaltReason::Released) => history.released,
-            HaltCause::Protocol(HaltReason::Left | HaltReason::LeftClaiming(_)) => history.stop_requested,
+            HaltCause::Protocol(HaltReason::Dismissed) => history.released,
+            HaltCause::Protocol(HaltReason::Left | HaltReason::LeftDuringClaim(_)) => history.stop_requested,
         }
     }
 }
@@ -114,10 +114,10 @@ impl FinalState<'_> {
         let (name, entry) = (NAMES[holder], &self.hosts[holder]);
         let stuck = |description: String| Err(Failure("no replica waits forever", description));
         match (entry.state, self.other_running_host(holder)) {
-            (ProcessState::Running(Role::Solo), Some((other, role))) => {
+            (ProcessState::Running(Role::Unprotected), Some((other, role))) => {
                 stuck(format!("{name} runs unprotected while {} is {role}", NAMES[other]))
             }
-            (ProcessState::Running(Role::Solo), None) => Ok(()),
+            (ProcessState::Running(Role::Unprotected), None) => Ok(()),
             (ProcessState::Running(Role::Primary), Some((other, Role::Backup))) if entry.peer == Some(other) => Ok(()),
             (ProcessState::Running(role), _) => stuck(format!("{name} holds the VM but is {role}")),
             (ProcessState::Crashed, Some((other, role))) => {

@@ -5,7 +5,7 @@ pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
 
-use pollux_machine::{Freeze, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_machine::{CowSnapshot, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_riscv::Computer;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
@@ -37,7 +37,7 @@ impl MachineKind {
     }
 
     /// Restores a machine from a snapshot.
-    pub(crate) fn restore(self, snapshot: &[u8]) -> Result<Box<dyn Freeze>, String> {
+    pub(crate) fn restore(self, snapshot: &[u8]) -> Result<Box<dyn CowSnapshot>, String> {
         match self {
             Self::Model => match model::Model::restore(snapshot) {
                 Some(model) => Ok(Box::new(model)),
@@ -71,7 +71,7 @@ pub(crate) fn fingerprint(output: &Output) -> Option<u64> {
 
 /// A machine wrapper that records a [`MachineTrace`].
 pub(crate) struct TracedMachine {
-    inner: Box<dyn Freeze>,
+    inner: Box<dyn CowSnapshot>,
     trace: Rc<RefCell<MachineTrace>>,
     /// The encoded output trace at the time of the checkpoint. A backup that applies the checkpoint inherits
     /// it.
@@ -79,7 +79,7 @@ pub(crate) struct TracedMachine {
 }
 
 impl TracedMachine {
-    pub(crate) fn new(inner: Box<dyn Freeze>, trace: Rc<RefCell<MachineTrace>>) -> Self {
+    pub(crate) fn new(inner: Box<dyn CowSnapshot>, trace: Rc<RefCell<MachineTrace>>) -> Self {
         Self { inner, trace, held_trace: Vec::new() }
     }
 
@@ -182,18 +182,18 @@ impl TrackChanges for TracedMachine {
     }
 }
 
-impl Freeze for TracedMachine {
-    fn freeze(&mut self) {
-        self.inner.freeze();
+impl CowSnapshot for TracedMachine {
+    fn begin_snapshot(&mut self) {
+        self.inner.begin_snapshot();
     }
-    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
-        self.inner.measure_frozen(max_pages)
+    fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64> {
+        self.inner.compute_snapshot_size(max_pages)
     }
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
-        self.inner.read_frozen(max_pages, out)
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        self.inner.read_snapshot(max_pages, out)
     }
-    fn thaw(&mut self) {
-        self.inner.thaw();
+    fn discard_snapshot(&mut self) {
+        self.inner.discard_snapshot();
     }
 
     fn inspector(&self) -> Option<&dyn Inspect> {

@@ -215,7 +215,7 @@ impl Machine for Model {
     }
 
     fn time(&self) -> VirtTime {
-        self.clock.at(Icount(self.icount))
+        self.clock.time_at(Icount(self.icount))
     }
 
     fn run(&mut self, until: Icount) -> StopReason {

@@ -116,7 +116,7 @@ impl World {
         let timeout = match &at.side {
             ProcessState::Active(primary) => {
                 let can_run = at.toy.icount < self.budget.slices * SLICE_STEPS;
-                if can_run && primary.run_mode(at.now()) != RunMode::Wait {
+                if can_run && primary.run_mode(at.now()) != RunMode::Pause {
                     actions.push(Action::Slice { host, input: false });
                     if self.budget.inputs > 0 {
                         actions.push(Action::Slice { host, input: true });

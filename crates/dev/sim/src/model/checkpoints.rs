@@ -21,7 +21,7 @@ impl World {
         let state = &mut self.hosts[host];
         if let (true, ProcessState::Active(primary)) = (self.budget.by_checkpoints, &mut state.side) {
             let primary = Arc::make_mut(primary);
-            primary.admit(icount(state.toy.icount), RecordBody::Control(STRATEGY.control()));
+            primary.append_record(icount(state.toy.icount), RecordBody::Control(STRATEGY.control_record()));
             primary.set_strategy(STRATEGY);
         }
     }
@@ -40,7 +40,7 @@ impl World {
         let ProcessState::Active(primary) = &mut state.side else { return false };
         let primary = Arc::make_mut(primary);
         primary.flush(now, position, NO_TIME);
-        primary.admit(position, RecordBody::Progress);
+        primary.append_record(position, RecordBody::Progress);
         primary.flush(now, position, NO_TIME);
         if primary.begin_checkpoint().is_none() {
             return false;
@@ -72,7 +72,7 @@ impl World {
             return false;
         }
         let backup = Arc::make_mut(backup);
-        backup.set_warm(self.budget.warm);
+        backup.set_replay_ahead(self.budget.warm);
         let Some(checkpoint) = backup.poll_checkpoint() else { return false };
         state.toy = ToyMachine::from_bytes(&checkpoint.machine);
         state.from_checkpoint = true;

@@ -172,8 +172,8 @@ impl World {
         let ProcessState::Active(primary) = &self.hosts[host].side else { return };
         let report = primary.status();
         let newest = self.newest.map(|(generation, _)| generation);
-        let is_violated = match report.state {
-            Role::Solo => report.held > 0,
+        let is_violated = match report.role {
+            Role::Unprotected => report.held_outputs > 0,
             Role::Claiming => newest == Some(report.generation) && self.backups.is_empty(),
             _ => false,
         };

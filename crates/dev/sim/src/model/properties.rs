@@ -25,7 +25,7 @@ impl World {
         // Heartbeats are records, so they do not fit in a one-record window while the log is not executed.
         let has_room = self.budget.window_records == 0;
         let is_blamed = |state: &Host| {
-            matches!(&state.side, ProcessState::DownReason(DownReason::Halted(HaltReason::PeerFault(_))))
+            matches!(&state.side, ProcessState::DownReason(DownReason::Halted(HaltReason::ProtocolViolation(_))))
         };
         if has_room
             && self.hosts.iter().enumerate().any(|(host, state)| is_blamed(state) && !self.has_lost_messages(host))
@@ -48,7 +48,7 @@ impl World {
             {
                 return Some(Failure::MissingFromMachine(output.clone()));
             }
-            if report.held == 0 {
+            if report.held_outputs == 0 {
                 let mut outputs = (0..=state.toy.icount).filter_map(|icount| state.toy.output_at(icount));
                 if let Some(output) = outputs.find(|output| !self.released_outputs.contains(output)) {
                     return Some(Failure::Gap(output));
@@ -98,7 +98,7 @@ impl World {
             }
             while self.replay(host) {}
             let may_run = match &self.hosts[host].side {
-                ProcessState::Active(primary) => primary.run_mode(self.hosts[host].now()) != RunMode::Wait,
+                ProcessState::Active(primary) => primary.run_mode(self.hosts[host].now()) != RunMode::Pause,
                 _ => false,
             };
             if may_run && self.hosts[host].toy.icount < u8::MAX - SLICE_STEPS {
@@ -186,7 +186,7 @@ impl World {
                 Some((_, generation)) if Some(generation) != newest => {
                     return Err("a replica of a retired generation has not halted");
                 }
-                Some((Role::Solo, _)) => running = true,
+                Some((Role::Unprotected, _)) => running = true,
                 Some((Role::Primary, _)) if protected.is_some() => running = true,
                 Some((Role::Backup, _)) if protected.is_some() => {}
                 Some(_) => return Err("a replica waits forever"),
@@ -221,9 +221,12 @@ impl World {
     fn has_valid_halt_reason(&self, host: usize) -> bool {
         let ProcessState::DownReason(DownReason::Halted(reason)) = &self.hosts[host].side else { return false };
         match reason {
-            HaltReason::NeverReceived | HaltReason::Left | HaltReason::LeftClaiming(_) | HaltReason::Released => true,
+            HaltReason::NoMessageFromPrimary
+            | HaltReason::Left
+            | HaltReason::LeftDuringClaim(_)
+            | HaltReason::Dismissed => true,
             HaltReason::Stalled => self.hosts[host].disk_hangs,
-            HaltReason::PeerFault(_) => self.has_lost_messages(host),
+            HaltReason::ProtocolViolation(_) => self.has_lost_messages(host),
             _ => false,
         }
     }

@@ -63,7 +63,7 @@ impl World {
             Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
             Action::Release { host } => {
                 self.budget.releases -= 1;
-                self.update_primary(host, Primary::release_backup);
+                self.update_primary(host, Primary::dismiss_backup);
             }
             Action::Hang { host } => {
                 self.budget.hangs -= 1;
@@ -170,11 +170,11 @@ impl World {
         let primary = Arc::make_mut(primary);
         if input {
             let value = host as u8 + 1;
-            primary.admit(icount(state.toy.icount), RecordBody::Input(toy::to_input(value)));
+            primary.append_record(icount(state.toy.icount), RecordBody::Input(toy::to_input(value)));
             state.toy.apply_input(value);
         }
         for output_value in state.toy.run(state.toy.icount + SLICE_STEPS) {
-            primary.hold(now, icount(output_value.icount), output_value.to_output());
+            primary.hold_output(now, icount(output_value.icount), output_value.to_output());
         }
         primary.flush(now, icount(state.toy.icount), NO_TIME);
         self.run_commands(host);
@@ -226,7 +226,7 @@ impl World {
         let Some((role, generation)) = state.role() else { return };
         let holder = self.holder(host);
         if role == Role::Claiming
-            || role != Role::Solo && state.handed_over
+            || role != Role::Unprotected && state.handed_over
             || role == Role::Primary && state.lease_expired()
         {
             self.failure.get_or_insert(Failure::ReleasedWithoutLease);
@@ -348,14 +348,14 @@ impl World {
                     state.toy.apply_input(value);
                 }
             }
-            RecordBody::Mark => {
+            RecordBody::OutputBarrier => {
                 let uncovered = state.unconfirmed.iter_mut().filter(|output| output.covering.is_none());
                 uncovered.for_each(|output| output.covering = Some(record.lsn));
             }
             _ => {}
         }
         backup.pop_record();
-        let released = backup.released();
+        let released = backup.released_lsn();
         state.unconfirmed.retain(|output| output.covering.is_none_or(|mark| mark > released));
         backup.handle_executed(now, icount(state.toy.icount), NO_TIME);
         self.run_commands(host);
@@ -390,8 +390,8 @@ impl World {
         let state = &mut self.hosts[host];
         let now = state.now();
         match &mut state.side {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_arbiter(now, generation, verdict),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_arbiter(now, generation, verdict),
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_claim_result(now, generation, verdict),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_claim_result(now, generation, verdict),
             ProcessState::Starting { protected, .. } => {
                 let protected = *protected;
                 self.finish_start(host, generation, verdict, protected);
@@ -417,7 +417,7 @@ impl World {
                 ProcessState::Active(Arc::new(Primary::new_protected(settings, generation, state.now(), backup)))
             }
             ClaimResult::Won => {
-                ProcessState::Active(Arc::new(Primary::new_solo(settings, generation, state.now(), Lsn(1))))
+                ProcessState::Active(Arc::new(Primary::new_unprotected(settings, generation, state.now(), Lsn(1))))
             }
             ClaimResult::Lost | ClaimResult::Unreachable => ProcessState::DownReason(DownReason::Refused),
         };
@@ -453,7 +453,7 @@ impl World {
 
     /// Checks whether the VM is free and claims it if so.
     pub(super) fn check_holder(&mut self, host: usize) {
-        let free = first_generation(self.ledger.newest(VM));
+        let free = first_generation(self.ledger.latest_claim(VM));
         let request = free.as_ref().ok().map(|generation| self.claim_request(host, *generation));
         let state = &mut self.hosts[host];
         let ProcessState::Starting { found, .. } = &mut state.side else { return };
@@ -502,7 +502,7 @@ impl World {
                         self.submit_claim(host, generation);
                         continue;
                     }
-                    Some(PrimaryCommand::BecameSolo { .. }) => {
+                    Some(PrimaryCommand::BecameUnprotected { .. }) => {
                         state.handed_over = false;
                         continue;
                     }
@@ -561,11 +561,11 @@ impl World {
         let state = &mut self.hosts[host];
         let now = state.now();
         let ProcessState::Standby(backup) = &state.side else { return };
-        let released = backup.released();
+        let released = backup.released_lsn();
         let mut primary = Primary::from_backup(backup, settings, generation, now, next_lsn);
         for output in state.unconfirmed.drain(..) {
             if output.covering.is_none_or(|mark| mark > released) {
-                primary.hold(now, icount(output.output.icount), output.output.to_output());
+                primary.hold_output(now, icount(output.output.icount), output.output.to_output());
             }
         }
         primary.flush(now, icount(state.toy.icount), NO_TIME);

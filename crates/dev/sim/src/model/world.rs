@@ -312,7 +312,7 @@ impl Host {
         match &self.side {
             ProcessState::Active(primary) if !self.is_solo() => {
                 let until = HostTime(self.confirmed_at + FAILURE_UNITS);
-                primary.lease() > if self.handed_over { HostTime(0) } else { until }
+                primary.lease_expiry() > if self.handed_over { HostTime(0) } else { until }
             }
             _ => false,
         }
@@ -326,13 +326,13 @@ impl Host {
             ProcessState::Standby(backup) => backup.status(),
             ProcessState::Starting { .. } | ProcessState::DownReason(_) => return None,
         };
-        Some((report.state, report.generation))
+        Some((report.role, report.generation))
     }
 
     /// Returns whether the host is an unprotected primary.
     #[must_use]
     pub fn is_solo(&self) -> bool {
-        matches!(self.side, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Solo, _)))
+        matches!(self.side, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Unprotected, _)))
     }
 
     #[must_use]
@@ -413,7 +413,7 @@ impl World {
     pub fn grant(&mut self, asked: &ClaimRequest) -> ClaimResult {
         let verdict = verdict(Arc::make_mut(&mut self.ledger), &claim(asked));
         let before = self.newest;
-        if let Some(claim) = self.ledger.newest(VM) {
+        if let Some(claim) = self.ledger.latest_claim(VM) {
             let holder = before.map(|(_, holder)| holder).filter(|holder| name(*holder) == claim.holder);
             self.newest = Some((claim.generation, holder.unwrap_or(asked.holder)));
         }

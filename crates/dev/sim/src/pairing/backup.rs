@@ -89,7 +89,7 @@ impl Session {
         self.secret = Some(secret);
         self.nonce[..8].copy_from_slice(&random.to_le_bytes());
         let nonce = self.nonce;
-        BackupInput::Proved { nonce, proof: auth_tag(&secret, AuthRole::Backup, handshake, &nonce) }
+        BackupInput::ProofComputed { nonce, proof: auth_tag(&secret, AuthRole::Backup, handshake, &nonce) }
     }
 
     fn check(&mut self, remote: &[u8; 32]) -> BackupInput {
@@ -258,13 +258,15 @@ impl World {
         let random = self.hosts[host_id].random.next();
         let Some(session) = self.session(host_id, client, session_id) else { return Ok(None) };
         Ok(match action {
-            Do::LookUp(handshake) => {
+            Do::LookUpClaim(handshake) => {
                 let generation = handshake.generation;
                 (session.channel.busy, session.handshake) = (true, Some(handshake));
                 self.send_to_arbiter(host_id, ArbiterRequest::LookUp { client, generation, session_id });
                 None
             }
-            Do::Prove { identity: handshake, known } => Some(session.prove(&handshake, known, random)),
+            Do::ComputeProof { identity: handshake, use_claim_secret } => {
+                Some(session.prove(&handshake, use_claim_secret, random))
+            }
             Do::Send(message) => self.send_to_client(host_id, client, session_id, message)?,
             Do::VerifyProof(remote) => Some(session.check(&remote)),
             Do::RequestAdmission => Some(
@@ -294,9 +296,9 @@ impl World {
                 session.is_attached = true;
                 Some(BackupInput::DevicesAttached)
             }
-            Do::Digest => {
+            Do::ComputeDigest => {
                 let digest = session.machine.as_mut().map(Replayable::digest);
-                Some(digest.map_or(BackupInput::Failed, BackupInput::Digested))
+                Some(digest.map_or(BackupInput::Failed, BackupInput::DigestComputed))
             }
             Do::StartBackup => {
                 self.complete_session(host_id, client);

@@ -15,7 +15,7 @@ use crate::machines::{DISK, TracedMachine};
 use crate::world::{SimEvent, World};
 use pollux_codec::message::WireMessage;
 use pollux_codec::resync::{MAX_DATA_BYTES, ResyncMessage};
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_protocol::pairing::PrimaryInput;
 use pollux_replica::{HostTime, JoinSnapshot, JoinStart, Replicator};
 use pollux_types::Digest;
@@ -81,7 +81,7 @@ impl World {
         if let Some(node) = &mut self.hosts[host_id].replicator {
             node.cancel_join();
             if let Replicator::Active(_) = node {
-                node.machine().thaw();
+                node.machine().discard_snapshot();
             }
             self.wake(host_id, self.now);
         }
@@ -158,8 +158,8 @@ impl SimIo<'_> {
     /// Takes the snapshot. No machine step or disk request may occur between `begin_join` and this call.
     fn freeze(&mut self, node: &mut Replicator<TracedMachine>, backup: HostId, copied: JoinSnapshot) {
         let (host_id, lsn) = (self.host_id, copied.lsn);
-        node.machine().freeze();
-        while node.machine().measure_frozen(usize::MAX).is_none() {}
+        node.machine().begin_snapshot();
+        while node.machine().compute_snapshot_size(usize::MAX).is_none() {}
         let source_trace = (self.world.hosts[host_id].trace.borrow().clone(), self.world.checks.digests.count(host_id));
         self.world.set_source_trace(backup, host_id, source_trace);
         let shared = self.world.plan.shared_disk;
@@ -178,7 +178,7 @@ impl SimIo<'_> {
     fn send_chunk(&mut self, node: &mut Replicator<TracedMachine>, backup: HostId, sent: u64) {
         let (host_id, at) = (self.host_id, self.at_ns());
         let mut bytes = Vec::new();
-        let has_more = node.machine().read_frozen(PAGES_PER_CHUNK, &mut bytes);
+        let has_more = node.machine().read_snapshot(PAGES_PER_CHUNK, &mut bytes);
         let total = sent + bytes.len() as u64;
         self.spend(CHUNK_NS);
         if !bytes.is_empty() {
@@ -193,7 +193,7 @@ impl SimIo<'_> {
             copying.stage = stage;
         }
         if !has_more {
-            node.machine().thaw();
+            node.machine().discard_snapshot();
             self.try_second_join(node);
             self.world.finish_copy_if_complete(host_id);
         }

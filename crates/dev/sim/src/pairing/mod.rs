@@ -199,7 +199,7 @@ impl World {
                         .for_each(|session| session.handle_secret(secret));
                     found
                 });
-                (at, session_id, PairingStep::Backup(client, Some(BackupInput::LookedUp(found))))
+                (at, session_id, PairingStep::Backup(client, Some(BackupInput::ClaimLookedUp(found))))
             }
         };
         if self.hosts[host].process(host) == process {

@@ -11,11 +11,11 @@ use crate::fault::{Direction, HostId, NAMES, peer_of};
 use crate::machines::DISK;
 use crate::storage::{Process, VM};
 use crate::world::World;
-use pollux_codec::message::{DiskHello, Hello, WireMessage};
+use pollux_codec::message::{DiskInfo, Hello, WireMessage};
 use pollux_machine::{Replayable, SnapshotChunks};
 use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::{
-    HandshakeMessage, PairingFailure, PeerIdentity, PrimaryAction, PrimaryInput, PrimaryPairing, VmOffer,
+    HandshakeMessage, PairingFailure, PeerIdentity, PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
 use pollux_replica::divergence::compare;
 use pollux_replica::handshake::{from_wire, to_offer, to_wire};
@@ -83,7 +83,7 @@ impl World {
             generation,
             harts: 1,
             ram_bytes: self.plan.machine.ram_bytes(),
-            disks: vec![DiskHello { slot: DISK, shared, bytes: image.len() as u64, content_hash }],
+            disks: vec![DiskInfo { slot: DISK, shared, bytes: image.len() as u64, content_hash }],
             heartbeat_ns: settings.heartbeat_interval_ns,
             failure_ns: settings.failure_timeout_ns,
             snapshot_bytes,
@@ -124,7 +124,7 @@ impl World {
         let arbiter = self.storage.id();
         let handshake = PeerIdentity { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
         let runs = matches!(source, MachineSource::Running(_));
-        let offer = Some(VmOffer { running: runs, ..to_offer(&hello) });
+        let offer = Some(WorkloadOffer { running: runs, ..to_offer(&hello) });
         let start = PrimaryPairing::new(handshake, offer, self.hosts[host_id].clock.read(self.now));
         let channel = self.new_channel();
         let session_id = channel.session_id;
@@ -248,10 +248,10 @@ impl World {
                 let local = session.is_authenticated.then(|| auth_tag(&secret, AuthRole::Primary, &handshake, &nonce));
                 Some(PrimaryInput::ProofVerified(local))
             }
-            Do::SendState => self.send_state(host_id),
-            Do::Compare(remote) => {
+            Do::SendSnapshot => self.send_state(host_id),
+            Do::CompareDigests(remote) => {
                 let compared = self.hosts[host_id].outgoing.as_mut().and_then(|session| session.compare(&remote));
-                Some(PrimaryInput::Compared(compared))
+                Some(PrimaryInput::DigestsCompared(compared))
             }
             Do::Attach => {
                 let now = self.hosts[host_id].clock.read(self.now);

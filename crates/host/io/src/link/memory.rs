@@ -13,24 +13,24 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// One direction of the connection.
 #[derive(Debug, Default)]
 struct Pipe {
-    state: Mutex<State>,
+    state: Mutex<PipeState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PipeState {
     bytes: VecDeque<u8>,
     write_closed: bool,
     read_closed: bool,
 }
 
 impl Pipe {
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PipeState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until `is_ready` holds or `timeout` expires, and returns the locked state.
-    fn wait(&self, timeout: Option<Duration>, is_ready: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+    fn wait(&self, timeout: Option<Duration>, is_ready: impl Fn(&PipeState) -> bool) -> MutexGuard<'_, PipeState> {
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut state = self.state();
         while !is_ready(&state) {
@@ -64,7 +64,7 @@ pub struct MemoryStream {
 
 /// The reading or writing half of a [`MemoryStream`].
 #[derive(Debug)]
-struct Half {
+struct MemoryHalf {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
     is_reader: bool,
@@ -82,20 +82,20 @@ impl Stream for MemoryStream {
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         let half = |is_reader| {
             let (incoming, outgoing) = (self.incoming.clone(), self.outgoing.clone());
-            Box::new(Half { incoming, outgoing, is_reader })
+            Box::new(MemoryHalf { incoming, outgoing, is_reader })
         };
         Ok((half(false), half(true)))
     }
 }
 
-impl Half {
+impl MemoryHalf {
     fn close_both(&self) {
         self.outgoing.close(false);
         self.incoming.close(true);
     }
 }
 
-impl Drop for Half {
+impl Drop for MemoryHalf {
     /// As with a socket, dropping the reader makes the peer's writes fail, and dropping the writer signals
     /// end of file.
     fn drop(&mut self) {
@@ -107,7 +107,7 @@ impl Drop for Half {
     }
 }
 
-impl ReadHalf for Half {
+impl ReadHalf for MemoryHalf {
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
         let mut state = self.incoming.wait(timeout, |state| !state.bytes.is_empty() || state.write_closed);
         if state.bytes.is_empty() {
@@ -127,9 +127,9 @@ impl ReadHalf for Half {
     }
 }
 
-impl WriteHalf for Half {
+impl WriteHalf for MemoryHalf {
     fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
-        let is_ready = |state: &State| state.bytes.len() < BUFFER_BYTES || state.write_closed || state.read_closed;
+        let is_ready = |state: &PipeState| state.bytes.len() < BUFFER_BYTES || state.write_closed || state.read_closed;
         let mut state = self.outgoing.wait(Some(timeout), is_ready);
         if state.write_closed || state.read_closed {
             return Err(io::ErrorKind::BrokenPipe.into());

@@ -54,8 +54,8 @@ pub trait WriteHalf: Send + Debug {
         Ok(true)
     }
 
-    /// Shuts down this direction (`Write`: the peer reads the remaining data, then end of file) or the
-    /// connection (`ReadWrite`).
+    /// Shuts down this direction (`Write`: the peer reads the remaining data, then end of file) or the whole connection
+    /// (`Both`).
     fn shut_down(&mut self, how: Shutdown);
 }
 

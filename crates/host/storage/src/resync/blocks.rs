@@ -12,8 +12,8 @@ pub(crate) struct BlockSet {
 
 /// Returns a mask of the bits `from..to`. Both bounds are at most 64.
 fn bit_mask(from: u64, to: u64) -> u64 {
-    let below = |n: u64| if n >= 64 { u64::MAX } else { (1 << n) - 1 };
-    below(to) & !below(from)
+    let low_bits = |n: u64| if n >= 64 { u64::MAX } else { (1 << n) - 1 };
+    low_bits(to) & !low_bits(from)
 }
 
 impl BlockSet {
@@ -31,12 +31,12 @@ impl BlockSet {
         let end = blocks.end.min(self.len);
         let mut position = blocks.start;
         while position < end {
-            let (word, until) = ((position / 64) as usize, (position / 64 * 64 + 64).min(end));
-            let mask = bit_mask(position % 64, until - position / 64 * 64);
+            let (word, word_end) = ((position / 64) as usize, (position / 64 * 64 + 64).min(end));
+            let mask = bit_mask(position % 64, word_end - position / 64 * 64);
             let before = self.words[word];
             self.words[word] = apply(before, mask);
             self.count = self.count + u64::from(self.words[word].count_ones()) - u64::from(before.count_ones());
-            position = until;
+            position = word_end;
         }
     }
 
@@ -85,11 +85,11 @@ mod tests {
     #[test]
     fn matches_btree_set_model() {
         let mut random = 0x2545_f491_4f6c_dd1d_u64;
-        let mut random_below = |below: u64| {
+        let mut random_below = |bound: u64| {
             random ^= random << 13;
             random ^= random >> 7;
             random ^= random << 17;
-            random % below
+            random % bound
         };
         for len in [1, 63, 64, 65, 200, 1000] {
             let (mut blocks, mut expected) = (BlockSet::new(len), BTreeSet::new());

@@ -31,22 +31,22 @@ impl ResponseTimer {
 #[derive(Debug)]
 pub(super) struct ConvergenceMonitor {
     /// The last round that reduced the remaining bytes by at least a quarter, and the bytes that remained.
-    best: (u32, u64),
+    last_improvement: (u32, u64),
 }
 
 impl ConvergenceMonitor {
     /// Starts monitoring at `round`.
     pub(super) fn starting_at(round: u32) -> Self {
-        Self { best: (round, u64::MAX) }
+        Self { last_improvement: (round, u64::MAX) }
     }
 
-    /// Returns false after [`MAX_STALLED_ROUNDS`] rounds without progress. Call this while `remaining_bytes`
-    /// is too large for a freeze.
+    /// Returns false after [`MAX_STALLED_ROUNDS`] rounds without progress. Call this while `remaining_bytes` is too
+    /// large to start the final snapshot.
     pub(super) fn is_converging(&mut self, rounds: u32, remaining_bytes: u64) -> bool {
-        if remaining_bytes <= self.best.1 / 4 * 3 {
-            self.best = (rounds, remaining_bytes);
+        if remaining_bytes <= self.last_improvement.1 / 4 * 3 {
+            self.last_improvement = (rounds, remaining_bytes);
         }
-        rounds < self.best.0.saturating_add(MAX_STALLED_ROUNDS)
+        rounds < self.last_improvement.0.saturating_add(MAX_STALLED_ROUNDS)
     }
 }
 
@@ -70,15 +70,15 @@ mod tests {
 
     #[test]
     fn resync_without_progress_is_aborted() {
-        let aborts_at = |remaining: fn(u32) -> u64| {
-            let mut rounds = ConvergenceMonitor::starting_at(0);
-            (0..1000).find(|round| !rounds.is_converging(*round, remaining(*round)))
+        let abort_round = |remaining: fn(u32) -> u64| {
+            let mut monitor = ConvergenceMonitor::starting_at(0);
+            (0..1000).find(|round| !monitor.is_converging(*round, remaining(*round)))
         };
-        assert_eq!(aborts_at(|_| 1 << 30), Some(MAX_STALLED_ROUNDS), "a constant backlog must abort the resync");
-        assert_eq!(aborts_at(|round| (1 << 30) + u64::from(round % 3)), Some(MAX_STALLED_ROUNDS));
+        assert_eq!(abort_round(|_| 1 << 30), Some(MAX_STALLED_ROUNDS), "a constant backlog must abort the resync");
+        assert_eq!(abort_round(|round| (1 << 30) + u64::from(round % 3)), Some(MAX_STALLED_ROUNDS));
         let shrinking = |round: u32| (1 << 40) >> (round / 4).min(20);
         assert_eq!(
-            aborts_at(shrinking),
+            abort_round(shrinking),
             Some(80 + MAX_STALLED_ROUNDS),
             "the resync must continue while the backlog shrinks"
         );

@@ -1,26 +1,26 @@
-//! Resync: copies the replicated disks of a running VM to a joining backup.
+//! Resync: copies the replicated disks of a running workload to a new backup.
 //!
-//! The primary runs a [`ResyncSource`] and the backup a [`ResyncTarget`]. They exchange frames
-//! (`pollux_codec::mirror`), which the caller must deliver reliably and in order.
+//! The primary runs a [`ResyncSource`] and the backup a [`ResyncTarget`]. They exchange frames of `ResyncMessage`s,
+//! which the caller must deliver reliably and in order.
 //!
 //! ```text
 //!   SystemIo::disk_trackers ──► ResyncSource::new                   ResyncTarget::new(images)
 //!                               poll ─► SourceAction::Send(frame) ► handle_frame
 //!                               handle_frame ◄────────────────────  poll_frame
 //!    rounds, while the guest writes, until has_converged
-//!   SystemIo::freeze_disks      in the loop iteration that freezes the machine
+//!   DiskServer::begin_snapshot  in the loop iteration that snapshots the machine
 //!                               poll until SourceAction::Done       until is_complete; then into_images
 //! ```
 //!
-//! 1. The target reports the state of its images. Unless an image is blank, extents that may differ are
-//!    compared by checksum, and only differing blocks are sent.
+//! 1. The target reports the state of its images. Unless an image is blank, extents that may differ are compared by
+//!    checksum, and only differing blocks are sent.
 //! 2. Blocks that the guest has rewritten are sent again, in rounds, until few remain.
-//! 3. A freeze marker passes through each disk's queue. The copy includes exactly the requests before it.
-//!    After it, the old content of an unsent block is saved before the block is overwritten ([`tracker`]).
-//! 4. The target reports completion once its images are on stable storage and identical to the source's at
-//!    the freeze. From then on both machines issue the same requests.
+//! 3. A snapshot marker passes through each disk's queue. The copy includes exactly the requests before the marker.
+//!    After the marker, the old content of an unsent block is saved before the block is overwritten ([`tracker`]).
+//! 4. The target reports completion once its images are on stable storage and identical to the source's snapshot. From
+//!    then on both machines issue the same requests.
 //!
-//! Invariant: a resync never blocks the VM, and its failure does not affect the VM. Errors are returned by
+//! Invariant: a resync never blocks the workload, and its failure does not affect the workload. Errors are returned by
 //! [`ResyncSource`] or [`ResyncTarget`], and dropping them releases all state.
 //!
 //! Holes are not sent, and zero blocks become holes. Shared disks need no resync.
@@ -73,10 +73,10 @@ pub enum ResyncError {
     #[error("{0}")]
     DiskMismatch(String),
     /// The disk thread has exited.
-    #[error("the disk was closed; the VM may have exited")]
+    #[error("the disk was closed; the workload may have exited")]
     DiskClosed,
-    /// The disks were frozen too early.
-    #[error("the disks were frozen before the resync converged")]
+    /// The snapshot was started too early.
+    #[error("the disk snapshot was started before the resync converged")]
     NotConverged,
     /// The guest writes faster than the resync can send.
     #[error(

@@ -1,4 +1,5 @@
-//! The primary's side of a resync. The part that runs in the disk threads is in [`super::tracker`].
+//! The primary's side of a resync, which copies a running workload's disks to a new backup. The part that runs in the
+//! disk threads is in [`super::tracker`].
 
 use super::blocks::BlockSet;
 use super::limits::{ConvergenceMonitor, MAX_STALLED_ROUNDS, ResponseTimer};
@@ -15,7 +16,7 @@ use std::time::{Duration, Instant};
 const CHECKSUMS_PER_FRAME: usize = 64;
 /// Maximum number of checksum frames that await a response.
 const MAX_PENDING_FRAMES: usize = 16;
-/// The disks may be frozen once at most this many bytes remain.
+/// The final snapshot may start once at most this many bytes remain.
 const CONVERGED_BYTES: u64 = 4 << 20;
 /// A higher threshold that applies after many rounds, when the guest's write rate is unlikely to drop.
 const MAX_CONVERGED_BYTES: u64 = 64 << 20;
@@ -29,7 +30,7 @@ pub enum SourceAction {
     Send(Vec<u8>),
     /// Poll again after this time, or when a frame arrives.
     Wait(Duration),
-    /// The target has the frozen content on stable storage.
+    /// The target has the snapshot's content on stable storage.
     Done,
 }
 
@@ -51,7 +52,7 @@ pub struct ResyncProgress {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Debug)]
 enum Phase {
     /// Waiting for the target to describe its images.
-    AwaitingInventory,
+    AwaitingTargetStates,
     /// Comparing the extents that may differ.
     Comparing,
     /// Sending the blocks that differ.
@@ -63,7 +64,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Disk {
+struct DiskState {
     tracker: WriteTracker,
     /// Extents that still need to be compared.
     to_compare: BlockSet,
@@ -71,10 +72,10 @@ struct Disk {
     cursor: u64,
 }
 
-/// Copies the disks of a running VM.
+/// Copies the disks of a running workload.
 #[derive(Debug)]
 pub struct ResyncSource {
-    disks: Vec<Disk>,
+    disks: Vec<DiskState>,
     phase: Phase,
     checksummer: Checksummer,
     /// Number of checksum frames that await a response.
@@ -83,7 +84,7 @@ pub struct ResyncSource {
     convergence: ConvergenceMonitor,
     outbox: VecDeque<Vec<u8>>,
     sent_bytes: u64,
-    point: SyncPoint,
+    sync_point: SyncPoint,
 }
 
 impl ResyncSource {
@@ -91,35 +92,41 @@ impl ResyncSource {
     pub fn new(disks: Vec<WriteTracker>) -> Result<Self, ResyncError> {
         let rng_error = |_| ResyncError::Protocol("cannot read random bytes");
         let seed = u64::from_le_bytes(random_bytes().map_err(rng_error)?);
-        let point: SyncPoint = random_bytes().map_err(rng_error)?;
-        let mut plans = Vec::new();
+        let sync_point: SyncPoint = random_bytes().map_err(rng_error)?;
+        let mut source_disks = Vec::new();
         for tracker in &disks {
-            tracker.start_resync(point);
+            tracker.start_resync(sync_point);
             let image = tracker.image()?;
-            let points = image.with_dirty_map(|changes| Ok(changes.sync_points().to_vec())).unwrap_or_default();
+            let sync_points =
+                image.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points().to_vec())).unwrap_or_default();
             let data_bytes = image.allocated_bytes();
-            plans.push(SourceDisk { slot: tracker.slot(), bytes: tracker.bytes(), data_bytes, sync_points: points });
+            source_disks.push(SourceDisk {
+                slot: tracker.slot(),
+                bytes: tracker.bytes(),
+                data_bytes,
+                sync_points: sync_points,
+            });
         }
-        let begin = ResyncMessage::Begin { seed, disks: plans }.encode();
-        let disk = |tracker: WriteTracker| Disk {
+        let begin = ResyncMessage::Begin { seed, disks: source_disks }.encode();
+        let disk = |tracker: WriteTracker| DiskState {
             to_compare: BlockSet::new(extent_count(tracker.bytes())),
             cursor: 0,
             tracker,
         };
         Ok(Self {
             disks: disks.into_iter().map(disk).collect(),
-            phase: Phase::AwaitingInventory,
+            phase: Phase::AwaitingTargetStates,
             checksummer: Checksummer::new(seed),
             pending_frames: 0,
             response_timer: ResponseTimer::default(),
             convergence: ConvergenceMonitor::starting_at(0),
             outbox: VecDeque::from([begin]),
             sent_bytes: 0,
-            point,
+            sync_point,
         })
     }
 
-    /// Returns whether so little data remains that the disks may be frozen.
+    /// Returns whether so little data remains that the final snapshot may start.
     #[must_use]
     pub fn has_converged(&self) -> bool {
         let ResyncProgress { remaining_bytes, rounds, is_compared, .. } = self.progress();
@@ -142,14 +149,15 @@ impl ResyncSource {
 
     /// Returns the next action. Reads the disks, and may block on them.
     pub fn poll(&mut self) -> Result<SourceAction, ResyncError> {
-        let is_pending = matches!(self.phase, Phase::AwaitingInventory | Phase::AwaitingAck) || self.pending_frames > 0;
+        let is_pending =
+            matches!(self.phase, Phase::AwaitingTargetStates | Phase::AwaitingAck) || self.pending_frames > 0;
         if self.response_timer.is_overdue(Instant::now(), is_pending) {
             return Err(ResyncError::PeerTimeout);
         }
         while self.outbox.is_empty() {
             let has_progressed = match self.phase {
                 Phase::Done => return Ok(SourceAction::Done),
-                Phase::AwaitingInventory | Phase::AwaitingAck => false,
+                Phase::AwaitingTargetStates | Phase::AwaitingAck => false,
                 Phase::Comparing => self.compare()?,
                 Phase::Copying => self.copy()?,
             };
@@ -194,7 +202,7 @@ impl ResyncSource {
         let mut disks: Vec<_> = self.disks.iter().map(|disk| (disk.tracker.progress(), &disk.tracker)).collect();
         // Serve the disk with the fewest rounds first, so that a busy disk does not starve the others.
         disks.sort_by_key(|((_, rounds, _), _)| *rounds);
-        if disks.iter().all(|((.., frozen), _)| !frozen) {
+        if disks.iter().all(|((.., has_snapshot), _)| !has_snapshot) {
             let remaining_bytes = disks.iter().map(|((remaining_bytes, ..), _)| remaining_bytes).sum();
             let rounds = disks.last().map_or(0, |((_, rounds, _), _)| *rounds);
             let busiest = disks.iter().max_by_key(|((remaining_bytes, ..), _)| *remaining_bytes);
@@ -206,19 +214,19 @@ impl ResyncSource {
                 return Err(ResyncError::TooSlow { path: tracker.path().into() });
             }
         }
-        let mut all_frozen = true;
-        for ((remaining_bytes, _, frozen), tracker) in disks {
-            all_frozen &= frozen;
+        let mut all_have_snapshot = true;
+        for ((remaining_bytes, _, has_snapshot), tracker) in disks {
+            all_have_snapshot &= has_snapshot;
             tracker.next_frames(&mut self.outbox)?;
             if remaining_bytes > 0 || !self.outbox.is_empty() {
                 return Ok(true);
             }
         }
-        if all_frozen {
-            self.outbox.push_back(ResyncMessage::End { point: self.point }.encode());
+        if all_have_snapshot {
+            self.outbox.push_back(ResyncMessage::End { point: self.sync_point }.encode());
             self.phase = Phase::AwaitingAck;
         }
-        Ok(all_frozen)
+        Ok(all_have_snapshot)
     }
 
     /// Handles a frame from the target.
@@ -226,18 +234,18 @@ impl ResyncSource {
         self.response_timer.reset();
         match (ResyncMessage::decode(frame)?, self.phase) {
             (ResyncMessage::Failed { reason }, _) => Err(ResyncError::Peer(reason)),
-            (ResyncMessage::TargetStates(inventory), Phase::AwaitingInventory)
-                if inventory.len() == self.disks.len() =>
+            (ResyncMessage::TargetStates(target_state), Phase::AwaitingTargetStates)
+                if target_state.len() == self.disks.len() =>
             {
-                for (disk, inventory) in self.disks.iter_mut().zip(inventory) {
-                    disk.handle_inventory(inventory)?;
+                for (disk, target_state) in self.disks.iter_mut().zip(target_state) {
+                    disk.handle_target_state(target_state)?;
                 }
                 self.phase = Phase::Comparing;
                 Ok(())
             }
             (ResyncMessage::Mismatches { slot, extents }, Phase::Comparing) if self.pending_frames > 0 => {
                 self.pending_frames -= 1;
-                self.handle_differing(slot, &extents)
+                self.handle_mismatches(slot, &extents)
             }
             (ResyncMessage::Complete, Phase::AwaitingAck) => {
                 let ResyncProgress { disk_bytes, sent_bytes, .. } = self.progress();
@@ -249,7 +257,7 @@ impl ResyncSource {
         }
     }
 
-    fn handle_differing(&self, slot: SlotId, extents: &[MismatchedExtent]) -> Result<(), ResyncError> {
+    fn handle_mismatches(&self, slot: SlotId, extents: &[MismatchedExtent]) -> Result<(), ResyncError> {
         let disk = self.disks.iter().find(|disk| disk.tracker.slot() == slot);
         let tracker = &disk.ok_or(ResyncError::Protocol("unknown disk slot"))?.tracker;
         let image = tracker.image()?;
@@ -269,9 +277,9 @@ impl ResyncSource {
     }
 }
 
-impl Disk {
-    fn handle_inventory(&mut self, inventory: TargetState) -> Result<(), ResyncError> {
-        match inventory {
+impl DiskState {
+    fn handle_target_state(&mut self, target_state: TargetState) -> Result<(), ResyncError> {
+        match target_state {
             TargetState::Blank => {
                 let (image, mut offset) = (self.tracker.image()?, 0);
                 while let Some(data) = image.next_data(offset) {
@@ -280,9 +288,11 @@ impl Disk {
                 }
             }
             TargetState::Unknown => self.to_compare.insert(0..extent_count(self.tracker.bytes())),
-            // Compare the extents that either host has written since the sync point.
-            TargetState::Since(point, remote) => {
-                let local = self.tracker.image()?.with_dirty_map(|changes| Ok(changes.dirty_since(&point))).flatten();
+            // Compare the extents that either host has written since the sync point, when both images were last
+            // identical.
+            TargetState::Since(sync_point, remote) => {
+                let local =
+                    self.tracker.image()?.with_dirty_map(|dirty_map| Ok(dirty_map.dirty_since(&sync_point))).flatten();
                 let local = local.ok_or(ResyncError::Protocol("unknown sync point"))?;
                 for (first, count) in local.into_iter().chain(remote) {
                     self.to_compare.insert(first..first.saturating_add(count));

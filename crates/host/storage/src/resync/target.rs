@@ -1,9 +1,8 @@
-//! The joining backup's side of a resync.
+//! The new backup's side of a resync, which copies a running workload's disks from the primary.
 //!
 //! Invariants:
-//! - When the target reports completion, its images are on stable storage and equal the source's disks at one
-//!   instant.
-//! - An image is labeled as unfinished before its first byte changes, so that no VM boots from an incomplete
+//! - When the target reports completion, its images are on stable storage and equal the source's disks at one instant.
+//! - An image is labeled as unfinished before its first byte changes, so that no workload starts from an incomplete
 //!   copy.
 //! - A read-only image is only compared, unless it is blank or left over from an interrupted resync.
 
@@ -76,7 +75,7 @@ impl ResyncTarget {
         self.outbox.pop_front()
     }
 
-    /// Returns whether the images equal the source's frozen disks.
+    /// Returns whether the images equal the source's snapshot.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.phase == Phase::Complete
@@ -111,8 +110,8 @@ impl ResyncTarget {
             |image: &DiskImage| matches!(label::read(image.path()), Ok(Some(label)) if label.unfinished);
         let may_fill =
             |image: &DiskImage| image.is_read_only() && (image.next_data(0).is_none() || is_unfinished(image));
-        let blank = self.disks.iter().filter(|(_, image)| may_fill(image)).map(|(slot, _)| *slot);
-        self.temporarily_writable = blank.collect();
+        let fillable_slots = self.disks.iter().filter(|(_, image)| may_fill(image)).map(|(slot, _)| *slot);
+        self.temporarily_writable = fillable_slots.collect();
         self.temporarily_writable.clone().into_iter().try_for_each(|slot| self.reopen(slot, false))
     }
 
@@ -143,7 +142,7 @@ impl ResyncTarget {
             (ResyncMessage::Begin { seed, disks }, Phase::Waiting) => {
                 self.checksummer = Checksummer::new(seed);
                 self.reopen_fillable_images()?;
-                let states = self.inventory(&disks)?;
+                let states = self.target_states(&disks)?;
                 self.outbox.push_back(ResyncMessage::TargetStates(states).encode());
                 self.phase = Phase::Copying;
             }
@@ -166,10 +165,10 @@ impl ResyncTarget {
             (ResyncMessage::Zero { slot, offset, len }, Phase::Copying) => {
                 self.write(slot, offset, len, &DiskOp::Zero { offset, len, unmap: true })?;
             }
-            (ResyncMessage::End { point }, Phase::Copying) => {
+            (ResyncMessage::End { point: sync_point }, Phase::Copying) => {
                 self.sync()?;
                 self.disks.iter().for_each(|(_, image)| {
-                    image.with_dirty_map(|changes| changes.add_sync_point(point));
+                    image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(sync_point));
                 });
                 self.write_labels(&self.label)?;
                 self.outbox.push_back(ResyncMessage::Complete.encode());
@@ -197,7 +196,7 @@ impl ResyncTarget {
             return Err(ResyncError::Protocol("write is past the end of the disk"));
         }
         if image.is_read_only() {
-            return compare(image, offset, len, op);
+            return verify_read_only_image(image, offset, len, op);
         }
         if !self.has_written {
             self.write_labels(&self.label.unfinished())?;
@@ -211,15 +210,15 @@ impl ResyncTarget {
         if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }
     }
 
-    /// Checks the local disks against the source's `plans`, and returns the state of each image.
-    fn inventory(&self, plans: &[SourceDisk]) -> Result<Vec<TargetState>, ResyncError> {
+    /// Checks the local disks against `source_disks`, and returns the state of each image.
+    fn target_states(&self, source_disks: &[SourceDisk]) -> Result<Vec<TargetState>, ResyncError> {
         let mismatch = |message: String| Err(ResyncError::DiskMismatch(message));
-        if plans.len() != self.disks.len() {
-            let (remote, local) = (plans.len(), self.disks.len());
+        if source_disks.len() != self.disks.len() {
+            let (remote, local) = (source_disks.len(), self.disks.len());
             return mismatch(format!("the VM has {remote} replicated disks, but this host has {local}"));
         }
         let mut states = Vec::new();
-        for SourceDisk { slot, bytes, data_bytes, sync_points } in plans {
+        for SourceDisk { slot, bytes, data_bytes, sync_points } in source_disks {
             let Some((_, image)) = self.disks.iter().find(|(other, _)| other == slot) else {
                 return mismatch(format!("this host has no image for the VM's replicated disk {slot}"));
             };
@@ -231,11 +230,11 @@ impl ResyncTarget {
             if needed_bytes > free_bytes && !image.is_read_only() {
                 return Err(ResyncError::NoSpace { path: image.path().into(), needed_bytes, free_bytes });
             }
-            let since = |point: &SyncPoint| {
-                let runs = image.with_dirty_map(|changes| Ok(changes.dirty_since(point))).flatten()?;
-                Some(TargetState::Since(*point, runs))
+            let state_since = |sync_point: &SyncPoint| {
+                let runs = image.with_dirty_map(|dirty_map| Ok(dirty_map.dirty_since(sync_point))).flatten()?;
+                Some(TargetState::Since(*sync_point, runs))
             };
-            states.push(match sync_points.iter().find_map(since) {
+            states.push(match sync_points.iter().find_map(state_since) {
                 _ if image.next_data(0).is_none() => TargetState::Blank,
                 Some(states) => states,
                 None => TargetState::Unknown,
@@ -246,7 +245,7 @@ impl ResyncTarget {
 }
 
 /// Checks that a read-only image already contains the data that `op` would write.
-fn compare(image: &DiskImage, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
+fn verify_read_only_image(image: &DiskImage, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
     if len > EXTENT_BYTES {
         return Err(ResyncError::Protocol("range to compare is larger than an extent"));
     }
@@ -257,13 +256,13 @@ fn compare(image: &DiskImage, offset: u64, len: u64, op: &DiskOp) -> Result<(), 
         _ => local.iter().all(|byte| *byte == 0),
     };
     let path = image.path().display();
-    let differs = || {
+    let mismatch_error = || {
         ResyncError::DiskMismatch(format!(
             "disk image {path} is read-only and differs from the VM's disk\n\
              hint: give this host a copy of the VM's image, or a blank image for the resync to fill"
         ))
     };
-    is_equal.then_some(()).ok_or_else(differs)
+    is_equal.then_some(()).ok_or_else(mismatch_error)
 }
 
 fn read_error(image: &DiskImage, offset: u64) -> impl FnOnce(io::Error) -> ResyncError + '_ {

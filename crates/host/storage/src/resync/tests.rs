@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// A disk size that is a multiple of neither the extent size nor the block size.
-const BYTES: usize = 40 * EXTENT_BYTES as usize + 3 * BLOCK_BYTES as usize + 512;
+const DISK_BYTES: usize = 40 * EXTENT_BYTES as usize + 3 * BLOCK_BYTES as usize + 512;
 /// Generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -28,7 +28,7 @@ impl Rng {
 }
 
 /// A served disk and a model of its expected content.
-struct Guest {
+struct FakeGuest {
     server: DiskServer,
     inbox: Inbox,
     model: Vec<u8>,
@@ -37,7 +37,7 @@ struct Guest {
     completed: u64,
 }
 
-impl Guest {
+impl FakeGuest {
     fn new(path: &Path, seed: u64) -> Self {
         let (events, inbox) = inbox();
         let model = std::fs::read(path).expect("read the file");
@@ -50,13 +50,13 @@ impl Guest {
 
     /// Submits a random write, discard, flush or read. Half of the requests start in a few hot blocks, so
     /// that they overlap.
-    fn random_request(&mut self) {
+    fn submit_random_request(&mut self) {
         let rng = &mut self.rng;
-        let sectors = if rng.below(2) == 0 { 64 } else { BYTES / 512 };
+        let sectors = if rng.below(2) == 0 { 64 } else { DISK_BYTES / 512 };
         let start = rng.below(sectors) * 512;
         let max_sectors = if rng.below(8) == 0 { 300 } else { 20 };
         let len = (1 + rng.below(max_sectors)) * 512;
-        let range = start..(start + len).min(BYTES);
+        let range = start..(start + len).min(DISK_BYTES);
         let (offset, len) = (start as u64, range.len());
         let op = match rng.below(10) {
             0 => DiskOp::Flush,
@@ -100,33 +100,33 @@ impl Guest {
     }
 }
 
-fn image(directory: &Path, name: &str, content: &[(usize, &[u8])]) -> PathBuf {
+fn create_image(directory: &Path, name: &str, content: &[(usize, &[u8])]) -> PathBuf {
     use std::os::unix::fs::FileExt;
     let path = directory.join(name);
     let file = std::fs::File::create_new(&path).expect("create the file");
-    file.set_len(BYTES as u64).expect("set the file size");
+    file.set_len(DISK_BYTES as u64).expect("set the file size");
     content.iter().for_each(|(offset, bytes)| file.write_all_at(bytes, *offset as u64).expect("write the data"));
     path
 }
 
-/// Runs a resync while the guest writes. Returns the disk's content at the freeze.
-fn resync(guest: &mut Guest, source: &mut ResyncSource, target: &mut ResyncTarget) -> Result<Vec<u8>, ResyncError> {
-    let (started, mut frozen_content) = (Instant::now(), None);
-    let mut requests_after_freeze = 0;
+/// Runs a resync while the guest writes. Returns the disk's content at the snapshot point.
+fn resync(guest: &mut FakeGuest, source: &mut ResyncSource, target: &mut ResyncTarget) -> Result<Vec<u8>, ResyncError> {
+    let (started, mut snapshot_content) = (Instant::now(), None);
+    let mut requests_after_snapshot = 0;
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
-        guest.random_request();
-        if frozen_content.is_none() && source.has_converged() {
-            guest.server.freeze();
-            frozen_content = Some(guest.model.clone());
+        guest.submit_random_request();
+        if snapshot_content.is_none() && source.has_converged() {
+            guest.server.begin_snapshot();
+            snapshot_content = Some(guest.model.clone());
         }
-        requests_after_freeze += usize::from(frozen_content.is_some());
+        requests_after_snapshot += usize::from(snapshot_content.is_some());
         match source.poll()? {
             SourceAction::Send(frame) => target.handle_frame(&frame)?,
             SourceAction::Wait(_) => {}
             SourceAction::Done => {
-                assert!(requests_after_freeze > 1, "the guest must also write after the freeze");
-                return Ok(frozen_content.expect("the disk was frozen"));
+                assert!(requests_after_snapshot > 1, "the guest must also write after the snapshot point");
+                return Ok(snapshot_content.expect("the snapshot was started"));
             }
         }
         while let Some(frame) = target.poll_frame() {
@@ -149,38 +149,38 @@ fn allocated_bytes(path: &Path) -> u64 {
 }
 
 #[test]
-fn target_matches_frozen_disk_despite_writes() {
+fn target_matches_snapshot_despite_writes() {
     for seed in 1..=12 {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let content = vec![seed as u8; 5 << 17];
-        let from = image(directory.path(), "from", &[(1 << 20, &content)]);
+        let source_path = create_image(directory.path(), "from", &[(1 << 20, &content)]);
         // The target starts out blank, unrelated, or nearly identical.
         let similar = [&content[..1 << 17], &[77; 5000], &content[(1 << 17) + 5000..]].concat();
         let initial: &[(usize, &[u8])] = match seed % 3 {
             0 => &[],
-            1 => &[(0, &[99; 100_000]), (BYTES - 512, &[1; 512])],
+            1 => &[(0, &[99; 100_000]), (DISK_BYTES - 512, &[1; 512])],
             _ => &[(1 << 20, &similar)],
         };
-        let to = image(directory.path(), "to", initial);
-        let mut guest = Guest::new(&from, seed * 0x9e37_79b9);
+        let target_path = create_image(directory.path(), "to", initial);
+        let mut guest = FakeGuest::new(&source_path, seed * 0x9e37_79b9);
         let mut source = ResyncSource::new(vec![guest.server.tracker().expect("the disk is replicated").clone()])
             .expect("start the resync");
-        let mut target = target(&to);
-        let frozen_content = resync(&mut guest, &mut source, &mut target).expect("run the resync");
+        let mut target = target(&target_path);
+        let snapshot_content = resync(&mut guest, &mut source, &mut target).expect("run the resync");
         assert!(target.is_complete());
-        assert!(std::fs::read(&to).expect("read the file") == frozen_content, "seed {seed}");
+        assert!(std::fs::read(&target_path).expect("read the file") == snapshot_content, "seed {seed}");
     }
 }
 
 /// Runs a resync while the guest is idle. The returned `sent_bytes` counts both directions.
 fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncProgress, ResyncError> {
     let mut source = ResyncSource::new(vec![server.tracker().expect("the disk is replicated").clone()])?;
-    let (started, mut is_frozen, mut received) = (Instant::now(), false, 0);
+    let (started, mut has_snapshot, mut received) = (Instant::now(), false, 0);
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
-        if source.has_converged() && !is_frozen {
-            server.freeze();
-            is_frozen = true;
+        if source.has_converged() && !has_snapshot {
+            server.begin_snapshot();
+            has_snapshot = true;
         }
         match source.poll()? {
             SourceAction::Send(frame) => target.handle_frame(&frame)?,
@@ -199,13 +199,13 @@ fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncP
 #[test]
 fn holes_and_discards_stay_sparse() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(1 << 20, &[5; 1 << 18])]);
-    let to = image(directory.path(), "to", &[(0, &[9; 1 << 21])]);
-    let mut guest = Guest::new(&from, 3);
+    let source_path = create_image(directory.path(), "from", &[(1 << 20, &[5; 1 << 18])]);
+    let target_path = create_image(directory.path(), "to", &[(0, &[9; 1 << 21])]);
+    let mut guest = FakeGuest::new(&source_path, 3);
     guest.submit_and_wait(DiskOp::Zero { offset: 1 << 20, len: 1 << 17, unmap: true });
-    let progress = resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
-    assert!(std::fs::read(&from).expect("read the file") == std::fs::read(&to).expect("read the file"));
-    assert!(allocated_bytes(&to) <= (1 << 17) + 65536, "{}", allocated_bytes(&to));
+    let progress = resync_idle(&guest.server, &mut target(&target_path)).expect("run the resync");
+    assert!(std::fs::read(&source_path).expect("read the file") == std::fs::read(&target_path).expect("read the file"));
+    assert!(allocated_bytes(&target_path) <= (1 << 17) + 65536, "{}", allocated_bytes(&target_path));
     assert!(progress.sent_bytes < (1 << 17) + 20_000, "{progress:?}");
 }
 
@@ -213,14 +213,14 @@ fn holes_and_discards_stay_sparse() {
 fn incremental_resync_sends_less_than_twice_the_changes() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let noise: Vec<u8> = (0..1u32 << 19).flat_map(|i| i.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
-    let from = image(directory.path(), "from", &[(0, &noise)]);
-    let to = image(directory.path(), "to", &[]);
-    let mut guest = Guest::new(&from, 5);
+    let source_path = create_image(directory.path(), "from", &[(0, &noise)]);
+    let target_path = create_image(directory.path(), "to", &[]);
+    let mut guest = FakeGuest::new(&source_path, 5);
     guest.server.tracker().expect("the disk is replicated").image().expect("the image is open").enable_dirty_map();
-    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+    resync_idle(&guest.server, &mut target(&target_path)).expect("run the resync");
     for (round, loses_power) in [false, false, true].into_iter().enumerate() {
-        // Both images diverge: the backup's last write, then the VM's writes while the backup was away.
-        let remote = DiskImage::open(&to, false, true).expect("open the image");
+        // Both images diverge: the backup's last write, then the primary's writes while the backup was disconnected.
+        let remote = DiskImage::open(&target_path, false, true).expect("open the image");
         remote.enable_dirty_map();
         remote
             .perform(&DiskOp::Write { offset: 1 << 20, data: vec![round as u8; 9000] })
@@ -231,15 +231,15 @@ fn incremental_resync_sends_less_than_twice_the_changes() {
             guest.submit_and_wait(DiskOp::Write { offset, data: vec![round as u8 + 1; BLOCK_BYTES as usize] });
         }
         if loses_power {
-            crate::dirty_map::tests::simulate_power_loss(&to);
+            crate::dirty_map::tests::simulate_power_loss(&target_path);
         }
         let (local, before) =
-            (std::fs::read(&from).expect("read the file"), std::fs::read(&to).expect("read the file"));
+            (std::fs::read(&source_path).expect("read the file"), std::fs::read(&target_path).expect("read the file"));
         let blocks = |bytes: &[u8]| bytes.chunks(BLOCK_BYTES as usize).map(<[u8]>::to_vec).collect::<Vec<_>>();
         let differing = blocks(&local).iter().zip(&blocks(&before)).filter(|(a, b)| a != b).count();
         assert!(differing > 40);
-        let progress = resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
-        assert!(std::fs::read(&to).expect("read the file") == local, "round {round}");
+        let progress = resync_idle(&guest.server, &mut target(&target_path)).expect("run the resync");
+        assert!(std::fs::read(&target_path).expect("read the file") == local, "round {round}");
         let changed = differing as u64 * BLOCK_BYTES;
         assert!(progress.sent_bytes < 2 * changed, "round {round}: {progress:?} for {changed}");
     }
@@ -248,32 +248,32 @@ fn incremental_resync_sends_less_than_twice_the_changes() {
 #[test]
 fn resync_repairs_data_lost_in_power_failure() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(directory.path(), "to", &[]);
-    let guest = Guest::new(&from, 13);
+    let source_path = create_image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let target_path = create_image(directory.path(), "to", &[]);
+    let guest = FakeGuest::new(&source_path, 13);
     guest.server.tracker().expect("the disk is replicated").image().expect("the image is open").enable_dirty_map();
-    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
+    resync_idle(&guest.server, &mut target(&target_path)).expect("run the resync");
     // The lost write predates the sync point, so neither dirty map lists it.
-    let disk = std::fs::OpenOptions::new().write(true).open(&to).expect("open the file");
+    let disk = std::fs::OpenOptions::new().write(true).open(&target_path).expect("open the file");
     let written = disk.metadata().and_then(|metadata| metadata.modified()).expect("read the modification time");
     disk.write_all_at(&[0; 4096], 1 << 18).and_then(|()| disk.set_modified(written)).expect("write the test file");
-    crate::dirty_map::tests::simulate_power_loss(&to);
-    resync_idle(&guest.server, &mut target(&to)).expect("run the resync");
-    assert!(std::fs::read(&from).expect("read the file") == std::fs::read(&to).expect("read the file"));
+    crate::dirty_map::tests::simulate_power_loss(&target_path);
+    resync_idle(&guest.server, &mut target(&target_path)).expect("run the resync");
+    assert!(std::fs::read(&source_path).expect("read the file") == std::fs::read(&target_path).expect("read the file"));
 }
 
 #[test]
 fn target_errors_are_reported_and_do_not_affect_guest() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(directory.path(), "to", &[]);
+    let source_path = create_image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let target_path = create_image(directory.path(), "to", &[]);
     for (fault, expected) in [("full", "No space left"), ("fail", "Input/output error")] {
-        let mut guest = Guest::new(&from, 11);
+        let mut guest = FakeGuest::new(&source_path, 11);
         let file = directory.path().join("fault");
         std::fs::write(&file, fault).expect("write the test file");
         let mut source = ResyncSource::new(vec![guest.server.tracker().expect("the disk is replicated").clone()])
             .expect("start the resync");
-        let mut target = target(&to);
+        let mut target = target(&target_path);
         target.set_faults(crate::fault::DiskFaults::new(file));
         let error = resync(&mut guest, &mut source, &mut target)
             .expect_err("the injected fault must fail the resync")
@@ -285,17 +285,17 @@ fn target_errors_are_reported_and_do_not_affect_guest() {
         assert_eq!(peer_error.to_string(), error);
         drop(source);
         // The guest's requests still succeed.
-        (0..50).for_each(|_| guest.random_request());
-        let partial = crate::label::read(&to).expect("read the label").expect("the image has a label");
+        (0..50).for_each(|_| guest.submit_random_request());
+        let partial = crate::label::read(&target_path).expect("read the label").expect("the image has a label");
         assert!(partial.unfinished, "the incomplete image must be labeled as unfinished");
     }
-    let small = image(directory.path(), "small", &[]);
+    let small = create_image(directory.path(), "small", &[]);
     std::fs::OpenOptions::new()
         .write(true)
         .open(&small)
         .and_then(|file| file.set_len(1 << 20))
         .expect("write the test file");
-    let guest = Guest::new(&from, 1);
+    let guest = FakeGuest::new(&source_path, 1);
     let error =
         resync_idle(&guest.server, &mut target(&small)).expect_err("a smaller image must be rejected").to_string();
     assert!(error.contains("has 1048576 bytes"), "{error}");
@@ -304,37 +304,38 @@ fn target_errors_are_reported_and_do_not_affect_guest() {
 #[test]
 fn image_is_labeled_unfinished_before_first_write() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
-    let to = image(directory.path(), "to", &[(0, &[1; 4096])]);
-    let before = std::fs::read(&to).expect("read the file");
-    let guest = Guest::new(&from, 1);
+    let source_path = create_image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let target_path = create_image(directory.path(), "to", &[(0, &[1; 4096])]);
+    let before = std::fs::read(&target_path).expect("read the file");
+    let guest = FakeGuest::new(&source_path, 1);
     let label_path = directory.path().join("to.pollux");
     std::fs::create_dir(&label_path).expect("create the directory");
-    let error =
-        resync_idle(&guest.server, &mut target(&to)).expect_err("an unwritable label must fail the resync").to_string();
+    let error = resync_idle(&guest.server, &mut target(&target_path))
+        .expect_err("an unwritable label must fail the resync")
+        .to_string();
     assert!(error.contains("to.pollux") && error.contains("cannot record the resync state"), "{error}");
-    assert!(std::fs::read(&to).expect("read the file") == before);
+    assert!(std::fs::read(&target_path).expect("read the file") == before);
     std::fs::remove_dir(&label_path).expect("remove the directory");
-    // A label of a later generation, as left when the arbiter was told to forget the VM.
-    crate::label::write(&to, &label(9)).expect("write the label");
-    let mut target = target(&to);
-    let disks = vec![SourceDisk { slot: 0, bytes: BYTES as u64, data_bytes: 0, sync_points: Vec::new() }];
+    // A label of a later generation, which remains after an operator has deleted the workload's records from the store.
+    crate::label::write(&target_path, &label(9)).expect("write the label");
+    let mut target = target(&target_path);
+    let disks = vec![SourceDisk { slot: 0, bytes: DISK_BYTES as u64, data_bytes: 0, sync_points: Vec::new() }];
     target.handle_frame(&ResyncMessage::Begin { seed: 1, disks }.encode()).expect("handle the frame");
     target
         .handle_frame(&ResyncMessage::Data { slot: 0, offset: 0, bytes: vec![7; 4096] }.encode())
         .expect("handle the frame");
-    assert!(crate::label::read(&to).expect("read the label").expect("the image has a label").unfinished);
+    assert!(crate::label::read(&target_path).expect("read the label").expect("the image has a label").unfinished);
     assert!(target.into_images().is_err(), "an incomplete image must not be returned");
 }
 
 #[test]
 fn read_only_image_is_filled_if_blank_and_compared_otherwise() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(1 << 20, &[7; 1 << 18])]);
-    let guest = Guest::new(&from, 1);
-    let other = image(directory.path(), "other", &[(0, &[1; 4096])]);
-    let blank = image(directory.path(), "blank", &[]);
-    let partial = image(directory.path(), "half", &[(1 << 20, &[7; 5000])]);
+    let source_path = create_image(directory.path(), "from", &[(1 << 20, &[7; 1 << 18])]);
+    let guest = FakeGuest::new(&source_path, 1);
+    let other = create_image(directory.path(), "other", &[(0, &[1; 4096])]);
+    let blank = create_image(directory.path(), "blank", &[]);
+    let partial = create_image(directory.path(), "half", &[(1 << 20, &[7; 5000])]);
     crate::label::write(&partial, &label(1).unfinished()).expect("write the label");
     let read_only = |path: &Path| {
         ResyncTarget::new(vec![(0, DiskImage::open(path, true, true).expect("open the image"))], label(1).unfinished())
@@ -344,7 +345,7 @@ fn read_only_image_is_filled_if_blank_and_compared_otherwise() {
         let mut target = read_only(path);
         resync_idle(&guest.server, &mut target).expect("run the resync");
         assert!(target.into_images().expect("the resync is complete")[0].1.is_read_only());
-        assert!(std::fs::read(path).expect("read the file") == std::fs::read(&from).expect("read the file"));
+        assert!(std::fs::read(path).expect("read the file") == std::fs::read(&source_path).expect("read the file"));
         assert_eq!(crate::label::read(path).expect("read the label"), None);
     }
     let before = std::fs::read(&other).expect("read the file");
@@ -359,21 +360,21 @@ fn read_only_image_is_filled_if_blank_and_compared_otherwise() {
 #[test]
 fn checksums_ignore_later_writes() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let from = image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
+    let source_path = create_image(directory.path(), "from", &[(0, &[7; 1 << 20])]);
     let reference = directory.path().join("still");
-    let mut guest = Guest::new(&from, 17);
+    let mut guest = FakeGuest::new(&source_path, 17);
     for round in 0..20 {
-        (0..20).for_each(|_| guest.random_request());
+        (0..20).for_each(|_| guest.submit_random_request());
         let (offset, len) = match round % 3 {
-            0 => (0, BYTES as u64),
+            0 => (0, DISK_BYTES as u64),
             1 => (5 * BLOCK_BYTES, 9 * BLOCK_BYTES),
-            _ => (39 * EXTENT_BYTES, BYTES as u64 - 39 * EXTENT_BYTES),
+            _ => (39 * EXTENT_BYTES, DISK_BYTES as u64 - 39 * EXTENT_BYTES),
         };
         let range = DiskRange { id: round + 1, slot: 0, offset, len };
         std::fs::write(&reference, &guest.model).expect("write the test file");
         let (sender, checksums) = std::sync::mpsc::channel();
         guest.server.checksum(range, Box::new(move |checksums| sender.send(checksums).expect("send the message")));
-        (0..60).for_each(|_| guest.random_request());
+        (0..60).for_each(|_| guest.submit_random_request());
         let image = DiskImage::open(&reference, false, true).expect("open the image");
         let (expected_sender, expected) = std::sync::mpsc::channel();
         let mut job = checksum::ChecksumJob::new(

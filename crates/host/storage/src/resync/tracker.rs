@@ -1,13 +1,12 @@
-//! Tracks a disk's writes for resync and checksum jobs. The disk thread calls the tracker before and after
-//! each write.
+//! Tracks a disk's writes for resync and checksum jobs. The disk thread calls the tracker before and after each write.
 //!
-//! Before the freeze, a block is marked as pending *after* it is written, so that a concurrent read by the
-//! resync is repeated. The freeze is a marker in the disk's queue, so all earlier requests are complete.
-//! After it, the old content of a pending block is saved *before* the block is overwritten. The resync reads
-//! one extent at a time under the lock, which bounds the delay of a write.
+//! A resync copies the disk as of a snapshot point, a marker in the disk's queue at which all earlier requests are
+//! complete. Before that point, a block is marked as pending *after* it is written, so that a concurrent read by the
+//! resync is repeated. After that point, the old content of a pending block is saved *before* the block is overwritten.
+//! The resync reads one extent at a time under the lock, which bounds the delay of a write.
 //!
-//! Invariants: a resync never makes a guest write fail. If the resync is too slow or the image is unreadable,
-//! the resync is aborted and the write proceeds. Saved content is limited to [`MAX_SAVED_BYTES`].
+//! Invariants: a resync never makes a guest write fail. If the resync is too slow or the image is unreadable, the
+//! resync is aborted and the write proceeds. Saved content is limited to [`MAX_SAVED_BYTES`].
 
 use super::ResyncError;
 use super::blocks::BlockSet;
@@ -54,10 +53,10 @@ struct ResyncState {
     cursor: u64,
     /// Number of completed passes over the disk.
     rounds: u32,
-    /// The freeze marker has been processed.
-    frozen: bool,
-    /// The sync point that names the freeze.
-    point: SyncPoint,
+    /// The snapshot marker has been processed.
+    has_snapshot: bool,
+    /// The ID under which both hosts' dirty maps record the snapshot point.
+    sync_point: SyncPoint,
     /// Saved old content that needs to be sent, with the number of its first block.
     saved: VecDeque<(u64, Vec<u8>)>,
     saved_bytes: u64,
@@ -66,12 +65,12 @@ struct ResyncState {
 }
 
 /// Returns the blocks that overlap a byte range.
-fn blocks(bytes: &Range<u64>) -> Range<u64> {
+fn overlapping_blocks(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
 impl WriteTracker {
-    /// Opens or creates the dirty map, so that a returning host receives only the changes.
+    /// Opens or creates the dirty map, so that a host that becomes a backup again receives only the changes.
     pub fn enable_dirty_map(&self) {
         if let Ok(image) = self.image() {
             image.enable_dirty_map();
@@ -115,14 +114,14 @@ impl WriteTracker {
         move |source| ResyncError::Read { path: self.0.path.clone(), offset, source: Arc::new(source) }
     }
 
-    /// Starts tracking writes, with no block pending. `point` will name the freeze.
-    pub(crate) fn start_resync(&self, point: SyncPoint) {
+    /// Starts tracking writes, with no block pending. `sync_point` will identify the snapshot point.
+    pub(crate) fn start_resync(&self, sync_point: SyncPoint) {
         *self.0.resync.lock_low() = Some(ResyncState {
             pending: BlockSet::new(self.0.bytes.div_ceil(BLOCK_BYTES)),
             cursor: 0,
             rounds: 0,
-            frozen: false,
-            point,
+            has_snapshot: false,
+            sync_point,
             saved: VecDeque::new(),
             saved_bytes: 0,
             error: None,
@@ -139,24 +138,24 @@ impl WriteTracker {
     /// Marks a byte range as needing to be sent.
     pub(crate) fn mark_pending(&self, bytes: &Range<u64>) {
         if let Some(state) = &mut *self.0.resync.lock_low() {
-            state.pending.insert(blocks(bytes));
+            state.pending.insert(overlapping_blocks(bytes));
         }
     }
 
-    /// Returns the remaining bytes, the number of rounds, and whether the disk is frozen.
+    /// Returns the remaining bytes, the number of rounds, and whether the snapshot point has been reached.
     pub(crate) fn progress(&self) -> (u64, u32, bool) {
         self.0.resync.lock_low().as_ref().map_or((0, 0, false), |state| {
             let remaining = state.pending.count() * BLOCK_BYTES + state.saved_bytes;
-            (remaining.min(self.0.bytes), state.rounds, state.frozen)
+            (remaining.min(self.0.bytes), state.rounds, state.has_snapshot)
         })
     }
 
-    /// Called by the disk thread when it reaches the freeze marker.
-    pub(crate) fn freeze(&self) {
+    /// Called by the disk thread when it reaches the snapshot marker.
+    pub(crate) fn begin_snapshot(&self) {
         if let Some(state) = &mut *self.0.resync.lock_high() {
-            state.frozen = true;
+            state.has_snapshot = true;
             if let Ok(image) = self.image() {
-                image.with_dirty_map(|changes| changes.add_sync_point(state.point));
+                image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(state.sync_point));
             }
         }
     }
@@ -195,10 +194,10 @@ impl WriteTracker {
             return;
         }
         let mut guard = self.0.resync.lock_high();
-        let Some(state) = guard.as_mut().filter(|state| state.frozen && state.error.is_none()) else {
+        let Some(state) = guard.as_mut().filter(|state| state.has_snapshot && state.error.is_none()) else {
             return;
         };
-        if let Err(error) = self.save_old_content(state, blocks(bytes)) {
+        if let Err(error) = self.save_old_content(state, overlapping_blocks(bytes)) {
             // The resync is aborted, so free the saved content.
             (state.saved, state.saved_bytes, state.error) = (VecDeque::new(), 0, Some(error));
         }
@@ -222,9 +221,9 @@ impl WriteTracker {
     /// Called by the disk thread after a write, even a failed one.
     pub(crate) fn after_write(&self, bytes: &Range<u64>) {
         if self.0.is_resyncing.load(Ordering::SeqCst)
-            && let Some(state) = self.0.resync.lock_high().as_mut().filter(|state| !state.frozen)
+            && let Some(state) = self.0.resync.lock_high().as_mut().filter(|state| !state.has_snapshot)
         {
-            state.pending.insert(blocks(bytes));
+            state.pending.insert(overlapping_blocks(bytes));
         }
     }
 

@@ -1,15 +1,14 @@
-//! The key-value store of the directory back end: one file per version of an entry, and one heartbeat file
-//! per host.
+//! The key-value store of the directory back end: one file per version of an entry, and one heartbeat file per host.
 //!
-//! An update uses the same test-and-set as a claim: a complete, synced file is linked to the name of the next
-//! version, which fails if that name exists. The writer then removes old versions, oldest first.
+//! An update uses the same test-and-set as the primary election: a complete, synced file is linked to the name of the
+//! next version, which fails if that name exists. The writer then removes old versions, oldest first.
 //!
-//! Invariant: a linked version is valid only if its predecessor still exists or, for a first version, if
-//! fewer than [`KEPT_VERSIONS`] newer ones exist. A writer that stalled between reading and linking may reuse
-//! a pruned name. It fails this check, removes its file, and reports an unknown outcome.
+//! Invariant: a linked version is valid only if its predecessor still exists or, for a first version, if fewer than
+//! [`KEPT_VERSIONS`] newer ones exist. A writer that stalled between reading and linking may reuse a pruned name. It
+//! fails this check, removes its file, and reports an unknown outcome.
 //!
-//! Heartbeat files are replaced without syncing. Writing to a directory invalidates the host's cache of that
-//! mount, so a host that writes heartbeats reads current heartbeats of the others.
+//! Heartbeat files are replaced without syncing. Writing to a directory invalidates the host's cache of that mount, so
+//! a host that writes heartbeats reads current heartbeats of the others.
 
 use super::{DirectoryError, DirectoryStore, TEMP_PREFIX};
 use crate::random::random_bytes;
@@ -56,9 +55,9 @@ type Versions = BTreeMap<String, BTreeMap<Revision, u64>>;
 
 impl DirectoryStore {
     fn versions(&self, prefix: &str) -> Result<Versions, DirectoryError> {
-        self.check_marker()?;
+        self.check_store_id()?;
         let mut versions = Versions::new();
-        for (name, inode) in self.files()? {
+        for (name, inode) in self.list_files()? {
             if let Some((key, revision)) = parse_version_file_name(&name).filter(|(key, _)| key.starts_with(prefix)) {
                 versions.entry(key).or_default().insert(revision, inode);
             }
@@ -107,28 +106,28 @@ impl DirectoryStore {
         DirectoryError::Io { path: self.path.clone(), source }
     }
 
-    /// Replaces `before` with `after`. `writer` identifies the request, so a retry after a lost response
+    /// Replaces `expected` with `new_value`. `writer_id` identifies the request, so a retry after a lost response
     /// returns the original result.
     pub(crate) fn compare_and_swap_as(
         &self,
-        writer: [u8; 8],
+        writer_id: [u8; 8],
         key: &str,
-        before: Option<&Entry>,
-        after: Option<&[u8]>,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, DirectoryError> {
-        validate_entry(key, after.unwrap_or_default())?;
+        validate_entry(key, new_value.unwrap_or_default())?;
         let newest = self.newest_version(key)?;
-        if let Some(own) = newest.as_ref().filter(|newest| newest.writer == writer) {
+        if let Some(own_version) = newest.as_ref().filter(|newest| newest.writer == writer_id) {
             self.sync_directory()?;
-            return Ok(WriteOutcome::Committed(own.revision));
+            return Ok(WriteOutcome::Committed(own_version.revision));
         }
-        if newest.as_ref().and_then(EntryVersion::entry).as_ref() != before {
+        if newest.as_ref().and_then(EntryVersion::entry).as_ref() != expected {
             return Ok(self
-                .find_own_revision(writer, key, before)?
+                .find_own_revision(writer_id, key, expected)?
                 .map_or(WriteOutcome::Conflict, WriteOutcome::Committed));
         }
         let revision = Revision(newest.as_ref().map_or(0, |newest| newest.revision.0) + 1);
-        let version = EntryVersion { key: key.into(), revision, writer, value: after.map(Into::into) };
+        let version = EntryVersion { key: key.into(), revision, writer: writer_id, value: new_value.map(Into::into) };
         let name = version_file_name(key, revision.0);
         match self.create_file(&name, &version.encode()) {
             Err(DirectoryError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {
@@ -151,33 +150,33 @@ impl DirectoryStore {
         Ok(WriteOutcome::Committed(revision))
     }
 
-    /// Returns the revision with which `writer` replaced `before`, in case later updates have already
-    /// followed it.
+    /// Returns the revision with which `writer_id` replaced `expected`, in case later updates have already followed it.
     fn find_own_revision(
         &self,
-        writer: [u8; 8],
+        writer_id: [u8; 8],
         key: &str,
-        before: Option<&Entry>,
+        expected: Option<&Entry>,
     ) -> Result<Option<Revision>, DirectoryError> {
         let kept = self.versions(key)?.remove(key).unwrap_or_default();
-        let follows = |revision: &Revision| before.is_none_or(|before| revision.0 == before.revision.0 + 1);
-        for revision in kept.into_keys().filter(follows) {
-            if self.read_version(key, revision)?.is_some_and(|version| version.writer == writer) {
+        let is_next_revision =
+            |revision: &Revision| expected.is_none_or(|expected| revision.0 == expected.revision.0 + 1);
+        for revision in kept.into_keys().filter(is_next_revision) {
+            if self.read_version(key, revision)?.is_some_and(|version| version.writer == writer_id) {
                 return Ok(Some(revision));
             }
         }
         Ok(None)
     }
 
-    /// Returns whether the newly linked `version` really follows `before`, and does not reuse the name of a
-    /// pruned version.
+    /// Returns whether the newly linked `version` really follows `predecessor`, and does not reuse the name of a pruned
+    /// version.
     fn is_valid_successor(
         &self,
         version: &EntryVersion,
-        before: Option<&EntryVersion>,
+        predecessor: Option<&EntryVersion>,
     ) -> Result<bool, DirectoryError> {
-        if let Some(before) = before {
-            return Ok(self.read_version(&before.key, before.revision)?.as_ref() == Some(before));
+        if let Some(predecessor) = predecessor {
+            return Ok(self.read_version(&predecessor.key, predecessor.revision)?.as_ref() == Some(predecessor));
         }
         let versions = self.versions(&version.key)?;
         let newest = versions.get(&version.key).and_then(|versions| versions.keys().next_back());
@@ -201,7 +200,7 @@ impl DirectoryStore {
     /// Removes expired heartbeats, and all versions of entries whose deletion has expired.
     pub(super) fn sweep_entries(&self) -> Result<usize, DirectoryError> {
         let mut removed = 0;
-        for (name, _) in self.files()? {
+        for (name, _) in self.list_files()? {
             if name.ends_with(&format!("@{HEARTBEAT_SUFFIX}")) && self.is_expired(&name)? {
                 self.unlink(&name)?;
                 removed += 1;
@@ -269,16 +268,16 @@ impl KvStore for DirectoryStore {
     fn compare_and_swap(
         &mut self,
         key: &str,
-        before: Option<&Entry>,
-        after: Option<&[u8]>,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, DirectoryError> {
-        let writer = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
-        self.compare_and_swap_as(writer, key, before, after)
+        let writer_id = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
+        self.compare_and_swap_as(writer_id, key, expected, new_value)
     }
 
-    fn wait(&mut self, prefix: &str, seen: StoreRevision, timeout: Duration) -> Result<(), DirectoryError> {
+    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), DirectoryError> {
         let started = Instant::now();
-        while listing_revision(&self.versions(prefix)?) == seen {
+        while listing_revision(&self.versions(prefix)?) == last_revision {
             let Some(remaining) = timeout.checked_sub(started.elapsed()).filter(|remaining| !remaining.is_zero())
             else {
                 break;
@@ -291,27 +290,29 @@ impl KvStore for DirectoryStore {
     fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), DirectoryError> {
         validate_name(host).map_err(pollux_arbiter::kv::EntryError::from)?;
         validate_entry(host, payload)?;
-        self.check_marker()?;
+        self.check_store_id()?;
         let (revision, value) = (Revision::default(), Some(payload.to_vec()));
         let version = EntryVersion { key: host.into(), revision, writer: [0; 8], value };
         self.replace_file(&version_file_name(host, HEARTBEAT_SUFFIX), &version.encode())
     }
 
     fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, DirectoryError> {
-        self.check_marker()?;
-        let mut names: Vec<_> = self.files()?.into_iter().map(|(name, _)| name).collect();
+        self.check_store_id()?;
+        let mut names: Vec<_> = self.list_files()?.into_iter().map(|(name, _)| name).collect();
         names.retain(|name| !name.starts_with(TEMP_PREFIX) && name.ends_with(&format!("@{HEARTBEAT_SUFFIX}")));
         names.sort();
-        let mut beats = Vec::new();
+        let mut heartbeats = Vec::new();
         for name in names {
             match self.read_version_file(&name) {
-                Ok(beat) => beats.extend(beat.and_then(|beat| Some((beat.key, beat.value?)))),
+                Ok(heartbeat) => {
+                    heartbeats.extend(heartbeat.and_then(|heartbeat| Some((heartbeat.key, heartbeat.value?))))
+                }
                 // Heartbeats are not synced, so a power loss can corrupt one. The next heartbeat replaces it.
                 Err(DirectoryError::Damaged { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(beats)
+        Ok(heartbeats)
     }
 }
 

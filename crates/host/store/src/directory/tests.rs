@@ -1,4 +1,6 @@
-//! Tests for claims in the directory back end.
+//! Tests primary election in the directory back end. A claim is a replica's attempt to become primary for a generation
+//! (failover number); the winner is the generation's holder. On an orderly exit the holder retires, which blocks the
+//! next generation.
 
 use super::*;
 use pollux_arbiter::Secret;
@@ -8,10 +10,10 @@ fn claim(holder: &str, generation: u64) -> Claim {
     claim_after(holder, generation, holder)
 }
 
-fn claim_after(holder: &str, generation: u64, before: &str) -> Claim {
-    let after = (generation > 1).then(|| before.into());
+fn claim_after(holder: &str, generation: u64, previous_holder: &str) -> Claim {
+    let predecessor = (generation > 1).then(|| previous_holder.into());
     let (generation, secret) = (Generation(generation), Secret([1; 32]));
-    Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor: after, secret }
+    Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor: predecessor, secret }
 }
 
 fn init_and_open(directory: &Path) -> DirectoryStore {
@@ -22,68 +24,68 @@ fn init_and_open(directory: &Path) -> DirectoryStore {
 #[test]
 fn stalled_replica_cannot_win_after_vm_exit() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let mut arbiter = init_and_open(directory.path());
-    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    let mut store = init_and_open(directory.path());
+    assert_eq!(store.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
     for _ in 0..2 {
-        arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
+        store.retire("vm", Generation(1), "a").expect("retire the generation");
     }
-    assert!(matches!(arbiter.claim(&claim_after("b", 2, "a")), Ok(Decision::Lost { .. })));
-    let newest = arbiter.newest("vm").expect("read the newest claim").expect("a claim exists");
+    assert!(matches!(store.claim(&claim_after("b", 2, "a")), Ok(Decision::Lost { .. })));
+    let newest = store.newest("vm").expect("read the newest claim").expect("a claim exists");
     assert_eq!(pollux_arbiter::first_generation(Some(&newest)), Ok(Generation(3)));
 }
 
 #[test]
 fn only_current_holder_retires_next_generation() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let mut arbiter = init_and_open(directory.path());
+    let mut store = init_and_open(directory.path());
     for claim in [claim("a", 1), claim_after("b", 2, "a")] {
-        assert_eq!(arbiter.claim(&claim).expect("claim the generation"), Decision::Won);
+        assert_eq!(store.claim(&claim).expect("claim the generation"), Decision::Won);
     }
-    arbiter.retire("vm", Generation(2), "c").expect("retire the generation");
-    arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
-    let newest = arbiter.newest("vm").expect("read the newest claim");
-    assert_eq!(newest, Some(claim_after("b", 2, "a")), "b must still hold the VM");
-    arbiter.retire("vm", Generation(2), "b").expect("retire the generation");
-    let newest = arbiter.newest("vm").expect("read the newest claim");
+    store.retire("vm", Generation(2), "c").expect("retire the generation");
+    store.retire("vm", Generation(1), "a").expect("retire the generation");
+    let newest = store.newest("vm").expect("read the newest claim");
+    assert_eq!(newest, Some(claim_after("b", 2, "a")), "b must still be the primary");
+    store.retire("vm", Generation(2), "b").expect("retire the generation");
+    let newest = store.newest("vm").expect("read the newest claim");
     assert_eq!(newest, Some(Claim::tombstone("vm", Generation(2), "b")));
 }
 
 #[test]
-fn end_follows_unacknowledged_claim_of_same_holder() {
+fn retire_follows_unacknowledged_claim_of_same_holder() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let mut arbiter = init_and_open(directory.path());
+    let mut store = init_and_open(directory.path());
     for generation in [1, 2] {
-        assert_eq!(arbiter.claim(&claim("a", generation)).expect("claim the generation"), Decision::Won);
+        assert_eq!(store.claim(&claim("a", generation)).expect("claim the generation"), Decision::Won);
     }
-    arbiter.retire("vm", Generation(1), "a").expect("retire the generation");
-    let newest = arbiter.newest("vm").expect("read the newest claim");
+    store.retire("vm", Generation(1), "a").expect("retire the generation");
+    let newest = store.newest("vm").expect("read the newest claim");
     assert_eq!(newest, Some(Claim::tombstone("vm", Generation(2), "a")));
 }
 
 #[test]
 fn maximum_generation_is_reported_as_damage() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     let last = encode(&claim("a", u64::MAX));
     std::fs::write(directory.path().join(format!("vm.generation-{}", u64::MAX)), last).expect("write the test file");
-    let error = arbiter.newest("vm").expect_err("an out-of-range generation must be rejected");
+    let error = store.newest("vm").expect_err("an out-of-range generation must be rejected");
     assert!(error.to_string().contains("damaged"), "{error}");
 }
 
 #[test]
 fn concurrent_claims_have_one_winner() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     for generation in 1..20 {
-        let before = arbiter.newest("vm").expect("read the newest claim").map(|claim| claim.holder);
-        let before = before.unwrap_or_default();
+        let previous_holder = store.newest("vm").expect("read the newest claim").map(|claim| claim.holder);
+        let previous_holder = previous_holder.unwrap_or_default();
         let decisions: Vec<_> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..8)
                 .map(|n| {
-                    let (arbiter, before) = (&arbiter, &before);
+                    let (store, previous_holder) = (&store, &previous_holder);
                     scope.spawn(move || {
-                        let claim = claim_after(&format!("host{n}"), generation, before);
-                        arbiter.claim(&claim).expect("claim the generation")
+                        let claim = claim_after(&format!("host{n}"), generation, previous_holder);
+                        store.claim(&claim).expect("claim the generation")
                     })
                 })
                 .collect();
@@ -91,26 +93,26 @@ fn concurrent_claims_have_one_winner() {
         });
         assert_eq!(decisions.iter().filter(|v| **v == Decision::Won).count(), 1, "{decisions:?}");
     }
-    let newest = arbiter.newest("vm").expect("read the newest claim").expect("a claim exists");
+    let newest = store.newest("vm").expect("read the newest claim").expect("a claim exists");
     assert_eq!(newest.generation, Generation(19));
 }
 
 #[test]
 fn claim_is_idempotent() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     for _ in 0..2 {
-        assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+        assert_eq!(store.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
     }
-    assert!(matches!(arbiter.claim(&claim("b", 1)), Ok(Decision::Lost { .. })));
+    assert!(matches!(store.claim(&claim("b", 1)), Ok(Decision::Lost { .. })));
 }
 
 #[test]
 fn damaged_claim_blocks_generation() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     std::fs::write(directory.path().join("vm.generation-1"), b"garbage").expect("write the test file");
-    let error = arbiter.claim(&claim("a", 1)).expect_err("a damaged claim must fail the request");
+    let error = store.claim(&claim("a", 1)).expect_err("a damaged claim must fail the request");
     assert!(error.to_string().contains("damaged"), "{error}");
 }
 
@@ -136,12 +138,12 @@ fn only_init_creates_store_and_id_is_stable() {
 fn open_store_follows_directory_not_path() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let [path, moved] = ["arbiter", "aside"].map(|name| directory.path().join(name));
-    let arbiter = init_and_open(&path);
-    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    let store = init_and_open(&path);
+    assert_eq!(store.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
     // Simulate an unmount followed by another mount at the same path.
     std::fs::rename(&path, &moved).expect("rename the path");
     let other = init_and_open(&path);
-    assert_eq!(arbiter.claim(&claim_after("b", 2, "a")).expect("claim the generation"), Decision::Won);
+    assert_eq!(store.claim(&claim_after("b", 2, "a")).expect("claim the generation"), Decision::Won);
     assert_eq!(
         other.newest("vm").expect("read the newest claim"),
         None,
@@ -149,65 +151,65 @@ fn open_store_follows_directory_not_path() {
     );
     assert!(moved.join("vm.generation-2").exists());
     std::fs::remove_dir_all(&moved).expect("remove the directory");
-    assert!(arbiter.claim(&claim_after("a", 3, "b")).is_err(), "a claim in a deleted directory must fail");
+    assert!(store.claim(&claim_after("a", 3, "b")).is_err(), "a claim in a deleted directory must fail");
     assert!(!moved.exists());
 }
 
 #[test]
 fn claim_requires_matching_predecessor() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
-    let assert_undecided = |claim: &Claim| {
-        assert_eq!(arbiter.claim(claim).expect("claim the generation"), Decision::WrongStore);
+    let store = init_and_open(directory.path());
+    let assert_wrong_store = |claim: &Claim| {
+        assert_eq!(store.claim(claim).expect("claim the generation"), Decision::WrongStore);
     };
-    assert_undecided(&claim_after("b", 2, "a"));
-    assert_eq!(arbiter.claim(&claim("c", 1)).expect("claim the generation"), Decision::Won);
-    assert_undecided(&claim_after("b", 2, "a"));
-    assert_undecided(&claim("c", 3));
+    assert_wrong_store(&claim_after("b", 2, "a"));
+    assert_eq!(store.claim(&claim("c", 1)).expect("claim the generation"), Decision::Won);
+    assert_wrong_store(&claim_after("b", 2, "a"));
+    assert_wrong_store(&claim("c", 3));
     std::fs::remove_file(directory.path().join("vm.generation-1")).expect("remove the file");
-    assert_undecided(&claim("c", 2));
-    assert_eq!(arbiter.newest("vm").expect("read the newest claim"), None, "no claim may have been stored");
+    assert_wrong_store(&claim("c", 2));
+    assert_eq!(store.newest("vm").expect("read the newest claim"), None, "no claim may have been stored");
 }
 
 #[test]
-fn changed_marker_fails_claims() {
+fn changed_store_id_fails_claims() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
-    std::fs::remove_file(directory.path().join(MARKER)).expect("remove the file");
-    assert!(matches!(arbiter.claim(&claim("a", 1)), Err(DirectoryError::NotInitialized { .. })));
+    let store = init_and_open(directory.path());
+    std::fs::remove_file(directory.path().join(ID_FILE_NAME)).expect("remove the file");
+    assert!(matches!(store.claim(&claim("a", 1)), Err(DirectoryError::NotInitialized { .. })));
     DirectoryStore::init(directory.path()).expect("initialize the store");
-    assert!(matches!(arbiter.claim(&claim("a", 1)), Err(DirectoryError::IdMismatch { .. })));
+    assert!(matches!(store.claim(&claim("a", 1)), Err(DirectoryError::IdMismatch { .. })));
 }
 
 #[test]
 fn forget_keeps_vm_with_similar_name() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     let other = Claim { vm: "vm.generation-1".into(), ..claim("b", 1) };
     for claim in [&claim("a", 1), &claim("a", 2), &other] {
-        assert_eq!(arbiter.claim(claim).expect("claim the generation"), Decision::Won);
+        assert_eq!(store.claim(claim).expect("claim the generation"), Decision::Won);
     }
     std::fs::write(directory.path().join("vm.generation-+7"), b"no claim").expect("write the test file");
-    assert_eq!(arbiter.newest("vm").expect("read the newest claim"), Some(claim("a", 2)));
-    assert_eq!(arbiter.forget("vm").expect("forget the VM"), 2);
-    assert_eq!(arbiter.newest(&other.vm).expect("read the newest claim"), Some(other));
+    assert_eq!(store.newest("vm").expect("read the newest claim"), Some(claim("a", 2)));
+    assert_eq!(store.forget("vm").expect("delete the workload's claims"), 2);
+    assert_eq!(store.newest(&other.vm).expect("read the newest claim"), Some(other));
 }
 
 #[test]
 fn sweep_removes_only_old_temporary_files() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let arbiter = init_and_open(directory.path());
+    let store = init_and_open(directory.path());
     let [old, new] = ["1", "2"].map(|n| directory.path().join(format!("{TEMP_PREFIX}vm.generation-{n}")));
     let age = MAX_TEMP_AGE + Duration::from_secs(60);
     let past = std::time::SystemTime::now().checked_sub(age).expect("compute a past time");
     File::create(&old).and_then(|file| file.set_modified(past)).expect("create the old temporary file");
     File::create(&new).expect("create the file");
-    assert_eq!(arbiter.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
-    assert_eq!(arbiter.sweep().expect("sweep the store"), 1);
+    assert_eq!(store.claim(&claim("a", 1)).expect("claim the generation"), Decision::Won);
+    assert_eq!(store.sweep().expect("sweep the store"), 1);
     assert!(!old.exists() && new.exists() && directory.path().join("vm.generation-1").exists());
 }
 
-/// A store that is made unreachable by hiding its marker.
+/// A store that is made unreachable by hiding its ID file.
 struct Fixture(tempfile::TempDir);
 
 impl pollux_arbiter::conformance::TestStore for Fixture {
@@ -218,7 +220,7 @@ impl pollux_arbiter::conformance::TestStore for Fixture {
     }
 
     fn set_reachable(&mut self, reachable: bool) {
-        let [present, moved] = [MARKER, "aside"].map(|name| self.0.path().join(name));
+        let [present, moved] = [ID_FILE_NAME, "aside"].map(|name| self.0.path().join(name));
         let (from, to) = if reachable { (moved, present) } else { (present, moved) };
         std::fs::rename(from, to).expect("rename the path");
     }

@@ -102,16 +102,16 @@ pub(super) struct Txn {
     pub(super) results: Vec<Vec<KeyValue>>,
 }
 
-fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
 }
 
-fn bytes<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-    STANDARD.decode(String::deserialize(from)?).map_err(serde::de::Error::custom)
+fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
 /// Encodes bytes as base64, as the gateway requires.
-pub(super) fn text(bytes: impl AsRef<[u8]>) -> String {
+pub(super) fn encode_bytes(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
@@ -256,9 +256,14 @@ impl Gateway {
         response.map(|response| response.token).map_err(|_| error_message(status, &body))
     }
 
-    /// Waits until a key in `key..end` changes after revision `seen`, or until `timeout`. Watches the member
-    /// that responded last.
-    pub(super) fn wait(&self, (key, end): (&[u8], &[u8]), seen: u64, timeout: Duration) -> Result<(), GatewayError> {
+    /// Waits until a key in `key..end` changes after `last_revision`, or until `timeout`. Watches the member that
+    /// responded last.
+    pub(super) fn wait(
+        &self,
+        (key, end): (&[u8], &[u8]),
+        last_revision: u64,
+        timeout: Duration,
+    ) -> Result<(), GatewayError> {
         #[derive(Deserialize)]
         struct WatchMessage {
             result: Option<Reply>,
@@ -272,7 +277,7 @@ impl Gateway {
             canceled: bool,
         }
         let deadline = Instant::now() + timeout.min(WATCH_TIMEOUT);
-        let create = json!({ "key": text(key), "range_end": text(end), "start_revision": (seen + 1).to_string() });
+        let create = json!({ "key": encode_bytes(key), "range_end": encode_bytes(end), "start_revision": (last_revision + 1).to_string() });
         let mut request = self.agent.post(self.url(0, "v3/watch"));
         if let Some(token) = &self.token {
             request = request.header("Authorization", token);
@@ -290,9 +295,9 @@ impl Gateway {
         // Any message other than an empty progress message ends the wait. The caller then reads again.
         for line in lines.map_while(Result::ok).filter(|line| !line.is_empty()) {
             let message = serde_json::from_str::<WatchMessage>(&line).ok().and_then(|message| message.result);
-            // A revision below `seen` means that the cluster was restored. The watch would report nothing
+            // A revision below `last_revision` means that the cluster was restored. The watch would report nothing
             // until that revision is reached again.
-            if message.is_none_or(|n| !n.events.is_empty() || n.canceled || n.header.revision < seen) {
+            if message.is_none_or(|n| !n.events.is_empty() || n.canceled || n.header.revision < last_revision) {
                 break;
             }
         }
@@ -322,9 +327,11 @@ fn tls_config(url: &EtcdUrl) -> Result<TlsConfig, GatewayError> {
         // Without a CA the client does not use TLS, so it trusts no root certificate.
         return Ok(builder.root_certs(RootCerts::Specific(Arc::new(Vec::new()))).build());
     };
-    let client_cert =
-        url.cert.as_ref().map(|(cert, key)| Ok(ClientCert::new_with_certs(&certificates(cert)?, private_key(key)?)));
-    let roots = RootCerts::Specific(Arc::new(certificates(ca)?));
+    let client_cert = url
+        .cert
+        .as_ref()
+        .map(|(cert, key)| Ok(ClientCert::new_with_certs(&load_certificates(cert)?, load_private_key(key)?)));
+    let roots = RootCerts::Specific(Arc::new(load_certificates(ca)?));
     Ok(builder.root_certs(roots).client_cert(client_cert.transpose()?).build())
 }
 
@@ -334,7 +341,7 @@ fn read_pem(path: &Path) -> Result<Vec<PemItem<'static>>, GatewayError> {
     parse_pem(&text).collect::<Result<_, _>>().map_err(|error| file_error(error.to_string()))
 }
 
-fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, GatewayError> {
+fn load_certificates(path: &Path) -> Result<Vec<Certificate<'static>>, GatewayError> {
     let found: Vec<_> = read_pem(path)?
         .into_iter()
         .filter_map(|item| match item {
@@ -348,7 +355,7 @@ fn certificates(path: &Path) -> Result<Vec<Certificate<'static>>, GatewayError> 
     Ok(found)
 }
 
-fn private_key(path: &Path) -> Result<PrivateKey<'static>, GatewayError> {
+fn load_private_key(path: &Path) -> Result<PrivateKey<'static>, GatewayError> {
     let found = read_pem(path)?.into_iter().find_map(|item| match item {
         PemItem::PrivateKey(key) => Some(key),
         _ => None,

@@ -1,4 +1,5 @@
-//! Tests against a real etcd whose members are killed, stopped, partitioned, and restored from old backups.
+//! Tests against a real etcd whose members are killed, stopped, partitioned, and restored from old backups. A claim is
+//! a replica's attempt to become primary for a generation (failover number).
 
 mod net;
 mod relay;
@@ -8,7 +9,7 @@ use super::*;
 use crate::test_cluster::{EtcdCluster, MemberHost};
 use net::TestNetwork;
 use pollux_arbiter::{Secret, conformance, kv};
-use relay::{Loss, Relay};
+use relay::{DropMode, Relay};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -18,9 +19,15 @@ fn etcd(directory: &std::path::Path, members: usize) -> EtcdCluster {
     EtcdCluster::start(directory, vec![MemberHost::local(); members]).expect("start etcd")
 }
 
-fn claim(generation: u64, holder: &str, after: Option<&str>) -> Claim {
-    let (after, secret) = (after.map(Into::into), Secret([7; 32]));
-    Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor: after, secret }
+fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
+    let (predecessor, secret) = (predecessor.map(Into::into), Secret([7; 32]));
+    Claim {
+        vm: "castor".into(),
+        generation: Generation(generation),
+        holder: holder.into(),
+        predecessor: predecessor,
+        secret,
+    }
 }
 
 fn init_and_open(url: &EtcdUrl) -> EtcdStore {
@@ -32,7 +39,7 @@ fn init_and_open(url: &EtcdUrl) -> EtcdStore {
 struct Fixture {
     url: EtcdUrl,
     relay: Relay,
-    loss: Loss,
+    loss: DropMode,
 }
 
 impl conformance::TestStore for Fixture {
@@ -43,7 +50,7 @@ impl conformance::TestStore for Fixture {
     }
 
     fn set_reachable(&mut self, reachable: bool) {
-        self.relay.set(if reachable { Loss::Nothing } else { self.loss });
+        self.relay.set_loss(if reachable { DropMode::Nothing } else { self.loss });
     }
 }
 
@@ -53,16 +60,16 @@ fn etcd_passes_conformance_suites() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let etcd = etcd(directory.path(), 1);
     let count = AtomicU32::new(0);
-    for loss in [Loss::Requests, Loss::Responses] {
-        let fresh = || {
+    for loss in [DropMode::Requests, DropMode::Responses] {
+        let new_fixture = || {
             let relay = Relay::start(etcd.endpoint(0));
             let mut url = etcd.url(&format!("lab{}", count.fetch_add(1, Ordering::Relaxed)));
             url.endpoints = vec![relay.address()];
             EtcdStore::init(&url).expect("initialize the store");
             Fixture { url, relay, loss }
         };
-        conformance::check(fresh);
-        kv::conformance::check(fresh);
+        conformance::check(new_fixture);
+        kv::conformance::check(new_fixture);
     }
 }
 
@@ -73,16 +80,16 @@ fn race_claims(url: &EtcdUrl, rounds: u64, mut inject_fault: impl FnMut(u64)) {
     for generation in 1..=rounds {
         inject_fault(generation);
         let contend = |host: usize| {
-            let mut arbiter = loop {
+            let mut store = loop {
                 match EtcdStore::open(url) {
-                    Ok(arbiter) => break arbiter,
+                    Ok(store) => break store,
                     Err(EtcdError::Unreachable { .. }) => {}
                     Err(error) => panic!("{error}"),
                 }
             };
             let requested = claim(generation, &format!("host{host}"), previous_holder.as_deref());
             loop {
-                match arbiter.claim(&requested) {
+                match store.claim(&requested) {
                     Ok(decision) => return decision,
                     // The outcome is unknown, so retry until there is a decision.
                     Err(EtcdError::Unreachable { .. } | EtcdError::ConcurrentUpdate { .. }) => {}
@@ -102,8 +109,8 @@ fn race_claims(url: &EtcdUrl, rounds: u64, mut inject_fault: impl FnMut(u64)) {
         assert!(decisions.iter().all(|decisions| [&Decision::Won, &lost].contains(&decisions)), "{decisions:?}");
         previous_holder = Some(holder);
     }
-    let mut arbiter = EtcdStore::open(url).expect("open the store");
-    let newest = arbiter.newest("castor").expect("read the newest claim").expect("a claim exists");
+    let mut store = EtcdStore::open(url).expect("open the store");
+    let newest = store.latest_claim("castor").expect("read the newest claim").expect("a claim exists");
     assert_eq!((newest.generation, Some(newest.holder)), (Generation(rounds), previous_holder));
 }
 
@@ -142,31 +149,31 @@ fn isolated_leader_cannot_grant_claims() {
     pollux_testing::require!(root, "etcd", "ip");
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let net = TestNetwork::create(3).expect("create the network namespaces");
-    let etcd = EtcdCluster::start(directory.path(), net.sites()).expect("start etcd");
+    let etcd = EtcdCluster::start(directory.path(), net.member_hosts()).expect("start etcd");
     let url = etcd.url("pollux");
-    let mut arbiter = init_and_open(&url);
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let mut store = init_and_open(&url);
+    assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
     let leader = etcd.leader().expect("a leader is elected");
     let leader_only = EtcdUrl { endpoints: vec![etcd.endpoint(leader)], ..url.clone() };
     let mut leader_client = EtcdStore::open(&leader_only).expect("open the store");
     net.set_isolated(leader, true);
     // The isolated leader still accepts clients, but fails their requests because it has no quorum.
     assert!(leader_client.claim(&claim(2, "a", Some("a"))).is_err());
-    assert!(leader_client.newest("castor").is_err(), "an isolated leader must not serve stale reads");
+    assert!(leader_client.latest_claim("castor").is_err(), "an isolated leader must not serve stale reads");
     // The majority elects a new leader, so a client that tries all members gets a decision.
-    let won = loop {
-        if let Ok(decision) = arbiter.claim(&claim(2, "b", Some("a"))) {
+    let majority_decision = loop {
+        if let Ok(decision) = store.claim(&claim(2, "b", Some("a"))) {
             break decision;
         }
     };
     net.set_isolated(leader, false);
-    let decided = loop {
+    let old_leader_decision = loop {
         if let Ok(decision) = leader_client.claim(&claim(2, "a", Some("a"))) {
             break decision;
         }
     };
     // The claim that was sent to the isolated leader is not applied after it rejoins.
-    assert_eq!((won, decided), (Decision::Won, Decision::Lost { holder: "b".into() }));
+    assert_eq!((majority_decision, old_leader_decision), (Decision::Won, Decision::Lost { holder: "b".into() }));
 }
 
 #[test]
@@ -175,9 +182,9 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let mut etcd = etcd(directory.path(), 1);
     let url = etcd.url("pollux");
-    let mut arbiter = init_and_open(&url);
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
-    let old = arbiter.create("vms/castor", b"1").expect("create the entry");
+    let mut store = init_and_open(&url);
+    assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let old = store.create("vms/castor", b"1").expect("create the entry");
     assert!(matches!(old, WriteOutcome::Committed(_)));
     etcd.kill(0);
     let copy = directory.path().join("copy");
@@ -188,11 +195,11 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
         etcd.wait_until_healthy(0).expect("wait for the member");
     };
     restart(&mut etcd);
-    assert_eq!(arbiter.claim(&claim(2, "b", Some("a"))).expect("claim the generation"), Decision::Won);
-    let entry = kv::KvStore::get(&mut arbiter, "vms/castor").expect("read the entry").expect("the entry exists");
-    assert!(matches!(arbiter.replace(&entry, b"2"), Ok(WriteOutcome::Committed(_))));
-    let newer = kv::KvStore::get(&mut arbiter, "vms/castor").expect("read the entry").expect("the entry exists");
-    let (_, seen) = arbiter.list("").expect("list the entries");
+    assert_eq!(store.claim(&claim(2, "b", Some("a"))).expect("claim the generation"), Decision::Won);
+    let entry = kv::KvStore::get(&mut store, "vms/castor").expect("read the entry").expect("the entry exists");
+    assert!(matches!(store.replace(&entry, b"2"), Ok(WriteOutcome::Committed(_))));
+    let newer = kv::KvStore::get(&mut store, "vms/castor").expect("read the entry").expect("the entry exists");
+    let (_, last_revision) = store.list("").expect("list the entries");
     etcd.kill(0);
     std::fs::remove_dir_all(etcd.data_directory(0)).expect("remove the directory");
     std::fs::rename(copy, etcd.data_directory(0)).expect("rename the path");
@@ -200,12 +207,12 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
     // The claim on generation 2 was lost, so neither host can win generation 3.
     for holder in ["a", "b"] {
         let requested = claim(3, holder, Some("b"));
-        assert_eq!(arbiter.claim(&requested).expect("claim the generation"), Decision::WrongStore);
+        assert_eq!(store.claim(&requested).expect("claim the generation"), Decision::WrongStore);
     }
-    // Revisions restart below `seen`. That must end a wait, and invalidate entries that were read before the
+    // Revisions restart below `last_revision`. That must end a wait, and invalidate entries that were read before the
     // rollback.
-    arbiter.wait("", seen, Duration::from_secs(3600)).expect("wait for a change");
-    assert_eq!(arbiter.replace(&newer, b"3").expect("replace the entry"), WriteOutcome::Conflict);
+    store.wait("", last_revision, Duration::from_secs(3600)).expect("wait for a change");
+    assert_eq!(store.replace(&newer, b"3").expect("replace the entry"), WriteOutcome::Conflict);
 }
 
 #[test]
@@ -256,7 +263,7 @@ fn restored_cluster_requires_reinitialization() {
     assert!(error.contains("was restored") && error.contains("pollux cluster store init"), "{error}");
     assert_eq!(EtcdStore::init(&url).expect("initialize the store"), id);
     assert_eq!(EtcdStore::open(&url).expect("open the store").id(), id);
-    store.newest("castor").expect("an open client continues after reinitialization");
+    store.latest_claim("castor").expect("an open client continues after reinitialization");
 }
 
 #[test]
@@ -264,35 +271,35 @@ fn restored_cluster_requires_reinitialization() {
 fn lease_expiry_does_not_affect_claims() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let etcd = etcd(directory.path(), 1);
-    let mut arbiter = init_and_open(&etcd.url("pollux"));
-    assert_eq!(arbiter.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
-    arbiter.heartbeat("a", b"1").expect("write the heartbeat");
+    let mut store = init_and_open(&etcd.url("pollux"));
+    assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    store.heartbeat("a", b"1").expect("write the heartbeat");
     // Revoke the lease, as a leader does that has stalled for longer than an election (etcd-io/etcd 15247).
-    let (lease, _) = arbiter.lease.expect("a lease was granted");
+    let (lease, _) = store.lease.expect("a lease was granted");
     let request = json!({ "ID": lease.to_string() });
-    arbiter.gateway.call::<Value>("lease/revoke", &request).expect("send the request");
-    assert_eq!(arbiter.heartbeats().expect("read the heartbeats"), []);
-    assert_eq!(arbiter.newest("castor").expect("read the newest claim"), Some(claim(1, "a", None)));
-    assert!(arbiter.heartbeat("a", b"2").is_err(), "a heartbeat with a revoked lease must fail");
-    arbiter.heartbeat("a", b"3").expect("write the heartbeat with a new lease");
-    assert_eq!(arbiter.heartbeats().expect("read the heartbeats"), [("a".to_owned(), b"3".to_vec())]);
+    store.gateway.call::<Value>("lease/revoke", &request).expect("send the request");
+    assert_eq!(store.heartbeats().expect("read the heartbeats"), []);
+    assert_eq!(store.latest_claim("castor").expect("read the newest claim"), Some(claim(1, "a", None)));
+    assert!(store.heartbeat("a", b"2").is_err(), "a heartbeat with a revoked lease must fail");
+    store.heartbeat("a", b"3").expect("write the heartbeat with a new lease");
+    assert_eq!(store.heartbeats().expect("read the heartbeats"), [("a".to_owned(), b"3".to_vec())]);
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn missing_or_replaced_marker_is_reported() {
+fn missing_or_replaced_store_id_is_reported() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let etcd = etcd(directory.path(), 1);
     let url = etcd.url("empty");
     let error = EtcdStore::open(&url).expect_err("opening an uninitialized store must fail").to_string();
     assert!(error.contains("pollux cluster store init etcd:"), "{error}");
-    let mut arbiter = init_and_open(&url);
-    let request = json!({ "key": text("empty/arbiter") });
-    arbiter.gateway.call::<Value>("kv/deleterange", &request).expect("send the request");
+    let mut store = init_and_open(&url);
+    let request = json!({ "key": encode_bytes("empty/arbiter") });
+    store.gateway.call::<Value>("kv/deleterange", &request).expect("send the request");
     assert!(
-        matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::NotInitialized(_))),
-        "a deleted marker must be detected"
+        matches!(store.claim(&claim(1, "a", None)), Err(EtcdError::NotInitialized(_))),
+        "a deleted store ID record must be detected"
     );
     EtcdStore::init(&url).expect("initialize the store");
-    assert!(matches!(arbiter.claim(&claim(1, "a", None)), Err(EtcdError::IdMismatch { .. })));
+    assert!(matches!(store.claim(&claim(1, "a", None)), Err(EtcdError::IdMismatch { .. })));
 }

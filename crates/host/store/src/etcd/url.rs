@@ -48,8 +48,8 @@ pub enum ParseEtcdUrlError {
 
 fn is_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let is_valid_host = match bare {
+    let ipv6_literal = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_valid_host = match ipv6_literal {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)),
     };
@@ -96,9 +96,9 @@ impl FromStr for EtcdUrl {
         }
         let cert = zip_options((cert, "cert"), (key, "key"))?;
         let user = zip_options((user, "user"), (password, "password"))?;
-        let secret = cert.as_ref().map(|_| "cert").or(user.as_ref().map(|_| "user"));
-        if let (None, Some(secret)) = (&ca, secret) {
-            return Err(ParseEtcdUrlError::TlsRequired(secret));
+        let credential_option = cert.as_ref().map(|_| "cert").or(user.as_ref().map(|_| "user"));
+        if let (None, Some(credential_option)) = (&ca, credential_option) {
+            return Err(ParseEtcdUrlError::TlsRequired(credential_option));
         }
         Ok(Self { endpoints, prefix: prefix.into(), ca, cert, user })
     }
@@ -154,7 +154,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<EtcdUrl>().expect(text).to_string(), text);
         }
-        assert_eq!("a:1".parse::<EtcdUrl>().expect("parse the text").to_string(), "a:1/pollux");
+        assert_eq!("a:1".parse::<EtcdUrl>().expect("parse the URL").to_string(), "a:1/pollux");
     }
 
     #[test]

@@ -39,14 +39,14 @@ mod tests {
 
     #[test]
     fn versions_that_lose_confirmed_writes_are_refused() {
-        for bad in ["3.5.0", "3.5.2", "3.5.5", "3.3.25", "2.3.8"] {
-            assert!(matches!(classify_version(bad), VersionSupport::Unsupported(_)), "{bad}");
+        for unsupported in ["3.5.0", "3.5.2", "3.5.5", "3.3.25", "2.3.8"] {
+            assert!(matches!(classify_version(unsupported), VersionSupport::Unsupported(_)), "{unsupported}");
         }
-        for doubtful in ["3.4.21", "new", ""] {
-            assert!(matches!(classify_version(doubtful), VersionSupport::Warning(_)), "{doubtful}");
+        for warned_about in ["3.4.21", "new", ""] {
+            assert!(matches!(classify_version(warned_about), VersionSupport::Warning(_)), "{warned_about}");
         }
-        for good in ["3.4.22", "3.4.23", "3.5.6", "3.5.16+dfsg", "3.6.0-rc.1", "4.0.0"] {
-            assert_eq!(classify_version(good), VersionSupport::Supported, "{good}");
+        for supported in ["3.4.22", "3.4.23", "3.5.6", "3.5.16+dfsg", "3.6.0-rc.1", "4.0.0"] {
+            assert_eq!(classify_version(supported), VersionSupport::Supported, "{supported}");
         }
     }
 }

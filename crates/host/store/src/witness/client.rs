@@ -1,11 +1,12 @@
-//! The witness client.
+//! The client of a witness, the tie-breaker service that elects primaries and stores key-value entries.
 //!
-//! Invariant: every request has a timeout, and a request without a response has an *unknown* outcome. All
-//! requests are idempotent: a holder wins its existing claim again, and an update carries a writer ID. An
-//! idle connection may have been closed, so a request that fails on it is retried once on a new connection.
+//! Invariant: every request has a timeout, and a request without a response has an *unknown* outcome. All requests are
+//! idempotent: a replica that repeats its winning claim (its request to become primary) wins again, and an update
+//! carries a writer ID. An idle connection may have been closed, so a request that fails on it is retried once on a new
+//! connection.
 
 use super::message::{MAX_RESPONSE_BYTES, PREAMBLE, Request, Response, receive, send};
-use super::server::{Duplex, MAX_WAIT};
+use super::server::{MAX_WAIT, ReadWrite};
 use crate::random::random_bytes;
 use pollux_arbiter::kv::{
     Entry, EntryError, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry, validate_key,
@@ -26,7 +27,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Sets up the client side of a witness connection, in plain text or with mutual authentication.
 pub trait Connector: Send + Sync + fmt::Debug {
     /// Performs the transport handshake and returns the stream for requests.
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>>;
 }
 
 /// A connector without encryption or authentication.
@@ -34,18 +35,18 @@ pub trait Connector: Send + Sync + fmt::Debug {
 pub struct PlainConnector;
 
 impl Connector for PlainConnector {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         Ok(Box::new(stream))
     }
 }
 
 struct Connection {
-    stream: Box<dyn Duplex>,
+    stream: Box<dyn ReadWrite>,
     /// The underlying socket, for setting timeouts.
     socket: TcpStream,
 }
 
-/// An arbiter and key-value store on a remote witness.
+/// A store on a remote witness. It implements primary election (`Arbiter`) and `KvStore`.
 pub struct WitnessClient {
     address: String,
     connector: Arc<dyn Connector>,
@@ -198,8 +199,8 @@ impl WitnessClient {
         claim.map_err(|source| WitnessError::InvalidClaim { address: self.address.clone(), source })
     }
 
-    /// Deletes all claims of `vm` and returns their number. The VM must not be running anywhere; the caller
-    /// must get the operator's confirmation.
+    /// Deletes all claims of `vm` and returns their number. The workload must not be running anywhere; the caller must
+    /// get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, WitnessError> {
         match self.call(&Request::Forget { vm: vm.into() })? {
             Response::Forgotten(claims) => Ok(claims as usize),
@@ -230,7 +231,7 @@ impl Arbiter for WitnessClient {
         }
     }
 
-    fn newest(&mut self, vm: &str) -> Result<Option<Claim>, WitnessError> {
+    fn latest_claim(&mut self, vm: &str) -> Result<Option<Claim>, WitnessError> {
         let response = self.call(&Request::Newest { vm: vm.into() })?;
         self.parse_claim(response)
     }
@@ -264,13 +265,13 @@ impl KvStore for WitnessClient {
     fn compare_and_swap(
         &mut self,
         key: &str,
-        before: Option<&Entry>,
-        after: Option<&[u8]>,
+        expected: Option<&Entry>,
+        new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, WitnessError> {
-        validate_entry(key, after.unwrap_or_default())?;
+        validate_entry(key, new_value.unwrap_or_default())?;
         let writer = random_bytes().map_err(|source| self.unreachable_error(source))?;
-        let before = before.cloned().map(Into::into);
-        let request = Request::Change { writer, key: key.into(), before, after: after.map(Into::into) };
+        let expected = expected.cloned().map(Into::into);
+        let request = Request::Change { writer, key: key.into(), before: expected, after: new_value.map(Into::into) };
         match self.call(&request)? {
             Response::Changed { revision } => Ok(WriteOutcome::Committed(Revision(revision))),
             Response::Refused => Ok(WriteOutcome::Conflict),
@@ -281,12 +282,12 @@ impl KvStore for WitnessClient {
     fn wait(
         &mut self,
         prefix: &str,
-        StoreRevision(seen): StoreRevision,
+        StoreRevision(last_revision): StoreRevision,
         timeout: Duration,
     ) -> Result<(), WitnessError> {
         let timeout = timeout.min(MAX_WAIT);
         let timeout_ms = timeout.as_millis() as u32;
-        let request = Request::Wait { prefix: prefix.into(), seen, timeout_ms };
+        let request = Request::Wait { prefix: prefix.into(), seen: last_revision, timeout_ms };
         match self.call_with_timeout(&request, timeout + RESPONSE_TIMEOUT)? {
             Response::Done => Ok(()),
             _ => Err(self.unexpected_response()),
@@ -304,7 +305,7 @@ impl KvStore for WitnessClient {
 
     fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, WitnessError> {
         match self.call(&Request::Heartbeats)? {
-            Response::Heartbeats(beats) => Ok(beats),
+            Response::Heartbeats(heartbeats) => Ok(heartbeats),
             _ => Err(self.unexpected_response()),
         }
     }

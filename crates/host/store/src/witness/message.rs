@@ -1,11 +1,10 @@
-//! The witness wire protocol.
+//! The wire protocol of the witness, the tie-breaker service that elects primaries and stores key-value entries.
 //!
-//! The client sends [`PREAMBLE`], and the witness responds with the same bytes and the store's ID. Each
-//! request then gets one response, in order. Both are frames: a little-endian `u32` length followed by a
-//! postcard message.
+//! The client sends [`PREAMBLE`], and the witness responds with the same bytes and the store's ID. Each request then
+//! gets one response, in order. Both are frames: a little-endian `u32` length followed by a postcard message.
 //!
-//! Invariant: all input is untrusted. Lengths are checked before allocation, claims are parsed by
-//! `pollux_arbiter::decode`, and names are validated before they reach the file system.
+//! Invariant: all input is untrusted. Lengths are checked before allocation, claims (requests to become primary) are
+//! parsed by `pollux_arbiter::decode`, and names are validated before they reach the file system.
 
 use pollux_arbiter::kv::{Entry, MAX_VALUE_BYTES, Revision};
 use serde::de::DeserializeOwned;
@@ -40,6 +39,9 @@ impl From<WireEntry> for Entry {
 }
 
 /// A request to the witness. Every request may be retried.
+///
+/// `Newest` reads a workload's latest claim, `Forget` deletes all its claims, and `Change` is a compare-and-swap.
+/// `Wait` returns once the entries differ from revision `seen`.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub(super) enum Request {
     /// A claim in its storage encoding.
@@ -80,6 +82,9 @@ pub(super) enum Request {
 }
 
 /// A response from the witness.
+///
+/// A claim results in `Won`, `Lost`, or `Elsewhere` if the store lacks the preceding claim. A compare-and-swap results
+/// in `Changed`, or `Refused` on a conflict. `Forgotten` has the number of deleted claims.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub(super) enum Response {
     /// The request failed with this message. Its outcome is unknown.

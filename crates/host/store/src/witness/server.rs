@@ -1,11 +1,11 @@
-//! The witness server, which exposes a local [`DirectoryStore`] over the network.
+//! The witness server: a tie-breaker service that exposes a local [`DirectoryStore`] over the network.
 //!
-//! Invariant: every response reflects what is on disk. The rules of the directory back end apply: files are
-//! complete and synced before they get their name, and a claim requires the marker and its predecessor. The
-//! witness can therefore be killed at any time, run out of disk space, and restart.
+//! Invariant: every response reflects what is on disk. The rules of the directory back end apply: files are complete
+//! and synced before they get their name, and a claim (a request to become primary) requires the store ID file and the
+//! preceding claim. The witness can therefore be killed at any time, run out of disk space, and restart.
 //!
-//! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`]
-//! authenticates clients, and [`super::message`] defines the protocol.
+//! Each connection has a thread and timeouts; there are at most [`MAX_CONNECTIONS`]. An [`Acceptor`] authenticates
+//! clients, and [`super::message`] defines the protocol.
 
 use super::message::{MAX_REQUEST_BYTES, PREAMBLE, Request, Response, receive, send};
 use crate::directory::{DirectoryError, DirectoryStore};
@@ -33,14 +33,14 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(30);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A bidirectional byte stream.
-pub trait Duplex: Read + Write + Send {}
+pub trait ReadWrite: Read + Write + Send {}
 
-impl<T: Read + Write + Send> Duplex for T {}
+impl<T: Read + Write + Send> ReadWrite for T {}
 
 /// Sets up the server side of a witness connection, in plain text or with mutual authentication.
 pub trait Acceptor: Send + Sync {
     /// Authenticates the client and returns the stream for requests.
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>>;
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>>;
 
     /// Returns how long an authentication is valid. The client must then reconnect, which fails if its key
     /// has been revoked.
@@ -54,7 +54,7 @@ pub trait Acceptor: Send + Sync {
 pub struct PlainAcceptor;
 
 impl Acceptor for PlainAcceptor {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         Ok(Box::new(stream))
     }
 }
@@ -142,7 +142,7 @@ pub fn handle_request_bytes(store: &mut DirectoryStore, bytes: &[u8]) -> io::Res
 }
 
 fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, DirectoryError> {
-    let claim = |found: Option<_>| Response::Claim(found.map(|claim| encode(&claim)));
+    let claim_response = |found: Option<_>| Response::Claim(found.map(|claim_response| encode(&claim_response)));
     Ok(match request {
         Request::Claim(bytes) => {
             let requested = decode(&bytes).map_err(DirectoryError::InvalidClaim)?;
@@ -152,8 +152,10 @@ fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, Di
                 Decision::WrongStore => Response::Elsewhere,
             }
         }
-        Request::Newest { vm } => claim(store.newest(validated_name(&vm)?)?),
-        Request::GetClaim { vm, generation } => claim(store.get_claim(validated_name(&vm)?, Generation(generation))?),
+        Request::Newest { vm } => claim_response(store.latest_claim(validated_name(&vm)?)?),
+        Request::GetClaim { vm, generation } => {
+            claim_response(store.get_claim(validated_name(&vm)?, Generation(generation))?)
+        }
         Request::Forget { vm } => Response::Forgotten(store.forget(validated_name(&vm)?)? as u64),
         Request::Get { key } => {
             validate_key(&key)?;
@@ -170,9 +172,9 @@ fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, Di
                 WriteOutcome::Conflict => Response::Refused,
             }
         }
-        Request::Wait { prefix, seen, timeout_ms } => {
+        Request::Wait { prefix, seen: last_revision, timeout_ms } => {
             let timeout = Duration::from_millis(timeout_ms.into()).min(MAX_WAIT);
-            store.wait(&prefix, StoreRevision(seen), timeout)?;
+            store.wait(&prefix, StoreRevision(last_revision), timeout)?;
             Response::Done
         }
         Request::Heartbeat { host, payload } => {
@@ -183,7 +185,7 @@ fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, Di
     })
 }
 
-/// Validates a VM name before it becomes part of a file name.
+/// Validates a workload name before it becomes part of a file name.
 fn validated_name(vm: &str) -> Result<&str, DirectoryError> {
     validate_name(vm).map_err(pollux_arbiter::kv::EntryError::from)?;
     Ok(vm)

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The traffic that is dropped.
-const NOTHING: u8 = 0;
-const REQUESTS: u8 = 1;
-const RESPONSES: u8 = 2;
+const DROP_NOTHING: u8 = 0;
+const DROP_REQUESTS: u8 = 1;
+const DROP_RESPONSES: u8 = 2;
 
 /// Accepts every client, and drops the selected traffic.
 struct LossyAcceptor(Arc<AtomicU8>);
@@ -30,13 +30,13 @@ impl LossyStream {
 impl Read for LossyStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let n = self.0.read(buffer)?;
-        self.fail_if_dropping(REQUESTS).map(|()| n)
+        self.fail_if_dropping(DROP_REQUESTS).map(|()| n)
     }
 }
 
 impl Write for LossyStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.fail_if_dropping(RESPONSES)?;
+        self.fail_if_dropping(DROP_RESPONSES)?;
         self.0.write(bytes)
     }
 
@@ -46,7 +46,7 @@ impl Write for LossyStream {
 }
 
 impl Acceptor for LossyAcceptor {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         Ok(Box::new(LossyStream(stream, Arc::clone(&self.0))))
     }
 }
@@ -75,7 +75,7 @@ struct Fixture {
 impl Fixture {
     fn new(loss_when_unreachable: u8) -> Self {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let current_loss = Arc::new(AtomicU8::new(NOTHING));
+        let current_loss = Arc::new(AtomicU8::new(DROP_NOTHING));
         let address = spawn_witness(directory.path(), Arc::new(LossyAcceptor(Arc::clone(&current_loss))));
         Self { address, current_loss, loss_when_unreachable, _directory: directory }
     }
@@ -89,13 +89,13 @@ impl conformance::TestStore for Fixture {
     }
 
     fn set_reachable(&mut self, reachable: bool) {
-        self.current_loss.store(if reachable { NOTHING } else { self.loss_when_unreachable }, Ordering::SeqCst);
+        self.current_loss.store(if reachable { DROP_NOTHING } else { self.loss_when_unreachable }, Ordering::SeqCst);
     }
 }
 
 #[test]
 fn witness_passes_conformance_suites() {
-    for loss_when_unreachable in [REQUESTS, RESPONSES] {
+    for loss_when_unreachable in [DROP_REQUESTS, DROP_RESPONSES] {
         conformance::check(|| Fixture::new(loss_when_unreachable));
         kv::conformance::check(|| Fixture::new(loss_when_unreachable));
     }
@@ -105,16 +105,17 @@ fn witness_passes_conformance_suites() {
 fn remote_witness_serves_only_known_hosts() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     // A policy with an explicit trust directory never uses plain text, even on loopback.
-    let [witness_policy, host, unknown_client] = ["own", "host", "unknown"].map(|name| {
+    let [witness_policy, host_policy, unknown_policy] = ["own", "host", "unknown"].map(|name| {
         let trust = directory.path().join(name);
         Arc::new(Policy::new(Some(trust), false))
     });
     let address = spawn_witness(&directory.path().join("claims"), witness_policy.clone());
     let (addresses, valid) = (vec![address.clone()], Invitation::DEFAULT_VALIDITY);
-    let invitation = Invitation { name: None, joiner: Role::Host, issuer: Role::Witness, addresses, valid };
+    let invitation =
+        Invitation { name: None, joiner_role: Role::Host, issuer_role: Role::Witness, addresses, validity: valid };
     let token = witness_policy.trust().invite(&invitation).expect("create a token");
-    host.trust().join(&token, &[], std::time::Duration::from_secs(60)).expect("join with the token");
-    let mut known = WitnessClient::open(&address, host).expect("connect to the witness");
+    host_policy.trust().join(&token, &[], std::time::Duration::from_secs(60)).expect("join with the token");
+    let mut known_client = WitnessClient::open(&address, host_policy).expect("connect to the witness");
     let claim = Claim {
         vm: "castor".into(),
         generation: Generation(1),
@@ -122,18 +123,18 @@ fn remote_witness_serves_only_known_hosts() {
         predecessor: None,
         secret: Secret([1; 32]),
     };
-    assert_eq!(known.claim(&claim).expect("claim the generation"), Decision::Won);
+    assert_eq!(known_client.claim(&claim).expect("claim the generation"), Decision::Won);
     let error =
-        WitnessClient::open(&address, unknown_client).expect_err("an unknown host must be rejected").to_string();
+        WitnessClient::open(&address, unknown_policy).expect_err("an unknown host must be rejected").to_string();
     assert!(error.contains("does not know"), "{error}");
-    assert_eq!(known.newest("castor").expect("read the newest claim"), Some(claim));
+    assert_eq!(known_client.latest_claim("castor").expect("read the newest claim"), Some(claim));
 }
 
 /// Accepts only the first connection, with the given session lifetime.
 struct AcceptOnce(AtomicU8, std::time::Duration);
 
 impl Acceptor for AcceptOnce {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         if self.0.fetch_add(1, Ordering::SeqCst) == 0 {
             Ok(Box::new(stream))
         } else {
@@ -150,8 +151,8 @@ impl Acceptor for AcceptOnce {
 fn revoked_client_is_rejected_after_session_expires() {
     for (lifetime, is_served) in [(std::time::Duration::MAX, true), (std::time::Duration::ZERO, false)] {
         let directory = tempfile::tempdir().expect("create a temporary directory");
-        let mut host = open(&spawn_witness(directory.path(), Arc::new(AcceptOnce(AtomicU8::default(), lifetime))));
-        assert_eq!(host.newest("castor").is_ok(), is_served, "session lifetime {lifetime:?}");
+        let mut client = open(&spawn_witness(directory.path(), Arc::new(AcceptOnce(AtomicU8::default(), lifetime))));
+        assert_eq!(client.latest_claim("castor").is_ok(), is_served, "session lifetime {lifetime:?}");
     }
 }
 
@@ -163,10 +164,10 @@ fn replaced_store_is_detected() {
     ];
     let [first, second] =
         directories.each_ref().map(|directory| spawn_witness(directory.path(), Arc::new(PlainAcceptor)));
-    let mut host = open(&first);
+    let mut client = open(&first);
     // Simulate an operator who restarts the witness with an empty directory.
     let other = open(&second);
-    host = WitnessClient::with_address(host, &second);
+    client = WitnessClient::with_address(client, &second);
     let claim = Claim {
         vm: "castor".into(),
         generation: Generation(1),
@@ -174,17 +175,17 @@ fn replaced_store_is_detected() {
         predecessor: None,
         secret: Secret([1; 32]),
     };
-    assert!(matches!(host.claim(&claim), Err(WitnessError::IdMismatch { .. })));
-    host = WitnessClient::with_address(host, &first);
-    assert_eq!(host.claim(&claim).expect("claim the generation"), Decision::Won);
-    assert_ne!(host.id(), other.id());
+    assert!(matches!(client.claim(&claim), Err(WitnessError::IdMismatch { .. })));
+    client = WitnessClient::with_address(client, &first);
+    assert_eq!(client.claim(&claim).expect("claim the generation"), Decision::Won);
+    assert_ne!(client.id(), other.id());
 }
 
 #[test]
 fn foreign_protocol_is_rejected_on_both_sides() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let address = spawn_witness(directory.path(), Arc::new(PlainAcceptor));
-    let mut host = open(&address);
+    let mut client = open(&address);
     let mut response = Vec::new();
     let mut unknown_client = TcpStream::connect(&address).expect("connect to the listener");
     unknown_client.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write the data");
@@ -198,7 +199,7 @@ fn foreign_protocol_is_rejected_on_both_sides() {
         let _ = unknown_client.read_to_end(&mut response);
         assert_eq!(response.len(), 24, "expected only the preamble and the store ID");
     }
-    assert_eq!(host.list("").expect("list the entries").0, []);
+    assert_eq!(client.list("").expect("list the entries").0, []);
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let other = listener.local_addr().expect("get the local address").to_string();
     let server = std::thread::spawn(move || {
@@ -216,10 +217,10 @@ fn foreign_protocol_is_rejected_on_both_sides() {
 #[test]
 fn path_traversal_is_rejected() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let mut host = open(&spawn_witness(&directory.path().join("claims"), Arc::new(PlainAcceptor)));
+    let mut client = open(&spawn_witness(&directory.path().join("claims"), Arc::new(PlainAcceptor)));
     std::fs::write(directory.path().join("x.generation-1"), b"not a claim").expect("write the test file");
-    let error = host.get_claim("../x", Generation(1)).expect_err("an invalid name must be rejected").to_string();
+    let error = client.get_claim("../x", Generation(1)).expect_err("an invalid name must be rejected").to_string();
     assert!(error.contains("a name consists of"), "{error}");
-    assert!(host.forget("../x").is_err());
-    assert!(host.get("../x").is_err());
+    assert!(client.forget("../x").is_err());
+    assert!(client.get("../x").is_err());
 }

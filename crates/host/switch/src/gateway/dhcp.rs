@@ -43,7 +43,7 @@ pub(crate) struct Reply {
     pub(crate) address: Ipv4Addr,
     pub(crate) payload: Vec<u8>,
     /// The binding that this reply confirms, if any.
-    pub(crate) bound: Option<(Ipv4Addr, MacAddr)>,
+    pub(crate) binding: Option<(Ipv4Addr, MacAddr)>,
 }
 
 /// The server and its leases.
@@ -52,7 +52,7 @@ pub(crate) struct DhcpServer {
     subnet: Subnet,
     gateway: Ipv4Addr,
     dns: Option<Ipv4Addr>,
-    first: Ipv4Addr,
+    pool_start: Ipv4Addr,
     reserved: BTreeMap<MacAddr, Ipv4Addr>,
     leases: BTreeMap<Ipv4Addr, Lease>,
 }
@@ -62,14 +62,14 @@ struct Lease {
     /// `None` after a DHCPDECLINE.
     mac: Option<MacAddr>,
     port: PortId,
-    until: Instant,
+    expires_at: Instant,
 }
 
 struct RequestContext<'a> {
     mac: MacAddr,
     port: PortId,
     /// Returns whether a different MAC uses the address.
-    taken: &'a dyn Fn(Ipv4Addr, MacAddr) -> bool,
+    is_taken: &'a dyn Fn(Ipv4Addr, MacAddr) -> bool,
     now: Instant,
 }
 
@@ -80,18 +80,18 @@ impl DhcpServer {
             subnet: config.subnet,
             gateway: config.gateway,
             dns,
-            first: config.dhcp_first?,
+            pool_start: config.dhcp_first?,
             reserved: config.reservations.iter().copied().collect(),
             leases: BTreeMap::new(),
         })
     }
 
-    /// Handles a DHCP message from `sender`. `taken` returns whether a different MAC uses an address.
+    /// Handles a DHCP message from `sender`. `is_taken` returns whether a different MAC uses an address.
     pub(crate) fn handle(
         &mut self,
         payload: &[u8],
         sender: (PortId, MacAddr),
-        taken: impl Fn(Ipv4Addr, MacAddr) -> bool,
+        is_taken: impl Fn(Ipv4Addr, MacAddr) -> bool,
         now: Instant,
     ) -> Option<Reply> {
         let packet = DhcpPacket::new_checked(payload).ok()?;
@@ -100,13 +100,13 @@ impl DhcpServer {
         if request.client_hardware_address.0 != mac || !EthernetAddress(mac).is_unicast() {
             return None;
         }
-        let context = RequestContext { mac, port, taken: &taken, now };
+        let context = RequestContext { mac, port, is_taken: &is_taken, now };
         match request.message_type {
             Message::Discover => {
                 let address = self.address_for(&context, request.requested_ip, OFFER_TIME)?;
                 Some(self.reply(&request, Message::Offer, Some(address)))
             }
-            Message::Request => self.request(&request, &context),
+            Message::Request => self.handle_request(&request, &context),
             Message::Inform => Some(self.reply(&request, Message::Ack, None)),
             Message::Decline => {
                 self.decline(&context, request.requested_ip);
@@ -115,7 +115,7 @@ impl DhcpServer {
             Message::Release => {
                 // Expire the lease but keep it, because the client may return.
                 if let Some(lease) = self.lease_of(mac).and_then(|address| self.leases.get_mut(&address)) {
-                    lease.until = now;
+                    lease.expires_at = now;
                 }
                 None
             }
@@ -124,7 +124,7 @@ impl DhcpServer {
     }
 
     /// Handles DHCPREQUEST: accepting an offer, renewing or rebooting (RFC 2131, 4.3.2).
-    fn request(&mut self, request: &DhcpRepr<'_>, context: &RequestContext<'_>) -> Option<Reply> {
+    fn handle_request(&mut self, request: &DhcpRepr<'_>, context: &RequestContext<'_>) -> Option<Reply> {
         if request.server_identifier.is_some_and(|server| server != self.gateway) {
             return None;
         }
@@ -139,92 +139,97 @@ impl DhcpServer {
         self.leases.iter().find(|(_, lease)| lease.mac == Some(mac)).map(|(&address, _)| address)
     }
 
-    /// Leases an address for at least `time`. In order of preference: the client's current lease, its
-    /// reservation, the requested address, the first unused address, the oldest expired lease.
+    /// Leases an address for at least `duration`. In order of preference: the client's current lease, its reservation,
+    /// the requested address, the first unused address, the oldest expired lease.
     fn address_for(
         &mut self,
         context: &RequestContext<'_>,
         requested: Option<Ipv4Addr>,
-        time: Duration,
+        duration: Duration,
     ) -> Option<Ipv4Addr> {
         let RequestContext { mac, port, now, .. } = *context;
-        let until = now + time;
+        let expires_at = now + duration;
         let old = self.lease_of(mac);
         if let Some(address) = old
-            && !(context.taken)(address, mac)
+            && !(context.is_taken)(address, mac)
             && let Some(lease) = self.leases.get_mut(&address)
         {
-            (lease.port, lease.until) = (port, lease.until.max(until));
+            (lease.port, lease.expires_at) = (port, lease.expires_at.max(expires_at));
             return Some(address);
         }
-        let others = |lease: &&Lease| lease.port == port && lease.until > now && lease.mac != Some(mac);
-        if self.leases.values().filter(others).count() >= MAX_LEASES_PER_PORT {
+        let is_other_lease_on_port =
+            |lease: &&Lease| lease.port == port && lease.expires_at > now && lease.mac != Some(mac);
+        if self.leases.values().filter(is_other_lease_on_port).count() >= MAX_LEASES_PER_PORT {
             return None;
         }
         let free = |address: &Ipv4Addr| self.is_free(context, *address);
         let reserved = self.reserved.get(&mac).copied().filter(|address| {
-            !(context.taken)(*address, mac) && self.leases.get(address).is_none_or(|l| l.until <= now)
+            !(context.is_taken)(*address, mac) && self.leases.get(address).is_none_or(|l| l.expires_at <= now)
         });
-        let requested = requested.filter(|address| *address >= self.first).filter(free);
+        let requested = requested.filter(|address| *address >= self.pool_start).filter(free);
         let address = reserved.or(requested).or_else(|| self.first_free(context))?;
         if self.leases.len() >= MAX_LEASES && !self.leases.contains_key(&address) {
-            let oldest = self.leases.iter().filter(|(_, lease)| lease.until <= now);
-            let oldest = oldest.min_by_key(|(_, lease)| lease.until).map(|(&address, _)| address)?;
+            let oldest = self.leases.iter().filter(|(_, lease)| lease.expires_at <= now);
+            let oldest = oldest.min_by_key(|(_, lease)| lease.expires_at).map(|(&address, _)| address)?;
             self.leases.remove(&oldest);
         }
         if let Some(old) = old {
             self.leases.remove(&old);
         }
-        self.leases.insert(address, Lease { mac: Some(mac), port, until });
+        self.leases.insert(address, Lease { mac: Some(mac), port, expires_at });
         Some(address)
     }
 
     fn first_free(&self, context: &RequestContext<'_>) -> Option<Ipv4Addr> {
-        let pool = self.first.to_bits()..self.subnet.broadcast().to_bits();
+        let pool = self.pool_start.to_bits()..self.subnet.broadcast().to_bits();
         // Bound the scan in large subnets.
         let mut pool = pool.map(Ipv4Addr::from).take(2 * MAX_LEASES);
-        let fresh = pool.find(|address| !self.leases.contains_key(address) && self.is_free(context, *address));
-        fresh.or_else(|| {
+        let unused = pool.find(|address| !self.leases.contains_key(address) && self.is_free(context, *address));
+        unused.or_else(|| {
             let expired = self.leases.iter().filter(|(address, _)| self.is_free(context, **address));
-            expired.min_by_key(|(_, lease)| lease.until).map(|(&address, _)| address)
+            expired.min_by_key(|(_, lease)| lease.expires_at).map(|(&address, _)| address)
         })
     }
 
     fn is_free(&self, context: &RequestContext<'_>, address: Ipv4Addr) -> bool {
-        let own = address == self.gateway || Some(address) == self.dns;
+        let is_gateway = address == self.gateway || Some(address) == self.dns;
         let reserved = self.reserved.values().any(|&reserved| reserved == address);
-        let leased = self.leases.get(&address).is_some_and(|lease| lease.until > context.now);
-        self.subnet.has_host(address) && !own && !reserved && !leased && !(context.taken)(address, context.mac)
+        let leased = self.leases.get(&address).is_some_and(|lease| lease.expires_at > context.now);
+        self.subnet.has_host(address)
+            && !is_gateway
+            && !reserved
+            && !leased
+            && !(context.is_taken)(address, context.mac)
     }
 
     fn decline(&mut self, context: &RequestContext<'_>, address: Option<Ipv4Addr>) {
         if let Some(lease) = address.and_then(|address| self.leases.get_mut(&address))
             && lease.mac == Some(context.mac)
         {
-            (lease.mac, lease.until) = (None, context.now + DECLINE_HOLD_TIME);
+            (lease.mac, lease.expires_at) = (None, context.now + DECLINE_HOLD_TIME);
         }
     }
 
     /// Builds a reply and chooses its destination (RFC 2131, table 3 and 4.1).
     fn reply(&self, request: &DhcpRepr<'_>, message: Message, address: Option<Ipv4Addr>) -> Reply {
-        let refused = message == Message::Nak;
+        let is_nak = message == Message::Nak;
         let repr = DhcpRepr {
             message_type: message,
             transaction_id: request.transaction_id,
             secs: 0,
             client_hardware_address: request.client_hardware_address,
-            client_ip: if refused { Ipv4Addr::UNSPECIFIED } else { request.client_ip },
+            client_ip: if is_nak { Ipv4Addr::UNSPECIFIED } else { request.client_ip },
             your_ip: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
             server_ip: Ipv4Addr::UNSPECIFIED,
-            router: (!refused).then_some(self.gateway),
-            subnet_mask: (!refused).then(|| self.subnet.mask()),
+            router: (!is_nak).then_some(self.gateway),
+            subnet_mask: (!is_nak).then(|| self.subnet.mask()),
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: request.broadcast,
             requested_ip: None,
             client_identifier: request.client_identifier,
             server_identifier: Some(self.gateway),
             parameter_request_list: None,
-            dns_servers: self.dns.filter(|_| !refused).map(|dns| std::iter::once(dns).collect()),
+            dns_servers: self.dns.filter(|_| !is_nak).map(|dns| std::iter::once(dns).collect()),
             max_size: None,
             lease_duration: address.map(|_| LEASE_TIME.as_secs() as u32),
             renew_duration: None,
@@ -235,11 +240,11 @@ impl DhcpServer {
         // Cannot fail: the buffer was sized for this message.
         let _ = repr.emit(&mut DhcpPacket::new_unchecked(&mut payload[..]));
         let mac = request.client_hardware_address.0;
-        let bound = address.filter(|_| message == Message::Ack).map(|address| (address, mac));
+        let binding = address.filter(|_| message == Message::Ack).map(|address| (address, mac));
         let unicast = if request.client_ip.is_unspecified() { address } else { Some(request.client_ip) };
-        match unicast.filter(|_| !refused && !request.broadcast) {
-            Some(address) => Reply { mac, address, payload, bound },
-            None => Reply { mac: [0xff; 6], address: Ipv4Addr::BROADCAST, payload, bound },
+        match unicast.filter(|_| !is_nak && !request.broadcast) {
+            Some(address) => Reply { mac, address, payload, binding },
+            None => Reply { mac: [0xff; 6], address: Ipv4Addr::BROADCAST, payload, binding },
         }
     }
 }
@@ -253,38 +258,38 @@ mod tests {
         server: DhcpServer,
         now: Instant,
         /// An address in use without a lease.
-        taken: Option<Ipv4Addr>,
+        address_in_use: Option<Ipv4Addr>,
     }
 
     fn server(change: impl FnOnce(&mut Config)) -> Fixture {
         let mut config = Config::new(SwitchAddr::Unix("unused".into()));
         change(&mut config);
         let server = DhcpServer::new(&config, config.dns).unwrap();
-        Fixture { server, now: Instant::now(), taken: None }
+        Fixture { server, now: Instant::now(), address_in_use: None }
     }
 
     /// Sends a message from a guest that has its own port.
     fn exchange(
         fixture: &mut Fixture,
         message: Message,
-        last: u8,
+        last_octet: u8,
         requested: Option<Ipv4Addr>,
     ) -> Option<(Message, Ipv4Addr)> {
-        exchange_on_port(fixture, PortId(last.into()), message, last, requested)
+        exchange_on_port(fixture, PortId(last_octet.into()), message, last_octet, requested)
     }
 
     fn exchange_on_port(
-        Fixture { server, now, taken }: &mut Fixture,
+        Fixture { server, now, address_in_use }: &mut Fixture,
         port: PortId,
         message: Message,
-        last: u8,
+        last_octet: u8,
         requested: Option<Ipv4Addr>,
     ) -> Option<(Message, Ipv4Addr)> {
         let repr = DhcpRepr {
             message_type: message,
             transaction_id: 7,
             secs: 0,
-            client_hardware_address: EthernetAddress([2, 0, 0, 0, 0, last]),
+            client_hardware_address: EthernetAddress([2, 0, 0, 0, 0, last_octet]),
             client_ip: Ipv4Addr::UNSPECIFIED,
             your_ip: Ipv4Addr::UNSPECIFIED,
             server_ip: Ipv4Addr::UNSPECIFIED,
@@ -309,8 +314,8 @@ mod tests {
             server.handle(&bytes, (port, [2; 6]), |_, _| false, *now).is_none(),
             "a request for another MAC is ignored"
         );
-        let is_taken = |address, _| Some(address) == *taken;
-        let reply = server.handle(&bytes, (port, [2, 0, 0, 0, 0, last]), is_taken, *now)?;
+        let is_taken = |address, _| Some(address) == *address_in_use;
+        let reply = server.handle(&bytes, (port, [2, 0, 0, 0, 0, last_octet]), is_taken, *now)?;
         assert!(reply.payload.len() >= MIN_MESSAGE_BYTES);
         let packet = DhcpPacket::new_checked(&reply.payload[..]).unwrap();
         let repr = DhcpRepr::parse(&packet).unwrap();
@@ -318,8 +323,8 @@ mod tests {
         Some((repr.message_type, repr.your_ip))
     }
 
-    fn ip(last: u8) -> Ipv4Addr {
-        Ipv4Addr::new(10, 0, 2, last)
+    fn ip(last_octet: u8) -> Ipv4Addr {
+        Ipv4Addr::new(10, 0, 2, last_octet)
     }
 
     #[test]
@@ -338,8 +343,8 @@ mod tests {
         let refused = Some((Message::Nak, Ipv4Addr::UNSPECIFIED));
         assert_eq!(exchange(&mut server, Message::Request, 2, Some(ip(15))), refused);
         assert_eq!(exchange(&mut server, Message::Request, 3, Some(ip(40))), Some((Message::Ack, ip(40))));
-        for own in [0, 2, 3, 255] {
-            assert_eq!(exchange(&mut server, Message::Request, 4, Some(ip(own))), refused);
+        for special_octet in [0, 2, 3, 255] {
+            assert_eq!(exchange(&mut server, Message::Request, 4, Some(ip(special_octet))), refused);
         }
     }
 
@@ -399,7 +404,7 @@ mod tests {
             acquire_lease(&mut server, guest);
         }
         server.now += 2 * LEASE_TIME;
-        server.taken = Some(ip(15));
+        server.address_in_use = Some(ip(15));
         assert_eq!(acquire_lease(&mut server, 17), Some(ip(16)));
         assert_eq!(exchange(&mut server, Message::Request, 18, Some(ip(15))).unwrap().0, Message::Nak);
     }

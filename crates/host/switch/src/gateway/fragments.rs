@@ -45,18 +45,18 @@ pub(crate) struct DatagramKey {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FragmentData<'a> {
     /// IPv4 header length in bytes.
-    pub(crate) header: usize,
+    pub(crate) header_len: usize,
     /// Byte offset in the datagram's payload.
     pub(crate) offset: usize,
     /// The More Fragments flag.
-    pub(crate) more: bool,
+    pub(crate) more_fragments: bool,
     pub(crate) bytes: &'a [u8],
 }
 
 #[derive(Debug)]
 struct PartialDatagram {
     port: PortId,
-    since: Instant,
+    first_seen: Instant,
     /// Non-overlapping fragments by offset.
     fragments: BTreeMap<usize, Vec<u8>>,
     /// Total bytes received.
@@ -73,35 +73,35 @@ impl PartialDatagram {
 
     /// Adds a fragment and returns whether the datagram is complete.
     fn add(&mut self, fragment: FragmentData<'_>) -> Result<bool, &'static str> {
-        let FragmentData { header, offset: start, more, bytes } = fragment;
+        let FragmentData { header_len, offset: start, more_fragments, bytes } = fragment;
         let end = start + bytes.len();
         if self.invalid {
             return Err("datagram was already discarded");
         }
-        if bytes.is_empty() || (more && bytes.len() % UNIT_BYTES != 0) {
+        if bytes.is_empty() || (more_fragments && bytes.len() % UNIT_BYTES != 0) {
             return Err("invalid fragment length");
         }
-        if header + end > MAX_PACKET_BYTES {
+        if header_len + end > MAX_PACKET_BYTES {
             return Err("datagram exceeds the maximum size");
         }
         let is_known = self.fragments.get(&start).is_some_and(|known| known[..] == *bytes);
-        if is_known && more == (self.length != Some(end)) {
+        if is_known && more_fragments == (self.length != Some(end)) {
             return Ok(false);
         }
-        let last = |fragments: &BTreeMap<usize, Vec<u8>>, below: usize| {
-            fragments.range(..below).next_back().map_or(0, |(at, bytes)| at + bytes.len())
+        let end_of_last_before = |fragments: &BTreeMap<usize, Vec<u8>>, below: usize| {
+            fragments.range(..below).next_back().map_or(0, |(offset, bytes)| offset + bytes.len())
         };
-        if last(&self.fragments, end) > start {
+        if end_of_last_before(&self.fragments, end) > start {
             return Err("overlapping fragment");
         }
         let fits = match self.length {
-            Some(length) => more && end < length,
-            None => more || last(&self.fragments, usize::MAX) <= start,
+            Some(length) => more_fragments && end < length,
+            None => more_fragments || end_of_last_before(&self.fragments, usize::MAX) <= start,
         };
         if !fits {
             return Err("fragment conflicts with the datagram length");
         }
-        if !more {
+        if !more_fragments {
             self.length = Some(end);
         }
         self.bytes += bytes.len();
@@ -122,7 +122,7 @@ impl PartialDatagram {
 pub(crate) struct Reassembly {
     partial: BTreeMap<DatagramKey, PartialDatagram>,
     /// Datagrams dropped since the last call to `expire`.
-    lost: u64,
+    dropped: u64,
 }
 
 impl Reassembly {
@@ -136,13 +136,13 @@ impl Reassembly {
         now: Instant,
     ) -> Result<Option<Vec<u8>>, &'static str> {
         if self.partial.get(&key).is_some_and(|partial| is_expired(partial, now)) {
-            self.drop_one(key);
+            self.drop_datagram(key);
         }
         let port = self.partial.get(&key).map_or(port, |partial| partial.port);
         self.evict_for(port, key, fragment.bytes.len() + FRAGMENT_OVERHEAD_BYTES);
         let partial = self.partial.entry(key).or_insert_with(|| PartialDatagram {
             port,
-            since: now,
+            first_seen: now,
             fragments: BTreeMap::new(),
             bytes: 0,
             length: None,
@@ -170,70 +170,71 @@ impl Reassembly {
                 let (bytes, datagrams) = usage.entry(partial.port).or_default();
                 (*bytes, *datagrams) = (*bytes + partial.cost(), *datagrams + 1);
             }
-            let own = usage.get(&port).copied().unwrap_or_default();
-            let all = usage.values().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
+            let port_usage = usage.get(&port).copied().unwrap_or_default();
+            let total = usage.values().fold((0, 0), |total, entry| (total.0 + entry.0, total.1 + entry.1));
             let is_full = |usage: (usize, usize), bytes: usize, datagrams: usize| {
                 usage.0 + cost > bytes || usage.1 + is_new > datagrams
             };
-            let from = if is_full(own, MAX_BYTES_PER_PORT, MAX_DATAGRAMS_PER_PORT) {
+            let victim_port = if is_full(port_usage, MAX_BYTES_PER_PORT, MAX_DATAGRAMS_PER_PORT) {
                 Some(port)
-            } else if is_full(all, MAX_BYTES, MAX_DATAGRAMS) {
+            } else if is_full(total, MAX_BYTES, MAX_DATAGRAMS) {
                 // Evict from the port that uses the most of the exhausted resource.
-                let is_short_of_bytes = all.0 + cost > MAX_BYTES;
+                let is_short_of_bytes = total.0 + cost > MAX_BYTES;
                 let amount = |usage: (usize, usize)| if is_short_of_bytes { usage.0 } else { usage.1 };
                 usage.iter().max_by_key(|(_, usage)| amount(**usage)).map(|(&port, _)| port)
             } else {
                 None
             };
-            let own_entries =
-                self.partial.iter().filter(|(other, partial)| **other != key && Some(partial.port) == from);
-            let Some(oldest) = own_entries.min_by_key(|(_, partial)| partial.since).map(|(&oldest, _)| oldest) else {
+            let port_entries =
+                self.partial.iter().filter(|(other, partial)| **other != key && Some(partial.port) == victim_port);
+            let Some(oldest) = port_entries.min_by_key(|(_, partial)| partial.first_seen).map(|(&oldest, _)| oldest)
+            else {
                 return;
             };
-            self.drop_one(oldest);
+            self.drop_datagram(oldest);
         }
     }
 
-    fn drop_one(&mut self, key: DatagramKey) {
+    fn drop_datagram(&mut self, key: DatagramKey) {
         // The fragments of an invalid datagram were already counted.
-        self.lost += self.partial.remove(&key).map_or(0, |partial| u64::from(!partial.invalid));
+        self.dropped += self.partial.remove(&key).map_or(0, |partial| u64::from(!partial.invalid));
     }
 
     /// Drops expired datagrams. Returns how many expired or were evicted since the last call.
     pub(crate) fn expire(&mut self, now: Instant) -> u64 {
         let expired = self.partial.iter().filter(|(_, partial)| is_expired(partial, now)).map(|(&key, _)| key);
-        expired.collect::<Vec<_>>().into_iter().for_each(|key| self.drop_one(key));
-        std::mem::take(&mut self.lost)
+        expired.collect::<Vec<_>>().into_iter().for_each(|key| self.drop_datagram(key));
+        std::mem::take(&mut self.dropped)
     }
 
     /// Returns when the next datagram expires.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.partial.values().map(|partial| partial.since + REASSEMBLY_TIMEOUT).min()
+        self.partial.values().map(|partial| partial.first_seen + REASSEMBLY_TIMEOUT).min()
     }
 }
 
 fn is_expired(partial: &PartialDatagram, now: Instant) -> bool {
-    now.saturating_duration_since(partial.since) >= REASSEMBLY_TIMEOUT
+    now.saturating_duration_since(partial.first_seen) >= REASSEMBLY_TIMEOUT
 }
 
 /// Generates IPv4 identification values for outgoing fragments.
 #[derive(Debug)]
 pub(crate) struct IdentGenerator {
     keys: RandomState,
-    used: u16,
+    counter: u16,
 }
 
 impl IdentGenerator {
     pub(crate) fn new() -> Self {
-        Self { keys: RandomState::new(), used: 0 }
+        Self { keys: RandomState::new(), counter: 0 }
     }
 
     /// Returns a value that repeats only after 65,535 others (RFC 6864, 4.3) and cannot be predicted from
     /// other guests' values.
     pub(crate) fn next(&mut self, source: Ipv4Addr, destination: Ipv4Addr) -> u16 {
-        self.used = self.used.wrapping_add(1);
+        self.counter = self.counter.wrapping_add(1);
         let [low, high, ..] = self.keys.hash_one((source, destination)).to_le_bytes();
-        self.used.wrapping_add(u16::from_le_bytes([low, high]))
+        self.counter.wrapping_add(u16::from_le_bytes([low, high]))
     }
 }
 
@@ -257,13 +258,13 @@ mod tests {
         DatagramKey { mac: [2, 0, 0, 0, 0, mac], source, destination, ident }
     }
 
-    fn fragment(offset: usize, more: bool, bytes: &[u8]) -> FragmentData<'_> {
-        FragmentData { header: 20, offset, more, bytes }
+    fn fragment(offset: usize, more_fragments: bool, bytes: &[u8]) -> FragmentData<'_> {
+        FragmentData { header_len: 20, offset, more_fragments, bytes }
     }
 
-    fn usage(all: &Reassembly, port: PortId) -> (usize, usize) {
-        let own_entries = all.partial.values().filter(|partial| partial.port == port);
-        own_entries.fold((0, 0), |(bytes, count), partial| (bytes + partial.cost(), count + 1))
+    fn usage(reassembly: &Reassembly, port: PortId) -> (usize, usize) {
+        let port_entries = reassembly.partial.values().filter(|partial| partial.port == port);
+        port_entries.fold((0, 0), |(bytes, count), partial| (bytes + partial.cost(), count + 1))
     }
 
     #[test]
@@ -273,20 +274,24 @@ mod tests {
             let payload: Vec<u8> = (0..length).map(|i| (i * 7 + i / 256) as u8).collect();
             for rotation in [0, 1, 5] {
                 let mut fragments: Vec<_> = split_payload(&payload, if length < 100 { 8 } else { 1480 }).collect();
-                assert!(fragments.iter().all(|(offset, more, b)| offset % 8 == 0 && (!more || b.len() % 8 == 0)));
+                assert!(
+                    fragments
+                        .iter()
+                        .all(|(offset, more_fragments, b)| offset % 8 == 0 && (!more_fragments || b.len() % 8 == 0))
+                );
                 let count = fragments.len();
                 fragments.rotate_left(rotation % count);
                 if rotation == 5 {
                     fragments.reverse();
                 }
-                let mut all = Reassembly::default();
+                let mut reassembly = Reassembly::default();
                 let (last, others) = fragments.split_last().unwrap();
-                for &(offset, more, bytes) in others.iter().chain(others) {
-                    assert_eq!(all.insert(A, key(1, 1), fragment(offset, more, bytes), now), Ok(None));
+                for &(offset, more_fragments, bytes) in others.iter().chain(others) {
+                    assert_eq!(reassembly.insert(A, key(1, 1), fragment(offset, more_fragments, bytes), now), Ok(None));
                 }
-                let complete = all.insert(A, key(1, 1), fragment(last.0, last.1, last.2), now);
+                let complete = reassembly.insert(A, key(1, 1), fragment(last.0, last.1, last.2), now);
                 assert!(complete == Ok(Some(payload.clone())), "{length} {rotation}");
-                assert!(all.partial.is_empty());
+                assert!(reassembly.partial.is_empty());
             }
         }
     }
@@ -294,7 +299,7 @@ mod tests {
     #[test]
     fn conflicting_fragments_invalidate_datagram() {
         let (now, zeros) = (Instant::now(), [0; 64]);
-        let contradictions: [&[(usize, bool, usize)]; 9] = [
+        let conflicts: [&[(usize, bool, usize)]; 9] = [
             &[(0, true, 16), (8, true, 16)],
             &[(8, true, 16), (0, true, 16)],
             &[(0, true, 24), (8, true, 8)],
@@ -305,71 +310,74 @@ mod tests {
             &[(16, false, 8), (24, false, 8)],
             &[(0, true, 9)],
         ];
-        for steps in contradictions {
-            let mut all = Reassembly::default();
+        for steps in conflicts {
+            let mut reassembly = Reassembly::default();
             let mut result = Ok(None);
-            for &(offset, more, length) in steps {
+            for &(offset, more_fragments, length) in steps {
                 assert_eq!(result, Ok(None), "{steps:?}");
-                result = all.insert(A, key(1, 1), fragment(offset, more, &zeros[..length]), now);
+                result = reassembly.insert(A, key(1, 1), fragment(offset, more_fragments, &zeros[..length]), now);
             }
             assert!(result.is_err(), "{steps:?}");
-            for (offset, more, bytes) in split_payload(&zeros, 8) {
-                assert!(all.insert(A, key(1, 1), fragment(offset, more, bytes), now).is_err(), "{steps:?}");
+            for (offset, more_fragments, bytes) in split_payload(&zeros, 8) {
+                assert!(
+                    reassembly.insert(A, key(1, 1), fragment(offset, more_fragments, bytes), now).is_err(),
+                    "{steps:?}"
+                );
             }
-            assert_eq!(usage(&all, A), (0, 1));
-            assert_eq!((all.expire(now + REASSEMBLY_TIMEOUT), all.partial.len()), (0, 0));
+            assert_eq!(usage(&reassembly, A), (0, 1));
+            assert_eq!((reassembly.expire(now + REASSEMBLY_TIMEOUT), reassembly.partial.len()), (0, 0));
         }
-        let mut all = Reassembly::default();
-        all.insert(A, key(1, 1), fragment(0, true, &[1; 8]), now).unwrap();
+        let mut reassembly = Reassembly::default();
+        reassembly.insert(A, key(1, 1), fragment(0, true, &[1; 8]), now).unwrap();
         assert!(
-            all.insert(A, key(1, 1), fragment(0, true, &[2; 8]), now).is_err(),
+            reassembly.insert(A, key(1, 1), fragment(0, true, &[2; 8]), now).is_err(),
             "different bytes at the same offset"
         );
     }
 
     #[test]
     fn oversized_datagram_is_rejected() {
-        let (now, mut all) = (Instant::now(), Reassembly::default());
-        assert_eq!(all.insert(A, key(1, 1), fragment(65_512, false, &[0; 3]), now), Ok(None));
-        for (ident, header, offset, length) in [(2, 20, 65_512, 4), (3, 24, 65_512, 3), (4, 20, 65_528, 1480)] {
-            let fragment = FragmentData { header, offset, more: false, bytes: &vec![0; length] };
-            assert!(all.insert(A, key(1, ident), fragment, now).is_err());
+        let (now, mut reassembly) = (Instant::now(), Reassembly::default());
+        assert_eq!(reassembly.insert(A, key(1, 1), fragment(65_512, false, &[0; 3]), now), Ok(None));
+        for (ident, header_len, offset, length) in [(2, 20, 65_512, 4), (3, 24, 65_512, 3), (4, 20, 65_528, 1480)] {
+            let fragment = FragmentData { header_len, offset, more_fragments: false, bytes: &vec![0; length] };
+            assert!(reassembly.insert(A, key(1, ident), fragment, now).is_err());
         }
     }
 
     #[test]
     fn flood_evicts_only_flooding_ports() {
-        let (mut now, mut all) = (Instant::now(), Reassembly::default());
+        let (mut now, mut reassembly) = (Instant::now(), Reassembly::default());
         let victim = PortId(1000);
-        all.insert(victim, key(0, 0), fragment(0, true, &[7; 8]), now).unwrap();
+        reassembly.insert(victim, key(0, 0), fragment(0, true, &[7; 8]), now).unwrap();
         for n in 0..4000u16 {
             now += Duration::from_micros(1);
             let port = PortId(u64::from(n % 40));
             // Mix large fragments with many small ones.
             let long = vec![0; 65_504];
-            all.insert(port, key(1, n), fragment(0, true, &long), now).unwrap();
-            all.insert(port, key(2, n % 64), fragment(usize::from(n) * 16, true, &[0; 8]), now).unwrap();
-            let (bytes, count) = usage(&all, port);
+            reassembly.insert(port, key(1, n), fragment(0, true, &long), now).unwrap();
+            reassembly.insert(port, key(2, n % 64), fragment(usize::from(n) * 16, true, &[0; 8]), now).unwrap();
+            let (bytes, count) = usage(&reassembly, port);
             assert!(bytes <= MAX_BYTES_PER_PORT && count <= MAX_DATAGRAMS_PER_PORT, "{bytes} {count}");
-            let bytes: usize = all.partial.values().map(PartialDatagram::cost).sum();
-            assert!(bytes <= MAX_BYTES && all.partial.len() <= MAX_DATAGRAMS);
+            let bytes: usize = reassembly.partial.values().map(PartialDatagram::cost).sum();
+            assert!(bytes <= MAX_BYTES && reassembly.partial.len() <= MAX_DATAGRAMS);
         }
-        assert!(all.lost > 0);
-        let complete = all.insert(victim, key(0, 0), fragment(8, false, &[7]), now);
+        assert!(reassembly.dropped > 0);
+        let complete = reassembly.insert(victim, key(0, 0), fragment(8, false, &[7]), now);
         assert_eq!(complete, Ok(Some(vec![7; 9])), "a port with low usage is not evicted");
     }
 
     #[test]
     fn incomplete_datagram_expires() {
-        let (now, mut all) = (Instant::now(), Reassembly::default());
-        all.insert(A, key(1, 1), fragment(0, true, &[1; 8]), now).unwrap();
-        assert_eq!(all.next_deadline(), Some(now + REASSEMBLY_TIMEOUT));
+        let (now, mut reassembly) = (Instant::now(), Reassembly::default());
+        reassembly.insert(A, key(1, 1), fragment(0, true, &[1; 8]), now).unwrap();
+        assert_eq!(reassembly.next_deadline(), Some(now + REASSEMBLY_TIMEOUT));
         let before = now + REASSEMBLY_TIMEOUT - Duration::from_millis(1);
-        assert_eq!((all.expire(before), all.partial.len()), (0, 1));
+        assert_eq!((reassembly.expire(before), reassembly.partial.len()), (0, 1));
         // The datagram has expired but has not been swept yet.
-        let late = all.insert(A, key(1, 1), fragment(8, false, &[1; 8]), now + REASSEMBLY_TIMEOUT);
+        let late = reassembly.insert(A, key(1, 1), fragment(8, false, &[1; 8]), now + REASSEMBLY_TIMEOUT);
         assert_eq!(late, Ok(None));
-        assert_eq!((all.expire(now + 2 * REASSEMBLY_TIMEOUT), all.next_deadline()), (2, None));
+        assert_eq!((reassembly.expire(now + 2 * REASSEMBLY_TIMEOUT), reassembly.next_deadline()), (2, None));
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Seeded fuzz tests with a malicious guest.
+//! Seeded fuzz tests of the gateway with a malicious guest.
 //!
-//! `mangled` produces malformed frames. `forged` produces segments with valid checksums that target open
+//! `malformed_frame` produces corrupt frames. `forged_segment` produces segments with valid checksums that target open
 //! connections. No traffic leaves the machine: the first test disables NAT and the second uses only loopback.
 
 #[path = "../../../../../tests/prng.rs"]
@@ -123,9 +123,9 @@ fn dhcp_frame(rng: &mut Rng) -> Vec<u8> {
 }
 
 /// Returns random bytes or a corrupted frame.
-fn mangled(rng: &mut Rng) -> Vec<u8> {
+fn malformed_frame(rng: &mut Rng) -> Vec<u8> {
     let gateway = Ipv4Addr::new(10, 0, 2, 2);
-    let own = mac_of(gateway);
+    let gateway_mac = mac_of(gateway);
     let mut frame = match rng.below(7) {
         0 => {
             let length = rng.below(200);
@@ -134,30 +134,30 @@ fn mangled(rng: &mut Rng) -> Vec<u8> {
         1 => {
             let (ethertype, length) = ([[8, 0], [8, 6], [0x80, 0x35], [0x86, 0xdd]][rng.below(4)], rng.below(1600));
             let payload = rng.bytes(length);
-            [&own[..], &GUEST_MAC, &ethertype, &payload].concat()
+            [&gateway_mac[..], &GUEST_MAC, &ethertype, &payload].concat()
         }
         2 => dhcp_frame(rng),
-        3 => packet::arp_reply((GUEST_MAC, GUEST), (own, gateway)),
+        3 => packet::arp_reply((GUEST_MAC, GUEST), (gateway_mac, gateway)),
         4 => tcp_frame((gateway, 80), rng.0.next() as u16, TcpControl::Syn, |_| {}),
         5 => {
             // Use few identification values, so that fragments of different datagrams collide.
             let mut queues = stack::Queues::default();
             let (from, to) = (SocketAddrV4::new(GUEST, 9), SocketAddrV4::new(gateway, 9));
             let (length, ident) = (1473 + rng.below(4000), rng.below(64) as u16);
-            packet::emit_udp_fragmented(&mut queues, (own, GUEST_MAC), from, to, &vec![7; length], ident);
+            packet::emit_udp_fragmented(&mut queues, (gateway_mac, GUEST_MAC), from, to, &vec![7; length], ident);
             let mut fragments: Vec<_> = std::iter::from_fn(|| queues.next_outbound()).collect();
             fragments.swap_remove(rng.below(fragments.len()))
         }
         _ => {
             let mut queues = stack::Queues::default();
             let (from, to) = (SocketAddrV4::new(GUEST, rng.0.next() as u16), SocketAddrV4::new(gateway, 9));
-            packet::emit_udp(&mut queues, (own, GUEST_MAC), from, to, &rng.bytes(40));
+            packet::emit_udp(&mut queues, (gateway_mac, GUEST_MAC), from, to, &rng.bytes(40));
             queues.next_outbound().unwrap()
         }
     };
     for _ in 0..rng.below(4) {
-        let at = rng.below(frame.len());
-        frame[at] = rng.0.next() as u8;
+        let index = rng.below(frame.len());
+        frame[index] = rng.0.next() as u8;
     }
     if rng.one_in(4) {
         let length = rng.below(frame.len() + 1);
@@ -171,7 +171,7 @@ fn gateway_survives_malformed_frames() {
     let (mut gateway, poller, mut now) = gateway(false);
     let mut rng = Rng(Xorshift(0x9e37_79b9_7f4a_7c15));
     for round in 0..100_000u32 {
-        gateway.handle_frame(&poller, PortId(1), &mangled(&mut rng), now);
+        gateway.handle_frame(&poller, PortId(1), &malformed_frame(&mut rng), now);
         if round % 16 == 0 {
             now += Duration::from_millis(rng.below(100) as u64);
             gateway.poll(now);
@@ -190,27 +190,27 @@ fn gateway_survives_malformed_frames() {
 type ObservedFlow = (u16, i32, Option<i32>);
 
 /// Records the last segment from each of the gateway's ports.
-fn observe(frame: &[u8], seen: &mut Vec<ObservedFlow>) {
+fn observe(frame: &[u8], observed_flows: &mut Vec<ObservedFlow>) {
     let Ok(frame) = EthernetFrame::new_checked(frame) else { return };
     let Ok(packet) = Ipv4Packet::new_checked(frame.payload()) else { return };
     let Ok(segment) = TcpPacket::new_checked(packet.payload()) else { return };
     let next = segment.seq_number().0.wrapping_add(segment.segment_len() as i32);
     let ack = segment.ack().then(|| segment.ack_number().0);
-    seen.retain(|(port, ..)| *port != segment.src_port());
-    seen.push((segment.src_port(), next, ack));
-    if seen.len() > 16 {
-        seen.remove(0);
+    observed_flows.retain(|(port, ..)| *port != segment.src_port());
+    observed_flows.push((segment.src_port(), next, ack));
+    if observed_flows.len() > 16 {
+        observed_flows.remove(0);
     }
 }
 
 /// Returns a plausible segment for an observed connection.
-fn forged(rng: &mut Rng, seen: &[ObservedFlow], server: u16) -> Vec<u8> {
+fn forged_segment(rng: &mut Rng, observed_flows: &[ObservedFlow], server: u16) -> Vec<u8> {
     let gateway = Ipv4Addr::new(10, 0, 2, 2);
     let controls = [TcpControl::None, TcpControl::Psh, TcpControl::Fin, TcpControl::Syn, TcpControl::Rst];
     let length = if rng.one_in(2) { 0 } else { rng.below(1400) };
     let payload = rng.bytes(length);
     let jitter = |rng: &mut Rng| if rng.one_in(4) { rng.below(9000) as i32 - 4500 } else { 0 };
-    let known = seen.get(rng.below(seen.len())).copied();
+    let known = observed_flows.get(rng.below(observed_flows.len())).copied();
     let Some((port, next, ack)) = known.filter(|_| !rng.one_in(8)) else {
         let from = 1000 + rng.below(40) as u16;
         let control = if rng.one_in(2) { TcpControl::Syn } else { controls[rng.below(5)] };
@@ -243,7 +243,7 @@ fn gateway_survives_forged_tcp_segments() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let address = listener.local_addr().unwrap();
-    let (mut clients, mut seen, mut events) = (VecDeque::new(), Vec::new(), Vec::new());
+    let (mut clients, mut observed_flows, mut events) = (VecDeque::new(), Vec::new(), Vec::new());
     for round in 0..30_000u32 {
         if round % 100 == 0 {
             // Add a forward client with pending data. The gateway connects to the guest for it.
@@ -257,7 +257,7 @@ fn gateway_survives_forged_tcp_segments() {
             let accepted = listener.accept().unwrap().0;
             gateway.accept_client(&poller, accepted, SocketAddrV4::new(GUEST, GUEST_PORT), now);
         }
-        gateway.handle_frame(&poller, PortId(1), &forged(&mut rng, &seen, address.port()), now);
+        gateway.handle_frame(&poller, PortId(1), &forged_segment(&mut rng, &observed_flows, address.port()), now);
         if round % 4 != 0 {
             continue;
         }
@@ -272,7 +272,7 @@ fn gateway_survives_forged_tcp_segments() {
         gateway.next_timeout(now);
         while let Some(frame) = gateway.next_frame() {
             assert!(frame.len() <= stack::FRAME_BYTES, "round {round}");
-            observe(&frame, &mut seen);
+            observe(&frame, &mut observed_flows);
             gateway.recycle(frame);
         }
         // The guest's outbound connections also arrive at this listener.

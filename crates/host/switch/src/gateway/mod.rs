@@ -19,10 +19,10 @@ mod tcp;
 mod udp;
 
 use crate::config::{Config, MacAddr};
-use crate::fabric::{Fabric, PortId, addresses, is_group};
+use crate::fabric::{Fabric, PortId, frame_addresses, is_group};
 use crate::owners::AddressOwners;
 use crate::poller::{Event, Poller};
-use crate::stats::{Stats, count};
+use crate::stats::{Stats, increment};
 use dhcp::DhcpServer;
 use fragments::{DatagramKey, IdentGenerator, Reassembly};
 use packet::{Arp, Fragment, Packet, ParsedFrame};
@@ -68,12 +68,12 @@ pub(crate) struct Gateway {
     udp: UdpFlows,
     /// Incomplete fragmented datagrams from guests.
     reassembly: Reassembly,
-    idents: IdentGenerator,
+    ip_ids: IdentGenerator,
     stats: Stats,
     expire_at: Instant,
     next_arp_at: Instant,
     /// Whether the last poll left data to copy.
-    busy: bool,
+    has_pending_data: bool,
 }
 
 /// Derives a locally administered MAC from the gateway's IPv4 address, as QEMU's user network does.
@@ -91,7 +91,8 @@ impl Gateway {
 
     fn seeded(config: Config, stats: Stats, seed: u64, now: Instant) -> Self {
         let mac = mac_of(config.gateway);
-        let upstream = config.dns_upstream.or_else(|| resolver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
+        let upstream =
+            config.dns_upstream.or_else(|| first_nameserver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
         let dns = config.dns.zip(upstream).filter(|_| config.nat);
         let virtual_addresses = VirtualAddresses { gateway: config.gateway, dns: dns.map(|(address, _)| address) };
         Self {
@@ -105,11 +106,11 @@ impl Gateway {
             prober: ForwardProber::new(config.connect_timeout, seed, now),
             udp: UdpFlows::new(virtual_addresses, config.max_udp_flows),
             reassembly: Reassembly::default(),
-            idents: IdentGenerator::new(),
+            ip_ids: IdentGenerator::new(),
             stats,
             expire_at: now + EXPIRY_INTERVAL,
             next_arp_at: now,
-            busy: false,
+            has_pending_data: false,
             config,
         }
     }
@@ -117,7 +118,7 @@ impl Gateway {
     /// Returns the next outgoing frame. Pass the buffer to [`Gateway::recycle`] afterwards.
     pub(crate) fn next_frame(&mut self) -> Option<Vec<u8>> {
         let frame = self.stack.queues.next_outbound()?;
-        count(&self.stats.gateway().frames_out, 1);
+        increment(&self.stats.gateway().frames_out, 1);
         Some(frame)
     }
 
@@ -127,10 +128,10 @@ impl Gateway {
 
     /// Returns the time until the gateway next needs polling.
     pub(crate) fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
-        if self.busy {
+        if self.has_pending_data {
             return Some(Duration::ZERO);
         }
-        let until = |at: Instant| at.saturating_duration_since(now);
+        let until = |deadline: Instant| deadline.saturating_duration_since(now);
         let udp = (!self.udp.is_empty()).then(|| until(self.expire_at));
         let arp = self.tcp.is_connecting().then(|| until(self.next_arp_at));
         let prober = self.prober.next_deadline().map(until);
@@ -144,21 +145,21 @@ impl Gateway {
         for guest in self.tcp.take_failed_connects() {
             self.prober.connect_failed(guest, now);
         }
-        let (own, is_connected) = ((self.mac, self.config.gateway), |mac| fabric.port_of(mac).is_some());
-        self.prober.poll(&mut self.stack, own, &self.neighbors, is_connected, has_ports, now);
+        let (gateway_endpoint, is_connected) = ((self.mac, self.config.gateway), |mac| fabric.port_of(mac).is_some());
+        self.prober.poll(&mut self.stack, gateway_endpoint, &self.neighbors, is_connected, has_ports, now);
     }
 
     /// Copies data between host sockets and the stack, and runs timers.
     pub(crate) fn poll(&mut self, now: Instant) {
         for round in 0..MAX_PUMP_ROUNDS {
-            self.busy = self.tcp.pump(&mut self.stack, self.stats.gateway(), now);
-            if round > 0 && !self.busy {
+            self.has_pending_data = self.tcp.pump(&mut self.stack, self.stats.gateway(), now);
+            if round > 0 && !self.has_pending_data {
                 break;
             }
             self.stack.poll(now);
         }
         self.retry_arp(now);
-        count(&self.stats.gateway().refused, self.reassembly.expire(now));
+        increment(&self.stats.gateway().refused, self.reassembly.expire(now));
         if now >= self.expire_at {
             self.expire_at = now + EXPIRY_INTERVAL;
             self.udp.expire(now);
@@ -167,8 +168,8 @@ impl Gateway {
 
     /// Handles a frame addressed to the gateway or to a group address.
     pub(crate) fn handle_frame(&mut self, poller: &Poller, from: PortId, frame: &[u8], now: Instant) {
-        count(&self.stats.gateway().frames_in, 1);
-        let handled = match (packet::parse(frame), addresses(frame)) {
+        increment(&self.stats.gateway().frames_in, 1);
+        let handled = match (packet::parse(frame), frame_addresses(frame)) {
             (Some(ParsedFrame::Arp(arp)), _) => self.handle_arp(arp, frame, now),
             (Some(ParsedFrame::Ipv4(packet)), Some((_, source))) => {
                 self.handle_ipv4(poller, packet, (from, source), frame, now)
@@ -185,16 +186,16 @@ impl Gateway {
             _ => false,
         };
         if !handled {
-            count(&self.stats.gateway().refused, 1);
+            increment(&self.stats.gateway().refused, 1);
         }
     }
 
     /// Returns whether `address` is a valid guest address.
     fn is_guest(&self, address: Ipv4Addr) -> bool {
-        self.config.subnet.has_host(address) && !self.is_own(address)
+        self.config.subnet.has_host(address) && !self.is_gateway_address(address)
     }
 
-    fn is_own(&self, address: Ipv4Addr) -> bool {
+    fn is_gateway_address(&self, address: Ipv4Addr) -> bool {
         address == self.config.gateway || self.dns.is_some_and(|(dns, _)| dns == address)
     }
 
@@ -204,11 +205,11 @@ impl Gateway {
             // the gateway's address.
             return arp.sender.is_unspecified();
         }
-        self.learn(arp.sender, arp.sender_mac, now);
+        self.learn_neighbor(arp.sender, arp.sender_mac, now);
         if arp.sender == arp.target {
             // A gratuitous ARP (RFC 5227, 3), for example after a failover.
             self.force_retransmit(now);
-        } else if self.is_own(arp.target) {
+        } else if self.is_gateway_address(arp.target) {
             self.stack.push(frame);
         }
         true
@@ -231,14 +232,14 @@ impl Gateway {
         if !self.is_guest(packet.source) {
             return false;
         }
-        self.learn(packet.source, sender.1, now);
+        self.learn_neighbor(packet.source, sender.1, now);
         match packet.protocol {
             IpProtocol::Tcp if is_unicast(packet.destination) => {
                 self.handle_tcp(poller, packet, frame, now);
                 true
             }
             IpProtocol::Udp if is_unicast(packet.destination) => self.handle_udp(poller, packet, now),
-            IpProtocol::Icmp if self.is_own(packet.destination) => {
+            IpProtocol::Icmp if self.is_gateway_address(packet.destination) => {
                 self.stack.push(frame);
                 true
             }
@@ -263,7 +264,7 @@ impl Gateway {
             return true; // Ignored, like unfragmented broadcasts.
         }
         // Do not buffer fragments of a datagram that would be rejected anyway.
-        let is_allowed = self.is_own(destination) || (self.config.nat && !subnet.contains(destination));
+        let is_allowed = self.is_gateway_address(destination) || (self.config.nat && !subnet.contains(destination));
         if protocol != IpProtocol::Udp || !self.is_guest(source) || !is_allowed {
             return false;
         }
@@ -289,10 +290,10 @@ impl Gateway {
                 self.tcp.handle_syn(&mut self.stack, poller, tuple, frame, server, now);
             }
             None => {
-                if let Some((from, probe::PROBE_PORT, answer)) = packet::parse_syn_response(&packet)
+                if let Some((from, probe::PROBE_PORT, response)) = packet::parse_syn_response(&packet)
                     && packet.destination == self.config.gateway
                 {
-                    self.prober.handle_response(SocketAddrV4::new(packet.source, from), answer, now);
+                    self.prober.handle_response(SocketAddrV4::new(packet.source, from), response, now);
                 }
                 self.stack.push(frame);
             }
@@ -305,7 +306,7 @@ impl Gateway {
         let server = self.host_destination(to);
         match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
             Ok(()) => {
-                count(&self.stats.gateway().udp_datagrams, 1);
+                increment(&self.stats.gateway().udp_datagrams, 1);
                 true
             }
             Err(error) => {
@@ -317,14 +318,14 @@ impl Gateway {
 
     fn handle_dhcp(&mut self, sender: (PortId, MacAddr), payload: &[u8], now: Instant) -> bool {
         let Self { dhcp: Some(dhcp), owners, .. } = self else { return true };
-        let taken = |address, mac| owners.is_owned_by_other(address, mac);
-        let Some(reply) = dhcp.handle(payload, sender, taken, now) else { return false };
+        let is_taken = |address, mac| owners.is_owned_by_other(address, mac);
+        let Some(reply) = dhcp.handle(payload, sender, is_taken, now) else { return false };
         let from = SocketAddrV4::new(self.config.gateway, dhcp::SERVER_PORT);
         let to = SocketAddrV4::new(reply.address, dhcp::CLIENT_PORT);
         packet::emit_udp(&mut self.stack.queues, (reply.mac, self.mac), from, to, &reply.payload);
-        if let Some((guest, mac)) = reply.bound {
-            self.owners.grant(guest, mac, now);
-            self.learn(guest, mac, now);
+        if let Some((guest, mac)) = reply.binding {
+            self.owners.record_lease(guest, mac, now);
+            self.learn_neighbor(guest, mac, now);
         }
         true
     }
@@ -350,7 +351,7 @@ impl Gateway {
 
     /// Records a guest's MAC and passes it to smoltcp, which otherwise learns changes only from replies to
     /// its own ARP requests.
-    fn learn(&mut self, guest: Ipv4Addr, mac: MacAddr, now: Instant) {
+    fn learn_neighbor(&mut self, guest: Ipv4Addr, mac: MacAddr, now: Instant) {
         if is_group(mac) || mac == self.mac || self.neighbors.get(&guest) == Some(&mac) {
             return;
         }
@@ -373,7 +374,7 @@ impl Gateway {
             return;
         }
         self.next_arp_at = now + ARP_RETRY_INTERVAL;
-        for guest in self.tcp.unanswered(now) {
+        for guest in self.tcp.unresponsive_guests(now) {
             packet::emit_arp_request(&mut self.stack.queues, self.mac, self.config.gateway, guest);
         }
     }
@@ -384,7 +385,7 @@ impl Gateway {
 
     /// Retransmits unacknowledged data after a guest moves to another port.
     pub(crate) fn guest_moved(&mut self, mac: MacAddr, now: Instant) {
-        count(&self.stats.gateway().moves, 1);
+        increment(&self.stats.gateway().moves, 1);
         let guest = self.neighbors.iter().find(|&(_, &known)| known == mac).map(|(guest, _)| guest);
         info!(mac = ?MacHex(mac), guest = ?guest, "guest moved to another port");
         self.prober.probe_now(now);
@@ -406,10 +407,10 @@ impl Gateway {
 
     /// Opens a flow to `guest` for a client accepted on a TCP forward.
     pub(crate) fn accept_client(&mut self, poller: &Poller, client: TcpStream, guest: SocketAddrV4, now: Instant) {
-        let ends = (self.config.gateway, guest);
-        if let Err(error) = self.tcp.open_forward(&mut self.stack, poller, client, ends, now) {
+        let endpoints = (self.config.gateway, guest);
+        if let Err(error) = self.tcp.open_forward(&mut self.stack, poller, client, endpoints, now) {
             debug!(%guest, %error, "rejected forwarded connection");
-            count(&self.stats.gateway().tcp_failed, 1);
+            increment(&self.stats.gateway().tcp_failed, 1);
         }
     }
 
@@ -428,43 +429,43 @@ impl Gateway {
     }
 
     pub(crate) fn handle_udp_event(&mut self, id: u64, now: Instant) {
-        let Self { udp, stack, neighbors, idents, stats, mac, config, .. } = self;
+        let Self { udp, stack, neighbors, ip_ids, stats, mac, config, .. } = self;
         let too_long = udp.receive_outbound(id, now, |datagram| {
-            deliver((stack, idents), neighbors, stats, (*mac, config.gateway), datagram);
+            deliver((stack, ip_ids), neighbors, stats, (*mac, config.gateway), datagram);
         });
-        count(&stats.gateway().refused, too_long);
+        increment(&stats.gateway().refused, too_long);
     }
 
     pub(crate) fn handle_udp_forward_event(&mut self, index: usize, now: Instant) {
-        let Self { udp, stack, neighbors, idents, stats, mac, config, .. } = self;
+        let Self { udp, stack, neighbors, ip_ids, stats, mac, config, .. } = self;
         let too_long = udp.receive_forward(index, now, |datagram| {
-            deliver((stack, idents), neighbors, stats, (*mac, config.gateway), datagram);
+            deliver((stack, ip_ids), neighbors, stats, (*mac, config.gateway), datagram);
         });
-        count(&stats.gateway().refused, too_long);
+        increment(&stats.gateway().refused, too_long);
     }
 }
 
 /// Sends a datagram to a guest. If its MAC is unknown, drops the datagram and sends an ARP request.
 fn deliver(
-    (stack, idents): (&mut Stack, &mut IdentGenerator),
+    (stack, ip_ids): (&mut Stack, &mut IdentGenerator),
     neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
     stats: &Stats,
-    own: (MacAddr, Ipv4Addr),
+    gateway_endpoint: (MacAddr, Ipv4Addr),
     datagram: GuestDatagram<'_>,
 ) {
     match neighbors.get(datagram.to.ip()) {
         Some(&guest) => {
-            let (queues, macs) = (&mut stack.queues, (guest, own.0));
+            let (queues, macs) = (&mut stack.queues, (guest, gateway_endpoint.0));
             let GuestDatagram { from, to, payload } = datagram;
             if payload.len() <= packet::MAX_UNFRAGMENTED_UDP_PAYLOAD {
                 packet::emit_udp(queues, macs, from, to, payload);
             } else {
-                let ident = idents.next(*from.ip(), *to.ip());
+                let ident = ip_ids.next(*from.ip(), *to.ip());
                 packet::emit_udp_fragmented(queues, macs, from, to, payload, ident);
             }
-            count(&stats.gateway().udp_datagrams, 1);
+            increment(&stats.gateway().udp_datagrams, 1);
         }
-        None => packet::emit_arp_request(&mut stack.queues, own.0, own.1, *datagram.to.ip()),
+        None => packet::emit_arp_request(&mut stack.queues, gateway_endpoint.0, gateway_endpoint.1, *datagram.to.ip()),
     }
 }
 
@@ -474,7 +475,7 @@ fn is_unicast(address: Ipv4Addr) -> bool {
 }
 
 /// Returns the first usable `nameserver` in a resolv.conf(5).
-fn resolver(resolv_conf: &str) -> Option<SocketAddr> {
+fn first_nameserver(resolv_conf: &str) -> Option<SocketAddr> {
     let servers = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
     let address = servers.filter_map(|rest| rest.trim().parse::<IpAddr>().ok()).next()?;
     Some(SocketAddr::new(address, DNS_PORT))
@@ -497,8 +498,8 @@ mod tests {
     #[test]
     fn picks_first_usable_nameserver() {
         let text = "# comment\nsearch x\nnameserver fe80::1%eth0\nnameserver 192.0.2.1\nnameserver ::1\n";
-        assert_eq!(resolver(text), Some("192.0.2.1:53".parse().unwrap()));
-        assert_eq!(resolver("options ndots:1"), None);
+        assert_eq!(first_nameserver(text), Some("192.0.2.1:53".parse().unwrap()));
+        assert_eq!(first_nameserver("options ndots:1"), None);
     }
 
     #[test]
@@ -512,10 +513,10 @@ mod tests {
         assert_eq!(host_destination(&config, "10.0.2.2:80"), Some("127.0.0.1:80".parse().unwrap()));
         assert_eq!(host_destination(&config, "10.0.2.3:53"), Some("127.0.0.53:53".parse().unwrap()));
         assert_eq!(host_destination(&config, "192.0.2.7:80"), Some("192.0.2.7:80".parse().unwrap()));
-        for closed in
+        for forbidden in
             ["127.0.0.1:80", "10.0.2.3:80", "10.0.2.15:80", "0.0.0.0:80", "224.0.0.1:80", "255.255.255.255:80"]
         {
-            assert_eq!(host_destination(&config, closed), None, "{closed}");
+            assert_eq!(host_destination(&config, forbidden), None, "{forbidden}");
         }
         config.host_loopback = false;
         assert_eq!(host_destination(&config, "10.0.2.2:80"), None);

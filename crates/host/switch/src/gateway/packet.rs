@@ -13,11 +13,11 @@ use smoltcp::wire::{
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 /// Bytes before an IPv4 packet's payload: Ethernet and IPv4 headers.
-const IP_HEADERS: usize = 14 + 20;
+const IP_HEADER_BYTES: usize = 14 + 20;
 /// Bytes before a UDP datagram's payload: Ethernet, IPv4 and UDP headers.
-const UDP_HEADERS: usize = IP_HEADERS + 8;
+const UDP_HEADER_BYTES: usize = IP_HEADER_BYTES + 8;
 /// The longest UDP payload that fits a guest's frame. Longer ones are fragmented.
-pub(crate) const MAX_UNFRAGMENTED_UDP_PAYLOAD: usize = FRAME_BYTES - UDP_HEADERS;
+pub(crate) const MAX_UNFRAGMENTED_UDP_PAYLOAD: usize = FRAME_BYTES - UDP_HEADER_BYTES;
 /// The longest UDP payload that fits an IPv4 packet.
 pub(crate) const MAX_UDP_PAYLOAD: usize = 65_535 - 20 - 8;
 /// EtherType of reverse ARP, with which hypervisors announce a MAC (RFC 903; QEMU sends the same).
@@ -28,7 +28,7 @@ const HOP_LIMIT: u8 = 64;
 /// The ARP fields that the gateway uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Arp {
-    pub(crate) request: bool,
+    pub(crate) is_request: bool,
     pub(crate) sender_mac: MacAddr,
     pub(crate) sender: Ipv4Addr,
     pub(crate) target: Ipv4Addr,
@@ -80,7 +80,7 @@ pub(crate) fn parse(frame: &[u8]) -> Option<ParsedFrame<'_>> {
                 return None;
             };
             Some(ParsedFrame::Arp(Arp {
-                request: operation == ArpOperation::Request,
+                is_request: operation == ArpOperation::Request,
                 sender_mac: source_hardware_addr.0,
                 sender: source_protocol_addr,
                 target: target_protocol_addr,
@@ -92,18 +92,18 @@ pub(crate) fn parse(frame: &[u8]) -> Option<ParsedFrame<'_>> {
             if packet.version() != 4 || packet.header_len() < 20 || !packet.verify_checksum() {
                 return None;
             }
-            let (offset, more, bytes) = (packet.frag_offset(), packet.more_frags(), packet.payload());
+            let (offset, more_fragments, bytes) = (packet.frag_offset(), packet.more_frags(), packet.payload());
             let ipv4 = Packet {
                 source: packet.src_addr(),
                 destination: packet.dst_addr(),
                 protocol: packet.next_header(),
                 payload: bytes,
             };
-            if !more && offset == 0 {
+            if !more_fragments && offset == 0 {
                 return Some(ParsedFrame::Ipv4(ipv4));
             }
             let header = usize::from(packet.header_len());
-            let data = FragmentData { header, offset: usize::from(offset), more, bytes };
+            let data = FragmentData { header_len: header, offset: usize::from(offset), more_fragments, bytes };
             Some(ParsedFrame::Fragment(Fragment { packet: ipv4, ident: packet.ident(), data }))
         }
         EthernetProtocol::Unknown(ETHERTYPE_RARP) => Some(ParsedFrame::Rarp),
@@ -122,8 +122,9 @@ pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])>
 /// Returns the ports of an initial SYN. smoltcp verifies the checksum later.
 pub(crate) fn parse_syn(packet: &Packet<'_>) -> Option<(u16, u16)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
-    let opens = segment.syn() && !segment.ack() && !segment.rst() && !segment.fin();
-    (opens && segment.src_port() != 0 && segment.dst_port() != 0).then(|| (segment.src_port(), segment.dst_port()))
+    let is_initial_syn = segment.syn() && !segment.ack() && !segment.rst() && !segment.fin();
+    (is_initial_syn && segment.src_port() != 0 && segment.dst_port() != 0)
+        .then(|| (segment.src_port(), segment.dst_port()))
 }
 
 /// A guest's response to a SYN.
@@ -158,7 +159,7 @@ fn emit_ipv4(
     fill: impl FnOnce(&mut Ipv4Packet<&mut [u8]>),
 ) {
     let ip = Ipv4Repr { src_addr, dst_addr, next_header: protocol, payload_len: payload_bytes, hop_limit: HOP_LIMIT };
-    queues.emit(IP_HEADERS + payload_bytes, |bytes| {
+    queues.emit(IP_HEADER_BYTES + payload_bytes, |bytes| {
         let mut frame = EthernetFrame::new_unchecked(bytes);
         ethernet(macs, EthernetProtocol::Ipv4).emit(&mut frame);
         let mut packet = Ipv4Packet::new_unchecked(frame.payload_mut());
@@ -204,7 +205,7 @@ pub(crate) fn emit_udp(
     to: SocketAddrV4,
     payload: &[u8],
 ) {
-    let bytes = UDP_HEADERS - IP_HEADERS + payload.len();
+    let bytes = UDP_HEADER_BYTES - IP_HEADER_BYTES + payload.len();
     emit_ipv4(queues, macs, IpProtocol::Udp, (*from.ip(), *to.ip()), bytes, |packet| {
         write_udp(packet.payload_mut(), from, to, payload);
     });
@@ -219,13 +220,13 @@ pub(crate) fn emit_udp_fragmented(
     payload: &[u8],
     ident: u16,
 ) {
-    let mut datagram = vec![0; UDP_HEADERS - IP_HEADERS + payload.len()];
+    let mut datagram = vec![0; UDP_HEADER_BYTES - IP_HEADER_BYTES + payload.len()];
     write_udp(&mut datagram, from, to, payload);
-    for (offset, more, bytes) in split_payload(&datagram, FRAME_BYTES - IP_HEADERS) {
+    for (offset, more_fragments, bytes) in split_payload(&datagram, FRAME_BYTES - IP_HEADER_BYTES) {
         emit_ipv4(queues, macs, IpProtocol::Udp, (*from.ip(), *to.ip()), bytes.len(), |packet| {
             packet.set_ident(ident);
             packet.set_dont_frag(false);
-            packet.set_more_frags(more);
+            packet.set_more_frags(more_fragments);
             // The offset is below 65,536, like the datagram's length.
             packet.set_frag_offset(offset as u16);
             packet.fill_checksum();

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 pub(crate) const PROBE_PORT: u16 = 9_999;
 /// Longest probe interval during [`FAST_PROBE_PERIOD`].
 const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Initial probe interval. A native workload listens within milliseconds.
+/// Initial probe interval. A sandboxed process (native workload) listens within milliseconds of starting.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between ARP requests for an absent guest.
 const ARP_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ struct ForwardState {
     guest: SocketAddrV4,
     open: bool,
     /// When the forward closed or its guest appeared.
-    since: Instant,
+    state_changed_at: Instant,
     next_probe_at: Instant,
     /// Set while the forward is open but its guest has no port.
     absent_since: Option<Instant>,
@@ -79,7 +79,7 @@ impl ForwardProber {
             index,
             guest,
             open,
-            since: now,
+            state_changed_at: now,
             next_probe_at: now,
             absent_since,
             suspect_since,
@@ -107,7 +107,7 @@ impl ForwardProber {
     /// Restarts fast probing after `guest` appears or changes its MAC.
     pub(crate) fn guest_seen(&mut self, guest: Ipv4Addr, now: Instant) {
         for forward in self.forwards.iter_mut().filter(|forward| !forward.open && *forward.guest.ip() == guest) {
-            (forward.since, forward.next_probe_at) = (now, now);
+            (forward.state_changed_at, forward.next_probe_at) = (now, now);
         }
     }
 
@@ -122,7 +122,7 @@ impl ForwardProber {
             match (response, forward.open) {
                 (SynResponse::Accepted, true) => forward.suspect_since = None,
                 (SynResponse::Accepted, false) => {
-                    (forward.open, forward.since, forward.absent_since, forward.suspect_since) =
+                    (forward.open, forward.state_changed_at, forward.absent_since, forward.suspect_since) =
                         (true, now, None, None);
                     self.changes.push((forward.index, true));
                 }
@@ -154,7 +154,7 @@ impl ForwardProber {
     pub(crate) fn poll(
         &mut self,
         stack: &mut Stack,
-        own: (MacAddr, Ipv4Addr),
+        gateway: (MacAddr, Ipv4Addr),
         neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
         is_connected: impl Fn(MacAddr) -> bool,
         has_ports: bool,
@@ -188,13 +188,13 @@ impl ForwardProber {
             if now < forward.next_probe_at || !has_ports || forward.guest.ip().is_unspecified() {
                 continue;
             }
-            let waited = now.saturating_duration_since(forward.since);
+            let waited = now.saturating_duration_since(forward.state_changed_at);
             let is_fast = waited < FAST_PROBE_PERIOD;
             match mac.filter(|_| is_present) {
                 Some(mac) => {
                     self.sequence = self.sequence.wrapping_add(1);
-                    let from = SocketAddrV4::new(own.1, PROBE_PORT);
-                    packet::emit_syn(&mut stack.queues, (mac, own.0), from, forward.guest, self.sequence);
+                    let from = SocketAddrV4::new(gateway.1, PROBE_PORT);
+                    packet::emit_syn(&mut stack.queues, (mac, gateway.0), from, forward.guest, self.sequence);
                     forward.next_probe_at = now
                         + if is_fast {
                             (waited / 8).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
@@ -203,7 +203,7 @@ impl ForwardProber {
                         };
                 }
                 None => {
-                    packet::emit_arp_request(&mut stack.queues, own.0, own.1, *forward.guest.ip());
+                    packet::emit_arp_request(&mut stack.queues, gateway.0, gateway.1, *forward.guest.ip());
                     forward.next_probe_at = now + if is_fast { ARP_INTERVAL } else { SLOW_PROBE_INTERVAL };
                 }
             }
@@ -212,7 +212,7 @@ impl ForwardProber {
 }
 
 fn close(forward: &mut ForwardState, changes: &mut Vec<(usize, bool)>, now: Instant) {
-    (forward.open, forward.since, forward.next_probe_at) = (false, now, now + MAX_PROBE_INTERVAL);
+    (forward.open, forward.state_changed_at, forward.next_probe_at) = (false, now, now + MAX_PROBE_INTERVAL);
     (forward.absent_since, forward.suspect_since) = (None, None);
     changes.push((forward.index, false));
 }

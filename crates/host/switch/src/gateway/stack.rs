@@ -43,7 +43,7 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    fn buffer(&mut self) -> Vec<u8> {
+    fn take_buffer(&mut self) -> Vec<u8> {
         self.spare.pop().unwrap_or_default()
     }
 
@@ -57,7 +57,7 @@ impl Queues {
 
     /// Queues an outbound frame. `write` fills a zeroed buffer of `length` bytes.
     pub(crate) fn emit<R>(&mut self, length: usize, write: impl FnOnce(&mut [u8]) -> R) -> R {
-        let mut buffer = self.buffer();
+        let mut buffer = self.take_buffer();
         buffer.resize(length, 0);
         let result = write(&mut buffer);
         self.outbound.push_back(buffer);
@@ -111,13 +111,13 @@ impl Stack {
     }
 
     /// Returns the sockets and the context needed to open a connection.
-    pub(crate) fn parts(&mut self) -> (&mut SocketSet<'static>, &mut smoltcp::iface::Context) {
+    pub(crate) fn sockets_and_context(&mut self) -> (&mut SocketSet<'static>, &mut smoltcp::iface::Context) {
         (&mut self.sockets, self.iface.context())
     }
 
     /// Queues a frame for smoltcp.
     pub(crate) fn push(&mut self, frame: &[u8]) {
-        let mut buffer = self.queues.buffer();
+        let mut buffer = self.queues.take_buffer();
         buffer.extend_from_slice(frame);
         self.queues.inbound.push_back(buffer);
     }

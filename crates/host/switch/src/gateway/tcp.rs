@@ -17,7 +17,7 @@
 use crate::config::Config;
 use crate::gateway::stack::{CLOCK_SPEEDUP, Stack};
 use crate::poller::{Event, Interest, Poller, Token};
-use crate::stats::{GatewayCounters, count};
+use crate::stats::{GatewayCounters, increment};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use smoltcp::iface::SocketHandle;
 use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
@@ -34,8 +34,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// outage.
 const HALF_CLOSED_PROBE_INTERVAL: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(30);
 const HALF_CLOSED_TIMEOUT: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(900);
-/// Delays ACKs by one real millisecond so that they can piggyback on the client's next request. A separate
-/// ACK would add a log event per response.
+/// Delays ACKs by one real millisecond so that they can piggyback on the client's next request. A separate ACK would
+/// add one record per response to the replication log.
 const ACK_DELAY: smoltcp::time::Duration = smoltcp::time::Duration::from_millis(CLOCK_SPEEDUP as u64);
 /// TCP keepalive settings for host sockets.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
@@ -150,10 +150,10 @@ impl TcpFlows {
     }
 
     /// Returns the guests that have left a SYN unanswered for [`ARP_RETRY_DELAY`].
-    pub(crate) fn unanswered(&self, now: Instant) -> BTreeSet<Ipv4Addr> {
-        let late = |flow: &Flow| now.saturating_duration_since(flow.started) >= ARP_RETRY_DELAY;
+    pub(crate) fn unresponsive_guests(&self, now: Instant) -> BTreeSet<Ipv4Addr> {
+        let is_overdue = |flow: &Flow| now.saturating_duration_since(flow.started) >= ARP_RETRY_DELAY;
         let pending_guest = |flow: &Flow| match (&flow.phase, flow.origin) {
-            (Phase::Opening { .. }, Origin::Forward(_, guest)) if late(flow) => Some(*guest.ip()),
+            (Phase::Opening { .. }, Origin::Forward(_, guest)) if is_overdue(flow) => Some(*guest.ip()),
             _ => None,
         };
         self.flows.values().filter_map(pending_guest).collect()
@@ -169,33 +169,33 @@ impl TcpFlows {
         self.deadline
     }
 
-    /// Connects to the guest for an accepted client. `ends` are the gateway's and the guest's addresses.
+    /// Connects to the guest for an accepted client. `endpoints` are the gateway's and the guest's addresses.
     pub(crate) fn open_forward(
         &mut self,
         stack: &mut Stack,
         poller: &Poller,
         host: TcpStream,
-        ends: (Ipv4Addr, SocketAddrV4),
+        endpoints: (Ipv4Addr, SocketAddrV4),
         now: Instant,
     ) -> io::Result<()> {
-        let (gateway, guest) = ends;
+        let (gateway, guest) = endpoints;
         if self.flows.len() >= self.max_flows {
-            reset(&host);
+            reset_on_close(&host);
             return Err(io::Error::other("too many TCP connections"));
         }
         host.set_nonblocking(true)?;
         host.set_nodelay(true)?;
-        keep_alive(&host)?;
+        enable_keepalive(&host)?;
         let id = self.next_id;
         poller.add(&host, Token::TcpFlow(id), Interest::EdgeTriggered)?;
-        let port = self.free_port();
+        let port = self.allocate_port();
         let handle = stack.sockets.add(new_socket(self.buffer_bytes));
-        let (sockets, context) = stack.parts();
+        let (sockets, context) = stack.sockets_and_context();
         let from = IpListenEndpoint { addr: Some(gateway.into()), port };
         let connected = sockets.get_mut::<Socket>(handle).connect(context, endpoint(guest), from);
         if connected.is_err() {
             sockets.remove(handle);
-            reset(&host);
+            reset_on_close(&host);
             return Err(io::Error::other("cannot connect to the guest"));
         }
         self.ports.insert(port);
@@ -253,7 +253,7 @@ impl TcpFlows {
         self.next_id += 1;
     }
 
-    fn free_port(&mut self) -> u16 {
+    fn allocate_port(&mut self) -> u16 {
         loop {
             let port = self.next_port;
             self.next_port = port.checked_add(1).unwrap_or(FIRST_PORT);
@@ -272,12 +272,12 @@ impl TcpFlows {
         flow.read_closed |= event.read_closed;
         flow.error |= event.error;
         if matches!(flow.phase, Phase::Dialing { .. }) && (event.writable || event.error) {
-            self.dialed(stack, id, now);
+            self.finish_dial(stack, id, now);
         }
     }
 
     /// Passes the held SYN to smoltcp: to a new listener if the host connected, otherwise to provoke a reset.
-    fn dialed(&mut self, stack: &mut Stack, id: u64, now: Instant) {
+    fn finish_dial(&mut self, stack: &mut Stack, id: u64, now: Instant) {
         let Some(flow) = self.flows.get_mut(&id) else { return };
         let (Phase::Dialing { syn, .. }, Origin::Guest(tuple)) = (&mut flow.phase, flow.origin) else {
             return;
@@ -322,7 +322,7 @@ impl TcpFlows {
         {
             self.failed_connects.push(guest);
         }
-        reset(&flow.host);
+        reset_on_close(&flow.host);
         match &mut flow.phase {
             // There is no socket yet, so smoltcp answers the SYN with a reset.
             Phase::Dialing { syn, .. } => stack.push(syn),
@@ -339,13 +339,13 @@ impl TcpFlows {
         for handle in self.aborting.drain(..) {
             stack.sockets.remove(handle);
         }
-        let mut moved = false;
+        let mut progressed = false;
         let mut finished = Vec::new();
         (self.deadline, self.connecting) = (None, false);
         for (&id, flow) in &mut self.flows {
             self.connecting |= matches!(flow.phase, Phase::Opening { .. });
             let status = flow.pump(stack, counters, now);
-            moved |= std::mem::take(&mut flow.progressed) || status != FlowStatus::Active;
+            progressed |= std::mem::take(&mut flow.progressed) || status != FlowStatus::Active;
             match status {
                 FlowStatus::Active => self.deadline = [self.deadline, flow.deadline()].into_iter().flatten().min(),
                 _ => finished.push((id, status)),
@@ -354,7 +354,7 @@ impl TcpFlows {
         for (id, status) in finished {
             match status {
                 FlowStatus::Failed(reason) => {
-                    count(&counters.tcp_failed, 1);
+                    increment(&counters.tcp_failed, 1);
                     self.fail(stack, id, reason);
                 }
                 _ => {
@@ -365,7 +365,7 @@ impl TcpFlows {
                 }
             }
         }
-        moved
+        progressed
     }
 }
 
@@ -408,7 +408,7 @@ impl Flow {
                 State::SynSent | State::SynReceived => return FlowStatus::Active,
                 State::Closed | State::Listen => return FlowStatus::Failed("refused by the guest"),
                 _ => {
-                    count(&counters.tcp_opened, 1);
+                    increment(&counters.tcp_opened, 1);
                     self.phase = Phase::Open { handle };
                     handle
                 }
@@ -419,8 +419,8 @@ impl Flow {
         if self.error {
             return FlowStatus::Failed("reset on the host side");
         }
-        let pumped = self.copy_to_host(socket).and_then(|()| self.copy_to_guest(socket));
-        if pumped.is_err() {
+        let copy_result = self.copy_to_host(socket).and_then(|()| self.copy_to_guest(socket));
+        if copy_result.is_err() {
             return FlowStatus::Failed("reset on the host side");
         }
         match (socket.state(), self.host_eof && self.guest_eof) {
@@ -506,7 +506,7 @@ fn endpoint(address: SocketAddrV4) -> IpEndpoint {
 }
 
 /// Makes closing `host` send RST instead of FIN.
-fn reset(host: &TcpStream) {
+fn reset_on_close(host: &TcpStream) {
     // On failure the peer sees FIN instead, which also ends the flow.
     let _ = sockopt::set_socket_linger(host, Some(Duration::ZERO));
 }
@@ -522,12 +522,12 @@ fn dial(server: SocketAddr) -> io::Result<TcpStream> {
     }
     let host = TcpStream::from(socket);
     host.set_nodelay(true)?;
-    keep_alive(&host)?;
+    enable_keepalive(&host)?;
     Ok(host)
 }
 
 /// Enables TCP keepalive on a host socket.
-fn keep_alive(host: &TcpStream) -> io::Result<()> {
+fn enable_keepalive(host: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(host, true)?;
     sockopt::set_tcp_keepidle(host, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(host, KEEPALIVE_INTERVAL)?;

@@ -110,12 +110,12 @@ impl UdpFlows {
     pub(crate) fn send_from_guest(
         &mut self,
         poller: &Poller,
-        ends: (SocketAddrV4, SocketAddrV4),
+        endpoints: (SocketAddrV4, SocketAddrV4),
         server: Option<SocketAddr>,
         payload: &[u8],
         now: Instant,
     ) -> io::Result<()> {
-        let (guest, to) = ends;
+        let (guest, to) = endpoints;
         if *to.ip() == self.addresses.gateway
             && let Some(inbound) = self.inbound.get_mut(&to.port())
             && let Some((_, forward)) = self.forwards.iter().find(|(index, _)| *index == inbound.forward)
@@ -128,7 +128,7 @@ impl UdpFlows {
         let to_resolver = self.addresses.dns == Some(*to.ip());
         let id = match self.by_guest.get(&(guest, to_resolver)) {
             Some(&id) => id,
-            None => self.map(poller, (guest, to_resolver), server, now)?,
+            None => self.create_mapping(poller, (guest, to_resolver), server, now)?,
         };
         let outbound = self.outbound.get_mut(&id).ok_or(io::ErrorKind::NotFound)?;
         outbound.last_used = now;
@@ -136,14 +136,21 @@ impl UdpFlows {
     }
 
     /// Creates a host socket for a guest's port.
-    fn map(&mut self, poller: &Poller, key: (SocketAddrV4, bool), server: SocketAddr, now: Instant) -> io::Result<u64> {
+    fn create_mapping(
+        &mut self,
+        poller: &Poller,
+        key: (SocketAddrV4, bool),
+        server: SocketAddr,
+        now: Instant,
+    ) -> io::Result<u64> {
         if self.outbound.len() >= self.max_flows
             && let Some(oldest) = self.outbound.iter().min_by_key(|(_, o)| o.last_used).map(|(&id, _)| id)
         {
-            self.unmap(oldest);
+            self.remove_mapping(oldest);
         }
-        let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind((any, 0))?;
+        let wildcard: IpAddr =
+            if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind((wildcard, 0))?;
         socket.set_nonblocking(true)?;
         if key.1 {
             socket.connect(server)?;
@@ -156,7 +163,7 @@ impl UdpFlows {
         Ok(id)
     }
 
-    fn unmap(&mut self, id: u64) {
+    fn remove_mapping(&mut self, id: u64) {
         if let Some(outbound) = self.outbound.remove(&id) {
             self.by_guest.remove(&outbound.key);
         }
@@ -241,7 +248,7 @@ impl UdpFlows {
     pub(crate) fn expire(&mut self, now: Instant) {
         let idle = |last_used: Instant| now.saturating_duration_since(last_used) >= IDLE_TIMEOUT;
         let outbound: Vec<u64> = self.outbound.iter().filter(|(_, o)| idle(o.last_used)).map(|(&id, _)| id).collect();
-        outbound.into_iter().for_each(|id| self.unmap(id));
+        outbound.into_iter().for_each(|id| self.remove_mapping(id));
         let inbound: Vec<u16> = self.inbound.iter().filter(|(_, i)| idle(i.last_used)).map(|(&port, _)| port).collect();
         inbound.into_iter().for_each(|port| self.remove_client(port));
     }

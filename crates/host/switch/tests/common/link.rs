@@ -14,16 +14,16 @@ pub struct FaultyLink {
 }
 
 impl FaultyLink {
-    pub fn to(switch: &SwitchAddr) -> Self {
+    pub fn new(switch: &SwitchAddr) -> Self {
         let SwitchAddr::Tcp(switch) = switch.clone() else { panic!("expected a TCP switch address") };
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = SwitchAddr::Tcp(listener.local_addr().unwrap().to_string());
         let cut = Arc::new(AtomicBool::new(false));
         let is_cut = Arc::clone(&cut);
         std::thread::spawn(move || {
-            for near in listener.incoming().map_while(Result::ok) {
-                let far = TcpStream::connect(&switch).unwrap();
-                for (from, to) in [(near.try_clone(), far.try_clone()), (Ok(far), Ok(near))] {
+            for client in listener.incoming().map_while(Result::ok) {
+                let upstream = TcpStream::connect(&switch).unwrap();
+                for (from, to) in [(client.try_clone(), upstream.try_clone()), (Ok(upstream), Ok(client))] {
                     let (from, to, is_cut) = (from.unwrap(), to.unwrap(), Arc::clone(&is_cut));
                     std::thread::spawn(move || relay(from, to, &is_cut));
                 }

@@ -1,13 +1,13 @@
 //! Test fixtures: a switch in a thread, and a guest built on a second smoltcp stack.
 //!
-//! The guest's stack is independent of its port, like a replicated VM's. [`Guest::detach`] followed by
-//! [`Guest::attach`] simulates a failover.
+//! The guest's TCP/IP state survives reconnecting to the switch, as it does in a failover. [`Guest::detach`] followed
+//! by [`Guest::attach`] simulates one.
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses only some of these items")]
 
 pub mod link;
 
 use pollux_switch::{
-    BoundAddresses, Claim, Config, PortClient, PortCloser, PortSender, Stats, StopHandle, Switch, SwitchAddr,
+    BoundAddresses, Config, MacRegistration, PortClient, PortCloser, PortSender, Stats, StopHandle, Switch, SwitchAddr,
     SwitchError,
 };
 use smoltcp::iface::{Config as IfaceConfig, Interface, SocketHandle, SocketSet};
@@ -30,25 +30,25 @@ pub const ECHO_PORT: u16 = 7;
 pub struct RunningSwitch {
     pub bound: BoundAddresses,
     pub stats: Stats,
-    stopper: StopHandle,
+    stop_handle: StopHandle,
     thread: Option<JoinHandle<Result<(), SwitchError>>>,
     _directory: tempfile::TempDir,
 }
 
 /// Starts a switch on a Unix socket of its own.
-pub fn start(change: impl FnOnce(&mut Config)) -> RunningSwitch {
+pub fn start_switch(configure: impl FnOnce(&mut Config)) -> RunningSwitch {
     let directory = tempfile::tempdir().unwrap();
     let mut config = Config::new(SwitchAddr::Unix(directory.path().join("switch")));
     // The test servers listen on loopback.
     config.host_loopback = true;
-    change(&mut config);
+    configure(&mut config);
     let switch = Switch::bind(config).unwrap();
-    let (bound, stats, stopper) = (switch.bound().clone(), switch.stats(), StopHandle::new().unwrap());
+    let (bound, stats, stop_handle) = (switch.bound().clone(), switch.stats(), StopHandle::new().unwrap());
     let thread = std::thread::spawn({
-        let stopper = stopper.clone();
-        move || switch.run(&stopper)
+        let stop_handle = stop_handle.clone();
+        move || switch.run(&stop_handle)
     });
-    RunningSwitch { bound, stats, stopper, thread: Some(thread), _directory: directory }
+    RunningSwitch { bound, stats, stop_handle, thread: Some(thread), _directory: directory }
 }
 
 impl RunningSwitch {
@@ -59,7 +59,7 @@ impl RunningSwitch {
 
 impl Drop for RunningSwitch {
     fn drop(&mut self) {
-        self.stopper.stop();
+        self.stop_handle.stop();
         let result = self.thread.take().unwrap().join();
         if !std::thread::panicking() {
             result.expect("the switch does not panic").expect("the switch exits cleanly");
@@ -143,7 +143,7 @@ pub struct Guest {
     started: Instant,
     /// `None` if the address is static.
     dhcp: Option<SocketHandle>,
-    echoes: Vec<SocketHandle>,
+    echo_sockets: Vec<SocketHandle>,
     /// Whether the echo server ever had a connection.
     pub had_connection: bool,
     udp_echo: SocketHandle,
@@ -152,27 +152,40 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub fn new(last: u8, port: Port) -> Self {
-        let mac = [0x52, 0x54, 0, 0, 0, last];
+    pub fn new(last_octet: u8, port: Port) -> Self {
+        let mac = [0x52, 0x54, 0, 0, 0, last_octet];
         let mut nic = Nic::default();
         let mut config = IfaceConfig::new(HardwareAddress::Ethernet(EthernetAddress(mac)));
-        config.random_seed = last.into();
+        config.random_seed = last_octet.into();
         let iface = Interface::new(config, &mut nic, StackInstant::ZERO);
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp = Some(sockets.add(dhcpv4::Socket::new()));
-        let echoes = (0..12).map(|_| sockets.add(tcp_socket())).collect();
-        let mut echo = udp::Socket::new(packets(), packets());
+        let echo_sockets = (0..12).map(|_| sockets.add(tcp_socket())).collect();
+        let mut echo = udp::Socket::new(udp_buffer(), udp_buffer());
         echo.bind(ECHO_PORT).unwrap();
         let udp_echo = sockets.add(echo);
         let started = Instant::now();
         let (address, dns) = (None, None);
         let port = Some(port);
-        Self { mac, iface, sockets, nic, port, started, dhcp, echoes, had_connection: false, udp_echo, address, dns }
+        Self {
+            mac,
+            iface,
+            sockets,
+            nic,
+            port,
+            started,
+            dhcp,
+            echo_sockets,
+            had_connection: false,
+            udp_echo,
+            address,
+            dns,
+        }
     }
 
     /// Creates a guest and waits for its DHCP lease.
-    pub fn up(last: u8, port: Port) -> Self {
-        let mut guest = Self::new(last, port);
+    pub fn with_lease(last_octet: u8, port: Port) -> Self {
+        let mut guest = Self::new(last_octet, port);
         assert!(guest.run_until(Duration::from_secs(5), |guest| guest.address.is_some()), "no DHCP lease");
         guest
     }
@@ -191,19 +204,19 @@ impl Guest {
         StackInstant::from_micros(self.started.elapsed().as_micros() as i64)
     }
 
-    /// Simulates a stopped VM process. The returned port may stay open.
+    /// Simulates a stopped workload process. The returned port may stay open.
     pub fn detach(&mut self) -> Option<Port> {
         self.port.take()
     }
 
-    /// Returns the claim of the process that holds `generation`.
-    pub fn claim(&self, generation: u64) -> Claim {
-        Claim { generation, instance: generation.to_le_bytes(), mac: self.mac, vm: b"vm".to_vec() }
+    /// Returns the MAC registration of the primary in `generation` (the failover number).
+    pub fn registration(&self, generation: u64) -> MacRegistration {
+        MacRegistration { generation, instance: generation.to_le_bytes(), mac: self.mac, workload: b"vm".to_vec() }
     }
 
     /// Resumes the guest on another port and announces it, as after a failover.
     pub fn attach(&mut self, mut port: Port) {
-        port.sender.claim(&self.claim(2));
+        port.sender.register_mac(&self.registration(2));
         let address = self.address.unwrap();
         port.sender.send(&gratuitous_arp(self.mac, address)).unwrap();
         port.sender.flush().unwrap();
@@ -222,12 +235,12 @@ impl Guest {
         loop {
             let now = self.now();
             self.iface.poll(now, &mut self.nic, &mut self.sockets);
-            self.serve();
+            self.run_services();
             self.iface.poll(now, &mut self.nic, &mut self.sockets);
-            self.send();
+            self.flush_frames();
             if done(self) {
                 self.iface.poll(now, &mut self.nic, &mut self.sockets);
-                self.send();
+                self.flush_frames();
                 return true;
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -236,20 +249,20 @@ impl Guest {
             }
             let delay = self.iface.poll_delay(now, &self.sockets);
             let delay = delay.map_or(remaining, |delay| Duration::from_micros(delay.total_micros()));
-            self.wait(delay.min(remaining).min(Duration::from_millis(10)));
+            self.receive_frames(delay.min(remaining).min(Duration::from_millis(10)));
         }
     }
 
     /// Processes pending frames with no TCP listener, then listens again.
     pub fn refuse_pending_connections(&mut self) {
         self.nic.inbound.extend(self.port.iter().flat_map(|port| port.frames.try_iter()));
-        self.echoes.iter().for_each(|echo| self.sockets.get_mut::<tcp::Socket>(*echo).abort());
+        self.echo_sockets.iter().for_each(|echo| self.sockets.get_mut::<tcp::Socket>(*echo).abort());
         self.iface.poll(self.now(), &mut self.nic, &mut self.sockets);
-        self.serve();
-        self.send();
+        self.run_services();
+        self.flush_frames();
     }
 
-    fn wait(&mut self, time: Duration) {
+    fn receive_frames(&mut self, time: Duration) {
         let Some(port) = &self.port else { return std::thread::sleep(time) };
         if let Ok(frame) = port.frames.recv_timeout(time) {
             self.nic.inbound.push_back(frame);
@@ -257,7 +270,7 @@ impl Guest {
         }
     }
 
-    fn send(&mut self) {
+    fn flush_frames(&mut self) {
         let frames = std::mem::take(&mut self.nic.outbound);
         if let Some(port) = &mut self.port {
             for frame in &frames {
@@ -267,7 +280,7 @@ impl Guest {
         }
     }
 
-    fn serve(&mut self) {
+    fn run_services(&mut self) {
         let event = self.dhcp.and_then(|dhcp| self.sockets.get_mut::<dhcpv4::Socket>(dhcp).poll());
         if let Some(dhcpv4::Event::Configured(lease)) = event {
             self.address = Some(lease.address.address());
@@ -279,7 +292,7 @@ impl Guest {
             });
             self.iface.routes_mut().add_default_ipv4_route(router).unwrap();
         }
-        for &handle in &self.echoes {
+        for &handle in &self.echo_sockets {
             self.had_connection |= self.sockets.get::<tcp::Socket>(handle).state() == tcp::State::Established;
             echo(self.sockets.get_mut::<tcp::Socket>(handle));
         }
@@ -306,7 +319,7 @@ impl Guest {
     }
 
     pub fn add_udp(&mut self, port: u16) -> SocketHandle {
-        let mut socket = udp::Socket::new(packets(), packets());
+        let mut socket = udp::Socket::new(udp_buffer(), udp_buffer());
         socket.bind(port).unwrap();
         self.sockets.add(socket)
     }
@@ -327,7 +340,7 @@ fn tcp_socket() -> tcp::Socket<'static> {
     socket
 }
 
-fn packets() -> udp::PacketBuffer<'static> {
+fn udp_buffer() -> udp::PacketBuffer<'static> {
     udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 16], vec![0; 16_384])
 }
 
@@ -338,8 +351,8 @@ fn echo(socket: &mut tcp::Socket<'static>) {
         socket.listen(ECHO_PORT).unwrap();
     }
     while socket.can_recv() && socket.can_send() {
-        let room = socket.send_capacity() - socket.send_queue();
-        let mut bytes = vec![0; room.min(8192)];
+        let free_space = socket.send_capacity() - socket.send_queue();
+        let mut bytes = vec![0; free_space.min(8192)];
         let n = socket.recv_slice(&mut bytes).unwrap();
         assert_eq!(socket.send_slice(&bytes[..n]).unwrap(), n);
     }

@@ -23,14 +23,20 @@ pub fn host(name: &str) -> Host {
 }
 
 pub fn listener() -> (TcpListener, SocketAddr) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let address = listener.local_addr().expect("get the address");
     (listener, address)
 }
 
 pub fn invitation(address: SocketAddr) -> Invitation {
     let addresses = vec![address.to_string()];
-    Invitation { name: None, joiner: Role::Host, issuer: Role::Host, addresses, valid: Invitation::DEFAULT_VALIDITY }
+    Invitation {
+        name: None,
+        joiner_role: Role::Host,
+        issuer_role: Role::Host,
+        addresses,
+        validity: Invitation::DEFAULT_VALIDITY,
+    }
 }
 
 /// Accepts one connection in a thread while `run_client` runs.
@@ -41,12 +47,12 @@ pub fn accept_during<T>(
     run_client: impl FnOnce() -> T,
 ) -> (Result<Accepted, AcceptError>, T) {
     std::thread::scope(|scope| {
-        let accepting = scope.spawn(|| {
-            let (socket, _) = listener.accept().expect("accept");
+        let accept_thread = scope.spawn(|| {
+            let (socket, _) = listener.accept().expect("accept the connection");
             server.accept(socket, service, TIMEOUT)
         });
         let result = run_client();
-        (accepting.join().expect("join the thread"), result)
+        (accept_thread.join().expect("join the thread"), result)
     })
 }
 
@@ -56,21 +62,21 @@ pub fn join(client: &Trust, server: &Trust, listener: &TcpListener) {
     let token = server.invite(&invitation(address)).expect("issue a token");
     let (joined, peer) = accept_during(server, listener, Service::Replication, || client.join(&token, &[], TIMEOUT));
     assert!(matches!(joined, Ok(Accepted::Joined(_))), "{joined:?}");
-    assert_eq!(peer.expect("join").key, server.key().expect("read the key"));
+    assert_eq!(peer.expect("join with the token").key, server.key().expect("read the key"));
 }
 
 /// Returns the client and server ends of a new stream.
-pub fn connected(client: &Trust, server: &Trust, listener: &TcpListener) -> Result<[Stream; 2], ConnectError> {
+pub fn connect_pair(client: &Trust, server: &Trust, listener: &TcpListener) -> Result<[Stream; 2], ConnectError> {
     let address = listener.local_addr().expect("get the address");
     let connect = || client.connect(address, Service::Replication, TIMEOUT);
-    let (accepted, near) = accept_during(server, listener, Service::Replication, connect);
-    let near = near?;
+    let (accepted, client_end) = accept_during(server, listener, Service::Replication, connect);
+    let client_end = client_end?;
     match accepted {
-        Ok(Accepted::Stream(far)) => Ok([near, far]),
+        Ok(Accepted::Stream(server_end)) => Ok([client_end, server_end]),
         other => panic!("{other:?}"),
     }
 }
 
 pub fn invitation_as(issuer: Role, joiner: Role, address: SocketAddr) -> Invitation {
-    Invitation { issuer, joiner, ..invitation(address) }
+    Invitation { issuer_role: issuer, joiner_role: joiner, ..invitation(address) }
 }

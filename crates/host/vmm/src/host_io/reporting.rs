@@ -80,7 +80,7 @@ impl SystemIo {
                     s.protection = ProtectionState::TookOver;
                 });
             }
-            ReplicaEvent::BecameSolo(generation) => {
+            ReplicaEvent::BecameUnprotected(generation) => {
                 tracing::info!(%generation, "continuing without a backup");
                 self.with_status(|s| {
                     s.timeline.won_ns = now;

@@ -1,4 +1,5 @@
-//! Tests for fencing in the host I/O.
+//! Tests fencing in the host I/O: a write to a shared disk waits until this replica has won its claim to become
+//! primary.
 
 use super::*;
 use pollux_storage::disk::DiskImage;
@@ -13,7 +14,7 @@ fn with_shared_disk() -> (SystemIo, tempfile::NamedTempFile) {
     (io, file)
 }
 
-fn write() -> DiskRequest {
+fn write_request() -> DiskRequest {
     DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset: 0, data: vec![9; 512] } }
 }
 
@@ -22,7 +23,7 @@ fn shared_disk_writes_wait_for_won_claim() {
     let (mut io, file) = with_shared_disk();
     io.hold_fences();
     io.claim(Generation(1));
-    io.submit_disk(write());
+    io.submit_disk(write_request());
     drop(io);
     assert_eq!(
         std::fs::read(file.path()).expect("read the file")[..512],
@@ -33,9 +34,9 @@ fn shared_disk_writes_wait_for_won_claim() {
     let (mut io, file) = with_shared_disk();
     io.hold_fences();
     io.claim(Generation(1));
-    io.submit_disk(write());
+    io.submit_disk(write_request());
     // An informational event must not open the fences.
-    io.report_event(ReplicaEvent::BecameSolo(Generation(1)));
+    io.report_event(ReplicaEvent::BecameUnprotected(Generation(1)));
     io.wait(HostTime(clock::now().0 + 20_000_000));
     while let Some(event) = io.poll_event() {
         assert!(!matches!(event, Event::DiskDone(_)), "the write must wait for the claim");

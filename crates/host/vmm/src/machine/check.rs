@@ -1,8 +1,8 @@
-//! `pollux image check`: static analysis of a program's compatibility with the native machine.
+//! `pollux image check`: static analysis of whether a program can run as a sandboxed process (native workload).
 //!
-//! It checks that the program and its libraries exist and are built for x86-64, and lists imported functions
-//! that are unsupported or behave differently than on Linux. Libraries loaded at run time and direct syscalls
-//! can only be found by running the program.
+//! It checks that the program and its libraries exist and are built for x86-64, and lists imported functions that are
+//! unsupported or behave differently than on Linux. Libraries loaded at run time and direct syscalls can only be found
+//! by running the program.
 
 use anyhow::{Context, Result, bail, ensure};
 use object::read::elf::{ElfFile64, FileHeader, ProgramHeader};
@@ -68,40 +68,40 @@ struct Checker<'a> {
     report: Report,
 }
 
-fn text(bytes: &[u8]) -> String {
+fn lossy_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Returns the paths at which a shell would search for the program.
-fn candidates(name: &[u8], setup: &LibosConfig) -> Vec<Vec<u8>> {
+fn search_paths(name: &[u8], config: &LibosConfig) -> Vec<Vec<u8>> {
     if name.contains(&b'/') {
         return vec![if name.starts_with(b"/") {
             name.to_vec()
         } else {
-            [&setup.working_dir, &b"/"[..], name].concat()
+            [&config.working_dir, &b"/"[..], name].concat()
         }];
     }
-    let path = setup.env.iter().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or_default();
+    let path = config.env.iter().find_map(|entry| entry.strip_prefix(b"PATH=")).unwrap_or_default();
     path.split(|&byte| byte == b':').map(|directory| [directory, b"/", name].concat()).collect()
 }
 
-/// Checks the initial program of `setup`.
-fn check_setup(setup: &LibosConfig) -> Result<Report> {
-    let root: &[u8] = (*setup.root).as_ref();
+/// Checks the initial program of `config`.
+fn check_config(config: &LibosConfig) -> Result<Report> {
+    let root: &[u8] = (*config.root).as_ref();
     let mut checker = Checker { tree: LayerTree::default(), report: Report::default() };
     checker.tree.add_layer(Cursor::new(root)).context("cannot read the root image")?;
-    let mut name = setup.args.first().context("no program is specified")?.clone();
+    let mut name = config.args.first().context("no program is specified")?.clone();
     for _ in 0..=MAX_INTERPRETER_DEPTH {
-        let paths = candidates(&name, setup);
+        let paths = search_paths(&name, config);
         let found = paths.iter().find_map(|path| Some((path, checker.tree.real_path(path)?)));
         let Some((candidate, path)) = found else {
             let script = checker.report.files.last().map(|script| format!(" (interpreter of {script})"));
-            let message = format!("{} is not in the root image{}", text(&name), script.unwrap_or_default());
+            let message = format!("{} is not in the root image{}", lossy_string(&name), script.unwrap_or_default());
             checker.report.missing.push(message);
             return Ok(checker.report);
         };
         let bytes = checker.tree.read(&path, MAX_FILE_BYTES).context("cannot read the program")?;
-        let display_name = text(candidate);
+        let display_name = lossy_string(candidate);
         checker.report.files.push(display_name.clone());
         let Some(line) = bytes.strip_prefix(b"#!") else {
             checker.check_program(&display_name, &bytes)?;
@@ -110,7 +110,7 @@ fn check_setup(setup: &LibosConfig) -> Result<Report> {
         let line = line.split(|&byte| byte == b'\n').next().unwrap_or_default().trim_ascii();
         let mut args = line.split(u8::is_ascii_whitespace);
         let interpreter = args.next().unwrap_or_default();
-        let env_program = args.find(|word| !word.is_empty() && !word.starts_with(b"-"));
+        let env_program = args.find(|arg| !arg.is_empty() && !arg.starts_with(b"-"));
         name = env_program.filter(|_| interpreter.ends_with(b"/env")).unwrap_or(interpreter).to_vec();
     }
     bail!("cannot check {}: too many levels of interpreters", checker.report.files[0])
@@ -132,15 +132,17 @@ impl Checker<'_> {
                 continue;
             }
             ensure!(visited.len() <= MAX_LIBRARIES, "{display_name} needs more than {MAX_LIBRARIES} libraries");
-            let found =
-                self.tree.find(&name).and_then(|path| Some((text(&path), self.tree.read(&path, MAX_FILE_BYTES)?)));
+            let found = self
+                .tree
+                .find(&name)
+                .and_then(|path| Some((lossy_string(&path), self.tree.read(&path, MAX_FILE_BYTES)?)));
             let Some((path, library)) = found else {
-                self.report.missing.push(format!("required library {} is not in the root image", text(&name)));
+                self.report.missing.push(format!("required library {} is not in the root image", lossy_string(&name)));
                 continue;
             };
-            self.report.libraries.insert(text(&name));
-            match self.check_elf(&text(&name), &library) {
-                Ok(more) => needed.extend(more),
+            self.report.libraries.insert(lossy_string(&name));
+            match self.check_elf(&lossy_string(&name), &library) {
+                Ok(dependencies) => needed.extend(dependencies),
                 Err(reason) => self.report.missing.push(format!("/{path} {reason}")),
             }
         }
@@ -155,17 +157,17 @@ impl Checker<'_> {
         if header.e_machine(endian) != elf::EM_X86_64 {
             return Err(NOT_EXECUTABLE.into());
         }
-        let damaged = |error: object::read::Error| format!("is damaged: {error}");
+        let parse_error = |error: object::read::Error| format!("is damaged: {error}");
         let mut needed = Vec::new();
         for segment in file.elf_program_headers() {
-            let interpreter = segment.interpreter(endian, bytes).map_err(damaged)?;
+            let interpreter = segment.interpreter(endian, bytes).map_err(parse_error)?;
             needed.extend(interpreter.and_then(|path| path.rsplit(|&byte| byte == b'/').next()).map(<[u8]>::to_vec));
         }
-        for library in file.import_libraries().map_err(damaged)? {
-            needed.push(library.map_err(damaged)?.name().to_vec());
+        for library in file.import_libraries().map_err(parse_error)? {
+            needed.push(library.map_err(parse_error)?.name().to_vec());
         }
-        for import in file.imports().map_err(damaged)? {
-            let import = import.map_err(damaged)?;
+        for import in file.imports().map_err(parse_error)? {
+            let import = import.map_err(parse_error)?;
             let NameOrOrdinal::Name(name) = import.name() else { continue };
             for (names, note) in IMPORT_NOTES {
                 if !import.is_weak() && names.iter().any(|symbol| symbol.as_bytes() == name) {
@@ -187,5 +189,5 @@ pub fn check(spec: &Spec) -> Result<Report> {
     let Machine::Native(native) = &spec.machine else {
         bail!("cannot check {}: it is not a native workload", spec.name)
     };
-    check_setup(&super::native::setup(native, spec, &[])?)
+    check_config(&super::native::libos_config(native, spec, &[])?)
 }

@@ -1,11 +1,11 @@
-//! The traits that each kind of machine implements, and helpers for their implementations.
+//! The traits that each type of machine implements, and helpers for their implementations.
 
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
-use pollux_machine::{Freeze, MachineLayout, MemorySource, RestoreBuilder};
+use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
 use pollux_storage::image::DiskImage;
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
@@ -17,37 +17,38 @@ use std::time::SystemTime;
 
 const MAX_BOOT_FILE_BYTES: u64 = 4 << 30;
 
-/// A machine of any kind.
-pub type AnyMachine = Box<dyn Guest>;
+/// A machine of any type.
+pub type AnyMachine = Box<dyn HostedMachine>;
 
-/// A running machine: what replication needs ([`Freeze`] and its supertraits), and what its host needs.
-pub trait Guest: Freeze + Any {
+/// A running machine: the operations for replication ([`CowSnapshot`] and its supertraits), and those that its host
+/// process needs.
+pub trait HostedMachine: CowSnapshot + Any {
     /// Describes the machine's CPUs, memory and disks.
-    fn parts(&self) -> MachineLayout;
+    fn layout(&self) -> MachineLayout;
     /// Returns the slot and MAC address of each NIC.
     fn nics(&self) -> Vec<(SlotId, [u8; 6])>;
-    /// Returns the Orbit port and the function that runs a task in a forked copy, if the machine has that
-    /// port.
+    /// Returns the orbit port, through which the guest calls functions that run in a forked VM, and the closure that
+    /// runs such a call. `None` if the machine has no such port.
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
     /// Logs diagnostics after the machine has exited. `with_output` adds its last output.
     fn log_exit(&mut self, with_output: bool);
 }
 
-/// A kind of machine, implemented by that kind's settings in a specification.
-pub trait Kind {
-    /// Creates the missing disk images of the specification, where the kind of machine allows that.
+/// Creates machines; implemented by each machine type's config.
+pub trait MachineFactory {
+    /// Creates the missing disk images of the specification, where the type of machine allows that.
     fn create_disks(&self) -> Result<()>;
     /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot.
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder;
-    /// See [`super::bundle`].
-    fn bundle(&self, directory: &Path) -> Result<MachineSpec>;
-    /// Returns whether the machine has the exec agent of the library OS.
+    /// Copies the boot files and replicated disks into `directory`, and returns a config that refers to the copies.
+    fn export_files(&self, directory: &Path) -> Result<MachineSpec>;
+    /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;
 }
 
-/// Restores a machine of any kind from the chunks of its snapshot.
+/// Restores a machine of any type from the chunks of its snapshot.
 pub struct AnyBuilder(Box<dyn DynBuild>);
 
 /// The reason why a snapshot was rejected.
@@ -71,7 +72,7 @@ impl<B: RestoreBuilder, F: FnOnce(B::Machine) -> Result<AnyMachine>> DynBuild fo
 }
 
 impl AnyBuilder {
-    /// Wraps the builder of one kind. `configure` applies the settings of this host to the restored machine.
+    /// Wraps the builder of one machine type. `configure` applies the settings of this host to the restored machine.
     pub fn new<B: RestoreBuilder + 'static>(
         builder: B,
         configure: impl FnOnce(B::Machine) -> Result<AnyMachine> + 'static,
@@ -103,14 +104,14 @@ pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> 
     Ok(bytes)
 }
 
-/// Writes a boot file of a bundle, and returns its relative path.
+/// Writes a boot file into the export `directory`, and returns its relative path.
 pub(super) fn write_boot_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf> {
     let path = directory.join(name);
     pollux_fs::replace(&path, 0o600, bytes).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(name.into())
 }
 
-/// Copies a boot file into a bundle, and returns its relative path.
+/// Copies a boot file into the export `directory`, and returns its relative path.
 pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
     let copy = || -> Result<()> {
         anyhow::ensure!(from.metadata()?.is_file(), "not a regular file");
@@ -121,11 +122,12 @@ pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Resul
     Ok(name.into())
 }
 
-/// Copies a disk image into a bundle, and returns its relative path. Fails if a workload is writing to the image.
+/// Copies a disk image into the export `directory`, and returns its relative path. Fails if a workload is writing to
+/// the image.
 pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
     let _lock = DiskImage::open(from, true, true)?;
     let to = directory.join(name);
-    let copied = pollux_image::fresh_disk_copy(from, &to);
+    let copied = pollux_image::copy_disk_image(from, &to);
     copied
         .and_then(|()| File::open(&to)?.sync_all())
         .and_then(|()| pollux_fs::sync_parent(&to))

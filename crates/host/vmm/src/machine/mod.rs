@@ -1,7 +1,7 @@
-//! The interface between the life cycle and a kind of machine.
+//! The interface between a replica's life cycle and each type of machine (RISC-V VM, native workload).
 //!
-//! A new kind adds a variant to `pollux_api::spec::MachineTransfer`, implements [`Kind`] for its settings and [`Guest`] for its
-//! machine, and gets an arm in [`kind`].
+//! A new type adds a variant to `pollux_api::spec::Machine`, implements [`MachineFactory`] for its config and
+//! [`HostedMachine`] for its machine, and gets an arm in [`factory`].
 
 pub mod check;
 mod interface;
@@ -9,7 +9,7 @@ mod native;
 mod orbit;
 mod riscv;
 
-pub use interface::{AnyBuilder, AnyMachine, Guest, Kind};
+pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
 pub use native::serve_if_runner;
 
 use anyhow::Result;
@@ -17,9 +17,9 @@ use pollux_api::Spec;
 use pollux_api::spec::Machine;
 use std::path::Path;
 
-/// Returns the implementation for the kind of machine in `spec`.
+/// Returns the factory for the type of machine in `spec`.
 #[must_use]
-pub fn kind(spec: &Spec) -> &dyn Kind {
+pub fn factory(spec: &Spec) -> &dyn MachineFactory {
     match &spec.machine {
         Machine::Native(native) => native,
         Machine::Riscv(riscv) => riscv,
@@ -29,6 +29,6 @@ pub fn kind(spec: &Spec) -> &dyn Kind {
 /// Copies the boot files and the replicated disks of `spec` into the empty `directory`, and creates missing volumes there.
 ///
 /// Returns a specification that names the copies relative to `directory`. Shared disks keep their absolute paths.
-pub fn bundle(spec: &Spec, directory: &Path) -> Result<Spec> {
-    Ok(Spec { machine: kind(spec).bundle(directory)?, ..spec.clone() })
+pub fn export_files(spec: &Spec, directory: &Path) -> Result<Spec> {
+    Ok(Spec { machine: factory(spec).export_files(directory)?, ..spec.clone() })
 }

@@ -1,8 +1,8 @@
-//! [`Kind`] and [`Guest`] for the native machine: an x86-64 program on the library OS.
+//! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
-    write_boot_file,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
+    rng_seed, write_boot_file,
 };
 use crate::orbit::Runner;
 use anyhow::{Context, Result, ensure};
@@ -23,21 +23,21 @@ use std::time::Duration;
 const DEFAULT_ENV: [&str; 3] =
     ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C.UTF-8", "TERM=xterm"];
 /// The library that identifies a Java virtual machine, and the variable from which it reads options.
-const JVM: &str = "libjvm.so";
+const JVM_LIBRARY: &str = "libjvm.so";
 const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
 /// A computation of at least this length without a syscall is reported at exit.
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
 
-/// Runs the guest if this process is the native machine's runner, a second process of the same executable.
-/// `main` must call this first; in the runner it does not return.
+/// Runs the guest if this process is a native workload's runner, a second process of the same executable. `main` must
+/// call this first; in the runner it does not return.
 pub fn serve_if_runner() {
     pollux_native::run_if_guest_process();
 }
 
-impl Kind for Native {
+impl MachineFactory for Native {
     fn create_disks(&self) -> Result<()> {
         self.volumes.iter().try_for_each(|volume| {
-            let image = volume.image();
+            let image = volume.image_path();
             if !image.exists() {
                 create_volume(volume, &image)?;
             } else {
@@ -54,7 +54,7 @@ impl Kind for Native {
             CpuModel::V2 => pollux_native::CpuModel::V2,
             CpuModel::V3 => pollux_native::CpuModel::V3,
         };
-        let mut machine = NativeMachine::new(setup(self, spec, disk_bytes)?, model)?;
+        let mut machine = NativeMachine::new(libos_config(self, spec, disk_bytes)?, model)?;
         if self.trace {
             machine.trace(true);
         }
@@ -71,14 +71,14 @@ impl Kind for Native {
         })
     }
 
-    fn bundle(&self, directory: &Path) -> Result<MachineSpec> {
+    fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
         let mut copy = self.clone();
         copy.rootfs = Some(match &self.rootfs {
             Some(archive) if !archive.is_dir() => copy_boot_file(archive, directory, "rootfs.tar")?,
             _ => write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?,
         });
         for (slot, volume) in copy.volumes.iter_mut().enumerate() {
-            let (image, name) = (volume.image(), format!("volume{slot}.img"));
+            let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
                 volume::read(&image)?;
                 copy_disk(&image, directory, &name)?;
@@ -99,7 +99,7 @@ fn warn_if_directory(volume: &Volume) {
     if volume.source.is_dir() {
         tracing::warn!(
             "using the existing volume {:?}; {:?} was copied only when the volume was created",
-            volume.image(),
+            volume.image_path(),
             volume.source
         );
     }
@@ -142,7 +142,7 @@ fn find_program(name: &str) -> Option<PathBuf> {
 const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `command` in the specification";
 
 /// Builds the configuration of the library OS. The specification overrides the image configuration.
-pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
+pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
     let mut native = native.clone();
     let root = read_rootfs(&mut native)?;
     let image = ImageConfig::from_archive(&root);
@@ -150,7 +150,7 @@ pub(super) fn setup(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<
     ensure!(!args.is_empty(), NO_PROGRAM);
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
     image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
-    if pollux_image::has_file(&root, JVM) {
+    if pollux_image::has_file(&root, JVM_LIBRARY) {
         configure_jvm(&mut env);
     }
     let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
@@ -200,8 +200,8 @@ fn configure_jvm(env: &mut Vec<String>) {
     tracing::info!("the image has a Java virtual machine; adding -Xbatch to {JVM_OPTIONS}");
 }
 
-impl Guest for NativeMachine {
-    fn parts(&self) -> MachineLayout {
+impl HostedMachine for NativeMachine {
+    fn layout(&self) -> MachineLayout {
         Restore::layout(self)
     }
 
@@ -214,12 +214,12 @@ impl Guest for NativeMachine {
     }
 
     fn log_exit(&mut self, with_output: bool) {
-        let computed = self.max_compute_time();
-        if computed >= LONG_COMPUTATION {
-            let ms = computed.as_millis() as u64;
+        let longest_computation = self.max_compute_time();
+        if longest_computation >= LONG_COMPUTATION {
+            let ms = longest_computation.as_millis() as u64;
             tracing::warn!(ms, "a thread ran without a syscall and blocked all other threads");
         }
-        self.unsupported_features().iter().for_each(|missing| tracing::warn!("{missing}"));
+        self.unsupported_features().iter().for_each(|feature| tracing::warn!("{feature}"));
         let output = self.recent_output();
         if with_output && !output.trim().is_empty() {
             tracing::warn!("the program's last output:\n{}", output.trim_end());
@@ -231,21 +231,26 @@ impl Guest for NativeMachine {
 mod tests {
     use super::*;
 
-    fn list(text: &str) -> Vec<String> {
+    fn split_words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
     #[test]
     fn specification_overrides_image() {
-        let image = ImageConfig { entrypoint: list("entry"), command: list("server --all"), ..Default::default() };
+        let image = ImageConfig {
+            entrypoint: split_words("entry"),
+            command: split_words("server --all"),
+            ..Default::default()
+        };
         for (entrypoint, command, expected) in
             [("", "", "entry server --all"), ("", "cli", "entry cli"), ("own", "", "own"), ("own", "-x", "own -x")]
         {
-            let native = Native { entrypoint: list(entrypoint), command: list(command), ..Native::default() };
-            assert_eq!(argv(&native, &image), list(expected));
+            let native =
+                Native { entrypoint: split_words(entrypoint), command: split_words(command), ..Native::default() };
+            assert_eq!(argv(&native, &image), split_words(expected));
         }
-        let mut env = list("A=1 B=2");
-        list("A=3 C=").into_iter().for_each(|entry| set_variable(&mut env, entry));
-        assert_eq!(env, list("B=2 A=3 C="));
+        let mut env = split_words("A=1 B=2");
+        split_words("A=3 C=").into_iter().for_each(|entry| set_variable(&mut env, entry));
+        assert_eq!(env, split_words("B=2 A=3 C="));
     }
 }

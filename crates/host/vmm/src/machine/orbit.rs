@@ -1,4 +1,4 @@
-//! Runs an Orbit task on the RISC-V machine in a forked copy of a replica.
+//! Runs an orbit task, a guest function that executes in a forked copy of the RISC-V VM.
 //!
 //! `crate::orbit` decides when to fork, and `pollux_replay::orbit` runs the task.
 
@@ -10,7 +10,7 @@ use crate::sandbox::{self, SandboxScope};
 use anyhow::{Context, Result, anyhow};
 use pollux_api::spec::Riscv;
 use pollux_codec::orbit::TaskStatus;
-use pollux_machine::Freeze;
+use pollux_machine::CowSnapshot;
 use pollux_replay::isolated::IsolatedVm;
 use pollux_riscv::{Boot, Computer, Config};
 use pollux_types::{ConsoleId, SlotId};
@@ -18,10 +18,10 @@ use std::any::Any;
 
 pub(super) fn runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
     Box::new(move |machine, limits| match isolate(machine, &riscv) {
-        Ok(mut trial) => {
-            let outcome = pollux_replay::orbit::run(&mut trial, port, limits);
+        Ok(mut isolated_vm) => {
+            let outcome = pollux_replay::orbit::run(&mut isolated_vm, port, limits);
             // The process exits next, so the caller need not wait for the memory to be freed.
-            std::mem::forget(trial);
+            std::mem::forget(isolated_vm);
             outcome
         }
         Err(_) => TaskStatus::Refused.into(),
@@ -30,15 +30,16 @@ pub(super) fn runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
 
 /// Takes the machine out of the forked replica, and enters the sandbox.
 fn isolate(machine: &mut AnyMachine, riscv: &Riscv) -> Result<IsolatedVm<ReadOnlyDisks>> {
-    let computer: &mut Computer = (&mut **machine as &mut dyn Any).downcast_mut().context("not a RISC-V machine")?;
+    let riscv_machine: &mut Computer =
+        (&mut **machine as &mut dyn Any).downcast_mut().context("not a RISC-V machine")?;
     let dummy_boot = Boot::Firmware { image: &[0; 4], kernel: None, initrd: None, command_line: "" };
     let placeholder = Computer::new(&Config { ram_bytes: 4 << 20, ..Config::default() }, dummy_boot);
-    let mut machine = std::mem::replace(computer, placeholder.map_err(|error| anyhow!("{error}"))?);
+    let mut machine = std::mem::replace(riscv_machine, placeholder.map_err(|error| anyhow!("{error}"))?);
     // The child does not inherit the translated code. Dropping the engine would trigger copy-on-write of its
     // pages, which costs half the run time of a short task.
     std::mem::forget(machine.take_engine());
-    machine.set_engine(engine::choose(riscv.engine)?);
-    machine.thaw();
+    machine.set_engine(engine::create(riscv.engine)?);
+    machine.discard_snapshot();
     let images = ReadOnlyDisks::open((0..=SlotId::MAX).zip(riscv.disks.iter().map(|disk| disk.path.clone())))?;
     sandbox::enter(SandboxScope::Thread, None)?;
     Ok(IsolatedVm::new(machine, images, pollux_io::clock::now().0))

@@ -1,7 +1,8 @@
-//! [`Kind`] and [`Guest`] for the RISC-V virtual machine.
+//! [`MachineFactory`] and [`HostedMachine`] for the RISC-V virtual machine.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, Guest, Kind, boot_time_ns, copy_boot_file, copy_disk, read_boot_file, rng_seed,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
+    rng_seed,
 };
 use crate::engine;
 use crate::orbit::Runner;
@@ -14,7 +15,7 @@ use pollux_riscv::{Boot, Computer, Config, DeviceConfig, OnPanic, OnReset};
 use pollux_types::{ConsoleId, SlotId};
 use std::path::{Path, PathBuf};
 
-impl Kind for Riscv {
+impl MachineFactory for Riscv {
     fn create_disks(&self) -> Result<()> {
         // A VM's images must exist, because creating an empty one would hide a wrong path.
         self.disks.iter().try_for_each(|disk| {
@@ -24,23 +25,23 @@ impl Kind for Riscv {
 
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
         let config = config(self, spec, disk_bytes)?;
-        let mut computer = match &self.snapshot {
+        let mut riscv_machine = match &self.snapshot {
             Some(path) => restore(path, spec, &config)?,
-            None => reset(self, &config)?,
+            None => cold_boot(self, &config)?,
         };
-        computer.set_engine(engine::choose(self.engine)?);
-        Ok(Box::new(computer))
+        riscv_machine.set_engine(engine::create(self.engine)?);
+        Ok(Box::new(riscv_machine))
     }
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
         let engine_choice = self.engine;
-        AnyBuilder::new(Computer::builder(memory), move |mut computer| {
-            computer.set_engine(engine::choose(engine_choice)?);
-            Ok(Box::new(computer))
+        AnyBuilder::new(Computer::builder(memory), move |mut riscv_machine| {
+            riscv_machine.set_engine(engine::create(engine_choice)?);
+            Ok(Box::new(riscv_machine))
         })
     }
 
-    fn bundle(&self, directory: &Path) -> Result<MachineSpec> {
+    fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
         let mut copy = self.clone();
         let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
         for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
@@ -67,11 +68,11 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
         DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
     });
     let nets = spec.nets.iter().enumerate().map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
-    let others = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::Orbit)];
+    let other_devices = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::Orbit)];
     Ok(Config {
         ram_bytes: spec.memory_bytes(),
         harts: riscv.cpus,
-        devices: disks.chain(nets).chain(others.into_iter().flatten()).collect(),
+        devices: disks.chain(nets).chain(other_devices.into_iter().flatten()).collect(),
         rtc_base_ns: boot_time_ns(spec),
         rng_seed: rng_seed(spec)?,
         on_reset: if riscv.on_reset == OnExit::Restart { OnReset::Restart } else { OnReset::Stop },
@@ -79,8 +80,9 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
     })
 }
 
-fn reset(riscv: &Riscv, config: &Config) -> Result<Computer> {
-    let read = |path: &Option<PathBuf>, what| path.as_deref().map(|path| read_boot_file(path, what)).transpose();
+fn cold_boot(riscv: &Riscv, config: &Config) -> Result<Computer> {
+    let read =
+        |path: &Option<PathBuf>, description| path.as_deref().map(|path| read_boot_file(path, description)).transpose();
     let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
     let initrd = read(&riscv.initrd, "initial RAM disk")?;
     let (initrd, command_line) = (initrd.as_deref(), riscv.append.as_deref().unwrap_or(""));
@@ -94,8 +96,8 @@ fn reset(riscv: &Riscv, config: &Config) -> Result<Computer> {
 
 /// Restores the machine from a snapshot. Fails if the specification describes a different machine.
 fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
-    let computer = recording::load_snapshot(path)?;
-    let found = computer.config();
+    let riscv_machine = recording::load_snapshot(path)?;
+    let found = riscv_machine.config();
     let devices = |config: &Config| {
         let describe = |device: &DeviceConfig| match device {
             DeviceConfig::Block { bytes, read_only, .. } => {
@@ -106,9 +108,9 @@ fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
         };
         config.devices.iter().map(describe).collect::<Vec<_>>()
     };
-    let mismatch = |what: &str, found: &dyn std::fmt::Debug| {
+    let mismatch = |description: &str, found: &dyn std::fmt::Debug| {
         format!(
-            "cannot start from {}: its {what} {found:?}\nhint: use the spec.toml next to the snapshot",
+            "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot",
             path.display()
         )
     };
@@ -118,11 +120,11 @@ fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
     );
     ensure!(found.harts == expected.harts, mismatch("number of CPUs is", &found.harts));
     ensure!(devices(found) == devices(expected), mismatch("devices are", &devices(found)));
-    Ok(computer)
+    Ok(riscv_machine)
 }
 
-impl Guest for Computer {
-    fn parts(&self) -> MachineLayout {
+impl HostedMachine for Computer {
+    fn layout(&self) -> MachineLayout {
         Restore::layout(self)
     }
 

@@ -1,9 +1,9 @@
-//! Open Orbit calls. Each is a forked child that is waiting or running, or a result that the guest is
-//! fetching.
+//! Tracks the guest's open calls to orbits (guest functions that run in a forked copy of the VM). Each call is a forked
+//! child that is waiting or running, or a result that the guest is fetching.
 //!
-//! Invariants: the calls of one orbit run one at a time, in order, each on the machine state at its call. A
-//! guest can have at most [`MAX_CALLS`] open calls, and twice as many processes including those that are
-//! exiting. Only a small part of a result is sent unrequested, so a guest that reads late loses nothing.
+//! Invariants: the calls of one orbit run one at a time, in order, each on the machine state at the time of the call. A
+//! guest can have at most [`MAX_CALLS`] open calls, and twice as many processes including those that are exiting. Only
+//! a small part of a result is sent unrequested, so a guest that reads late loses nothing.
 
 use crate::memory;
 use crate::sys::fork::fork;
@@ -87,7 +87,7 @@ impl Calls {
         self.open.clear();
     }
 
-    /// Handles the guest's requests from one step, and appends the responses to `lines`. `run` is called in a
+    /// Handles the guest's requests from one loop iteration, and appends the responses to `lines`. `run` is called in a
     /// forked child.
     pub(super) fn handle_requests(
         &mut self,
@@ -95,7 +95,7 @@ impl Calls {
         run: impl FnOnce(TaskLimits) -> TaskOutcome,
         lines: &mut Vec<u8>,
     ) {
-        // A well-behaved program sends one request per step, so allow only one call and one fetch.
+        // A well-behaved program sends one request per iteration, so allow only one call and one fetch.
         let (mut run, mut may_fetch) = (Some(run), true);
         for request in requests {
             match request {
@@ -126,15 +126,15 @@ impl Calls {
 
     /// Reports finished tasks, and starts the next task of each orbit.
     fn advance(&mut self, lines: &mut Vec<u8>) {
-        let mut busy = Vec::new();
+        let mut busy_orbits = Vec::new();
         for call in &mut self.open {
             let Stage::Task(task) = &mut call.stage else { continue };
             if let Ok(outcome) = task.outcome.try_recv() {
                 lines.extend(outcome.done_line(call.id));
                 call.stage = Stage::Result(outcome.data, 0);
                 call.send(FIRST_CHUNK_BYTES, lines);
-            } else if !busy.contains(&call.orbit) {
-                busy.push(call.orbit);
+            } else if !busy_orbits.contains(&call.orbit) {
+                busy_orbits.push(call.orbit);
                 if !std::mem::replace(&mut task.is_running, true) {
                     // Writing one byte to an empty socket never blocks. A dead child is reported through its
                     // outcome.
@@ -161,7 +161,7 @@ impl Calls {
                     socket.write_all(&run(TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits }).encode());
             }
         })?;
-        let timeout = Duration::from_millis(limits.ms.clamp(1, MAX_CALL_MS));
+        let timeout = Duration::from_millis(limits.timeout_ms.clamp(1, MAX_CALL_MS));
         socket.set_read_timeout(Some(timeout.min(MEMORY_CHECK_INTERVAL)))?;
         let (socket, (sender, outcome)) = (Arc::new(socket), channel());
         let (reader, events) = (socket.clone(), self.events.clone());
@@ -179,9 +179,9 @@ fn wait_for_outcome(socket: &UnixStream, timeout: Duration, is_memory_low: fn() 
     let mut reader = socket.take((TaskOutcome::HEADER_BYTES + MAX_RESULT_BYTES) as u64);
     while reader.read_to_end(&mut bytes).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
         if started.elapsed() >= timeout {
-            return TaskStatus::Time.into();
+            return TaskStatus::Timeout.into();
         } else if is_memory_low() {
-            return TaskStatus::Pages.into();
+            return TaskStatus::PageLimit.into();
         }
     }
     TaskOutcome::decode(&bytes).unwrap_or_else(|| TaskStatus::Lost.into())
@@ -195,8 +195,8 @@ mod tests {
     fn unresponsive_task_ends_on_timeout_or_low_memory() {
         let (parent, child) = UnixStream::pair().expect("create a socket pair");
         parent.set_read_timeout(Some(Duration::from_millis(1))).expect("set the read timeout");
-        assert_eq!(wait_for_outcome(&parent, Duration::from_millis(5), || false).status, TaskStatus::Time);
-        assert_eq!(wait_for_outcome(&parent, Duration::MAX, || true).status, TaskStatus::Pages);
+        assert_eq!(wait_for_outcome(&parent, Duration::from_millis(5), || false).status, TaskStatus::Timeout);
+        assert_eq!(wait_for_outcome(&parent, Duration::MAX, || true).status, TaskStatus::PageLimit);
         drop(child);
         assert_eq!(wait_for_outcome(&parent, Duration::MAX, || false).status, TaskStatus::Lost);
     }
@@ -206,7 +206,7 @@ mod tests {
         let mut calls = Calls::new(pollux_io::events::inbox().0, true);
         let result = |id| Call { id, orbit: 0, stage: Stage::Result(vec![0; 1 << 20], 0) };
         calls.open.extend((0..MAX_CALLS as u64).map(result));
-        let call = GuestMessage::Call { id: 99, orbit: 0, limits: TaskLimits { steps: 1, pages: 1, ms: 1 } };
+        let call = GuestMessage::Call { id: 99, orbit: 0, limits: TaskLimits { steps: 1, pages: 1, timeout_ms: 1 } };
         let mut lines = Vec::new();
         calls.handle_requests(
             vec![call, GuestMessage::Fetch(1), GuestMessage::Fetch(2)],

@@ -1,4 +1,4 @@
-//! Drives the backup's pairing state machine for one connecting peer.
+//! Drives the backup's side of pairing (the handshake between a primary and a new backup) for one connecting peer.
 
 use super::transport::{self, Transfer};
 use super::{PairingError, REFUSAL_TIMEOUT};
@@ -31,9 +31,9 @@ pub(crate) trait BackupHost {
 /// A connection from a primary that has authenticated and sent its offer.
 #[derive(Debug)]
 pub(crate) struct PairingSession {
-    /// The primary's offer.
+    /// The primary's description of the workload.
     pub hello: Hello,
-    /// The claim that the primary has proven to hold.
+    /// Identifies the claim (election record) with which the peer has proven to be the primary.
     pub claim_info: Greet,
     handshake: Handshake,
 }
@@ -58,15 +58,16 @@ struct Handshake {
 pub(crate) fn authenticate(
     link: LinkSender,
     mut reader: LinkReader,
-    own: BackupRequirements,
+    requirements: BackupRequirements,
     lookup: impl FnOnce(&Greet) -> Result<(ClaimLookup, Option<Secret>), String>,
 ) -> Result<PairingSession, PairingError> {
-    let start = BackupPairing::new(own, clock::now());
+    let state_machine = BackupPairing::new(requirements, clock::now());
     let binding = link.channel_binding();
     // Without fast keepalive, a peer that loses power would occupy this backup until the step times out.
     reader.set_fast_keepalive(true);
     let (claim_info, hello, payload, link_error) = (None, None, Vec::new(), None);
-    let mut handshake = Handshake { state: start, link, reader: Some(reader), claim_info, hello, payload, link_error };
+    let mut handshake =
+        Handshake { state: state_machine, link, reader: Some(reader), claim_info, hello, payload, link_error };
     let mut lookup = Some(lookup);
     let (mut claim_secret, mut nonce) = (None, [0; 32]);
     loop {
@@ -74,22 +75,22 @@ pub(crate) fn authenticate(
             (BackupAction::RequestAdmission, Some(claim_info), Some(hello)) => {
                 return Ok(PairingSession { hello, claim_info, handshake });
             }
-            (BackupAction::LookUp(_), Some(claim_info), _) => {
+            (BackupAction::LookUpClaim(_), Some(claim_info), _) => {
                 let result = lookup.take().map(|lookup| lookup(&claim_info));
                 let result = result.unwrap_or_else(|| Err("the claim was already looked up".into()));
-                BackupInput::LookedUp(result.map(|(found, secret)| {
+                BackupInput::ClaimLookedUp(result.map(|(found, secret)| {
                     claim_secret = secret.map(|secret| bind_secret(&secret, &binding));
                     found
                 }))
             }
-            (BackupAction::Prove { known, .. }, Some(claim_info), _) => {
+            (BackupAction::ComputeProof { use_claim_secret, .. }, Some(claim_info), _) => {
                 // If the claim is unknown, use a random secret so that authentication fails.
-                let secret = match claim_secret.filter(|_| known) {
+                let secret = match claim_secret.filter(|_| use_claim_secret) {
                     Some(secret) => secret,
                     None => Secret(random_bytes()?),
                 };
                 (nonce, claim_secret) = (random_bytes()?, Some(secret));
-                BackupInput::Proved { nonce, proof: prove(&secret, Side::Backup, &claim_info, &nonce) }
+                BackupInput::ProofComputed { nonce, proof: prove(&secret, Side::Backup, &claim_info, &nonce) }
             }
             (BackupAction::VerifyProof(proof), Some(claim_info), _) => {
                 let is_valid = |secret| verify_proof(&secret, Side::Primary, &claim_info, &nonce, &proof);
@@ -113,7 +114,7 @@ impl PairingSession {
     pub(crate) fn receive_machine<B: RestoreBuilder>(
         &mut self,
         host: &mut impl BackupHost,
-        (builder, kind, parts_of): (B, &str, impl Fn(&B::Machine) -> MachineLayout + Copy),
+        (builder, kind, layout_of): (B, &str, impl Fn(&B::Machine) -> MachineLayout + Copy),
         stop: &EventSender,
     ) -> Result<B::Machine, PairingError> {
         let (mut builder, mut machine) = (Some(builder), None);
@@ -148,11 +149,11 @@ impl PairingSession {
                 },
                 BackupAction::Build => match builder.take().map(RestoreBuilder::finish) {
                     Some(Ok(built)) => {
-                        let parts = parts_of(&built);
+                        let layout = layout_of(&built);
                         let disk = |disk: &DiskLayout| (disk.slot, disk.read_only);
-                        let read_only = parts.disks.iter().map(disk).collect();
+                        let read_only = layout.disks.iter().map(disk).collect();
                         machine = Some(built);
-                        BackupInput::Built { ram_bytes: parts.memory_bytes, read_only }
+                        BackupInput::Built { ram_bytes: layout.memory_bytes, read_only }
                     }
                     Some(Err(error)) => BackupInput::Rejected(error.to_string()),
                     None => BackupInput::Failed,
@@ -167,15 +168,15 @@ impl PairingSession {
         }
     }
 
-    /// Returns whether the offered VM is already running.
+    /// Returns whether the offered workload is already running.
     #[must_use]
     pub(crate) fn is_running(&self) -> bool {
         self.handshake.state.vm_running()
     }
 
-    /// Returns the LSN of the last record that a running VM's snapshot includes.
+    /// Returns the log sequence number of the last record that a running workload's snapshot includes.
     #[must_use]
-    pub(crate) fn join_lsn(&self) -> Option<Lsn> {
+    pub(crate) fn snapshot_lsn(&self) -> Option<Lsn> {
         self.handshake.state.snapshot_lsn()
     }
 
@@ -198,7 +199,7 @@ impl PairingSession {
         handshake.handle(setup_result.map_or_else(BackupInput::Rejected, |()| BackupInput::DevicesAttached));
         loop {
             let input = match handshake.next_action(Some(stop))? {
-                BackupAction::Digest => BackupInput::Digested(machine.digest()),
+                BackupAction::ComputeDigest => BackupInput::DigestComputed(machine.digest()),
                 BackupAction::StartBackup => return Ok(self.handshake.link),
                 _ => BackupInput::Failed,
             };

@@ -1,4 +1,4 @@
-//! Drives the primary's startup and pairing state machine.
+//! Drives the primary's state machine for startup and pairing (the handshake with a new backup).
 
 use super::PairingError;
 use super::transport::{self, Transfer};
@@ -9,7 +9,7 @@ use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{Deadline, LinkError, LinkReader, LinkSender};
 use pollux_protocol::ClaimResult;
-use pollux_protocol::pairing::{HandshakeMessage, PrimaryAction, PrimaryInput, PrimaryPairing, VmOffer};
+use pollux_protocol::pairing::{HandshakeMessage, PrimaryAction, PrimaryInput, PrimaryPairing, WorkloadOffer};
 use pollux_store::random::random_bytes;
 use pollux_types::{Digest, Generation};
 use std::time::Duration;
@@ -22,13 +22,13 @@ pub(crate) trait PrimaryHost {
     type Error;
     /// Makes one attempt to connect to the backup. Returns `None` if it is not listening yet.
     fn connect(&mut self) -> Result<Option<(LinkSender, LinkReader)>, Self::Error>;
-    /// Claims `generation` at the arbiter.
+    /// Tries to become primary for `generation` (the failover number) in the shared store.
     fn claim(&mut self, generation: Generation) -> Result<ClaimResult, Self::Error>;
     /// Records the generation in the disk labels.
     fn write_labels(&mut self) -> Result<(), Self::Error>;
-    /// Connects the link and the arbiter to the replication loop.
+    /// Connects the link to the replication loop.
     fn attach_link(&mut self, link: LinkSender, reader: LinkReader) -> Result<(), Self::Error>;
-    /// Retires the generation after `generation`, if the arbiter is reachable.
+    /// Records in the store, if it is reachable, that the primary of `generation` has stopped.
     fn retire(&mut self, generation: Generation);
 }
 
@@ -63,18 +63,19 @@ struct Startup<'a, 'o, H: PrimaryHost> {
     host_error: Option<H::Error>,
 }
 
-/// Starts a VM in the generation of `claim_info`, whose claim contains `secret`, and pairs it with a backup
-/// if `offer` is given. The error includes the host's error if that was the cause.
+/// Starts a workload in the generation of `claim_info`, whose election record contains `secret`, and pairs it with a
+/// backup if `offer` is given. The error includes the host's error if that was the cause.
 pub(crate) fn start<H: PrimaryHost>(
     (claim_info, secret): (&Greet, Secret),
     offer: Option<Offer<'_>>,
     host: &mut H,
     stop: &EventSender,
 ) -> Result<(), (PairingError, Option<H::Error>)> {
-    let terms = offer.as_ref().map(|offer| VmOffer { running: offer.is_running, ..transport::to_offer(&offer.hello) });
-    let start = PrimaryPairing::new(transport::to_identity(claim_info), terms, clock::now());
+    let vm_offer =
+        offer.as_ref().map(|offer| WorkloadOffer { running: offer.is_running, ..transport::to_offer(&offer.hello) });
+    let state_machine = PrimaryPairing::new(transport::to_identity(claim_info), vm_offer, clock::now());
     let (link, reader, link_error, host_error) = (None, None, None, None);
-    Startup { state: start, host, offer, secret, stop, link, reader, link_error, host_error }.run()
+    Startup { state: state_machine, host, offer, secret, stop, link, reader, link_error, host_error }.run()
 }
 
 impl<H: PrimaryHost> Startup<'_, '_, H> {
@@ -85,7 +86,7 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
                 Some(PrimaryAction::Abort(reason)) => {
                     return Err((PairingError::from_refusal(reason, self.link_error), self.host_error));
                 }
-                Some(action) => self.act(action),
+                Some(action) => self.perform_action(action),
                 None => Some(self.receive()),
             };
             if let Some(input) = input {
@@ -94,7 +95,7 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
         }
     }
 
-    fn act(&mut self, action: PrimaryAction) -> Option<PrimaryInput> {
+    fn perform_action(&mut self, action: PrimaryAction) -> Option<PrimaryInput> {
         Some(match action {
             PrimaryAction::Connect => match self.host.connect() {
                 Ok(Some((link, reader))) => {
@@ -105,11 +106,11 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
                 Err(error) => self.fail(error),
             },
             PrimaryAction::Claim(generation) => {
-                let verdict = self.host.claim(generation).unwrap_or_else(|error| {
+                let result = self.host.claim(generation).unwrap_or_else(|error| {
                     self.host_error = Some(error);
                     ClaimResult::Unreachable
                 });
-                PrimaryInput::Claimed(verdict)
+                PrimaryInput::Claimed(result)
             }
             PrimaryAction::LabelDisks => match self.host.write_labels() {
                 Ok(()) => PrimaryInput::DisksLabeled,
@@ -120,16 +121,16 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
                 Err(error) => self.link_failed(error.into()),
             },
             PrimaryAction::Send(message) => return self.send(message),
-            PrimaryAction::VerifyProof { identity: handshake, nonce, proof } => {
+            PrimaryAction::VerifyProof { identity, nonce, proof } => {
                 let binding = self.link.as_ref().map(LinkSender::channel_binding).unwrap_or_default();
-                let (claim_info, secret) = (transport::to_greet(handshake), &bind_secret(&self.secret, &binding));
+                let (claim_info, secret) = (transport::to_greet(identity), &bind_secret(&self.secret, &binding));
                 let is_valid = verify_proof(secret, Side::Backup, &claim_info, &nonce, &proof);
                 PrimaryInput::ProofVerified(is_valid.then(|| prove(secret, Side::Primary, &claim_info, &nonce)))
             }
-            PrimaryAction::SendState => self.send_state(),
-            PrimaryAction::Compare(remote) => {
+            PrimaryAction::SendSnapshot => self.send_state(),
+            PrimaryAction::CompareDigests(remote) => {
                 let difference = self.offer.as_mut().and_then(|offer| offer.source.compare(&remote));
-                PrimaryInput::Compared(difference)
+                PrimaryInput::DigestsCompared(difference)
             }
             PrimaryAction::Attach => match (self.link.take(), self.reader.take()) {
                 (Some(link), Some(reader)) => match self.host.attach_link(link, reader) {

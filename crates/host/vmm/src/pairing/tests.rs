@@ -1,15 +1,15 @@
-//! Pairing tests with real links, authentication and machines. `protocol/tests/pairing.rs` tests the state
-//! machines alone.
+//! Tests pairing (the primary-backup handshake) with real links, authentication and machines.
+//! `protocol/tests/pairing.rs` tests the state machines alone.
 
 use super::transport::{send_refusal, to_identity};
 use super::*;
 use crate::auth::{Side, prove};
 use crate::memory::check_snapshot;
 use pollux_arbiter::Secret;
-use pollux_codec::message::{DiskHello, Greet, Hello, LEGACY_MACHINE_NAME, WireMessage, machine_name};
+use pollux_codec::message::{DiskInfo, Greet, Hello, LEGACY_MACHINE_NAME, WireMessage, machine_name};
 use pollux_io::events::{EventSender, inbox};
 use pollux_io::link::{self, Deadline, LinkReader, LinkSender, memory};
-use pollux_machine::{Freeze, HeapMemory, MachineLayout, Restore, SnapshotChunks};
+use pollux_machine::{CowSnapshot, HeapMemory, MachineLayout, Restore, SnapshotChunks};
 use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::disks::check_disks;
 use pollux_protocol::pairing::{HANDSHAKE_TIMEOUT_NS, OfferedDisk};
@@ -44,13 +44,13 @@ fn hello(ram_bytes: u64, snapshot_bytes: u64) -> Hello {
     }
 }
 
-fn found() -> ClaimLookup {
-    ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_retired: false }
+fn valid_claim_lookup() -> ClaimLookup {
+    ClaimLookup { arbiter: [0; 16], holder: Some("a".into()), is_superseded: false }
 }
 
 type Endpoint = (LinkSender, LinkReader);
 
-fn connected() -> [Endpoint; 2] {
+fn connected_pair() -> [Endpoint; 2] {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
     let primary_end =
         TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
@@ -63,7 +63,7 @@ fn config(read_only: bool) -> Config {
     Config { ram_bytes: 16 << 20, harts: 1, devices: vec![disk], rtc_base_ns: 0, ..Config::default() }
 }
 
-/// A primary host that wins every claim and connects at once. It records its arbiter calls.
+/// A primary host that wins every election and connects at once. It records its calls to the store.
 struct FakePrimary(Option<Endpoint>, Vec<&'static str>);
 
 impl PrimaryHost for FakePrimary {
@@ -94,12 +94,12 @@ impl PrimaryHost for FakePrimary {
 /// A backup host with the given disks.
 struct FakeBackup(Vec<LocalDisk>);
 
-fn computer() -> (<Computer as Restore>::Builder, &'static str, fn(&Computer) -> MachineLayout) {
+fn machine_builder() -> (<Computer as Restore>::Builder, &'static str, fn(&Computer) -> MachineLayout) {
     (Computer::builder(Box::new(HeapMemory)), Computer::KIND, Computer::layout)
 }
 
 /// Sends the snapshot of a machine that is not running.
-impl<M: Freeze> StateSource for SnapshotChunks<'_, M> {
+impl<M: CowSnapshot> StateSource for SnapshotChunks<'_, M> {
     fn send(&mut self, link: &mut LinkSender, _: &mut LinkReader, deadline: &Deadline) -> Result<(), LinkError> {
         let mut offset = 0;
         self.by_ref().try_for_each(|bytes| {
@@ -132,10 +132,10 @@ impl BackupHost for FakeBackup {
 }
 
 fn authenticate_with((link, reader): Endpoint, secret: Option<Secret>) -> Result<PairingSession, PairingError> {
-    authenticate(link, reader, BackupRequirements::default(), |_| Ok((found(), secret)))
+    authenticate(link, reader, BackupRequirements::default(), |_| Ok((valid_claim_lookup(), secret)))
 }
 
-/// Runs a primary over `primary_end`. Returns the result, and the host with its recorded arbiter calls.
+/// Runs a primary over `primary_end`. Returns the result, and the host with its recorded store calls.
 fn run_primary(
     primary_end: Endpoint,
     disk: OfferedDisk,
@@ -147,12 +147,12 @@ fn run_primary(
     let mut machine = Computer::new(&config(read_only), boot).expect("create the machine");
     let mut snapshot = SnapshotChunks::new(&mut machine);
     let OfferedDisk { slot, shared, bytes, content_hash } = disk;
-    let disks = vec![DiskHello { slot, shared, bytes, content_hash }];
+    let disks = vec![DiskInfo { slot, shared, bytes, content_hash }];
     let hello = Hello { disks, ..hello(16 << 20, snapshot.bytes()) };
     let offer = Offer { hello, is_running: false, source: &mut snapshot };
     let mut host = FakePrimary(Some(primary_end), Vec::new());
-    let started = start((&claim_info(), SECRET), Some(offer), &mut host, stop);
-    (started.map_err(|(reason, _)| reason), host)
+    let start_result = start((&claim_info(), SECRET), Some(offer), &mut host, stop);
+    (start_result.map_err(|(reason, _)| reason), host)
 }
 
 /// Pairs a primary with a backup and returns both results. `setup_result` is the outcome of the backup's
@@ -160,43 +160,48 @@ fn run_primary(
 fn run_pairing(
     [primary_end, backup_end]: [Endpoint; 2],
     read_only: bool,
-    own: &LocalDisk,
+    local_disk: &LocalDisk,
     setup_result: Result<(), String>,
 ) -> [Result<(), PairingError>; 2] {
     let (stop, _inbox) = inbox();
-    let (remote, _) = disk(0, 4096, 7);
+    let (remote, _) = disk_pair(0, 4096, 7);
     std::thread::scope(|scope| {
         let backup = scope.spawn(|| {
             let mut session = authenticate_with(backup_end, Some(SECRET))?;
             let mut machine: Computer =
-                session.receive_machine(&mut FakeBackup(vec![own.clone()]), computer(), &stop)?;
+                session.receive_machine(&mut FakeBackup(vec![local_disk.clone()]), machine_builder(), &stop)?;
             session.ready(&mut machine, setup_result, &stop).map(|_| ())
         });
-        let (started, host) = run_primary(primary_end, remote, read_only, &stop);
+        let (start_result, host) = run_primary(primary_end, remote, read_only, &stop);
         let retired = host.1.contains(&"retire");
-        assert_eq!(retired, started.is_err(), "exactly a failed start must retire its generation: {:?}", host.1);
-        [started, backup.join().expect("join the thread")]
+        assert_eq!(
+            retired,
+            start_result.is_err(),
+            "a start must retire its generation if and only if it fails: {:?}",
+            host.1
+        );
+        [start_result, backup.join().expect("join the thread")]
     })
 }
 
 #[test]
 fn backup_setup_failure_aborts_primary_start() {
-    let (_, own) = disk(0, 4096, 7);
-    let [primary, _] = run_pairing(connected(), false, &own, Err("no network card".into()));
+    let (_, local_disk) = disk_pair(0, 4096, 7);
+    let [primary, _] = run_pairing(connected_pair(), false, &local_disk, Err("no network card".into()));
     assert!(matches!(primary, Err(PairingError::Refused(reason)) if reason == "no network card"));
     let in_memory = memory::pair().map(|end| link::split(end).expect("split the link"));
-    for ends in [connected(), in_memory] {
-        let [primary, backup] = run_pairing(ends, false, &own, Ok(()));
+    for ends in [connected_pair(), in_memory] {
+        let [primary, backup] = run_pairing(ends, false, &local_disk, Ok(()));
         assert!(primary.is_ok() && backup.is_ok(), "{primary:?}, {backup:?}");
     }
 }
 
 #[test]
 fn read_only_mismatch_is_rejected() {
-    let (_, own) = disk(0, 4096, 7);
+    let (_, local_disk) = disk_pair(0, 4096, 7);
     for (primary_read_only, backup_read_only) in [(true, false), (false, true)] {
-        let own = LocalDisk { read_only: backup_read_only, ..own.clone() };
-        let [primary, backup] = run_pairing(connected(), primary_read_only, &own, Ok(()));
+        let local_disk = LocalDisk { read_only: backup_read_only, ..local_disk.clone() };
+        let [primary, backup] = run_pairing(connected_pair(), primary_read_only, &local_disk, Ok(()));
         let (primary, backup) = (primary.expect_err("pairing must fail"), backup.expect_err("pairing must fail"));
         assert!(primary.to_string().contains("read-only"), "{primary}");
         assert!(backup.to_string().contains("disk 0 is"), "{backup}");
@@ -216,13 +221,14 @@ fn send_handshake(link: &mut LinkSender, reader: &mut LinkReader, hello: Hello) 
 
 /// Sends `hello` to a backup without disks, which must refuse it, and returns the response.
 fn refusal_for(hello: Hello) -> WireMessage {
-    let [(mut primary_end, mut primary_reader), backup_end] = connected();
+    let [(mut primary_end, mut primary_reader), backup_end] = connected_pair();
     let (stop, _inbox) = inbox();
     let stop = &stop;
     std::thread::scope(|scope| {
         let backup = scope.spawn(move || {
-            let receive =
-                |mut session: PairingSession| session.receive_machine(&mut FakeBackup(Vec::new()), computer(), stop);
+            let receive = |mut session: PairingSession| {
+                session.receive_machine(&mut FakeBackup(Vec::new()), machine_builder(), stop)
+            };
             authenticate_with(backup_end, Some(SECRET)).and_then(receive).map(|_| ())
         });
         send_handshake(&mut primary_end, &mut primary_reader, hello);
@@ -240,9 +246,9 @@ fn oversized_snapshot_is_rejected_before_transfer() {
         check_snapshot(&hello(8 << 30, 4 << 30), false, Some(6 << 30)).is_ok(),
         "the snapshot must be counted only once"
     );
-    let small = check_snapshot(&hello(8 << 30, 4 << 30), false, Some(3 << 30))
+    let error = check_snapshot(&hello(8 << 30, 4 << 30), false, Some(3 << 30))
         .expect_err("a snapshot larger than the available memory must be rejected");
-    assert!(small.contains("available"), "{small}");
+    assert!(error.contains("available"), "{error}");
     assert!(check_snapshot(&hello(u64::MAX, u64::MAX), false, Some(6 << 30)).is_err());
 }
 
@@ -258,7 +264,7 @@ fn different_machine_kind_or_version_is_rejected() {
 
 #[test]
 fn idle_peer_times_out() {
-    let [(_primary_end, _), (_, mut reader)] = connected();
+    let [(_primary_end, _), (_, mut reader)] = connected_pair();
     let error = reader.receive_within(&Deadline::new(Duration::from_millis(1), None));
     assert!(matches!(error, Err(LinkError::TimedOut)), "{error:?}");
 }
@@ -278,13 +284,13 @@ impl StateSource for StalledSource {
 
 #[test]
 fn running_vm_drops_stalled_backup() {
-    let [primary_end, backup_end] = connected();
+    let [primary_end, backup_end] = connected_pair();
     let (stop, _inbox) = inbox();
     let stop = &stop;
     std::thread::scope(|scope| {
         let backup = scope.spawn(move || {
             let mut session = authenticate_with(backup_end, Some(SECRET))?;
-            session.receive_machine(&mut FakeBackup(Vec::new()), computer(), stop).map(|_| ())
+            session.receive_machine(&mut FakeBackup(Vec::new()), machine_builder(), stop).map(|_| ())
         });
         let offer = Offer { hello: hello(16 << 20, 17 << 20), is_running: true, source: &mut StalledSource };
         let mut host = FakePrimary(Some(primary_end), Vec::new());
@@ -305,7 +311,7 @@ fn trickling_peer_cannot_extend_deadline() {
         TcpStream::connect(listener.local_addr().expect("get the local address")).expect("connect to the listener");
     let (_, mut reader) = link::split(listener.accept().expect("accept the connection").0).expect("split the link");
     let started = Instant::now();
-    let trickler = std::thread::spawn(move || {
+    let slow_sender = std::thread::spawn(move || {
         for byte in WireMessage::Greet(claim_info()).encode() {
             if primary_end.write_all(&[byte]).is_err() {
                 return;
@@ -317,12 +323,12 @@ fn trickling_peer_cannot_extend_deadline() {
     assert!(matches!(result, Err(LinkError::TimedOut)), "{result:?}");
     assert!(started.elapsed() < Duration::from_secs(2), "the deadline must cover the entire message");
     drop(reader);
-    trickler.join().expect("join the thread");
+    slow_sender.join().expect("join the thread");
 }
 
 #[test]
 fn stop_request_interrupts_blocked_send() {
-    let [(mut primary_end, _primary_reader), _backup_end] = connected();
+    let [(mut primary_end, _primary_reader), _backup_end] = connected_pair();
     let bytes: Vec<u8> =
         (0..(1 << 20) / 8).flat_map(|i: u64| i.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()).collect();
     let chunk = WireMessage::State { offset: 0, bytes };
@@ -333,19 +339,19 @@ fn stop_request_interrupts_blocked_send() {
     assert!(matches!(sent, Err(LinkError::TimedOut)), "{sent:?}");
     let (stop, _inbox) = inbox();
     let stop_sender = stop.clone();
-    let stopper = std::thread::spawn(move || {
+    let stop_thread = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_millis(100));
         stop_sender.send(Event::Stop).expect("send the message");
     });
     let sent = primary_end.send_within(&chunk, &Deadline::new(HANDSHAKE_TIMEOUT, Some(&stop)));
     assert!(matches!(sent, Err(LinkError::Stopped)), "{sent:?}");
-    stopper.join().expect("join the thread");
+    stop_thread.join().expect("join the thread");
 }
 
 #[test]
 fn unauthenticated_primary_is_rejected_without_details() {
     for (remote, local) in [(Secret([1; 32]), Some(SECRET)), (Secret::default(), None)] {
-        let [(mut primary_end, mut primary_reader), backup_end] = connected();
+        let [(mut primary_end, mut primary_reader), backup_end] = connected_pair();
         let backup = std::thread::spawn(move || authenticate_with(backup_end, local));
         primary_end
             .send_within(&WireMessage::Greet(claim_info()), &Deadline::new(AUTH_TIMEOUT, None))
@@ -363,7 +369,7 @@ fn unauthenticated_primary_is_rejected_without_details() {
 
 #[test]
 fn unauthenticated_backup_receives_no_offer() {
-    let [primary_end, backup_end] = connected();
+    let [primary_end, backup_end] = connected_pair();
     let (stop, _inbox) = inbox();
     let backup = std::thread::spawn(move || {
         let (mut link, mut reader) = backup_end;
@@ -375,16 +381,16 @@ fn unauthenticated_backup_receives_no_offer() {
         link.send_within(&WireMessage::Challenge { nonce: [0; 32], proof }, &deadline).expect("send the message");
         reader.receive_within(&deadline).map(|wire| wire.name())
     });
-    let (result, _) = run_primary(primary_end, disk(0, 4096, 7).0, false, &stop);
+    let (result, _) = run_primary(primary_end, disk_pair(0, 4096, 7).0, false, &stop);
     let error = result.expect_err("an unauthenticated backup must be rejected");
     assert!(error.to_string().contains("the same store"), "{error}");
-    let more = backup.join().expect("join the thread");
-    assert!(more.is_err(), "{more:?}");
+    let next_message = backup.join().expect("join the thread");
+    assert!(next_message.is_err(), "{next_message:?}");
 }
 
 #[test]
 fn busy_backup_sends_refusal() {
-    let [(mut primary_end, mut primary_reader), backup_end] = connected();
+    let [(mut primary_end, mut primary_reader), backup_end] = connected_pair();
     let backup =
         std::thread::spawn(move || authenticate_with(backup_end, Some(SECRET)).map(PairingSession::reject_busy));
     send_handshake(&mut primary_end, &mut primary_reader, hello(1, 1));
@@ -393,14 +399,14 @@ fn busy_backup_sends_refusal() {
     assert!(matches!(&response, WireMessage::Refuse { reason } if reason.contains("busy")), "{response:?}");
     drop((primary_end, primary_reader));
     backup.join().expect("join the thread").expect("authenticate the peer");
-    let [(mut primary_end, _), (_, mut reader)] = connected();
+    let [(mut primary_end, _), (_, mut reader)] = connected_pair();
     send_refusal(&mut primary_end, "not today");
     assert_eq!(reader.receive_within(&deadline).expect("receive the message").name(), "Refuse");
 }
 
 #[test]
 fn primary_cannot_skip_disk_comparison() {
-    let (remote, local) = disk(0, 4096, 7);
+    let (remote, local) = disk_pair(0, 4096, 7);
     let unhashed = OfferedDisk { content_hash: None, ..remote };
     let reason = check_disks(from_ref(&unhashed), from_ref(&local)).expect_err("a missing hash must be rejected");
     assert!(reason.contains("no checksums"), "{reason}");
@@ -408,7 +414,7 @@ fn primary_cannot_skip_disk_comparison() {
     assert_eq!(check_disks(&[unhashed], &[unchecked]), Ok(()), "the backup's operator may disable the comparison");
 }
 
-fn disk(slot: SlotId, bytes: u64, hash: u64) -> (OfferedDisk, LocalDisk) {
+fn disk_pair(slot: SlotId, bytes: u64, hash: u64) -> (OfferedDisk, LocalDisk) {
     let content_hash = Some(hash);
     (
         OfferedDisk { slot, shared: false, bytes, content_hash },
@@ -418,7 +424,7 @@ fn disk(slot: SlotId, bytes: u64, hash: u64) -> (OfferedDisk, LocalDisk) {
 
 #[test]
 fn disk_mismatches_are_reported() {
-    let (remote, local) = disk(0, 4096, 7);
+    let (remote, local) = disk_pair(0, 4096, 7);
     assert_eq!(check_disks(from_ref(&remote), from_ref(&local)), Ok(()));
     let missing = check_disks(from_ref(&remote), &[]).expect_err("a missing disk must be rejected");
     assert!(missing.contains("no --disk"), "{missing}");

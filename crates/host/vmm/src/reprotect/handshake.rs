@@ -1,5 +1,5 @@
-//! The primary's side of the handshake with a joining backup. The workload already holds its generation, so
-//! this module does not claim, label or retire anything.
+//! The primary's side of the handshake with a new backup. This replica is already the primary, so the election and disk
+//! label operations of [`PrimaryHost`] do nothing here.
 
 use crate::machine_copy::CopyHandle;
 use crate::pairing::PrimaryHost;

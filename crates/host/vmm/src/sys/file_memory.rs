@@ -65,9 +65,9 @@ impl FileMemory {
         // SAFETY: a new mapping at a kernel-chosen address overlaps no existing memory.
         let address = unsafe { mmap(std::ptr::null_mut(), bytes, access, MapFlags::SHARED, &file, 0) }?;
         self.mappings.lock().unwrap_or_else(PoisonError::into_inner).push((address as usize, bytes));
-        // SAFETY: the mapping has `bytes` readable, writable, page-aligned and zeroed bytes, and lives until
-        // the slice is passed to `take_back`. The file has no name and its descriptor is closed here, so no
-        // other code can truncate or write it. The slice is created only once.
+        // SAFETY: the mapping has `bytes` readable, writable, page-aligned and zeroed bytes, and lives until the slice
+        // is passed to `release`. The file has no name and its descriptor is closed here, so no other code can truncate
+        // or write it. The slice is created only once.
         Ok(unsafe { std::slice::from_raw_parts_mut(address.cast(), bytes) })
     }
 }

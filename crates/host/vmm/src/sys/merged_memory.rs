@@ -14,9 +14,9 @@ const MIN_MERGEABLE_BYTES: usize = 1 << 20;
 
 /// Allocates private memory and marks it as mergeable.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct MergedMemory;
+pub(crate) struct MergeableMemory;
 
-impl MemorySource for MergedMemory {
+impl MemorySource for MergeableMemory {
     fn allocate(&mut self, bytes: usize) -> Option<Memory> {
         let mut memory = HeapMemory.allocate(bytes)?;
         let page = rustix::param::page_size();
@@ -41,11 +41,11 @@ mod tests {
     #[test]
     fn memory_starts_zeroed_and_is_writable() {
         for bytes in [100, 4 << 20] {
-            let mut memory = MergedMemory.allocate(bytes).expect("allocate the memory");
+            let mut memory = MergeableMemory.allocate(bytes).expect("allocate the memory");
             assert!(memory.len() == bytes && memory.iter().all(|byte| *byte == 0));
             memory.fill(7);
             assert!(memory.iter().all(|byte| *byte == 7));
         }
-        assert!(MergedMemory.allocate(usize::MAX >> 1).is_none(), "an impossible size must fail");
+        assert!(MergeableMemory.allocate(usize::MAX >> 1).is_none(), "an impossible size must fail");
     }
 }

@@ -2,9 +2,9 @@
 
 use super::*;
 
-impl Freeze for NativeMachine {
-    fn freeze(&mut self) {
-        self.thaw();
+impl CowSnapshot for NativeMachine {
+    fn begin_snapshot(&mut self) {
+        self.discard_snapshot();
         if self.is_unstarted {
             let config = MachineConfig::new(&self.libos_config, &self.hardware);
             self.initial_snapshot = Some(InitialSnapshot::new(&config, self.libos_config.root.clone()));
@@ -22,7 +22,7 @@ impl Freeze for NativeMachine {
         self.snapshot = Some(Box::new(snapshot));
     }
 
-    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
+    fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64> {
         match &mut self.snapshot {
             Some(snapshot) => {
                 let size = snapshot.compute_size(max_pages);
@@ -35,7 +35,7 @@ impl Freeze for NativeMachine {
         }
     }
 
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
         match &mut self.snapshot {
             Some(snapshot) => {
                 let read = snapshot.read(max_pages, out);
@@ -45,7 +45,7 @@ impl Freeze for NativeMachine {
         }
     }
 
-    fn thaw(&mut self) {
+    fn discard_snapshot(&mut self) {
         self.initial_snapshot = None;
         self.release_snapshot |= self.snapshot.take().is_some();
     }

@@ -364,7 +364,7 @@ impl Core {
                 let step = Icount(self.platform.steps.0 + 1);
                 let store = |addr, bytes| self.platform.try_store(&mut writable, addr, bytes);
                 if step.0 >= end
-                    || !self.os.try_fast_syscall(&mut fast_path_state, regs, self.platform.clock.at(step), store)
+                    || !self.os.try_fast_syscall(&mut fast_path_state, regs, self.platform.clock.time_at(step), store)
                 {
                     return false;
                 }

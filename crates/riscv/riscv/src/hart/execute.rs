@@ -71,7 +71,7 @@ impl Env<'_> {
 
     /// Returns the virtual time at the current instruction.
     pub(super) fn time(&self) -> VirtTime {
-        self.clock.at(Icount(self.icount()))
+        self.clock.time_at(Icount(self.icount()))
     }
 }
 

@@ -16,7 +16,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use pollux_codec::snapshot::{HEADER_BYTES, SECTION_HEADER_BYTES, SectionChecksum, header};
-use pollux_machine::{DeviceState, Freeze, Inspect, Machine};
+use pollux_machine::{CowSnapshot, DeviceState, Inspect, Machine};
 use pollux_types::{GuestAddr, Icount, VirtTime};
 
 /// Number of never-written pages that count as one page in a batch.
@@ -188,14 +188,14 @@ impl Computer {
     }
 }
 
-impl Freeze for Computer {
-    fn freeze(&mut self) {
-        self.thaw();
+impl CowSnapshot for Computer {
+    fn begin_snapshot(&mut self) {
+        self.discard_snapshot();
         self.frozen = Some(Box::new(FrozenImage::capture(self)));
         self.ram.freeze();
     }
 
-    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64> {
+    fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64> {
         let Some(mut image) = self.frozen.take() else { return Some(0) };
         image.measure(self, max_pages);
         let bytes = image.bytes();
@@ -203,14 +203,14 @@ impl Freeze for Computer {
         bytes
     }
 
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
         let Some(mut image) = self.frozen.take() else { return false };
         let has_more = self.read_image(&mut image, max_pages, out);
         self.frozen = Some(image);
         has_more
     }
 
-    fn thaw(&mut self) {
+    fn discard_snapshot(&mut self) {
         self.frozen = None;
         let old_memory = self.ram.thaw();
         self.release_memory(old_memory);
@@ -226,7 +226,7 @@ impl Inspect for Computer {
         self.harts.iter().all(|hart| hart.mode == Mode::User || hart.activity != Activity::Running)
     }
 
-    fn frozen_at(&self) -> Option<Icount> {
+    fn snapshot_icount(&self) -> Option<Icount> {
         self.frozen.as_ref().map(|image| image.icount)
     }
 

@@ -4,7 +4,7 @@
 use super::{Model, Stage, Work};
 use crate::machines::frames::model::{Request, read, reply};
 use crate::service::Response;
-use pollux_machine::{Freeze, Inspect};
+use pollux_machine::{CowSnapshot, Inspect};
 use pollux_types::{Clock, ClockRate, Icount, VirtTime};
 
 /// Snapshot bytes that count as one page of the read budget.
@@ -121,23 +121,23 @@ impl<'a> Reader<'a> {
     }
 }
 
-impl Freeze for Model {
-    fn freeze(&mut self) {
+impl CowSnapshot for Model {
+    fn begin_snapshot(&mut self) {
         self.snapshot = Some(self.encode());
     }
 
-    fn measure_frozen(&mut self, _pages_max: usize) -> Option<u64> {
+    fn compute_snapshot_size(&mut self, _pages_max: usize) -> Option<u64> {
         Some(self.snapshot.as_ref().map_or(0, |image| image.len() as u64))
     }
 
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
         let Some(image) = self.snapshot.as_mut().filter(|image| !image.is_empty()) else { return false };
         let bytes = image.len().min(max_pages.saturating_mul(BYTES_PER_PAGE));
         out.extend(image.drain(..bytes));
         true
     }
 
-    fn thaw(&mut self) {
+    fn discard_snapshot(&mut self) {
         self.snapshot = None;
     }
 
@@ -167,8 +167,8 @@ mod tests {
             machine.run(Icount(until));
             while machine.take_output().is_some() {}
             let mut snapshot = Vec::new();
-            machine.freeze();
-            while machine.read_frozen(1, &mut snapshot) {}
+            machine.begin_snapshot();
+            while machine.read_snapshot(1, &mut snapshot) {}
             let mut copy = Model::restore(&snapshot).expect("restore the snapshot");
             assert_eq!((copy.digest(), copy.pending_requests()), (machine.digest(), machine.pending_requests()));
             assert!(Model::restore(&snapshot[1..]).is_none());

@@ -56,8 +56,8 @@ impl World {
         let verdict = self.submit_claim(&claim, outcome);
         let at = &mut self.procs[process];
         match &mut at.state {
-            ProcessState::Running(primary) => primary.handle_arbiter(at.now, generation, verdict),
-            ProcessState::BackingUp(backup, _) => backup.handle_arbiter(at.now, generation, verdict),
+            ProcessState::Running(primary) => primary.handle_claim_result(at.now, generation, verdict),
+            ProcessState::BackingUp(backup, _) => backup.handle_claim_result(at.now, generation, verdict),
             _ => {}
         }
         self.pump(process);
@@ -81,15 +81,15 @@ impl World {
                 let is_authentic = remote == auth_tag(own, 0, &handshake, &nonce);
                 PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(own, 1, &handshake, &nonce)))
             }
-            PrimaryAction::SendState => {
+            PrimaryAction::SendSnapshot => {
                 (0..SNAPSHOT_BYTES)
                     .for_each(|at| self.send_to_backup(process, HandshakeMessage::State { offset: at, bytes: 1 }));
                 self.send_to_backup(process, HandshakeMessage::StateEnd(SNAPSHOT_BYTES));
                 PrimaryInput::Sent
             }
-            PrimaryAction::Compare(remote) => {
+            PrimaryAction::CompareDigests(remote) => {
                 let equal = remote == Self::digest(true);
-                PrimaryInput::Compared((!equal).then(|| "a page".into()))
+                PrimaryInput::DigestsCompared((!equal).then(|| "a page".into()))
             }
             PrimaryAction::Attach => PrimaryInput::Attached,
             PrimaryAction::Retire(generation) => {
@@ -131,14 +131,14 @@ impl World {
     /// Starts running the VM, with the backup that sent `Ready` if one is configured.
     fn run(&mut self, process: usize) {
         let at = &mut self.procs[process];
-        let Some(newest) = self.ledger.newest(VM) else {
+        let Some(newest) = self.ledger.latest_claim(VM) else {
             self.failure = Some(Failure::RunsWithoutWin(process));
             return;
         };
         let generation = newest.generation;
         let primary = match at.backup {
             Some(to) => Primary::new_protected(Self::settings(), generation, at.now, peer_of(to)),
-            None => Primary::new_solo(Self::settings(), generation, at.now, Lsn(1)),
+            None => Primary::new_unprotected(Self::settings(), generation, at.now, Lsn(1)),
         };
         at.state = ProcessState::Running(primary);
         self.ran.insert(generation);
@@ -149,7 +149,7 @@ impl World {
 
     fn send_to_backup(&mut self, process: usize, message: HandshakeMessage) {
         let holder = self.name(process);
-        let holds = self.ledger.newest(VM).is_some_and(|claim| claim.holder == holder);
+        let holds = self.ledger.latest_claim(VM).is_some_and(|claim| claim.holder == holder);
         if !holds && matches!(message, HandshakeMessage::Greet(_)) {
             self.failure = Some(Failure::HandshakeBeforeWin(process));
         }
@@ -168,7 +168,9 @@ impl World {
         let Some(session) = sessions.get_mut(&client) else { return };
         let Some(action) = session.start.poll_action() else { return };
         let input = match (outcome, action) {
-            (StepOutcome::Fails, BackupAction::LookUp(_)) => Some(BackupInput::LookedUp(Err("unreachable".into()))),
+            (StepOutcome::Fails, BackupAction::LookUpClaim(_)) => {
+                Some(BackupInput::ClaimLookedUp(Err("unreachable".into())))
+            }
             (StepOutcome::Fails, BackupAction::Send(_)) => Some(BackupInput::Failed),
             (StepOutcome::Fails, BackupAction::Abort(_) | BackupAction::StartBackup) => {
                 return self.terminate(process, ExitReason::Crashed);
@@ -192,7 +194,7 @@ impl World {
         outcome: StepOutcome,
     ) -> Option<BackupInput> {
         let lookup = match &action {
-            BackupAction::LookUp(handshake) => Some(self.look_up_claim(handshake)),
+            BackupAction::LookUpClaim(handshake) => Some(self.look_up_claim(handshake)),
             BackupAction::Send(message) => return self.send_to_client(process, client, message.clone()),
             BackupAction::StartBackup => {
                 self.become_backup(process, client);
@@ -207,17 +209,17 @@ impl World {
         let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return None };
         let session = sessions.get_mut(&client)?;
         Some(match action {
-            BackupAction::LookUp(handshake) => {
+            BackupAction::LookUpClaim(handshake) => {
                 let (found, secret) = lookup?;
                 (session.handshake, session.secret) = (Some(handshake), secret);
-                BackupInput::LookedUp(Ok(found))
+                BackupInput::ClaimLookedUp(Ok(found))
             }
-            BackupAction::Prove { identity: handshake, known } => {
-                if !known {
+            BackupAction::ComputeProof { identity: handshake, use_claim_secret } => {
+                if !use_claim_secret {
                     session.secret = UNKNOWN_SECRET;
                 }
                 let nonce = [client as u8 + 100; 32];
-                BackupInput::Proved { nonce, proof: auth_tag(session.secret, 0, &handshake, &nonce) }
+                BackupInput::ProofComputed { nonce, proof: auth_tag(session.secret, 0, &handshake, &nonce) }
             }
             BackupAction::VerifyProof(remote) => {
                 let nonce = [client as u8 + 100; 32];
@@ -239,7 +241,7 @@ impl World {
                 session.attached = true;
                 BackupInput::DevicesAttached
             }
-            BackupAction::Digest => BackupInput::Digested(Self::digest(session.equal)),
+            BackupAction::ComputeDigest => BackupInput::DigestComputed(Self::digest(session.equal)),
             BackupAction::Send(_) | BackupAction::ApplyResync | BackupAction::StartBackup | BackupAction::Abort(_) => {
                 return None;
             }
@@ -255,7 +257,7 @@ impl World {
         let arbiter = if self.foreign_arbiter { [9; 16] } else { ARBITER };
         let secret = held.as_ref().map_or(UNKNOWN_SECRET, |claim| claim.secret.0[0]);
         let secret = if self.foreign_arbiter { UNKNOWN_SECRET } else { secret };
-        (ClaimLookup { arbiter, holder: held.map(|claim| claim.holder), is_retired: next.is_some() }, secret)
+        (ClaimLookup { arbiter, holder: held.map(|claim| claim.holder), is_superseded: next.is_some() }, secret)
     }
 
     fn send_to_client(&mut self, process: usize, client: usize, message: HandshakeMessage) -> Option<BackupInput> {

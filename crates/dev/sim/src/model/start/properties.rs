@@ -26,7 +26,7 @@ impl World {
     }
 
     fn find_violation(&self) -> Option<Failure> {
-        let newest = self.ledger.newest(VM);
+        let newest = self.ledger.latest_claim(VM);
         for (process, state) in self.procs.iter().enumerate() {
             let ProcessState::Running(primary) = &state.state else { continue };
             let report = primary.status();
@@ -37,7 +37,7 @@ impl World {
             if self.claim_for(own).is_none_or(|claim| claim.holder != self.name(process)) {
                 return Some(Failure::RunsWithoutWin(process));
             }
-            if report.state == Role::Solo && newest.is_some_and(|newest| newest.generation > own) {
+            if report.role == Role::Unprotected && newest.is_some_and(|newest| newest.generation > own) {
                 return Some(Failure::SplitBrain(process));
             }
         }
@@ -97,8 +97,8 @@ impl World {
     fn deadlines(&self, next: &mut Vec<Action>) {
         for (process, state) in self.procs.iter().enumerate() {
             let claims = match &state.state {
-                ProcessState::Running(primary) => primary.status().state == Role::Claiming,
-                ProcessState::BackingUp(backup, _) => backup.status().state == Role::Claiming,
+                ProcessState::Running(primary) => primary.status().role == Role::Claiming,
+                ProcessState::BackingUp(backup, _) => backup.status().role == Role::Claiming,
                 _ => true,
             };
             if claims {
@@ -110,7 +110,7 @@ impl World {
     /// Checks that a shutdown or failed start leaves the VM restartable, unless the holder is still running,
     /// crashed or could not reach the arbiter.
     fn check_final_state(&self) -> Result<(), Failure> {
-        let Some(newest) = self.ledger.newest(VM).filter(|claim| !claim.is_tombstone()) else { return Ok(()) };
+        let Some(newest) = self.ledger.latest_claim(VM).filter(|claim| !claim.is_tombstone()) else { return Ok(()) };
         let exited_holder = self.procs.iter().enumerate().find(|(process, state)| {
             let has_exited = matches!(
                 &state.state,

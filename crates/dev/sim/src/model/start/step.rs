@@ -4,7 +4,7 @@ use super::world::{ARBITER, ExitReason, INTRUDER, ProcessState, Sent, VM, World}
 use crate::fault::peer_of;
 use pollux_arbiter::{Arbiter, Claim, Decision};
 use pollux_protocol::pairing::{
-    BackupInput, BackupPairing, HandshakeMessage, PeerIdentity, PrimaryInput, PrimaryPairing, VmOffer,
+    BackupInput, BackupPairing, HandshakeMessage, PeerIdentity, PrimaryInput, PrimaryPairing, WorkloadOffer,
 };
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
 use pollux_protocol::{Backup, BackupCommand, ClaimResult, HostTime, Primary, PrimaryCommand, Role};
@@ -103,7 +103,7 @@ impl World {
                 self.ticks(process, actions);
             }
             // Includes a primary with a pending claim, which may have won without knowing it.
-            let asks = |primary: &Primary| primary.status().state == Role::Claiming;
+            let asks = |primary: &Primary| primary.status().role == Role::Claiming;
             let ends = matches!(&state.state, ProcessState::Running(primary) if is_running(primary) || asks(primary));
             let ends = ends && state.pending_claim.is_none();
             if ends && self.budget.power_offs > 0 {
@@ -465,7 +465,7 @@ impl World {
             _ => {
                 let (disks, snapshot_bytes) = (Vec::new(), 2);
                 let (ram_bytes, heartbeat_ns, failure_ns) = (1, 1, 2);
-                HandshakeMessage::Hello(VmOffer {
+                HandshakeMessage::Hello(WorkloadOffer {
                     vm,
                     generation,
                     ram_bytes,
@@ -483,7 +483,7 @@ impl World {
 
 /// Returns whether the primary believes that it runs the VM.
 pub(super) fn is_running(primary: &Primary) -> bool {
-    matches!(primary.status().state, Role::Solo | Role::Primary)
+    matches!(primary.status().role, Role::Unprotected | Role::Primary)
 }
 
 /// Returns whether a primary's handshake is blocked on input.

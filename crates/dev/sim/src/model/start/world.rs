@@ -2,7 +2,7 @@
 
 use pollux_arbiter::{Claim, MemoryArbiter, Secret, first_generation};
 use pollux_protocol::pairing::{
-    BackupPairing, BackupRequirements, HandshakeMessage, PairingFailure, PeerIdentity, PrimaryPairing, VmOffer,
+    BackupPairing, BackupRequirements, HandshakeMessage, PairingFailure, PeerIdentity, PrimaryPairing, WorkloadOffer,
 };
 use pollux_protocol::{Backup, HaltReason, HostTime, Message, Primary, ProtocolConfig};
 use pollux_types::{Digest, Generation};
@@ -241,7 +241,7 @@ impl World {
     /// Starts the VM in a process, unless the ledger shows a holder.
     pub fn start(&mut self, process: usize) {
         self.mismatched.remove(&process);
-        let newest = self.ledger.newest(VM);
+        let newest = self.ledger.latest_claim(VM);
         let after = newest.map(|claim| claim.holder.clone());
         let Ok(generation) = first_generation(newest) else {
             self.procs[process].state = ProcessState::ExitReason(ExitReason::Held);
@@ -252,7 +252,7 @@ impl World {
         let nonce = [0; 32];
         let handshake = PeerIdentity { vm: vm.clone(), generation, arbiter: ARBITER, holder: holder.clone(), nonce };
         let (disks, snapshot_bytes) = (Vec::new(), SNAPSHOT_BYTES);
-        let terms = VmOffer {
+        let terms = WorkloadOffer {
             vm,
             generation,
             ram_bytes: 1,
@@ -295,7 +295,7 @@ impl World {
     /// Returns whether the VM may be started.
     #[must_use]
     pub fn is_free(&self) -> bool {
-        first_generation(self.ledger.newest(VM)).is_ok()
+        first_generation(self.ledger.latest_claim(VM)).is_ok()
     }
 
     /// Returns whether any start has failed.

@@ -9,11 +9,11 @@ fn init_and_open(directory: &Path) -> DirectoryStore {
 }
 
 /// Updates the entry `x` the given number of times.
-fn change(store: &mut DirectoryStore, times: u8) {
+fn update_repeatedly(store: &mut DirectoryStore, times: u8) {
     for n in 0..times {
         let before = store.get("x").expect("read the entry");
-        let change = store.compare_and_swap("x", before.as_ref(), Some(&[n])).expect("change the entry");
-        assert!(matches!(change, WriteOutcome::Committed(_)));
+        let outcome = store.compare_and_swap("x", before.as_ref(), Some(&[n])).expect("change the entry");
+        assert!(matches!(outcome, WriteOutcome::Committed(_)));
     }
 }
 
@@ -24,7 +24,7 @@ fn concurrent_updates_are_not_lost() {
     store.create("x", b"").expect("create the entry");
     // Each writer appends unique tokens, and records which appends were confirmed and which have an unknown
     // outcome.
-    let work = |writer: u8, mut store: DirectoryStore| {
+    let run_writer = |writer: u8, mut store: DirectoryStore| {
         let (mut applied, mut unknown, mut n) = (Vec::new(), Vec::new(), 0);
         while applied.len() < 10 {
             n += 1;
@@ -42,7 +42,7 @@ fn concurrent_updates_are_not_lost() {
     let results: Vec<_> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|writer| (writer, store.clone())).collect();
         let threads: Vec<_> =
-            threads.into_iter().map(|(writer, store)| scope.spawn(move || work(writer, store))).collect();
+            threads.into_iter().map(|(writer, store)| scope.spawn(move || run_writer(writer, store))).collect();
         threads.into_iter().map(|thread| thread.join().expect("join the thread")).collect()
     });
     let stored = store.get("x").expect("read the entry").expect("the entry exists").value;
@@ -64,12 +64,16 @@ fn retry_is_idempotent_after_later_updates() {
         let before = if exists { store.get("x").expect("read the entry") } else { None };
         // The response is lost, and another writer updates the entry before the retry.
         let update = |writer| store.compare_and_swap_as([writer; 8], "x", before.as_ref(), Some(b"mine"));
-        let result = update(1).expect("send the request");
+        let result = update(1).expect("update the entry");
         assert!(matches!(result, WriteOutcome::Committed(_)));
-        let mine = store.clone().get("x").expect("read the entry").expect("the entry exists");
-        assert!(matches!(store.clone().replace(&mine, b"yours"), Ok(WriteOutcome::Committed(_))));
-        assert_eq!(update(1).expect("send the request"), result);
-        assert_eq!(update(2).expect("send the request"), WriteOutcome::Conflict, "a different writer must be refused");
+        let own_entry = store.clone().get("x").expect("read the entry").expect("the entry exists");
+        assert!(matches!(store.clone().replace(&own_entry, b"yours"), Ok(WriteOutcome::Committed(_))));
+        assert_eq!(update(1).expect("retry the update"), result);
+        assert_eq!(
+            update(2).expect("update as another writer"),
+            WriteOutcome::Conflict,
+            "a different writer must be refused"
+        );
     }
 }
 
@@ -77,26 +81,28 @@ fn retry_is_idempotent_after_later_updates() {
 fn old_versions_are_pruned_and_stalled_writer_fails() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let mut store = init_and_open(directory.path());
-    change(&mut store, 20);
-    let names = store.names().expect("list the files");
+    update_repeatedly(&mut store, 20);
+    let names = store.file_names().expect("list the files");
     assert_eq!(names.iter().filter(|name| name.starts_with("x@")).count(), KEPT_VERSIONS as usize);
     // A writer read version 3, stalled, and now links version 4, whose name has been pruned.
-    let [predecessor, late] = [3, 4].map(|revision| EntryVersion {
+    let [predecessor, stale_version] = [3, 4].map(|revision| EntryVersion {
         key: "x".into(),
         revision: Revision(revision),
         writer: [9; 8],
         value: Some(b"late".to_vec()),
     });
-    store.create_file("x@4", &late.encode()).expect("create the file");
+    store.create_file("x@4", &stale_version.encode()).expect("create the file");
     assert!(
-        !store.is_valid_successor(&late, Some(&predecessor)).expect("validate the version"),
+        !store.is_valid_successor(&stale_version, Some(&predecessor)).expect("validate the version"),
         "a version with a pruned predecessor must be invalid"
     );
     assert!(
-        !store.is_valid_successor(&EntryVersion { revision: Revision(1), ..late }, None).expect("validate the version")
+        !store
+            .is_valid_successor(&EntryVersion { revision: Revision(1), ..stale_version }, None)
+            .expect("validate the version")
     );
     assert_eq!(store.get("x").expect("read the entry").expect("the entry exists").value, [19]);
-    change(&mut store, 1);
+    update_repeatedly(&mut store, 1);
     assert!(!directory.path().join("x@4").exists(), "the next update must prune the stale file");
 }
 
@@ -119,7 +125,7 @@ fn retry_is_idempotent() {
 fn sweep_removes_old_tombstones_and_heartbeats() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let mut store = init_and_open(directory.path());
-    change(&mut store, 2);
+    update_repeatedly(&mut store, 2);
     let entry = store.get("x").expect("read the entry").expect("the entry exists");
     store.remove(&entry).expect("remove the entry");
     store.create("y", b"1").expect("create the entry");
@@ -136,7 +142,7 @@ fn sweep_removes_old_tombstones_and_heartbeats() {
     let (entries, _) = store.list("").expect("list the entries");
     assert_eq!(entries.len(), 1, "an old entry that was not deleted must be kept");
     assert_eq!(store.heartbeats().expect("read the heartbeats"), [("new".to_owned(), b"1".to_vec())]);
-    change(&mut store, 1);
+    update_repeatedly(&mut store, 1);
 }
 
 #[test]

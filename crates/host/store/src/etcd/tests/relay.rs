@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 /// The traffic that the relay drops.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Loss {
+pub(super) enum DropMode {
     Nothing,
     /// Requests do not reach the member.
     Requests,
@@ -25,17 +25,17 @@ impl Relay {
     pub(super) fn start(to: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let address = listener.local_addr().expect("get the local address").to_string();
-        let loss = Arc::new(AtomicU8::new(Loss::Nothing as u8));
-        let state = Arc::clone(&loss);
+        let loss = Arc::new(AtomicU8::new(DropMode::Nothing as u8));
+        let drop_mode = Arc::clone(&loss);
         std::thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let Ok(member) = TcpStream::connect(&to) else { continue };
                 for (from, to, direction) in [
-                    (client.try_clone(), member.try_clone(), Loss::Requests),
-                    (Ok(member), Ok(client), Loss::Responses),
+                    (client.try_clone(), member.try_clone(), DropMode::Requests),
+                    (Ok(member), Ok(client), DropMode::Responses),
                 ] {
-                    let (Ok(from), Ok(to), state) = (from, to, Arc::clone(&state)) else { continue };
-                    std::thread::spawn(move || forward(from, to, &state, direction));
+                    let (Ok(from), Ok(to), drop_mode) = (from, to, Arc::clone(&drop_mode)) else { continue };
+                    std::thread::spawn(move || forward(from, to, &drop_mode, direction));
                 }
             }
         });
@@ -46,16 +46,16 @@ impl Relay {
         self.address.clone()
     }
 
-    pub(super) fn set(&self, loss: Loss) {
+    pub(super) fn set_loss(&self, loss: DropMode) {
         self.loss.store(loss as u8, Ordering::SeqCst);
     }
 }
 
 /// Forwards one direction until either end closes or the relay is set to drop that direction.
-fn forward(mut from: TcpStream, mut to: TcpStream, state: &AtomicU8, direction: Loss) {
+fn forward(mut from: TcpStream, mut to: TcpStream, drop_mode: &AtomicU8, direction: DropMode) {
     let mut buffer = [0; 65536];
     while let Ok(n @ 1..) = from.read(&mut buffer) {
-        if state.load(Ordering::SeqCst) == direction as u8 || to.write_all(&buffer[..n]).is_err() {
+        if drop_mode.load(Ordering::SeqCst) == direction as u8 || to.write_all(&buffer[..n]).is_err() {
             break;
         }
     }

@@ -16,7 +16,7 @@ fn run(directory: &Path, program: &str, args: &[&str]) -> String {
 }
 
 /// Creates a certificate and key for the loopback address, signed by `ca` or self-signed.
-fn certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
+fn create_certificate(directory: &Path, name: &str, subject: &str, ca: Option<&str>) -> [PathBuf; 2] {
     let [certificate, key] = ["pem", "key"].map(|kind| format!("{name}.{kind}"));
     let mut args = vec!["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
     args.extend(["-days", "2", "-subj", subject, "-out", &certificate, "-keyout", &key]);
@@ -35,10 +35,11 @@ fn secured_etcd_conforms_and_rejects_bad_credentials() {
     pollux_testing::require!("etcd", "etcdctl", "openssl");
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let directory = temp.path();
-    let [[ca, _], [other, _]] = ["ca", "other"].map(|name| certificate(directory, name, &format!("/CN={name}"), None));
-    let signed = |name, subject| certificate(directory, name, subject, Some("ca"));
-    let (member, client) = (signed("member", "/CN=member"), signed("own", "/O=Pollux"));
-    let [named, named_key] = signed("named", "/CN=pollux");
+    let [[ca, _], [other_ca, _]] =
+        ["ca", "other"].map(|name| create_certificate(directory, name, &format!("/CN={name}"), None));
+    let create_signed = |name, subject| create_certificate(directory, name, subject, Some("ca"));
+    let (member, client) = (create_signed("member", "/CN=member"), create_signed("own", "/O=Pollux"));
+    let [common_name_cert, common_name_key] = create_signed("named", "/CN=pollux");
     let certificates = Certificates { ca: ca.clone(), member };
     let etcd = EtcdCluster::start_with(directory, vec![MemberHost::local()], Some(certificates)).expect("start etcd");
     let endpoint = etcd.endpoint(0);
@@ -53,7 +54,7 @@ fn secured_etcd_conforms_and_rejects_bad_credentials() {
     etcdctl(&["user", "grant-role", "pollux", "vms"]);
     etcdctl(&["user", "grant-role", "root", "root"]);
     etcdctl(&["auth", "enable"]);
-    let [password, wrong] = [PASSWORD, "wrong"].map(|text| {
+    let [password, wrong_password] = [PASSWORD, "wrong"].map(|text| {
         let file = directory.join(text.replace(' ', "-"));
         std::fs::write(&file, text).expect("write the test file");
         file
@@ -66,23 +67,23 @@ fn secured_etcd_conforms_and_rejects_bad_credentials() {
         ..etcd.url(prefix)
     };
     let count = AtomicU32::new(0);
-    let fresh = || {
+    let new_fixture = || {
         let relay = Relay::start(endpoint.clone());
         let mut url = url(&format!("pollux/lab{}", count.fetch_add(1, Ordering::Relaxed)));
         url.endpoints = vec![relay.address()];
         EtcdStore::init(&url).expect("initialize the store");
-        Fixture { url, relay, loss: Loss::Responses }
+        Fixture { url, relay, loss: DropMode::Responses }
     };
-    conformance::check(fresh);
-    kv::conformance::check(fresh);
-    let good = url("pollux/lab0");
+    conformance::check(new_fixture);
+    kv::conformance::check(new_fixture);
+    let valid_url = url("pollux/lab0");
     let invalid_clients = [
-        ("UnknownIssuer", EtcdUrl { ca: Some(other), ..good.clone() }),
-        ("Certificate", EtcdUrl { cert: None, ..good.clone() }),
+        ("UnknownIssuer", EtcdUrl { ca: Some(other_ca), ..valid_url.clone() }),
+        ("Certificate", EtcdUrl { cert: None, ..valid_url.clone() }),
         // etcd treats the common name as a user name, and rejects such certificates on the gateway.
-        ("CommonName", EtcdUrl { cert: Some((named, named_key)), ..good.clone() }),
-        ("user name is empty", EtcdUrl { user: None, ..good.clone() }),
-        ("invalid user ID or password", EtcdUrl { user: Some(("pollux".into(), wrong)), ..good.clone() }),
+        ("CommonName", EtcdUrl { cert: Some((common_name_cert, common_name_key)), ..valid_url.clone() }),
+        ("user name is empty", EtcdUrl { user: None, ..valid_url.clone() }),
+        ("invalid user ID or password", EtcdUrl { user: Some(("pollux".into(), wrong_password)), ..valid_url.clone() }),
         ("permission denied", url("others")),
         ("disconnected", etcd.url("pollux/lab0")),
     ];
@@ -90,5 +91,5 @@ fn secured_etcd_conforms_and_rejects_bad_credentials() {
         let error = EtcdStore::open(&url).map(drop).expect_err(expected).to_string();
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    EtcdStore::open(&good).expect("open the store");
+    EtcdStore::open(&valid_url).expect("open the store");
 }

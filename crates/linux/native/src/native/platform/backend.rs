@@ -53,7 +53,7 @@ impl Platform {
 
 impl Backend for Platform {
     fn now(&self) -> VirtTime {
-        self.clock.at(self.steps)
+        self.clock.time_at(self.steps)
     }
 
     fn read(&mut self, space: AddressSpaceId, addr: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {

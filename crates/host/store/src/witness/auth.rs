@@ -2,12 +2,12 @@
 //! use plain text.
 
 use super::client::Connector;
-use super::server::{Acceptor, Duplex};
+use super::server::{Acceptor, ReadWrite};
 use pollux_trust::{Channel, HANDSHAKE_TIMEOUT, Policy, Service};
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
 
-fn duplex(channel: Channel) -> Box<dyn Duplex> {
+fn into_stream(channel: Channel) -> Box<dyn ReadWrite> {
     match channel {
         Channel::Plain(stream) => Box::new(stream),
         Channel::Trusted(stream) => Box::new(stream),
@@ -15,16 +15,16 @@ fn duplex(channel: Channel) -> Box<dyn Duplex> {
 }
 
 impl Connector for Policy {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         let channel = self.connect_on(stream, Service::Witness, HANDSHAKE_TIMEOUT);
-        channel.map(duplex).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error))
+        channel.map(into_stream).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, error))
     }
 }
 
 impl Acceptor for Policy {
-    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Duplex>> {
+    fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn ReadWrite>> {
         match self.accept(stream, Service::Witness, HANDSHAKE_TIMEOUT) {
-            Ok(Some(channel)) => Ok(duplex(channel)),
+            Ok(Some(channel)) => Ok(into_stream(channel)),
             Ok(None) => Err(io::Error::new(
                 ErrorKind::ConnectionAborted,
                 "the client has joined with a token and will reconnect",

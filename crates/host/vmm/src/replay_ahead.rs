@@ -1,25 +1,25 @@
-//! Scheduling for the warm `journal` strategy: a checkpoint-based backup executes its log while the host has
-//! a spare CPU, which shortens a takeover.
+//! Schedules replay-ahead for the `journal` strategy (the `warm` setting): a checkpoint-based backup executes its log
+//! while the host has a spare CPU, which shortens a takeover.
 //!
-//! The executing thread also sends the acknowledgements that clients wait for, so it cannot run at a low
-//! priority. Instead it pauses execution when the host is busy. It executes in bursts, so that an idle VM's
-//! memory can be paged out in between.
+//! The executing thread also sends the acknowledgements that clients wait for, so it cannot run at a low priority.
+//! Instead it pauses execution when the host is busy. It executes in bursts, so that an idle workload's memory can be
+//! paged out in between.
 //!
-//! Source: proc_loadavg(5). `pollux-replica` explains why checkpoints still apply to a machine that has
-//! executed.
+//! Source: proc_loadavg(5). `pollux-replica` explains why checkpoints still apply to a machine that has executed.
 
 use pollux_replica::HostTime;
 
-/// A burst starts when the backup lags by more than this many steps, a few tenths of a second of execution.
+/// A burst starts when the backup lags by more than this many steps (instructions, for a VM), a few tenths of a second
+/// of execution.
 const LAG_THRESHOLD_STEPS: u64 = 100_000_000;
 /// How often the host's load is sampled.
 const LOAD_CHECK_INTERVAL_NS: u64 = 20_000_000;
 /// Number of consecutive overloaded samples that pauses execution. Brief overload is normal.
 const BUSY_SAMPLES: u32 = 5;
 
-/// Decides when a warm backup executes its log.
+/// Decides when a checkpoint-based backup executes its log.
 #[derive(Debug)]
-pub(crate) struct WarmScheduler {
+pub(crate) struct ReplayAheadScheduler {
     cpus: usize,
     is_behind: bool,
     next_load_check: HostTime,
@@ -27,18 +27,18 @@ pub(crate) struct WarmScheduler {
 }
 
 /// Returns the number of runnable threads on this host, including the caller.
-pub(crate) fn runnable() -> Option<usize> {
+pub(crate) fn runnable_threads() -> Option<usize> {
     let text = std::fs::read_to_string("/proc/loadavg").ok()?;
     text.split(' ').nth(3)?.split_once('/')?.0.parse().ok()
 }
 
-impl WarmScheduler {
+impl ReplayAheadScheduler {
     pub(crate) fn new(cpus: usize) -> Self {
         Self { cpus, is_behind: false, next_load_check: HostTime(0), busy_samples: 0 }
     }
 
-    /// Creates a scheduler for all CPUs of the host, because [`runnable`] also counts the threads of the
-    /// entire host.
+    /// Creates a scheduler for all CPUs of the host, because [`runnable_threads`] also counts the threads of the entire
+    /// host.
     pub(crate) fn for_host() -> Self {
         let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         // The first `cpu` line is the total.
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn catch_up_starts_at_threshold_and_yields_to_load() {
-        let (mut scheduler, mut now) = (WarmScheduler::new(2), HostTime(0));
+        let (mut scheduler, mut now) = (ReplayAheadScheduler::new(2), HostTime(0));
         let mut decide = |behind, threads| {
             now = now.after(LOAD_CHECK_INTERVAL_NS);
             scheduler.should_execute(now, behind, || Some(threads))
@@ -82,6 +82,6 @@ mod tests {
 
     #[test]
     fn host_reports_load_and_cpus() {
-        assert!(runnable().is_some() && WarmScheduler::for_host().cpus > 0);
+        assert!(runnable_threads().is_some() && ReplayAheadScheduler::for_host().cpus > 0);
     }
 }

@@ -1,12 +1,11 @@
 //! Copy-on-write snapshots. A snapshot is read as a stream while the machine continues to run.
 //!
-//! Invariants: the stream contains the state at the time of the freeze, regardless of later execution. The
-//! extra memory is limited to one chunk of the stream, plus one copy of each page that the guest overwrote
-//! before the page was read.
+//! Invariants: the stream contains the state at the time when the snapshot began, regardless of later execution. The
+//! extra memory is limited to one chunk of the stream, plus one copy of each page that the guest overwrote before the
+//! page was read.
 //!
-//! The stream contains all state except memory, then the non-zero pages in ascending order, each with its
-//! page number. The content is machine-specific and is wrapped in a versioned, checksummed container
-//! (`pollux_codec::snapshot`).
+//! The stream contains all state except memory, then the non-zero pages in ascending order, each with its page number.
+//! The content is machine-specific and is wrapped in a versioned, checksummed container (`pollux_codec::snapshot`).
 
 use crate::Replayable;
 use alloc::string::String;
@@ -18,35 +17,35 @@ use pollux_types::{GuestAddr, Icount};
 const CHUNK_PAGES: usize = 256;
 
 /// A machine that supports one copy-on-write snapshot at a time.
-pub trait Freeze: Replayable {
+pub trait CowSnapshot: Replayable {
     /// Takes a copy-on-write snapshot of the current state and discards any earlier one. Excludes caches,
     /// host resources and queued outputs. Takes negligible time.
-    fn freeze(&mut self);
+    fn begin_snapshot(&mut self);
 
     /// Scans up to `max_pages` more pages of the snapshot. Returns the encoded size in bytes once all pages
     /// have been scanned.
-    fn measure_frozen(&mut self, max_pages: usize) -> Option<u64>;
+    fn compute_snapshot_size(&mut self, max_pages: usize) -> Option<u64>;
 
-    /// Appends the next chunk of the snapshot: either non-memory state or up to `max_pages` pages, which are
-    /// then freed. Returns false at the end. [`Freeze::measure_frozen`] must have completed first.
-    fn read_frozen(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
+    /// Appends the next chunk of the snapshot: either non-memory state or up to `max_pages` pages, which are then
+    /// freed. Returns false at the end. [`CowSnapshot::compute_snapshot_size`] must have completed first.
+    fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;
 
     /// Discards the snapshot.
-    fn thaw(&mut self);
+    fn discard_snapshot(&mut self);
 
     /// Returns `Some` if the snapshot has a guest kernel and physical memory that can be inspected.
     fn inspector(&self) -> Option<&dyn Inspect>;
 }
 
-/// Read access to a copy-on-write snapshot. Pages that [`Freeze::read_frozen`] has freed are no longer
+/// Read access to a copy-on-write snapshot. Pages that [`CowSnapshot::read_snapshot`] has freed are no longer
 /// available.
-pub trait Inspect: Freeze {
-    /// Returns whether every hart is in user mode or asleep. Kernel data structures are more likely to be
+pub trait Inspect: CowSnapshot {
+    /// Returns whether every hart (virtual CPU) is in user mode or asleep. Kernel data structures are more likely to be
     /// consistent in a snapshot taken at such a time.
     fn is_quiescent(&self) -> bool;
 
-    /// Returns the icount of the snapshot, or `None` if there is no snapshot to inspect.
-    fn frozen_at(&self) -> Option<Icount>;
+    /// Returns the machine's logical clock at the time of the snapshot, or `None` if there is no snapshot to inspect.
+    fn snapshot_icount(&self) -> Option<Icount>;
 
     /// Returns the guest physical address range of the snapshot's memory.
     fn inspect_range(&self) -> Range<u64>;
@@ -76,17 +75,17 @@ pub struct DeviceState {
 
 /// Iterates over the snapshot of a paused machine in chunks.
 #[derive(Debug)]
-pub struct SnapshotChunks<'a, M: Freeze + ?Sized> {
+pub struct SnapshotChunks<'a, M: CowSnapshot + ?Sized> {
     machine: &'a mut M,
     bytes: u64,
 }
 
-impl<'a, M: Freeze + ?Sized> SnapshotChunks<'a, M> {
-    /// Freezes the machine and measures the snapshot.
+impl<'a, M: CowSnapshot + ?Sized> SnapshotChunks<'a, M> {
+    /// Begins a snapshot and computes its size.
     pub fn new(machine: &'a mut M) -> Self {
-        machine.freeze();
+        machine.begin_snapshot();
         let bytes = loop {
-            if let Some(bytes) = machine.measure_frozen(usize::MAX) {
+            if let Some(bytes) = machine.compute_snapshot_size(usize::MAX) {
                 break bytes;
             }
         };
@@ -104,12 +103,12 @@ impl<'a, M: Freeze + ?Sized> SnapshotChunks<'a, M> {
     }
 }
 
-impl<M: Freeze + ?Sized> Iterator for SnapshotChunks<'_, M> {
+impl<M: CowSnapshot + ?Sized> Iterator for SnapshotChunks<'_, M> {
     type Item = Vec<u8>;
 
     fn next(&mut self) -> Option<Vec<u8>> {
         let mut chunk = Vec::new();
-        while self.machine.read_frozen(CHUNK_PAGES, &mut chunk) {
+        while self.machine.read_snapshot(CHUNK_PAGES, &mut chunk) {
             if !chunk.is_empty() {
                 return Some(chunk);
             }
@@ -118,8 +117,8 @@ impl<M: Freeze + ?Sized> Iterator for SnapshotChunks<'_, M> {
     }
 }
 
-impl<M: Freeze + ?Sized> Drop for SnapshotChunks<'_, M> {
+impl<M: CowSnapshot + ?Sized> Drop for SnapshotChunks<'_, M> {
     fn drop(&mut self) {
-        self.machine.thaw();
+        self.machine.discard_snapshot();
     }
 }

@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn unsafe_is_found_inside_a_macro() {
-        let source = |path, text| Source::parse(path, text).expect("Rust");
+        let source = |path, text| Source::parse(path, text).expect("parse the test source");
         let bad = "fn f() {\n    m!(unsafe { g() });\n}";
         assert_eq!(check(&[source("crates/host/io/src/net.rs", bad)]).len(), 1);
         assert!(check(&[source("crates/host/io/src/sys/tap.rs", bad)]).is_empty());

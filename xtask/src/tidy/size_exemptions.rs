@@ -7,10 +7,10 @@ use serde::Deserialize;
 /// An entry must be lowered when it exceeds the actual size by more than this.
 const SLACK_LINES: usize = 20;
 
-/// The content of the file.
+/// The content of the exemptions file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Ratchet {
+pub(crate) struct SizeExemptions {
     /// Exempt functions.
     #[serde(default)]
     pub(crate) function: Vec<Exemption>,
@@ -35,20 +35,20 @@ pub(crate) struct Exemption {
 }
 
 /// A list of exemptions, and which of them were needed.
-pub(crate) struct Exemptions<'a> {
+pub(crate) struct ExemptionTracker<'a> {
     entries: &'a [Exemption],
     used: Vec<bool>,
     limit: usize,
 }
 
-impl Ratchet {
+impl SizeExemptions {
     /// Parses the file.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         toml::from_str(text).context("xtask/ratchet.toml")
     }
 }
 
-impl<'a> Exemptions<'a> {
+impl<'a> ExemptionTracker<'a> {
     /// Creates the exemptions from a limit of `limit` lines.
     pub(crate) fn new(entries: &'a [Exemption], limit: usize) -> Self {
         Self { entries, used: vec![false; entries.len()], limit }
@@ -74,7 +74,7 @@ impl<'a> Exemptions<'a> {
     }
 
     /// Returns a problem for each entry that is unused or has no reason.
-    pub(crate) fn stale(self) -> Vec<String> {
+    pub(crate) fn stale_entries(self) -> Vec<String> {
         let entry = |e: &Exemption| format!("{} {}", e.path, e.name).trim_end().to_owned();
         let unused = self.entries.iter().zip(&self.used).filter(|&(_, used)| !used);
         let unused = unused

@@ -13,10 +13,10 @@ use std::net::SocketAddr;
 pub fn fuzz_messages(trust: &Trust, key: PublicKey, token: Option<&Token>, bytes: &[u8]) -> Vec<Peer> {
     let mut accepted = Vec::new();
     if let Ok(ClientHello { rotations, join }) = postcard::from_bytes(bytes) {
-        accepted.extend(trust.recognise(key, &rotations).ok().flatten());
+        accepted.extend(trust.identify_peer(key, &rotations).ok().flatten());
         if let Some(mut join) = join {
             join.secret = token.map_or(join.secret, |token| token.secret);
-            accepted.extend(trust.admit(key, join).ok().and_then(Result::ok));
+            accepted.extend(trust.validate_and_redeem(key, join).ok().and_then(Result::ok));
         }
     }
     if let Ok(server_hello) = postcard::from_bytes::<ServerHello>(bytes) {

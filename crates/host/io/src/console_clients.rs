@@ -1,9 +1,9 @@
-//! The clients that are attached to a console, and its recent output.
+//! Tracks the clients that are attached to a console, and keeps recent output for clients that attach later.
 //!
 //! Each client has its own queue, so a client that stops reading loses only its own output.
 
 use crate::events::EventSender;
-use crate::queue::{OutputQueue, Unit};
+use crate::queue::{ItemKind, OutputQueue};
 use pollux_fs::socket;
 use pollux_replica::Event;
 use pollux_types::ConsoleId;
@@ -18,14 +18,14 @@ use std::time::Instant;
 
 /// Bytes of output that are kept for clients that attach later.
 const BACKLOG_BYTES: usize = 64 * 1024;
-const MAX_VIEWERS: usize = 8;
+const MAX_CLIENTS: usize = 8;
 
 /// The clients of one console. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Viewers(Arc<Mutex<State>>);
+pub struct ConsoleClients(Arc<Mutex<ClientsState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ClientsState {
     last_id: u64,
     queues: BTreeMap<u64, OutputQueue>,
     backlog: VecDeque<u8>,
@@ -33,7 +33,7 @@ struct State {
 
 /// An attached client. Dropping it detaches the client.
 #[derive(Debug)]
-pub struct Subscription(Viewers, u64);
+pub struct Subscription(ConsoleClients, u64);
 
 impl Drop for Subscription {
     fn drop(&mut self) {
@@ -43,8 +43,8 @@ impl Drop for Subscription {
     }
 }
 
-impl Viewers {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl ConsoleClients {
+    fn lock(&self) -> MutexGuard<'_, ClientsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -60,10 +60,10 @@ impl Viewers {
     /// Fails if eight clients are already attached.
     pub fn subscribe(&self, mut write: impl FnMut(&[u8]) -> bool + Send + 'static) -> io::Result<Subscription> {
         let mut state = self.lock();
-        if state.queues.len() >= MAX_VIEWERS {
-            return Err(io::Error::other(format!("{MAX_VIEWERS} clients are attached already")));
+        if state.queues.len() >= MAX_CLIENTS {
+            return Err(io::Error::other(format!("{MAX_CLIENTS} clients are attached already")));
         }
-        let queue = OutputQueue::spawn("viewer-out".into(), Unit::Bytes, move |batch| write(&batch.concat()))?;
+        let queue = OutputQueue::spawn("client-out".into(), ItemKind::Bytes, move |batch| write(&batch.concat()))?;
         queue.try_push(state.backlog.iter().copied().collect());
         state.last_id += 1;
         let id = state.last_id;
@@ -74,10 +74,10 @@ impl Viewers {
     /// Serves the raw bytes of console `id` on a Unix socket at `path`. Input goes to `events`.
     pub(crate) fn serve(&self, path: &Path, id: ConsoleId, events: &EventSender) -> io::Result<()> {
         let listener = socket::bind(path)?;
-        let (viewers, events) = (self.clone(), events.clone());
+        let (clients, events) = (self.clone(), events.clone());
         std::thread::Builder::new().name("console".into()).spawn(move || {
             socket::serve(&listener, "console socket", |stream| {
-                if let Err(error) = viewers.attach(&stream, id, events.clone()) {
+                if let Err(error) = clients.attach(&stream, id, events.clone()) {
                     let _ = stream.set_nonblocking(true);
                     let _ = write!(&stream, "[pollux: cannot attach to the console: {error}]\r\n");
                 }
@@ -89,7 +89,7 @@ impl Viewers {
     fn attach(&self, stream: &UnixStream, id: ConsoleId, events: EventSender) -> io::Result<()> {
         let (reader, mut writer) = (stream.try_clone()?, stream.try_clone()?);
         let subscription = self.subscribe(move |bytes| writer.write_all(bytes).is_ok())?;
-        std::thread::Builder::new().name("viewer".into()).spawn(move || {
+        std::thread::Builder::new().name("console-client".into()).spawn(move || {
             forward_input(&reader, id, &events);
             // A client that has closed only its writing half still reads.
             while poll(&mut [PollFd::new(&reader, PollFlags::empty())], None) == Err(rustix::io::Errno::INTR) {}
@@ -114,7 +114,7 @@ impl Viewers {
         self.lock().queues.values_mut().for_each(OutputQueue::close);
     }
 
-    /// After [`Viewers::close`], waits until the queued output is written, at most until `deadline`.
+    /// After [`ConsoleClients::close`], waits until the queued output is written, at most until `deadline`.
     pub(crate) fn wait_closed(&self, deadline: Instant) {
         self.lock().queues.values().for_each(|queue| _ = queue.wait_closed(deadline));
     }
@@ -137,31 +137,31 @@ mod tests {
     use crate::events::inbox;
     use std::time::Duration;
 
-    struct Socket {
-        viewers: Viewers,
+    struct TestConsole {
+        clients: ConsoleClients,
         path: std::path::PathBuf,
         inbox: crate::events::Inbox,
         _directory: tempfile::TempDir,
     }
 
-    fn socket() -> Socket {
+    fn test_console() -> TestConsole {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let path = directory.path().join("console");
         let (events, inbox) = inbox();
-        let attached = Viewers::default();
-        attached.serve(&path, ConsoleId::Uart, &events).expect("serve the console socket");
-        Socket { viewers: attached, path, inbox, _directory: directory }
+        let clients = ConsoleClients::default();
+        clients.serve(&path, ConsoleId::Uart, &events).expect("serve the console socket");
+        TestConsole { clients: clients, path, inbox, _directory: directory }
     }
 
-    impl Socket {
+    impl TestConsole {
         fn attach(&self) -> UnixStream {
             let stream = UnixStream::connect(&self.path).expect("connect to the socket");
             stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set the read timeout");
             stream
         }
-        fn wait_for(&self, count: usize) {
+        fn wait_for_client_count(&self, count: usize) {
             let started = Instant::now();
-            while self.viewers.lock().queues.len() != count {
+            while self.clients.lock().queues.len() != count {
                 assert!(started.elapsed() < Duration::from_secs(20), "timed out waiting for {count} attached clients");
                 std::thread::sleep(Duration::from_millis(2));
             }
@@ -180,35 +180,35 @@ mod tests {
 
     #[test]
     fn idle_client_frees_slot_on_disconnect() {
-        let socket = socket();
-        for _ in 0..3 * MAX_VIEWERS {
-            let stream = socket.attach();
-            socket.wait_for(1);
+        let console = test_console();
+        for _ in 0..3 * MAX_CLIENTS {
+            let stream = console.attach();
+            console.wait_for_client_count(1);
             drop(stream);
-            socket.wait_for(0);
+            console.wait_for_client_count(0);
         }
-        let all: Vec<_> = (0..MAX_VIEWERS).map(|_| socket.attach()).collect();
-        socket.wait_for(MAX_VIEWERS);
-        read_until(&mut socket.attach(), b"attached already");
+        let all: Vec<_> = (0..MAX_CLIENTS).map(|_| console.attach()).collect();
+        console.wait_for_client_count(MAX_CLIENTS);
+        read_until(&mut console.attach(), b"attached already");
         drop(all);
-        socket.wait_for(0);
-        let mut stream = socket.attach();
-        socket.wait_for(1);
-        socket.viewers.broadcast(b"login: ");
+        console.wait_for_client_count(0);
+        let mut stream = console.attach();
+        console.wait_for_client_count(1);
+        console.clients.broadcast(b"login: ");
         read_until(&mut stream, b"login: ");
     }
 
     #[test]
     fn stalled_client_does_not_block_others() {
-        let socket = socket();
-        let (mut stalled, mut active) = (socket.attach(), socket.attach());
-        socket.wait_for(2);
+        let console = test_console();
+        let (mut stalled, mut active) = (console.attach(), console.attach());
+        console.wait_for_client_count(2);
         for _ in 0..256 {
-            socket.viewers.broadcast(&[b'.'; 65536]);
+            console.clients.broadcast(&[b'.'; 65536]);
         }
         let reader = std::thread::spawn(move || read_until(&mut active, b"still here"));
         while !reader.is_finished() {
-            socket.viewers.broadcast(b"still here");
+            console.clients.broadcast(b"still here");
             std::thread::sleep(Duration::from_millis(5));
         }
         reader.join().expect("the active client keeps receiving");
@@ -220,20 +220,20 @@ mod tests {
             assert!(started.elapsed() < Duration::from_secs(20));
         }
         stalled.set_read_timeout(Some(Duration::from_secs(20))).expect("set the read timeout");
-        socket.viewers.broadcast(b"good morning");
+        console.clients.broadcast(b"good morning");
         read_until(&mut stalled, b"good morning");
     }
 
     #[test]
     fn half_closed_client_still_receives_output() {
-        let socket = socket();
-        let mut stream = socket.attach();
+        let console = test_console();
+        let mut stream = console.attach();
         stream.write_all(b"reboot\n").expect("write the data");
         stream.shutdown(Shutdown::Write).expect("shut down the write half");
-        let event = socket.inbox.wait(Duration::from_secs(20));
+        let event = console.inbox.wait(Duration::from_secs(20));
         assert!(matches!(event, Some(Event::Console { bytes, .. }) if bytes == b"reboot\n"));
         std::thread::sleep(Duration::from_millis(50));
-        socket.viewers.broadcast(b"bye");
+        console.clients.broadcast(b"bye");
         read_until(&mut stream, b"bye");
     }
 }

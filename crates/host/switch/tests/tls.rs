@@ -1,7 +1,7 @@
-//! Authenticated TCP ports.
+//! Tests switch ports that connect over TCP with mutual TLS authentication.
 
 use crate::common;
-use crate::common::{port, start};
+use crate::common::{port, start_switch};
 use pollux_switch::{PortClient, SwitchAddr};
 use pollux_trust::{Invitation, Policy, Role, Trust};
 use std::io::{Read, Write};
@@ -25,19 +25,20 @@ fn host() -> Host {
 }
 
 /// Starts a TCP switch and returns it with its address.
-fn switch(owner: &Host) -> (common::RunningSwitch, String) {
-    let switch = start(|config| {
+fn start_tls_switch(switch_host: &Host) -> (common::RunningSwitch, String) {
+    let switch = start_switch(|config| {
         config.listen = SwitchAddr::Tcp("127.0.0.1:0".into());
-        config.policy = owner.policy.clone();
+        config.policy = switch_host.policy.clone();
     });
     let SwitchAddr::Tcp(address) = switch.bound.listen.clone() else { panic!("expected a TCP address") };
     (switch, address)
 }
 
-fn join(client: &Host, owner: &Host, address: &str) {
+fn join(client: &Host, switch_host: &Host, address: &str) {
     let (addresses, valid) = (vec![address.to_owned()], Invitation::DEFAULT_VALIDITY);
-    let invitation = Invitation { name: None, joiner: Role::Host, issuer: Role::Switch, addresses, valid };
-    let token = owner.trust.invite(&invitation).unwrap();
+    let invitation =
+        Invitation { name: None, joiner_role: Role::Host, issuer_role: Role::Switch, addresses, validity: valid };
+    let token = switch_host.trust.invite(&invitation).unwrap();
     client.trust.join(&token, &[], TIMEOUT).unwrap();
 }
 
@@ -50,10 +51,10 @@ fn frame(number: u64, length: usize) -> Vec<u8> {
 
 #[test]
 fn authenticated_ports_deliver_frames_in_order() {
-    let [owner, a, b] = [(); 3].map(|()| host());
-    let (switch, address) = switch(&owner);
+    let [switch_host, a, b] = [(); 3].map(|()| host());
+    let (switch, address) = start_tls_switch(&switch_host);
     let mut ports = [&a, &b].map(|host| {
-        join(host, &owner, &address);
+        join(host, &switch_host, &address);
         port(PortClient::connect_with_policy(&switch.bound.listen, &host.policy, TIMEOUT).unwrap())
     });
     let [from, to] = &mut ports;
@@ -72,14 +73,14 @@ fn authenticated_ports_deliver_frames_in_order() {
 
 #[test]
 fn unauthenticated_and_stalled_clients_get_no_port() {
-    let [owner, a, outsider] = [(); 3].map(|()| host());
-    let (switch, address) = switch(&owner);
-    join(&a, &owner, &address);
+    let [switch_host, a, unknown_host] = [(); 3].map(|()| host());
+    let (switch, address) = start_tls_switch(&switch_host);
+    join(&a, &switch_host, &address);
     // These clients never start the handshake.
-    let stalling: Vec<_> = (0..4).map(|_| TcpStream::connect(&address).unwrap()).collect();
-    let known = || PortClient::connect_with_policy(&switch.bound.listen, &a.policy, TIMEOUT);
-    let port = known().expect("connect despite stalled clients");
-    let error = PortClient::connect_with_policy(&switch.bound.listen, &outsider.policy, TIMEOUT).unwrap_err();
+    let stalled_clients: Vec<_> = (0..4).map(|_| TcpStream::connect(&address).unwrap()).collect();
+    let connect_known_host = || PortClient::connect_with_policy(&switch.bound.listen, &a.policy, TIMEOUT);
+    let port = connect_known_host().expect("connect despite stalled clients");
+    let error = PortClient::connect_with_policy(&switch.bound.listen, &unknown_host.policy, TIMEOUT).unwrap_err();
     assert!(error.to_string().contains("does not know"), "{error}");
     // Try the port protocol without TLS.
     let mut plain = TcpStream::connect(&address).unwrap();
@@ -88,8 +89,8 @@ fn unauthenticated_and_stalled_clients_get_no_port() {
     let mut received = Vec::new();
     let _ = plain.read_to_end(&mut received);
     assert!(!received.windows(4).any(|part| part == b"PLXP") && received.len() < 32, "{received:?}");
-    let name = owner.trust.known().unwrap().peers()[0].name.clone();
-    owner.trust.forget(&name).unwrap().expect("the peer was known");
-    known().expect_err("the host was removed");
-    drop((port, stalling));
+    let name = switch_host.trust.known_peers().unwrap().peers()[0].name.clone();
+    switch_host.trust.forget(&name).unwrap().expect("the peer was known");
+    connect_known_host().expect_err("the host was removed");
+    drop((port, stalled_clients));
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// One half of an authenticated connection. Both halves share the TLS session.
 #[derive(Debug)]
-struct Half {
+struct TlsHalf {
     stream: Arc<pollux_trust::Stream>,
     /// The read timeout that was last set, cached to save a syscall.
     timeout: Option<Option<Duration>>,
@@ -20,8 +20,8 @@ impl Stream for pollux_trust::Stream {
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         enable_keepalive(&self)?;
         let stream = Arc::new(self);
-        let incoming = Half { stream: stream.clone(), timeout: None };
-        Ok((Box::new(Half { stream, timeout: None }), Box::new(incoming)))
+        let incoming = TlsHalf { stream: stream.clone(), timeout: None };
+        Ok((Box::new(TlsHalf { stream, timeout: None }), Box::new(incoming)))
     }
 
     fn channel_binding(&self) -> [u8; 32] {
@@ -45,7 +45,7 @@ impl Stream for Channel {
     }
 }
 
-impl ReadHalf for Half {
+impl ReadHalf for TlsHalf {
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
         if self.timeout != Some(timeout) {
             self.stream.set_read_timeout(timeout)?;
@@ -58,12 +58,12 @@ impl ReadHalf for Half {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    fn set_fast_keepalive(&mut self, closely: bool) -> io::Result<()> {
-        set_fast_keepalive(&*self.stream, closely)
+    fn set_fast_keepalive(&mut self, enabled: bool) -> io::Result<()> {
+        set_fast_keepalive(&*self.stream, enabled)
     }
 }
 
-impl WriteHalf for Half {
+impl WriteHalf for TlsHalf {
     fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
         self.stream.write_with_timeout(bytes, timeout)
     }
