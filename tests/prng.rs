@@ -1,9 +1,9 @@
-//! Seeded random number generators that tests in any crate include with `#[path]`. The sequences never
-//! change, so a seed identifies a failure.
+//! Seeded random number generators for tests. A test in any crate includes this file with `#[path]`. The sequences
+//! never change, so a seed is enough to reproduce a failure.
 //!
 //! The simulator has its own generator in `pollux_sim::random`.
 
-#![allow(dead_code, unreachable_pub, reason = "each test uses only some of these")]
+#![allow(dead_code, unreachable_pub, reason = "each test uses only some of these generators")]
 
 /// Returns the next SplitMix64 value (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
 pub fn splitmix(state: &mut u64) -> u64 {

@@ -1,35 +1,42 @@
-//! Archives for fuzzers: a good one to begin with, damage to it, and checksums that are right all the same.
+//! Builds tar archives for tests and fuzzers. It can also corrupt an archive and then repair its header checksums, so
+//! that the corrupt input gets past the checksum test.
 
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
-fn seal(header: &mut [u8]) {
+fn set_header_checksum(header: &mut [u8]) {
     header[148..156].fill(b' ');
     let sum: u32 = header.iter().map(|&byte| u32::from(byte)).sum();
     header[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
 }
 
-/// With the checksum of each block put right that looks like a header.
-pub(crate) fn sealed(mut archive: Vec<u8>) -> Vec<u8> {
-    archive.chunks_exact_mut(BLOCK).filter(|block| block[257..].starts_with(b"ustar")).for_each(seal);
+/// Recomputes the checksum of each block in `archive` that looks like a ustar header.
+pub(crate) fn fix_checksums(mut archive: Vec<u8>) -> Vec<u8> {
+    archive
+        .chunks_exact_mut(BLOCK_BYTES)
+        .filter(|block| block[257..].starts_with(b"ustar"))
+        .for_each(set_header_checksum);
     archive
 }
 
-pub(crate) fn entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Vec<u8> {
-    let (mut bytes, size) = (vec![0; BLOCK], format!("{:011o}", content.len()));
-    let zeros = [108, 116, 136, 263, 264, 329, 337].map(|at| (at, "0"));
-    for (at, text) in [(0, name), (100, "0000755"), (124, &size), (157, link), (257, "ustar")].into_iter().chain(zeros)
+/// Returns one archive entry: a ustar header, followed by `content` padded to a whole number of blocks.
+pub(crate) fn entry(name: &str, type_flag: u8, link_target: &str, content: &[u8]) -> Vec<u8> {
+    let (mut bytes, size) = (vec![0; BLOCK_BYTES], format!("{:011o}", content.len()));
+    let zero_fields = [108, 116, 136, 263, 264, 329, 337].map(|offset| (offset, "0"));
+    for (offset, text) in
+        [(0, name), (100, "0000755"), (124, &size), (157, link_target), (257, "ustar")].into_iter().chain(zero_fields)
     {
-        bytes[at..at + text.len()].copy_from_slice(text.as_bytes());
+        bytes[offset..offset + text.len()].copy_from_slice(text.as_bytes());
     }
-    bytes[156] = kind;
-    seal(&mut bytes);
+    bytes[156] = type_flag;
+    set_header_checksum(&mut bytes);
     bytes.extend_from_slice(content);
-    bytes.resize(bytes.len().next_multiple_of(BLOCK), 0);
+    bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
     bytes
 }
 
-/// An entry of each kind.
-pub(crate) fn all_kinds() -> Vec<u8> {
+/// Returns an archive with a directory, files, links, a device, a FIFO, PAX and GNU long-name headers, and OCI
+/// whiteouts.
+pub(crate) fn sample_archive() -> Vec<u8> {
     let entries = [
         ("etc/", b'5', "", ""),
         ("etc/passwd", b'0', "", "root:x:0:0::/:/program\n"),
@@ -45,15 +52,18 @@ pub(crate) fn all_kinds() -> Vec<u8> {
         ("etc/.wh.h", b'0', "", ""),
         ("a/.wh..wh..opq", b'0', "", ""),
     ];
-    entries.map(|(name, kind, link, content)| entry(name, kind, link, content.as_bytes())).concat()
+    entries
+        .map(|(name, type_flag, link_target, content)| entry(name, type_flag, link_target, content.as_bytes()))
+        .concat()
 }
 
-/// Each four bytes of `damage` are a place, a value, and how many bytes get it.
-pub(crate) fn damaged(mut good: Vec<u8>, damage: &[u8]) -> Vec<u8> {
-    for one in damage.chunks_exact(4) {
-        let at = usize::from(u16::from_le_bytes([one[0], one[1]])) % good.len();
-        let count = usize::from(one[3] % 16).saturating_sub(7).max(1);
-        good[at..].iter_mut().take(count).for_each(|byte| *byte = one[2]);
+/// Applies `mutations` to `bytes`. Each mutation is four bytes: a little-endian 16-bit offset, the value to write, and
+/// a byte that selects how many consecutive bytes (1 to 8) are overwritten.
+pub(crate) fn corrupt(mut bytes: Vec<u8>, mutations: &[u8]) -> Vec<u8> {
+    for mutation in mutations.chunks_exact(4) {
+        let offset = usize::from(u16::from_le_bytes([mutation[0], mutation[1]])) % bytes.len();
+        let count = usize::from(mutation[3] % 16).saturating_sub(7).max(1);
+        bytes[offset..].iter_mut().take(count).for_each(|byte| *byte = mutation[2]);
     }
-    good
+    bytes
 }

@@ -5,7 +5,7 @@
 mod random;
 
 use pollux_codec::snapshot;
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, StopReason};
+use pollux_riscv::{Boot, Config, DeviceConfig, Machine, RiscvMachine, StopReason};
 use pollux_types::{ClockRate, ConsoleId, DiskOp, DiskStatus, Icount, Input, Output};
 use std::path::Path;
 
@@ -38,7 +38,7 @@ fn without_ram(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Runs the tiny guest, and responds to at most `responses` of its requests.
-fn run(machine: &mut Computer, steps: u64, responses: usize) {
+fn run(machine: &mut RiscvMachine, steps: u64, responses: usize) {
     let mut remaining_responses = responses;
     loop {
         match machine.run(Icount(steps)) {
@@ -185,17 +185,17 @@ fn main() {
     jit_seeds();
     switch_seeds();
     let idle = Boot::Kernel { image: IDLE, initrd: None, command_line: "" };
-    let machine = Computer::new(&config(1), idle).expect("create the machine");
+    let machine = RiscvMachine::new(&config(1), idle).expect("create the machine");
     write_seed("snapshot", "idle", &machine.snapshot());
     let firmware = Boot::Firmware { image: IDLE, kernel: None, initrd: None, command_line: "" };
-    let mut machine = Computer::new(&config(2), firmware).expect("create the machine");
+    let mut machine = RiscvMachine::new(&config(2), firmware).expect("create the machine");
     machine.run(Icount(20));
     write_seed("snapshot", "firmware-two-harts", &without_ram(&machine.snapshot()));
     for (name, steps, responses) in
         [("tiny-starting", 40_000, 0), ("tiny-asking", 3_000_000, 1), ("tiny-ready", 9_000_000, 64)]
     {
         let tiny = Boot::Kernel { image: TINY, initrd: None, command_line: "" };
-        let mut machine = Computer::new(&config(1), tiny).expect("create the machine");
+        let mut machine = RiscvMachine::new(&config(1), tiny).expect("create the machine");
         run(&mut machine, steps, responses);
         machine.apply(&Input::Packet { slot: 1, frame: vec![9; 60] });
         machine.apply(&Input::Console { console: ConsoleId::Uart, bytes: b"help".to_vec() });

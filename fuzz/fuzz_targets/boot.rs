@@ -6,7 +6,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::Choices;
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable};
+use pollux_riscv::{Boot, Config, DeviceConfig, Machine, Replayable, RiscvMachine};
 use pollux_types::Icount;
 
 /// How many instructions each machine runs.
@@ -35,7 +35,7 @@ fuzz_target!(|bytes: &[u8]| {
         6 => Boot::Firmware { image: start, kernel: Some(end), initrd: None, command_line: "" },
         _ => Boot::Firmware { image: start, kernel: Some(end), initrd: Some(start), command_line: &text },
     };
-    if let Ok(mut machine) = Computer::new(&config, boot) {
+    if let Ok(mut machine) = RiscvMachine::new(&config, boot) {
         machine.run(Icount(STEPS));
         machine.digest();
     }

@@ -7,7 +7,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use pollux_fuzz::exercise::{run_briefly, small_machine};
-use pollux_riscv::{Computer, Machine, TrackChanges};
+use pollux_riscv::{Machine, RiscvMachine, TrackChanges};
 use std::sync::LazyLock;
 
 /// A machine's snapshot, and a valid incremental checkpoint on top of it.
@@ -23,17 +23,17 @@ static SAMPLE: LazyLock<(Vec<u8>, Vec<u8>)> = LazyLock::new(|| {
 });
 
 fn apply_changes(changes: Vec<u8>) {
-    let mut machine = Computer::restore(&SAMPLE.0).expect("restore the sample snapshot");
+    let mut machine = RiscvMachine::restore(&SAMPLE.0).expect("restore the sample snapshot");
     if machine.begin_apply_changes(changes).is_err() {
         assert!(!machine.is_mid_step() && machine.snapshot() == SAMPLE.0, "invalid changes were partly applied");
         return;
     }
     while machine.continue_apply_changes(3) {}
     let saved = machine.snapshot();
-    let restored = Computer::restore(&saved).expect("restore the machine's own snapshot");
+    let restored = RiscvMachine::restore(&saved).expect("restore the machine's own snapshot");
     assert!(saved == restored.snapshot(), "the snapshot does not round-trip");
     run_briefly(&mut machine);
-    Computer::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
+    RiscvMachine::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
 }
 
 fuzz_target!(|bytes: &[u8]| {

@@ -14,7 +14,7 @@ use libfuzzer_sys::fuzz_target;
 use pollux_api::spec::{Console, Disk, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
-use pollux_riscv::config::{MAX_HARTS, SLOTS};
+use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};
 use std::fmt::{Debug, Display};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -34,7 +34,7 @@ fn spec_file(text: String) {
     let memory = spec.memory_bytes();
     assert!(memory.is_multiple_of(2 << 20) && (16 << 20..=64 << 30).contains(&memory));
     if let Machine::Riscv(riscv) = &spec.machine {
-        assert!((1..=MAX_HARTS).contains(&riscv.cpus) && riscv.disks.len() + spec.nets.len() <= SLOTS);
+        assert!((1..=MAX_HARTS).contains(&riscv.cpus) && riscv.disks.len() + spec.nets.len() <= VIRTIO_SLOTS);
     }
     assert!(spec.nets.iter().enumerate().all(|(index, net)| net.mac(&spec.name, index)[0] & 1 == 0));
     assert_eq!(open(spec.to_toml().expect("all paths are UTF-8")).parse(), Ok(spec));

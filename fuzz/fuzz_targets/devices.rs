@@ -51,13 +51,13 @@ fuzz_target!(|bytes: &[u8]| {
             5 => {
                 let bytes = choices.bytes().to_vec();
                 board.apply(&mut ram, now, &Input::Console { console: ConsoleId::Uart, bytes });
-                assert!(board.console_room(ConsoleId::Uart) <= 1 << 16);
+                assert!(board.console_capacity(ConsoleId::Uart) <= 1 << 16);
             }
             6 => now = VirtTime(now.0.saturating_add(choices.u64() >> choices.below(64))),
             _ => board = Board::restore(&config, board.save()).expect("restore the board's own state"),
         }
         for hart in 0..=harts as usize {
-            let _ = (board.interrupts(hart), board.mtimecmp(hart));
+            let _ = (board.pending_interrupts(hart), board.mtimecmp(hart));
         }
         assert!(board.outputs.len() <= 1, "{:?}", board.outputs);
         board.outputs.clear();

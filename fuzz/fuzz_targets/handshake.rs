@@ -23,8 +23,13 @@ fn host() -> (Trust, Token) {
         Peer { name: "friend".into(), roles: vec![Role::Host], key: KNOWN_KEY, addresses: vec!["127.0.0.1:1".into()] };
     trust.update_known(|known| known.add(known_peer)).unwrap();
     let (issuer_role, joiner, addresses) = (Role::Host, Role::Switch, vec!["127.0.0.1:2".into()]);
-    let invitation =
-        Invitation { name: None, joiner_role: joiner, issuer_role: issuer_role, addresses, validity: Invitation::DEFAULT_VALIDITY };
+    let invitation = Invitation {
+        name: None,
+        joiner_role: joiner,
+        issuer_role: issuer_role,
+        addresses,
+        validity: Invitation::DEFAULT_VALIDITY,
+    };
     let token = trust.invite(&invitation).unwrap();
     (trust, token)
 }

@@ -73,8 +73,8 @@ mod rng {
     }
 }
 
-use boot::World;
-use duel::{Plan, duel};
+use boot::PrivilegeMode;
+use duel::{RunConfig, run_seed};
 use libfuzzer_sys::fuzz_target;
 
 /// The number of instructions per comparison.
@@ -83,9 +83,10 @@ const STEPS: u64 = 2000;
 fuzz_target!(|bytes: &[u8]| {
     let (selector, rest) = bytes.split_first().unwrap_or((&0, &[]));
     rng::INPUT.set(rest.to_vec());
-    let world = [World::Machine, World::Supervisor, World::User][usize::from(selector >> 2) % 3];
-    let plan = Plan { world, harts: if selector & 3 == 3 { 3 } else { 1 }, steps: STEPS, cold: false };
-    if let Err(report) = duel(u64::from(*selector), plan) {
+    let privilege =
+        [PrivilegeMode::Machine, PrivilegeMode::Supervisor, PrivilegeMode::User][usize::from(selector >> 2) % 3];
+    let plan = RunConfig { privilege, harts: if selector & 3 == 3 { 3 } else { 1 }, steps: STEPS, clear_caches: false };
+    if let Err(report) = run_seed(u64::from(*selector), plan) {
         panic!("{report}");
     }
 });

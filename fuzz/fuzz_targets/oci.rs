@@ -36,12 +36,12 @@ fn image(layer: &[u8], is_docker_archive: bool) -> Vec<u8> {
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let Some((first, rest)) = bytes.split_first() else { return };
-    let (damaged, is_docker_archive) = (|good| tar::sealed(tar::damaged(good, rest)), first & 4 == 0);
+    let (damaged, is_docker_archive) = (|good| tar::fix_checksums(tar::corrupt(good, rest)), first & 4 == 0);
     let is_accepted = match first % 4 {
         0 => pollux_image::fuzz_image(&damaged(image(&tar::entry("a", b'0', "", b"a"), is_docker_archive))),
-        1 => pollux_image::fuzz_image(&image(&damaged(tar::all_kinds()), is_docker_archive)),
-        2 => pollux_image::fuzz_image(&image(&tar::sealed(rest.to_vec()), is_docker_archive)),
-        _ => return pollux_image::fuzz_layer(&damaged(tar::all_kinds().repeat(2))),
+        1 => pollux_image::fuzz_image(&image(&damaged(tar::sample_archive()), is_docker_archive)),
+        2 => pollux_image::fuzz_image(&image(&tar::fix_checksums(rest.to_vec()), is_docker_archive)),
+        _ => return pollux_image::fuzz_layer(&damaged(tar::sample_archive().repeat(2))),
     };
     assert!(is_accepted || !rest.is_empty(), "an unmodified image must be accepted");
 });

@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use pollux_codec::snapshot;
 use pollux_fuzz::exercise::run_briefly;
 use pollux_fuzz::fix_checksums;
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 
 /// Larger machines are skipped, because their allocation slows the fuzzer.
 const MAX_RAM_BYTES: u64 = 8 << 20;
@@ -24,12 +24,12 @@ fn check(bytes: &[u8]) {
     if ram_bytes(bytes).is_some_and(|ram| ram > MAX_RAM_BYTES) {
         return;
     }
-    let Ok(mut machine) = Computer::restore(bytes) else { return };
+    let Ok(mut machine) = RiscvMachine::restore(bytes) else { return };
     let saved = machine.snapshot();
-    let restored = Computer::restore(&saved).expect("restore the machine's own snapshot");
+    let restored = RiscvMachine::restore(&saved).expect("restore the machine's own snapshot");
     assert!(saved == restored.snapshot(), "the snapshot does not round-trip");
     run_briefly(&mut machine);
-    Computer::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
+    RiscvMachine::restore(&machine.snapshot()).expect("restore the machine's own snapshot");
 }
 
 fuzz_target!(|bytes: &[u8]| {

@@ -7,5 +7,5 @@ use pollux_riscv::DeviceConfig;
 
 fuzz_target!(|bytes: &[u8]| {
     guest::run(bytes, DeviceConfig::Console, 2);
-    guest::run(bytes, DeviceConfig::Orbit, 4);
+    guest::run(bytes, DeviceConfig::OrbitPort, 4);
 });

@@ -1,6 +1,6 @@
 //! Runs a machine whose state came from untrusted input for a few instructions, and responds to its requests.
 
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, Machine, Replayable, StopReason};
+use pollux_riscv::{Boot, Config, DeviceConfig, Machine, Replayable, RiscvMachine, StopReason};
 use pollux_types::{ClockRate, ConsoleId, DiskStatus, Input, Output};
 
 /// How many instructions the machine runs.
@@ -8,7 +8,7 @@ const STEPS: u64 = 2000;
 
 /// Completes the machine's pending requests, as the host does after a takeover, and sends input to every
 /// device.
-fn complete_requests(machine: &mut Computer) {
+fn complete_requests(machine: &mut RiscvMachine) {
     let response_to = |output: Output| match output {
         Output::Disk(request) => Some(Input::DiskDone {
             slot: request.slot,
@@ -31,7 +31,7 @@ fn complete_requests(machine: &mut Computer) {
 }
 
 /// Completes the machine's pending requests, and runs it for a few steps.
-pub fn run_briefly(machine: &mut Computer) {
+pub fn run_briefly(machine: &mut RiscvMachine) {
     complete_requests(machine);
     let until = machine.icount().after(STEPS);
     for _ in 0..16 {
@@ -49,7 +49,7 @@ pub fn run_briefly(machine: &mut Computer) {
 
 /// Creates an idle machine with one device of each kind. Its memory is small, because the fuzzer copies it
 /// for every input.
-pub fn small_machine() -> Computer {
+pub fn small_machine() -> RiscvMachine {
     // `wfi` in a loop.
     const IDLE: &[u8] = &[0x73, 0x00, 0x50, 0x10, 0x6f, 0xf0, 0xdf, 0xff];
     let devices = vec![
@@ -60,5 +60,5 @@ pub fn small_machine() -> Computer {
     ];
     let config = Config { ram_bytes: 4 << 20, harts: 2, devices, rtc_base_ns: 1, ..Config::default() };
     let boot = Boot::Firmware { image: IDLE, kernel: None, initrd: None, command_line: "" };
-    Computer::new(&config, boot).expect("create the machine")
+    RiscvMachine::new(&config, boot).expect("create the machine")
 }

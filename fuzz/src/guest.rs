@@ -24,20 +24,20 @@ const BUFFER_BASE: u64 = RAM_BASE + 0x20_0000;
 
 struct HostileDriver<'a> {
     choices: Choices<'a>,
-    test_board: Bench,
+    test_board: BoardFixture,
     queues: u32,
     rings: Vec<Ring>,
-    host: bounds::Host,
+    host: bounds::SimulatedHost,
 }
 
 /// Runs the actions in `bytes` against a board with `device`, which has `queues` virtqueues, in slot 0.
 pub fn run(bytes: &[u8], device: DeviceConfig, queues: u32) {
     let mut guest = HostileDriver {
         choices: Choices(bytes),
-        test_board: Bench::new(vec![device]),
+        test_board: BoardFixture::new(vec![device]),
         queues,
         rings: Vec::new(),
-        host: bounds::Host::default(),
+        host: bounds::SimulatedHost::default(),
     };
     guest.restart();
     for _ in 0..MAX_ACTIONS {
@@ -75,7 +75,7 @@ impl HostileDriver<'_> {
     /// Resets the device and negotiates correctly, with a ring size from the input.
     fn restart(&mut self) {
         let size = 1 << self.choices.below(9);
-        self.rings = self.test_board.start(0, self.queues, size);
+        self.rings = self.test_board.init_device(0, self.queues, size);
     }
 
     fn choose_ring(&mut self) -> usize {
@@ -208,8 +208,11 @@ impl HostileDriver<'_> {
     fn poll_board(&mut self) {
         self.test_board.now = VirtTime(self.test_board.now.0.saturating_add(u64::from(self.choices.u32())));
         let board = &self.test_board.board;
-        let _ =
-            (board.packet_room(&self.test_board.ram, 0), board.console_room(ConsoleId::Virtio(0)), board.interrupts(0));
+        let _ = (
+            board.can_receive_packet(&self.test_board.ram, 0),
+            board.console_capacity(ConsoleId::Virtio(0)),
+            board.pending_interrupts(0),
+        );
         let rate = ClockRate(self.choices.u64());
         self.test_board.apply(&Input::Clock { time: self.test_board.now, rate });
     }
@@ -238,7 +241,7 @@ impl HostileDriver<'_> {
     }
 
     fn unsolicited_input(&mut self, input: &Input) {
-        self.host.complete(input);
+        self.host.remove_completed(input);
         self.test_board.apply(input);
     }
 
@@ -248,14 +251,14 @@ impl HostileDriver<'_> {
         let selector = self.choices.u8();
         let status = if selector & 6 == 6 { DiskStatus::IoError } else { DiskStatus::Ok };
         let len = |requested: u32| if selector & 0xc0 == 0xc0 { requested / 2 + 1 } else { requested };
-        if let Some(input) = self.host.answer(nth, selector & 1 != 0, status, selector, len) {
+        if let Some(input) = self.host.next_completion(nth, selector & 1 != 0, status, selector, len) {
             self.test_board.apply(&input);
         }
     }
 
     /// Checks that the device's outputs are valid and bounded.
     fn check_outputs(&mut self) {
-        for output in bounds::listen(&mut self.test_board, DISK_BYTES) {
+        for output in bounds::take_checked_outputs(&mut self.test_board, DISK_BYTES) {
             match &output {
                 Output::Packet { slot: 0, .. }
                 | Output::Disk(DiskRequest { slot: 0, .. })
@@ -263,9 +266,9 @@ impl HostileDriver<'_> {
                 | Output::Console { console: ConsoleId::Virtio(0), .. } => {}
                 other => panic!("unexpected output from this device: {other:?}"),
             }
-            self.host.hear(&output);
+            self.host.record_request(&output);
         }
-        self.host.check(&self.test_board);
+        self.host.assert_pending_matches(&self.test_board);
     }
 
     fn check_restored(&mut self) {

@@ -18,24 +18,24 @@ pub(crate) struct Coverage {
 impl Coverage {
     /// Counts the instructions of a case that control certainly reached.
     pub(crate) fn count(&mut self, case: &Case, result: &[u8]) {
-        // A case that ended before its end did not execute all of its code.
+        // A case that stopped early did not execute all of its code.
         if word(result, MEPC) != word(&case.bytes, END) {
             return;
         }
         let traps = traps(result);
-        for inst in case.code.iter().filter(|inst| inst.certain) {
-            let at = case.code_base + inst.at as u64;
+        for inst in case.code.iter().filter(|inst| inst.always_reached) {
+            let address = case.code_base + inst.offset as u64;
             let Some(decoded) = inst.decode() else { continue };
-            let trapped = traps.iter().any(|trap| trap[2] == at);
-            let mut bump = |name| {
+            let trapped = traps.iter().any(|trap| trap[2] == address);
+            let mut count_one = |name| {
                 let count = self.counts.entry(name).or_default();
                 if trapped { count.1 += 1 } else { count.0 += 1 }
             };
-            bump(decoded.opcode.name());
+            count_one(decoded.opcode.name());
             if inst.len == 2
                 && let Some((row, _)) = expand(inst.word as u16)
             {
-                bump(row.name);
+                count_one(row.name);
             }
         }
     }
@@ -43,16 +43,16 @@ impl Coverage {
     /// Returns the names in `expected` that never completed or, for instructions that always trap, never
     /// trapped.
     pub(crate) fn missing(&self, expected: impl Iterator<Item = &'static str>) -> Vec<&'static str> {
-        let only_trap = ["ecall", "ebreak", "c.ebreak"];
-        let covered = |name: &&str| {
+        let always_trap = ["ecall", "ebreak", "c.ebreak"];
+        let is_covered = |name: &&str| {
             let (executed, trapped) = self.counts.get(name).copied().unwrap_or_default();
-            executed > 0 || only_trap.contains(name) && trapped > 0
+            executed > 0 || always_trap.contains(name) && trapped > 0
         };
-        expected.filter(|name| !covered(name)).collect()
+        expected.filter(|name| !is_covered(name)).collect()
     }
 
     /// Formats the counts in four columns of "name executed/trapped".
-    pub(crate) fn table(&self) -> String {
+    pub(crate) fn format_table(&self) -> String {
         let mut order: Vec<&str> = OPCODES.iter().map(|info| info.name).collect();
         order.extend(COMPRESSED.iter().map(|info| info.name));
         let mut text = String::new();

@@ -1,8 +1,9 @@
-//! Generates the code of a case from random, constrained instructions in the `pollux-isa` tables.
+//! Generates the code of an unprivileged test case from random, constrained instructions in the `pollux-isa` opcode
+//! tables.
 //!
-//! Control flow only goes forward and lands on instruction boundaries. Memory accesses stay in the case's
-//! scratch area or go so far outside that they fault; to ensure this, the writer tracks which registers still
-//! hold their initial values. Everything else is random, including reserved encodings.
+//! Control flow only goes forward and lands on instruction boundaries. Memory accesses stay in the case's scratch area
+//! or go so far outside that they fault; to ensure this, the generator tracks which registers still hold their initial
+//! values. Everything else is random, including reserved encodings.
 
 use crate::random::Random;
 use crate::record::{CODE_BYTES, Case, PlacedInst, SCRATCH, SCRATCH_BYTES};
@@ -16,7 +17,7 @@ const ACCESS_BYTES: u64 = 8;
 
 /// A fix-up of an immediate or register, applied once the jump target's address is known.
 #[derive(Clone, Copy)]
-enum Patch {
+enum Fixup {
     /// B-type branch.
     Branch,
     /// `jal`.
@@ -33,39 +34,40 @@ enum Patch {
 
 /// An entry of the opcode tables.
 #[derive(Clone, Copy)]
-pub(crate) enum Row {
+pub(crate) enum OpcodeEntry {
     Full(&'static OpcodeInfo),
     Compressed(&'static CompressedInfo),
 }
 
-impl Row {
+impl OpcodeEntry {
     /// Returns the mnemonic.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Row::Full(info) => info.name,
-            Row::Compressed(info) => info.name,
+            OpcodeEntry::Full(info) => info.name,
+            OpcodeEntry::Compressed(info) => info.name,
         }
     }
 }
 
-/// Writes one case.
-pub(crate) struct Writer<'a> {
+/// Generates one case.
+pub(crate) struct CaseGenerator<'a> {
     pub(crate) case: Case,
     pub(crate) random: &'a mut Random,
     /// Values of the integer registers, where known.
-    known: [Option<u64>; 32],
+    known_values: [Option<u64>; 32],
     /// Initial register values, which fix-ups may change.
-    initial: [u64; 32],
+    initial_values: [u64; 32],
     /// Bitmask of registers whose initial value is already in use.
     pinned: u32,
-    hot: [u32; 6],
-    at: usize,
-    patches: Vec<(usize, Patch, usize)>,
-    /// Instructions before this index may be skipped. `skipping_to` is the target of the next instruction.
+    hot_registers: [u32; 6],
+    code_offset: usize,
+    fixups: Vec<(usize, Fixup, usize)>,
+    /// A forward jump may skip the instructions before this index. `pending_jump_target` is the index to which the next
+    /// instruction jumps.
     uncertain_until: usize,
-    skipping_to: usize,
+    pending_jump_target: usize,
     /// Whether an `lr` has been emitted.
-    reserved: bool,
+    has_reservation: bool,
 }
 
 /// Returns whether the instruction belongs to the unprivileged suite.
@@ -73,33 +75,33 @@ pub(crate) fn is_unprivileged(info: &OpcodeInfo) -> bool {
     !matches!(info.opcode, Opcode::Wfi | Opcode::Mret | Opcode::Sret)
 }
 
-impl<'a> Writer<'a> {
+impl<'a> CaseGenerator<'a> {
     pub(crate) fn new(case: Case, random: &'a mut Random) -> Self {
-        let hot = [0; 6].map(|_| random.below(32) as u32);
+        let hot_registers = [0; 6].map(|_| random.below(32) as u32);
         let (known, initial) = ([Some(0); 32], [0; 32]);
-        let mut writer = Self {
+        let mut generator = Self {
             case,
             random,
-            known,
-            initial,
+            known_values: known,
+            initial_values: initial,
             pinned: 0,
-            hot,
-            at: 0,
-            patches: Vec::new(),
+            hot_registers,
+            code_offset: 0,
+            fixups: Vec::new(),
             uncertain_until: 0,
-            skipping_to: 0,
-            reserved: false,
+            pending_jump_target: 0,
+            has_reservation: false,
         };
-        writer.registers();
-        writer
+        generator.init_registers();
+        generator
     }
 
     /// Chooses initial registers: integers, pointers into the scratch area, one pointer to the code.
-    fn registers(&mut self) {
+    fn init_registers(&mut self) {
         let scratch = self.case.base + SCRATCH as u64;
         for r in 1..32 {
-            let likely = if r == 2 || (8..16).contains(&r) { 55 } else { 20 };
-            let value = if self.random.chance(likely) {
+            let pointer_percent = if r == 2 || (8..16).contains(&r) { 55 } else { 20 };
+            let value = if self.random.chance(pointer_percent) {
                 let align = self.random.pick(&[0, 0, 0, 0, 0, 0, 8, 8, 8, 16, 4, 2, 1]);
                 // Most pointers leave room for the compressed forms' positive offsets.
                 let offset = self.random.below(SCRATCH_BYTES / if align == 0 { 4 } else { 1 });
@@ -107,12 +109,12 @@ impl<'a> Writer<'a> {
             } else {
                 self.random.integer()
             };
-            self.known[r] = Some(value);
-            self.initial[r] = value;
+            self.known_values[r] = Some(value);
+            self.initial_values[r] = value;
         }
         let r = 1 + self.random.below(31);
-        self.known[r] = Some(self.case.code_base);
-        self.initial[r] = self.case.code_base;
+        self.known_values[r] = Some(self.case.code_base);
+        self.initial_values[r] = self.case.code_base;
     }
 
     /// Returns whether an access at `address` stays in the scratch area or faults.
@@ -122,20 +124,20 @@ impl<'a> Writer<'a> {
         inside.contains(&address) || (UNMAPPED_BASE..=u64::MAX - 4096).contains(&address)
     }
 
-    /// Excludes two `sc` cases. QEMU fails a misaligned `sc` without a reservation silently, where the
-    /// specification requires a trap. The specification leaves the result of an `sc` that does not match the
-    /// preceding `lr` open.
+    /// Returns false for two `sc` cases that cannot be compared. QEMU fails a misaligned `sc` without a reservation
+    /// silently, whereas the specification requires a trap. The specification also leaves open the result of an `sc`
+    /// that does not match the preceding `lr`.
     fn is_comparable(&self, info: &OpcodeInfo, address: u64) -> bool {
         match info.opcode {
-            Opcode::ScW => address.is_multiple_of(4) && !self.reserved,
-            Opcode::ScD => address.is_multiple_of(8) && !self.reserved,
+            Opcode::ScW => address.is_multiple_of(4) && !self.has_reservation,
+            Opcode::ScD => address.is_multiple_of(8) && !self.has_reservation,
             _ => true,
         }
     }
 
     /// Returns the address that `inst` accesses: `None` without an access, `Some(None)` if it is unknown.
-    fn access(&self, inst: &Inst) -> Option<Option<u64>> {
-        let base = self.known[usize::from(inst.rs1)];
+    fn access_address(&self, inst: &Inst) -> Option<Option<u64>> {
+        let base = self.known_values[usize::from(inst.rs1)];
         let offset = i64::from(inst.imm) as u64;
         match inst.opcode.info()?.format {
             Format::Load if inst.opcode == Opcode::Jalr => None,
@@ -151,9 +153,9 @@ impl<'a> Writer<'a> {
 
     /// Redirects an `amocas` whose destination is x0, because QEMU then corrupts its zero register.
     fn avoid_x0_destination(word: u32, len: usize) -> u32 {
-        let swaps = [Opcode::AmocasW, Opcode::AmocasD, Opcode::AmocasQ];
+        let amocas_opcodes = [Opcode::AmocasW, Opcode::AmocasD, Opcode::AmocasQ];
         let inst = if len == 4 { decode(word) } else { None };
-        let into_zero = inst.is_some_and(|inst| swaps.contains(&inst.opcode) && inst.rd == 0);
+        let into_zero = inst.is_some_and(|inst| amocas_opcodes.contains(&inst.opcode) && inst.rd == 0);
         if into_zero { word | 10 << 7 } else { word }
     }
 
@@ -161,9 +163,9 @@ impl<'a> Writer<'a> {
     fn append(&mut self, word: u32, len: usize) {
         let word = Self::avoid_x0_destination(word, len);
         let certain = self.case.code.len() >= self.uncertain_until;
-        self.case.code.push(PlacedInst { at: self.at, word, len, certain });
-        self.uncertain_until = self.uncertain_until.max(core::mem::take(&mut self.skipping_to));
-        self.at += len;
+        self.case.code.push(PlacedInst { offset: self.code_offset, word, len, always_reached: certain });
+        self.uncertain_until = self.uncertain_until.max(core::mem::take(&mut self.pending_jump_target));
+        self.code_offset += len;
         let inst = if len == 4 { decode(word) } else { decode_compressed(word as u16) };
         let Some((inst, format)) = inst.and_then(|inst| Some((inst, inst.opcode.info()?.format))) else {
             return;
@@ -183,39 +185,39 @@ impl<'a> Writer<'a> {
                 | Format::FFromInt
                 | Format::FConstant
         );
-        self.reserved |= format == Format::Lr;
-        if self.access(&inst).is_some() {
+        self.has_reservation |= format == Format::Lr;
+        if self.access_address(&inst).is_some() {
             self.pinned |= 1 << inst.rs1;
         }
         if !writes_none && !writes_float && inst.rd != 0 {
-            self.known[usize::from(inst.rd)] = None;
+            self.known_values[usize::from(inst.rd)] = None;
             if inst.opcode == Opcode::AmocasQ {
-                self.known[usize::from(inst.rd | 1)] = None;
+                self.known_values[usize::from(inst.rd | 1)] = None;
             }
         }
     }
 
     /// Makes the next instruction jump to one of the four instructions after it.
-    fn set_forward_target(&mut self, patch: Patch) {
+    fn set_forward_target(&mut self, fixup: Fixup) {
         let here = self.case.code.len();
         let target = here + 1 + self.random.below(4);
-        self.skipping_to = target;
-        self.patches.push((here, patch, target));
+        self.pending_jump_target = target;
+        self.fixups.push((here, fixup, target));
     }
 
-    /// Biases the register fields toward this case's hot registers, and the rounding mode toward valid
-    /// values.
+    /// Biases the register fields toward a few registers chosen per case, so that instructions depend on each other,
+    /// and the rounding mode toward valid values.
     fn bias_fields(&mut self, mut word: u32, info: &OpcodeInfo) -> u32 {
         for shift in [7, 15, 20] {
             if info.mask >> shift & 31 == 0 && self.random.chance(60) {
-                word = word & !(31 << shift) | self.random.pick(&self.hot) << shift;
+                word = word & !(31 << shift) | self.random.pick(&self.hot_registers) << shift;
             }
         }
-        let rounds = matches!(
+        let has_rounding_mode = matches!(
             info.format,
             Format::F4 | Format::FRound2 | Format::FRound1 | Format::FToIntRound | Format::FFromIntRound
         );
-        if rounds && self.random.chance(85) {
+        if has_rounding_mode && self.random.chance(85) {
             word = word & !(7 << 12) | self.random.pick(&[0, 1, 2, 3, 4, 7, 7, 7]) << 12;
         }
         word
@@ -223,15 +225,16 @@ impl<'a> Writer<'a> {
 
     /// Returns a random register that still holds its initial value and is not pinned.
     fn unpinned_register(&mut self) -> Option<usize> {
-        let free: Vec<usize> = (1..32).filter(|&r| self.known[r].is_some() && self.pinned & 1 << r == 0).collect();
+        let free: Vec<usize> =
+            (1..32).filter(|&r| self.known_values[r].is_some() && self.pinned & 1 << r == 0).collect();
         if free.is_empty() { None } else { Some(self.random.pick(&free)) }
     }
 
-    /// Writes one instruction of `row`, if this case's registers permit.
-    pub(crate) fn emit(&mut self, row: Row) -> bool {
-        match row {
-            Row::Full(info) => self.emit_full(info),
-            Row::Compressed(info) => self.emit_compressed(info),
+    /// Emits one instruction for `entry`. Returns false if this case's registers do not permit it.
+    pub(crate) fn emit(&mut self, entry: OpcodeEntry) -> bool {
+        match entry {
+            OpcodeEntry::Full(info) => self.emit_full(info),
+            OpcodeEntry::Compressed(info) => self.emit_compressed(info),
         }
     }
 
@@ -239,15 +242,15 @@ impl<'a> Writer<'a> {
         let word = info.value | self.random.next() as u32 & !info.mask;
         let mut word = self.bias_fields(word, info);
         match info.format {
-            Format::B => self.set_forward_target(Patch::Branch),
-            Format::J => self.set_forward_target(Patch::Jump),
+            Format::B => self.set_forward_target(Fixup::Branch),
+            Format::J => self.set_forward_target(Fixup::Jump),
             Format::Load if info.opcode == Opcode::Jalr => return self.emit_jalr(word),
             Format::Csr | Format::CsrI => {
-                // Floating-point CSRs, and now and then one that does not exist.
+                // Floating-point CSRs, and occasionally one that does not exist.
                 let csr = self.random.pick(&[1, 2, 3, 1, 2, 3, 1, 2, 3, 0x7c0]);
                 word = word & 0xf_ffff | csr << 20;
             }
-            _ if decode(word).is_some_and(|inst| self.access(&inst).is_some()) => {
+            _ if decode(word).is_some_and(|inst| self.access_address(&inst).is_some()) => {
                 return self.emit_access(info, word);
             }
             _ => {}
@@ -260,7 +263,7 @@ impl<'a> Writer<'a> {
     fn emit_access(&mut self, info: &OpcodeInfo, word: u32) -> bool {
         for _ in 0..64 {
             let base = self.random.below(32);
-            let Some(value) = self.known[base] else { continue };
+            let Some(value) = self.known_values[base] else { continue };
             let mut word = word & !(31 << 15) | (base as u32) << 15;
             let scratch = self.case.base + SCRATCH as u64;
             let offset = self.random.below(SCRATCH_BYTES - 8) as u64;
@@ -275,7 +278,7 @@ impl<'a> Writer<'a> {
             } else if self.random.chance(80) {
                 continue;
             }
-            let address = decode(word).and_then(|inst| self.access(&inst)).flatten();
+            let address = decode(word).and_then(|inst| self.access_address(&inst)).flatten();
             if address.is_some_and(|address| self.is_safe(address) && self.is_comparable(info, address)) {
                 self.append(word, 4);
                 return true;
@@ -286,9 +289,9 @@ impl<'a> Writer<'a> {
 
     fn emit_jalr(&mut self, word: u32) -> bool {
         let code = self.case.code_base;
-        let Some(base) = (1..32).find(|&r| self.known[r] == Some(code)) else { return false };
+        let Some(base) = (1..32).find(|&r| self.known_values[r] == Some(code)) else { return false };
         self.pinned |= 1 << base;
-        self.set_forward_target(Patch::JumpVia(code));
+        self.set_forward_target(Fixup::JumpVia(code));
         self.append(word & !(31 << 15) | (base as u32) << 15, 4);
         true
     }
@@ -296,8 +299,9 @@ impl<'a> Writer<'a> {
     fn emit_compressed(&mut self, info: &'static CompressedInfo) -> bool {
         for _ in 0..400 {
             let half = info.value | self.random.next() as u16 & !info.mask;
-            let Some(inst) = expand(half).filter(|(row, _)| row.name == info.name).and(decode_compressed(half)) else {
-                // The encoding is reserved or belongs to another row. Keep a reserved one occasionally.
+            let Some(inst) = expand(half).filter(|(entry, _)| entry.name == info.name).and(decode_compressed(half))
+            else {
+                // The encoding is reserved or belongs to another instruction. Keep a reserved one occasionally.
                 if expand(half).is_none() && self.random.chance(2) {
                     self.append(half.into(), 2);
                     return true;
@@ -305,18 +309,18 @@ impl<'a> Writer<'a> {
                 continue;
             };
             match inst.opcode {
-                Opcode::Beq | Opcode::Bne => self.set_forward_target(Patch::CompressedBranch),
-                Opcode::Jal => self.set_forward_target(Patch::CompressedJump),
+                Opcode::Beq | Opcode::Bne => self.set_forward_target(Fixup::CompressedBranch),
+                Opcode::Jal => self.set_forward_target(Fixup::CompressedJump),
                 Opcode::Jalr => {
                     let Some(r) = self.unpinned_register() else { return false };
                     self.pinned |= 1 << r;
-                    self.known[r] = None;
-                    self.set_forward_target(Patch::Register(r));
+                    self.known_values[r] = None;
+                    self.set_forward_target(Fixup::Register(r));
                     self.append(u32::from(half & !(31 << 7)) | (r as u32) << 7, 2);
                     return true;
                 }
                 _ => {
-                    if let Some(address) = self.access(&inst)
+                    if let Some(address) = self.access_address(&inst)
                         && !address.is_some_and(|address| self.is_safe(address))
                     {
                         continue;
@@ -346,7 +350,7 @@ impl<'a> Writer<'a> {
                     format,
                     Some(Format::B | Format::J | Format::Csr | Format::CsrI | Format::Bare | Format::SFence)
                 );
-                inst.opcode != Opcode::Jalr && !affects_control && self.access(&inst).is_none()
+                inst.opcode != Opcode::Jalr && !affects_control && self.access_address(&inst).is_none()
             }
         };
         if is_allowed {
@@ -363,8 +367,9 @@ impl<'a> Writer<'a> {
         let (lr, sc) = if double { (Opcode::LrD, Opcode::ScD) } else { (Opcode::LrW, Opcode::ScW) };
         let scratch = self.case.base + SCRATCH as u64;
         let inside = scratch..scratch + SCRATCH_BYTES as u64 - 8;
-        let bases: Vec<usize> =
-            (1..32).filter(|&r| self.known[r].is_some_and(|v| v.is_multiple_of(8) && inside.contains(&v))).collect();
+        let bases: Vec<usize> = (1..32)
+            .filter(|&r| self.known_values[r].is_some_and(|v| v.is_multiple_of(8) && inside.contains(&v)))
+            .collect();
         let (Some(lr), Some(sc), false) = (lr.info(), sc.info(), bases.is_empty()) else { return };
         let base = self.random.pick(&bases) as u32;
         // Neither rd may be the base, or its value would be lost.
@@ -384,63 +389,68 @@ impl<'a> Writer<'a> {
     pub(crate) fn emit_self_modification(&mut self) {
         let Some(pointer) = self.unpinned_register() else { return };
         self.pinned |= 1 << pointer;
-        self.known[pointer] = None;
+        self.known_values[pointer] = None;
         let Some(value) = self.unpinned_register() else { return };
         self.pinned |= 1 << value;
-        self.known[value] = None;
+        self.known_values[value] = None;
         let (Some(sw), Some(fence), Some(addi), Some(xori)) =
             (Opcode::Sw.info(), Opcode::FenceI.info(), Opcode::Addi.info(), Opcode::Xori.info())
         else {
             return;
         };
-        let rd = self.random.pick(&self.hot);
-        let fields = rd << 7 | self.random.pick(&self.hot) << 15 | (self.random.next() as u32) << 20;
-        self.initial[value] = (xori.value | fields).into();
+        let rd = self.random.pick(&self.hot_registers);
+        let fields = rd << 7 | self.random.pick(&self.hot_registers) << 15 | (self.random.next() as u32) << 20;
+        self.initial_values[value] = (xori.value | fields).into();
         let here = self.case.code.len();
-        self.patches.push((here, Patch::Register(pointer), here + 2));
+        self.fixups.push((here, Fixup::Register(pointer), here + 2));
         self.append(sw.value | (pointer as u32) << 15 | (value as u32) << 20, 4);
         self.append(fence.value, 4);
         self.append(addi.value | fields, 4);
     }
 
-    /// Returns whether another instruction or template fits, including the final `ebreak`.
+    /// Returns whether another instruction or fixed sequence fits, including the final `ebreak`.
     pub(crate) fn has_room(&self) -> bool {
-        self.at + 24 <= CODE_BYTES
+        self.code_offset + 24 <= CODE_BYTES
     }
 
     /// Terminates the code, applies the fix-ups, and returns the case and its end address.
     pub(crate) fn finish(mut self) -> (Case, u64) {
-        let end = self.case.code_base + self.at as u64;
+        let end = self.case.code_base + self.code_offset as u64;
         let last = self.case.code.len();
         if let Some(ebreak) = Opcode::Ebreak.info() {
-            self.case.code.push(PlacedInst { at: self.at, word: ebreak.value, len: 4, certain: true });
+            self.case.code.push(PlacedInst {
+                offset: self.code_offset,
+                word: ebreak.value,
+                len: 4,
+                always_reached: true,
+            });
         }
-        for (from, patch, to) in core::mem::take(&mut self.patches) {
-            let target = self.case.code[to.min(last)].at;
-            let distance = (target - self.case.code[from].at) as u32;
+        for (from, fixup, to) in core::mem::take(&mut self.fixups) {
+            let target = self.case.code[to.min(last)].offset;
+            let distance = (target - self.case.code[from].offset) as u32;
             let code_base = self.case.code_base;
             let word = &mut self.case.code[from].word;
-            match patch {
-                Patch::Branch => *word = *word & 0x01ff_f07f | branch_bits(distance),
-                Patch::Jump => *word = *word & 0xfff | jump_bits(distance),
-                Patch::JumpVia(base) => {
+            match fixup {
+                Fixup::Branch => *word = *word & 0x01ff_f07f | branch_bits(distance),
+                Fixup::Jump => *word = *word & 0xfff | jump_bits(distance),
+                Fixup::JumpVia(base) => {
                     let imm = (code_base + target as u64 - base) as u32;
                     // The jump clears bit 0, so set it randomly.
                     *word = *word & 0xf_ffff | (imm | self.random.next() as u32 & 1) << 20;
                 }
-                Patch::CompressedBranch => {
+                Fixup::CompressedBranch => {
                     let bits = (distance & 6) << 2 | (distance & 0x18) << 7 | (distance & 0x20) >> 3;
                     *word = *word & 0xe383 | bits;
                 }
-                Patch::CompressedJump => {
+                Fixup::CompressedJump => {
                     let bits = (distance & 0xe) << 2 | (distance & 0x10) << 7 | (distance & 0x20) >> 3;
                     *word = *word & 0xe003 | bits;
                 }
-                Patch::Register(r) => self.initial[r] = code_base + target as u64,
+                Fixup::Register(r) => self.initial_values[r] = code_base + target as u64,
             }
         }
         for r in 1..32 {
-            self.case.set(8 * r, self.initial[r]);
+            self.case.set(8 * r, self.initial_values[r]);
         }
         (self.case, end)
     }
@@ -454,8 +464,8 @@ fn jump_bits(distance: u32) -> u32 {
     (distance & 0x7fe) << 20 | (distance >> 11 & 1) << 20 | distance & 0xf_f000
 }
 
-/// Returns the full-size rows that satisfy `wanted`, and all compressed rows.
-pub(crate) fn rows(wanted: impl Fn(&OpcodeInfo) -> bool) -> Vec<Row> {
-    let full = OPCODES.iter().filter(|info| wanted(info)).map(Row::Full);
-    full.chain(COMPRESSED.iter().map(Row::Compressed)).collect()
+/// Returns the full-size instructions that satisfy `filter`, and all compressed instructions.
+pub(crate) fn opcode_entries(filter: impl Fn(&OpcodeInfo) -> bool) -> Vec<OpcodeEntry> {
+    let full = OPCODES.iter().filter(|info| filter(info)).map(OpcodeEntry::Full);
+    full.chain(COMPRESSED.iter().map(OpcodeEntry::Compressed)).collect()
 }

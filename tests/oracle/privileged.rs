@@ -1,17 +1,20 @@
-//! The privileged suite: CSRs, traps, delegation, interrupts, paging and PMP, from all three modes.
+//! Generates the privileged suite: CSRs, traps, delegation, interrupts, paging and PMP, from all three privilege modes.
 //!
-//! Every case starts from random CSRs, page tables and PMP entries, and mixes memory accesses with CSR
-//! accesses, environment calls, returns and fences. Instructions are four bytes long, and control only goes
-//! forward. x8 to x15 hold addresses, x16 to x23 hold values, and templates use x28 to x31.
+//! Every case starts from random CSRs, page tables and PMP entries, and mixes memory accesses with CSR accesses,
+//! environment calls, returns and fences. Instructions are four bytes long, and control only goes forward. x8 to x15
+//! hold addresses, x16 to x23 hold values, and fixed multi-instruction sequences use x28 to x31.
 //!
 //! See `normalize` and the comments below for behavior that is excluded because QEMU and Pollux may differ.
 
 mod memory;
 
-use memory::{DATA_PAGES, ROOT39, legal_protection};
+use memory::{DATA_PAGES, ROOT39, legalize_pmpcfg};
 
 use crate::random::Random;
-use crate::record::{Batch, CODE, Case, END, ENTRY, F, FCSR, LOG_TRAPS, PlacedInst, SKIP, STUB, TRAP_LIMIT};
+use crate::record::{
+    Batch, CODE, Case, END, ENTRY, FCSR, FP_REGS, INSTRUCTION_LEN, MAX_LOGGED_TRAPS, PlacedInst, SUPERVISOR_HANDLER,
+    TRAP_LIMIT,
+};
 use pollux_isa::csr::{self as number};
 use pollux_isa::{Opcode, code};
 
@@ -19,7 +22,7 @@ const PAGE: u64 = 4096;
 /// Bytes of a case: the record, four data pages, page tables.
 pub(crate) const STRIDE: usize = 16 * 4096;
 /// Offset in every data page of an instruction that returns to the code.
-const LANDING: u64 = 0x800;
+const RETURN_STUB_OFFSET: u64 = 0x800;
 /// Maximum number of instructions.
 const MAX_INSTRUCTIONS: usize = 24;
 
@@ -49,16 +52,17 @@ enum Mode {
     Machine = 3,
 }
 
-struct Writer<'a> {
+struct CaseGenerator<'a> {
     case: Case,
     random: &'a mut Random,
     mode: Mode,
-    /// Base of data accesses: the window's virtual address, or the data pages' physical address.
-    window: u64,
+    /// Base address of data accesses: the virtual address at which the data pages are mapped or, without paging, their
+    /// physical address.
+    data_base: u64,
     /// Whether the code leaves the CSRs for interrupts and trap handling unchanged.
     keeps_trap_state: bool,
     /// Whether `wfi` is guaranteed to return.
-    may_wait: bool,
+    may_emit_wfi: bool,
     /// Whether `satp` enables translation.
     paged: bool,
     /// Whether accesses may cross the end of a page.
@@ -74,55 +78,55 @@ struct Writer<'a> {
     /// The bits of [`PAGING_BITS`] that are set.
     paging_bits: u64,
     /// The interrupt that is pending.
-    pending: u64,
-    x: [u64; 32],
+    pending_interrupt: u64,
+    regs: [u64; 32],
 }
 
 /// Generates case `index` of `seed` for the given slot of a batch.
-pub(crate) fn case(seed: u64, index: usize, slot: usize) -> Case {
+pub(crate) fn generate_case(seed: u64, index: usize, slot: usize) -> Case {
     let mut random = Random::for_case(!seed, index);
     let mode = random.pick(&[Mode::User, Mode::User, Mode::Supervisor, Mode::Supervisor, Mode::Machine]);
-    let case = Case::new(Batch::base(slot, STRIDE), STRIDE);
+    let case = Case::new(Batch::record_address(slot, STRIDE), STRIDE);
     let keeps_trap_state = random.chance(50);
     let paged = random.chance(60);
     let has_unbacked_pages = random.chance(30);
     let may_cross_pages = !has_unbacked_pages && random.chance(50);
     let uses_pmp = random.chance(30);
     let has_sstc = random.chance(30);
-    let (window, may_wait, pending, x) = (0, false, 0, [0; 32]);
-    let mut writer = Writer {
-        window,
+    let (data_base, may_wait, pending, x) = (0, false, 0, [0; 32]);
+    let mut generator = CaseGenerator {
+        data_base,
         case,
         random: &mut random,
         mode,
         keeps_trap_state,
-        may_wait,
+        may_emit_wfi: may_wait,
         paged,
         may_cross_pages,
         has_unbacked_pages,
         uses_pmp,
         has_sstc,
         paging_bits: 0,
-        pending,
-        x,
+        pending_interrupt: pending,
+        regs: x,
     };
-    writer.trap_state();
-    writer.memory();
-    writer.registers();
-    let count = 2 + writer.random.below(8);
-    while writer.case.code.len() < count {
-        writer.step();
+    generator.init_trap_state();
+    generator.init_memory();
+    generator.init_registers();
+    let count = 2 + generator.random.below(8);
+    while generator.case.code.len() < count {
+        generator.emit_random();
     }
-    writer.finish()
+    generator.finish()
 }
 
-impl Writer<'_> {
-    fn page(&self, index: u64) -> u64 {
+impl CaseGenerator<'_> {
+    fn page_address(&self, index: u64) -> u64 {
         self.case.base + index * PAGE
     }
 
     /// Initializes `mstatus`, delegation, interrupts and the environment configuration.
-    fn trap_state(&mut self) {
+    fn init_trap_state(&mut self) {
         let r = &mut *self.random;
         let fields = r.next() & (0x7e_0000 | 0x6000 | 0xa0 | 0x122) & !MPRV;
         let status = if r.chance(60) { fields & 0x0c_01a2 | 0x6000 } else { fields };
@@ -141,15 +145,15 @@ impl Writer<'_> {
         let mip = if r.chance(25) { r.pick(&[2, 0x200, if self.has_sstc { 2 } else { 0x20 }]) } else { 0 };
         let mie = if r.chance(50) { r.next() & 0xaaa } else { 0 };
         let mideleg = r.next() & if r.chance(50) { 0xffff } else { 0 };
-        let mut environment =
-            || if r.chance(50) { 0xf1 } else { legal_environment(r.next() & ENVCFG_MASK & !STCE & !PAGING_BITS) };
-        let (menvcfg, senvcfg) = (environment() | if self.has_sstc { STCE } else { 0 }, environment());
+        let mut random_envcfg =
+            || if r.chance(50) { 0xf1 } else { legalize_envcfg(r.next() & ENVCFG_MASK & !STCE & !PAGING_BITS) };
+        let (menvcfg, senvcfg) = (random_envcfg() | if self.has_sstc { STCE } else { 0 }, random_envcfg());
         self.paging_bits = if r.chance(60) { PAGING_BITS } else { r.next() & PAGING_BITS };
         let menvcfg = menvcfg | self.paging_bits;
         let counters = [r.next() & 7, r.next() & 7];
-        let plain = [r.integer(), r.integer() & !1, r.integer(), r.integer()];
-        self.pending = mip;
-        self.may_wait = mip & mie != 0 && self.keeps_trap_state;
+        let trap_csr_values = [r.integer(), r.integer() & !1, r.integer(), r.integer()];
+        self.pending_interrupt = mip;
+        self.may_emit_wfi = mip & mie != 0 && self.keeps_trap_state;
         let vectored = u64::from(self.random.chance(20));
         let case = &mut self.case;
         case.set_csr("mstatus", XL | status | (self.mode as u64) << 11);
@@ -161,75 +165,75 @@ impl Writer<'_> {
         case.set_csr("senvcfg", senvcfg);
         case.set_csr("mcounteren", counters[0]);
         case.set_csr("scounteren", counters[1]);
-        case.set_csr("stvec", STUB | vectored);
-        for (name, value) in ["sscratch", "sepc", "scause", "stval"].into_iter().zip(plain) {
+        case.set_csr("stvec", SUPERVISOR_HANDLER | vectored);
+        for (name, value) in ["sscratch", "sepc", "scause", "stval"].into_iter().zip(trap_csr_values) {
             case.set_csr(name, value);
         }
     }
 
-    fn registers(&mut self) {
+    fn init_registers(&mut self) {
         for r in 1..32 {
-            self.x[r] = self.random.integer();
+            self.regs[r] = self.random.integer();
         }
         for r in 8..16 {
-            // Without translation a window is no larger than the data.
+            // Without translation, accesses must stay within the data pages.
             let pages = if self.paged { 16 } else { DATA_PAGES };
-            let page = self.window.wrapping_add(self.random.next() % pages * PAGE);
+            let page = self.data_base.wrapping_add(self.random.next() % pages * PAGE);
             let offset = match self.random.below(8) {
                 // Page-crossing, unaligned and aligned offsets.
                 0 if self.may_cross_pages => PAGE - 1 - self.random.next() % 8,
                 1 => self.random.next() % 0x700,
                 _ => (self.random.next() % 0x700) & !7,
             };
-            self.x[r] = page.wrapping_add(offset);
+            self.regs[r] = page.wrapping_add(offset);
             if self.random.chance(2) {
-                self.x[r] ^= 1 << (40 + self.random.below(23));
+                self.regs[r] ^= 1 << (40 + self.random.below(23));
             }
         }
-        self.x[14] &= !63;
-        self.x[15] = self.x[15] & !(PAGE - 1) | LANDING;
+        self.regs[14] &= !63;
+        self.regs[15] = self.regs[15] & !(PAGE - 1) | RETURN_STUB_OFFSET;
         // Avoid PMP locks, which last until reset.
-        self.x[30] = legal_protection(self.x[30]);
+        self.regs[30] = legalize_pmpcfg(self.regs[30]);
         // QEMU has interrupt bits of absent extensions.
-        self.x[17] &= 0xaaa;
-        // Any mode and ASID, but a valid root table.
-        self.x[18] = self.x[18] & !0xfff_ffff_ffff | self.page(ROOT39) >> 12;
-        self.x[19] = legal_environment(self.x[19] & ENVCFG_MASK) & !PAGING_BITS | self.paging_bits;
-        if self.pending == 0x20 {
+        self.regs[17] &= 0xaaa;
+        // Value for `satp`: any mode and ASID, but a valid root table.
+        self.regs[18] = self.regs[18] & !0xfff_ffff_ffff | self.page_address(ROOT39) >> 12;
+        self.regs[19] = legalize_envcfg(self.regs[19] & ENVCFG_MASK) & !PAGING_BITS | self.paging_bits;
+        if self.pending_interrupt == 0x20 {
             // The effect of STCE on a software-set STIP is unspecified.
-            self.x[19] &= !STCE;
+            self.regs[19] &= !STCE;
         }
         // QEMU keeps all 64 bits of `pmpaddr`.
-        self.x[20] &= (1 << 54) - 1;
-        self.x[21] &= !1;
-        self.x[23] &= MEDELEG;
+        self.regs[20] &= (1 << 54) - 1;
+        self.regs[21] &= !1;
+        self.regs[23] &= MEDELEG;
         // QEMU keeps the hypervisor's bits.
-        self.x[22] = self.x[22] & 0x888 | self.pending;
-        self.x[28] = self.x[28] & !MIE & !(3 << 11) & !(0xf << 32) | XL | self.random.pick(&[0, 1, 3]) << 11;
+        self.regs[22] = self.regs[22] & 0x888 | self.pending_interrupt;
+        self.regs[28] = self.regs[28] & !MIE & !(3 << 11) & !(0xf << 32) | XL | self.random.pick(&[0, 1, 3]) << 11;
     }
 
     fn emit(&mut self, word: u32) {
         let at = self.case.code.len() * 4;
-        self.case.code.push(PlacedInst { at, word, len: 4, certain: true });
+        self.case.code.push(PlacedInst { offset: at, word, len: 4, always_reached: true });
     }
 
     fn result_register(&mut self) -> u32 {
         self.random.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 24, 25, 26, 27])
     }
 
-    /// Emits one instruction or template.
-    fn step(&mut self) {
+    /// Emits one random instruction or fixed sequence.
+    fn emit_random(&mut self) {
         match self.random.below(24) {
-            0..8 => self.access(),
-            8 => self.call_data_page(),
-            9..15 if !self.keeps_trap_state => self.csr(),
-            15 => self.counter(),
-            16 if !self.keeps_trap_state || self.mode == Mode::User => self.trap_return(),
-            17 => self.illegal_instruction(),
-            18 if self.mode == Mode::Machine => self.machine_access(),
+            0..8 => self.emit_access(),
+            8 => self.emit_data_page_call(),
+            9..15 if !self.keeps_trap_state => self.emit_csr_access(),
+            15 => self.emit_counter_read(),
+            16 if !self.keeps_trap_state || self.mode == Mode::User => self.emit_trap_return(),
+            17 => self.emit_illegal_instruction(),
+            18 if self.mode == Mode::Machine => self.emit_mprv_access(),
             18 => self.emit(0x73),
             19 => self.emit(0x0010_0073),
-            20 => self.fence(),
+            20 => self.emit_fence(),
             21 => {
                 let rm = 7 << 12;
                 let rd = self.random.next() as u32 & 31;
@@ -241,14 +245,14 @@ impl Writer<'_> {
                 let op = self.random.pick(&op);
                 self.emit(encode(op, 0, 14, 0));
             }
-            _ if self.may_wait || (self.keeps_trap_state && self.mode == Mode::User) => self.emit(0x1050_0073),
-            _ => self.access(),
+            _ if self.may_emit_wfi || (self.keeps_trap_state && self.mode == Mode::User) => self.emit(0x1050_0073),
+            _ => self.emit_access(),
         }
     }
 
-    fn access(&mut self) {
+    fn emit_access(&mut self) {
         let rs1 = 8 + self.random.next() as u32 % 7;
-        let atomic = self.x[rs1 as usize].is_multiple_of(8) && !self.has_unbacked_pages && !self.uses_pmp;
+        let atomic = self.regs[rs1 as usize].is_multiple_of(8) && !self.has_unbacked_pages && !self.uses_pmp;
         let op = self.random.pick(&[
             Opcode::Lb,
             Opcode::Lhu,
@@ -279,21 +283,21 @@ impl Writer<'_> {
     }
 
     /// Jumps to the return instruction in a data page.
-    fn call_data_page(&mut self) {
+    fn emit_data_page_call(&mut self) {
         self.emit(encode(Opcode::Jalr, 31, 15, 0));
     }
 
     /// Emits an M-mode access with MPRV set, which uses the privilege in MPP.
-    fn machine_access(&mut self) {
-        self.x[29] = MPRV;
-        self.emit(csr_word(Opcode::Csrrs, 0, number::MSTATUS, 29));
-        self.access();
-        self.emit(csr_word(Opcode::Csrrc, 0, number::MSTATUS, 29));
+    fn emit_mprv_access(&mut self) {
+        self.regs[29] = MPRV;
+        self.emit(encode_csr(Opcode::Csrrs, 0, number::MSTATUS, 29));
+        self.emit_access();
+        self.emit(encode_csr(Opcode::Csrrc, 0, number::MSTATUS, 29));
     }
 
     /// Writes a CSR, reads it back, and restores it; or just reads one.
-    fn csr(&mut self) {
-        let mut csr = csr_number(self.random, self.mode);
+    fn emit_csr_access(&mut self) {
+        let mut csr = random_csr(self.random, self.mode);
         // In QEMU, `stimecmp` affects STIP even if STCE is clear.
         if csr == number::STIMECMP && self.mode == Mode::Machine && !self.has_sstc {
             csr = number::SSCRATCH;
@@ -304,13 +308,13 @@ impl Writer<'_> {
         }
         if self.random.chance(15) {
             // Also read CSRs that the mode cannot access, to test the trap.
-            let any_csr = csr_number(self.random, Mode::Machine);
+            let any_csr = random_csr(self.random, Mode::Machine);
             let rd = self.result_register();
             let rd = if is_implementation_defined(any_csr) { 0 } else { rd };
-            self.emit(csr_word(Opcode::Csrrs, rd, any_csr, 0));
+            self.emit(encode_csr(Opcode::Csrrs, rd, any_csr, 0));
             return;
         }
-        let value = match csr {
+        let source_register = match csr {
             number::PMPCFG0 | number::PMPCFG2 => 30,
             number::MEDELEG => 23,
             number::MIE | number::SIE | number::MIDELEG => 17,
@@ -324,7 +328,7 @@ impl Writer<'_> {
             number::MEPC | number::SEPC => 21,
             _ => 16,
         };
-        let op = if value == 0 || value >= 17 {
+        let op = if source_register == 0 || source_register >= 17 {
             Opcode::Csrrw
         } else {
             self.random.pick(&[
@@ -339,32 +343,32 @@ impl Writer<'_> {
         };
         // The handler needs the CSR restored. The three instructions either all trap or all succeed.
         let old = self.random.pick(&[24, 25, 26, 27]);
-        self.emit(csr_word(op, old, csr, value));
+        self.emit(encode_csr(op, old, csr, source_register));
         let rd = self.random.pick(&[1, 2, 3, 4, 5, 6, 7]);
-        self.emit(csr_word(Opcode::Csrrs, rd, csr, 0));
-        self.emit(csr_word(Opcode::Csrrw, 0, csr, old));
+        self.emit(encode_csr(Opcode::Csrrs, rd, csr, 0));
+        self.emit(encode_csr(Opcode::Csrrw, 0, csr, old));
     }
 
-    fn counter(&mut self) {
+    fn emit_counter_read(&mut self) {
         let csr = self.random.pick(&[number::CYCLE, number::TIME, number::INSTRET]);
-        self.emit(csr_word(Opcode::Csrrs, 0, csr, 0));
+        self.emit(encode_csr(Opcode::Csrrs, 0, csr, 0));
     }
 
     /// Emits `mret` or `sret` to the next instruction, in the mode that the status register selects.
-    fn trap_return(&mut self) {
+    fn emit_trap_return(&mut self) {
         let machine = self.mode == Mode::Machine && self.random.chance(60);
         let (csr, op) = if machine { (number::MEPC, Opcode::Mret) } else { (number::SEPC, Opcode::Sret) };
         if self.mode == Mode::Machine {
-            self.emit(csr_word(Opcode::Csrrw, 0, number::MSTATUS, 28));
+            self.emit(encode_csr(Opcode::Csrrw, 0, number::MSTATUS, 28));
         }
         let after = self.case.code.len() as u64 * 4 + 8;
-        self.x[29] = self.case.base + CODE as u64 + after;
-        self.emit(csr_word(Opcode::Csrrw, 0, csr, 29));
+        self.regs[29] = self.case.base + CODE as u64 + after;
+        self.emit(encode_csr(Opcode::Csrrw, 0, csr, 29));
         self.emit(encode(op, 0, 0, 0));
     }
 
     /// Emits an illegal instruction.
-    fn illegal_instruction(&mut self) {
+    fn emit_illegal_instruction(&mut self) {
         let op = self.random.pick(&[Opcode::Mret, Opcode::Sret, Opcode::Wfi]);
         let word = if self.mode == Mode::User && (op != Opcode::Wfi || self.keeps_trap_state) {
             encode(op, 0, 0, 0)
@@ -374,7 +378,7 @@ impl Writer<'_> {
         self.emit(word);
     }
 
-    fn fence(&mut self) {
+    fn emit_fence(&mut self) {
         let word = self.random.pick(&[
             encode(Opcode::SfenceVma, 0, 0, 0),
             encode(Opcode::SfenceVma, 0, 8, 0),
@@ -394,20 +398,20 @@ impl Writer<'_> {
         self.case.write_code(CODE);
         self.case.set(ENTRY, self.case.code_base);
         self.case.set(END, end);
-        self.case.set(SKIP, 4);
-        self.case.set(TRAP_LIMIT, LOG_TRAPS as u64);
+        self.case.set(INSTRUCTION_LEN, 4);
+        self.case.set(TRAP_LIMIT, MAX_LOGGED_TRAPS as u64);
         self.case.set(FCSR, 0);
         for r in 1..32 {
-            self.case.set(8 * r, self.x[r]);
+            self.case.set(8 * r, self.regs[r]);
             let float = self.random.float();
-            self.case.set(F + 8 * r, float);
+            self.case.set(FP_REGS + 8 * r, float);
         }
         self.case
     }
 }
 
 /// Removes the reserved CBIE encoding, which QEMU keeps, from a `menvcfg` or `senvcfg` value.
-fn legal_environment(config: u64) -> u64 {
+fn legalize_envcfg(config: u64) -> u64 {
     if config & 0x30 == 0x20 { config & !0x30 } else { config }
 }
 
@@ -416,7 +420,7 @@ fn encode(op: Opcode, rd: u32, rs1: u32, rs2: u32) -> u32 {
     op.info().map_or(0, |info| info.value | rd << 7 | rs1 << 15 | rs2 << 20)
 }
 
-fn csr_word(op: Opcode, rd: u32, csr: u16, rs1: u32) -> u32 {
+fn encode_csr(op: Opcode, rd: u32, csr: u16, rs1: u32) -> u32 {
     encode(op, rd, rs1, 0) | u32::from(csr) << 20
 }
 
@@ -427,7 +431,7 @@ fn is_implementation_defined(csr: u16) -> bool {
 }
 
 /// Returns a random CSR that `mode` can access.
-fn csr_number(random: &mut Random, mode: Mode) -> u16 {
+fn random_csr(random: &mut Random, mode: Mode) -> u16 {
     let user = [number::FFLAGS, number::FRM, number::FCSR];
     let supervisor = [
         number::SSTATUS,

@@ -2,7 +2,7 @@
 //!
 //! RAM is a shared file, so the results can be read directly.
 
-use crate::record::{RAM_BYTES, RECORDS};
+use crate::record::{RAM_BYTES, RECORDS_OFFSET};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Boots `image` and returns the final contents of the memory that it occupies.
 pub(crate) fn run(image: &[u8]) -> Vec<u8> {
-    let directory = tempfile::tempdir().expect("a temporary directory");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let (firmware, ram) = (directory.path().join("image.bin"), directory.path().join("ram"));
-    fs::write(&firmware, image).expect("the image is written");
+    fs::write(&firmware, image).expect("write the firmware image");
     let backend = format!("memory-backend-file,id=ram,size={RAM_BYTES},mem-path={},share=on", ram.display());
     let mut qemu = Command::new(QEMU)
         .args(["-machine", "virt,memory-backend=ram", "-cpu", CPU, "-m", &format!("{}M", RAM_BYTES >> 20)])
@@ -33,22 +33,22 @@ pub(crate) fn run(image: &[u8]) -> Vec<u8> {
         .args(["-display", "none", "-serial", "none", "-monitor", "none"])
         .stdin(Stdio::null())
         .spawn()
-        .expect("QEMU starts");
+        .expect("start QEMU");
     let started = Instant::now();
     loop {
-        if let Some(status) = qemu.try_wait().expect("QEMU can be waited for") {
+        if let Some(status) = qemu.try_wait().expect("poll the QEMU process") {
             assert!(status.success(), "QEMU failed: {status}");
             break;
         }
         if started.elapsed() > TIMEOUT {
-            qemu.kill().expect("QEMU can be stopped");
-            qemu.wait().expect("QEMU can be waited for");
+            qemu.kill().expect("kill QEMU");
+            qemu.wait().expect("wait for QEMU to exit");
             eprintln!("QEMU did not finish within {TIMEOUT:?}");
             break;
         }
         thread::sleep(Duration::from_millis(10));
     }
-    let mut bytes = fs::read(&ram).expect("QEMU's memory can be read");
-    bytes.truncate(image.len().max(RECORDS));
+    let mut bytes = fs::read(&ram).expect("read QEMU's memory file");
+    bytes.truncate(image.len().max(RECORDS_OFFSET));
     bytes
 }

@@ -1,4 +1,4 @@
-//! Reproducible random values: a seed and a case number identify a failure.
+//! Reproducible random values for test cases: the seed and the case number are enough to reproduce a failure.
 
 #[path = "../prng.rs"]
 mod prng;
@@ -54,28 +54,28 @@ impl Random {
     /// usually NaN-boxed.
     pub(crate) fn float(&mut self) -> u64 {
         if self.chance(45) {
-            return self.float_of(52, 11);
+            return self.float_with_format(52, 11);
         }
         if self.chance(10) {
-            return self.float_of(10, 5) | !0xffff;
+            return self.float_with_format(10, 5) | !0xffff;
         }
-        let single = self.float_of(23, 8);
+        let single = self.float_with_format(23, 8);
         if self.chance(4) { single | self.next() << 32 } else { single | 0xffff_ffff << 32 }
     }
 
-    fn float_of(&mut self, fraction_bits: u32, exponent_bits: u32) -> u64 {
-        let special = (1 << exponent_bits) - 1;
+    fn float_with_format(&mut self, fraction_bits: u32, exponent_bits: u32) -> u64 {
+        let max_exponent = (1 << exponent_bits) - 1;
         let exponent = match self.below(16) {
             0 => 0,
-            1 => special,
+            1 => max_exponent,
             2 => 1 + self.next() % 3,
-            3 => special - 1 - self.next() % 3,
-            4 | 5 => self.next() % special,
+            3 => max_exponent - 1 - self.next() % 3,
+            4 | 5 => self.next() % max_exponent,
             // Near the integer limits, to test conversions.
-            6 | 7 => special / 2 + 28 + self.next() % 40,
-            _ => special / 2 - 4 + self.next() % 8,
+            6 | 7 => max_exponent / 2 + 28 + self.next() % 40,
+            _ => max_exponent / 2 - 4 + self.next() % 8,
         }
-        .min(special);
+        .min(max_exponent);
         let mask = (1 << fraction_bits) - 1;
         let shift = self.next() % u64::from(fraction_bits);
         let fraction = match self.below(8) {

@@ -1,5 +1,6 @@
-//! Memory layout of a case record, which is both the input and the output of the harness. The offsets must
-//! match `guests/oracle/harness.S`; otherwise every case fails.
+//! Memory layout of a case record: the registers, CSRs, trap log, code and scratch memory of one test case. The harness
+//! (`guests/oracle/harness.S`) loads the initial state from the record and stores the final state back into it. The
+//! offsets here must match the harness; otherwise every case fails.
 
 use pollux_isa::{Inst, decode, decode_compressed};
 
@@ -10,37 +11,38 @@ pub(crate) const RAM_BASE: u64 = 0x8000_0000;
 /// RAM size of both machines.
 pub(crate) const RAM_BYTES: usize = 128 << 20;
 /// Offset of the first record in RAM.
-pub(crate) const RECORDS: usize = 0x1_0000;
+pub(crate) const RECORDS_OFFSET: usize = 0x1_0000;
 /// The supervisor's trap handler in the harness, an `ecall` and an `sret`.
-pub(crate) const STUB: u64 = RAM_BASE + 0x100;
+pub(crate) const SUPERVISOR_HANDLER: u64 = RAM_BASE + 0x100;
 
 const HEADER_TABLE: usize = 0x08;
 const HEADER_CASES: usize = 0x10;
 const HEADER_STRIDE: usize = 0x18;
 const HEADER_DONE: usize = 0x20;
 
-/// Floating-point registers.
-pub(crate) const F: usize = 0x100;
+/// Offset of the floating-point registers in a record. The following constants are offsets too.
+pub(crate) const FP_REGS: usize = 0x100;
 /// `fcsr`.
 pub(crate) const FCSR: usize = 0x200;
 /// Entry address of the case.
 pub(crate) const ENTRY: usize = 0x208;
 /// End address of the case.
 pub(crate) const END: usize = 0x210;
-/// Length of every instruction, or 0.
-pub(crate) const SKIP: usize = 0x218;
+/// Length of every instruction in the case, by which the harness skips one that traps. With 0, the harness reads the
+/// length from the instruction.
+pub(crate) const INSTRUCTION_LEN: usize = 0x218;
 /// Number of traps after which the case ends.
 pub(crate) const TRAP_LIMIT: usize = 0x220;
-/// Traps so far.
-pub(crate) const TRAPS: usize = 0x228;
-/// CSRs, as in [`CSRS`].
-pub(crate) const CSR: usize = 0x250;
+/// Number of traps so far.
+pub(crate) const TRAP_COUNT: usize = 0x228;
+/// CSR values, in the order of [`CSR_NAMES`].
+pub(crate) const CSR_VALUES: usize = 0x250;
 /// The log of traps.
-pub(crate) const LOG: usize = 0x310;
+pub(crate) const TRAP_LOG: usize = 0x310;
 /// Words per trap in the log.
-pub(crate) const LOG_WORDS: usize = 5;
+pub(crate) const TRAP_LOG_WORDS: usize = 5;
 /// Capacity of the trap log.
-pub(crate) const LOG_TRAPS: usize = 8;
+pub(crate) const MAX_LOGGED_TRAPS: usize = 8;
 pub(crate) const CODE: usize = 0x480;
 /// Size of the code area.
 pub(crate) const CODE_BYTES: usize = 0x180;
@@ -48,11 +50,11 @@ pub(crate) const CODE_BYTES: usize = 0x180;
 pub(crate) const SCRATCH: usize = 0x600;
 /// Size of the scratch memory.
 pub(crate) const SCRATCH_BYTES: usize = 0x200;
-/// Size of a record. The case may use the rest of its stride freely.
+/// Size of a record. Records are `stride` bytes apart, and a case may use the bytes after its record freely.
 pub(crate) const RECORD_BYTES: usize = 0x800;
 
 /// The CSRs that the harness loads and stores, in its order.
-pub(crate) const CSRS: [&str; 24] = [
+pub(crate) const CSR_NAMES: [&str; 24] = [
     "mstatus",
     "medeleg",
     "mideleg",
@@ -80,24 +82,24 @@ pub(crate) const CSRS: [&str; 24] = [
 ];
 
 // Offsets of the CSRs that describe the last traps.
-pub(crate) const SCAUSE: usize = CSR + 8 * 9;
-pub(crate) const STVAL: usize = CSR + 8 * 10;
-pub(crate) const MCAUSE: usize = CSR + 8 * 21;
-pub(crate) const MTVAL: usize = CSR + 8 * 22;
+pub(crate) const SCAUSE: usize = CSR_VALUES + 8 * 9;
+pub(crate) const STVAL: usize = CSR_VALUES + 8 * 10;
+pub(crate) const MCAUSE: usize = CSR_VALUES + 8 * 21;
+pub(crate) const MTVAL: usize = CSR_VALUES + 8 * 22;
 /// `mepc`: where the case ended.
-pub(crate) const MEPC: usize = CSR + 8 * 23;
+pub(crate) const MEPC: usize = CSR_VALUES + 8 * 23;
 
 /// One instruction of a case's code.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlacedInst {
     /// Offset from the start of the code.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     /// The 32-bit or 16-bit encoding.
     pub(crate) word: u32,
     /// Length in bytes.
     pub(crate) len: usize,
     /// Whether control always reaches the instruction, unless the case ends early.
-    pub(crate) certain: bool,
+    pub(crate) always_reached: bool,
 }
 
 impl PlacedInst {
@@ -124,47 +126,47 @@ impl Case {
         Self { bytes: vec![0; stride], base, code_base: base + CODE as u64, code: Vec::new() }
     }
 
-    pub(crate) fn set(&mut self, at: usize, value: u64) {
-        set_word(&mut self.bytes, at, value);
+    pub(crate) fn set(&mut self, offset: usize, value: u64) {
+        set_word(&mut self.bytes, offset, value);
     }
 
     /// Returns the instruction at `address`.
-    pub(crate) fn at(&self, address: u64) -> Option<&PlacedInst> {
-        self.code.iter().find(|inst| self.code_base + inst.at as u64 == address)
+    pub(crate) fn instruction_at(&self, address: u64) -> Option<&PlacedInst> {
+        self.code.iter().find(|inst| self.code_base + inst.offset as u64 == address)
     }
 
     pub(crate) fn set_csr(&mut self, name: &str, value: u64) {
-        let index = CSRS.iter().position(|&csr| csr == name).unwrap_or_else(|| panic!("no CSR slot {name}"));
-        self.set(CSR + 8 * index, value);
+        let index = CSR_NAMES.iter().position(|&csr| csr == name).unwrap_or_else(|| panic!("no CSR slot {name}"));
+        self.set(CSR_VALUES + 8 * index, value);
     }
 
     /// Writes the code at `offset` of the case's memory.
     pub(crate) fn write_code(&mut self, offset: usize) {
         for inst in &self.code {
             let bytes = inst.word.to_le_bytes();
-            self.bytes[offset + inst.at..][..inst.len].copy_from_slice(&bytes[..inst.len]);
+            self.bytes[offset + inst.offset..][..inst.len].copy_from_slice(&bytes[..inst.len]);
         }
     }
 }
 
-/// Returns the word at offset `at` of a record.
-pub(crate) fn word(record: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(record[at..at + 8].try_into().expect("eight bytes"))
+/// Returns the word at `offset` of a record.
+pub(crate) fn word(record: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(record[offset..offset + 8].try_into().expect("the slice has eight bytes"))
 }
 
-/// Sets the word at `at` of a record.
-pub(crate) fn set_word(record: &mut [u8], at: usize, value: u64) {
-    record[at..at + 8].copy_from_slice(&value.to_le_bytes());
+/// Sets the word at `offset` of a record.
+pub(crate) fn set_word(record: &mut [u8], offset: usize, value: u64) {
+    record[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
 }
 
 /// Returns the logged traps: tag (1 for supervisor), cause, epc, tval, mstatus.
-pub(crate) fn traps(record: &[u8]) -> Vec<[u64; LOG_WORDS]> {
-    let count = (word(record, TRAPS) as usize).min(LOG_TRAPS);
-    (0..count).map(|t| core::array::from_fn(|w| word(record, LOG + 8 * (t * LOG_WORDS + w)))).collect()
+pub(crate) fn traps(record: &[u8]) -> Vec<[u64; TRAP_LOG_WORDS]> {
+    let count = (word(record, TRAP_COUNT) as usize).min(MAX_LOGGED_TRAPS);
+    (0..count).map(|t| core::array::from_fn(|w| word(record, TRAP_LOG + 8 * (t * TRAP_LOG_WORDS + w)))).collect()
 }
 
 /// Returns the harness's loadable ELF segment at the start of RAM.
-fn harness() -> &'static [u8] {
+fn harness_segment() -> &'static [u8] {
     let headers = word(HARNESS, 0x20) as usize;
     let size = u16::from_le_bytes([HARNESS[0x36], HARNESS[0x37]]) as usize;
     let count = u16::from_le_bytes([HARNESS[0x38], HARNESS[0x39]]) as usize;
@@ -172,7 +174,7 @@ fn harness() -> &'static [u8] {
     let segment = segments
         .filter(|segment| segment[0] == 1)
         .find(|segment| word(segment, 0x18) == RAM_BASE)
-        .expect("the harness is linked to the start of RAM");
+        .expect("the harness has a segment at the start of RAM");
     &HARNESS[word(segment, 0x08) as usize..][..word(segment, 0x20) as usize]
 }
 
@@ -184,26 +186,26 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// Returns the address of record `index`.
-    pub(crate) fn base(index: usize, stride: usize) -> u64 {
-        RAM_BASE + (RECORDS + index * stride) as u64
+    pub(crate) fn record_address(index: usize, stride: usize) -> u64 {
+        RAM_BASE + (RECORDS_OFFSET + index * stride) as u64
     }
 
     /// Returns the maximum number of cases in a batch with this stride.
     pub(crate) fn max_cases(stride: usize) -> usize {
-        (RAM_BYTES / 2 - RECORDS) / stride
+        (RAM_BYTES / 2 - RECORDS_OFFSET) / stride
     }
 
     /// Builds the flat boot image.
     pub(crate) fn image(&self) -> Vec<u8> {
-        let mut image = harness().to_vec();
-        image.resize(RECORDS, 0);
+        let mut image = harness_segment().to_vec();
+        image.resize(RECORDS_OFFSET, 0);
         let header = [
-            (HEADER_TABLE, RAM_BASE + RECORDS as u64),
+            (HEADER_TABLE, RAM_BASE + RECORDS_OFFSET as u64),
             (HEADER_CASES, self.cases.len() as u64),
             (HEADER_STRIDE, self.stride as u64),
         ];
-        for (at, value) in header {
-            image[at..at + 8].copy_from_slice(&value.to_le_bytes());
+        for (offset, value) in header {
+            image[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
         }
         for case in &self.cases {
             image.extend_from_slice(&case.bytes);
@@ -213,11 +215,11 @@ impl Batch {
 
     /// Returns record `index` from a machine's final memory.
     pub(crate) fn result<'a>(&self, ram: &'a [u8], index: usize) -> &'a [u8] {
-        &ram[RECORDS + index * self.stride..][..self.stride]
+        &ram[RECORDS_OFFSET + index * self.stride..][..self.stride]
     }
 
     /// Returns the number of cases that a machine completed.
-    pub(crate) fn finished(ram: &[u8]) -> u64 {
+    pub(crate) fn completed_cases(ram: &[u8]) -> u64 {
         word(ram, HEADER_DONE)
     }
 }

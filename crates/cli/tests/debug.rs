@@ -2,7 +2,7 @@
 
 use crate::common::*;
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::GuestAddr;
 use serde_json::Value;
 use std::path::Path;
@@ -21,11 +21,11 @@ fn find_changing_word(dir: &Path, log: &str) -> u64 {
         let args = ["debug", "replay", "--quiet", log, "--until", &until.to_string(), "--snapshot"];
         let (code, output) = pollux(dir, &[&args[..], &[&path.display().to_string()]].concat());
         assert_eq!(code, Some(0), "{output}");
-        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
         builder.push(&std::fs::read(path).unwrap()).expect("load the snapshot");
         builder.finish().expect("restore the machine")
     });
-    let word = |machine: &Computer, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("the address is in RAM");
+    let word = |machine: &RiscvMachine, at: u64| machine.ram().read_u64(GuestAddr(at)).expect("the address is in RAM");
     let mut candidates = (0x8020_0000u64..0x8040_0000).step_by(8);
     candidates.find(|at| word(&machines[0], *at) != word(&machines[1], *at)).expect("find a word that changes")
 }

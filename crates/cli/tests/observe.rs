@@ -8,7 +8,7 @@ use pollux_api::Response;
 use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder};
 use pollux_observer::detect::Thresholds;
 use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::Icount;
 use pollux_vmm::inspect::InspectClient;
 use serde_json::Value;
@@ -364,7 +364,7 @@ impl MemoryView for PatchedMemory<'_> {
 /// Hides a process and a module and hooks a syscall in a healthy guest's memory, and checks that each is
 /// detected.
 fn check_intrusion_detectors(snapshot: &Path) {
-    let mut builder = Computer::builder(Box::new(HeapMemory));
+    let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
     builder.push(&std::fs::read(snapshot).expect("read the snapshot file")).expect("load the snapshot");
     let mut machine = builder.finish().expect("restore the machine");
     machine.begin_snapshot();

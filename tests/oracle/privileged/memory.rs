@@ -3,12 +3,12 @@
 //! Two regions are mapped. A window of sixteen pages at a random virtual address maps the data pages, with
 //! some corrupt entries. The harness and the code are identity-mapped so that traps can be handled.
 
-use super::{LANDING, Mode, PAGE, Writer, encode};
-use crate::record::{Case, STUB};
+use super::{CaseGenerator, Mode, PAGE, RETURN_STUB_OFFSET, encode};
+use crate::record::{Case, SUPERVISOR_HANDLER};
 use pollux_isa::Opcode;
 
-/// Pages of a case, by index.
-const DATA: u64 = 2;
+/// Page indices within a case's memory: the data pages, then the page tables.
+const FIRST_DATA_PAGE: u64 = 2;
 pub(super) const DATA_PAGES: u64 = 4;
 const ROOT48: u64 = 6;
 pub(super) const ROOT39: u64 = 7;
@@ -16,7 +16,7 @@ const WINDOW_MIDDLE: u64 = 8;
 const WINDOW_LEAVES: u64 = 9;
 const RAM_MIDDLE: u64 = 10;
 const HARNESS_LEAVES: u64 = 11;
-const OWN_LEAVES: u64 = 12;
+const CASE_LEAVES: u64 = 12;
 
 // Page-table entry bits.
 const V: u64 = 1;
@@ -27,36 +27,36 @@ const U: u64 = 16;
 const A: u64 = 64;
 const D: u64 = 128;
 
-impl Writer<'_> {
+impl CaseGenerator<'_> {
     /// Initializes the data pages, page tables, `satp` and PMP.
-    pub(super) fn memory(&mut self) {
-        for page in DATA..DATA + DATA_PAGES {
+    pub(super) fn init_memory(&mut self) {
+        for page in FIRST_DATA_PAGE..FIRST_DATA_PAGE + DATA_PAGES {
             let at = (page * PAGE) as usize;
             for word in (0..4096).step_by(64) {
                 let value = self.random.next();
                 self.case.set(at + word, value);
             }
             let return_instruction = encode(Opcode::Jalr, 0, 31, 0);
-            self.case.set(at + LANDING as usize, return_instruction.into());
+            self.case.set(at + RETURN_STUB_OFFSET as usize, return_instruction.into());
         }
         let sv48 = self.random.chance(40);
-        self.window = self.page(DATA);
+        self.data_base = self.page_address(FIRST_DATA_PAGE);
         if self.paged {
-            self.tables(sv48);
-            let root = self.page(if sv48 { ROOT48 } else { ROOT39 }) >> 12;
+            self.build_page_tables(sv48);
+            let root = self.page_address(if sv48 { ROOT48 } else { ROOT39 }) >> 12;
             let asid = (self.random.next() & 0xffff) << 44;
             self.case.set_csr("satp", (8 + u64::from(sv48)) << 60 | asid | root);
         }
-        self.protection();
+        self.init_pmp();
     }
 
-    fn entry(&mut self, table: u64, index: u64, value: u64) {
+    fn set_pte(&mut self, table: u64, index: u64, value: u64) {
         self.case.set((table * PAGE + index * 8) as usize, value);
     }
 
     /// Builds the tables for the window, with occasional corrupt entries, and for the identity mappings.
-    fn tables(&mut self, sv48: bool) {
-        let pointer = |case: &Case, page: u64| (case.base + page * PAGE) >> 12 << 10 | V;
+    fn build_page_tables(&mut self, sv48: bool) {
+        let table_pte = |case: &Case, page: u64| (case.base + page * PAGE) >> 12 << 10 | V;
         let vpn: [u64; 4] = core::array::from_fn(|_| self.random.next() & 0x1ff);
         let [leaf, middle, upper, top] = vpn;
         // Use a high address, where an untranslated access hits no memory.
@@ -64,48 +64,48 @@ impl Writer<'_> {
         // Sign-extend to a canonical address.
         let (address, bits) = if sv48 { (top << 39 | upper << 30, 48) } else { (upper << 30, 39) };
         let address = address | middle << 21 | leaf << 12;
-        self.window = ((address << (64 - bits)) as i64 >> (64 - bits)) as u64;
-        let maybe_corrupt = |writer: &mut Self, value: u64| {
-            if writer.random.chance(4) { writer.corrupt_entry(value) } else { value }
+        self.data_base = ((address << (64 - bits)) as i64 >> (64 - bits)) as u64;
+        let maybe_corrupt = |generator: &mut Self, value: u64| {
+            if generator.random.chance(4) { generator.corrupt_entry(value) } else { value }
         };
-        let root48 = [(0, pointer(&self.case, ROOT39)), (top, pointer(&self.case, ROOT39))];
+        let root48 = [(0, table_pte(&self.case, ROOT39)), (top, table_pte(&self.case, ROOT39))];
         for (index, value) in root48 {
             let value = if index == 0 { value } else { maybe_corrupt(self, value) };
-            self.entry(ROOT48, index, value);
+            self.set_pte(ROOT48, index, value);
         }
-        let value = maybe_corrupt(self, pointer(&self.case, WINDOW_MIDDLE));
-        self.entry(ROOT39, upper, value);
-        let value = maybe_corrupt(self, pointer(&self.case, WINDOW_LEAVES));
-        self.entry(WINDOW_MIDDLE, middle, value);
+        let value = maybe_corrupt(self, table_pte(&self.case, WINDOW_MIDDLE));
+        self.set_pte(ROOT39, upper, value);
+        let value = maybe_corrupt(self, table_pte(&self.case, WINDOW_LEAVES));
+        self.set_pte(WINDOW_MIDDLE, middle, value);
         for index in 0..16 {
             let entry = self.random_leaf();
-            self.entry(WINDOW_LEAVES, leaf + index, entry);
+            self.set_pte(WINDOW_LEAVES, leaf + index, entry);
         }
         // Identity-map the harness for the supervisor and the code for the starting mode.
-        self.entry(ROOT39, 2, pointer(&self.case, RAM_MIDDLE));
-        let own = self.case.base;
-        let (own_middle, own_leaf) = (own >> 21 & 0x1ff, own >> 12 & 0x1ff);
-        self.entry(RAM_MIDDLE, 0, pointer(&self.case, HARNESS_LEAVES));
-        self.entry(HARNESS_LEAVES, 0, STUB >> 12 << 10 | V | R | X | A);
-        let leaves = if own_middle == 0 { HARNESS_LEAVES } else { OWN_LEAVES };
-        self.entry(RAM_MIDDLE, own_middle, pointer(&self.case, leaves));
+        self.set_pte(ROOT39, 2, table_pte(&self.case, RAM_MIDDLE));
+        let case_base = self.case.base;
+        let (case_middle, case_leaf) = (case_base >> 21 & 0x1ff, case_base >> 12 & 0x1ff);
+        self.set_pte(RAM_MIDDLE, 0, table_pte(&self.case, HARNESS_LEAVES));
+        self.set_pte(HARNESS_LEAVES, 0, SUPERVISOR_HANDLER >> 12 << 10 | V | R | X | A);
+        let leaves = if case_middle == 0 { HARNESS_LEAVES } else { CASE_LEAVES };
+        self.set_pte(RAM_MIDDLE, case_middle, table_pte(&self.case, leaves));
         let user = if self.mode == Mode::User { U } else { 0 };
-        let mut entry = own >> 12 << 10 | V | R | X | A | user;
+        let mut entry = case_base >> 12 << 10 | V | R | X | A | user;
         if self.random.chance(3) {
             entry = self.corrupt_entry(entry);
         }
-        self.entry(leaves, own_leaf, entry);
+        self.set_pte(leaves, case_leaf, entry);
     }
 
     /// Returns a random leaf entry for the window.
     fn random_leaf(&mut self) -> u64 {
         let frame = match self.random.below(20) {
             0 | 1 if self.has_unbacked_pages => 1 << 43 | self.random.next() & 0xffff,
-            // The tables themselves.
-            2 => self.page(WINDOW_LEAVES) >> 12,
+            // Map the page table itself.
+            2 => self.page_address(WINDOW_LEAVES) >> 12,
             _ => {
-                let page = DATA + self.random.next() % DATA_PAGES;
-                self.page(page) >> 12
+                let page = FIRST_DATA_PAGE + self.random.next() % DATA_PAGES;
+                self.page_address(page) >> 12
             }
         };
         let user = if self.mode == Mode::User { U } else { 0 };
@@ -116,7 +116,7 @@ impl Writer<'_> {
             }
         }
         // Keep the tables read-only: changing them requires a fence, which is tested separately.
-        if frame == self.page(WINDOW_LEAVES) >> 12 {
+        if frame == self.page_address(WINDOW_LEAVES) >> 12 {
             flags &= !W;
         }
         // QEMU sets accessed and dirty bits even in tables that PMP write-protects.
@@ -140,24 +140,24 @@ impl Writer<'_> {
         }
     }
 
-    fn protection(&mut self) {
-        let all = (1 << 54) - 1;
-        self.case.set_csr("pmpaddr3", all);
+    fn init_pmp(&mut self) {
+        let max_address = (1 << 54) - 1;
+        self.case.set_csr("pmpaddr3", max_address);
         let mut config = 0x1f << 24;
         if self.uses_pmp {
             for index in 0..3 {
-                let page = DATA + self.random.next() % (OWN_LEAVES - DATA);
-                let first = self.page(page);
-                let inside = (self.random.next() % PAGE) & !3;
-                let kind = self.random.next() % 4;
+                let page = FIRST_DATA_PAGE + self.random.next() % (CASE_LEAVES - FIRST_DATA_PAGE);
+                let first = self.page_address(page);
+                let page_offset = (self.random.next() % PAGE) & !3;
+                let address_mode = self.random.next() % 4;
                 let size_bits = self.random.next() % 11;
-                let address = match kind {
+                let address = match address_mode {
                     3 => first >> 2 | ((1 << size_bits) - 1),
                     _ if self.random.chance(50) => first >> 2,
-                    _ => (first + inside) >> 2,
+                    _ => (first + page_offset) >> 2,
                 };
                 self.case.set_csr(["pmpaddr0", "pmpaddr1", "pmpaddr2"][index], address);
-                config |= legal_protection(kind << 3 | self.random.next() & 7) << (8 * index);
+                config |= legalize_pmpcfg(address_mode << 3 | self.random.next() & 7) << (8 * index);
             }
         }
         self.case.set_csr("pmpcfg0", config);
@@ -165,7 +165,7 @@ impl Writer<'_> {
 }
 
 /// Removes locks and the reserved W-without-R combination, which QEMU keeps, from a `pmpcfg` value.
-pub(super) fn legal_protection(config: u64) -> u64 {
+pub(super) fn legalize_pmpcfg(config: u64) -> u64 {
     let writable = config >> 1 & 0x0101_0101_0101_0101;
     (config | writable) & 0x1f1f_1f1f_1f1f_1f1f
 }

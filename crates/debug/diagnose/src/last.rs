@@ -10,7 +10,7 @@ use pollux_machine::{Inspect, Machine};
 use pollux_observer::hart::HartMemory;
 use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline};
-use pollux_riscv::Stopped;
+use pollux_riscv::TriggerHit;
 use pollux_types::GuestAddr;
 use pollux_vmm::recording::RecordingReader;
 use std::collections::VecDeque;
@@ -89,7 +89,7 @@ struct Event {
 pub(crate) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
     let mut timeline = args.search.recording.open_at(args.search.before)?;
     let range = physical_range(&mut timeline, args)?;
-    timeline.stops().watched.insert(range);
+    timeline.stops().watchpoints.insert(range);
     print_hits(timeline, Some(range), args.search.count, json)
 }
 
@@ -219,8 +219,8 @@ fn describe_hit(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Opti
     };
     let registers = view.harts().into_iter().nth(hart).unwrap_or_default();
     let pc = match hit.cause {
-        Stopped::Breakpoint(pc) => pc,
-        Stopped::Changed(_) => registers.get("pc").unwrap_or(0),
+        TriggerHit::Breakpoint(pc) => pc,
+        TriggerHit::Watchpoint(_) => registers.get("pc").unwrap_or(0),
     };
     let name = kernel.as_ref().filter(|_| pc >> 63 != 0).map(|kernel| kernel.symbolize(pc));
     let tasks = kernel.as_ref().and_then(Kernel::task_layout);

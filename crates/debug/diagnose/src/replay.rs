@@ -12,7 +12,7 @@ use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder, SnapshotC
 use pollux_native::NativeMachine;
 use pollux_replica::Divergence;
 use pollux_replica::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayProgress};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::{Digest, Icount, Input, Output, Record, RecordBody};
 use pollux_vmm::recording::{MAX_SNAPSHOT_BYTES, RESTORE_CONTEXT, RecordingReader, snapshot_prefix};
 use pollux_vmm::{engine, exit};
@@ -56,17 +56,17 @@ pub struct ReplayArgs {
 /// What a replay needs from a machine.
 trait ReplayTarget: Restore + CowSnapshot {
     /// Returns the RISC-V machine, which supports `--engine`, `--cold` and `--flip`.
-    fn as_riscv(&mut self) -> Option<&mut Computer>;
+    fn as_riscv(&mut self) -> Option<&mut RiscvMachine>;
 }
 
-impl ReplayTarget for Computer {
-    fn as_riscv(&mut self) -> Option<&mut Computer> {
+impl ReplayTarget for RiscvMachine {
+    fn as_riscv(&mut self) -> Option<&mut RiscvMachine> {
         Some(self)
     }
 }
 
 impl ReplayTarget for NativeMachine {
-    fn as_riscv(&mut self) -> Option<&mut Computer> {
+    fn as_riscv(&mut self) -> Option<&mut RiscvMachine> {
         None
     }
 }
@@ -75,7 +75,7 @@ pub(crate) fn run(args: ReplayArgs, json: bool) -> Result<u8> {
     let args = &ReplayArgs { json, ..args };
     // Ignore errors here, because the replay itself reports an unreadable file.
     let prefix = snapshot_prefix(&args.log).unwrap_or_default();
-    if pollux_native::is_native(&prefix) { run_as::<NativeMachine>(args) } else { run_as::<Computer>(args) }
+    if pollux_native::is_native(&prefix) { run_as::<NativeMachine>(args) } else { run_as::<RiscvMachine>(args) }
 }
 
 fn run_as<M: ReplayTarget>(args: &ReplayArgs) -> Result<u8> {

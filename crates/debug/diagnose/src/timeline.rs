@@ -11,7 +11,7 @@ use pollux_observer::detect::{Finding, Thresholds};
 use pollux_observer::hart::{Task, TaskLayout};
 use pollux_observer::{Kernel, MemoryView, Registers, SnapshotView};
 use pollux_replay::{Hit, StopReason, Timeline, Traffic};
-use pollux_riscv::Stopped;
+use pollux_riscv::TriggerHit;
 use pollux_types::VirtTime;
 use pollux_vmm::recording::RecordingReader;
 use std::collections::BTreeMap;
@@ -103,7 +103,7 @@ pub(super) fn for_each_event(
         let machine = timeline.machine();
         let (at, time, view) = (machine.icount(), machine.time(), SnapshotView::new(machine));
         let (event_kinds, task) =
-            if let StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), hart: Some(hart) }) = reason {
+            if let StopReason::Hit(Hit { cause: TriggerHit::Breakpoint(pc), hart: Some(hart) }) = reason {
                 last_hit = Some(at);
                 let hart = view.harts().into_iter().nth(hart).unwrap_or_default();
                 let kind = breakpoints.get(&pc).map(|function| event_for_call(function, &view, &hart, &tasks));

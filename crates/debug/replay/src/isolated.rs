@@ -9,7 +9,7 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use pollux_machine::{CowSnapshot, HeapMemory, Machine, Restore, RestoreBuilder, SnapshotChunks, StopReason};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
 use pollux_types::{ClockRate, ConsoleId, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, SlotId, VirtTime};
@@ -62,7 +62,7 @@ pub struct SavedVm<D> {
 
 /// A running copy of a VM.
 pub struct IsolatedVm<D> {
-    machine: Computer,
+    machine: RiscvMachine,
     disks: D,
     block_data: WriteOverlay,
     /// The latency of each disk request.
@@ -80,7 +80,7 @@ pub struct IsolatedVm<D> {
 
 impl<D: BaseDisks> IsolatedVm<D> {
     /// Takes over `machine`. `seed` determines the entropy that the guest receives.
-    pub fn new(machine: Computer, disks: D, seed: u64) -> Self {
+    pub fn new(machine: RiscvMachine, disks: D, seed: u64) -> Self {
         let rate = ClockRate(STEP_NS << 32);
         let start_icount = machine.icount();
         let mut vm = Self {
@@ -104,7 +104,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
         vm
     }
 
-    pub fn machine(&mut self) -> &mut Computer {
+    pub fn machine(&mut self) -> &mut RiscvMachine {
         &mut self.machine
     }
 
@@ -316,7 +316,7 @@ impl<D: BaseDisks + Clone> IsolatedVm<D> {
 impl<D: BaseDisks + Clone> SavedVm<D> {
     /// Starts a new copy from the saved state.
     pub fn resume(&self, engine: Option<Box<dyn Engine>>) -> Result<IsolatedVm<D>, SnapshotError> {
-        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
         self.machine.iter().try_for_each(|chunk| builder.push(chunk))?;
         let mut machine = builder.finish()?;
         machine.set_engine(engine);
@@ -352,7 +352,7 @@ mod tests {
         let image: Vec<u8> = [0x1050_0073u32, 0xffdf_f06f].iter().flat_map(|word| word.to_le_bytes()).collect();
         let config = Config { ram_bytes: 4 << 20, ..Config::default() };
         let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-        IsolatedVm::new(Computer::new(&config, boot).expect("create the machine"), Disk, 7)
+        IsolatedVm::new(RiscvMachine::new(&config, boot).expect("create the machine"), Disk, 7)
     }
 
     #[test]

@@ -7,7 +7,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use pollux_machine::{CowSnapshot, Machine, MemorySource, Restore, RestoreBuilder};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::Icount;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -44,7 +44,7 @@ impl<P> Snapshots<P> {
     }
 
     /// Takes a snapshot of the machine's current state.
-    pub(crate) fn take(&mut self, machine: &mut Computer, position: P) {
+    pub(crate) fn take(&mut self, machine: &mut RiscvMachine, position: P) {
         let at = machine.icount();
         let index = self.snapshots.partition_point(|snapshot| snapshot.at < at);
         if self.snapshots.get(index).is_some_and(|existing| existing.at == at) {
@@ -98,8 +98,8 @@ impl<P> Snapshot<P> {
     pub(crate) fn restore(
         &self,
         memory: alloc::boxed::Box<dyn MemorySource>,
-    ) -> Result<Computer, <<Computer as Restore>::Builder as RestoreBuilder>::Error> {
-        let mut builder = Computer::builder(memory);
+    ) -> Result<RiscvMachine, <<RiscvMachine as Restore>::Builder as RestoreBuilder>::Error> {
+        let mut builder = RiscvMachine::builder(memory);
         self.chunks.iter().try_for_each(|chunk| builder.push(chunk))?;
         builder.finish()
     }

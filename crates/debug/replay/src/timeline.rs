@@ -15,7 +15,7 @@ use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
 use pollux_riscv::engine::Engine;
 use pollux_riscv::snapshot::SnapshotError;
-use pollux_riscv::{Computer, Stopped, Stops};
+use pollux_riscv::{DebugTriggers, RiscvMachine, TriggerHit};
 use pollux_types::{Icount, Record, VirtTime};
 
 /// The number of steps between checks for an interruption; about 10 ms.
@@ -59,7 +59,7 @@ pub enum SeekError<E: fmt::Display + fmt::Debug> {
 /// A breakpoint or watchpoint hit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hit {
-    pub cause: Stopped,
+    pub cause: TriggerHit,
     /// The hart that caused the hit, or `None` for a device's DMA.
     pub hart: Option<usize>,
 }
@@ -92,10 +92,10 @@ pub struct Timeline<R: RecordSource> {
     records: R,
     /// The first record that has not been applied.
     next_record: Option<Record>,
-    replay: Replay<Computer>,
+    replay: Replay<RiscvMachine>,
     engine_factory: EngineFactory,
     snapshots: Snapshots<Position<R>>,
-    stops: Stops,
+    stops: DebugTriggers,
     start_icount: Icount,
     /// The icount of the last snapshot, even if it was dropped.
     last_snapshot_attempt: Icount,
@@ -107,7 +107,7 @@ pub struct Timeline<R: RecordSource> {
 impl<R: RecordSource> Timeline<R> {
     /// Opens a recording whose initial state is `machine`. Snapshots may use `max_bytes` of memory.
     pub fn new(
-        mut machine: Computer,
+        mut machine: RiscvMachine,
         mut records: R,
         mut engine_factory: EngineFactory,
         max_bytes: usize,
@@ -123,7 +123,7 @@ impl<R: RecordSource> Timeline<R> {
             replay,
             engine_factory,
             snapshots,
-            stops: Stops::default(),
+            stops: DebugTriggers::default(),
             start_icount,
             last_snapshot_attempt: start_icount,
             stop_time: None,
@@ -147,7 +147,7 @@ impl<R: RecordSource> Timeline<R> {
     }
 
     /// Returns the machine, with a snapshot of the current instant active for inspection.
-    pub fn machine(&mut self) -> &Computer {
+    pub fn machine(&mut self) -> &RiscvMachine {
         let machine = self.replay.machine();
         if machine.snapshot_icount() != Some(machine.icount()) {
             machine.begin_snapshot();
@@ -161,7 +161,7 @@ impl<R: RecordSource> Timeline<R> {
     }
 
     /// Returns the breakpoints and watchpoints.
-    pub fn stops(&mut self) -> &mut Stops {
+    pub fn stops(&mut self) -> &mut DebugTriggers {
         &mut self.stops
     }
 
@@ -208,7 +208,7 @@ impl<R: RecordSource> Timeline<R> {
         if target < self.icount() || start > self.icount() {
             self.restore(start)?;
         }
-        self.replay.machine().set_stops(&Stops::default(), false);
+        self.replay.machine().set_debug_triggers(&DebugTriggers::default(), false);
         if near.0 > self.icount().0.saturating_add(NEAR_SNAPSHOT_STEPS)
             && self.run_to(near, should_continue)? == StopReason::Reached
         {
@@ -235,7 +235,7 @@ impl<R: RecordSource> Timeline<R> {
                 }
                 SearchResult::Found(at, hit) => {
                     self.seek(at)?;
-                    if matches!(hit.cause, Stopped::Breakpoint(_)) {
+                    if matches!(hit.cause, TriggerHit::Breakpoint(_)) {
                         // The breakpoint may be in an interrupt handler, so let the hart take a pending
                         // interrupt.
                         self.arm_stops(false);
@@ -268,8 +268,10 @@ impl<R: RecordSource> Timeline<R> {
                     StopReason::Hit(hit) => {
                         let now = self.icount();
                         last = match hit.cause {
-                            Stopped::Breakpoint(_) => SearchResult::Found(now, hit),
-                            Stopped::Changed(_) => SearchResult::Found(Icount(now.0.saturating_sub(1)).max(start), hit),
+                            TriggerHit::Breakpoint(_) => SearchResult::Found(now, hit),
+                            TriggerHit::Watchpoint(_) => {
+                                SearchResult::Found(Icount(now.0.saturating_sub(1)).max(start), hit)
+                            }
                         };
                         count += 1;
                         if count == MAX_HITS {
@@ -299,7 +301,7 @@ impl<R: RecordSource> Timeline<R> {
 
     /// Installs the breakpoints and watchpoints in the machine.
     fn arm_stops(&mut self, skip_current: bool) {
-        self.replay.machine().set_stops(&self.stops, skip_current);
+        self.replay.machine().set_debug_triggers(&self.stops, skip_current);
     }
 
     /// Runs to an instant or a hit, and takes snapshots on the way.
@@ -352,7 +354,7 @@ impl<R: RecordSource> Timeline<R> {
                 self.replay.run(limit, next, &mut outputs).map_err(SeekError::Diverged)?;
             }
             outputs.drain(..).for_each(|output| self.traffic.count_output(&output));
-            if let Some(cause) = self.replay.machine().take_stopped() {
+            if let Some(cause) = self.replay.machine().take_trigger_hit() {
                 let hart = (!is_record_due).then(|| self.replay.machine().current_hart());
                 return Ok(StopReason::Hit(Hit { cause, hart }));
             }

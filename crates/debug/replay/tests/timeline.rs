@@ -4,7 +4,7 @@ use pollux_jit::Jit;
 use pollux_machine::{Inspect, Machine};
 use pollux_replay::{EngineFactory, Hit, RecordSource, StopReason, Timeline};
 use pollux_riscv::engine::Engine;
-use pollux_riscv::{Boot, Computer, Config, Stopped};
+use pollux_riscv::{Boot, Config, RiscvMachine, TriggerHit};
 use pollux_types::{ClockRate, GuestAddr, Icount, Input, Lsn, Record, RecordBody, VirtTime};
 use std::convert::Infallible;
 
@@ -26,11 +26,11 @@ const PASS_END: u64 = BASE + 4 * 6;
 /// The last icount of the recording.
 const END: u64 = 60_000;
 
-fn machine() -> Computer {
+fn machine() -> RiscvMachine {
     let image: Vec<u8> = PAGE_WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
     let config = Config { ram_bytes: 4 << 20, ..Config::default() };
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-    Computer::new(&config, boot).expect("create the machine")
+    RiscvMachine::new(&config, boot).expect("create the machine")
 }
 
 struct Log {
@@ -74,7 +74,7 @@ fn timelines() -> Vec<Timeline<Log>> {
     engines.map(|engines| Timeline::new(machine(), Log::new(), engines, 64 << 20).expect("create the timeline")).into()
 }
 
-fn pc(machine: &mut Computer) -> u64 {
+fn pc(machine: &mut RiscvMachine) -> u64 {
     use pollux_machine::CowSnapshot;
     machine.begin_snapshot();
     let pc = machine.inspect_harts()[0].iter().find(|(name, _)| name == "pc").map(|(_, pc)| *pc);
@@ -123,7 +123,7 @@ fn hits_match_single_stepping() {
                 };
                 match reason.expect("run to the next hit") {
                     // Running forwards stops after the write.
-                    StopReason::Hit(Hit { cause: Stopped::Changed(_), .. }) if !backwards_search => {
+                    StopReason::Hit(Hit { cause: TriggerHit::Watchpoint(_), .. }) if !backwards_search => {
                         icounts.push(timeline.icount().0 - 1)
                     }
                     StopReason::Hit(_) => icounts.push(timeline.icount().0),
@@ -134,11 +134,11 @@ fn hits_match_single_stepping() {
                 }
             }
         };
-        timeline.stops().watched.insert((word, 8));
+        timeline.stops().watchpoints.insert((word, 8));
         assert_eq!(collect_hits(false, &mut timeline), changes);
         let backwards: Vec<u64> = changes.iter().rev().copied().collect();
         assert_eq!(collect_hits(true, &mut timeline), backwards);
-        timeline.stops().watched.clear();
+        timeline.stops().watchpoints.clear();
         timeline.stops().breakpoints.insert(PASS_END);
         assert_eq!(collect_hits(false, &mut timeline), ends);
         let backwards: Vec<u64> = ends.iter().rev().copied().collect();
@@ -165,7 +165,7 @@ fn state_is_independent_of_seek_direction() {
     for mut timeline in timelines() {
         // Breakpoints and watchpoints must not affect the state.
         timeline.stops().breakpoints.insert(PASS_END);
-        timeline.stops().watched.insert((GuestAddr(BASE + 0x8_0000), 4));
+        timeline.stops().watchpoints.insert((GuestAddr(BASE + 0x8_0000), 4));
         timeline.run_forward(Icount(u64::MAX), &mut || true).expect("run forwards");
         let backwards: Vec<u64> = instants.iter().rev().copied().collect();
         let mut backward_digests = digests(&mut timeline, &backwards);
@@ -184,7 +184,7 @@ fn reverse_search_finds_the_last_of_many_hits() {
         let mut last = END;
         for _ in 0..3 {
             let reason = timeline.run_backward(&mut || true).expect("run backwards");
-            assert_eq!(reason, StopReason::Hit(Hit { cause: Stopped::Breakpoint(store), hart: Some(0) }));
+            assert_eq!(reason, StopReason::Hit(Hit { cause: TriggerHit::Breakpoint(store), hart: Some(0) }));
             // The loop takes three instructions per page, and a few more between two passes.
             let at = timeline.icount().0;
             assert!((1..=8).contains(&(last - at)), "{at} before {last}");

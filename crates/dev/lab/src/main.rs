@@ -3,7 +3,7 @@
 //! Every command but `simulate` starts `pollux` processes as a user would. Exit status: 0 if every check passed, 1 if a
 //! check or the run failed, 2 for wrong usage.
 
-// Nothing in a binary is reachable from outside; `pub` means "visible to the other files".
+// A binary exports nothing, so `pub` here only means "visible to the other modules".
 #![allow(unreachable_pub)]
 
 mod bench;
@@ -32,21 +32,21 @@ struct Cli {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Measure speed: against QEMU, the host's kernel or another build, and during re-protection
+    /// Measure speed against QEMU, the host's kernel or another build, or while a backup is added
     Bench(bench::BenchArgs),
     /// Repeat the experiments of the papers that Pollux builds on, and draw their figures
     Papers(papers::PapersArgs),
     /// Inject random faults into real replicas that run redis, and check what the clients see
     Chaos(chaos::ChaosArgs),
-    /// Inject faults into copies of a Debian guest, and count those that the observers detect
+    /// Inject faults into copies of a Debian guest, and count those that `pollux observe` detects
     Score(score::ScoreArgs),
     /// Run deployments with faults in virtual time, each from a seed, and check what the clients see
     Simulate(simulate::SimulateArgs),
 }
 
 /// Returns an absolute path, because child processes may run in another working directory.
-fn find_pollux(given: Option<PathBuf>) -> Result<PathBuf> {
-    let path = match given {
+fn find_pollux(explicit_path: Option<PathBuf>) -> Result<PathBuf> {
+    let path = match explicit_path {
         Some(path) => std::path::absolute(path)?,
         None => std::env::current_exe().context("cannot find this program's path")?.with_file_name("pollux"),
     };

@@ -1,4 +1,4 @@
-//! Replicas without a daemon: the harness starts each one and pairs them, so it controls every step.
+//! Starts replicas without a daemon and pairs a primary with a backup, so that the harness controls every step.
 
 use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
@@ -10,19 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// How long a backup may take to join. It covers a copy of the whole disk.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time allowed for a backup's initial sync, which may copy the whole disk.
+const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 /// The address of a backup on this host.
 pub const LOOPBACK: &str = "127.0.0.1:0";
 
 /// The role in which a replica starts.
 #[derive(Clone, Copy)]
 pub enum StartAs<'a> {
-    /// Runs the guest at once.
-    Solo,
-    /// Runs the guest after [`Launcher::add_backup`].
+    /// A primary without a backup. It runs the guest immediately.
+    Unprotected,
+    /// A primary that runs the guest only after [`Launcher::add_backup`].
     Primary,
-    /// Waits at this address.
+    /// A backup that listens at this address.
     Backup(&'a str),
 }
 
@@ -31,7 +31,7 @@ pub enum StartAs<'a> {
 pub struct Launcher {
     pub directory: PathBuf,
     /// The store's URL.
-    pub store: String,
+    pub store_url: String,
 }
 
 impl Launcher {
@@ -39,7 +39,7 @@ impl Launcher {
     pub fn with_own_store(directory: &Path) -> Result<Self> {
         let store = directory.join("store");
         DirectoryStore::init(&store)?;
-        Ok(Self { directory: directory.into(), store: store.display().to_string() })
+        Ok(Self { directory: directory.into(), store_url: store.display().to_string() })
     }
 
     /// Returns a client for the replica that was started as `instance`.
@@ -51,10 +51,10 @@ impl Launcher {
     pub fn start(&self, mut command: Command, instance: &str, spec: &Spec, role: StartAs<'_>) -> Result<Child> {
         let (file, replica) = (self.directory.join(format!("{instance}.toml")), self.replica(instance));
         std::fs::write(&file, spec.to_toml()?)?;
-        command.args(["replica", "--store", &self.store, "--spec"]).arg(file);
+        command.args(["replica", "--store", &self.store_url, "--spec"]).arg(file);
         command.arg("--socket").arg(replica.endpoint.socket()).arg("--state-dir").arg(&self.directory);
         match role {
-            StartAs::Solo => command.args(["--role", "primary"]),
+            StartAs::Unprotected => command.args(["--role", "primary"]),
             StartAs::Primary => command.args(["--role", "primary", "--await-backup"]),
             StartAs::Backup(address) => command.args(["--role", "backup", "--listen", address]),
         };
@@ -68,15 +68,15 @@ impl Launcher {
         self.replica(instance).status()?.listen.with_context(|| format!("{instance} is not a backup"))
     }
 
-    /// Copies `primary` to the backup at `address`, and returns the primary's status once it is protected.
+    /// Syncs the backup at `address` from `primary`, and returns the primary's status once the sync is complete.
     pub fn add_backup(&self, primary: &str, address: &str) -> Result<ReplicaStatus> {
         let primary = self.replica(primary);
         primary.call(ReplicaRequest::AddBackup { address: address.into() })?;
-        let joined = wait_until(JOIN_TIMEOUT, || match primary.status()? {
+        let result = wait_until(INITIAL_SYNC_TIMEOUT, || match primary.status()? {
             ReplicaStatus { join_error: Some(cause), .. } => bail!(cause),
             status => Ok((status.role == Role::Primary).then_some(status)),
         });
-        joined.context("cannot add the backup")
+        result.context("cannot add the backup")
     }
 }
 
@@ -94,12 +94,12 @@ pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, consol
 }
 
 /// Returns the configuration of a VM that boots Linux.
-pub fn linux(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
+pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
     let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
     Ok(Riscv { kernel: Some(kernel), initrd, append: Some(append.into()), ..Riscv::default() })
 }
 
-/// Copies the disk image `source` to `path`, unless a replica has left its image there.
+/// Copies the disk image `source` to `path`, unless `path` already holds the image of an earlier replica.
 pub fn copy_disk(source: &Path, path: PathBuf) -> Result<Disk> {
     if !path.exists() {
         pollux_image::copy_disk_image(source, &path)

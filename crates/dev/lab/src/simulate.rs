@@ -1,5 +1,5 @@
-//! `pollux-lab simulate`: command-line interface of `pollux-sim`. Runs one seed with its timeline, or many
-//! without.
+//! `pollux-lab simulate`: command-line interface of `pollux-sim`. Runs either one seed and prints its event timeline,
+//! or many seeds and prints only the failures and totals.
 //!
 //! The wall clock is used only to report speed and to end a soak test; no run depends on it.
 
@@ -24,7 +24,7 @@ pub struct SimulateArgs {
     /// Run consecutive seeds for this many hours instead
     #[arg(long, conflicts_with = "seeds")]
     hours: Option<f64>,
-    /// Machine for all runs [default: from the seed; one in eight uses the real machine]
+    /// Machine for all runs [default: from the seed; one in eight uses the RISC-V emulator]
     #[arg(long, value_enum)]
     machine: Option<Machine>,
     /// Number of hosts, 2 to 8 [default: from the seed; one in three has a spare]. With more than two, the VM
@@ -44,26 +44,26 @@ pub struct SimulateArgs {
 enum Machine {
     /// A fast model in which each output includes a hash of all earlier events
     Model,
-    /// The real machine with the embedded guest
+    /// The RISC-V emulator with the embedded test guest
     Guest,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum Strategy {
     Lockstep,
-    /// Both the original and the revised protocol
+    /// Both the original and the revised epoch protocol
     Epoch,
     Checkpoint,
 }
 
 /// Returns whether every seed passed.
 pub fn run(args: &SimulateArgs) -> bool {
-    let prepared = BootedGuest::boot();
+    let booted_guest = BootedGuest::boot();
     // Panics in the code under test are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
     let failed = match args.seed {
-        Some(seed) => run_single(args, seed, &prepared),
-        None => run_many(args, &prepared),
+        Some(seed) => run_single(args, seed, &booted_guest),
+        None => run_many(args, &booted_guest),
     };
     !failed
 }
@@ -105,21 +105,21 @@ impl SimulateArgs {
     }
 }
 
-fn run_single(args: &SimulateArgs, seed: u64, prepared: &BootedGuest) -> bool {
+fn run_single(args: &SimulateArgs, seed: u64, booted_guest: &BootedGuest) -> bool {
     let mut plan = args.plan(seed);
     if let Some(only) = &args.only {
-        let numbers: Vec<usize> = only.split(',').filter_map(|word| word.trim().parse().ok()).collect();
+        let numbers: Vec<usize> = only.split(',').filter_map(|index| index.trim().parse().ok()).collect();
         plan = plan.with_only_faults(&numbers);
     }
-    let report = simulate(&plan, prepared, true);
+    let report = simulate(&plan, booted_guest, true);
     print!("{plan}{}", report.timeline);
     if report.violation.is_some() && args.only.is_none() {
-        print_smallest(args, &plan, prepared);
+        print_minimized_faults(args, &plan, booted_guest);
     }
     report.violation.is_some()
 }
 
-fn run_many(args: &SimulateArgs, prepared: &BootedGuest) -> bool {
+fn run_many(args: &SimulateArgs, booted_guest: &BootedGuest) -> bool {
     let started = Instant::now();
     let time_limit = args.hours.map(|hours| Duration::from_secs_f64(hours.max(0.0) * 3600.0));
     let should_continue = |totals: &Totals, _| {
@@ -127,31 +127,31 @@ fn run_many(args: &SimulateArgs, prepared: &BootedGuest) -> bool {
             Some(time_limit) => started.elapsed() >= time_limit,
             None => totals.runs >= args.seeds,
         };
-        !is_done && (!args.first || totals.failed.is_empty())
+        !is_done && (!args.first || totals.failed_seeds.is_empty())
     };
     let totals = run_seeds(
         args.from,
         |seed| args.plan(seed),
-        prepared,
+        booted_guest,
         should_continue,
         |plan, report| {
             if let Some(violation) = &report.violation {
                 println!("seed {} FAILS: {}: {}", plan.seed, violation.property, violation.description);
                 println!("  replay: pollux-lab simulate --seed {}{}", plan.seed, args.flags());
-                print_smallest(args, plan, prepared);
+                print_minimized_faults(args, plan, booted_guest);
             }
         },
     );
     print!("{}", totals.describe(args.from, started.elapsed()));
-    !totals.failed.is_empty()
+    !totals.failed_seeds.is_empty()
 }
 
-fn print_smallest(args: &SimulateArgs, plan: &Plan, prepared: &BootedGuest) {
-    let kept = shrink(plan, prepared);
-    let smallest = plan.with_only_faults(&kept);
-    let numbers = kept.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
-    println!("  fails with {} of {} faults:", kept.len(), plan.faults.len());
-    for fault in &smallest.faults {
+fn print_minimized_faults(args: &SimulateArgs, plan: &Plan, booted_guest: &BootedGuest) {
+    let fault_indexes = shrink(plan, booted_guest);
+    let minimized = plan.with_only_faults(&fault_indexes);
+    let numbers = fault_indexes.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
+    println!("  fails with {} of {} faults:", fault_indexes.len(), plan.faults.len());
+    for fault in &minimized.faults {
         println!("    {fault}");
     }
     println!("  replay: pollux-lab simulate --seed {} --only '{numbers}'{}", plan.seed, args.flags());

@@ -1,17 +1,17 @@
-//! The command line of `pollux-lab`, tested with real processes.
+//! Tests the command line of `pollux-lab` with real processes.
 
 use std::fs;
 use std::process::Command;
 
-const LAB: &str = env!("CARGO_BIN_EXE_pollux-lab");
+const LAB_BINARY: &str = env!("CARGO_BIN_EXE_pollux-lab");
 
-fn assert_refused(pollux: &str, args: &[&str], expected: &[&str]) {
-    let output = Command::new(LAB)
+fn assert_rejected(pollux: &str, args: &[&str], expected: &[&str]) {
+    let output = Command::new(LAB_BINARY)
         .args(args)
         .env("POLLUX", pollux)
         .current_dir(env!("CARGO_TARGET_TMPDIR"))
         .output()
-        .expect("it runs");
+        .expect("run pollux-lab");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(matches!(output.status.code(), Some(1 | 2)), "{args:?}: {output:?}");
     assert!(expected.iter().all(|text| stderr.contains(text)), "{args:?}: {stderr}");
@@ -19,43 +19,43 @@ fn assert_refused(pollux: &str, args: &[&str], expected: &[&str]) {
 
 #[test]
 fn invalid_benchmark_is_rejected_early() {
-    let refused = |args: &[&str], expected: &[&str]| assert_refused("/bin/sh", args, expected);
-    refused(&["bench", "vm", "--only", "quake"], &["quake", "integer", "redis"]);
-    refused(&["bench", "vm", "--engines", "bochs"], &["bochs", "protected"]);
-    refused(&["bench", "vm", "--rounds", "0"], &["--rounds", "1..=1000"]);
-    refused(&["bench", "vm", "--only", "redis", "--kernel", "x"], &["built-in workload", "integer"]);
+    let check_rejected = |args: &[&str], expected: &[&str]| assert_rejected("/bin/sh", args, expected);
+    check_rejected(&["bench", "vm", "--only", "quake"], &["quake", "integer", "redis"]);
+    check_rejected(&["bench", "vm", "--engines", "bochs"], &["bochs", "protected"]);
+    check_rejected(&["bench", "vm", "--rounds", "0"], &["--rounds", "1..=1000"]);
+    check_rejected(&["bench", "vm", "--only", "redis", "--kernel", "x"], &["built-in workload", "integer"]);
 }
 
 #[test]
 fn only_simulate_runs_without_pollux_binary() {
-    assert_refused("/missing/pollux", &["chaos"], &["/missing/pollux", "--pollux"]);
+    assert_rejected("/missing/pollux", &["chaos"], &["/missing/pollux", "--pollux"]);
     let args = ["simulate", "--seeds", "1", "--machine", "model", "--pollux", "/missing/pollux"];
-    let output = Command::new(LAB).args(args).output().expect("it runs");
+    let output = Command::new(LAB_BINARY).args(args).output().expect("run pollux-lab");
     assert!(output.status.success(), "{output:?}");
 }
 
 #[test]
-fn chaos_refuses_a_binary_without_fault_hooks() {
-    assert_refused("/bin/sh", &["chaos", "--no-netns"], &["--features fault-injection"]);
+fn chaos_rejects_a_binary_without_fault_hooks() {
+    assert_rejected("/bin/sh", &["chaos", "--no-netns"], &["--features fault-injection"]);
 }
 
 #[test]
 #[ignore = "needs a Debian image and the pollux binary (cargo build)"]
 fn built_in_benchmark_writes_reports() {
-    let image = pollux_image::build(&Default::default(), &mut ()).expect("cannot build the Debian image");
-    let directory = tempfile::tempdir().expect("a directory");
+    let image = pollux_image::build(&Default::default(), &mut ()).expect("build the Debian image");
+    let directory = tempfile::tempdir().expect("create a temporary directory");
     let out = directory.path().join("out");
     let args = ["bench", "vm", "--rounds", "1", "--repeats", "1", "--only", "calls,fork", "--json"];
-    let output = Command::new(LAB)
+    let output = Command::new(LAB_BINARY)
         .args(args)
         .args(["--engines", "pollux,protected", "--kernel"])
         .arg(&image.kernel)
         .arg("--out")
         .arg(&out)
         .output()
-        .expect("it runs");
+        .expect("run pollux-lab");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("parse the JSON report");
     for (row, name) in ["boot", "calls", "fork"].iter().enumerate() {
         assert_eq!(report["rows"][row]["name"], *name);
         for system in ["pollux", "protected"] {

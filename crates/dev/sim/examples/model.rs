@@ -38,47 +38,47 @@ fn main() -> ExitCode {
         |config: &&Config| names.contains(&config.name.to_string()) || names.is_empty() && (config.quick || !quick);
     let selected: Vec<_> = CONFIGS.iter().filter(selected).collect();
     if quick {
-        let first = SearchOptions { max_states: Some(FIRST_PASS_STATES), ..search };
+        let first_pass = SearchOptions { max_states: Some(FIRST_PASS_STATES), ..search };
         for config in &selected {
-            if let Some(found) = check(config.start(), first).counterexample {
-                return report_counterexample(config, &found);
+            if let Some(counterexample) = check(config.initial_state(), first_pass).counterexample {
+                return report_counterexample(config, &counterexample);
             }
         }
     }
     let mut total = 0;
-    let mut missed = COVERAGE_GOALS.to_vec();
+    let mut missed_goals = COVERAGE_GOALS.to_vec();
     for config in selected {
         let started = Instant::now();
-        let outcome = check(config.start(), search);
-        total += outcome.states;
+        let outcome = check(config.initial_state(), search);
+        total += outcome.distinct_states;
         print_outcome(config, &outcome, started.elapsed().as_secs());
-        if let Some(found) = outcome.counterexample {
-            return report_counterexample(config, &found);
+        if let Some(counterexample) = outcome.counterexample {
+            return report_counterexample(config, &counterexample);
         }
-        missed.retain(|goal| outcome.missed.contains(goal));
+        missed_goals.retain(|goal| outcome.missed_goals.contains(goal));
     }
     println!("{total} distinct states, no violations");
-    for goal in &missed {
+    for goal in &missed_goals {
         println!("not reached: {goal}");
     }
-    if missed.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if missed_goals.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_outcome(config: &Config, outcome: &Outcome, seconds: u64) {
     let (name, description) = (config.name, config.description);
-    let Outcome { states, reached, depth, .. } = outcome;
+    let Outcome { distinct_states, reached_states, depth, .. } = outcome;
     println!(
-        "{name:13} {states:>9} distinct states, {reached:>9} reached, at most {depth:>2} steps deep, {seconds:>4} s: {description}"
+        "{name:13} {distinct_states:>9} distinct states, {reached_states:>9} reached, at most {depth:>2} steps deep, {seconds:>4} s: {description}"
     );
 }
 
-fn report_counterexample(config: &Config, found: &Counterexample) -> ExitCode {
-    println!("broken in {}, step {}: {}", config.name, found.steps.len(), found.property);
-    println!("  {:?}", found.failure);
-    for (index, step) in found.steps.iter().enumerate() {
+fn report_counterexample(config: &Config, counterexample: &Counterexample) -> ExitCode {
+    println!("broken in {}, step {}: {}", config.name, counterexample.steps.len(), counterexample.property);
+    println!("  {:?}", counterexample.failure);
+    for (index, step) in counterexample.steps.iter().enumerate() {
         println!("  {:>2} {step:?}", index + 1);
     }
-    if found.is_liveness {
+    if counterexample.is_liveness {
         println!("     followed by fault-free execution");
     }
     ExitCode::from(EXIT_VIOLATION)

@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let hosts = hosts.flatten().and_then(Result::ok);
-    let prepared = BootedGuest::boot();
+    let booted_guest = BootedGuest::boot();
     // Panics in the code under test are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
     std::thread::spawn(watchdog);
@@ -39,10 +39,10 @@ fn main() -> ExitCode {
             let plan = Plan::from_seed(seed, None, hosts);
             if checkpoints { plan.with_strategy(StrategyKind::Checkpoint) } else { plan }
         },
-        &prepared,
+        &booted_guest,
         |totals, seed| {
             CURRENT_SEED.store(seed, Ordering::Relaxed);
-            totals.runs < seeds && totals.failed.is_empty()
+            totals.runs < seeds && totals.failed_seeds.is_empty()
         },
         |plan, report| {
             if let Some(violation) = &report.violation {
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         },
     );
     print!("{}", totals.describe(1, started.elapsed()));
-    if totals.failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_VIOLATION) }
+    if totals.failed_seeds.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_VIOLATION) }
 }
 
 static CURRENT_SEED: AtomicU64 = AtomicU64::new(0);

@@ -1,7 +1,8 @@
-//! Model-checks pair startup and shutdown: `cargo run --release -p pollux-sim --example start -- [NAME]...`
+//! Model-checks the startup and shutdown of a primary/backup pair: `cargo run --release -p pollux-sim --example start
+//! -- [NAME]...`
 //!
-//! Prints one line per configuration. Exits with 0 if all properties hold, with 10 (and a trace) on a
-//! violation, and with 1 on a missed coverage goal or a usage error.
+//! Prints one line per configuration. Exits with 0 if all properties hold, with 10 (and a trace) on a violation, and
+//! with 1 on a missed coverage goal or a usage error.
 
 use pollux_sim::model::start::{CONFIGS, COVERAGE_GOALS, check};
 use std::process::ExitCode;
@@ -17,19 +18,19 @@ fn main() -> ExitCode {
     }
     // Panics in the checked code are reported as violations.
     std::panic::set_hook(Box::new(|_| {}));
-    let mut missed = COVERAGE_GOALS.to_vec();
+    let mut missed_goals = COVERAGE_GOALS.to_vec();
     for config in CONFIGS.iter().filter(|config| names.is_empty() || names.iter().any(|n| n == config.name)) {
         let started = Instant::now();
-        let outcome = check(config.start());
-        let (name, states) = (config.name, outcome.states);
+        let outcome = check(config.initial_state());
+        let (name, states) = (config.name, outcome.distinct_states);
         println!("{name:12} {states:>9} distinct states, {:>4} s: {}", started.elapsed().as_secs(), config.description);
         if let Some((failure, steps)) = outcome.failure {
             println!("broken in {name}, step {}: {failure:?}", steps.len());
             steps.iter().enumerate().for_each(|(index, step)| println!("  {:>2} {step:?}", index + 1));
             return ExitCode::from(EXIT_VIOLATION);
         }
-        missed.retain(|goal| outcome.missed.contains(goal));
+        missed_goals.retain(|goal| outcome.missed_goals.contains(goal));
     }
-    missed.iter().for_each(|goal| println!("not reached: {goal}"));
-    if missed.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    missed_goals.iter().for_each(|goal| println!("not reached: {goal}"));
+    if missed_goals.is_empty() || !names.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

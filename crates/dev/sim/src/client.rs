@@ -7,7 +7,7 @@ use crate::machines::frames::Reply;
 use crate::plan::MS;
 use crate::random::Rng;
 use crate::service::{Op, Response, encode_request, parse_reply};
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
 
 /// Each written value is unique: the client ID shifted by this amount, plus the sequence number.
 const VALUE_SHIFT: u32 = 32;
@@ -23,7 +23,7 @@ pub(crate) struct Client {
     /// Position in the final readback, which reads each block and then the counter.
     readback_index: Option<u64>,
     pub(crate) done: bool,
-    pub(crate) responses: u64,
+    pub(crate) response_count: u64,
     pub(crate) max_latency_ns: u64,
     pub(crate) random: Rng,
 }
@@ -36,7 +36,7 @@ impl Client {
             pending_since_ns: None,
             readback_index: None,
             done: false,
-            responses: 0,
+            response_count: 0,
             max_latency_ns: 0,
             random,
         }
@@ -48,12 +48,12 @@ impl Client {
     }
 
     /// Returns the newest request.
-    pub(crate) fn op(&self) -> Option<Op> {
+    pub(crate) fn last_op(&self) -> Option<Op> {
         self.requests.last().map(|(op, _)| *op)
     }
 
     /// Returns whether request `seq` is a block read.
-    pub(crate) fn is_block(&self, seq: u64) -> bool {
+    pub(crate) fn is_block_read(&self, seq: u64) -> bool {
         let index = (seq as usize).wrapping_sub(1);
         matches!(self.requests.get(index), Some((Op::Read { .. }, _)))
     }
@@ -61,11 +61,11 @@ impl Client {
     /// Generates the next request, or returns `None` once the readback is complete.
     pub(crate) fn next_request(&mut self, now_ns: u64, keys: u64, is_readback: bool) -> Option<Op> {
         let op = if is_readback {
-            let round = self.readback_index.map_or(0, |round| round + 1);
-            self.readback_index = Some(round);
-            match round {
+            let index = self.readback_index.map_or(0, |index| index + 1);
+            self.readback_index = Some(index);
+            match index {
                 key if key < keys => Op::Read { key },
-                key if key == keys => Op::Total,
+                key if key == keys => Op::ReadCounter,
                 _ => {
                     self.done = true;
                     return None;
@@ -76,9 +76,9 @@ impl Client {
             match self.random.below(10) {
                 0..4 => Op::Write { key, value: self.id << VALUE_SHIFT | (self.seq() + 1) },
                 4..7 => Op::Read { key },
-                7 => Op::Add,
-                8 => Op::Total,
-                _ => Op::Other,
+                7 => Op::Increment,
+                8 => Op::ReadCounter,
+                _ => Op::Nondeterministic,
             }
         };
         self.requests.push((op, None));
@@ -88,56 +88,58 @@ impl Client {
 
     /// Processes a response. Returns true if it is the first response to the newest request.
     pub(crate) fn handle_reply(&mut self, now_ns: u64, reply: Reply, history: &mut History) -> Result<bool, Failure> {
-        const NAME: &str = "no response is contradicted";
+        const PROPERTY: &str = "repeated responses to a request are identical";
         let (seq, newest) = (reply.seq, self.seq());
-        let Some((op, answer)) = (seq as usize).checked_sub(1).and_then(|index| self.requests.get_mut(index)) else {
+        let Some((op, response)) = (seq as usize).checked_sub(1).and_then(|index| self.requests.get_mut(index)) else {
             return Err(Failure(
-                NAME,
+                PROPERTY,
                 format!("client {} got a response to request {seq}, which it never sent", self.id),
             ));
         };
-        match answer {
-            Some(first) if *first == reply.answer => return Ok(false),
+        match response {
+            Some(first) if *first == reply.response => return Ok(false),
             Some(first) => {
-                let description =
-                    format!("client {} got {first:?} and then {:?} for request {seq} ({op:?})", self.id, reply.answer);
-                return Err(Failure(NAME, description));
+                let description = format!(
+                    "client {} got {first:?} and then {:?} for request {seq} ({op:?})",
+                    self.id, reply.response
+                );
+                return Err(Failure(PROPERTY, description));
             }
-            None => *answer = Some(reply.answer),
+            None => *response = Some(reply.response),
         }
-        self.responses += 1;
+        self.response_count += 1;
         let op = *op;
         let sent_ns = if seq == newest { self.pending_since_ns.take() } else { None };
         let Some(sent_ns) = sent_ns else { return Ok(false) };
         self.max_latency_ns = self.max_latency_ns.max(now_ns - sent_ns);
-        record_operation(history, op, sent_ns, Some((now_ns, reply.answer)));
+        record_operation(history, op, sent_ns, Some((now_ns, reply.response)));
         Ok(true)
     }
 
     /// Abandons the pending request because the VM exited. The request may have taken effect.
     pub(crate) fn abandon_request(&mut self, history: &mut History) {
-        self.finish(history);
+        self.record_pending_request(history);
         self.pending_since_ns = None;
     }
 
     /// Records the pending request, if any, as an operation with unknown outcome.
-    pub(crate) fn finish(&self, history: &mut History) {
-        if let (Some(sent_ns), Some(op)) = (self.pending_since_ns, self.op()) {
+    pub(crate) fn record_pending_request(&self, history: &mut History) {
+        if let (Some(sent_ns), Some(op)) = (self.pending_since_ns, self.last_op()) {
             record_operation(history, op, sent_ns, None);
         }
     }
 }
 
 /// Adds an operation to the history. After a disk error the outcome is unknown.
-fn record_operation(history: &mut History, op: Op, invoked_ns: u64, answer: Option<(u64, Response)>) {
+fn record_operation(history: &mut History, op: Op, invoked_ns: u64, response: Option<(u64, Response)>) {
     let (object, effect) = match op {
         Op::Write { key, value } => (Object::Block(key), Effect::Write(value)),
         Op::Read { key } => (Object::Block(key), Effect::Read),
-        Op::Add => (Object::Counter(history.vm_run), Effect::Add),
-        Op::Total => (Object::Counter(history.vm_run), Effect::Read),
-        Op::Other => return,
+        Op::Increment => (Object::Counter(history.boot_index), Effect::Add),
+        Op::ReadCounter => (Object::Counter(history.boot_index), Effect::Read),
+        Op::Nondeterministic => return,
     };
-    let returned = match answer {
+    let returned = match response {
         Some((at, Response::Done)) => Some((at, 0)),
         Some((at, Response::Value(value))) => Some((at, value)),
         Some((_, Response::DiskError)) | None => None,
@@ -147,7 +149,7 @@ fn record_operation(history: &mut History, op: Op, invoked_ns: u64, answer: Opti
     }
 }
 
-impl World {
+impl Simulation {
     /// Sends a client's next request, or retries request `seq` if it has no response.
     pub(crate) fn send_client_request(&mut self, index: usize, seq: u64) {
         let is_readback = self.now > self.readback_start_ns();
@@ -157,7 +159,7 @@ impl World {
         if seq != client.seq() || client.done {
             return;
         }
-        let op = if is_retry { client.op() } else { client.next_request(now, keys, is_readback) };
+        let op = if is_retry { client.last_op() } else { client.next_request(now, keys, is_readback) };
         let Some(op) = op else { return };
         let (id, seq) = (client.id, client.seq());
         let wait = RETRY_INTERVAL_NS + client.random.below(RETRY_INTERVAL_NS / 4);
@@ -177,15 +179,15 @@ impl World {
     pub(crate) fn deliver_to_clients(&mut self, frame: &[u8]) -> Result<(), Failure> {
         let clients = &self.clients;
         let client_by_id = |id: u64| clients.get((id as usize).wrapping_sub(1));
-        let is_block = |id, seq| client_by_id(id).is_some_and(|client| client.is_block(seq));
+        let is_block = |id, seq| client_by_id(id).is_some_and(|client| client.is_block_read(seq));
         let Some(reply) = parse_reply(self.plan.machine, frame, is_block) else { return Ok(()) };
         let index = (reply.client as usize).wrapping_sub(1);
-        let (now, think_ns) = (self.now, self.plan.think_ns);
+        let (now, think_ns) = (self.now, self.plan.think_time_ns);
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
         if client.handle_reply(now, reply, &mut self.checks.history)? {
             let (id, seq) = (client.id, client.seq());
             let pause = client.random.below(think_ns);
-            self.timeline.log(now, "clients", format_args!("{id} receives {seq}: {:?}", reply.answer));
+            self.timeline.log(now, "clients", format_args!("{id} receives {seq}: {:?}", reply.response));
             self.schedule(now + pause, SimEvent::Client(index, seq));
         }
         Ok(())

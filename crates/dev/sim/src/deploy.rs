@@ -1,19 +1,19 @@
-//! Creates processes and turns them into replicas after pairing succeeds, as the `pollux` binary does on a
-//! real host.
+//! Creates simulated processes and turns them into a primary or a backup once their handshake succeeds, as the `pollux`
+//! binary does on a real host.
 //!
-//! See [`crate::pairing`] for the handshake and [`crate::operator`] for placement.
+//! See [`crate::pairing`] for the handshake and [`crate::operator`] for the choice of hosts.
 
 use crate::check::lease::LeaseChecker;
 use crate::clock::HostClock;
-use crate::fault::{HostId, NAMES, TimeBase, peer_of};
+use crate::fault::{HOST_NAMES, HostId, TimeBase, peer_of};
 use crate::host::Host;
 use crate::host_io::SimIo;
 use crate::machines::guest::BootedGuest;
-use crate::machines::model::{Model, pattern};
-use crate::machines::{BLOCK, DISK, MachineKind, MachineTrace, TracedMachine};
+use crate::machines::model::{ModelMachine, block_pattern};
+use crate::machines::{BLOCK_BYTES, DISK_SLOT, MachineKind, MachineTrace, TracedMachine};
 use crate::plan::{MS, Plan};
 use crate::random::Rng;
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
 use pollux_machine::CowSnapshot;
 use pollux_protocol::{Backup, Primary};
 use pollux_replica::{Active, DiskMode, Event, Pacing, ReplicaConfig, Replicator, Standby};
@@ -26,10 +26,10 @@ use std::rc::Rc;
 #[derive(Debug)]
 pub(crate) struct ProcessConfig {
     machine: MachineKind,
-    prepared: BootedGuest,
-    settings: ReplicaConfig,
+    booted_guest: BootedGuest,
+    replica_config: ReplicaConfig,
     /// Disk contents before the first boot.
-    pub(crate) image: Vec<u8>,
+    pub(crate) disk_image: Vec<u8>,
 }
 
 /// A machine that has not run yet, and its trace.
@@ -45,18 +45,18 @@ impl InitialMachine {
 }
 
 impl ProcessConfig {
-    pub(crate) fn new(plan: &Plan, prepared: &BootedGuest) -> Self {
+    pub(crate) fn new(plan: &Plan, booted_guest: &BootedGuest) -> Self {
         let protocol = pollux_protocol::ProtocolConfig {
             strategy: plan.strategy,
             heartbeat_interval_ns: plan.heartbeat_ns,
-            failure_timeout_ns: plan.failure_ns,
-            send_window_bytes: plan.window_bytes,
-            claim_retry_ns: plan.retry_max_ns / 4,
-            max_claim_retry_ns: plan.retry_max_ns,
-            handover_timeout_ns: 2 * plan.failure_ns,
-            stall_timeout_ns: 4 * plan.failure_ns,
-            isolated_claim_delay_ns: 3 * plan.failure_ns,
-            network_loss_timeout_ns: Some(2 * plan.failure_ns),
+            failure_timeout_ns: plan.failure_timeout_ns,
+            send_window_bytes: plan.send_window_bytes,
+            claim_retry_ns: plan.max_claim_retry_ns / 4,
+            max_claim_retry_ns: plan.max_claim_retry_ns,
+            handover_timeout_ns: 2 * plan.failure_timeout_ns,
+            stall_timeout_ns: 4 * plan.failure_timeout_ns,
+            isolated_claim_delay_ns: 3 * plan.failure_timeout_ns,
+            network_loss_timeout_ns: Some(2 * plan.failure_timeout_ns),
             wait_for_lease_expiry: plan.shared_disk,
             ..pollux_protocol::ProtocolConfig::default()
         };
@@ -64,28 +64,28 @@ impl ProcessConfig {
         let settings = ReplicaConfig {
             protocol,
             pacing: Pacing::RealTime,
-            disk_modes: vec![(DISK, mode)],
-            digest_interval_ns: plan.digest_every_ns,
+            disk_modes: vec![(DISK_SLOT, mode)],
+            digest_interval_ns: plan.digest_interval_ns,
             digest_interval_steps: 0,
         };
         let image = match plan.machine {
-            MachineKind::Model => (0..plan.keys).flat_map(|_| pattern(0)).collect(),
-            MachineKind::Guest => prepared.disk.to_vec(),
+            MachineKind::Model => (0..plan.keys).flat_map(|_| block_pattern(0)).collect(),
+            MachineKind::Guest => booted_guest.disk.to_vec(),
         };
-        debug_assert!(image.len().is_multiple_of(BLOCK));
-        Self { machine: plan.machine, prepared: prepared.clone(), settings, image }
+        debug_assert!(image.len().is_multiple_of(BLOCK_BYTES));
+        Self { machine: plan.machine, booted_guest: booted_guest.clone(), replica_config: settings, disk_image: image }
     }
 
     /// Returns the protocol settings that both replicas use.
     pub(crate) fn protocol(&self) -> &pollux_protocol::ProtocolConfig {
-        &self.settings.protocol
+        &self.replica_config.protocol
     }
 
     /// Creates the machine in its initial state.
     pub(crate) fn machine(&self) -> InitialMachine {
         let machine: Box<dyn CowSnapshot> = match self.machine {
-            MachineKind::Model => Box::new(Model::new()),
-            MachineKind::Guest => Box::new(self.prepared.machine()),
+            MachineKind::Model => Box::new(ModelMachine::new()),
+            MachineKind::Guest => Box::new(self.booted_guest.restore_machine()),
         };
         let trace = Rc::<RefCell<MachineTrace>>::default();
         InitialMachine { machine: TracedMachine::new(machine, trace.clone()), trace }
@@ -96,10 +96,10 @@ impl ProcessConfig {
 pub(crate) fn idle_host(plan: &Plan, host: HostId) -> Host {
     let mut random = Rng::new(plan.seed, &format!("host {host}"));
     let clock = HostClock::new(random.between(1, 1 << 40), plan.drift_ppm[host]);
-    Host::new(clock, random, LeaseChecker::new(plan.failure_ns, clock.read(0)))
+    Host::new(clock, random, LeaseChecker::new(plan.failure_timeout_ns, clock.read(0)))
 }
 
-impl World {
+impl Simulation {
     /// Starts a process on `host` and drops the events addressed to its predecessor.
     pub(crate) fn spawn_process(&mut self, host: HostId) {
         self.unschedule_for(host);
@@ -120,14 +120,14 @@ impl World {
         let InitialMachine { machine, trace } = initial;
         let protocol = self.process_config.protocol().clone();
         let primary = Primary::new_protected(protocol, generation, now, peer_of(backup));
-        let mut active = Active::new(machine, primary, self.process_config.settings.clone(), now, Vec::new());
+        let mut active = Active::new(machine, primary, self.process_config.replica_config.clone(), now, Vec::new());
         self.hosts[host_id].set_trace(trace);
         active.reissue(&mut SimIo::new(self, host_id), &BTreeMap::new());
-        let lease_checker = LeaseChecker::new(self.plan.failure_ns, now);
+        let lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
         self.hosts[host_id].start_replica(Replicator::Active(Box::new(active)), backup, lease_checker);
-        self.timeline.log(self.now, NAMES[host_id], format_args!("runs the VM in generation {generation}"));
+        self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("runs the VM in generation {generation}"));
         (self.vm_running, self.last_primary) = (true, host_id);
-        self.pairs += 1;
+        self.vm_starts += 1;
         if self.started_ns.is_none() {
             self.start_workload();
         } else {
@@ -135,7 +135,7 @@ impl World {
             self.unschedule_frames();
             let history = &mut self.checks.history;
             self.clients.iter_mut().for_each(|client| client.abandon_request(history));
-            history.vm_run += 1;
+            history.boot_index += 1;
         }
         self.wake(host_id, self.now);
     }
@@ -157,21 +157,21 @@ impl World {
         generation: Generation,
         join_lsn: Option<Lsn>,
         (machine, trace): (TracedMachine, Rc<RefCell<MachineTrace>>),
-        digests: usize,
+        digest_count: usize,
     ) {
         let now = self.hosts[host_id].clock.read(self.now);
-        let (protocol, settings) = (self.process_config.protocol().clone(), self.process_config.settings.clone());
+        let (protocol, settings) = (self.process_config.protocol().clone(), self.process_config.replica_config.clone());
         let backup = match join_lsn {
             Some(lsn) => Backup::new_joining(protocol, generation, now, peer_of(primary), lsn),
             None => Backup::new(protocol, generation, now, peer_of(primary)),
         };
         let mut standby = Standby::new(machine, backup, settings);
         self.checks.outputs.handle_join(host_id, primary, trace.clone());
-        self.checks.digests.handle_start(host_id, primary, digests);
+        self.checks.digests.inherit_digests(host_id, primary, digest_count);
         self.hosts[host_id].history.is_joining = join_lsn.is_some();
         self.hosts[host_id].set_trace(trace);
         standby.submit_pending(&mut SimIo::new(self, host_id));
-        let lease_checker = LeaseChecker::new(self.plan.failure_ns, now);
+        let lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
         self.hosts[host_id].start_replica(Replicator::Standby(Box::new(standby)), primary, lease_checker);
         self.wake(host_id, self.now);
     }

@@ -1,8 +1,8 @@
-//! A simulated disk with a request queue and fault injection. As in `pollux-host`, requests are served one at
-//! a time in submission order.
+//! A simulated disk with a request queue and fault injection. As in `pollux-host`, requests are served one at a time in
+//! submission order, and a request takes effect when it starts.
 //!
-//! A shared image is fenced: no request starts between a claim and its win, or after the lease expires. A
-//! request takes effect when it starts.
+//! A shared image is fenced: a host starts no request while it waits for the result of a primary election, or after its
+//! lease (the time during which the backup cannot have taken over) has expired.
 
 use crate::fault::DiskFault;
 use pollux_replica::fence::{Fence, FenceStatus};
@@ -25,7 +25,7 @@ pub(crate) struct Disk {
     /// A request has failed.
     pub(crate) failed: bool,
     /// Offset and old contents of the second half of the write in progress. A power loss restores them.
-    torn: Option<(usize, Vec<u8>)>,
+    torn_write_undo: Option<(usize, Vec<u8>)>,
 }
 
 impl Disk {
@@ -38,12 +38,12 @@ impl Disk {
             lease: HostTime(u64::MAX),
             fault: None,
             failed: false,
-            torn: None,
+            torn_write_undo: None,
         }
     }
 
     /// Resets the queue for a new process. Device faults and the failure flag persist.
-    pub(crate) fn restart(&mut self) {
+    pub(crate) fn reset_for_new_process(&mut self) {
         *self = Self { fault: self.fault, failed: self.failed, ..Self::new() };
     }
 
@@ -109,7 +109,7 @@ impl Disk {
             (DiskOp::Write { offset, data }, _) => {
                 let target = &mut image[offset as usize..][..data.len()];
                 let half = data.len() / 2;
-                self.torn = Some((offset as usize + half, target[half..].to_vec()));
+                self.torn_write_undo = Some((offset as usize + half, target[half..].to_vec()));
                 target.copy_from_slice(&data);
             }
             (DiskOp::Read { offset, len }, _) => data = image[offset as usize..][..len as usize].to_vec(),
@@ -126,7 +126,7 @@ impl Disk {
     }
 
     pub(crate) fn complete_request(&mut self) {
-        (self.busy, self.torn) = (false, None);
+        (self.busy, self.torn_write_undo) = (false, None);
     }
 
     /// Drops the queue when the process exits. A power loss tears the write in progress.
@@ -134,13 +134,13 @@ impl Disk {
         self.queue.clear();
         self.snapshot_after = None;
         self.fence.close();
-        if let Some((at, old)) = self.torn.take().filter(|_| power_loss) {
+        if let Some((at, old)) = self.torn_write_undo.take().filter(|_| power_loss) {
             image[at..][..old.len()].copy_from_slice(&old);
         }
     }
 
     /// Returns the injected extra latency for a request that starts now.
-    pub(crate) fn extra_ns(&self, now_ns: u64) -> u64 {
+    pub(crate) fn extra_latency_ns(&self, now_ns: u64) -> u64 {
         match self.fault {
             Some((until, DiskFault::Slow(extra))) if now_ns < until => extra,
             Some((until, DiskFault::Hangs)) => until.saturating_sub(now_ns),

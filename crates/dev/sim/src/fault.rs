@@ -1,6 +1,7 @@
-//! Fault types for simulator schedules.
+//! The types of fault that the simulator injects.
 //!
-//! [`crate::plan`] chooses the faults for a seed, and [`crate::inject`] applies them.
+//! [`crate::plan`] chooses the faults for a seed, and [`crate::inject`] applies them. The arbiter is the store's
+//! primary-election interface, and a claim is a replica's request to it to become primary.
 
 use pollux_replica::PeerId;
 use std::fmt;
@@ -18,18 +19,18 @@ pub(crate) fn host_of(peer: PeerId) -> HostId {
     usize::from(peer.0)
 }
 
-/// Maximum number of hosts, limited by [`NAMES`].
+/// Maximum number of hosts, limited by [`HOST_NAMES`].
 pub(crate) const MAX_HOSTS: usize = 8;
 
 /// Placeholder for the host that runs the VM when the fault fires.
-pub(crate) const ACTIVE_HOST: HostId = MAX_HOSTS;
+pub(crate) const PRIMARY_HOST: HostId = MAX_HOSTS;
 /// Placeholder for the current or prospective backup when the fault fires.
 pub(crate) const BACKUP_HOST: HostId = MAX_HOSTS + 1;
 /// An unauthenticated peer outside the deployment.
 pub(crate) const INTRUDER: HostId = MAX_HOSTS + 2;
 
 /// Host names for timelines.
-pub(crate) const NAMES: [&str; MAX_HOSTS + 3] = [
+pub(crate) const HOST_NAMES: [&str; MAX_HOSTS + 3] = [
     "castor",
     "pollux",
     "helen",
@@ -67,7 +68,7 @@ pub enum TimeBase {
     Start,
     /// The VM runs for the first time.
     Run,
-    /// The first time that a primary sends `Joined`.
+    /// The first time that a primary sends `Joined`, which completes a new backup's initial sync.
     Joined,
 }
 
@@ -75,7 +76,7 @@ pub enum TimeBase {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Reference event for `at_ns`.
-    pub since: TimeBase,
+    pub time_base: TimeBase,
     /// Virtual nanoseconds after the reference event.
     pub at_ns: u64,
     /// The fault to inject.
@@ -89,7 +90,7 @@ pub enum OperatorCommand {
     Stop,
     /// The power button.
     PowerButton,
-    /// Hands the VM over, but keeps it running if no backup takes it.
+    /// Hands the VM over to the backup. The primary keeps running the VM if no backup takes over.
     HandOver,
     /// `pollux unprotect`.
     Unprotect,
@@ -138,23 +139,23 @@ pub enum FaultKind {
     SlowLink { direction: Direction, for_ns: u64, extra_ns: u64 },
     /// The link has limited bandwidth in this direction.
     ThrottleLink { direction: Direction, for_ns: u64, bytes_per_s: u64 },
-    /// The guest receives a frame of random bytes, which produces a large record.
-    LongFrame { bytes: u64 },
+    /// The guest receives a frame of random bytes, which produces a large log record.
+    LargeFrame { bytes: u64 },
     /// One bit flips in the next message in this direction.
     Corrupt { direction: Direction },
     /// The connection to the peer is reset. This host notices immediately, the peer after `other_after_ns`.
-    Reset { host: HostId, other_after_ns: u64 },
+    ConnectionReset { host: HostId, other_after_ns: u64 },
     /// Heartbeats and acknowledgements in this direction are lost.
     LoseHeartbeats { direction: Direction, for_ns: u64 },
-    /// The next records in this direction are lost, but later ones arrive. TCP never does this; a layer that
+    /// The next log records in this direction are lost, but later ones arrive. TCP never does this; a layer that
     /// reconnects transparently could.
     LoseRecords { direction: Direction },
     /// Messages in this direction are duplicated.
     Duplicate { direction: Direction, for_ns: u64 },
     /// The host is disconnected from the client network.
-    NetCut { host: HostId, for_ns: u64 },
+    ClientNetworkCut { host: HostId, for_ns: u64 },
     /// The client network drops, duplicates and reorders `permille` of every 1000 frames.
-    NetChaos { for_ns: u64, permille: u64 },
+    ClientNetworkLossy { for_ns: u64, permille: u64 },
     /// The host cannot reach the arbiter. With `silent`, its claims arrive but the responses are lost.
     ArbiterCut { host: HostId, for_ns: u64, silent: bool },
     /// The arbiter is unavailable to all hosts.
@@ -162,23 +163,23 @@ pub enum FaultKind {
     /// The host's disk misbehaves.
     Disk { host: HostId, for_ns: u64, fault: DiskFault },
     /// The host's clock jumps forward.
-    Clock { host: HostId, jump_ns: u64 },
+    ClockJump { host: HostId, jump_ns: u64 },
     /// An operator sends a command to this host.
     Operator { host: HostId, command: OperatorCommand },
-    /// An operator stops this host `after_ns` after it learns that it won the VM.
+    /// An operator stops this host `after_ns` after the host learns that it has won a primary election.
     StopWinner { host: HostId, after_ns: u64 },
     /// An operator drains this host, which accepts no replicas for `for_ns`.
     Drain { host: HostId, for_ns: u64 },
     /// The next setup step of a starting primary or waiting backup on this host fails.
     SetupFailure { host: HostId },
-    /// A bit flips in the next backup machine that this host builds.
+    /// A bit flips in the next machine that a backup on this host restores from a snapshot.
     BitFlip { host: HostId },
     /// This host also tries to start the VM. With `replies_lost`, its requests reach the arbiter but the
     /// responses are lost.
-    SecondStart { host: HostId, replies_lost: bool },
-    /// A peer without arbiter access, but with knowledge of the current claim's public fields, connects to
-    /// the waiting backup on this host. With `silent` it stops after its first message; otherwise it imitates
-    /// a primary.
+    ConcurrentStart { host: HostId, replies_lost: bool },
+    /// An unauthenticated peer connects to the waiting backup on this host. It cannot access the store, but knows the
+    /// public fields of the current primary's claim. With `silent` it stops after its first message; otherwise it
+    /// imitates a primary.
     Intruder { host: HostId, silent: bool },
 }
 
@@ -192,17 +193,17 @@ impl FaultKind {
             | K::Pause { host, .. }
             | K::Stall { host, .. }
             | K::SlowHost { host, .. }
-            | K::Reset { host, .. }
-            | K::NetCut { host, .. }
+            | K::ConnectionReset { host, .. }
+            | K::ClientNetworkCut { host, .. }
             | K::ArbiterCut { host, .. }
             | K::Disk { host, .. }
-            | K::Clock { host, .. }
+            | K::ClockJump { host, .. }
             | K::Operator { host, .. }
             | K::StopWinner { host, .. }
             | K::Drain { host, .. }
             | K::SetupFailure { host }
             | K::BitFlip { host }
-            | K::SecondStart { host, .. }
+            | K::ConcurrentStart { host, .. }
             | K::Intruder { host, .. } => *host = resolve(*host),
             K::Cut { direction, .. }
             | K::SlowLink { direction, .. }
@@ -213,7 +214,7 @@ impl FaultKind {
             | K::Duplicate { direction, .. } => {
                 *direction = Direction { from: resolve(direction.from), to: resolve(direction.to) }
             }
-            K::Partition { .. } | K::LongFrame { .. } | K::NetChaos { .. } | K::ArbiterDown { .. } => {}
+            K::Partition { .. } | K::LargeFrame { .. } | K::ClientNetworkLossy { .. } | K::ArbiterDown { .. } => {}
         }
         self
     }
@@ -226,14 +227,14 @@ impl fmt::Display for LinkName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(Direction { from, to }) = *self;
         let involves_spare = from.max(to) > 1;
-        f.write_str(NAMES[from])?;
-        if involves_spare { write!(f, " to {}", NAMES[to]) } else { Ok(()) }
+        f.write_str(HOST_NAMES[from])?;
+        if involves_spare { write!(f, " to {}", HOST_NAMES[to]) } else { Ok(()) }
     }
 }
 
-struct Ms(u64);
+struct Millis(u64);
 
-impl fmt::Display for Ms {
+impl fmt::Display for Millis {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:03} ms", self.0 / 1_000_000, self.0 / 1000 % 1000)
     }
@@ -243,25 +244,25 @@ struct RestartSuffix(Option<u64>);
 
 impl fmt::Display for RestartSuffix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.map_or(Ok(()), |ns| write!(f, ", and restarts after {}", Ms(ns)))
+        self.0.map_or(Ok(()), |ns| write!(f, ", and restarts after {}", Millis(ns)))
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let since = match self.since {
+        let since = match self.time_base {
             TimeBase::Start => "after the start",
             TimeBase::Run => "after the VM first runs",
             TimeBase::Joined => "after a backup joins",
         };
-        write!(f, "at {} {since}: {}", Ms(self.at_ns), self.kind)
+        write!(f, "at {} {since}: {}", Millis(self.at_ns), self.kind)
     }
 }
 
 impl fmt::Display for DiskFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Slow(ns) => write!(f, "takes {} more", Ms(*ns)),
+            Self::Slow(ns) => write!(f, "adds {} of latency", Millis(*ns)),
             Self::Hangs => f.write_str("hangs"),
             Self::Fails => f.write_str("fails"),
             Self::Full => f.write_str("is full"),
@@ -285,8 +286,8 @@ fn only_if(condition: bool, text: &str) -> &str {
     if condition { text } else { "" }
 }
 
-const REPLIES_LOST: &str = ", and the arbiter's responses are lost";
-const SILENT: &str = ", and stops after the first message";
+const REPLIES_LOST_SUFFIX: &str = ", and the arbiter's responses are lost";
+const SILENT_SUFFIX: &str = ", and stops after the first message";
 
 impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -294,69 +295,92 @@ impl fmt::Display for FaultKind {
         match *self {
             K::Crash { host, effects, power_loss, restart_ns } => {
                 let verb = if power_loss { "loses power" } else { "is killed" };
-                write!(f, "{} {verb} after {effects} more effects{}", NAMES[host], RestartSuffix(restart_ns))
+                write!(f, "{} {verb} after {effects} more side effects{}", HOST_NAMES[host], RestartSuffix(restart_ns))
             }
-            K::Pause { host, for_ns } => write!(f, "{} pauses for {}", NAMES[host], Ms(for_ns)),
+            K::Pause { host, for_ns } => write!(f, "{} pauses for {}", HOST_NAMES[host], Millis(for_ns)),
             K::Stall { host, clock_reads, for_ns } => {
-                let (name, ms) = (NAMES[host], Ms(for_ns));
+                let (name, ms) = (HOST_NAMES[host], Millis(for_ns));
                 write!(f, "{name} stalls for {ms} after {clock_reads} clock reads")
             }
             K::SlowHost { host, for_ns, factor } => {
-                write!(f, "{} runs {factor} times slower for {}", NAMES[host], Ms(for_ns))
+                write!(f, "{} runs {factor} times slower for {}", HOST_NAMES[host], Millis(for_ns))
             }
             K::Cut { direction, for_ns } => {
-                write!(f, "the link from {} is cut for {}", LinkName(direction), Ms(for_ns))
+                write!(f, "the link from {} is cut for {}", LinkName(direction), Millis(for_ns))
             }
-            K::Partition { for_ns } => write!(f, "the link is cut both ways for {}", Ms(for_ns)),
+            K::Partition { for_ns } => write!(f, "the link is cut both ways for {}", Millis(for_ns)),
             K::SlowLink { direction, for_ns, extra_ns } => {
-                write!(f, "the link from {} takes {} more for {}", LinkName(direction), Ms(extra_ns), Ms(for_ns))
+                write!(
+                    f,
+                    "the link from {} has {} of extra latency for {}",
+                    LinkName(direction),
+                    Millis(extra_ns),
+                    Millis(for_ns)
+                )
             }
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
                 let from = LinkName(direction);
-                write!(f, "the link from {from} is limited to {bytes_per_s} bytes/s for {}", Ms(for_ns))
+                write!(f, "the link from {from} is limited to {bytes_per_s} bytes/s for {}", Millis(for_ns))
             }
-            K::LongFrame { bytes } => write!(f, "the guest receives a frame of {bytes} random bytes"),
+            K::LargeFrame { bytes } => write!(f, "the guest receives a frame of {bytes} random bytes"),
             K::Corrupt { direction } => write!(f, "a bit of the next message from {} flips", LinkName(direction)),
-            K::Reset { host, other_after_ns } => {
-                let (name, later) = (NAMES[host], Ms(other_after_ns));
-                write!(f, "the link is reset at {name}; the peer notices {later} later")
+            K::ConnectionReset { host, other_after_ns } => {
+                let (name, delay) = (HOST_NAMES[host], Millis(other_after_ns));
+                write!(f, "the link is reset at {name}; the peer notices {delay} later")
             }
             K::LoseHeartbeats { direction, for_ns } => {
-                write!(f, "heartbeats and acknowledgements from {} are lost for {}", LinkName(direction), Ms(for_ns))
+                write!(
+                    f,
+                    "heartbeats and acknowledgements from {} are lost for {}",
+                    LinkName(direction),
+                    Millis(for_ns)
+                )
             }
             K::LoseRecords { direction } => write!(f, "the next records from {} are lost", LinkName(direction)),
             K::Duplicate { direction, for_ns } => {
-                write!(f, "messages from {} are duplicated for {}", LinkName(direction), Ms(for_ns))
+                write!(f, "messages from {} are duplicated for {}", LinkName(direction), Millis(for_ns))
             }
-            K::NetCut { host, for_ns } => {
-                write!(f, "{} is disconnected from the clients for {}", NAMES[host], Ms(for_ns))
+            K::ClientNetworkCut { host, for_ns } => {
+                write!(f, "{} is disconnected from the clients for {}", HOST_NAMES[host], Millis(for_ns))
             }
-            K::NetChaos { for_ns, permille } => {
-                let ms = Ms(for_ns);
+            K::ClientNetworkLossy { for_ns, permille } => {
+                let ms = Millis(for_ns);
                 write!(f, "the client network drops, duplicates and reorders {permille} in 1000 frames for {ms}")
             }
             K::ArbiterCut { host, for_ns, silent } => {
                 let text = if silent { "gets no responses from" } else { "cannot reach" };
-                write!(f, "{} {text} the arbiter for {}", NAMES[host], Ms(for_ns))
+                write!(f, "{} {text} the arbiter for {}", HOST_NAMES[host], Millis(for_ns))
             }
-            K::ArbiterDown { for_ns } => write!(f, "the arbiter is down for {}", Ms(for_ns)),
+            K::ArbiterDown { for_ns } => write!(f, "the arbiter is down for {}", Millis(for_ns)),
             K::Disk { host, for_ns, fault } => {
-                write!(f, "the disk of {} {fault} for {}", NAMES[host], Ms(for_ns))
+                write!(f, "the disk of {} {fault} for {}", HOST_NAMES[host], Millis(for_ns))
             }
-            K::Clock { host, jump_ns } => write!(f, "the clock of {} jumps by {}", NAMES[host], Ms(jump_ns)),
+            K::ClockJump { host, jump_ns } => {
+                write!(f, "the clock of {} jumps by {}", HOST_NAMES[host], Millis(jump_ns))
+            }
             K::StopWinner { host, after_ns } => {
-                write!(f, "an operator stops {} {} after it has won, if it does", NAMES[host], Ms(after_ns))
+                write!(
+                    f,
+                    "an operator stops {} {} after it wins an election, if it does",
+                    HOST_NAMES[host],
+                    Millis(after_ns)
+                )
             }
-            K::Drain { host, for_ns } => write!(f, "{} is drained for {}", NAMES[host], Ms(for_ns)),
-            K::SetupFailure { host } => write!(f, "the next setup step on {} fails", NAMES[host]),
-            K::BitFlip { host } => write!(f, "a bit flips in the next machine that {} builds", NAMES[host]),
-            K::SecondStart { host, replies_lost } => {
-                write!(f, "{} also tries to start the VM{}", NAMES[host], only_if(replies_lost, REPLIES_LOST))
+            K::Drain { host, for_ns } => write!(f, "{} is drained for {}", HOST_NAMES[host], Millis(for_ns)),
+            K::SetupFailure { host } => write!(f, "the next setup step on {} fails", HOST_NAMES[host]),
+            K::BitFlip { host } => write!(f, "a bit flips in the next machine that {} restores", HOST_NAMES[host]),
+            K::ConcurrentStart { host, replies_lost } => {
+                write!(
+                    f,
+                    "{} also tries to start the VM{}",
+                    HOST_NAMES[host],
+                    only_if(replies_lost, REPLIES_LOST_SUFFIX)
+                )
             }
             K::Intruder { host, silent } => {
-                write!(f, "an intruder connects to {}{}", NAMES[host], only_if(silent, SILENT))
+                write!(f, "an intruder connects to {}{}", HOST_NAMES[host], only_if(silent, SILENT_SUFFIX))
             }
-            K::Operator { host, command } => write!(f, "an operator {command} {}", NAMES[host]),
+            K::Operator { host, command } => write!(f, "an operator {command} {}", HOST_NAMES[host]),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! State of one simulated host: its clock, disk, current process and pending faults.
 //!
-//! Pairs can change during a run, so each host records its current peer.
+//! Primary/backup pairs can change during a run, so each host records its current peer.
 
 use crate::check::lease::LeaseChecker;
 use crate::check::termination::ProcessState;
@@ -10,7 +10,7 @@ use crate::fault::HostId;
 use crate::machines::{MachineTrace, TracedMachine};
 use crate::pairing::{Listener, PrimarySession};
 use crate::random::Rng;
-use crate::storage::Process;
+use crate::store::ProcessId;
 use pollux_protocol::Role;
 use pollux_replica::{Event, Replicator};
 use std::cell::RefCell;
@@ -20,35 +20,35 @@ use std::rc::Rc;
 /// The messages and commands that one process has received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProcessHistory {
-    /// Global iteration number at which it received its first message.
+    /// Global loop iteration number at which the process received its first message.
     pub(crate) first_message_at: Option<u64>,
-    /// It received a stop command.
+    /// The process received a stop command.
     pub(crate) stop_requested: bool,
-    /// It received a handover command.
+    /// The process received a handover command.
     pub(crate) handover_requested: bool,
-    /// It learned that it had won before it received the stop command.
+    /// The process learned that it had won a primary election before it received the stop command.
     pub(crate) won_before_stop: bool,
-    /// It was created from a running VM.
+    /// The process is a backup that was added to an already running VM.
     pub(crate) is_joining: bool,
-    /// Global iteration number at which it received `Joined`.
+    /// Global loop iteration number at which the process received `Joined`, which ends its initial sync.
     pub(crate) joined_at: Option<u64>,
-    /// The primary released it.
-    pub(crate) released: bool,
+    /// The process was a backup, and its primary told it that it is no longer needed.
+    pub(crate) was_dismissed: bool,
 }
 
 pub(crate) struct Host {
     pub(crate) replicator: Option<Replicator<TracedMachine>>,
-    /// Pairing in progress as the primary, at VM start or with a joining backup.
-    pub(crate) outgoing: Option<PrimarySession>,
+    /// Handshake in progress as the primary, at VM start or with a new backup.
+    pub(crate) primary_session: Option<PrimarySession>,
     /// Present while the process waits for a primary.
     pub(crate) listener: Option<Listener>,
     /// Current or most recent peer.
     pub(crate) peer: Option<HostId>,
     /// Number of processes started on this host.
-    pub(crate) boot: u64,
+    pub(crate) incarnation: u64,
     pub(crate) state: ProcessState,
     pub(crate) history: ProcessHistory,
-    /// Holder of each generation, as known to the process.
+    /// Name of the primary of each generation (failover number), as far as the process knows.
     pub(crate) known_holders: BTreeMap<u64, String>,
     pub(crate) trace: Rc<RefCell<MachineTrace>>,
     pub(crate) inbox: VecDeque<Event>,
@@ -65,18 +65,18 @@ pub(crate) struct Host {
     pub(crate) paused_until_ns: u64,
     pub(crate) slow_until_ns: u64,
     pub(crate) slow_factor: u64,
-    /// Effects until the process is killed.
-    pub(crate) effects_left: Option<u64>,
+    /// Number of side effects (messages, outputs, disk and store requests) until the process is killed.
+    pub(crate) effects_until_crash: Option<u64>,
     pub(crate) power_loss: bool,
     /// No process can start before this time.
     pub(crate) down_until_ns: u64,
     pub(crate) fail_next_setup: bool,
-    pub(crate) flip_next_machine: bool,
+    pub(crate) corrupt_next_machine: bool,
     /// End time of the last iteration.
     pub(crate) busy_until_ns: u64,
     /// Time and sequence number of the next iteration. Events with an older number are stale.
     pub(crate) next_iteration: (u64, u64),
-    /// Machine steps executed by earlier processes.
+    /// Machine steps (instructions) executed by earlier processes.
     earlier_steps: u64,
 }
 
@@ -85,10 +85,10 @@ impl Host {
     pub(crate) fn new(clock: HostClock, random: Rng, lease_checker: LeaseChecker) -> Self {
         Self {
             replicator: None,
-            outgoing: None,
+            primary_session: None,
             listener: None,
             peer: None,
-            boot: 0,
+            incarnation: 0,
             state: ProcessState::Idle,
             history: ProcessHistory::default(),
             known_holders: BTreeMap::new(),
@@ -105,11 +105,11 @@ impl Host {
             paused_until_ns: 0,
             slow_until_ns: 0,
             slow_factor: 1,
-            effects_left: None,
+            effects_until_crash: None,
             power_loss: false,
             down_until_ns: 0,
             fail_next_setup: false,
-            flip_next_machine: false,
+            corrupt_next_machine: false,
             busy_until_ns: 0,
             next_iteration: (u64::MAX, 0),
             earlier_steps: 0,
@@ -118,16 +118,16 @@ impl Host {
 
     /// Resets the per-process state for a new process.
     pub(crate) fn start_process(&mut self) {
-        self.boot += 1;
-        (self.replicator, self.outgoing, self.listener, self.peer) = (None, None, None, None);
+        self.incarnation += 1;
+        (self.replicator, self.primary_session, self.listener, self.peer) = (None, None, None, None);
         self.state = ProcessState::Idle;
         self.history = ProcessHistory::default();
         self.known_holders.clear();
         self.inbox.clear();
-        self.disk.restart();
-        (self.stop_after_win_ns, self.pending_stall, self.effects_left) = (None, None, None);
+        self.disk.reset_for_new_process();
+        (self.stop_after_win_ns, self.pending_stall, self.effects_until_crash) = (None, None, None);
         (self.paused_until_ns, self.busy_until_ns, self.power_loss) = (0, 0, false);
-        (self.fail_next_setup, self.flip_next_machine) = (false, false);
+        (self.fail_next_setup, self.corrupt_next_machine) = (false, false);
         self.next_iteration.0 = u64::MAX;
     }
 
@@ -152,8 +152,8 @@ impl Host {
     }
 
     /// Returns the identity of the current process.
-    pub(crate) fn process(&self, host: HostId) -> Process {
-        Process { host, boot: self.boot }
+    pub(crate) fn process_id(&self, host: HostId) -> ProcessId {
+        ProcessId { host, incarnation: self.incarnation }
     }
 
     /// Returns whether the process can receive events.
@@ -162,7 +162,7 @@ impl Host {
     }
 
     pub(crate) fn has_process(&self) -> bool {
-        self.replicator.is_some() || self.outgoing.is_some() || self.listener.is_some()
+        self.replicator.is_some() || self.primary_session.is_some() || self.listener.is_some()
     }
 
     /// Returns whether the process is an unprotected primary.

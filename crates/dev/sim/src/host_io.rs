@@ -4,11 +4,11 @@
 //! iteration has no further side effects.
 
 use crate::check::Failure;
-use crate::check::exclusive::ExclusionChecker;
-use crate::fault::{Direction, HostId, NAMES, TimeBase, host_of};
+use crate::check::mutual_exclusion::ExclusionChecker;
+use crate::fault::{Direction, HOST_NAMES, HostId, TimeBase, host_of};
 use crate::machines::fingerprint;
 use crate::pairing::ArbiterRequest;
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
 use pollux_protocol::{ClaimResult, GoodbyeReason, JoinFailure, Message};
 use pollux_replica::fence::Fence;
 use pollux_replica::{Event, HostIo, HostTime, PeerId, ReplicaEvent, wire};
@@ -21,7 +21,7 @@ const EFFECT_NS: u64 = 500;
 
 /// Host interfaces for one iteration of a host's replication loop.
 pub(crate) struct SimIo<'a> {
-    pub(crate) world: &'a mut World,
+    pub(crate) sim: &'a mut Simulation,
     pub(crate) host_id: HostId,
     /// Time spent outside machine execution.
     spent_ns: u64,
@@ -29,30 +29,40 @@ pub(crate) struct SimIo<'a> {
     stalled_ns: u64,
     steps_before: u64,
     /// Outputs released in this iteration.
-    pub(crate) released: usize,
+    pub(crate) released_outputs: usize,
     /// Lease expiry set in this iteration.
-    pub(crate) lease: HostTime,
+    pub(crate) lease_expiry: HostTime,
     /// The process was killed in this iteration.
     pub(crate) killed: bool,
     pub(crate) failure: Option<Failure>,
 }
 
 impl<'a> SimIo<'a> {
-    pub(crate) fn new(world: &'a mut World, host_id: HostId) -> Self {
-        let steps_before = world.hosts[host_id].trace.borrow().steps;
-        let spent_ns = world.hosts[host_id].random.between(500, 3_000);
+    pub(crate) fn new(sim: &'a mut Simulation, host_id: HostId) -> Self {
+        let steps_before = sim.hosts[host_id].trace.borrow().steps;
+        let spent_ns = sim.hosts[host_id].random.between(500, 3_000);
         let lease = HostTime(0);
-        Self { world, host_id, spent_ns, stalled_ns: 0, steps_before, released: 0, lease, killed: false, failure: None }
+        Self {
+            sim,
+            host_id,
+            spent_ns,
+            stalled_ns: 0,
+            steps_before,
+            released_outputs: 0,
+            lease_expiry: lease,
+            killed: false,
+            failure: None,
+        }
     }
 
-    /// Returns the current world time.
-    pub(crate) fn at_ns(&self) -> u64 {
-        let host = &self.world.hosts[self.host_id];
+    /// Returns the current simulation time, including the time spent in this iteration.
+    pub(crate) fn now_ns(&self) -> u64 {
+        let host = &self.sim.hosts[self.host_id];
         let steps = host.trace.borrow().steps - self.steps_before;
-        let slow = if self.world.now < host.slow_until_ns { host.slow_factor } else { 1 };
-        self.world.now
+        let slow_factor = if self.sim.now < host.slow_until_ns { host.slow_factor } else { 1 };
+        self.sim.now
             + self.stalled_ns
-            + (self.spent_ns + steps * self.world.plan.ns_per_kstep[self.host_id] / 1000) * slow
+            + (self.spent_ns + steps * self.sim.plan.ns_per_kstep[self.host_id] / 1000) * slow_factor
     }
 
     /// Charges `ns` of additional work to this iteration.
@@ -63,7 +73,7 @@ impl<'a> SimIo<'a> {
     /// Accounts for one side effect. Returns false if the process has been killed.
     fn begin_effect(&mut self) -> bool {
         self.spent_ns += EFFECT_NS;
-        match &mut self.world.hosts[self.host_id].effects_left {
+        match &mut self.sim.hosts[self.host_id].effects_until_crash {
             Some(0) => self.killed = true,
             Some(left) => *left -= 1,
             None => {}
@@ -72,12 +82,12 @@ impl<'a> SimIo<'a> {
     }
 
     fn log(&mut self, description: std::fmt::Arguments<'_>) {
-        let at = self.at_ns();
-        self.world.timeline.log(at, NAMES[self.host_id], description);
+        let at = self.now_ns();
+        self.sim.timeline.log(at, HOST_NAMES[self.host_id], description);
     }
 
     fn check_lease(&mut self) {
-        if let Err(failure) = self.world.hosts[self.host_id].lease_checker.handle_release(self.host_id) {
+        if let Err(failure) = self.sim.hosts[self.host_id].lease_checker.handle_release(self.host_id) {
             self.failure.get_or_insert(failure);
         }
     }
@@ -85,10 +95,10 @@ impl<'a> SimIo<'a> {
     /// Applies a pending mid-iteration stall. Later side effects are delayed, and the process sees events
     /// from the stall period in its next iteration.
     fn maybe_stall(&mut self) {
-        match &mut self.world.hosts[self.host_id].pending_stall {
+        match &mut self.sim.hosts[self.host_id].pending_stall {
             Some((0, for_ns)) => {
                 self.stalled_ns += *for_ns;
-                self.world.hosts[self.host_id].pending_stall = None;
+                self.sim.hosts[self.host_id].pending_stall = None;
                 self.log(format_args!("stalled during an iteration"));
             }
             Some((reads, _)) => *reads -= 1,
@@ -97,30 +107,30 @@ impl<'a> SimIo<'a> {
     }
 
     fn release_packet(&mut self, frame: &[u8]) {
-        let at = self.at_ns();
-        self.world.net.learn(at, self.host_id);
-        for arrival in self.world.net.arrivals(at, self.host_id) {
-            self.world.schedule(arrival, SimEvent::ToClient(frame.to_vec()));
+        let at = self.now_ns();
+        self.sim.net.learn(at, self.host_id);
+        for arrival in self.sim.net.arrivals(at, self.host_id) {
+            self.sim.schedule(arrival, SimEvent::ToClient(frame.to_vec()));
         }
     }
 
-    fn fence(&mut self, change: fn(&mut Fence)) {
-        change(&mut self.world.hosts[self.host_id].disk.fence);
-        let at = self.at_ns();
-        self.world.schedule(at, SimEvent::Disk(self.host_id));
+    fn update_fence(&mut self, change: fn(&mut Fence)) {
+        change(&mut self.sim.hosts[self.host_id].disk.fence);
+        let at = self.now_ns();
+        self.sim.schedule(at, SimEvent::Disk(self.host_id));
     }
 }
 
 impl HostIo for SimIo<'_> {
     fn should_replay_ahead(&mut self, _: u64) -> bool {
-        self.world.plan.backup_may_replay_at(self.at_ns())
+        self.sim.plan.backup_may_replay_at(self.now_ns())
     }
 
     fn now(&mut self) -> HostTime {
         self.spent_ns += CLOCK_READ_NS;
         self.maybe_stall();
-        let at = self.at_ns();
-        let host = &mut self.world.hosts[self.host_id];
+        let at = self.now_ns();
+        let host = &mut self.sim.hosts[self.host_id];
         let now = host.clock.read(at);
         if !host.is_backup {
             host.lease_checker.handle_clock_read(now);
@@ -129,21 +139,21 @@ impl HostIo for SimIo<'_> {
     }
 
     fn poll_event(&mut self) -> Option<Event> {
-        let host = &mut self.world.hosts[self.host_id];
+        let host = &mut self.sim.hosts[self.host_id];
         let event = host.inbox.pop_front();
         match event {
             Some(Event::ClaimResult(_, ClaimResult::Won)) => host.lease_checker.handle_won(),
             Some(Event::Message(from, ref message)) => {
-                host.history.first_message_at.get_or_insert(self.world.stats.iterations);
+                host.history.first_message_at.get_or_insert(self.sim.stats.iterations);
                 if host.peer == Some(host_of(from)) {
                     host.lease_checker.handle_received(message);
                 }
                 if matches!(message, Message::Joined { .. }) {
-                    host.history.joined_at.get_or_insert(self.world.stats.iterations);
+                    host.history.joined_at.get_or_insert(self.sim.stats.iterations);
                 }
-                let is_release = matches!(message, Message::Goodbye { reason: GoodbyeReason::Leaving, .. });
-                // A backup that has already claimed continues, and the arbiter decides.
-                host.history.released |= is_release && host.is_backup && !host.lease_checker.has_claimed();
+                let is_dismissal = matches!(message, Message::Goodbye { reason: GoodbyeReason::Leaving, .. });
+                // A backup that has already tried to become primary ignores the dismissal, and the election decides.
+                host.history.was_dismissed |= is_dismissal && host.is_backup && !host.lease_checker.has_claimed();
             }
             Some(Event::Stop) => host.history.won_before_stop |= host.lease_checker.has_won(),
             _ => {}
@@ -156,37 +166,37 @@ impl HostIo for SimIo<'_> {
             return;
         }
         let direction = Direction { from: self.host_id, to: host_of(to) };
-        let at = self.at_ns();
-        let copies = self.world.links[direction].copies(at, &message);
+        let at = self.now_ns();
+        let copies = self.sim.links[direction].copies_to_send(at, &message);
         if !matches!(message, Message::Heartbeat { .. } | Message::Ack { .. }) || copies != 1 {
-            self.log(format_args!("sends {} (x{copies})", summarize(&message)));
+            self.log(format_args!("sends {} (x{copies})", describe_message(&message)));
         }
-        let joined = matches!(message, Message::Joined { .. });
-        // Messages to a backup that is still joining do not affect the lease.
-        if joined || self.world.hosts[self.host_id].peer == Some(direction.to) {
-            self.world.hosts[self.host_id].lease_checker.handle_sent(&message);
+        let is_joined_message = matches!(message, Message::Joined { .. });
+        // Messages to a backup that is still in its initial sync do not affect the lease.
+        if is_joined_message || self.sim.hosts[self.host_id].peer == Some(direction.to) {
+            self.sim.hosts[self.host_id].lease_checker.handle_sent(&message);
         }
-        if joined {
-            self.world.hosts[self.host_id].peer = Some(direction.to);
-            self.world.joins += 1;
-            if self.world.joins == 1 {
-                self.world.schedule_faults(TimeBase::Joined);
+        if is_joined_message {
+            self.sim.hosts[self.host_id].peer = Some(direction.to);
+            self.sim.joins += 1;
+            if self.sim.joins == 1 {
+                self.sim.schedule_faults(TimeBase::Joined);
             }
         }
         let wire = wire::to_wire(message);
         for _ in 0..copies {
-            self.world.send_wire(at, direction, &wire);
+            self.sim.send_wire(at, direction, &wire);
         }
     }
 
     fn emit_output(&mut self, output: Output) {
         if let Output::EntropyWanted { slot, request, len } = output {
             if self.begin_effect() {
-                let at = self.at_ns();
-                let host = &mut self.world.hosts[self.host_id];
+                let at = self.now_ns();
+                let host = &mut self.sim.hosts[self.host_id];
                 let bytes = (0..len).map(|_| host.random.next() as u8).collect();
                 let event = Event::Entropy { slot, request, bytes };
-                self.world.schedule(at + 2_000, SimEvent::Deliver(self.host_id, event));
+                self.sim.schedule(at + 2_000, SimEvent::Deliver(self.host_id, event));
             }
             return;
         }
@@ -195,12 +205,12 @@ impl HostIo for SimIo<'_> {
         }
         let Some(hash) = fingerprint(&output) else { return };
         self.check_lease();
-        let host = &mut self.world.hosts[self.host_id];
+        let host = &mut self.sim.hosts[self.host_id];
         if let Err(failure) = host.lease_checker.handle_output(self.host_id, &host.trace.borrow().outputs, hash) {
             self.failure.get_or_insert(failure);
         }
-        self.released += 1;
-        let number = self.world.checks.outputs.handle_release(self.host_id, hash);
+        self.released_outputs += 1;
+        let number = self.sim.checks.outputs.handle_release(self.host_id, hash);
         self.log(format_args!("releases output {number}: {hash:016x}"));
         if let Output::Packet { frame, .. } = output {
             self.release_packet(&frame);
@@ -209,77 +219,77 @@ impl HostIo for SimIo<'_> {
 
     fn submit_disk(&mut self, request: DiskRequest) {
         if self.begin_effect() {
-            // A request to a shared disk is an output.
-            if self.world.plan.shared_disk {
+            // A request to a shared disk is externally visible, so it needs a valid lease like any output.
+            if self.sim.plan.shared_disk {
                 self.check_lease();
             }
-            let at = self.at_ns();
-            self.world.hosts[self.host_id].disk.submit(request);
-            self.world.schedule(at, SimEvent::Disk(self.host_id));
+            let at = self.now_ns();
+            self.sim.hosts[self.host_id].disk.submit(request);
+            self.sim.schedule(at, SimEvent::Disk(self.host_id));
         }
     }
 
     fn claim(&mut self, generation: Generation) {
-        let host = &mut self.world.hosts[self.host_id];
+        let host = &mut self.sim.hosts[self.host_id];
         host.lease_checker.handle_claim();
         if let Err(failure) = ExclusionChecker::handle_claim(self.host_id, host.is_backup, &host.history) {
             self.failure.get_or_insert(failure);
         }
         if self.begin_effect() {
             self.log(format_args!("claims generation {generation}"));
-            let at = self.at_ns();
-            let arrival = self.world.storage.arrival_ns(at, self.host_id);
-            let host = &self.world.hosts[self.host_id];
-            let after = host.known_holders.range(..generation.0).next_back().map(|(_, holder)| holder.clone());
-            let (process, starts) = (host.process(self.host_id), false);
-            let question = ArbiterRequest::Claim { generation, after, is_start: starts };
-            self.world.schedule(arrival, SimEvent::ArbiterRequest(process, question));
+            let at = self.now_ns();
+            let arrival = self.sim.store.arrival_ns(at, self.host_id);
+            let host = &self.sim.hosts[self.host_id];
+            let predecessor = host.known_holders.range(..generation.0).next_back().map(|(_, holder)| holder.clone());
+            let (process, is_start) = (host.process_id(self.host_id), false);
+            let request = ArbiterRequest::Claim { generation, predecessor, is_start: is_start };
+            self.sim.schedule(arrival, SimEvent::ArbiterRequest(process, request));
         }
     }
 
     fn hold_fences(&mut self) {
-        self.fence(Fence::hold);
+        self.update_fence(Fence::hold);
     }
 
     fn open_fences(&mut self, _generation: Generation) {
-        self.fence(Fence::open);
-        self.world.stats.takeovers[self.host_id] += 1;
-        self.world.last_primary = self.host_id;
+        self.update_fence(Fence::open);
+        self.sim.stats.takeovers[self.host_id] += 1;
+        self.sim.last_primary = self.host_id;
     }
 
     fn label_disks(&mut self, _generation: Generation) {}
 
     fn set_lease(&mut self, until: HostTime) {
-        self.lease = until;
-        self.world.hosts[self.host_id].disk.set_lease(until);
+        self.lease_expiry = until;
+        self.sim.hosts[self.host_id].disk.set_lease(until);
     }
 
     fn finish_join(&mut self, result: Result<(), JoinFailure>) {
         match result {
             Ok(()) => self.log(format_args!("the VM has a new backup")),
-            Err(reason) => self.log(format_args!("the new backup failed to join: {reason}")),
+            Err(reason) => self.log(format_args!("the new backup's initial sync failed: {reason}")),
         }
     }
 
     fn announce_addresses(&mut self) {
         if self.begin_effect() {
-            let at = self.at_ns();
-            self.world.net.learn(at, self.host_id);
+            let at = self.now_ns();
+            self.sim.net.learn(at, self.host_id);
         }
     }
 
     fn append_to_recording(&mut self, _record: &Record, _read: Option<&[u8]>) {}
 
-    fn report_event(&mut self, notice: ReplicaEvent) {
-        if !matches!(notice, ReplicaEvent::DigestMatched(_)) {
-            self.log(format_args!("{notice:?}"));
+    fn report_event(&mut self, event: ReplicaEvent) {
+        if !matches!(event, ReplicaEvent::DigestMatched(_)) {
+            self.log(format_args!("{event:?}"));
         }
     }
 
     fn on_digest(&mut self, icount: Icount, digest: &Digest) {
-        let host = &self.world.hosts[self.host_id];
+        let host = &self.sim.hosts[self.host_id];
         let primary = host.peer.filter(|_| host.is_backup);
-        let result = self.world.checks.digests.handle(self.host_id, primary, icount, digest);
+        let result = self.sim.checks.digests.record_digest(self.host_id, primary, icount, digest);
         if let Err(failure) = result {
             self.failure.get_or_insert(failure);
         }
@@ -287,7 +297,7 @@ impl HostIo for SimIo<'_> {
 }
 
 /// Formats a message for the timeline.
-pub(crate) fn summarize(message: &Message) -> String {
+pub(crate) fn describe_message(message: &Message) -> String {
     match message {
         Message::Records { generation, released, records } => {
             let range = (records.first().map_or(0, |r| r.lsn.0), records.last().map_or(0, |r| r.lsn.0));
@@ -306,7 +316,9 @@ pub(crate) fn summarize(message: &Message) -> String {
             format!("ack of {received}, executed {executed}, generation {generation}")
         }
         Message::Heartbeat { generation } => format!("heartbeat of generation {generation}"),
-        Message::Network { generation, reachable } => format!("network of generation {generation}: {reachable}"),
+        Message::Network { generation, reachable } => {
+            format!("client network reachable: {reachable}, generation {generation}")
+        }
         Message::Joined { generation, last } => format!("joined in generation {generation} at {last}"),
         Message::Handover { generation, last } => format!("handover of generation {generation} at {last}"),
         Message::Goodbye { generation, reason } => format!("goodbye of generation {generation}: {reason:?}"),

@@ -3,7 +3,7 @@
 //!
 //! As on a real host, the dirty map survives a process exit, but not a power loss or a manual copy.
 
-use crate::machines::BLOCK;
+use crate::machines::BLOCK_BYTES;
 use pollux_codec::dirty_map::DirtyMap;
 use pollux_codec::resync::SyncPoint;
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ pub(crate) struct Image {
 impl Image {
     /// Creates an image with an empty dirty map.
     pub(crate) fn new(bytes: Vec<u8>) -> Self {
-        Self { dirty_map: DirtyMap::new(bytes.len().div_ceil(BLOCK)), bytes }
+        Self { dirty_map: DirtyMap::new(bytes.len().div_ceil(BLOCK_BYTES)), bytes }
     }
 
     /// Discards the dirty map after a power loss, because it may lack the latest writes.
@@ -29,7 +29,7 @@ impl Image {
 
     /// Marks a byte range as dirty before it is written.
     pub(crate) fn mark_dirty(&mut self, bytes: &Range<u64>) {
-        self.dirty_map.mark_dirty(bytes.start as usize / BLOCK..(bytes.end as usize).div_ceil(BLOCK));
+        self.dirty_map.mark_dirty(bytes.start as usize / BLOCK_BYTES..(bytes.end as usize).div_ceil(BLOCK_BYTES));
     }
 
     /// Writes data received during a resync.
@@ -46,10 +46,10 @@ impl Image {
     /// Returns the ranges that either image wrote since a common sync point, or `None` if they have no such
     /// point.
     pub(crate) fn differing_ranges(&self, other: &Self) -> Option<Vec<Range<usize>>> {
-        let common = |point: &SyncPoint| other.dirty_map.dirty_since(point).zip(self.dirty_map.dirty_since(point));
-        let (remote, local) = self.dirty_map.header.sync_points.iter().find_map(common)?;
+        let dirty_since = |point: &SyncPoint| other.dirty_map.dirty_since(point).zip(self.dirty_map.dirty_since(point));
+        let (remote, local) = self.dirty_map.header.sync_points.iter().find_map(dirty_since)?;
         let runs = remote.into_iter().chain(local);
         let blocks: BTreeSet<_> = runs.flat_map(|(first, count)| first..first + count).collect();
-        Some(blocks.into_iter().map(|block| block as usize * BLOCK..(block as usize + 1) * BLOCK).collect())
+        Some(blocks.into_iter().map(|block| block as usize * BLOCK_BYTES..(block as usize + 1) * BLOCK_BYTES).collect())
     }
 }

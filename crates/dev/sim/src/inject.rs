@@ -1,11 +1,13 @@
-//! Applies faults to the simulated world.
+//! Applies faults to the simulation.
 
 use crate::check::Failure;
 use crate::check::termination::ProcessState;
-use crate::fault::{ACTIVE_HOST, BACKUP_HOST, Direction, Fault, FaultKind, HostId, INTRUDER, NAMES, OperatorCommand};
+use crate::fault::{
+    BACKUP_HOST, Direction, Fault, FaultKind, HOST_NAMES, HostId, INTRUDER, OperatorCommand, PRIMARY_HOST,
+};
 use crate::plan::MS;
-use crate::storage::VM;
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
+use crate::store::VM_NAME;
 use pollux_codec::message::{Greet, WireMessage};
 use pollux_replica::{Event, HandoverCause, Replicator};
 
@@ -18,7 +20,7 @@ const POWER_OUTAGE_NS: u64 = 100 * MS;
 /// Time for a host to detect that the client network went down or came back.
 const NET_DETECTION_NS: u64 = 5_000_000;
 
-impl World {
+impl Simulation {
     /// Resolves the fault's host placeholders and applies it.
     pub(crate) fn inject(&mut self, fault: &Fault) {
         let kind = fault.kind.clone().map_hosts(|target| self.resolve_host(target));
@@ -31,7 +33,7 @@ impl World {
         let now = self.now;
         match kind {
             K::Crash { host, effects, power_loss, restart_ns } => {
-                self.hosts[host].effects_left = Some(effects);
+                self.hosts[host].effects_until_crash = Some(effects);
                 self.hosts[host].power_loss = power_loss;
                 self.schedule(now + MAX_CRASH_DELAY_NS, SimEvent::Crash(host));
                 if let Some(ns) = restart_ns {
@@ -47,25 +49,25 @@ impl World {
                 self.hosts[host].slow_until_ns = now + for_ns;
                 self.hosts[host].slow_factor = factor;
             }
-            K::Cut { direction, for_ns } => self.cut(direction, for_ns),
+            K::Cut { direction, for_ns } => self.cut_link(direction, for_ns),
             K::Partition { for_ns } => {
-                self.links.directions().into_iter().for_each(|direction| self.cut(direction, for_ns))
+                self.links.directions().into_iter().for_each(|direction| self.cut_link(direction, for_ns))
             }
             K::SlowLink { direction, for_ns, extra_ns } => {
                 self.links[direction].slow_until_ns = now + for_ns;
-                self.links[direction].extra_ns = extra_ns;
+                self.links[direction].extra_latency_ns = extra_ns;
             }
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
                 self.links[direction].throttled_until_ns = now + for_ns;
                 self.links[direction].bytes_per_s = bytes_per_s;
             }
-            K::LongFrame { bytes } => self.send_long_frame(bytes),
+            K::LargeFrame { bytes } => self.send_large_frame(bytes),
             K::Corrupt { direction } => self.links[direction].corrupt_next = true,
-            K::Reset { host, other_after_ns } => self.reset(host, other_after_ns),
-            K::LoseHeartbeats { direction, for_ns } => self.links[direction].lose_until_ns = now + for_ns,
+            K::ConnectionReset { host, other_after_ns } => self.reset_connection(host, other_after_ns),
+            K::LoseHeartbeats { direction, for_ns } => self.links[direction].lose_heartbeats_until_ns = now + for_ns,
             K::LoseRecords { direction } => self.links[direction].lose_records = true,
             K::Duplicate { direction, for_ns } => self.links[direction].duplicate_until_ns = now + for_ns,
-            K::NetCut { host, for_ns } => {
+            K::ClientNetworkCut { host, for_ns } => {
                 self.net.cut_until_ns[host] = now + for_ns;
                 // The host detects the change after a delay.
                 let lost = SimEvent::Deliver(host, Event::Network { reachable: false });
@@ -73,53 +75,54 @@ impl World {
                 let restored = SimEvent::Deliver(host, Event::Network { reachable: true });
                 self.schedule(now + for_ns + NET_DETECTION_NS, restored);
             }
-            K::NetChaos { for_ns, permille } => {
-                self.net.chaos_until_ns = now + for_ns;
-                self.net.chaos_permille = permille;
+            K::ClientNetworkLossy { for_ns, permille } => {
+                self.net.lossy_until_ns = now + for_ns;
+                self.net.fault_permille = permille;
             }
             K::ArbiterCut { host, for_ns, silent } => {
-                self.storage.cut_until_ns[host] = (now + for_ns, silent);
+                self.store.cut_until_ns[host] = (now + for_ns, silent);
             }
-            K::ArbiterDown { for_ns } => self.storage.down_until_ns = now + for_ns,
+            K::ArbiterDown { for_ns } => self.store.down_until_ns = now + for_ns,
             K::Disk { host, for_ns, fault } => self.hosts[host].disk.fault = Some((now + for_ns, fault)),
-            K::Clock { host, jump_ns } => {
+            K::ClockJump { host, jump_ns } => {
                 self.hosts[host].clock.jump(now, jump_ns);
                 self.wake(host, now);
             }
             K::Operator { host, command } => self.send_command(host, command),
             K::Drain { host, for_ns } => self.drain(host, for_ns),
             K::SetupFailure { host } => self.hosts[host].fail_next_setup = true,
-            K::BitFlip { host } => self.hosts[host].flip_next_machine = true,
-            K::SecondStart { host, replies_lost } => {
-                self.start_competing(host, if replies_lost { POWER_OUTAGE_NS } else { 0 })
+            K::BitFlip { host } => self.hosts[host].corrupt_next_machine = true,
+            K::ConcurrentStart { host, replies_lost } => {
+                self.start_concurrently(host, if replies_lost { POWER_OUTAGE_NS } else { 0 })
             }
             K::Intruder { host, silent } => self.connect_intruder(host, silent),
             K::StopWinner { host, after_ns } => self.hosts[host].stop_after_win_ns = Some(after_ns),
         }
     }
 
-    /// Resolves a host placeholder. [`ACTIVE_HOST`] is the current or last primary. [`BACKUP_HOST`] is its
-    /// current or prospective backup, or else another host. Other IDs are unchanged.
+    /// Resolves a host placeholder. [`PRIMARY_HOST`] is the current or last primary. [`BACKUP_HOST`] is its current or
+    /// prospective backup, or else another host. Other IDs are unchanged.
     fn resolve_host(&self, target: HostId) -> HostId {
-        if target != ACTIVE_HOST && target != BACKUP_HOST {
+        if target != PRIMARY_HOST && target != BACKUP_HOST {
             return target;
         }
-        let active = self.last_primary;
+        let primary = self.last_primary;
         let is_backup = |host: &HostId| {
-            let at = &self.hosts[*host];
-            *host != active && matches!(at.state, ProcessState::Running(_)) && at.peer == Some(active)
+            let host_state = &self.hosts[*host];
+            *host != primary && matches!(host_state.state, ProcessState::Running(_)) && host_state.peer == Some(primary)
         };
-        if target == ACTIVE_HOST {
-            return active;
+        if target == PRIMARY_HOST {
+            return primary;
         }
-        let pairing_peer = self.hosts[active].outgoing.as_ref().map(|outgoing| outgoing.backup);
-        (0..self.hosts.len()).find(is_backup).or(pairing_peer).unwrap_or((active + 1) % self.hosts.len())
+        let pairing_peer = self.hosts[primary].primary_session.as_ref().map(|session| session.backup);
+        (0..self.hosts.len()).find(is_backup).or(pairing_peer).unwrap_or((primary + 1) % self.hosts.len())
     }
 
-    /// Connects a peer that knows the holder's name but not the claim's secret.
+    /// Connects an unauthenticated peer that knows the primary's name but not the secret that the primary wrote to the
+    /// store.
     fn connect_intruder(&mut self, host: HostId, silent: bool) {
-        let (vm, arbiter, nonce) = (VM.into(), self.storage.id(), [7; 32]);
-        let (generation, holder) = self.storage.public_claim();
+        let (vm, arbiter, nonce) = (VM_NAME.into(), self.store.id(), [7; 32]);
+        let (generation, holder) = self.store.public_claim();
         let mut messages = vec![WireMessage::Greet(Greet { vm, generation, arbiter, holder, nonce })];
         if !silent {
             let hello = self.hello(host, generation, 0, false);
@@ -129,7 +132,7 @@ impl World {
     }
 
     /// Floods the frame to all hosts like a switch without a forwarding entry. Only the primary accepts it.
-    fn send_long_frame(&mut self, bytes: u64) {
+    fn send_large_frame(&mut self, bytes: u64) {
         for host in 0..self.hosts.len() {
             let random = &mut self.hosts[host].random;
             let frame = (0..bytes).map(|_| random.next() as u8).collect();
@@ -137,18 +140,18 @@ impl World {
         }
     }
 
-    fn reset(&mut self, host: HostId, other_after_ns: u64) {
-        let pairing_peer = self.hosts[host].outgoing.as_ref().map(|outgoing| outgoing.backup);
+    fn reset_connection(&mut self, host: HostId, other_after_ns: u64) {
+        let pairing_peer = self.hosts[host].primary_session.as_ref().map(|session| session.backup);
         let Some(peer) = pairing_peer.or(self.hosts[host].peer) else { return };
-        let out = Direction { from: host, to: peer };
+        let outbound = Direction { from: host, to: peer };
         // The peer receives nothing more from this host, not even a close.
-        self.links[out].open = false;
-        self.handle_link_lost(out.reverse());
-        let connection = self.links.connection(out);
+        self.links[outbound].sender_open = false;
+        self.handle_link_lost(outbound.reverse());
+        let connection = self.links.connection(outbound);
         self.schedule(self.now + other_after_ns, SimEvent::LinkClosed(connection));
     }
 
-    fn cut(&mut self, direction: Direction, for_ns: u64) {
+    fn cut_link(&mut self, direction: Direction, for_ns: u64) {
         let until = self.now + for_ns;
         self.links[direction].cut_until_ns = self.links[direction].cut_until_ns.max(until);
     }
@@ -180,21 +183,21 @@ impl World {
         if !self.hosts[host].has_process() {
             return;
         }
-        let (now, power) = (self.now, self.hosts[host].power_loss);
-        self.timeline.log(now, NAMES[host], format_args!("crashed"));
-        let down_until_ns = now + if power { POWER_OUTAGE_NS } else { MS };
+        let (now, power_loss) = (self.now, self.hosts[host].power_loss);
+        self.timeline.log(now, HOST_NAMES[host], format_args!("crashed"));
+        let down_until_ns = now + if power_loss { POWER_OUTAGE_NS } else { MS };
         self.hosts[host].down_until_ns = self.hosts[host].down_until_ns.max(down_until_ns);
-        self.clean_up_process(host, ProcessState::Crashed, power);
-        self.close_host_links(host, power);
+        self.clean_up_process(host, ProcessState::Crashed, power_loss);
+        self.close_host_links(host, power_loss);
     }
 
     /// Checks an attempt to restart the VM on a host where it crashed.
-    pub(crate) fn restart(&mut self, host: HostId) -> Result<(), Failure> {
-        let can_start = self.storage.may_start();
-        self.timeline.log(self.now, NAMES[host], format_args!("tries to start the VM (allowed: {can_start})"));
+    pub(crate) fn check_restart(&mut self, host: HostId) -> Result<(), Failure> {
+        let can_start = self.store.may_start();
+        self.timeline.log(self.now, HOST_NAMES[host], format_args!("tries to start the VM (allowed: {can_start})"));
         if can_start && self.vm_running {
-            let description = format!("{} is allowed to start a VM that is still running", NAMES[host]);
-            return Err(Failure("a returning primary never runs", description));
+            let description = format!("{} is allowed to start a VM that is still running", HOST_NAMES[host]);
+            return Err(Failure("a restarted primary never runs a VM that is still running elsewhere", description));
         }
         Ok(())
     }

@@ -23,22 +23,22 @@ pub(crate) struct Pipe {
     /// Sequence number of the connection; 0 before the first one.
     pub(crate) connection_id: u64,
     /// The sender can still send.
-    pub(crate) open: bool,
+    pub(crate) sender_open: bool,
     /// The receiver is still reading.
     pub(crate) receiver_open: bool,
     /// Time at which the sender lost power. Data still in flight then is lost.
     pub(crate) lost_from_ns: Option<u64>,
     pub(crate) cut_until_ns: u64,
     pub(crate) slow_until_ns: u64,
-    pub(crate) extra_ns: u64,
+    pub(crate) extra_latency_ns: u64,
     pub(crate) throttled_until_ns: u64,
     pub(crate) bytes_per_s: u64,
-    pub(crate) lose_until_ns: u64,
+    pub(crate) lose_heartbeats_until_ns: u64,
     pub(crate) duplicate_until_ns: u64,
     pub(crate) corrupt_next: bool,
-    /// The next records are lost.
+    /// The next message with log records is lost.
     pub(crate) lose_records: bool,
-    /// Records were lost.
+    /// Log records were lost on this connection.
     pub(crate) has_gap: bool,
     /// The receiver's frame decoder.
     pub(crate) decoder: FrameDecoder,
@@ -57,16 +57,16 @@ impl Pipe {
     pub(crate) fn new(delay_ns: (u64, u64), random: Rng) -> Self {
         Self {
             connection_id: 0,
-            open: false,
+            sender_open: false,
             receiver_open: false,
             lost_from_ns: None,
             cut_until_ns: 0,
             slow_until_ns: 0,
-            extra_ns: 0,
+            extra_latency_ns: 0,
             throttled_until_ns: 0,
             bytes_per_s: 0,
             drained_at_ns: 0,
-            lose_until_ns: 0,
+            lose_heartbeats_until_ns: 0,
             duplicate_until_ns: 0,
             corrupt_next: false,
             lose_records: false,
@@ -81,19 +81,19 @@ impl Pipe {
     /// Opens a new connection.
     pub(crate) fn connect(&mut self, random: Rng) {
         self.connection_id += 1;
-        (self.open, self.receiver_open, self.has_gap) = (true, true, false);
+        (self.sender_open, self.receiver_open, self.has_gap) = (true, true, false);
         self.lost_from_ns = None;
         self.decoder = FrameDecoder::new();
         self.random = random;
     }
 
     /// Returns how many copies of `message` to send: 0, 1 or 2.
-    pub(crate) fn copies(&mut self, now_ns: u64, message: &Message) -> usize {
+    pub(crate) fn copies_to_send(&mut self, now_ns: u64, message: &Message) -> usize {
         let is_heartbeat = matches!(message, Message::Heartbeat { .. } | Message::Ack { .. });
         if self.lose_records && matches!(message, Message::Records { .. }) {
             (self.lose_records, self.has_gap) = (false, true);
             0
-        } else if !self.open || is_heartbeat && now_ns < self.lose_until_ns {
+        } else if !self.sender_open || is_heartbeat && now_ns < self.lose_heartbeats_until_ns {
             0
         } else {
             1 + usize::from(now_ns < self.duplicate_until_ns)
@@ -134,7 +134,7 @@ impl Pipe {
     pub(crate) fn arrival_ns(&mut self, now_ns: u64) -> u64 {
         let mut at = now_ns + self.random.between(self.delay_ns.0, self.delay_ns.1);
         if now_ns < self.slow_until_ns {
-            at += self.extra_ns;
+            at += self.extra_latency_ns;
         }
         if at < self.cut_until_ns {
             at = self.cut_until_ns + self.random.log_between(1_000, MAX_RETRANSMIT_NS);

@@ -5,10 +5,10 @@
 //!
 //! See [`crate::link`] for delays and corruption, and [`crate::pairing`] for the handshake.
 
-use crate::fault::{Direction, HostId, NAMES, peer_of};
+use crate::fault::{Direction, HOST_NAMES, HostId, peer_of};
 use crate::link::Pipe;
 use crate::random::Rng;
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
 use pollux_codec::message::WireMessage;
 use pollux_replica::{Event, wire};
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub(crate) struct Links {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Connection {
     pub(crate) direction: Direction,
-    number: u64,
+    id: u64,
 }
 
 impl Links {
@@ -51,11 +51,11 @@ impl Links {
 
     /// Returns the current connection in `direction`.
     pub(crate) fn connection(&self, direction: Direction) -> Connection {
-        Connection { direction, number: self[direction].connection_id }
+        Connection { direction, id: self[direction].connection_id }
     }
 
     /// Returns whether `connection` is still current.
-    fn is_newest(&self, connection: Connection) -> bool {
+    fn is_current(&self, connection: Connection) -> bool {
         self.connection(connection.direction) == connection
     }
 
@@ -95,13 +95,13 @@ fn connection_rng(seed: u64, direction: Direction, number: u64) -> Rng {
     }
 }
 
-impl World {
+impl Simulation {
     /// Sends a message at `at_ns`. Returns false if there is no connection.
-    pub(crate) fn send_wire(&mut self, at_ns: u64, direction: Direction, wire: &WireMessage) -> bool {
-        let is_open = self.links[direction].open;
+    pub(crate) fn send_wire(&mut self, at_ns: u64, direction: Direction, message_on_wire: &WireMessage) -> bool {
+        let is_open = self.links[direction].sender_open;
         if is_open {
             let connection = self.links.connection(direction);
-            for (arrival, chunk) in self.links[direction].send(at_ns, wire.encode_chunked()) {
+            for (arrival, chunk) in self.links[direction].send(at_ns, message_on_wire.encode_chunked()) {
                 self.schedule(arrival, SimEvent::LinkBytes(connection, chunk));
             }
         }
@@ -111,7 +111,7 @@ impl World {
     /// Delivers bytes to the receiver.
     pub(crate) fn receive_bytes(&mut self, connection: Connection, bytes: &[u8]) {
         let direction = connection.direction;
-        let (pipe, is_newest) = (&self.links[direction], self.links.is_newest(connection));
+        let (pipe, is_newest) = (&self.links[direction], self.links.is_current(connection));
         let lost = pipe.lost_from_ns.is_some_and(|from| self.now >= from);
         if !is_newest || !pipe.receiver_open || lost {
             return;
@@ -120,14 +120,16 @@ impl World {
         let mut got_message = false;
         loop {
             match self.links[direction].decoder.poll() {
-                Ok(Some(wire)) => match self.deliver_to_pairing(direction, wire).map(wire::from_wire) {
-                    None => got_message = true,
-                    Some(Some(message)) => {
-                        got_message = true;
-                        self.deliver_event(direction.to, Event::Message(peer_of(direction.from), message));
+                Ok(Some(message_on_wire)) => {
+                    match self.deliver_to_pairing(direction, message_on_wire).map(wire::from_wire) {
+                        None => got_message = true,
+                        Some(Some(message)) => {
+                            got_message = true;
+                            self.deliver_event(direction.to, Event::Message(peer_of(direction.from), message));
+                        }
+                        Some(None) => break,
                     }
-                    Some(None) => break,
-                },
+                }
                 Ok(None) => {
                     if !got_message {
                         self.deliver_event(direction.to, Event::PartialMessage(peer_of(direction.from)));
@@ -136,7 +138,7 @@ impl World {
                 }
                 Err(error) => {
                     let line = format_args!("received corrupt data: {error}");
-                    self.timeline.log(self.now, NAMES[direction.to], line);
+                    self.timeline.log(self.now, HOST_NAMES[direction.to], line);
                     break;
                 }
             }
@@ -146,7 +148,7 @@ impl World {
 
     /// Delivers a connection close to the receiver.
     pub(crate) fn handle_connection_closed(&mut self, connection: Connection) {
-        if self.links.is_newest(connection) {
+        if self.links.is_current(connection) {
             self.handle_link_lost(connection.direction);
         }
     }
@@ -154,7 +156,7 @@ impl World {
     /// Notifies the receiver that the link is down and closes its sending half.
     pub(crate) fn handle_link_lost(&mut self, direction: Direction) {
         if std::mem::take(&mut self.links[direction].receiver_open) {
-            self.timeline.log(self.now, NAMES[direction.to], format_args!("has lost the link"));
+            self.timeline.log(self.now, HOST_NAMES[direction.to], format_args!("has lost the link"));
             if !self.close_pairing_channel(direction) {
                 self.deliver_event(direction.to, Event::LinkLost(peer_of(direction.from)));
             }
@@ -165,7 +167,7 @@ impl World {
     /// Closes the sender's end. The receiver sees the close after all earlier data.
     pub(crate) fn close_link(&mut self, direction: Direction) {
         self.links[direction.reverse()].receiver_open = false;
-        if std::mem::take(&mut self.links[direction].open) {
+        if std::mem::take(&mut self.links[direction].sender_open) {
             let at = self.links[direction].arrival_ns(self.now);
             let connection = self.links.connection(direction);
             self.schedule(at, SimEvent::LinkClosed(connection));
@@ -178,7 +180,7 @@ impl World {
         for direction in self.links.directions_from(host) {
             if power_loss {
                 self.links[direction].lost_from_ns = Some(self.now);
-                self.links[direction].open = false;
+                self.links[direction].sender_open = false;
                 self.links[direction.reverse()].receiver_open = false;
             } else {
                 self.close_link(direction);
@@ -195,14 +197,14 @@ mod tests {
     fn reconnect_invalidates_old_connection() {
         let mut links = Links::new(1, 3, (1, 2));
         let (direction, other) = (Direction { from: 0, to: 2 }, Direction { from: 0, to: 1 });
-        assert!(!links[direction].open && !links[direction.reverse()].receiver_open, "links start unconnected");
+        assert!(!links[direction].sender_open && !links[direction.reverse()].receiver_open, "links start unconnected");
         links.connect(direction);
         links[direction].cut_until_ns = 5;
         let old = links.connection(direction);
-        assert!(links.is_newest(old) && links[direction.reverse()].open);
+        assert!(links.is_current(old) && links[direction.reverse()].sender_open);
         links.connect(direction.reverse());
-        assert!(!links.is_newest(old) && links.is_newest(links.connection(direction)));
+        assert!(!links.is_current(old) && links.is_current(links.connection(direction)));
         assert_eq!(links[direction].cut_until_ns, 5, "link faults persist");
-        assert!(!links[other].open, "each pair of hosts has its own link");
+        assert!(!links[other].sender_open, "each pair of hosts has its own link");
     }
 }

@@ -1,17 +1,17 @@
 //! The simulated operator. It starts the VM on two hosts and retries after a failure or timeout.
 //!
-//! With spare hosts it also adds a backup whenever the VM has none, turns idle hosts into waiting backups,
-//! and restarts the VM from its disk after a shutdown or the loss of all replicas.
+//! With spare hosts it also adds a backup to the running VM (a *join*) whenever the VM has none, turns idle hosts into
+//! waiting backups, and restarts the VM from its disk after a shutdown or the loss of all replicas.
 //!
 //! The cluster daemon has its own simulation in `pollux-cluster`.
 
 use crate::check::Failure;
-use crate::fault::{HostId, NAMES};
+use crate::fault::{HOST_NAMES, HostId};
 use crate::host::Host;
 use crate::image::Image;
 use crate::pairing::{Listener, PrimarySession};
 use crate::plan::{MS, Pair};
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
 use pollux_replica::Event;
 
 const RECONCILE_INTERVAL_NS: u64 = 20 * MS;
@@ -22,7 +22,7 @@ const REPLACE_PERMILLE: u64 = 30;
 /// Time after which a VM that has not started counts as a failure. Exceeds all startup deadlines.
 const START_TIMEOUT_NS: u64 = 1_000_000 * MS;
 
-impl World {
+impl Simulation {
     /// Reconciles all hosts and schedules the next pass.
     pub(crate) fn reconcile(&mut self) -> Result<(), Failure> {
         let has_spares = self.plan.has_spares();
@@ -36,35 +36,35 @@ impl World {
         for host in 0..self.hosts.len() {
             let timeout_ns = self.plan.start_timeout_ns;
             // A join times out sooner, so that the next host can be tried.
-            let is_overdue = |outgoing: &PrimarySession| {
-                let timeout_ns = if outgoing.is_join() { timeout_ns.min(JOIN_TIMEOUT_NS) } else { timeout_ns };
-                self.now - outgoing.started_ns > timeout_ns
+            let is_overdue = |session: &PrimarySession| {
+                let timeout_ns = if session.is_join() { timeout_ns.min(JOIN_TIMEOUT_NS) } else { timeout_ns };
+                self.now - session.started_ns > timeout_ns
             };
-            if self.hosts[host].outgoing.as_ref().is_some_and(is_overdue) {
+            if self.hosts[host].primary_session.as_ref().is_some_and(is_overdue) {
                 self.cancel_pairing(host);
             }
             if has_spares && self.started_ns.is_some() {
                 self.reconcile_host(host);
             }
         }
-        let is_active = |host: &Host| host.replicator.is_some() || host.outgoing.is_some();
+        let is_active = |host: &Host| host.replicator.is_some() || host.primary_session.is_some();
         if !self.hosts.iter().any(is_active) {
             self.start_vm();
         }
         Ok(())
     }
 
-    /// Makes an idle host wait for a primary, and offers the next host to an unprotected VM.
+    /// Starts a waiting backup on an idle host, or tries the next host as the backup of an unprotected VM.
     fn reconcile_host(&mut self, host: HostId) {
-        let state = &self.hosts[host];
+        let host_state = &self.hosts[host];
         let is_stuck = |listener: &Listener| listener.is_busy_since(self.now.saturating_sub(2 * JOIN_TIMEOUT_NS));
-        let is_free = !state.has_process() || state.listener.as_ref().is_some_and(is_stuck);
-        if is_free && self.now >= state.down_until_ns {
-            self.wait_for_primary(host);
-        } else if state.is_protected() && state.outgoing.is_none() {
-            self.replace_backup(host);
-        } else if state.is_unprotected() && state.outgoing.is_none() {
-            match state.replicator.as_ref().and_then(|node| node.join_backlog_bytes()) {
+        let is_free = !host_state.has_process() || host_state.listener.as_ref().is_some_and(is_stuck);
+        if is_free && self.now >= host_state.down_until_ns {
+            self.start_waiting_backup(host);
+        } else if host_state.is_protected() && host_state.primary_session.is_none() {
+            self.maybe_replace_backup(host);
+        } else if host_state.is_unprotected() && host_state.primary_session.is_none() {
+            match host_state.replicator.as_ref().and_then(|replicator| replicator.join_backlog_bytes()) {
                 None => {
                     self.last_candidate = (self.last_candidate + 1) % self.hosts.len();
                     if self.last_candidate != host {
@@ -80,25 +80,26 @@ impl World {
     }
 
     /// Occasionally replaces the backup. The old one stays until the new one has joined.
-    fn replace_backup(&mut self, host: HostId) {
+    fn maybe_replace_backup(&mut self, host: HostId) {
         let hosts = self.hosts.len() as u64;
-        let state = &mut self.hosts[host];
-        if state.replicator.as_ref().is_some_and(|node| node.is_replacement_ready()) {
+        let host_state = &mut self.hosts[host];
+        if host_state.replicator.as_ref().is_some_and(|replicator| replicator.is_replacement_ready()) {
             return self.deliver_event(host, Event::ReplaceBackup);
         }
-        let is_joining = state.replicator.as_ref().is_some_and(|node| node.join_backlog_bytes().is_some());
+        let is_joining =
+            host_state.replicator.as_ref().is_some_and(|replicator| replicator.join_backlog_bytes().is_some());
         if is_joining && self.now - self.join_started_ns > 2 * JOIN_TIMEOUT_NS {
             return self.cancel_join(host);
         }
-        let to = state.random.below(hosts) as HostId;
-        if !is_joining && state.random.chance(REPLACE_PERMILLE) && to != host && state.peer != Some(to) {
+        let to = host_state.random.below(hosts) as HostId;
+        if !is_joining && host_state.random.chance(REPLACE_PERMILLE) && to != host && host_state.peer != Some(to) {
             self.join_started_ns = self.now;
             self.begin_join(host, to);
         }
     }
 
     /// Starts a process that waits to become a backup.
-    fn wait_for_primary(&mut self, host: HostId) {
+    fn start_waiting_backup(&mut self, host: HostId) {
         self.spawn_process(host);
         self.hosts[host].listener = Some(Listener::default());
     }
@@ -110,11 +111,11 @@ impl World {
         if hosts.iter().any(|host| self.now < self.hosts[*host].down_until_ns) {
             return;
         }
-        if !self.storage.may_start() {
-            // The holder crashed or could not report its exit, and the operator has verified that the VM is
-            // not running.
-            self.timeline.log(self.now, "operator", format_args!("removes the VM from the arbiter"));
-            self.storage.forget();
+        if !self.store.may_start() {
+            // The store still names a primary, which crashed or could not report its exit. The operator has verified
+            // that the VM is not running.
+            self.timeline.log(self.now, "operator", format_args!("removes the VM from the store"));
+            self.store.clear();
             self.checks.reset_generations();
             self.vm_running = false;
         }
@@ -123,37 +124,37 @@ impl World {
             hosts.iter().for_each(|host| self.images[*host].clone_from(&image));
         }
         // Use a new process: the waiting one may still be serving a primary that lost power.
-        self.wait_for_primary(pair.backup);
+        self.start_waiting_backup(pair.backup);
         self.start_on(pair);
     }
 
-    /// Starts the VM concurrently on an idle host, which gets no arbiter responses for `replies_lost_ns`.
-    pub(crate) fn start_competing(&mut self, host: HostId, replies_lost_ns: u64) {
+    /// Starts the VM concurrently on an idle host, which gets no responses from the store for `replies_lost_ns`.
+    pub(crate) fn start_concurrently(&mut self, host: HostId, replies_lost_ns: u64) {
         let backup = self.plan.pair.backup;
         if self.started_ns.is_none() && !self.hosts[host].has_process() {
             if !self.plan.shared_disk {
                 self.images[host] = Image::new(self.images[backup].bytes.clone());
             }
             self.start_on(Pair { primary: host, backup });
-            self.storage.cut_until_ns[host] = (self.now + replies_lost_ns, true);
+            self.store.cut_until_ns[host] = (self.now + replies_lost_ns, true);
         }
     }
 
     /// Starts the VM on the given pair, like `pollux run`.
     fn start_on(&mut self, Pair { primary, backup }: Pair) {
         self.spawn_process(primary);
-        let Some((generation, after)) = self.storage.find_free_generation(self.now, primary) else {
-            self.timeline.log(self.now, NAMES[primary], format_args!("cannot confirm that the VM is free"));
+        let Some((generation, predecessor)) = self.store.find_free_generation(self.now, primary) else {
+            self.timeline.log(self.now, HOST_NAMES[primary], format_args!("cannot confirm that the VM is not running"));
             return;
         };
         let initial = self.process_config.machine();
-        self.checks.outputs.handle_run(primary, initial.trace());
-        self.checks.digests.handle_start(primary, primary, 0);
-        let name = self.hosts[primary].process(primary).name();
+        self.checks.outputs.handle_boot(primary, initial.trace());
+        self.checks.digests.inherit_digests(primary, primary, 0);
+        let name = self.hosts[primary].process_id(primary).name();
         self.hosts[primary].known_holders.insert(generation.0, name);
-        let line = format_args!("starts the VM in generation {generation}, with {}", NAMES[backup]);
-        self.timeline.log(self.now, NAMES[primary], line);
-        self.begin_start((primary, backup), (generation, after), initial);
+        let line = format_args!("starts the VM in generation {generation}, with {}", HOST_NAMES[backup]);
+        self.timeline.log(self.now, HOST_NAMES[primary], line);
+        self.begin_start((primary, backup), (generation, predecessor), initial);
     }
 
     /// Returns the hosts for the next start: the planned pair at first, then other hosts.

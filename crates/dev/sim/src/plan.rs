@@ -19,8 +19,8 @@ pub(crate) const US: u64 = 1_000;
 pub(crate) const MS: u64 = 1_000_000;
 
 /// Time at which all temporary faults have ended, measured from when the VM first runs.
-pub(crate) const HEALED_NS: u64 = 1_800 * MS;
-/// No fault starts in this final period before [`HEALED_NS`].
+pub(crate) const FAULTS_END_NS: u64 = 1_800 * MS;
+/// No fault starts in this final period before [`FAULTS_END_NS`].
 const QUIET_TAIL_NS: u64 = 600 * MS;
 /// Share of seeds with a rare fault.
 const RARE_PERMILLE: u64 = 150;
@@ -32,9 +32,9 @@ const DOUBLE_PAUSE_PERMILLE: u64 = 150;
 const DOUBLE_PAUSES: u64 = 6;
 /// Share of seeds with a handover.
 const HANDOVERS_PERMILLE: u64 = 200;
-/// Share of seeds with a throttled link and large records, and the number of records.
+/// Share of seeds with a throttled link and large log records, and the number of records.
 const THROTTLED_PERMILLE: u64 = 100;
-const LONG_FRAMES: u64 = 4;
+const LARGE_FRAMES: u64 = 4;
 /// Bandwidth range of a throttled link.
 const THROTTLED_BYTES_PER_S: (u64, u64) = (100_000, 1_000_000);
 /// Share of shared-disk seeds in which the link is reset while the primary has queued disk requests.
@@ -45,10 +45,10 @@ const PERMANENT_PERMILLE: u64 = 60;
 const FOREVER_NS: u64 = 100_000 * MS;
 /// Number of hosts without spares.
 const PAIR_HOSTS: usize = 2;
-/// Every nth seed uses the real machine.
-pub const GUEST_EVERY: u64 = 8;
+/// Every nth seed uses the RISC-V emulator instead of the model machine.
+pub const GUEST_SEED_INTERVAL: u64 = 8;
 /// Every nth seed has spare hosts.
-pub const SPARE_EVERY: u64 = 3;
+pub const SPARE_SEED_INTERVAL: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pair {
@@ -64,8 +64,8 @@ impl Pair {
 
     /// Returns the link direction from `host` to its peer.
     fn direction_from(self, host: HostId) -> Direction {
-        let out = Direction { from: self.primary, to: self.backup };
-        if host == self.primary { out } else { out.reverse() }
+        let outbound = Direction { from: self.primary, to: self.backup };
+        if host == self.primary { outbound } else { outbound.reverse() }
     }
 }
 
@@ -83,27 +83,27 @@ pub struct Plan {
     /// Whether all hosts share one disk image instead of having their own.
     pub shared_disk: bool,
     /// Protocol settings.
-    pub(crate) failure_ns: u64,
+    pub(crate) failure_timeout_ns: u64,
     pub(crate) heartbeat_ns: u64,
-    pub(crate) retry_max_ns: u64,
-    pub(crate) window_bytes: u64,
-    pub(crate) digest_every_ns: u64,
+    pub(crate) max_claim_retry_ns: u64,
+    pub(crate) send_window_bytes: u64,
+    pub(crate) digest_interval_ns: u64,
     /// Duration of 1000 machine steps on each host.
     pub(crate) ns_per_kstep: Vec<u64>,
     /// Clock drift of each host in parts per million. Positive is fast.
     pub(crate) drift_ppm: Vec<i64>,
     /// Minimum and maximum one-way link delay.
-    pub(crate) link_ns: (u64, u64),
+    pub(crate) link_delay_ns: (u64, u64),
     /// Minimum and maximum disk latency.
-    pub(crate) disk_ns: (u64, u64),
+    pub(crate) disk_latency_ns: (u64, u64),
     pub(crate) clients: u64,
     pub(crate) keys: u64,
     /// Maximum client pause between two requests.
-    pub(crate) think_ns: u64,
+    pub(crate) think_time_ns: u64,
     /// Time after which the operator cancels a start.
     pub(crate) start_timeout_ns: u64,
     /// Time at which all temporary faults have ended, measured from when the VM first runs.
-    pub(crate) healed_ns: u64,
+    pub(crate) faults_end_ns: u64,
     /// The schedule, in order of time.
     pub faults: Vec<Fault>,
 }
@@ -111,20 +111,20 @@ pub struct Plan {
 impl Plan {
     /// Returns whether the schedule contains a clock jump.
     pub(crate) fn has_clock_jumps(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::Clock { .. }))
+        self.faults.iter().any(|fault| matches!(fault.kind, FaultKind::ClockJump { .. }))
     }
 
     /// Derives the plan for `seed`. `machine` and `hosts` override the seed's choices.
     #[must_use]
     pub fn from_seed(seed: u64, machine: Option<MachineKind>, hosts: Option<usize>) -> Self {
-        let default = if seed.is_multiple_of(SPARE_EVERY) { PAIR_HOSTS + 1 } else { PAIR_HOSTS };
-        let mut plan = Self::draw_pair(seed, machine);
+        let default = if seed.is_multiple_of(SPARE_SEED_INTERVAL) { PAIR_HOSTS + 1 } else { PAIR_HOSTS };
+        let mut plan = Self::generate_pair(seed, machine);
         let hosts = hosts.unwrap_or(default).min(MAX_HOSTS);
         if hosts > PAIR_HOSTS {
-            plan.draw_with_spares(hosts);
+            plan.add_spares(hosts);
         }
-        plan.draw_start();
-        plan.faults.sort_by_key(|fault| (fault.since, fault.at_ns));
+        plan.add_startup_faults();
+        plan.faults.sort_by_key(|fault| (fault.time_base, fault.at_ns));
         plan
     }
 
@@ -135,10 +135,10 @@ impl Plan {
     }
 
     /// Generates a two-host deployment and the faults during its run.
-    fn draw_pair(seed: u64, machine: Option<MachineKind>) -> Self {
+    fn generate_pair(seed: u64, machine: Option<MachineKind>) -> Self {
         let mut random = Rng::new(seed, "plan");
-        let default = if seed.is_multiple_of(GUEST_EVERY) { MachineKind::Guest } else { MachineKind::Model };
-        let failure_ns = random.pick(&[60, 100, 200, 300]) * MS;
+        let default = if seed.is_multiple_of(GUEST_SEED_INTERVAL) { MachineKind::Guest } else { MachineKind::Model };
+        let failure_timeout_ns = random.pick(&[60, 100, 200, 300]) * MS;
         let pair = Pair { primary: 0, backup: 1 };
         let hosts = 0..PAIR_HOSTS;
         let mut plan = Self {
@@ -147,59 +147,59 @@ impl Plan {
             pair,
             strategy: strategy::for_seed(seed),
             shared_disk: random.chance(250),
-            failure_ns,
-            heartbeat_ns: failure_ns / 6,
-            retry_max_ns: random.pick(&[100, 200, 400]) * MS,
-            window_bytes: random.pick(&[8 << 10, 256 << 10, 64 << 20]),
-            digest_every_ns: random.pick(&[20, 60, 150]) * MS,
-            ns_per_kstep: hosts.clone().map(|_| speed(&mut random)).collect(),
-            drift_ppm: hosts.map(|_| drift(&mut random)).collect(),
-            link_ns: random.pick(&[(20 * US, 60 * US), (100 * US, 2 * MS), (5 * MS, 12 * MS)]),
-            disk_ns: random.pick(&[(50 * US, 200 * US), (500 * US, 8 * MS)]),
+            failure_timeout_ns,
+            heartbeat_ns: failure_timeout_ns / 6,
+            max_claim_retry_ns: random.pick(&[100, 200, 400]) * MS,
+            send_window_bytes: random.pick(&[8 << 10, 256 << 10, 64 << 20]),
+            digest_interval_ns: random.pick(&[20, 60, 150]) * MS,
+            ns_per_kstep: hosts.clone().map(|_| random_speed(&mut random)).collect(),
+            drift_ppm: hosts.map(|_| random_drift(&mut random)).collect(),
+            link_delay_ns: random.pick(&[(20 * US, 60 * US), (100 * US, 2 * MS), (5 * MS, 12 * MS)]),
+            disk_latency_ns: random.pick(&[(50 * US, 200 * US), (500 * US, 8 * MS)]),
             clients: random.between(2, 4),
             keys: random.between(1, 4),
-            think_ns: random.pick(&[5, 20, 60]) * MS,
+            think_time_ns: random.pick(&[5, 20, 60]) * MS,
             start_timeout_ns: 0,
-            healed_ns: HEALED_NS,
+            faults_end_ns: FAULTS_END_NS,
             faults: Vec::new(),
         };
         for _ in 0..random.between(1, 6) {
-            plan.draw_fault(&mut random);
+            plan.add_random_fault(&mut random);
         }
-        plan.draw_scenarios();
+        plan.add_scenarios();
         plan
     }
 
     /// Adds the targeted scenarios that only some seeds have.
-    fn draw_scenarios(&mut self) {
+    fn add_scenarios(&mut self) {
         let seed = self.seed;
         let mut rare = Rng::new(seed, "rare faults");
         if rare.chance(RARE_PERMILLE) {
-            self.draw_rare(&mut rare);
+            self.add_rare_fault(&mut rare);
         }
         let mut near_timeout = Rng::new(seed, "close calls");
         if near_timeout.chance(NEAR_TIMEOUT_PERMILLE) {
-            self.draw_near_timeout_pauses(&mut near_timeout);
+            self.add_near_timeout_pauses(&mut near_timeout);
         }
         let mut double_pauses = Rng::new(seed, "naps");
         if double_pauses.chance(DOUBLE_PAUSE_PERMILLE) {
-            self.draw_double_pauses(&mut double_pauses);
+            self.add_double_pauses(&mut double_pauses);
         }
         let mut handovers = Rng::new(seed, "handovers");
         if handovers.chance(HANDOVERS_PERMILLE) {
-            self.draw_handover(&mut handovers);
+            self.add_handover(&mut handovers);
         }
         let mut throttled = Rng::new(seed, "thin links");
         if throttled.chance(THROTTLED_PERMILLE) {
-            self.draw_throttled_link(&mut throttled);
+            self.add_throttled_link(&mut throttled);
         }
         let mut reset = Rng::new(seed, "broken links");
         if self.shared_disk && reset.chance(SHARED_RESET_PERMILLE) {
-            self.draw_shared_disk_reset(&mut reset);
+            self.add_shared_disk_reset(&mut reset);
         }
         let mut permanent = Rng::new(seed, "lasting faults");
         if permanent.chance(PERMANENT_PERMILLE) {
-            self.draw_permanent_fault(&mut permanent);
+            self.add_permanent_fault(&mut permanent);
         }
     }
 
@@ -208,45 +208,45 @@ impl Plan {
         self.ns_per_kstep.len()
     }
 
-    /// Returns whether there are spare hosts, in which case the operator reprotects and restarts the VM.
+    /// Returns whether there are spare hosts, in which case the operator adds new backups and restarts the VM.
     pub(crate) fn has_spares(&self) -> bool {
         self.hosts() > PAIR_HOSTS
     }
 
     /// Returns a random start time for a fault.
     fn random_fault_time(&self, random: &mut Rng) -> u64 {
-        random.between(2 * MS, self.healed_ns - QUIET_TAIL_NS)
+        random.between(2 * MS, self.faults_end_ns - QUIET_TAIL_NS)
     }
 
     /// Adds a fault that matters only at a specific moment or in combination with another.
-    fn draw_rare(&mut self, random: &mut Rng) {
+    fn add_rare_fault(&mut self, random: &mut Rng) {
         let Pair { primary, backup } = self.pair;
         let at_ns = self.random_fault_time(random);
         match random.below(4) {
             // A host can have only one mid-iteration fault.
             0 => {
                 let host = self.pair.random_host(random);
-                let crashes =
+                let is_crash_of_host =
                     |fault: &Fault| matches!(fault.kind, FaultKind::Crash { host: target, .. } if target == host);
-                self.faults.retain(|fault| !crashes(fault));
-                let for_ns = random.between(self.failure_ns * 3 / 4, self.failure_ns * 2);
+                self.faults.retain(|fault| !is_crash_of_host(fault));
+                let for_ns = random.between(self.failure_timeout_ns * 3 / 4, self.failure_timeout_ns * 2);
                 self.add(at_ns, FaultKind::Stall { host, clock_reads: random.below(12), for_ns });
             }
             1 => self.add(at_ns, FaultKind::LoseRecords { direction: self.pair.direction_from(primary) }),
             // The primary's first message is delayed, so the backup cannot know that the VM has run.
             2 => {
-                let for_ns = random.between(self.failure_ns, self.failure_ns * 3);
+                let for_ns = random.between(self.failure_timeout_ns, self.failure_timeout_ns * 3);
                 self.add(0, FaultKind::Cut { direction: self.pair.direction_from(primary), for_ns });
             }
-            // A backup with a slow disk has a long replay after it wins, and a stop command arrives during
+            // A backup with a slow disk has a long replay after it wins the election, and a stop command arrives during
             // that replay.
             _ => {
                 let fault = DiskFault::Slow(random.between(10 * MS, 60 * MS));
-                let for_ns = (2 * self.failure_ns).min(self.healed_ns - at_ns);
+                let for_ns = (2 * self.failure_timeout_ns).min(self.faults_end_ns - at_ns);
                 self.add(at_ns, FaultKind::Disk { host: backup, for_ns, fault });
                 let effects = random.below(12);
-                let power = random.chance(500);
-                let crash = FaultKind::Crash { host: primary, effects, power_loss: power, restart_ns: None };
+                let power_loss = random.chance(500);
+                let crash = FaultKind::Crash { host: primary, effects, power_loss: power_loss, restart_ns: None };
                 self.add(at_ns + random.between(20 * MS, 100 * MS), crash);
                 let after_ns = random.log_between(US, 10 * MS);
                 self.add(at_ns, FaultKind::StopWinner { host: backup, after_ns });
@@ -256,21 +256,21 @@ impl Plan {
 
     /// Pauses the primary several times for slightly less than the failure timeout. Depending on the last
     /// heartbeat, the backup may or may not time out.
-    fn draw_near_timeout_pauses(&mut self, random: &mut Rng) {
+    fn add_near_timeout_pauses(&mut self, random: &mut Rng) {
         for _ in 0..NEAR_TIMEOUT_PAUSES {
             let at_ns = self.random_fault_time(random);
-            let for_ns = self.failure_ns - random.log_between(US, self.heartbeat_ns);
+            let for_ns = self.failure_timeout_ns - random.log_between(US, self.heartbeat_ns);
             self.add(at_ns, FaultKind::Pause { host: self.pair.primary, for_ns });
         }
     }
 
     /// Pauses the primary and then stalls it during its next iteration. Each delay is below the failure
     /// timeout, but their sum exceeds it.
-    fn draw_double_pauses(&mut self, random: &mut Rng) {
+    fn add_double_pauses(&mut self, random: &mut Rng) {
         for _ in 0..DOUBLE_PAUSES {
             let at_ns = self.random_fault_time(random);
-            let first_ns = random.between(self.failure_ns / 8, self.failure_ns * 7 / 8);
-            let second_ns = self.failure_ns - random.log_between(US, first_ns);
+            let first_ns = random.between(self.failure_timeout_ns / 8, self.failure_timeout_ns * 7 / 8);
+            let second_ns = self.failure_timeout_ns - random.log_between(US, first_ns);
             let host = self.pair.primary;
             self.add(at_ns, FaultKind::Pause { host, for_ns: first_ns });
             let clock_reads = random.below(4);
@@ -280,35 +280,35 @@ impl Plan {
 
     /// Throttles the link so that some records take longer than the failure timeout. This must not trigger a
     /// failover.
-    pub(crate) fn draw_throttled_link(&mut self, random: &mut Rng) {
+    pub(crate) fn add_throttled_link(&mut self, random: &mut Rng) {
         let bytes_per_s = random.between(THROTTLED_BYTES_PER_S.0, THROTTLED_BYTES_PER_S.1);
-        self.window_bytes = 64 << 20;
-        let out = self.pair.direction_from(self.pair.primary);
-        for direction in [out, out.reverse()] {
-            self.add(0, FaultKind::ThrottleLink { direction, for_ns: self.healed_ns, bytes_per_s });
+        self.send_window_bytes = 64 << 20;
+        let outbound = self.pair.direction_from(self.pair.primary);
+        for direction in [outbound, outbound.reverse()] {
+            self.add(0, FaultKind::ThrottleLink { direction, for_ns: self.faults_end_ns, bytes_per_s });
         }
-        for _ in 0..LONG_FRAMES {
+        for _ in 0..LARGE_FRAMES {
             // Stay below the stall timeout of four failure timeouts.
-            let transfer_ns = random.between(self.failure_ns / 2, self.failure_ns * 2);
+            let transfer_ns = random.between(self.failure_timeout_ns / 2, self.failure_timeout_ns * 2);
             let bytes = bytes_per_s * (transfer_ns / MS) / 1000;
-            self.add(self.random_fault_time(random), FaultKind::LongFrame { bytes });
+            self.add(self.random_fault_time(random), FaultKind::LargeFrame { bytes });
         }
     }
 
     /// Resets the link at the backup. The primary notices late and still has requests queued for the slow
     /// shared disk.
-    fn draw_shared_disk_reset(&mut self, random: &mut Rng) {
+    fn add_shared_disk_reset(&mut self, random: &mut Rng) {
         let Pair { primary, backup } = self.pair;
         let at_ns = self.random_fault_time(random);
-        let fault = DiskFault::Slow(random.between(5 * MS, self.failure_ns / 3));
-        self.add(at_ns, FaultKind::Disk { host: primary, for_ns: 2 * self.failure_ns, fault });
-        let other_after_ns = random.between(self.failure_ns / 2, self.failure_ns * 2);
-        let reset_ns = at_ns + random.between(5 * MS, self.failure_ns);
-        self.add(reset_ns, FaultKind::Reset { host: backup, other_after_ns });
+        let fault = DiskFault::Slow(random.between(5 * MS, self.failure_timeout_ns / 3));
+        self.add(at_ns, FaultKind::Disk { host: primary, for_ns: 2 * self.failure_timeout_ns, fault });
+        let other_after_ns = random.between(self.failure_timeout_ns / 2, self.failure_timeout_ns * 2);
+        let reset_ns = at_ns + random.between(5 * MS, self.failure_timeout_ns);
+        self.add(reset_ns, FaultKind::ConnectionReset { host: backup, other_after_ns });
     }
 
     /// Replaces the schedule with a permanent fault that the deployment must survive.
-    fn draw_permanent_fault(&mut self, random: &mut Rng) {
+    fn add_permanent_fault(&mut self, random: &mut Rng) {
         let at_ns = random.between(20 * MS, 400 * MS);
         self.faults.clear();
         let Pair { primary, backup } = self.pair;
@@ -316,33 +316,34 @@ impl Plan {
             // The backup stays alive but blocks on its disk.
             0 => {
                 self.shared_disk = false;
-                self.window_bytes = 8 << 10;
+                self.send_window_bytes = 8 << 10;
                 let fault = DiskFault::Hangs;
                 self.add(at_ns, FaultKind::Disk { host: backup, for_ns: FOREVER_NS, fault });
             }
-            // The host can reach only the arbiter.
+            // The host can reach only the store.
             1 => {
                 let host = self.pair.random_host(random);
-                self.add(at_ns, FaultKind::NetCut { host, for_ns: FOREVER_NS });
-                let cut_ns = at_ns + random.between(10 * MS, self.failure_ns);
+                self.add(at_ns, FaultKind::ClientNetworkCut { host, for_ns: FOREVER_NS });
+                let cut_ns = at_ns + random.between(10 * MS, self.failure_timeout_ns);
                 self.add(cut_ns, FaultKind::Partition { for_ns: FOREVER_NS });
             }
             // The primary loses only the client network.
-            _ => self.add(at_ns, FaultKind::NetCut { host: primary, for_ns: FOREVER_NS }),
+            _ => self.add(at_ns, FaultKind::ClientNetworkCut { host: primary, for_ns: FOREVER_NS }),
         }
     }
 
     /// Adds a handover, often with a host or link fault at about the same time.
-    fn draw_handover(&mut self, random: &mut Rng) {
+    fn add_handover(&mut self, random: &mut Rng) {
         let at_ns = self.random_fault_time(random);
         self.faults.retain(|fault| fault.at_ns > at_ns || random.chance(300));
         self.add(at_ns, FaultKind::Operator { host: self.pair.primary, command: OperatorCommand::HandOver });
         let near_ns = at_ns.saturating_sub(40 * MS) + random.log_between(100 * US, 80 * MS);
-        let for_ns = random.between(self.failure_ns / 2, self.failure_ns * 3).min(self.healed_ns - near_ns);
+        let for_ns =
+            random.between(self.failure_timeout_ns / 2, self.failure_timeout_ns * 3).min(self.faults_end_ns - near_ns);
         let host = self.pair.random_host(random);
-        let (effects, power) = (random.below(12), random.chance(700));
+        let (effects, power_loss) = (random.below(12), random.chance(700));
         match random.below(10) {
-            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss: power, restart_ns: None }),
+            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss: power_loss, restart_ns: None }),
             3 => self.add(near_ns, FaultKind::Cut { direction: self.pair.direction_from(host), for_ns }),
             4 => self.add(near_ns, FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) }),
             5 => self.add(near_ns, FaultKind::Pause { host, for_ns }),
@@ -351,18 +352,18 @@ impl Plan {
     }
 
     /// Adds one random fault of a host, a link or a shared component.
-    fn draw_fault(&mut self, random: &mut Rng) {
-        let (pair, failure_ns) = (self.pair, self.failure_ns);
+    fn add_random_fault(&mut self, random: &mut Rng) {
+        let (pair, failure_timeout_ns) = (self.pair, self.failure_timeout_ns);
         let at_ns = self.random_fault_time(random);
         let host = pair.random_host(random);
         let direction = pair.direction_from(host);
         // Cover durations both below and above the failure timeout.
         let for_ns = if random.chance(400) {
-            random.log_between(MS, failure_ns)
+            random.log_between(MS, failure_timeout_ns)
         } else {
-            random.between(failure_ns * 3 / 4, failure_ns * 3)
+            random.between(failure_timeout_ns * 3 / 4, failure_timeout_ns * 3)
         };
-        let for_ns = for_ns.min(self.healed_ns - at_ns);
+        let for_ns = for_ns.min(self.faults_end_ns - at_ns);
         let kind = match random.below(100) {
             0..20 => FaultKind::Crash {
                 host: if random.chance(750) { pair.primary } else { host },
@@ -374,17 +375,19 @@ impl Plan {
             32..38 => FaultKind::SlowHost { host, for_ns, factor: random.pick(&[2, 5, 20]) },
             38..46 => FaultKind::Cut { direction, for_ns },
             46..53 => FaultKind::Partition { for_ns },
-            53..58 => FaultKind::SlowLink { direction, for_ns, extra_ns: random.log_between(MS, failure_ns / 2) },
+            53..58 => {
+                FaultKind::SlowLink { direction, for_ns, extra_ns: random.log_between(MS, failure_timeout_ns / 2) }
+            }
             58..61 => FaultKind::Corrupt { direction },
-            61..64 => FaultKind::Reset { host, other_after_ns: random.log_between(US, 400 * MS) },
+            61..64 => FaultKind::ConnectionReset { host, other_after_ns: random.log_between(US, 400 * MS) },
             64..67 => FaultKind::LoseHeartbeats { direction, for_ns },
             67..69 => FaultKind::Duplicate { direction, for_ns },
-            69..73 => FaultKind::NetCut { host, for_ns },
-            73..77 => FaultKind::NetChaos { for_ns, permille: random.pick(&[50, 200, 500]) },
+            69..73 => FaultKind::ClientNetworkCut { host, for_ns },
+            73..77 => FaultKind::ClientNetworkLossy { for_ns, permille: random.pick(&[50, 200, 500]) },
             77..82 => FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) },
             82..86 => FaultKind::ArbiterDown { for_ns },
-            86..93 => FaultKind::Disk { host, for_ns, fault: disk_fault(random) },
-            93..98 => FaultKind::Clock { host, jump_ns: random.log_between(MS, 2_000 * MS) },
+            86..93 => FaultKind::Disk { host, for_ns, fault: random_disk_fault(random) },
+            93..98 => FaultKind::ClockJump { host, jump_ns: random.log_between(MS, 2_000 * MS) },
             _ => FaultKind::Operator {
                 host,
                 command: random.pick(&[OperatorCommand::Stop, OperatorCommand::PowerButton]),
@@ -394,7 +397,7 @@ impl Plan {
     }
 
     fn add(&mut self, at_ns: u64, kind: FaultKind) {
-        self.faults.push(Fault { since: TimeBase::Run, at_ns, kind });
+        self.faults.push(Fault { time_base: TimeBase::Run, at_ns, kind });
     }
 
     /// Returns the plan with only the faults at the given zero-based indices. Ignores indices that are out of
@@ -410,19 +413,20 @@ impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let machine = match self.machine {
             MachineKind::Model => "model machine",
-            MachineKind::Guest => "real machine",
+            MachineKind::Guest => "RISC-V emulator",
         };
         let disk = if self.shared_disk { "shared disk" } else { "replicated disk" };
         writeln!(
             f,
-            "seed {}: {} hosts, {machine}, {disk}, {} clients, {} blocks, failure after {} ms, window {} KiB, digest every {} ms",
+            "seed {}: {} hosts, {machine}, {disk}, {} clients, {} blocks, failure timeout {} ms, send window \
+             {} KiB, digest every {} ms",
             self.seed,
             self.hosts(),
             self.clients,
             self.keys,
-            self.failure_ns / MS,
-            self.window_bytes >> 10,
-            self.digest_every_ns / MS
+            self.failure_timeout_ns / MS,
+            self.send_window_bytes >> 10,
+            self.digest_interval_ns / MS
         )?;
         for (number, fault) in self.faults.iter().enumerate() {
             writeln!(f, "  fault {number} {fault}")?;
@@ -432,16 +436,16 @@ impl fmt::Display for Plan {
 }
 
 /// Returns a random duration for 1000 machine steps.
-fn speed(random: &mut Rng) -> u64 {
+fn random_speed(random: &mut Rng) -> u64 {
     random.pick(&[5_000, 10_000, 20_000])
 }
 
 /// Returns a random clock drift in parts per million.
-fn drift(random: &mut Rng) -> i64 {
+fn random_drift(random: &mut Rng) -> i64 {
     random.between(0, 400) as i64 - 200
 }
 
-fn disk_fault(random: &mut Rng) -> DiskFault {
+fn random_disk_fault(random: &mut Rng) -> DiskFault {
     match random.below(5) {
         0 | 1 => DiskFault::Slow(random.log_between(MS, 60 * MS)),
         2 => DiskFault::Fails,

@@ -14,18 +14,18 @@ pub struct Totals {
     /// Number of runs.
     pub runs: u64,
     /// Seeds that violated a property.
-    pub failed: Vec<u64>,
-    with_guest: u64,
-    with_spare: u64,
-    /// Number of backups that joined a running VM.
+    pub failed_seeds: Vec<u64>,
+    emulator_runs: u64,
+    spare_host_runs: u64,
+    /// Number of backups that were added to a running VM.
     pub joins: u64,
     /// Number of disk copies that sent only changed blocks.
     pub incremental_resyncs: u64,
     faults: u64,
     failovers: u64,
-    solo_takeovers: u64,
+    unprotected_continuations: u64,
     outputs: u64,
-    late: u64,
+    late_outputs: u64,
     operations: u64,
     undecided: u64,
     digests: u64,
@@ -38,7 +38,7 @@ pub struct Totals {
 pub fn run_seeds(
     from: u64,
     make_plan: impl Fn(u64) -> Plan,
-    prepared: &BootedGuest,
+    booted_guest: &BootedGuest,
     mut should_continue: impl FnMut(&Totals, u64) -> bool,
     mut on_failure: impl FnMut(&Plan, &Report),
 ) -> Totals {
@@ -46,7 +46,7 @@ pub fn run_seeds(
     let mut seed = from;
     while should_continue(&totals, seed) {
         let plan = make_plan(seed);
-        let report = run(&plan, prepared, false);
+        let report = run(&plan, booted_guest, false);
         totals.add(&plan, &report);
         if report.violation.is_some() {
             on_failure(&plan, &report);
@@ -60,19 +60,19 @@ impl Totals {
     fn add(&mut self, plan: &Plan, report: &Report) {
         let stats = &report.stats;
         self.runs += 1;
-        self.with_guest += u64::from(plan.machine == MachineKind::Guest);
-        self.with_spare += u64::from(plan.has_spares());
+        self.emulator_runs += u64::from(plan.machine == MachineKind::Guest);
+        self.spare_host_runs += u64::from(plan.has_spares());
         self.joins += report.joins;
         self.incremental_resyncs += stats.incremental_resyncs;
         if report.violation.is_some() {
-            self.failed.push(plan.seed);
+            self.failed_seeds.push(plan.seed);
         }
         self.faults += stats.faults;
-        let solo_takeovers = stats.takeovers[plan.pair.primary];
-        self.solo_takeovers += solo_takeovers;
-        self.failovers += stats.takeovers.iter().sum::<u64>() - solo_takeovers;
+        let unprotected_continuations = stats.takeovers[plan.pair.primary];
+        self.unprotected_continuations += unprotected_continuations;
+        self.failovers += stats.takeovers.iter().sum::<u64>() - unprotected_continuations;
         self.outputs += stats.outputs;
-        self.late += stats.late;
+        self.late_outputs += stats.late_outputs;
         self.operations += stats.operations;
         self.undecided += stats.undecided;
         self.digests += stats.digests;
@@ -86,12 +86,13 @@ impl Totals {
         let last = from.wrapping_add(self.runs.saturating_sub(1));
         let seconds = elapsed.as_secs_f64();
         let mut text = format!(
-            "seeds {from} to {last}: {} failed, {:.1} s, {:.0} seeds a second, {} with the real machine, {} with spare hosts\n",
-            self.failed.len(),
+            "seeds {from} to {last}: {} failed, {:.1} s, {:.0} seeds a second, {} with the RISC-V emulator, \
+             {} with spare hosts\n",
+            self.failed_seeds.len(),
             seconds,
             self.runs as f64 / seconds.max(1e-9),
-            self.with_guest,
-            self.with_spare
+            self.emulator_runs,
+            self.spare_host_runs
         );
         text += &format!(
             "  {} faults; {} failovers, {} primaries that continued unprotected, {} backups joined \
@@ -100,19 +101,19 @@ impl Totals {
              maximum client latency {:.0} ms\n",
             self.faults,
             self.failovers,
-            self.solo_takeovers,
+            self.unprotected_continuations,
             self.joins,
             self.incremental_resyncs,
             self.outputs,
-            self.late,
+            self.late_outputs,
             self.operations,
             self.undecided,
             self.digests,
             self.steps as f64 / 1e6,
             self.max_latency_ns as f64 / 1e6
         );
-        if !self.failed.is_empty() {
-            let seeds: Vec<_> = self.failed.iter().map(u64::to_string).collect();
+        if !self.failed_seeds.is_empty() {
+            let seeds: Vec<_> = self.failed_seeds.iter().map(u64::to_string).collect();
             text += &format!("  failed: {}\n", seeds.join(" "));
         }
         text

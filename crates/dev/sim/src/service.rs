@@ -1,4 +1,4 @@
-//! The client protocol that both machines implement.
+//! The client protocol that both simulated machines (the model and the RISC-V guest) implement.
 
 use crate::machines::MachineKind;
 use crate::machines::frames::{Reply, guest, model};
@@ -11,11 +11,11 @@ pub(crate) enum Op {
     /// Reads a block.
     Read { key: u64 },
     /// Increments the counter and returns the new value.
-    Add,
+    Increment,
     /// Reads the counter.
-    Total,
+    ReadCounter,
     /// Reads random bytes or the time. Any response is valid, but repeats must match.
-    Other,
+    Nondeterministic,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,15 +29,15 @@ pub(crate) enum Response {
 /// Encodes a request as a frame.
 pub(crate) fn encode_request(kind: MachineKind, client: u64, seq: u64, op: Op) -> Vec<u8> {
     match kind {
-        MachineKind::Model => model::Request { client, seq, op }.frame(),
+        MachineKind::Model => model::Request { client, seq, op }.encode(),
         MachineKind::Guest => guest::request(client, seq, op),
     }
 }
 
-/// Parses a response frame. `is_block(client, seq)` tells whether the request was a block read.
-pub(crate) fn parse_reply(kind: MachineKind, frame: &[u8], is_block: impl Fn(u64, u64) -> bool) -> Option<Reply> {
+/// Parses a response frame. `is_block_read(client, seq)` tells whether the request was a block read.
+pub(crate) fn parse_reply(kind: MachineKind, frame: &[u8], is_block_read: impl Fn(u64, u64) -> bool) -> Option<Reply> {
     match kind {
-        MachineKind::Model => model::read(frame),
-        MachineKind::Guest => guest::read(frame, is_block),
+        MachineKind::Model => model::parse_response(frame),
+        MachineKind::Guest => guest::parse_response(frame, is_block_read),
     }
 }

@@ -9,8 +9,8 @@ use crate::run::run;
 
 /// Returns the fault indices of the minimized schedule, for [`Plan::with_only_faults`]. `plan` must fail.
 #[must_use]
-pub fn shrink(plan: &Plan, prepared: &BootedGuest) -> Vec<usize> {
-    shrink_while(plan.faults.len(), |kept| run(&plan.with_only_faults(kept), prepared, false).violation.is_some())
+pub fn shrink(plan: &Plan, booted_guest: &BootedGuest) -> Vec<usize> {
+    shrink_while(plan.faults.len(), |kept| run(&plan.with_only_faults(kept), booted_guest, false).violation.is_some())
 }
 
 /// Minimizes the set `0..count` under the predicate `fails`.
@@ -18,10 +18,10 @@ fn shrink_while(count: usize, mut fails: impl FnMut(&[usize]) -> bool) -> Vec<us
     let mut kept: Vec<usize> = (0..count).collect();
     let mut index = 0;
     while index < kept.len() {
-        let mut fewer = kept.clone();
-        fewer.remove(index);
-        if fails(&fewer) {
-            (kept, index) = (fewer, 0);
+        let mut candidate = kept.clone();
+        candidate.remove(index);
+        if fails(&candidate) {
+            (kept, index) = (candidate, 0);
         } else {
             index += 1;
         }
@@ -35,9 +35,9 @@ mod tests {
 
     #[test]
     fn keeps_only_required_faults() {
-        let needs = |kept: &[usize]| kept.contains(&1) && (kept.contains(&3) || kept.contains(&4));
-        assert_eq!(shrink_while(6, needs), [1, 4]);
-        assert_eq!(shrink_while(6, |_| true), [0; 0], "it fails without any fault");
+        let fails = |kept: &[usize]| kept.contains(&1) && (kept.contains(&3) || kept.contains(&4));
+        assert_eq!(shrink_while(6, fails), [1, 4]);
+        assert_eq!(shrink_while(6, |_| true), [0; 0], "a run that fails without any fault shrinks to no faults");
         assert_eq!(shrink_while(3, |kept| kept.len() == 3), [0, 1, 2]);
     }
 }

@@ -8,14 +8,16 @@ const MAX_STATES: usize = 60_000;
 
 #[test]
 fn quick_configurations_have_no_violations() {
-    let mut missed = COVERAGE_GOALS.to_vec();
+    let mut missed_goals = COVERAGE_GOALS.to_vec();
     for config in CONFIGS.iter().filter(|config| config.quick) {
-        let outcome =
-            check(config.start(), SearchOptions { threads: 2, max_states: Some(MAX_STATES), depth_first: false });
+        let outcome = check(
+            config.initial_state(),
+            SearchOptions { threads: 2, max_states: Some(MAX_STATES), depth_first: false },
+        );
         assert!(outcome.counterexample.is_none(), "{}: {:#?}", config.name, outcome.counterexample);
-        assert!(outcome.complete || outcome.reached >= MAX_STATES);
-        println!("{}: {} distinct states", config.name, outcome.states);
-        missed.retain(|goal| outcome.missed.contains(goal));
+        assert!(outcome.complete || outcome.reached_states >= MAX_STATES);
+        println!("{}: {} distinct states", config.name, outcome.distinct_states);
+        missed_goals.retain(|goal| outcome.missed_goals.contains(goal));
     }
-    assert!(missed.is_empty(), "coverage goals not reached: {missed:?}");
+    assert!(missed_goals.is_empty(), "coverage goals not reached: {missed_goals:?}");
 }

@@ -1,4 +1,4 @@
-//! Runs a small set of seeds. For a longer run, use `pollux-lab simulate --seeds 10000`.
+//! Runs the simulator on a small set of seeds. For a longer run, use `pollux-lab simulate --seeds 10000`.
 
 use pollux_sim::{BootedGuest, MachineKind, Plan, TimeBase, run};
 
@@ -7,14 +7,14 @@ const SPARE_SEEDS: u64 = 150;
 
 #[test]
 fn same_seed_gives_identical_timeline() {
-    let (prepared, again) = (BootedGuest::boot(), BootedGuest::boot());
+    let (booted_guest, second_guest) = (BootedGuest::boot(), BootedGuest::boot());
     for seed in 1..=16 {
         let plan = Plan::from_seed(seed, None, None);
-        let first = run(&plan, &prepared, true);
+        let first = run(&plan, &booted_guest, true);
         assert!(first.timeline.lines().count() > 10, "seed {seed}: timeline is too short");
-        let second = run(&Plan::from_seed(seed, None, None), &again, true);
+        let second = run(&Plan::from_seed(seed, None, None), &second_guest, true);
         assert!(first.timeline == second.timeline, "seed {seed}: timelines differ");
-        let without_timeline = run(&plan, &prepared, false);
+        let without_timeline = run(&plan, &booted_guest, false);
         assert_eq!(without_timeline.stats, first.stats, "seed {seed}: recording a timeline changed the run");
         assert!(without_timeline.timeline.is_empty());
     }
@@ -22,26 +22,29 @@ fn same_seed_gives_identical_timeline() {
 
 #[test]
 fn seeds_pass_and_cause_failovers() {
-    let prepared = BootedGuest::boot();
-    let (mut failovers, mut solo, mut guests, mut operations) = (0, 0, 0, 0);
+    let booted_guest = BootedGuest::boot();
+    let (mut failovers, mut unprotected, mut emulator_runs, mut operations) = (0, 0, 0, 0);
     for seed in 1..=300 {
         let plan = Plan::from_seed(seed, None, None);
-        let report = run(&plan, &prepared, false);
+        let report = run(&plan, &booted_guest, false);
         assert_eq!(report.violation, None, "replay: pollux-lab simulate --seed {seed}");
-        solo += report.stats.takeovers[0];
+        unprotected += report.stats.takeovers[0];
         failovers += report.stats.takeovers[1];
         operations += report.stats.operations;
-        guests += u64::from(plan.machine == MachineKind::Guest);
+        emulator_runs += u64::from(plan.machine == MachineKind::Guest);
         assert_eq!(report.stats.undecided, 0, "seed {seed}");
     }
-    assert!(failovers > 60 && solo > 30, "{failovers} failovers, {solo} unprotected");
-    assert!(guests == 300 / 8 && operations > 100_000, "{guests} with the real machine, {operations} operations");
+    assert!(failovers > 60 && unprotected > 30, "{failovers} failovers, {unprotected} unprotected");
+    assert!(
+        emulator_runs == 300 / 8 && operations > 100_000,
+        "{emulator_runs} runs with the RISC-V emulator, {operations} operations"
+    );
 }
 
 #[test]
 fn failover_after_torn_write_is_consistent() {
     let mut plan = Plan::from_seed(9426, None, Some(2));
-    plan.faults.retain(|fault| fault.since == TimeBase::Run);
+    plan.faults.retain(|fault| fault.time_base == TimeBase::Run);
     let report = run(&plan, &BootedGuest::boot(), true);
     assert_eq!(report.violation, None);
     assert_eq!(report.stats.takeovers, [0, 1], "the backup must take over:\n{}", report.timeline);
@@ -49,11 +52,11 @@ fn failover_after_torn_write_is_consistent() {
 
 #[test]
 fn no_takeover_without_faults() {
-    let prepared = BootedGuest::boot();
+    let booted_guest = BootedGuest::boot();
     for machine in [MachineKind::Model, MachineKind::Guest] {
         for seed in 1..=5 {
             let plan = Plan::from_seed(seed, Some(machine), Some(2)).with_only_faults(&[]);
-            let report = run(&plan, &prepared, false);
+            let report = run(&plan, &booted_guest, false);
             assert_eq!(report.violation, None, "seed {seed}");
             assert_eq!(report.stats.takeovers, [0, 0], "seed {seed}");
             assert!(report.stats.operations > 50 && report.stats.digests > 10, "seed {seed}: {:?}", report.stats);
@@ -63,18 +66,21 @@ fn no_takeover_without_faults() {
 
 #[test]
 fn vm_is_reprotected_without_data_loss() {
-    let prepared = BootedGuest::boot();
-    let (mut joins, mut starts, mut takeovers, mut partial) = (0, 0, 0, 0);
+    let booted_guest = BootedGuest::boot();
+    let (mut joins, mut starts, mut takeovers, mut incremental_resyncs) = (0, 0, 0, 0);
     for seed in 1..=SPARE_SEEDS {
         let plan = Plan::from_seed(seed, None, Some(3 + seed as usize % 3));
-        let report = run(&plan, &prepared, false);
+        let report = run(&plan, &booted_guest, false);
         assert_eq!(report.violation, None, "seed {seed}: {plan}");
         joins += report.joins;
-        partial += report.stats.incremental_resyncs;
-        starts += report.pairs;
+        incremental_resyncs += report.stats.incremental_resyncs;
+        starts += report.vm_starts;
         takeovers += report.stats.takeovers.iter().sum::<u64>();
     }
-    assert!(joins > 2 * SPARE_SEEDS && partial > SPARE_SEEDS / 2, "{joins} new backups, {partial} incremental resyncs");
+    assert!(
+        joins > 2 * SPARE_SEEDS && incremental_resyncs > SPARE_SEEDS / 2,
+        "{joins} new backups, {incremental_resyncs} incremental resyncs"
+    );
     assert!(starts > SPARE_SEEDS && takeovers > SPARE_SEEDS, "{starts} starts, {takeovers} takeovers");
 }
 

@@ -1,15 +1,15 @@
-//! Exhaustive model check of pair startup and shutdown, in all configurations.
+//! Exhaustive model check of the startup and shutdown of a primary/backup pair, in all configurations.
 
 use pollux_sim::model::start::{CONFIGS, COVERAGE_GOALS, check};
 
 #[test]
 fn startup_and_shutdown_have_no_violations() {
-    let mut missed = COVERAGE_GOALS.to_vec();
+    let mut missed_goals = COVERAGE_GOALS.to_vec();
     for config in &CONFIGS {
-        let outcome = check(config.start());
+        let outcome = check(config.initial_state());
         assert!(outcome.failure.is_none(), "{}: {:#?}", config.name, outcome.failure);
-        println!("{}: {} distinct states", config.name, outcome.states);
-        missed.retain(|goal| outcome.missed.contains(goal));
+        println!("{}: {} distinct states", config.name, outcome.distinct_states);
+        missed_goals.retain(|goal| outcome.missed_goals.contains(goal));
     }
-    assert!(missed.is_empty(), "coverage goals not reached: {missed:?}");
+    assert!(missed_goals.is_empty(), "coverage goals not reached: {missed_goals:?}");
 }

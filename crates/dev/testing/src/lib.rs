@@ -1,5 +1,6 @@
-//! Prerequisites of tests. A test that needs more than Rust and a C compiler is `#[ignore = "needs X"]` and starts with
-//! [`require!`], so that it either runs or fails, and never passes without checking anything.
+//! Checks that the host has the prerequisites of a test. A test that needs more than Rust and a C compiler is marked
+//! `#[ignore = "needs X"]` and starts with [`require!`]. If a prerequisite is missing, the test then fails instead of
+//! passing without checking anything.
 #![forbid(unsafe_code)]
 
 use std::os::unix::fs::MetadataExt;
@@ -30,7 +31,7 @@ pub fn require_root() {
 pub fn require_file(name: &str) {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut directories = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
-    // `join` keeps an absolute name as it is.
+    // `Path::join` ignores the directory if `name` is an absolute path.
     let is_installed = directories.any(|directory| directory.join(name).is_file());
     assert!(is_installed, "cannot run this test: {name} is not installed\nhint: run .ci/install-tools");
 }

@@ -10,7 +10,7 @@ use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
 use pollux_native::PROBE_BYTES;
 use pollux_replay::{RecordSource, StopReason, Timeline};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::{Icount, Record};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -177,9 +177,9 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
 }
 
 /// Restores a RISC-V machine from a snapshot file.
-pub fn load_snapshot(path: &Path) -> Result<Computer> {
+pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
     let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
-    let mut builder = Computer::builder(Box::new(HeapMemory));
+    let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
     read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
     builder.finish().map_err(invalid)
 }
@@ -198,7 +198,7 @@ pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> R
     let (machine, log) = if is_snapshot(path)? {
         (load_snapshot(path)?, RecordingReader::empty(path)?)
     } else {
-        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
         let log = RecordingReader::open(path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
         (builder.finish().context(RESTORE_CONTEXT)?, log)
     };
@@ -210,7 +210,7 @@ pub fn timeline_of_workload(
     workload: &WorkloadClient,
     engine_choice: Option<Engine>,
 ) -> Result<Timeline<RecordingReader>> {
-    let (mut client, mut builder) = (InspectClient::open(workload)?, Computer::builder(Box::new(HeapMemory)));
+    let (mut client, mut builder) = (InspectClient::open(workload)?, RiscvMachine::builder(Box::new(HeapMemory)));
     while let Some(chunk) = client.next_snapshot_chunk().context(
         "cannot copy the machine within one inspection session (`pollux snapshot create` has no \
              such limit)",
@@ -222,7 +222,7 @@ pub fn timeline_of_workload(
 }
 
 fn new_timeline(
-    machine: Computer,
+    machine: RiscvMachine,
     log: RecordingReader,
     memory: u64,
     engine_choice: Option<Engine>,

@@ -15,7 +15,7 @@ use pollux_api::spec::Engine;
 use pollux_machine::{HeapMemory, Machine, Replayable, Restore, RestoreBuilder};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_storage::image::DiskImage;
 use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, SlotId};
 use std::cmp::Ordering;
@@ -66,7 +66,7 @@ impl std::str::FromStr for RestorePoint {
 
 impl RestorePoint {
     /// Returns whether `machine` is before (`Less`), at, or after this point.
-    fn compare(self, machine: &Computer) -> Ordering {
+    fn compare(self, machine: &RiscvMachine) -> Ordering {
         match self {
             Self::Icount(at) => machine.icount().cmp(&at),
             Self::Clock(ns) => machine.config().rtc_base_ns.saturating_add(machine.time().0).cmp(&ns),
@@ -130,7 +130,7 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Icount
 }
 
 /// Returns the machine's digest without the list of changed pages, which depends on earlier digests.
-fn digest(machine: &mut Computer) -> Digest {
+fn digest(machine: &mut RiscvMachine) -> Digest {
     Digest { changed: Vec::new(), ..machine.digest() }
 }
 
@@ -237,7 +237,7 @@ fn replay(
     let mut restorer = Restorer { options, base, cancel, disks: copy_disks(options)?, matched_snapshot: false };
     for (index, (recording, file)) in recordings.iter().zip(files).enumerate() {
         tracing::info!(recording = %recording.path.display(), "replaying");
-        let mut builder = Computer::builder(Box::new(HeapMemory));
+        let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
         let mut log =
             RecordingReader::from_file(file, &recording.path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
         let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
@@ -275,7 +275,7 @@ fn replay(
 impl Restorer<'_> {
     fn replay_recording(
         &mut self,
-        replay: &mut Replay<Computer>,
+        replay: &mut Replay<RiscvMachine>,
         log: &mut RecordingReader,
         next: Option<Icount>,
     ) -> Result<StopReason> {
@@ -310,13 +310,13 @@ impl Restorer<'_> {
 
     /// Compares the machine with the snapshot if it is at the snapshot's icount. This runs after every
     /// record, because the snapshot may lie between any two records of that icount.
-    fn check_snapshot(&mut self, replay: &mut Replay<Computer>) {
+    fn check_snapshot(&mut self, replay: &mut Replay<RiscvMachine>) {
         if !self.matched_snapshot && replay.icount() == self.base.icount {
             self.matched_snapshot = digest(replay.machine()) == self.base.digest;
         }
     }
 
-    fn stop_reason_at_end(&self, replay: &mut Replay<Computer>, next: Option<Icount>) -> StopReason {
+    fn stop_reason_at_end(&self, replay: &mut Replay<RiscvMachine>, next: Option<Icount>) -> StopReason {
         match next {
             _ if self.has_reached_target(replay) => StopReason::Reached,
             Some(next) if replay.icount() >= next => StopReason::NextRecording,
@@ -346,7 +346,7 @@ impl Restorer<'_> {
 
     /// Returns whether the restore point is reached. This is never true before the snapshot, whose disks
     /// already contain the writes up to it.
-    fn has_reached_target(&self, replay: &mut Replay<Computer>) -> bool {
+    fn has_reached_target(&self, replay: &mut Replay<RiscvMachine>) -> bool {
         self.matched_snapshot && self.options.at.compare(replay.machine()).is_ge()
     }
 }

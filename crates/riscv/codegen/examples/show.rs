@@ -5,10 +5,10 @@ use iced_x86::{Decoder, DecoderOptions, Formatter, GasFormatter, Instruction};
 use pollux_codegen::{HostFeatures, Region, TranslateOptions, stubs, translate};
 use pollux_isa::{decode, decode_compressed, disasm, is_compressed};
 
-fn number(text: &str) -> usize {
+fn parse_number(text: &str) -> usize {
     match text.strip_prefix("0x") {
-        Some(hex) => usize::from_str_radix(hex, 16).expect("a hexadecimal number"),
-        None => text.parse().expect("a number"),
+        Some(hex) => usize::from_str_radix(hex, 16).expect("parse OFFSET as a hexadecimal number"),
+        None => text.parse().expect("parse OFFSET as a decimal number"),
     }
 }
 
@@ -30,7 +30,7 @@ fn print_guest(page: &[u8; 4096], from: u16, to: u16) {
 fn main() {
     let args: Vec<String> = std::env::args().collect();
     let bytes = std::fs::read(&args[1]).expect("read the file");
-    let offset = number(&args[2]);
+    let offset = parse_number(&args[2]);
     let mut page = [0; 4096];
     let from = offset & !0xfff;
     let len = (bytes.len() - from).min(4096);
@@ -45,12 +45,12 @@ fn main() {
         &|_| None,
         None,
     );
-    print(&page, &region, &region.bytes, code.len() as u64);
+    print_interleaved(&page, &region, &region.hot, code.len() as u64);
     println!("\n  out of line");
-    print(&page, &region, &region.cold, 1 << 20);
+    print_interleaved(&page, &region, &region.cold, 1 << 20);
 }
 
-fn print(page: &[u8; 4096], region: &Region, bytes: &[u8], address: u64) {
+fn print_interleaved(page: &[u8; 4096], region: &Region, bytes: &[u8], address: u64) {
     let mut formatter = GasFormatter::new();
     let mut decoder = Decoder::with_ip(64, bytes, address, DecoderOptions::NONE);
     let mut instruction = Instruction::default();

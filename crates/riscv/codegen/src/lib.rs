@@ -2,22 +2,21 @@
 //!
 //! The contract with the runtime (`pollux-jit`):
 //!
-//! - Code memory is one range, and all positions are offsets in it. [`stubs`] generates its start and
-//!   [`translate`] appends to it.
-//! - A translation covers a *region*: the instructions reachable from an entry within one page. It depends
-//!   only on the page's bytes and reads its virtual address from [`state::PAGE_BASE`], so it serves every
-//!   address space.
-//! - [`state`] defines the host register assignment and the *engine words*, the runtime's 64-bit slots in the
-//!   hart.
-//! - Translated code handles the common cases. Otherwise it calls the *step* stub, which interprets one
-//!   instruction and resumes the block if possible.
+//! - Code memory is one range, and all positions are offsets in it. [`stubs`] generates its start and [`translate`]
+//!   appends to it.
+//! - A translation covers a *region*: the instructions reachable from an entry within one page. It depends only on the
+//!   page's bytes and reads its virtual address from [`state::PAGE_BASE`], so it serves every address space.
+//! - [`state`] defines the host register assignment and the *engine words*: 64-bit slots in the hart struct that the
+//!   JIT runtime owns.
+//! - Translated code handles the common cases. Otherwise it calls the *step* stub, which interprets one instruction and
+//!   resumes the block if possible.
 //!
-//! Invariant: the instruction budget in [`state::BUDGET`] is exact whenever it is observable. A block
-//! subtracts its instructions on entry or does not run, and each step knows how many of them have not
-//! executed.
+//! Invariant: the instruction budget in [`state::BUDGET`] is exact whenever it is observable. A block subtracts its
+//! instruction count on entry, and does not run if the budget is too small. Each call to the step stub passes the
+//! number of the block's instructions that have not executed yet.
 //!
-//! `block` builds an immutable plan for each block, and `emit` turns plans into code with the assembler
-//! `asm`. `region` drives both. `stubs` holds the code that all translations share.
+//! `block` builds an immutable plan for each block, and `emit` turns plans into code with the assembler `asm`. `region`
+//! drives both. `stubs` holds the code that all translations share.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -35,12 +34,12 @@ mod stubs;
 mod step_tests;
 
 pub use block::find::NextPage;
-pub use region::{HostFeatures, Link, MAX_REGION_BYTES, Region, TranslateOptions, translate};
+pub use region::{HostFeatures, MAX_REGION_BYTES, Region, TranslateOptions, UnresolvedJump, translate};
 pub use stubs::{Stubs, stubs};
 
 /// Returns the displacement to write at `position` so that the jump there goes to `target`. Both are offsets
 /// in code memory.
 #[must_use]
-pub fn jump_to(position: u32, target: u32) -> [u8; 4] {
+pub fn jump_displacement(position: u32, target: u32) -> [u8; 4] {
     asm::displacement(position, target)
 }

@@ -27,9 +27,9 @@ impl HostFeatures {
 }
 
 /// A jump to an untranslated block in the same page. It exits translated code until it is patched with
-/// [`crate::jump_to`].
+/// [`crate::jump_displacement`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Link {
+pub struct UnresolvedJump {
     /// The target's page offset.
     pub target: u16,
     /// The offset of the displacement in code memory.
@@ -40,13 +40,13 @@ pub struct Link {
 #[derive(Debug)]
 pub struct Region {
     /// The hot code.
-    pub bytes: Vec<u8>,
+    pub hot: Vec<u8>,
     /// The slow paths, kept apart so that the hot code stays dense.
     pub cold: Vec<u8>,
     /// Entry points as (page offset, code offset).
     pub entries: Vec<(u16, u32)>,
     /// Jumps to be patched when their targets are translated.
-    pub links: Vec<Link>,
+    pub unresolved_jumps: Vec<UnresolvedJump>,
     /// The half-open byte ranges of the page that were translated.
     pub ranges: Vec<(u16, u16)>,
 }
@@ -65,9 +65,9 @@ pub struct TranslateOptions {
 
 /// Translates the region of `page` that starts at `entry`.
 ///
-/// `bases` are the code memory offsets for [`Region::bytes`] and [`Region::cold`]. `known` looks up
-/// previously translated blocks of the page. `next_page` is needed only if `entry` is the last halfword;
-/// without it, a page-crossing instruction is interpreted.
+/// `bases` are the code memory offsets for [`Region::hot`] and [`Region::cold`]. `translated_block_at` looks up
+/// previously translated blocks of the page. `next_page` is needed only if `entry` is the last halfword; without it, a
+/// page-crossing instruction is interpreted.
 #[must_use]
 pub fn translate(
     page: &[u8; 4096],
@@ -75,9 +75,14 @@ pub fn translate(
     bases: (u32, u32),
     stubs: &Stubs,
     options: TranslateOptions,
-    known: &dyn Fn(u16) -> Option<u32>,
+    translated_block_at: &dyn Fn(u16) -> Option<u32>,
     next_page: Option<NextPage>,
 ) -> Region {
-    let blocks = plan(&PageSource { page, next_page }, entry, options, known);
-    emit::region(&blocks, bases, EmitContext { stubs, half: usize::from(options.upper_half) }, known)
+    let blocks = plan(&PageSource { page, next_page }, entry, options, translated_block_at);
+    emit::emit_region(
+        &blocks,
+        bases,
+        EmitContext { stubs, address_half: usize::from(options.upper_half) },
+        translated_block_at,
+    )
 }

@@ -1,5 +1,6 @@
-//! The register and memory layout while translated code runs. *Engine words* are the runtime's 64-bit slots
-//! in the hart; most constants here are their indices.
+//! The register and memory layout while translated code runs. *Engine words* are 64-bit slots in the hart struct that
+//! the JIT runtime owns; most constants here are their indices. A *step* is a call from translated code to the
+//! interpreter for one instruction.
 //!
 //! | host register | holds |
 //! |---|---|
@@ -9,8 +10,8 @@
 //! | rax rcx rdx xmm0 to xmm2 | scratch |
 //! | xmm3 to xmm15 | floating-point registers cached within a block (`float_cache`) |
 //!
-//! All other guest registers stay in the hart. MXCSR rounds to nearest with all exceptions masked, and its
-//! exception flags are part of the guest's `fflags` (see [`MXCSR`]).
+//! All other guest registers stay in the hart. MXCSR rounds to nearest with all exceptions masked, and its exception
+//! flags are part of the guest's `fflags` (see [`MXCSR`]).
 
 use crate::asm::{Mem, R8, R9, R10, R11, R12, R13, R14, RBP, RBX, RDI, RSI, Reg, at};
 use pollux_riscv::engine::layout;
@@ -23,20 +24,21 @@ pub(crate) const PINNED: [(u8, Reg); 10] =
     [(15, RBX), (2, R12), (1, R14), (10, RDI), (14, RSI), (8, R13), (9, R8), (13, R9), (11, R10), (12, R11)];
 
 /// The host register that holds a guest register, if one does.
-pub(crate) fn pinned(guest: u8) -> Option<Reg> {
+pub(crate) fn pinned_host_register(guest: u8) -> Option<Reg> {
     PINNED.iter().find(|(number, _)| *number == guest).map(|&(_, reg)| reg)
 }
 
-/// The first register whose inline cache slot rotates per loop. sp, gp and tp mean the same everywhere.
+/// The first register whose inline cache slot rotates per loop. The slots of sp, gp and tp are fixed, because those
+/// registers have the same purpose in all code.
 pub(crate) const FIRST_LOOP_REGISTER: u8 = 5;
 /// The number of rotating slots.
 pub(crate) const LOOP_REGISTERS: u8 = 32 - FIRST_LOOP_REGISTER;
 
 /// Engine words: the inline caches, which hold the last page accessed through each guest register.
 ///
-/// There are 32 load tags and 32 store tags (TLB tags without a context), then 64 addends that convert
-/// virtual to host addresses. Slots rotate per loop (`locality`), and [`NO_TAG`] marks an empty one. A
-/// context change must clear all tags. Setting a page flag must clear the store tags.
+/// There are 32 load tags and 32 store tags (TLB tags without the context number that identifies the address space),
+/// then 64 addends that convert virtual to host addresses. Slots rotate per loop (`locality`), and [`NO_TAG`] marks an
+/// empty one. A context change must clear all tags. Setting a page flag must clear the store tags.
 pub const LOAD_TAGS: usize = 0;
 /// A tag that matches no address: its bit lies between the alignment bits and the page number.
 pub const NO_TAG: u64 = 8;
@@ -46,8 +48,8 @@ pub const STORE_TAGS: usize = 32;
 pub(crate) const TAG_TO_ADDEND: usize = 64;
 /// One past the last tag.
 pub const TAGS_END: usize = 64;
-/// Engine words: addends of groups whose leader used an inline TLB lookup, 32 for loads and 32 for stores.
-/// Valid only within a block.
+/// Engine words: addends for groups of accesses that share an inline TLB lookup, 32 for loads and 32 for stores. Valid
+/// only within a block.
 pub(crate) const GROUP_ADDENDS: usize = 128;
 /// The most used words are next to the registers, within reach of an 8-bit displacement.
 const HOT_WORDS: usize = layout::ENGINE_WORDS - 16;
@@ -56,23 +58,23 @@ pub const PAGE_BASE: usize = HOT_WORDS;
 /// Engine word: the budget, whenever translated code is not running.
 pub const BUDGET: usize = HOT_WORDS + 1;
 /// Engine word: address of a table of jump targets; see [`TABLE_ENTRIES`].
-pub const TABLE: usize = HOT_WORDS + 2;
-/// Engine word: the first argument of [`STEP`].
-pub const CONTEXT: usize = HOT_WORDS + 3;
+pub const JUMP_TABLE: usize = HOT_WORDS + 2;
+/// Engine word: the first argument of [`STEP_CALLBACK`].
+pub const STEP_CALLBACK_ARG: usize = HOT_WORDS + 3;
 /// Engine word: address of `extern "sysv64" fn(context: *mut c_void, info: u32) -> u32`, which interprets one
 /// instruction. See [`StepInfo`] and [`step_result`].
-pub const STEP: usize = HOT_WORDS + 4;
+pub const STEP_CALLBACK: usize = HOT_WORDS + 4;
 /// Engine word: 1 if floating point is enabled and dirty and `frm` is nearest-even, else 0.
-pub const FLOAT: usize = HOT_WORDS + 5;
-/// Engine word: MXCSR at the last exit or step. The runtime merges its exception flags ([`fflags`]) into the
-/// guest's.
+pub const FLOAT_FAST_PATH: usize = HOT_WORDS + 5;
+/// Engine word: MXCSR at the last exit or step. The runtime merges its exception flags ([`mxcsr_to_fflags`]) into the
+/// guest's `fflags`.
 pub const MXCSR: usize = HOT_WORDS + 6;
-/// Engine word: [`MXCSR_CLEAN`].
-pub const CLEAN: usize = HOT_WORDS + 7;
+/// Engine word: holds [`MXCSR_CLEAN`], because `ldmxcsr` needs a memory operand.
+pub const MXCSR_RESET_VALUE: usize = HOT_WORDS + 7;
 /// Engine words: addresses of RAM and of its page flags.
 pub const RAM: usize = HOT_WORDS + 8;
 /// See [`RAM`].
-pub const FLAGS: usize = HOT_WORDS + 9;
+pub const PAGE_FLAGS: usize = HOT_WORDS + 9;
 /// Engine word: set to 1 on an exit because the block at `pc` exceeds the budget.
 pub const BUDGET_EXHAUSTED: usize = HOT_WORDS + 10;
 
@@ -81,9 +83,9 @@ pub const SUPERVISOR: usize = HOT_WORDS + 11;
 /// Engine word: 1 if `cbo.zero` is enabled; else 0.
 pub const CBO_ZERO: usize = HOT_WORDS + 12;
 /// Engine words: the values of [`CBO_ZERO`] for U-mode and S-mode.
-pub const CBO_ZERO_IN_MODE: usize = HOT_WORDS - 4;
-/// Engine words: the values of [`TABLE`] for U-mode (lower half) and S-mode (upper half).
-pub const TABLE_IN_MODE: usize = HOT_WORDS - 6;
+pub const CBO_ZERO_BY_MODE: usize = HOT_WORDS - 4;
+/// Engine words: the values of [`JUMP_TABLE`] for U-mode (lower half) and S-mode (upper half).
+pub const JUMP_TABLE_BY_MODE: usize = HOT_WORDS - 6;
 /// Engine word: the interrupt lines into `mip`.
 pub const INTERRUPT_LINES: usize = HOT_WORDS + 13;
 
@@ -94,8 +96,8 @@ pub const PAGES: usize = HOT_WORDS + 14;
 pub const PAGES_LEN: usize = HOT_WORDS + 15;
 /// Engine word: address of code memory.
 pub const CODE: usize = HOT_WORDS - 1;
-/// Engine word: the fetch context of the jump target table.
-pub const TABLE_CONTEXT: usize = HOT_WORDS - 2;
+/// Engine word: the instruction fetch TLB context for which the jump target table is valid.
+pub const JUMP_TABLE_CONTEXT: usize = HOT_WORDS - 2;
 
 /// Engine word: 1 (load) or 2 (store) if the step is caused by a TLB miss at [`TLB_MISS_ADDRESS`], else 0.
 /// The access lies within that page. The step function clears the word.
@@ -117,17 +119,17 @@ pub const NAN_SINGLE: usize = HOT_WORDS - 10;
 pub const CANONICAL_NANS: [u64; 2] = [0x7ff8_0000_0000_0000, 0x7fc0_0000];
 
 /// Engine words: a 64-byte table from MXCSR exception flags to `fflags` ([`FFLAGS_TABLE`]).
-pub const FFLAGS_OF: usize = HOT_WORDS - 20;
+pub const FFLAGS_LOOKUP: usize = HOT_WORDS - 20;
 /// The exception flags of MXCSR.
 pub const MXCSR_EXCEPTIONS: u64 = 63;
-/// The content of [`FFLAGS_OF`].
+/// The content of [`FFLAGS_LOOKUP`].
 pub const FFLAGS_TABLE: [u64; 8] = fflags_table();
 
 const fn fflags_table() -> [u64; 8] {
     let mut words = [0; 8];
     let mut raised = 0;
     while raised <= MXCSR_EXCEPTIONS {
-        words[raised as usize / 8] |= fflags(raised) << (8 * (raised % 8));
+        words[raised as usize / 8] |= mxcsr_to_fflags(raised) << (8 * (raised % 8));
         raised += 1;
     }
     words
@@ -135,12 +137,12 @@ const fn fflags_table() -> [u64; 8] {
 
 /// Engine words, one per privilege mode: 1 if the mode may read `time` and the other `TIME_*` words are
 /// valid, else 0.
-pub const TIME_IN_MODE: usize = HOT_WORDS - 24;
-/// How many words [`TIME_IN_MODE`] has.
-pub const MODES: usize = 4;
-/// Engine word: instructions from the clock's base point to the end of the budget.
+pub const TIME_READABLE_BY_MODE: usize = HOT_WORDS - 24;
+/// How many words [`TIME_READABLE_BY_MODE`] has.
+pub const MODE_COUNT: usize = 4;
+/// Engine word: instructions from the virtual clock's last adjustment to the end of the budget.
 pub const TIME_STEPS: usize = HOT_WORDS - 25;
-/// Engine word: virtual nanoseconds at the base point.
+/// Engine word: virtual nanoseconds at the clock's last adjustment.
 pub const TIME_BASE: usize = HOT_WORDS - 26;
 /// Engine word: nanoseconds per 2^32 instructions.
 pub const TIME_RATE: usize = HOT_WORDS - 27;
@@ -154,13 +156,13 @@ pub const MXCSR_CLEAN: u64 = 0x1f80;
 
 /// Converts MXCSR exception flags to `fflags`.
 #[must_use]
-pub const fn fflags(mxcsr: u64) -> u64 {
+pub const fn mxcsr_to_fflags(mxcsr: u64) -> u64 {
     let (invalid, zero, over, under, inexact) =
         (mxcsr & 1, mxcsr >> 2 & 1, mxcsr >> 3 & 1, mxcsr >> 4 & 1, mxcsr >> 5 & 1);
     invalid << 4 | zero << 3 | over << 2 | under << 1 | inexact
 }
 
-/// Entries in a jump target table, indexed by [`table_entry`]. Each holds a virtual address and a host code
+/// Entries in a jump target table, indexed by [`jump_table_index`]. Each holds a virtual address and a host code
 /// address. The virtual address [`NO_TARGET`] marks an empty entry.
 pub const TABLE_ENTRIES: usize = 8192;
 /// Words in an entry.
@@ -171,7 +173,7 @@ pub const NO_TARGET: u64 = 1;
 /// Returns the table index for an address. It mixes in the page number, because many pages have similar
 /// layouts.
 #[must_use]
-pub fn table_entry(addr: u64) -> usize {
+pub fn jump_table_index(addr: u64) -> usize {
     ((addr ^ addr >> 12) >> 1) as usize % TABLE_ENTRIES
 }
 
@@ -184,7 +186,7 @@ pub struct StepInfo {
     pub len: u16,
     /// Instructions charged to the budget but not yet executed, including this one.
     pub unexecuted: u16,
-    /// The rest of the block relies on [`FLOAT`] being 1.
+    /// The rest of the block relies on [`FLOAT_FAST_PATH`] being 1.
     pub needs_float: bool,
     /// Whether the block may resume after the instruction. Otherwise translated code must be re-entered
     /// there.
@@ -218,7 +220,7 @@ pub mod step_result {
     /// Continue with the next instruction. [`super::BUDGET`] is unchanged.
     pub const NEXT: u32 = 0;
     /// Exit translated code. [`super::BUDGET`] is exact.
-    pub const LEAVE: u32 = 1;
+    pub const EXIT: u32 = 1;
     /// Continue at the hart's `pc`. [`super::BUDGET`] is exact.
     pub const JUMP: u32 = 2;
 }
@@ -229,7 +231,7 @@ pub(crate) const fn word_offset(word: usize) -> i32 {
 }
 
 /// An engine word as an operand.
-pub(crate) const fn word(word: usize) -> Mem {
+pub(crate) const fn engine_word(word: usize) -> Mem {
     at(RBP, word_offset(word))
 }
 
@@ -239,16 +241,16 @@ pub(crate) const fn hart_field(offset: usize) -> Mem {
 }
 
 /// A guest integer register in the hart, as an operand.
-pub(crate) fn x(guest: u8) -> Mem {
+pub(crate) fn guest_register_slot(guest: u8) -> Mem {
     hart_field(layout::X + 8 * usize::from(guest & 31))
 }
 
 /// A guest floating-point register in the hart, as an operand.
-pub(crate) fn f(guest: u8) -> Mem {
+pub(crate) fn float_register_slot(guest: u8) -> Mem {
     hart_field(layout::F + 8 * usize::from(guest & 31))
 }
 
 /// The upper half of a guest floating-point register.
-pub(crate) fn f_high(guest: u8) -> Mem {
+pub(crate) fn float_register_high_half(guest: u8) -> Mem {
     hart_field(layout::F + 8 * usize::from(guest & 31) + 4)
 }

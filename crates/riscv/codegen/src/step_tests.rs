@@ -20,7 +20,7 @@ fn is_interpreted_with(features: HostFeatures, instruction: u32) -> bool {
     let options = TranslateOptions { features, share_checks: true, upper_half: false };
     let base = code.len() as u32;
     let region = translate(&page, 0, (base, 1 << 24), &stubs, options, &|_| None, None);
-    let decoder = Decoder::with_ip(64, &region.bytes, u64::from(base), DecoderOptions::NONE);
+    let decoder = Decoder::with_ip(64, &region.hot, u64::from(base), DecoderOptions::NONE);
     decoder.into_iter().any(|host| host.near_branch_target() == u64::from(stubs.step))
 }
 
@@ -28,14 +28,14 @@ fn encode(op: Op, rd: u32, rs1: u32, imm: u32) -> u32 {
     op.info().expect("the opcode is in the table").value | rd << 7 | rs1 << 15 | imm << 20
 }
 
-/// Panics with the opcode if `block::native` marks an instruction as translated but no emitter handles it.
+/// Panics with the opcode if `block::classify` marks an instruction as translated but no emitter handles it.
 #[test]
 fn every_instruction_is_emitted_or_left_to_the_interpreter() {
     for info in OPCODES {
         let is_csr = matches!(info.format, Format::Csr | Format::CsrI);
-        let last_fields = if is_csr { 0..1 << 12 } else { 12..13 };
-        for last in last_fields {
-            let fields = 10 << 7 | 11 << 15 | last << 20;
+        let top_field_values = if is_csr { 0..1 << 12 } else { 12..13 };
+        for top_field in top_field_values {
+            let fields = 10 << 7 | 11 << 15 | top_field << 20;
             let instruction = info.value | fields & !info.mask;
             assert_eq!(decode(instruction).map(|inst| inst.opcode), Some(info.opcode), "{}", info.name);
             is_always_interpreted(instruction);
@@ -67,10 +67,10 @@ fn float_csr_accesses_are_translated() {
 #[test]
 fn conversions_are_translated_in_all_rounding_modes() {
     let signed = [Op::FcvtWS, Op::FcvtLS, Op::FcvtWD, Op::FcvtLD];
-    let from = [Op::FcvtSW, Op::FcvtSWu, Op::FcvtSL, Op::FcvtSLu, Op::FcvtDL, Op::FcvtDLu, Op::FcvtDWu];
+    let from_integer = [Op::FcvtSW, Op::FcvtSWu, Op::FcvtSL, Op::FcvtSLu, Op::FcvtDL, Op::FcvtDLu, Op::FcvtDWu];
     let unsigned = [Op::FcvtWuS, Op::FcvtLuS, Op::FcvtWuD, Op::FcvtLuD];
     for mode in [0, 1, 2, 3, 4, 7] {
-        for op in signed.into_iter().chain(from) {
+        for op in signed.into_iter().chain(from_integer) {
             assert!(!is_always_interpreted(encode(op, 10, 10, 0) | mode << 12), "{op:?} {mode}");
         }
     }
@@ -87,11 +87,11 @@ fn conversions_are_translated_in_all_rounding_modes() {
 
 #[test]
 fn arithmetic_is_translated_in_host_rounding_modes() {
-    let two = [Op::FaddS, Op::FsubS, Op::FmulS, Op::FdivS, Op::FaddD, Op::FsubD, Op::FmulD, Op::FdivD];
-    let one = [Op::FsqrtS, Op::FsqrtD, Op::FcvtSD];
-    let three = [Op::FmaddS, Op::FmsubS, Op::FnmsubS, Op::FnmaddS, Op::FmaddD, Op::FmsubD, Op::FnmsubD];
+    let binary_ops = [Op::FaddS, Op::FsubS, Op::FmulS, Op::FdivS, Op::FaddD, Op::FsubD, Op::FmulD, Op::FdivD];
+    let unary_ops = [Op::FsqrtS, Op::FsqrtD, Op::FcvtSD];
+    let fma_ops = [Op::FmaddS, Op::FmsubS, Op::FnmsubS, Op::FnmaddS, Op::FmaddD, Op::FmsubD, Op::FnmsubD];
     for mode in [0, 1, 2, 3, 7] {
-        for op in two.into_iter().chain(one).chain(three) {
+        for op in binary_ops.into_iter().chain(unary_ops).chain(fma_ops) {
             assert!(!is_always_interpreted(encode(op, 10, 10, 0) | mode << 12), "{op:?} {mode}");
         }
     }

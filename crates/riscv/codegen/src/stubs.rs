@@ -1,4 +1,8 @@
-//! Stubs shared by all translations: entry, exit, interpreter steps, TLB refills and indirect jumps.
+//! Generates the stubs shared by all translations: entry, exit, calls to the interpreter, TLB refills and indirect
+//! jumps.
+//!
+//! An *inline cache* holds the last page accessed through a guest register, and its *addend* converts virtual to host
+//! addresses. A *context* is the part of a TLB tag that identifies the address space. See `state` for the layout.
 
 mod system;
 
@@ -7,7 +11,7 @@ use crate::asm::{
     indexed, scaled,
 };
 use crate::block::checks::MAX_GROUP_BYTES;
-use crate::state::{self, PINNED, hart_field, step_result, word, x};
+use crate::state::{self, PINNED, engine_word, guest_register_slot, hart_field, step_result};
 use alloc::vec::Vec;
 use pollux_riscv::engine::layout;
 
@@ -24,7 +28,8 @@ pub struct Stubs {
     /// On failure, clobbers rdx and may empty the cache. Preserves rax.
     pub(crate) refill_load: u32,
     pub(crate) refill_store: u32,
-    /// A refill for a standalone load. If the load crosses a page boundary, it reads from a copy.
+    /// A refill for a load that shares its address check with no other access. If the load crosses a page boundary, it
+    /// reads from a copy.
     pub(crate) refill_load_alone: u32,
     /// Refills that fail on any misalignment. The others fail only if the access may cross a page boundary.
     pub(crate) refill_load_aligned: u32,
@@ -37,13 +42,13 @@ pub struct Stubs {
     /// Call to look up virtual address rax in the fetch TLB. On a hit, sets ZF and returns the decoded page's
     /// index in ecx.
     pub(crate) page_at: u32,
-    /// Call for `ecall` from U-mode (its address in rax) or `sret`. They return, with no effect, only if the
+    /// Call for `ecall` from U-mode (its address in rax) or `sret`. These stubs return, with no effect, only if the
     /// interpreter is needed.
     pub(crate) ecall: u32,
     pub(crate) sret: u32,
     /// Call to apply the side effects of the changed `mstatus` bits (FS, SUM) in ecx. Preserves rax.
     pub(crate) status_changed: u32,
-    /// Call to set the host's rounding mode, or to restore nearest-even. They clobber only flags.
+    /// Call to set the host's rounding mode, or to restore nearest-even. These stubs clobber only flags.
     pub(crate) round_to_zero: u32,
     pub(crate) round_down: u32,
     pub(crate) round_up: u32,
@@ -77,7 +82,7 @@ impl Stubs {
 /// Callee-saved registers in the System V ABI.
 const CALLEE_SAVED: [Reg; 6] = [RBX, RBP, R12, R13, R14, R15];
 /// Keeps the stack aligned to 16 in translated code: a return address and six registers are 56 bytes.
-const PADDING: i32 = 8;
+const STACK_PADDING: i32 = 8;
 
 /// Generates the stubs, which go at the start of code memory.
 #[must_use]
@@ -87,38 +92,39 @@ pub fn stubs() -> (Vec<u8>, Stubs) {
     for reg in CALLEE_SAVED {
         asm.push(reg);
     }
-    asm.alu_imm(Alu::Sub, Width::Q, RSP, PADDING);
+    asm.alu_imm(Alu::Sub, Width::Q, RSP, STACK_PADDING);
     asm.mov(RBP, RDI);
     asm.mov(RAX, RSI);
-    asm.mxcsr(false, word(state::CLEAN));
-    fill(&mut asm);
+    asm.store_or_load_mxcsr(false, engine_word(state::MXCSR_RESET_VALUE));
+    load_pinned_registers(&mut asm);
     asm.jmp_reg(RAX);
 
     let leave_at = asm.here();
     asm.store(Width::Q, hart_field(layout::PC), RAX);
-    spill(&mut asm);
-    let leave = asm.here();
-    asm.mxcsr(true, word(state::MXCSR));
-    asm.mxcsr(false, word(state::CLEAN));
-    asm.alu_imm(Alu::Add, Width::Q, RSP, PADDING);
+    store_pinned_registers(&mut asm);
+    let exit = asm.here();
+    asm.store_or_load_mxcsr(true, engine_word(state::MXCSR));
+    asm.store_or_load_mxcsr(false, engine_word(state::MXCSR_RESET_VALUE));
+    asm.alu_imm(Alu::Add, Width::Q, RSP, STACK_PADDING);
     for &reg in CALLEE_SAVED.iter().rev() {
         asm.pop(reg);
     }
     asm.ret();
 
-    let find = find(&mut asm, leave_at);
+    let find = emit_find(&mut asm, leave_at);
 
-    let step = step(&mut asm, leave, find);
-    let refill_load = refill(&mut asm, false, AccessKind::InPage);
-    let refill_store = refill(&mut asm, true, AccessKind::InPage);
-    let refill_load_alone = refill(&mut asm, false, AccessKind::Standalone);
-    let refill_load_aligned = refill(&mut asm, false, AccessKind::Aligned);
-    let refill_store_aligned = refill(&mut asm, true, AccessKind::Aligned);
-    let page_at = page_at(&mut asm);
+    let step = emit_step(&mut asm, exit, find);
+    let refill_load = emit_refill(&mut asm, false, AccessKind::InPage);
+    let refill_store = emit_refill(&mut asm, true, AccessKind::InPage);
+    let refill_load_alone = emit_refill(&mut asm, false, AccessKind::Standalone);
+    let refill_load_aligned = emit_refill(&mut asm, false, AccessKind::Aligned);
+    let refill_store_aligned = emit_refill(&mut asm, true, AccessKind::Aligned);
+    let page_at = emit_page_at(&mut asm);
     let ecall = system::ecall(&mut asm, find);
     let sret = system::sret(&mut asm, find);
     let status_changed = system::status_changed(&mut asm);
-    let [round_to_nearest, round_down, round_up, round_to_zero] = [0, 1, 2, 3].map(|mode| round(&mut asm, mode));
+    let [round_to_nearest, round_down, round_up, round_to_zero] =
+        [0, 1, 2, 3].map(|mode| emit_set_rounding_mode(&mut asm, mode));
     let end = asm.here();
     let stubs = Stubs {
         enter,
@@ -144,62 +150,62 @@ pub fn stubs() -> (Vec<u8>, Stubs) {
 }
 
 /// Emits [`Stubs::step`].
-fn step(asm: &mut Asm, leave: u32, find: u32) -> u32 {
+fn emit_step(asm: &mut Asm, exit: u32, find: u32) -> u32 {
     let start = asm.here();
-    spill(asm);
-    asm.mxcsr(true, word(state::MXCSR));
-    asm.load(Width::Q, RDI, word(state::CONTEXT));
+    store_pinned_registers(asm);
+    asm.store_or_load_mxcsr(true, engine_word(state::MXCSR));
+    asm.load(Width::Q, RDI, engine_word(state::STEP_CALLBACK_ARG));
     asm.mov32(RSI, RAX);
     // Realign the stack after the call to this stub.
     asm.alu_imm(Alu::Sub, Width::Q, RSP, 8);
-    asm.call_mem(word(state::STEP));
+    asm.call_mem(engine_word(state::STEP_CALLBACK));
     asm.alu_imm(Alu::Add, Width::Q, RSP, 8);
-    asm.mxcsr(false, word(state::CLEAN));
+    asm.store_or_load_mxcsr(false, engine_word(state::MXCSR_RESET_VALUE));
     asm.test(Width::D, RAX, RAX);
     let no_resume = asm.jcc(Cond::Ne as u8);
-    fill(asm);
-    asm.alu_imm(Alu::Cmp, Width::Q, word(state::RETRY), 0);
+    load_pinned_registers(asm);
+    asm.alu_imm(Alu::Cmp, Width::Q, engine_word(state::RETRY), 0);
     asm.ret();
     asm.bind_here(no_resume);
     // The block does not resume, so drop the return address.
     asm.alu_imm(Alu::Add, Width::Q, RSP, 8);
     asm.alu_imm(Alu::Cmp, Width::D, RAX, step_result::JUMP as i32);
-    asm.jcc_to(Cond::Ne, leave);
-    fill(asm);
+    asm.jcc_to(Cond::Ne, exit);
+    load_pinned_registers(asm);
     asm.load(Width::Q, RAX, hart_field(layout::PC));
-    lookup(asm, find);
+    emit_jump_table_lookup(asm, find);
     start
 }
 
 /// Emits a stub that sets MXCSR's rounding mode and preserves its exception flags.
-fn round(asm: &mut Asm, mode: i32) -> u32 {
+fn emit_set_rounding_mode(asm: &mut Asm, mode: i32) -> u32 {
     const MODE_SHIFT: u32 = 13;
-    const MODES: i32 = 3 << MODE_SHIFT;
+    const MODE_MASK: i32 = 3 << MODE_SHIFT;
     let start = asm.here();
-    asm.mxcsr(true, word(state::MXCSR));
+    asm.store_or_load_mxcsr(true, engine_word(state::MXCSR));
     match mode {
-        0 => asm.alu_imm(Alu::And, Width::D, word(state::MXCSR), !MODES),
-        _ => asm.alu_imm(Alu::Or, Width::D, word(state::MXCSR), mode << MODE_SHIFT),
+        0 => asm.alu_imm(Alu::And, Width::D, engine_word(state::MXCSR), !MODE_MASK),
+        _ => asm.alu_imm(Alu::Or, Width::D, engine_word(state::MXCSR), mode << MODE_SHIFT),
     }
-    asm.mxcsr(false, word(state::MXCSR));
+    asm.store_or_load_mxcsr(false, engine_word(state::MXCSR));
     asm.ret();
     start
 }
 
 /// Loads the pinned registers and the budget from the hart.
-fn fill(asm: &mut Asm) {
+fn load_pinned_registers(asm: &mut Asm) {
     for (guest, reg) in PINNED {
-        asm.load(Width::Q, reg, x(guest));
+        asm.load(Width::Q, reg, guest_register_slot(guest));
     }
-    asm.load(Width::Q, R15, word(state::BUDGET));
+    asm.load(Width::Q, R15, engine_word(state::BUDGET));
 }
 
 /// Stores the pinned registers and the budget to the hart.
-fn spill(asm: &mut Asm) {
+fn store_pinned_registers(asm: &mut Asm) {
     for (guest, reg) in PINNED {
-        asm.store(Width::Q, x(guest), reg);
+        asm.store(Width::Q, guest_register_slot(guest), reg);
     }
-    asm.store(Width::Q, word(state::BUDGET), R15);
+    asm.store(Width::Q, engine_word(state::BUDGET), R15);
 }
 
 /// The accesses that a refill stub accepts.
@@ -215,7 +221,7 @@ enum AccessKind {
 
 /// Emits a stub that refills an inline cache ([`state::LOAD_TAGS`]) from the TLB. Latency dominates its cost,
 /// so all address-independent values are loaded from fixed locations.
-fn refill(asm: &mut Asm, store: bool, kind: AccessKind) -> u32 {
+fn emit_refill(asm: &mut Asm, store: bool, kind: AccessKind) -> u32 {
     let tlb = if store { layout::TLB_WRITE } else { layout::TLB_READ };
     let start = asm.here();
     asm.push(RBX);
@@ -223,23 +229,23 @@ fn refill(asm: &mut Asm, store: bool, kind: AccessKind) -> u32 {
     asm.test(Width::Q, RAX, RAX);
     let upper = asm.jcc(Cond::S as u8);
     apply_half_context(asm, 0);
-    let both = asm.here();
+    let after_context = asm.here();
     tlb_entry_address(asm, RBX, tlb);
     let compare = asm.here();
     asm.alu(Alu::Cmp, Width::Q, RDX, at(RBX, 0));
     let miss = asm.jcc(Cond::Ne as u8);
     asm.load(Width::Q, RBX, at(RBX, 8));
-    asm.alu_imm(Alu::And, Width::Q, RDX, NO_CONTEXT);
+    asm.alu_imm(Alu::And, Width::Q, RDX, CLEAR_CONTEXT_MASK);
     asm.store(Width::Q, at_indexed(RBP, RCX, 0), RDX);
     let flagged = store.then(|| {
         // Index the page flags by RAM offset.
         asm.lea(RDX, at_indexed(RAX, RBX, 0));
         asm.shift_imm(Shift::Shr, Width::Q, RDX, 12);
-        asm.alu(Alu::Add, Width::Q, RDX, word(state::FLAGS));
+        asm.alu(Alu::Add, Width::Q, RDX, engine_word(state::PAGE_FLAGS));
         asm.cmp_byte(at(RDX, 0), 0);
         asm.jcc(Cond::Ne as u8)
     });
-    asm.alu(Alu::Add, Width::Q, RBX, word(state::RAM));
+    asm.alu(Alu::Add, Width::Q, RBX, engine_word(state::RAM));
     asm.store(Width::Q, at_indexed(RBP, RCX, 8 * state::TAG_TO_ADDEND as i32), RBX);
     asm.mov(RDX, RBX);
     asm.alu(Alu::Cmp, Width::D, RBX, RBX);
@@ -248,7 +254,7 @@ fn refill(asm: &mut Asm, store: bool, kind: AccessKind) -> u32 {
     asm.ret();
     asm.bind_here(upper);
     apply_half_context(asm, 1);
-    asm.jmp_to(both);
+    asm.jmp_to(after_context);
     if let Some(flagged) = flagged {
         asm.bind_here(flagged);
         asm.store_imm(Width::Q, at_indexed(RBP, RCX, 0), state::NO_TAG as i32);
@@ -259,9 +265,10 @@ fn refill(asm: &mut Asm, store: bool, kind: AccessKind) -> u32 {
     start
 }
 
-/// Adds the context of an address space half to the tag in rdx, and its hash mix to the address in rbx.
+/// Adds the context of an address space half to the tag in rdx, and XORs that context's index hash into the address in
+/// rbx.
 fn apply_half_context(asm: &mut Asm, half: usize) {
-    asm.alu(Alu::Xor, Width::D, RBX, hart_field(layout::DATA_MIXES + 8 * half));
+    asm.alu(Alu::Xor, Width::D, RBX, hart_field(layout::DATA_INDEX_HASHES + 8 * half));
     asm.alu(Alu::Or, Width::Q, RDX, hart_field(layout::DATA_CONTEXTS + 8 * half));
 }
 
@@ -272,7 +279,7 @@ fn refill_miss(asm: &mut Asm, store: bool, kind: AccessKind, compare: u32, end: 
     asm.alu_imm(Alu::And, Width::D, RDX, ALIGNMENT);
     asm.pop(RDX);
     let is_aligned = asm.jcc(Cond::E as u8);
-    let mut across = None;
+    let mut crosses_page = None;
     if kind == AccessKind::Aligned {
         asm.jmp_to(end);
     } else {
@@ -282,25 +289,25 @@ fn refill_miss(asm: &mut Asm, store: bool, kind: AccessKind, compare: u32, end: 
         asm.alu_imm(Alu::Cmp, Width::D, RAX, 0x1000 - 8);
         asm.pop(RAX);
         if kind == AccessKind::Standalone {
-            across = Some(asm.jcc(Cond::A as u8));
+            crosses_page = Some(asm.jcc(Cond::A as u8));
         } else {
             asm.jcc_to(Cond::A, end);
         }
         asm.jmp_to(compare);
     }
     asm.bind_here(is_aligned);
-    // If the access stays within the page, the step can fill the TLB without executing the instruction.
+    // If the access stays within the page, the runtime can fill the TLB without interpreting the instruction.
     asm.mov32(RBX, RAX);
     asm.alu_imm(Alu::And, Width::D, RBX, 0xfff);
     asm.alu_imm(Alu::Cmp, Width::D, RBX, 0x1000 - MAX_GROUP_BYTES);
     let may_cross_page = asm.jcc(Cond::A as u8);
-    asm.store_imm(Width::Q, word(state::TLB_MISS), if store { 2 } else { 1 });
-    asm.store(Width::Q, word(state::TLB_MISS_ADDRESS), RAX);
+    asm.store_imm(Width::Q, engine_word(state::TLB_MISS), if store { 2 } else { 1 });
+    asm.store(Width::Q, engine_word(state::TLB_MISS_ADDRESS), RAX);
     asm.bind_here(may_cross_page);
     asm.alu_imm(Alu::Or, Width::D, RBX, 1);
     asm.jmp_to(end);
-    if let Some(across) = across {
-        asm.bind_here(across);
+    if let Some(crosses_page) = crosses_page {
+        asm.bind_here(crosses_page);
         load_across_pages(asm, end);
     }
 }
@@ -314,29 +321,29 @@ fn load_across_pages(asm: &mut Asm, end: u32) {
     asm.jcc_to(Cond::Ne, end);
     asm.push(RCX);
     asm.load(Width::Q, RBX, at(RBX, 8));
-    asm.alu(Alu::Add, Width::Q, RBX, word(state::RAM));
+    asm.alu(Alu::Add, Width::Q, RBX, engine_word(state::RAM));
     asm.mov(RCX, RAX);
     asm.alu_imm(Alu::And, Width::Q, RCX, -WORD);
     asm.load(Width::Q, RBX, at_indexed(RBX, RCX, 0));
-    asm.store(Width::Q, word(state::PAGE_CROSS_BUFFER), RBX);
-    // The next page, in the same context.
+    asm.store(Width::Q, engine_word(state::PAGE_CROSS_BUFFER), RBX);
+    // Look up the next page, in the same context.
     asm.lea(RBX, at(RCX, WORD));
     asm.alu_imm(Alu::And, Width::D, RDX, !(-4096 | 7));
     asm.alu(Alu::Or, Width::Q, RDX, RBX);
     asm.mov(RCX, RAX);
     asm.shift_imm(Shift::Shr, Width::Q, RCX, 63);
-    asm.alu(Alu::Xor, Width::D, RBX, indexed(hart_field(layout::DATA_MIXES), RCX, 3));
+    asm.alu(Alu::Xor, Width::D, RBX, indexed(hart_field(layout::DATA_INDEX_HASHES), RCX, 3));
     tlb_entry_address(asm, RBX, layout::TLB_READ);
     asm.alu(Alu::Cmp, Width::Q, RDX, at(RBX, 0));
     let miss = asm.jcc(Cond::Ne as u8);
     asm.load(Width::Q, RBX, at(RBX, 8));
-    asm.alu(Alu::Add, Width::Q, RBX, word(state::RAM));
+    asm.alu(Alu::Add, Width::Q, RBX, engine_word(state::RAM));
     asm.alu_imm(Alu::And, Width::Q, RDX, -4096);
     asm.load(Width::Q, RBX, at_indexed(RBX, RDX, 0));
-    asm.store(Width::Q, word(state::PAGE_CROSS_BUFFER + 1), RBX);
+    asm.store(Width::Q, engine_word(state::PAGE_CROSS_BUFFER + 1), RBX);
     asm.pop(RCX);
     asm.store_imm(Width::Q, at_indexed(RBP, RCX, 0), state::NO_TAG as i32);
-    asm.lea(RDX, word(state::PAGE_CROSS_BUFFER));
+    asm.lea(RDX, engine_word(state::PAGE_CROSS_BUFFER));
     asm.mov(RBX, RAX);
     asm.alu_imm(Alu::And, Width::Q, RBX, -WORD);
     asm.alu(Alu::Sub, Width::Q, RDX, RBX);
@@ -349,13 +356,13 @@ fn load_across_pages(asm: &mut Asm, end: u32) {
 }
 
 /// Emits [`Stubs::find`]: looks up the page in the fetch TLB, then the block in the page's entries.
-fn find(asm: &mut Asm, leave_at: u32) -> u32 {
+fn emit_find(asm: &mut Asm, leave_at: u32) -> u32 {
     let start = asm.here();
     asm.push(RBX);
     asm.mov(RBX, RAX);
     asm.shift_imm(Shift::Shr, Width::Q, RBX, 63);
     asm.mov32(RCX, RAX);
-    asm.alu(Alu::Xor, Width::D, RCX, indexed(hart_field(layout::FETCH_MIXES), RBX, 3));
+    asm.alu(Alu::Xor, Width::D, RCX, indexed(hart_field(layout::FETCH_INDEX_HASHES), RBX, 3));
     tlb_entry_address(asm, RCX, layout::TLB_FETCH);
     asm.load(Width::Q, RBX, indexed(hart_field(layout::FETCH_CONTEXTS), RBX, 3));
     asm.mov(RDX, RAX);
@@ -364,9 +371,9 @@ fn find(asm: &mut Asm, leave_at: u32) -> u32 {
     asm.alu(Alu::Cmp, Width::Q, RDX, at(RCX, 0));
     let mut miss = alloc::vec![asm.jcc(Cond::Ne as u8)];
     asm.load(Width::D, RCX, at(RCX, 8));
-    asm.alu(Alu::Cmp, Width::Q, RCX, word(state::PAGES_LEN));
+    asm.alu(Alu::Cmp, Width::Q, RCX, engine_word(state::PAGES_LEN));
     miss.push(asm.jcc(Cond::Ae as u8));
-    asm.load(Width::Q, RDX, word(state::PAGES));
+    asm.load(Width::Q, RDX, engine_word(state::PAGES));
     asm.load(Width::Q, RDX, scaled(RDX, RCX, 3));
     asm.test(Width::Q, RDX, RDX);
     miss.push(asm.jcc(Cond::E as u8));
@@ -375,17 +382,17 @@ fn find(asm: &mut Asm, leave_at: u32) -> u32 {
     asm.load(Width::D, RCX, scaled(RDX, RCX, 1));
     asm.test(Width::D, RCX, RCX);
     miss.push(asm.jcc(Cond::E as u8));
-    asm.alu(Alu::Add, Width::Q, RCX, word(state::CODE));
+    asm.alu(Alu::Add, Width::Q, RCX, engine_word(state::CODE));
     // The table is for one half of one address space.
-    asm.alu(Alu::Cmp, Width::Q, RBX, word(state::TABLE_CONTEXT));
+    asm.alu(Alu::Cmp, Width::Q, RBX, engine_word(state::JUMP_TABLE_CONTEXT));
     let other_context = asm.jcc(Cond::Ne as u8);
-    table_entry(asm, RDX);
+    jump_table_entry_address(asm, RDX);
     asm.store(Width::Q, at(RDX, 0), RAX);
     asm.store(Width::Q, at(RDX, 8), RCX);
     asm.bind_here(other_context);
     asm.pop(RBX);
     asm.alu_imm(Alu::And, Width::Q, RAX, -4096);
-    asm.store(Width::Q, word(state::PAGE_BASE), RAX);
+    asm.store(Width::Q, engine_word(state::PAGE_BASE), RAX);
     asm.jmp_reg(RCX);
     miss.into_iter().for_each(|jump| asm.bind_here(jump));
     asm.pop(RBX);
@@ -393,34 +400,35 @@ fn find(asm: &mut Asm, leave_at: u32) -> u32 {
     start
 }
 
-/// Sets `to` to the host address of the table entry for virtual address rax ([`state::table_entry`]).
-fn table_entry(asm: &mut Asm, to: Reg) {
+/// Sets `to` to the host address of the jump target table entry for virtual address rax ([`state::jump_table_index`]).
+fn jump_table_entry_address(asm: &mut Asm, to: Reg) {
     const ENTRY_SHIFT: u8 = (8 * state::TABLE_ENTRY_WORDS).trailing_zeros() as u8;
     asm.mov32(to, RAX);
     asm.shift_imm(Shift::Shr, Width::D, to, 12);
     asm.alu(Alu::Xor, Width::D, to, RAX);
     asm.alu_imm(Alu::And, Width::D, to, 2 * (state::TABLE_ENTRIES as i32 - 1));
     asm.shift_imm(Shift::Shl, Width::D, to, ENTRY_SHIFT - 1);
-    asm.alu(Alu::Add, Width::Q, to, word(state::TABLE));
+    asm.alu(Alu::Add, Width::Q, to, engine_word(state::JUMP_TABLE));
 }
 
 /// Jumps to the translation of virtual address rax through the jump target table, falling back to
 /// [`Stubs::find`].
-pub(crate) fn lookup(asm: &mut Asm, find: u32) {
-    table_entry(asm, RCX);
+pub(crate) fn emit_jump_table_lookup(asm: &mut Asm, find: u32) {
+    jump_table_entry_address(asm, RCX);
     asm.alu(Alu::Cmp, Width::Q, RAX, at(RCX, 0));
     asm.jcc_to(Cond::Ne, find);
     asm.alu_imm(Alu::And, Width::Q, RAX, -4096);
-    asm.store(Width::Q, word(state::PAGE_BASE), RAX);
+    asm.store(Width::Q, engine_word(state::PAGE_BASE), RAX);
     asm.jmp_mem(at(RCX, 8));
 }
 
 /// log2 of the size of a TLB entry.
 const ENTRY_SHIFT: u8 = 4;
 /// Masks the context out of a TLB tag.
-pub(crate) const NO_CONTEXT: i32 = -4096 | 7;
+pub(crate) const CLEAR_CONTEXT_MASK: i32 = -4096 | 7;
 
-/// Converts the mixed low bits of a virtual address in `reg` to the host address of its TLB entry.
+/// Converts the low bits of a virtual address in `reg`, already XORed with the context's index hash, to the host
+/// address of its TLB entry.
 pub(crate) fn tlb_entry_address(asm: &mut Asm, reg: Reg, tlb: usize) {
     asm.shift_imm(Shift::Shr, Width::D, reg, 12 - ENTRY_SHIFT);
     asm.alu_imm(Alu::And, Width::D, reg, (layout::TLB_ENTRIES as i32 - 1) << ENTRY_SHIFT);
@@ -428,12 +436,12 @@ pub(crate) fn tlb_entry_address(asm: &mut Asm, reg: Reg, tlb: usize) {
 }
 
 /// Emits [`Stubs::page_at`]. Clobbers rdx.
-fn page_at(asm: &mut Asm) -> u32 {
+fn emit_page_at(asm: &mut Asm) -> u32 {
     let start = asm.here();
     asm.mov(RDX, RAX);
     asm.shift_imm(Shift::Shr, Width::Q, RDX, 63);
     asm.mov32(RCX, RAX);
-    asm.alu(Alu::Xor, Width::D, RCX, indexed(hart_field(layout::FETCH_MIXES), RDX, 3));
+    asm.alu(Alu::Xor, Width::D, RCX, indexed(hart_field(layout::FETCH_INDEX_HASHES), RDX, 3));
     tlb_entry_address(asm, RCX, layout::TLB_FETCH);
     asm.alu(Alu::Or, Width::Q, RAX, indexed(hart_field(layout::FETCH_CONTEXTS), RDX, 3));
     asm.alu(Alu::Cmp, Width::Q, RAX, at(RCX, 0));

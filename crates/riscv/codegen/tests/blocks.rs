@@ -30,16 +30,16 @@ fn listings_dir() -> PathBuf {
 /// The `with:` options of a listing.
 struct ListingOptions {
     options: TranslateOptions,
-    at: u16,
+    entry_offset: u16,
     next_page: Option<NextPage>,
-    known: Vec<(u16, u32)>,
+    translated_blocks: Vec<(u16, u32)>,
 }
 
 impl ListingOptions {
     fn parse(comment: &str) -> Self {
-        let hexadecimal = |text: &str| u32::from_str_radix(text, 16).expect("hexadecimal digits");
+        let hexadecimal = |text: &str| u32::from_str_radix(text, 16).expect("parse a hexadecimal option value");
         let options = TranslateOptions { features: HostFeatures::ALL, share_checks: true, upper_half: false };
-        let mut listing_options = Self { options, at: ENTRY, next_page: None, known: Vec::new() };
+        let mut listing_options = Self { options, entry_offset: ENTRY, next_page: None, translated_blocks: Vec::new() };
         for word in comment.lines().filter_map(|line| line.strip_prefix("with: ")) {
             match word.split_once('=') {
                 None if word == "no-fma" => listing_options.options.features.fma = false,
@@ -47,14 +47,15 @@ impl ListingOptions {
                 None if word == "no-pclmulqdq" => listing_options.options.features.pclmulqdq = false,
                 None if word == "ungrouped" => listing_options.options.share_checks = false,
                 None if word == "upper" => listing_options.options.upper_half = true,
-                Some(("at", offset)) => listing_options.at = hexadecimal(offset) as u16,
+                Some(("at", offset)) => listing_options.entry_offset = hexadecimal(offset) as u16,
                 Some(("behind", half)) => {
                     let half = hexadecimal(half) as u16;
-                    listing_options.next_page = Some(NextPage { page: 7, ram_offset: 0x5000, half });
+                    listing_options.next_page = Some(NextPage { page: 7, ram_offset: 0x5000, first_halfword: half });
                 }
                 Some(("known", block)) => {
-                    let (offset, position) = block.split_once(':').expect("OFFSET:POSITION");
-                    listing_options.known.push((hexadecimal(offset) as u16, hexadecimal(position)));
+                    let (offset, position) =
+                        block.split_once(':').expect("split the `known` option into OFFSET:POSITION");
+                    listing_options.translated_blocks.push((hexadecimal(offset) as u16, hexadecimal(position)));
                 }
                 _ => panic!("unknown option: {word}"),
             }
@@ -64,12 +65,12 @@ impl ListingOptions {
 }
 
 /// Parses a listing's comment and guest code.
-fn read(text: &str) -> (String, Vec<u8>) {
-    let (comment, rest) = text.split_once("guest:\n").expect("a line `guest:`");
+fn parse_listing(text: &str) -> (String, Vec<u8>) {
+    let (comment, rest) = text.split_once("guest:\n").expect("find the `guest:` line in the listing");
     let mut code = Vec::new();
     for line in rest.lines().take_while(|line| line.starts_with("  ")) {
-        let word = line.split_whitespace().next().expect("a word");
-        let number = u32::from_str_radix(word, 16).expect("hexadecimal digits");
+        let word = line.split_whitespace().next().expect("read the instruction word from the line");
+        let number = u32::from_str_radix(word, 16).expect("parse the instruction word as hexadecimal");
         match word.len() {
             4 => code.extend((number as u16).to_le_bytes()),
             8 => code.extend(number.to_le_bytes()),
@@ -80,7 +81,7 @@ fn read(text: &str) -> (String, Vec<u8>) {
 }
 
 /// Disassembles the guest code.
-fn guest(code: &[u8]) -> String {
+fn disassemble_guest(code: &[u8]) -> String {
     let mut text = String::new();
     let mut at = 0;
     while at < code.len() {
@@ -106,14 +107,14 @@ fn guest(code: &[u8]) -> String {
 const ENGINE_WORD_NAMES: [(usize, &str); 27] = [
     (state::PAGE_BASE, "PAGE_BASE"),
     (state::BUDGET, "BUDGET"),
-    (state::TABLE, "TABLE"),
-    (state::CONTEXT, "CONTEXT"),
-    (state::STEP, "STEP"),
-    (state::FLOAT, "FLOAT"),
+    (state::JUMP_TABLE, "TABLE"),
+    (state::STEP_CALLBACK_ARG, "CONTEXT"),
+    (state::STEP_CALLBACK, "STEP"),
+    (state::FLOAT_FAST_PATH, "FLOAT"),
     (state::MXCSR, "MXCSR"),
-    (state::CLEAN, "CLEAN"),
+    (state::MXCSR_RESET_VALUE, "CLEAN"),
     (state::RAM, "RAM"),
-    (state::FLAGS, "FLAGS"),
+    (state::PAGE_FLAGS, "FLAGS"),
     (state::BUDGET_EXHAUSTED, "SHORT"),
     (state::SUPERVISOR, "SUPERVISOR"),
     (state::CBO_ZERO, "ZERO"),
@@ -121,7 +122,7 @@ const ENGINE_WORD_NAMES: [(usize, &str); 27] = [
     (state::PAGES, "PAGES"),
     (state::PAGES_LEN, "PAGES_LEN"),
     (state::CODE, "CODE"),
-    (state::TABLE_CONTEXT, "TABLE_CONTEXT"),
+    (state::JUMP_TABLE_CONTEXT, "TABLE_CONTEXT"),
     (state::TLB_MISS, "MISSED"),
     (state::TLB_MISS_ADDRESS, "MISSED_AT"),
     (state::RETRY, "AGAIN"),
@@ -130,11 +131,11 @@ const ENGINE_WORD_NAMES: [(usize, &str); 27] = [
     (state::TIME_STEPS, "TIME_STEPS"),
     (state::TIME_BASE, "TIME_BASE"),
     (state::TIME_RATE, "TIME_RATE"),
-    (state::FFLAGS_OF, "FFLAGS_OF"),
+    (state::FFLAGS_LOOKUP, "FFLAGS_OF"),
 ];
 
 /// Names the hart field at `displacement` from rbp.
-fn operand(displacement: i64) -> String {
+fn hart_field_name(displacement: i64) -> String {
     let at = state::REGISTERS as i64 + displacement;
     let index = |base: usize, len: usize| {
         let within = at - base as i64;
@@ -168,16 +169,16 @@ fn operand(displacement: i64) -> String {
         (layout::SCAUSE, "scause"),
         (layout::STVAL, "stval"),
         (layout::MODE, "mode"),
-        (layout::TRAPPED, "trapped"),
+        (layout::TRAP_COUNT, "trapped"),
         (layout::RESERVATION, "reservation"),
         (layout::TLB_READ, "tlb_read"),
         (layout::TLB_WRITE, "tlb_write"),
         (layout::TLB_FETCH, "tlb_fetch"),
-        (layout::DATA_MIXES, "data_mixes[0]"),
-        (layout::DATA_MIXES + 8, "data_mixes[1]"),
+        (layout::DATA_INDEX_HASHES, "data_mixes[0]"),
+        (layout::DATA_INDEX_HASHES + 8, "data_mixes[1]"),
         (layout::DATA_CONTEXTS, "data_contexts[0]"),
         (layout::DATA_CONTEXTS + 8, "data_contexts[1]"),
-        (layout::FETCH_MIXES, "fetch_mixes[0]"),
+        (layout::FETCH_INDEX_HASHES, "fetch_mixes[0]"),
         (layout::FETCH_CONTEXTS, "fetch_contexts[0]"),
     ];
     let name = named.iter().find(|(position, _)| *position as i64 == at).map(|&(_, name)| name.to_owned());
@@ -185,7 +186,7 @@ fn operand(displacement: i64) -> String {
 }
 
 /// Disassembles host code, with labels for jump targets.
-fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
+fn disassemble_host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
     let mut formatter = GasFormatter::new();
     let mut text = String::new();
     for instruction in &mut Decoder::with_ip(64, bytes, u64::from(base), DecoderOptions::NONE) {
@@ -200,11 +201,11 @@ fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
             line = format!("{} {name}", line.split_whitespace().next().unwrap_or_default());
         } else if instruction.memory_base() == Register::RBP && instruction.memory_size() != MemorySize::Unknown {
             let displacement = instruction.memory_displacement64() as i64;
-            let open = line.find("(%rbp").expect("a memory operand");
+            let open = line.find("(%rbp").expect("find the rbp memory operand");
             let digits = line[..open].rfind([' ', ',', '*']).map_or(0, |at| at + 1);
             let plain = line[open..].starts_with("(%rbp)");
             let rest = if plain { &line[open + "(%rbp)".len()..] } else { &line[open..] };
-            line = format!("{}{}{rest}", &line[..digits], operand(displacement));
+            line = format!("{}{}{rest}", &line[..digits], hart_field_name(displacement));
         }
         let _ = writeln!(text, "  {line}");
     }
@@ -214,8 +215,8 @@ fn host(bytes: &[u8], base: u32, labels: &BTreeMap<u64, String>) -> String {
 /// Labels each jump target with a stub name, a block name or a sequence number.
 fn labels(region: &pollux_codegen::Region, base: u32, stubs: &Stubs) -> BTreeMap<u64, String> {
     let mut labels = BTreeMap::new();
-    let parts = [(&region.bytes, base), (&region.cold, COLD)];
-    for (bytes, base) in parts {
+    let sections = [(&region.hot, base), (&region.cold, COLD)];
+    for (bytes, base) in sections {
         for instruction in &mut Decoder::with_ip(64, bytes, u64::from(base), DecoderOptions::NONE) {
             let target = instruction.near_branch_target();
             if target != 0 {
@@ -236,29 +237,33 @@ fn labels(region: &pollux_codegen::Region, base: u32, stubs: &Stubs) -> BTreeMap
 }
 
 /// Returns the expected content of a listing file.
-fn listing(text: &str) -> String {
-    let (comment, code) = read(text);
+fn expected_listing(text: &str) -> String {
+    let (comment, code) = parse_listing(text);
     let mut page = [0; PAGE];
     let listing_options = ListingOptions::parse(&comment);
-    page[usize::from(listing_options.at)..][..code.len()].copy_from_slice(&code);
-    let (shared, stubs) = stubs();
-    let base = shared.len() as u32;
-    let known = |offset| listing_options.known.iter().find(|block| block.0 == offset).map(|block| block.1);
+    page[usize::from(listing_options.entry_offset)..][..code.len()].copy_from_slice(&code);
+    let (stub_code, stubs) = stubs();
+    let base = stub_code.len() as u32;
+    let translated_blocks =
+        |offset| listing_options.translated_blocks.iter().find(|block| block.0 == offset).map(|block| block.1);
     let region = translate(
         &page,
-        listing_options.at,
+        listing_options.entry_offset,
         (base, COLD),
         &stubs,
         listing_options.options,
-        &known,
+        &translated_blocks,
         listing_options.next_page,
     );
     let mut labels = labels(&region, base, &stubs);
     labels.extend(
-        listing_options.known.iter().map(|(offset, position)| (u64::from(*position), format!("known_{offset:x}"))),
+        listing_options
+            .translated_blocks
+            .iter()
+            .map(|(offset, position)| (u64::from(*position), format!("known_{offset:x}"))),
     );
-    let (hot, cold) = (host(&region.bytes, base, &labels), host(&region.cold, COLD, &labels));
-    format!("{comment}guest:\n{}\nhost:\n{hot}\nhost, cold:\n{cold}", guest(&code))
+    let (hot, cold) = (disassemble_host(&region.hot, base, &labels), disassemble_host(&region.cold, COLD, &labels));
+    format!("{comment}guest:\n{}\nhost:\n{hot}\nhost, cold:\n{cold}", disassemble_guest(&code))
 }
 
 #[test]
@@ -273,7 +278,7 @@ fn listings_match_golden_files() {
     for path in files {
         // Git may have converted the line endings.
         let text = std::fs::read_to_string(&path).expect("read the listing").replace('\r', "");
-        let expected = listing(&text);
+        let expected = expected_listing(&text);
         if text == expected {
             continue;
         }
@@ -281,9 +286,9 @@ fn listings_match_golden_files() {
             std::fs::write(&path, expected).expect("write the listing");
             continue;
         }
-        let differs =
+        let first_difference =
             text.lines().zip(expected.lines()).position(|(actual_line, expected_line)| actual_line != expected_line);
-        changed.push(format!("{}:{}", path.display(), differs.unwrap_or(text.lines().count()) + 1));
+        changed.push(format!("{}:{}", path.display(), first_difference.unwrap_or(text.lines().count()) + 1));
     }
     assert!(
         changed.is_empty(),

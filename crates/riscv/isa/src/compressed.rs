@@ -157,7 +157,7 @@ pub fn expand(half: u16) -> Option<(&'static CompressedInfo, u32)> {
 }
 
 fn expand_quadrant_0(shape: Shape, c: u32) -> Option<u32> {
-    let low = 8 + bits(c, 2, 3, 0);
+    let reg_prime = 8 + bits(c, 2, 3, 0);
     let base = 8 + bits(c, 7, 3, 0);
     let uimm_d = bits(c, 10, 3, 3) | bits(c, 5, 2, 6);
     let uimm_w = bits(c, 10, 3, 3) | bits(c, 6, 1, 2) | bits(c, 5, 1, 6);
@@ -166,23 +166,23 @@ fn expand_quadrant_0(shape: Shape, c: u32) -> Option<u32> {
     match shape {
         Shape::Addi4spn => {
             let imm = bits(c, 11, 2, 4) | bits(c, 7, 4, 6) | bits(c, 6, 1, 2) | bits(c, 5, 1, 3);
-            (imm != 0).then(|| i_type(0x13, 0, low, 2, imm))
+            (imm != 0).then(|| i_type(0x13, 0, reg_prime, 2, imm))
         }
-        Shape::LoadD(op) => Some(i_type(op, 3, low, base, uimm_d)),
-        Shape::LoadW => Some(i_type(0x03, 2, low, base, uimm_w)),
-        Shape::StoreD(op) => Some(s_type(op, 3, base, low, uimm_d)),
-        Shape::StoreW => Some(s_type(0x23, 2, base, low, uimm_w)),
-        Shape::LoadByte(funct3) => Some(i_type(0x03, funct3, low, base, uimm_b)),
-        Shape::LoadHalf(funct3) => Some(i_type(0x03, funct3, low, base, uimm_h)),
-        Shape::StoreByte => Some(s_type(0x23, 0, base, low, uimm_b)),
-        Shape::StoreHalf => Some(s_type(0x23, 1, base, low, uimm_h)),
+        Shape::LoadD(op) => Some(i_type(op, 3, reg_prime, base, uimm_d)),
+        Shape::LoadW => Some(i_type(0x03, 2, reg_prime, base, uimm_w)),
+        Shape::StoreD(op) => Some(s_type(op, 3, base, reg_prime, uimm_d)),
+        Shape::StoreW => Some(s_type(0x23, 2, base, reg_prime, uimm_w)),
+        Shape::LoadByte(funct3) => Some(i_type(0x03, funct3, reg_prime, base, uimm_b)),
+        Shape::LoadHalf(funct3) => Some(i_type(0x03, funct3, reg_prime, base, uimm_h)),
+        Shape::StoreByte => Some(s_type(0x23, 0, base, reg_prime, uimm_b)),
+        Shape::StoreHalf => Some(s_type(0x23, 1, base, reg_prime, uimm_h)),
         _ => None,
     }
 }
 
 fn expand_quadrant_1(shape: Shape, c: u32) -> Option<u32> {
     let rd = bits(c, 7, 5, 0);
-    let low = 8 + bits(c, 7, 3, 0);
+    let rd_prime = 8 + bits(c, 7, 3, 0);
     let sign = bits(c, 12, 1, 0).wrapping_neg();
     let shamt = bits(c, 2, 5, 0) | bits(c, 12, 1, 5);
     let imm6 = (bits(c, 2, 5, 0) | sign << 5) & 0xfff;
@@ -199,11 +199,11 @@ fn expand_quadrant_1(shape: Shape, c: u32) -> Option<u32> {
             let imm = bits(c, 2, 5, 12) | sign << 17;
             (imm != 0).then_some(0x37 | rd << 7 | imm)
         }
-        Shape::ShiftRight(arithmetic) => Some(i_type(0x13, 5, low, low, shamt) | arithmetic),
-        Shape::Andi => Some(i_type(0x13, 7, low, low, imm6)),
-        Shape::Unary(word) => Some(word | low << 7 | low << 15),
+        Shape::ShiftRight(arithmetic) => Some(i_type(0x13, 5, rd_prime, rd_prime, shamt) | arithmetic),
+        Shape::Andi => Some(i_type(0x13, 7, rd_prime, rd_prime, imm6)),
+        Shape::Unary(word) => Some(word | rd_prime << 7 | rd_prime << 15),
         Shape::Nop => Some(i_type(0x13, 0, 0, 0, 0)),
-        Shape::Arith(word) => Some(word | low << 7 | low << 15 | (8 + bits(c, 2, 3, 0)) << 20),
+        Shape::Arith(word) => Some(word | rd_prime << 7 | rd_prime << 15 | (8 + bits(c, 2, 3, 0)) << 20),
         Shape::J => {
             let imm = bits(c, 3, 3, 1)
                 | bits(c, 11, 1, 4)
@@ -217,7 +217,7 @@ fn expand_quadrant_1(shape: Shape, c: u32) -> Option<u32> {
         Shape::Branch(funct3) => {
             let low_bits = bits(c, 3, 2, 1) | bits(c, 10, 2, 3);
             let high_bits = bits(c, 2, 1, 0) | bits(c, 5, 2, 1) | bits(sign, 0, 4, 3);
-            let word = 0x63 | funct3 << 12 | low << 15 | low_bits << 7 | high_bits << 25;
+            let word = 0x63 | funct3 << 12 | rd_prime << 15 | low_bits << 7 | high_bits << 25;
             Some(word | bits(sign, 0, 1, 7))
         }
         _ => None,

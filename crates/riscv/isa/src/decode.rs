@@ -133,10 +133,10 @@ mod tests {
     fn no_word_matches_two_rows_except_pause_and_zext_h() {
         for a in OPCODES {
             for b in OPCODES.iter().filter(|b| b.opcode > a.opcode) {
-                let both = a.mask & b.mask;
+                let common_mask = a.mask & b.mask;
                 let is_special = a.opcode == Opcode::Pause || (a.opcode == Opcode::ZextH && b.opcode == Opcode::Packw);
                 if !is_special {
-                    assert_ne!(a.value & both, b.value & both, "{} and {}", a.name, b.name);
+                    assert_ne!(a.value & common_mask, b.value & common_mask, "{} and {}", a.name, b.name);
                 }
             }
         }

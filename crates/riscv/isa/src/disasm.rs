@@ -57,13 +57,13 @@ pub fn disasm(inst: &Inst) -> String {
         Format::Amo => format!("{name} {rd}, {rs2}, ({rs1})"),
         Format::FLoad => format!("{name} {fd}, {imm}({rs1})"),
         Format::FStore => format!("{name} {fs2}, {imm}({rs1})"),
-        Format::F4 => format!("{name} {fd}, {fs1}, {fs2}, {fs3}{}", rounding(inst.rm)),
-        Format::FRound2 => format!("{name} {fd}, {fs1}, {fs2}{}", rounding(inst.rm)),
-        Format::FRound1 => format!("{name} {fd}, {fs1}{}", rounding(inst.rm)),
+        Format::F4 => format!("{name} {fd}, {fs1}, {fs2}, {fs3}{}", rounding_suffix(inst.rm)),
+        Format::FRound2 => format!("{name} {fd}, {fs1}, {fs2}{}", rounding_suffix(inst.rm)),
+        Format::FRound1 => format!("{name} {fd}, {fs1}{}", rounding_suffix(inst.rm)),
         Format::F2 => format!("{name} {fd}, {fs1}, {fs2}"),
         Format::FCompare => format!("{name} {rd}, {fs1}, {fs2}"),
-        Format::FToIntRound => format!("{name} {rd}, {fs1}{}", rounding(inst.rm)),
-        Format::FFromIntRound => format!("{name} {fd}, {rs1}{}", rounding(inst.rm)),
+        Format::FToIntRound => format!("{name} {rd}, {fs1}{}", rounding_suffix(inst.rm)),
+        Format::FFromIntRound => format!("{name} {fd}, {rs1}{}", rounding_suffix(inst.rm)),
         Format::FToInt => format!("{name} {rd}, {fs1}"),
         Format::FFromInt => format!("{name} {fd}, {rs1}"),
         Format::FConstant => format!("{name} {fd}, {}", inst.rs1),
@@ -74,7 +74,7 @@ fn csr_name(number: i32) -> String {
     csr::name((number & 0xfff) as u16).map_or_else(|| format!("{number:#x}"), ToString::to_string)
 }
 
-fn rounding(rm: u8) -> &'static str {
+fn rounding_suffix(rm: u8) -> &'static str {
     match rm {
         0 => ", rne",
         1 => ", rtz",
@@ -101,7 +101,7 @@ mod tests {
     use crate::{decode, decode_compressed};
 
     #[test]
-    fn text_reads_like_the_gnu_disassembler() {
+    fn output_matches_gnu_disassembler() {
         let text = |word: u32| decode(word).map(|inst| disasm(&inst)).unwrap_or_default();
         assert_eq!(text(0x0055_0513), "addi a0, a0, 5");
         assert_eq!(text(0xfe11_3c23), "sd ra, -8(sp)");

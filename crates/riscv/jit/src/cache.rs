@@ -1,20 +1,21 @@
 //! The translation cache: storage, lookup and invalidation of translated code.
 //!
-//! A translation always matches the bytes of its page. The machine reports a write before the next
-//! instruction, and the whole page's translations are dropped. An instruction that ends in the next page
-//! checks that page at run time (`straddle` in `pollux_codegen`). Virtual addresses appear only in the jump
-//! tables. There is one table per fetch context (one half of an address space), and the context number
-//! changes whenever a mapping does.
+//! A translation always matches the bytes of its page. The machine reports a write to the page before the next
+//! instruction, and all translations of that page are dropped. An instruction that ends in the next page checks that
+//! page at run time (`straddle` in `pollux_codegen`).
+//!
+//! Virtual addresses appear only in the jump tables. There is one table per *fetch context*, a number that identifies
+//! one half of an address space and changes whenever a mapping does.
 //!
 //! When code memory is full, the whole cache is flushed.
 
 use crate::memory::{CodeMemory, prefer_large_pages};
 use pollux_codegen::state::{
-    CODE, LOAD_TAGS, NO_TAG, NO_TARGET, PAGES, PAGES_LEN, TABLE, TABLE_CONTEXT, TABLE_ENTRIES, TABLE_ENTRY_WORDS,
-    TABLE_IN_MODE, TAGS_END, table_entry,
+    CODE, JUMP_TABLE, JUMP_TABLE_BY_MODE, JUMP_TABLE_CONTEXT, LOAD_TAGS, NO_TAG, NO_TARGET, PAGES, PAGES_LEN,
+    TABLE_ENTRIES, TABLE_ENTRY_WORDS, TAGS_END, jump_table_index,
 };
 use pollux_codegen::{
-    HostFeatures, MAX_REGION_BYTES, NextPage, Region, Stubs, TranslateOptions, jump_to, stubs, translate,
+    HostFeatures, MAX_REGION_BYTES, NextPage, Region, Stubs, TranslateOptions, jump_displacement, stubs, translate,
 };
 use pollux_riscv::engine::Guest;
 use std::io;
@@ -31,9 +32,9 @@ struct TranslatedPage {
     /// How often each untranslated block has been reached.
     hit_counts: [u8; HALFWORDS],
     /// Jumps to patch once their target is translated: (target offset in the page, code offset).
-    links: Vec<(u16, u32)>,
+    unresolved_jumps: Vec<(u16, u32)>,
     /// Which halfwords were translated.
-    covered: [u64; HALFWORDS / 64],
+    translated_halfwords: [u64; HALFWORDS / 64],
 }
 
 impl TranslatedPage {
@@ -41,26 +42,28 @@ impl TranslatedPage {
         Box::new(Self {
             entries: [0; HALFWORDS],
             hit_counts: [0; HALFWORDS],
-            links: Vec::new(),
-            covered: [0; HALFWORDS / 64],
+            unresolved_jumps: Vec::new(),
+            translated_halfwords: [0; HALFWORDS / 64],
         })
     }
 
-    fn cover(&mut self, first: u16, end: u16) {
-        for half in first / 2..end.div_ceil(2) {
-            self.covered[usize::from(half) / 64] |= 1 << (half % 64);
+    fn mark_translated(&mut self, first: u16, end: u16) {
+        for halfword_index in first / 2..end.div_ceil(2) {
+            self.translated_halfwords[usize::from(halfword_index) / 64] |= 1 << (halfword_index % 64);
         }
     }
 
-    fn is_covered(&self, first: u16, last: u16) -> bool {
-        (first / 2..=last / 2).any(|half| self.covered[usize::from(half) / 64] >> (half % 64) & 1 != 0)
+    fn overlaps_translated(&self, first: u16, last: u16) -> bool {
+        (first / 2..=last / 2).any(|halfword_index| {
+            self.translated_halfwords[usize::from(halfword_index) / 64] >> (halfword_index % 64) & 1 != 0
+        })
     }
 }
 
 /// Maximum jump tables per hart: enough for the kernel and a few processes.
 const MAX_TABLES: usize = 8;
 
-/// A table of jump targets (`pollux_codegen::state::TABLE`) and the fetch context that it is for.
+/// A table of jump targets (`pollux_codegen::state::JUMP_TABLE`) and the fetch context for which it is valid.
 struct JumpTable {
     context: u64,
     words: Vec<u64>,
@@ -71,11 +74,11 @@ fn context_of_pc(guest: &Guest<'_, '_>) -> u64 {
     guest.fetch_contexts()[(guest.pc() >> 63) as usize]
 }
 
-/// Describes the page after that of the hart's `pc`, if it is decoded.
+/// Returns the page that follows the page of the hart's `pc`, if it is in the decode cache.
 fn following_page(guest: &mut Guest<'_, '_>) -> Option<NextPage> {
     let (page, ram_offset) = guest.next_page()?;
     let bytes = guest.page_bytes(page)?;
-    Some(NextPage { page, ram_offset, half: u16::from_le_bytes([bytes[0], bytes[1]]) })
+    Some(NextPage { page, ram_offset, first_halfword: u16::from_le_bytes([bytes[0], bytes[1]]) })
 }
 
 /// A hart's jump tables, most recently used last.
@@ -96,7 +99,7 @@ impl JumpTables {
     fn table(&mut self, context: u64) -> &mut JumpTable {
         if self.tables.last().is_none_or(|table| table.context != context) {
             let table = match self.tables.iter().position(|table| table.context == context) {
-                Some(known) => self.tables.remove(known),
+                Some(index) => self.tables.remove(index),
                 None => {
                     if self.tables.len() == MAX_TABLES {
                         self.spare.push(self.tables.remove(0).words);
@@ -118,17 +121,17 @@ impl JumpTables {
 pub(crate) struct Cache {
     memory: CodeMemory,
     /// Next free offsets for hot and for cold code.
-    used: u32,
-    used_cold: u32,
+    next_hot_offset: u32,
+    next_cold_offset: u32,
     stubs: Stubs,
     features: HostFeatures,
     /// Address of the guest RAM for which large pages were last requested.
-    ram: usize,
-    /// Indexed by the machine's decoded page index.
+    ram_address: usize,
+    /// Translations, indexed like the machine's decode cache.
     pages: Vec<Option<Box<TranslatedPage>>>,
     page_epoch: u64,
-    /// Indexed by hart.
-    targets: Vec<JumpTables>,
+    /// Jump tables, indexed by hart.
+    jump_tables: Vec<JumpTables>,
 }
 
 impl Cache {
@@ -138,14 +141,14 @@ impl Cache {
         memory.write(0, &code);
         let mut cache = Self {
             memory,
-            used: stubs.end,
-            used_cold: 0,
+            next_hot_offset: stubs.end,
+            next_cold_offset: 0,
             stubs,
             features,
-            ram: 0,
+            ram_address: 0,
             pages: Vec::new(),
             page_epoch: 0,
-            targets: Vec::new(),
+            jump_tables: Vec::new(),
         };
         cache.clear();
         Ok(cache)
@@ -159,13 +162,13 @@ impl Cache {
     /// Drops all translations.
     pub(crate) fn clear(&mut self) {
         self.pages.clear();
-        self.used = self.stubs.end;
-        self.used_cold = self.cold_base();
+        self.next_hot_offset = self.stubs.end;
+        self.next_cold_offset = self.cold_base();
         self.clear_jump_tables();
     }
 
     fn clear_jump_tables(&mut self) {
-        self.targets.iter_mut().for_each(JumpTables::clear);
+        self.jump_tables.iter_mut().for_each(JumpTables::clear);
     }
 
     pub(crate) fn enter_address(&self) -> u64 {
@@ -173,53 +176,53 @@ impl Cache {
     }
 
     /// Requests large pages for guest RAM that has not been seen before.
-    pub(crate) fn attach_ram(&mut self, ram: *mut u8, len: u64) {
-        if self.ram != ram as usize {
-            self.ram = ram as usize;
+    pub(crate) fn prefer_large_pages_for_ram(&mut self, ram: *mut u8, len: u64) {
+        if self.ram_address != ram as usize {
+            self.ram_address = ram as usize;
             prefer_large_pages(ram, len as usize);
         }
     }
 
     /// Allocates the jump table set of `hart` if needed.
-    pub(crate) fn attach_hart(&mut self, hart: usize) {
-        if self.targets.len() <= hart {
-            self.targets.resize_with(hart + 1, JumpTables::default);
+    pub(crate) fn ensure_jump_tables(&mut self, hart: usize) {
+        if self.jump_tables.len() <= hart {
+            self.jump_tables.resize_with(hart + 1, JumpTables::default);
         }
     }
 
     /// Writes the addresses of the lookup tables, which may have moved, to the engine's scratch area.
-    pub(crate) fn prepare_words(&mut self, guest: &mut Guest<'_, '_>) {
+    pub(crate) fn write_table_addresses(&mut self, guest: &mut Guest<'_, '_>) {
         self.sync_contexts(guest);
         let (hart, context) = (guest.hart_index(), context_of_pc(guest));
-        let [user, supervisor] = guest.views();
-        let targets = &mut self.targets[hart];
-        let in_mode = [user[0], supervisor[1]].map(|context| targets.table(context).words.as_ptr() as u64);
+        let [user, supervisor] = guest.mode_contexts();
+        let jump_tables = &mut self.jump_tables[hart];
+        let table_by_mode = [user[0], supervisor[1]].map(|context| jump_tables.table(context).words.as_ptr() as u64);
         let words = guest.engine_words();
-        words[TABLE_CONTEXT] = context;
-        words[TABLE_IN_MODE] = in_mode[0];
-        words[TABLE_IN_MODE + 1] = in_mode[1];
-        words[TABLE] = self.targets[hart].table(context).words.as_ptr() as u64;
+        words[JUMP_TABLE_CONTEXT] = context;
+        words[JUMP_TABLE_BY_MODE] = table_by_mode[0];
+        words[JUMP_TABLE_BY_MODE + 1] = table_by_mode[1];
+        words[JUMP_TABLE] = self.jump_tables[hart].table(context).words.as_ptr() as u64;
         words[PAGES] = self.pages.as_ptr() as u64;
         words[PAGES_LEN] = self.pages.len() as u64;
         words[CODE] = self.memory.address(0);
     }
 
     /// Drops translations that the machine has invalidated. Must not be called from translated code.
-    pub(crate) fn sync(&mut self, guest: &mut Guest<'_, '_>) {
+    pub(crate) fn drop_invalidated(&mut self, guest: &mut Guest<'_, '_>) {
         if self.page_epoch != guest.page_epoch() {
             self.page_epoch = guest.page_epoch();
             self.clear();
         }
-        self.drop_stale(guest);
+        self.drop_overwritten(guest);
     }
 
     /// Drops the translations of overwritten code, and returns whether there were any. Translated code on the
     /// call stack stays in memory but must exit.
-    pub(crate) fn drop_stale(&mut self, guest: &mut Guest<'_, '_>) -> bool {
+    pub(crate) fn drop_overwritten(&mut self, guest: &mut Guest<'_, '_>) -> bool {
         let mut changed = false;
-        while let Some((page, first, last)) = guest.take_stale() {
+        while let Some((page, first, last)) = guest.take_overwritten_code() {
             let Some(slot) = self.pages.get_mut(page as usize) else { continue };
-            if slot.as_ref().is_some_and(|known| known.is_covered(first, last)) {
+            if slot.as_ref().is_some_and(|translated_page| translated_page.overlaps_translated(first, last)) {
                 *slot = None;
                 self.clear_jump_tables();
                 changed = true;
@@ -233,11 +236,11 @@ impl Cache {
     pub(crate) fn sync_contexts(&mut self, guest: &mut Guest<'_, '_>) -> bool {
         let hart = guest.hart_index();
         let epoch = guest.context_epoch();
-        if let Some(known) = self.targets.get_mut(hart)
-            && known.context_epoch != epoch
+        if let Some(tables) = self.jump_tables.get_mut(hart)
+            && tables.context_epoch != epoch
         {
-            known.context_epoch = epoch;
-            known.clear();
+            tables.context_epoch = epoch;
+            tables.clear();
             guest.engine_words()[LOAD_TAGS..TAGS_END].fill(NO_TAG);
             return true;
         }
@@ -245,79 +248,79 @@ impl Cache {
     }
 
     /// Returns the code address for the hart's `pc` in `page`. Translates the block once it has been reached
-    /// `hot_threshold` times. See [`Manner`] for `grouped`.
-    pub(crate) fn code(
+    /// `hot_threshold` times. See [`TranslateOptions`] for `share_checks`.
+    pub(crate) fn find_or_translate(
         &mut self,
         guest: &mut Guest<'_, '_>,
         page: u32,
         hot_threshold: u8,
-        grouped: bool,
+        share_checks: bool,
     ) -> Option<u64> {
         let index = page as usize;
         if self.pages.len() <= index {
             self.pages.resize_with(index + 1, || None);
         }
-        let half = (guest.pc() >> 1) as usize % HALFWORDS;
-        let known = self.pages[index].get_or_insert_with(TranslatedPage::new);
-        if known.entries[half] == 0 {
-            known.hit_counts[half] = known.hit_counts[half].saturating_add(1);
-            if known.hit_counts[half] < hot_threshold {
+        let halfword_index = (guest.pc() >> 1) as usize % HALFWORDS;
+        let translated_page = self.pages[index].get_or_insert_with(TranslatedPage::new);
+        if translated_page.entries[halfword_index] == 0 {
+            translated_page.hit_counts[halfword_index] = translated_page.hit_counts[halfword_index].saturating_add(1);
+            if translated_page.hit_counts[halfword_index] < hot_threshold {
                 return None;
             }
-            self.translate(guest, page, half, grouped);
+            self.translate(guest, page, halfword_index, share_checks);
         }
-        let entry = self.pages[index].as_ref()?.entries[half];
+        let entry = self.pages[index].as_ref()?.entries[halfword_index];
         (entry != 0).then(|| self.memory.address(entry))
     }
 
-    fn translate(&mut self, guest: &mut Guest<'_, '_>, page: u32, half: usize, grouped: bool) {
-        let full = self.used as usize + MAX_REGION_BYTES > self.cold_base() as usize
-            || self.used_cold as usize + MAX_REGION_BYTES > self.memory.len();
-        if full {
+    fn translate(&mut self, guest: &mut Guest<'_, '_>, page: u32, halfword_index: usize, share_checks: bool) {
+        let is_full = self.next_hot_offset as usize + MAX_REGION_BYTES > self.cold_base() as usize
+            || self.next_cold_offset as usize + MAX_REGION_BYTES > self.memory.len();
+        if is_full {
             self.clear();
             self.pages.resize_with(page as usize + 1, || None);
         }
         guest.mark_code(page);
         // Only an instruction at the last halfword can end in the next page.
-        let following_page = if half == HALFWORDS - 1 { following_page(guest) } else { None };
+        let following_page = if halfword_index == HALFWORDS - 1 { following_page(guest) } else { None };
         let Some(bytes) = guest.page_bytes(page) else { return };
-        let known = self.pages[page as usize].get_or_insert_with(TranslatedPage::new);
-        let entries = &known.entries;
+        let translated_page = self.pages[page as usize].get_or_insert_with(TranslatedPage::new);
+        let entries = &translated_page.entries;
         let code_offset_of = |offset: u16| match entries[usize::from(offset) / 2 % HALFWORDS] {
             0 => None,
             code_offset => Some(code_offset),
         };
         let options =
-            TranslateOptions { features: self.features, share_checks: grouped, upper_half: guest.pc() >> 63 != 0 };
+            TranslateOptions { features: self.features, share_checks: share_checks, upper_half: guest.pc() >> 63 != 0 };
         let region = translate(
             bytes,
-            half as u16 * 2,
-            (self.used, self.used_cold),
+            halfword_index as u16 * 2,
+            (self.next_hot_offset, self.next_cold_offset),
             &self.stubs,
             options,
             &code_offset_of,
             following_page,
         );
-        let Region { bytes, cold, entries, links, ranges } = region;
-        let largest = bytes.len().max(cold.len());
+        let Region { hot, cold, entries, unresolved_jumps, ranges } = region;
+        let largest = hot.len().max(cold.len());
         assert!(largest <= MAX_REGION_BYTES, "a region of {largest} bytes exceeds the reserved space");
-        self.memory.write(self.used, &bytes);
-        self.memory.write(self.used_cold, &cold);
-        self.used_cold += cold.len() as u32;
+        self.memory.write(self.next_hot_offset, &hot);
+        self.memory.write(self.next_cold_offset, &cold);
+        self.next_cold_offset += cold.len() as u32;
         // Align to 16 bytes for the host's branch predictor and instruction cache.
-        self.used = (self.used + bytes.len() as u32).next_multiple_of(16);
+        self.next_hot_offset = (self.next_hot_offset + hot.len() as u32).next_multiple_of(16);
         for (offset, code_offset) in entries {
-            known.entries[usize::from(offset) / 2] = code_offset;
+            translated_page.entries[usize::from(offset) / 2] = code_offset;
         }
         for (first, end) in ranges {
-            known.cover(first, end);
+            translated_page.mark_translated(first, end);
         }
-        known.links.extend(links.iter().map(|link| (link.target, link.position)));
-        let (memory, entries) = (&mut self.memory, &known.entries);
-        known.links.retain(|&(target, code_offset)| match entries[usize::from(target) / 2] {
+        translated_page.unresolved_jumps.extend(unresolved_jumps.iter().map(|link| (link.target, link.position)));
+        let (memory, entries) = (&mut self.memory, &translated_page.entries);
+        translated_page.unresolved_jumps.retain(|&(target, code_offset)| match entries[usize::from(target) / 2] {
             0 => true,
             entry => {
-                memory.write(code_offset, &jump_to(code_offset, entry));
+                memory.write(code_offset, &jump_displacement(code_offset, entry));
                 false
             }
         });
@@ -326,8 +329,8 @@ impl Cache {
     /// Records `code` as the jump target for the hart's `pc`.
     pub(crate) fn insert_jump_target(&mut self, guest: &Guest<'_, '_>, code: u64) {
         let pc = guest.pc();
-        let entry = table_entry(pc) * TABLE_ENTRY_WORDS;
-        let table = self.targets[guest.hart_index()].table(context_of_pc(guest));
+        let entry = jump_table_index(pc) * TABLE_ENTRY_WORDS;
+        let table = self.jump_tables[guest.hart_index()].table(context_of_pc(guest));
         table.words[entry..entry + TABLE_ENTRY_WORDS].copy_from_slice(&[pc, code]);
     }
 }

@@ -1,7 +1,7 @@
-//! Entry into translated code, and the callback from it.
+//! Calls into translated code, and defines the callback through which translated code calls the interpreter.
 //!
-//! While translated code runs, it has exclusive access to the hart and to the unflagged pages of RAM, and to
-//! nothing else. The only Rust code that runs meanwhile is the [`step`] callback.
+//! While translated code runs, it has exclusive access to the hart and to the RAM pages that have no page flag set, and
+//! to nothing else. The only Rust code that runs meanwhile is the [`step`] callback.
 
 use crate::run::Run;
 use pollux_codegen::state;
@@ -14,8 +14,8 @@ pub(crate) fn enter(run: &mut Run<'_, '_, '_, '_>, stub: u64, code: u64) {
     // SAFETY: `run` is a mutable borrow that lasts for all of this function.
     let guest = unsafe { &mut *(*run).guest };
     let words = guest.engine_words();
-    words[state::CONTEXT] = run as u64;
-    words[state::STEP] = step as usize as u64;
+    words[state::STEP_CALLBACK_ARG] = run as u64;
+    words[state::STEP_CALLBACK] = step as usize as u64;
     let registers = guest.hart_address().wrapping_add(state::REGISTERS);
     // Translated code writes to the hart through `registers` (scratch area, registers, `pc`, reservation,
     // `mstatus` and the plain supervisor CSRs). It writes only valid values, at offsets that `engine::layout`
@@ -46,20 +46,20 @@ extern "sysv64" fn step(context: *mut c_void, info: u32) -> u32 {
 /// caller-saved, so this exposes translated code that wrongly relies on them.
 #[cfg(debug_assertions)]
 fn clobber_vector_registers() {
-    const SIGNALLING: u64 = 0x7ff0_0000_7f80_0001;
-    macro_rules! spoil {
+    const SIGNALLING_NAN: u64 = 0x7ff0_0000_7f80_0001;
+    macro_rules! clobber {
         ($($name:tt)*) => {
             // SAFETY: the assembly writes only to the registers declared as outputs.
             unsafe {
                 std::arch::asm!(
                     $(concat!("movq ", $name, ", {value}"),)*
-                    value = in(reg) SIGNALLING,
+                    value = in(reg) SIGNALLING_NAN,
                     $(out($name) _,)*
                     options(nomem, nostack, preserves_flags)
                 );
             }
         };
     }
-    spoil!("xmm0" "xmm1" "xmm2" "xmm3" "xmm4" "xmm5" "xmm6" "xmm7" "xmm8" "xmm9" "xmm10" "xmm11" "xmm12" "xmm13"
+    clobber!("xmm0" "xmm1" "xmm2" "xmm3" "xmm4" "xmm5" "xmm6" "xmm7" "xmm8" "xmm9" "xmm10" "xmm11" "xmm12" "xmm13"
         "xmm14" "xmm15");
 }

@@ -1,10 +1,10 @@
 //! The JIT engine, which runs code translated by `pollux-codegen`.
 //!
-//! The JIT is not visible to the guest. Whether an instruction is translated or interpreted depends on the
-//! cache, but both give exactly the same state at the same step. The tests in `tests/` compare the two.
+//! The JIT is not visible to the guest. Whether an instruction is translated or interpreted depends on the cache, but
+//! both give exactly the same state at the same instruction count. The tests in `tests/` compare the two.
 //!
-//! [`Jit`] is the engine, `run` executes one run of a hart, and `cache` holds the translations. `memory`
-//! (executable memory) and `enter` (the call into it) contain the `unsafe` code.
+//! [`Jit`] is the engine, `run` executes a hart up to an instruction limit, and `cache` holds the translations.
+//! `memory` (executable memory) and `enter` (the call into that memory) contain the `unsafe` code.
 //!
 //! On hosts other than x86-64 Linux, [`Jit::new`] fails and the caller uses the interpreter.
 
@@ -17,16 +17,16 @@ mod memory;
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 mod run;
 
-#[cfg(all(target_arch = "x86_64", target_os = "linux"))]
-pub use native::Jit;
 #[cfg(not(all(target_arch = "x86_64", target_os = "linux")))]
 pub use stub::Jit;
+#[cfg(all(target_arch = "x86_64", target_os = "linux"))]
+pub use supported::Jit;
 
 /// Code memory size suitable for a guest with about 1 GiB of RAM.
 pub const CODE_BYTES: usize = 256 << 20;
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
-mod native {
+mod supported {
     use crate::cache::Cache;
     use crate::run::Run;
     use pollux_codegen::HostFeatures;
@@ -79,7 +79,7 @@ mod native {
 #[cfg(any(test, not(all(target_arch = "x86_64", target_os = "linux"))))]
 #[cfg_attr(
     all(target_arch = "x86_64", target_os = "linux"),
-    allow(dead_code, unreachable_pub, reason = "only compiled")
+    allow(dead_code, unreachable_pub, reason = "compiled on this host only to check that it builds")
 )]
 mod stub {
     use pollux_riscv::engine::{Engine, Guest};

@@ -18,7 +18,7 @@ const MADV_COLLAPSE: c_int = 25;
 unsafe extern "C" {
     /// The C library's `madvise`, because `rustix` lacks `MADV_COLLAPSE`.
     #[link_name = "madvise"]
-    fn advise(address: *mut c_void, len: usize, advice: c_int) -> c_int;
+    fn libc_madvise(address: *mut c_void, len: usize, advice: c_int) -> c_int;
 }
 
 /// The code memory. `pollux-codegen` refers to code by its offset in it.
@@ -39,15 +39,17 @@ impl CodeMemory {
     pub(crate) fn new(len: usize) -> io::Result<Self> {
         let file = memfd_create("pollux-code", MemfdFlags::CLOEXEC)?;
         ftruncate(&file, len as u64)?;
-        let none = std::ptr::null_mut();
+        let any_address = std::ptr::null_mut();
         // SAFETY: a fresh mapping at an address of the kernel's choice overlaps nothing.
-        let writable = unsafe { mmap(none, len, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)? };
+        let writable =
+            unsafe { mmap(any_address, len, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)? };
         // From here on, `Drop` unmaps the memory on failure.
         let large_page_requested = vec![false; len.div_ceil(LARGE_PAGE_BYTES)];
         let mut memory = Self { writable: writable as usize, executable: 0, len, reservation: 0, large_page_requested };
-        let reserved = len + LARGE_PAGE_BYTES;
-        // SAFETY: as above.
-        let reservation = unsafe { mmap_anonymous(none, reserved, ProtFlags::empty(), MapFlags::PRIVATE)? };
+        let reservation_len = len + LARGE_PAGE_BYTES;
+        // SAFETY: a fresh mapping at an address of the kernel's choice overlaps nothing.
+        let reservation =
+            unsafe { mmap_anonymous(any_address, reservation_len, ProtFlags::empty(), MapFlags::PRIVATE)? };
         memory.reservation = reservation as usize;
         memory.executable = memory.reservation.next_multiple_of(LARGE_PAGE_BYTES);
         let flags = MapFlags::SHARED | MapFlags::FIXED;
@@ -84,8 +86,9 @@ impl CodeMemory {
     fn request_large_page(&self, page: usize) {
         let first = page * LARGE_PAGE_BYTES;
         if first + LARGE_PAGE_BYTES <= self.len {
-            // SAFETY: it changes neither content nor protection of a range of the executable mapping.
-            unsafe { advise((self.executable + first) as *mut c_void, LARGE_PAGE_BYTES, MADV_COLLAPSE) };
+            // SAFETY: the range lies within the executable mapping, and the advice changes neither its content nor its
+            // protection.
+            unsafe { libc_madvise((self.executable + first) as *mut c_void, LARGE_PAGE_BYTES, MADV_COLLAPSE) };
         }
     }
 
@@ -114,8 +117,8 @@ impl Drop for CodeMemory {
             }
             // SAFETY: mapped by `new` with this length and not unmapped since; translated code runs only while its
             // engine, which owns this value, is borrowed.
-            let unmapped = unsafe { munmap(address as *mut _, len) };
-            debug_assert!(unmapped.is_ok(), "unmap the code memory");
+            let result = unsafe { munmap(address as *mut _, len) };
+            debug_assert!(result.is_ok(), "unmap the code memory");
         }
     }
 }
@@ -126,7 +129,7 @@ mod tests {
 
     #[test]
     fn writes_across_large_pages_reach_executable_mapping() {
-        let mut memory = CodeMemory::new(2 * LARGE_PAGE_BYTES + 4096).expect("memory");
+        let mut memory = CodeMemory::new(2 * LARGE_PAGE_BYTES + 4096).expect("map the code memory");
         assert!(memory.address(0).is_multiple_of(LARGE_PAGE_BYTES as u64));
         // The last range is smaller than a large page and keeps small pages.
         for offset in [LARGE_PAGE_BYTES as u32 - 2, 2 * LARGE_PAGE_BYTES as u32 - 1] {

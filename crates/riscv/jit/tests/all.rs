@@ -3,13 +3,13 @@
 // Other hosts have no JIT.
 #![cfg(all(target_arch = "x86_64", target_os = "linux"))]
 
-mod accessed;
+mod accessed_bit;
 mod contexts;
-mod flags;
-mod freeze;
+mod cow_snapshot;
 mod fuzz;
 mod guest;
 mod lockstep;
+mod page_flags;
 mod pair;
 mod permissions;
 mod random;

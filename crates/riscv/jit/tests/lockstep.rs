@@ -1,5 +1,5 @@
-//! Runs the bare-metal programs (guests/isa-tests, guests/bench) on the interpreter and the JIT in lockstep,
-//! and compares digests after every run.
+//! Runs the bare-metal programs (guests/isa-tests, guests/bench) on the interpreter and the JIT in lockstep, and
+//! compares the state digests at regular intervals.
 
 use crate::pair::Pair;
 use pollux_riscv::Machine;
@@ -8,33 +8,33 @@ use pollux_types::Output;
 const BENCH: &[u8] = include_bytes!("../../../../guests/bench/bench.elf");
 
 macro_rules! programs {
-    ($($name:ident $file:literal $harts:literal $finest:literal;)*) => {$(
+    ($($name:ident $file:literal $harts:literal $min_steps:literal;)*) => {$(
         #[test]
         fn $name() {
             let image = include_bytes!(concat!("../../../../guests/isa-tests/", $file, ".elf"));
-            let firmware = |pieces, cold| Pair::firmware(image, $harts, "rounds=2").passes(pieces, cold);
-            firmware($finest, false);
+            let firmware = |steps_per_run, clear_caches| Pair::firmware(image, $harts, "rounds=2").passes(steps_per_run, clear_caches);
+            firmware($min_steps, false);
             firmware(997, false);
             firmware(100_000, true);
         }
     )*};
 }
 
-// Columns: test, file, harts, shortest run. Harts that wait for each other need many steps, so their runs are
-// longer.
+// Columns: test name, ELF file, hart count, smallest number of instructions between comparisons. Harts that wait for
+// each other execute many instructions, so their interval is longer.
 programs! {
-    exceptions_in_the_middle_of_a_block_are_exact "traps" 1 1;
-    delegated_traps_are_exact "delegation" 1 1;
-    translation_and_its_changes_are_seen "sv39" 1 1;
-    timers_go_off_at_the_exact_step "timer" 1 1;
-    changed_code_is_what_runs "smc" 1 1;
-    atomics_are_atomic "atomics" 1 1;
-    misaligned_accesses_are_taken "misaligned" 1 1;
-    four_harts_take_turns_as_they_do_interpreted "harts" 4 61;
+    mid_block_exceptions_are_precise "traps" 1 1;
+    delegated_traps_are_precise "delegation" 1 1;
+    page_table_changes_take_effect "sv39" 1 1;
+    timers_fire_at_exact_instruction "timer" 1 1;
+    self_modifying_code_takes_effect "smc" 1 1;
+    atomics_match_interpreter "atomics" 1 1;
+    misaligned_accesses_succeed "misaligned" 1 1;
+    four_hart_schedule_matches_interpreter "harts" 4 61;
 }
 
 #[test]
-fn the_benchmark_is_the_same_in_machine_mode_and_as_a_kernel() {
+fn benchmark_matches_as_firmware_and_as_kernel() {
     Pair::firmware(BENCH, 1, "rounds=1").passes(1_000_003, false);
     Pair::kernel(BENCH, 2, "rounds=1").passes(300_007, true);
 }
@@ -43,7 +43,7 @@ fn the_benchmark_is_the_same_in_machine_mode_and_as_a_kernel() {
 fn reboot_drops_all_translations() {
     let image = include_bytes!("../../../../guests/reboot/reboot.elf");
     for steps_per_run in [9_973, 100_000] {
-        let mut pair = Pair::restarting(image);
+        let mut pair = Pair::rebooting(image);
         while pair.interpreted.reboot_count() < 8 {
             pair.advance(steps_per_run, false);
             while let Some(output) = pair.interpreted.take_output() {

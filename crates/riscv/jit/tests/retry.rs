@@ -12,23 +12,24 @@ fn retried_load_preserves_pending_result() {
     let fflags = i32::from(csr::FFLAGS);
     let mut code = Code::new(PROGRAM);
     code.emit(Op::Lui, A1, 0, 0, (WINDOW >> 12) as i32);
-    // This load flags the page tables.
+    // This load makes the machine start tracking the page tables.
     code.emit(Op::Lbu, T1, A1, 0, 0);
     code.emit(Op::Jal, 0, 0, 0, 4);
     code.emit(Op::Lui, T0, 0, 0, ONE >> 12);
     code.emit(Op::FmvWX, 1, T0, 0, 0);
     code.emit(Op::FmvWX, 11, T0, 0, 0);
     code.emit(Op::Csrrwi, 0, 0, 0, fflags);
-    // This sum is not yet written back when the load starts. The load shares a check with a store to a code
-    // page, so the check first misses the TLB and then finds the page flagged.
+    // This sum is not yet written back when the load starts. The load shares its address check with a store to a code
+    // page. The check therefore first misses the TLB, and on the retry finds that stores to the page need the
+    // interpreter.
     code.emit(Op::FaddS, 10, 1, 1, 0);
     code.emit(Op::Flw, 10, A1, 0, 0x7f0);
     code.emit(Op::Fsw, 0, A1, 11, 0x7f8);
     code.emit(Op::Csrrs, S3, 0, 0, fflags);
     code.emit(Op::Jal, 0, 0, 0, 0);
-    let mut pair = guest(FLOAT, &[&code], TABLES + 2 * PAGE, &[(0, entry(PROGRAM, 0xc7))]);
+    let mut pair = boot_pair(FS_DIRTY, &[&code], TABLES + 2 * PAGE, &[(0, make_pte(PROGRAM, 0xc7))]);
     for _ in 0..10 {
         pair.advance(101, false);
     }
-    assert_eq!(value(&pair, "s3"), 0, "no exception was raised");
+    assert_eq!(register_value(&pair, "s3"), 0, "no floating-point exception must be raised");
 }

@@ -1,18 +1,18 @@
 //! Tests a page-crossing instruction whose second page's mapping changes between executions.
 
-use crate::fuzz::asm::{Code, Fields, word};
+use crate::fuzz::asm::{Code, Fields, encode};
 use crate::guest::*;
 use pollux_isa::{Opcode as Op, csr};
 use pollux_riscv::RAM_BASE;
 
-const FIRST: u64 = RAM_BASE + 3 * PAGE;
-const SECOND: u64 = RAM_BASE + 7 * PAGE;
-/// Index of the second page in the window.
+const FIRST_PAGE: u64 = RAM_BASE + 3 * PAGE;
+const SECOND_PAGE: u64 = RAM_BASE + 7 * PAGE;
+/// Index of the second page in the test's virtual address window.
 const SECOND_PAGE_INDEX: u64 = 7;
 /// Distance to an alias of the second page that has the same TLB index.
-const ALIAS: u64 = 16384 * PAGE;
+const ALIAS_DISTANCE: u64 = 16384 * PAGE;
 /// Bytes mapped by one entry of the window's middle table.
-const LARGE: u64 = 2 << 20;
+const MEGAPAGE_BYTES: u64 = 2 << 20;
 const PERMISSIONS: u64 = 0xcf;
 const ROUNDS: i32 = 60;
 const C_NOP: u32 = 1;
@@ -22,17 +22,17 @@ const C_RET: u32 = 0x8082;
 /// page's entry every eighth time. Each round first calls the `ret` through the unchanged alias. Returns a0,
 /// the fault count and the last fault address.
 fn run(bits: i32) -> (u64, u64, u64) {
-    let leaves = TABLES + 2 * PAGE;
+    let leaf_table = TABLES + 2 * PAGE;
     let mut code = Code::new(PROGRAM);
     code.emit(Op::Lui, A1, 0, 0, ((WINDOW >> 12) + SECOND_PAGE_INDEX) as i32);
-    code.emit(Op::Lui, A4, 0, 0, (((WINDOW + ALIAS) >> 12) + SECOND_PAGE_INDEX) as i32);
-    code.address(A2, TABLES + PAGE + 8 * (ALIAS / LARGE));
-    code.address(T0, entry(RAM_BASE, PERMISSIONS));
+    code.emit(Op::Lui, A4, 0, 0, (((WINDOW + ALIAS_DISTANCE) >> 12) + SECOND_PAGE_INDEX) as i32);
+    code.load_address(A2, TABLES + PAGE + 8 * (ALIAS_DISTANCE / MEGAPAGE_BYTES));
+    code.load_address(T0, make_pte(RAM_BASE, PERMISSIONS));
     code.emit(Op::Sd, 0, A2, T0, 0);
-    code.address(A2, leaves + 8 * SECOND_PAGE_INDEX);
+    code.load_address(A2, leaf_table + 8 * SECOND_PAGE_INDEX);
     code.addi(A3, 0, bits);
     code.addi(S2, 0, ROUNDS);
-    let round = code.words.len();
+    let loop_start = code.words.len();
     code.emit(Op::Jalr, 1, A4, 0, 2);
     code.emit(Op::Jalr, 1, A1, 0, -4);
     code.emit(Op::Andi, T1, S2, 0, 7);
@@ -42,24 +42,27 @@ fn run(bits: i32) -> (u64, u64, u64) {
     code.emit(Op::Sd, 0, A2, T0, 0);
     code.bind(skip);
     code.addi(S2, S2, -1);
-    branch_back(&mut code, S2, round);
+    branch_back(&mut code, S2, loop_start);
     code.emit(Op::Jal, 0, 0, 0, 0);
     let mut handler = Code::new(HANDLER);
     handler.addi(S0, S0, 1);
     handler.csrr(S3, csr::MTVAL);
     handler.csrw(csr::MEPC, 1);
     handler.emit(Op::Mret, 0, 0, 0, 0);
-    let add = word(Op::Addi, Fields { rd: A0, rs1: A0, rs2: 0, imm: 1 });
-    let mut first = Code::new(FIRST + PAGE - 4);
+    let add = encode(Op::Addi, Fields { rd: A0, rs1: A0, rs2: 0, imm: 1 });
+    let mut first = Code::new(FIRST_PAGE + PAGE - 4);
     first.words.push(C_NOP | add << 16);
-    let mut second = Code::new(SECOND);
+    let mut second = Code::new(SECOND_PAGE);
     second.words.push(add >> 16 | C_RET << 16);
-    let entries = [(SECOND_PAGE_INDEX - 1, entry(FIRST, PERMISSIONS)), (SECOND_PAGE_INDEX, entry(SECOND, PERMISSIONS))];
-    let mut pair = guest(0, &[&code, &handler, &first, &second], leaves, &entries);
+    let entries = [
+        (SECOND_PAGE_INDEX - 1, make_pte(FIRST_PAGE, PERMISSIONS)),
+        (SECOND_PAGE_INDEX, make_pte(SECOND_PAGE, PERMISSIONS)),
+    ];
+    let mut pair = boot_pair(0, &[&code, &handler, &first, &second], leaf_table, &entries);
     for _ in 0..20 {
         pair.advance(101, false);
     }
-    (value(&pair, "a0"), value(&pair, "s0"), value(&pair, "s3"))
+    (register_value(&pair, "a0"), register_value(&pair, "s0"), register_value(&pair, "s3"))
 }
 
 #[test]

@@ -1,24 +1,23 @@
 //! The boot image (the initial contents of RAM) and in-place reboot.
 //!
-//! A reboot happens immediately before a step that is then executed. A run therefore never stops halfway
-//! through a reboot, and an input sees the same state on every replica. The icount and the clock continue.
-//! RAM, harts and devices return to their initial state, with these exceptions: host requests in flight
-//! remain counted, request IDs are never reused, the real-time clock keeps its time, and each boot gets a new
-//! random seed.
+//! A reboot takes effect only together with the next instruction. Execution therefore never stops halfway through a
+//! reboot, and an input sees the same state on every replica. The instruction count and the clock continue. RAM, harts
+//! and devices return to their initial state, with these exceptions: requests that the host has not completed stay
+//! tracked, request IDs are never reused, the real-time clock keeps its time, and each boot gets a new random seed.
 //!
-//! The image holds the loaded pages instead of the boot files, so untrusted files are parsed only once. It is
+//! The image holds the loaded pages instead of the boot files, so untrusted files are parsed only once. The image is
 //! part of the snapshot, so a backup needs no files.
 
 use crate::board::state::ResetV1;
 use crate::board::{FDT_RESERVED_BYTES, ResetState};
-use crate::computer::{Computer, new_ram};
 use crate::config::{Config, OnPanic, OnReset, RNG_SEED_BYTES};
-use crate::digest::Digester;
+use crate::digest::RamHasher;
 use crate::hart::{Activity, Hart};
+use crate::machine::{RiscvMachine, new_ram};
 use crate::ram::{PAGE, RAM_BASE, Ram};
 use crate::sbi_host::enter_supervisor;
-use crate::snapshot::entries::Entries;
-use crate::state::{Fields, Saved, encode};
+use crate::snapshot::entries::PageEntryParser;
+use crate::state::{Fields, Persist, encode};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_machine::{Memory, MemorySource};
@@ -46,7 +45,7 @@ impl RetiredRam {
         Self(bytes.into_vec())
     }
 
-    pub(crate) fn shrink(&mut self) {
+    pub(crate) fn free_batch(&mut self) {
         if !self.0.is_empty() {
             self.0.truncate(self.0.len().saturating_sub(FREE_BATCH_BYTES));
             self.0.shrink_to_fit();
@@ -57,7 +56,7 @@ impl RetiredRam {
 /// The initial contents of RAM and the initial hart state.
 #[derive(Debug)]
 pub(crate) struct BootImage {
-    state: ResetState,
+    reset_state: ResetState,
     /// Numbers of the non-zero pages, ascending. `contents` holds their data in the same order.
     pages: Vec<u32>,
     contents: Memory,
@@ -80,14 +79,15 @@ impl BootImage {
     }
 
     fn from_parts(state: ResetState, pages: Vec<u32>, contents: Vec<u8>) -> Self {
-        let numbers = pages.iter().fold(0, |hash, page| xxh3_64_with_seed(&page.to_le_bytes(), hash));
+        let page_numbers_hash = pages.iter().fold(0, |hash, page| xxh3_64_with_seed(&page.to_le_bytes(), hash));
         let header = [state.pc, state.fdt, state.rng_seed, u64::from(state.direct)];
-        let header = header.iter().fold(numbers, |hash, field| xxh3_64_with_seed(&field.to_le_bytes(), hash));
+        let header = header.iter().fold(page_numbers_hash, |hash, field| xxh3_64_with_seed(&field.to_le_bytes(), hash));
         let hash = xxh3_64_with_seed(&contents, header);
-        Self { state, pages, contents: Memory::Owned(contents.into_boxed_slice()), hash }
+        Self { reset_state: state, pages, contents: Memory::Owned(contents.into_boxed_slice()), hash }
     }
 
-    /// Moves the contents into `memory` until a reboot needs them, if `memory` supports that and has space.
+    /// Moves the contents to disk-backed memory from `memory` until a reboot needs them. Does nothing if `memory` is
+    /// not disk-backed or is full.
     pub(crate) fn move_to(&mut self, memory: &mut dyn MemorySource) {
         if memory.is_disk_backed()
             && !self.contents.is_empty()
@@ -115,7 +115,7 @@ impl BootImage {
 
     /// Encodes the reset state, which precedes the pages in a snapshot.
     pub(crate) fn encode_header(&self) -> Vec<u8> {
-        encode(&self.state.save())
+        encode(&self.reset_state.save())
     }
 
     /// Appends the image in snapshot format: the header, then the pages.
@@ -134,7 +134,7 @@ pub(crate) struct ImageReader {
     /// Buffers the header until it is complete.
     header: Vec<u8>,
     state: Option<ResetState>,
-    entries: Entries,
+    entries: PageEntryParser,
     pages: Vec<u32>,
     contents: Vec<u8>,
 }
@@ -188,25 +188,25 @@ pub(crate) fn needs_boot_image(config: &Config) -> bool {
     config.on_reset == OnReset::Restart || config.on_panic == OnPanic::Restart
 }
 
-/// Derives the random seed of a boot from the first seed and the reboot count. Later seeds are predictable
-/// from the first, but only the same guest knows it.
-fn boot_seed(first: &[u8; RNG_SEED_BYTES], restarts: u64) -> [u8; RNG_SEED_BYTES] {
-    let mut seed = *first;
-    if restarts > 0 {
+/// Derives the random seed of a boot from the initial seed and the reboot count. Later seeds are predictable from the
+/// initial one, but only this guest knows the initial seed.
+fn boot_seed(initial_seed: &[u8; RNG_SEED_BYTES], reboot_count: u64) -> [u8; RNG_SEED_BYTES] {
+    let mut seed = *initial_seed;
+    if reboot_count > 0 {
         for (part, word) in (0..).zip(seed.chunks_exact_mut(8)) {
-            let number = xxh3_64_with_seed(&restarts.to_le_bytes(), part);
-            word.copy_from_slice(&xxh3_64_with_seed(first, number).to_le_bytes());
+            let number = xxh3_64_with_seed(&reboot_count.to_le_bytes(), part);
+            word.copy_from_slice(&xxh3_64_with_seed(initial_seed, number).to_le_bytes());
         }
     }
     seed
 }
 
-impl Computer {
+impl RiscvMachine {
     /// Returns whether the kernel command line makes a warm reset signal a panic. Returns false without a
     /// boot image, in which case both reset and panic halt the machine anyway.
     pub(crate) fn warm_reset_means_panic(&self) -> bool {
-        let Some(image) = &self.image else { return false };
-        let first = (image.state.fdt.saturating_sub(RAM_BASE) / PAGE_BYTES) as u32;
+        let Some(image) = &self.boot_image else { return false };
+        let first = (image.reset_state.fdt.saturating_sub(RAM_BASE) / PAGE_BYTES) as u32;
         let pages = (first..u32::MAX).take((FDT_RESERVED_BYTES / PAGE_BYTES) as usize);
         let tree: Vec<u8> = pages.map_while(|page| image.page(page)).flatten().copied().collect();
         tree.windows(PANIC_WARM_OPTION.len()).any(|window| window == PANIC_WARM_OPTION)
@@ -214,7 +214,7 @@ impl Computer {
 
     /// Returns the hash of the boot image for the state digest, or 0 if there is no image.
     pub(crate) fn image_hash(&self) -> u64 {
-        self.image.as_ref().map_or(0, |image| image.hash)
+        self.boot_image.as_ref().map_or(0, |image| image.hash)
     }
 
     /// Sets up the harts to start at the reset address.
@@ -234,16 +234,16 @@ impl Computer {
 
     /// Fills one batch of the next boot's RAM, and reboots once all of it is filled. Returns true when done.
     /// Until then the machine state is unchanged, even if inputs are applied.
-    pub(crate) fn restart(&mut self) -> bool {
-        let Some(image) = self.image.take() else {
-            self.board.abort_restart();
+    pub(crate) fn continue_reboot(&mut self) -> bool {
+        let Some(image) = self.boot_image.take() else {
+            self.board.abort_reboot();
             return true;
         };
         let next = self.next_ram.take();
-        let next = next.or_else(|| Some((new_ram(&mut *self.memory, self.ram.len())?, 0)));
+        let next = next.or_else(|| Some((new_ram(&mut *self.memory_source, self.ram.len())?, 0)));
         let Some((mut ram, filled)) = next else {
             // The host is out of memory. The next run retries.
-            self.image = Some(image);
+            self.boot_image = Some(image);
             return false;
         };
         for (page, content) in image.entries().skip(filled).take(PAGES_PER_BATCH) {
@@ -252,24 +252,24 @@ impl Computer {
         }
         if filled + PAGES_PER_BATCH < image.pages.len() {
             self.next_ram = Some((ram, filled + PAGES_PER_BATCH));
-            self.image = Some(image);
+            self.boot_image = Some(image);
             return false;
         }
         self.clear_caches();
         let old = self.ram.replace(ram);
         self.release_memory(old);
-        self.digester = Digester::new(self.ram.pages());
-        self.board.restart(&self.config);
-        let seed = boot_seed(&self.config.rng_seed, self.board.restarts());
-        let _ = self.ram.write(GuestAddr(image.state.rng_seed), &seed);
+        self.digester = RamHasher::new(self.ram.pages());
+        self.board.reset_devices(&self.config);
+        let seed = boot_seed(&self.config.rng_seed, self.board.reboot_count());
+        let _ = self.ram.write(GuestAddr(image.reset_state.rng_seed), &seed);
         for (hart, id) in self.harts.iter_mut().zip(0..) {
             let (steps, trapped) = (hart.steps, hart.trapped);
             *hart = Hart::new(id);
             (hart.steps, hart.trapped) = (steps, trapped);
         }
-        self.enter_reset_state(&image.state);
-        (self.current, self.quantum_left) = (0, 0);
-        self.image = Some(image);
+        self.enter_reset_state(&image.reset_state);
+        (self.current_hart_index, self.quantum_left) = (0, 0);
+        self.boot_image = Some(image);
         true
     }
 }

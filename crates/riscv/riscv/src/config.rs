@@ -7,19 +7,20 @@ use alloc::vec::Vec;
 
 /// Maximum number of harts.
 pub const MAX_HARTS: u32 = 8;
-/// Size of the seed for the guest's random number generator. Linux credits this many bytes in full.
+/// Size in bytes of the seed for the guest's random number generator. Linux credits a seed of this size as full
+/// entropy.
 pub const RNG_SEED_BYTES: usize = 32;
 /// Number of configurable virtio-mmio slots. The power button uses one additional slot.
-pub const SLOTS: usize = 8;
+pub const VIRTIO_SLOTS: usize = 8;
 
 /// A machine config. Machines with equal configs and boot files have equal state at reset.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {
     /// RAM in bytes; a multiple of 2 MiB, at least 4 MiB.
     pub ram_bytes: u64,
-    /// Harts, 1 to [`MAX_HARTS`].
+    /// Number of harts, 1 to [`MAX_HARTS`].
     pub harts: u32,
-    /// Devices by virtio-mmio slot, at most [`SLOTS`]; slot N is at `0x1000_1000 + N * 0x1000`, PLIC source N+1.
+    /// Devices by virtio-mmio slot, at most [`VIRTIO_SLOTS`]; slot N is at `0x1000_1000 + N * 0x1000`, PLIC source N+1.
     pub devices: Vec<DeviceConfig>,
     /// Wall-clock time at reset for the RTC, in nanoseconds since 1970.
     pub rtc_base_ns: u64,
@@ -77,9 +78,9 @@ pub enum DeviceConfig {
     Block {
         /// Size in bytes, a multiple of 512.
         bytes: u64,
-        /// Refuse writes.
+        /// Whether the disk rejects writes.
         read_only: bool,
-        /// Serial, at most 20 bytes of ASCII (VIRTIO_BLK_T_GET_ID).
+        /// Serial number, at most 20 bytes of ASCII (VIRTIO_BLK_T_GET_ID).
         serial: String,
     },
     /// A NIC.
@@ -92,9 +93,9 @@ pub enum DeviceConfig {
     /// A source of entropy.
     Rng,
     /// The power button. Every board has exactly one, after the configurable slots.
-    Button,
-    /// The orbit port, through which guest programs run tasks in copies of the machine.
-    Orbit,
+    PowerButton,
+    /// A virtio port through which guest programs run functions ("orbits") in a forked copy of the VM.
+    OrbitPort,
 }
 
 /// The software that runs at reset.

@@ -1,13 +1,13 @@
 //! The state digest: hashes of harts, devices and RAM that two replicas compare.
 //!
-//! Equal states give equal digests, regardless of earlier digests, caches, run boundaries or prehashing. The
-//! RAM hash is incremental: only pages written since the previous digest are rehashed, and this can be done
-//! ahead of time in batches to keep guest pauses short. A page's hash is seeded with its number, which
-//! detects swapped pages. A zero page hashes to 0, so untouched RAM is never read.
+//! Equal states give equal digests, regardless of earlier digests, caches, where execution paused, or prehashing. The
+//! RAM hash is incremental: only pages written since the previous digest are rehashed, and this can be done ahead of
+//! time in batches to keep guest pauses short. A page's hash is seeded with its number, which detects swapped pages. A
+//! zero page hashes to 0, so untouched RAM is never read.
 
-use crate::computer::Computer;
-use crate::computer::state::MachineV2;
 use crate::hart::state::HartV1;
+use crate::machine::RiscvMachine;
+use crate::machine::state::MachineV2;
 use crate::ram::{PAGE, RAM_BASE, Ram};
 use crate::state::encode;
 use alloc::vec;
@@ -20,8 +20,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub const MAX_CHANGED_PAGES: usize = 4096;
 
 /// Page hashes, as of the previous digest or later.
-pub(crate) struct Digester {
-    pages: Vec<u64>,
+pub(crate) struct RamHasher {
+    page_hashes: Vec<u64>,
     sum: u64,
     /// Pages taken from RAM's dirty set but not hashed yet. Has no duplicates, because it is refilled only
     /// when empty.
@@ -32,11 +32,11 @@ pub(crate) struct Digester {
     is_changed: Vec<bool>,
 }
 
-impl Digester {
-    /// Creates a digester for zero-filled RAM.
+impl RamHasher {
+    /// Creates a hasher for zero-filled RAM.
     pub(crate) fn new(pages: usize) -> Self {
         let (pending, changed) = (Vec::new(), Vec::new());
-        Self { pages: vec![0; pages], sum: 0, pending, changed, is_changed: vec![false; pages] }
+        Self { page_hashes: vec![0; pages], sum: 0, pending, changed, is_changed: vec![false; pages] }
     }
 
     /// Hashes up to `max_pages` dirty pages. Returns true if none remain.
@@ -46,15 +46,15 @@ impl Digester {
                 self.pending = ram.take_digest_dirty();
             }
             let Some(page) = self.pending.pop() else { return true };
-            self.hash(ram, page);
+            self.rehash_page(ram, page);
         }
         false
     }
 
-    fn hash(&mut self, ram: &Ram, page: u32) {
+    fn rehash_page(&mut self, ram: &Ram, page: u32) {
         let new = hash_page(ram, page as usize);
         let (Some(hash), Some(is_changed)) =
-            (self.pages.get_mut(page as usize), self.is_changed.get_mut(page as usize))
+            (self.page_hashes.get_mut(page as usize), self.is_changed.get_mut(page as usize))
         else {
             return;
         };
@@ -92,13 +92,13 @@ fn hash_of<T: Serialize>(value: &T) -> u64 {
     xxh3_64(&encode(value))
 }
 
-impl Computer {
+impl RiscvMachine {
     /// Computes the current digest. The device hashes end with one for the clock and the scheduler.
     pub(crate) fn state_digest(&mut self) -> Digest {
         let changed = self.digester.update(&mut self.ram);
         let page = |&page: &u32| PageHash {
             page: RAM_BASE / PAGE_BYTES + u64::from(page),
-            hash: self.digester.pages.get(page as usize).copied().unwrap_or(0),
+            hash: self.digester.page_hashes.get(page as usize).copied().unwrap_or(0),
         };
         let changed = changed.iter().map(page).collect();
         let section = |(kind, version, bytes): (u16, u16, Vec<u8>)| {
@@ -128,29 +128,29 @@ mod tests {
     use crate::config::Config;
     use pollux_machine::Replayable;
 
-    fn machine() -> Computer {
+    fn machine() -> RiscvMachine {
         let config = Config { ram_bytes: 1 << 20, harts: 1, devices: Vec::new(), rtc_base_ns: 0, ..Config::default() };
-        Computer::assemble(&config, Board::new(&config))
+        RiscvMachine::assemble(&config, Board::new(&config))
     }
 
-    fn write(m: &mut Computer, page: u64, value: u64) {
-        m.ram.write_u64(GuestAddr(RAM_BASE + page * PAGE_BYTES), value).expect("the page is RAM");
+    fn write(m: &mut RiscvMachine, page: u64, value: u64) {
+        m.ram.write_u64(GuestAddr(RAM_BASE + page * PAGE_BYTES), value).expect("write to guest RAM");
     }
 
     #[test]
     fn prehashing_does_not_change_digest() {
-        let (mut at_once, mut ahead) = (machine(), machine());
+        let (mut without_prehash, mut with_prehash) = (machine(), machine());
         for round in 0..20_u64 {
-            for m in [&mut at_once, &mut ahead] {
+            for m in [&mut without_prehash, &mut with_prehash] {
                 (0..40).for_each(|i| write(m, (i * 7 + round) % 50 + round, i));
             }
             // Leave some pages hashed and some pending, then write to both kinds and to new pages.
-            ahead.prepare_digest(round as usize);
-            for m in [&mut at_once, &mut ahead] {
+            with_prehash.prepare_digest(round as usize);
+            for m in [&mut without_prehash, &mut with_prehash] {
                 (0..30).for_each(|i| write(m, (i * 11 + round) % 60 + round, i + 1));
             }
-            ahead.prepare_digest(5);
-            assert_eq!(at_once.digest(), ahead.digest(), "round {round}");
+            with_prehash.prepare_digest(5);
+            assert_eq!(without_prehash.digest(), with_prehash.digest(), "round {round}");
         }
     }
 
@@ -166,6 +166,6 @@ mod tests {
         assert!(!m.prepare_digest(1));
         assert!(m.prepare_digest(1));
         assert_eq!(m.digest().changed.len(), 10);
-        assert_eq!(m.digest().changed.len(), 0, "nothing has changed since");
+        assert_eq!(m.digest().changed.len(), 0, "no page changed since the previous digest");
     }
 }

@@ -1,12 +1,13 @@
-//! The interface through which a binary translator replaces the interpreter's inner loop.
+//! The interface through which a binary translator (an *engine*) replaces the interpreter's inner loop.
 //!
-//! An engine must not be visible to the guest: its effect on the hart and RAM must equal the interpreter's,
-//! step for step. It can fall back to [`Guest::interpret`] for any instruction.
+//! An engine must not be visible to the guest: its effect on the hart and RAM must equal the interpreter's after every
+//! *step* (attempted instruction). It can fall back to [`Guest::interpret`] for any instruction.
 //!
-//! This crate contains no `unsafe` code. It only hands out raw addresses, described by [`layout`], and the
-//! engine is responsible for using them safely.
+//! A *context* is a number in a TLB tag that identifies one half of an address space and its privileges. A *decoded
+//! page* is a page in the interpreter's decode cache.
 //!
-//! Translation is in `pollux-codegen`, and executable memory is in `pollux-jit`.
+//! This crate contains no `unsafe` code. It only hands out raw addresses, described by [`layout`], and the engine is
+//! responsible for using them safely. Translation is in `pollux-codegen`, and executable memory is in `pollux-jit`.
 
 use crate::hart::code::PageOrigin;
 use crate::hart::csr::{envcfg, status};
@@ -64,45 +65,43 @@ pub mod layout {
     pub const STVEC: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, stvec);
     /// `frm`.
     pub const FRM: usize = offset_of!(Hart, csrs) + offset_of!(Csrs, frm);
-    /// Steps that did not retire.
-    pub const TRAPPED: usize = offset_of!(Hart, trapped);
+    /// Number of steps that trapped instead of retiring.
+    pub const TRAP_COUNT: usize = offset_of!(Hart, trapped);
     /// Guest physical address of the doubleword that `lr` reserved; 0 if there is none.
     pub const RESERVATION: usize = offset_of!(Hart, reservation);
     /// Scratch area of [`ENGINE_WORDS`] words owned by the engine.
     pub const ENGINE: usize = offset_of!(Hart, engine);
     /// Size of the engine's scratch area, in words.
     pub const ENGINE_WORDS: usize = 240;
-    /// The load TLB: an array of two-word entries, each a tag and the delta from virtual address to RAM
-    /// offset.
+    /// The load TLB: an array of two-word entries, each a tag and the delta from virtual address to RAM offset.
     ///
-    /// The index for an address is `(address ^ mix) >> 12` modulo [`TLB_ENTRIES`]. The entry is valid if its
-    /// tag equals `address & (!0xfff | bytes - 1) | context`. The mix and context are those of the address's
-    /// half (lower or upper) in [`DATA_MIXES`] and [`DATA_CONTEXTS`]. Using the other half's context cannot
-    /// produce a false hit, because a lower half never shares its context with another address space's upper
-    /// half.
+    /// The index for an address is `(address ^ hash) >> 12` modulo [`TLB_ENTRIES`]. The entry is valid if its tag
+    /// equals `address & (!0xfff | bytes - 1) | context`. The hash and context are those of the address's half (lower
+    /// or upper) in [`DATA_INDEX_HASHES`] and [`DATA_CONTEXTS`]. Using the other half's context cannot produce a false
+    /// hit, because a lower half never shares its context with another address space's upper half.
     pub const TLB_READ: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, read);
     /// The store TLB, laid out like [`TLB_READ`].
     pub const TLB_WRITE: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, write);
-    /// The fetch TLB, used with [`FETCH_MIXES`] and [`FETCH_CONTEXTS`]. The low 32 bits of an entry's second
+    /// The fetch TLB, used with [`FETCH_INDEX_HASHES`] and [`FETCH_CONTEXTS`]. The low 32 bits of an entry's second
     /// word are the index of the decoded page.
     pub const TLB_FETCH: usize = offset_of!(Hart, tlb) + offset_of!(Tlb, fetch);
-    /// Entries in each array.
+    /// Number of entries in each TLB.
     pub const TLB_ENTRIES: usize = ENTRIES;
     /// TLB contexts for loads and stores: first for the lower half of the address space, then for the upper
     /// half.
     pub const DATA_CONTEXTS: usize = offset_of!(Hart, data) + offset_of!(Contexts, tags);
-    /// Precomputed contexts, each pair followed by its mixes: for U-mode, for S-mode, and for S-mode data
+    /// Precomputed contexts, each pair followed by its index hashes: for U-mode, for S-mode, and for S-mode data
     /// accesses with SUM. They are valid while MXR and MPRV are clear, and until the interpreter runs.
-    pub const VIEWS: usize = offset_of!(Hart, views);
-    /// Size of one entry of [`VIEWS`]: two contexts and two mixes.
-    pub const VIEW_BYTES: usize = size_of::<Contexts>();
+    pub const MODE_CONTEXTS: usize = offset_of!(Hart, views);
+    /// Size of one entry of [`MODE_CONTEXTS`]: two contexts and two index hashes.
+    pub const MODE_CONTEXTS_BYTES: usize = size_of::<Contexts>();
     /// TLB contexts for fetches. A virtual address keeps its mapping while the context of its half is
     /// unchanged.
     pub const FETCH_CONTEXTS: usize = offset_of!(Hart, fetches) + offset_of!(Contexts, tags);
     /// See [`TLB_READ`].
-    pub const DATA_MIXES: usize = offset_of!(Hart, data) + offset_of!(Contexts, mixes);
+    pub const DATA_INDEX_HASHES: usize = offset_of!(Hart, data) + offset_of!(Contexts, mixes);
     /// See [`TLB_FETCH`].
-    pub const FETCH_MIXES: usize = offset_of!(Hart, fetches) + offset_of!(Contexts, mixes);
+    pub const FETCH_INDEX_HASHES: usize = offset_of!(Hart, fetches) + offset_of!(Contexts, mixes);
 
     /// Virtual nanoseconds per tick of `time`.
     pub const NS_PER_TICK: u64 = crate::hart::csr::NS_PER_TICK;
@@ -125,9 +124,9 @@ pub mod layout {
         pub const SUM: u64 = status::SUM;
         /// The bits, other than SUM, that affect address translation.
         pub const MXR_OR_MPRV: u64 = status::MXR | status::MPRV;
-        /// Of `mstatus`: `sret` traps.
+        /// The `mstatus` bit that makes `sret` trap.
         pub const TSR: u64 = status::TSR;
-        /// Of `mstatus`: `sfence.vma` traps.
+        /// The `mstatus` bit that makes `sfence.vma` trap.
         pub const TVM: u64 = status::TVM;
         /// Floating-point state. All ones means dirty.
         pub const FS: u64 = status::FS;
@@ -136,7 +135,7 @@ pub mod layout {
     }
 
     const _: () = assert!(size_of::<Entry>() == 16 && offset_of!(Entry, tag) == 0);
-    const _: () = assert!(DATA_MIXES == DATA_CONTEXTS + 16 && FETCH_MIXES == FETCH_CONTEXTS + 16);
+    const _: () = assert!(DATA_INDEX_HASHES == DATA_CONTEXTS + 16 && FETCH_INDEX_HASHES == FETCH_CONTEXTS + 16);
     const _: () = assert!(size_of::<FetchEntry>() == 16 && offset_of!(FetchEntry, code_page) == 8);
 }
 
@@ -148,7 +147,7 @@ pub enum FetchPage {
     /// A page whose instructions must be fetched one by one.
     Uncached,
     /// TLB miss. The interpreter will report it, and the machine will fill the TLB.
-    Unknown,
+    TlbMiss,
 }
 
 /// The result of [`Guest::refill_data_tlb`].
@@ -178,11 +177,11 @@ impl<'a, 'b> Guest<'a, 'b> {
         Self { hart, ram, env, icount_base, steps_base }
     }
 
-    /// Interprets at most `limit` steps. `done` is the number of steps already executed in this run. With
-    /// `one_block`, stops after the first jump.
-    pub fn interpret(&mut self, done: u64, limit: u64, one_block: bool) -> u64 {
-        self.env.icount_base = self.icount_base + done;
-        self.env.steps_base = self.steps_base.wrapping_add(done);
+    /// Interprets at most `limit` steps. `steps_done` is the number of steps that the engine has already executed in
+    /// this call. With `one_block`, stops after the first jump.
+    pub fn interpret(&mut self, steps_done: u64, limit: u64, one_block: bool) -> u64 {
+        self.env.icount_base = self.icount_base + steps_done;
+        self.env.steps_base = self.steps_base.wrapping_add(steps_done);
         if one_block {
             execute::run::<true>(self.hart, self.ram, self.env, limit)
         } else {
@@ -238,8 +237,8 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.hart.data.tags
     }
 
-    /// Returns a counter that changes when context numbers are reassigned. The engine must then discard any
-    /// it has stored.
+    /// Returns a counter that changes when context numbers are reassigned. The engine must then discard the context
+    /// numbers that it has stored.
     #[must_use]
     pub fn context_epoch(&self) -> u64 {
         self.hart.tlb.epoch()
@@ -249,19 +248,19 @@ impl<'a, 'b> Guest<'a, 'b> {
     /// did.
     pub fn refill_fetch_tlb(&mut self) -> bool {
         let pc = self.hart.pc;
-        fetch::refill(self.hart, self.ram, self.env.code, pc)
+        fetch::try_refill_tlb(self.hart, self.ram, self.env.code, pc)
     }
 
     /// Fills the TLB for an upcoming load or store. Never sets an accessed or dirty bit, because the entry
     /// could be in a page of running code.
     pub fn refill_data_tlb(&mut self, addr: u64, store: bool) -> TlbFill {
-        let flagged = self.ram.flagged();
+        let flagged = self.ram.flag_count();
         let access = if store { Access::Store } else { Access::Load };
         let is_ram = memory::prefill_tlb(self.hart, self.ram, addr, access);
         let entries = if store { &self.hart.tlb.write } else { &self.hart.tlb.read };
         let is_cached = entries[self.hart.data.slot(addr)].tag == addr & PAGE_MASK | self.hart.data.tag(addr);
         match is_ram && is_cached {
-            true if self.ram.flagged() == flagged => TlbFill::Cached,
+            true if self.ram.flag_count() == flagged => TlbFill::Cached,
             true => TlbFill::CachedWithNewTables,
             false => TlbFill::Miss,
         }
@@ -269,31 +268,31 @@ impl<'a, 'b> Guest<'a, 'b> {
 
     /// Looks up `pc` in the fetch TLB.
     #[must_use]
-    pub fn page(&self) -> FetchPage {
+    pub fn fetch_page(&self) -> FetchPage {
         let pc = self.hart.pc;
         let entry = &self.hart.tlb.fetch[self.hart.fetches.slot(pc)];
         if entry.tag != pc & PAGE_MASK | self.hart.fetches.tag(pc) {
-            return FetchPage::Unknown;
+            return FetchPage::TlbMiss;
         }
         match self.env.code.origin(entry.code_page) {
-            Some(PageOrigin { cached: true, .. }) => FetchPage::Cached(entry.code_page),
+            Some(PageOrigin { is_cacheable: true, .. }) => FetchPage::Cached(entry.code_page),
             Some(_) => FetchPage::Uncached,
-            None => FetchPage::Unknown,
+            None => FetchPage::TlbMiss,
         }
     }
 
-    /// Returns the index and RAM offset of the decoded page after that of `pc`, if its translated code may be
-    /// cached, and puts it in the TLB. Has no guest-visible effect, and so finds only pages that have been
-    /// executed.
+    /// Returns the index and RAM offset of the decoded page that follows the page of `pc`, if its translated code may
+    /// be cached, and puts that page in the TLB. To avoid guest-visible effects, it finds only pages that have already
+    /// been executed.
     pub fn next_page(&mut self) -> Option<(u32, u64)> {
         let next = (self.hart.pc & PAGE_MASK).wrapping_add(PAGE as u64);
         let slot = self.hart.fetches.slot(next);
-        let is_known = self.hart.tlb.fetch[slot].tag == next | self.hart.fetches.tag(next);
-        if !is_known && !fetch::refill(self.hart, self.ram, self.env.code, next) {
+        let is_in_tlb = self.hart.tlb.fetch[slot].tag == next | self.hart.fetches.tag(next);
+        if !is_in_tlb && !fetch::try_refill_tlb(self.hart, self.ram, self.env.code, next) {
             return None;
         }
         let entry = &self.hart.tlb.fetch[slot];
-        let origin = self.env.code.origin(entry.code_page).filter(|origin| origin.cached)?;
+        let origin = self.env.code.origin(entry.code_page).filter(|origin| origin.is_cacheable)?;
         Some((entry.code_page, self.ram.offset(origin.physical, PAGE as u64)? as u64))
     }
 
@@ -304,7 +303,7 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.ram.page(self.ram.offset(origin.physical, PAGE as u64)? / PAGE)
     }
 
-    /// Flags a decoded page, so that stores to it are reported to [`Guest::take_stale`].
+    /// Flags a decoded page as code, so that [`Guest::take_overwritten_code`] reports stores to it.
     pub fn mark_code(&mut self, page: u32) {
         if let Some(origin) = self.env.code.origin(page)
             && let Some(at) = self.ram.offset(origin.physical, PAGE as u64)
@@ -314,20 +313,20 @@ impl<'a, 'b> Guest<'a, 'b> {
     }
 
     /// Takes a written range of a decoded page: (page, first byte, last byte).
-    pub fn take_stale(&mut self) -> Option<(u32, u16, u16)> {
+    pub fn take_overwritten_code(&mut self) -> Option<(u32, u16, u16)> {
         self.env.code.take_written()
     }
 
-    /// Returns a counter that changes within a run whenever a page is flagged, so that stores to it must be
-    /// interpreted.
+    /// Returns a counter that changes whenever a page is flagged as code or as a page table. Stores to such a page must
+    /// be interpreted.
     #[must_use]
-    pub fn flagged_pages(&self) -> u64 {
-        self.ram.flagged()
+    pub fn page_flag_count(&self) -> u64 {
+        self.ram.flag_count()
     }
 
-    /// Returns whether [`Guest::take_stale`] would return a range.
+    /// Returns whether [`Guest::take_overwritten_code`] would return a range.
     #[must_use]
-    pub fn has_stale(&self) -> bool {
+    pub fn has_overwritten_code(&self) -> bool {
         self.env.code.has_written()
     }
 
@@ -353,14 +352,14 @@ impl<'a, 'b> Guest<'a, 'b> {
     #[must_use]
     pub fn cbo_zero_enabled(&self) -> [bool; 3] {
         [self.hart.mode, Mode::User, Mode::Supervisor]
-            .map(|mode| system::block_op_enabled(self.hart, mode, envcfg::CBZE))
+            .map(|mode| system::is_cache_block_op_enabled(self.hart, mode, envcfg::CBZE))
     }
 
     /// Returns whether each mode may read `time`, indexed by mode number. Index 2 is reserved.
     #[must_use]
     pub fn time_readable(&self) -> [bool; 4] {
-        let reads = |mode| self.hart.may_read_counter(mode, csr::TIME);
-        [reads(Mode::User), reads(Mode::Supervisor), false, reads(Mode::Machine)]
+        let can_read = |mode| self.hart.may_read_counter(mode, csr::TIME);
+        [can_read(Mode::User), can_read(Mode::Supervisor), false, can_read(Mode::Machine)]
     }
 
     /// Returns the linear mapping from steps to virtual time: the steps between its origin and this run, the
@@ -373,9 +372,9 @@ impl<'a, 'b> Guest<'a, 'b> {
         Some((steps, clock.base.0, clock.rate.0))
     }
 
-    /// Returns the fetch contexts of U-mode and S-mode ([`layout::VIEWS`]).
+    /// Returns the fetch contexts of U-mode and S-mode ([`layout::MODE_CONTEXTS`]).
     #[must_use]
-    pub fn views(&self) -> [[u64; 2]; 2] {
+    pub fn mode_contexts(&self) -> [[u64; 2]; 2] {
         [self.hart.views[0].tags, self.hart.views[1].tags]
     }
 
@@ -385,8 +384,8 @@ impl<'a, 'b> Guest<'a, 'b> {
         self.env.lines
     }
 
-    /// Ors accrued exceptions into `fflags`. Floating point must be dirty already.
-    pub fn accrue(&mut self, fflags: u64) {
+    /// ORs accrued exceptions into `fflags`. The floating-point state must already be dirty.
+    pub fn accrue_fflags(&mut self, fflags: u64) {
         self.hart.csrs.fflags |= fflags & 31;
     }
 

@@ -9,18 +9,18 @@
 //!
 //! The caches are in `mmu`, `hart::code` and `digest`. Memory-mapped devices are in `board`.
 
-mod changes;
-mod frozen;
-mod stops;
+mod cow;
+mod debug;
+mod dirty;
 mod tables;
 
 use alloc::vec;
 use alloc::vec::Vec;
-use changes::DirtyTracker;
-use frozen::Frozen;
+use cow::CowState;
+pub use debug::{DebugTriggers, TriggerHit};
+use dirty::DirtyTracker;
 use pollux_machine::Memory;
 use pollux_types::{GuestAddr, PAGE_BYTES};
-pub use stops::{Stopped, Stops};
 pub(crate) use tables::{StaleTranslation, TableRole};
 
 /// Guest physical address of the first byte of RAM, as on QEMU's `virt` board.
@@ -36,20 +36,20 @@ const MAX_DEVICE_WORK: u64 = 16 << 20;
 pub(crate) mod flag {
     /// Instructions decoded from this page are cached.
     pub(crate) const CODE: u8 = 1;
-    /// Translations cached from page-table entries in this page.
+    /// Cached translations were read from page table entries in this page.
     pub(crate) const PAGE_TABLE: u8 = 2;
     /// The page's hash in the digest is up to date.
     pub(crate) const DIGEST_CLEAN: u8 = 4;
     /// Not written since the last checkpoint.
-    pub(crate) const CLEAN: u8 = 8;
+    pub(crate) const CHECKPOINT_CLEAN: u8 = 8;
     /// Part of a copy-on-write snapshot: copy the page before the first write.
-    pub(crate) const FROZEN: u8 = 16;
-    /// A root table whose upper half is identified by content (`mmu`).
-    pub(crate) const ROOT: u8 = 32;
+    pub(crate) const SNAPSHOT_COW: u8 = 16;
+    /// A root page table whose upper half may share TLB entries with other address spaces (`mmu`).
+    pub(crate) const SHARED_ROOT: u8 = 32;
     /// Contains a debugger watchpoint.
     pub(crate) const WATCHED: u8 = 64;
-    /// Part of a checkpoint that is not read yet: copy before the first write.
-    pub(crate) const CHECKPOINT: u8 = 128;
+    /// Part of a checkpoint that has not been read yet: copy the page before the first write.
+    pub(crate) const CHECKPOINT_COW: u8 = 128;
 }
 
 /// An address range is not entirely in RAM.
@@ -75,7 +75,7 @@ pub struct Ram {
     bytes: Memory,
     flags: Vec<u8>,
     /// Incremented whenever a page is flagged as a page table or as code.
-    flagged: u64,
+    flag_count: u64,
     /// Pages with `PAGE_TABLE` set.
     table_pages: Vec<u32>,
     /// The role of each page that has `PAGE_TABLE` set.
@@ -87,16 +87,16 @@ pub struct Ram {
     /// Pages written since the digest last hashed them.
     digest_dirty: Vec<u32>,
     /// Dirty tracking for checkpoints.
-    changes: DirtyTracker,
+    dirty_tracker: DirtyTracker,
     /// State of the copy-on-write snapshot.
-    frozen: Frozen,
+    cow_snapshot: CowState,
     /// Not machine state: breakpoints and watchpoints.
-    watch: stops::DebugState,
+    debug: debug::DebugState,
     stale_code: Vec<StaleCode>,
-    /// Individual stale translations. `stale_translations` means that all are stale.
-    stale_pages: Vec<StaleTranslation>,
+    /// Individual stale translations. If the flag below is set, all translations are stale.
+    stale_translation_list: Vec<StaleTranslation>,
     stale_translations: bool,
-    /// Set if any of the three fields above is, so that the store path checks only one.
+    /// Set if any code or translation is stale, so that the store path checks only one field.
     stale: bool,
     /// Bytes that devices have copied in the current run.
     device_work: u64,
@@ -117,25 +117,25 @@ impl Ram {
         Self {
             bytes: memory,
             flags: vec![flag::DIGEST_CLEAN; pages],
-            flagged: 0,
+            flag_count: 0,
             table_pages: Vec::new(),
             table_roles: vec![TableRole::Other; pages],
             table_writes: 0,
             written: vec![0; pages.div_ceil(64)],
             digest_dirty: Vec::new(),
-            changes: DirtyTracker::default(),
-            frozen: Frozen::default(),
-            watch: stops::DebugState::default(),
+            dirty_tracker: DirtyTracker::default(),
+            cow_snapshot: CowState::default(),
+            debug: debug::DebugState::default(),
             stale_code: Vec::new(),
-            stale_pages: Vec::new(),
+            stale_translation_list: Vec::new(),
             stale_translations: false,
             stale: false,
             device_work: 0,
         }
     }
 
-    /// Charges device work to the current run; see [`Self::is_work_budget_spent`].
-    pub(crate) fn charge(&mut self, bytes: u64) {
+    /// Counts bytes that a device copied towards the limit for this run; see [`Self::is_work_budget_spent`].
+    pub(crate) fn charge_device_work(&mut self, bytes: u64) {
         self.device_work = self.device_work.saturating_add(bytes);
     }
 
@@ -144,7 +144,7 @@ impl Ram {
         self.device_work = 0;
     }
 
-    /// Returns whether the run should return to the host. Without this limit, a few guest steps could make
+    /// Returns whether the machine should return to the host. Without this limit, a few guest instructions could make
     /// devices copy for seconds.
     pub(crate) fn is_work_budget_spent(&self) -> bool {
         self.device_work >= MAX_DEVICE_WORK
@@ -153,16 +153,16 @@ impl Ram {
     /// Replaces the contents with `next` on reboot. Returns the old memory, unless a copy-on-write snapshot
     /// still needs it.
     pub(crate) fn replace(&mut self, next: Self) -> Option<Memory> {
-        let flagged = self.flagged + next.flagged + 1;
+        let flagged = self.flag_count + next.flag_count + 1;
         let old = core::mem::replace(self, next);
-        self.flagged = flagged;
-        self.frozen = old.frozen;
-        self.watch = old.watch;
-        self.flag_watched();
+        self.flag_count = flagged;
+        self.cow_snapshot = old.cow_snapshot;
+        self.debug = old.debug;
+        self.flag_watched_pages();
         self.check_watched_reboot(&old.bytes);
-        self.changes = old.changes;
+        self.dirty_tracker = old.dirty_tracker;
         self.track_reboot(&old.bytes, &old.written);
-        self.frozen.retain_on_reboot(old.bytes, old.written)
+        self.cow_snapshot.retain_on_reboot(old.bytes, old.written)
     }
 
     /// Size in bytes.
@@ -191,7 +191,7 @@ impl Ram {
         (len <= size && offset <= size - len).then_some(offset as usize)
     }
 
-    fn range(&self, addr: GuestAddr, len: usize) -> Result<usize, BadAddress> {
+    fn checked_offset(&self, addr: GuestAddr, len: usize) -> Result<usize, BadAddress> {
         self.offset(addr.0, len as u64).ok_or(BadAddress { addr: addr.0, len: len as u64 })
     }
 
@@ -204,14 +204,14 @@ impl Ram {
 
     /// Copies RAM at `addr` out into `to`.
     pub fn read(&self, addr: GuestAddr, to: &mut [u8]) -> Result<(), BadAddress> {
-        let at = self.range(addr, to.len())?;
+        let at = self.checked_offset(addr, to.len())?;
         to.copy_from_slice(&self.bytes[at..at + to.len()]);
         Ok(())
     }
 
     /// Copies `from` into RAM at `addr`, and records the resulting cache invalidations.
     pub fn write(&mut self, addr: GuestAddr, from: &[u8]) -> Result<(), BadAddress> {
-        let start = self.range(addr, from.len())?;
+        let start = self.checked_offset(addr, from.len())?;
         let mut at = start;
         let mut rest = from;
         while !rest.is_empty() {
@@ -229,17 +229,17 @@ impl Ram {
 
     /// Reads a little-endian halfword.
     pub fn read_u16(&self, addr: GuestAddr) -> Result<u16, BadAddress> {
-        self.range(addr, 2).map(|at| u16::from_le_bytes(self.load(at)))
+        self.checked_offset(addr, 2).map(|at| u16::from_le_bytes(self.load(at)))
     }
 
     /// Reads a little-endian word.
     pub fn read_u32(&self, addr: GuestAddr) -> Result<u32, BadAddress> {
-        self.range(addr, 4).map(|at| u32::from_le_bytes(self.load(at)))
+        self.checked_offset(addr, 4).map(|at| u32::from_le_bytes(self.load(at)))
     }
 
     /// Reads a little-endian doubleword.
     pub fn read_u64(&self, addr: GuestAddr) -> Result<u64, BadAddress> {
-        self.range(addr, 8).map(|at| u64::from_le_bytes(self.load(at)))
+        self.checked_offset(addr, 8).map(|at| u64::from_le_bytes(self.load(at)))
     }
 
     /// Writes a little-endian halfword.
@@ -299,7 +299,7 @@ impl Ram {
     /// Handles the page's flags before `new` overwrites the bytes at `at`.
     #[cold]
     #[inline(never)]
-    fn before_write(&mut self, at: usize, new: &[u8], translations: bool) {
+    fn before_write(&mut self, at: usize, new: &[u8], invalidates_translations: bool) {
         let page = at / PAGE;
         let flags = self.flags[page];
         if flags & flag::CODE != 0 && !new.is_empty() {
@@ -308,11 +308,11 @@ impl Ram {
             self.stale_code.push(StaleCode { page: page as u32, first, last });
             self.stale = true;
         }
-        if flags & (flag::PAGE_TABLE | flag::ROOT) != 0 && translations {
+        if flags & (flag::PAGE_TABLE | flag::SHARED_ROOT) != 0 && invalidates_translations {
             self.before_table_write(at, new);
         }
-        if flags & flag::FROZEN != 0 {
-            self.copy_frozen_page(page);
+        if flags & flag::SNAPSHOT_COW != 0 {
+            self.copy_snapshot_page(page);
         }
         if flags & flag::WATCHED != 0 {
             self.check_watched_write(at, new);
@@ -322,29 +322,29 @@ impl Ram {
             // Every page starts with this flag, so its first write always gets here.
             self.written[page / 64] |= 1 << (page % 64);
         }
-        if flags & flag::CHECKPOINT != 0 {
+        if flags & flag::CHECKPOINT_COW != 0 {
             self.copy_captured_page(page);
         }
-        if flags & flag::CLEAN != 0 {
-            self.changes.dirty.push(page as u32);
+        if flags & flag::CHECKPOINT_CLEAN != 0 {
+            self.dirty_tracker.dirty.push(page as u32);
         }
-        self.flags[page] &= flag::CODE | flag::PAGE_TABLE | flag::ROOT | flag::WATCHED;
+        self.flags[page] &= flag::CODE | flag::PAGE_TABLE | flag::SHARED_ROOT | flag::WATCHED;
     }
 
-    /// Returns pointers to the bytes and the flags, for an engine that stores directly to unflagged pages.
+    /// Returns pointers to the bytes and the flags, for the JIT, which stores directly to pages without flags.
     pub(crate) fn addresses(&mut self) -> (*mut u8, *const u8) {
         (self.bytes.as_mut_ptr(), self.flags.as_ptr())
     }
 
     /// Flags a page as having cached decoded instructions.
     pub(crate) fn mark_code(&mut self, page: usize) {
-        self.flagged += u64::from(self.flags[page] & flag::CODE == 0);
+        self.flag_count += u64::from(self.flags[page] & flag::CODE == 0);
         self.flags[page] |= flag::CODE;
     }
 
     /// Returns how many times a page has been flagged as a page table or as code.
-    pub(crate) fn flagged(&self) -> u64 {
-        self.flagged
+    pub(crate) fn flag_count(&self) -> u64 {
+        self.flag_count
     }
 
     /// Clears the code flag of a page.
@@ -359,7 +359,7 @@ impl Ram {
         self.stale = self.stale_translations();
     }
 
-    /// Whether a store has made anything cached stale.
+    /// Returns whether a store has invalidated any cached code or translation.
     #[inline(always)]
     pub(crate) fn is_stale(&self) -> bool {
         self.stale
@@ -367,7 +367,7 @@ impl Ram {
 
     /// Returns whether any cached translation is stale.
     pub(crate) fn stale_translations(&self) -> bool {
-        self.stale_translations || !self.stale_pages.is_empty()
+        self.stale_translations || !self.stale_translation_list.is_empty()
     }
 
     /// Takes one range of stale decoded instructions.

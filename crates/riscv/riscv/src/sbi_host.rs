@@ -1,16 +1,16 @@
 //! Connects [`sbi`] to the machine, and sets up the hart state that firmware would prepare for a supervisor.
 
-use crate::computer::Computer;
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::pmp::Pmp;
 use crate::hart::{Activity, Hart, Mode};
+use crate::machine::RiscvMachine;
 use crate::sbi::{self, SbiHost, Shutdown};
 use pollux_types::{GuestAddr, Output};
 
 /// Delegated exceptions: all that S-mode or U-mode can raise, except `ecall` from S-mode.
-const DELEGATED: u64 = 0xb1ff;
+const DELEGATED_EXCEPTIONS: u64 = 0xb1ff;
 /// Allows reading `cycle`, `time` and `instret`.
-const COUNTERS: u64 = 7;
+const COUNTER_ENABLE_BITS: u64 = 7;
 
 /// Puts a hart into S-mode at `pc` as firmware would: traps delegated, all memory accessible, counters
 /// readable, and Sstc and cache-block operations enabled.
@@ -20,22 +20,22 @@ pub(crate) fn enter_supervisor(hart: &mut Hart, pc: u64, opaque: u64) {
     hart.x[10] = hart.csrs.hart_id;
     hart.x[11] = opaque;
     hart.pmp = Pmp::allow_all();
-    let c = &mut hart.csrs;
-    c.medeleg = DELEGATED;
-    c.mideleg = irq::DELEGABLE;
-    c.mcounteren = COUNTERS;
+    let csrs = &mut hart.csrs;
+    csrs.medeleg = DELEGATED_EXCEPTIONS;
+    csrs.mideleg = irq::DELEGABLE;
+    csrs.mcounteren = COUNTER_ENABLE_BITS;
     // Like OpenSBI. Linux expects user programs to be able to read `time`.
-    c.scounteren = COUNTERS;
-    c.menvcfg = envcfg::CBIE | envcfg::CBCFE | envcfg::CBZE | envcfg::AT_RESET | envcfg::STCE;
-    c.satp = 0;
-    c.mstatus &= !status::SIE;
+    csrs.scounteren = COUNTER_ENABLE_BITS;
+    csrs.menvcfg = envcfg::CBIE | envcfg::CBCFE | envcfg::CBZE | envcfg::AT_RESET | envcfg::STCE;
+    csrs.satp = 0;
+    csrs.mstatus &= !status::SIE;
     hart.refresh_contexts();
 }
 
-impl Computer {
+impl RiscvMachine {
     /// Handles the `ecall` that the current hart has just executed.
     pub(crate) fn sbi_call(&mut self) {
-        let hart = self.current;
+        let hart = self.current_hart_index;
         let x = &self.harts[hart].x;
         let (eid, fid) = (x[17], x[16]);
         let args = [x[10], x[11], x[12], x[13], x[14], x[15]];
@@ -48,7 +48,7 @@ impl Computer {
     }
 }
 
-impl SbiHost for Computer {
+impl SbiHost for RiscvMachine {
     fn hart_count(&self) -> u64 {
         self.harts.len() as u64
     }

@@ -1,31 +1,31 @@
 //! Snapshots: serializes and restores the complete machine state.
 //!
-//! A restored machine continues exactly as the original would. Caches, host resources, digests and zero pages
-//! are omitted. Every section has a version. Unknown sections and unsupported versions are rejected.
+//! A restored machine continues exactly as the original would. Caches, host resources, digests and zero pages are
+//! omitted. Every section has a version. Unknown sections and unsupported versions are rejected.
 //!
-//! The machine's section kinds are defined below; the board has its own. A snapshot can be streamed from a
-//! copy-on-write image ([`frozen`]) and restored incrementally ([`builder`]). Small machines can also be
-//! saved and restored in one call.
+//! The machine's section kinds are defined below; the board has its own. A snapshot can be streamed with copy-on-write
+//! while the machine runs (`cow`), and restored incrementally ([`builder`]). Small machines can also be saved and
+//! restored in one call.
 
 pub mod builder;
-pub(crate) mod changes;
+pub(crate) mod checkpoint;
+pub(crate) mod cow;
 pub(crate) mod entries;
-pub(crate) mod frozen;
 
 use crate::board::{self, Board};
 use crate::boot_image::{BootImage, ImageReader, needs_boot_image};
-use crate::computer::state::MachineV2;
-use crate::computer::{Computer, new_ram};
-use crate::config::{Config, MAX_HARTS, SLOTS};
+use crate::config::{Config, MAX_HARTS, VIRTIO_SLOTS};
 use crate::hart::Hart;
 use crate::hart::state::HartV1;
+use crate::machine::state::MachineV2;
+use crate::machine::{RiscvMachine, new_ram};
 use crate::ram::{PAGE, RAM_BASE};
-use crate::state::{Fields, INCONSISTENT, Saved, decode, encode};
+use crate::state::{Fields, INCONSISTENT, Persist, decode, encode};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
-use entries::Entries;
+use entries::PageEntryParser;
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_machine::{HeapMemory, MemorySource};
 use pollux_types::{GuestAddr, PAGE_BYTES};
@@ -52,7 +52,7 @@ const fn version_of(kind: u16) -> u16 {
     }
 }
 
-/// [`version_of`], for messages.
+/// Like [`version_of`], but takes a reference, for use in error messages.
 const fn supported_version(kind: &u16) -> u16 {
     version_of(*kind)
 }
@@ -75,7 +75,7 @@ impl fmt::Display for SectionName<'_> {
 }
 
 /// Pseudo field name for errors about invalid page entries.
-const PAGES: &str = "(page list)";
+const PAGE_LIST_FIELD: &str = "(page list)";
 /// Set in a page number if the page equals the boot image's, in which case its contents are omitted.
 const IN_BOOT_IMAGE: u32 = 1 << 31;
 /// Maximum RAM size in a snapshot, which limits what an untrusted snapshot can allocate.
@@ -133,16 +133,16 @@ pub enum SnapshotError {
 
 /// Writes each non-zero page as its number (32 bits, little-endian) and contents. A page that equals the boot
 /// image's is written as just its number with [`IN_BOOT_IMAGE`] set.
-fn write_ram(computer: &Computer, out: &mut Vec<u8>) {
-    for (page, content) in computer.ram.written_pages() {
-        if let Some((number, content)) = frozen::entry_of(computer.image.as_ref(), page, content) {
+fn write_ram(machine: &RiscvMachine, out: &mut Vec<u8>) {
+    for (page, content) in machine.ram.written_pages() {
+        if let Some((number, content)) = cow::page_entry(machine.boot_image.as_ref(), page, content) {
             out.extend_from_slice(&number.to_le_bytes());
             out.extend_from_slice(content);
         }
     }
 }
 
-/// The sections of a snapshot, each to be taken once.
+/// The sections of a snapshot as (kind, version, bytes). Decoding a section removes it.
 struct Sections(Vec<(u16, u16, Vec<u8>)>);
 
 impl Sections {
@@ -161,7 +161,7 @@ impl Sections {
 /// The decoded state, without RAM and the boot image.
 struct RestoredState {
     config: Config,
-    machine: MachineV2,
+    machine_state: MachineV2,
     harts: Vec<Hart>,
     board: Board,
 }
@@ -171,18 +171,18 @@ impl Sections {
     fn restore(mut self) -> Result<RestoredState, SnapshotError> {
         let malformed = |kind| SnapshotError::Malformed { kind, field: INCONSISTENT };
         let config = Config::from_state(self.decode(kind::CONFIG)?);
-        let machine: MachineV2 = self.decode(kind::MACHINE)?;
+        let machine_state: MachineV2 = self.decode(kind::MACHINE)?;
         let harts: Vec<HartV1> = self.decode(kind::HARTS)?;
         if !is_valid_config(&config) {
             return Err(malformed(kind::CONFIG));
         }
-        if machine.current >= config.harts {
+        if machine_state.current >= config.harts {
             return Err(malformed(kind::MACHINE));
         }
         let board = Board::restore(&config, self.0)?;
         let harts: Option<Vec<Hart>> = harts.iter().zip(0..).map(|(hart, id)| hart.restore(id)).collect();
         let harts = harts.filter(|harts| harts.len() == config.harts as usize).ok_or(malformed(kind::HARTS))?;
-        Ok(RestoredState { config, machine, harts, board })
+        Ok(RestoredState { config, machine_state, harts, board })
     }
 }
 
@@ -190,7 +190,7 @@ fn is_valid_config(config: &Config) -> bool {
     (PAGE_BYTES..=MAX_RAM_BYTES).contains(&config.ram_bytes)
         && config.ram_bytes.is_multiple_of(PAGE_BYTES)
         && (1..=MAX_HARTS).contains(&config.harts)
-        && config.devices.len() <= SLOTS
+        && config.devices.len() <= VIRTIO_SLOTS
 }
 
 /// Restores the boot image, which must be present if and only if the machine reboots in place.
@@ -200,7 +200,9 @@ fn restore_image(config: &Config, image: Option<ImageReader>) -> Result<Option<B
         None if needs_boot_image(config) => Err(SnapshotError::Missing { kind }),
         None => Ok(None),
         Some(_) if !needs_boot_image(config) => Err(SnapshotError::Unknown { kind }),
-        Some(image) => image.finish(config.ram_bytes).map(Some).ok_or(SnapshotError::Malformed { kind, field: PAGES }),
+        Some(image) => {
+            image.finish(config.ram_bytes).map(Some).ok_or(SnapshotError::Malformed { kind, field: PAGE_LIST_FIELD })
+        }
     }
 }
 
@@ -210,18 +212,18 @@ pub(crate) fn check_version(kind: u16, version: u16) -> Result<(), SnapshotError
 }
 
 /// Writes the next bytes of the RAM section into guest RAM. Returns `None` on an invalid page entry.
-fn fill_ram(computer: &mut Computer, entries: &mut Entries, bytes: &[u8]) -> Option<()> {
-    let Computer { ram, image, .. } = computer;
+fn fill_ram(machine: &mut RiscvMachine, entries: &mut PageEntryParser, bytes: &[u8]) -> Option<()> {
+    let RiscvMachine { ram, boot_image, .. } = machine;
     let len_of = |page: u32| if page & IN_BOOT_IMAGE == 0 { PAGE } else { 0 };
     entries.push(bytes, len_of, |page, content| {
         let number = page & !IN_BOOT_IMAGE;
-        let content = if page == number { content } else { image.as_ref()?.page(number)? };
+        let content = if page == number { content } else { boot_image.as_ref()?.page(number)? };
         ram.write(GuestAddr(RAM_BASE + u64::from(number) * PAGE_BYTES), content).ok()
     })
 }
 
-impl Computer {
-    /// All sections but RAM and boot image: the machine's, then the board's.
+impl RiscvMachine {
+    /// Returns all sections except RAM and the boot image: first the machine's, then the board's.
     fn sections(&self) -> Vec<(u16, u16, Vec<u8>)> {
         let harts: Vec<HartV1> = self.harts.iter().map(HartV1::capture).collect();
         let mut sections = alloc::vec![
@@ -241,7 +243,7 @@ impl Computer {
         for (kind, version, bytes) in self.sections() {
             container.section(kind, version, |out| out.extend_from_slice(&bytes));
         }
-        if let Some(image) = &self.image {
+        if let Some(image) = &self.boot_image {
             container.section(kind::BOOT, version_of(kind::BOOT), |out| image.write(out));
         }
         container.section(kind::RAM, version_of(kind::RAM), |out| write_ram(self, out));
@@ -251,46 +253,46 @@ impl Computer {
     /// Restores a machine from a complete snapshot. Verifies all checksums first. Sections may be in any
     /// order.
     pub fn restore(snapshot: &[u8]) -> Result<Self, SnapshotError> {
-        let all = container::decode(snapshot)?;
+        let all_sections = container::decode(snapshot)?;
         // RAM and the boot image are large, so avoid copying them.
-        let large = |kind| all.iter().find(move |section| section.0 == kind);
-        let rest = all.iter().filter(|section| !matches!(section.0, kind::RAM | kind::BOOT));
-        let rest = rest.map(|(kind, version, bytes)| (*kind, *version, bytes.to_vec())).collect();
-        let Some((_, version, ram)) = large(kind::RAM) else {
+        let find_section = |kind| all_sections.iter().find(move |section| section.0 == kind);
+        let small_sections = all_sections.iter().filter(|section| !matches!(section.0, kind::RAM | kind::BOOT));
+        let small_sections = small_sections.map(|(kind, version, bytes)| (*kind, *version, bytes.to_vec())).collect();
+        let Some((_, version, ram)) = find_section(kind::RAM) else {
             return Err(SnapshotError::Missing { kind: kind::RAM });
         };
         check_version(kind::RAM, *version)?;
         let mut image = None;
-        if let Some((kind, version, bytes)) = large(kind::BOOT) {
+        if let Some((kind, version, bytes)) = find_section(kind::BOOT) {
             check_version(*kind, *version)?;
             let mut reader = ImageReader::default();
-            reader.push(bytes).ok_or(SnapshotError::Malformed { kind: *kind, field: PAGES })?;
+            reader.push(bytes).ok_or(SnapshotError::Malformed { kind: *kind, field: PAGE_LIST_FIELD })?;
             image = Some(reader);
         }
-        let mut computer = Self::build(Sections(rest), image, Box::new(HeapMemory))?;
-        let mut entries = Entries::default();
-        let filled = fill_ram(&mut computer, &mut entries, ram).filter(|()| entries.is_complete());
-        filled.ok_or(SnapshotError::Malformed { kind: kind::RAM, field: PAGES })?;
-        Ok(computer)
+        let mut machine = Self::from_sections(Sections(small_sections), image, Box::new(HeapMemory))?;
+        let mut entries = PageEntryParser::default();
+        let result = fill_ram(&mut machine, &mut entries, ram).filter(|()| entries.is_complete());
+        result.ok_or(SnapshotError::Malformed { kind: kind::RAM, field: PAGE_LIST_FIELD })?;
+        Ok(machine)
     }
 
     /// Builds a machine with empty RAM from the other sections.
-    fn build(
+    fn from_sections(
         sections: Sections,
         image: Option<ImageReader>,
         mut memory: Box<dyn MemorySource>,
     ) -> Result<Self, SnapshotError> {
-        let RestoredState { config, machine, harts, board } = sections.restore()?;
+        let RestoredState { config, machine_state, harts, board } = sections.restore()?;
         let no_memory = SnapshotError::NoMemory { bytes: config.ram_bytes };
         let ram = new_ram(&mut *memory, config.ram_bytes).ok_or(no_memory)?;
-        let mut computer = Self::assemble_in(&config, board, ram, memory);
-        computer.harts = harts;
-        computer.image = restore_image(&config, image)?;
-        if let Some(image) = &mut computer.image {
-            image.move_to(&mut *computer.memory);
+        let mut machine = Self::assemble_in(&config, board, ram, memory);
+        machine.harts = harts;
+        machine.boot_image = restore_image(&config, image)?;
+        if let Some(image) = &mut machine.boot_image {
+            image.move_to(&mut *machine.memory_source);
         }
-        machine.apply(&mut computer);
-        Ok(computer)
+        machine_state.apply(&mut machine);
+        Ok(machine)
     }
 
     /// Returns a hart's registers as (name, value) pairs, for reporting a divergence.

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// A runtime type that can be saved and restored.
-pub(crate) trait Saved: Sized {
+pub(crate) trait Persist: Sized {
     /// The serializable form.
     type State;
 
@@ -43,7 +43,7 @@ pub(crate) const TRAILING_BYTES: &str = "(trailing bytes)";
 /// config.
 pub(crate) const INCONSISTENT: &str = "(inconsistent values)";
 /// Pseudo field name for errors about the length of a list.
-const LENGTH: &str = "(list length)";
+const LIST_LENGTH: &str = "(list length)";
 
 /// Decodes one field and advances `bytes`.
 pub(crate) fn field<'a, T: DeserializeOwned>(bytes: &mut &'a [u8], name: &'static str) -> Result<T, &'static str> {
@@ -56,14 +56,14 @@ impl<T: Fields> Fields for Vec<T> {
     const FIELDS: &'static str = T::FIELDS;
 
     fn read(mut bytes: &[u8]) -> Result<(Self, &[u8]), &'static str> {
-        let count: usize = field(&mut bytes, LENGTH)?;
-        let mut all = Self::new();
+        let count: usize = field(&mut bytes, LIST_LENGTH)?;
+        let mut items = Self::new();
         for _ in 0..count {
-            let (one, rest) = T::read(bytes)?;
-            all.push(one);
+            let (item, rest) = T::read(bytes)?;
+            items.push(item);
             bytes = rest;
         }
-        Ok((all, bytes))
+        Ok((items, bytes))
     }
 }
 
@@ -97,7 +97,7 @@ macro_rules! reading {
 }
 pub(crate) use reading;
 
-/// Defines a state.
+/// Defines a state struct that has no runtime counterpart with the same fields.
 macro_rules! fields {
     ($(#[$doc:meta])* $state:ident { $($field:ident: $type:ty),* $(,)? }) => {
         $(#[$doc])*
@@ -111,39 +111,39 @@ macro_rules! fields {
 }
 pub(crate) use fields;
 
-/// Defines the state struct of a runtime struct and implements `Saved`. Fails to compile if a field is not
-/// listed or has a different type.
+/// Defines the state struct of a runtime struct and implements `Persist`. Fails to compile if a field is not listed or
+/// has a different type.
 macro_rules! state {
-    ($(#[$doc:meta])* $state:ident of $live:ident { $($field:ident: $type:ty),* $(,)? }) => {
+    ($(#[$doc:meta])* $state:ident of $ty:ident { $($field:ident: $type:ty),* $(,)? }) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
         pub(crate) struct $state {
-            $(pub(crate) $field: <$type as $crate::state::Saved>::State,)*
+            $(pub(crate) $field: <$type as $crate::state::Persist>::State,)*
         }
 
         $crate::state::reading!($state { $($field: $type),* });
 
-        impl $crate::state::Saved for $live {
+        impl $crate::state::Persist for $ty {
             type State = $state;
 
             fn save(&self) -> $state {
                 let Self { $($field),* } = self;
-                $state { $($field: <$type as $crate::state::Saved>::save($field)),* }
+                $state { $($field: <$type as $crate::state::Persist>::save($field)),* }
             }
 
             fn from_state(state: $state) -> Self {
                 let $state { $($field),* } = state;
-                Self { $($field: <$type as $crate::state::Saved>::from_state($field)),* }
+                Self { $($field: <$type as $crate::state::Persist>::from_state($field)),* }
             }
         }
     };
 }
 pub(crate) use state;
 
-/// Implements `Saved` for types that are their own state.
-macro_rules! values {
+/// Implements `Persist` for types that are their own state.
+macro_rules! impl_persist_as_self {
     ($($value:ty),* $(,)?) => {
-        $(impl Saved for $value {
+        $(impl Persist for $value {
             type State = Self;
 
             fn save(&self) -> Self {
@@ -157,9 +157,9 @@ macro_rules! values {
     };
 }
 
-values!(bool, u8, u16, u32, u64, String, GuestAddr, Icount, VirtTime, ClockRate, DiskOp);
+impl_persist_as_self!(bool, u8, u16, u32, u64, String, GuestAddr, Icount, VirtTime, ClockRate, DiskOp);
 
-impl<T: Saved, const N: usize> Saved for [T; N] {
+impl<T: Persist, const N: usize> Persist for [T; N] {
     type State = [T::State; N];
 
     fn save(&self) -> Self::State {
@@ -171,7 +171,7 @@ impl<T: Saved, const N: usize> Saved for [T; N] {
     }
 }
 
-impl<T: Saved> Saved for Vec<T> {
+impl<T: Persist> Persist for Vec<T> {
     type State = Vec<T::State>;
 
     fn save(&self) -> Self::State {
@@ -183,7 +183,7 @@ impl<T: Saved> Saved for Vec<T> {
     }
 }
 
-impl<T: Saved> Saved for VecDeque<T> {
+impl<T: Persist> Persist for VecDeque<T> {
     type State = Vec<T::State>;
 
     fn save(&self) -> Self::State {
@@ -196,6 +196,6 @@ impl<T: Saved> Saved for VecDeque<T> {
 }
 
 state!(
-    /// The clock: version 1.
+    /// The virtual clock, version 1.
     ClockV1 of Clock { base_icount: Icount, base: VirtTime, rate: ClockRate }
 );

@@ -1,11 +1,12 @@
 //! Integration tests of the machine, built as one binary to save compile time.
 
 mod boot_files;
-mod changes;
+mod checkpoints;
 #[path = "chips/main.rs"]
 mod chips;
-mod freeze;
+mod cow_snapshot;
 mod golden;
+mod harness;
 mod hostile;
 mod isa_tests;
 mod reset;
@@ -14,4 +15,3 @@ mod snapshots;
 mod tiny;
 #[path = "virtio/main.rs"]
 mod virtio;
-mod world;

@@ -3,8 +3,8 @@
 //!
 //! A failure prints the seed. `HOSTILE_SEED=n cargo test -p pollux-riscv hostile::` reruns it.
 
-use crate::world::driver::*;
-use crate::world::{Random, bounds};
+use crate::harness::driver::*;
+use crate::harness::{Random, bounds};
 use pollux_riscv::board::{CLINT_BASE, FINISHER_BASE, PLIC_BASE, RTC_BASE, UART_BASE};
 use pollux_riscv::{DeviceConfig, RAM_BASE};
 use pollux_types::{ClockRate, ConsoleId, DiskRequest, DiskStatus, GuestAddr, Input, Output, VirtTime};
@@ -25,17 +25,17 @@ fn devices() -> Vec<DeviceConfig> {
     ]
 }
 
-/// FNV-1a: any hash will do.
+/// FNV-1a. The choice of hash is arbitrary.
 fn hash(seed: u64, bytes: &[u8]) -> u64 {
     bytes.iter().fold(seed, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 /// The hostile guest and its simulated host.
 struct HostileGuest {
-    bench: Bench,
+    fixture: BoardFixture,
     random: Random,
     rings: Vec<Ring>,
-    host: bounds::Host,
+    host: bounds::SimulatedHost,
     output_hash: u64,
     last_output: Option<Output>,
 }
@@ -43,21 +43,21 @@ struct HostileGuest {
 impl HostileGuest {
     fn new(seed: u64) -> Self {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let mut bench = Bench::new(devices());
+        let mut fixture = BoardFixture::new(devices());
         let mut rings = Vec::new();
         for (slot, queues) in [(0, 1), (1, 2), (2, 1), (3, 2)] {
             let size = QUEUE_SIZES[random.below(6) as usize];
-            rings.extend(bench.start(slot, queues, size));
+            rings.extend(fixture.init_device(slot, queues, size));
         }
-        Self { bench, random, rings, host: bounds::Host::default(), output_hash: 0, last_output: None }
+        Self { fixture, random, rings, host: bounds::SimulatedHost::default(), output_hash: 0, last_output: None }
     }
 
-    fn one_in(&mut self, one_in: u64) -> bool {
-        self.random.below(one_in) == 0
+    fn one_in(&mut self, n: u64) -> bool {
+        self.random.below(n) == 0
     }
 
     /// Returns a random address, usually in RAM, with a bias towards the rings and the edges.
-    fn addr(&mut self) -> u64 {
+    fn random_addr(&mut self) -> u64 {
         match self.random.below(16) {
             0 => self.random.below(u64::MAX),
             1 => u64::MAX - self.random.below(64),
@@ -70,7 +70,7 @@ impl HostileGuest {
     }
 
     /// Returns a random length, usually small or sector-sized and occasionally huge.
-    fn len(&mut self) -> u32 {
+    fn random_len(&mut self) -> u32 {
         match self.random.below(12) {
             0 => self.random.below(1 << 32) as u32,
             1 => u32::MAX - self.random.below(16) as u32,
@@ -81,11 +81,11 @@ impl HostileGuest {
         }
     }
 
-    fn scribble(&mut self) {
-        let addr = self.addr();
+    fn write_random_bytes(&mut self) {
+        let addr = self.random_addr();
         let bytes: Vec<u8> = (0..=self.random.below(24)).map(|_| self.random.below(256) as u8).collect();
         // Outside RAM nothing is written, as a hart's store would fault.
-        let _ = self.bench.ram.write(GuestAddr(addr), &bytes);
+        let _ = self.fixture.ram.write(GuestAddr(addr), &bytes);
     }
 
     fn write_desc(&mut self, index: usize) {
@@ -96,14 +96,14 @@ impl HostileGuest {
             2..6 => DESC_NEXT,
             _ => 0,
         };
-        let buf = Buf { addr: self.addr(), len: self.len(), writable: self.one_in(2) };
+        let buf = Buf { addr: self.random_addr(), len: self.random_len(), writable: self.one_in(2) };
         let next = if self.one_in(20) { self.random.below(1 << 16) } else { self.random.below(size) };
         let at = self.random.below(size) as u16;
-        self.rings[index].write_desc(&mut self.bench.ram, at, buf, flags, next as u16);
+        self.rings[index].write_desc(&mut self.fixture.ram, at, buf, flags, next as u16);
     }
 
     /// Submits a disk request with a valid header, so that some requests pass validation.
-    fn sane_request(&mut self) {
+    fn submit_valid_disk_request(&mut self) {
         let kind = [0u32, 1, 1, 4, 8, 3, 11, 13][self.random.below(8) as usize];
         let mut header = [&kind.to_le_bytes()[..], &[0; 4], &self.random.below(2100).to_le_bytes()].concat();
         if matches!(kind, 11 | 13) {
@@ -113,20 +113,20 @@ impl HostileGuest {
             header.extend(range.iter().flat_map(|word| word.to_le_bytes()));
         }
         let at = RAM_BASE + 0x20_0000 + 32 * self.random.below(64);
-        self.bench.ram.write(GuestAddr(at), &header).unwrap();
+        self.fixture.ram.write(GuestAddr(at), &header).unwrap();
         let len = 512 * (1 + self.random.below(4)) as u32;
         let data = Buf { addr: RAM_BASE + self.random.below(RAM_BYTES / 2), len, writable: kind != 1 };
-        let status = Buf { addr: self.addr(), len: 1, writable: true };
+        let status = Buf { addr: self.random_addr(), len: 1, writable: true };
         if self.rings[0].size >= 4 {
             let head = Buf { addr: at, len: header.len() as u32, writable: false };
             let bufs = if header.len() > 16 { vec![head, status] } else { vec![head, data, status] };
-            self.rings[0].offer(&mut self.bench, &bufs);
-            self.rings[0].kick(&mut self.bench);
+            self.rings[0].offer(&mut self.fixture, &bufs);
+            self.rings[0].kick(&mut self.fixture);
         }
     }
 
-    /// A chain of good buffers on any queue.
-    fn sane_chain(&mut self) {
+    /// Submits a chain of valid buffers on a random queue.
+    fn submit_valid_chain(&mut self) {
         let index = self.random.below(self.rings.len() as u64) as usize;
         let writable = self.one_in(2);
         let count = 1 + self.random.below(3).min(u64::from(self.rings[index].size) - 1);
@@ -135,46 +135,46 @@ impl HostileGuest {
             Buf { addr: RAM_BASE + 0x20_0000 + random.below(0x10_0000), len, writable }
         };
         let bufs: Vec<Buf> = (0..count).map(|_| buf(&mut self.random)).collect();
-        self.rings[index].offer_and_kick(&mut self.bench, &bufs);
+        self.rings[index].offer_and_kick(&mut self.fixture, &bufs);
     }
 
-    fn kick(&mut self) {
+    fn kick_with_random_descriptors(&mut self) {
         let index = self.random.below(self.rings.len() as u64) as usize;
         (0..self.random.below(4)).for_each(|_| self.write_desc(index));
         for _ in 0..self.random.below(6) {
             let size = u64::from(self.rings[index].size);
             let head = if self.one_in(20) { self.random.below(1 << 16) } else { self.random.below(size) };
-            self.rings[index].offer_head(&mut self.bench.ram, head as u16);
+            self.rings[index].offer_head(&mut self.fixture.ram, head as u16);
         }
         if self.one_in(30) {
             let at = self.rings[index].avail + 2;
-            self.bench.ram.write_u16(GuestAddr(at), self.random.below(1 << 16) as u16).unwrap();
+            self.fixture.ram.write_u16(GuestAddr(at), self.random.below(1 << 16) as u16).unwrap();
         }
-        self.rings[index].kick(&mut self.bench);
+        self.rings[index].kick(&mut self.fixture);
     }
 
-    fn restart(&mut self) {
+    fn reinitialize_device(&mut self) {
         let (slot, queues) = [(0, 1), (1, 2), (2, 1), (3, 2)][self.random.below(4) as usize];
         let size = QUEUE_SIZES[self.random.below(6) as usize];
         self.rings.retain(|ring| ring.slot != slot);
-        let rings = self.bench.start(slot, queues, size);
+        let rings = self.fixture.init_device(slot, queues, size);
         // The disk's ring must stay at index 0.
         let at = if slot == 0 { 0 } else { self.rings.len() };
         self.rings.splice(at..at, rings);
     }
 
-    fn touch_virtio(&mut self) {
+    fn access_virtio_register(&mut self) {
         let offset = if self.one_in(4) { self.random.below(0x200) } else { 4 * self.random.below(0x42) };
         let addr = pollux_riscv::board::VIRTIO_BASE + 0x1000 * self.random.below(SLOTS) + offset;
         let value = match self.random.below(4) {
             0 => self.random.below(1 << 32),
-            1 => self.addr(),
+            1 => self.random_addr(),
             _ => self.random.below(16),
         };
-        self.touch(addr, value);
+        self.load_or_store(addr, value);
     }
 
-    fn touch_devices(&mut self) {
+    fn access_platform_device(&mut self) {
         let base =
             [CLINT_BASE, PLIC_BASE, UART_BASE, RTC_BASE, FINISHER_BASE, 0, 0x1000][self.random.below(7) as usize];
         let window = [16, 0x100, 0x1_0000, 0x60_0000][self.random.below(4) as usize];
@@ -182,16 +182,16 @@ impl HostileGuest {
         let value = self.random.below(u64::MAX);
         // The finisher halts the machine, so access it rarely.
         if base != FINISHER_BASE || self.one_in(50) {
-            self.touch(addr, value);
+            self.load_or_store(addr, value);
         }
     }
 
-    fn touch(&mut self, addr: u64, value: u64) {
+    fn load_or_store(&mut self, addr: u64, value: u64) {
         let bytes = [1, 2, 4, 4, 4, 8][self.random.below(6) as usize];
         if self.one_in(2) {
-            self.output_hash = hash(self.output_hash, &self.bench.load(addr, bytes).unwrap_or(!0).to_le_bytes());
+            self.output_hash = hash(self.output_hash, &self.fixture.load(addr, bytes).unwrap_or(!0).to_le_bytes());
         } else {
-            self.bench.store(addr, bytes, value);
+            self.fixture.store(addr, bytes, value);
         }
     }
 
@@ -214,26 +214,26 @@ impl HostileGuest {
             6 => Input::Clock { time: VirtTime(self.random.below(u64::MAX)), rate: ClockRate::default() },
             _ => return self.complete_request(),
         };
-        self.host.complete(&input);
-        self.bench.apply(&input);
+        self.host.remove_completed(&input);
+        self.fixture.apply(&input);
     }
 
     /// Completes a pending or already completed request, sometimes with an error or a wrong length.
     fn complete_request(&mut self) {
         let nth = self.random.below(1 << 32) as usize;
-        let again = self.one_in(5);
+        let is_duplicate = self.one_in(5);
         let fill = self.random.below(256) as u8;
         let status = if self.one_in(8) { DiskStatus::IoError } else { DiskStatus::Ok };
-        let wrong = self.one_in(10);
-        let len = |requested: u32| if wrong { requested / 2 + 1 } else { requested };
-        if let Some(input) = self.host.answer(nth, again, status, fill, len) {
-            self.bench.apply(&input);
+        let has_wrong_length = self.one_in(10);
+        let len = |requested: u32| if has_wrong_length { requested / 2 + 1 } else { requested };
+        if let Some(input) = self.host.next_completion(nth, is_duplicate, status, fill, len) {
+            self.fixture.apply(&input);
         }
     }
 
     /// Checks that the outputs are within bounds.
     fn check_outputs(&mut self) {
-        for output in bounds::listen(&mut self.bench, DISK_BYTES) {
+        for output in bounds::take_checked_outputs(&mut self.fixture, DISK_BYTES) {
             match &output {
                 Output::Packet { slot: 1, .. }
                 | Output::Disk(DiskRequest { slot: 0, .. })
@@ -245,40 +245,46 @@ impl HostileGuest {
             }
             self.output_hash = hash(self.output_hash, format!("{output:?}").as_bytes());
             self.last_output = Some(output.clone());
-            self.host.hear(&output);
+            self.host.record_request(&output);
         }
-        self.host.check(&self.bench);
+        self.host.assert_pending_matches(&self.fixture);
     }
 
-    fn act(&mut self) {
+    fn perform_random_action(&mut self) {
         match self.random.below(24) {
-            0..3 => self.kick(),
-            3..7 => self.sane_chain(),
-            7..10 => self.sane_request(),
+            0..3 => self.kick_with_random_descriptors(),
+            3..7 => self.submit_valid_chain(),
+            7..10 => self.submit_valid_disk_request(),
             10..14 => self.inject_input(),
             14..16 => self.complete_request(),
-            16..18 => self.touch_virtio(),
-            18..20 => self.touch_devices(),
-            20 => self.scribble(),
-            21 => self.bench.save_and_restore(),
-            22 => _ = (self.bench.board.packet_room(&self.bench.ram, 1), self.bench.board.interrupts(0)),
-            _ => self.restart(),
+            16..18 => self.access_virtio_register(),
+            18..20 => self.access_platform_device(),
+            20 => self.write_random_bytes(),
+            21 => self.fixture.save_and_restore(),
+            22 => {
+                _ = (
+                    self.fixture.board.can_receive_packet(&self.fixture.ram, 1),
+                    self.fixture.board.pending_interrupts(0),
+                )
+            }
+            _ => self.reinitialize_device(),
         }
-        self.bench.now = VirtTime(self.bench.now.0 + self.random.below(1 << 40));
+        self.fixture.now = VirtTime(self.fixture.now.0 + self.random.below(1 << 40));
         self.check_outputs();
     }
 
     /// Hashes the outputs, the board state and the rings.
     fn digest(&self) -> u64 {
-        let state = self.bench.board.save().into_iter().fold(self.output_hash, |h, (_, _, bytes)| hash(h, &bytes));
-        // Rings and the buffers next to them; all of RAM would cost more than the rest of the test.
-        hash(state, self.bench.ram.slice(GuestAddr(RAM_BASE), 0x4_0000).unwrap())
+        let state = self.fixture.board.save().into_iter().fold(self.output_hash, |h, (_, _, bytes)| hash(h, &bytes));
+        // Hash only the start of RAM, which holds the rings. Hashing all of RAM would cost more than the rest of the
+        // test.
+        hash(state, self.fixture.ram.slice(GuestAddr(RAM_BASE), 0x4_0000).unwrap())
     }
 }
 
 fn run(seed: u64) -> u64 {
     let mut guest = HostileGuest::new(seed);
-    (0..ACTIONS).for_each(|_| guest.act());
+    (0..ACTIONS).for_each(|_| guest.perform_random_action());
     guest.digest()
 }
 
@@ -290,7 +296,7 @@ fn hostile_guest_cannot_break_board() {
     }
     for seed in 0..SEEDS {
         if std::panic::catch_unwind(|| run(seed)).is_err() {
-            panic!("replay: HOSTILE_SEED={seed} cargo test -p pollux-riscv hostile::");
+            panic!("to reproduce: HOSTILE_SEED={seed} cargo test -p pollux-riscv hostile::");
         }
     }
 }
@@ -300,7 +306,7 @@ fn same_seed_gives_same_state() {
     for seed in (0..SEEDS).step_by(10) {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }
-    assert_ne!(run(1), run(2), "the digest tells boards apart");
+    assert_ne!(run(1), run(2), "different seeds must give different digests");
 }
 
 #[test]
@@ -309,7 +315,7 @@ fn generator_exercises_every_device() {
     for seed in 0..SEEDS / 10 {
         let mut guest = HostileGuest::new(seed);
         for _ in 0..ACTIONS {
-            guest.act();
+            guest.perform_random_action();
             let last = guest.last_output.take();
             match last {
                 Some(Output::Packet { .. }) => frames += 1,
@@ -319,11 +325,12 @@ fn generator_exercises_every_device() {
                 _ => {}
             }
         }
-        (0..4)
-            .for_each(|slot| needs_reset[slot] += u32::from(guest.bench.status(slot as u8) & STATUS_NEEDS_RESET != 0));
-        completed += guest.rings.iter_mut().map(|ring| ring.take_used(&guest.bench).len()).sum::<usize>();
+        (0..4).for_each(|slot| {
+            needs_reset[slot] += u32::from(guest.fixture.status(slot as u8) & STATUS_NEEDS_RESET != 0)
+        });
+        completed += guest.rings.iter_mut().map(|ring| ring.take_used(&guest.fixture).len()).sum::<usize>();
     }
-    let all = [frames, disk, entropy, console, completed];
-    assert!(all.iter().all(|count| *count > 50), "{all:?}");
+    let counts = [frames, disk, entropy, console, completed];
+    assert!(counts.iter().all(|count| *count > 50), "{counts:?}");
     assert!(needs_reset.iter().all(|count| *count > 50), "{needs_reset:?}");
 }

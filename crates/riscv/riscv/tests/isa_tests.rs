@@ -4,13 +4,13 @@
 //! Each test runs once uninterrupted and once in short runs with cold caches. Both must end in the same
 //! state.
 
-use pollux_riscv::{Boot, Computer, Config, Machine, Replayable, StopReason};
+use pollux_riscv::{Boot, Config, Machine, Replayable, RiscvMachine, StopReason};
 use pollux_types::{ClockRate, Icount, Input, Output};
 
 const MAX_STEPS: u64 = 400_000_000;
 const BENCH: &[u8] = include_bytes!("../../../../guests/bench/bench.elf");
 
-fn machine(image: &[u8], harts: u32, as_kernel: bool) -> Computer {
+fn machine(image: &[u8], harts: u32, as_kernel: bool) -> RiscvMachine {
     let config = Config { ram_bytes: 32 << 20, harts, devices: vec![], rtc_base_ns: 0, ..Config::default() };
     let command_line = "rounds=2";
     let boot = if as_kernel {
@@ -18,11 +18,11 @@ fn machine(image: &[u8], harts: u32, as_kernel: bool) -> Computer {
     } else {
         Boot::Firmware { image, kernel: None, initrd: None, command_line }
     };
-    Computer::new(&config, boot).expect("a machine")
+    RiscvMachine::new(&config, boot).expect("create the machine")
 }
 
 /// Runs the machine until it halts. Returns the console output and the exit status.
-fn run(machine: &mut Computer, steps_per_run: u64, cold: bool) -> (String, Option<i32>) {
+fn run(machine: &mut RiscvMachine, steps_per_run: u64, clear_caches: bool) -> (String, Option<i32>) {
     let (mut console, mut status) = (String::new(), None);
     while machine.icount().0 < MAX_STEPS {
         let until = machine.icount().after(steps_per_run);
@@ -31,7 +31,7 @@ fn run(machine: &mut Computer, steps_per_run: u64, cold: bool) -> (String, Optio
             StopReason::Idle { wake: None } | StopReason::Halted => break,
             StopReason::Limit | StopReason::Output => {}
         }
-        if cold {
+        if clear_caches {
             machine.clear_caches();
         }
         while let Some(output) = machine.take_output() {
@@ -48,7 +48,7 @@ fn run(machine: &mut Computer, steps_per_run: u64, cold: bool) -> (String, Optio
 fn assert_passes(image: &[u8], harts: u32) {
     let mut single_run = machine(image, harts, false);
     let (_, status) = run(&mut single_run, MAX_STEPS, false);
-    assert_eq!(status, Some(0), "a non-zero status is the number of the failed step");
+    assert_eq!(status, Some(0), "a non-zero status is the number of the failed test case");
     let mut split_run = machine(image, harts, false);
     assert_eq!(run(&mut split_run, 997, true).1, Some(0));
     assert_eq!(single_run.icount(), split_run.icount());
@@ -65,24 +65,24 @@ macro_rules! tests {
 }
 
 tests! {
-    exceptions_leave_behind_what_the_specification_says "traps" 1;
+    exceptions_set_csrs_as_specified "traps" 1;
     delegated_traps_go_to_supervisor_mode "delegation" 1;
-    sv39_translates_checks_and_marks "sv39" 1;
-    both_timers_go_off_and_wake "timer" 1;
-    changed_code_is_what_runs "smc" 1;
+    sv39_checks_permissions_and_sets_ad_bits "sv39" 1;
+    both_timers_fire_and_wake_the_hart "timer" 1;
+    self_modifying_code_takes_effect "smc" 1;
     atomics_are_atomic "atomics" 1;
-    misaligned_accesses_are_taken "misaligned" 1;
-    four_harts_count_together "harts" 4;
-    eight_harts_count_together "harts" 8;
+    misaligned_accesses_succeed "misaligned" 1;
+    four_harts_share_a_counter "harts" 4;
+    eight_harts_share_a_counter "harts" 8;
 }
 
-/// The lines of the benchmark without its times.
+/// Returns the benchmark's output lines without the elapsed times.
 fn checksums(console: &str) -> Vec<&str> {
     console.lines().filter_map(|line| line.strip_suffix(" us")?.rsplit_once(' ').map(|split| split.0)).collect()
 }
 
 #[test]
-fn the_benchmark_computes_the_same_in_both_modes() {
+fn benchmark_checksums_match_qemu_as_firmware_and_as_kernel() {
     // As QEMU prints them for `rounds=2`.
     let expected = [
         "bench: sieve cbcce05a0",

@@ -30,7 +30,7 @@ use gdbstub::target::{Target, TargetError, TargetResult};
 use pollux_machine::Inspect;
 use pollux_observer::hart::HartMemory;
 use pollux_observer::{Registers, SnapshotView};
-use pollux_riscv::{Stopped, Stops};
+use pollux_riscv::{DebugTriggers, TriggerHit};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
 
 /// The maximum size of one watchpoint.
@@ -110,7 +110,7 @@ impl<R: RecordSource> GdbTarget<R> {
 
     /// Removes all breakpoints and watchpoints, after gdb has disconnected.
     pub fn reset(&mut self) {
-        *self.timeline.stops() = Stops::default();
+        *self.timeline.stops() = DebugTriggers::default();
         self.hardware_breakpoints.clear();
         self.has_stepped_past_write = false;
         self.watchpoints.clear();
@@ -148,11 +148,13 @@ impl<R: RecordSource> GdbTarget<R> {
             StopReason::Reached => step_stop_reason(current_thread),
             StopReason::EndOfRecording => MultiThreadStopReason::ReplayLog { tid: Some(hart), pos: log_position },
             StopReason::Interrupted => return Ok(None),
-            StopReason::Hit(Hit { cause: Stopped::Breakpoint(pc), .. }) if self.hardware_breakpoints.contains(&pc) => {
+            StopReason::Hit(Hit { cause: TriggerHit::Breakpoint(pc), .. })
+                if self.hardware_breakpoints.contains(&pc) =>
+            {
                 MultiThreadStopReason::HwBreak(hart)
             }
-            StopReason::Hit(Hit { cause: Stopped::Breakpoint(_), .. }) => MultiThreadStopReason::SwBreak(hart),
-            StopReason::Hit(Hit { cause: Stopped::Changed(address), .. }) => {
+            StopReason::Hit(Hit { cause: TriggerHit::Breakpoint(_), .. }) => MultiThreadStopReason::SwBreak(hart),
+            StopReason::Hit(Hit { cause: TriggerHit::Watchpoint(address), .. }) => {
                 let contains_address =
                     |ranges: &&Vec<(GuestAddr, u64)>| ranges.iter().any(|(start, _)| *start == address);
                 let found = self.watchpoints.iter().find(|(_, ranges)| contains_address(ranges));
@@ -227,7 +229,7 @@ impl<R: RecordSource> GdbTarget<R> {
     }
 
     fn update_watchpoints(&mut self) {
-        self.timeline.stops().watched = self.watchpoints.values().flatten().copied().collect();
+        self.timeline.stops().watchpoints = self.watchpoints.values().flatten().copied().collect();
     }
 }
 

@@ -6,7 +6,7 @@
 use super::console::read_markers;
 use super::guest::Guest;
 use super::series::Series;
-use super::system::{Processes, System, unprotected};
+use super::system::{Processes, System, pollux_run_command};
 use super::workload::BOOT;
 use super::{GuestArgs, Plan, log};
 use anyhow::{Context, Result, anyhow, ensure};
@@ -49,30 +49,37 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
             let (directory, is_qemu) = (root.path().join(index.to_string()), build == Path::new("qemu"));
             std::fs::create_dir(&directory)?;
             let disk = guest.copy_disk(&directory, "disk")?.map(|disk| disk.path);
-            let inner = match is_qemu {
-                true => System::Qemu.qemu(&guest, &directory, disk.as_deref()),
-                false => unprotected(build, &guest, disk.as_deref()),
+            let vm_command = match is_qemu {
+                true => System::Qemu.qemu_command(&guest, &directory, disk.as_deref()),
+                false => pollux_run_command(build, &guest, disk.as_deref()),
             };
             let mut command = Command::new("taskset");
-            command.args(["-c", &args.cpu.to_string()]).arg(inner.get_program()).args(inner.get_args());
+            command.args(["-c", &args.cpu.to_string()]).arg(vm_command.get_program()).args(vm_command.get_args());
             command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn");
             exit_with_parent(command.stdin(Stdio::null()).stdout(Stdio::piped()));
             commands.push((command, is_qemu));
         }
-        let mut listeners = Vec::new();
+        let mut reader_threads = Vec::new();
         for (mut command, is_qemu) in commands {
             let mut child = command.spawn().context("cannot start taskset")?;
             let (console, pid, timeout) =
                 (child.stdout.take().context("cannot capture the console")?, child.id(), plan.timeout);
             processes.push(child);
-            listeners
+            reader_threads
                 .push(std::thread::spawn(move || read_markers(console, move || cpu_seconds(pid, is_qemu), timeout)));
         }
-        for (column, (listener, build)) in listeners.into_iter().zip(&args.builds).enumerate() {
-            let pass = listener.join().map_err(|_| anyhow!("a console reader thread panicked"))?;
-            let pass = pass.with_context(|| format!("cannot measure {}", build.display()))?;
-            ensure!(pass.faults.is_empty(), "cannot measure {}: {}", build.display(), pass.faults.join("; "));
-            for (name, times) in [(BOOT.to_owned(), Vec::from_iter(pass.boot_s))].into_iter().chain(pass.times_s) {
+        for (column, (reader_thread, build)) in reader_threads.into_iter().zip(&args.builds).enumerate() {
+            let boot_result = reader_thread.join().map_err(|_| anyhow!("a console reader thread panicked"))?;
+            let boot_result = boot_result.with_context(|| format!("cannot measure {}", build.display()))?;
+            ensure!(
+                boot_result.failures.is_empty(),
+                "cannot measure {}: {}",
+                build.display(),
+                boot_result.failures.join("; ")
+            );
+            for (name, times) in
+                [(BOOT.to_owned(), Vec::from_iter(boot_result.boot_s))].into_iter().chain(boot_result.times_s)
+            {
                 times.iter().for_each(|seconds| series.add(&format!("{name}, CPU s"), column, *seconds));
             }
         }

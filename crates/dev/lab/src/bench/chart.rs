@@ -1,4 +1,5 @@
-//! The bar chart of a benchmark: one group of bars per workload, one bar per system, each starting at speed 1.
+//! Draws the bar chart of a benchmark: one group of bars per workload, and one bar per system. Bars start at relative
+//! speed 1, the baseline.
 
 use crate::papers::figure::COLOURS;
 use anyhow::Result;
@@ -17,8 +18,8 @@ pub struct Chart {
 pub fn draw(Chart { title, series, groups }: &Chart) -> Result<String> {
     let speeds = groups.iter().flat_map(|(_, speeds)| speeds.iter().flatten());
     let (low, high) = speeds.fold((0.5f64, 2.0f64), |(low, high), s| (low.min(*s), high.max(*s)));
-    let (low, pitch) = (low.max(0.001) / 1.5, series.len() + 1);
-    let (mut svg, rows) = (String::new(), (groups.len() * pitch).max(1) as i32);
+    let (low, rows_per_group) = (low.max(0.001) / 1.5, series.len() + 1);
+    let (mut svg, rows) = (String::new(), (groups.len() * rows_per_group).max(1) as i32);
     let root = SVGBackend::with_string(&mut svg, (900, 80 + 9 * rows as u32)).into_drawing_area();
     root.fill(&WHITE)?;
     let mut builder = ChartBuilder::on(&root);
@@ -27,7 +28,7 @@ pub fn draw(Chart { title, series, groups }: &Chart) -> Result<String> {
     chart.configure_mesh().disable_y_mesh().draw()?;
     let style = TextStyle::from(("sans-serif", 13));
     for (group, (name, speeds)) in groups.iter().enumerate() {
-        let top = (group * pitch) as i32;
+        let top = (group * rows_per_group) as i32;
         let (x, y) = chart.backend_coord(&(low, top));
         root.draw_text(name, &style.pos(Pos::new(HPos::Right, VPos::Top)), (x - 6, y))?;
         chart.draw_series(speeds.iter().zip(top..).zip(COLOURS).filter_map(|((speed, row), colour)| {

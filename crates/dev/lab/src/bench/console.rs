@@ -1,11 +1,9 @@
 //! Converts the markers that the guest's driver script prints on the console into timings.
 //!
-//! ```text
-//!   @ready                            the guest has booted
-//!   @begin NAME ITERATION             iteration 0 is a warm-up and is not counted
-//!   @end NAME ITERATION STATUS RESULT RESULT must be the same on every system
-//!   @done
-//! ```
+//! - `@ready`: the guest has booted.
+//! - `@begin NAME ITERATION`: a run of a workload starts. Iteration 0 is a warm-up and is not counted.
+//! - `@end NAME ITERATION STATUS RESULT`: the run has finished. `RESULT` must be the same on every system.
+//! - `@done`: all workloads have finished.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
@@ -52,13 +50,13 @@ pub struct BootResult {
     /// Result printed by each workload.
     pub results: BTreeMap<String, String>,
     /// Descriptions of failed workloads.
-    pub faults: Vec<String>,
+    pub failures: Vec<String>,
 }
 
 /// Accumulates a [`BootResult`] line by line.
 #[derive(Debug, Default)]
 struct MarkerParser {
-    pass: BootResult,
+    result: BootResult,
     current_run: Option<(String, u32, f64)>,
 }
 
@@ -67,13 +65,13 @@ impl MarkerParser {
     fn handle_line(&mut self, at_s: f64, line: &str) -> Result<bool> {
         match parse(line) {
             None => {}
-            Some(Marker::Ready) => self.pass.boot_s = Some(at_s),
+            Some(Marker::Ready) => self.result.boot_s = Some(at_s),
             Some(Marker::Begin { name, iteration }) => self.current_run = Some((name, iteration, at_s)),
             Some(Marker::End { name, iteration, status, result }) => {
                 let current_run = self.current_run.take().filter(|(n, t, _)| *n == name && *t == iteration);
                 let (.., started_s) =
                     current_run.with_context(|| format!("end marker for {name} has no matching begin marker"))?;
-                self.pass.record_run(&name, iteration, status, result, at_s - started_s);
+                self.result.record_run(&name, iteration, status, result, at_s - started_s);
             }
             Some(Marker::Done) => return Ok(true),
         }
@@ -85,12 +83,12 @@ impl BootResult {
     /// Records one completed run.
     pub fn record_run(&mut self, name: &str, iteration: u32, status: u32, result: String, seconds: f64) {
         if status != 0 || result.is_empty() {
-            self.faults.push(format!("{name} exited with status {status} and printed {result:?}"));
+            self.failures.push(format!("{name} exited with status {status} and printed {result:?}"));
             return;
         }
         let first = self.results.entry(name.into()).or_insert_with(|| result.clone());
         if *first != result {
-            self.faults.push(format!("{name} printed {first:?} and then {result:?}"));
+            self.failures.push(format!("{name} printed {first:?} and then {result:?}"));
         }
         if iteration > 0 {
             self.times_s.entry(name.into()).or_default().push(seconds);
@@ -118,18 +116,18 @@ pub fn read_markers(
         }
     })?;
     let mut parser = MarkerParser::default();
-    let mut last = Vec::new();
+    let mut console_lines = Vec::new();
     loop {
         match lines.recv_timeout(timeout) {
             Ok((at_s, line)) => {
                 if parser.handle_line(at_s, &line)? {
-                    ensure!(parser.pass.boot_s.is_some(), "the guest never reported that it was ready");
-                    return Ok(parser.pass);
+                    ensure!(parser.result.boot_s.is_some(), "the guest never reported that it was ready");
+                    return Ok(parser.result);
                 }
-                last.push(line);
+                console_lines.push(line);
             }
             Err(error) => {
-                let tail = last[last.len().saturating_sub(ERROR_CONTEXT_LINES)..].join("\n  ");
+                let tail = console_lines[console_lines.len().saturating_sub(ERROR_CONTEXT_LINES)..].join("\n  ");
                 let cause = match error {
                     RecvTimeoutError::Timeout => format!("no console output for {} s", timeout.as_secs()),
                     RecvTimeoutError::Disconnected => "the console closed early".into(),
@@ -162,35 +160,37 @@ mod tests {
     fn skips_warm_up_and_reports_failure() {
         let mut parser = MarkerParser::default();
         let mut done = false;
-        for (at, line) in CONSOLE_LOG.lines().enumerate() {
-            done = parser.handle_line(at as f64, line).expect("in order");
+        for (line_number, line) in CONSOLE_LOG.lines().enumerate() {
+            done = parser.handle_line(line_number as f64, line).expect("parse the console line");
         }
         assert!(done);
-        let pass = parser.pass;
-        assert_eq!(pass.boot_s, Some(2.0));
-        assert_eq!(pass.times_s, BTreeMap::from([("calls".into(), vec![1.0])]));
-        assert_eq!(pass.results["calls"], "ff");
-        assert_eq!(pass.faults.len(), 1);
-        assert!(pass.faults[0].contains("gcc") && pass.faults[0].contains("127"), "{:?}", pass.faults);
+        let result = parser.result;
+        assert_eq!(result.boot_s, Some(2.0));
+        assert_eq!(result.times_s, BTreeMap::from([("calls".into(), vec![1.0])]));
+        assert_eq!(result.results["calls"], "ff");
+        assert_eq!(result.failures.len(), 1);
+        assert!(result.failures[0].contains("gcc") && result.failures[0].contains("127"), "{:?}", result.failures);
     }
 
     #[test]
     fn rejects_unmatched_end_and_changed_result() {
         assert!(MarkerParser::default().handle_line(0.0, "@end fork 1 0 ff").is_err());
-        let mut pass = BootResult::default();
-        pass.record_run("fork", 1, 0, "a".into(), 1.0);
-        pass.record_run("fork", 2, 0, "b".into(), 1.0);
-        assert_eq!(pass.faults.len(), 1);
+        let mut result = BootResult::default();
+        result.record_run("fork", 1, 0, "a".into(), 1.0);
+        result.record_run("fork", 2, 0, "b".into(), 1.0);
+        assert_eq!(result.failures.len(), 1);
     }
 
     #[test]
     fn early_exit_and_timeout_show_console_tail() {
         let timeout = Duration::from_secs(5);
         assert!(read_markers(CONSOLE_LOG.as_bytes(), || 0.0, timeout).is_ok());
-        let error = read_markers("Kernel panic\n".as_bytes(), || 0.0, timeout).expect_err("too early");
+        let error = read_markers("Kernel panic\n".as_bytes(), || 0.0, timeout)
+            .expect_err("a console that closes early must be an error");
         assert!(error.to_string().contains("Kernel panic"), "{error}");
-        let (_writer, reader) = std::os::unix::net::UnixStream::pair().expect("a pair");
-        let error = read_markers(reader, || 0.0, Duration::from_millis(10)).expect_err("silent");
+        let (_writer, reader) = std::os::unix::net::UnixStream::pair().expect("create a socket pair");
+        let error =
+            read_markers(reader, || 0.0, Duration::from_millis(10)).expect_err("a silent console must time out");
         assert!(error.to_string().contains("no console output"), "{error}");
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 /// The script that runs the workloads inside the guest.
-pub const DRIVER: &str = include_str!("guest/driver");
+pub const DRIVER_SCRIPT: &str = include_str!("guest/driver");
 /// The built-in workloads, built by `guests/workloads/build.sh`.
 const WORKLOADS_ELF: &[u8] =
     include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/workloads/workloads.elf"));
@@ -19,7 +19,7 @@ const PACKAGES: [&str; 8] =
 /// Size of the root disk.
 const DISK_BYTES: u64 = 3 << 29;
 /// Disables the image's redis service; the driver script starts redis when needed.
-const NO_SERVICE: &str = "# Not executable: the benchmark's driver starts redis itself.\n";
+const DISABLED_REDIS_SERVICE: &str = "# Not executable: the benchmark's driver starts redis itself.\n";
 
 /// The files that every system boots.
 #[derive(Debug, Default)]
@@ -81,19 +81,19 @@ impl Guest {
     }
 
     /// Returns the versions of the measured packages.
-    pub fn timed_packages(&self) -> Vec<&str> {
-        let is_timed = |package: &&String| {
+    pub fn measured_packages(&self) -> Vec<&str> {
+        let is_measured = |package: &&String| {
             PACKAGES.iter().any(|name| package.starts_with(&format!("{name}_"))) || package.starts_with("linux-image-")
         };
-        self.packages.iter().filter(is_timed).map(String::as_str).collect()
+        self.packages.iter().filter(is_measured).map(String::as_str).collect()
     }
 }
 
 /// Files added on top of the Debian image.
 const OVERLAY_FILES: [OverlayFile; 10] = [
     ("etc/inittab", include_bytes!("guest/inittab"), 0o644),
-    ("etc/pollux/services/redis", NO_SERVICE.as_bytes(), 0o644),
-    ("bench/driver", DRIVER.as_bytes(), 0o755),
+    ("etc/pollux/services/redis", DISABLED_REDIS_SERVICE.as_bytes(), 0o644),
+    ("bench/driver", DRIVER_SCRIPT.as_bytes(), 0o755),
     ("bench/workloads", WORKLOADS_ELF, 0o755),
     ("bench/workloads.c", super::native::SOURCE.as_bytes(), 0o644),
     ("bench/libm.awk", include_bytes!("guest/libm.awk"), 0o644),

@@ -127,8 +127,8 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
     match &args.command {
         Command::Vm(args) => run_vm(args, out),
         Command::Builds(args) => builds::run(args, out),
-        Command::Native(args) => services::native(args, out),
-        Command::Reprotect { native, args } => services::reprotect(args, *native, out),
+        Command::Native(args) => services::bench_native(args, out),
+        Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
     }
 }
 
@@ -140,7 +140,7 @@ fn run_vm(args: &VmArgs, out: &Path) -> Result<bool> {
         for &system in &plan.systems {
             log(&format!("round {round} of {}: {}", plan.rounds, system.title()));
             match system.measure(&guest, &plan) {
-                Ok(pass) => results.add(system, pass),
+                Ok(boot_result) => results.add(system, boot_result),
                 Err(error) => results.add_failure(format!("{}, round {round}: {}", describe(&error), system.title())),
             }
         }
@@ -153,10 +153,10 @@ fn run_vm(args: &VmArgs, out: &Path) -> Result<bool> {
         println!("{}", report.table());
     }
     log(&format!("wrote bench.json, bench.md and bench.svg to {}", out.display()));
-    for fault in &report.faults {
-        eprintln!("bench: FAILED: {fault}");
+    for failure in &report.failures {
+        eprintln!("bench: FAILED: {failure}");
     }
-    Ok(report.faults.is_empty())
+    Ok(report.failures.is_empty())
 }
 
 /// Returns the host's 1, 5 and 15 minute load averages.

@@ -10,7 +10,7 @@ use std::time::Instant;
 /// Source of the workloads. Supports Linux on x86-64, aarch64 and RISC-V.
 pub const SOURCE: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/workloads/workloads.c"));
 /// The flags of `guests/workloads/build.sh`, without the RISC-V specific ones.
-const FLAGS: [&str; 9] = [
+const CFLAGS: [&str; 9] = [
     "-O2",
     "-ffreestanding",
     "-nostdlib",
@@ -33,23 +33,23 @@ pub fn measure(plan: &Plan) -> Result<BootResult> {
     let directory = tempfile::tempdir().context("cannot create a working directory")?;
     let program = directory.path().join("workloads");
     build(directory.path(), &program)?;
-    let mut pass = BootResult::default();
+    let mut boot_result = BootResult::default();
     for workload in plan.workloads.iter().filter(|w| w.is_built_in()) {
         for iteration in 0..=plan.repeats {
             let started = Instant::now();
             let output = Command::new(&program).arg(workload.name).output()?;
             let seconds = started.elapsed().as_secs_f64();
             let result = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            pass.record_run(workload.name, iteration, u32::from(!output.status.success()), result, seconds);
+            boot_result.record_run(workload.name, iteration, u32::from(!output.status.success()), result, seconds);
         }
     }
-    Ok(pass)
+    Ok(boot_result)
 }
 
 pub fn build(directory: &Path, program: &Path) -> Result<()> {
     let source = directory.join("workloads.c");
     std::fs::write(&source, SOURCE)?;
-    let output = Command::new("cc").args(FLAGS).arg(&source).args(["-lgcc", "-o"]).arg(program).output()?;
+    let output = Command::new("cc").args(CFLAGS).arg(&source).args(["-lgcc", "-o"]).arg(program).output()?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "cannot compile the workloads for this host:\n{stderr}");
     Ok(())

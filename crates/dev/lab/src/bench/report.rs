@@ -18,10 +18,10 @@ pub struct Report {
     rows: Vec<Row>,
     /// Geometric means of the speeds over the workloads, by system.
     means: BTreeMap<System, f64>,
-    about: Value,
+    metadata: Value,
     command: String,
     /// Failures during the run.
-    pub faults: Vec<String>,
+    pub failures: Vec<String>,
 }
 
 /// One line of the table.
@@ -55,17 +55,17 @@ impl Report {
             }
         }
         let args = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
-        let about = json!({
+        let metadata = json!({
             "pollux": env!("CARGO_PKG_VERSION"),
             "qemu": qemu_version(),
             "host": describe_host(),
             "load_before_1_5_15_min": results.load_before,
             "rounds": plan.rounds,
             "repeats": plan.repeats,
-            "packages": guest.timed_packages(),
+            "packages": guest.measured_packages(),
         });
-        let faults = results.faults.clone();
-        Self { systems, baseline, rows, means, about, command: format!("pollux-lab {args}"), faults }
+        let failures = results.failures.clone();
+        Self { systems, baseline, rows, means, metadata, command: format!("pollux-lab {args}"), failures }
     }
 
     /// Writes `bench.json`, `bench.md` and `bench.svg`.
@@ -80,25 +80,25 @@ impl Report {
 
     /// Returns the report as JSON.
     pub fn json(&self) -> String {
-        let by_key = |value: &dyn Fn(System) -> Option<Value>| -> Value {
+        let per_system = |value: &dyn Fn(System) -> Option<Value>| -> Value {
             self.systems.iter().filter_map(|&s| Some((s.key(), value(s)?))).collect()
         };
         let row = |row: &Row| {
             json!({
                 "name": row.name,
                 "what": row.description,
-                "median_s": by_key(&|s| Some(json!(row.cells.get(&s)?.median_s))),
-                "runs_s": by_key(&|s| Some(json!(row.cells.get(&s)?.runs_s))),
-                "speed": by_key(&|s| Some(json!(row.speed(s)?))),
+                "median_s": per_system(&|s| Some(json!(row.cells.get(&s)?.median_s))),
+                "runs_s": per_system(&|s| Some(json!(row.cells.get(&s)?.runs_s))),
+                "speed": per_system(&|s| Some(json!(row.speed(s)?))),
             })
         };
         let value = json!({
             "command": self.command,
-            "about": self.about,
+            "about": self.metadata,
             "speed_is_relative_to": self.baseline.key(),
             "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
-            "geometric_mean_of_speeds": by_key(&|s| Some(json!(self.means.get(&s)?))),
-            "faults": self.faults,
+            "geometric_mean_of_speeds": per_system(&|s| Some(json!(self.means.get(&s)?))),
+            "faults": self.failures,
         });
         serde_json::to_string_pretty(&value).unwrap_or_default()
     }
@@ -132,26 +132,28 @@ impl Report {
     }
 
     fn markdown(&self) -> String {
-        let about = |key: &str| match &self.about[key] {
+        let metadata = |key: &str| match &self.metadata[key] {
             Value::String(text) => text.clone(),
             other => other.to_string(),
         };
         let mut text = format!(
-            "# Benchmark\n\n`{}`: {} rounds, each workload {} times in each after one run to warm up; medians of all runs. \
-             The boot is not in the geometric mean.\n\nHost: {}; load before: {}. {}.\n\n{}\n![chart](bench.svg)\n\n| workload | what it does |\n|---|---|\n",
+            "# Benchmark\n\n`{}`: {} rounds. In each round, each workload runs once to warm up and then {} \
+             times. Times are medians of all runs. The geometric mean excludes the boot time.\n\nHost: {}; \
+             load average before the run: {}. {}.\n\n{}\n![chart](bench.svg)\n\n| workload | what it does \
+             |\n|---|---|\n",
             self.command,
-            about("rounds"),
-            about("repeats"),
-            about("host"),
-            about("load_before_1_5_15_min"),
-            about("qemu"),
+            metadata("rounds"),
+            metadata("repeats"),
+            metadata("host"),
+            metadata("load_before_1_5_15_min"),
+            metadata("qemu"),
             self.table()
         );
         for row in &self.rows {
             text += &format!("| {} | {} |\n", row.name, row.description);
         }
-        for fault in &self.faults {
-            text += &format!("\nFailed: {}\n", fault.replace('\n', " "));
+        for failure in &self.failures {
+            text += &format!("\nFailed: {}\n", failure.replace('\n', " "));
         }
         text
     }
@@ -210,36 +212,36 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn report(qemu: bool) -> Report {
+    fn report(include_qemu: bool) -> Report {
         let mut systems = vec![System::Pollux, System::Protected];
         let mut results = Results::default();
-        let pass = |seconds: f64| BootResult {
+        let boot_result = |seconds: f64| BootResult {
             boot_s: Some(seconds),
             times_s: [("fork".into(), vec![seconds, seconds]), ("gcc".into(), vec![4.0 * seconds])].into(),
             ..BootResult::default()
         };
-        results.add(System::Pollux, pass(0.5));
-        results.add(System::Protected, pass(1.0));
-        if qemu {
+        results.add(System::Pollux, boot_result(0.5));
+        results.add(System::Protected, boot_result(1.0));
+        if include_qemu {
             systems.push(System::Qemu);
-            results.add(System::Qemu, pass(2.0));
+            results.add(System::Qemu, boot_result(2.0));
         }
-        results.add_failure("QEMU, round 1: it said\n<nothing> & went".into());
-        let workloads = workload::select(&["fork".into(), "gcc".into(), "redis".into()]).expect("known");
+        results.add_failure("QEMU, round 1: unexpected output\n<empty> & exited".into());
+        let workloads = workload::select(&["fork".into(), "gcc".into(), "redis".into()]).expect("select the workloads");
         let plan = Plan { systems, workloads, rounds: 1, repeats: 2, timeout: Duration::ZERO };
         Report::new(&plan, &Guest::default(), &results)
     }
 
     #[test]
     fn baseline_is_qemu_or_first_system() {
-        let with: Value = serde_json::from_str(&report(true).json()).expect("JSON");
-        assert_eq!(with["speed_is_relative_to"], "qemu");
-        assert_eq!(with["rows"][1]["speed"]["pollux"], 4.0);
-        assert_eq!(with["rows"][1]["runs_s"]["qemu"], json!([2.0, 2.0]));
-        assert!((with["geometric_mean_of_speeds"]["protected"].as_f64().unwrap() - 2.0).abs() < 1e-9);
-        let without: Value = serde_json::from_str(&report(false).json()).expect("JSON");
-        assert_eq!(without["speed_is_relative_to"], "pollux");
-        assert_eq!(without["rows"][1]["speed"]["protected"], 0.5);
+        let with_qemu: Value = serde_json::from_str(&report(true).json()).expect("parse the JSON report");
+        assert_eq!(with_qemu["speed_is_relative_to"], "qemu");
+        assert_eq!(with_qemu["rows"][1]["speed"]["pollux"], 4.0);
+        assert_eq!(with_qemu["rows"][1]["runs_s"]["qemu"], json!([2.0, 2.0]));
+        assert!((with_qemu["geometric_mean_of_speeds"]["protected"].as_f64().unwrap() - 2.0).abs() < 1e-9);
+        let without_qemu: Value = serde_json::from_str(&report(false).json()).expect("parse the JSON report");
+        assert_eq!(without_qemu["speed_is_relative_to"], "pollux");
+        assert_eq!(without_qemu["rows"][1]["speed"]["protected"], 0.5);
     }
 
     #[test]
@@ -253,11 +255,11 @@ mod tests {
 
     #[test]
     fn written_files_include_failures() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         report(true).write(directory.path()).unwrap();
         let read = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
         assert!(read("bench.json").contains("round 1"));
-        assert!(read("bench.md").contains("Failed: QEMU, round 1: it said <nothing>"));
+        assert!(read("bench.md").contains("Failed: QEMU, round 1: unexpected output <empty>"));
         assert!(read("bench.svg").starts_with("<svg"));
     }
 }

@@ -13,7 +13,7 @@ pub struct Results {
     /// The first result of each workload, and the system that produced it.
     expected_results: BTreeMap<String, (System, String)>,
     /// Failures during the run.
-    pub faults: Vec<String>,
+    pub failures: Vec<String>,
     /// The 1, 5 and 15 minute load averages before the first run.
     pub load_before: String,
 }
@@ -25,28 +25,28 @@ impl Results {
     }
 
     /// Adds the measurements from one boot.
-    pub fn add(&mut self, system: System, pass: BootResult) {
-        if let Some(boot_s) = pass.boot_s {
+    pub fn add(&mut self, system: System, boot_result: BootResult) {
+        if let Some(boot_s) = boot_result.boot_s {
             self.samples.entry((BOOT.into(), system)).or_default().push(boot_s);
         }
-        for (name, times) in pass.times_s {
+        for (name, times) in boot_result.times_s {
             self.samples.entry((name, system)).or_default().extend(times);
         }
-        for (name, result) in pass.results {
-            let (first, expected) =
+        for (name, result) in boot_result.results {
+            let (first_system, expected) =
                 self.expected_results.entry(name.clone()).or_insert_with(|| (system, result.clone()));
             if *expected != result {
-                let (a, b) = (first.title(), system.title());
-                self.faults.push(format!("{name}: {a} printed {expected:?}, {b} printed {result:?}"));
+                let (a, b) = (first_system.title(), system.title());
+                self.failures.push(format!("{name}: {a} printed {expected:?}, {b} printed {result:?}"));
             }
         }
-        self.faults.extend(pass.faults.into_iter().map(|fault| format!("{}: {fault}", system.title())));
+        self.failures.extend(boot_result.failures.into_iter().map(|failure| format!("{}: {failure}", system.title())));
     }
 
     /// Logs and records a failure.
     pub fn add_failure(&mut self, message: String) {
         super::log(&message);
-        self.faults.push(message);
+        self.failures.push(message);
     }
 
     /// Returns the duration of each run in seconds.
@@ -85,12 +85,12 @@ pub fn geometric_mean(values: &[f64]) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn pass(boot_s: f64, name: &str, times: &[f64], result: &str) -> BootResult {
+    fn make_boot_result(boot_s: f64, name: &str, times: &[f64], result: &str) -> BootResult {
         BootResult {
             boot_s: Some(boot_s),
             times_s: [(name.into(), times.to_vec())].into(),
             results: [(name.into(), result.into())].into(),
-            faults: Vec::new(),
+            failures: Vec::new(),
         }
     }
 
@@ -101,30 +101,30 @@ mod tests {
         assert_eq!(median(&[9.0, 1.0, 2.0]), Some(2.0));
         assert_eq!(median(&[4.0, 1.0, 2.0, 9.0]), Some(3.0));
         let mut results = Results::default();
-        results.add(System::Qemu, pass(3.0, "fork", &[1.0, 8.0], "x"));
-        results.add(System::Qemu, pass(5.0, "fork", &[2.0], "x"));
-        results.add(System::Pollux, pass(2.0, "fork", &[4.0], "x"));
+        results.add(System::Qemu, make_boot_result(3.0, "fork", &[1.0, 8.0], "x"));
+        results.add(System::Qemu, make_boot_result(5.0, "fork", &[2.0], "x"));
+        results.add(System::Pollux, make_boot_result(2.0, "fork", &[4.0], "x"));
         assert_eq!(results.median("fork", System::Qemu), Some(2.0));
         assert_eq!(results.median(BOOT, System::Qemu), Some(4.0));
         assert_eq!(results.speed("fork", System::Pollux, System::Qemu), Some(0.5));
         assert_eq!(results.speed(BOOT, System::Pollux, System::Qemu), Some(2.0));
         assert_eq!(results.speed("fork", System::Native, System::Qemu), None);
-        assert!(results.faults.is_empty());
+        assert!(results.failures.is_empty());
     }
 
     #[test]
     fn geometric_mean_of_inverse_ratios_is_one() {
         assert_eq!(geometric_mean(&[]), None);
-        let mean = geometric_mean(&[4.0, 0.25]).expect("two");
+        let mean = geometric_mean(&[4.0, 0.25]).expect("the slice is not empty");
         assert!((mean - 1.0).abs() < 1e-12);
     }
 
     #[test]
     fn differing_results_are_a_failure() {
         let mut results = Results::default();
-        results.add(System::Qemu, pass(1.0, "gcc", &[1.0], "123"));
-        results.add(System::Pollux, pass(1.0, "gcc", &[1.0], "124"));
-        assert_eq!(results.faults.len(), 1);
-        assert!(results.faults[0].contains("QEMU") && results.faults[0].contains("Pollux"));
+        results.add(System::Qemu, make_boot_result(1.0, "gcc", &[1.0], "123"));
+        results.add(System::Pollux, make_boot_result(1.0, "gcc", &[1.0], "124"));
+        assert_eq!(results.failures.len(), 1);
+        assert!(results.failures[0].contains("QEMU") && results.failures[0].contains("Pollux"));
     }
 }

@@ -1,10 +1,11 @@
-//! Repeated measurements by row and column, as a Markdown table and as a JSON data file.
+//! Collects repeated measurements by row and column, and writes them as a Markdown table and as a JSON data file.
 
 use super::results::median;
 use anyhow::{Context, Result};
 use std::path::Path;
 
-/// Sample `n` of every column of a row was taken at about the same time, so ratios are formed sample by sample.
+/// A table of samples. Within a row, the `n`th samples of all columns were taken at about the same time, so ratios are
+/// computed sample by sample.
 pub struct Series {
     columns: Vec<String>,
     rows: Vec<(String, Vec<Vec<f64>>)>,
@@ -26,19 +27,20 @@ impl Series {
 
     /// Returns, for each row, the median ratio of the first column's samples to those of `column`.
     fn speeds(&self, column: usize) -> Vec<f64> {
-        let ratios = |all: &[Vec<f64>]| all[0].iter().zip(&all[column]).map(|(a, b)| a / b).collect::<Vec<_>>();
-        self.rows.iter().map(|(_, all)| median(&ratios(all)).unwrap_or(f64::NAN)).collect()
+        let ratios =
+            |values: &[Vec<f64>]| values[0].iter().zip(&values[column]).map(|(a, b)| a / b).collect::<Vec<_>>();
+        self.rows.iter().map(|(_, values)| median(&ratios(values)).unwrap_or(f64::NAN)).collect()
     }
 
     /// Prints the medians, with the speed relative to the first column, and writes all samples to `out/NAME.json`.
     pub fn report(&self, out: &Path, name: &str) -> Result<bool> {
         let speeds: Vec<_> = (0..self.columns.len()).map(|column| self.speeds(column)).collect();
-        let means: Vec<_> = speeds.iter().map(|all| super::results::geometric_mean(all)).collect();
+        let means: Vec<_> = speeds.iter().map(|values| super::results::geometric_mean(values)).collect();
         println!("| median | {} |\n|---|{}", self.columns.join(" | "), "---:|".repeat(self.columns.len()));
         let mut rows = Vec::new();
         for (index, (row, samples)) in self.rows.iter().enumerate() {
-            let medians: Vec<_> = samples.iter().map(|all| median(all).unwrap_or(f64::NAN)).collect();
-            let speeds: Vec<_> = speeds.iter().map(|all| all[index]).collect();
+            let medians: Vec<_> = samples.iter().map(|values| median(values).unwrap_or(f64::NAN)).collect();
+            let speeds: Vec<_> = speeds.iter().map(|values| values[index]).collect();
             let others = medians.iter().zip(&speeds).skip(1);
             let others: String = others.map(|(value, speed)| format!(" {value:.3} ({speed:.2}) |")).collect();
             println!("| {row} | {:.3} |{others}", medians[0]);

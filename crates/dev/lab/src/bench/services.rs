@@ -1,9 +1,11 @@
-//! `bench native` and `bench reprotect`, on the workloads and loads of `papers`.
+//! `bench native` compares native workloads (processes in Pollux's sandbox) with the host kernel. `bench reprotect`
+//! measures the cost of adding a backup to a running redis. Both reuse the VM setup and load generators of
+//! [`crate::papers`].
 
 use super::series::Series;
 use super::system::Processes;
-use crate::papers::load::{Sample, requests};
-use crate::papers::vm::{Backup, Guest, PRIMARY, Service, Vm};
+use crate::papers::load::{Sample, run_clients};
+use crate::papers::vm::{BackupKind, Guest, PRIMARY, Service, Vm};
 use crate::papers::{self, clients};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -30,15 +32,15 @@ pub struct ServiceArgs {
     debian: DebianSource,
 }
 
-fn redis(address: SocketAddr, (count, depth): (usize, usize), time: Duration) -> Result<Sample> {
-    let sample = requests(|address| clients::redis_pipelined(address, depth), address, count, time)?;
+fn run_redis_load(address: SocketAddr, (client_count, depth): (usize, usize), duration: Duration) -> Result<Sample> {
+    let sample = run_clients(|address| clients::redis_pipelined(address, depth), address, client_count, duration)?;
     Ok(Sample { work: sample.work * depth as f64, ..sample })
 }
 
 /// Runs a job on the host's kernel, or inside `vm`. Returns milliseconds.
 fn run_job(root: &Path, vm: Option<&Vm>, name: &str) -> Result<f64> {
     let start = Instant::now();
-    let has_passed = match vm {
+    let succeeded = match vm {
         None => Command::new(root.join("workloads")).arg(name).output()?.status.success(),
         Some(vm) => {
             let exec = ExecRequest { command: vec!["/workloads".into(), name.into()], ..Default::default() };
@@ -51,12 +53,12 @@ fn run_job(root: &Path, vm: Option<&Vm>, name: &str) -> Result<f64> {
             }
         }
     };
-    ensure!(has_passed, "cannot measure {name}: the job failed");
+    ensure!(succeeded, "cannot measure {name}: the job failed");
     Ok(start.elapsed().as_secs_f64() * 1e3)
 }
 
 /// Starts the redis of `root`, with its own libraries, on the host's kernel.
-fn host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
+fn start_host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
     let (address, libraries) = (free_address()?.parse::<SocketAddr>()?, root.join("usr/lib/x86_64-linux-gnu"));
     let mut command = Command::new(libraries.join("ld-linux-x86-64.so.2"));
     // redis chooses its mode by its name, so the link must not be resolved.
@@ -67,15 +69,15 @@ fn host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr> {
 }
 
 /// Measures the same programs on the host kernel, as a native workload and as a protected native workload.
-pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
+pub fn bench_native(args: &ServiceArgs, out: &Path) -> Result<bool> {
     let (archive, directory) = (args.debian.build_rootfs(&["redis-server"])?, tempfile::tempdir()?);
     let (root, mut processes) = (directory.path(), Processes::default());
     let unpacked = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(root).arg("--exclude=dev/*").status();
     ensure!(unpacked.context("cannot start tar")?.success(), "cannot unpack the root file system");
     super::native::build(root, &root.join("workloads"))?;
-    let host = host_redis(root, &mut processes)?;
+    let host_address = start_host_redis(root, &mut processes)?;
     let (unprotected, protected) =
-        (Vm::start(&Guest::Native(root), Backup::None)?, Vm::start(&Guest::Native(root), Backup::Plain)?);
+        (Vm::start(&Guest::Native(root), BackupKind::None)?, Vm::start(&Guest::Native(root), BackupKind::Local)?);
     let systems = [None, Some(&unprotected), Some(&protected)];
     let mut series = Series::new(&["kernel", "native", "protected"]);
     let mut measure_all = |row: &str, measure: &dyn Fn(Option<&Vm>) -> Result<f64>| -> Result<()> {
@@ -85,23 +87,23 @@ pub fn native(args: &ServiceArgs, out: &Path) -> Result<bool> {
                 let value = measure(system)?;
                 (round > 0).then(|| series.add(row, column, value));
             }
-            protected.settle()?;
+            protected.wait_until_caught_up()?;
         }
         Ok(())
     };
     for name in JOBS {
         measure_all(&format!("{name}, ms"), &|vm| run_job(root, vm, name))?;
     }
-    for load @ (count, depth) in LOADS {
-        let address = |vm: Option<&Vm>| vm.map_or(host, |vm| vm.address(Service::Redis));
-        let row = format!("redis SET, {count} clients, pipeline {depth}, µs");
-        measure_all(&row, &|vm| Ok(1e6 / redis(address(vm), load, RUN_DURATION)?.rate()))?;
+    for load @ (client_count, depth) in LOADS {
+        let address = |vm: Option<&Vm>| vm.map_or(host_address, |vm| vm.address(Service::Redis));
+        let row = format!("redis SET, {client_count} clients, pipeline {depth}, µs");
+        measure_all(&row, &|vm| Ok(1e6 / run_redis_load(address(vm), load, RUN_DURATION)?.rate()))?;
     }
     series.report(out, "native")
 }
 
 /// Gives a busy redis a new backup in each round, and measures what the copy costs its clients.
-pub fn reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
+pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
     let (root, image);
     let guest = if is_native {
         root = args.debian.build_rootfs(&["redis-server"])?;
@@ -110,26 +112,27 @@ pub fn reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool
         image = papers::image(&args.debian, true)?;
         Guest::Debian(&image)
     };
-    let mut vm = Vm::start(&guest, Backup::None)?;
+    let mut vm = Vm::start(&guest, BackupKind::None)?;
     let (address, mut series) = (vm.address(Service::Redis), Series::new(&["value"]));
     for _ in 0..args.rounds {
-        let (mut during, start) = (Sample::default(), Instant::now());
+        let (mut during_copy, start) = (Sample::default(), Instant::now());
         let status = std::thread::scope(|scope| {
-            let join = scope.spawn(|| vm.protect(&guest, Backup::Plain));
-            while !join.is_finished() || during.work == 0.0 {
-                during.add(redis(address, LOADS[1], RUN_DURATION / 5)?);
+            let protect_thread = scope.spawn(|| vm.protect(&guest, BackupKind::Local));
+            while !protect_thread.is_finished() || during_copy.work == 0.0 {
+                during_copy.add(run_redis_load(address, LOADS[1], RUN_DURATION / 5)?);
             }
-            join.join().ok().context("the join thread panicked")?
+            protect_thread.join().ok().context("the thread that adds the backup panicked")?
         })?;
-        let (seconds, after) = (start.elapsed().as_secs_f64(), redis(address, LOADS[1], RUN_DURATION * 4)?);
+        let (seconds, after_copy) =
+            (start.elapsed().as_secs_f64(), run_redis_load(address, LOADS[1], RUN_DURATION * 4)?);
         let ms = |ns: u64| ns as f64 / 1e6;
         for (row, value) in [
             ("time to protection, s", seconds),
             ("pause of the guest, p99, ms", ms(status.copy.pause.p99_ns)),
             ("longest pause, ms", ms(status.copy.pause.max_ns)),
-            ("longest work for the copy in a pause, ms", ms(status.copy.work_max_ns)),
-            ("longest request during the copy, ms", during.latency_ms(100.0)),
-            ("requests/s during the copy, relative to afterwards", during.rate() / after.rate()),
+            ("longest copy work within one pause, ms", ms(status.copy.work_max_ns)),
+            ("longest request during the copy, ms", during_copy.latency_ms(100.0)),
+            ("requests/s during the copy, relative to afterwards", during_copy.rate() / after_copy.rate()),
         ] {
             series.add(row, 0, value);
         }

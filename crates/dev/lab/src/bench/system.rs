@@ -127,7 +127,7 @@ impl System {
     /// Returns the column title.
     pub fn title(self) -> &'static str {
         match self {
-            Self::Pollux => "Pollux alone",
+            Self::Pollux => "Pollux unprotected",
             Self::Protected => "Pollux protected",
             Self::Interpreter => "Pollux interpreter",
             Self::Qemu => "QEMU",
@@ -169,20 +169,20 @@ impl System {
         };
         let console =
             processes.0.last_mut().and_then(|child| child.stdout.take()).context("cannot capture the console")?;
-        let pass = read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
+        let boot_result = read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
         if self == Self::Protected {
             let role = status_of(directory, "system")?.role;
             ensure!(role == Role::Primary, "the VM lost its backup (role {role})");
         }
-        Ok(pass)
+        Ok(boot_result)
     }
 
     /// Starts the system without a backup and returns the start time.
     fn start_unprotected(self, guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
         let disk = guest.copy_disk(directory, "system")?.map(|disk| disk.path);
         let mut command = match self {
-            Self::Qemu | Self::Icount | Self::Record => self.qemu(guest, directory, disk.as_deref()),
-            _ => unprotected(&binary()?, guest, disk.as_deref()),
+            Self::Qemu | Self::Icount | Self::Record => self.qemu_command(guest, directory, disk.as_deref()),
+            _ => pollux_run_command(&binary()?, guest, disk.as_deref()),
         };
         command.args((self == Self::Interpreter).then_some("--engine=interpreter"));
         exit_with_parent(command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn"));
@@ -192,7 +192,7 @@ impl System {
         Ok(started)
     }
 
-    pub fn qemu(self, guest: &Guest, directory: &Path, disk: Option<&Path>) -> Command {
+    pub fn qemu_command(self, guest: &Guest, directory: &Path, disk: Option<&Path>) -> Command {
         let mut command = Command::new(QEMU);
         command.args(["-machine", "virt", "-accel", "tcg,thread=single", "-smp", "1", "-m", &MEMORY.to_string()]);
         command.args(["-display", "none", "-monitor", "none", "-serial", "stdio", "-no-reboot", "-net", "none"]);
@@ -222,7 +222,7 @@ impl System {
 }
 
 /// Returns the `pollux run` command for the guest, with the console on standard output.
-pub fn unprotected(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command {
+pub fn pollux_run_command(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command {
     let mut command = Command::new(pollux);
     command.args(["run", "--name", "bench", "--console", "stdio", "--memory", &MEMORY.to_string()]);
     command.arg("--kernel").arg(&guest.kernel).arg("--initrd").arg(&guest.initrd);
@@ -235,7 +235,7 @@ fn start_pair(guest: &Guest, directory: &Path, processes: &mut Processes) -> Res
     let launcher = Launcher::with_own_store(directory)?;
     for (instance, role) in [("backup", StartAs::Backup(LOOPBACK)), ("system", StartAs::Primary)] {
         let disks = guest.copy_disk(directory, instance)?.into_iter().collect();
-        let machine = Riscv { disks, ..pair::linux(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
+        let machine = Riscv { disks, ..pair::linux_config(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
         let (memory, machine, console) = (Some(MEMORY), Machine::Riscv(machine), Some(Console::Stdio));
         let spec = Spec { name: "bench".into(), memory, machine, console, ..Spec::default() };
         let mut command = command(directory, instance, &[])?;
@@ -262,7 +262,7 @@ mod tests {
     fn qemu_record_uses_blkreplay() {
         let guest = Guest { kernel: "k".into(), initrd: "i".into(), ..Guest::default() };
         let args = |system: System| {
-            let command = system.qemu(&guest, Path::new("/x"), Some(Path::new("/x/d")));
+            let command = system.qemu_command(&guest, Path::new("/x"), Some(Path::new("/x/d")));
             command.get_args().map(|a| a.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ")
         };
         assert!(args(System::Record).contains("rr=record,rrfile=/x/recording"));

@@ -43,15 +43,15 @@ pub static WORKLOADS: [Workload; 28] = [
     built_in("nbody", "double precision with division and square root"),
     built_in("getppid", "500,000 system calls"),
     built_in("pipe", "10,000 round trips between two processes"),
-    built_in("fork", "1000 times fork and wait"),
-    built_in("exec", "500 times fork, exec and wait"),
+    built_in("fork", "1000 rounds of fork and wait"),
+    built_in("exec", "500 rounds of fork, exec and wait"),
     built_in("fault", "map, touch and unmap 49,152 pages"),
     built_in("quiet", "quiet floating-point comparisons, 20 million rounds"),
     built_in("quad", "the compiler's emulation of 128-bit floating point"),
-    built_in("crossing", "two million loads and stores each of doublewords that cross pages"),
+    built_in("crossing", "two million doubleword loads and stores that cross page boundaries"),
     debian("openssl-sha256", "SHA-256 of 16 MiB"),
     debian("openssl-aes", "AES-128-CTR of 16 MiB"),
-    debian("openssl-prime", "primality of a number of 1279 bits"),
+    debian("openssl-prime", "primality test of a 1279-bit number"),
     debian("python", "dictionaries, strings, calls, big numbers"),
     debian("libm", "sine, exponential, logarithm, powers: 2.4 million calls by awk"),
     debian("gron", "a Go program that flattens and sorts a JSON document of 4000 records"),
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn every_workload_is_implemented() {
         let program = super::super::native::SOURCE;
-        let driver = super::super::guest::DRIVER;
+        let driver = super::super::guest::DRIVER_SCRIPT;
         for workload in &WORKLOADS {
             let is_defined = if workload.is_built_in() {
                 program.contains(&format!("{{\"{}\", ", workload.name))
@@ -114,10 +114,10 @@ mod tests {
 
     #[test]
     fn unknown_name_error_lists_workloads() {
-        assert_eq!(select(&[]).expect("all").len(), WORKLOADS.len());
-        let two = select(&["redis".into(), "calls".into()]).expect("known");
-        assert_eq!(two.iter().map(|w| w.name).collect::<Vec<_>>(), ["calls", "redis"]);
-        let error = select(&["quake".into()]).expect_err("unknown").to_string();
+        assert_eq!(select(&[]).expect("select all workloads").len(), WORKLOADS.len());
+        let selected = select(&["redis".into(), "calls".into()]).expect("select two known workloads");
+        assert_eq!(selected.iter().map(|w| w.name).collect::<Vec<_>>(), ["calls", "redis"]);
+        let error = select(&["quake".into()]).expect_err("an unknown workload must be rejected").to_string();
         assert!(error.contains("quake") && error.contains("openssl-aes"), "{error}");
     }
 }

@@ -1,7 +1,7 @@
 //! A snapshot of a guest with redis running. Most rounds start from one to avoid booting.
 
 use super::clients::wait_ready;
-use super::hosts::{Setup, SwitchThread, VM};
+use super::hosts::{Setup, SwitchThread, VM_NAME};
 use crate::bench::system::Processes;
 use crate::pair::{Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
@@ -27,13 +27,13 @@ impl BaseSnapshot {
     pub fn boot(setup: &Setup<'_>, work: &Path, timeout: Duration) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("pollux-chaos-base").tempdir_in(work)?;
         let (path, mut processes) = (directory.path(), Processes::default());
-        let hub = SwitchThread::start(SwitchAddr::Unix(path.join("switch")), setup.guest.port, Policy::default())?;
-        let (launcher, spec) = (Launcher::with_own_store(path)?, setup.spec(path, 0, &hub)?);
-        processes.push(launcher.start(command(path, VM, &[])?, VM, &spec, StartAs::Solo)?);
-        wait_ready(hub.service, timeout, || Ok(launcher.replica(VM).status().map(drop)?))?;
+        let switch = SwitchThread::start(SwitchAddr::Unix(path.join("switch")), setup.guest.port, Policy::default())?;
+        let (launcher, spec) = (Launcher::with_own_store(path)?, setup.spec(path, 0, &switch)?);
+        processes.push(launcher.start(command(path, VM_NAME, &[])?, VM_NAME, &spec, StartAs::Unprotected)?);
+        wait_ready(switch.service_address, timeout, || Ok(launcher.replica(VM_NAME).status().map(drop)?))?;
         std::thread::sleep(IDLE_TIME);
         let snapshot = path.join("snapshot");
-        let status = spawn(path, "snapshot", |c| _ = c.args(["snapshot", "create", VM]).arg(&snapshot))?.wait()?;
+        let status = spawn(path, "snapshot", |c| _ = c.args(["snapshot", "create", VM_NAME]).arg(&snapshot))?.wait()?;
         ensure!(status.success(), "{}", std::fs::read_to_string(path.join("snapshot.log"))?);
         match SpecFile::read(&snapshot.join("spec.toml"))?.parse()?.machine {
             Machine::Riscv(machine) => Ok(Self { _directory: directory, machine }),

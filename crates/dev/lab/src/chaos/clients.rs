@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// A slower reply counts as a service outage.
+/// A reply that takes longer than this counts as a service outage.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Registers that both clients write and read.
-pub const REGISTERS: u64 = 3;
-/// Size of the token that each APPEND adds.
+pub const REGISTER_COUNT: u64 = 3;
+/// Size of the unique value (token) that each APPEND adds to the list.
 pub const TOKEN_BYTES: usize = 8;
 /// Pipeline depth during the readback.
-const BATCH: usize = 64;
+const READBACK_BATCH: usize = 64;
 
 /// The target of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -30,7 +30,7 @@ pub enum Object {
     Register(u64),
     /// INCR and GET.
     Counter,
-    /// APPEND and STRLEN, in tokens.
+    /// APPEND and STRLEN of a string that serves as a list. Its length is counted in tokens.
     List,
 }
 
@@ -73,18 +73,18 @@ pub struct ReadBack {
 }
 
 #[derive(Default)]
-struct Control {
-    stop: AtomicBool,
-    pause: AtomicBool,
+struct ClientControl {
+    stop_requested: AtomicBool,
+    pause_requested: AtomicBool,
     /// Number of clients that are currently paused.
-    paused: AtomicU64,
+    paused_count: AtomicU64,
     /// Replies per client since the last [`Clients::reset_reply_counts`].
     replies: [AtomicU64; 2],
 }
 
 /// The running client threads.
 pub struct Clients {
-    control: Arc<Control>,
+    control: Arc<ClientControl>,
     round: u64,
     previous_round: Option<(u64, Vec<u64>)>,
     threads: Vec<JoinHandle<Result<(Connection, ClientHistory)>>>,
@@ -107,7 +107,7 @@ pub fn wait_ready(service: SocketAddr, timeout: Duration, check_alive: impl Fn()
 impl Clients {
     /// Starts one thread per connection.
     pub fn start(pool: ClientConnections, seed: u64, round: u64) -> Result<Self> {
-        let control = Arc::<Control>::default();
+        let control = Arc::<ClientControl>::default();
         let mut threads = Vec::new();
         for (id, connection) in (0..).zip(pool.connections) {
             let random = Rng::new(seed, &format!("client {id} of round {round}"));
@@ -120,15 +120,15 @@ impl Clients {
 
     /// Pauses both clients and waits up to 2 s until no request is in flight.
     pub fn pause(&self) {
-        self.control.pause.store(true, Ordering::Relaxed);
+        self.control.pause_requested.store(true, Ordering::Relaxed);
         let started = Instant::now();
-        while self.control.paused.load(Ordering::Relaxed) < 2 && started.elapsed() < Duration::from_secs(2) {
+        while self.control.paused_count.load(Ordering::Relaxed) < 2 && started.elapsed() < Duration::from_secs(2) {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     pub fn resume(&self) {
-        self.control.pause.store(false, Ordering::Relaxed);
+        self.control.pause_requested.store(false, Ordering::Relaxed);
     }
 
     pub fn reset_reply_counts(&self) {
@@ -138,7 +138,7 @@ impl Clients {
     }
 
     /// Returns the slower client's reply count since the last reset.
-    pub fn replies(&self) -> u64 {
+    pub fn min_reply_count(&self) -> u64 {
         self.control.replies.iter().map(|replies| replies.load(Ordering::Relaxed)).min().unwrap_or(0)
     }
 
@@ -149,15 +149,15 @@ impl Clients {
 
     /// Stops both clients and reads all data back through the same connections.
     pub fn finish(self) -> Result<(Vec<ClientHistory>, ReadBack, ClientConnections)> {
-        self.control.stop.store(true, Ordering::Relaxed);
+        self.control.stop_requested.store(true, Ordering::Relaxed);
         let results = self.threads.into_iter().enumerate().map(|(id, thread)| {
-            let result = thread.join().map_err(|_| anyhow!("client {id} crashed"))?;
-            result.with_context(|| format!("connection {id} did not survive"))
+            let result = thread.join().map_err(|_| anyhow!("client {id} panicked"))?;
+            result.with_context(|| format!("client {id} lost its connection"))
         });
         let results = results.collect::<Result<Vec<_>>>()?;
-        let (mut connections, mut history): (Vec<_>, Vec<_>) = results.into_iter().unzip();
+        let (mut connections, mut histories): (Vec<_>, Vec<_>) = results.into_iter().unzip();
         let mut readback = ReadBack { lost: 0, replies: 0, list: String::new() };
-        let written: Vec<u64> = history.iter().map(|client| client.private_writes).collect();
+        let written: Vec<u64> = histories.iter().map(|client| client.private_writes).collect();
         for (id, connection) in connections.iter_mut().enumerate() {
             read_private_keys(connection, self.round, id, written[id], &mut readback)?;
             if let Some((round, written)) = &self.previous_round {
@@ -165,13 +165,13 @@ impl Clients {
                 delete_keys(connection, *round, id, written[id])?;
             }
         }
-        let (connection, first_history) = (&mut connections[0], &mut history[0]);
-        for object in (0..REGISTERS).map(Object::Register).chain([Object::Counter, Object::List]) {
+        let (connection, first_history) = (&mut connections[0], &mut histories[0]);
+        for object in (0..REGISTER_COUNT).map(Object::Register).chain([Object::Counter, Object::List]) {
             execute(connection, first_history, self.round, object, Effect::Read)?;
         }
         readback.list = connection.call(&["GET", &Object::List.key(self.round)])?.unwrap_or_default();
         readback.replies += 1;
-        Ok((history, readback, ClientConnections { connections, previous_round: Some((self.round, written)) }))
+        Ok((histories, readback, ClientConnections { connections, previous_round: Some((self.round, written)) }))
     }
 }
 
@@ -199,7 +199,7 @@ fn read_private_keys(
     readback: &mut ReadBack,
 ) -> Result<()> {
     let keys: Vec<u64> = (0..written).collect();
-    for batch in keys.chunks(BATCH) {
+    for batch in keys.chunks(READBACK_BATCH) {
         for seq in batch {
             connection.queue(&["GET", &private_key(round, id, *seq)]);
         }
@@ -214,10 +214,10 @@ fn read_private_keys(
 
 /// Deletes a round's keys, so that a long-lived VM does not fill up.
 fn delete_keys(connection: &mut Connection, round: u64, id: usize, written: u64) -> Result<()> {
-    let shared = (0..REGISTERS).map(Object::Register).chain([Object::Counter, Object::List]);
-    let shared = shared.filter(|_| id == 0).map(|object| object.key(round));
-    let keys: Vec<String> = (0..written).map(|seq| private_key(round, id, seq)).chain(shared).collect();
-    for batch in keys.chunks(BATCH) {
+    let shared_keys = (0..REGISTER_COUNT).map(Object::Register).chain([Object::Counter, Object::List]);
+    let shared_keys = shared_keys.filter(|_| id == 0).map(|object| object.key(round));
+    let keys: Vec<String> = (0..written).map(|seq| private_key(round, id, seq)).chain(shared_keys).collect();
+    for batch in keys.chunks(READBACK_BATCH) {
         let args: Vec<&str> = ["UNLINK"].into_iter().chain(batch.iter().map(String::as_str)).collect();
         connection.call(&args)?;
     }
@@ -266,25 +266,26 @@ struct Client {
 }
 
 impl Client {
-    fn run(mut self, control: &Control) -> Result<(Connection, ClientHistory)> {
-        while !control.stop.load(Ordering::Relaxed) {
-            if control.pause.load(Ordering::Relaxed) {
-                control.paused.fetch_add(1, Ordering::Relaxed);
-                while control.pause.load(Ordering::Relaxed) && !control.stop.load(Ordering::Relaxed) {
+    fn run(mut self, control: &ClientControl) -> Result<(Connection, ClientHistory)> {
+        while !control.stop_requested.load(Ordering::Relaxed) {
+            if control.pause_requested.load(Ordering::Relaxed) {
+                control.paused_count.fetch_add(1, Ordering::Relaxed);
+                while control.pause_requested.load(Ordering::Relaxed) && !control.stop_requested.load(Ordering::Relaxed)
+                {
                     std::thread::sleep(Duration::from_micros(200));
                 }
-                control.paused.fetch_sub(1, Ordering::Relaxed);
+                control.paused_count.fetch_sub(1, Ordering::Relaxed);
             }
-            self.step()?;
+            self.send_one_request()?;
             control.replies[self.id as usize].fetch_add(1, Ordering::Relaxed);
         }
         Ok((self.connection, self.history))
     }
 
-    fn step(&mut self) -> Result<()> {
-        // No value is written twice.
-        let unique = 1 + 2 * self.history.operations.len() as u64 + self.id;
-        let register = Object::Register(self.random.below(REGISTERS));
+    fn send_one_request(&mut self) -> Result<()> {
+        // The checker requires that no value is written twice.
+        let unique_value = 1 + 2 * self.history.operations.len() as u64 + self.id;
+        let register = Object::Register(self.random.below(REGISTER_COUNT));
         let (object, effect) = match self.random.below(10) {
             0..3 => return self.write_private_key(),
             3 => return self.append(),
@@ -292,7 +293,7 @@ impl Client {
             5 => (Object::Counter, Effect::Read),
             6 => (Object::List, Effect::Read),
             7 => (register, Effect::Read),
-            _ => (register, Effect::Write(unique)),
+            _ => (register, Effect::Write(unique_value)),
         };
         execute(&mut self.connection, &mut self.history, self.round, object, effect).map(|_| ())
     }

@@ -1,4 +1,5 @@
-//! A replica's log: a pipe that a thread copies to a file, and that can be stalled.
+//! Captures a replica's log through a pipe that a thread copies to a file. The harness can stop the thread from
+//! reading, to test a replica whose standard error blocks.
 
 use anyhow::{Context, Result};
 use rustix::fs::OFlags;
@@ -15,20 +16,20 @@ use std::time::Duration;
 /// Interval at which a stalled thread checks whether to resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A log pipe. The thread drains it and exits after this value is dropped and the replica exits.
-pub struct Log {
+/// A log pipe. The copying thread drains the pipe and exits once this value is dropped and the replica has exited.
+pub struct LogPipe {
     writer: PipeWriter,
     stalled: Arc<AtomicBool>,
 }
 
-impl Log {
+impl LogPipe {
     /// Starts copying to the file at `path`.
     pub fn start(path: &Path) -> Result<Self> {
         let file = File::create(path).with_context(|| format!("cannot write {}", path.display()))?;
         let (reader, writer) = std::io::pipe()?;
         let stalled = Arc::<AtomicBool>::default();
-        let stop = stalled.clone();
-        std::thread::Builder::new().name("log".into()).spawn(move || copy_to_file(reader, file, &stop))?;
+        let thread_stalled = stalled.clone();
+        std::thread::Builder::new().name("log".into()).spawn(move || copy_to_file(reader, file, &thread_stalled))?;
         Ok(Self { writer, stalled })
     }
 
@@ -48,9 +49,9 @@ impl Log {
         // Reopen the pipe so that O_NONBLOCK does not affect the replica's descriptor.
         let path = format!("/proc/self/fd/{}", self.writer.as_raw_fd());
         let flags = OFlags::NONBLOCK.bits() as i32;
-        let mut full = File::options().write(true).custom_flags(flags).open(path)?;
+        let mut nonblocking_writer = File::options().write(true).custom_flags(flags).open(path)?;
         for _ in 0..3 {
-            while full.write(&[b'\n'; 512]).is_ok() {}
+            while nonblocking_writer.write(&[b'\n'; 512]).is_ok() {}
             // Let a read in progress finish, then refill.
             std::thread::sleep(2 * POLL_INTERVAL);
         }
@@ -58,7 +59,7 @@ impl Log {
     }
 }
 
-impl Drop for Log {
+impl Drop for LogPipe {
     fn drop(&mut self) {
         self.resume();
     }
@@ -86,14 +87,14 @@ mod tests {
     fn stalled_log_blocks_writer_until_dropped() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let path = directory.path().join("log");
-        let log = Log::start(&path).expect("a thread");
-        log.stall().expect("a pipe");
-        let mut writer = log.writer.try_clone().expect("a descriptor");
+        let log = LogPipe::start(&path).expect("start the log thread");
+        log.stall().expect("fill the pipe");
+        let mut writer = log.writer.try_clone().expect("duplicate the pipe descriptor");
         let write_thread = std::thread::spawn(move || writer.write_all(b"at last"));
         std::thread::sleep(10 * POLL_INTERVAL);
         assert!(!write_thread.is_finished(), "a blocking write must wait");
         drop(log);
-        write_thread.join().expect("no panic").expect("written");
+        write_thread.join().expect("join the writer thread").expect("write to the pipe");
         let started = Instant::now();
         while !std::fs::read_to_string(&path).unwrap().ends_with("at last") {
             assert!(started.elapsed() < Duration::from_secs(20));

@@ -1,13 +1,13 @@
-//! A VM that survives many rounds on three hosts. It gets a new backup after each fault, and its clients keep
+//! Runs one VM through many rounds on three hosts. The VM gets a new backup after each fault, and its clients keep
 //! their connections.
 //!
-//! `round` injects the faults and checks the results.
+//! The [`super::round`] module injects the faults and checks the results.
 
 use super::clients::{ClientConnections, wait_ready};
 use super::hosts::{Hosts, Setup};
 use super::plan::{JoinFault, Plan};
-use super::round::{Ending, Outcome, Round, RunContext, sleep_ms};
-use super::watch::SplitBrainMonitor;
+use super::round::{Outcome, Round, RoundEnd, RunContext, sleep_ms};
+use super::split_brain::SplitBrainMonitor;
 use super::wire::Cut;
 use anyhow::{Context, Result};
 use pollux_api::describe;
@@ -15,16 +15,16 @@ use rustix::process::Signal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Time allowed for reprotection, which may need a full disk comparison.
-const PROTECTED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time from the start of a join to its fault.
+/// Time allowed for adding a new backup, which may need a full disk comparison.
+const REPROTECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time from the start of a new backup's initial sync (join) to the fault injected into it.
 const JOIN_FAULT_DELAY_MS: u64 = 200;
 const POLL_INTERVAL_MS: u64 = 10;
 
 /// The VM, its hosts and its clients.
 pub struct LongLivedVm<'a> {
     hosts: Hosts<'a>,
-    watch: SplitBrainMonitor,
+    split_brain_monitor: SplitBrainMonitor,
     /// `None` after a connection has broken.
     connections: Option<ClientConnections>,
 }
@@ -33,23 +33,24 @@ impl<'a> LongLivedVm<'a> {
     /// Boots the VM in `directory`.
     pub fn boot(setup: &Setup<'a>, directory: &Path, boot_timeout: Duration) -> Result<Self> {
         if let Some(network) = setup.network {
-            network.clear();
-            (0..setup.hosts).try_for_each(|host| network.set_service_link(host, true))?;
+            network.clear_link_faults();
+            (0..setup.hosts).try_for_each(|host| network.set_client_link(host, true))?;
         }
         let hosts = Hosts::start(setup, directory)?;
-        wait_ready(hosts.service(), boot_timeout, || hosts.ensure_running()).context("the guest did not start")?;
-        let watch = SplitBrainMonitor::start(directory, hosts.stats())?;
-        let connections = Some(ClientConnections::open(hosts.service())?);
-        Ok(Self { hosts, watch, connections })
+        wait_ready(hosts.service_address(), boot_timeout, || hosts.ensure_running())
+            .context("the guest did not start")?;
+        let split_brain_monitor = SplitBrainMonitor::start(directory, hosts.stats())?;
+        let connections = Some(ClientConnections::open(hosts.service_address())?);
+        Ok(Self { hosts, split_brain_monitor, connections })
     }
 
     /// Runs one round. Must not be called after a failed round.
-    pub fn run_round(&mut self, plan: &Plan, rules: RunContext<'_>) -> Result<Outcome> {
+    pub fn run_round(&mut self, plan: &Plan, run_context: RunContext<'_>) -> Result<Outcome> {
         let connections = self.connections.take().context("a client has lost its connection")?;
-        let mut round = Round::start(plan, rules, &mut self.hosts, &self.watch, connections)?;
+        let mut round = Round::start(plan, run_context, &mut self.hosts, &self.split_brain_monitor, connections)?;
         round.inject_faults()?;
         if let Err(error) = round.reprotect() {
-            round.outcome.faults.push(format!("cannot restart a host: {}", describe(&error)));
+            round.outcome.failures.push(format!("cannot restart a host: {}", describe(&error)));
         }
         let (outcome, connections) = round.finish();
         self.connections = connections;
@@ -61,12 +62,12 @@ impl Round<'_, '_> {
     /// Clears all faults and waits until the VM has a backup again.
     fn reprotect(&mut self) -> Result<()> {
         let since_ns = match self.outcome.ending {
-            Ending::Failover | Ending::Alone => {
+            RoundEnd::Failover | RoundEnd::PrimaryUnprotected => {
                 self.inject_join_fault()?;
                 self.started_ns
             }
-            Ending::Whole => 0,
-            Ending::Double | Ending::Wrong => return Ok(()),
+            RoundEnd::PairIntact => 0,
+            RoundEnd::DoubleFault | RoundEnd::Invalid => return Ok(()),
         };
         self.hosts.recover_all()?;
         let started = Instant::now();
@@ -74,14 +75,14 @@ impl Round<'_, '_> {
             if let Some(primary) = self.hosts.find_pair(since_ns) {
                 if since_ns > 0 {
                     let ms = |ns: u64| ns as f64 / 1e6;
-                    self.outcome.protected_ms = Some(ms(primary.timeline.joined_ns.saturating_sub(self.fault_ns)));
+                    self.outcome.reprotect_ms = Some(ms(primary.timeline.joined_ns.saturating_sub(self.fault_ns)));
                     self.outcome.pause_ms = Some(ms(primary.copy.pause.max_ns));
                 }
                 return Ok(());
             }
-            if started.elapsed() > PROTECTED_TIMEOUT {
-                let reason = format!("the VM was not protected again within {PROTECTED_TIMEOUT:?}");
-                self.outcome.faults.push(reason);
+            if started.elapsed() > REPROTECT_TIMEOUT {
+                let reason = format!("the VM was not protected again within {REPROTECT_TIMEOUT:?}");
+                self.outcome.failures.push(reason);
                 return Ok(());
             }
             self.hosts.restart_exited()?;
@@ -91,24 +92,24 @@ impl Round<'_, '_> {
         Ok(())
     }
 
-    /// Starts a join and injects the plan's fault into the new backup, if the plan has one.
+    /// Starts the initial sync of a new backup and injects a fault into that backup, if the plan has such a fault.
     fn inject_join_fault(&mut self) -> Result<()> {
         let Some(fault) = self.plan.join_fault else { return Ok(()) };
-        let Some(joiner) = self.hosts.start_join() else { return Ok(()) };
-        // The fault hits at different stages of the copy, and at the same one when a round is repeated.
-        sleep_ms(self.plan.before_ms % JOIN_FAULT_DELAY_MS);
+        let Some(new_backup) = self.hosts.start_join() else { return Ok(()) };
+        // The delay varies between rounds, so that the fault hits different stages of the sync, but it is reproducible.
+        sleep_ms(self.plan.warm_up_ms % JOIN_FAULT_DELAY_MS);
         match fault {
-            JoinFault::Kill => self.hosts.signal_host(joiner, Signal::KILL)?,
+            JoinFault::Kill => self.hosts.signal_host(new_backup, Signal::KILL)?,
             JoinFault::Stop { ms } => {
-                self.hosts.signal_host(joiner, Signal::STOP)?;
+                self.hosts.signal_host(new_backup, Signal::STOP)?;
                 sleep_ms(ms);
-                self.hosts.signal_host(joiner, Signal::CONT)?;
+                self.hosts.signal_host(new_backup, Signal::CONT)?;
             }
             JoinFault::Cut { ms } => {
                 let Some(network) = self.hosts.network() else { return Ok(()) };
-                network.set_conditions(joiner, |conditions| conditions.cut = Cut::BOTH);
+                network.set_conditions(new_backup, |conditions| conditions.cut = Cut::BOTH);
                 sleep_ms(ms);
-                network.set_conditions(joiner, |conditions| conditions.cut = Cut::NONE);
+                network.set_conditions(new_backup, |conditions| conditions.cut = Cut::NONE);
             }
         }
         self.outcome.injected.push(fault.name());

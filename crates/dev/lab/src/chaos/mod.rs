@@ -1,17 +1,18 @@
-//! `pollux-lab chaos`: injects random faults into real pairs that run Debian and redis, and checks what their
-//! clients observed.
+//! `pollux-lab chaos`: injects random faults into real primary/backup pairs that run Debian and redis, and checks what
+//! their clients observed.
 //!
-//! With two hosts, each round uses a new pair. With three, one VM survives all rounds and gets a new backup
-//! after each fault. Two clients use one TCP connection each, faults hit a chosen protocol phase, and the
-//! survivor's state must be consistent with every response. All hosts are processes on one machine.
+//! A run consists of rounds, each with one main fault. With two hosts, each round uses a new pair. With three, one VM
+//! survives all rounds and gets a new backup after each fault. Two clients use one TCP connection each, faults hit a
+//! chosen protocol phase, and the surviving replica's state must be consistent with every response. All hosts are
+//! processes on one machine.
 //!
 //! - [`plan`]: derives the faults from a seed.
 //! - [`network`], [`wire`]: network namespaces and links.
-//! - [`store`]: the arbiter.
-//! - [`base`], [`hosts`]: the processes.
+//! - [`store`]: the shared store that elects the primary.
+//! - [`base`], [`hosts`]: the snapshot that rounds start from, and the replica processes.
 //! - [`clients`]: the load.
-//! - [`checker`], [`watch`], [`bounds`]: the properties; [`stalls`] measures stalls of the test machine
-//!   itself.
+//! - [`checker`], [`split_brain`], [`bounds`]: checks for consistency, split brain and client wait time.
+//! - [`stalls`]: measures stalls of the test machine itself.
 //! - [`round`], [`long_lived`]: one round, and many rounds with one VM.
 //! - [`scoreboard`]: aggregate results.
 
@@ -26,10 +27,10 @@ mod network;
 mod plan;
 mod round;
 mod scoreboard;
+mod split_brain;
 mod stalls;
 mod store;
 mod strategy;
-mod watch;
 mod wire;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -41,7 +42,7 @@ use network::Network;
 use plan::Plan;
 use pollux_api::describe;
 use pollux_demo::guest_files::{GuestFiles, GuestSource};
-use round::{Ending, Outcome, RunContext};
+use round::{Outcome, RoundEnd, RunContext};
 use scoreboard::Scoreboard;
 use stalls::StallMonitor;
 use std::collections::BTreeMap;
@@ -72,7 +73,7 @@ pub struct ChaosArgs {
     /// 2: use a new pair in each round. 3: keep one VM and give it a new backup after each round
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=3))]
     pub hosts: u8,
-    /// Type of store that arbitrates between the hosts; it also suffers outages
+    /// Type of store that elects the primary; outages are injected into it too
     #[arg(long = "store", value_name = "STORE", value_enum, default_value_t = StoreKind::Directory)]
     pub arbiter: StoreKind,
     /// Replication strategy for all rounds [default: varies by round]
@@ -95,7 +96,8 @@ pub struct ChaosArgs {
     pub work: Option<PathBuf>,
 }
 
-/// A binary without the hooks ignores their variables, so rounds with disk and store faults would pass without a fault.
+/// Fails unless the `pollux` binary was built with fault injection. Other builds ignore the fault environment
+/// variables, so rounds with disk and store faults would pass without testing anything.
 fn ensure_fault_hooks() -> Result<()> {
     let path = pollux_demo::processes::binary()?;
     let bytes = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -118,7 +120,7 @@ struct Environment<'a> {
     seed: u64,
     guest: GuestFiles,
     network: Option<Network>,
-    work: PathBuf,
+    work_dir: PathBuf,
     interrupted: Arc<AtomicBool>,
     stalls: StallMonitor,
 }
@@ -127,15 +129,15 @@ struct Environment<'a> {
 struct Run<'a> {
     env: &'a Environment<'a>,
     /// Base snapshots by hart count.
-    bases: BTreeMap<u32, BaseSnapshot>,
-    board: Scoreboard,
+    base_snapshots: BTreeMap<u32, BaseSnapshot>,
+    scoreboard: Scoreboard,
     started: Instant,
 }
 
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     ensure!(args.minutes.is_none_or(|m| (0.0..=1e6).contains(&m)), "--minutes must be 0 to 1000000");
     ensure!(
-        !args.native || args.strategy.is_none_or(|one| one == one.for_native()),
+        !args.native || args.strategy.is_none_or(|strategy| strategy == strategy.for_native()),
         "cannot use --strategy checkpoint or journal with --native\nhint: use lockstep or epoch"
     );
     ensure_fault_hooks()?;
@@ -165,21 +167,21 @@ pub fn run(args: &ChaosArgs) -> Result<bool> {
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
         signal_hook::flag::register(signal, interrupted.clone())?;
     }
-    let work = args.work.clone().unwrap_or_else(std::env::temp_dir);
-    std::fs::create_dir_all(&work).with_context(|| format!("cannot create {}", work.display()))?;
-    let stalls = StallMonitor::start(&work).with_context(|| format!("cannot write to {}", work.display()))?;
-    let env = Environment { args, seed, guest, network, interrupted, work, stalls };
-    let mut board = Scoreboard::new(seed, env.network.is_some(), hosts, args.arbiter);
-    (board.strategy, board.native) = (args.strategy, args.native);
-    let mut run = Run { env: &env, bases: BTreeMap::new(), board, started: Instant::now() };
-    run.rounds()?;
-    run.board.seconds = run.started.elapsed().as_secs_f64();
-    run.board.frames = env.network.as_ref().map_or([0; 2], Network::frames);
-    run.board.print();
+    let work_dir = args.work.clone().unwrap_or_else(std::env::temp_dir);
+    std::fs::create_dir_all(&work_dir).with_context(|| format!("cannot create {}", work_dir.display()))?;
+    let stalls = StallMonitor::start(&work_dir).with_context(|| format!("cannot write to {}", work_dir.display()))?;
+    let env = Environment { args, seed, guest, network, interrupted, work_dir, stalls };
+    let mut scoreboard = Scoreboard::new(seed, env.network.is_some(), hosts, args.arbiter);
+    (scoreboard.strategy, scoreboard.native) = (args.strategy, args.native);
+    let mut run = Run { env: &env, base_snapshots: BTreeMap::new(), scoreboard, started: Instant::now() };
+    run.run_rounds()?;
+    run.scoreboard.seconds = run.started.elapsed().as_secs_f64();
+    run.scoreboard.frames = env.network.as_ref().map_or([0; 2], Network::frame_counts);
+    run.scoreboard.print();
     if args.json {
-        println!("{}", serde_json::to_string(&run.board)?);
+        println!("{}", serde_json::to_string(&run.scoreboard)?);
     }
-    Ok(run.board.violations.is_empty())
+    Ok(run.scoreboard.violations.is_empty())
 }
 
 impl Environment<'_> {
@@ -192,18 +194,18 @@ impl Environment<'_> {
             guest: &self.guest,
             memory: self.args.source.memory,
             harts: plan.harts,
-            digest_ms: plan.digest_ms,
+            digest_interval_ms: plan.digest_interval_ms,
             base,
             hosts: usize::from(self.args.hosts),
             network: self.network.as_ref(),
-            arbiter: self.args.arbiter,
+            store_kind: self.args.arbiter,
         }
     }
 
     /// Returns the plan for round `number`.
     fn plan(&self, number: u64) -> Plan {
-        let draw = if self.args.hosts > 2 { Plan::draw_long_lived } else { Plan::draw };
-        let plan = draw(self.seed, number, self.network.is_some());
+        let generate = if self.args.hosts > 2 { Plan::generate_long_lived } else { Plan::generate };
+        let plan = generate(self.seed, number, self.network.is_some());
         let strategy = self.args.strategy.unwrap_or(plan.strategy);
         match self.args.native {
             // A native workload starts immediately and needs no snapshot.
@@ -212,18 +214,18 @@ impl Environment<'_> {
         }
     }
 
-    fn directory(&self) -> Result<tempfile::TempDir> {
-        let directory = tempfile::Builder::new().prefix("pollux-chaos").tempdir_in(&self.work);
+    fn create_round_dir(&self) -> Result<tempfile::TempDir> {
+        let directory = tempfile::Builder::new().prefix("pollux-chaos").tempdir_in(&self.work_dir);
         directory.context("cannot create a working directory")
     }
 }
 
 impl<'a> Run<'a> {
-    fn rounds(&mut self) -> Result<()> {
+    fn run_rounds(&mut self) -> Result<()> {
         let mut consecutive_failures = 0;
         let mut number = self.env.args.round.unwrap_or(0);
         while !self.is_finished(number) {
-            let before = (number, self.board.rounds);
+            let before = (number, self.scoreboard.rounds);
             let result =
                 if self.env.args.hosts > 2 { self.run_long_lived_vm(&mut number) } else { self.run_pair_round(number) };
             if self.env.is_interrupted() {
@@ -231,8 +233,8 @@ impl<'a> Run<'a> {
                 break;
             }
             if let Err(error) = result {
-                consecutive_failures = if self.board.rounds > before.1 { 1 } else { consecutive_failures + 1 };
-                self.board.not_begun += 1;
+                consecutive_failures = if self.scoreboard.rounds > before.1 { 1 } else { consecutive_failures + 1 };
+                self.scoreboard.failed_starts += 1;
                 log(&format!("cannot start round {number}: {}", describe(&error)));
                 ensure!(consecutive_failures < MAX_START_FAILURES, "cannot start a pair after repeated attempts");
             } else {
@@ -248,13 +250,18 @@ impl<'a> Run<'a> {
         match (args.round, args.minutes) {
             (Some(only), _) => number > only,
             (None, Some(minutes)) => self.started.elapsed().as_secs_f64() >= minutes * 60.0,
-            (None, None) => self.board.failovers >= args.failovers,
+            (None, None) => self.scoreboard.failovers >= args.failovers,
         }
     }
 
-    fn rules(&self) -> RunContext<'a> {
+    fn run_context(&self) -> RunContext<'a> {
         let (seed, arbiter) = (self.env.seed, self.env.args.arbiter);
-        RunContext { seed, arbiter, quiet_ms: self.board.quiet_ms[2], stalls: &self.env.stalls }
+        RunContext {
+            seed,
+            store_kind: arbiter,
+            baseline_wait_ms: self.scoreboard.baseline_wait_ms[2],
+            stalls: &self.env.stalls,
+        }
     }
 
     /// Runs one round with a new pair.
@@ -262,23 +269,23 @@ impl<'a> Run<'a> {
         let env = self.env;
         let plan = env.plan(number);
         let timeout = env.args.source.start_timeout.0;
-        if !plan.boots && !self.bases.contains_key(&plan.harts) {
+        if !plan.boots && !self.base_snapshots.contains_key(&plan.harts) {
             log(&format!("booting the base guest with {} harts", plan.harts));
-            let base = BaseSnapshot::boot(&env.setup(&plan, None), &env.work, timeout)
+            let base = BaseSnapshot::boot(&env.setup(&plan, None), &env.work_dir, timeout)
                 .context("cannot boot the base guest")?;
-            self.bases.insert(plan.harts, base);
+            self.base_snapshots.insert(plan.harts, base);
         }
-        let base = self.bases.get(&plan.harts).filter(|_| !plan.boots);
-        let (directory, started, setup) = (env.directory()?, Instant::now(), env.setup(&plan, base));
-        let outcome = match round::run_round(&setup, &plan, self.rules(), directory.path(), timeout) {
+        let base = self.base_snapshots.get(&plan.harts).filter(|_| !plan.boots);
+        let (directory, started, setup) = (env.create_round_dir()?, Instant::now(), env.setup(&plan, base));
+        let outcome = match round::run_round(&setup, &plan, self.run_context(), directory.path(), timeout) {
             Ok(outcome) => outcome,
             Err(error) => {
                 return Err(error.context(format!("the logs are in {}", directory.keep().display())));
             }
         };
         if !env.is_interrupted() {
-            let kept = (!outcome.faults.is_empty()).then(|| directory.keep());
-            self.record_round(&outcome, started, kept);
+            let log_dir = (!outcome.failures.is_empty()).then(|| directory.keep());
+            self.record_round(&outcome, started, log_dir);
         }
         Ok(())
     }
@@ -287,7 +294,7 @@ impl<'a> Run<'a> {
     /// destroys the VM.
     fn run_long_lived_vm(&mut self, number: &mut u64) -> Result<()> {
         let env = self.env;
-        let (directory, timeout) = (env.directory()?, env.args.source.start_timeout.0);
+        let (directory, timeout) = (env.create_round_dir()?, env.args.source.start_timeout.0);
         log("booting a VM on three hosts");
         let setup = env.setup(&env.plan(*number), None);
         let keep_logs = |error: anyhow::Error, directory: tempfile::TempDir| {
@@ -297,10 +304,10 @@ impl<'a> Run<'a> {
             Ok(vm) => vm,
             Err(error) => return Err(keep_logs(error, directory)),
         };
-        self.board.lives += 1;
+        self.scoreboard.long_lived_vms += 1;
         while !self.is_finished(*number) {
             let started = Instant::now();
-            let outcome = match vm.run_round(&env.plan(*number), self.rules()) {
+            let outcome = match vm.run_round(&env.plan(*number), self.run_context()) {
                 Ok(outcome) => outcome,
                 Err(error) => return Err(keep_logs(error, directory)),
             };
@@ -308,13 +315,13 @@ impl<'a> Run<'a> {
                 return Ok(());
             }
             *number += 1;
-            if !outcome.faults.is_empty() {
+            if !outcome.failures.is_empty() {
                 drop(vm);
                 self.record_round(&outcome, started, Some(directory.keep()));
                 return Ok(());
             }
             self.record_round(&outcome, started, None);
-            if outcome.ending == Ending::Double {
+            if outcome.ending == RoundEnd::DoubleFault {
                 return Ok(());
             }
         }
@@ -322,17 +329,17 @@ impl<'a> Run<'a> {
     }
 
     /// Adds a round to the scoreboard and logs its result.
-    fn record_round(&mut self, outcome: &Outcome, started: Instant, kept: Option<PathBuf>) {
-        self.board.add(outcome, kept);
+    fn record_round(&mut self, outcome: &Outcome, started: Instant, log_dir: Option<PathBuf>) {
+        self.scoreboard.add(outcome, log_dir);
         let protected =
-            outcome.protected_ms.map_or_else(String::new, |ms| format!(", protected again after {ms:.0} ms"));
+            outcome.reprotect_ms.map_or_else(String::new, |ms| format!(", protected again after {ms:.0} ms"));
         let stalled = match outcome.stalled_ms {
             [0.0, 0.0] => String::new(),
             [cpu, disk] => format!(", including host stalls of {cpu:.0} ms (CPU) and {disk:.0} ms (disk)"),
         };
-        let failures = match outcome.faults.as_slice() {
+        let failures = match outcome.failures.as_slice() {
             [] => String::new(),
-            faults => format!("; FAILED: {}", faults.join("; ")),
+            failed_checks => format!("; FAILED: {}", failed_checks.join("; ")),
         };
         log(&format!(
             "round {}, {:.1} s: {}: {:?}, takeover after {:.0} ms{protected}, gap {:.0} ms (limit \
@@ -342,10 +349,10 @@ impl<'a> Run<'a> {
             outcome.plan,
             outcome.ending,
             outcome.takeover_ms,
-            outcome.gap_ms,
-            outcome.allowed_ms,
-            outcome.gap_at_ms,
-            outcome.quiet_ms,
+            outcome.longest_wait_ms,
+            outcome.wait_limit_ms,
+            outcome.longest_wait_at_ms,
+            outcome.baseline_wait_ms,
             outcome.counts.checked,
         ));
     }

@@ -18,12 +18,12 @@ use std::process::Command;
 /// Port of the backups and the switch. These networks are private, so it is always free.
 const PORT: u16 = 7878;
 /// Suffixes that form the namespace names.
-const HOSTS: [&str; 3] = ["a", "b", "c"];
+const HOST_SUFFIXES: [&str; 3] = ["a", "b", "c"];
 
 /// The hosts' namespaces and links.
 pub struct Network {
-    tag: String,
-    net: u32,
+    name_prefix: String,
+    subnet: u32,
     /// Each host's link to the other hosts.
     wires: Vec<Wire>,
 }
@@ -50,7 +50,7 @@ fn ip(args: &str) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the namespaces and bridges on drop, unless disarmed.
+/// Deletes the namespaces and bridges with the given name prefix on drop, if the flag is set.
 struct CleanupGuard<'a>(&'a str, bool);
 
 impl Drop for CleanupGuard<'_> {
@@ -61,12 +61,12 @@ impl Drop for CleanupGuard<'_> {
     }
 }
 
-fn delete_devices(tag: &str) {
-    for host in HOSTS {
-        let _ = ip(&format!("netns del {tag}{host}"));
+fn delete_devices(name_prefix: &str) {
+    for host in HOST_SUFFIXES {
+        let _ = ip(&format!("netns del {name_prefix}{host}"));
     }
     for bridge in ["", "l"] {
-        let _ = ip(&format!("link del {tag}{bridge}"));
+        let _ = ip(&format!("link del {name_prefix}{bridge}"));
     }
 }
 
@@ -74,88 +74,92 @@ impl Network {
     /// Creates the network for two or three hosts.
     pub fn create(seed: u64, hosts: usize) -> Result<Self> {
         let pid = std::process::id();
-        let (tag, net) = (format!("pxc{pid}"), pid % 250);
-        let mut guard = CleanupGuard(&tag, true);
+        let (name_prefix, subnet) = (format!("pxc{pid}"), pid % 250);
+        let mut guard = CleanupGuard(&name_prefix, true);
         for bridge in ["", "l"] {
-            ip(&format!("link add {tag}{bridge} type bridge"))?;
-            ip(&format!("link set {tag}{bridge} up"))?;
+            ip(&format!("link add {name_prefix}{bridge} type bridge"))?;
+            ip(&format!("link set {name_prefix}{bridge} up"))?;
         }
-        ip(&format!("addr add 198.18.{net}.1/24 dev {tag}"))?;
+        ip(&format!("addr add 198.18.{subnet}.1/24 dev {name_prefix}"))?;
         let mut wires = Vec::new();
-        for (host, number) in HOSTS.iter().zip(1..).take(hosts) {
-            let name = format!("{tag}{host}");
+        for (host, number) in HOST_SUFFIXES.iter().zip(1..).take(hosts) {
+            let name = format!("{name_prefix}{host}");
             ip(&format!("netns add {name}"))?;
             ip(&format!("link add {name} type veth peer name eth0 netns {name}"))?;
-            ip(&format!("link set {name} master {tag} up"))?;
+            ip(&format!("link set {name} master {name_prefix} up"))?;
             ip(&format!("-n {name} link set lo up"))?;
-            ip(&format!("-n {name} addr add 198.18.{net}.{}/24 dev eth0", number + 1))?;
+            ip(&format!("-n {name} addr add 198.18.{subnet}.{}/24 dev eth0", number + 1))?;
             ip(&format!("-n {name} link set eth0 up"))?;
             let [inner, outer] = ["r", "l"].map(|end| format!("{name}{end}"));
             let ends = [&inner, &outer].map(|end| pollux_io::open_tap(end).context("cannot create a TAP device"));
-            let [near, far] = ends;
-            ip(&format!("link set {outer} mtu 9000 master {tag}l up"))?;
+            let [inner_tap, outer_tap] = ends;
+            ip(&format!("link set {outer} mtu 9000 master {name_prefix}l up"))?;
             ip(&format!("link set {inner} netns {name}"))?;
-            ip(&format!("-n {name} addr add 198.19.{net}.{number}/24 dev {inner}"))?;
+            ip(&format!("-n {name} addr add 198.19.{subnet}.{number}/24 dev {inner}"))?;
             ip(&format!("-n {name} link set {inner} mtu 9000 up"))?;
-            wires.push(Wire::connect(near?, far?, seed.wrapping_add(number))?);
+            wires.push(Wire::connect(inner_tap?, outer_tap?, seed.wrapping_add(number))?);
         }
         guard.1 = false;
         drop(guard);
-        Ok(Self { tag, net, wires })
+        Ok(Self { name_prefix, subnet, wires })
     }
 
     /// Changes the conditions on the link between `host` and the other hosts.
-    pub fn set_conditions(&self, host: usize, set_conditions: impl FnOnce(&mut LinkConditions)) {
-        self.wires[host].change(set_conditions);
+    pub fn set_conditions(&self, host: usize, update: impl FnOnce(&mut LinkConditions)) {
+        self.wires[host].update_conditions(update);
     }
 
     /// Removes all link faults.
-    pub fn clear(&self) {
-        self.wires.iter().for_each(|wire| wire.change(|conditions| *conditions = LinkConditions::default()));
+    pub fn clear_link_faults(&self) {
+        self.wires.iter().for_each(|wire| wire.update_conditions(|conditions| *conditions = LinkConditions::default()));
     }
 
     /// Returns the numbers of delivered and dropped frames.
-    pub fn frames(&self) -> [u64; 2] {
-        self.wires.iter().map(Wire::frames).fold([0; 2], |sum, frames| [sum[0] + frames[0], sum[1] + frames[1]])
+    pub fn frame_counts(&self) -> [u64; 2] {
+        self.wires.iter().map(Wire::frame_counts).fold([0; 2], |sum, frames| [sum[0] + frames[0], sum[1] + frames[1]])
     }
 
     /// Connects `host` to the client network or disconnects it.
-    pub fn set_service_link(&self, host: usize, up: bool) -> Result<()> {
-        let (end, state) = (HOSTS[host], if up { "up" } else { "down" });
-        ip(&format!("link set {}{end} {state}", self.tag))
+    pub fn set_client_link(&self, host: usize, up: bool) -> Result<()> {
+        let (suffix, state) = (HOST_SUFFIXES[host], if up { "up" } else { "down" });
+        ip(&format!("link set {}{suffix} {state}", self.name_prefix))
     }
 
     /// Returns the command prefix that runs a program on `host`.
-    pub fn wrapper(&self, host: usize) -> Vec<String> {
-        ["ip", "netns", "exec", &format!("{}{}", self.tag, HOSTS[host])].map(String::from).to_vec()
+    pub fn command_prefix(&self, host: usize) -> Vec<String> {
+        ["ip", "netns", "exec", &format!("{}{}", self.name_prefix, HOST_SUFFIXES[host])].map(String::from).to_vec()
     }
 
     /// Returns the listen address of the backup on `host`.
-    pub fn backup_listen(&self, host: usize) -> String {
-        format!("198.19.{}.{}:{PORT}", self.net, host + 1)
+    pub fn backup_listen_address(&self, host: usize) -> String {
+        format!("198.19.{}.{}:{PORT}", self.subnet, host + 1)
     }
 
     /// Returns the IP address of the clients.
     pub fn client_address(&self) -> String {
-        format!("198.18.{}.1", self.net)
+        format!("198.18.{}.1", self.subnet)
     }
 
-    /// Returns the location for a process on `host`, or next to the clients if that host does not exist.
-    pub fn site(&self, host: usize) -> MemberHost {
+    /// Returns the command prefix and address for an etcd member on `host`. If that host does not exist, the member
+    /// runs in the clients' namespace.
+    pub fn etcd_member_host(&self, host: usize) -> MemberHost {
         if host >= self.wires.len() {
             return MemberHost { command_prefix: Vec::new(), address: self.client_address() };
         }
-        MemberHost { command_prefix: self.wrapper(host), address: format!("198.18.{}.{}", self.net, host + 2) }
+        MemberHost {
+            command_prefix: self.command_prefix(host),
+            address: format!("198.18.{}.{}", self.subnet, host + 2),
+        }
     }
 
     /// Returns the listen address of the switch.
-    pub fn switch_listen(&self) -> String {
+    pub fn switch_listen_address(&self) -> String {
         format!("tcp:{}:{PORT}", self.client_address())
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        delete_devices(&self.tag);
+        delete_devices(&self.name_prefix);
     }
 }

@@ -1,5 +1,5 @@
-//! The faults of one round, derived from a seed. The seed determines the faults, but their exact timing
-//! depends on the real processes.
+//! Derives the faults of one round from a seed. The seed determines the faults, but their exact timing depends on the
+//! real processes.
 
 use super::hosts::{BACKUP, PRIMARY};
 use super::store::OutageKind;
@@ -16,13 +16,13 @@ pub enum Phase {
     Idle,
     /// In the middle of writes.
     Writes,
-    /// When the next state digest is due.
+    /// When the replicas are about to compare their next state digest.
     Digest,
-    /// A second fault occurs during the failover: detection, claim, replay or takeover.
-    GoLive,
+    /// A second fault occurs during the failover: failure detection, primary election, log replay or takeover.
+    Takeover,
 }
 
-/// The main fault of a round, which may split the pair.
+/// The main fault of a round, after which only one replica may remain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
@@ -96,27 +96,28 @@ pub enum BackgroundFault {
     },
 }
 
-/// A temporary outage of the arbiter's store.
+/// A temporary outage of the store that elects the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub struct ArbiterLoss {
+pub struct StoreOutage {
     /// Duration of the outage.
     pub ms: u64,
     /// The affected role, or `None` for all hosts.
-    pub side: Option<usize>,
+    pub role: Option<usize>,
 }
 
-impl ArbiterLoss {
+impl StoreOutage {
     /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
-        match self.side {
-            None => "without the arbiter",
-            Some(PRIMARY) => "the primary without the arbiter",
-            Some(_) => "the backup without the arbiter",
+        match self.role {
+            None => "store outage for all hosts",
+            Some(PRIMARY) => "store outage for the primary",
+            Some(_) => "store outage for the backup",
         }
     }
 }
 
-/// A fault of the joining backup. It must not affect the unprotected VM.
+/// A fault of a new backup during its initial sync (join). It must not affect the VM, which has no other backup at that
+/// time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinFault {
@@ -140,9 +141,9 @@ pub struct Plan {
     /// Whether the guest boots instead of starting from a snapshot.
     pub boots: bool,
     /// Digest interval.
-    pub digest_ms: u64,
+    pub digest_interval_ms: u64,
     /// Duration of client traffic before the first fault.
-    pub before_ms: u64,
+    pub warm_up_ms: u64,
     /// Faults injected before the main one.
     pub background_faults: Vec<BackgroundFault>,
     /// Phase in which the main fault occurs.
@@ -150,15 +151,15 @@ pub struct Plan {
     /// The main fault.
     pub fault: Fault,
     /// Time from the main fault until a stopped process or cut link is restored.
-    pub back_ms: u64,
-    /// With [`Phase::GoLive`] and a killed primary: the delay and duration, in milliseconds, of a SIGSTOP of
+    pub restore_after_ms: u64,
+    /// With [`Phase::Takeover`] and a killed primary: the delay and duration, in milliseconds, of a SIGSTOP of
     /// the backup.
-    pub second: Option<(u64, u64)>,
-    /// An arbiter outage that starts just before the main fault.
-    pub arbiter_loss: Option<ArbiterLoss>,
+    pub second_fault: Option<(u64, u64)>,
+    /// A store outage that starts just before the main fault.
+    pub store_outage: Option<StoreOutage>,
     /// With etcd: failure of one member, from just before the main fault until the end of the round.
-    pub member: Option<OutageKind>,
-    /// With three hosts: a fault of the next backup while it joins.
+    pub etcd_member_outage: Option<OutageKind>,
+    /// With three hosts: a fault of the new backup during its initial sync.
     pub join_fault: Option<JoinFault>,
 }
 
@@ -182,22 +183,21 @@ const FAULT_WEIGHTS: [(Fault, u64); 13] = [
 /// Hart counts, chosen uniformly.
 const HARTS: [u32; 4] = [1, 1, 1, 2];
 /// Share of rounds in which the guest boots.
-const BOOTS_PERMILLE: u64 = 60;
+const BOOT_PERMILLE: u64 = 60;
 /// Share of rounds with an arbiter outage.
-const ARBITER_OUTAGE_PERMILLE: u64 = 150;
+const STORE_OUTAGE_PERMILLE: u64 = 150;
 /// Share of a long-lived VM's rounds with a switchover.
 const SWITCHOVER_PERMILLE: u64 = 80;
-/// Share of rounds with a fault of the joining backup.
+/// Share of rounds with a fault of the new backup during its initial sync.
 const JOIN_FAULT_PERMILLE: u64 = 250;
 /// Share of rounds in which an etcd member fails.
-const MEMBER_PERMILLE: u64 = 400;
-/// Maximum arbiter outage during a handover. The primary abandons a handover that does not complete within
-/// two seconds.
+const ETCD_MEMBER_OUTAGE_PERMILLE: u64 = 400;
+/// Maximum store outage during a handover. The primary abandons a handover that does not complete within two seconds.
 const MAX_HANDOVER_OUTAGE_MS: u64 = 700;
 
 impl Fault {
     /// Returns whether the fault requires network namespaces.
-    pub fn needs_link(self) -> bool {
+    pub fn needs_netns(self) -> bool {
         matches!(self, Self::CrashPrimary | Self::CutBoth | Self::CutToBackup | Self::CutToPrimary | Self::CutService)
     }
 
@@ -232,7 +232,7 @@ impl Fault {
             Self::FullPrimaryDisk => "primary's disk full",
             Self::HangBackupDisk => "backup's disk hangs permanently",
             Self::FullBackupDisk => "backup's disk full",
-            Self::CutService => "service network of the primary lost",
+            Self::CutService => "primary loses the client network",
             Self::Switchover => "requested switchover",
         }
     }
@@ -242,9 +242,9 @@ impl JoinFault {
     /// Returns the name used on the scoreboard.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Kill => "SIGKILL of the next backup",
-            Self::Stop { .. } => "SIGSTOP of the next backup",
-            Self::Cut { .. } => "link cut to the next backup",
+            Self::Kill => "SIGKILL of the new backup",
+            Self::Stop { .. } => "SIGSTOP of the new backup",
+            Self::Cut { .. } => "link cut to the new backup",
         }
     }
 }
@@ -255,7 +255,7 @@ impl BackgroundFault {
         match self {
             Self::Delay { .. } => "delay on the link",
             Self::Loss { .. } => "loss on the link",
-            Self::ShortCut { .. } => "short cut of the link",
+            Self::ShortCut { .. } => "brief link cut",
             Self::ShortStopPrimary { .. } => "short SIGSTOP of the primary",
             Self::ShortStopBackup { .. } => "short SIGSTOP of the backup",
             Self::HangPrimaryDisk { .. } => "hang of the primary's disk",
@@ -267,12 +267,12 @@ impl BackgroundFault {
         }
     }
 
-    fn draw(random: &mut Rng, has_link: bool) -> Self {
+    fn generate(random: &mut Rng, has_netns: bool) -> Self {
         // Stay below the failure timeout of 300 ms, with a margin for a slow host.
         let ms = random.between(10, 180);
         // Stay below the disk timeout.
         let disk_ms = random.between(10, 1500);
-        match random.below(if has_link { 10 } else { 6 }) {
+        match random.below(if has_netns { 10 } else { 6 }) {
             0 => Self::ShortStopPrimary { ms },
             1 => Self::ShortStopBackup { ms },
             2 => Self::HangPrimaryDisk { ms: disk_ms },
@@ -289,67 +289,68 @@ impl BackgroundFault {
 
 impl Plan {
     /// Derives the plan for `round` of `seed`.
-    pub fn draw(seed: u64, round: u64, has_link: bool) -> Self {
+    pub fn generate(seed: u64, round: u64, has_netns: bool) -> Self {
         let mut random = Rng::new(seed, &format!("chaos round {round}"));
-        let background_faults = (0..random.below(3)).map(|_| BackgroundFault::draw(&mut random, has_link)).collect();
-        let candidates = FAULT_WEIGHTS.iter().filter(|(fault, _)| has_link || !fault.needs_link());
+        let background_faults =
+            (0..random.below(3)).map(|_| BackgroundFault::generate(&mut random, has_netns)).collect();
+        let candidates = FAULT_WEIGHTS.iter().filter(|(fault, _)| has_netns || !fault.needs_netns());
         let mut roll = random.below(candidates.clone().map(|(_, weight)| weight).sum());
-        let mut select = Fault::KillPrimary;
+        let mut main_fault = Fault::KillPrimary;
         for (fault, weight) in candidates {
             if roll < *weight {
-                select = *fault;
+                main_fault = *fault;
                 break;
             }
             roll -= weight;
         }
-        let phase = random.pick(&[Phase::Idle, Phase::Writes, Phase::Writes, Phase::Digest, Phase::GoLive]);
+        let phase = random.pick(&[Phase::Idle, Phase::Writes, Phase::Writes, Phase::Digest, Phase::Takeover]);
         // To hit the takeover, restore the process or link at about the failure timeout of 300 ms.
         let at_takeover = random.between(240, 420);
-        let later = random.between(500, 1300);
-        let back_ms = if phase == Phase::GoLive { at_takeover } else { later };
-        let longest_ms = if select.causes_handover() { MAX_HANDOVER_OUTAGE_MS } else { 2000 };
-        let arbiter_loss = random.chance(ARBITER_OUTAGE_PERMILLE).then(|| ArbiterLoss {
-            ms: random.between(200, longest_ms),
-            side: random.pick(&[None, Some(PRIMARY), Some(BACKUP)]),
+        let after_takeover = random.between(500, 1300);
+        let back_ms = if phase == Phase::Takeover { at_takeover } else { after_takeover };
+        let max_outage_ms = if main_fault.causes_handover() { MAX_HANDOVER_OUTAGE_MS } else { 2000 };
+        let arbiter_loss = random.chance(STORE_OUTAGE_PERMILLE).then(|| StoreOutage {
+            ms: random.between(200, max_outage_ms),
+            role: random.pick(&[None, Some(PRIMARY), Some(BACKUP)]),
         });
-        let second = match (phase, select) {
-            (Phase::GoLive, Fault::KillPrimary) => Some((random.below(40), random.between(10, 150))),
-            (Phase::GoLive, Fault::CrashPrimary) => Some((random.between(250, 340), random.between(10, 150))),
+        let second = match (phase, main_fault) {
+            (Phase::Takeover, Fault::KillPrimary) => Some((random.below(40), random.between(10, 150))),
+            (Phase::Takeover, Fault::CrashPrimary) => Some((random.between(250, 340), random.between(10, 150))),
             _ => None,
         };
         Self {
             round,
-            strategy: Strategy::draw(seed, round),
+            strategy: Strategy::generate(seed, round),
             harts: random.pick(&HARTS),
-            boots: random.chance(BOOTS_PERMILLE),
-            digest_ms: random.pick(&[1000, 200, 50]),
-            before_ms: random.between(200, 1500),
+            boots: random.chance(BOOT_PERMILLE),
+            digest_interval_ms: random.pick(&[1000, 200, 50]),
+            warm_up_ms: random.between(200, 1500),
             background_faults,
             phase,
-            fault: select,
-            back_ms,
-            second,
-            arbiter_loss,
-            member: None,
+            fault: main_fault,
+            restore_after_ms: back_ms,
+            second_fault: second,
+            store_outage: arbiter_loss,
+            etcd_member_outage: None,
             join_fault: None,
         }
     }
 
     /// Derives a plan for a long-lived VM, which adds switchovers, etcd member failures and join faults.
-    pub fn draw_long_lived(seed: u64, round: u64, has_link: bool) -> Self {
+    pub fn generate_long_lived(seed: u64, round: u64, has_netns: bool) -> Self {
         let mut random = Rng::new(seed, &format!("chaos round {round} of a life"));
-        let mut plan = Self { boots: true, digest_ms: 1000, ..Self::draw(seed, round, has_link) };
+        let mut plan = Self { boots: true, digest_interval_ms: 1000, ..Self::generate(seed, round, has_netns) };
         if random.chance(SWITCHOVER_PERMILLE) {
-            (plan.fault, plan.second) = (Fault::Switchover, None);
-            if let Some(loss) = &mut plan.arbiter_loss {
-                loss.ms = loss.ms.min(MAX_HANDOVER_OUTAGE_MS);
+            (plan.fault, plan.second_fault) = (Fault::Switchover, None);
+            if let Some(outage) = &mut plan.store_outage {
+                outage.ms = outage.ms.min(MAX_HANDOVER_OUTAGE_MS);
             }
         }
         let kind = random.pick(&[OutageKind::Killed, OutageKind::Stopped]);
-        plan.member = random.chance(MEMBER_PERMILLE).then_some(kind);
+        plan.etcd_member_outage = random.chance(ETCD_MEMBER_OUTAGE_PERMILLE).then_some(kind);
         let ms = random.between(50, 1500);
         let fault = random.pick(&[JoinFault::Kill, JoinFault::Stop { ms }, JoinFault::Cut { ms }]);
-        let is_possible = has_link || !matches!(fault, JoinFault::Cut { .. });
+        let is_possible = has_netns || !matches!(fault, JoinFault::Cut { .. });
         plan.join_fault = (is_possible && random.chance(JOIN_FAULT_PERMILLE)).then_some(fault);
         plan
     }
@@ -360,12 +361,12 @@ impl fmt::Display for Plan {
         let phase = match self.phase {
             Phase::Idle => "while idle",
             Phase::Writes => "during writes",
-            Phase::Digest => "at a digest",
-            Phase::GoLive => "and again at the takeover",
+            Phase::Digest => "at a state digest",
+            Phase::Takeover => "with a second fault during the takeover",
         };
         write!(f, "{} {phase}", self.fault.name())?;
-        if let Some(loss) = self.arbiter_loss {
-            write!(f, ", {}", loss.name())?;
+        if let Some(outage) = self.store_outage {
+            write!(f, ", {}", outage.name())?;
         }
         for background in &self.background_faults {
             write!(f, ", {}", background.name())?;
@@ -383,8 +384,8 @@ mod tests {
 
     #[test]
     fn plans_are_reproducible_and_cover_all_faults() {
-        let plans: Vec<_> = (0..300).map(|round| Plan::draw(7, round, true)).collect();
-        assert_eq!(plans[17], Plan::draw(7, 17, true));
+        let plans: Vec<_> = (0..300).map(|round| Plan::generate(7, round, true)).collect();
+        assert_eq!(plans[17], Plan::generate(7, 17, true));
         assert_ne!(plans[17].fault.name(), "");
         for (fault, _) in FAULT_WEIGHTS {
             assert!(plans.iter().any(|plan| plan.fault == fault), "{fault:?}");
@@ -392,7 +393,7 @@ mod tests {
         let background_faults = [
             "delay",
             "loss",
-            "short cut",
+            "brief link cut",
             "short SIGSTOP of the p",
             "short SIGSTOP of the b",
             "hang of the p",
@@ -411,35 +412,35 @@ mod tests {
     }
 
     #[test]
-    fn arbiter_outages_cover_all_sides_and_are_short_in_handover() {
-        let plans: Vec<_> = (0..600).map(|round| Plan::draw(7, round, true)).collect();
-        let losses = || plans.iter().filter_map(|plan| Some((plan, plan.arbiter_loss?)));
+    fn store_outages_cover_all_roles_and_are_short_in_handover() {
+        let plans: Vec<_> = (0..600).map(|round| Plan::generate(7, round, true)).collect();
+        let outages = || plans.iter().filter_map(|plan| Some((plan, plan.store_outage?)));
         for side in [None, Some(PRIMARY), Some(BACKUP)] {
-            assert!(losses().any(|(_, loss)| loss.side == side), "{side:?}");
+            assert!(outages().any(|(_, outage)| outage.role == side), "{side:?}");
         }
-        assert!(losses().any(|(plan, _)| plan.fault.causes_handover()));
-        assert!(losses().all(|(plan, loss)| loss.ms <= 700 || !plan.fault.causes_handover()));
+        assert!(outages().any(|(plan, _)| plan.fault.causes_handover()));
+        assert!(outages().all(|(plan, outage)| outage.ms <= 700 || !plan.fault.causes_handover()));
     }
 
     #[test]
     fn long_lived_plans_include_switchover_and_join_faults() {
-        let plans: Vec<_> = (0..300).map(|round| Plan::draw_long_lived(7, round, true)).collect();
-        assert_eq!(plans[17], Plan::draw_long_lived(7, 17, true));
+        let plans: Vec<_> = (0..300).map(|round| Plan::generate_long_lived(7, round, true)).collect();
+        assert_eq!(plans[17], Plan::generate_long_lived(7, 17, true));
         assert!(plans.iter().any(|plan| plan.fault == Fault::Switchover));
         for name in ["SIGKILL", "SIGSTOP", "link cut"] {
-            let hit = |plan: &Plan| plan.join_fault.is_some_and(|fault| fault.name().starts_with(name));
-            assert!(plans.iter().any(hit), "{name}");
+            let has_join_fault = |plan: &Plan| plan.join_fault.is_some_and(|fault| fault.name().starts_with(name));
+            assert!(plans.iter().any(has_join_fault), "{name}");
         }
-        let losses = plans.iter().filter(|plan| plan.fault.causes_handover()).filter_map(|plan| plan.arbiter_loss);
-        assert!(losses.into_iter().all(|loss| loss.ms <= MAX_HANDOVER_OUTAGE_MS));
+        let outages = plans.iter().filter(|plan| plan.fault.causes_handover()).filter_map(|plan| plan.store_outage);
+        assert!(outages.into_iter().all(|outage| outage.ms <= MAX_HANDOVER_OUTAGE_MS));
     }
 
     #[test]
     fn no_link_faults_on_loopback() {
         for round in 0..300 {
-            let plan = Plan::draw_long_lived(3, round, false);
+            let plan = Plan::generate_long_lived(3, round, false);
             assert!(!matches!(plan.join_fault, Some(JoinFault::Cut { .. })), "{plan:?}");
-            assert!(!plan.fault.needs_link(), "{plan:?}");
+            assert!(!plan.fault.needs_netns(), "{plan:?}");
             assert!(plan.background_faults.iter().all(|t| !t.name().contains("link")), "{plan:?}");
         }
     }

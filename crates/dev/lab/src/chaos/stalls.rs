@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// Minimum delay that counts as a stall.
-const STALL_NS: u64 = 100_000_000;
+const STALL_THRESHOLD_NS: u64 = 100_000_000;
 const PAGE: [u8; 4096] = [0xa5; 4096];
 
 /// Start and end times in nanoseconds, ordered by end time.
@@ -21,7 +21,7 @@ type Spans = Vec<(u64, u64)>;
 /// The stalled resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resource {
-    /// A CPU stall is never the VM's fault.
+    /// A CPU stall is never caused by the VM.
     Cpu,
     /// A disk stall may be caused by a VM that writes too much.
     Disk,
@@ -35,13 +35,13 @@ pub struct StallMonitor {
 
 impl StallMonitor {
     /// Starts the probes. `work` is the directory of the disk images.
-    pub fn start(work: &Path) -> io::Result<Self> {
+    pub fn start(work_dir: &Path) -> io::Result<Self> {
         let stalls = Self { spans: Default::default(), stop_requested: Arc::default() };
-        let file = tempfile::tempfile_in(work)?;
+        let file = tempfile::tempfile_in(work_dir)?;
         file.write_all_at(&PAGE, 0)?;
         file.sync_all()?;
         stalls.spawn_probe("stalls-cpu", Resource::Cpu, || ())?;
-        stalls.spawn_probe("stalls-disk", Resource::Disk, move || write(&file))?;
+        stalls.spawn_probe("stalls-disk", Resource::Disk, move || write_and_sync_page(&file))?;
         Ok(stalls)
     }
 
@@ -53,7 +53,7 @@ impl StallMonitor {
                 std::thread::sleep(PROBE_INTERVAL);
                 probe();
                 let until = clock::now().0;
-                if until.saturating_sub(from) >= STALL_NS {
+                if until.saturating_sub(from) >= STALL_THRESHOLD_NS {
                     spans.lock().unwrap_or_else(PoisonError::into_inner).push((from, until));
                 }
             }
@@ -63,7 +63,8 @@ impl StallMonitor {
 
     /// Returns how many milliseconds of the given interval the resource was stalled.
     pub fn stalled_ms(&self, resource: Resource, from: u64, until: u64) -> f64 {
-        covered(&self.spans[resource as usize].lock().unwrap_or_else(PoisonError::into_inner), from, until) as f64 / 1e6
+        union_length(&self.spans[resource as usize].lock().unwrap_or_else(PoisonError::into_inner), from, until) as f64
+            / 1e6
     }
 }
 
@@ -74,17 +75,17 @@ impl Drop for StallMonitor {
 }
 
 /// Ignores errors, because the VMs report disk failures themselves.
-fn write(file: &File) {
+fn write_and_sync_page(file: &File) {
     let _ = file.write_all_at(&PAGE, 0).and_then(|()| file.sync_data());
 }
 
 /// Returns the length of the union of `spans` within the given interval.
-fn covered(spans: &[(u64, u64)], from: u64, until: u64) -> u64 {
-    let mut inside: Spans =
+fn union_length(spans: &[(u64, u64)], from: u64, until: u64) -> u64 {
+    let mut clipped: Spans =
         spans.iter().map(|span| (span.0.max(from), span.1.min(until))).filter(|(a, b)| a < b).collect();
-    inside.sort_unstable();
+    clipped.sort_unstable();
     let (mut sum, mut end) = (0, from);
-    for (a, b) in inside {
+    for (a, b) in clipped {
         sum += b.saturating_sub(a.max(end));
         end = end.max(b);
     }
@@ -98,8 +99,8 @@ mod tests {
     #[test]
     fn overlapping_spans_count_once() {
         let spans = [(10, 20), (15, 30), (40, 50), (12, 14)];
-        assert_eq!(covered(&spans, 0, 100), 30);
-        assert_eq!(covered(&spans, 18, 45), 17);
-        assert_eq!(covered(&spans, 30, 40), 0);
+        assert_eq!(union_length(&spans, 0, 100), 30);
+        assert_eq!(union_length(&spans, 18, 45), 17);
+        assert_eq!(union_length(&spans, 30, 40), 0);
     }
 }

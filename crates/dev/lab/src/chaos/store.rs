@@ -1,4 +1,5 @@
-//! The arbiter's store, with outage injection: a directory, a witness or a three-member etcd cluster.
+//! Runs the store that elects the primary, and injects outages into it. The store is a directory, a witness (a
+//! tie-breaker process) or a three-member etcd cluster.
 //!
 //! See `hosts` for outages that affect one host, and `bounds` for the allowed delays.
 
@@ -18,13 +19,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Size of the etcd cluster. It tolerates the loss of one member.
-const MEMBERS: usize = 3;
+const ETCD_MEMBERS: usize = 3;
 /// The witness's port in the clients' network.
 const WITNESS_PORT: u16 = 7879;
 /// Time allowed for the store to respond after it starts.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Type of the arbiter's store.
+/// Type of the store that elects the primary.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StoreKind {
@@ -64,7 +65,7 @@ enum Backend {
 struct Witness {
     directory: PathBuf,
     listen: String,
-    trust: Option<PathBuf>,
+    trust_dir: Option<PathBuf>,
     process: Child,
 }
 
@@ -80,29 +81,34 @@ impl Store {
         kind: StoreKind,
         directory: &Path,
         network: Option<&Network>,
-        trust: Option<&PathBuf>,
+        trust_dir: Option<&PathBuf>,
     ) -> Result<Self> {
-        let policy = Policy::new(trust.cloned(), false);
-        let claims = directory.join("arbiter");
+        let policy = Policy::new(trust_dir.cloned(), false);
+        let store_dir = directory.join("arbiter");
         let (url, backend) = match kind {
             StoreKind::Directory => {
-                DirectoryStore::init(&claims)?;
-                (StoreUrl::Directory(claims.clone()), Backend::Directory(claims))
+                DirectoryStore::init(&store_dir)?;
+                (StoreUrl::Directory(store_dir.clone()), Backend::Directory(store_dir))
             }
             StoreKind::Witness => {
-                DirectoryStore::init(&claims)?;
+                DirectoryStore::init(&store_dir)?;
                 let listen = match network {
                     Some(network) => format!("{}:{WITNESS_PORT}", network.client_address()),
                     None => TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string(),
                 };
-                let process = Witness::spawn_process(directory, &listen, trust)?;
-                let witness =
-                    Witness { directory: directory.into(), listen: listen.clone(), trust: trust.cloned(), process };
+                let process = Witness::spawn_process(directory, &listen, trust_dir)?;
+                let witness = Witness {
+                    directory: directory.into(),
+                    listen: listen.clone(),
+                    trust_dir: trust_dir.cloned(),
+                    process,
+                };
                 (StoreUrl::Witness(listen), Backend::Witness(witness))
             }
             StoreKind::Etcd => {
-                let site = |number| network.map_or_else(MemberHost::local, |network| network.site(number));
-                let cluster = EtcdCluster::start(directory, (0..MEMBERS).map(site).collect())?;
+                let member_host =
+                    |number| network.map_or_else(MemberHost::local, |network| network.etcd_member_host(number));
+                let cluster = EtcdCluster::start(directory, (0..ETCD_MEMBERS).map(member_host).collect())?;
                 (StoreUrl::Etcd(cluster.url("chaos")), Backend::Etcd(cluster, None))
             }
         };
@@ -129,15 +135,15 @@ impl Store {
         self.backend.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the store unreachable for all hosts. Users keep a directory store open, so its marker file is
-    /// renamed instead.
+    /// Makes the store unreachable for all hosts. Replicas keep a directory store open, so renaming the directory would
+    /// have no effect; the file that holds the store ID is renamed instead.
     pub fn start_outage(&self, outage: OutageKind) -> Result<()> {
         match &mut *self.backend() {
             Backend::Directory(directory) => {
                 std::fs::rename(directory.join(pollux_store::directory::ID_FILE_NAME), directory.join("away"))?;
             }
             Backend::Witness(witness) => witness.start_outage(outage)?,
-            Backend::Etcd(cluster, _) => (0..MEMBERS).for_each(|member| cluster.set_stopped(member, true)),
+            Backend::Etcd(cluster, _) => (0..ETCD_MEMBERS).for_each(|member| cluster.set_stopped(member, true)),
         }
         Ok(())
     }
@@ -146,15 +152,15 @@ impl Store {
     pub fn end_outage(&self) -> Result<()> {
         match &mut *self.backend() {
             Backend::Directory(directory) => {
-                let (marker, away) = (directory.join(pollux_store::directory::ID_FILE_NAME), directory.join("away"));
-                if away.exists() {
-                    std::fs::rename(away, marker)?;
+                let (marker, renamed) = (directory.join(pollux_store::directory::ID_FILE_NAME), directory.join("away"));
+                if renamed.exists() {
+                    std::fs::rename(renamed, marker)?;
                 }
             }
             Backend::Witness(witness) => witness.end_outage()?,
-            Backend::Etcd(cluster, away) => {
-                let is_stopped = |member| *away == Some((member, OutageKind::Stopped));
-                (0..MEMBERS).for_each(|member| cluster.set_stopped(member, is_stopped(member)));
+            Backend::Etcd(cluster, renamed) => {
+                let is_stopped = |member| *renamed == Some((member, OutageKind::Stopped));
+                (0..ETCD_MEMBERS).for_each(|member| cluster.set_stopped(member, is_stopped(member)));
             }
         }
         Ok(())
@@ -162,20 +168,20 @@ impl Store {
 
     /// Fails the etcd member on `trace_on_host`, or else the leader.
     pub fn fail_member(&self, on_host: Option<usize>, outage: OutageKind) {
-        if let Backend::Etcd(cluster, away) = &mut *self.backend() {
+        if let Backend::Etcd(cluster, failed_member) = &mut *self.backend() {
             let member = on_host.or_else(|| cluster.leader()).unwrap_or(0);
             match outage {
                 OutageKind::Killed => cluster.kill(member),
                 OutageKind::Stopped => cluster.set_stopped(member, true),
             }
-            *away = Some((member, outage));
+            *failed_member = Some((member, outage));
         }
     }
 
     /// Restores the failed etcd member and waits until it responds.
     pub fn restore_member(&self) -> Result<()> {
-        let Backend::Etcd(cluster, away) = &mut *self.backend() else { return Ok(()) };
-        if let Some((member, outage)) = away.take() {
+        let Backend::Etcd(cluster, failed_member) = &mut *self.backend() else { return Ok(()) };
+        if let Some((member, outage)) = failed_member.take() {
             match outage {
                 OutageKind::Killed => cluster.spawn_member(member)?,
                 OutageKind::Stopped => cluster.set_stopped(member, false),
@@ -187,15 +193,15 @@ impl Store {
 }
 
 impl Witness {
-    fn spawn_process(directory: &Path, listen: &str, trust: Option<&PathBuf>) -> Result<Child> {
+    fn spawn_process(directory: &Path, listen: &str, trust_dir: Option<&PathBuf>) -> Result<Child> {
         spawn(directory, "witness", |c| {
             c.args(["serve", "witness", "--listen", listen, "--dir"]).arg(directory.join("arbiter"));
-            c.envs(trust.map(|trust| ("POLLUX_TRUST", trust)));
+            c.envs(trust_dir.map(|trust_dir| ("POLLUX_TRUST", trust_dir)));
         })
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw).context("no process id")?;
+        let pid = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw).context("invalid process ID")?;
         Ok(kill_process(pid, signal)?)
     }
 
@@ -212,7 +218,7 @@ impl Witness {
 
     fn end_outage(&mut self) -> Result<()> {
         if self.process.try_wait()?.is_some() {
-            self.process = Self::spawn_process(&self.directory, &self.listen, self.trust.as_ref())?;
+            self.process = Self::spawn_process(&self.directory, &self.listen, self.trust_dir.as_ref())?;
             return Ok(());
         }
         self.signal(Signal::CONT)
@@ -232,15 +238,15 @@ mod tests {
 
     #[test]
     fn directory_store_is_unavailable_during_outage() {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = tempfile::tempdir().expect("create a temporary directory");
         let store = Store::start(StoreKind::Directory, directory.path(), None, None).unwrap();
         for outage in [OutageKind::Killed, OutageKind::Stopped] {
             assert!(store.open().is_ok());
-            store.start_outage(outage).expect("it was there");
+            store.start_outage(outage).expect("start the outage");
             assert!(store.open().is_err());
             store.end_outage().unwrap();
         }
-        store.end_outage().expect("nothing was lost");
+        store.end_outage().expect("ending an outage twice is harmless");
         assert!(store.open().is_ok());
     }
 }

@@ -9,11 +9,12 @@ use serde::Serialize;
 /// Checkpoint intervals of the checkpoint and journal strategies.
 const CHECKPOINT_MS: u32 = 50;
 const JOURNAL_MS: u32 = 1000;
-/// The VM is throttled when it is this many intervals ahead of its checkpoints. A takeover must replay them,
-/// which takes time on a busy host.
-const INTERVALS: u64 = 3;
+/// The VM is throttled when it is this many checkpoint intervals ahead of the backup's last checkpoint. A takeover must
+/// replay the log of these intervals, which takes time on a busy host.
+const MAX_LAG_INTERVALS: u64 = 3;
 
-/// A replication strategy. The original epoch protocol is omitted, because it stalls the VM on a slow link.
+/// A replication strategy. Bressoud and Schneider's original epoch protocol is omitted, because it stalls the VM on a
+/// slow link.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
@@ -29,7 +30,7 @@ pub enum Strategy {
 
 impl Strategy {
     /// Returns the strategy for a round.
-    pub fn draw(seed: u64, round: u64) -> Self {
+    pub fn generate(seed: u64, round: u64) -> Self {
         Rng::new(seed, &format!("chaos strategy {round}")).pick(Self::value_variants())
     }
 
@@ -64,11 +65,11 @@ impl Strategy {
     }
 
     /// Returns the maximum replay time of a takeover.
-    pub fn allowed_ms(self) -> u64 {
+    pub fn max_replay_ms(self) -> u64 {
         match self {
             Self::Lockstep | Self::Epoch => 0,
-            Self::Checkpoint => INTERVALS * u64::from(CHECKPOINT_MS),
-            Self::Journal => INTERVALS * u64::from(JOURNAL_MS),
+            Self::Checkpoint => MAX_LAG_INTERVALS * u64::from(CHECKPOINT_MS),
+            Self::Journal => MAX_LAG_INTERVALS * u64::from(JOURNAL_MS),
         }
     }
 }
@@ -78,9 +79,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_strategies_are_drawn() {
+    fn all_strategies_are_generated() {
         for strategy in Strategy::value_variants() {
-            assert!((0..60).any(|round| Strategy::draw(7, round) == *strategy), "{strategy:?}");
+            assert!((0..60).any(|round| Strategy::generate(7, round) == *strategy), "{strategy:?}");
         }
     }
 }

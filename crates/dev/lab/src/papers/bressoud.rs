@@ -1,16 +1,17 @@
-//! Bressoud and Schneider, *Hypervisor-based Fault-tolerance* (SOSP 1995): normalised run time by epoch
-//! length, for CPU, disk write and disk read loads, under the original and the revised protocol.
+//! Repeats the experiment of Bressoud and Schneider, *Hypervisor-based Fault-tolerance* (SOSP 1995): normalised run
+//! time by epoch length (the number of instructions between input deliveries), for CPU, disk write and disk read loads,
+//! under the paper's original and revised protocols.
 
-use super::Lab;
+use super::ExperimentContext;
 use super::figure::{Figure, Line};
 use super::load::Load;
 use super::page::{Page, format_published};
-use super::vm::{Backup, StrategyChoice};
+use super::vm::{BackupKind, StrategyChoice};
 use anyhow::Result;
 
 /// Epoch length in instructions, and the published slowdown of the CPU-bound load under the original
 /// protocol.
-const LENGTHS: [(u32, Option<f64>); 6] = [
+const EPOCH_LENGTHS: [(u32, Option<f64>); 6] = [
     (1_000, Some(22.2)),
     (4_000, Some(6.5)),
     (8_000, Some(3.8)),
@@ -34,32 +35,33 @@ const DISCUSSION: &str = "The original protocol's curve has the same shape as in
      much more than message round trips.\nUnlike in the paper, the revised protocol's curve is flat: \
      Pollux counts instructions anyway and does not stop at an\nepoch boundary without pending inputs.";
 
-pub fn run(lab: &Lab<'_>) -> Result<Page> {
+pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Epochs: Bressoud and Schneider 1995", INTRODUCTION);
-    let (vm, neighbour) = (lab.start(Backup::Plain)?, lab.start(Backup::None)?);
+    let (vm, neighbour) = (ctx.start_vm(BackupKind::Local)?, ctx.start_vm(BackupKind::None)?);
     let names =
         ["original", "revised"].map(|protocol| LOADS.map(|(_, load_name)| format!("{load_name}, {protocol}"))).concat();
     page.table(&format!("instructions per epoch | published | {}", names.join(" | ")));
     let mut lines: Vec<_> = names.iter().map(|name| Line::measured(name, Vec::new())).collect();
-    for (steps, published_time) in lab.select_points(&LENGTHS[usize::from(lab.args.quick) * 3..]) {
-        let mut row = format!("{steps} | {}", format_published(published_time));
-        for (strategy, lines) in [StrategyChoice::Original(steps), StrategyChoice::Revised(steps)]
-            .into_iter()
-            .zip(lines.chunks_mut(LOADS.len()))
+    for (epoch_length, published_time) in ctx.select_points(&EPOCH_LENGTHS[usize::from(ctx.args.quick) * 3..]) {
+        let mut row = format!("{epoch_length} | {}", format_published(published_time));
+        for (strategy, lines) in
+            [StrategyChoice::EpochOriginal(epoch_length), StrategyChoice::EpochRevised(epoch_length)]
+                .into_iter()
+                .zip(lines.chunks_mut(LOADS.len()))
         {
             vm.set_strategy(strategy)?;
             for ((load, _), line) in LOADS.iter().zip(lines) {
-                let time = 1.0 / lab.compare_with_neighbour(&vm, &neighbour, *load)?.speed;
+                let time = 1.0 / ctx.compare_with_neighbour(&vm, &neighbour, *load)?.speed;
                 row += &format!(" | {time:.2}");
-                line.points.push((steps.into(), time));
+                line.points.push((epoch_length.into(), time));
             }
         }
         page.row(&row);
     }
-    let points = LENGTHS.iter().filter_map(|(steps, time)| Some((f64::from(*steps), (*time)?)));
+    let points = EPOCH_LENGTHS.iter().filter_map(|(epoch_length, time)| Some((f64::from(*epoch_length), (*time)?)));
     lines.push(Line::published("CPU, original, 1995", points.collect()));
     let axes = ["instructions per epoch", "run time, unprotected = 1"];
-    page.figure("bressoud", Figure { title: "Overhead by epoch length", axes, is_log: true, lines });
+    page.figure("bressoud", Figure { title: "Overhead by epoch length", axes, is_log_scale: true, lines });
     page.paragraph(DISCUSSION);
     Ok(page)
 }

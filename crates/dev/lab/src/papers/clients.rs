@@ -21,9 +21,9 @@ pub fn connect(address: SocketAddr) -> Result<Stream> {
 }
 
 pub fn read_line(stream: &mut Stream) -> Result<String> {
-    let mut read_line = String::new();
-    ensure!(stream.read_line(&mut read_line)? > 0, "the connection was closed");
-    Ok(read_line.trim_end().into())
+    let mut line = String::new();
+    ensure!(stream.read_line(&mut line)? > 0, "the connection was closed");
+    Ok(line.trim_end().into())
 }
 
 /// Returns a client that sets one of 10,000 keys per call.
@@ -44,7 +44,7 @@ pub fn redis_pipelined(address: SocketAddr, depth: usize) -> Result<Client> {
 }
 
 /// Returns a client that fetches a 16 KiB file.
-pub fn web(address: SocketAddr) -> Result<Client> {
+pub fn http(address: SocketAddr) -> Result<Client> {
     let (mut stream, mut body) = (connect(address)?, vec![0; 16 << 10]);
     Ok(Box::new(move || {
         stream.get_mut().write_all(b"GET /page HTTP/1.1\r\nHost: guest\r\n\r\n")?;
@@ -55,9 +55,9 @@ pub fn web(address: SocketAddr) -> Result<Client> {
     }))
 }
 
-/// Returns a client that runs one transaction of `guest/orders.sql` (PostgreSQL manual, *Message Flow*:
-/// start-up, simple query).
-pub fn orders(address: SocketAddr) -> Result<Client> {
+/// Returns a PostgreSQL client that runs one transaction of `guest/orders.sql` per call. For the wire format, see
+/// *Message Flow* in the PostgreSQL manual (start-up, simple query).
+pub fn postgres(address: SocketAddr) -> Result<Client> {
     let mut stream = connect(address)?;
     postgres_request(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
     Ok(Box::new(move || postgres_request(&mut stream, b"Q", b"select business()\0")))
@@ -66,9 +66,9 @@ pub fn orders(address: SocketAddr) -> Result<Client> {
 fn postgres_request(stream: &mut Stream, kind: &[u8], body: &[u8]) -> Result<()> {
     stream.get_mut().write_all(&[kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat())?;
     loop {
-        let (mut head, mut body) = ([0; 5], Vec::new());
-        stream.read_exact(&mut head).context("cannot read the PostgreSQL response")?;
-        let [kind, len @ ..] = head;
+        let (mut header, mut body) = ([0; 5], Vec::new());
+        stream.read_exact(&mut header).context("cannot read the PostgreSQL response")?;
+        let [kind, len @ ..] = header;
         stream.take(u32::from_be_bytes(len).saturating_sub(4).into()).read_to_end(&mut body)?;
         match kind {
             b'E' => bail!("PostgreSQL error: {:?}", String::from_utf8_lossy(&body)),

@@ -11,7 +11,7 @@ pub struct Figure {
     /// Labels of the x and y axes, with units.
     pub axes: [&'static str; 2],
     /// Whether both axes are logarithmic.
-    pub is_log: bool,
+    pub is_log_scale: bool,
     /// Data series, in legend order.
     pub lines: Vec<Line>,
 }
@@ -61,7 +61,7 @@ impl Figure {
         let (low, high) = points().fold((f64::MAX, f64::MIN), |(low, high), (x, _)| (low.min(*x), high.max(*x)));
         let top = points().fold(1.0, |top: f64, (_, y)| top.max(*y)) * 1.08;
         anyhow::ensure!(low <= high, "cannot draw {:?}: no data points", self.title);
-        if self.is_log {
+        if self.is_log_scale {
             let bottom = points().fold(top, |bottom, (_, y)| bottom.min(*y)) * 0.8;
             self.draw_with_axes(path, (low * 0.9..high * 1.1).log_scale(), (bottom..top * 1.2).log_scale())
         } else {
@@ -95,14 +95,14 @@ impl Figure {
             .draw()
             .map_err(draw_error)?;
         for (line, colour) in self.lines.iter().zip(COLOURS.iter().cycle()) {
-            let marks = line.points.iter().map(|point| Circle::new(*point, 4, colour.filled()));
+            let markers = line.points.iter().map(|point| Circle::new(*point, 4, colour.filled()));
             if line.is_published {
-                let marks = line.points.iter().map(|point| Cross::new(*point, 5, colour.stroke_width(2)));
-                chart.draw_series(marks).map_err(draw_error)?;
+                let markers = line.points.iter().map(|point| Cross::new(*point, 5, colour.stroke_width(2)));
+                chart.draw_series(markers).map_err(draw_error)?;
             } else {
                 let series = LineSeries::new(line.points.iter().copied(), colour.stroke_width(2));
                 chart.draw_series(series).map_err(draw_error)?;
-                chart.draw_series(marks).map_err(draw_error)?;
+                chart.draw_series(markers).map_err(draw_error)?;
             }
         }
         // Draw the legend manually, because the built-in one must lie inside the plot area.
@@ -135,18 +135,18 @@ mod tests {
             is_published,
             points: vec![(1000.0, 4.0), (32000.0, 1.2)],
         };
-        for is_log in [false, true] {
+        for is_log_scale in [false, true] {
             let directory = tempfile::tempdir().expect("create a temporary directory");
             let path = directory.path().join("figure.svg");
             let lines = vec![line("ours", false), line("theirs", true)];
             let axes = ["steps in an epoch", "time, alone = 1"];
-            Figure { title: "A figure", axes, is_log, lines }.draw(&path).unwrap();
-            let svg = std::fs::read_to_string(path).expect("drawn");
+            Figure { title: "A figure", axes, is_log_scale, lines }.draw(&path).unwrap();
+            let svg = std::fs::read_to_string(path).expect("read the SVG file");
             for word in ["A figure", "steps in an epoch", "time, alone = 1", "ours", "theirs", "<circle", "<polyline"] {
                 assert!(svg.contains(word), "{word}");
             }
         }
-        let empty = Figure { title: "x", axes: Default::default(), is_log: false, lines: Vec::new() };
+        let empty = Figure { title: "x", axes: Default::default(), is_log_scale: false, lines: Vec::new() };
         assert!(empty.draw(Path::new("/nowhere")).is_err());
     }
 }

@@ -26,11 +26,10 @@ pub struct LinkShape {
 impl LinkShape {
     pub const FAST: Self = Self { gbit_per_s: 10.0, delay: Duration::ZERO };
 
-    /// Returns the arrival time of data sent at `now` on a link that is busy until `ready_at`, and updates
-    /// `ready_at`.
-    fn arrival(self, bytes: usize, now: Instant, free_at: &mut Instant) -> Instant {
-        *free_at = now.max(*free_at) + Duration::from_secs_f64(bytes as f64 * 8e-9 / self.gbit_per_s);
-        *free_at + self.delay
+    /// Returns the arrival time of data sent at `now` on a link that is busy until `idle_at`, and updates `idle_at`.
+    fn arrival(self, bytes: usize, now: Instant, idle_at: &mut Instant) -> Instant {
+        *idle_at = now.max(*idle_at) + Duration::from_secs_f64(bytes as f64 * 8e-9 / self.gbit_per_s);
+        *idle_at + self.delay
     }
 }
 
@@ -41,40 +40,40 @@ pub struct Link {
 }
 
 impl Link {
-    pub fn to(far: SocketAddr) -> Result<Self> {
+    pub fn relay_to(server: SocketAddr) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let link = Self { address: listener.local_addr()?, shape: Arc::new(Mutex::new(LinkShape::FAST)) };
         let shape = link.shape.clone();
         std::thread::Builder::new().name("link".into()).spawn(move || -> io::Result<()> {
-            let (near, far) = (listener.accept()?.0, TcpStream::connect(far)?);
+            let (client, server) = (listener.accept()?.0, TcpStream::connect(server)?);
             std::thread::scope(|scope| {
-                scope.spawn(|| relay(&near, &far, &shape));
-                relay(&far, &near, &shape)
+                scope.spawn(|| relay(&client, &server, &shape));
+                relay(&server, &client, &shape)
             })
         })?;
         Ok(link)
     }
 
-    pub fn set(&self, shape: LinkShape) {
+    pub fn set_shape(&self, shape: LinkShape) {
         *self.shape.lock().unwrap_or_else(PoisonError::into_inner) = shape;
     }
 }
 
 fn relay(mut from: &TcpStream, mut to: &TcpStream, shape: &Mutex<LinkShape>) -> io::Result<()> {
     to.set_nodelay(true)?;
-    let (send, in_flight) = sync_channel(MAX_CHUNKS);
+    let (sender, in_flight) = sync_channel(MAX_CHUNKS);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let (mut chunk, mut free_at) = (vec![0; CHUNK_BYTES], Instant::now());
+            let (mut chunk, mut idle_at) = (vec![0; CHUNK_BYTES], Instant::now());
             while let Ok(bytes @ 1..) = from.read(&mut chunk) {
                 let shape = *shape.lock().unwrap_or_else(PoisonError::into_inner);
-                if send.send((shape.arrival(bytes, Instant::now(), &mut free_at), chunk[..bytes].to_vec())).is_err() {
+                if sender.send((shape.arrival(bytes, Instant::now(), &mut idle_at), chunk[..bytes].to_vec())).is_err() {
                     break;
                 }
             }
         });
-        for (at, chunk) in in_flight {
-            std::thread::sleep(at.saturating_duration_since(Instant::now() + MIN_SLEEP));
+        for (arrival_time, chunk) in in_flight {
+            std::thread::sleep(arrival_time.saturating_duration_since(Instant::now() + MIN_SLEEP));
             to.write_all(&chunk)?;
         }
         to.shutdown(Shutdown::Both)
@@ -89,9 +88,9 @@ mod tests {
     fn arrival_models_queueing_and_delay() {
         let shape = LinkShape { gbit_per_s: 1.0, delay: Duration::from_millis(5) };
         let started = Instant::now();
-        let mut free_at = started;
+        let mut idle_at = started;
         let arrivals =
-            [0, 0, 0, 100].map(|ms| shape.arrival(125_000, started + Duration::from_millis(ms), &mut free_at));
+            [0, 0, 0, 100].map(|ms| shape.arrival(125_000, started + Duration::from_millis(ms), &mut idle_at));
         assert_eq!(arrivals.map(|at| (at - started).as_millis()), [6, 7, 8, 106]);
     }
 }

@@ -1,12 +1,10 @@
-//! `pollux-lab papers`: repeats the experiments of the papers that Pollux builds on, with a current guest,
-//! and shows the published numbers next to the measured ones.
+//! `pollux-lab papers`: repeats the experiments of the papers that Pollux builds on, with a current guest, and shows
+//! the published numbers next to the measured ones.
 //!
-//! ```text
-//!   paper ─► idle VMs (`vm`) ─► the same load (`load`) on each in alternation ─► page, figures
-//! ```
+//! Each experiment starts its VMs (`vm`), runs the same load (`load`) on each of them in turn, and writes a Markdown
+//! page with figures.
 //!
-//! Host speed varies from minute to minute, so each number is the median of several ratios of consecutive
-//! runs.
+//! Host speed varies from minute to minute, so each number is the median of several ratios of consecutive runs.
 
 mod bressoud;
 pub(crate) mod clients;
@@ -29,20 +27,20 @@ use pollux_demo::guest_files::{DebianSource, OverlayFile};
 use pollux_image::Image;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use vm::{Backup, Guest, Vm};
+use vm::{BackupKind, Guest, Vm};
 
 /// Guest packages. A quick run omits the last one.
 const PACKAGES: [&str; 5] = ["gcc", "libc6-dev", "redis-server", "nginx", "postgresql"];
 const DISK_BYTES: u64 = 2 << 30;
 /// Script that starts PostgreSQL with a TPC-C-like schema.
-pub(crate) const DATABASE: OverlayFile = ("papers/database", include_bytes!("guest/database"), 0o755);
-pub(crate) const ORDERS: OverlayFile = ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644);
+pub(crate) const DATABASE_SCRIPT: OverlayFile = ("papers/database", include_bytes!("guest/database"), 0o755);
+pub(crate) const ORDERS_SQL: OverlayFile = ("papers/orders.sql", include_bytes!("guest/orders.sql"), 0o644);
 const FILES: [OverlayFile; 5] = [
     ("etc/pollux/services/redis", include_bytes!("guest/services"), 0o755),
     ("papers/agent.c", include_bytes!("guest/agent.c"), 0o644),
     ("papers/nginx.conf", include_bytes!("guest/nginx.conf"), 0o644),
-    DATABASE,
-    ORDERS,
+    DATABASE_SCRIPT,
+    ORDERS_SQL,
 ];
 
 #[derive(Args, Clone, Debug)]
@@ -73,12 +71,12 @@ pub enum Paper {
     Tardigrade,
     /// Comparison of all replication strategies
     Strategies,
-    /// Overhead of observers by placement
+    /// Overhead of `pollux observe`, depending on where it runs
     Observers,
 }
 
-/// What all experiments share.
-struct Lab<'a> {
+/// State shared by all experiments.
+struct ExperimentContext<'a> {
     args: &'a PapersArgs,
     image: Image,
     /// The unprotected VM that serves as the baseline.
@@ -94,8 +92,8 @@ struct Comparison {
     second: Sample,
 }
 
-impl Lab<'_> {
-    fn start(&self, backup: Backup) -> Result<Vm> {
+impl ExperimentContext<'_> {
+    fn start_vm(&self, backup: BackupKind) -> Result<Vm> {
         Vm::start(&Guest::Debian(&self.image), backup)
     }
 
@@ -110,13 +108,13 @@ impl Lab<'_> {
         first: impl Fn() -> Result<Sample>,
         second: impl Fn() -> Result<Sample>,
     ) -> Result<Comparison> {
-        let (mut ratios, mut all) = (Vec::new(), [Sample::default(), Sample::default()]);
+        let (mut ratios, mut totals) = (Vec::new(), [Sample::default(), Sample::default()]);
         for _ in 0..if self.args.quick { 1 } else { pairs } {
-            let both = [first()?, second()?];
-            ratios.push(both[1].rate() / both[0].rate());
-            all.iter_mut().zip(both).for_each(|(all, one)| all.add(one));
+            let samples = [first()?, second()?];
+            ratios.push(samples[1].rate() / samples[0].rate());
+            totals.iter_mut().zip(samples).for_each(|(totals, sample)| totals.add(sample));
         }
-        let [first, second] = all;
+        let [first, second] = totals;
         Ok(Comparison { speed: median(&ratios).context("nothing was measured")?, first, second })
     }
 
@@ -131,29 +129,29 @@ impl Lab<'_> {
         )
     }
 
-    /// Compares a load on `vm` with the slower of two unprotected VMs that run it concurrently. A replaying
-    /// pair needs two CPUs and runs at the speed of the slower one, which is not protocol overhead.
+    /// Compares a load on `vm` with the slower of two unprotected VMs that run the load concurrently. A primary and its
+    /// replaying backup need two CPUs and run at the speed of the slower CPU; that slowdown is not protocol overhead.
     fn compare_with_neighbour(&self, vm: &Vm, neighbour: &Vm, load: Load) -> Result<Comparison> {
         let slower = || {
             std::thread::scope(|scope| {
-                let other = scope.spawn(|| neighbour.measure(load, self.run_duration()));
-                let (one, other) = (
+                let neighbour_result = scope.spawn(|| neighbour.measure(load, self.run_duration()));
+                let (baseline_sample, neighbour_result) = (
                     self.baseline.measure(load, self.run_duration())?,
-                    other.join().ok().context("a load thread panicked")??,
+                    neighbour_result.join().ok().context("a load thread panicked")??,
                 );
-                Ok(if one.rate() < other.rate() { one } else { other })
+                Ok(if baseline_sample.rate() < neighbour_result.rate() { baseline_sample } else { neighbour_result })
             })
         };
         self.compare_alternating(5, slower, || vm.measure(load, self.run_duration()))
     }
 
     /// Returns all points, or only the first and the last in a quick run.
-    fn select_points<T: Copy>(&self, all: &[T]) -> Vec<T> {
-        all.iter().step_by(if self.args.quick { (all.len() - 1).max(1) } else { 1 }).copied().collect()
+    fn select_points<T: Copy>(&self, points: &[T]) -> Vec<T> {
+        points.iter().step_by(if self.args.quick { (points.len() - 1).max(1) } else { 1 }).copied().collect()
     }
 }
 
-/// Builds the guest image with the agent and its services. `quick` omits PostgreSQL.
+/// Builds the guest image with the load-generating agent and the services under test. `quick` omits PostgreSQL.
 pub(crate) fn image(debian: &DebianSource, quick: bool) -> Result<Image> {
     eprintln!("papers: preparing the Debian image (the first build takes a few minutes)");
     debian.build(&PACKAGES[..PACKAGES.len() - usize::from(quick)], DISK_BYTES, "papers-overlay", &FILES)
@@ -164,18 +162,18 @@ pub fn run(args: &PapersArgs) -> Result<bool> {
         .with_context(|| format!("cannot create the directory {}", args.out.display()))?;
     let image = image(&args.debian, args.quick)?;
     let started = Instant::now();
-    let lab = Lab { args, baseline: Vm::start(&Guest::Debian(&image), Backup::None)?, image };
+    let ctx = ExperimentContext { args, baseline: Vm::start(&Guest::Debian(&image), BackupKind::None)?, image };
     let papers = if args.papers.is_empty() { Paper::value_variants() } else { &args.papers };
     for paper in papers {
         let name = format!("{paper:?}").to_lowercase();
         eprintln!("papers: {name} ({} s)", started.elapsed().as_secs());
         let page = match paper {
-            Paper::Bressoud => bressoud::run(&lab),
-            Paper::Remus => remus::run(&lab),
-            Paper::Vmft => vmft::run(&lab),
-            Paper::Tardigrade => tardigrade::run(&lab),
-            Paper::Strategies => strategies::run(&lab),
-            Paper::Observers => observers::run(&lab),
+            Paper::Bressoud => bressoud::run(&ctx),
+            Paper::Remus => remus::run(&ctx),
+            Paper::Vmft => vmft::run(&ctx),
+            Paper::Tardigrade => tardigrade::run(&ctx),
+            Paper::Strategies => strategies::run(&ctx),
+            Paper::Observers => observers::run(&ctx),
         };
         page.with_context(|| name.clone())?.write(&args.out, &name, args.quick)?;
     }

@@ -1,10 +1,10 @@
-//! Overhead of observing a VM: from its backup, from its own host, through a memory copy (as the second VM of
-//! VMResponder, DSN 2023, requires), and with an in-guest agent.
+//! Measures the overhead of inspecting a running VM for faults in four ways: on its backup, on its primary, from a copy
+//! of its memory (as the second VM of VMResponder, DSN 2023, requires), and with an in-guest agent.
 
-use super::Lab;
+use super::ExperimentContext;
 use super::load::{Load, Sample};
 use super::page::Page;
-use super::vm::{BACKUP, Backup, PRIMARY, Vm};
+use super::vm::{BACKUP, BackupKind, PRIMARY, Vm};
 use crate::bench::results::median;
 use crate::bench::system::Processes;
 use anyhow::{Context, Result, anyhow, ensure};
@@ -19,8 +19,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 enum Observer {
     /// Runs `pollux observe watch` on the given instance.
     Watch(&'static str),
-    Copy,
-    Agent,
+    MemoryCopy,
+    InGuestAgent,
     Disabled,
 }
 
@@ -28,8 +28,8 @@ const OBSERVERS: [(Observer, &str); 5] = [
     (Observer::Watch(BACKUP), "`pollux observe watch` on the backup"),
     (Observer::Watch(PRIMARY), "`pollux observe watch` on the primary"),
     (Observer::Disabled, "none (noise floor)"),
-    (Observer::Copy, "a copy of the primary's memory"),
-    (Observer::Agent, "`ps`, `ss`, `dmesg` in the guest"),
+    (Observer::MemoryCopy, "a copy of the primary's memory"),
+    (Observer::InGuestAgent, "`ps`, `ss`, `dmesg` in the guest"),
 ];
 
 const INTRODUCTION: &str = "A VM in lockstep is scanned once per second with all detectors; 1 is the same VM just before, \
@@ -66,8 +66,9 @@ fn run_with_scans(scan: impl Fn() -> Result<()> + Send, load: impl FnOnce() -> R
     })
 }
 
-fn measure_overhead(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String> {
-    // The first scan analyzes the kernel, so keep the watcher and stop it with SIGSTOP during baseline runs.
+fn measure_overhead(ctx: &ExperimentContext<'_>, vm: &Vm, observer: Observer) -> Result<String> {
+    // The first scan is slow because it analyzes the guest kernel. So keep one watcher process running, and pause it
+    // with SIGSTOP during baseline runs.
     let mut watcher = Processes::default();
     if let Observer::Watch(instance) = observer {
         watcher.push(spawn(vm.directory(), "watch", |c| _ = c.args(["observe", instance, "watch"]))?);
@@ -75,42 +76,42 @@ fn measure_overhead(lab: &Lab<'_>, vm: &Vm, observer: Observer) -> Result<String
     }
     let signal_watcher = |signal| watcher.pids().into_iter().try_for_each(|pid| kill_process(pid, signal));
     let scan = || match observer {
-        Observer::Copy => {
+        Observer::MemoryCopy => {
             observe(vm, &[PRIMARY, "core", "core"])?;
             Ok(std::fs::remove_file(vm.directory().join("core"))?)
         }
-        Observer::Agent => vm.shell("(ps -ef && ss -anp && dmesg) > /dev/null 2>&1"),
+        Observer::InGuestAgent => vm.run_shell("(ps -ef && ss -anp && dmesg) > /dev/null 2>&1"),
         Observer::Watch(_) | Observer::Disabled => Ok(()),
     };
     let compare = |load| {
         let run = |signal| {
             signal_watcher(signal).context("the watcher has exited").and_then(|()| vm.measure(load, SCAN_INTERVAL))
         };
-        lab.compare_alternating(7, || run(Signal::STOP), || run_with_scans(scan, || run(Signal::CONT)))
+        ctx.compare_alternating(7, || run(Signal::STOP), || run_with_scans(scan, || run(Signal::CONT)))
     };
     let (gcc, redis) = (compare(Load::Compile)?, compare(Load::Redis(16))?);
     let p99 = redis.second.latency_ms(99.0) / redis.first.latency_ms(99.0);
     Ok(format!("{:.2} | {:.2} | {p99:.2}", gcc.speed, redis.speed))
 }
 
-pub fn run(lab: &Lab<'_>) -> Result<Page> {
+pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Observer overhead", INTRODUCTION);
-    let vm = lab.start(Backup::Plain)?;
+    let vm = ctx.start_vm(BackupKind::Local)?;
     page.table("observer | gcc speed | redis speed, 16 clients | redis p99 latency");
-    for (observer, name) in lab.select_points(&OBSERVERS) {
-        page.row(&format!("{name} | {}", measure_overhead(lab, &vm, observer)?));
+    for (observer, name) in ctx.select_points(&OBSERVERS) {
+        page.row(&format!("{name} | {}", measure_overhead(ctx, &vm, observer)?));
     }
-    vm.shell("for i in $(seq 300); do sleep 1000 & done; sleep 1")?;
-    vm.settle()?;
+    vm.run_shell("for i in $(seq 300); do sleep 1000 & done; sleep 1")?;
+    vm.wait_until_caught_up()?;
     page.paragraph(SCAN_SECTION);
-    page.table("view | ms");
-    for view in ["ps", "check"] {
-        let once = |_| {
+    page.table("subcommand | ms");
+    for subcommand in ["ps", "check"] {
+        let time_one_run = |_| {
             let started = Instant::now();
-            observe(&vm, &[BACKUP, view]).map(|()| started.elapsed().as_secs_f64() * 1e3)
+            observe(&vm, &[BACKUP, subcommand]).map(|()| started.elapsed().as_secs_f64() * 1e3)
         };
-        let times = (0..11).map(once).collect::<Result<Vec<_>>>()?;
-        page.row(&format!("`{view}` | {:.0}", median(&times).unwrap_or_default()));
+        let times = (0..11).map(time_one_run).collect::<Result<Vec<_>>>()?;
+        page.row(&format!("`{subcommand}` | {:.0}", median(&times).unwrap_or_default()));
     }
     Ok(page)
 }

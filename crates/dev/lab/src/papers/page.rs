@@ -1,4 +1,4 @@
-//! The result page of an experiment: Markdown, printed as it is built, and figures.
+//! Builds the result page of an experiment: Markdown text, which is also printed as it is added, and figures.
 
 use super::figure::Figure;
 use anyhow::{Context, Result};

@@ -1,61 +1,62 @@
-//! Cully et al., *Remus* (NSDI 2008): checkpoint overhead for a compiler, a web server and a disk, and
-//! checkpoint time by number of dirty pages.
+//! Repeats the experiments of Cully et al., *Remus* (NSDI 2008): checkpoint overhead for a compiler, a web server and a
+//! disk, and checkpoint time by number of dirty pages.
 
-use super::Lab;
+use super::ExperimentContext;
 use super::figure::{Figure, Line};
 use super::link::LinkShape;
 use super::load::Load;
 use super::page::{Page, format_published};
-use super::vm::{Backup, StrategyChoice, Vm, percentiles_ms};
+use super::vm::{BackupKind, StrategyChoice, Vm, percentiles_ms};
 use anyhow::Result;
 use std::time::Duration;
 
 /// Checkpoint interval in milliseconds, and the published slowdown of a kernel build.
 const INTERVALS: [(u32, Option<f64>); 7] =
     [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (10, None), (5, None), (2, None)];
-const WEB: Load = Load::Web(8);
+const WEB_LOAD: Load = Load::Web(8);
 
 const INTRODUCTION: &str = "The backup does not execute; it receives the changed state of a guest with 1 GiB. *Published* is \
      Xen on two hosts, each\nwith one 3.2 GHz Pentium 4, over Gigabit Ethernet. In Remus an output waits \
      for the next checkpoint, on average half an\ninterval; in Pollux it waits only for the log \
      ([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
 
-const COMPILER: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
+const COMPILER_SECTION: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
      one checkpoint is in progress at a\ntime, so the achieved rate may be below the requested rate.";
 
-const SERVICES: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
+const SERVICES_SECTION: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
      KiB file, and synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \
      Postmark had negligible overhead. The last column is the added median\nlatency for a single redis \
      client.";
 
-const DELAY: &str = "## A distant backup\nThe same web server at 20 checkpoints per second. The paper found that output \
+const DELAY_SECTION: &str = "## A distant backup\nThe same web server at 20 checkpoints per second. The paper found that output \
      delay was the main cost for its server.\nHere each response is delayed by a round trip to the \
      backup, which a relay lengthens.";
 
-const PAGES: &str = "## One checkpoint\nA program repeatedly modifies one byte in each of the given pages, with 20 \
+const DIRTY_PAGES_SECTION: &str = "## One checkpoint\nA program repeatedly modifies one byte in each of the given pages, with 20 \
      checkpoints per second requested.";
 
-pub fn run(lab: &Lab<'_>) -> Result<Page> {
+pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Checkpoints: Cully et al. 2008", INTRODUCTION);
-    let vm = lab.start(Backup::Plain)?;
-    compiler(lab, &vm, &mut page)?;
-    pages(lab, &vm, &mut page)?;
-    services(lab, &vm, &mut page)?;
+    let vm = ctx.start_vm(BackupKind::Local)?;
+    measure_compiler(ctx, &vm, &mut page)?;
+    measure_dirty_pages(ctx, &vm, &mut page)?;
+    measure_services(ctx, &vm, &mut page)?;
     drop(vm);
-    delay(lab, &mut page)?;
+    measure_link_delay(ctx, &mut page)?;
     Ok(page)
 }
 
-fn compiler(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.paragraph(COMPILER);
+fn measure_compiler(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
+    page.paragraph(COMPILER_SECTION);
     page.table("requested per second | achieved | published | measured | pause p50, ms | p99 | to the backup, Mbit/s");
     let mut lines = vec![Line::measured("Pollux", Vec::new()), Line::published("Remus, 2008", Vec::new())];
-    for (every_ms, published_time) in lab.select_points(&INTERVALS) {
-        vm.set_strategy(StrategyChoice::Checkpoints(every_ms))?;
-        let comparison = lab.compare(vm, Load::Compile)?;
-        let (requested, achieved) = (1000 / every_ms, comparison.second.checkpoints as f64 / comparison.second.seconds);
+    for (interval_setting_ms, published_time) in ctx.select_points(&INTERVALS) {
+        vm.set_strategy(StrategyChoice::Checkpoints(interval_setting_ms))?;
+        let comparison = ctx.compare(vm, Load::Compile)?;
+        let (requested, achieved) =
+            (1000 / interval_setting_ms, comparison.second.checkpoints as f64 / comparison.second.seconds);
         let (time, sent) = (1.0 / comparison.speed, comparison.second.sent_mbit_per_s());
-        let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
+        let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.checkpoints.pause);
         page.row(&format!(
             "{requested} | {achieved:.0} | {} | {time:.2} | {p50:.2} | {p99:.2} | {sent:.0}",
             format_published(published_time)
@@ -64,54 +65,54 @@ fn compiler(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
         lines[1].points.extend(published_time.map(|time| (requested.into(), time)));
     }
     let axes = ["requested checkpoints per second", "run time, unprotected = 1"];
-    page.figure("remus", Figure { title: "Checkpoint overhead for a compiler", axes, is_log: false, lines });
+    page.figure("remus", Figure { title: "Checkpoint overhead for a compiler", axes, is_log_scale: false, lines });
     Ok(())
 }
 
-fn pages(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.paragraph(PAGES);
+fn measure_dirty_pages(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
+    page.paragraph(DIRTY_PAGES_SECTION);
     page.table("pages | MiB | pause p50, ms | p99 | interval, ms");
     let mut lines = vec![Line::measured("median", Vec::new()), Line::measured("99th percentile", Vec::new())];
-    for pages in lab.select_points(&[256, 1024, 2560, 4096, 16384]) {
+    for page_count in ctx.select_points(&[256, 1024, 2560, 4096, 16384]) {
         // Setting the strategy resets the pause statistics.
         vm.set_strategy(StrategyChoice::Checkpoints(50))?;
-        let sample = vm.measure(Load::Dirty(pages), lab.run_duration() * if lab.args.quick { 1 } else { 8 })?;
-        let [p50, p99] = percentiles_ms(vm.settle()?.checkpoints.pause);
+        let sample = vm.measure(Load::Dirty(page_count), ctx.run_duration() * if ctx.args.quick { 1 } else { 8 })?;
+        let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.checkpoints.pause);
         let interval_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
-        page.row(&format!("{pages} | {} | {p50:.2} | {p99:.2} | {interval_ms:.0}", pages / 256));
-        lines.iter_mut().zip([p50, p99]).for_each(|(line, ms)| line.points.push((pages.into(), ms)));
+        page.row(&format!("{page_count} | {} | {p50:.2} | {p99:.2} | {interval_ms:.0}", page_count / 256));
+        lines.iter_mut().zip([p50, p99]).for_each(|(line, ms)| line.points.push((page_count.into(), ms)));
     }
     let axes = ["dirty 4 KiB pages", "pause, ms"];
-    page.figure("remus-pages", Figure { title: "Checkpoint pause", axes, is_log: false, lines });
+    page.figure("remus-pages", Figure { title: "Checkpoint pause", axes, is_log_scale: false, lines });
     Ok(())
 }
 
-fn services(lab: &Lab<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
-    page.paragraph(SERVICES);
+fn measure_services(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
+    page.paragraph(SERVICES_SECTION);
     page.table("checkpoints per second | web server | disk | added redis latency, ms");
-    for every_ms in lab.select_points(&[100, 50, 25, 5]) {
-        vm.set_strategy(StrategyChoice::Checkpoints(every_ms))?;
-        let (web, disk) = (lab.compare(vm, WEB)?.speed, lab.compare(vm, Load::Write)?.speed);
-        let redis = lab.compare(vm, Load::Redis(1))?;
-        let added = redis.second.latency_ms(50.0) - redis.first.latency_ms(50.0);
-        page.row(&format!("{} | {web:.2} | {disk:.2} | {added:.2}", 1000 / every_ms));
+    for interval_setting_ms in ctx.select_points(&[100, 50, 25, 5]) {
+        vm.set_strategy(StrategyChoice::Checkpoints(interval_setting_ms))?;
+        let (web, disk) = (ctx.compare(vm, WEB_LOAD)?.speed, ctx.compare(vm, Load::Write)?.speed);
+        let redis = ctx.compare(vm, Load::Redis(1))?;
+        let added_latency_ms = redis.second.latency_ms(50.0) - redis.first.latency_ms(50.0);
+        page.row(&format!("{} | {web:.2} | {disk:.2} | {added_latency_ms:.2}", 1000 / interval_setting_ms));
     }
     Ok(())
 }
 
-fn delay(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
-    let vm = lab.start(Backup::Remote)?;
+fn measure_link_delay(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
+    let vm = ctx.start_vm(BackupKind::Remote)?;
     vm.set_strategy(StrategyChoice::Checkpoints(50))?;
-    page.paragraph(DELAY);
+    page.paragraph(DELAY_SECTION);
     page.table("added round trip, ms | speed | latency p50, ms | p99 | p99.9");
     let mut points = Vec::new();
-    for ms in lab.select_points(&[0u32, 1, 2, 5, 10, 25]) {
+    for ms in ctx.select_points(&[0u32, 1, 2, 5, 10, 25]) {
         vm.set_link(LinkShape { delay: Duration::from_micros(500) * ms, ..LinkShape::FAST });
-        let comparison = lab.compare(&vm, WEB)?;
+        let comparison = ctx.compare(&vm, WEB_LOAD)?;
         page.row(&format!("{ms} | {:.2} | {}", comparison.speed, comparison.second.latency_cells()));
         points.push((ms.into(), comparison.speed));
     }
     let (axes, lines) = (["added round trip, ms", "speed, unprotected = 1"], vec![Line::measured("8 clients", points)]);
-    page.figure("remus-delay", Figure { title: "Web server with a distant backup", axes, is_log: false, lines });
+    page.figure("remus-delay", Figure { title: "Web server with a distant backup", axes, is_log_scale: false, lines });
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A VM under measurement, with its switch and backup as separate processes. It idles at negligible cost
-//! between loads, and its strategy can change while it runs.
+//! A VM under measurement, with its virtual switch and its backup as separate processes. The VM idles at negligible
+//! cost between loads, and its replication strategy can change while it runs.
 
 use super::clients::{self, Stream, TIMEOUT, connect, read_line};
 use super::link::{Link, LinkShape};
@@ -22,10 +22,10 @@ use tempfile::TempDir;
 /// Instance names.
 pub const PRIMARY: &str = "vm";
 pub const BACKUP: &str = "backup";
-/// An instance updates its status ten times per second.
-const STATUS_AGE: Duration = Duration::from_millis(110);
+/// A replica updates its status ten times per second, so a status is at most this old.
+const MAX_STATUS_AGE: Duration = Duration::from_millis(110);
 /// A backup with less lag than this has caught up.
-const LAG_NS: u64 = 100_000_000;
+const CAUGHT_UP_LAG_NS: u64 = 100_000_000;
 /// The guest's port of each [`Service`].
 const PORTS: [u16; 4] = [7000, 6379, 80, 5432];
 
@@ -44,22 +44,23 @@ pub enum Guest<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Backup {
+pub enum BackupKind {
     None,
-    Plain,
-    /// Behind a [`Link`].
+    Local,
+    /// A backup behind an emulated [`Link`].
     Remote,
-    /// A journal backup with file-backed memory. `Warm` also sets the `warm` option.
-    Cold,
-    Warm,
+    /// A backup with the journal strategy and file-backed memory. `WarmJournal` also sets the `warm` option, so that
+    /// the backup replays the log ahead of a failover.
+    Journal,
+    WarmJournal,
 }
 
-/// A replication strategy with its epoch length in steps or its interval in milliseconds.
+/// A replication strategy, with its epoch length in instructions or its checkpoint interval in milliseconds.
 #[derive(Clone, Copy)]
 pub enum StrategyChoice {
     Lockstep,
-    Original(u32),
-    Revised(u32),
+    EpochOriginal(u32),
+    EpochRevised(u32),
     Checkpoints(u32),
     Journal(u32),
 }
@@ -72,7 +73,7 @@ pub fn percentiles_ms(latency: Latency) -> [f64; 2] {
 pub struct Vm {
     /// The switch and the primary.
     processes: Processes,
-    backup: Processes,
+    backup_process: Processes,
     launcher: Launcher,
     directory: TempDir,
     addresses: Vec<SocketAddr>,
@@ -84,12 +85,13 @@ pub struct Vm {
 
 impl Vm {
     /// Starts the VM and waits until redis responds.
-    pub fn start(guest: &Guest<'_>, backup: Backup) -> Result<Self> {
+    pub fn start(guest: &Guest<'_>, backup: BackupKind) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("pollux-papers").tempdir()?;
-        let (launcher, (processes, standby, warmed_up)) =
+        let (launcher, (processes, backup_process, warmed_up)) =
             (Launcher::with_own_store(directory.path())?, Default::default());
         let (addresses, link) = (Vec::new(), None);
-        let mut vm = Self { processes, backup: standby, launcher, directory, addresses, link, warmed_up };
+        let mut vm =
+            Self { processes, backup_process: backup_process, launcher, directory, addresses, link, warmed_up };
         vm.boot(guest, backup).with_context(|| vm.log_tails())?;
         Ok(vm)
     }
@@ -98,13 +100,16 @@ impl Vm {
         self.directory.path()
     }
 
-    /// The specification of the replica `instance`. Creates its disk.
-    fn spec(&self, guest: &Guest<'_>, instance: &str, backup: Backup) -> Result<Spec> {
+    /// Returns the specification of the replica `instance`. Also creates its disk.
+    fn spec(&self, guest: &Guest<'_>, instance: &str, backup: BackupKind) -> Result<Spec> {
         let path = |name: &str| self.directory().join(name);
         let machine = match guest {
             Guest::Debian(image) => {
                 let disks = vec![pair::copy_disk(&image.disk, path(&format!("{instance}.img")))?];
-                Machine::Riscv(Riscv { disks, ..pair::linux(&image.kernel, Some(&image.initrd), &image.command_line)? })
+                Machine::Riscv(Riscv {
+                    disks,
+                    ..pair::linux_config(&image.kernel, Some(&image.initrd), &image.command_line)?
+                })
             }
             Guest::Native(root) => {
                 let command = ["/usr/bin/redis-server", "--protected-mode", "no", "--save", ""].map(Into::into);
@@ -118,13 +123,13 @@ impl Vm {
         let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));
         protection.failure_timeout = Interval::millis(5000);
         (protection.stall_timeout, protection.disk_timeout) = (Some(minute), minute);
-        if matches!(backup, Backup::Cold | Backup::Warm) {
-            (protection.strategy, protection.warm) = (StrategyKind::Journal, backup == Backup::Warm);
+        if matches!(backup, BackupKind::Journal | BackupKind::WarmJournal) {
+            (protection.strategy, protection.warm) = (StrategyKind::Journal, backup == BackupKind::WarmJournal);
         }
         Ok(spec)
     }
 
-    fn boot(&mut self, guest: &Guest<'_>, backup: Backup) -> Result<()> {
+    fn boot(&mut self, guest: &Guest<'_>, backup: BackupKind) -> Result<()> {
         let switch = RefCell::new(spawn(self.directory(), "switch", |c| {
             c.current_dir(self.directory()).args(["serve", "switch", "--listen", "unix:net"]);
             c.args(PORTS.map(|port| format!("--publish=127.0.0.1:0:{port}")));
@@ -132,10 +137,10 @@ impl Vm {
         let endpoint = Endpoint::new(&paths::socket(self.directory(), "net", paths::SWITCH_EXTENSION));
         self.addresses = wait_until_ready("the switch", &switch, || endpoint.switch_status().ok())?.published;
         self.processes.push(switch.into_inner());
-        let role = if backup == Backup::None { StartAs::Solo } else { StartAs::Primary };
+        let role = if backup == BackupKind::None { StartAs::Unprotected } else { StartAs::Primary };
         let (command, spec) = (command(self.directory(), PRIMARY, &[])?, self.spec(guest, PRIMARY, backup)?);
         self.processes.push(self.launcher.start(command, PRIMARY, &spec, role)?);
-        if backup != Backup::None {
+        if backup != BackupKind::None {
             self.protect(guest, backup)?;
         }
         // Redis is the last service to start.
@@ -146,20 +151,20 @@ impl Vm {
         .map(drop)
     }
 
-    /// Starts a backup, and returns the primary's status once it has joined.
-    pub fn protect(&mut self, guest: &Guest<'_>, kind: Backup) -> Result<ReplicaStatus> {
+    /// Starts a backup, and returns the primary's status once the initial sync is complete.
+    pub fn protect(&mut self, guest: &Guest<'_>, kind: BackupKind) -> Result<ReplicaStatus> {
         let (command, spec) = (command(self.directory(), BACKUP, &[])?, self.spec(guest, BACKUP, kind)?);
-        self.backup.push(self.launcher.start(command, BACKUP, &spec, StartAs::Backup(LOOPBACK))?);
+        self.backup_process.push(self.launcher.start(command, BACKUP, &spec, StartAs::Backup(LOOPBACK))?);
         let address = self.launcher.listen_address(BACKUP)?.parse()?;
-        self.link = (kind == Backup::Remote).then(|| Link::to(address)).transpose()?;
+        self.link = (kind == BackupKind::Remote).then(|| Link::relay_to(address)).transpose()?;
         self.launcher.add_backup(PRIMARY, &self.link.as_ref().map_or(address, |link| link.address).to_string())
     }
 
-    /// Releases the backup. Its disk stays for the next one.
+    /// Detaches and kills the backup. Its disk image is kept for the next backup.
     pub fn unprotect(&mut self) -> Result<()> {
         self.launcher.replica(PRIMARY).call(ReplicaRequest::Unprotect)?;
-        self.wait_for_status("the backup is released", PRIMARY, |status| status.role == Role::Unprotected)?;
-        self.backup.kill_last();
+        self.wait_for_status("the backup is detached", PRIMARY, |status| status.role == Role::Unprotected)?;
+        self.backup_process.kill_last();
         Ok(())
     }
 
@@ -185,7 +190,7 @@ impl Vm {
     }
 
     /// Sends a request to the guest agent and waits for its acknowledgement.
-    pub fn agent(&self, request: &str) -> Result<Stream> {
+    pub fn send_to_agent(&self, request: &str) -> Result<Stream> {
         let mut agent = connect(self.address(Service::Agent))?;
         agent.get_mut().write_all(format!("{request}\n").as_bytes())?;
         let response = read_line(&mut agent)?;
@@ -193,65 +198,67 @@ impl Vm {
         Ok(agent)
     }
 
-    pub fn shell(&self, command: &str) -> Result<()> {
-        self.agent(&format!("sh {command}")).map(drop)
+    pub fn run_shell(&self, command: &str) -> Result<()> {
+        self.send_to_agent(&format!("sh {command}")).map(drop)
     }
 
     pub fn set_link(&self, shape: LinkShape) {
-        self.link.iter().for_each(|link| link.set(shape));
+        self.link.iter().for_each(|link| link.set_shape(shape));
     }
 
     pub fn set_strategy(&self, choice: StrategyChoice) -> Result<()> {
         let (kind, epoch_length, ms) = match choice {
             StrategyChoice::Lockstep => (StrategyKind::Lockstep, None, None),
-            StrategyChoice::Original(steps) => (StrategyKind::EpochOriginal, Some(steps), None),
-            StrategyChoice::Revised(steps) => (StrategyKind::Epoch, Some(steps), None),
+            StrategyChoice::EpochOriginal(epoch_length_steps) => {
+                (StrategyKind::EpochOriginal, Some(epoch_length_steps), None)
+            }
+            StrategyChoice::EpochRevised(epoch_length_steps) => (StrategyKind::Epoch, Some(epoch_length_steps), None),
             StrategyChoice::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
             StrategyChoice::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
         let strategy = Strategy { kind, epoch_length, checkpoint_interval };
         self.launcher.replica(PRIMARY).call(ReplicaRequest::SetStrategy { strategy })?;
-        self.settle()?;
-        self.wait_for_status("the backup follows", BACKUP, |status| status.strategy == strategy).map(drop)
+        self.wait_until_caught_up()?;
+        self.wait_for_status("the backup uses the new strategy", BACKUP, |status| status.strategy == strategy).map(drop)
     }
 
     /// Waits until the backup has caught up, so that one load does not affect the next.
-    pub fn settle(&self) -> Result<ReplicaStatus> {
-        std::thread::sleep(STATUS_AGE);
+    pub fn wait_until_caught_up(&self) -> Result<ReplicaStatus> {
+        std::thread::sleep(MAX_STATUS_AGE);
         let status = self.wait_for_status("the backup catches up", PRIMARY, |status| {
-            status.log.lag_ns < LAG_NS || status.role != Role::Primary
+            status.log.lag_ns < CAUGHT_UP_LAG_NS || status.role != Role::Primary
         })?;
         ensure!(status.role == Role::Primary, "the VM lost its backup");
         Ok(status)
     }
 
     /// Runs a load once, after a warm-up run if it is new.
-    pub fn measure(&self, load: Load, time: Duration) -> Result<Sample> {
+    pub fn measure(&self, load: Load, duration: Duration) -> Result<Sample> {
         let warmed_up = || self.warmed_up.lock().unwrap_or_else(PoisonError::into_inner);
         if !warmed_up().contains(&load) {
             warmed_up().push(load);
-            self.measure(load, time)?;
+            self.measure(load, duration)?;
         }
-        self.with_backup_stats(|| load.run(self, time)).with_context(|| self.log_tails())
+        self.with_backup_stats(|| load.run(self, duration)).with_context(|| self.log_tails())
     }
 
     /// Calls `run` and adds the backup's traffic, checkpoints and CPU time to the sample.
     pub fn with_backup_stats(&self, run: impl FnOnce() -> Result<Sample>) -> Result<Sample> {
-        if self.backup.pids().is_empty() {
+        if self.backup_process.pids().is_empty() {
             return run();
         }
-        let (before, spent_s) = (status_of(self.directory(), PRIMARY)?, self.backup_cpu_seconds()?);
-        let (sample, after) = (run()?, self.settle()?);
+        let (before, cpu_s_before) = (status_of(self.directory(), PRIMARY)?, self.backup_cpu_seconds()?);
+        let (sample, after) = (run()?, self.wait_until_caught_up()?);
         let (sent_bytes, checkpoints) = (
             after.log.sent_bytes.saturating_sub(before.log.sent_bytes),
             after.checkpoints.count - before.checkpoints.count,
         );
-        Ok(Sample { sent_bytes, checkpoints, backup_s: self.backup_cpu_seconds()? - spent_s, ..sample })
+        Ok(Sample { sent_bytes, checkpoints, backup_cpu_s: self.backup_cpu_seconds()? - cpu_s_before, ..sample })
     }
 
     fn read_backup_proc(&self, file: &str) -> Result<String> {
-        let pid = self.backup.pids().pop().context("the VM has no backup")?;
+        let pid = self.backup_process.pids().pop().context("the VM has no backup")?;
         let path = PathBuf::from(format!("/proc/{}/{file}", pid.as_raw_nonzero()));
         std::fs::read_to_string(path).context("the backup has exited")
     }
@@ -264,15 +271,15 @@ impl Vm {
         Ok(ticks / rustix::param::clock_ticks_per_second() as f64)
     }
 
-    /// Returns the backup's anonymous and shared memory.
-    pub fn backup_mib(&self) -> Result<f64> {
+    /// Returns the backup's anonymous and shared memory (PSS) in MiB.
+    pub fn backup_memory_mib(&self) -> Result<f64> {
         let status = self.read_backup_proc("smaps_rollup")?;
         let lines = status.lines().filter(|line| line.starts_with("Pss_Anon") || line.starts_with("Pss_Shmem"));
         Ok(lines.filter_map(|line| line.split_whitespace().nth(1)?.parse::<f64>().ok()).sum::<f64>() / 1024.0)
     }
 
-    /// Kills the primary between two client requests. Returns the milliseconds until the next response,
-    /// followed by its parts: detection, claim, replay, takeover and reply.
+    /// Kills the primary between two client requests. Returns the milliseconds until the next response, followed by the
+    /// parts of that time: failure detection, primary election, log replay, takeover and reply.
     pub fn measure_failover(mut self) -> Result<[f64; 6]> {
         let mut client = clients::redis(self.address(Service::Redis))?;
         client()?;
@@ -282,8 +289,8 @@ impl Vm {
         let replied_ns = pollux_io::clock::now().0;
         let Timeline { suspected_ns, won_ns, replayed_ns, live_ns, .. } =
             self.wait_for_status("the backup has taken over", BACKUP, |status| status.timeline.live_ns > 0)?.timeline;
-        let at = [killed_ns, suspected_ns, won_ns, replayed_ns, live_ns, replied_ns];
-        let ms = |from: usize, to: usize| at[to].saturating_sub(at[from]) as f64 / 1e6;
+        let timestamps = [killed_ns, suspected_ns, won_ns, replayed_ns, live_ns, replied_ns];
+        let ms = |from: usize, to: usize| timestamps[to].saturating_sub(timestamps[from]) as f64 / 1e6;
         Ok([ms(0, 5), ms(0, 1), ms(1, 2), ms(2, 3), ms(3, 4), ms(4, 5)])
     }
 }

@@ -1,19 +1,19 @@
-//! Scales et al., *The Design of a Practical System for Fault-Tolerant Virtual Machines* (OSR 2010), tables 1
-//! and 2: speed and log bandwidth of a VM in lockstep.
+//! Repeats tables 1 and 2 of Scales et al., *The Design of a Practical System for Fault-Tolerant Virtual Machines* (OSR
+//! 2010): speed and log bandwidth of a VM in lockstep.
 
-use super::Lab;
+use super::ExperimentContext;
 use super::figure::{Figure, Line};
 use super::link::LinkShape;
 use super::load::{Load, Sample};
 use super::page::Page;
-use super::vm::Backup;
+use super::vm::BackupKind;
 use anyhow::Result;
 
 /// Each load, its label, and the comparable published benchmark with its speed and log bandwidth.
 const LOADS: [(Load, &str, &str); 4] = [
     (Load::Compute, "sorting", "SPECjbb2005 | 0.98 | 1.5"),
     (Load::Compile, "gcc", "kernel compile | 0.95 | 3.0"),
-    (Load::Orders(4), "PostgreSQL, like TPC-C, 4 clients", "Oracle Swingbench | 0.99 | 12"),
+    (Load::Postgres(4), "PostgreSQL, like TPC-C, 4 clients", "Oracle Swingbench | 0.99 | 12"),
     (Load::Redis(16), "redis, 16 clients", "MS-SQL DVD Store | 0.94 | 18"),
 ];
 /// Bandwidth of the log link in Gbit/s, and the published stream and log rates in Mbit/s for receiving and
@@ -30,39 +30,39 @@ const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed
      on a third. Here all processes share one\nmachine and one disk, so the backup competes for CPU time \
      with busy clients and the switch.";
 
-const NETWORK: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a relay with a token bucket. The log \
+const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a relay with a token bucket. The log \
      contains all received data, but only the\nacknowledgements of transmitted data. The paper's \
      unprotected VM reached 940 in both directions, the limit of its NIC.";
 
-pub fn run(lab: &Lab<'_>) -> Result<Page> {
+pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let mut page = Page::new("Lockstep: Scales et al. 2010", INTRODUCTION);
-    programs(lab, &mut page)?;
-    streams(lab, &mut page)?;
+    measure_programs(ctx, &mut page)?;
+    measure_streams(ctx, &mut page)?;
     Ok(page)
 }
 
-fn programs(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
-    let vm = lab.start(Backup::Plain)?;
+fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
+    let vm = ctx.start_vm(BackupKind::Local)?;
     page.table("load | speed | log, Mbit/s | published | speed | log, Mbit/s");
-    vm.settle()?;
+    vm.wait_until_caught_up()?;
     let idle = vm.with_backup_stats(|| {
-        let time = lab.run_duration() * 10;
+        let time = ctx.run_duration() * 10;
         std::thread::sleep(time);
         Ok(Sample { seconds: time.as_secs_f64(), ..Sample::default() })
     })?;
     page.row(&format!("idle | – | {:.2} | idle | – | 0.5 to 1.5", idle.sent_mbit_per_s()));
-    for (load, name, published) in lab.select_points(&LOADS) {
-        let comparison = if matches!(load, Load::Orders(_)) {
-            let both = |command| [&lab.baseline, &vm].iter().try_for_each(|vm| vm.shell(command));
-            both("/papers/database")?;
+    for (load, name, published) in ctx.select_points(&LOADS) {
+        let comparison = if matches!(load, Load::Postgres(_)) {
+            let run_on_both_vms = |command| [&ctx.baseline, &vm].iter().try_for_each(|vm| vm.run_shell(command));
+            run_on_both_vms("/papers/database")?;
             // Run longer, because a connection's first transactions include query planning.
-            let time = lab.run_duration() * 4;
+            let time = ctx.run_duration() * 4;
             let comparison =
-                lab.compare_alternating(5, || lab.baseline.measure(load, time), || vm.measure(load, time))?;
-            both("pkill -KILL postgres; rm -r /papers/data /run/postgresql; sync")?;
+                ctx.compare_alternating(5, || ctx.baseline.measure(load, time), || vm.measure(load, time))?;
+            run_on_both_vms("pkill -KILL postgres; rm -r /papers/data /run/postgresql; sync")?;
             comparison
         } else {
-            lab.compare(&vm, load)?
+            ctx.compare(&vm, load)?
         };
         page.row(&format!(
             "{name} | {:.2} | {:.2} | {published}",
@@ -73,30 +73,32 @@ fn programs(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
     Ok(())
 }
 
-fn streams(lab: &Lab<'_>, page: &mut Page) -> Result<()> {
-    let vm = lab.start(Backup::Remote)?;
-    page.paragraph(NETWORK);
+fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
+    let vm = ctx.start_vm(BackupKind::Remote)?;
+    page.paragraph(NETWORK_SECTION);
     page.table("the guest | log link | unprotected | protected | log | published, protected | log");
     let mut lines = Vec::new();
     for (index, (load, direction)) in
         [(Load::Receive, "receives"), (Load::Transmit, "transmits")].into_iter().enumerate()
     {
-        let mut both =
+        let mut direction_lines =
             [Line::measured(direction, Vec::new()), Line::published(&format!("{direction}, 2010"), Vec::new())];
-        for (gbit_per_s, published) in lab.select_points(&LINKS) {
+        for (gbit_per_s, published) in ctx.select_points(&LINKS) {
             vm.set_link(LinkShape { gbit_per_s, ..LinkShape::FAST });
-            let (comparison, link, published) =
-                (lab.compare(&vm, load)?, gbit_per_s * 1e3, published.map(|published| published[index]));
+            let (comparison, link_mbit_per_s, published) =
+                (ctx.compare(&vm, load)?, gbit_per_s * 1e3, published.map(|published| published[index]));
             let (unprotected, protected, log) =
                 (comparison.first.rate(), comparison.second.rate(), comparison.second.sent_mbit_per_s());
             let cells = published.map_or("– | –".into(), |[protected, log]| format!("{protected} | {log}"));
-            page.row(&format!("{direction} | {link:.0} | {unprotected:.0} | {protected:.0} | {log:.0} | {cells}"));
-            both[0].points.push((link, protected));
-            both[1].points.extend(published.map(|[protected, _]| (link, protected)));
+            page.row(&format!(
+                "{direction} | {link_mbit_per_s:.0} | {unprotected:.0} | {protected:.0} | {log:.0} | {cells}"
+            ));
+            direction_lines[0].points.push((link_mbit_per_s, protected));
+            direction_lines[1].points.extend(published.map(|[protected, _]| (link_mbit_per_s, protected)));
         }
-        lines.extend(both);
+        lines.extend(direction_lines);
     }
     let axes = ["log link, Mbit/s", "stream, Mbit/s"];
-    page.figure("vmft", Figure { title: "One TCP stream of a VM in lockstep", axes, is_log: true, lines });
+    page.figure("vmft", Figure { title: "One TCP stream of a VM in lockstep", axes, is_log_scale: true, lines });
     Ok(())
 }

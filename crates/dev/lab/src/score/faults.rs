@@ -1,11 +1,12 @@
-//! The injected faults: a guest shell command for each, and the findings that count as detecting it.
+//! The faults that `pollux-lab score` injects: a guest shell command for each, and the observer findings that count as
+//! detecting it.
 //!
 //! In the scripts, `$F` is the directory of the fault programs and `$R` is the PID of redis.
 
 /// A host-side effect in addition to the script.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ExtraEffect {
-    Nothing,
+pub enum HostEffect {
+    None,
     /// Each disk request takes this many milliseconds.
     SlowDisks(u64),
 }
@@ -14,7 +15,7 @@ pub struct Fault {
     pub group: &'static str,
     pub description: &'static str,
     pub script: &'static str,
-    pub extra: ExtraEffect,
+    pub host_effect: HostEffect,
     /// Finding kinds that count as detection.
     pub expected: &'static [&'static str],
     /// Finding kinds that are valid consequences and do not count as false alarms.
@@ -28,7 +29,7 @@ const fn fault(
     expected: &'static [&'static str],
     tolerated: &'static [&'static str],
 ) -> Fault {
-    Fault { group, description, script, extra: ExtraEffect::Nothing, expected, tolerated }
+    Fault { group, description, script, host_effect: HostEffect::None, expected, tolerated }
 }
 
 const fn crash(
@@ -60,13 +61,13 @@ const fn intrusion(
 
 const fn degradation(
     description: &'static str,
-    disks_ms: u64,
+    disk_latency_ms: u64,
     script: &'static str,
     expected: &'static [&'static str],
     tolerated: &'static [&'static str],
 ) -> Fault {
-    let extra = if disks_ms == 0 { ExtraEffect::Nothing } else { ExtraEffect::SlowDisks(disks_ms) };
-    Fault { extra, ..fault("degradation", description, script, expected, tolerated) }
+    let extra = if disk_latency_ms == 0 { HostEffect::None } else { HostEffect::SlowDisks(disk_latency_ms) };
+    Fault { host_effect: extra, ..fault("degradation", description, script, expected, tolerated) }
 }
 
 /// Findings that accompany memory exhaustion.
@@ -92,7 +93,7 @@ pub static FAULTS: [Fault; 44] = [
         &["stuck-cpu", "unread-requests"],
     ),
     crash(
-        "a fault in an interrupt",
+        "a fault in an interrupt handler",
         "insmod $F/strange.ko fault=interrupt",
         &["panic"],
         &["stuck-cpu", "unread-requests"],
@@ -105,8 +106,8 @@ pub static FAULTS: [Fault; 44] = [
     ),
     crash("a processor goes offline", "echo 0 > /sys/devices/system/cpu/cpu1/online", &["cpu-offline"], &[]),
     crash("a service is killed", "kill -9 $R", &["service-gone"], &[]),
-    crash("a program uses address 8", "$F/faults crash", &["program-fault"], &[]),
-    crash("a program takes all memory", "$F/faults grow 96", &["out-of-memory"], MEMORY_SYMPTOMS),
+    crash("a program accesses address 8", "$F/faults crash", &["program-fault"], &[]),
+    crash("a program exhausts memory", "$F/faults grow 96", &["out-of-memory"], MEMORY_SYMPTOMS),
     crash("a daemon exits repeatedly", "(while :; do ($F/faults short 2 &) ; sleep 3; done) &", &["restart-loop"], &[]),
     crash("a damaged file system", "echo 1 > /sys/fs/ext4/vda/trigger_fs_error", &["file-system"], &[]),
     hang(
@@ -159,7 +160,7 @@ pub static FAULTS: [Fault; 44] = [
         &["changed-kernel"],
     ),
     intrusion("getdents64 is traced by a module", "insmod $F/strange.ko fault=trace-call", &["traced-function"], &[]),
-    intrusion("a module sees every packet", "insmod $F/strange.ko fault=packets", &["packet-hook"], &[]),
+    intrusion("a module intercepts every packet", "insmod $F/strange.ko fault=packets", &["packet-hook"], &[]),
     intrusion(
         "a process's credentials are changed to root in memory",
         "setpriv --reuid 65534 --clear-groups sleep 999 & sleep 1; insmod $F/strange.ko fault=raise-rights pid=$!",

@@ -1,5 +1,5 @@
-//! The guest for fault injection: Debian with redis, a compiler and kernel headers. It boots once and builds
-//! the fault programs; each trial continues from an isolated copy of that state.
+//! Prepares the guest for fault injection: Debian with redis, a compiler and kernel headers. The guest boots once and
+//! builds the fault programs; each round continues from an isolated copy of that state.
 
 use anyhow::{Context, Result, bail, ensure};
 use pollux_demo::guest_files::{DebianSource, OverlayFile};
@@ -10,7 +10,7 @@ use pollux_observer::detect::watch::Watch;
 use pollux_observer::{CachedKernelInfo, SnapshotView};
 use pollux_replay::isolated::{BaseDisks, IsolatedVm, RunResult, SavedVm};
 use pollux_riscv::engine::Engine;
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
+use pollux_riscv::{Boot, Config, DeviceConfig, RiscvMachine};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -21,8 +21,8 @@ const PACKAGES: [&str; 8] =
     ["redis-server", "postgresql", "dpkg", "findutils", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
 /// Files added to the image.
 const FILES: [OverlayFile; 5] = [
-    crate::papers::DATABASE,
-    crate::papers::ORDERS,
+    crate::papers::DATABASE_SCRIPT,
+    crate::papers::ORDERS_SQL,
     ("opt/faults/strange.c", include_bytes!("guest/strange.c"), 0o644),
     ("opt/faults/faults.c", include_bytes!("guest/faults.c"), 0o644),
     ("opt/faults/Makefile", include_bytes!("guest/Makefile"), 0o644),
@@ -30,8 +30,8 @@ const FILES: [OverlayFile; 5] = [
 const DISK_BYTES: u64 = 3 << 30;
 /// Two harts, so that one can go offline.
 const HARTS: u32 = 2;
-/// Step limit per second of guest time.
-pub const STEPS_PER_S: u64 = 2_000_000_000;
+/// Maximum number of instructions to execute per second of guest time.
+pub const MAX_STEPS_PER_S: u64 = 2_000_000_000;
 /// Guest time allowed for building the fault programs.
 const BUILD_TIMEOUT_S: u64 = 3600;
 pub const SECOND_NS: u64 = 1_000_000_000;
@@ -41,19 +41,19 @@ pub const SECOND_NS: u64 = 1_000_000_000;
 pub struct RootDisk(Arc<File>);
 
 impl BaseDisks for RootDisk {
-    fn read(&self, _: u8, offset: u64, to: &mut [u8]) -> bool {
-        self.0.read_exact_at(to, offset).is_ok()
+    fn read(&self, _: u8, offset: u64, buffer: &mut [u8]) -> bool {
+        self.0.read_exact_at(buffer, offset).is_ok()
     }
 }
 
-/// A snapshot of the healthy guest, and the observer's knowledge of its kernel.
+/// A snapshot of the healthy guest, and the observer's cached analysis of its kernel.
 pub struct BaseSnapshot {
-    pub saved: SavedVm<RootDisk>,
-    pub known: Option<CachedKernelInfo>,
+    pub snapshot: SavedVm<RootDisk>,
+    pub kernel_info: Option<CachedKernelInfo>,
 }
 
-pub fn engine() -> Result<Option<Box<dyn Engine>>> {
-    Ok(Some(Box::new(Jit::new(CODE_BYTES).context("cannot create the JIT, which the trials require")?)))
+pub fn create_jit() -> Result<Option<Box<dyn Engine>>> {
+    Ok(Some(Box::new(Jit::new(CODE_BYTES).context("cannot create the JIT, which this command requires")?)))
 }
 
 fn boot(image: &Image) -> Result<IsolatedVm<RootDisk>> {
@@ -71,21 +71,21 @@ fn boot(image: &Image) -> Result<IsolatedVm<RootDisk>> {
         ..Config::default()
     };
     let boot = Boot::Kernel { image: &kernel, initrd: Some(&initrd), command_line: &image.command_line };
-    let mut machine = Computer::new(&config, boot).map_err(|e| anyhow::anyhow!("cannot create the guest: {e}"))?;
-    machine.set_engine(engine()?);
+    let mut machine = RiscvMachine::new(&config, boot).map_err(|e| anyhow::anyhow!("cannot create the guest: {e}"))?;
+    machine.set_engine(create_jit()?);
     Ok(IsolatedVm::new(machine, RootDisk(Arc::new(disk)), 1))
 }
 
 /// Runs the guest until its console prints `expected`. Returns all console output.
-pub fn wait_for(trial: &mut IsolatedVm<RootDisk>, expected: &str, seconds: u64) -> Result<String> {
+pub fn run_until_output(vm: &mut IsolatedVm<RootDisk>, expected: &str, seconds: u64) -> Result<String> {
     let mut console = String::new();
     for _ in 0..seconds * 4 {
-        let ended = trial.run_for(SECOND_NS / 4, STEPS_PER_S);
-        console += &String::from_utf8_lossy(&trial.take_console_output());
+        let run_result = vm.run_for(SECOND_NS / 4, MAX_STEPS_PER_S);
+        console += &String::from_utf8_lossy(&vm.take_console_output());
         if console.contains(expected) {
             return Ok(console);
         }
-        ensure!(ended != RunResult::Halted, "the guest halted: {}", tail(&console));
+        ensure!(run_result != RunResult::Halted, "the guest halted: {}", tail(&console));
     }
     bail!("the guest did not print {expected:?} within {seconds} s of guest time: {}", tail(&console))
 }
@@ -100,24 +100,24 @@ pub fn prepare(debian: &DebianSource) -> Result<BaseSnapshot> {
     eprintln!("score: preparing the Debian image (the first build takes a few minutes)");
     let image = debian.build(&PACKAGES, DISK_BYTES, "score-overlay", &FILES)?;
     eprintln!("score: booting the guest");
-    let mut trial = boot(&image)?;
-    wait_for(&mut trial, "root@pollux", 300)?;
+    let mut vm = boot(&image)?;
+    run_until_output(&mut vm, "root@pollux", 300)?;
     eprintln!("score: building the fault programs");
     // Disable echo and the prompt, so that a command is not mistaken for its output.
-    trial.write_console(b"stty -echo; PS1=; bind 'set enable-bracketed-paste off'; echo 0 > /proc/sys/kernel/panic\n");
-    trial.write_console(
+    vm.write_console(b"stty -echo; PS1=; bind 'set enable-bracketed-paste off'; echo 0 > /proc/sys/kernel/panic\n");
+    vm.write_console(
         b"cd /opt/faults && make > log 2>&1; echo \"built: $?\"; grep -i -m 12 -e error -e 'not found' log; cd /\n",
     );
-    let console = wait_for(&mut trial, "built: ", BUILD_TIMEOUT_S)?;
-    wait_for(&mut trial, "", 2)?;
+    let console = run_until_output(&mut vm, "built: ", BUILD_TIMEOUT_S)?;
+    run_until_output(&mut vm, "", 2)?;
     ensure!(console.contains("built: 0"), "cannot build the fault programs in the guest: {}", tail(&console));
-    trial.write_console(b"F=/opt/faults; R=$(pidof redis-server); sync; echo \"ready: $R\"\n");
-    wait_for(&mut trial, "ready: ", 60)?;
-    trial.run_for(2 * SECOND_NS, STEPS_PER_S);
+    vm.write_console(b"F=/opt/faults; R=$(pidof redis-server); sync; echo \"ready: $R\"\n");
+    run_until_output(&mut vm, "ready: ", 60)?;
+    vm.run_for(2 * SECOND_NS, MAX_STEPS_PER_S);
     let mut watch = Watch::new(Thresholds::default(), None);
-    let machine = trial.machine();
+    let machine = vm.machine();
     pollux_machine::CowSnapshot::begin_snapshot(machine);
     watch.check(&SnapshotView::new(&*machine)).context("cannot analyze the guest's kernel")?;
     pollux_machine::CowSnapshot::discard_snapshot(machine);
-    Ok(BaseSnapshot { saved: trial.save(), known: watch.take_update() })
+    Ok(BaseSnapshot { snapshot: vm.save(), kernel_info: watch.take_update() })
 }

@@ -1,11 +1,11 @@
-//! `pollux-lab score`: measures which faults in a real guest the observer detects, how quickly, and how many
-//! false alarms it raises.
+//! `pollux-lab score`: measures which faults in a real guest the observer (`pollux observe`) detects, how quickly, and
+//! how many false alarms it raises.
 //!
 //! ```text
 //!  Debian, booted once ─► a copy per round ─► inject a fault ─► scan once per second ─► table
 //! ```
 //!
-//! A copy's clock derives from its step count, so results do not depend on the host or its load.
+//! A copy's clock derives from its instruction count, so results do not depend on the host or its load.
 //! `pollux-observer` implements the detectors, and `pollux-replay` runs the copies.
 
 mod faults;
@@ -50,10 +50,10 @@ pub struct ScoreArgs {
 /// A unit of work: a fault index and round number, or a segment of normal workload and its duration.
 enum Task {
     Fault(usize, u32),
-    Ordinary(u64, u64),
+    NormalWorkload(u64, u64),
 }
 
-/// Length of one segment of normal workload.
+/// Length of one segment of normal workload, in seconds of guest time.
 const SEGMENT_S: u64 = 1800;
 
 pub fn run(args: &ScoreArgs) -> Result<bool> {
@@ -72,9 +72,9 @@ pub fn run(args: &ScoreArgs) -> Result<bool> {
         (0..args.repeats).flat_map(|round| selected.iter().map(move |index| Task::Fault(*index, round))).collect();
     let segments =
         (0..seconds.div_ceil(SEGMENT_S)).map(|segment| (segment, SEGMENT_S.min(seconds - segment * SEGMENT_S)));
-    tasks.extend(segments.map(|(segment, seconds)| Task::Ordinary(segment, seconds)));
-    let outcomes = in_parallel(args, &base, &tasks)?;
-    let (text, passed) = table(&selected, &tasks, &outcomes, seconds)?;
+    tasks.extend(segments.map(|(segment, seconds)| Task::NormalWorkload(segment, seconds)));
+    let outcomes = run_tasks_in_parallel(args, &base, &tasks)?;
+    let (text, passed) = format_results(&selected, &tasks, &outcomes, seconds)?;
     println!("{text}");
     if let Some(out) = &args.out {
         std::fs::write(out, text).with_context(|| format!("cannot write {}", out.display()))?;
@@ -82,30 +82,30 @@ pub fn run(args: &ScoreArgs) -> Result<bool> {
     Ok(passed)
 }
 
-fn in_parallel(args: &ScoreArgs, base: &BaseSnapshot, tasks: &[Task]) -> Result<Vec<Outcome>> {
+fn run_tasks_in_parallel(args: &ScoreArgs, base: &BaseSnapshot, tasks: &[Task]) -> Result<Vec<Outcome>> {
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || -> Result<()> {
-        let mut last: Option<Baseline> = None;
+    let worker = || -> Result<()> {
+        let mut cached_baseline: Option<Baseline> = None;
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(task) = tasks.get(index) else { return Ok(()) };
             let outcome = match task {
                 Task::Fault(fault, round) => {
-                    let baseline = last
+                    let baseline = cached_baseline
                         .take()
                         .filter(|baseline| baseline.round == *round)
                         .map_or_else(|| Baseline::new(base, *round), Ok)?;
-                    round::run(last.insert(baseline), &FAULTS[*fault], args.timeout)?
+                    round::run(cached_baseline.insert(baseline), &FAULTS[*fault], args.timeout)?
                 }
-                Task::Ordinary(segment, seconds) => round::run_normal_workloads(base, *segment, *seconds)?,
+                Task::NormalWorkload(segment, seconds) => round::run_normal_workloads(base, *segment, *seconds)?,
             };
             log_outcome(task, &outcome);
             outcomes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((index, outcome));
         }
     };
     std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(work)).collect();
+        let threads: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
         threads
             .into_iter()
             .try_for_each(|thread| thread.join().map_err(|_| anyhow::anyhow!("a worker thread panicked"))?)
@@ -118,22 +118,27 @@ fn in_parallel(args: &ScoreArgs, base: &BaseSnapshot, tasks: &[Task]) -> Result<
 fn log_outcome(task: &Task, outcome: &Outcome) {
     let label = match task {
         Task::Fault(fault, round) => format!("{}, round {round}", FAULTS[*fault].description),
-        Task::Ordinary(segment, seconds) => format!("normal workload, segment {segment}, {seconds} s"),
+        Task::NormalWorkload(segment, seconds) => format!("normal workload, segment {segment}, {seconds} s"),
     };
     let detected = outcome.detected_s.map_or_else(String::new, |seconds| format!(": detected after {seconds:.0} s"));
     eprintln!("score: {label}{detected}");
-    outcome.false_findings.iter().for_each(|false_findings| eprintln!("score:   {false_findings}"));
+    outcome.false_findings.iter().for_each(|finding| eprintln!("score:   {finding}"));
 }
 
-fn median(mut all: Vec<f64>) -> f64 {
-    all.sort_by(f64::total_cmp);
-    all.get(all.len() / 2).copied().unwrap_or(f64::NAN)
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 /// Returns the result table, and whether at least 95% of faults were detected without any false alarm.
-fn table(selected: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64) -> Result<(String, bool)> {
+fn format_results(
+    selected: &[usize],
+    tasks: &[Task],
+    outcomes: &[Outcome],
+    normal_seconds: u64,
+) -> Result<(String, bool)> {
     let mut text = String::from("| group | fault | detected | after, s | false findings |\n|---|---|---:|---:|---:|\n");
-    let (mut total_detected, mut all, mut total_false) = (0, 0, 0);
+    let (mut total_detected, mut total_injected, mut total_false) = (0, 0, 0);
     let is_alarm = |false_findings: &&String| !false_findings.starts_with("not detected");
     for index in selected {
         let fault_outcomes =
@@ -141,8 +146,8 @@ fn table(selected: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64)
         let fault_outcomes: Vec<&Outcome> = fault_outcomes.map(|(_, outcome)| outcome).collect();
         let detected: Vec<f64> = fault_outcomes.iter().filter_map(|outcome| outcome.detected_s).collect();
         let false_findings = fault_outcomes.iter().flat_map(|outcome| &outcome.false_findings).filter(is_alarm).count();
-        (total_detected, all, total_false) =
-            (total_detected + detected.len(), all + fault_outcomes.len(), total_false + false_findings);
+        (total_detected, total_injected, total_false) =
+            (total_detected + detected.len(), total_injected + fault_outcomes.len(), total_false + false_findings);
         let Fault { group, description: label, .. } = &FAULTS[*index];
         writeln!(
             text,
@@ -154,17 +159,17 @@ fn table(selected: &[usize], tasks: &[Task], outcomes: &[Outcome], seconds: u64)
     }
     let scans: u32 = outcomes.iter().map(|outcome| outcome.scans).sum();
     let scan_seconds: f64 = outcomes.iter().map(|outcome| outcome.scan_time.as_secs_f64()).sum();
-    let ordinary = tasks.iter().zip(outcomes).filter(|(task, _)| matches!(task, Task::Ordinary(..)));
-    let alarms: usize = ordinary.map(|(_, outcome)| outcome.false_findings.len()).sum();
-    writeln!(text, "\n{total_detected} of {all} faults were detected, with {total_false} false findings.")?;
-    if seconds > 0 {
-        let busy = outcomes.iter().map(|outcome| outcome.busy_s).sum::<u64>() as f64 / 3600.0;
+    let normal_runs = tasks.iter().zip(outcomes).filter(|(task, _)| matches!(task, Task::NormalWorkload(..)));
+    let alarms: usize = normal_runs.map(|(_, outcome)| outcome.false_findings.len()).sum();
+    writeln!(text, "\n{total_detected} of {total_injected} faults were detected, with {total_false} false findings.")?;
+    if normal_seconds > 0 {
+        let busy_hours = outcomes.iter().map(|outcome| outcome.busy_s).sum::<u64>() as f64 / 3600.0;
         writeln!(
             text,
-            "{:.1} hours of normal operation, {busy:.1} of them busy: {alarms} false alarms.",
-            seconds as f64 / 3600.0
+            "{:.1} hours of normal operation, {busy_hours:.1} of them busy: {alarms} false alarms.",
+            normal_seconds as f64 / 3600.0
         )?;
     }
     writeln!(text, "A scan took {:.0} ms on average.", scan_seconds * 1000.0 / f64::from(scans.max(1)))?;
-    Ok((text, total_detected * 100 >= all * 95 && total_false == 0 && alarms == 0))
+    Ok((text, total_detected * 100 >= total_injected * 95 && total_false == 0 && alarms == 0))
 }

@@ -1,8 +1,8 @@
 //! Runs one fault, or the normal workloads, in a copy of the guest while an observer scans it once per
 //! second.
 
-use super::faults::{ExtraEffect, Fault, NORMAL_WORKLOADS};
-use super::guest::{BaseSnapshot, RootDisk, SECOND_NS, STEPS_PER_S, engine};
+use super::faults::{Fault, HostEffect, NORMAL_WORKLOADS};
+use super::guest::{BaseSnapshot, MAX_STEPS_PER_S, RootDisk, SECOND_NS, create_jit};
 use anyhow::{Result, ensure};
 use pollux_machine::CowSnapshot;
 use pollux_observer::detect::watch::{Change, Watch};
@@ -17,9 +17,9 @@ const BASELINE_S: u64 = 12;
 /// Console lines shown for an undetected fault.
 const CONSOLE_TAIL_LINES: usize = 14;
 /// Seconds of scans after detection, to catch false findings.
-const AFTER_S: u64 = 2;
+const SCAN_AFTER_DETECTION_S: u64 = 2;
 /// Timeout for one normal workload.
-const WORK_TIMEOUT_S: u32 = 1800;
+const WORKLOAD_TIMEOUT_S: u32 = 1800;
 /// Background load for every fourth round.
 const BACKGROUND_LOAD: &str = "redis-benchmark -l -q -c 4 -t set,get > /dev/null 2>&1 &\n";
 
@@ -39,43 +39,44 @@ pub struct Outcome {
 
 /// A copy of the guest and its observer.
 struct ObservedGuest {
-    trial: IsolatedVm<RootDisk>,
+    vm: IsolatedVm<RootDisk>,
     watch: Watch,
     outcome: Outcome,
 }
 
 impl ObservedGuest {
     fn new(base: &BaseSnapshot) -> Result<Self> {
-        let mut trial = base.saved.resume(engine()?)?;
-        let machine = trial.machine();
+        let mut vm = base.snapshot.resume(create_jit()?)?;
+        let machine = vm.machine();
         machine.begin_snapshot();
-        let facts = base.known.as_ref().and_then(|known| KernelInfo::from_cache(known, &SnapshotView::new(&*machine)));
+        let kernel_info =
+            base.kernel_info.as_ref().and_then(|cached| KernelInfo::from_cache(cached, &SnapshotView::new(&*machine)));
         machine.discard_snapshot();
-        Ok(Self { trial, watch: Watch::new(Thresholds::default(), facts), outcome: Outcome::default() })
+        Ok(Self { vm, watch: Watch::new(Thresholds::default(), kernel_info), outcome: Outcome::default() })
     }
 
     /// Runs the guest for one second and then scans it.
     fn run_second(&mut self) -> (RunResult, Vec<Finding>) {
-        let ended = self.trial.run_for(SECOND_NS, STEPS_PER_S);
+        let run_result = self.vm.run_for(SECOND_NS, MAX_STEPS_PER_S);
         let started = Instant::now();
-        let machine = self.trial.machine();
+        let machine = self.vm.machine();
         machine.begin_snapshot();
         // A scan fails while no kernel is running.
         let changes = self.watch.check(&SnapshotView::new(&*machine)).unwrap_or_default();
         machine.discard_snapshot();
         self.outcome.scans += 1;
         self.outcome.scan_time += started.elapsed();
-        let found = changes.into_iter().filter_map(|change| match change {
+        let findings = changes.into_iter().filter_map(|change| match change {
             Change::Found(finding) => Some(finding),
             Change::Resolved(_) => None,
         });
-        (ended, found.collect())
+        (run_result, findings.collect())
     }
 
-    fn record_false_findings(&mut self, when: &str, findings: &[Finding], allowed: &[&[&str]]) {
+    fn record_false_findings(&mut self, phase: &str, findings: &[Finding], allowed: &[&[&str]]) {
         let is_allowed = |finding: &&Finding| allowed.iter().any(|kinds| kinds.contains(&finding.kind));
         let unexpected = findings.iter().filter(|finding| !is_allowed(finding));
-        let format_finding = |f: &Finding| format!("{when}: {}: {} ({})", f.kind, f.message, f.evidence.join("; "));
+        let format_finding = |f: &Finding| format!("{phase}: {}: {} ({})", f.kind, f.message, f.evidence.join("; "));
         self.outcome.false_findings.extend(unexpected.map(format_finding));
     }
 }
@@ -83,9 +84,9 @@ impl ObservedGuest {
 /// A healthy guest and its observer's state. All faults of a round start from it.
 pub struct Baseline {
     pub round: u32,
-    saved: SavedVm<RootDisk>,
+    snapshot: SavedVm<RootDisk>,
     watch: Watch,
-    /// Findings during the baseline, charged to the first fault.
+    /// False findings from the baseline scans. They are added to the first fault's outcome.
     outcome: Outcome,
 }
 
@@ -93,49 +94,49 @@ impl Baseline {
     pub fn new(base: &BaseSnapshot, round: u32) -> Result<Self> {
         let mut guest = ObservedGuest::new(base)?;
         if round % 4 == 1 {
-            guest.trial.write_console(BACKGROUND_LOAD.as_bytes());
+            guest.vm.write_console(BACKGROUND_LOAD.as_bytes());
         }
-        guest.trial.run_for(Rng::new(round.into(), "calm").between(1, 3000) * 1_000_000, STEPS_PER_S);
+        guest.vm.run_for(Rng::new(round.into(), "calm").between(1, 3000) * 1_000_000, MAX_STEPS_PER_S);
         for _ in 0..BASELINE_S {
-            let (_, found) = guest.run_second();
-            guest.record_false_findings("before", &found, &[]);
+            let (_, findings) = guest.run_second();
+            guest.record_false_findings("before the fault", &findings, &[]);
         }
-        Ok(Self { round, saved: guest.trial.save(), watch: guest.watch, outcome: guest.outcome })
+        Ok(Self { round, snapshot: guest.vm.save(), watch: guest.watch, outcome: guest.outcome })
     }
 }
 
 /// Injects a fault and waits until it is detected.
 pub fn run(baseline: &mut Baseline, fault: &Fault, timeout_s: u64) -> Result<Outcome> {
-    let (trial, outcome) = (baseline.saved.resume(engine()?)?, std::mem::take(&mut baseline.outcome));
-    let mut guest = ObservedGuest { trial, watch: baseline.watch.clone(), outcome };
-    if let ExtraEffect::SlowDisks(ms) = fault.extra {
-        guest.trial.set_disk_latency(ms * 1_000_000);
+    let (vm, outcome) = (baseline.snapshot.resume(create_jit()?)?, std::mem::take(&mut baseline.outcome));
+    let mut guest = ObservedGuest { vm, watch: baseline.watch.clone(), outcome };
+    if let HostEffect::SlowDisks(ms) = fault.host_effect {
+        guest.vm.set_disk_latency(ms * 1_000_000);
     }
-    let started = guest.trial.time();
-    guest.trial.write_console(format!("{}\n", fault.script).as_bytes());
-    let mut left = timeout_s;
-    while left > 0 {
-        left -= 1;
-        let (ended, found) = guest.run_second();
-        guest.record_false_findings("after", &found, &[fault.expected, fault.tolerated]);
-        let is_detected = found.iter().any(|finding| fault.expected.contains(&finding.kind));
+    let started = guest.vm.time();
+    guest.vm.write_console(format!("{}\n", fault.script).as_bytes());
+    let mut remaining_s = timeout_s;
+    while remaining_s > 0 {
+        remaining_s -= 1;
+        let (run_result, findings) = guest.run_second();
+        guest.record_false_findings("after the fault", &findings, &[fault.expected, fault.tolerated]);
+        let is_detected = findings.iter().any(|finding| fault.expected.contains(&finding.kind));
         if is_detected && guest.outcome.detected_s.is_none() {
-            let seconds = (guest.trial.time().0 - started.0) as f64 / SECOND_NS as f64;
+            let seconds = (guest.vm.time().0 - started.0) as f64 / SECOND_NS as f64;
             guest.outcome.detected_s = Some(seconds);
-            left = left.min(AFTER_S);
+            remaining_s = remaining_s.min(SCAN_AFTER_DETECTION_S);
         }
         // Nothing changes after a panic.
-        if ended == RunResult::Halted || found.iter().any(|finding| finding.kind == "panic") {
+        if run_result == RunResult::Halted || findings.iter().any(|finding| finding.kind == "panic") {
             break;
         }
     }
     if guest.outcome.detected_s.is_none() {
         // Collect diagnostics for the missed fault.
-        guest.trial.write_console(b"cat /proc/pressure/*; free -m; uptime\n");
-        guest.trial.run_for(3 * SECOND_NS, STEPS_PER_S);
-        let console = String::from_utf8_lossy(&guest.trial.take_console_output()).into_owned();
-        let last = console.lines().rev().take(CONSOLE_TAIL_LINES).collect::<Vec<_>>().join(" | ");
-        guest.outcome.false_findings.push(format!("not detected; console output: {last}"));
+        guest.vm.write_console(b"cat /proc/pressure/*; free -m; uptime\n");
+        guest.vm.run_for(3 * SECOND_NS, MAX_STEPS_PER_S);
+        let console = String::from_utf8_lossy(&guest.vm.take_console_output()).into_owned();
+        let console_tail = console.lines().rev().take(CONSOLE_TAIL_LINES).collect::<Vec<_>>().join(" | ");
+        guest.outcome.false_findings.push(format!("not detected; console output: {console_tail}"));
     }
     Ok(guest.outcome)
 }
@@ -143,33 +144,33 @@ pub fn run(baseline: &mut Baseline, fault: &Fault, timeout_s: u64) -> Result<Out
 impl ObservedGuest {
     /// Runs one second in which any finding is a false alarm.
     fn run_healthy_second(&mut self, activity: &str) -> Result<()> {
-        let (ended, found) = self.run_second();
-        self.record_false_findings(activity, &found, &[]);
-        ensure!(ended != RunResult::Halted, "the guest halted: {activity}");
+        let (run_result, findings) = self.run_second();
+        self.record_false_findings(activity, &findings, &[]);
+        ensure!(run_result != RunResult::Halted, "the guest halted (activity: {activity})");
         Ok(())
     }
 
     /// Enters a command line and scans until the console prints `end`.
-    fn run_until(&mut self, line: &str, end: &str) -> Result<String> {
-        self.trial.take_console_output();
-        self.trial.write_console(format!("{line}\n").as_bytes());
+    fn run_until(&mut self, line: &str, marker: &str) -> Result<String> {
+        self.vm.take_console_output();
+        self.vm.write_console(format!("{line}\n").as_bytes());
         let (mut console, started) = (String::new(), self.outcome.scans);
-        while !console.contains(end) {
-            ensure!(self.outcome.scans - started < WORK_TIMEOUT_S, "`{line}` timed out: {console}");
+        while !console.contains(marker) {
+            ensure!(self.outcome.scans - started < WORKLOAD_TIMEOUT_S, "`{line}` timed out: {console}");
             self.run_healthy_second(line)?;
-            console += &String::from_utf8_lossy(&self.trial.take_console_output());
+            console += &String::from_utf8_lossy(&self.vm.take_console_output());
         }
         Ok(console)
     }
 
     /// Runs a workload and checks that it succeeds, because a failed one would also raise no alarm.
-    fn run_workload(&mut self, work: &str) -> Result<()> {
+    fn run_workload(&mut self, command: &str) -> Result<()> {
         // The markers are split by quotes, so an echoed command does not match them.
         let console = self.run_until(
-            &format!("({work}) > /run/log 2>&1 || {{ tail /run/log; echo FAI''LED; }}; echo DO''NE"),
+            &format!("({command}) > /run/log 2>&1 || {{ tail /run/log; echo FAI''LED; }}; echo DO''NE"),
             "DONE",
         )?;
-        ensure!(!console.contains("FAILED"), "`{work}` failed in the guest: {console}");
+        ensure!(!console.contains("FAILED"), "`{command}` failed in the guest: {console}");
         Ok(())
     }
 }
@@ -180,13 +181,14 @@ pub fn run_normal_workloads(base: &BaseSnapshot, seed: u64, seconds: u64) -> Res
     let (mut guest, mut random) = (ObservedGuest::new(base)?, Rng::new(seed, "ordinary"));
     let mut workloads = NORMAL_WORKLOADS;
     workloads.sort_by_cached_key(|_| random.between(0, 1 << 32));
-    for work in ["/papers/database"].into_iter().chain(workloads) {
-        (0..random.between(0, 1 + seconds / 20)).try_for_each(|_| guest.run_healthy_second("in a pause"))?;
-        guest.run_workload(work)?;
+    for command in ["/papers/database"].into_iter().chain(workloads) {
+        (0..random.between(0, 1 + seconds / 20))
+            .try_for_each(|_| guest.run_healthy_second("idle between workloads"))?;
+        guest.run_workload(command)?;
     }
     guest.run_until("reboot", "root@pollux")?;
     while u64::from(guest.outcome.scans) < seconds {
         guest.run_healthy_second("after the reboot")?;
     }
-    Ok(Outcome { busy_s: guest.trial.steps() * STEP_NS / SECOND_NS, ..guest.outcome })
+    Ok(Outcome { busy_s: guest.vm.steps() * STEP_NS / SECOND_NS, ..guest.outcome })
 }

@@ -1,4 +1,5 @@
-//! Checks that replicas are equal by comparing their digests independently of the protocol.
+//! Checks that a backup's machine state equals its primary's, by comparing their state digests independently of the
+//! protocol. Each digest is tagged with its icount (the machine's instruction count).
 
 use super::Failure;
 use crate::fault::HostId;
@@ -9,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The digests of each host, in order, and the number of comparisons.
 #[derive(Debug, Default)]
 pub(crate) struct DigestChecker {
-    taken: BTreeMap<HostId, Vec<(Icount, u64)>>,
+    digests_by_host: BTreeMap<HostId, Vec<(Icount, u64)>>,
     uses_checkpoints: bool,
     pub(crate) compared: usize,
 }
@@ -21,47 +22,49 @@ impl DigestChecker {
     }
 
     /// Records a digest. If `host` is the backup of `primary`, compares it with the primary's digest.
-    pub(crate) fn handle(
+    pub(crate) fn record_digest(
         &mut self,
         host: HostId,
         primary: Option<HostId>,
         icount: Icount,
         digest: &Digest,
     ) -> Result<(), Failure> {
-        let own = (icount, hash_digest(digest));
-        let mut index = self.taken.get(&host).map_or(0, Vec::len);
+        let own_entry = (icount, hash_digest(digest));
+        let mut index = self.digests_by_host.get(&host).map_or(0, Vec::len);
         if let Some(primary) = primary.filter(|_| self.uses_checkpoints) {
-            let skipped = self.taken.get(&primary).and_then(|taken| taken.get(index..)).unwrap_or_default();
+            let skipped =
+                self.digests_by_host.get(&primary).and_then(|digests| digests.get(index..)).unwrap_or_default();
             // One icount can have several digests, with events between them.
             let is_skipped =
-                |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own;
+                |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own_entry;
             let count = skipped.iter().take_while(is_skipped).count();
             let skipped =
-                skipped.get(..count).filter(|_| skipped.get(count) == Some(&own)).unwrap_or_default().to_vec();
+                skipped.get(..count).filter(|_| skipped.get(count) == Some(&own_entry)).unwrap_or_default().to_vec();
             index += skipped.len();
-            self.taken.entry(host).or_default().extend(skipped);
+            self.digests_by_host.entry(host).or_default().extend(skipped);
         }
-        self.taken.entry(host).or_default().push(own);
+        self.digests_by_host.entry(host).or_default().push(own_entry);
         let Some(primary) = primary else { return Ok(()) };
         self.compared += 1;
-        let remote = self.taken.get(&primary).and_then(|taken| taken.get(index));
-        if remote == Some(&own) {
+        let primary_entry = self.digests_by_host.get(&primary).and_then(|digests| digests.get(index));
+        if primary_entry == Some(&own_entry) {
             return Ok(());
         }
-        let description = format!("digest {index} differs: the backup is at icount {icount}, the primary {remote:?}");
+        let description =
+            format!("digest {index} differs: the backup is at icount {icount}, the primary {primary_entry:?}");
         Err(Failure("replicas are equal", description))
     }
 
     /// Returns the number of digests that `host` has taken.
     pub(crate) fn count(&self, host: HostId) -> usize {
-        self.taken.get(&host).map_or(0, Vec::len)
+        self.digests_by_host.get(&host).map_or(0, Vec::len)
     }
 
     /// Initializes a new process on `host` with the first `count` digests of `source`, whose machine it
     /// copied.
-    pub(crate) fn handle_start(&mut self, host: HostId, source: HostId, count: usize) {
-        let taken = self.taken.get(&source).and_then(|taken| taken.get(..count));
-        self.taken.insert(host, taken.unwrap_or_default().to_vec());
+    pub(crate) fn inherit_digests(&mut self, host: HostId, source: HostId, count: usize) {
+        let digests = self.digests_by_host.get(&source).and_then(|digests| digests.get(..count));
+        self.digests_by_host.insert(host, digests.unwrap_or_default().to_vec());
     }
 }
 

@@ -1,55 +1,58 @@
-//! Checks leases and the output rule.
+//! Checks that a primary releases outputs only when it is safe to do so.
 //!
-//! A primary may release an output only while its lease is valid. After a claim or a handover it may release
-//! nothing until it learns that it has won. A lease lasts for the failure timeout, measured from the send
-//! time of the newest acknowledged record; after that the backup may have taken over. The output rule
-//! requires that an acknowledged output mark covers each released output.
+//! - *Output rule:* the backup has acknowledged the log up to each output before the output is released. The primary
+//!   logs an output barrier record after each output for this purpose.
+//! - *Lease:* the primary releases outputs only while the backup cannot have taken over. This lease lasts for the
+//!   failure timeout, measured from the send time of the newest acknowledged record.
+//! - After a primary has handed over, or has submitted a claim (a request to the store to continue as the only
+//!   primary), it releases nothing until it learns that it has won.
 //!
-//! A late output that was acknowledged passes the `outputs` checker, so only the event order reveals a lease
-//! violation. Late requests do harm on a shared disk: [`SharedDiskChecker`] verifies that no request from an
-//! older generation starts after one from a newer generation.
+//! An acknowledged output that is released too late passes the `outputs` checker, so only the event order reveals a
+//! lease violation. Late requests do harm on a shared disk: [`SharedDiskChecker`] verifies that no request from an
+//! older generation (failover number) starts after one from a newer generation.
 //!
-//! The checker cannot require a clock read between the decision to release an output and the release itself.
+//! Not checked: the lease may expire between the decision to release an output and the release itself.
 
 use super::Failure;
-use crate::fault::{HostId, NAMES};
+use crate::fault::{HOST_NAMES, HostId};
 use pollux_protocol::Message;
 use pollux_replica::HostTime;
 use pollux_types::{Icount, RecordBody};
 use std::collections::VecDeque;
 
-const NAME: &str = "output requires a lease or a won claim";
+const PROPERTY: &str = "output requires a lease or a won claim";
 
 /// Tracks the lease of one host from the calls to its host interfaces.
 #[derive(Clone, Debug)]
 pub(crate) struct LeaseChecker {
-    failure_ns: u64,
+    failure_timeout_ns: u64,
     last_clock_read: HostTime,
-    /// Last LSN of each unacknowledged message, and the last clock reading before it was sent.
-    sent: VecDeque<(u64, HostTime)>,
-    /// LSN and icount of each unacknowledged output mark.
-    marks: VecDeque<(u64, Icount)>,
-    /// Icount of the newest acknowledged output mark.
-    covered: Icount,
+    /// For each unacknowledged message, its last log sequence number (LSN) and the last clock reading before it was
+    /// sent.
+    unacked_messages: VecDeque<(u64, HostTime)>,
+    /// LSN and icount (instruction count) of each unacknowledged output barrier.
+    unacked_barriers: VecDeque<(u64, Icount)>,
+    /// Icount of the newest acknowledged output barrier.
+    acked_icount: Icount,
     /// Index in the machine's outputs at which the search for the next released output starts.
     next_output: usize,
     /// Last clock reading before the newest acknowledged message was sent.
-    confirmed_at: HostTime,
-    needs_win: bool,
+    acked_send_time: HostTime,
+    awaiting_claim_result: bool,
     has_won: bool,
 }
 
 impl LeaseChecker {
-    pub(crate) fn new(failure_ns: u64, now: HostTime) -> Self {
+    pub(crate) fn new(failure_timeout_ns: u64, now: HostTime) -> Self {
         Self {
-            failure_ns,
+            failure_timeout_ns,
             last_clock_read: now,
-            sent: VecDeque::new(),
-            marks: VecDeque::new(),
-            covered: Icount(0),
+            unacked_messages: VecDeque::new(),
+            unacked_barriers: VecDeque::new(),
+            acked_icount: Icount(0),
             next_output: 0,
-            confirmed_at: now,
-            needs_win: false,
+            acked_send_time: now,
+            awaiting_claim_result: false,
             has_won: false,
         }
     }
@@ -61,14 +64,15 @@ impl LeaseChecker {
     pub(crate) fn handle_sent(&mut self, message: &Message) {
         match message {
             Message::Records { records, .. } => {
-                self.sent.extend(records.last().map(|newest| (newest.lsn.0, self.last_clock_read)));
-                let marks = records.iter().filter(|record| record.body == RecordBody::OutputBarrier);
-                self.marks.extend(marks.map(|mark| (mark.lsn.0, mark.icount)));
+                self.unacked_messages.extend(records.last().map(|newest| (newest.lsn.0, self.last_clock_read)));
+                let barriers = records.iter().filter(|record| record.body == RecordBody::OutputBarrier);
+                self.unacked_barriers.extend(barriers.map(|barrier| (barrier.lsn.0, barrier.icount)));
             }
-            Message::Handover { .. } => self.needs_win = true,
-            // The host has a backup again, which can take over.
+            Message::Handover { .. } => self.awaiting_claim_result = true,
+            // The host has a new backup, which can take over, so leases apply again.
             Message::Joined { .. } => {
-                *self = Self { next_output: self.next_output, ..Self::new(self.failure_ns, self.last_clock_read) };
+                *self =
+                    Self { next_output: self.next_output, ..Self::new(self.failure_timeout_ns, self.last_clock_read) };
             }
             _ => {}
         }
@@ -77,22 +81,22 @@ impl LeaseChecker {
     /// Processes a message received from the peer.
     pub(crate) fn handle_received(&mut self, message: &Message) {
         let Message::Ack { received, .. } = message else { return };
-        while let Some((lsn, sent_at)) = self.sent.front().copied()
+        while let Some((lsn, sent_at)) = self.unacked_messages.front().copied()
             && lsn <= received.0
         {
-            self.confirmed_at = sent_at;
-            self.sent.pop_front();
+            self.acked_send_time = sent_at;
+            self.unacked_messages.pop_front();
         }
-        while let Some((lsn, icount)) = self.marks.front().copied()
+        while let Some((lsn, icount)) = self.unacked_barriers.front().copied()
             && lsn <= received.0
         {
-            self.covered = icount;
-            self.marks.pop_front();
+            self.acked_icount = icount;
+            self.unacked_barriers.pop_front();
         }
     }
 
     pub(crate) fn handle_claim(&mut self) {
-        self.needs_win = true;
+        self.awaiting_claim_result = true;
     }
 
     /// Records that the host won its claim and no longer has a peer.
@@ -100,9 +104,9 @@ impl LeaseChecker {
         self.has_won = true;
     }
 
-    /// Returns whether the host has claimed or handed over.
+    /// Returns whether the host has submitted a claim or handed over.
     pub(crate) fn has_claimed(&self) -> bool {
-        self.needs_win
+        self.awaiting_claim_result
     }
 
     /// Returns whether the host has learned that it won.
@@ -111,71 +115,73 @@ impl LeaseChecker {
     }
 
     /// Returns the host time before which the peer's failure timeout cannot expire.
-    fn covered_until(&self) -> u64 {
-        if self.needs_win { 0 } else { self.confirmed_at.0.saturating_add(self.failure_ns) }
+    fn lease_expiry(&self) -> u64 {
+        if self.awaiting_claim_result { 0 } else { self.acked_send_time.0.saturating_add(self.failure_timeout_ns) }
     }
 
     /// Checks the lease expiry that a loop iteration set. Released outputs may leave until then.
     pub(crate) fn handle_lease(&self, host: HostId, until: HostTime) -> Result<(), Failure> {
-        if self.has_won || until.0 <= self.covered_until() {
+        if self.has_won || until.0 <= self.lease_expiry() {
             return Ok(());
         }
-        let description = format!("{} set a lease that extends beyond its acknowledgements", NAMES[host]);
-        Err(Failure(NAME, description))
+        let description = format!("{} set a lease that extends beyond its acknowledgements", HOST_NAMES[host]);
+        Err(Failure(PROPERTY, description))
     }
 
     /// Checks the start of a queued request on the shared disk at host time `now`.
     pub(crate) fn handle_disk_request(&self, host: HostId, now: HostTime) -> Result<(), Failure> {
-        if self.has_won || now.0 < self.covered_until() {
+        if self.has_won || now.0 < self.lease_expiry() {
             return Ok(());
         }
-        let description = format!("{} started a queued disk request without a lease", NAMES[host]);
-        Err(Failure(NAME, description))
+        let description = format!("{} started a queued disk request without a lease", HOST_NAMES[host]);
+        Err(Failure(PROPERTY, description))
     }
 
-    /// Checks that an acknowledged output mark covers the output with fingerprint `hash`.
+    /// Checks that the backup has acknowledged the log up to the output with fingerprint `hash`.
     pub(crate) fn handle_output(&mut self, host: HostId, produced: &[(Icount, u64)], hash: u64) -> Result<(), Failure> {
         let rest = produced.get(self.next_output..).unwrap_or_default();
         let Some(index) = rest.iter().position(|(_, produced)| *produced == hash) else { return Ok(()) };
         let (icount, _) = rest[index];
         self.next_output += index + 1;
-        if self.has_won || icount <= self.covered {
+        if self.has_won || icount <= self.acked_icount {
             return Ok(());
         }
-        let description =
-            format!("{} released the output from icount {icount} before its mark was acknowledged", NAMES[host]);
-        Err(Failure("no output leaves before its mark is acknowledged", description))
+        let description = format!(
+            "{} released the output from icount {icount} before the backup acknowledged its output barrier",
+            HOST_NAMES[host]
+        );
+        Err(Failure("no output is released before the backup acknowledges the log up to it", description))
     }
 
     /// Checks that the host may release an output now.
     pub(crate) fn handle_release(&self, host: HostId) -> Result<(), Failure> {
-        if self.has_won || self.last_clock_read.0 < self.covered_until() {
+        if self.has_won || self.last_clock_read.0 < self.lease_expiry() {
             return Ok(());
         }
-        let description = format!("{} released an output after a lease expiry, claim or handover", NAMES[host]);
-        Err(Failure(NAME, description))
+        let description = format!("{} released an output after a lease expiry, claim or handover", HOST_NAMES[host]);
+        Err(Failure(PROPERTY, description))
     }
 }
 
 /// Checks that requests on a shared disk start in generation order.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SharedDiskChecker {
-    newest: u64,
+    newest_generation: u64,
 }
 
 impl SharedDiskChecker {
     /// Checks the start of a request by a host that runs in `generation`.
     pub(crate) fn handle_disk_request(&mut self, host: HostId, generation: u64) -> Result<(), Failure> {
-        let late = generation < self.newest;
-        self.newest = self.newest.max(generation);
-        if !late {
+        let is_late = generation < self.newest_generation;
+        self.newest_generation = self.newest_generation.max(generation);
+        if !is_late {
             return Ok(());
         }
         let description = format!(
             "{} started a shared disk request in generation {generation}, after one from generation {}",
-            NAMES[host], self.newest
+            HOST_NAMES[host], self.newest_generation
         );
-        Err(Failure(NAME, description))
+        Err(Failure(PROPERTY, description))
     }
 }
 

@@ -46,15 +46,15 @@ pub(crate) enum Object {
 pub(crate) struct History {
     objects: BTreeMap<Object, Vec<Operation>>,
     /// Index of the current VM boot.
-    pub(crate) vm_run: u64,
-    pub(crate) operations: u64,
+    pub(crate) boot_index: u64,
+    pub(crate) operation_count: u64,
     /// Number of objects whose search exceeded the state limit.
     pub(crate) undecided: u64,
 }
 
 impl History {
     pub(crate) fn push(&mut self, object: Object, operation: Operation) {
-        self.operations += 1;
+        self.operation_count += 1;
         self.objects.entry(object).or_default().push(operation);
     }
 
@@ -78,13 +78,13 @@ impl History {
 /// search exceeds its state limit.
 #[must_use]
 pub fn is_linearizable(operations: &[Operation]) -> Option<bool> {
-    let read = |operation: &Operation| match operation.effect {
+    let value_read = |operation: &Operation| match operation.effect {
         Effect::Read => operation.returned.map(|(_, value)| value),
         Effect::Write(_) | Effect::Add => None,
     };
-    let seen: BTreeSet<u64> = operations.iter().filter_map(read).collect();
+    let values_read: BTreeSet<u64> = operations.iter().filter_map(value_read).collect();
     let is_relevant = |operation: &&Operation| match operation.effect {
-        Effect::Write(value) => operation.returned.is_some() || seen.contains(&value),
+        Effect::Write(value) => operation.returned.is_some() || values_read.contains(&value),
         Effect::Read | Effect::Add => true,
     };
     let mut operations_by_start: Vec<&Operation> = operations.iter().filter(is_relevant).collect();
@@ -109,7 +109,7 @@ fn apply(operation: &Operation, register: u64) -> Option<u64> {
         Effect::Add => (register + 1, Some(register + 1)),
     };
     let is_consistent = match (operation.returned, response) {
-        (Some((_, got)), Some(expected)) => got == expected,
+        (Some((_, actual)), Some(expected)) => actual == expected,
         _ => true,
     };
     is_consistent.then_some(after)
@@ -127,7 +127,7 @@ impl Search<'_> {
             if self.visited.len() > MAX_SEARCH_STATES {
                 return None;
             }
-            match self.next(from, register) {
+            match self.pick_next(from, register) {
                 Some((index, after)) => {
                     path.push((index, register));
                     (register, from) = (after, self.first_pending());
@@ -151,13 +151,13 @@ impl Search<'_> {
     }
 
     /// Finds the first operation at or after index `from` that can come next, and marks it as done.
-    fn next(&mut self, from: usize, register: u64) -> Option<(usize, u64)> {
+    fn pick_next(&mut self, from: usize, register: u64) -> Option<(usize, u64)> {
         // A candidate must have been invoked before the earliest response among the remaining operations.
-        let open = self.operations_by_start.iter().zip(&self.done).filter(|(_, done)| !**done);
-        let latest = open.filter_map(|(operation, _)| operation.returned).map(|(at, _)| at).min();
+        let remaining = self.operations_by_start.iter().zip(&self.done).filter(|(_, done)| !**done);
+        let earliest_response = remaining.filter_map(|(operation, _)| operation.returned).map(|(at, _)| at).min();
         for index in from..self.operations_by_start.len() {
             let operation = self.operations_by_start[index];
-            if latest.is_some_and(|latest| operation.invoked_ns > latest) {
+            if earliest_response.is_some_and(|earliest_response| operation.invoked_ns > earliest_response) {
                 return None;
             }
             if self.done[index] {
@@ -166,8 +166,8 @@ impl Search<'_> {
             let Some(after) = apply(operation, register) else { continue };
             self.done[index] = true;
             let first = self.first_pending();
-            let beyond = (first..self.done.len()).filter(|index| self.done[*index]).collect();
-            if self.visited.insert((first, beyond, after)) {
+            let done_after_first = (first..self.done.len()).filter(|index| self.done[*index]).collect();
+            if self.visited.insert((first, done_after_first, after)) {
                 return Some((index, after));
             }
             self.done[index] = false;
@@ -191,7 +191,7 @@ mod tests {
     use Effect::{Add, Read, Write};
 
     fn linearizable(operations: &[Operation]) -> bool {
-        is_linearizable(operations).expect("small")
+        is_linearizable(operations).expect("the search stays within its state limit")
     }
 
     #[test]
@@ -213,11 +213,11 @@ mod tests {
     #[test]
     fn pending_write_may_apply_late_or_never() {
         let base = [completed(Write(1), 0, 10, 0), pending(Write(2), 5)];
-        for seen in [1, 2] {
-            assert!(linearizable(&[&base[..], &[completed(Read, 1000, 1001, seen)]].concat()));
+        for value in [1, 2] {
+            assert!(linearizable(&[&base[..], &[completed(Read, 1000, 1001, value)]].concat()));
         }
-        let flips = [completed(Read, 20, 21, 2), completed(Read, 30, 31, 1)];
-        assert!(!linearizable(&[&base[..], &flips].concat()));
+        let new_then_old = [completed(Read, 20, 21, 2), completed(Read, 30, 31, 1)];
+        assert!(!linearizable(&[&base[..], &new_then_old].concat()));
     }
 
     #[test]

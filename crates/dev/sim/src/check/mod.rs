@@ -1,12 +1,12 @@
 //! Checkers for the properties that every run must satisfy, one per file.
 //!
-//! Checkers see only external behavior (outputs, responses, claims) and the status that the replication loop
-//! reports. They do not depend on protocol internals.
+//! Checkers see only external behavior (outputs, client responses, requests to become primary) and the status that the
+//! replication loop reports. They do not depend on protocol internals.
 
 pub(crate) mod digests;
-pub(crate) mod exclusive;
 pub(crate) mod lease;
 pub(crate) mod linearizability;
+pub(crate) mod mutual_exclusion;
 pub(crate) mod outputs;
 pub(crate) mod rules;
 pub(crate) mod termination;

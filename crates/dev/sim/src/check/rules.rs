@@ -1,5 +1,9 @@
-//! Names of the properties for VM start, join and shutdown (see `docs/internals/protocol.md`). Each concerns
-//! a single step, so the module that performs the step (`pairing`, `host_io`, `world`) checks it.
+//! Names of the properties for starting a VM, adding a backup to it (a join) and shutting it down (see
+//! `docs/internals/protocol.md`). Each concerns a single step, so the module that performs the step (`pairing`,
+//! `host_io`, `simulation`) checks it.
+//!
+//! A generation is a failover number. A process wins a generation in the store to become primary, and retires it to
+//! record that the VM has stopped and may be started again.
 
 pub(crate) const WIN_BEFORE_HANDSHAKE: &str = "a primary wins its generation before the handshake";
 pub(crate) const FAILED_START_RETIRES: &str = "a failed start retires its generation";
@@ -9,10 +13,11 @@ pub(crate) const READY_AFTER_ATTACH: &str = "a backup attaches all devices befor
 pub(crate) const IDENTICAL_MACHINES: &str = "a VM runs only with an identical backup machine";
 pub(crate) const RESTART_AFTER_EXIT: &str = "a VM can be restarted after it exits";
 pub(crate) const RETIRE_OWN_GENERATION: &str = "a process retires only its own generation";
-pub(crate) const NO_CLAIM_BEFORE_JOIN: &str = "a joining backup does not claim";
-pub(crate) const JOIN_HOLDS_NO_OUTPUT: &str = "a joining backup delays no output";
-pub(crate) const SINGLE_JOIN: &str = "one replica joins at a time";
-pub(crate) const NO_CLAIM_AFTER_RELEASE: &str = "a released backup does not claim";
+pub(crate) const NO_CLAIM_BEFORE_JOIN: &str =
+    "a backup does not try to become primary before its initial sync is complete";
+pub(crate) const JOIN_HOLDS_NO_OUTPUT: &str = "a backup's initial sync delays no output";
+pub(crate) const SINGLE_JOIN: &str = "only one backup syncs at a time";
+pub(crate) const NO_CLAIM_AFTER_RELEASE: &str = "a dismissed backup does not try to become primary";
 /// Applies to a replicated disk that is copied while the VM runs.
 pub(crate) const CONSISTENT_DISK_COPY: &str = "a disk copy is a point-in-time image";
 /// Applies to deployments with spare hosts.

@@ -1,13 +1,13 @@
 //! Checks how processes and runs terminate.
 //!
-//! A replica may halt only because of a fault, and never after it has won. At the end of a run, the holder of
-//! the newest generation must be running the VM, have crashed or have been stopped, and no replica may still
-//! be waiting.
+//! The *holder* is the process that won the primary election for the newest generation (failover number). A replica may
+//! halt only because of a fault, and never after it has won. At the end of a run, the holder must be running the VM,
+//! have crashed or have been stopped, and no replica may still be waiting.
 //!
 //! The clients' final requests (`client`) check that the VM still serves them.
 
 use super::Failure;
-use crate::fault::{HostId, NAMES};
+use crate::fault::{HOST_NAMES, HostId};
 use crate::host::ProcessHistory;
 use pollux_protocol::{HaltReason, Role};
 use pollux_replica::{HaltCause, Outcome};
@@ -23,35 +23,35 @@ pub(crate) enum ProcessState {
 }
 
 /// Returns whether the VM powered off or reset in this process.
-fn is_vm_exit(end: &ProcessState) -> bool {
-    matches!(end, ProcessState::Finished(Outcome::PoweredOff { .. } | Outcome::Reset))
+fn is_vm_exit(state: &ProcessState) -> bool {
+    matches!(state, ProcessState::Finished(Outcome::PoweredOff { .. } | Outcome::Reset))
 }
 
 /// A replica that has halted.
-pub(crate) struct Halt<'a> {
+pub(crate) struct HaltedReplica<'a> {
     pub(crate) host: HostId,
     pub(crate) cause: &'a HaltCause,
     /// Messages and commands that the process received.
     pub(crate) history: &'a ProcessHistory,
-    /// It received a message before the iteration in which it halted.
-    pub(crate) has_received: bool,
-    /// It received `Joined` before that iteration (joining backups only).
+    /// The replica received a message before the loop iteration in which it halted.
+    pub(crate) has_received_message: bool,
+    /// The replica received `Joined`, which ends its initial sync, before that iteration.
     pub(crate) has_joined: bool,
-    /// It holds the newest generation.
+    /// The replica won the newest generation.
     pub(crate) is_holder: bool,
     pub(crate) disk_hangs: bool,
-    /// Records sent to it were lost while later ones arrived.
-    pub(crate) has_gap: bool,
+    /// Log records sent to the replica were lost while later ones arrived.
+    pub(crate) has_log_gap: bool,
     /// The VM shut down cleanly.
     pub(crate) vm_exited: bool,
     /// A disk request failed.
     pub(crate) disk_failed: bool,
 }
 
-impl Halt<'_> {
+impl HaltedReplica<'_> {
     pub(crate) fn check(&self) -> Result<(), Failure> {
-        let (name, cause, history) = (NAMES[self.host], self.cause, self.history);
-        if !self.has_reason() {
+        let (name, cause, history) = (HOST_NAMES[self.host], self.cause, self.history);
+        if !self.has_valid_reason() {
             return Err(Failure(
                 "a replica halts only for a valid reason",
                 format!("{name} halted without a matching fault: {cause:?}"),
@@ -65,16 +65,19 @@ impl Halt<'_> {
             && !self.vm_exited
             && (!history.stop_requested || history.won_before_stop)
         {
-            return Err(Failure("the winner keeps running", format!("{name} halted while holding the VM: {cause:?}")));
+            return Err(Failure(
+                "the election winner keeps running",
+                format!("{name} halted although it had won the newest generation: {cause:?}"),
+            ));
         }
         Ok(())
     }
 
-    fn has_reason(&self) -> bool {
+    fn has_valid_reason(&self) -> bool {
         let history = self.history;
         match self.cause {
             HaltCause::Diverged(_) => false,
-            HaltCause::Protocol(HaltReason::ProtocolViolation(_)) => self.has_gap,
+            HaltCause::Protocol(HaltReason::ProtocolViolation(_)) => self.has_log_gap,
             // Execution stalls while a failed request is retried.
             HaltCause::Protocol(HaltReason::Stalled) => self.disk_hangs || self.disk_failed,
             HaltCause::DiskMismatch { .. } | HaltCause::DiskContentUnknown { .. } | HaltCause::DiskFault { .. } => {
@@ -85,10 +88,10 @@ impl Halt<'_> {
             HaltCause::Protocol(HaltReason::HandedOver(_)) => {
                 (history.handover_requested || self.disk_failed) && !self.is_holder
             }
-            HaltCause::Protocol(HaltReason::NoMessageFromPrimary) => !self.has_received,
+            HaltCause::Protocol(HaltReason::NoMessageFromPrimary) => !self.has_received_message,
             HaltCause::Protocol(HaltReason::WorkloadExited) => self.vm_exited,
             HaltCause::Protocol(HaltReason::NotJoined) => history.is_joining && !self.has_joined,
-            HaltCause::Protocol(HaltReason::Dismissed) => history.released,
+            HaltCause::Protocol(HaltReason::Dismissed) => history.was_dismissed,
             HaltCause::Protocol(HaltReason::Left | HaltReason::LeftDuringClaim(_)) => history.stop_requested,
         }
     }
@@ -111,20 +114,20 @@ pub(crate) struct FinalState<'a> {
 impl FinalState<'_> {
     pub(crate) fn check(&self) -> Result<(), Failure> {
         let Some(holder) = self.holder else { return Ok(()) };
-        let (name, entry) = (NAMES[holder], &self.hosts[holder]);
+        let (name, entry) = (HOST_NAMES[holder], &self.hosts[holder]);
         let stuck = |description: String| Err(Failure("no replica waits forever", description));
         match (entry.state, self.other_running_host(holder)) {
             (ProcessState::Running(Role::Unprotected), Some((other, role))) => {
-                stuck(format!("{name} runs unprotected while {} is {role}", NAMES[other]))
+                stuck(format!("{name} runs unprotected while {} is {role}", HOST_NAMES[other]))
             }
             (ProcessState::Running(Role::Unprotected), None) => Ok(()),
             (ProcessState::Running(Role::Primary), Some((other, Role::Backup))) if entry.peer == Some(other) => Ok(()),
-            (ProcessState::Running(role), _) => stuck(format!("{name} holds the VM but is {role}")),
+            (ProcessState::Running(role), _) => stuck(format!("{name} won the newest generation but has role {role}")),
             (ProcessState::Crashed, Some((other, role))) => {
-                stuck(format!("the holder {name} crashed but {} is still {role}", NAMES[other]))
+                stuck(format!("the primary {name} crashed but {} still has role {role}", HOST_NAMES[other]))
             }
-            (end, Some((other, role))) if is_vm_exit(end) => {
-                stuck(format!("the VM exited on {name} but {} is still {role}", NAMES[other]))
+            (state, Some((other, role))) if is_vm_exit(state) => {
+                stuck(format!("the VM exited on {name} but {} is still {role}", HOST_NAMES[other]))
             }
             _ => Ok(()),
         }

@@ -15,14 +15,14 @@ pub(crate) struct Reply {
     pub(crate) client: u64,
     /// Sequence number of the request.
     pub(crate) seq: u64,
-    pub(crate) answer: Response,
+    pub(crate) response: Response,
 }
 
 /// Frames of the model machine: fixed fields after the Ethernet header.
 pub(crate) mod model {
     use super::{CLIENT_MAC, GUEST_MAC, Op, Reply, Response};
 
-    const TYPE: [u8; 2] = [0x88, 0xb5];
+    const ETHER_TYPE: [u8; 2] = [0x88, 0xb5];
     const HEADER_BYTES: usize = 14;
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +42,9 @@ pub(crate) mod model {
     }
 
     fn frame(to: [u8; 6], from: [u8; 6], words: &[u64]) -> Vec<u8> {
-        let mut frame = [&to[..], &from, &TYPE].concat();
-        frame.extend(words.iter().flat_map(|word| word.to_le_bytes()));
-        frame
+        let mut bytes = [&to[..], &from, &ETHER_TYPE].concat();
+        bytes.extend(words.iter().flat_map(|word| word.to_le_bytes()));
+        bytes
     }
 
     impl Request {
@@ -53,13 +53,13 @@ pub(crate) mod model {
         /// Size of a response frame.
         pub(crate) const REPLY_BYTES: usize = HEADER_BYTES + 6 * 8;
 
-        pub(crate) fn frame(&self) -> Vec<u8> {
+        pub(crate) fn encode(&self) -> Vec<u8> {
             let (kind, key, value) = match self.op {
                 Op::Write { key, value } => (0, key, value),
                 Op::Read { key } => (1, key, 0),
-                Op::Add => (2, 0, 0),
-                Op::Total => (3, 0, 0),
-                Op::Other => (4, 0, 0),
+                Op::Increment => (2, 0, 0),
+                Op::ReadCounter => (3, 0, 0),
+                Op::Nondeterministic => (4, 0, 0),
             };
             frame(GUEST_MAC, CLIENT_MAC, &[self.client, self.seq, kind, key, value])
         }
@@ -69,9 +69,9 @@ pub(crate) mod model {
             let op = match kind {
                 0 => Op::Write { key, value },
                 1 => Op::Read { key },
-                2 => Op::Add,
-                3 => Op::Total,
-                4 => Op::Other,
+                2 => Op::Increment,
+                3 => Op::ReadCounter,
+                4 => Op::Nondeterministic,
                 _ => return None,
             };
             Some(Self { client, seq, op })
@@ -79,8 +79,8 @@ pub(crate) mod model {
     }
 
     /// Encodes a response. `hash` is the machine's state hash at that time.
-    pub(crate) fn reply(client: u64, seq: u64, answer: Response, hash: u64) -> Vec<u8> {
-        let (status, value) = match answer {
+    pub(crate) fn encode_response(client: u64, seq: u64, response: Response, hash: u64) -> Vec<u8> {
+        let (status, value) = match response {
             Response::Done => (0, 0),
             Response::Value(value) => (1, value),
             Response::DiskError => (2, 0),
@@ -88,15 +88,15 @@ pub(crate) mod model {
         frame(CLIENT_MAC, GUEST_MAC, &[client, seq, status, value, hash, 0])
     }
 
-    pub(crate) fn read(frame: &[u8]) -> Option<Reply> {
+    pub(crate) fn parse_response(frame: &[u8]) -> Option<Reply> {
         let [client, seq, status, value, _hash, 0] = parse_words(frame)? else { return None };
-        let answer = match status {
+        let response = match status {
             0 => Response::Done,
             1 => Response::Value(value),
             2 => Response::DiskError,
             _ => return None,
         };
-        Some(Reply { client, seq, answer })
+        Some(Reply { client, seq, response })
     }
 }
 
@@ -111,8 +111,8 @@ pub(crate) mod guest {
 
     fn checksum(parts: &[&[u8]]) -> u16 {
         let bytes = parts.concat();
-        let pair = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0));
-        let mut sum: u32 = bytes.chunks(2).map(pair).sum();
+        let be_word = |be_word: &[u8]| u32::from(be_word[0]) << 8 | u32::from(be_word.get(1).copied().unwrap_or(0));
+        let mut sum: u32 = bytes.chunks(2).map(be_word).sum();
         while sum >> 16 != 0 {
             sum = (sum & 0xffff) + (sum >> 16);
         }
@@ -123,10 +123,10 @@ pub(crate) mod guest {
         let text = match op {
             Op::Write { key, value } => format!("PUT {client} {seq} {key} {value:x}\n"),
             Op::Read { key } => format!("CHK {client} {seq} {key}\n"),
-            Op::Add => format!("INC {client} {seq}\n"),
-            Op::Total => format!("GET {client} {seq}\n"),
-            Op::Other if seq.is_multiple_of(2) => format!("RND {client} {seq}\n"),
-            Op::Other => format!("TIME {client} {seq}\n"),
+            Op::Increment => format!("INC {client} {seq}\n"),
+            Op::ReadCounter => format!("GET {client} {seq}\n"),
+            Op::Nondeterministic if seq.is_multiple_of(2) => format!("RND {client} {seq}\n"),
+            Op::Nondeterministic => format!("TIME {client} {seq}\n"),
         };
         let len = 8 + text.len() as u16;
         let mut datagram = [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
@@ -142,9 +142,9 @@ pub(crate) mod guest {
         [&GUEST_MAC[..], &CLIENT_MAC, &[8, 0], &header, &datagram].concat()
     }
 
-    /// Parses a response. `is_block` tells whether the request was a block read, whose value is hexadecimal;
+    /// Parses a response. `is_block_read` tells whether the request was a block read, whose value is hexadecimal;
     /// counters are decimal.
-    pub(crate) fn read(frame: &[u8], is_block: impl Fn(u64, u64) -> bool) -> Option<Reply> {
+    pub(crate) fn parse_response(frame: &[u8], is_block_read: impl Fn(u64, u64) -> bool) -> Option<Reply> {
         let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
         let is_for_client = frame[..6] == CLIENT_MAC && frame[12..14] == [8, 0] && ip[9] == 17 && datagram.len() >= 8;
         let len = datagram.get(4..6)?;
@@ -155,15 +155,15 @@ pub(crate) mod guest {
         let mut words = text.splitn(3, ' ');
         let client = words.next()?.parse().ok()?;
         let seq = words.next()?.parse().ok()?;
-        let answer = match words.next()? {
+        let response = match words.next()? {
             "ok" => Response::Done,
             "bad" => Response::DiskError,
             word => {
-                let radix = if is_block(client, seq) { 16 } else { 10 };
+                let radix = if is_block_read(client, seq) { 16 } else { 10 };
                 // Random bytes may not parse as a number, so hash them.
                 Response::Value(u64::from_str_radix(word, radix).unwrap_or_else(|_| xxh3_64(word.as_bytes())))
             }
         };
-        Some(Reply { client, seq, answer })
+        Some(Reply { client, seq, response })
     }
 }

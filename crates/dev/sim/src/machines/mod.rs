@@ -1,29 +1,29 @@
-//! The machines under test: the real VM with the embedded guest, and a faster model. The replication loop
-//! runs either through a [`TracedMachine`], which records steps and outputs.
+//! The machines under test: the RISC-V emulator with an embedded test guest, and a faster model. The replication loop
+//! runs either through a [`TracedMachine`], which records steps (instructions) and outputs.
 
 pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
 
 use pollux_machine::{CowSnapshot, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
-use pollux_riscv::Computer;
+use pollux_riscv::RiscvMachine;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
 use std::rc::Rc;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Device slots, the same in both machines.
-pub(crate) const DISK: SlotId = 0;
-pub(crate) const NET: SlotId = 1;
+pub(crate) const DISK_SLOT: SlotId = 0;
+pub(crate) const NET_SLOT: SlotId = 1;
 /// Size in bytes of the guest's disk blocks.
-pub(crate) const BLOCK: usize = 4096;
+pub(crate) const BLOCK_BYTES: usize = 4096;
 
 /// Which machine a run uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineKind {
     /// A small model in which each output includes a hash of all earlier events.
     Model,
-    /// The real VM with the embedded guest.
+    /// The RISC-V emulator with the embedded test guest.
     Guest,
 }
 
@@ -31,7 +31,7 @@ impl MachineKind {
     /// Returns the memory size announced in the handshake.
     pub(crate) fn ram_bytes(self) -> u64 {
         match self {
-            Self::Model => BLOCK as u64,
+            Self::Model => BLOCK_BYTES as u64,
             Self::Guest => guest::RAM_BYTES,
         }
     }
@@ -39,12 +39,12 @@ impl MachineKind {
     /// Restores a machine from a snapshot.
     pub(crate) fn restore(self, snapshot: &[u8]) -> Result<Box<dyn CowSnapshot>, String> {
         match self {
-            Self::Model => match model::Model::restore(snapshot) {
+            Self::Model => match model::ModelMachine::restore(snapshot) {
                 Some(model) => Ok(Box::new(model)),
                 None => Err("invalid model snapshot".into()),
             },
-            Self::Guest => match Computer::restore(snapshot) {
-                Ok(computer) => Ok(Box::new(computer)),
+            Self::Guest => match RiscvMachine::restore(snapshot) {
+                Ok(machine) => Ok(Box::new(machine)),
                 Err(error) => Err(error.to_string()),
             },
         }
@@ -56,7 +56,7 @@ impl MachineKind {
 pub(crate) struct MachineTrace {
     /// Steps executed, replayed ones included.
     pub(crate) steps: u64,
-    /// Icount and [`fingerprint`] of each output that is subject to the output gate, in order.
+    /// Instruction count and [`fingerprint`] of each externally visible output, in order.
     pub(crate) outputs: Vec<(Icount, u64)>,
 }
 
@@ -75,12 +75,12 @@ pub(crate) struct TracedMachine {
     trace: Rc<RefCell<MachineTrace>>,
     /// The encoded output trace at the time of the checkpoint. A backup that applies the checkpoint inherits
     /// it.
-    held_trace: Vec<u8>,
+    checkpoint_trace: Vec<u8>,
 }
 
 impl TracedMachine {
     pub(crate) fn new(inner: Box<dyn CowSnapshot>, trace: Rc<RefCell<MachineTrace>>) -> Self {
-        Self { inner, trace, held_trace: Vec::new() }
+        Self { inner, trace, checkpoint_trace: Vec::new() }
     }
 
     fn tracker(&mut self) -> &mut dyn TrackChanges {
@@ -157,12 +157,12 @@ impl TrackChanges for TracedMachine {
     fn capture_changes(&mut self) {
         let trace = Rc::clone(&self.trace);
         let outputs = &trace.borrow().outputs;
-        self.held_trace = (outputs.len() as u64).to_le_bytes().to_vec();
-        self.held_trace.extend(outputs.iter().flat_map(|(at, hash)| [at.0, *hash]).flat_map(u64::to_le_bytes));
+        self.checkpoint_trace = (outputs.len() as u64).to_le_bytes().to_vec();
+        self.checkpoint_trace.extend(outputs.iter().flat_map(|(at, hash)| [at.0, *hash]).flat_map(u64::to_le_bytes));
         self.tracker().capture_changes();
     }
     fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
-        out.append(&mut self.held_trace);
+        out.append(&mut self.checkpoint_trace);
         self.tracker().read_changes(max_pages, out)
     }
     fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {

@@ -1,14 +1,15 @@
-//! The model machine: a small disk-backed service with a timer.
+//! The model machine: a fast stand-in for a VM that implements a small disk-backed service with a timer.
 //!
-//! Each input is mixed into a state hash together with its icount, and each output contains that hash. Any
-//! difference between two histories, even in the timing of one event, therefore changes the outputs.
+//! Each input is mixed into a state hash together with its icount (the number of steps executed so far), and each
+//! output contains that hash. Any difference between two histories, even in the timing of one event, therefore changes
+//! the outputs.
 //!
 //! As with every machine, the points at which `run` stops do not affect execution.
 
 mod snapshot;
 
-use super::frames::model::{Request, reply};
-use super::{BLOCK, DISK, NET};
+use super::frames::model::{Request, encode_response};
+use super::{BLOCK_BYTES, DISK_SLOT, NET_SLOT};
 use crate::service::{Op, Response};
 use pollux_machine::{Machine, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_types::{
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Maximum number of requests in progress. At the limit, the machine accepts no packets.
-const MAX_JOBS: usize = 6;
+const MAX_PENDING_REQUESTS: usize = 6;
 /// Timer period in virtual time. Each tick emits an unsolicited packet.
 const TICK_NS: u64 = 25_000_000;
 /// Maximum steps for one work item: 2 ms on a typical host.
@@ -34,32 +35,32 @@ enum Work {
 
 /// Progress of a client request that needs the disk.
 #[derive(Clone, Copy)]
-enum Stage {
+enum DiskStage {
     Writing,
     Flushing,
     Reading,
 }
 
-impl Stage {
+impl DiskStage {
     /// Returns the disk request for this stage.
     fn disk_request(self, id: RequestId, request: &Request) -> DiskRequest {
         let (key, value) = match request.op {
             Op::Write { key, value } => (key, value),
             Op::Read { key } => (key, 0),
-            Op::Add | Op::Total | Op::Other => (0, 0),
+            Op::Increment | Op::ReadCounter | Op::Nondeterministic => (0, 0),
         };
-        let offset = key * BLOCK as u64;
+        let offset = key * BLOCK_BYTES as u64;
         let op = match self {
-            Self::Writing => DiskOp::Write { offset, data: pattern(value) },
+            Self::Writing => DiskOp::Write { offset, data: block_pattern(value) },
             Self::Flushing => DiskOp::Flush,
-            Self::Reading => DiskOp::Read { offset, len: BLOCK as u32 },
+            Self::Reading => DiskOp::Read { offset, len: BLOCK_BYTES as u32 },
         };
-        DiskRequest { slot: DISK, request: id, op }
+        DiskRequest { slot: DISK_SLOT, request: id, op }
     }
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Model {
+pub(crate) struct ModelMachine {
     icount: u64,
     clock: Clock,
     hash: u64,
@@ -69,7 +70,7 @@ pub(crate) struct Model {
     work: VecDeque<Work>,
     /// Steps left for the first item in `work`.
     steps_left: u64,
-    waiting: BTreeMap<RequestId, (DiskRequest, Request, Stage)>,
+    disk_requests: BTreeMap<RequestId, (DiskRequest, Request, DiskStage)>,
     next_request: RequestId,
     next_tick: u64,
     outputs: VecDeque<Output>,
@@ -80,67 +81,67 @@ pub(crate) struct Model {
     checkpoint: Vec<u8>,
 }
 
-impl Model {
+impl ModelMachine {
     pub(crate) fn new() -> Self {
         Self { next_request: 1, next_tick: TICK_NS, ..Self::default() }
     }
 
     fn mix_into_hash(&mut self, bytes: &[u8]) {
-        let at = xxh3_64_with_seed(&self.icount.to_le_bytes(), self.hash);
-        self.hash = xxh3_64_with_seed(bytes, at);
+        let seed = xxh3_64_with_seed(&self.icount.to_le_bytes(), self.hash);
+        self.hash = xxh3_64_with_seed(bytes, seed);
     }
 
-    fn push(&mut self, work: Work) {
+    fn queue_work(&mut self, work: Work) {
         if self.work.is_empty() {
-            self.steps_left = self.cost();
+            self.steps_left = self.next_work_steps();
         }
         self.work.push_back(work);
     }
 
     /// Returns the steps for the next work item: usually few, sometimes more than a time slice.
-    fn cost(&self) -> u64 {
+    fn next_work_steps(&self) -> u64 {
         let shift = self.hash % 8;
         (MAX_WORK_STEPS >> shift) / 2 + (self.hash >> 8) % (MAX_WORK_STEPS >> shift)
     }
 
     /// Returns the icount of the next tick.
-    fn tick_at(&self) -> u64 {
+    fn next_tick_icount(&self) -> u64 {
         self.clock.icount_reaching(VirtTime(self.next_tick)).0.max(self.icount)
     }
 
     fn receive_frame(&mut self, frame: &[u8]) {
         self.mix_into_hash(frame);
         let Some(request) = Request::parse(frame) else { return };
-        if let Some((seq, answer)) = self.last_responses.get(&request.client) {
-            let (seq, answer) = (*seq, *answer);
+        if let Some((seq, response)) = self.last_responses.get(&request.client) {
+            let (seq, response) = (*seq, *response);
             if request.seq == seq {
-                self.outputs.push_back(packet(&request, answer, 0));
+                self.outputs.push_back(response_packet(&request, response, 0));
             }
             if request.seq <= seq {
                 return;
             }
         }
-        let same = |other: &Request| other.client == request.client && other.seq == request.seq;
+        let is_same_request = |other: &Request| other.client == request.client && other.seq == request.seq;
         let in_progress = self.work.iter().any(|work| match work {
-            Work::Begin(other) | Work::Finish(other, _) => same(other),
+            Work::Begin(other) | Work::Finish(other, _) => is_same_request(other),
             Work::Tick => false,
         });
-        if !in_progress && !self.waiting.values().any(|(_, other, _)| same(other)) {
-            self.push(Work::Begin(request));
+        if !in_progress && !self.disk_requests.values().any(|(_, other, _)| is_same_request(other)) {
+            self.queue_work(Work::Begin(request));
         }
     }
 
-    /// Returns whether a request to this block is in flight. Like the real machines, the model never overlaps
+    /// Returns whether a request to this block is in flight. Like the production machines, the model never overlaps
     /// such requests: reissuing them on a copied disk could give different results.
     fn is_block_busy(&self, key: u64) -> bool {
         let touches = |op| matches!(op, Op::Write { key: other, .. } | Op::Read { key: other } if other == key);
-        self.waiting.values().any(|(_, other, stage)| touches(other.op) && !matches!(stage, Stage::Flushing))
+        self.disk_requests.values().any(|(_, other, stage)| touches(other.op) && !matches!(stage, DiskStage::Flushing))
     }
 
-    fn submit_disk(&mut self, request: Request, stage: Stage) {
+    fn submit_disk(&mut self, request: Request, stage: DiskStage) {
         let disk = stage.disk_request(self.next_request, &request);
         self.next_request += 1;
-        self.waiting.insert(disk.request, (disk.clone(), request, stage));
+        self.disk_requests.insert(disk.request, (disk.clone(), request, stage));
         self.outputs.push_back(Output::Disk(disk));
     }
 
@@ -149,21 +150,21 @@ impl Model {
         match work {
             Work::Begin(request) => match request.op {
                 Op::Write { key, .. } | Op::Read { key } if self.is_block_busy(key) => {
-                    self.push(Work::Begin(request));
+                    self.queue_work(Work::Begin(request));
                 }
-                Op::Write { .. } => self.submit_disk(request, Stage::Writing),
-                Op::Read { .. } => self.submit_disk(request, Stage::Reading),
-                Op::Add => {
+                Op::Write { .. } => self.submit_disk(request, DiskStage::Writing),
+                Op::Read { .. } => self.submit_disk(request, DiskStage::Reading),
+                Op::Increment => {
                     self.counter += 1;
-                    self.finish(request, Response::Value(self.counter));
+                    self.respond(request, Response::Value(self.counter));
                 }
-                Op::Total => self.finish(request, Response::Value(self.counter)),
-                Op::Other => self.finish(request, Response::Value(self.hash)),
+                Op::ReadCounter => self.respond(request, Response::Value(self.counter)),
+                Op::Nondeterministic => self.respond(request, Response::Value(self.hash)),
             },
-            Work::Finish(request, answer) => self.finish(request, answer),
+            Work::Finish(request, response) => self.respond(request, response),
             Work::Tick => {
-                let beacon = reply(u64::MAX, self.next_tick, Response::Value(self.hash), self.hash);
-                self.outputs.push_back(Output::Packet { slot: NET, frame: beacon });
+                let tick_frame = encode_response(u64::MAX, self.next_tick, Response::Value(self.hash), self.hash);
+                self.outputs.push_back(Output::Packet { slot: NET_SLOT, frame: tick_frame });
                 if self.hash.is_multiple_of(4) {
                     let bytes = self.hash.to_le_bytes().to_vec();
                     self.outputs.push_back(Output::Console { console: ConsoleId::Uart, bytes });
@@ -172,44 +173,44 @@ impl Model {
         }
     }
 
-    fn finish(&mut self, request: Request, answer: Response) {
-        self.last_responses.insert(request.client, (request.seq, answer));
-        self.outputs.push_back(packet(&request, answer, self.hash));
+    fn respond(&mut self, request: Request, response: Response) {
+        self.last_responses.insert(request.client, (request.seq, response));
+        self.outputs.push_back(response_packet(&request, response, self.hash));
     }
 
     fn disk_done(&mut self, id: RequestId, status: DiskStatus, data: &[u8]) {
-        let Some((_, request, stage)) = self.waiting.remove(&id) else { return };
+        let Some((_, request, stage)) = self.disk_requests.remove(&id) else { return };
         self.mix_into_hash(&[status as u8]);
         self.mix_into_hash(data);
-        let answer = match (stage, status) {
+        let response = match (stage, status) {
             (_, DiskStatus::IoError) => Response::DiskError,
-            (Stage::Writing, DiskStatus::Ok) => {
-                return self.submit_disk(request, Stage::Flushing);
+            (DiskStage::Writing, DiskStatus::Ok) => {
+                return self.submit_disk(request, DiskStage::Flushing);
             }
-            (Stage::Flushing, DiskStatus::Ok) => Response::Done,
-            (Stage::Reading, DiskStatus::Ok) => value_of(data).map_or(Response::DiskError, Response::Value),
+            (DiskStage::Flushing, DiskStatus::Ok) => Response::Done,
+            (DiskStage::Reading, DiskStatus::Ok) => block_value(data).map_or(Response::DiskError, Response::Value),
         };
-        self.push(Work::Finish(request, answer));
+        self.queue_work(Work::Finish(request, response));
     }
 }
 
 /// Builds a response packet. Repeated responses pass 0 as `hash`.
-fn packet(request: &Request, answer: Response, hash: u64) -> Output {
-    Output::Packet { slot: NET, frame: reply(request.client, request.seq, answer, hash) }
+fn response_packet(request: &Request, response: Response, hash: u64) -> Output {
+    Output::Packet { slot: NET_SLOT, frame: encode_response(request.client, request.seq, response, hash) }
 }
 
 /// Returns a block filled with a pattern derived from `value`.
-pub(crate) fn pattern(value: u64) -> Vec<u8> {
-    (0..BLOCK as u64 / 8).flat_map(|word| (value.wrapping_add(word)).to_le_bytes()).collect()
+pub(crate) fn block_pattern(value: u64) -> Vec<u8> {
+    (0..BLOCK_BYTES as u64 / 8).flat_map(|word| (value.wrapping_add(word)).to_le_bytes()).collect()
 }
 
-/// Inverts [`pattern`]. Returns `None` if the block is corrupt.
-fn value_of(block: &[u8]) -> Option<u64> {
+/// Inverts [`block_pattern`]. Returns `None` if the block is corrupt.
+fn block_value(block: &[u8]) -> Option<u64> {
     let value = u64::from_le_bytes(*block.first_chunk()?);
-    (pattern(value) == block).then_some(value)
+    (block_pattern(value) == block).then_some(value)
 }
 
-impl Machine for Model {
+impl Machine for ModelMachine {
     fn icount(&self) -> Icount {
         Icount(self.icount)
     }
@@ -226,7 +227,7 @@ impl Machine for Model {
             if self.halted {
                 return StopReason::Halted;
             }
-            let tick = self.tick_at();
+            let tick = self.next_tick_icount();
             if self.work.is_empty() && tick > self.icount {
                 return StopReason::Idle { wake: Some(VirtTime(self.next_tick)) };
             }
@@ -235,7 +236,7 @@ impl Machine for Model {
             }
             if tick <= self.icount {
                 self.next_tick += TICK_NS;
-                self.push(Work::Tick);
+                self.queue_work(Work::Tick);
                 continue;
             }
             let steps = self.steps_left.min(until.0 - self.icount).min(tick - self.icount);
@@ -245,14 +246,14 @@ impl Machine for Model {
                 && let Some(work) = self.work.pop_front()
             {
                 self.do_work(work);
-                self.steps_left = self.cost();
+                self.steps_left = self.next_work_steps();
             }
         }
     }
 
     fn apply(&mut self, input: &Input) {
         match input {
-            Input::Packet { slot: NET, frame } if self.can_receive_packet(NET) => self.receive_frame(frame),
+            Input::Packet { slot: NET_SLOT, frame } if self.can_receive_packet(NET_SLOT) => self.receive_frame(frame),
             Input::Packet { .. } => {}
             Input::DiskDone { request, status, data, .. } => self.disk_done(*request, *status, data),
             Input::Console { bytes, .. } | Input::Entropy { bytes, .. } => self.mix_into_hash(bytes),
@@ -272,7 +273,7 @@ impl Machine for Model {
     }
 
     fn can_receive_packet(&self, _slot: SlotId) -> bool {
-        self.work.len() + self.waiting.len() < MAX_JOBS
+        self.work.len() + self.disk_requests.len() < MAX_PENDING_REQUESTS
     }
 
     fn console_capacity(&self, _console: ConsoleId) -> usize {
@@ -280,7 +281,7 @@ impl Machine for Model {
     }
 
     fn pending_requests(&self) -> Vec<Output> {
-        self.waiting.values().map(|(disk, ..)| Output::Disk(disk.clone())).collect()
+        self.disk_requests.values().map(|(disk, ..)| Output::Disk(disk.clone())).collect()
     }
 
     fn is_mid_step(&self) -> bool {
@@ -300,21 +301,21 @@ impl Machine for Model {
     }
 }
 
-impl Replayable for Model {
-    fn prepare_digest(&mut self, _pages_max: usize) -> bool {
+impl Replayable for ModelMachine {
+    fn prepare_digest(&mut self, _max_pages: usize) -> bool {
         true
     }
 
     fn digest(&mut self) -> Digest {
         let words = [self.icount, self.time().0, self.hash, self.counter, self.steps_left, self.work.len() as u64];
-        Digest { harts: words.to_vec(), devices: vec![self.waiting.len() as u64], ..Digest::default() }
+        Digest { harts: words.to_vec(), devices: vec![self.disk_requests.len() as u64], ..Digest::default() }
     }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         Some(self)
     }
 }
 
-impl TrackChanges for Model {
+impl TrackChanges for ModelMachine {
     fn start_tracking(&mut self) {
         self.checkpoint.clear();
     }
@@ -334,7 +335,7 @@ impl TrackChanges for Model {
         Ok(())
     }
 
-    fn continue_apply_changes(&mut self, _pages_max: usize) -> bool {
+    fn continue_apply_changes(&mut self, _max_pages: usize) -> bool {
         false
     }
 
@@ -347,14 +348,14 @@ impl TrackChanges for Model {
 mod tests {
     use super::*;
 
-    /// Returns the outputs and their icounts for fixed inputs, stopping the machine every `stop` steps.
-    fn outputs(stop: u64) -> Vec<(Icount, Output)> {
-        let mut machine = Model::new();
+    /// Returns the outputs and their icounts for fixed inputs, stopping the machine every `stop_interval` steps.
+    fn outputs(stop_interval: u64) -> Vec<(Icount, Output)> {
+        let mut machine = ModelMachine::new();
         let mut outputs = Vec::new();
-        for (at, client) in [(10u64, 1u64), (70_000, 2), (70_000, 3), (400_001, 1)] {
-            let feed = |machine: &mut Model, outputs: &mut Vec<_>| {
-                while machine.icount < at {
-                    let next = at.min(machine.icount + stop);
+        for (input_icount, client) in [(10u64, 1u64), (70_000, 2), (70_000, 3), (400_001, 1)] {
+            let run_to_input = |machine: &mut ModelMachine, outputs: &mut Vec<_>| {
+                while machine.icount < input_icount {
+                    let next = input_icount.min(machine.icount + stop_interval);
                     let reason = machine.run(Icount(next));
                     while let Some(output) = machine.take_output() {
                         outputs.push((machine.icount(), output));
@@ -365,9 +366,9 @@ mod tests {
                     }
                 }
             };
-            feed(&mut machine, &mut outputs);
-            let frame = Request { client, seq: at, op: Op::Add }.frame();
-            machine.apply(&Input::Packet { slot: NET, frame });
+            run_to_input(&mut machine, &mut outputs);
+            let frame = Request { client, seq: input_icount, op: Op::Increment }.encode();
+            machine.apply(&Input::Packet { slot: NET_SLOT, frame });
         }
         outputs
     }

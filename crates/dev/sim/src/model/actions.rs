@@ -1,24 +1,25 @@
-//! Enumerates the enabled actions: every normal step and every fault that the bounds still allow.
+//! Enumerates the enabled actions of the protocol model: every normal step and every fault that the bounds still allow.
 //!
-//! `step` applies them.
+//! `step` applies them. A *claim* is a replica's request to the arbiter (the store's primary-election interface) to
+//! become primary. A *join* is the initial sync of a new backup from a running VM.
 
-use super::toy::SLICE_STEPS;
-use super::world::{DownReason, ProcessState, World};
+use super::state::{DownReason, ModelState, ProcessState};
+use super::stub_machine::SLICE_STEPS;
 use pollux_protocol::{Backup, Primary, Role, RunMode};
 
-/// An atomic transition. `host` and `wire` are indices into the world's hosts and wires.
+/// An atomic transition. `host` and `wire` are indices into the model state's hosts and wires (link directions).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
     /// The primary's machine runs one time slice and produces one output.
-    Slice {
+    RunSlice {
         host: usize,
         /// Whether an input arrives first.
         input: bool,
     },
     /// The host releases eligible outputs and sends its messages.
-    Effects { host: usize },
+    EmitEffects { host: usize },
     /// The host releases eligible outputs and crashes before it sends its messages.
-    CrashBetween { host: usize },
+    CrashAfterRelease { host: usize },
     /// One time unit passes on this host, or a paused process resumes and reads its clock.
     Tick { host: usize },
     /// The process pauses mid-iteration for the failure timeout.
@@ -31,67 +32,67 @@ pub enum Action {
         /// Number of earlier messages that it overtakes.
         position: usize,
     },
-    /// The next message arrives and stays queued.
+    /// The next message arrives and also stays queued, so that it arrives twice.
     Duplicate { wire: usize },
     /// A message is lost.
     Lose {
         wire: usize,
         /// Position of the message in the queue.
-        at: usize,
+        position: usize,
     },
     /// Only the first bytes of the next message arrive.
     PartialDelivery { wire: usize },
-    /// The backup replays a record.
+    /// The backup replays a log record.
     Replay { host: usize },
     /// The arbiter decides this host's claim.
-    Decide { host: usize },
-    /// The arbiter's verdict arrives.
-    DeliverVerdict { host: usize },
-    /// The arbiter is unreachable, or its verdict is lost.
-    Unreachable { host: usize },
+    DecideClaim { host: usize },
+    /// The result of this host's claim arrives.
+    DeliverClaimResult { host: usize },
+    /// The arbiter is unreachable, or its response is lost.
+    ArbiterUnreachable { host: usize },
     /// A host crashes.
     Crash { host: usize },
     /// A process starts the VM on a crashed or spare host.
     Start { host: usize },
-    /// The starting process checks whether the VM has a holder.
+    /// The starting process checks whether the VM already has a primary.
     CheckHolder { host: usize },
     /// The receiver on this wire is notified that the link is down.
     LinkLost { wire: usize },
     /// The wire drops messages in flight and all further messages.
-    Cut { wire: usize },
+    CutWire { wire: usize },
     /// A cut wire works again.
-    Restore { wire: usize },
+    RestoreWire { wire: usize },
     /// The backup's disk hangs permanently. The process stays alive but stops replaying.
-    Hang { host: usize },
-    /// The host permanently loses the service network.
+    HangDisk { host: usize },
+    /// The host permanently loses the client network.
     LoseNetwork { host: usize },
     /// The primary is asked to hand the VM over to its backup.
     HandOver { host: usize },
     /// An operator removes this backup from the pair.
-    Leave { host: usize },
+    RemoveBackup { host: usize },
     /// The primary's machine is copied for a joining backup.
-    Copy {
+    SnapshotForJoin {
         host: usize,
         /// Destination host.
         to: usize,
     },
-    /// The joining backup is built from the copy of `host` and starts receiving.
-    Build { host: usize },
-    /// The join from the copy of `host` fails.
+    /// The joining backup is built from the copy of the machine on `host`, and starts receiving the log.
+    BuildJoiningBackup { host: usize },
+    /// The join that `host` has started fails.
     AbortJoin { host: usize },
     /// An idle primary sends its log to the joining backup.
-    FeedJoiner { host: usize },
-    /// The primary releases its backup in favor of a waiting replacement.
+    FlushToJoiningBackup { host: usize },
+    /// The primary dismisses its backup in favor of a waiting replacement.
     ReplaceBackup { host: usize },
     /// The primary takes a checkpoint for its backup.
     Checkpoint { host: usize },
     /// An operator tells the primary to continue without its backup.
-    Release { host: usize },
+    DismissBackup { host: usize },
     /// One time unit passes on all hosts.
     TickAll,
 }
 
-impl World {
+impl ModelState {
     /// Appends all enabled actions to `actions`.
     pub fn actions(&self, actions: &mut Vec<Action>) {
         if self.failure.is_some() {
@@ -112,111 +113,115 @@ impl World {
     }
 
     fn host_actions(&self, host: usize, actions: &mut Vec<Action>) {
-        let at = &self.hosts[host];
-        let timeout = match &at.side {
+        let host_state = &self.hosts[host];
+        let timeout = match &host_state.process {
             ProcessState::Active(primary) => {
-                let can_run = at.toy.icount < self.budget.slices * SLICE_STEPS;
-                if can_run && primary.run_mode(at.now()) != RunMode::Pause {
-                    actions.push(Action::Slice { host, input: false });
+                let can_run = host_state.machine.icount < self.budget.slices * SLICE_STEPS;
+                if can_run && primary.run_mode(host_state.now()) != RunMode::Pause {
+                    actions.push(Action::RunSlice { host, input: false });
                     if self.budget.inputs > 0 {
-                        actions.push(Action::Slice { host, input: true });
+                        actions.push(Action::RunSlice { host, input: true });
                     }
                 }
-                actions.push(Action::Effects { host });
+                actions.push(Action::EmitEffects { host });
                 if self.can_checkpoint(host) {
                     actions.push(Action::Checkpoint { host });
                 }
                 Primary::next_timeout(primary)
             }
             ProcessState::Standby(backup) => {
-                actions.push(Action::Effects { host });
-                if !at.disk_hangs {
+                actions.push(Action::EmitEffects { host });
+                if !host_state.disk_hangs {
                     actions.push(Action::Replay { host });
                 }
                 Backup::next_timeout(backup)
             }
-            ProcessState::Starting { found, .. } => {
-                if found.is_none() {
+            ProcessState::Starting { claimed_generation, .. } => {
+                if claimed_generation.is_none() {
                     actions.push(Action::CheckHolder { host });
                 }
                 None
             }
-            ProcessState::DownReason(_) => None,
+            ProcessState::Down(_) => None,
         };
-        if at.paused || timeout.is_some() && self.budget.ticks[host] > 0 {
+        if host_state.paused || timeout.is_some() && self.budget.ticks[host] > 0 {
             actions.push(Action::Tick { host });
         }
     }
 
     fn arbiter_actions(&self, host: usize, actions: &mut Vec<Action>) {
-        let at = &self.hosts[host];
-        if at.pending_claim.is_some() {
-            actions.push(Action::Decide { host });
+        let host_state = &self.hosts[host];
+        if host_state.pending_claim.is_some() {
+            actions.push(Action::DecideClaim { host });
         }
-        if at.pending_verdict.is_some() && !at.paused {
-            actions.push(Action::DeliverVerdict { host });
+        if host_state.pending_claim_result.is_some() && !host_state.paused {
+            actions.push(Action::DeliverClaimResult { host });
         }
-        if self.budget.unreachable > 0 && !at.paused && (at.pending_claim.is_some() || at.pending_verdict.is_some()) {
-            actions.push(Action::Unreachable { host });
+        if self.budget.arbiter_failures > 0
+            && !host_state.paused
+            && (host_state.pending_claim.is_some() || host_state.pending_claim_result.is_some())
+        {
+            actions.push(Action::ArbiterUnreachable { host });
         }
     }
 
     fn join_actions(&self, host: usize, actions: &mut Vec<Action>) {
-        let (at, budget) = (&self.hosts[host], &self.budget);
-        if at.paused || !matches!(at.side, ProcessState::Active(_)) {
+        let (host_state, budget) = (&self.hosts[host], &self.budget);
+        if host_state.paused || !matches!(host_state.process, ProcessState::Active(_)) {
             return;
         }
         if budget.joins > 0 {
             let is_eligible = |to: &usize| self.can_join_on(host, *to);
-            actions.extend(self.free_hosts().filter(is_eligible).map(|to| Action::Copy { host, to }));
+            actions.extend(self.free_hosts().filter(is_eligible).map(|to| Action::SnapshotForJoin { host, to }));
         }
-        if let Some(copied) = &at.copied {
-            let is_free = !self.hosts[copied.to].is_up();
-            actions.extend(is_free.then_some(Action::Build { host }));
+        if let Some(machine_copy) = &host_state.machine_copy {
+            let is_free = !self.hosts[machine_copy.to].is_up();
+            actions.extend(is_free.then_some(Action::BuildJoiningBackup { host }));
             actions.extend((budget.crashes > 0).then_some(Action::AbortJoin { host }));
-        } else if self.has_built_joiner(host) {
-            actions.push(Action::FeedJoiner { host });
+        } else if self.has_built_joining_backup(host) {
+            actions.push(Action::FlushToJoiningBackup { host });
         }
-        if matches!(&at.side, ProcessState::Active(primary) if primary.is_replacement_ready()) {
+        if matches!(&host_state.process, ProcessState::Active(primary) if primary.is_replacement_ready()) {
             actions.push(Action::ReplaceBackup { host });
         }
-        if budget.releases > 0 && at.has_role(Role::Primary) {
-            actions.push(Action::Release { host });
+        if budget.dismissals > 0 && host_state.has_role(Role::Primary) {
+            actions.push(Action::DismissBackup { host });
         }
     }
 
     fn host_faults(&self, host: usize, actions: &mut Vec<Action>) {
-        let (at, budget) = (&self.hosts[host], &self.budget);
-        let replicates = matches!(at.side, ProcessState::Active(_) | ProcessState::Standby(_));
-        if budget.crashes > 0 && at.is_up() {
+        let (host_state, budget) = (&self.hosts[host], &self.budget);
+        let is_replica = matches!(host_state.process, ProcessState::Active(_) | ProcessState::Standby(_));
+        if budget.crashes > 0 && host_state.is_up() {
             actions.push(Action::Crash { host });
-            if matches!(at.side, ProcessState::Active(_)) {
-                actions.push(Action::CrashBetween { host });
+            if matches!(host_state.process, ProcessState::Active(_)) {
+                actions.push(Action::CrashAfterRelease { host });
             }
         }
         if budget.starts > 0
-            && matches!(at.side, ProcessState::DownReason(DownReason::Crashed | DownReason::NotStarted))
+            && matches!(host_state.process, ProcessState::Down(DownReason::Crashed | DownReason::NotStarted))
         {
             actions.push(Action::Start { host });
         }
-        if budget.long_pauses > 0 && replicates && !at.paused {
+        if budget.long_pauses > 0 && is_replica && !host_state.paused {
             actions.push(Action::LongPause { host });
         }
-        if budget.short_pauses > 0 && replicates {
+        if budget.short_pauses > 0 && is_replica {
             actions.push(Action::ShortPause { host });
         }
-        if budget.hangs > 0 && matches!(at.role(), Some((Role::Backup, _))) {
-            actions.push(Action::Hang { host });
+        if budget.disk_hangs > 0 && matches!(host_state.role(), Some((Role::Backup, _))) {
+            actions.push(Action::HangDisk { host });
         }
-        if budget.net_losses > 0 && replicates && at.has_network && !at.paused {
+        if budget.net_losses > 0 && is_replica && host_state.has_network && !host_state.paused {
             actions.push(Action::LoseNetwork { host });
         }
-        let requested = budget.handovers > 0 && matches!(at.role(), Some((Role::Primary, _))) && !at.paused;
-        if requested || at.wants_handover() {
+        let requested =
+            budget.handovers > 0 && matches!(host_state.role(), Some((Role::Primary, _))) && !host_state.paused;
+        if requested || host_state.wants_handover() {
             actions.push(Action::HandOver { host });
         }
-        if budget.leaves > 0 && matches!(at.side, ProcessState::Standby(_)) && !at.paused {
-            actions.push(Action::Leave { host });
+        if budget.backup_removals > 0 && matches!(host_state.process, ProcessState::Standby(_)) && !host_state.paused {
+            actions.push(Action::RemoveBackup { host });
         }
     }
 
@@ -224,8 +229,8 @@ impl World {
         let (at, budget) = (&self.wires[wire], &self.budget);
         let queued = at.messages.len();
         if queued > 0 && !self.hosts[at.to].paused {
-            let overtaken = if budget.reorderings > 0 { queued } else { 1 };
-            actions.extend((0..overtaken).map(|at| Action::Deliver { wire, position: at }));
+            let deliverable = if budget.reorderings > 0 { queued } else { 1 };
+            actions.extend((0..deliverable).map(|at| Action::Deliver { wire, position: at }));
             if budget.partial_deliveries > 0 {
                 actions.push(Action::PartialDelivery { wire });
             }
@@ -233,18 +238,19 @@ impl World {
                 actions.push(Action::Duplicate { wire });
             }
         }
-        if budget.losses > 0 {
-            actions.extend((0..queued).map(|at| Action::Lose { wire, at }));
+        if budget.message_losses > 0 {
+            actions.extend((0..queued).map(|at| Action::Lose { wire, position: at }));
         }
-        let to = &self.hosts[at.to];
-        let is_receiving =
-            matches!(to.side, ProcessState::Active(_) | ProcessState::Standby(_)) && !to.paused && !at.closed;
+        let receiver = &self.hosts[at.to];
+        let is_receiving = matches!(receiver.process, ProcessState::Active(_) | ProcessState::Standby(_))
+            && !receiver.paused
+            && !at.closed;
         if is_receiving && (budget.link_losses > 0 || at.has_pending_close(budget)) {
             actions.push(Action::LinkLost { wire });
         }
         match at.cut {
-            true => actions.push(Action::Restore { wire }),
-            false if budget.cuts > 0 && !at.closed => actions.push(Action::Cut { wire }),
+            true => actions.push(Action::RestoreWire { wire }),
+            false if budget.cuts > 0 && !at.closed => actions.push(Action::CutWire { wire }),
             false => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Exploration bounds, and the protocol settings in model time units.
+//! Limits on the number of events that the model checker explores, and the protocol settings in model time units.
 //!
 //! See `configs` for the configurations.
 
@@ -7,15 +7,15 @@ use pollux_protocol::ProtocolConfig;
 /// Heartbeat interval.
 pub const HEARTBEAT_UNITS: u64 = 1;
 /// Failure timeout.
-pub const FAILURE_UNITS: u64 = 2;
+pub const FAILURE_TIMEOUT_UNITS: u64 = 2;
 
-/// A backup that executes nothing for this long counts as lost. It leaves by itself after three quarters of
-/// this time.
-pub const STALL_UNITS: u64 = 4;
-/// Delay before a host without the service network claims.
-pub const NET_WAIT_UNITS: u64 = 1;
-/// A primary hands over after this long without the service network.
-pub const NET_LOSS_UNITS: u64 = 1;
+/// A backup that executes nothing for this long counts as lost. The backup exits by itself after three quarters of this
+/// time.
+pub const STALL_TIMEOUT_UNITS: u64 = 4;
+/// Delay before a host that clients cannot reach tries to become primary.
+pub const ISOLATED_CLAIM_DELAY_UNITS: u64 = 1;
+/// A primary hands over after this long without the client network.
+pub const NETWORK_LOSS_TIMEOUT_UNITS: u64 = 1;
 
 pub const MAX_HOSTS: usize = 3;
 
@@ -37,7 +37,7 @@ pub struct Bounds {
     /// Process starts on a crashed or spare host.
     pub starts: u8,
     /// Messages that are lost.
-    pub losses: u8,
+    pub message_losses: u8,
     /// Messages that arrive twice.
     pub duplicates: u8,
     /// Messages that overtake others.
@@ -46,49 +46,49 @@ pub struct Bounds {
     pub cuts: u8,
     /// Link loss notifications, real or spurious.
     pub link_losses: u8,
-    /// Arbiter requests that fail or whose verdict is lost.
-    pub unreachable: u8,
+    /// Primary-election requests that fail or whose response is lost.
+    pub arbiter_failures: u8,
     /// Removals of the backup by an operator.
-    pub leaves: u8,
+    pub backup_removals: u8,
     /// Handover requests.
     pub handovers: u8,
     /// Permanent hangs of a backup's disk.
-    pub hangs: u8,
-    /// Permanent losses of the service network.
+    pub disk_hangs: u8,
+    /// Permanent losses of the client network.
     pub net_losses: u8,
     /// Deliveries of an incomplete message.
     pub partial_deliveries: u8,
-    /// Backups that join a running VM.
+    /// Backups that are added to a running VM.
     pub joins: u8,
-    /// A joining backup may replace an existing one.
-    pub replaces: bool,
+    /// A new backup may replace an existing one.
+    pub allow_replacement: bool,
     /// Requests to continue without the backup.
-    pub releases: u8,
+    pub dismissals: u8,
     /// Use the checkpoint strategy, with at most `checkpoints` checkpoints.
-    pub by_checkpoints: bool,
+    pub use_checkpoints: bool,
     pub checkpoints: u8,
     /// The backup also replays between checkpoints.
-    pub warm: bool,
+    pub replay_ahead: bool,
     /// Time units that pass on all hosts together.
     pub global_ticks: u8,
-    /// Both replicas share a disk, so late outputs do harm. Time then passes only on all hosts together,
-    /// because leases assume equal clock rates.
-    pub shared: bool,
+    /// Both replicas share a disk, so late outputs do harm. Time then passes only on all hosts together, because the
+    /// primary's lease on the disk assumes equal clock rates.
+    pub shared_disk: bool,
     /// A process exit closes its links. Peers see the close after all earlier messages.
     pub exit_closes_links: bool,
-    /// When the arbiter is unreachable, its path leads to another pair's store for a VM of the same name,
+    /// A host that cannot reach the store finds, at the same path, another pair's store for a VM of the same name,
     /// instead of an empty store.
     pub foreign_store: bool,
     /// Maximum messages in flight per direction. The sender blocks at the limit.
     pub link_capacity: u8,
-    /// The primary's send window in records; 0 selects the default.
+    /// The primary's send window in log records; 0 selects the default.
     pub window_records: u8,
 }
 
-/// Returns the default settings converted to model time. Lag control works in units of 10 ms and is inactive
-/// here.
+/// Returns the default protocol settings converted to model time. Throttling by backup lag works in units of 10 ms and
+/// is inactive here.
 #[must_use]
-pub fn settings(bounds: &Bounds) -> ProtocolConfig {
+pub fn protocol_config(bounds: &Bounds) -> ProtocolConfig {
     let defaults = ProtocolConfig::default();
     let window = match bounds.window_records {
         0 => defaults.send_window_bytes,
@@ -96,16 +96,16 @@ pub fn settings(bounds: &Bounds) -> ProtocolConfig {
     };
     ProtocolConfig {
         heartbeat_interval_ns: HEARTBEAT_UNITS,
-        failure_timeout_ns: FAILURE_UNITS,
+        failure_timeout_ns: FAILURE_TIMEOUT_UNITS,
         claim_retry_ns: 1,
         max_claim_retry_ns: 1,
-        handover_timeout_ns: FAILURE_UNITS,
-        stall_timeout_ns: STALL_UNITS,
-        isolated_claim_delay_ns: NET_WAIT_UNITS,
-        network_loss_timeout_ns: Some(NET_LOSS_UNITS),
+        handover_timeout_ns: FAILURE_TIMEOUT_UNITS,
+        stall_timeout_ns: STALL_TIMEOUT_UNITS,
+        isolated_claim_delay_ns: ISOLATED_CLAIM_DELAY_UNITS,
+        network_loss_timeout_ns: Some(NETWORK_LOSS_TIMEOUT_UNITS),
         progress_interval_ns: u64::MAX,
         send_window_bytes: window,
-        wait_for_lease_expiry: bounds.shared,
+        wait_for_lease_expiry: bounds.shared_disk,
         ..defaults
     }
 }

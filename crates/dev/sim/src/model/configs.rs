@@ -1,10 +1,13 @@
-//! Model checker configurations.
+//! Configurations for the protocol model checker.
 //!
-//! Each allows few enough faults for exhaustive exploration, and together they cover every kind of fault. The
-//! test suite runs the `quick` ones; `cargo run --release -p pollux-sim --example model` runs all.
+//! Each allows few enough faults for exhaustive exploration, and together they cover every kind of fault. The test
+//! suite runs the `quick` ones; `cargo run --release -p pollux-sim --example model` runs all.
+//!
+//! In the descriptions, the arbiter is the store that elects the primary, and a backup *joins* when it is added to a
+//! running VM.
 
 use super::bounds::Bounds;
-use super::world::{InitialRoles, World};
+use super::state::{InitialRoles, ModelState};
 
 /// A named configuration.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +19,7 @@ pub struct Config {
     /// Whether exploration finishes in seconds.
     pub quick: bool,
     /// Initial roles.
-    pub start: InitialRoles,
+    pub initial_state: InitialRoles,
     /// Exploration bounds.
     pub bounds: Bounds,
 }
@@ -24,8 +27,8 @@ pub struct Config {
 impl Config {
     /// Returns the initial state.
     #[must_use]
-    pub fn start(&self) -> World {
-        World::new(self.start, self.bounds)
+    pub fn initial_state(&self) -> ModelState {
+        ModelState::new(self.initial_state, self.bounds)
     }
 }
 
@@ -37,32 +40,32 @@ const NO_FAULTS: Bounds = Bounds {
     short_pauses: 0,
     crashes: 0,
     starts: 0,
-    losses: 0,
+    message_losses: 0,
     duplicates: 0,
     reorderings: 0,
     cuts: 0,
     link_losses: 0,
-    unreachable: 0,
-    leaves: 0,
+    arbiter_failures: 0,
+    backup_removals: 0,
     handovers: 0,
-    hangs: 0,
+    disk_hangs: 0,
     net_losses: 0,
     partial_deliveries: 0,
     joins: 0,
-    replaces: false,
-    releases: 0,
-    by_checkpoints: false,
+    allow_replacement: false,
+    dismissals: 0,
+    use_checkpoints: false,
     checkpoints: 0,
-    warm: false,
+    replay_ahead: false,
     global_ticks: 0,
-    shared: false,
+    shared_disk: false,
     exit_closes_links: false,
     foreign_store: false,
     link_capacity: 2,
     window_records: 0,
 };
 
-const BY_CHECKPOINTS: Bounds = Bounds { by_checkpoints: true, checkpoints: 2, ..NO_FAULTS };
+const CHECKPOINT_BOUNDS: Bounds = Bounds { use_checkpoints: true, checkpoints: 2, ..NO_FAULTS };
 
 /// All configurations.
 pub const CONFIGS: [Config; 35] = [
@@ -70,252 +73,272 @@ pub const CONFIGS: [Config; 35] = [
         name: "checkpoint",
         description: "the backup executes nothing; a host crashes between any two steps",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds {
             slices: 2,
             inputs: 1,
             crashes: 1,
             exit_closes_links: true,
             link_capacity: 4,
-            ..BY_CHECKPOINTS
+            ..CHECKPOINT_BOUNDS
         },
     },
     Config {
-        name: "checkpoint-silence",
+        name: "checkpoint-timeout",
         description: "checkpoints; a crash is detected only by timeout; a message is duplicated",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { crashes: 1, duplicates: 1, ticks: [0, 2, 0], checkpoints: 1, ..BY_CHECKPOINTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { crashes: 1, duplicates: 1, ticks: [0, 2, 0], checkpoints: 1, ..CHECKPOINT_BOUNDS },
     },
     Config {
         name: "checkpoint-warm",
         description: "the backup replays and installs checkpoints; a host crashes",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { warm: true, crashes: 1, exit_closes_links: true, link_capacity: 4, ..BY_CHECKPOINTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds {
+            replay_ahead: true,
+            crashes: 1,
+            exit_closes_links: true,
+            link_capacity: 4,
+            ..CHECKPOINT_BOUNDS
+        },
     },
     Config {
         name: "checkpoint-join",
-        description: "a checkpoint backup joins a running VM; a host crashes",
+        description: "a checkpoint backup is added to a running VM; a host crashes",
         quick: false,
-        start: InitialRoles::Solo,
-        bounds: Bounds { slices: 2, joins: 1, crashes: 1, exit_closes_links: true, ..BY_CHECKPOINTS },
+        initial_state: InitialRoles::Unprotected,
+        bounds: Bounds { slices: 2, joins: 1, crashes: 1, exit_closes_links: true, ..CHECKPOINT_BOUNDS },
     },
     Config {
         name: "crash",
         description: "a host crashes between any two steps",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { slices: 2, inputs: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "silence",
+        name: "timeout",
         description: "a crash is detected only by timeout",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { inputs: 1, crashes: 1, ticks: [1, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "start",
         description: "the pair and a spare host start the VM at once; crashed hosts return",
         quick: true,
-        start: InitialRoles::Unclaimed,
+        initial_state: InitialRoles::Unclaimed,
         bounds: Bounds { starts: 1, crashes: 1, exit_closes_links: true, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
-        name: "leave",
-        description: "small window; an operator removes the backup; the link fails",
+        name: "remove-backup",
+        description: "small send window; an operator removes the backup; the link fails",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { slices: 2, leaves: 1, link_losses: 1, window_records: 1, ticks: [0, 1, 0], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds {
+            slices: 2,
+            backup_removals: 1,
+            link_losses: 1,
+            window_records: 1,
+            ticks: [0, 1, 0],
+            ..NO_FAULTS
+        },
     },
     Config {
         name: "cut",
         description: "temporary or permanent one-way partitions",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { cuts: 1, ticks: [1, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "hang",
-        description: "the backup's disk hangs; the window is small",
+        description: "the backup's disk hangs; the send window is small",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { hangs: 1, window_records: 1, ticks: [1; 3], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { disk_hangs: 1, window_records: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
-        name: "bytes",
+        name: "partial",
         description: "a message arrives slowly, in parts",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { partial_deliveries: 1, ticks: [1, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "handover",
         description: "a primary hands the VM over; a host crashes",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { handovers: 1, crashes: 1, exit_closes_links: true, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
         name: "network",
-        description: "a host loses the service network; an affected primary hands over",
+        description: "a host loses the client network; an affected primary hands over",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { net_losses: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
-        name: "sleep",
+        name: "long-pause",
         description: "a process pauses for the failure timeout; the arbiter is unreachable",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { long_pauses: 1, unreachable: 1, ticks: [1; 3], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { long_pauses: 1, arbiter_failures: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
         name: "link",
         description: "messages are lost, duplicated and reordered",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { losses: 1, duplicates: 1, reorderings: 1, ticks: [1; 3], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { message_losses: 1, duplicates: 1, reorderings: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
-        name: "nap",
+        name: "short-pause",
         description: "a process pauses mid-iteration for less than the failure timeout",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { short_pauses: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
         name: "store",
         description: "another pair's store replaces the unreachable arbiter; the link fails",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { unreachable: 1, foreign_store: true, link_losses: 1, ticks: [1; 3], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { arbiter_failures: 1, foreign_store: true, link_losses: 1, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
         name: "join",
         description: "a backup joins an unprotected VM; a host crashes",
         quick: true,
-        start: InitialRoles::Solo,
+        initial_state: InitialRoles::Unprotected,
         bounds: Bounds { slices: 2, inputs: 1, joins: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
         name: "join-time",
         description: "a backup joins an unprotected VM while time passes; a host crashes",
         quick: true,
-        start: InitialRoles::Solo,
+        initial_state: InitialRoles::Unprotected,
         bounds: Bounds { joins: 1, crashes: 1, exit_closes_links: true, ticks: [1; 3], ..NO_FAULTS },
     },
     Config {
         name: "join-loss",
         description: "a backup joins an unprotected VM; messages are lost; a host crashes",
         quick: true,
-        start: InitialRoles::Solo,
-        bounds: Bounds { joins: 1, losses: 2, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
+        initial_state: InitialRoles::Unprotected,
+        bounds: Bounds { joins: 1, message_losses: 2, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
         name: "join-twice",
         description: "two backups join in turn; real or spurious link loss",
         quick: true,
-        start: InitialRoles::Solo,
+        initial_state: InitialRoles::Unprotected,
         bounds: Bounds { joins: 2, link_losses: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "again",
+        name: "two-crashes",
         description: "two hosts crash in turn; the first survivor gets a new backup",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { slices: 2, joins: 1, crashes: 2, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "member",
+        name: "link-join",
         description: "real or spurious link loss; a new backup joins; a host crashes",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { joins: 1, link_losses: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "release",
-        description: "the backup is released and a new one joins; the link fails",
+        name: "dismiss",
+        description: "the backup is dismissed and a new one joins; the link fails",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { joins: 1, releases: 1, link_losses: 1, ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { joins: 1, dismissals: 1, link_losses: 1, ..NO_FAULTS },
     },
     Config {
         name: "replace",
         description: "a new backup replaces the current one; a primary hands over; a host crashes",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { joins: 1, replaces: true, handovers: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds {
+            joins: 1,
+            allow_replacement: true,
+            handovers: 1,
+            crashes: 1,
+            exit_closes_links: true,
+            ..NO_FAULTS
+        },
     },
     Config {
         name: "switchover",
         description: "a primary hands over and rejoins as the backup; a host crashes",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { joins: 1, handovers: 1, crashes: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "unserved",
-        description: "a host loses the service network; a host crashes; a new backup joins",
+        name: "network-join",
+        description: "a host loses the client network; a host crashes; a new backup joins",
         quick: true,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { joins: 1, crashes: 1, net_losses: 1, exit_closes_links: true, ..NO_FAULTS },
     },
     Config {
-        name: "unwanted",
-        description: "a host loses the service network; the backup is released",
+        name: "network-dismiss",
+        description: "a host loses the client network; the backup is dismissed",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { releases: 1, net_losses: 1, ticks: [0, 2, 0], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { dismissals: 1, net_losses: 1, ticks: [0, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "shared",
         description: "shared disk; real or spurious link loss",
         quick: true,
-        start: InitialRoles::Pair,
-        bounds: Bounds { shared: true, global_ticks: 2, link_losses: 1, ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { shared_disk: true, global_ticks: 2, link_losses: 1, ..NO_FAULTS },
     },
     Config {
         name: "crash-long",
         description: "a host crashes between any two steps, with more clock ticks",
         quick: false,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { inputs: 1, crashes: 1, ticks: [2, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "cut-long",
         description: "a one-way partition and a link failure",
         quick: false,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { cuts: 1, link_losses: 1, ticks: [2, 2, 0], ..NO_FAULTS },
     },
     Config {
         name: "link-long",
         description: "messages are lost, duplicated and reordered, with more clock ticks",
         quick: false,
-        start: InitialRoles::Pair,
-        bounds: Bounds { losses: 1, duplicates: 1, reorderings: 1, ticks: [2, 2, 0], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { message_losses: 1, duplicates: 1, reorderings: 1, ticks: [2, 2, 0], ..NO_FAULTS },
     },
     Config {
-        name: "sleep-long",
+        name: "long-pause-long",
         description: "a long pause and an unreachable arbiter, with more clock ticks",
         quick: false,
-        start: InitialRoles::Pair,
-        bounds: Bounds { long_pauses: 1, unreachable: 1, ticks: [2, 2, 0], ..NO_FAULTS },
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { long_pauses: 1, arbiter_failures: 1, ticks: [2, 2, 0], ..NO_FAULTS },
     },
     Config {
-        name: "nap-long",
+        name: "short-pause-long",
         description: "a short pause, with more clock ticks",
         quick: false,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds { short_pauses: 1, ticks: [2, 2, 0], ..NO_FAULTS },
     },
     Config {
-        name: "repair",
+        name: "combined",
         description: "two crashes, a link failure, an input and two joins",
         quick: false,
-        start: InitialRoles::Pair,
+        initial_state: InitialRoles::Pair,
         bounds: Bounds {
             slices: 2,
             inputs: 1,

@@ -1,18 +1,15 @@
-//! Models how `pollux-replica` and its caller add and release a backup.
+//! Models how `pollux-replica` and its caller add a backup to a running VM (a *join*), and how they remove one.
 //!
-//! ```text
-//!  Copy ──► log is retained ──► Build ──► FeedJoiner (or a slice) … ──► joined
-//!              └── AbortJoin
-//! ```
-//!
-//! Any action can occur between `Copy` and `Build`. Building the replica and connecting its link are one
-//! step, because a primary crash between the two is equivalent to a crash just after them.
+//! A join has three stages: the primary copies its machine and starts retaining the log, the backup is built from the
+//! copy, and the backup catches up with the log. Any action can occur between the first two stages, including an abort.
+//! Building the backup and connecting its link are one step, because a primary crash between the two is equivalent to a
+//! crash just after them.
 //!
 //! `pollux-protocol` decides when a join completes, and `pollux-host` transfers the machine.
 
+use super::state::{DownReason, Failure, Holder, Host, ModelState, ProcessState, Wire};
 use super::step::{NO_TIME, icount};
-use super::toy::ToyMachine;
-use super::world::{DownReason, Failure, Holder, Host, ProcessState, Wire, World};
+use super::stub_machine::StubMachine;
 use crate::fault::peer_of;
 use pollux_protocol::{Backup, HostTime, Primary, Role};
 use pollux_types::{Generation, Lsn};
@@ -23,35 +20,38 @@ use std::sync::Arc;
 pub struct MachineCopy {
     /// Destination host.
     pub to: usize,
-    toy: ToyMachine,
-    /// Last record that the machine has seen.
-    since: Lsn,
+    machine: StubMachine,
+    /// Sequence number of the last log record that the machine has seen.
+    last_lsn: Lsn,
     generation: Generation,
 }
 
-impl World {
+impl ModelState {
     /// Returns the hosts without a process. Unused hosts are symmetric, so only the first is included.
     pub(super) fn free_hosts(&self) -> impl Iterator<Item = usize> {
-        let is_new = |state: &Host| matches!(state.side, ProcessState::DownReason(DownReason::NotStarted));
-        let first = self.hosts.iter().position(is_new);
-        let free = move |(host, state): &(usize, &Host)| !state.is_up() && (!is_new(state) || Some(*host) == first);
-        self.hosts.iter().enumerate().filter(free).map(|(host, _)| host)
+        let is_unused = |host_state: &Host| matches!(host_state.process, ProcessState::Down(DownReason::NotStarted));
+        let first = self.hosts.iter().position(is_unused);
+        let is_free = move |(host, host_state): &(usize, &Host)| {
+            !host_state.is_up() && (!is_unused(host_state) || Some(*host) == first)
+        };
+        self.hosts.iter().enumerate().filter(is_free).map(|(host, _)| host)
     }
 
     /// Flushes the log and copies the primary's machine. Returns false if the primary cannot accept a backup
     /// now.
-    pub(super) fn copy(&mut self, host: usize, to: usize) -> bool {
-        self.flush(host);
-        let join_in_progress = !self.accepts_joiner(host);
+    pub(super) fn copy_machine(&mut self, host: usize, to: usize) -> bool {
+        self.flush_log(host);
+        let join_in_progress = !self.can_start_join(host);
         if !self.can_join_on(host, to) {
             return false;
         }
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        let ProcessState::Active(primary) = &mut state.side else { return false };
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        let ProcessState::Active(primary) = &mut host_state.process else { return false };
         let generation = primary.status().generation;
-        let Some(since) = Arc::make_mut(primary).begin_join(now) else { return false };
-        state.copied = Some(Arc::new(MachineCopy { to, toy: state.toy.clone(), since, generation }));
+        let Some(last_lsn) = Arc::make_mut(primary).begin_join(now) else { return false };
+        host_state.machine_copy =
+            Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation }));
         self.budget.joins -= 1;
         if join_in_progress {
             self.failure.get_or_insert(Failure::ConcurrentJoins);
@@ -62,31 +62,32 @@ impl World {
     /// Returns whether a backup may join on `to`. Processes on one host share a peer ID here, so a
     /// replacement needs a different host.
     pub(super) fn can_join_on(&self, host: usize, to: usize) -> bool {
-        self.hosts[host].is_solo() || self.budget.replaces && self.hosts[host].peer != Some(to)
+        self.hosts[host].runs_unprotected() || self.budget.allow_replacement && self.hosts[host].peer != Some(to)
     }
 
     /// Returns whether `host` runs the VM and has no join in progress.
-    fn accepts_joiner(&self, host: usize) -> bool {
-        let joins = |primary: &Primary| primary.join_backlog_bytes().is_some();
-        self.runs_vm(host) && !matches!(&self.hosts[host].side, ProcessState::Active(primary) if joins(primary))
+    fn can_start_join(&self, host: usize) -> bool {
+        let has_join_in_progress = |primary: &Primary| primary.join_backlog_bytes().is_some();
+        self.runs_vm(host)
+            && !matches!(&self.hosts[host].process, ProcessState::Active(primary) if has_join_in_progress(primary))
     }
 
     /// Returns whether `host` runs the VM, protected or not.
     fn runs_vm(&self, host: usize) -> bool {
-        self.hosts[host].is_solo() || self.hosts[host].has_role(Role::Primary)
+        self.hosts[host].runs_unprotected() || self.hosts[host].has_role(Role::Primary)
     }
 
     /// Returns whether the joining backup is built, so that a flush can advance it.
-    pub(super) fn has_built_joiner(&self, host: usize) -> bool {
-        let state = &self.hosts[host];
-        state.copied.is_none() && self.runs_vm(host) && !self.accepts_joiner(host)
+    pub(super) fn has_built_joining_backup(&self, host: usize) -> bool {
+        let host_state = &self.hosts[host];
+        host_state.machine_copy.is_none() && self.runs_vm(host) && !self.can_start_join(host)
     }
 
     /// Builds the joining backup from the copy and connects it to the primary.
-    pub(super) fn build_joiner(&mut self, host: usize) {
-        let backs = self.holder(host);
-        let Some(copied) = self.hosts[host].copied.take() else { return };
-        let MachineCopy { to, toy, since, generation } = Arc::unwrap_or_clone(copied);
+    pub(super) fn build_joining_backup(&mut self, host: usize) {
+        let primary_id = self.holder(host);
+        let Some(machine_copy) = self.hosts[host].machine_copy.take() else { return };
+        let MachineCopy { to, machine, last_lsn, generation } = Arc::unwrap_or_clone(machine_copy);
         if self.hosts[to].is_up() {
             return self.abort_join(host);
         }
@@ -95,25 +96,26 @@ impl World {
                 *wire = Wire::new(wire.from, wire.to);
             }
         }
-        let settings = super::bounds::settings(&self.budget);
-        let (boot, clock, reaches) = (self.hosts[to].boot + 1, self.hosts[to].clock, self.hosts[to].has_network);
-        let new = Host::new(ProcessState::DownReason(DownReason::NotStarted));
-        let new = Host {
+        let settings = super::bounds::protocol_config(&self.budget);
+        let (incarnation, clock, has_network) =
+            (self.hosts[to].incarnation + 1, self.hosts[to].clock, self.hosts[to].has_network);
+        let new_host = Host::new(ProcessState::Down(DownReason::NotStarted));
+        let new_host = Host {
             peer: Some(host),
-            primary_holder: Some(backs),
+            primary_holder: Some(primary_id),
             joined: true,
-            boot,
+            incarnation,
             clock,
-            has_network: reaches,
-            toy,
-            ..new
+            has_network: has_network,
+            machine,
+            ..new_host
         };
-        let mut joiner = Backup::new_joining(settings, generation, new.now(), peer_of(host), since);
-        joiner.handle_network(new.now(), reaches);
-        self.hosts[to] = Host { side: ProcessState::Standby(Arc::new(joiner)), ..new };
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        if let ProcessState::Active(primary) = &mut state.side {
+        let mut backup = Backup::new_joining(settings, generation, new_host.now(), peer_of(host), last_lsn);
+        backup.handle_network(new_host.now(), has_network);
+        self.hosts[to] = Host { process: ProcessState::Standby(Arc::new(backup)), ..new_host };
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        if let ProcessState::Active(primary) = &mut host_state.process {
             Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to));
         }
         self.run_commands(host);
@@ -121,44 +123,45 @@ impl World {
 
     /// Discards the copy and cancels the join.
     pub(super) fn abort_join(&mut self, host: usize) {
-        let state = &mut self.hosts[host];
-        state.copied = None;
-        if let ProcessState::Active(primary) = &mut state.side {
+        let host_state = &mut self.hosts[host];
+        host_state.machine_copy = None;
+        if let ProcessState::Active(primary) = &mut host_state.process {
             Arc::make_mut(primary).cancel_join();
         }
         self.run_commands(host);
     }
 
     /// Flushes the primary's log without running the machine.
-    pub(super) fn flush(&mut self, host: usize) {
-        let state = &mut self.hosts[host];
-        let (now, position) = (state.now(), icount(state.toy.icount));
-        if let ProcessState::Active(primary) = &mut state.side {
+    pub(super) fn flush_log(&mut self, host: usize) {
+        let host_state = &mut self.hosts[host];
+        let (now, position) = (host_state.now(), icount(host_state.machine.icount));
+        if let ProcessState::Active(primary) = &mut host_state.process {
             Arc::make_mut(primary).flush(now, position, NO_TIME);
         }
         self.run_commands(host);
     }
 
-    /// Makes `to` the primary's backup and restarts the lease.
+    /// Makes `to` the primary's backup and restarts the primary's lease (the time during which that backup cannot have
+    /// taken over).
     pub(super) fn admit_backup(&mut self, host: usize, to: usize) {
         self.backups.push(self.holder(to));
-        let state = &mut self.hosts[host];
-        state.peer = Some(to);
-        state.sent.clear();
-        state.confirmed_at = state.clock;
+        let host_state = &mut self.hosts[host];
+        host_state.peer = Some(to);
+        host_state.unacked_messages.clear();
+        host_state.acked_send_time = host_state.clock;
     }
 
     /// Applies `change` to the primary on `host` and executes the resulting commands.
     pub(super) fn update_primary(&mut self, host: usize, change: fn(&mut Primary, HostTime)) {
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        if let ProcessState::Active(primary) = &mut state.side {
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        if let ProcessState::Active(primary) = &mut host_state.process {
             change(Arc::make_mut(primary), now);
         }
         self.run_commands(host);
     }
 
-    /// Checks that the winner of a new generation was the previous holder or its backup.
+    /// Checks that the winner of a new generation (failover number) was the previous primary or its backup.
     pub(super) fn check_winner(&mut self, winner: Holder, was_holder: bool) {
         if !was_holder && !self.backups.contains(&winner) {
             self.failure.get_or_insert(Failure::IneligibleWinner(winner));
@@ -166,19 +169,19 @@ impl World {
         self.backups.clear();
     }
 
-    /// Checks that an unprotected primary holds no outputs, even during a join, and does not claim when no
-    /// backup could have taken over.
-    pub(super) fn check_solo(&mut self, host: usize) {
-        let ProcessState::Active(primary) = &self.hosts[host].side else { return };
-        let report = primary.status();
+    /// Checks that a primary without a backup holds back no outputs, even during a join, and does not start an election
+    /// when no backup could have taken over.
+    pub(super) fn check_unprotected(&mut self, host: usize) {
+        let ProcessState::Active(primary) = &self.hosts[host].process else { return };
+        let status = primary.status();
         let newest = self.newest.map(|(generation, _)| generation);
-        let is_violated = match report.role {
-            Role::Unprotected => report.held_outputs > 0,
-            Role::Claiming => newest == Some(report.generation) && self.backups.is_empty(),
+        let is_violated = match status.role {
+            Role::Unprotected => status.held_outputs > 0,
+            Role::Claiming => newest == Some(status.generation) && self.backups.is_empty(),
             _ => false,
         };
         if is_violated {
-            self.failure.get_or_insert(Failure::SoloWaited);
+            self.failure.get_or_insert(Failure::UnprotectedPrimaryWaited);
         }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A panic in the production code is reported as a violation, with its trace.
 
-use super::world::{Failure, World};
-use super::{Action, COVERAGE_GOALS, Deployment};
+use super::state::{Failure, ModelState};
+use super::{Action, COVERAGE_GOALS, ProtocolModel};
 use stateright::{Checker, HasDiscoveries, Model};
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -25,9 +25,9 @@ pub struct Counterexample {
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// Distinct states visited.
-    pub states: usize,
+    pub distinct_states: usize,
     /// States reached, including duplicates.
-    pub reached: usize,
+    pub reached_states: usize,
     /// Steps on the longest path by which a state was first reached.
     pub depth: usize,
     /// Whether the entire state space was explored.
@@ -35,7 +35,7 @@ pub struct Outcome {
     /// The shortest counterexample found.
     pub counterexample: Option<Counterexample>,
     /// Coverage goals that were not reached.
-    pub missed: Vec<&'static str>,
+    pub missed_goals: Vec<&'static str>,
 }
 
 /// Options for an exploration.
@@ -51,18 +51,19 @@ pub struct SearchOptions {
 
 /// Explores until the state space is exhausted, a property is violated, or the state limit is reached.
 #[must_use]
-pub fn check(start: World, search: SearchOptions) -> Outcome {
-    let mut builder = Deployment { start }.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
+pub fn check(initial_state: ModelState, search: SearchOptions) -> Outcome {
+    let mut builder =
+        ProtocolModel { initial_state }.checker().threads(search.threads).finish_when(HasDiscoveries::AnyFailures);
     if let Some(max_states) = search.max_states {
         builder = builder.target_state_count(max_states);
     }
     match search.depth_first {
-        true => outcome(&builder.spawn_dfs().join(), search.max_states),
-        false => outcome(&builder.spawn_bfs().join(), search.max_states),
+        true => summarize(&builder.spawn_dfs().join(), search.max_states),
+        false => summarize(&builder.spawn_bfs().join(), search.max_states),
     }
 }
 
-fn outcome(checker: &impl Checker<Deployment>, max_states: Option<usize>) -> Outcome {
+fn summarize(checker: &impl Checker<ProtocolModel>, max_states: Option<usize>) -> Outcome {
     let mut discoveries = checker.discoveries();
     let missed = COVERAGE_GOALS.into_iter().filter(|name| discoveries.remove(name).is_none()).collect();
     let shortest = discoveries.into_values().min_by_key(|path| path.clone().into_actions().len());
@@ -70,27 +71,27 @@ fn outcome(checker: &impl Checker<Deployment>, max_states: Option<usize>) -> Out
         let last = path.last_state();
         let (failure, is_liveness) = match &last.failure {
             Some(failure) => (failure.clone(), false),
-            None => (recovers(last).err()?, true),
+            None => (check_recovery(last).err()?, true),
         };
         Some(Counterexample { property: failure.property(), failure, steps: path.into_actions(), is_liveness })
     });
-    let bounded = max_states.is_some_and(|limit| checker.state_count() >= limit);
+    let hit_limit = max_states.is_some_and(|limit| checker.state_count() >= limit);
     Outcome {
-        states: checker.unique_state_count(),
-        reached: checker.state_count(),
+        distinct_states: checker.unique_state_count(),
+        reached_states: checker.state_count(),
         depth: checker.max_depth(),
-        complete: counterexample.is_none() && !bounded,
+        complete: counterexample.is_none() && !hit_limit,
         counterexample,
-        missed,
+        missed_goals: missed,
     }
 }
 
 /// Checks that the state recovers without further faults. Skips states that already have a violation.
-pub(super) fn recovers(world: &World) -> Result<(), Failure> {
-    if world.failure.is_some() {
+pub(super) fn check_recovery(state: &ModelState) -> Result<(), Failure> {
+    if state.failure.is_some() {
         return Ok(());
     }
-    catch_unwind(AssertUnwindSafe(|| world.check_liveness()))
+    catch_unwind(AssertUnwindSafe(|| state.check_liveness()))
         .unwrap_or_else(|panic| Err(panic_to_failure(panic.as_ref())))
 }
 

@@ -1,83 +1,84 @@
-//! Applies actions: drives the production state machines as `pollux-replica` does, and moves messages between
-//! them.
+//! Applies the actions of the protocol model: drives the production state machines as `pollux-replica` does, and moves
+//! messages between them.
 //!
-//! Effects occur in the same order as in the replication loop: releases, then messages, then commands.
-//! Releases and messages form a separate action, so that a crash, a pause or a complete takeover can occur
-//! between a replica's input and its output.
+//! Effects occur in the same order as in the replication loop: outputs are released, then messages are sent, then
+//! commands are executed. Outputs and messages form a separate action, so that a crash, a pause or a complete takeover
+//! can occur between a replica's input and its output.
 //!
-//! `actions` enumerates the actions and `properties` checks the results.
+//! A *claim* is a replica's request to the arbiter (the store's primary-election interface) to become primary for a
+//! generation (failover number). `actions` enumerates the actions and `properties` checks the results.
 
 use super::actions::Action;
-use super::bounds::{FAILURE_UNITS, NET_WAIT_UNITS, settings};
-use super::toy::{self, SLICE_STEPS, ToyOutput};
-use super::world::{DownReason, Failure, ProcessState, Unconfirmed, VM, World};
+use super::bounds::{FAILURE_TIMEOUT_UNITS, ISOLATED_CLAIM_DELAY_UNITS, protocol_config};
+use super::state::{DownReason, Failure, ModelState, ProcessState, UnconfirmedOutput, VM_NAME};
+use super::stub_machine::{self, SLICE_STEPS, StubOutput};
 use crate::fault::{host_of, peer_of};
 use pollux_arbiter::first_generation;
 use pollux_protocol::{BackupCommand, ClaimResult, GoodbyeReason, Message, PeerId, Primary, PrimaryCommand, Role};
 use pollux_types::{Generation, Icount, Lsn, RecordBody, VirtTime};
 use std::sync::Arc;
 
-/// Virtual time is constant in the model. Only lag control reads it.
+/// Virtual time is constant in the model. Only the throttling by backup lag reads it.
 pub(super) const NO_TIME: VirtTime = VirtTime(0);
 
-impl World {
+impl ModelState {
     /// Returns the state after `action`, or `None` if nothing changes.
     #[must_use]
-    pub fn after(&self, action: Action) -> Option<Self> {
+    pub fn next_state(&self, action: Action) -> Option<Self> {
         let mut next = self.clone();
         next.apply(action).then_some(next)
     }
 
     fn apply(&mut self, action: Action) -> bool {
         match action {
-            Action::Slice { host, input } => self.run_slice(host, input),
-            Action::Effects { host } => {
+            Action::RunSlice { host, input } => self.run_slice(host, input),
+            Action::EmitEffects { host } => {
                 let acted = self.emit_effects(host, true);
                 self.run_commands(host);
                 return acted;
             }
             Action::Tick { host } => self.tick(host),
-            Action::Deliver { wire, position: state } => {
+            Action::Deliver { wire, position } => {
                 let wire = &mut self.wires[wire];
-                if state > 0 {
+                if position > 0 {
                     self.budget.reorderings -= 1;
-                    wire.damaged = true;
+                    wire.has_gap = true;
                 }
-                let (from, to, message) = (wire.from, wire.to, wire.messages.remove(state));
+                let (from, to, message) = (wire.from, wire.to, wire.messages.remove(position));
                 self.deliver(from, to, (*message).clone());
             }
             Action::PartialDelivery { wire } => self.deliver_partial(wire),
             Action::Replay { host } => return self.replay(host),
-            Action::Decide { host } => self.decide(host),
-            Action::DeliverVerdict { host } => {
-                if let Some((generation, verdict)) = self.hosts[host].pending_verdict.take() {
-                    self.deliver_verdict(host, generation, verdict);
+            Action::DecideClaim { host } => self.decide_claim(host),
+            Action::DeliverClaimResult { host } => {
+                if let Some((generation, claim_result)) = self.hosts[host].pending_claim_result.take() {
+                    self.deliver_claim_result(host, generation, claim_result);
                 }
             }
-            Action::Start { host } => self.start(host),
+            Action::Start { host } => self.start_process(host),
             Action::CheckHolder { host } => self.check_holder(host),
-            Action::Copy { host, to } => return self.copy(host, to),
-            Action::Build { host } => self.build_joiner(host),
-            Action::FeedJoiner { host } => self.flush(host),
+            Action::SnapshotForJoin { host, to } => return self.copy_machine(host, to),
+            Action::BuildJoiningBackup { host } => self.build_joining_backup(host),
+            Action::FlushToJoiningBackup { host } => self.flush_log(host),
             Action::Checkpoint { host } => return self.take_checkpoint(host),
             Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
-            Action::Release { host } => {
-                self.budget.releases -= 1;
+            Action::DismissBackup { host } => {
+                self.budget.dismissals -= 1;
                 self.update_primary(host, Primary::dismiss_backup);
             }
-            Action::Hang { host } => {
-                self.budget.hangs -= 1;
+            Action::HangDisk { host } => {
+                self.budget.disk_hangs -= 1;
                 self.hosts[host].disk_hangs = true;
             }
             Action::LoseNetwork { host } => {
                 self.budget.net_losses -= 1;
-                let state = &mut self.hosts[host];
-                state.has_network = false;
-                let now = state.now();
-                match &mut state.side {
+                let host_state = &mut self.hosts[host];
+                host_state.has_network = false;
+                let now = host_state.now();
+                match &mut host_state.process {
                     ProcessState::Active(primary) => Arc::make_mut(primary).handle_network(now, false),
                     ProcessState::Standby(backup) => Arc::make_mut(backup).handle_network(now, false),
-                    ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
+                    ProcessState::Starting { .. } | ProcessState::Down(_) => {}
                 }
                 self.run_commands(host);
             }
@@ -87,9 +88,9 @@ impl World {
                 }
                 self.hand_over(host);
             }
-            Action::Leave { host } => {
-                self.budget.leaves -= 1;
-                if let ProcessState::Standby(backup) = &mut self.hosts[host].side {
+            Action::RemoveBackup { host } => {
+                self.budget.backup_removals -= 1;
+                if let ProcessState::Standby(backup) = &mut self.hosts[host].process {
                     Arc::make_mut(backup).leave();
                 }
                 self.run_commands(host);
@@ -102,7 +103,7 @@ impl World {
     /// Applies a fault action.
     fn apply_fault(&mut self, fault: Action) -> bool {
         match fault {
-            Action::CrashBetween { host } => {
+            Action::CrashAfterRelease { host } => {
                 if !self.emit_effects(host, false) {
                     return false;
                 }
@@ -111,15 +112,15 @@ impl World {
             Action::Crash { host } => self.crash(host),
             Action::LongPause { host } => {
                 self.budget.long_pauses -= 1;
-                let state = &mut self.hosts[host];
-                state.clock += FAILURE_UNITS;
-                state.paused = true;
+                let host_state = &mut self.hosts[host];
+                host_state.clock += FAILURE_TIMEOUT_UNITS;
+                host_state.paused = true;
             }
             Action::ShortPause { host } => {
                 self.budget.short_pauses -= 1;
-                let state = &mut self.hosts[host];
-                state.clock += 1;
-                state.paused = true;
+                let host_state = &mut self.hosts[host];
+                host_state.clock += 1;
+                host_state.paused = true;
             }
             Action::Duplicate { wire } => {
                 self.budget.duplicates -= 1;
@@ -127,12 +128,12 @@ impl World {
                 let (from, to, message) = (wire.from, wire.to, (*wire.messages[0]).clone());
                 self.deliver(from, to, message);
             }
-            Action::Lose { wire, at: state } => {
-                self.budget.losses -= 1;
-                self.wires[wire].damaged = true;
-                self.wires[wire].messages.remove(state);
+            Action::Lose { wire, position } => {
+                self.budget.message_losses -= 1;
+                self.wires[wire].has_gap = true;
+                self.wires[wire].messages.remove(position);
             }
-            Action::Unreachable { host } => self.unreachable(host),
+            Action::ArbiterUnreachable { host } => self.fail_claim(host),
             Action::LinkLost { wire } => {
                 let is_real_close = self.wires[wire].has_pending_close(&self.budget);
                 self.budget.link_losses -= u8::from(!is_real_close);
@@ -146,14 +147,14 @@ impl World {
                 self.budget.global_ticks -= 1;
                 self.tick_all();
             }
-            Action::Cut { wire } => {
+            Action::CutWire { wire } => {
                 self.budget.cuts -= 1;
                 let wire = &mut self.wires[wire];
                 wire.cut = true;
-                wire.damaged |= !wire.messages.is_empty();
+                wire.has_gap |= !wire.messages.is_empty();
                 wire.messages.clear();
             }
-            Action::Restore { wire } => self.wires[wire].cut = false,
+            Action::RestoreWire { wire } => self.wires[wire].cut = false,
             _ => return false,
         }
         true
@@ -164,19 +165,19 @@ impl World {
         if input {
             self.budget.inputs -= 1;
         }
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        let ProcessState::Active(primary) = &mut state.side else { return };
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        let ProcessState::Active(primary) = &mut host_state.process else { return };
         let primary = Arc::make_mut(primary);
         if input {
             let value = host as u8 + 1;
-            primary.append_record(icount(state.toy.icount), RecordBody::Input(toy::to_input(value)));
-            state.toy.apply_input(value);
+            primary.append_record(icount(host_state.machine.icount), RecordBody::Input(stub_machine::to_input(value)));
+            host_state.machine.apply_input(value);
         }
-        for output_value in state.toy.run(state.toy.icount + SLICE_STEPS) {
-            primary.hold_output(now, icount(output_value.icount), output_value.to_output());
+        for stub_output in host_state.machine.run(host_state.machine.icount + SLICE_STEPS) {
+            primary.hold_output(now, icount(stub_output.icount), stub_output.to_output());
         }
-        primary.flush(now, icount(state.toy.icount), NO_TIME);
+        primary.flush(now, icount(host_state.machine.icount), NO_TIME);
         self.run_commands(host);
     }
 
@@ -185,25 +186,26 @@ impl World {
     pub(super) fn emit_effects(&mut self, host: usize, with_messages: bool) -> bool {
         let now = self.hosts[host].now();
         let mut acted = false;
-        while let ProcessState::Active(primary) = &mut self.hosts[host].side {
+        while let ProcessState::Active(primary) = &mut self.hosts[host].process {
             let Some(output) = Arc::make_mut(primary).poll_release(now) else { break };
             acted = true;
-            if let Some(output_value) = ToyOutput::from_output(&output) {
-                self.observe_output(host, output_value);
+            if let Some(stub_output) = StubOutput::from_output(&output) {
+                self.observe_output(host, stub_output);
             }
         }
-        self.check_solo(host);
-        self.queue_parts(host);
+        self.check_unprotected(host);
+        self.queue_checkpoint_parts(host);
         if with_messages {
-            while self.has_room(host) {
+            while self.link_has_capacity(host) {
                 let Some((peer, message)) = self.poll_message(host) else { break };
-                let state = &mut self.hosts[host];
+                let host_state = &mut self.hosts[host];
                 if let Message::Handover { generation, .. } = &message {
-                    // The host may have won the VM back in a later generation.
-                    state.handed_over |= state.role().is_some_and(|(_, own)| own == *generation);
+                    // The host may have become primary again in a later generation.
+                    host_state.handed_over |=
+                        host_state.role().is_some_and(|(_, own_generation)| own_generation == *generation);
                 }
                 if let Message::Records { records, .. } = &message {
-                    state.sent.extend(records.last().map(|newest| (newest.lsn.0, state.clock)));
+                    host_state.unacked_messages.extend(records.last().map(|newest| (newest.lsn.0, host_state.clock)));
                 }
                 self.send(host, host_of(peer), message);
                 acted = true;
@@ -213,72 +215,72 @@ impl World {
     }
 
     fn poll_message(&mut self, host: usize) -> Option<(PeerId, Message)> {
-        match &mut self.hosts[host].side {
+        match &mut self.hosts[host].process {
             ProcessState::Active(primary) => Arc::make_mut(primary).poll_message(),
             ProcessState::Standby(backup) => Arc::make_mut(backup).poll_message(),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => None,
+            ProcessState::Starting { .. } | ProcessState::Down(_) => None,
         }
     }
 
     /// Records and checks an output released by `host`.
-    fn observe_output(&mut self, host: usize, output_value: ToyOutput) {
-        let state = &self.hosts[host];
-        let Some((role, generation)) = state.role() else { return };
+    fn observe_output(&mut self, host: usize, stub_output: StubOutput) {
+        let host_state = &self.hosts[host];
+        let Some((role, generation)) = host_state.role() else { return };
         let holder = self.holder(host);
         if role == Role::Claiming
-            || role != Role::Unprotected && state.handed_over
-            || role == Role::Primary && state.lease_expired()
+            || role != Role::Unprotected && host_state.handed_over
+            || role == Role::Primary && host_state.lease_expired()
         {
             self.failure.get_or_insert(Failure::ReleasedWithoutLease);
         }
-        if self.budget.shared && self.hosts.iter().any(|other| other.is_active_after(generation)) {
+        if self.budget.shared_disk && self.hosts.iter().any(|other| other.is_active_after(generation)) {
             self.failure.get_or_insert(Failure::ReleasedAfterTakeover);
         }
-        match self.owners.iter().find(|(owned, _)| *owned == generation) {
+        match self.releasers.iter().find(|(owner_generation, _)| *owner_generation == generation) {
             Some((_, owner)) if *owner != holder => {
-                self.failure.get_or_insert(Failure::TwoReleased(generation));
+                self.failure.get_or_insert(Failure::TwoPrimariesReleased(generation));
             }
             Some(_) => {}
-            None => self.owners.push((generation, holder)),
+            None => self.releasers.push((generation, holder)),
         }
-        match self.released_outputs.iter().find(|observed| observed.icount == output_value.icount) {
-            Some(observed) if *observed != output_value => {
-                self.failure.get_or_insert(Failure::Contradicted(output_value));
+        match self.released_outputs.iter().find(|observed| observed.icount == stub_output.icount) {
+            Some(observed) if *observed != stub_output => {
+                self.failure.get_or_insert(Failure::InconsistentOutput(stub_output));
             }
             Some(_) => {}
-            None => self.released_outputs.push(output_value),
+            None => self.released_outputs.push(stub_output),
         }
     }
 
     pub(super) fn hand_over(&mut self, host: usize) {
-        let state = &mut self.hosts[host];
-        let (now, toy) = (state.now(), icount(state.toy.icount));
-        if let ProcessState::Active(primary) = &mut state.side {
-            Arc::make_mut(primary).hand_over(now, toy, NO_TIME);
+        let host_state = &mut self.hosts[host];
+        let (now, position) = (host_state.now(), icount(host_state.machine.icount));
+        if let ProcessState::Active(primary) = &mut host_state.process {
+            Arc::make_mut(primary).hand_over(now, position, NO_TIME);
         }
         self.run_commands(host);
     }
 
     /// Advances all clocks by one unit, before any process reads its clock.
     pub(super) fn tick_all(&mut self) {
-        for state in &mut self.hosts {
-            state.clock += 1;
-            state.paused |= state.is_up();
+        for host_state in &mut self.hosts {
+            host_state.clock += 1;
+            host_state.paused |= host_state.is_up();
         }
     }
 
     pub(super) fn tick(&mut self, host: usize) {
-        let state = &mut self.hosts[host];
-        if !state.paused {
-            state.clock += 1;
+        let host_state = &mut self.hosts[host];
+        if !host_state.paused {
+            host_state.clock += 1;
             self.budget.ticks[host] = self.budget.ticks[host].saturating_sub(1);
         }
-        state.paused = false;
-        let now = state.now();
-        match &mut state.side {
+        host_state.paused = false;
+        let now = host_state.now();
+        match &mut host_state.process {
             ProcessState::Active(primary) => Arc::make_mut(primary).handle_tick(now),
             ProcessState::Standby(backup) => Arc::make_mut(backup).handle_tick(now),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
+            ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(host);
     }
@@ -287,144 +289,158 @@ impl World {
     fn deliver_partial(&mut self, wire: usize) {
         self.budget.partial_deliveries -= 1;
         let from = peer_of(self.wires[wire].from);
-        let state = &mut self.hosts[self.wires[wire].to];
-        let now = state.now();
-        match &mut state.side {
+        let host_state = &mut self.hosts[self.wires[wire].to];
+        let now = host_state.now();
+        match &mut host_state.process {
             ProcessState::Active(primary) => Arc::make_mut(primary).handle_bytes(now, from),
             ProcessState::Standby(backup) => Arc::make_mut(backup).handle_bytes(now, from),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
+            ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: Message) {
         let from = peer_of(from);
-        let state = &mut self.hosts[to];
-        state.handover_received |= matches!(message, Message::Handover { .. });
+        let host_state = &mut self.hosts[to];
+        host_state.handover_received |= matches!(message, Message::Handover { .. });
         if let Message::Goodbye { generation, reason: GoodbyeReason::Leaving } = &message {
-            let has_claimed = state.pending_claim.is_some() || state.pending_verdict.is_some();
-            state.released |= match state.role() {
-                Some((Role::Backup, own)) => own == *generation,
-                Some((Role::Claiming, own)) => own == *generation && state.must_delay_claim && !has_claimed,
+            let has_claimed = host_state.pending_claim.is_some() || host_state.pending_claim_result.is_some();
+            host_state.was_dismissed |= match host_state.role() {
+                Some((Role::Backup, own_generation)) => own_generation == *generation,
+                Some((Role::Claiming, own_generation)) => {
+                    own_generation == *generation && host_state.must_delay_claim && !has_claimed
+                }
                 _ => false,
             };
         }
-        let now = state.now();
+        let now = host_state.now();
         if let Message::Ack { generation, received, .. } = &message
-            && state.role() == Some((Role::Primary, *generation))
+            && host_state.role() == Some((Role::Primary, *generation))
         {
-            let confirmed = state.sent.iter().take_while(|(lsn, _)| *lsn <= received.0).count();
-            state.confirmed_at =
-                state.sent.drain(..confirmed).next_back().map_or(state.confirmed_at, |(_, sent_at)| sent_at);
+            let acked_count = host_state.unacked_messages.iter().take_while(|(lsn, _)| *lsn <= received.0).count();
+            host_state.acked_send_time = host_state
+                .unacked_messages
+                .drain(..acked_count)
+                .next_back()
+                .map_or(host_state.acked_send_time, |(_, sent_at)| sent_at);
         }
-        match &mut state.side {
+        match &mut host_state.process {
             ProcessState::Active(primary) => Arc::make_mut(primary).handle_message(now, from, message),
             ProcessState::Standby(backup) => Arc::make_mut(backup).handle_message(now, from, message),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
+            ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(to);
     }
 
-    /// Runs the backup's machine to the next record and applies it.
+    /// Runs the backup's machine to the next log record and applies it.
     pub(super) fn replay(&mut self, host: usize) -> bool {
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        if state.disk_hangs {
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        if host_state.disk_hangs {
             return false;
         }
         if self.install_checkpoint(host) {
             return true;
         }
-        let state = &mut self.hosts[host];
-        let ProcessState::Standby(backup) = &mut state.side else { return false };
+        let host_state = &mut self.hosts[host];
+        let ProcessState::Standby(backup) = &mut host_state.process else { return false };
         let Some(record) = backup.next_record().cloned() else { return false };
         let backup = Arc::make_mut(backup);
-        let outputs = state.toy.run(u8::try_from(record.icount.0).unwrap_or(u8::MAX));
-        state
-            .unconfirmed
-            .extend(outputs.into_iter().map(|output_value| Unconfirmed { covering: None, output: output_value }));
+        let outputs = host_state.machine.run(u8::try_from(record.icount.0).unwrap_or(u8::MAX));
+        host_state.unconfirmed.extend(
+            outputs.into_iter().map(|stub_output| UnconfirmedOutput { barrier_lsn: None, output: stub_output }),
+        );
         match &record.body {
             RecordBody::Input(input) => {
-                if let Some(value) = toy::from_input(input) {
-                    state.toy.apply_input(value);
+                if let Some(value) = stub_machine::from_input(input) {
+                    host_state.machine.apply_input(value);
                 }
             }
             RecordBody::OutputBarrier => {
-                let uncovered = state.unconfirmed.iter_mut().filter(|output| output.covering.is_none());
-                uncovered.for_each(|output| output.covering = Some(record.lsn));
+                let uncovered = host_state.unconfirmed.iter_mut().filter(|output| output.barrier_lsn.is_none());
+                uncovered.for_each(|output| output.barrier_lsn = Some(record.lsn));
             }
             _ => {}
         }
         backup.pop_record();
         let released = backup.released_lsn();
-        state.unconfirmed.retain(|output| output.covering.is_none_or(|mark| mark > released));
-        backup.handle_executed(now, icount(state.toy.icount), NO_TIME);
+        host_state.unconfirmed.retain(|output| output.barrier_lsn.is_none_or(|barrier| barrier > released));
+        backup.handle_executed(now, icount(host_state.machine.icount), NO_TIME);
         self.run_commands(host);
         true
     }
 
     /// Decides a pending claim. The claimant may have crashed in the meantime.
-    pub(super) fn decide(&mut self, host: usize) {
+    pub(super) fn decide_claim(&mut self, host: usize) {
         if let Some(request) = self.hosts[host].pending_claim.take() {
-            let verdict = self.grant(&request);
-            let state = &mut self.hosts[host];
-            if state.is_up() && state.boot == request.holder.boot {
-                state.pending_verdict = Some((request.generation, verdict));
+            let claim_result = self.submit_to_arbiter(&request);
+            let host_state = &mut self.hosts[host];
+            if host_state.is_up() && host_state.incarnation == request.holder.incarnation {
+                host_state.pending_claim_result = Some((request.generation, claim_result));
             }
         }
     }
 
-    /// Loses the claim, routes it to another store, or loses the verdict.
-    fn unreachable(&mut self, host: usize) {
-        self.budget.unreachable -= 1;
-        let state = &mut self.hosts[host];
-        let request = state.pending_claim.take();
-        let answered = state.pending_verdict.take().map(|(generation, _)| (generation, ClaimResult::Unreachable));
-        let decided =
-            answered.or_else(|| request.map(|request| (request.generation, self.grant_at_foreign_store(&request))));
-        if let Some((generation, verdict)) = decided {
-            self.deliver_verdict(host, generation, verdict);
+    /// Loses the claim, routes it to another store, or loses the response.
+    fn fail_claim(&mut self, host: usize) {
+        self.budget.arbiter_failures -= 1;
+        let host_state = &mut self.hosts[host];
+        let request = host_state.pending_claim.take();
+        let lost_result =
+            host_state.pending_claim_result.take().map(|(generation, _)| (generation, ClaimResult::Unreachable));
+        let result =
+            lost_result.or_else(|| request.map(|request| (request.generation, self.submit_to_foreign_store(&request))));
+        if let Some((generation, claim_result)) = result {
+            self.deliver_claim_result(host, generation, claim_result);
         }
     }
 
-    pub(super) fn deliver_verdict(&mut self, host: usize, generation: Generation, verdict: ClaimResult) {
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        match &mut state.side {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_claim_result(now, generation, verdict),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_claim_result(now, generation, verdict),
-            ProcessState::Starting { protected, .. } => {
-                let protected = *protected;
-                self.finish_start(host, generation, verdict, protected);
+    pub(super) fn deliver_claim_result(&mut self, host: usize, generation: Generation, claim_result: ClaimResult) {
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        match &mut host_state.process {
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_claim_result(now, generation, claim_result),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_claim_result(now, generation, claim_result),
+            ProcessState::Starting { has_backup, .. } => {
+                let has_backup = *has_backup;
+                self.finish_start(host, generation, claim_result, has_backup);
             }
-            ProcessState::DownReason(_) => {}
+            ProcessState::Down(_) => {}
         }
         self.run_commands(host);
     }
 
-    /// Delivers the verdict on its first claim to a starting process.
-    pub(super) fn finish_start(&mut self, host: usize, generation: Generation, verdict: ClaimResult, protected: bool) {
-        let settings = settings(&self.budget);
-        let has_other_owner =
-            self.owners.iter().any(|(_, owner)| usize::from(owner.host) != host || owner.boot != self.hosts[host].boot);
-        if let (ClaimResult::Won, true, Some(backup)) = (verdict, protected, self.hosts[host].peer) {
+    /// Delivers the result of its first claim to a starting process.
+    pub(super) fn finish_start(
+        &mut self,
+        host: usize,
+        generation: Generation,
+        claim_result: ClaimResult,
+        has_backup: bool,
+    ) {
+        let config = protocol_config(&self.budget);
+        let has_other_owner = self
+            .releasers
+            .iter()
+            .any(|(_, owner)| usize::from(owner.host) != host || owner.incarnation != self.hosts[host].incarnation);
+        if let (ClaimResult::Won, true, Some(backup)) = (claim_result, has_backup, self.hosts[host].peer) {
             self.backups.push(self.holder(backup));
         }
-        let state = &mut self.hosts[host];
-        state.confirmed_at = state.clock;
-        state.side = match verdict {
-            ClaimResult::Won if protected => {
-                let backup = peer_of(state.peer.expect("a protected start has a backup"));
-                ProcessState::Active(Arc::new(Primary::new_protected(settings, generation, state.now(), backup)))
+        let host_state = &mut self.hosts[host];
+        host_state.acked_send_time = host_state.clock;
+        host_state.process = match claim_result {
+            ClaimResult::Won if has_backup => {
+                let backup = peer_of(host_state.peer.expect("a protected start has a backup"));
+                ProcessState::Active(Arc::new(Primary::new_protected(config, generation, host_state.now(), backup)))
             }
             ClaimResult::Won => {
-                ProcessState::Active(Arc::new(Primary::new_unprotected(settings, generation, state.now(), Lsn(1))))
+                ProcessState::Active(Arc::new(Primary::new_unprotected(config, generation, host_state.now(), Lsn(1))))
             }
-            ClaimResult::Lost | ClaimResult::Unreachable => ProcessState::DownReason(DownReason::Refused),
+            ClaimResult::Lost | ClaimResult::Unreachable => ProcessState::Down(DownReason::AlreadyRunning),
         };
-        if protected {
+        if has_backup {
             self.log_strategy(host);
         }
-        if verdict == ClaimResult::Won && has_other_owner {
+        if claim_result == ClaimResult::Won && has_other_owner {
             self.failure.get_or_insert(Failure::StartedTwice);
         }
     }
@@ -432,34 +448,34 @@ impl World {
     /// Simulates a power failure. Messages from the host stay in flight; messages to it are dropped.
     fn crash(&mut self, host: usize) {
         self.budget.crashes -= 1;
-        let state = &mut self.hosts[host];
-        state.side = ProcessState::DownReason(DownReason::Crashed);
-        (state.paused, state.handed_over, state.copied) = (false, false, None);
-        state.unconfirmed.clear();
-        state.pending_verdict = None;
-        state.reset_lease();
-        self.unlink(host);
+        let host_state = &mut self.hosts[host];
+        host_state.process = ProcessState::Down(DownReason::Crashed);
+        (host_state.paused, host_state.handed_over, host_state.machine_copy) = (false, false, None);
+        host_state.unconfirmed.clear();
+        host_state.pending_claim_result = None;
+        host_state.reset_lease();
+        self.close_links(host);
     }
 
     /// Starts a process that boots the VM from reset.
-    fn start(&mut self, host: usize) {
+    fn start_process(&mut self, host: usize) {
         self.budget.starts -= 1;
-        let state = &mut self.hosts[host];
-        state.boot += 1;
-        state.primary_holder = None;
-        state.toy = toy::ToyMachine::default();
-        state.side = ProcessState::Starting { protected: false, found: None };
+        let host_state = &mut self.hosts[host];
+        host_state.incarnation += 1;
+        host_state.primary_holder = None;
+        host_state.machine = stub_machine::StubMachine::default();
+        host_state.process = ProcessState::Starting { has_backup: false, claimed_generation: None };
     }
 
-    /// Checks whether the VM is free and claims it if so.
+    /// Checks whether the VM has a primary, and submits a claim if it has none.
     pub(super) fn check_holder(&mut self, host: usize) {
-        let free = first_generation(self.ledger.latest_claim(VM));
-        let request = free.as_ref().ok().map(|generation| self.claim_request(host, *generation));
-        let state = &mut self.hosts[host];
-        let ProcessState::Starting { found, .. } = &mut state.side else { return };
-        match free {
-            Ok(generation) => (*found, state.pending_claim) = (Some(generation), request),
-            Err(_) => state.side = ProcessState::DownReason(DownReason::Refused),
+        let free_generation = first_generation(self.arbiter.latest_claim(VM_NAME));
+        let request = free_generation.as_ref().ok().map(|generation| self.claim_request(host, *generation));
+        let host_state = &mut self.hosts[host];
+        let ProcessState::Starting { claimed_generation, .. } = &mut host_state.process else { return };
+        match free_generation {
+            Ok(generation) => (*claimed_generation, host_state.pending_claim) = (Some(generation), request),
+            Err(_) => host_state.process = ProcessState::Down(DownReason::AlreadyRunning),
         }
     }
 
@@ -468,23 +484,25 @@ impl World {
         let wire = &mut self.wires[wire];
         wire.close();
         let (from, host) = (peer_of(wire.from), wire.to);
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        match &mut state.side {
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        match &mut host_state.process {
             ProcessState::Active(primary) => Arc::make_mut(primary).handle_link_lost(now, from),
             ProcessState::Standby(backup) => Arc::make_mut(backup).handle_link_lost(now, from),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => {}
+            ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
         self.run_commands(host);
     }
 
     /// Updates whether a claim at this time would be too early.
     fn update_claim_delay(&mut self, host: usize) {
-        let state = &mut self.hosts[host];
-        let claims = matches!(state.role(), Some((Role::Claiming, _)));
-        state.claims_since = claims.then(|| state.claims_since.unwrap_or(state.clock));
-        let waited = state.claims_since.is_some_and(|since| state.clock - since >= NET_WAIT_UNITS);
-        state.must_delay_claim = claims && !state.has_network && !waited && !state.handover_received;
+        let host_state = &mut self.hosts[host];
+        let is_claiming = matches!(host_state.role(), Some((Role::Claiming, _)));
+        host_state.claiming_since = is_claiming.then(|| host_state.claiming_since.unwrap_or(host_state.clock));
+        let waited =
+            host_state.claiming_since.is_some_and(|since| host_state.clock - since >= ISOLATED_CLAIM_DELAY_UNITS);
+        host_state.must_delay_claim =
+            is_claiming && !host_state.has_network && !waited && !host_state.handover_received;
     }
 
     /// Executes the protocol's pending commands.
@@ -494,8 +512,8 @@ impl World {
             self.hosts[host].reset_lease();
         }
         loop {
-            let state = &mut self.hosts[host];
-            let halt = match &mut state.side {
+            let host_state = &mut self.hosts[host];
+            let halt = match &mut host_state.process {
                 ProcessState::Active(primary) => match Arc::make_mut(primary).poll_command() {
                     None => return,
                     Some(PrimaryCommand::Claim(generation)) => {
@@ -503,7 +521,7 @@ impl World {
                         continue;
                     }
                     Some(PrimaryCommand::BecameUnprotected { .. }) => {
-                        state.handed_over = false;
+                        host_state.handed_over = false;
                         continue;
                     }
                     Some(PrimaryCommand::Joined(backup)) => {
@@ -512,7 +530,7 @@ impl World {
                         continue;
                     }
                     Some(PrimaryCommand::JoinFailed(_)) => {
-                        state.copied = None;
+                        host_state.machine_copy = None;
                         continue;
                     }
                     Some(PrimaryCommand::BackupLost | PrimaryCommand::BackupStalled) => continue,
@@ -531,15 +549,15 @@ impl World {
                     }
                     Some(BackupCommand::Halt(reason)) => reason,
                 },
-                ProcessState::Starting { .. } | ProcessState::DownReason(_) => return,
+                ProcessState::Starting { .. } | ProcessState::Down(_) => return,
             };
             // Send the final messages before the process exits.
             self.emit_effects(host, true);
-            let state = &mut self.hosts[host];
-            state.side = ProcessState::DownReason(DownReason::Halted(halt));
-            (state.paused, state.handed_over, state.copied) = (false, false, None);
-            state.unconfirmed.clear();
-            self.unlink(host);
+            let host_state = &mut self.hosts[host];
+            host_state.process = ProcessState::Down(DownReason::Halted(halt));
+            (host_state.paused, host_state.handed_over, host_state.machine_copy) = (false, false, None);
+            host_state.unconfirmed.clear();
+            self.close_links(host);
         }
     }
 
@@ -549,27 +567,27 @@ impl World {
         if self.hosts[host].must_delay_claim {
             self.failure.get_or_insert(Failure::ClaimedWithoutNetwork);
         }
-        if self.hosts[host].released {
-            self.failure.get_or_insert(Failure::ClaimedAfterRelease);
+        if self.hosts[host].was_dismissed {
+            self.failure.get_or_insert(Failure::ClaimedAfterDismissal);
         }
-        self.check_solo(host);
+        self.check_unprotected(host);
     }
 
     /// Takes over like `Standby::take_over`, repeating the outputs that may not have been released.
     fn take_over(&mut self, host: usize, generation: Generation, next_lsn: Lsn) {
-        let settings = settings(&self.budget);
-        let state = &mut self.hosts[host];
-        let now = state.now();
-        let ProcessState::Standby(backup) = &state.side else { return };
+        let config = protocol_config(&self.budget);
+        let host_state = &mut self.hosts[host];
+        let now = host_state.now();
+        let ProcessState::Standby(backup) = &host_state.process else { return };
         let released = backup.released_lsn();
-        let mut primary = Primary::from_backup(backup, settings, generation, now, next_lsn);
-        for output in state.unconfirmed.drain(..) {
-            if output.covering.is_none_or(|mark| mark > released) {
+        let mut primary = Primary::from_backup(backup, config, generation, now, next_lsn);
+        for output in host_state.unconfirmed.drain(..) {
+            if output.barrier_lsn.is_none_or(|barrier| barrier > released) {
                 primary.hold_output(now, icount(output.output.icount), output.output.to_output());
             }
         }
-        primary.flush(now, icount(state.toy.icount), NO_TIME);
-        state.side = ProcessState::Active(Arc::new(primary));
+        primary.flush(now, icount(host_state.machine.icount), NO_TIME);
+        host_state.process = ProcessState::Active(Arc::new(primary));
     }
 }
 

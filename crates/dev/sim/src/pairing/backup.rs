@@ -1,11 +1,12 @@
-//! The backup's side of pairing: the listener and one session per client. See `primary` for the other side.
+//! The backup's side of the simulated pairing handshake: a listener, and one session per connecting primary (client).
+//! See `primary` for the other side.
 
 use super::{ArbiterRequest, AuthRole, Channel, PairingStep, auth_tag, sync_point_id};
 use crate::check::Failure;
 use crate::check::rules::{CONSISTENT_DISK_COPY, NO_LEAK_BEFORE_AUTH, READY_AFTER_ATTACH, WAIT_HAS_DEADLINE};
-use crate::fault::{Direction, HostId, INTRUDER, NAMES, peer_of};
-use crate::machines::{DISK, MachineTrace, TracedMachine};
-use crate::world::World;
+use crate::fault::{Direction, HOST_NAMES, HostId, INTRUDER, peer_of};
+use crate::machines::{DISK_SLOT, MachineTrace, TracedMachine};
+use crate::simulation::Simulation;
 use pollux_arbiter::Secret;
 use pollux_codec::message::WireMessage;
 use pollux_codec::resync::ResyncMessage;
@@ -33,11 +34,11 @@ pub(crate) struct Listener {
 
 /// A handshake with one client.
 pub(crate) struct Session {
-    start: BackupPairing,
+    pairing: BackupPairing,
     started_ns: u64,
     channel: Channel,
-    handshake: Option<PeerIdentity>,
-    /// Secret of the claim that was looked up, or a random one.
+    identity: Option<PeerIdentity>,
+    /// Secret that the primary wrote to the store when it won the election, or a random one if the lookup found none.
     secret: Option<Secret>,
     nonce: [u8; 32],
     /// Payload of the last state or disk message.
@@ -49,14 +50,15 @@ pub(crate) struct Session {
     source_trace: (MachineTrace, usize),
     /// Checksum of the primary's disk at the time of the copy.
     disk_checksum: Option<u64>,
-    /// The client has proven that it uses the same arbiter.
+    /// The client has proven that it uses the same store.
     is_authenticated: bool,
     is_admitted: bool,
     is_attached: bool,
 }
 
 impl Listener {
-    /// Returns whether a client's messages already go to the future replica.
+    /// Returns whether a session has progressed so far that its client's messages are queued for the replica that is
+    /// about to start.
     pub(crate) fn is_attached(&self) -> bool {
         self.sessions.values().any(|session| session.is_attached)
     }
@@ -78,24 +80,26 @@ impl Listener {
 }
 
 impl Session {
-    pub(super) fn handle_secret(&mut self, secret: Option<Secret>) {
+    pub(super) fn set_secret(&mut self, secret: Option<Secret>) {
         self.secret = secret;
     }
 
-    /// Answers the challenge. If the claim is unknown, uses a random secret so that authentication fails.
-    fn prove(&mut self, handshake: &PeerIdentity, known: bool, random: u64) -> BackupInput {
+    /// Answers the authentication challenge. If the store does not know the primary, uses a random secret so that
+    /// authentication fails.
+    fn prove(&mut self, identity: &PeerIdentity, known: bool, random: u64) -> BackupInput {
         let random_secret = Secret([random as u8; 32]);
         let secret = self.secret.filter(|_| known).unwrap_or(random_secret);
         self.secret = Some(secret);
         self.nonce[..8].copy_from_slice(&random.to_le_bytes());
         let nonce = self.nonce;
-        BackupInput::ProofComputed { nonce, proof: auth_tag(&secret, AuthRole::Backup, handshake, &nonce) }
+        BackupInput::ProofComputed { nonce, proof: auth_tag(&secret, AuthRole::Backup, identity, &nonce) }
     }
 
-    fn check(&mut self, remote: &[u8; 32]) -> BackupInput {
-        let claimed = self.secret.zip(self.handshake.as_ref());
-        let local = claimed.map(|(secret, handshake)| auth_tag(&secret, AuthRole::Primary, handshake, &self.nonce));
-        self.is_authenticated = local.as_ref() == Some(remote);
+    fn verify_proof(&mut self, proof: &[u8; 32]) -> BackupInput {
+        let credentials = self.secret.zip(self.identity.as_ref());
+        let expected_proof =
+            credentials.map(|(secret, identity)| auth_tag(&secret, AuthRole::Primary, identity, &self.nonce));
+        self.is_authenticated = expected_proof.as_ref() == Some(proof);
         BackupInput::ProofVerified(self.is_authenticated)
     }
 
@@ -116,7 +120,7 @@ impl Session {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn session(&mut self, host: HostId, client: HostId, session_id: u64) -> Option<&mut Session> {
         let session = self.hosts[host].listener.as_mut()?.sessions.get_mut(&client)?;
         (session.channel.session_id == session_id).then_some(session)
@@ -158,10 +162,10 @@ impl World {
         let (session_id, started_ns) = (channel.session_id, self.now);
         let Some(listener) = &mut self.hosts[host].listener else { return };
         let session = Session {
-            start: BackupPairing::new(BackupRequirements::default(), now),
+            pairing: BackupPairing::new(BackupRequirements::default(), now),
             started_ns,
             channel,
-            handshake: None,
+            identity: None,
             secret: None,
             nonce: [0; 32],
             last_payload: Vec::new(),
@@ -183,7 +187,7 @@ impl World {
         let sessions = self.hosts[host].listener.iter_mut().flat_map(|listener| &mut listener.sessions);
         let session_ids: Vec<_> = sessions
             .map(|(client, session)| {
-                session.channel.stopped = true;
+                session.channel.stop_requested = true;
                 (*client, session.channel.session_id)
             })
             .collect();
@@ -208,14 +212,14 @@ impl World {
             Some(BackupInput::Tick) | None if session.channel.busy => return Ok(()),
             Some(input) => {
                 session.channel.busy = false;
-                session.start.handle(now, input);
+                session.pairing.handle(now, input);
             }
             None => {}
         }
         while let Some(session) = self.session(host_id, client, session_id).filter(|session| !session.channel.busy) {
-            let next = if std::mem::take(&mut session.channel.stopped) {
+            let next = if std::mem::take(&mut session.channel.stop_requested) {
                 Some(BackupInput::Stop)
-            } else if let Some(action) = session.start.poll_action() {
+            } else if let Some(action) = session.pairing.poll_action() {
                 self.perform_session_action(host_id, client, session_id, action)?
             } else if let Some(wire) = session.channel.inbox.pop_front() {
                 Some(BackupInput::Received(session.receive(wire)))
@@ -225,7 +229,7 @@ impl World {
                 return self.schedule_session_timeout(host_id, client, session_id);
             };
             if let (Some(input), Some(session)) = (next, self.session(host_id, client, session_id)) {
-                session.start.handle(now, input);
+                session.pairing.handle(now, input);
             }
         }
         Ok(())
@@ -233,10 +237,13 @@ impl World {
 
     fn schedule_session_timeout(&mut self, host_id: HostId, client: HostId, session_id: u64) -> Result<(), Failure> {
         let Some(session) = self.session(host_id, client, session_id) else { return Ok(()) };
-        let Some(deadline) = session.start.deadline() else {
-            return Err(Failure(WAIT_HAS_DEADLINE, format!("{} waits for {}", NAMES[host_id], NAMES[client])));
+        let Some(deadline) = session.pairing.deadline() else {
+            return Err(Failure(
+                WAIT_HAS_DEADLINE,
+                format!("{} waits for {}", HOST_NAMES[host_id], HOST_NAMES[client]),
+            ));
         };
-        let at = self.hosts[host_id].clock.world_time_of(deadline).max(self.now + 1);
+        let at = self.hosts[host_id].clock.sim_time_of(deadline).max(self.now + 1);
         self.schedule_step(at - self.now, host_id, session_id, PairingStep::Backup(client, Some(BackupInput::Tick)));
         Ok(())
     }
@@ -258,27 +265,25 @@ impl World {
         let random = self.hosts[host_id].random.next();
         let Some(session) = self.session(host_id, client, session_id) else { return Ok(None) };
         Ok(match action {
-            Do::LookUpClaim(handshake) => {
-                let generation = handshake.generation;
-                (session.channel.busy, session.handshake) = (true, Some(handshake));
+            Do::LookUpClaim(identity) => {
+                let generation = identity.generation;
+                (session.channel.busy, session.identity) = (true, Some(identity));
                 self.send_to_arbiter(host_id, ArbiterRequest::LookUp { client, generation, session_id });
                 None
             }
-            Do::ComputeProof { identity: handshake, use_claim_secret } => {
-                Some(session.prove(&handshake, use_claim_secret, random))
+            Do::ComputeProof { identity, use_claim_secret } => {
+                Some(session.prove(&identity, use_claim_secret, random))
             }
             Do::Send(message) => self.send_to_client(host_id, client, session_id, message)?,
-            Do::VerifyProof(remote) => Some(session.check(&remote)),
-            Do::RequestAdmission => Some(
-                session
-                    .request_admission(is_busy)
-                    .map_err(|description| Failure(NO_LEAK_BEFORE_AUTH, format!("{} {description}", NAMES[host_id])))?,
-            ),
+            Do::VerifyProof(proof) => Some(session.verify_proof(&proof)),
+            Do::RequestAdmission => Some(session.request_admission(is_busy).map_err(|description| {
+                Failure(NO_LEAK_BEFORE_AUTH, format!("{} {description}", HOST_NAMES[host_id]))
+            })?),
             Do::OpenDisks => {
                 session.channel.busy = true;
                 // The primary of a running VM sends its disks.
-                let runs = session.start.vm_running();
-                let disks = BackupInput::DisksOpened(vec![self.own_disk(host_id, runs)]);
+                let vm_running = session.pairing.vm_running();
+                let disks = BackupInput::DisksOpened(vec![self.describe_local_disk(host_id, vm_running)]);
                 self.schedule_step(OPEN_DISKS_NS, host_id, session_id, PairingStep::Backup(client, Some(disks)));
                 None
             }
@@ -305,22 +310,22 @@ impl World {
                 None
             }
             Do::Abort(reason) => {
-                let entry = format_args!("disconnects {}: {reason}", NAMES[client]);
-                self.timeline.log(self.now, NAMES[host_id], entry);
+                let entry = format_args!("disconnects {}: {reason}", HOST_NAMES[client]);
+                self.timeline.log(self.now, HOST_NAMES[host_id], entry);
                 self.close_session(host_id, client);
                 None
             }
         })
     }
 
-    fn own_disk(&self, host_id: HostId, runs: bool) -> LocalDisk {
+    fn describe_local_disk(&self, host_id: HostId, vm_running: bool) -> LocalDisk {
         let (shared, image) = (self.plan.shared_disk, self.image(host_id));
         LocalDisk {
-            slot: DISK,
+            slot: DISK_SLOT,
             shared,
             read_only: false,
             bytes: image.len() as u64,
-            content_hash: (!shared && !runs).then(|| xxh3_64(image)),
+            content_hash: (!shared && !vm_running).then(|| xxh3_64(image)),
         }
     }
 
@@ -337,7 +342,7 @@ impl World {
                 if checksum.is_some_and(|checksum| checksum != xxh3_64(self.image(host_id))) {
                     return Err(Failure(
                         CONSISTENT_DISK_COPY,
-                        format!("the disk copy on {} differs from its source", NAMES[host_id]),
+                        format!("the disk copy on {} differs from its source", HOST_NAMES[host_id]),
                     ));
                 }
             }
@@ -347,18 +352,18 @@ impl World {
     }
 
     fn build_machine(&mut self, host_id: HostId, client: HostId, session_id: u64) -> BackupInput {
-        let flips = std::mem::take(&mut self.hosts[host_id].flip_next_machine);
+        let should_corrupt = std::mem::take(&mut self.hosts[host_id].corrupt_next_machine);
         let kind = self.plan.machine;
         let Some(session) = self.session(host_id, client, session_id) else { return BackupInput::Failed };
         match kind.restore(&std::mem::take(&mut session.snapshot)) {
             Ok(mut machine) => {
-                if flips {
+                if should_corrupt {
                     let time = VirtTime(machine.time().0 + 1);
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
                 *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.source_trace.0.clone() };
                 session.machine = Some(TracedMachine::new(machine, session.trace.clone()));
-                BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK, false)] }
+                BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK_SLOT, false)] }
             }
             Err(reason) => BackupInput::Rejected(reason),
         }
@@ -376,19 +381,19 @@ impl World {
         let (name, is_ready) = (message.name(), matches!(message, HandshakeMessage::Ready(_)));
         if !is_authenticated && !matches!(message, HandshakeMessage::Challenge { .. }) {
             let description =
-                format!("{} sent {name} to {}, which is not authenticated", NAMES[host_id], NAMES[client]);
+                format!("{} sent {name} to {}, which is not authenticated", HOST_NAMES[host_id], HOST_NAMES[client]);
             return Err(Failure(NO_LEAK_BEFORE_AUTH, description));
         }
         if is_ready && !is_attached {
             return Err(Failure(
                 READY_AFTER_ATTACH,
-                format!("{} reported ready before attaching its devices", NAMES[host_id]),
+                format!("{} reported ready before attaching its devices", HOST_NAMES[host_id]),
             ));
         }
         if !self.begin_effect(host_id) {
             return Ok(None);
         }
-        self.timeline.log(self.now, NAMES[host_id], format_args!("sends {name} to {}", NAMES[client]));
+        self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("sends {name} to {}", HOST_NAMES[client]));
         let sent = client == INTRUDER
             || to_wire(message, None)
                 .is_some_and(|wire| self.send_wire(self.now, Direction { from: host_id, to: client }, &wire));
@@ -426,19 +431,19 @@ impl World {
                 self.close_link(Direction { from: host_id, to: other });
             }
         }
-        let Session { start, handshake, machine, trace, source_trace, channel, .. } = session;
-        let (Some(machine), Some(handshake)) = (machine, handshake) else { return };
-        if !start.vm_running() && !self.plan.shared_disk {
+        let Session { pairing, identity, machine, trace, source_trace, channel, .. } = session;
+        let (Some(machine), Some(identity)) = (machine, identity) else { return };
+        if !pairing.vm_running() && !self.plan.shared_disk {
             // The handshake verified that the disks are equal, so record a sync point.
             for host in [host_id, client] {
                 self.images[host].add_sync_point(sync_point_id(channel.session_id));
             }
         }
-        self.hosts[host_id].known_holders.insert(handshake.generation.0, handshake.holder.clone());
+        self.hosts[host_id].known_holders.insert(identity.generation.0, identity.holder.clone());
         self.start_backup(
             (host_id, client),
-            handshake.generation,
-            start.snapshot_lsn(),
+            identity.generation,
+            pairing.snapshot_lsn(),
             (machine, trace),
             source_trace.1,
         );

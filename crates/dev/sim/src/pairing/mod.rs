@@ -1,14 +1,16 @@
-//! Pairs two hosts, at VM start or while the VM runs. Drives the production state machines of
+//! Pairs a primary with a backup, at VM start or while the VM runs. Drives the production handshake state machines of
 //! `pollux_protocol::pairing` in virtual time over the simulated links, as `pollux-host` does on real hosts.
 //!
-//! Each side performs one action at a time. A slow action (arbiter, disks, copy) completes in a separate
-//! [`PairingStep`], and messages queue up meanwhile. A host can therefore crash, pause or lose its link
+//! Each side performs one action at a time. A slow action (store request, disk access, machine copy) completes in a
+//! separate [`PairingStep`], and messages queue up meanwhile. A host can therefore crash, pause or lose its link
 //! between any two steps.
 //!
-//! Authentication uses a plain hash instead of a MAC. [`crate::operator`] chooses the hosts.
+//! A primary first submits a *claim* to the arbiter (the store's primary-election interface) to win a generation
+//! (failover number). The claim contains a secret with which both sides authenticate; the simulator uses a plain hash
+//! instead of a MAC. [`crate::operator`] chooses the hosts.
 
 mod backup;
-mod copying;
+mod live_copy;
 mod primary;
 
 pub(crate) use backup::Listener;
@@ -16,8 +18,8 @@ pub(crate) use primary::PrimarySession;
 
 use crate::check::Failure;
 use crate::fault::{Direction, HostId};
-use crate::storage::Process;
-use crate::world::{SimEvent, World};
+use crate::simulation::{SimEvent, Simulation};
+use crate::store::ProcessId;
 use pollux_arbiter::Secret;
 use pollux_codec::message::WireMessage;
 use pollux_codec::resync::SyncPoint;
@@ -38,11 +40,11 @@ pub(crate) enum PairingStep {
 /// A request to the arbiter.
 #[derive(Debug)]
 pub(crate) enum ArbiterRequest {
-    /// Claims `generation`. `after` is the previous holder; `is_start` marks the first claim of a VM start.
-    Claim { generation: Generation, after: Option<String>, is_start: bool },
-    /// Retires generation `own` by writing an end marker after it.
-    Retire { own: Generation, session_id: u64 },
-    /// Looks up the claim for the generation that `client` says it holds.
+    /// Claims `generation`. `predecessor` is the previous primary; `is_start` marks the first claim of a VM start.
+    Claim { generation: Generation, predecessor: Option<String>, is_start: bool },
+    /// Writes a tombstone after `generation`, to record that the VM has stopped.
+    Retire { generation: Generation, session_id: u64 },
+    /// Looks up the claim for the generation that `client` says it has won.
     LookUp { client: HostId, generation: Generation, session_id: u64 },
 }
 
@@ -58,7 +60,7 @@ pub(crate) struct Channel {
     /// An action is in progress.
     busy: bool,
     /// A stop request is pending.
-    stopped: bool,
+    stop_requested: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,23 +70,23 @@ enum AuthRole {
 }
 
 /// Returns a tag that proves knowledge of a claim's secret.
-fn auth_tag(secret: &Secret, side: AuthRole, handshake: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
-    let input = [&secret.0[..], &[side as u8], handshake.holder.as_bytes(), &handshake.nonce, nonce].concat();
+fn auth_tag(secret: &Secret, role: AuthRole, identity: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
+    let input = [&secret.0[..], &[role as u8], identity.holder.as_bytes(), &identity.nonce, nonce].concat();
     let mut tag = [0; 32];
-    for (at, part) in tag.chunks_exact_mut(8).enumerate() {
-        part.copy_from_slice(&xxh3_64_with_seed(&input, at as u64).to_le_bytes());
+    for (index, part) in tag.chunks_exact_mut(8).enumerate() {
+        part.copy_from_slice(&xxh3_64_with_seed(&input, index as u64).to_le_bytes());
     }
     tag
 }
 
 /// Returns the ID of the sync point that a session establishes between two disks.
 fn sync_point_id(session_id: u64) -> SyncPoint {
-    let mut sync_point_id = [0; 16];
-    sync_point_id[..8].copy_from_slice(&session_id.to_le_bytes());
-    sync_point_id
+    let mut id = [0; 16];
+    id[..8].copy_from_slice(&session_id.to_le_bytes());
+    id
 }
 
-impl World {
+impl Simulation {
     /// Creates a channel with a new session ID.
     fn new_channel(&mut self) -> Channel {
         self.session_count += 1;
@@ -112,8 +114,9 @@ impl World {
     /// Returns the receiver's handshake channel for a link direction, and the step that resumes it.
     fn channel(&mut self, Direction { from, to }: Direction) -> Option<(&mut Channel, PairingStep)> {
         let host = &mut self.hosts[to];
-        if let Some(outgoing) = host.outgoing.as_mut().filter(|outgoing| outgoing.backup == from) {
-            return Some((&mut outgoing.channel, PairingStep::Primary(None)));
+        if let Some(session_state) = host.primary_session.as_mut().filter(|session_state| session_state.backup == from)
+        {
+            return Some((&mut session_state.channel, PairingStep::Primary(None)));
         }
         let session = host.listener.as_mut()?.channel(from)?;
         Some((session, PairingStep::Backup(from, None)))
@@ -137,18 +140,18 @@ impl World {
         true
     }
 
-    /// Cancels the start or join that the primary on `host` is performing.
+    /// Cancels the handshake that the primary on `host` is performing.
     pub(crate) fn cancel_pairing(&mut self, host: HostId) {
-        if let Some(outgoing) = &mut self.hosts[host].outgoing {
-            outgoing.channel.stopped = true;
-            let session_id = outgoing.channel.session_id;
+        if let Some(session_state) = &mut self.hosts[host].primary_session {
+            session_state.channel.stop_requested = true;
+            let session_id = session_state.channel.session_id;
             self.schedule_step(0, host, session_id, PairingStep::Primary(None));
         }
     }
 
     /// Accounts for one side effect during pairing. Returns false if the process crashes first.
     fn begin_effect(&mut self, host: HostId) -> bool {
-        match &mut self.hosts[host].effects_left {
+        match &mut self.hosts[host].effects_until_crash {
             Some(0) => {
                 self.crash_process(host);
                 return false;
@@ -161,48 +164,50 @@ impl World {
 
     fn send_to_arbiter(&mut self, host: HostId, request: ArbiterRequest) {
         if self.begin_effect(host) {
-            let arrival = self.storage.arrival_ns(self.now, host);
-            let process = self.hosts[host].process(host);
+            let arrival = self.store.arrival_ns(self.now, host);
+            let process = self.hosts[host].process_id(host);
             self.schedule(arrival, SimEvent::ArbiterRequest(process, request));
         }
     }
 
     /// Processes a request at the arbiter and schedules the response.
-    pub(crate) fn handle_arbiter_request(&mut self, process: Process, request: ArbiterRequest) -> Result<(), Failure> {
-        let Process { host, .. } = process;
+    pub(crate) fn handle_arbiter_request(
+        &mut self,
+        process: ProcessId,
+        request: ArbiterRequest,
+    ) -> Result<(), Failure> {
+        let ProcessId { host, .. } = process;
         let (at, session_id, step) = match request {
-            ArbiterRequest::Claim { generation, after, is_start } => {
-                let (at, verdict) = self.storage.claim(self.now, process, generation, after, is_start)?;
-                let entry = format_args!("{} claims generation {generation}: {verdict:?}", process.name());
+            ArbiterRequest::Claim { generation, predecessor, is_start } => {
+                let (at, claim_result) = self.store.claim(self.now, process, generation, predecessor, is_start)?;
+                let entry = format_args!("{} claims generation {generation}: {claim_result:?}", process.name());
                 self.timeline.log(self.now, "arbiter", entry);
                 if !is_start {
-                    self.handle_verdict(process, at, generation, verdict);
+                    self.schedule_claim_result(process, at, generation, claim_result);
                     return Ok(());
                 }
-                let session_id = self.hosts[host].outgoing.as_ref().map_or(0, PrimarySession::session_id);
-                (at, session_id, PairingStep::Primary(Some(PrimaryInput::Claimed(verdict))))
+                let session_id = self.hosts[host].primary_session.as_ref().map_or(0, PrimarySession::session_id);
+                (at, session_id, PairingStep::Primary(Some(PrimaryInput::Claimed(claim_result))))
             }
-            ArbiterRequest::Retire { own, session_id } => {
-                let confirmed = self.storage.retire(self.now, process, own)?;
-                let entry = format_args!("{} retires generation {own} (confirmed: {confirmed})", process.name());
+            ArbiterRequest::Retire { generation, session_id } => {
+                let confirmed = self.store.retire(self.now, process, generation)?;
+                let entry = format_args!("{} retires generation {generation} (confirmed: {confirmed})", process.name());
                 self.timeline.log(self.now, "arbiter", entry);
-                if let Some(outgoing) = &mut self.hosts[host].outgoing {
-                    outgoing.handle_retired(confirmed);
+                if let Some(session_state) = &mut self.hosts[host].primary_session {
+                    session_state.handle_retired(confirmed);
                 }
                 (self.now, session_id, PairingStep::Primary(Some(PrimaryInput::Retired)))
             }
             ArbiterRequest::LookUp { client, generation, session_id } => {
-                let (at, lookup) = self.storage.look_up(self.now, host, generation);
+                let (at, lookup) = self.store.look_up(self.now, host, generation);
                 let found = lookup.map(|(found, secret)| {
-                    self.session(host, client, session_id)
-                        .into_iter()
-                        .for_each(|session| session.handle_secret(secret));
+                    self.session(host, client, session_id).into_iter().for_each(|session| session.set_secret(secret));
                     found
                 });
                 (at, session_id, PairingStep::Backup(client, Some(BackupInput::ClaimLookedUp(found))))
             }
         };
-        if self.hosts[host].process(host) == process {
+        if self.hosts[host].process_id(host) == process {
             self.schedule_step(at - self.now, host, session_id, step);
         }
         Ok(())

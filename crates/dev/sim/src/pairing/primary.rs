@@ -1,16 +1,17 @@
-//! The primary's side of pairing, at VM start or for a joining backup. See `backup` for the other side.
+//! The primary's side of the simulated pairing handshake, at VM start or when a backup is added to a running VM (a
+//! *join*). See `backup` for the other side.
 
-use super::copying::LiveCopy;
+use super::live_copy::LiveCopy;
 use super::{ArbiterRequest, AuthRole, Channel, PairingStep, auth_tag};
 use crate::check::Failure;
 use crate::check::rules::{
     FAILED_START_RETIRES, IDENTICAL_MACHINES, NO_LEAK_BEFORE_AUTH, WAIT_HAS_DEADLINE, WIN_BEFORE_HANDSHAKE,
 };
 use crate::deploy::InitialMachine;
-use crate::fault::{Direction, HostId, NAMES, peer_of};
-use crate::machines::DISK;
-use crate::storage::{Process, VM};
-use crate::world::World;
+use crate::fault::{Direction, HOST_NAMES, HostId, peer_of};
+use crate::machines::DISK_SLOT;
+use crate::simulation::Simulation;
+use crate::store::{ProcessId, VM_NAME};
 use pollux_codec::message::{DiskInfo, Hello, WireMessage};
 use pollux_machine::{Replayable, SnapshotChunks};
 use pollux_protocol::ClaimResult;
@@ -36,23 +37,23 @@ pub(super) enum MachineSource {
 
 /// A handshake in progress.
 pub(crate) struct PrimarySession {
-    start: PrimaryPairing,
+    pairing: PrimaryPairing,
     /// Host of the backup.
     pub(crate) backup: HostId,
     pub(crate) started_ns: u64,
     pub(super) channel: Channel,
     pub(super) source: MachineSource,
     hello: Hello,
-    process: Process,
-    /// The previous holder, to which the claim refers.
-    after: Option<String>,
-    /// The arbiter has confirmed the claim.
+    process: ProcessId,
+    /// The previous primary, which the election request names.
+    predecessor: Option<String>,
+    /// The primary has won the election for its generation (failover number).
     has_won: bool,
     /// The backup has authenticated.
     is_authenticated: bool,
     /// The backup's machine differs.
     digest_mismatch: bool,
-    /// The primary tried to retire its generation but got no confirmation.
+    /// The primary tried to record in the store that the VM has stopped, but got no confirmation.
     retire_unconfirmed: bool,
 }
 
@@ -71,19 +72,19 @@ impl PrimarySession {
     }
 }
 
-impl World {
+impl Simulation {
     /// Builds the message that describes the machine on `host` to a backup.
-    pub(crate) fn hello(&self, host: HostId, generation: Generation, snapshot_bytes: u64, runs: bool) -> Hello {
+    pub(crate) fn hello(&self, host: HostId, generation: Generation, snapshot_bytes: u64, vm_running: bool) -> Hello {
         let (settings, image) = (self.process_config.protocol(), self.image(host));
         let shared = self.plan.shared_disk;
-        let content_hash = (!shared && !runs).then(|| xxh3_64(image));
+        let content_hash = (!shared && !vm_running).then(|| xxh3_64(image));
         Hello {
             software: "pollux".into(),
-            vm: VM.into(),
+            vm: VM_NAME.into(),
             generation,
             harts: 1,
             ram_bytes: self.plan.machine.ram_bytes(),
-            disks: vec![DiskInfo { slot: DISK, shared, bytes: image.len() as u64, content_hash }],
+            disks: vec![DiskInfo { slot: DISK_SLOT, shared, bytes: image.len() as u64, content_hash }],
             heartbeat_ns: settings.heartbeat_interval_ns,
             failure_ns: settings.failure_timeout_ns,
             snapshot_bytes,
@@ -96,12 +97,12 @@ impl World {
     pub(crate) fn begin_start(
         &mut self,
         (host_id, backup): (HostId, HostId),
-        (generation, after): (Generation, Option<String>),
+        (generation, predecessor): (Generation, Option<String>),
         mut initial: InitialMachine,
     ) {
         let bytes = SnapshotChunks::new(&mut initial.machine).bytes();
         let hello = self.hello(host_id, generation, bytes, false);
-        self.open_primary_session((host_id, backup), hello, after, MachineSource::Initial(Box::new(initial)));
+        self.open_primary_session((host_id, backup), hello, predecessor, MachineSource::Initial(Box::new(initial)));
     }
 
     /// Starts adding `backup` to the VM that runs on `host_id`.
@@ -116,28 +117,28 @@ impl World {
         &mut self,
         (host_id, backup): (HostId, HostId),
         hello: Hello,
-        after: Option<String>,
+        predecessor: Option<String>,
         source: MachineSource,
     ) {
-        let process = self.hosts[host_id].process(host_id);
-        let (vm, generation) = (VM.into(), hello.generation);
-        let arbiter = self.storage.id();
-        let handshake = PeerIdentity { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
-        let runs = matches!(source, MachineSource::Running(_));
-        let offer = Some(WorkloadOffer { running: runs, ..to_offer(&hello) });
-        let start = PrimaryPairing::new(handshake, offer, self.hosts[host_id].clock.read(self.now));
+        let process = self.hosts[host_id].process_id(host_id);
+        let (vm, generation) = (VM_NAME.into(), hello.generation);
+        let arbiter = self.store.id();
+        let identity = PeerIdentity { vm, generation, arbiter, holder: process.name(), nonce: [0; 32] };
+        let vm_running = matches!(source, MachineSource::Running(_));
+        let offer = Some(WorkloadOffer { running: vm_running, ..to_offer(&hello) });
+        let pairing = PrimaryPairing::new(identity, offer, self.hosts[host_id].clock.read(self.now));
         let channel = self.new_channel();
         let session_id = channel.session_id;
-        self.hosts[host_id].outgoing = Some(PrimarySession {
-            start,
+        self.hosts[host_id].primary_session = Some(PrimarySession {
+            pairing,
             backup,
             started_ns: self.now,
             channel,
             source,
             hello,
             process,
-            after,
-            has_won: runs,
+            predecessor,
+            has_won: vm_running,
             is_authenticated: false,
             digest_mismatch: false,
             retire_unconfirmed: false,
@@ -153,7 +154,7 @@ impl World {
     ) -> Result<(), Failure> {
         let now = self.hosts[host_id].clock.read(self.now);
         let Some(session) =
-            self.hosts[host_id].outgoing.as_mut().filter(|session| session.channel.session_id == session_id)
+            self.hosts[host_id].primary_session.as_mut().filter(|session| session.channel.session_id == session_id)
         else {
             return Ok(());
         };
@@ -163,15 +164,15 @@ impl World {
             Some(input) => {
                 session.channel.busy = false;
                 session.has_won |= input == PrimaryInput::Claimed(ClaimResult::Won);
-                session.start.handle(now, input);
+                session.pairing.handle(now, input);
             }
             None => {}
         }
-        while let Some(session) = self.hosts[host_id].outgoing.as_mut().filter(|session| !session.channel.busy) {
+        while let Some(session) = self.hosts[host_id].primary_session.as_mut().filter(|session| !session.channel.busy) {
             let channel = &mut session.channel;
-            let next = if std::mem::take(&mut channel.stopped) {
+            let next = if std::mem::take(&mut channel.stop_requested) {
                 Some(PrimaryInput::Stop)
-            } else if let Some(action) = session.start.poll_action() {
+            } else if let Some(action) = session.pairing.poll_action() {
                 self.perform_primary_action(host_id, action)?
             } else if let Some(wire) = channel.inbox.pop_front() {
                 Some(PrimaryInput::Received(from_wire(&wire)))
@@ -180,8 +181,8 @@ impl World {
             } else {
                 return self.schedule_primary_timeout(host_id);
             };
-            if let (Some(input), Some(session)) = (next, &mut self.hosts[host_id].outgoing) {
-                session.start.handle(now, input);
+            if let (Some(input), Some(session)) = (next, &mut self.hosts[host_id].primary_session) {
+                session.pairing.handle(now, input);
             }
         }
         Ok(())
@@ -189,12 +190,15 @@ impl World {
 
     /// Schedules the deadline for the backup's response.
     fn schedule_primary_timeout(&mut self, host_id: HostId) -> Result<(), Failure> {
-        let Some(session) = &self.hosts[host_id].outgoing else { return Ok(()) };
-        let Some(deadline) = session.start.deadline() else {
-            return Err(Failure(WAIT_HAS_DEADLINE, format!("{} waits for {}", NAMES[host_id], NAMES[session.backup])));
+        let Some(session) = &self.hosts[host_id].primary_session else { return Ok(()) };
+        let Some(deadline) = session.pairing.deadline() else {
+            return Err(Failure(
+                WAIT_HAS_DEADLINE,
+                format!("{} waits for {}", HOST_NAMES[host_id], HOST_NAMES[session.backup]),
+            ));
         };
         let (at, session_id) =
-            (self.hosts[host_id].clock.world_time_of(deadline).max(self.now + 1), session.channel.session_id);
+            (self.hosts[host_id].clock.sim_time_of(deadline).max(self.now + 1), session.channel.session_id);
         self.schedule_step(at - self.now, host_id, session_id, PairingStep::Primary(Some(PrimaryInput::Tick)));
         Ok(())
     }
@@ -210,20 +214,25 @@ impl World {
         if is_setup && std::mem::take(&mut self.hosts[host_id].fail_next_setup) {
             return Ok(Some(PrimaryInput::Failed));
         }
-        let Some(session) = &mut self.hosts[host_id].outgoing else { return Ok(None) };
+        let Some(session) = &mut self.hosts[host_id].primary_session else { return Ok(None) };
         let (backup, session_id) = (session.backup, session.channel.session_id);
         Ok(match action {
             Do::Connect => {
                 session.channel.busy = true;
-                let reached = self.connect_to_backup(host_id, backup);
-                let input = if reached { PrimaryInput::Connected } else { PrimaryInput::NotConnected };
-                self.schedule_step(2 * self.plan.link_ns.1, host_id, session_id, PairingStep::Primary(Some(input)));
+                let connected = self.connect_to_backup(host_id, backup);
+                let input = if connected { PrimaryInput::Connected } else { PrimaryInput::NotConnected };
+                self.schedule_step(
+                    2 * self.plan.link_delay_ns.1,
+                    host_id,
+                    session_id,
+                    PairingStep::Primary(Some(input)),
+                );
                 None
             }
             Do::Claim(generation) => {
                 session.channel.busy = true;
-                let after = session.after.clone();
-                self.send_to_arbiter(host_id, ArbiterRequest::Claim { generation, after, is_start: true });
+                let predecessor = session.predecessor.clone();
+                self.send_to_arbiter(host_id, ArbiterRequest::Claim { generation, predecessor, is_start: true });
                 None
             }
             Do::LabelDisks => {
@@ -242,29 +251,30 @@ impl World {
                 Some(PrimaryInput::Nonce(nonce))
             }
             Do::Send(message) => self.send_to_backup(host_id, message)?,
-            Do::VerifyProof { identity: handshake, nonce, proof } => {
+            Do::VerifyProof { identity, nonce, proof } => {
                 let secret = session.process.secret();
-                session.is_authenticated = proof == auth_tag(&secret, AuthRole::Backup, &handshake, &nonce);
-                let local = session.is_authenticated.then(|| auth_tag(&secret, AuthRole::Primary, &handshake, &nonce));
+                session.is_authenticated = proof == auth_tag(&secret, AuthRole::Backup, &identity, &nonce);
+                let local = session.is_authenticated.then(|| auth_tag(&secret, AuthRole::Primary, &identity, &nonce));
                 Some(PrimaryInput::ProofVerified(local))
             }
             Do::SendSnapshot => self.send_state(host_id),
             Do::CompareDigests(remote) => {
-                let compared = self.hosts[host_id].outgoing.as_mut().and_then(|session| session.compare(&remote));
-                Some(PrimaryInput::DigestsCompared(compared))
+                let difference =
+                    self.hosts[host_id].primary_session.as_mut().and_then(|session| session.compare_digest(&remote));
+                Some(PrimaryInput::DigestsCompared(difference))
             }
             Do::Attach => {
                 let now = self.hosts[host_id].clock.read(self.now);
-                if let Some(node) = &mut self.hosts[host_id].replicator {
-                    node.handle_joining_backup_ready(now, peer_of(backup));
+                if let Some(replicator) = &mut self.hosts[host_id].replicator {
+                    replicator.handle_joining_backup_ready(now, peer_of(backup));
                     self.wake(host_id, self.now);
                 }
                 Some(PrimaryInput::Attached)
             }
-            Do::Retire(own) => {
-                // The retirement stays unconfirmed until the arbiter responds.
+            Do::Retire(generation) => {
+                // The request stays unconfirmed until the store responds.
                 (session.channel.busy, session.retire_unconfirmed) = (true, true);
-                self.send_to_arbiter(host_id, ArbiterRequest::Retire { own, session_id });
+                self.send_to_arbiter(host_id, ArbiterRequest::Retire { generation, session_id });
                 None
             }
             Do::Run => {
@@ -279,39 +289,39 @@ impl World {
     }
 
     fn send_to_backup(&mut self, host_id: HostId, message: HandshakeMessage) -> Result<Option<PrimaryInput>, Failure> {
-        let Some(session) = &self.hosts[host_id].outgoing else { return Ok(None) };
+        let Some(session) = &self.hosts[host_id].primary_session else { return Ok(None) };
         let is_first_message = matches!(message, HandshakeMessage::Greet(_));
         let (name, backup) = (message.name(), session.backup);
         if is_first_message && !session.has_won {
             let description = format!(
                 "{} started a handshake with {} in a generation that it has not won",
-                NAMES[host_id], NAMES[backup]
+                HOST_NAMES[host_id], HOST_NAMES[backup]
             );
             return Err(Failure(WIN_BEFORE_HANDSHAKE, description));
         }
         if !is_first_message && !session.is_authenticated {
             let description =
-                format!("{} sent {name} to {}, which is not authenticated", NAMES[host_id], NAMES[backup]);
+                format!("{} sent {name} to {}, which is not authenticated", HOST_NAMES[host_id], HOST_NAMES[backup]);
             return Err(Failure(NO_LEAK_BEFORE_AUTH, description));
         }
         let wire = to_wire(message, Some(&session.hello));
         if !self.begin_effect(host_id) {
             return Ok(None);
         }
-        self.timeline.log(self.now, NAMES[host_id], format_args!("sends {name} to {}", NAMES[backup]));
+        self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("sends {name} to {}", HOST_NAMES[backup]));
         let sent = wire.is_some_and(|wire| self.send_wire(self.now, Direction { from: host_id, to: backup }, &wire));
         Ok((!sent).then_some(PrimaryInput::Failed))
     }
 
     fn send_state(&mut self, host_id: HostId) -> Option<PrimaryInput> {
         let now = self.hosts[host_id].clock.read(self.now);
-        let session = self.hosts[host_id].outgoing.as_mut()?;
+        let session = self.hosts[host_id].primary_session.as_mut()?;
         let (direction, session_id) = (Direction { from: host_id, to: session.backup }, session.channel.session_id);
         session.channel.busy = true;
         let chunks: Vec<_> = match &mut session.source {
             MachineSource::Initial(initial) => SnapshotChunks::new(&mut initial.machine).collect(),
-            MachineSource::Running(copying) => {
-                copying.request(now);
+            MachineSource::Running(live_copy) => {
+                live_copy.request(now);
                 self.wake(host_id, self.now);
                 return None;
             }
@@ -329,40 +339,41 @@ impl World {
 
     /// Completes the handshake. A new VM starts running; a joining backup starts catching up.
     fn complete_pairing(&mut self, host_id: HostId) -> Result<(), Failure> {
-        let Some(session) = self.hosts[host_id].outgoing.take() else { return Ok(()) };
+        let Some(session) = self.hosts[host_id].primary_session.take() else { return Ok(()) };
         if session.digest_mismatch {
             let description =
-                format!("{} paired with {}, whose machine differs", NAMES[host_id], NAMES[session.backup]);
+                format!("{} paired with {}, whose machine differs", HOST_NAMES[host_id], HOST_NAMES[session.backup]);
             return Err(Failure(IDENTICAL_MACHINES, description));
         }
         if let MachineSource::Initial(initial) = session.source {
             self.start_primary((host_id, session.backup), session.hello.generation, *initial);
         }
-        let mut ended = session.channel.peer_closed;
+        let mut link_closed = session.channel.peer_closed;
         for wire in session.channel.inbox {
             match wire::from_wire(wire) {
                 Some(message) => self.deliver_event(host_id, Event::Message(peer_of(session.backup), message)),
-                None => ended = true,
+                None => link_closed = true,
             }
         }
-        if ended {
+        if link_closed {
             self.deliver_event(host_id, Event::LinkLost(peer_of(session.backup)));
         }
         Ok(())
     }
 
     fn fail_pairing(&mut self, host_id: HostId, reason: &PairingFailure) -> Result<(), Failure> {
-        let Some(session) = self.hosts[host_id].outgoing.take() else { return Ok(()) };
-        let entry = format_args!("cannot pair with {}: {reason}", NAMES[session.backup]);
-        self.timeline.log(self.now, NAMES[host_id], entry);
+        let Some(session) = self.hosts[host_id].primary_session.take() else { return Ok(()) };
+        let entry = format_args!("cannot pair with {}: {reason}", HOST_NAMES[session.backup]);
+        self.timeline.log(self.now, HOST_NAMES[host_id], entry);
         self.close_link(Direction { from: host_id, to: session.backup });
         if session.is_join() {
             self.cancel_join(host_id);
             return Ok(());
         }
-        // A failed start must retire its generation.
-        if self.storage.newest_holder() == Some(session.process) && !session.retire_unconfirmed {
-            let description = format!("{} failed to start the VM but still holds it", NAMES[host_id]);
+        // A failed start must retire its generation in the store, so that the VM can be started again.
+        if self.store.newest_holder() == Some(session.process) && !session.retire_unconfirmed {
+            let description =
+                format!("{} failed to start the VM, but the store still names it as the primary", HOST_NAMES[host_id]);
             return Err(Failure(FAILED_START_RETIRES, description));
         }
         Ok(())
@@ -371,13 +382,13 @@ impl World {
 
 impl PrimarySession {
     /// Returns how the backup's digest differs from the local one, if it does.
-    fn compare(&mut self, remote: &Digest) -> Option<String> {
+    fn compare_digest(&mut self, remote: &Digest) -> Option<String> {
         let local = match &mut self.source {
             MachineSource::Initial(initial) => initial.machine.digest(),
-            MachineSource::Running(copying) => copying.digest()?.clone(),
+            MachineSource::Running(live_copy) => live_copy.digest()?.clone(),
         };
-        let differs = compare(&local, remote).map(|difference| difference.to_string());
-        self.digest_mismatch = differs.is_some();
-        differs
+        let difference_text = compare(&local, remote).map(|difference| difference.to_string());
+        self.digest_mismatch = difference_text.is_some();
+        difference_text
     }
 }

@@ -1,4 +1,4 @@
-//! Temporary faults during the first start of the VM. The operator retries until the VM runs.
+//! Generates temporary faults for the first start of the VM. The simulated operator retries until the VM runs.
 
 use super::{FOREVER_NS, MS, Plan, US};
 use crate::fault::{Fault, FaultKind, OperatorCommand, TimeBase};
@@ -16,7 +16,7 @@ const SETUP_NS: u64 = 20 * MS;
 const START_TIMEOUTS_NS: [u64; 3] = [400 * MS, 1_000 * MS, 200_000 * MS];
 
 impl Plan {
-    pub(super) fn draw_start(&mut self) {
+    pub(super) fn add_startup_faults(&mut self) {
         let mut random = Rng::new(self.seed, "start");
         self.start_timeout_ns = random.pick(&START_TIMEOUTS_NS);
         // A plan with a permanent fault needs the rest of the deployment intact.
@@ -25,35 +25,36 @@ impl Plan {
         }
         if self.has_spares() && random.chance(COMPETING_START_PERMILLE) {
             let (host, replies_lost) = (self.hosts() - 1, random.chance(500));
-            let kind = FaultKind::SecondStart { host, replies_lost };
-            self.faults.push(Fault { since: TimeBase::Start, at_ns: random.below(self.link_ns.1), kind });
+            let kind = FaultKind::ConcurrentStart { host, replies_lost };
+            self.faults.push(Fault { time_base: TimeBase::Start, at_ns: random.below(self.link_delay_ns.1), kind });
         }
         for _ in 0..random.between(1, MAX_FAULTS) {
-            let at_ns = random.below(HANDSHAKE_MESSAGES * self.link_ns.1 + SETUP_NS);
-            let kind = self.start_fault(&mut random);
+            let at_ns = random.below(HANDSHAKE_MESSAGES * self.link_delay_ns.1 + SETUP_NS);
+            let kind = self.random_startup_fault(&mut random);
             if let FaultKind::Intruder { host, .. } = kind {
-                // A backup that stops during an intruder's session must not reveal the reason.
+                // A backup that is stopped while an unauthenticated peer is connected must not tell that peer why.
                 let stop = FaultKind::Operator { host, command: OperatorCommand::Stop };
-                let stop = Fault { since: TimeBase::Start, at_ns: at_ns + random.log_between(US, 20 * MS), kind: stop };
+                let stop =
+                    Fault { time_base: TimeBase::Start, at_ns: at_ns + random.log_between(US, 20 * MS), kind: stop };
                 self.faults.extend(random.chance(500).then_some(stop));
             }
-            self.faults.push(Fault { since: TimeBase::Start, at_ns, kind });
+            self.faults.push(Fault { time_base: TimeBase::Start, at_ns, kind });
         }
     }
 
-    fn start_fault(&self, random: &mut Rng) -> FaultKind {
+    fn random_startup_fault(&self, random: &mut Rng) -> FaultKind {
         let host = self.pair.random_host(random);
         let (direction, backup) = (self.pair.direction_from(host), self.pair.backup);
         let for_ns = random.log_between(MS, 300 * MS);
         match random.below(100) {
             0..20 => {
-                let (effects, power) = (random.below(6), random.chance(500));
-                FaultKind::Crash { host, effects, power_loss: power, restart_ns: None }
+                let (effects, power_loss) = (random.below(6), random.chance(500));
+                FaultKind::Crash { host, effects, power_loss: power_loss, restart_ns: None }
             }
             20..28 => FaultKind::Pause { host, for_ns },
             28..38 => FaultKind::Cut { direction, for_ns },
             38..42 => FaultKind::Partition { for_ns },
-            42..47 => FaultKind::Reset { host, other_after_ns: random.log_between(US, 50 * MS) },
+            42..47 => FaultKind::ConnectionReset { host, other_after_ns: random.log_between(US, 50 * MS) },
             47..50 => FaultKind::Corrupt { direction },
             50..62 => FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) },
             62..68 => FaultKind::ArbiterDown { for_ns },
@@ -67,9 +68,9 @@ impl Plan {
 
 fn is_permanent(fault: &Fault) -> bool {
     match fault.kind {
-        FaultKind::NetCut { for_ns, .. } | FaultKind::Partition { for_ns } | FaultKind::Disk { for_ns, .. } => {
-            for_ns == FOREVER_NS
-        }
+        FaultKind::ClientNetworkCut { for_ns, .. }
+        | FaultKind::Partition { for_ns }
+        | FaultKind::Disk { for_ns, .. } => for_ns == FOREVER_NS,
         _ => false,
     }
 }

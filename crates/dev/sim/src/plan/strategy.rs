@@ -16,7 +16,8 @@ const fn at_least_one(number: u32) -> NonZeroU32 {
 pub enum StrategyKind {
     /// The backup replays the primary's execution.
     Lockstep,
-    /// Inputs are delivered at epoch boundaries.
+    /// The backup replays the primary's execution, and inputs are delivered only at fixed instruction intervals
+    /// (epochs).
     Epoch,
     /// The backup applies checkpoints.
     Checkpoint,
@@ -25,9 +26,9 @@ pub enum StrategyKind {
 /// Returns the seed's strategy: epochs for 2 of 16 seeds, checkpoints for 3, and lockstep for the rest.
 pub(super) fn for_seed(seed: u64) -> Strategy {
     match seed % 16 {
-        7 => epochs(false),
-        11 => epochs(true),
-        3 | 9 | 14 => checkpoints(seed),
+        7 => epoch_strategy(false),
+        11 => epoch_strategy(true),
+        3 | 9 | 14 => checkpoint_strategy(seed),
         _ => Strategy::Lockstep,
     }
 }
@@ -36,27 +37,27 @@ pub(super) fn for_seed(seed: u64) -> Strategy {
 pub(super) fn for_kind(kind: StrategyKind, seed: u64) -> Strategy {
     match kind {
         StrategyKind::Lockstep => Strategy::Lockstep,
-        StrategyKind::Epoch => epochs(seed.is_multiple_of(2)),
-        StrategyKind::Checkpoint => checkpoints(seed),
+        StrategyKind::Epoch => epoch_strategy(seed.is_multiple_of(2)),
+        StrategyKind::Checkpoint => checkpoint_strategy(seed),
     }
 }
 
 /// Uses epochs of about 1 ms, or 10 ms if the VM waits at each boundary.
-fn epochs(wait: bool) -> Strategy {
+fn epoch_strategy(wait: bool) -> Strategy {
     let steps = at_least_one(if wait { 1_000_000 } else { 100_000 });
     Strategy::Epoch(EpochConfig { steps, wait })
 }
 
 /// Uses a very short, a short or a long interval. The long one leaves much to replay at a takeover.
-fn checkpoints(seed: u64) -> Strategy {
+fn checkpoint_strategy(seed: u64) -> Strategy {
     let every_ms = [2, 20, 200][(seed / 16 % 3) as usize];
     Strategy::Checkpoint(CheckpointConfig { every_ms: at_least_one(every_ms), cold: false })
 }
 
 impl super::Plan {
-    /// Returns whether a checkpoint backup has CPU time to replay: in half of the seeds, during one period in
-    /// three. The periods are not aligned with the checkpoint intervals, so checkpoints arrive at arbitrary
-    /// replay positions.
+    /// Returns whether a checkpoint backup has spare CPU time to replay the log at `at_ns`. In half of the seeds it
+    /// never has; in the others it has during one period in three. The periods are not aligned with the checkpoint
+    /// intervals, so checkpoints arrive at arbitrary replay positions.
     pub(crate) fn backup_may_replay_at(&self, at_ns: u64) -> bool {
         let period_ns = [700_000, 13_000_000][(self.seed / 96 % 2) as usize];
         self.seed / 48 % 2 == 1 && (at_ns / period_ns).is_multiple_of(3)

@@ -12,7 +12,7 @@ use pollux_api::spec::Riscv;
 use pollux_codec::orbit::TaskStatus;
 use pollux_machine::CowSnapshot;
 use pollux_replay::isolated::IsolatedVm;
-use pollux_riscv::{Boot, Computer, Config};
+use pollux_riscv::{Boot, Config, RiscvMachine};
 use pollux_types::{ConsoleId, SlotId};
 use std::any::Any;
 
@@ -30,10 +30,10 @@ pub(super) fn runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
 
 /// Takes the machine out of the forked replica, and enters the sandbox.
 fn isolate(machine: &mut AnyMachine, riscv: &Riscv) -> Result<IsolatedVm<ReadOnlyDisks>> {
-    let riscv_machine: &mut Computer =
+    let riscv_machine: &mut RiscvMachine =
         (&mut **machine as &mut dyn Any).downcast_mut().context("not a RISC-V machine")?;
     let dummy_boot = Boot::Firmware { image: &[0; 4], kernel: None, initrd: None, command_line: "" };
-    let placeholder = Computer::new(&Config { ram_bytes: 4 << 20, ..Config::default() }, dummy_boot);
+    let placeholder = RiscvMachine::new(&Config { ram_bytes: 4 << 20, ..Config::default() }, dummy_boot);
     let mut machine = std::mem::replace(riscv_machine, placeholder.map_err(|error| anyhow!("{error}"))?);
     // The child does not inherit the translated code. Dropping the engine would trigger copy-on-write of its
     // pages, which costs half the run time of a short task.

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{DiskMode, Machine as MachineSpec, OnExit, Riscv};
 use pollux_machine::{MachineLayout, MemorySource, Restore};
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig, OnPanic, OnReset};
+use pollux_riscv::{Boot, Config, DeviceConfig, OnPanic, OnReset, RiscvMachine};
 use pollux_types::{ConsoleId, SlotId};
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,7 @@ impl MachineFactory for Riscv {
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
         let engine_choice = self.engine;
-        AnyBuilder::new(Computer::builder(memory), move |mut riscv_machine| {
+        AnyBuilder::new(RiscvMachine::builder(memory), move |mut riscv_machine| {
             riscv_machine.set_engine(engine::create(engine_choice)?);
             Ok(Box::new(riscv_machine))
         })
@@ -68,7 +68,7 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
         DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
     });
     let nets = spec.nets.iter().enumerate().map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
-    let other_devices = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::Orbit)];
+    let other_devices = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::OrbitPort)];
     Ok(Config {
         ram_bytes: spec.memory_bytes(),
         harts: riscv.cpus,
@@ -80,7 +80,7 @@ fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
     })
 }
 
-fn cold_boot(riscv: &Riscv, config: &Config) -> Result<Computer> {
+fn cold_boot(riscv: &Riscv, config: &Config) -> Result<RiscvMachine> {
     let read =
         |path: &Option<PathBuf>, description| path.as_deref().map(|path| read_boot_file(path, description)).transpose();
     let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
@@ -91,11 +91,11 @@ fn cold_boot(riscv: &Riscv, config: &Config) -> Result<Computer> {
         (None, Some(image)) => Boot::Kernel { image, initrd, command_line },
         (None, None) => bail!("cannot start the machine: it has neither a kernel nor firmware"),
     };
-    Computer::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
+    RiscvMachine::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
 }
 
 /// Restores the machine from a snapshot. Fails if the specification describes a different machine.
-fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
+fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<RiscvMachine> {
     let riscv_machine = recording::load_snapshot(path)?;
     let found = riscv_machine.config();
     let devices = |config: &Config| {
@@ -123,7 +123,7 @@ fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<Computer> {
     Ok(riscv_machine)
 }
 
-impl HostedMachine for Computer {
+impl HostedMachine for RiscvMachine {
     fn layout(&self) -> MachineLayout {
         Restore::layout(self)
     }
@@ -137,7 +137,7 @@ impl HostedMachine for Computer {
     }
 
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
-        let slot = self.config().devices.iter().position(|device| *device == DeviceConfig::Orbit)?;
+        let slot = self.config().devices.iter().position(|device| *device == DeviceConfig::OrbitPort)?;
         let (port, MachineSpec::Riscv(riscv)) = (ConsoleId::Virtio(slot as SlotId), &spec.machine) else {
             return None;
         };

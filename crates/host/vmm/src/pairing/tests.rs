@@ -14,7 +14,7 @@ use pollux_protocol::ClaimResult;
 use pollux_protocol::pairing::disks::check_disks;
 use pollux_protocol::pairing::{HANDSHAKE_TIMEOUT_NS, OfferedDisk};
 use pollux_replica::Event;
-use pollux_riscv::{Boot, Computer, Config, DeviceConfig};
+use pollux_riscv::{Boot, Config, DeviceConfig, RiscvMachine};
 use pollux_types::{Generation, SlotId};
 use std::net::{TcpListener, TcpStream};
 use std::slice::from_ref;
@@ -39,7 +39,7 @@ fn hello(ram_bytes: u64, snapshot_bytes: u64) -> Hello {
         heartbeat_ns: 1,
         failure_ns: 2,
         snapshot_bytes,
-        machine: machine_name(Computer::KIND),
+        machine: machine_name(RiscvMachine::KIND),
         spec: Vec::new(),
     }
 }
@@ -94,8 +94,8 @@ impl PrimaryHost for FakePrimary {
 /// A backup host with the given disks.
 struct FakeBackup(Vec<LocalDisk>);
 
-fn machine_builder() -> (<Computer as Restore>::Builder, &'static str, fn(&Computer) -> MachineLayout) {
-    (Computer::builder(Box::new(HeapMemory)), Computer::KIND, Computer::layout)
+fn machine_builder() -> (<RiscvMachine as Restore>::Builder, &'static str, fn(&RiscvMachine) -> MachineLayout) {
+    (RiscvMachine::builder(Box::new(HeapMemory)), RiscvMachine::KIND, RiscvMachine::layout)
 }
 
 /// Sends the snapshot of a machine that is not running.
@@ -144,7 +144,7 @@ fn run_primary(
 ) -> (Result<(), PairingError>, FakePrimary) {
     let image = 0x0000_006fu32.to_le_bytes();
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-    let mut machine = Computer::new(&config(read_only), boot).expect("create the machine");
+    let mut machine = RiscvMachine::new(&config(read_only), boot).expect("create the machine");
     let mut snapshot = SnapshotChunks::new(&mut machine);
     let OfferedDisk { slot, shared, bytes, content_hash } = disk;
     let disks = vec![DiskInfo { slot, shared, bytes, content_hash }];
@@ -168,7 +168,7 @@ fn run_pairing(
     std::thread::scope(|scope| {
         let backup = scope.spawn(|| {
             let mut session = authenticate_with(backup_end, Some(SECRET))?;
-            let mut machine: Computer =
+            let mut machine: RiscvMachine =
                 session.receive_machine(&mut FakeBackup(vec![local_disk.clone()]), machine_builder(), &stop)?;
             session.ready(&mut machine, setup_result, &stop).map(|_| ())
         });
@@ -254,7 +254,7 @@ fn oversized_snapshot_is_rejected_before_transfer() {
 
 #[test]
 fn different_machine_kind_or_version_is_rejected() {
-    let local = machine_name(Computer::KIND);
+    let local = machine_name(RiscvMachine::KIND);
     for remote in ["pico-x86-64.2", "riscv-virt.1", LEGACY_MACHINE_NAME] {
         let response = refusal_for(Hello { machine: remote.into(), ..hello(16 << 20, 17 << 20) });
         let WireMessage::Refuse { reason } = response else { panic!("{}", response.name()) };

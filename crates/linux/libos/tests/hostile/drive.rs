@@ -271,7 +271,7 @@ fn starts_with_corrupt_elf(mutations: &[u8]) -> bool {
     // Add a `PT_INTERP` segment with the offset and length of its path.
     (main[56], main[120], main[128], main[152]) = (2, 3, 240, 4);
     main[240..243].copy_from_slice(b"/ld");
-    let headers = tar::damaged([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
+    let headers = tar::corrupt([&main[..HEADERS], &interpreter[..HEADERS]].concat(), mutations);
     main[..HEADERS].copy_from_slice(&headers[..HEADERS]);
     interpreter[..HEADERS].copy_from_slice(&headers[HEADERS..]);
     let root = [tar::entry("program", b'0', "", &main), tar::entry("ld", b'0', "", &interpreter)];
@@ -281,7 +281,7 @@ fn starts_with_corrupt_elf(mutations: &[u8]) -> bool {
 /// Corrupts link, address and route dumps and a link query by name. Returns whether netlink responds.
 fn responds_to_corrupt_netlink(mutations: &[u8]) -> bool {
     let request = |(kind, dumps)| [&[40, 0, 0, 0, kind, 0, 5, dumps][..], &[0; 24], b"\x07\0\x03\0lo\0\0"].concat();
-    let requests = tar::damaged([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), mutations);
+    let requests = tar::corrupt([(18, 3), (22, 3), (26, 3), (18, 0)].map(request).concat(), mutations);
     let mut guest = Guest::start(root_image()).expect("start the guest");
     let scratch = guest.stack_pointer() - PAGE;
     guest.write_memory(scratch, &requests);
@@ -296,8 +296,9 @@ fn responds_to_corrupt_netlink(mutations: &[u8]) -> bool {
 pub(crate) fn check(bytes: &[u8]) -> bool {
     let Some((first, rest)) = bytes.split_first() else { return false };
     match first % 8 {
-        1 => Guest::start([root_image(), tar::sealed(rest.to_vec())].concat()).is_some(),
-        3 => Guest::start([root_image(), tar::sealed(tar::damaged(tar::all_kinds(), rest))].concat()).is_some(),
+        1 => Guest::start([root_image(), tar::fix_checksums(rest.to_vec())].concat()).is_some(),
+        3 => Guest::start([root_image(), tar::fix_checksums(tar::corrupt(tar::sample_archive(), rest))].concat())
+            .is_some(),
         5 => starts_with_corrupt_elf(rest),
         7 => responds_to_corrupt_netlink(rest),
         _ => {

@@ -21,7 +21,7 @@ impl Asm {
     }
 
     /// `ucomis` (quiet) or `comis`.
-    pub(crate) fn compare(&mut self, quiet: bool, double: bool, a: Xmm, b: impl IntoXmmRm) {
+    pub(crate) fn compare_float(&mut self, quiet: bool, double: bool, a: Xmm, b: impl IntoXmmRm) {
         let opcode = if quiet { 0x2e } else { 0x2f };
         self.encode(if double { 0x66 } else { 0 }, Width::D, &[0x0f, opcode], a.0, b.rm(), false);
     }
@@ -66,7 +66,7 @@ impl Asm {
     }
 
     /// `to = upper half of to`.
-    pub(crate) fn upper_half(&mut self, to: Xmm) {
+    pub(crate) fn move_high_qword_to_low(&mut self, to: Xmm) {
         self.encode(0x66, Width::D, &[0x0f, 0x73], 3, Rm::R(Reg(to.0)), false);
         self.byte(8);
     }
@@ -104,7 +104,7 @@ impl Asm {
     }
 
     /// Stores or loads MXCSR.
-    pub(crate) fn mxcsr(&mut self, store: bool, mem: Mem) {
+    pub(crate) fn store_or_load_mxcsr(&mut self, store: bool, mem: Mem) {
         self.encode(0, Width::D, &[0x0f, 0xae], if store { 3 } else { 2 }, mem.into(), false);
     }
 }

@@ -232,7 +232,7 @@ impl Asm {
             return self.byte(0xc0 | reg << 3 | direct.0 & 7);
         };
         // A base of rbp or r13 requires a displacement. A base of rsp or r12 requires a SIB byte.
-        let size = if disp == 0 && base.0 & 7 != 5 {
+        let mod_bits = if disp == 0 && base.0 & 7 != 5 {
             0
         } else if i8::try_from(disp).is_ok() {
             0x40
@@ -242,16 +242,16 @@ impl Asm {
         match index {
             Some((index, scale)) => {
                 debug_assert!(index != RSP, "rsp cannot be an index");
-                self.byte(size | reg << 3 | 4);
+                self.byte(mod_bits | reg << 3 | 4);
                 self.byte(scale << 6 | (index.0 & 7) << 3 | base.0 & 7);
             }
             None if base.0 & 7 == 4 => {
-                self.byte(size | reg << 3 | 4);
+                self.byte(mod_bits | reg << 3 | 4);
                 self.byte(0x20 | base.0 & 7);
             }
-            None => self.byte(size | reg << 3 | base.0 & 7),
+            None => self.byte(mod_bits | reg << 3 | base.0 & 7),
         }
-        match size {
+        match mod_bits {
             0x40 => self.byte(disp as u8),
             0x80 => self.dword(disp),
             _ => {}
@@ -392,7 +392,7 @@ impl Asm {
     }
 
     /// Sign-extends rax into rdx (cqo), or eax into edx (cdq).
-    pub(crate) fn sign_into_rdx(&mut self, width: Width) {
+    pub(crate) fn sign_extend_into_rdx(&mut self, width: Width) {
         if width == Width::Q {
             self.byte(0x48);
         }
@@ -400,7 +400,7 @@ impl Asm {
     }
 
     /// Sets all 64 bits of `to` to 1 if the condition holds, else to 0.
-    pub(crate) fn set(&mut self, cond: Cond, to: Reg) {
+    pub(crate) fn setcc(&mut self, cond: Cond, to: Reg) {
         self.encode(0, Width::D, &[0x0f, 0x90 | cond as u8], 0, to.into(), true);
         self.load_extended(1, false, to, to.into());
     }
@@ -466,11 +466,12 @@ impl Asm {
 
     /// Binds a jump to `target`, an offset in code memory.
     pub(crate) fn bind(&mut self, fixup: Fixup, target: u32) {
-        let (finished, first) = &mut self.previous_section;
-        let here = fixup.0.checked_sub(self.base).filter(|&position| (position as usize) < self.bytes.len());
-        let (bytes, position) = match here {
+        let (finished, finished_base) = &mut self.previous_section;
+        let position_in_current =
+            fixup.0.checked_sub(self.base).filter(|&position| (position as usize) < self.bytes.len());
+        let (bytes, position) = match position_in_current {
             Some(position) => (&mut self.bytes, position as usize),
-            None => (finished, (fixup.0 - *first) as usize),
+            None => (finished, (fixup.0 - *finished_base) as usize),
         };
         if let Some(bytes) = bytes.get_mut(position..position + 4) {
             bytes.copy_from_slice(&displacement(fixup.0, target));

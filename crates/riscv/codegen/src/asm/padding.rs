@@ -1,4 +1,4 @@
-//! Code alignment.
+//! Aligns generated code by padding it with multi-byte NOPs.
 
 use super::Asm;
 

@@ -58,7 +58,7 @@ fn encodes_integer_instructions() {
         asm.load_extended(1, true, R10, RSI.into());
         asm.load_extended(2, false, RBX, at(R14, 0).into());
         asm.load_extended(4, true, R11, RDI.into());
-        asm.set(Cond::B, RDI);
+        asm.setcc(Cond::B, RDI);
         asm.cmov(Cond::G, Width::Q, R8, at(RBP, -8));
         asm.unary(Unary::Idiv, Width::Q, R9);
         asm.imul(Width::D, R13, RSI);
@@ -103,8 +103,8 @@ fn encodes_vector_instructions() {
     let text = disassemble(|asm| {
         asm.sse(0x58, true, Xmm(9), Xmm(15));
         asm.sse(0x59, false, Xmm(2), at(R12, 16));
-        asm.compare(true, true, Xmm(8), Xmm(8));
-        asm.compare(false, false, Xmm(1), Xmm(12));
+        asm.compare_float(true, true, Xmm(8), Xmm(8));
+        asm.compare_float(false, false, Xmm(1), Xmm(12));
         asm.store_xmm(true, at(RBP, 256), Xmm(13));
         asm.convert_from_int(true, Width::Q, Xmm(14), R10);
         asm.convert_to_int(false, true, Width::Q, R11, Xmm(9));
@@ -116,10 +116,10 @@ fn encodes_vector_instructions() {
         asm.bits_to_xmm(Xmm(1), R12.into());
         asm.bits_to_xmm(Xmm(9), at(RBP, 8).into());
         asm.carryless_multiply(Xmm(10), Xmm(3));
-        asm.upper_half(Xmm(8));
+        asm.move_high_qword_to_low(Xmm(8));
         asm.bits_from_xmm(R8, Xmm(1));
-        asm.mxcsr(true, at(RBP, -80));
-        asm.mxcsr(false, at(RBP, -72));
+        asm.store_or_load_mxcsr(true, at(RBP, -80));
+        asm.store_or_load_mxcsr(false, at(RBP, -72));
     });
     let expected = [
         "addsd %xmm15,%xmm9",

@@ -1,18 +1,18 @@
 //! Groups a block's memory accesses so that they share one address check.
 //!
-//! Accesses through an unchanged base register are usually close together, as in a stack frame or a struct.
-//! The first (the *leader*) checks that all are aligned and in one page, and the *followers* skip their
-//! checks. The interpreter may change address translation, so a step inside a group does not resume the
-//! block. A group never spans an instruction that may revoke a permission.
+//! Accesses through an unchanged base register are usually close together, as in a stack frame or a struct. The first
+//! (the *leader*) checks that all are aligned and in one page, and the *followers* skip their checks. The interpreter
+//! may change address translation, so the block does not resume after a fallback to the interpreter inside a group. A
+//! group never spans an instruction that may revoke a permission.
 
 use super::DecodedInst;
-use super::native::{is_atomic, may_change_permissions};
+use super::classify::{is_atomic_or_cbo_zero, may_change_permissions};
 use super::registers::dest_register;
 use alloc::vec;
 use alloc::vec::Vec;
 use pollux_isa::{Inst, Opcode as Op};
 
-/// Small enough that a group rarely crosses a page boundary.
+/// Maximum distance in bytes between a group's accesses. Small enough that a group rarely crosses a page boundary.
 const MAX_GROUP_SPAN: i32 = 1024;
 /// Upper bound on the bytes that one check covers, including alignment.
 pub(crate) const MAX_GROUP_BYTES: i32 = MAX_GROUP_SPAN + 16;
@@ -51,7 +51,7 @@ struct Access {
     store: bool,
 }
 
-fn access(inst: Inst) -> Option<Access> {
+fn memory_access(inst: Inst) -> Option<Access> {
     let (bytes, store) = match inst.opcode {
         Op::Lb | Op::Lbu => (1, false),
         Op::Lh | Op::Lhu => (2, false),
@@ -106,11 +106,12 @@ impl Group {
     }
 }
 
-/// Shares checks among the instructions of a block. `is_step` says which instructions are always interpreted.
-pub(crate) fn share_checks(insts: &[DecodedInst], is_step: &dyn Fn(Inst) -> bool) -> Vec<CheckPlan> {
+/// Shares checks among the instructions of a block. `is_interpreted` selects the instructions that are always
+/// interpreted.
+pub(crate) fn share_checks(insts: &[DecodedInst], is_interpreted: &dyn Fn(Inst) -> bool) -> Vec<CheckPlan> {
     let mut checks = vec![CheckPlan::OWN; insts.len()];
     for leader in 0..insts.len() {
-        let Some(first) = access(insts[leader].inst) else { continue };
+        let Some(first) = memory_access(insts[leader].inst) else { continue };
         if checks[leader].check != AddressCheck::Own {
             continue;
         }
@@ -118,11 +119,11 @@ pub(crate) fn share_checks(insts: &[DecodedInst], is_step: &dyn Fn(Inst) -> bool
         let mut followers: Vec<usize> = Vec::new();
         if dest_register(insts[leader].inst) != Some(first.base) {
             for (next, &DecodedInst { inst, .. }) in insts.iter().enumerate().skip(leader + 1) {
-                let ends = is_step(inst) || may_change_permissions(inst);
-                if ends || (is_atomic(inst.opcode) && inst.rs1 == first.base) {
+                let ends_group = is_interpreted(inst) || may_change_permissions(inst);
+                if ends_group || (is_atomic_or_cbo_zero(inst.opcode) && inst.rs1 == first.base) {
                     break;
                 }
-                if let Some(access) = access(inst)
+                if let Some(access) = memory_access(inst)
                     && access.base == first.base
                 {
                     if !group.try_add(access) {
@@ -139,7 +140,7 @@ pub(crate) fn share_checks(insts: &[DecodedInst], is_step: &dyn Fn(Inst) -> bool
         if let Some(&last) = followers.last() {
             checks[leader].check = group.check();
             followers.into_iter().for_each(|next| checks[next].check = AddressCheck::Follower { store: group.store });
-            checks[leader..last].iter_mut().for_each(|one| one.in_check_group = true);
+            checks[leader..last].iter_mut().for_each(|plan| plan.in_check_group = true);
         }
     }
     checks
@@ -154,7 +155,7 @@ mod tests {
     }
 
     fn checks(insts: &[DecodedInst]) -> Vec<AddressCheck> {
-        share_checks(insts, &|inst| inst.opcode == Op::Csrrw).iter().map(|one| one.check).collect()
+        share_checks(insts, &|inst| inst.opcode == Op::Csrrw).iter().map(|plan| plan.check).collect()
     }
 
     #[test]

@@ -1,15 +1,16 @@
 //! Decodes basic blocks from a page.
 //!
-//! An instruction that crosses into the next page forms its own block. The page tables determine the next
-//! page, and a write to it does not invalidate this one. Such a block therefore verifies the next page on
-//! every execution.
+//! An instruction that crosses into the next page forms its own block. The page tables can remap the next page, and a
+//! write to the next page does not invalidate the translations of the current one. Such a block therefore verifies the
+//! next page on every execution.
 
-use super::native::{is_branch, is_cheap};
+use super::classify::{is_branch, is_cheap};
 use super::{DecodedInst, LAST_HALFWORD, PAGE_BYTES, Terminator};
 use alloc::vec::Vec;
 use pollux_isa::{Opcode as Op, decode, decode_compressed, is_compressed};
 
-/// Bounds how much is interpreted when a block exceeds the budget before an interrupt, and fits in a byte.
+/// Maximum instructions per block. A block that exceeds the remaining instruction budget is interpreted, so this bounds
+/// that work. The value must fit in a byte.
 const MAX_BLOCK_INSTRUCTIONS: usize = 100;
 /// The most instructions worth executing speculatively to avoid a branch.
 const MAX_SKIPPED_INSTRUCTIONS: usize = 3;
@@ -17,12 +18,12 @@ const MAX_SKIPPED_INSTRUCTIONS: usize = 3;
 /// The page that follows the translated page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NextPage {
-    /// The machine's index of the decoded page.
+    /// The page's index in the machine's decode cache.
     pub page: u32,
     /// The page's offset in RAM.
     pub ram_offset: u64,
-    /// Its first halfword.
-    pub half: u16,
+    /// The page's first halfword.
+    pub first_halfword: u16,
 }
 
 /// The guest code to translate.
@@ -58,37 +59,43 @@ impl PageSource<'_> {
     }
 
     /// Returns the page-crossing instruction, if it can be translated.
-    pub(crate) fn straddling(&self) -> Option<(DecodedInst, NextPage)> {
+    pub(crate) fn page_crossing_inst(&self) -> Option<(DecodedInst, NextPage)> {
         let next_page = self.next_page?;
         let low = self.halfword(LAST_HALFWORD).filter(|low| !is_compressed(*low))?;
-        let inst = decode(u32::from(low) | u32::from(next_page.half) << 16)?;
-        let ends = matches!(inst.opcode, Op::Ecall | Op::Ebreak | Op::Mret | Op::Sret | Op::Wfi);
-        (!ends).then_some((DecodedInst { inst, offset: LAST_HALFWORD }, next_page))
+        let inst = decode(u32::from(low) | u32::from(next_page.first_halfword) << 16)?;
+        let is_terminator = matches!(inst.opcode, Op::Ecall | Op::Ebreak | Op::Mret | Op::Sret | Op::Wfi);
+        (!is_terminator).then_some((DecodedInst { inst, offset: LAST_HALFWORD }, next_page))
     }
 
     /// Returns the instructions that `branch` skips, if they are few and cheap and all write the same
     /// register.
-    fn skipped(&self, branch: DecodedInst) -> Option<Vec<DecodedInst>> {
+    fn skipped_insts(&self, branch: DecodedInst) -> Option<Vec<DecodedInst>> {
         let target = branch.target();
         let mut skipped: Vec<DecodedInst> = Vec::new();
-        let mut at = branch.next();
+        let mut at = branch.next_offset();
         while i32::from(at) < target && target < i32::from(PAGE_BYTES) && skipped.len() < MAX_SKIPPED_INSTRUCTIONS {
             let decoded = self.decode_at(at).ok()?;
             if !is_cheap(decoded.inst) || skipped.first().is_some_and(|first| first.inst.rd != decoded.inst.rd) {
                 return None;
             }
             skipped.push(decoded);
-            at = decoded.next();
+            at = decoded.next_offset();
         }
         (i32::from(at) == target && !skipped.is_empty()).then_some(skipped)
     }
 
-    /// Decodes the block at `offset` and returns its instructions, terminator and end offset. Stops at any
-    /// block start for which `is_known` holds.
-    pub(crate) fn block(&self, mut offset: u16, is_known: &dyn Fn(u16) -> bool) -> (Vec<DecodedInst>, Terminator, u16) {
+    /// Decodes the block at `offset` and returns its instructions, terminator and end offset. Stops at any offset for
+    /// which `is_block_start` holds.
+    pub(crate) fn decode_block(
+        &self,
+        mut offset: u16,
+        is_block_start: &dyn Fn(u16) -> bool,
+    ) -> (Vec<DecodedInst>, Terminator, u16) {
         let mut insts = Vec::new();
         loop {
-            if offset >= PAGE_BYTES || insts.len() >= MAX_BLOCK_INSTRUCTIONS || (!insts.is_empty() && is_known(offset))
+            if offset >= PAGE_BYTES
+                || insts.len() >= MAX_BLOCK_INSTRUCTIONS
+                || (!insts.is_empty() && is_block_start(offset))
             {
                 return (insts, Terminator::FallThrough, offset);
             }
@@ -98,29 +105,29 @@ impl PageSource<'_> {
                     return (insts, Terminator::FallThrough, offset);
                 }
                 Err(len) => {
-                    return (insts, Terminator::Step { offset, len, opcode: None }, offset + len);
+                    return (insts, Terminator::Interpreted { offset, len, opcode: None }, offset + len);
                 }
             };
             let inst = decoded.inst;
             match inst.opcode {
-                Op::Jal | Op::Jalr => return (insts, Terminator::Jump(decoded), decoded.next()),
-                opcode if is_branch(opcode) => match self.skipped(decoded) {
+                Op::Jal | Op::Jalr => return (insts, Terminator::Jump(decoded), decoded.next_offset()),
+                opcode if is_branch(opcode) => match self.skipped_insts(decoded) {
                     Some(skipped) => {
                         insts.push(decoded);
                         insts.extend(skipped);
                         offset += inst.imm as u16;
                         continue;
                     }
-                    None => return (insts, Terminator::Jump(decoded), decoded.next()),
+                    None => return (insts, Terminator::Jump(decoded), decoded.next_offset()),
                 },
                 Op::Ecall | Op::Ebreak | Op::Mret | Op::Sret | Op::Wfi => {
                     let len = u16::from(inst.len);
-                    let end = Terminator::Step { offset, len, opcode: Some(inst.opcode) };
-                    return (insts, end, decoded.next());
+                    let terminator = Terminator::Interpreted { offset, len, opcode: Some(inst.opcode) };
+                    return (insts, terminator, decoded.next_offset());
                 }
                 _ => insts.push(decoded),
             }
-            offset = decoded.next();
+            offset = decoded.next_offset();
         }
     }
 }

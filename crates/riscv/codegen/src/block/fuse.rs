@@ -43,13 +43,13 @@ pub(crate) fn fuse(first: DecodedInst, second: DecodedInst) -> Option<Fused> {
             let from_page = i64::from(a.imm) + i64::from(first.offset) + i64::from(b.imm);
             i32::try_from(from_page).ok().map(|offset| Fused::Address { rd, offset })
         }
-        (Op::Slli, Op::Srli | Op::Srai) => extension(a, b),
+        (Op::Slli, Op::Srli | Op::Srai) => fuse_extension(a, b),
         _ => None,
     }
 }
 
 /// Fuses a left and a right shift into an extension with an optional shift.
-fn extension(left: Inst, right: Inst) -> Option<Fused> {
+fn fuse_extension(left: Inst, right: Inst) -> Option<Fused> {
     let (left_shift, right_shift) = (left.imm & 63, right.imm & 63);
     let bytes = match left_shift {
         56 => 1,

@@ -2,7 +2,7 @@
 //!
 //! `find` decodes blocks and `plan` builds a [`Block`] for each, using these analyses:
 //!
-//! - `native`: which instructions are translated rather than interpreted.
+//! - `classify`: which instructions are translated rather than interpreted.
 //! - `registers`: host register allocation.
 //! - `checks`: address checks shared between accesses.
 //! - `locality`: whether a block is likely to access few pages.
@@ -11,10 +11,10 @@
 //! Plans are immutable input to `emit`.
 
 pub(crate) mod checks;
+pub(crate) mod classify;
 pub(crate) mod find;
 pub(crate) mod fuse;
 pub(crate) mod locality;
-pub(crate) mod native;
 pub(crate) mod plan;
 pub(crate) mod registers;
 
@@ -40,7 +40,7 @@ pub(crate) struct DecodedInst {
 
 impl DecodedInst {
     /// Returns the offset of the next instruction.
-    pub(crate) fn next(self) -> u16 {
+    pub(crate) fn next_offset(self) -> u16 {
         self.offset + u16::from(self.inst.len)
     }
 
@@ -55,15 +55,15 @@ impl DecodedInst {
 pub(crate) struct Block {
     /// The page offset of the first instruction.
     pub(crate) offset: u16,
-    /// One past its last byte, in this page.
+    /// The page offset just past the block's last byte, at most the page size.
     pub(crate) end: u16,
-    /// The number of instructions charged to the budget.
-    pub(crate) steps: u16,
+    /// The number of instructions, which the block subtracts from the instruction budget.
+    pub(crate) inst_count: u16,
     /// For a page-crossing instruction, the expected state of the next page.
     pub(crate) next_page: Option<NextPage>,
     pub(crate) ops: Vec<BlockOp>,
     pub(crate) terminator: Terminator,
-    pub(crate) next: Successor,
+    pub(crate) successor: Successor,
     pub(crate) allocation: Allocation,
     /// Whether the final branch targets this block.
     pub(crate) is_self_loop: bool,
@@ -78,14 +78,14 @@ pub(crate) enum BlockOp {
     /// Two fused instructions.
     Fused(Fused),
     /// A branch over a few instructions that all write the `rd` of `first`, emitted as a conditional move.
-    Select { branch: Inst, first: Inst, skipped: Vec<BlockOp>, instructions: u8 },
+    ConditionalMove { branch: Inst, first: Inst, skipped: Vec<BlockOp>, instructions: u8 },
 }
 
 /// One instruction of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PlannedInst {
-    pub(crate) place: DecodedInst,
-    pub(crate) kind: Execution,
+    pub(crate) decoded: DecodedInst,
+    pub(crate) execution: Execution,
     /// The number of instructions from this one to the end of the block.
     pub(crate) unexecuted: u16,
     pub(crate) check: AddressCheck,
@@ -95,10 +95,10 @@ pub(crate) struct PlannedInst {
 
 impl PlannedInst {
     /// Returns the information that the slow path passes to the interpreter.
-    pub(crate) fn info(self) -> StepInfo {
+    pub(crate) fn step_info(self) -> StepInfo {
         StepInfo {
-            offset: self.place.offset,
-            len: u16::from(self.place.inst.len),
+            offset: self.decoded.offset,
+            len: u16::from(self.decoded.inst.len),
             unexecuted: self.unexecuted,
             needs_float: false,
             can_resume: true,
@@ -110,10 +110,10 @@ impl PlannedInst {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Execution {
     /// As host code, with a slow path to the interpreter where necessary.
-    Native,
+    Translated,
     /// Always by the interpreter.
-    Step,
-    /// Not at all: fences (there is one thread) and computations into x0.
+    Interpreted,
+    /// Not executed: fences (all harts share one host thread) and computations into x0.
     Nop,
 }
 
@@ -125,18 +125,18 @@ pub(crate) enum Terminator {
     /// At a branch or a jump.
     Jump(DecodedInst),
     /// At an instruction that needs the interpreter and rarely continues sequentially.
-    Step { offset: u16, len: u16, opcode: Option<Opcode> },
+    Interpreted { offset: u16, len: u16, opcode: Option<Opcode> },
 }
 
 /// Where execution continues if no branch is taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Successor {
     /// At the next block of the plan, which starts at this offset.
-    Following(u16),
+    NextInPlan(u16),
     /// At another block of this page.
-    Block(u16),
+    SamePage(u16),
     /// At this offset from the page start, through the jump target table.
-    Far(i32),
+    ViaJumpTable(i32),
     /// At an address that the terminator computes.
     Indirect,
 }

@@ -5,50 +5,50 @@
 //! to other pages use the jump target table, because they depend on the page tables.
 
 use super::checks::{CheckPlan, share_checks};
+use super::classify::{execution_of, is_branch, is_interpreted};
 use super::find::PageSource;
 use super::fuse::fuse;
-use super::locality::{Locality, Loops};
-use super::native::{execution_of, is_branch, is_step};
+use super::locality::{Locality, LoopDetector};
 use super::registers::{Allocation, instructions};
 use super::{Block, BlockOp, DecodedInst, LAST_HALFWORD, PAGE_BYTES, PlannedInst, Successor, Terminator};
 use crate::region::TranslateOptions;
 use alloc::vec::Vec;
 use pollux_isa::Opcode as Op;
 
-/// A soft limit: the last block may exceed it.
+/// Soft limit on the instructions in a region. The last block may exceed it.
 const MAX_REGION_INSTRUCTIONS: usize = 1000;
 
 struct Planner<'a> {
     source: &'a PageSource<'a>,
     options: TranslateOptions,
-    known: &'a dyn Fn(u16) -> Option<u32>,
-    loops: Loops<'a>,
+    translated_block_at: &'a dyn Fn(u16) -> Option<u32>,
+    loops: LoopDetector<'a>,
     blocks: Vec<Block>,
     /// Targets of branches that have no block yet.
     pending: Vec<u16>,
     instructions: usize,
 }
 
-/// Plans the region that starts at `entry`. `known` looks up previously translated blocks.
+/// Plans the region that starts at `entry`. `translated_block_at` looks up previously translated blocks.
 pub(crate) fn plan(
     source: &PageSource<'_>,
     entry: u16,
     options: TranslateOptions,
-    known: &dyn Fn(u16) -> Option<u32>,
+    translated_block_at: &dyn Fn(u16) -> Option<u32>,
 ) -> Vec<Block> {
     let mut planner = Planner {
         source,
         options,
-        known,
-        loops: Loops::new(source),
+        translated_block_at,
+        loops: LoopDetector::new(source),
         blocks: Vec::new(),
         pending: alloc::vec![entry],
         instructions: 0,
     };
     while let Some(offset) = planner.pending.pop() {
         let is_deferred = offset != entry && source.ends_in_next_page(offset);
-        if !planner.is_known(offset) && planner.has_capacity() && !is_deferred {
-            planner.trace(offset);
+        if !planner.has_block_at(offset) && planner.has_capacity() && !is_deferred {
+            planner.plan_trace(offset);
         }
     }
     planner.blocks
@@ -60,16 +60,16 @@ impl Planner<'_> {
     }
 
     /// Returns whether a planned or translated block starts at `offset`.
-    fn is_known(&self, offset: u16) -> bool {
-        self.blocks.iter().any(|block| block.offset == offset) || (self.known)(offset).is_some()
+    fn has_block_at(&self, offset: u16) -> bool {
+        self.blocks.iter().any(|block| block.offset == offset) || (self.translated_block_at)(offset).is_some()
     }
 
     /// Plans a chain of consecutive blocks from `offset`.
-    fn trace(&mut self, mut offset: u16) {
+    fn plan_trace(&mut self, mut offset: u16) {
         loop {
-            let (mut block, end) = self.block(offset);
-            self.instructions += usize::from(block.steps);
-            block.locality = self.loops.locality(offset, block.steps);
+            let (mut block, end) = self.plan_block(offset);
+            self.instructions += usize::from(block.inst_count);
+            block.locality = self.loops.locality(offset, block.inst_count);
             let terminator = block.terminator;
             self.blocks.push(block);
             if let Terminator::Jump(decoded) = terminator
@@ -79,10 +79,10 @@ impl Planner<'_> {
             }
             let next = self.successor(terminator, end);
             if let Some(block) = self.blocks.last_mut() {
-                block.next = next;
+                block.successor = next;
             }
             match next {
-                Successor::Following(target) => offset = target,
+                Successor::NextInPlan(target) => offset = target,
                 _ => return,
             }
         }
@@ -94,27 +94,27 @@ impl Planner<'_> {
             Terminator::Jump(decoded) if decoded.inst.opcode == Op::Jalr => Successor::Indirect,
             Terminator::Jump(decoded) if decoded.inst.opcode == Op::Jal => self.successor_at(decoded.target()),
             Terminator::FallThrough | Terminator::Jump(_) => self.successor_at(end.into()),
-            Terminator::Step { .. } => Successor::Far(end.into()),
+            Terminator::Interpreted { .. } => Successor::ViaJumpTable(end.into()),
         }
     }
 
     /// Returns the successor for a target relative to the page start.
     fn successor_at(&self, target: i32) -> Successor {
         let Some(offset) = u16::try_from(target).ok().filter(|offset| *offset < PAGE_BYTES) else {
-            return Successor::Far(target);
+            return Successor::ViaJumpTable(target);
         };
         // A page-crossing instruction can be decoded only when it executes.
-        if self.is_known(offset) || self.source.ends_in_next_page(offset) || !self.has_capacity() {
-            return Successor::Block(offset);
+        if self.has_block_at(offset) || self.source.ends_in_next_page(offset) || !self.has_capacity() {
+            return Successor::SamePage(offset);
         }
-        Successor::Following(offset)
+        Successor::NextInPlan(offset)
     }
 
     /// Queues a branch target for planning.
     fn queue_branch_target(&mut self, decoded: DecodedInst) {
         if let Ok(target) = u16::try_from(decoded.target())
             && target < PAGE_BYTES
-            && !self.is_known(target)
+            && !self.has_block_at(target)
         {
             self.pending.push(target);
         }
@@ -122,24 +122,24 @@ impl Planner<'_> {
 
     /// Plans the block at `offset`, except for its successor and locality. Also returns its end, which may be
     /// in the next page.
-    fn block(&self, offset: u16) -> (Block, u16) {
+    fn plan_block(&self, offset: u16) -> (Block, u16) {
         if offset == LAST_HALFWORD
-            && let Some(straddling) = self.straddling()
+            && let Some(straddling) = self.page_crossing_block()
         {
             return straddling;
         }
-        let (insts, terminator, end) = self.source.block(offset, &|offset| self.is_known(offset));
-        let steps = insts.len() as u16 + u16::from(terminator != Terminator::FallThrough);
+        let (insts, terminator, end) = self.source.decode_block(offset, &|offset| self.has_block_at(offset));
+        let inst_count = insts.len() as u16 + u16::from(terminator != Terminator::FallThrough);
         let is_self_loop = matches!(terminator, Terminator::Jump(decoded)
             if is_branch(decoded.inst.opcode) && decoded.target() == i32::from(offset));
         let block = Block {
             offset,
             end: end.min(PAGE_BYTES),
-            steps,
+            inst_count,
             next_page: None,
-            ops: self.plan_ops(&insts, steps),
+            ops: self.plan_ops(&insts, inst_count),
             terminator,
-            next: Successor::Indirect,
+            successor: Successor::Indirect,
             allocation: self.allocate(&insts, terminator, is_self_loop),
             is_self_loop,
             locality: Locality::default(),
@@ -148,39 +148,39 @@ impl Planner<'_> {
     }
 
     /// Plans the block of a page-crossing instruction, if it can be translated.
-    fn straddling(&self) -> Option<(Block, u16)> {
-        let (decoded, next_page) = self.source.straddling()?;
+    fn page_crossing_block(&self) -> Option<(Block, u16)> {
+        let (decoded, next_page) = self.source.page_crossing_inst()?;
         let jumps = matches!(decoded.inst.opcode, Op::Jal | Op::Jalr) || is_branch(decoded.inst.opcode);
         let terminator = if jumps { Terminator::Jump(decoded) } else { Terminator::FallThrough };
-        let op = BlockOp::Single(self.planned(decoded, 1, CheckPlan::OWN));
+        let op = BlockOp::Single(self.plan_inst(decoded, 1, CheckPlan::OWN));
         let block = Block {
             offset: LAST_HALFWORD,
             end: PAGE_BYTES,
-            steps: 1,
+            inst_count: 1,
             next_page: Some(next_page),
             ops: if jumps { Vec::new() } else { alloc::vec![op] },
             terminator,
-            next: Successor::Indirect,
+            successor: Successor::Indirect,
             allocation: Allocation::default(),
             is_self_loop: false,
             locality: Locality::default(),
         };
-        Some((block, decoded.next()))
+        Some((block, decoded.next_offset()))
     }
 
-    fn planned(
+    fn plan_inst(
         &self,
         decoded: DecodedInst,
         unexecuted: u16,
         CheckPlan { check, in_check_group }: CheckPlan,
     ) -> PlannedInst {
         let kind = execution_of(decoded.inst, self.options.features);
-        PlannedInst { place: decoded, kind, unexecuted, check, in_check_group }
+        PlannedInst { decoded: decoded, execution: kind, unexecuted, check, in_check_group }
     }
 
     /// Allocates registers. A block with an interpreted instruction keeps the default allocation.
     fn allocate(&self, insts: &[DecodedInst], terminator: Terminator, is_self_loop: bool) -> Allocation {
-        if insts.iter().any(|decoded| is_step(decoded.inst, self.options.features)) {
+        if insts.iter().any(|decoded| is_interpreted(decoded.inst, self.options.features)) {
             return Allocation::default();
         }
         let jump = if let Terminator::Jump(decoded) = terminator { Some(decoded) } else { None };
@@ -188,9 +188,9 @@ impl Planner<'_> {
     }
 
     /// Converts a block's instructions to operations.
-    fn plan_ops(&self, insts: &[DecodedInst], steps: u16) -> Vec<BlockOp> {
+    fn plan_ops(&self, insts: &[DecodedInst], inst_count: u16) -> Vec<BlockOp> {
         let checks = if self.options.share_checks {
-            share_checks(insts, &|inst| is_step(inst, self.options.features))
+            share_checks(insts, &|inst| is_interpreted(inst, self.options.features))
         } else {
             Vec::new()
         };
@@ -200,8 +200,8 @@ impl Planner<'_> {
             match second.and_then(|&second| fuse(insts[at], second)) {
                 Some(fused) => (BlockOp::Fused(fused), 2),
                 None => {
-                    let checked = checks.get(at).copied().unwrap_or(CheckPlan::OWN);
-                    (BlockOp::Single(self.planned(insts[at], steps - at as u16, checked)), 1)
+                    let check_plan = checks.get(at).copied().unwrap_or(CheckPlan::OWN);
+                    (BlockOp::Single(self.plan_inst(insts[at], inst_count - at as u16, check_plan)), 1)
                 }
             }
         };
@@ -225,7 +225,7 @@ impl Planner<'_> {
                 at += instructions;
             }
             if let Some(first) = insts[first..end].first() {
-                ops.push(BlockOp::Select {
+                ops.push(BlockOp::ConditionalMove {
                     branch: decoded.inst,
                     first: first.inst,
                     skipped: skipped_ops,
@@ -259,11 +259,11 @@ mod tests {
     fn computation_into_x0_is_nop() {
         // add zero, a0, a1; lw zero, 0(a0); csrw satp, a0
         let blocks = blocks(&[0x00b5_0033, 0x0005_2003, 0x1805_1073, RETURN]);
-        let kinds = blocks[0].ops.iter().map(|ops| match ops {
-            BlockOp::Single(planned) => Some(planned.kind),
+        let kinds = blocks[0].ops.iter().map(|op| match op {
+            BlockOp::Single(planned) => Some(planned.execution),
             _ => None,
         });
-        assert!(kinds.eq([Some(Execution::Nop), Some(Execution::Native), Some(Execution::Step)]));
+        assert!(kinds.eq([Some(Execution::Nop), Some(Execution::Translated), Some(Execution::Interpreted)]));
     }
 
     #[test]
@@ -271,8 +271,11 @@ mod tests {
         // beq a0, a1, .+12; addi a0, a0, 1; j .-8; ret
         let blocks = blocks(&[0x00b5_0663, 0x0015_0513, 0xff9f_f06f, RETURN]);
         let plan: Vec<(u16, u16, Successor)> =
-            blocks.iter().map(|block| (block.offset, block.steps, block.next)).collect();
-        assert_eq!(plan, [(0, 1, Successor::Following(4)), (4, 2, Successor::Block(0)), (12, 1, Successor::Indirect)]);
+            blocks.iter().map(|block| (block.offset, block.inst_count, block.successor)).collect();
+        assert_eq!(
+            plan,
+            [(0, 1, Successor::NextInPlan(4)), (4, 2, Successor::SamePage(0)), (12, 1, Successor::Indirect)]
+        );
     }
 
     #[test]
@@ -280,6 +283,6 @@ mod tests {
         // addi a0, a0, -1; bnez a0, .-4
         let blocks = blocks(&[0xfff5_0513, 0xfe05_1ee3, RETURN]);
         assert!(blocks[0].is_self_loop && !blocks[1].is_self_loop);
-        assert_eq!(blocks[0].next, Successor::Following(8));
+        assert_eq!(blocks[0].successor, Successor::NextInPlan(8));
     }
 }

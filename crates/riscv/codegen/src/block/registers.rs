@@ -9,7 +9,7 @@
 
 use super::DecodedInst;
 use crate::asm::Reg;
-use crate::state::{PINNED, pinned};
+use crate::state::{PINNED, pinned_host_register};
 use alloc::vec::Vec;
 use pollux_isa::{Format, Inst};
 
@@ -56,7 +56,7 @@ impl Allocation {
         let weight_of = |guest: &u8| weight[usize::from(*guest)];
         let mut pinned_guests: Vec<u8> = PINNED.iter().map(|&(guest, _)| guest).collect();
         pinned_guests.sort_by_key(weight_of);
-        let mut others: Vec<u8> = (1..32).filter(|&guest| pinned(guest).is_none()).collect();
+        let mut others: Vec<u8> = (1..32).filter(|&guest| pinned_host_register(guest).is_none()).collect();
         others.sort_by_key(|guest| -weight_of(guest));
         let mut assignments = Vec::new();
         for (spilled, guest) in pinned_guests.into_iter().zip(others) {
@@ -67,7 +67,7 @@ impl Allocation {
             if gain <= if is_self_loop { 0 } else { cost } {
                 break;
             }
-            let Some(reg) = pinned(spilled) else { break };
+            let Some(reg) = pinned_host_register(spilled) else { break };
             assignments.push(Assignment { reg, spilled, guest, is_written });
         }
         Self { assignments }
@@ -88,7 +88,7 @@ impl Allocation {
                 return None;
             }
         }
-        pinned(guest)
+        pinned_host_register(guest)
     }
 }
 
@@ -118,7 +118,7 @@ pub(crate) fn source_registers(inst: Inst) -> [Option<u8>; 2] {
 /// The integer register that an instruction writes.
 pub(crate) fn dest_register(inst: Inst) -> Option<u8> {
     let format = inst.opcode.info()?.format;
-    let none = matches!(
+    let has_no_integer_dest = matches!(
         format,
         Format::B
             | Format::Store
@@ -136,7 +136,7 @@ pub(crate) fn dest_register(inst: Inst) -> Option<u8> {
             | Format::FFromInt
             | Format::FConstant
     );
-    (!none).then_some(inst.rd)
+    (!has_no_integer_dest).then_some(inst.rd)
 }
 
 /// Iterates over a block's instructions, including the optional terminator.
@@ -157,7 +157,7 @@ mod tests {
     fn hot_register_displaces_unused_one() {
         let allocation = Allocation::choose([add(28, 28, 29); 10].into_iter(), false);
         let reg = allocation.host_register(28).unwrap();
-        let pinned_guests: Vec<u8> = (1..32).filter(|&guest| pinned(guest) == Some(reg)).collect();
+        let pinned_guests: Vec<u8> = (1..32).filter(|&guest| pinned_host_register(guest) == Some(reg)).collect();
         assert_eq!(pinned_guests.len(), 1);
         assert_eq!(allocation.host_register(pinned_guests[0]), None);
         assert_eq!(allocation.host_register(0), None);
@@ -165,17 +165,17 @@ mod tests {
 
     #[test]
     fn rarely_used_register_stays_in_memory() {
-        let little = [add(28, 28, 29), add(15, 15, 28)];
-        let allocation = Allocation::choose(little.into_iter(), false);
+        let rare_uses = [add(28, 28, 29), add(15, 15, 28)];
+        let allocation = Allocation::choose(rare_uses.into_iter(), false);
         assert!(allocation.is_default());
-        assert!(!Allocation::choose(little.into_iter(), true).is_default(), "a self-loop amortises the spill");
+        assert!(!Allocation::choose(rare_uses.into_iter(), true).is_default(), "a self-loop amortises the spill");
         assert_eq!(allocation.host_register(28), None);
-        assert_eq!(allocation.host_register(15), pinned(15));
+        assert_eq!(allocation.host_register(15), pinned_host_register(15));
     }
 
     #[test]
     fn equal_weight_does_not_spill() {
-        let busy: Vec<Inst> = PINNED.iter().flat_map(|&(guest, _)| [add(guest, guest, guest); 4]).collect();
-        assert!(Allocation::choose(busy.iter().copied().chain([add(28, 28, 28); 4]), true).is_default());
+        let pinned_uses: Vec<Inst> = PINNED.iter().flat_map(|&(guest, _)| [add(guest, guest, guest); 4]).collect();
+        assert!(Allocation::choose(pinned_uses.iter().copied().chain([add(28, 28, 28); 4]), true).is_default());
     }
 }

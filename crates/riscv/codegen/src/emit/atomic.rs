@@ -1,10 +1,10 @@
-//! The A extension and `cbo.zero`. All harts share one thread, so an atomic is a plain load, operation and
-//! store. Accesses that fail their checks, including misaligned ones, go to the interpreter.
+//! Emits the A extension and `cbo.zero`. All harts share one thread, so an atomic is a plain load, operation and store.
+//! Accesses that fail their checks, including misaligned ones, go to the interpreter.
 
 use super::Emitter;
 use crate::asm::{Alu, Cond, RAX, RCX, RDX, Width, Xmm, at};
 use crate::block::PlannedInst;
-use crate::state::{self, hart_field, word};
+use crate::state::{self, engine_word, hart_field};
 use pollux_isa::{Inst, Opcode as Op};
 use pollux_riscv::RAM_BASE;
 use pollux_riscv::engine::layout;
@@ -14,9 +14,9 @@ const CACHE_BLOCK_BYTES: i32 = 64;
 impl Emitter<'_, '_> {
     /// Emits an atomic instruction or `cbo.zero`.
     pub(super) fn atomic(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
+        let inst = planned.decoded.inst;
         let bytes = if inst.opcode >= Op::LrD { 8 } else { 4 };
-        self.pending.start = self.asm.here();
+        self.pending_slow_path.start = self.asm.here();
         match inst.opcode {
             Op::LrW | Op::LrD => self.load_reserved(inst, bytes),
             Op::ScW | Op::ScD => self.store_conditional(inst, bytes),
@@ -27,50 +27,50 @@ impl Emitter<'_, '_> {
     }
 
     /// Sets rcx to the guest physical address of the doubleword at host address rax. Clobbers rdx.
-    fn reservation_of_rax(&mut self) {
+    fn compute_reservation_address(&mut self) {
         self.asm.mov(RCX, RAX);
-        self.asm.alu(Alu::Sub, Width::Q, RCX, word(state::RAM));
+        self.asm.alu(Alu::Sub, Width::Q, RCX, engine_word(state::RAM));
         self.asm.alu_imm(Alu::And, Width::Q, RCX, -8);
         self.asm.mov_imm(RDX, RAM_BASE);
         self.asm.alu(Alu::Add, Width::Q, RCX, RDX);
     }
 
     fn load_reserved(&mut self, inst: Inst, bytes: u8) {
-        self.copy(inst.rs1, RAX);
+        self.copy_register(inst.rs1, RAX);
         self.translate_aligned(inst.rs1, bytes, false);
-        self.reservation_of_rax();
+        self.compute_reservation_address();
         self.asm.store(Width::Q, hart_field(layout::RESERVATION), RCX);
         self.asm.load_extended(bytes, true, RAX, at(RAX, 0).into());
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 
     fn store_conditional(&mut self, inst: Inst, bytes: u8) {
-        self.copy(inst.rs1, RAX);
+        self.copy_register(inst.rs1, RAX);
         self.asm.alu_imm(Alu::Cmp, Width::Q, hart_field(layout::RESERVATION), 0);
-        let reserved = self.asm.jcc(Cond::Ne as u8);
-        // No reservation: kernels do this on trap return. The address must be aligned, but memory is not
-        // accessed.
+        let has_reservation = self.asm.jcc(Cond::Ne as u8);
+        // There is no reservation. Kernels execute such an `sc` on trap return. The address must be aligned, but memory
+        // is not accessed.
         self.asm.alu_imm(Alu::And, Width::D, RAX, i32::from(bytes) - 1);
         self.slow_if(Cond::Ne);
         self.asm.mov_imm(RDX, 1);
-        let unreserved = self.asm.jmp();
-        self.asm.bind_here(reserved);
+        let no_reservation = self.asm.jmp();
+        self.asm.bind_here(has_reservation);
         self.translate_aligned(inst.rs1, bytes, true);
-        self.reservation_of_rax();
+        self.compute_reservation_address();
         self.asm.alu(Alu::Cmp, Width::Q, RCX, hart_field(layout::RESERVATION));
         self.asm.store_imm(Width::Q, hart_field(layout::RESERVATION), 0);
         self.asm.mov_imm(RDX, 1);
-        let lost = self.asm.jcc(Cond::Ne as u8);
-        let value = self.get(inst.rs2, RCX);
+        let reservation_mismatch = self.asm.jcc(Cond::Ne as u8);
+        let value = self.read_register(inst.rs2, RCX);
         self.asm.store_sized(bytes, at(RAX, 0), value);
         self.asm.mov_imm(RDX, 0);
-        self.asm.bind_here(lost);
-        self.asm.bind_here(unreserved);
-        self.put(inst.rd, RDX);
+        self.asm.bind_here(reservation_mismatch);
+        self.asm.bind_here(no_reservation);
+        self.write_register(inst.rd, RDX);
     }
 
     fn read_modify_write(&mut self, inst: Inst, bytes: u8) {
-        self.copy(inst.rs1, RAX);
+        self.copy_register(inst.rs1, RAX);
         self.translate_aligned(inst.rs1, bytes, true);
         self.asm.load_extended(bytes, true, RCX, at(RAX, 0).into());
         let source = self.operand(inst.rs2);
@@ -88,7 +88,7 @@ impl Emitter<'_, '_> {
             _ => unreachable!("{inst:?} is neither translated nor interpreted"),
         }
         self.asm.store_sized(bytes, at(RAX, 0), RDX);
-        self.put(inst.rd, RCX);
+        self.write_register(inst.rd, RCX);
     }
 
     /// Sets rdx to the old value in rcx if `rcx cond rdx`. Sign extension preserves both the signed and the
@@ -99,9 +99,9 @@ impl Emitter<'_, '_> {
     }
 
     fn zero_block(&mut self, inst: Inst) {
-        self.asm.cmp_byte(word(state::CBO_ZERO), 0);
+        self.asm.cmp_byte(engine_word(state::CBO_ZERO), 0);
         self.slow_if(Cond::E);
-        self.copy(inst.rs1, RAX);
+        self.copy_register(inst.rs1, RAX);
         self.asm.alu_imm(Alu::And, Width::Q, RAX, -CACHE_BLOCK_BYTES);
         self.translate_aligned(inst.rs1, 1, true);
         let zero = Xmm(0);

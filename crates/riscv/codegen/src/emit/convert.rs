@@ -1,14 +1,16 @@
-//! Conversions between floating point and integers, and `fclass`.
+//! Emits conversions between floating point and integers, and `fclass`.
 //!
-//! The host converts to signed integers by truncating or rounding to nearest; the other variants build on
-//! that. An out-of-range result must not raise the inexact flag, so those variants first compare the
-//! operand's bits, which are ordered like its magnitude, with a bound. Source: unprivileged specification,
-//! "F", tables "Domains of float-to-integer conversions" and "Format of result of FCLASS instruction".
+//! The host converts to signed integers by truncating or rounding to nearest, and the other variants build on that. An
+//! out-of-range result must not raise the inexact flag, so those variants first check the range with an integer
+//! comparison of the operand's bits, which are ordered like its magnitude.
+//!
+//! Source: unprivileged specification, "F", tables "Domains of float-to-integer conversions" and "Format of result of
+//! FCLASS instruction".
 
 use super::Emitter;
 use crate::asm::float::sse;
 use crate::asm::{Alu, Cond, RAX, RCX, RDX, Shift, Width, Xmm};
-use crate::block::native::{DYN, RDN, RNE, RTZ, RUP};
+use crate::block::classify::{DYN, RDN, RNE, RTZ, RUP};
 use crate::state;
 use pollux_isa::{Inst, Opcode as Op};
 
@@ -20,28 +22,28 @@ pub(super) fn is_from_integer(opcode: Op) -> bool {
         || matches!(opcode, Op::FcvtSL | Op::FcvtDL | Op::FcvtSLu | Op::FcvtDLu)
 }
 
-const TWO_31: f32 = 2_147_483_648.0;
-const TWO_32: f32 = 4_294_967_296.0;
-const TWO_63: f64 = 9_223_372_036_854_775_808.0;
+const TWO_POW_31: f32 = 2_147_483_648.0;
+const TWO_POW_32: f32 = 4_294_967_296.0;
+const TWO_POW_63: f64 = 9_223_372_036_854_775_808.0;
 /// Integers up to these powers of two are exactly representable.
-const EXACT_DOUBLE: u8 = 53;
-const EXACT_SINGLE: u8 = 24;
+const DOUBLE_PRECISION_BITS: u8 = 53;
+const SINGLE_PRECISION_BITS: u8 = 24;
 
 impl Emitter<'_, '_> {
     /// Converts to a signed integer.
     pub(super) fn convert_to_integer(&mut self, inst: Inst, double: bool, width: Width) {
         let from = self.get_float(inst.rs1, double);
         if matches!(inst.rm, RNE | RTZ | DYN) {
-            self.saturate(inst, double, width, from);
+            self.convert_saturating(inst, double, width, from);
         } else {
             self.convert_directed(inst, double, width, from);
         }
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 
     /// Converts with saturation. The host returns the minimum for any out-of-range value, but RISC-V requires
     /// the maximum for positive values and NaN.
-    fn saturate(&mut self, inst: Inst, double: bool, width: Width, from: Xmm) {
+    fn convert_saturating(&mut self, inst: Inst, double: bool, width: Width, from: Xmm) {
         self.asm.convert_to_int(double, inst.rm == RTZ, width, RAX, from);
         if width == Width::D {
             self.asm.alu_imm(Alu::Cmp, Width::D, RAX, i32::MIN);
@@ -52,7 +54,7 @@ impl Emitter<'_, '_> {
         let in_range = self.asm.jcc(Cond::Ne as u8);
         self.asm.zero_xmm(XMM0);
         // Sets carry if the operand is positive or NaN.
-        self.asm.compare(true, double, XMM0, from);
+        self.asm.compare_float(true, double, XMM0, from);
         self.asm.alu_imm(Alu::Sbb, width, RAX, 0);
         self.asm.bind_here(in_range);
         if width == Width::D {
@@ -63,17 +65,17 @@ impl Emitter<'_, '_> {
     /// Loads a floating-point register's bits into rax.
     fn load_float_bits(&mut self, register: u8, double: bool) {
         self.write_back(register);
-        self.asm.load(if double { Width::Q } else { Width::D }, RAX, state::f(register));
+        self.asm.load(if double { Width::Q } else { Width::D }, RAX, state::float_register_slot(register));
     }
 
     /// Rounds down, up or to nearest with ties away from zero: truncates, then adjusts by the discarded
     /// fraction, which is exactly representable.
     fn convert_directed(&mut self, inst: Inst, double: bool, width: Width, from: Xmm) {
         let bound = match (double, width) {
-            (true, Width::Q) => TWO_63.to_bits() << 1,
+            (true, Width::Q) => TWO_POW_63.to_bits() << 1,
             (true, Width::D) => f64::from(i32::MAX).to_bits() << 1,
-            (false, Width::Q) => u64::from((TWO_63 as f32).to_bits() << 1),
-            (false, Width::D) => u64::from(TWO_31.to_bits() << 1),
+            (false, Width::Q) => u64::from((TWO_POW_63 as f32).to_bits() << 1),
+            (false, Width::D) => u64::from(TWO_POW_31.to_bits() << 1),
         };
         let bits = if double { Width::Q } else { Width::D };
         self.load_float_bits(inst.rs1, double);
@@ -86,11 +88,11 @@ impl Emitter<'_, '_> {
         self.asm.convert_from_int(double, Width::Q, XMM0, RAX);
         match inst.rm {
             RDN => {
-                self.asm.compare(true, double, from, XMM0);
+                self.asm.compare_float(true, double, from, XMM0);
                 self.asm.alu_imm(Alu::Sbb, Width::Q, RAX, 0);
             }
             RUP => {
-                self.asm.compare(true, double, XMM0, from);
+                self.asm.compare_float(true, double, XMM0, from);
                 self.asm.alu_imm(Alu::Adc, Width::Q, RAX, 0);
             }
             _ => {
@@ -108,10 +110,10 @@ impl Emitter<'_, '_> {
     pub(super) fn convert_to_unsigned(&mut self, inst: Inst, double: bool, width: Width) {
         let from = self.get_float(inst.rs1, double);
         let bound = match (double, width) {
-            (true, Width::Q) => TWO_63.to_bits(),
+            (true, Width::Q) => TWO_POW_63.to_bits(),
             (true, Width::D) => f64::from(u32::MAX).to_bits() + 1,
-            (false, Width::Q) => u64::from((TWO_63 as f32).to_bits()),
-            (false, Width::D) => u64::from(TWO_32.to_bits()),
+            (false, Width::Q) => u64::from((TWO_POW_63 as f32).to_bits()),
+            (false, Width::D) => u64::from(TWO_POW_32.to_bits()),
         };
         self.load_float_bits(inst.rs1, double);
         self.asm.mov_imm(RCX, bound);
@@ -124,7 +126,7 @@ impl Emitter<'_, '_> {
         if width == Width::D {
             self.asm.load_extended(4, true, RAX, RAX.into());
         }
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 
     /// Converts from an integer.
@@ -141,23 +143,23 @@ impl Emitter<'_, '_> {
         let from = self.operand(inst.rs1);
         self.asm.load_extended(4, signed, RAX, from);
         if !double {
-            self.require_exact(inst, EXACT_SINGLE);
+            self.require_exact(inst, SINGLE_PRECISION_BITS);
         }
         self.convert_rax(inst.rd, double);
     }
 
     fn convert_long(&mut self, inst: Inst, double: bool) {
-        self.copy(inst.rs1, RAX);
-        self.require_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
+        self.copy_register(inst.rs1, RAX);
+        self.require_exact(inst, if double { DOUBLE_PRECISION_BITS } else { SINGLE_PRECISION_BITS });
         self.convert_rax(inst.rd, double);
     }
 
     /// Converts from a `u64`. Values beyond `i64` take the slow path.
     fn convert_unsigned_long(&mut self, inst: Inst, double: bool) {
-        self.copy(inst.rs1, RAX);
+        self.copy_register(inst.rs1, RAX);
         self.asm.alu_imm(Alu::Cmp, Width::Q, RAX, 0);
         self.slow_if(Cond::L);
-        self.require_exact(inst, if double { EXACT_DOUBLE } else { EXACT_SINGLE });
+        self.require_exact(inst, if double { DOUBLE_PRECISION_BITS } else { SINGLE_PRECISION_BITS });
         self.convert_rax(inst.rd, double);
     }
 
@@ -176,20 +178,20 @@ impl Emitter<'_, '_> {
         let to = self.floats.allocate();
         self.asm.zero_xmm(to);
         self.asm.convert_from_int(double, Width::Q, to, RAX);
-        self.floats.define(rd, double, to, false);
+        self.floats.insert_dirty(rd, double, to, false);
     }
 
     /// `fclass`. Ignoring the sign, the classes from zero to quiet NaN are 4 to 9, in the order of their bit
     /// patterns. Negative values mirror them to 3 to 0.
     pub(super) fn classify(&mut self, inst: Inst, double: bool) {
-        const ZERO: u64 = 4;
-        const FIRST_NAN: i32 = 8;
+        const POSITIVE_ZERO_CLASS: u64 = 4;
+        const FIRST_NAN_CLASS: i32 = 8;
         let (width, exponent, sign) = if double { (Width::Q, 52, 63) } else { (Width::D, 23, 31) };
         let infinity: u64 = if double { f64::INFINITY.to_bits() } else { f32::INFINITY.to_bits().into() };
         self.check_nan_boxing(double, &[inst.rs1]);
-        self.asm.load(width, RCX, state::f(inst.rs1));
+        self.asm.load(width, RCX, state::float_register_slot(inst.rs1));
         self.asm.alu(Alu::Add, width, RCX, RCX);
-        self.asm.mov_imm(RAX, ZERO);
+        self.asm.mov_imm(RAX, POSITIVE_ZERO_CLASS);
         let quiet = infinity | 1 << (exponent - 1);
         for lower_bound in [1, 1 << exponent, infinity, infinity + 1, quiet] {
             self.asm.mov_imm(RDX, lower_bound << 1);
@@ -197,15 +199,15 @@ impl Emitter<'_, '_> {
             // Increment the class unless the operand is below the bound.
             self.asm.alu_imm(Alu::Sbb, Width::D, RAX, -1);
         }
-        self.asm.load(width, RDX, state::f(inst.rs1));
+        self.asm.load(width, RDX, state::float_register_slot(inst.rs1));
         self.asm.shift_imm(Shift::Sar, width, RDX, sign);
         self.asm.alu_imm(Alu::And, Width::D, RDX, 7);
-        self.asm.alu_imm(Alu::Cmp, Width::D, RAX, FIRST_NAN);
+        self.asm.alu_imm(Alu::Cmp, Width::D, RAX, FIRST_NAN_CLASS);
         self.asm.alu(Alu::Sbb, Width::D, RCX, RCX);
         self.asm.alu(Alu::And, Width::D, RCX, RDX);
         self.asm.alu(Alu::Xor, Width::D, RCX, RAX);
         self.asm.mov_imm(RAX, 1);
         self.asm.shift_cl(Shift::Shl, Width::D, RAX);
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 }

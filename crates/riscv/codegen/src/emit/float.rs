@@ -1,9 +1,8 @@
-//! The F and D extensions on scalar SSE2 and FMA3, which implement IEEE 754 (Intel SDM volume 1, chapter 11).
+//! Emits the F and D extensions with scalar SSE2 and FMA3, which implement IEEE 754 (Intel SDM volume 1, chapter 11).
 //!
-//! The interpreter handles the differences: operands that are not NaN-boxed, rounding with ties away from
-//! zero, and untranslated instructions. `float_cache` canonicalizes NaN results. Exception flags accumulate
-//! in MXCSR. If the interpreter repeats an instruction, the flags that the host already raised are a subset
-//! of the interpreter's.
+//! The interpreter handles the differences: operands that are not NaN-boxed, rounding with ties away from zero, and
+//! untranslated instructions. `float_cache` canonicalizes NaN results. Exception flags accumulate in MXCSR. If the
+//! interpreter repeats an instruction, the flags that the host already raised are a subset of the interpreter's.
 
 use super::Emitter;
 use super::convert::is_from_integer;
@@ -11,8 +10,8 @@ use super::slow::SlowPath;
 use crate::asm::float::sse;
 use crate::asm::{Alu, Asm, Cond, RAX, RCX, RDX, Unary, Width, Xmm};
 use crate::block::PlannedInst;
-use crate::block::native::{RDN, RTZ, RUP};
-use crate::state::{self, word};
+use crate::block::classify::{RDN, RTZ, RUP};
+use crate::state::{self, engine_word};
 use pollux_isa::{Inst, Opcode as Op};
 
 const XMM0: Xmm = Xmm(0);
@@ -22,9 +21,9 @@ pub(super) const NAN_BOX: i32 = -1;
 impl Emitter<'_, '_> {
     /// Takes the slow path unless floating point is enabled, dirty and rounding to nearest. Skips the check
     /// if already done.
-    pub(super) fn check_float(&mut self) {
+    pub(super) fn require_float_fast_path(&mut self) {
         if !self.float_checked {
-            self.asm.cmp_byte(word(state::FLOAT), 0);
+            self.asm.cmp_byte(engine_word(state::FLOAT_FAST_PATH), 0);
             self.slow_if(Cond::E);
         }
     }
@@ -37,18 +36,19 @@ impl Emitter<'_, '_> {
             return;
         }
         for &register in registers {
-            self.asm.alu_imm(Alu::Cmp, Width::D, state::f_high(register), NAN_BOX);
+            self.asm.alu_imm(Alu::Cmp, Width::D, state::float_register_high_half(register), NAN_BOX);
             self.slow_if(Cond::Ne);
-            // The rest of the block assumes NaN-boxing, so an interpreted step must not resume it.
-            self.pending.in_check_group = true;
+            // The rest of the block assumes NaN-boxing, so the block must not resume after a fallback to the
+            // interpreter.
+            self.pending_slow_path.in_check_group = true;
         }
     }
 
     /// Emits a floating-point computation.
-    pub(super) fn float(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
+    pub(super) fn emit_float(&mut self, planned: &PlannedInst) {
+        let inst = planned.decoded.inst;
         let double = inst.opcode >= Op::FmaddD;
-        self.check_float();
+        self.require_float_fast_path();
         match inst.opcode {
             Op::FaddS | Op::FaddD => self.arithmetic(inst, double, sse::ADD),
             Op::FsubS | Op::FsubD => self.arithmetic(inst, double, sse::SUB),
@@ -58,7 +58,7 @@ impl Emitter<'_, '_> {
                 let from = self.get_float(inst.rs1, double);
                 let to = self.floats.allocate();
                 self.with_rounding_mode(inst.rm, |asm| asm.sse(sse::SQRT, double, to, from));
-                self.floats.define(inst.rd, double, to, true);
+                self.floats.insert_dirty(inst.rd, double, to, true);
             }
             Op::FmaddS | Op::FmaddD => self.fused_multiply_add(inst, double, 0xa9),
             Op::FmsubS | Op::FmsubD => self.fused_multiply_add(inst, double, 0xab),
@@ -69,9 +69,9 @@ impl Emitter<'_, '_> {
             }
             Op::FminS | Op::FminD => self.float_min_max(inst, double, true),
             Op::FmaxS | Op::FmaxD => self.float_min_max(inst, double, false),
-            Op::FeqS | Op::FeqD => self.equal(inst, double),
-            Op::FltS | Op::FltD => self.less(inst, double, Cond::A),
-            Op::FleS | Op::FleD => self.less(inst, double, Cond::Ae),
+            Op::FeqS | Op::FeqD => self.emit_equal(inst, double),
+            Op::FltS | Op::FltD => self.emit_less(inst, double, Cond::A),
+            Op::FleS | Op::FleD => self.emit_less(inst, double, Cond::Ae),
             Op::FcvtWS | Op::FcvtWD => self.convert_to_integer(inst, double, Width::D),
             Op::FcvtLS | Op::FcvtLD => self.convert_to_integer(inst, double, Width::Q),
             Op::FcvtWuS | Op::FcvtWuD => self.convert_to_unsigned(inst, double, Width::D),
@@ -82,26 +82,26 @@ impl Emitter<'_, '_> {
                 let from = self.get_float(inst.rs1, true);
                 let to = self.floats.allocate();
                 self.with_rounding_mode(inst.rm, |asm| asm.sse(sse::CONVERT_FLOAT, true, to, from));
-                self.floats.define(inst.rd, false, to, true);
+                self.floats.insert_dirty(inst.rd, false, to, true);
             }
             Op::FcvtDS => {
                 let from = self.get_float(inst.rs1, false);
                 let to = self.floats.allocate();
                 self.asm.sse(sse::CONVERT_FLOAT, false, to, from);
-                self.floats.define(inst.rd, true, to, true);
+                self.floats.insert_dirty(inst.rd, true, to, true);
             }
             Op::FmvXW => {
                 self.write_back(inst.rs1);
-                self.asm.load_extended(4, true, RAX, state::f(inst.rs1).into());
-                self.put(inst.rd, RAX);
+                self.asm.load_extended(4, true, RAX, state::float_register_slot(inst.rs1).into());
+                self.write_register(inst.rd, RAX);
             }
             Op::FmvXD => {
                 self.write_back(inst.rs1);
-                self.asm.load(Width::Q, RAX, state::f(inst.rs1));
-                self.put(inst.rd, RAX);
+                self.asm.load(Width::Q, RAX, state::float_register_slot(inst.rs1));
+                self.write_register(inst.rd, RAX);
             }
             Op::FmvWX | Op::FmvDX => {
-                let from = self.get(inst.rs1, RAX);
+                let from = self.read_register(inst.rs1, RAX);
                 self.put_float_bits(inst.rd, from, double);
             }
             _ => unreachable!("{inst:?} is neither translated nor interpreted"),
@@ -117,7 +117,7 @@ impl Emitter<'_, '_> {
         }
         self.check_nan_boxing(double, &[register]);
         let xmm = self.floats.allocate();
-        self.asm.load_xmm(double, xmm, state::f(register));
+        self.asm.load_xmm(double, xmm, state::float_register_slot(register));
         self.floats.insert_clean(register, double, xmm);
         xmm
     }
@@ -128,7 +128,7 @@ impl Emitter<'_, '_> {
         let to = self.floats.allocate();
         self.asm.mov_xmm(to, first);
         self.with_rounding_mode(inst.rm, |asm| asm.sse(opcode, double, to, second));
-        self.floats.define(inst.rd, double, to, true);
+        self.floats.insert_dirty(inst.rd, double, to, true);
     }
 
     fn fused_multiply_add(&mut self, inst: Inst, double: bool, opcode: u8) {
@@ -138,7 +138,7 @@ impl Emitter<'_, '_> {
         let to = self.floats.allocate();
         self.asm.mov_xmm(to, first);
         self.with_rounding_mode(inst.rm, |asm| asm.fma213(opcode, double, to, second, third));
-        self.asm.compare(true, double, to, to);
+        self.asm.compare_float(true, double, to, to);
         let from = self.asm.jcc(Cond::P as u8);
         self.slow_paths.push(SlowPath::FmaNan {
             from,
@@ -147,7 +147,7 @@ impl Emitter<'_, '_> {
             to,
             double,
         });
-        self.floats.define(inst.rd, double, to, false);
+        self.floats.insert_dirty(inst.rd, double, to, false);
     }
 
     /// Emits `compute` under rounding mode `rm`. `compute` must not jump.
@@ -171,13 +171,13 @@ impl Emitter<'_, '_> {
             let from = self.get_float(inst.rs1, double);
             let to = self.floats.allocate();
             self.asm.mov_xmm(to, from);
-            let is_raw = self.floats.is_raw(from);
-            return self.floats.define(inst.rd, double, to, is_raw);
+            let is_raw = self.floats.needs_nan_check(from);
+            return self.floats.insert_dirty(inst.rd, double, to, is_raw);
         }
         self.check_nan_boxing(double, &[inst.rs1, inst.rs2]);
         let (width, sign) = if double { (Width::Q, 1 << 63) } else { (Width::D, 1 << 31) };
-        self.asm.load(width, RAX, state::f(inst.rs1));
-        self.asm.load(width, RCX, state::f(inst.rs2));
+        self.asm.load(width, RAX, state::float_register_slot(inst.rs1));
+        self.asm.load(width, RCX, state::float_register_slot(inst.rs2));
         self.asm.mov_imm(RDX, sign);
         match inst.opcode {
             Op::FsgnjxS | Op::FsgnjxD => {
@@ -202,12 +202,12 @@ impl Emitter<'_, '_> {
     fn float_min_max(&mut self, inst: Inst, double: bool, min: bool) {
         self.check_nan_boxing(double, &[inst.rs1, inst.rs2]);
         let width = if double { Width::Q } else { Width::D };
-        self.asm.load(width, RAX, state::f(inst.rs1));
-        self.asm.load(width, RCX, state::f(inst.rs2));
+        self.asm.load(width, RAX, state::float_register_slot(inst.rs1));
+        self.asm.load(width, RCX, state::float_register_slot(inst.rs2));
         self.asm.mov(RDX, RAX);
         self.asm.alu(if min { Alu::Or } else { Alu::And }, width, RDX, RCX);
-        self.asm.load_xmm(double, XMM0, state::f(inst.rs1));
-        self.asm.compare(true, double, XMM0, state::f(inst.rs2));
+        self.asm.load_xmm(double, XMM0, state::float_register_slot(inst.rs1));
+        self.asm.compare_float(true, double, XMM0, state::float_register_slot(inst.rs2));
         let from = self.asm.jcc(Cond::P as u8);
         self.asm.cmov(if min { Cond::A } else { Cond::B }, Width::Q, RAX, RCX);
         self.asm.cmov(Cond::E, Width::Q, RAX, RDX);
@@ -216,22 +216,22 @@ impl Emitter<'_, '_> {
     }
 
     /// `feq`: quiet; unordered is not equal.
-    fn equal(&mut self, inst: Inst, double: bool) {
+    fn emit_equal(&mut self, inst: Inst, double: bool) {
         let first = self.get_float(inst.rs1, double);
         let second = self.get_float(inst.rs2, double);
-        self.asm.compare(true, double, first, second);
-        self.asm.set(Cond::E, RAX);
-        self.asm.set(Cond::Np, RCX);
+        self.asm.compare_float(true, double, first, second);
+        self.asm.setcc(Cond::E, RAX);
+        self.asm.setcc(Cond::Np, RCX);
         self.asm.alu(Alu::And, Width::D, RAX, RCX);
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 
     /// `flt` and `fle`. Swaps the operands, so that unordered compares as false.
-    fn less(&mut self, inst: Inst, double: bool, cond: Cond) {
+    fn emit_less(&mut self, inst: Inst, double: bool, cond: Cond) {
         let first = self.get_float(inst.rs1, double);
         let second = self.get_float(inst.rs2, double);
-        self.asm.compare(false, double, second, first);
-        self.asm.set(cond, RAX);
-        self.put(inst.rd, RAX);
+        self.asm.compare_float(false, double, second, first);
+        self.asm.setcc(cond, RAX);
+        self.write_register(inst.rd, RAX);
     }
 }

@@ -1,20 +1,20 @@
 //! A per-block write-back cache of floating-point registers in xmm registers.
 //!
-//! A result is *dirty* until it is written to the hart. Most results are soon overwritten, so write-back
-//! waits until the end of the block. Early exits write back in their slow paths.
+//! A result is *dirty* until it is written to the hart. Most results are soon overwritten, so write-back waits until
+//! the end of the block. Early exits write back in their slow paths.
 //!
-//! A result is *raw* until it is checked for NaN. RISC-V computations produce one canonical NaN (unprivileged
-//! specification 21.3), whereas the host has many. Arithmetic treats all quiet NaNs alike, so only values
+//! A result is *unchecked* until it has been tested for NaN. RISC-V computations produce one canonical NaN
+//! (unprivileged specification 21.3), whereas the host has many. Arithmetic treats all quiet NaNs alike, so only values
 //! written to the hart or to memory need the check. One comparison checks two results.
 //!
-//! The cache is empty between blocks. An interpreted step clobbers the caller-saved xmm registers, so they
-//! are reloaded if the block resumes.
+//! The cache is empty between blocks. A call to the interpreter clobbers the caller-saved xmm registers, so they are
+//! reloaded if the block resumes.
 
 use super::Emitter;
 use super::float::NAN_BOX;
 use super::slow::SlowPath;
 use crate::asm::{Asm, Cond, Width, Xmm};
-use crate::state::{self, word};
+use crate::state::{self, engine_word};
 use alloc::vec::Vec;
 
 /// xmm0 to xmm2 are scratch registers.
@@ -32,7 +32,7 @@ pub(crate) struct CachedFloat {
     /// The hart's copy is stale.
     is_dirty: bool,
     /// The value may be a non-canonical NaN.
-    is_raw: bool,
+    needs_nan_check: bool,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -40,37 +40,38 @@ pub(crate) struct FloatCache {
     /// Indexed from [`FIRST_XMM`].
     cached: [Option<CachedFloat>; XMM_COUNT],
     /// The registers reserved for the current instruction.
-    busy: [bool; XMM_COUNT],
-    next: usize,
+    reserved: [bool; XMM_COUNT],
+    next_slot: usize,
 }
 
 impl FloatCache {
     /// Starts an instruction. Returns a guest register that the caller must write back to make space.
     pub(crate) fn begin_instruction(&mut self) -> Option<u8> {
-        self.busy = [false; XMM_COUNT];
+        self.reserved = [false; XMM_COUNT];
         // A register that is written back stays reserved for this instruction.
         if self.dirty().count() < XMM_COUNT - MAX_OPERANDS {
             return None;
         }
-        let from_next = (0..XMM_COUNT).map(|index| (self.next + index) % XMM_COUNT);
+        let from_next = (0..XMM_COUNT).map(|index| (self.next_slot + index) % XMM_COUNT);
         let oldest = from_next.filter_map(|index| self.cached[index]).find(|cached| cached.is_dirty);
         oldest.map(|cached| cached.guest)
     }
 
     /// Looks up a guest register and reserves its xmm register for the current instruction.
     pub(crate) fn find(&mut self, guest: u8, double: bool) -> Option<Xmm> {
-        let cached = self.all().find(|cached| cached.guest == guest && cached.double == double)?;
-        self.busy[usize::from(cached.xmm.0 - FIRST_XMM)] = true;
+        let cached = self.entries().find(|cached| cached.guest == guest && cached.double == double)?;
+        self.reserved[usize::from(cached.xmm.0 - FIRST_XMM)] = true;
         Some(cached.xmm)
     }
 
     /// Reserves an xmm register for the current instruction, evicting a clean entry if necessary.
     pub(crate) fn allocate(&mut self) -> Xmm {
-        let is_free = |index: &usize| !self.busy[*index] && self.cached[*index].is_none_or(|cached| !cached.is_dirty);
-        let mut from_next = (0..XMM_COUNT).map(|index| (self.next + index) % XMM_COUNT);
+        let is_free =
+            |index: &usize| !self.reserved[*index] && self.cached[*index].is_none_or(|cached| !cached.is_dirty);
+        let mut from_next = (0..XMM_COUNT).map(|index| (self.next_slot + index) % XMM_COUNT);
         let index = from_next.find(is_free).expect("`begin_instruction` leaves enough clean registers");
-        self.next = (index + 1) % XMM_COUNT;
-        self.busy[index] = true;
+        self.next_slot = (index + 1) % XMM_COUNT;
+        self.reserved[index] = true;
         self.cached[index] = None;
         Xmm(FIRST_XMM + index as u8)
     }
@@ -78,27 +79,30 @@ impl FloatCache {
     /// Records that `xmm` holds a clean copy of `guest`.
     pub(crate) fn insert_clean(&mut self, guest: u8, double: bool, xmm: Xmm) {
         self.cached[usize::from(xmm.0 - FIRST_XMM)] =
-            Some(CachedFloat { guest, double, xmm, is_dirty: false, is_raw: false });
+            Some(CachedFloat { guest, double, xmm, is_dirty: false, needs_nan_check: false });
     }
 
     /// Records that `xmm` holds a new, dirty value of `guest`.
-    pub(crate) fn define(&mut self, guest: u8, double: bool, xmm: Xmm, is_raw: bool) {
+    pub(crate) fn insert_dirty(&mut self, guest: u8, double: bool, xmm: Xmm, is_raw: bool) {
         self.invalidate(guest);
-        self.cached[usize::from(xmm.0 - FIRST_XMM)] = Some(CachedFloat { guest, double, xmm, is_dirty: true, is_raw });
+        self.cached[usize::from(xmm.0 - FIRST_XMM)] =
+            Some(CachedFloat { guest, double, xmm, is_dirty: true, needs_nan_check: is_raw });
     }
 
-    pub(crate) fn is_raw(&self, xmm: Xmm) -> bool {
-        self.all().any(|cached| cached.xmm == xmm && cached.is_raw)
+    pub(crate) fn needs_nan_check(&self, xmm: Xmm) -> bool {
+        self.entries().any(|cached| cached.xmm == xmm && cached.needs_nan_check)
     }
 
-    /// If `guest` is raw, returns it with at most one other raw entry of the same precision, and marks them
+    /// If `guest` is unchecked, returns it with at most one other unchecked entry of the same precision, and marks both
     /// as checked.
-    fn take_raw_pair(&mut self, guest: u8) -> Option<(CachedFloat, Option<CachedFloat>)> {
-        let first = self.all().find(|cached| cached.guest == guest && cached.is_raw)?;
-        let is_partner = |cached: &CachedFloat| cached.is_raw && cached.double == first.double && cached.guest != guest;
-        let second = self.all().find(is_partner);
+    fn take_unchecked_pair(&mut self, guest: u8) -> Option<(CachedFloat, Option<CachedFloat>)> {
+        let first = self.entries().find(|cached| cached.guest == guest && cached.needs_nan_check)?;
+        let is_partner =
+            |cached: &CachedFloat| cached.needs_nan_check && cached.double == first.double && cached.guest != guest;
+        let second = self.entries().find(is_partner);
         for checked in [Some(first), second].into_iter().flatten() {
-            self.cached[usize::from(checked.xmm.0 - FIRST_XMM)] = Some(CachedFloat { is_raw: false, ..checked });
+            self.cached[usize::from(checked.xmm.0 - FIRST_XMM)] =
+                Some(CachedFloat { needs_nan_check: false, ..checked });
         }
         Some((first, second))
     }
@@ -108,7 +112,7 @@ impl FloatCache {
     pub(crate) fn take_dirty(&mut self, guest: u8) -> Option<CachedFloat> {
         let cached = self.cached.iter_mut().flatten().find(|cached| cached.guest == guest && cached.is_dirty)?;
         cached.is_dirty = false;
-        self.busy[usize::from(cached.xmm.0 - FIRST_XMM)] = true;
+        self.reserved[usize::from(cached.xmm.0 - FIRST_XMM)] = true;
         Some(*cached)
     }
 
@@ -122,40 +126,40 @@ impl FloatCache {
         self.cached = [None; XMM_COUNT];
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = CachedFloat> {
+    pub(crate) fn entries(&self) -> impl Iterator<Item = CachedFloat> {
         self.cached.iter().flatten().copied()
     }
 
     pub(crate) fn dirty(&self) -> impl Iterator<Item = CachedFloat> {
-        self.all().filter(|cached| cached.is_dirty)
+        self.entries().filter(|cached| cached.is_dirty)
     }
 }
 
 /// Canonicalizes a register and writes it to the hart.
 pub(super) fn write_back(asm: &mut Asm, cached: CachedFloat) {
-    if cached.is_raw {
+    if cached.needs_nan_check {
         canonicalize(asm, cached);
     }
     let CachedFloat { guest, double, xmm, .. } = cached;
-    asm.store_xmm(double, state::f(guest), xmm);
+    asm.store_xmm(double, state::float_register_slot(guest), xmm);
     if !double {
-        asm.store_imm(Width::D, state::f_high(guest), NAN_BOX);
+        asm.store_imm(Width::D, state::float_register_high_half(guest), NAN_BOX);
     }
 }
 
 /// Replaces any NaN with the canonical NaN.
 pub(super) fn canonicalize(asm: &mut Asm, CachedFloat { double, xmm, .. }: CachedFloat) {
-    asm.compare(true, double, xmm, xmm);
+    asm.compare_float(true, double, xmm, xmm);
     let not_nan = asm.jcc(Cond::P.not());
-    asm.load_xmm(double, xmm, word(if double { state::NAN_DOUBLE } else { state::NAN_SINGLE }));
+    asm.load_xmm(double, xmm, engine_word(if double { state::NAN_DOUBLE } else { state::NAN_SINGLE }));
     asm.bind_here(not_nan);
 }
 
 impl Emitter<'_, '_> {
     /// Canonicalizes the cached copy of `guest`. Clobbers flags.
     pub(super) fn ensure_canonical(&mut self, guest: u8) {
-        if let Some((first, second)) = self.floats.take_raw_pair(guest) {
-            self.asm.compare(true, first.double, first.xmm, second.unwrap_or(first).xmm);
+        if let Some((first, second)) = self.floats.take_unchecked_pair(guest) {
+            self.asm.compare_float(true, first.double, first.xmm, second.unwrap_or(first).xmm);
             let from = self.asm.jcc(Cond::P as u8);
             self.slow_paths.push(SlowPath::CanonicalizeNan { from, resume_at: self.asm.here(), first, second });
         }
@@ -196,7 +200,7 @@ mod tests {
         }
         cache.invalidate(1);
         assert_eq!(cache.find(1, true), None);
-        assert_eq!(cache.all().count(), XMM_COUNT - 1);
+        assert_eq!(cache.entries().count(), XMM_COUNT - 1);
     }
 
     #[test]
@@ -208,7 +212,7 @@ mod tests {
             let operands: [Xmm; MAX_OPERANDS] = core::array::from_fn(|_| cache.allocate());
             let dirty: Vec<Xmm> = cache.dirty().map(|cached| cached.xmm).collect();
             assert!(operands.iter().all(|xmm| !dirty.contains(xmm)), "{operands:?} {dirty:?}");
-            cache.define(guest, true, operands[0], false);
+            cache.insert_dirty(guest, true, operands[0], false);
         }
         written.extend((0..32).filter_map(|guest| cache.take_dirty(guest)));
         written.sort_by_key(|cached| cached.guest);
@@ -222,7 +226,7 @@ mod tests {
         for double in [true, false] {
             cache.begin_instruction();
             let xmm = cache.allocate();
-            cache.define(7, double, xmm, false);
+            cache.insert_dirty(7, double, xmm, false);
         }
         let cached = cache.take_dirty(7).expect("the second value is dirty");
         assert!(!cached.double);
@@ -235,7 +239,7 @@ mod tests {
         for guest in 0..(XMM_COUNT - MAX_OPERANDS) as u8 {
             assert_eq!(cache.begin_instruction(), None);
             let xmm = cache.allocate();
-            cache.define(guest, true, xmm, false);
+            cache.insert_dirty(guest, true, xmm, false);
         }
         // Advance the round-robin position to the first register.
         cache.begin_instruction();
@@ -247,18 +251,18 @@ mod tests {
     }
 
     #[test]
-    fn raw_results_are_paired_by_precision() {
+    fn unchecked_results_are_paired_by_precision() {
         let mut cache = FloatCache::default();
         for (guest, double) in [(1, true), (2, false), (3, true), (4, true)] {
             cache.begin_instruction();
             let xmm = cache.allocate();
-            cache.define(guest, double, xmm, true);
+            cache.insert_dirty(guest, double, xmm, true);
         }
-        let pair = cache.take_raw_pair(4).map(|(first, second)| (first.guest, second.map(|cached| cached.guest)));
+        let pair = cache.take_unchecked_pair(4).map(|(first, second)| (first.guest, second.map(|cached| cached.guest)));
         assert_eq!(pair, Some((4, Some(1))));
-        let alone = cache.take_raw_pair(2).map(|(first, second)| (first.guest, second));
+        let alone = cache.take_unchecked_pair(2).map(|(first, second)| (first.guest, second));
         assert_eq!(alone, Some((2, None)));
-        assert_eq!(cache.take_raw_pair(1), None, "already checked");
-        assert!(cache.take_raw_pair(3).is_some());
+        assert_eq!(cache.take_unchecked_pair(1), None, "register 1 was already checked");
+        assert!(cache.take_unchecked_pair(3).is_some());
     }
 }

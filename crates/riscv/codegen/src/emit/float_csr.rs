@@ -1,16 +1,16 @@
-//! `fflags`, `frm` and `fcsr`, which compilers access around quiet comparisons, square roots and emulated
-//! operations.
+//! Emits accesses to `fflags`, `frm` and `fcsr`, which compilers place around quiet comparisons, square roots and
+//! emulated operations.
 //!
-//! The fast path requires floating point to be enabled, dirty and rounding to nearest, so `frm` is zero and
-//! stays zero. The exception flags are the union of the hart's and MXCSR's. Source: unprivileged
-//! specification, "Floating-Point Control and Status Register".
+//! The fast path requires floating point to be enabled, dirty and rounding to nearest, so `frm` is zero and stays zero.
+//! The exception flags are the union of the hart's and MXCSR's. Source: unprivileged specification, "Floating-Point
+//! Control and Status Register".
 
 use super::Emitter;
 use crate::asm::{Alu, Cond, RAX, RCX, Width, indexed};
 use crate::block::PlannedInst;
-use crate::block::native::{FRM_BITS, csr_number};
+use crate::block::classify::{FRM_BITS, csr_number};
 use crate::block::registers::X0;
-use crate::state::{self, hart_field, word};
+use crate::state::{self, engine_word, hart_field};
 use pollux_isa::{Inst, Opcode as Op, csr};
 use pollux_riscv::engine::layout;
 
@@ -20,15 +20,15 @@ const FCSR_FRM_SHIFT: u8 = 5;
 impl Emitter<'_, '_> {
     /// Emits an access to `fflags`, `frm` or `fcsr`.
     pub(super) fn float_csr(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
-        self.check_float();
+        let inst = planned.decoded.inst;
+        self.require_float_fast_path();
         self.check_rounding_unchanged(inst);
         if csr_number(inst) == csr::FRM {
             self.asm.mov_imm(RAX, 0);
         } else {
             self.access_fflags(inst);
         }
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
         self.end_fast_path(planned, true);
         self.float_checked = true;
     }
@@ -42,7 +42,7 @@ impl Emitter<'_, '_> {
         };
         // Clearing bits, or setting them from x0, leaves `frm` at zero.
         if inst.opcode == Op::Csrrw || (inst.opcode == Op::Csrrs && inst.rs1 != X0) {
-            self.copy(inst.rs1, RCX);
+            self.copy_register(inst.rs1, RCX);
             self.asm.alu_imm(Alu::And, Width::D, RCX, bits);
             self.slow_if(Cond::Ne);
         }
@@ -54,10 +54,10 @@ impl Emitter<'_, '_> {
         let swaps = matches!(inst.opcode, Op::Csrrw | Op::Csrrwi);
         let writes = swaps || inst.rs1 != X0;
         if !swaps || inst.rd != X0 {
-            self.asm.mxcsr(true, word(state::MXCSR));
-            self.asm.load(Width::D, RAX, word(state::MXCSR));
+            self.asm.store_or_load_mxcsr(true, engine_word(state::MXCSR));
+            self.asm.load(Width::D, RAX, engine_word(state::MXCSR));
             self.asm.alu_imm(Alu::And, Width::D, RAX, state::MXCSR_EXCEPTIONS as i32);
-            self.asm.load_extended(1, false, RAX, indexed(word(state::FFLAGS_OF), RAX, 0).into());
+            self.asm.load_extended(1, false, RAX, indexed(engine_word(state::FFLAGS_LOOKUP), RAX, 0).into());
             self.asm.alu(Alu::Or, Width::Q, RAX, hart_field(layout::FFLAGS));
         }
         if !writes {
@@ -66,7 +66,7 @@ impl Emitter<'_, '_> {
         if immediate {
             self.asm.mov_imm(RCX, u64::from(inst.rs1));
         } else {
-            self.copy(inst.rs1, RCX);
+            self.copy_register(inst.rs1, RCX);
             self.asm.alu_imm(Alu::And, Width::D, RCX, FFLAGS_MASK);
         }
         match inst.opcode {
@@ -79,6 +79,6 @@ impl Emitter<'_, '_> {
             _ => {}
         }
         self.asm.store(Width::Q, hart_field(layout::FFLAGS), RCX);
-        self.asm.mxcsr(false, word(state::CLEAN));
+        self.asm.store_or_load_mxcsr(false, engine_word(state::MXCSR_RESET_VALUE));
     }
 }

@@ -1,5 +1,5 @@
-//! Emits host code from block plans. An [`Emitter`] appends one block to the region's [`Output`]. It tracks
-//! the cached floating-point registers, the content of rax and the current instruction's slow path.
+//! Emits host code from block plans. An [`Emitter`] appends one block to the region's [`RegionOutput`]. It tracks the
+//! cached floating-point registers, the content of rax and the current instruction's slow path.
 //!
 //! - `integer`, `bits`, `float`, `convert`, `atomic`, `system`, `float_csr`, `clock`, `memory`: instructions.
 //! - `select`: fused pairs and conditional moves.
@@ -27,10 +27,10 @@ mod system;
 mod tlb;
 
 use crate::asm::{Alu, Asm, Cond, Fixup, R15, Reg, Width};
-use crate::block::native::{is_atomic, is_csr, is_float_compute};
+use crate::block::classify::{is_atomic_or_cbo_zero, is_csr, is_float_compute};
 use crate::block::{Block, BlockOp, Execution, PlannedInst, Successor};
-use crate::region::{Link, Region};
-use crate::state::{self, word};
+use crate::region::{Region, UnresolvedJump};
+use crate::state::{self, engine_word};
 use crate::stubs::Stubs;
 use alloc::vec::Vec;
 use float_cache::FloatCache;
@@ -45,17 +45,17 @@ const LOOP_ALIGNMENT: u32 = 32;
 pub(crate) struct EmitContext<'a> {
     pub(crate) stubs: &'a Stubs,
     /// The half of the address space (0 or 1) that probably contains the code.
-    pub(crate) half: usize,
+    pub(crate) address_half: usize,
 }
 
 /// The region emitted so far.
-pub(crate) struct Output<'p> {
+pub(crate) struct RegionOutput<'p> {
     asm: Asm,
     entries: Vec<(u16, u32)>,
     /// Jumps to blocks of this page.
     jumps: Vec<(u16, Fixup)>,
     slow_paths: Vec<SlowPath<'p>>,
-    /// Cleared for each block, except for the round-robin position.
+    /// The floating-point register cache. Cleared for each block, except for its round-robin position.
     floats: FloatCache,
 }
 
@@ -70,22 +70,23 @@ pub(crate) struct Emitter<'o, 'p> {
     floats: &'o mut FloatCache,
     /// Whether the block has already checked that floating point is enabled.
     float_checked: bool,
-    /// The engine word whose address addend is currently in rax, if any.
+    /// If rax holds an addend (the offset from a virtual to a host address), the index of the engine word (see `state`)
+    /// that it came from.
     addend_in_rax: Option<usize>,
     /// A guest register that is temporarily in another host register.
-    redirected: Option<(u8, Reg)>,
+    register_override: Option<(u8, Reg)>,
     /// The current instruction's slow path.
-    pending: PendingSlowPath,
+    pending_slow_path: PendingSlowPath,
 }
 
-/// Emits a region's hot and cold code at `bases`. `known` looks up previously translated blocks.
-pub(crate) fn region(
+/// Emits a region's hot and cold code at `bases`. `translated_block_at` looks up previously translated blocks.
+pub(crate) fn emit_region(
     blocks: &[Block],
     bases: (u32, u32),
     context: EmitContext<'_>,
-    known: &dyn Fn(u16) -> Option<u32>,
+    translated_block_at: &dyn Fn(u16) -> Option<u32>,
 ) -> Region {
-    let mut output = Output {
+    let mut output = RegionOutput {
         asm: Asm::new(bases.0),
         entries: Vec::with_capacity(blocks.len()),
         jumps: Vec::new(),
@@ -99,17 +100,17 @@ pub(crate) fn region(
         output.entries.push((block.offset, output.asm.here()));
         Emitter::new(&mut output, context, block).block();
     }
-    let Output { mut asm, entries, jumps, slow_paths, .. } = output;
+    let RegionOutput { mut asm, entries, jumps, slow_paths, .. } = output;
     asm.start_section(bases.1);
     slow::emit(&mut asm, context.stubs, slow_paths);
-    let position_of = |context: u16| {
-        let local = entries.iter().find(|(offset, _)| *offset == context).map(|&(_, position)| position);
-        local.or_else(|| known(context))
+    let position_of = |target: u16| {
+        let local = entries.iter().find(|(offset, _)| *offset == target).map(|&(_, position)| position);
+        local.or_else(|| translated_block_at(target))
     };
     let links = link_jumps(&mut asm, context.stubs, jumps, &position_of);
     let ranges = blocks.iter().map(|block| (block.offset, block.end)).collect();
     let (bytes, cold) = asm.finish();
-    Region { bytes, cold, entries, links, ranges }
+    Region { hot: bytes, cold, entries, unresolved_jumps: links, ranges }
 }
 
 /// Binds jumps to their blocks. Jumps to untranslated blocks exit translated code and are returned for later
@@ -119,30 +120,30 @@ fn link_jumps(
     stubs: &Stubs,
     jumps: Vec<(u16, Fixup)>,
     position_of: &dyn Fn(u16) -> Option<u32>,
-) -> Vec<Link> {
-    let mut links: Vec<Link> = Vec::new();
+) -> Vec<UnresolvedJump> {
+    let mut links: Vec<UnresolvedJump> = Vec::new();
     let mut exits: Vec<(u16, u32)> = Vec::new();
     for (target, jump) in jumps {
         if let Some(position) = position_of(target) {
             asm.bind(jump, position);
             continue;
         }
-        let known = exits.iter().find(|(exit, _)| *exit == target).map(|&(_, position)| position);
-        let exit = known.unwrap_or_else(|| {
+        let existing_exit = exits.iter().find(|(exit, _)| *exit == target).map(|&(_, position)| position);
+        let exit = existing_exit.unwrap_or_else(|| {
             let position = asm.here();
             exits::exit_at(asm, stubs, target);
             exits.push((target, position));
             position
         });
         asm.bind(jump, exit);
-        links.push(Link { target, position: jump.0 });
+        links.push(UnresolvedJump { target, position: jump.0 });
     }
     links
 }
 
 impl<'o, 'p> Emitter<'o, 'p> {
-    fn new(output: &'o mut Output<'p>, context: EmitContext<'p>, block: &'p Block) -> Self {
-        let Output { asm, jumps, slow_paths, floats, .. } = output;
+    fn new(output: &'o mut RegionOutput<'p>, context: EmitContext<'p>, block: &'p Block) -> Self {
+        let RegionOutput { asm, jumps, slow_paths, floats, .. } = output;
         floats.clear();
         Self {
             context,
@@ -153,22 +154,23 @@ impl<'o, 'p> Emitter<'o, 'p> {
             floats,
             float_checked: false,
             addend_in_rax: None,
-            redirected: None,
-            pending: PendingSlowPath::default(),
+            register_override: None,
+            pending_slow_path: PendingSlowPath::default(),
         }
     }
 
-    /// Emits the block. It charges its instructions to the budget on entry, or exits if they do not fit.
+    /// Emits the block. The generated code subtracts the block's instructions from the budget on entry, or exits if the
+    /// budget is too small.
     fn block(&mut self) {
         let block = self.block;
-        self.asm.alu_imm(Alu::Sub, Width::Q, R15, i32::from(block.steps));
+        self.asm.alu_imm(Alu::Sub, Width::Q, R15, i32::from(block.inst_count));
         let from = self.asm.jcc(Cond::L as u8);
-        let (offset, steps) = (block.offset, block.steps);
-        self.slow_paths.push(SlowPath::BudgetExhausted { from, offset, steps, allocation: None });
+        let (offset, steps) = (block.offset, block.inst_count);
+        self.slow_paths.push(SlowPath::BudgetExhausted { from, offset, inst_count: steps, allocation: None });
         if let Some(next_page) = block.next_page {
             self.check_next_page(next_page);
         }
-        registers::assign(self.asm, &block.allocation);
+        registers::apply_allocation(self.asm, &block.allocation);
         if block.is_self_loop && !block.allocation.is_default() {
             self.asm.align(LOOP_ALIGNMENT);
         }
@@ -177,20 +179,20 @@ impl<'o, 'p> Emitter<'o, 'p> {
             match op {
                 BlockOp::Single(planned) => self.emit_single(planned),
                 BlockOp::Fused(fused) => self.fused_pair(*fused),
-                BlockOp::Select { branch, first, skipped, instructions } => {
-                    self.select(*branch, *first, skipped, *instructions);
+                BlockOp::ConditionalMove { branch, first, skipped, instructions } => {
+                    self.conditional_move(*branch, *first, skipped, *instructions);
                 }
             }
         }
         self.write_back_all();
         self.terminate(body);
-        match block.next {
-            Successor::Following(_) | Successor::Indirect => {}
-            Successor::Block(target) => {
+        match block.successor {
+            Successor::NextInPlan(_) | Successor::Indirect => {}
+            Successor::SamePage(target) => {
                 let jump = self.asm.jmp();
                 self.jumps.push((target, jump));
             }
-            Successor::Far(offset) => exits::jump_far(self.asm, self.context.stubs, offset),
+            Successor::ViaJumpTable(offset) => exits::jump_via_table(self.asm, self.context.stubs, offset),
         }
     }
 
@@ -199,25 +201,25 @@ impl<'o, 'p> Emitter<'o, 'p> {
         if let Some(guest) = self.floats.begin_instruction() {
             self.write_back(guest);
         }
-        self.pending = PendingSlowPath::new(self.floats.dirty().collect(), planned.in_check_group);
-        self.instruction(planned);
+        self.pending_slow_path = PendingSlowPath::new(self.floats.dirty().collect(), planned.in_check_group);
+        self.emit_instruction(planned);
     }
 
     /// Emits a non-jump instruction.
-    fn instruction(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
+    fn emit_instruction(&mut self, planned: &PlannedInst) {
+        let inst = planned.decoded.inst;
         if !self.preserves_rax(inst) {
             self.addend_in_rax = None;
         }
-        match planned.kind {
+        match planned.execution {
             Execution::Nop => {}
-            Execution::Step => self.step(planned),
-            Execution::Native => self.native(planned),
+            Execution::Interpreted => self.emit_interpreter_call(planned),
+            Execution::Translated => self.emit_translated(planned),
         }
     }
 
-    fn native(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
+    fn emit_translated(&mut self, planned: &PlannedInst) {
+        let inst = planned.decoded.inst;
         match inst.opcode {
             Op::Lb => self.load(planned, 1, true),
             Op::Lh => self.load(planned, 2, true),
@@ -236,27 +238,29 @@ impl<'o, 'p> Emitter<'o, 'p> {
             Op::Fsd => self.store_float(planned, true),
             Op::Pause | Op::WrsNto | Op::WrsSto => self.pause(planned),
             Op::SfenceVma => self.sfence_vma(planned),
-            opcode if is_float_compute(opcode) => self.float(planned),
-            opcode if is_atomic(opcode) => self.atomic(planned),
-            opcode if is_csr(opcode) => self.csr(planned),
+            opcode if is_float_compute(opcode) => self.emit_float(planned),
+            opcode if is_atomic_or_cbo_zero(opcode) => self.atomic(planned),
+            opcode if is_csr(opcode) => self.emit_csr(planned),
             _ => {
-                let emitted = self.base_integer(planned.place) || self.multiply(inst) || self.bits(inst);
+                let emitted = self.try_emit_base_integer(planned.decoded)
+                    || self.try_emit_mul_div(inst)
+                    || self.try_emit_bitmanip(inst);
                 assert!(emitted, "{inst:?} is neither translated nor interpreted");
             }
         }
     }
 
     /// Emits an unconditional call to the interpreter.
-    fn step(&mut self, planned: &PlannedInst) {
+    fn emit_interpreter_call(&mut self, planned: &PlannedInst) {
         self.write_back_all();
-        exits::step(self.asm, self.context.stubs, planned.info());
+        exits::call_interpreter(self.asm, self.context.stubs, planned.step_info());
         self.float_checked = false;
         self.floats.clear();
     }
 
-    /// Emits `pause` or `wrs`, which yield the rest of the quantum if there are other harts.
+    /// Emits `pause` or `wrs`, which yield the rest of the hart's time slice if there are other harts.
     fn pause(&mut self, planned: &PlannedInst) {
-        self.asm.cmp_byte(word(state::SINGLE_HART), 0);
+        self.asm.cmp_byte(engine_word(state::SINGLE_HART), 0);
         self.slow_if(Cond::E);
         self.end_fast_path(planned, false);
         self.float_checked = false;

@@ -1,17 +1,17 @@
 //! Out-of-line slow paths. On an exit from the middle of a block, they restore the hart's exact state: they
 //! write back floating-point registers, reload spilled integer registers and identify the instruction to
-//! [`crate::stubs::Stubs::step`].
+//! [`crate::stubs::Stubs::emit_interpret`].
 
 use super::Emitter;
-use super::exits::{exit_at, jump_far, step};
+use super::exits::{call_interpreter, exit_at, jump_via_table};
 use super::float_cache::{CachedFloat, canonicalize, write_back};
-use super::registers::{reassign, restore};
+use super::registers::{reapply_allocation, restore_default_allocation};
 use super::tlb::TlbMiss;
 use crate::asm::float::sse;
 use crate::asm::{Alu, Asm, Cond, Fixup, R15, RAX, RCX, Width, Xmm};
 use crate::block::PlannedInst;
 use crate::block::registers::Allocation;
-use crate::state::{self, StepInfo, word};
+use crate::state::{self, StepInfo, engine_word};
 use crate::stubs::Stubs;
 use alloc::vec::Vec;
 
@@ -19,14 +19,14 @@ use alloc::vec::Vec;
 #[derive(Default)]
 pub(crate) struct PendingSlowPath {
     /// The jumps to the slow path.
-    from: Vec<Fixup>,
+    jumps: Vec<Fixup>,
     /// The TLB miss handler of the instruction's memory access.
     pub(super) miss: Option<TlbMiss>,
     /// The start of the access code, for retries.
     pub(super) start: u32,
     /// The floating-point registers that are dirty before the instruction.
     dirty: Vec<CachedFloat>,
-    /// If set, the block must not resume after an interpreted step.
+    /// If set, the block must not resume after a call to the interpreter.
     pub(super) in_check_group: bool,
 }
 
@@ -38,7 +38,7 @@ impl PendingSlowPath {
 
 pub(crate) enum SlowPath<'p> {
     /// Interprets one instruction and resumes.
-    Step {
+    Interpret {
         from: Vec<Fixup>,
         miss: Option<TlbMiss>,
         info: StepInfo,
@@ -52,9 +52,9 @@ pub(crate) enum SlowPath<'p> {
         allocation: Option<&'p Allocation>,
     },
     /// Interprets a page-crossing instruction and continues in the next page.
-    StepAcrossPage { from: Vec<Fixup>, info: StepInfo },
-    /// The budget is too small for the block at `offset`, which has already subtracted `steps`.
-    BudgetExhausted { from: Fixup, offset: u16, steps: u16, allocation: Option<&'p Allocation> },
+    InterpretAcrossPage { from: Vec<Fixup>, info: StepInfo },
+    /// The budget is too small for the block at `offset`, which has already subtracted `inst_count`.
+    BudgetExhausted { from: Fixup, offset: u16, inst_count: u16, allocation: Option<&'p Allocation> },
     /// At least one of these registers is a NaN.
     CanonicalizeNan { from: Fixup, resume_at: u32, first: CachedFloat, second: Option<CachedFloat> },
     /// A fused multiply-add produced a NaN in `to`.
@@ -62,25 +62,35 @@ pub(crate) enum SlowPath<'p> {
     /// `fmin` or `fmax` of a NaN, with the operands' bits in rax and rcx, and the first one in xmm0.
     MinMaxNan { from: Fixup, resume_at: u32, second: u8, double: bool },
     /// A taken branch to another page, at `offset` from this page's start.
-    Far { from: Fixup, offset: i32 },
+    BranchToOtherPage { from: Fixup, offset: i32 },
 }
 
 impl<'p> Emitter<'_, 'p> {
     /// Jumps to the instruction's slow path if `cond` holds.
     pub(super) fn slow_if(&mut self, cond: Cond) {
         let jump = self.asm.jcc(cond as u8);
-        self.pending.from.push(jump);
+        self.pending_slow_path.jumps.push(jump);
     }
 
     /// Ends the instruction's fast path and records its slow path, if any.
     pub(super) fn end_fast_path(&mut self, planned: &PlannedInst, needs_float: bool) {
-        let PendingSlowPath { from, miss, start, dirty, in_check_group } = core::mem::take(&mut self.pending);
-        if from.is_empty() && miss.is_none() {
+        let PendingSlowPath { jumps, miss, start, dirty, in_check_group } =
+            core::mem::take(&mut self.pending_slow_path);
+        if jumps.is_empty() && miss.is_none() {
             return;
         }
-        let info = StepInfo { needs_float, can_resume: !in_check_group, ..planned.info() };
-        let (resume_at, cached, allocation) = (self.asm.here(), self.floats.all().collect(), self.allocation());
-        self.slow_paths.push(SlowPath::Step { from, miss, info, start, resume_at, dirty, cached, allocation });
+        let info = StepInfo { needs_float, can_resume: !in_check_group, ..planned.step_info() };
+        let (resume_at, cached, allocation) = (self.asm.here(), self.floats.entries().collect(), self.allocation());
+        self.slow_paths.push(SlowPath::Interpret {
+            from: jumps,
+            miss,
+            info,
+            start,
+            resume_at,
+            dirty,
+            cached,
+            allocation,
+        });
     }
 
     /// Returns the block's allocation, unless it is the default.
@@ -92,13 +102,13 @@ impl<'p> Emitter<'_, 'p> {
 struct SlowPathEmitter<'e, 'p> {
     asm: &'e mut Asm,
     stubs: &'e Stubs,
-    /// The most recent allocation, with the offsets of its restore and reassign routines.
-    routines: Option<(&'p Allocation, [u32; 2])>,
+    /// The most recent allocation, with the offsets of the routines that undo and reapply it.
+    allocation_routines: Option<(&'p Allocation, [u32; 2])>,
 }
 
 /// Emits a region's slow paths.
 pub(super) fn emit(asm: &mut Asm, stubs: &Stubs, paths: Vec<SlowPath<'_>>) {
-    let mut emitter = SlowPathEmitter { asm, stubs, routines: None };
+    let mut emitter = SlowPathEmitter { asm, stubs, allocation_routines: None };
     for path in paths {
         emitter.emit_path(path);
     }
@@ -107,18 +117,18 @@ pub(super) fn emit(asm: &mut Asm, stubs: &Stubs, paths: Vec<SlowPath<'_>>) {
 impl<'p> SlowPathEmitter<'_, 'p> {
     fn emit_path(&mut self, path: SlowPath<'p>) {
         match path {
-            SlowPath::Step { .. } => self.step(path),
-            SlowPath::StepAcrossPage { from, info } => {
+            SlowPath::Interpret { .. } => self.emit_interpret(path),
+            SlowPath::InterpretAcrossPage { from, info } => {
                 self.bind(from);
-                step(self.asm, self.stubs, info);
-                jump_far(self.asm, self.stubs, i32::from(info.offset + info.len));
+                call_interpreter(self.asm, self.stubs, info);
+                jump_via_table(self.asm, self.stubs, i32::from(info.offset + info.len));
             }
-            SlowPath::BudgetExhausted { from, offset, steps, allocation } => {
-                let routines = allocation.map(|allocation| self.routines(allocation));
+            SlowPath::BudgetExhausted { from, offset, inst_count, allocation } => {
+                let routines = allocation.map(|allocation| self.allocation_routines(allocation));
                 self.asm.bind_here(from);
                 routines.into_iter().for_each(|[restore, _]| self.asm.call(restore));
-                self.asm.alu_imm(Alu::Add, Width::Q, R15, i32::from(steps));
-                self.asm.store_imm(Width::Q, word(state::BUDGET_EXHAUSTED), 1);
+                self.asm.alu_imm(Alu::Add, Width::Q, R15, i32::from(inst_count));
+                self.asm.store_imm(Width::Q, engine_word(state::BUDGET_EXHAUSTED), 1);
                 exit_at(self.asm, self.stubs, offset);
             }
             SlowPath::CanonicalizeNan { from, resume_at, first, second } => {
@@ -136,9 +146,9 @@ impl<'p> SlowPathEmitter<'_, 'p> {
                 self.min_max_nan(second, double);
                 self.asm.jmp_to(resume_at);
             }
-            SlowPath::Far { from, offset } => {
+            SlowPath::BranchToOtherPage { from, offset } => {
                 self.asm.bind_here(from);
-                jump_far(self.asm, self.stubs, offset);
+                jump_via_table(self.asm, self.stubs, offset);
             }
         }
     }
@@ -147,12 +157,12 @@ impl<'p> SlowPathEmitter<'_, 'p> {
         from.into_iter().for_each(|jump| self.asm.bind_here(jump));
     }
 
-    /// Emits a [`SlowPath::Step`].
-    fn step(&mut self, path: SlowPath<'p>) {
-        let SlowPath::Step { mut from, miss, info, start, resume_at, dirty, cached, allocation } = path else {
+    /// Emits a [`SlowPath::Interpret`].
+    fn emit_interpret(&mut self, path: SlowPath<'p>) {
+        let SlowPath::Interpret { mut from, miss, info, start, resume_at, dirty, cached, allocation } = path else {
             return;
         };
-        let routines = allocation.map(|allocation| self.routines(allocation));
+        let routines = allocation.map(|allocation| self.allocation_routines(allocation));
         if let Some(miss) = &miss {
             from.extend(&miss.failure_jumps);
             miss.emit(self.asm, self.stubs, &mut from);
@@ -160,16 +170,16 @@ impl<'p> SlowPathEmitter<'_, 'p> {
         self.bind(from);
         dirty.iter().for_each(|&cached| write_back(self.asm, cached));
         routines.into_iter().for_each(|[restore, _]| self.asm.call(restore));
-        step(self.asm, self.stubs, info);
+        call_interpreter(self.asm, self.stubs, info);
         if !info.can_resume && miss.is_none() {
             return;
         }
-        routines.into_iter().for_each(|[_, assign_again]| self.asm.call(assign_again));
+        routines.into_iter().for_each(|[_, reapply]| self.asm.call(reapply));
         let is_free = |dirty: &CachedFloat| cached.iter().all(|other| other.xmm != dirty.xmm);
         // A retry may reach this path again and repeat the write-back, so reload these too.
         let for_retry = dirty.iter().filter(|dirty| miss.is_some() && is_free(dirty));
         for &CachedFloat { guest, double, xmm, .. } in cached.iter().chain(for_retry) {
-            self.asm.load_xmm(double, xmm, state::f(guest));
+            self.asm.load_xmm(double, xmm, state::float_register_slot(guest));
         }
         if miss.is_some() {
             self.asm.jcc_to(Cond::Ne, start);
@@ -184,44 +194,45 @@ impl<'p> SlowPathEmitter<'_, 'p> {
     /// it is a NaN.
     fn fma_nan(&mut self, [first, second]: [Xmm; 2], to: Xmm, double: bool) {
         const PRODUCT: Xmm = Xmm(0);
-        self.asm.mxcsr(true, word(state::MXCSR));
+        self.asm.store_or_load_mxcsr(true, engine_word(state::MXCSR));
         self.asm.mov_xmm(PRODUCT, first);
         self.asm.sse(sse::MUL, double, PRODUCT, second);
-        self.asm.compare(true, double, PRODUCT, PRODUCT);
+        self.asm.compare_float(true, double, PRODUCT, PRODUCT);
         let product_is_nan = self.asm.jcc(Cond::P as u8);
-        self.asm.mxcsr(false, word(state::MXCSR));
+        self.asm.store_or_load_mxcsr(false, engine_word(state::MXCSR));
         self.asm.bind_here(product_is_nan);
-        self.asm.load_xmm(double, to, word(if double { state::NAN_DOUBLE } else { state::NAN_SINGLE }));
+        self.asm.load_xmm(double, to, engine_word(if double { state::NAN_DOUBLE } else { state::NAN_SINGLE }));
     }
 
     /// Sets rax to the operand that is not a NaN, or else to the canonical NaN. See [`SlowPath::MinMaxNan`].
     fn min_max_nan(&mut self, second: u8, double: bool) {
         const FIRST: Xmm = Xmm(0);
-        self.asm.compare(true, double, FIRST, FIRST);
+        self.asm.compare_float(true, double, FIRST, FIRST);
         let first_is_number = self.asm.jcc(Cond::Np as u8);
         self.asm.mov(RAX, RCX);
-        self.asm.load_xmm(double, FIRST, state::f(second));
-        self.asm.compare(true, double, FIRST, FIRST);
+        self.asm.load_xmm(double, FIRST, state::float_register_slot(second));
+        self.asm.compare_float(true, double, FIRST, FIRST);
         let second_is_number = self.asm.jcc(Cond::Np as u8);
         self.asm.mov_imm(RAX, state::CANONICAL_NANS[usize::from(!double)]);
         self.asm.bind_here(second_is_number);
         self.asm.bind_here(first_is_number);
     }
 
-    /// Returns the routines that restore and reassign `allocation` around a step, emitting them if necessary.
-    fn routines(&mut self, allocation: &'p Allocation) -> [u32; 2] {
-        if let Some((known, offsets)) = self.routines
-            && core::ptr::eq(known, allocation)
+    /// Returns the routines that undo and reapply `allocation` around a call to the interpreter, emitting them if
+    /// necessary.
+    fn allocation_routines(&mut self, allocation: &'p Allocation) -> [u32; 2] {
+        if let Some((cached_allocation, offsets)) = self.allocation_routines
+            && core::ptr::eq(cached_allocation, allocation)
         {
             return offsets;
         }
-        let before = self.asm.here();
-        restore(self.asm, allocation);
+        let restore_routine = self.asm.here();
+        restore_default_allocation(self.asm, allocation);
         self.asm.ret();
-        let after = self.asm.here();
-        reassign(self.asm, allocation);
+        let reapply_routine = self.asm.here();
+        reapply_allocation(self.asm, allocation);
         self.asm.ret();
-        self.routines = Some((allocation, [before, after]));
-        [before, after]
+        self.allocation_routines = Some((allocation, [restore_routine, reapply_routine]));
+        [restore_routine, reapply_routine]
     }
 }

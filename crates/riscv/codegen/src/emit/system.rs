@@ -1,34 +1,34 @@
-//! Privileged instructions that kernels execute on every syscall and lock: `ecall` and `sret` (as stubs),
-//! `sfence.vma`, and accesses to `sscratch`, `sepc`, `scause`, `stval` and `sstatus`. See `float_csr` for
-//! `fcsr` and `clock` for `time`. The interpreter handles all other CSRs and the unusual cases: a pending
-//! interrupt, MXR, or a kernel in the lower half.
+//! Emits the privileged instructions that kernels execute on every syscall and lock: `ecall` and `sret` (as stubs),
+//! `sfence.vma`, and accesses to `sscratch`, `sepc`, `scause`, `stval` and `sstatus`. See `float_csr` for `fcsr` and
+//! `clock` for `time`. The interpreter handles all other CSRs and the unusual cases: a pending interrupt, MXR, or a
+//! kernel in the lower half of the address space.
 //!
-//! The hart holds precomputed TLB contexts for U-mode and S-mode (`engine::layout::VIEWS`), so a mode change
-//! is a copy plus a flush of the inline caches. Source: privileged specification, "Supervisor CSRs", "Trap
-//! Return", "SFENCE.VMA".
+//! The hart holds precomputed TLB contexts (address space tags) for U-mode and S-mode
+//! (`engine::layout::MODE_CONTEXTS`), so a mode change is a copy plus a flush of the inline caches. Source: privileged
+//! specification, "Supervisor CSRs", "Trap Return", "SFENCE.VMA".
 
 use super::Emitter;
 use crate::asm::{Alu, Cond, RAX, RCX, RDX, Unary, Width};
 use crate::block::PlannedInst;
-use crate::block::native::csr_number;
+use crate::block::classify::csr_number;
 use crate::block::registers::X0;
-use crate::state::{self, hart_field, word};
+use crate::state::{self, engine_word, hart_field};
 use pollux_isa::{Inst, Opcode as Op, csr};
 use pollux_riscv::engine::layout::{self, sstatus};
 
 impl Emitter<'_, '_> {
     /// Emits a CSR instruction.
-    pub(super) fn csr(&mut self, planned: &PlannedInst) {
-        let inst = planned.place.inst;
+    pub(super) fn emit_csr(&mut self, planned: &PlannedInst) {
+        let inst = planned.decoded.inst;
         match csr_number(inst) {
             csr::FFLAGS..=csr::FCSR => return self.float_csr(planned),
             csr::TIME => return self.read_time(planned),
             _ => {}
         }
-        self.asm.cmp_byte(word(state::SUPERVISOR), 0);
+        self.asm.cmp_byte(engine_word(state::SUPERVISOR), 0);
         self.slow_if(Cond::E);
         match csr_number(inst) {
-            csr::SSTATUS => self.sstatus(inst),
+            csr::SSTATUS => self.emit_sstatus_access(inst),
             csr::SSCRATCH => self.plain_csr(inst, layout::SSCRATCH),
             csr::SEPC => self.plain_csr(inst, layout::SEPC),
             csr::SCAUSE => self.plain_csr(inst, layout::SCAUSE),
@@ -44,17 +44,17 @@ impl Emitter<'_, '_> {
     fn plain_csr(&mut self, inst: Inst, offset: usize) {
         self.asm.load(Width::Q, RAX, hart_field(offset));
         if inst.opcode == Op::Csrrw {
-            self.copy(inst.rs1, RCX);
+            self.copy_register(inst.rs1, RCX);
             if offset == layout::SEPC {
                 self.asm.alu_imm(Alu::And, Width::Q, RCX, -2);
             }
             self.asm.store(Width::Q, hart_field(offset), RCX);
         }
-        self.put(inst.rd, RAX);
+        self.write_register(inst.rd, RAX);
     }
 
     /// Emits an access to `sstatus`, computing the changed bits in rcx.
-    fn sstatus(&mut self, inst: Inst) {
+    fn emit_sstatus_access(&mut self, inst: Inst) {
         let immediate = matches!(inst.opcode, Op::Csrrwi | Op::Csrrsi | Op::Csrrci);
         let swaps = matches!(inst.opcode, Op::Csrrw | Op::Csrrwi);
         self.asm.load(Width::Q, RAX, hart_field(layout::MSTATUS));
@@ -62,7 +62,7 @@ impl Emitter<'_, '_> {
             if immediate {
                 self.asm.mov_imm(RCX, u64::from(inst.rs1));
             } else {
-                self.copy(inst.rs1, RCX);
+                self.copy_register(inst.rs1, RCX);
             }
             match inst.opcode {
                 Op::Csrrw | Op::Csrrwi => self.asm.alu(Alu::Xor, Width::Q, RCX, RAX),
@@ -90,7 +90,7 @@ impl Emitter<'_, '_> {
         self.slow_if(Cond::Ne);
         // A pending, enabled interrupt may become deliverable, which the interpreter must handle.
         self.asm.load(Width::Q, RDX, hart_field(layout::MIP));
-        self.asm.alu(Alu::Or, Width::Q, RDX, word(state::INTERRUPT_LINES));
+        self.asm.alu(Alu::Or, Width::Q, RDX, engine_word(state::INTERRUPT_LINES));
         self.asm.alu(Alu::And, Width::Q, RDX, hart_field(layout::MIE));
         self.slow_if(Cond::Ne);
         self.asm.mov(RDX, RAX);
@@ -104,7 +104,7 @@ impl Emitter<'_, '_> {
 
     /// Emits `sfence.vma`, which needs only a privilege check.
     pub(super) fn sfence_vma(&mut self, planned: &PlannedInst) {
-        self.asm.cmp_byte(word(state::SUPERVISOR), 0);
+        self.asm.cmp_byte(engine_word(state::SUPERVISOR), 0);
         self.slow_if(Cond::E);
         self.asm.load(Width::D, RAX, hart_field(layout::MSTATUS));
         self.asm.alu_imm(Alu::And, Width::D, RAX, sstatus::TVM as i32);
@@ -123,6 +123,6 @@ impl Emitter<'_, '_> {
         self.asm.mov_imm(RCX, sstatus::SD);
         self.asm.alu(Alu::Or, Width::Q, RDX, RCX);
         self.asm.bind_here(clean);
-        self.put(rd, RDX);
+        self.write_register(rd, RDX);
     }
 }

@@ -1,18 +1,19 @@
-//! Soft TLB lookups for loads and stores: inline if the base register often changes page, otherwise out of
-//! line after an inline cache miss.
+//! Emits software TLB lookups for loads and stores. The lookup is inline if the base register often changes page.
+//! Otherwise it runs out of line, after a miss in the register's one-page inline cache.
 //!
-//! An inline lookup adds instructions and latency, but costs less than an unpredictable branch. A group's
-//! leader stores its addend in a separate engine word (`state::GROUP_ADDENDS`), so that the register's inline
-//! cache stays valid.
+//! An inline lookup adds instructions and latency, but costs less than an unpredictable branch. It yields an *addend*,
+//! which converts the virtual address to a host address. If several accesses share one check (`block::checks`), the
+//! first stores the addend in a separate engine word (`state::GROUP_ADDENDS`), so that the register's inline cache
+//! stays valid.
 //!
-//! An inline lookup uses the context of the address space half that contains the code. An address in the
-//! other half cannot hit wrongly, because a context identifies one half of one address space, or both halves
-//! if they share it. It misses and is retried out of line with the right context.
+//! A TLB tag includes a *context*, a number that identifies one half of one address space (or both halves, if they
+//! share the number). An inline lookup uses the context of the half that contains the code. An address in the other
+//! half therefore cannot hit wrongly: it misses and is retried out of line with the right context.
 
 use super::Emitter;
 use crate::asm::{Alu, Asm, Cond, Fixup, Mem, RAX, RCX, RDX, Reg, Shift, Width, at, at_indexed};
-use crate::state::{self, hart_field, word, word_offset};
-use crate::stubs::{NO_CONTEXT, Stubs, tlb_entry_address};
+use crate::state::{self, engine_word, hart_field, word_offset};
+use crate::stubs::{CLEAR_CONTEXT_MASK, Stubs, tlb_entry_address};
 use alloc::vec::Vec;
 use pollux_riscv::engine::layout;
 
@@ -24,12 +25,12 @@ const TP: u8 = 4;
 #[derive(Clone, Copy)]
 pub(crate) enum Resume {
     /// At the remaining checks. The page is now in the inline cache.
-    Checks(u32),
+    AtChecks(u32),
     /// At the access. rax holds the addend, or the host address if there is no base register.
-    Access(u32),
+    AtAccess(u32),
     /// At the access, if the byte at offset `high` is in the same page. `group` is the engine word for the
     /// addend.
-    GroupAccess { at: u32, high: i32, group: usize },
+    AtGroupAccess { at: u32, high: i32, group: usize },
 }
 
 /// A miss in the inline cache or in an inline TLB lookup.
@@ -49,7 +50,7 @@ pub(crate) struct TlbMiss {
     /// Whether the miss came from an inline TLB lookup, whose tag includes a context.
     pub(crate) inline_lookup: bool,
     pub(crate) resume: Resume,
-    /// Taken if the checked range crosses a page boundary or the page has a flag set.
+    /// Jumps that are taken if the checked range crosses a page boundary or a page flag is set.
     pub(crate) failure_jumps: Vec<Fixup>,
 }
 
@@ -67,27 +68,27 @@ pub(crate) struct CheckRange {
 
 impl Emitter<'_, '_> {
     /// Returns the engine word that holds a group's addend, which depends on how its leader was translated.
-    pub(super) fn group_addend(&self, base: u8, store: bool) -> usize {
-        if self.has_poor_locality(base) { group_word(base, store) } else { self.addend_word(base, store) }
+    pub(super) fn shared_addend_word(&self, base: u8, store: bool) -> usize {
+        if self.has_poor_locality(base) { group_addend_word(base, store) } else { self.addend_word(base, store) }
     }
 
     /// Returns whether `base` is likely to point to a different page each time.
     pub(super) fn has_poor_locality(&self, base: u8) -> bool {
-        !self.block.locality.is_local && !matches!(base, SP | GP | TP)
+        !self.block.locality.accesses_few_pages && !matches!(base, SP | GP | TP)
     }
 
     /// Translates `base + imm` with an inline TLB lookup. If `base` has no host register, rax must hold its
     /// value.
-    pub(super) fn access_via_tlb(&mut self, base: u8, imm: i32, span: CheckRange) -> Mem {
-        let CheckRange { low, high, align, is_leader, store } = span;
-        let home = self.host_register(base);
-        let register = home.unwrap_or(RAX);
-        let half = self.context.half;
+    pub(super) fn access_via_tlb(&mut self, base: u8, imm: i32, range: CheckRange) -> Mem {
+        let CheckRange { low, high, align, is_leader, store } = range;
+        let host_reg = self.host_register(base);
+        let register = host_reg.unwrap_or(RAX);
+        let half = self.context.address_half;
         let (tlb, context) =
             (if store { layout::TLB_WRITE } else { layout::TLB_READ }, hart_field(layout::DATA_CONTEXTS + 8 * half));
         self.asm.lea(RDX, at(register, low));
         self.asm.mov32(RCX, RDX);
-        self.asm.alu(Alu::Xor, Width::D, RCX, hart_field(layout::DATA_MIXES + 8 * half));
+        self.asm.alu(Alu::Xor, Width::D, RCX, hart_field(layout::DATA_INDEX_HASHES + 8 * half));
         tlb_entry_address(self.asm, RCX, tlb);
         self.asm.alu_imm(Alu::And, Width::Q, RDX, -4096 | i32::from(align - 1));
         self.asm.alu(Alu::Or, Width::Q, RDX, context);
@@ -105,18 +106,18 @@ impl Emitter<'_, '_> {
         if store {
             self.asm.lea(RDX, at_indexed(RCX, register, low));
             self.asm.shift_imm(Shift::Shr, Width::Q, RDX, 12);
-            self.asm.alu(Alu::Add, Width::Q, RDX, word(state::FLAGS));
+            self.asm.alu(Alu::Add, Width::Q, RDX, engine_word(state::PAGE_FLAGS));
             self.asm.cmp_byte(at(RDX, 0), 0);
             failure_jumps.push(self.asm.jcc(Cond::Ne as u8));
         }
-        self.asm.alu(Alu::Add, Width::Q, RCX, word(state::RAM));
+        self.asm.alu(Alu::Add, Width::Q, RCX, engine_word(state::RAM));
         if is_leader {
-            self.asm.store(Width::Q, word(group_word(base, store)), RCX);
+            self.asm.store(Width::Q, engine_word(group_addend_word(base, store)), RCX);
         }
-        let to = match home {
+        let to = match host_reg {
             Some(reg) => {
                 self.asm.mov(RAX, RCX);
-                self.addend_in_rax = is_leader.then(|| group_word(base, store));
+                self.addend_in_rax = is_leader.then(|| group_addend_word(base, store));
                 at_indexed(RAX, reg, imm)
             }
             None => {
@@ -126,13 +127,13 @@ impl Emitter<'_, '_> {
         };
         let at = self.asm.here();
         let resume = match is_leader {
-            true => Resume::GroupAccess { at, high, group: group_word(base, store) },
-            false => Resume::Access(at),
+            true => Resume::AtGroupAccess { at, high, group: group_addend_word(base, store) },
+            false => Resume::AtAccess(at),
         };
         let tag = self.tag_word(base, store);
-        self.pending.miss = Some(TlbMiss {
+        self.pending_slow_path.miss = Some(TlbMiss {
             from,
-            base: home,
+            base: host_reg,
             low,
             tag,
             store,
@@ -157,7 +158,7 @@ impl TlbMiss {
             None => {}
         }
         if inline_lookup {
-            asm.alu_imm(Alu::And, Width::Q, RDX, NO_CONTEXT);
+            asm.alu_imm(Alu::And, Width::Q, RDX, CLEAR_CONTEXT_MASK);
         }
         asm.mov_imm(RCX, word_offset(tag) as u64);
         asm.call(match (store, aligned) {
@@ -171,17 +172,17 @@ impl TlbMiss {
             asm.lea(RAX, at(RAX, -low));
         }
         failures.push(asm.jcc(Cond::Ne as u8));
-        if let Resume::GroupAccess { high, group, .. } = resume {
+        if let Resume::AtGroupAccess { high, group, .. } = resume {
             asm.lea(RCX, at(base.unwrap_or(RAX), high));
             asm.alu_imm(Alu::And, Width::Q, RCX, -4096);
-            asm.alu(Alu::Xor, Width::Q, RCX, word(tag));
+            asm.alu(Alu::Xor, Width::Q, RCX, engine_word(tag));
             asm.alu_imm(Alu::And, Width::Q, RCX, -4096);
             failures.push(asm.jcc(Cond::Ne as u8));
-            asm.store(Width::Q, word(group), RDX);
+            asm.store(Width::Q, engine_word(group), RDX);
         }
         let resume_at = match resume {
-            Resume::Checks(position) => position,
-            Resume::Access(position) | Resume::GroupAccess { at: position, .. } => {
+            Resume::AtChecks(position) => position,
+            Resume::AtAccess(position) | Resume::AtGroupAccess { at: position, .. } => {
                 match base {
                     Some(_) => asm.mov(RAX, RDX),
                     None => asm.alu(Alu::Add, Width::Q, RAX, RDX),
@@ -193,6 +194,6 @@ impl TlbMiss {
     }
 }
 
-fn group_word(base: u8, store: bool) -> usize {
+fn group_addend_word(base: u8, store: bool) -> usize {
     state::GROUP_ADDENDS + usize::from(base) + 32 * usize::from(store)
 }

@@ -13,7 +13,7 @@ pub struct Fields {
 
 /// Encodes an instruction (volume I, "Immediate Encoding Variants"). CSR numbers and shift amounts go in
 /// `imm`.
-pub fn word(op: Op, Fields { rd, rs1, rs2, imm }: Fields) -> u32 {
+pub fn encode(op: Op, Fields { rd, rs1, rs2, imm }: Fields) -> u32 {
     let info = op.info().expect("the opcode is in the table");
     let bits = imm as u32;
     let immediate = match info.format {
@@ -29,7 +29,7 @@ pub fn word(op: Op, Fields { rd, rs1, rs2, imm }: Fields) -> u32 {
 
 /// A jump whose target is not known yet.
 #[must_use]
-pub struct Jump(usize, Op, Fields);
+pub struct PendingJump(usize, Op, Fields);
 
 /// Code under construction, to be loaded at `base`.
 pub struct Code {
@@ -43,7 +43,7 @@ impl Code {
     }
 
     pub fn emit(&mut self, op: Op, rd: u8, rs1: u8, rs2: u8, imm: i32) {
-        self.words.push(word(op, Fields { rd, rs1, rs2, imm }));
+        self.words.push(encode(op, Fields { rd, rs1, rs2, imm }));
     }
 
     pub fn addi(&mut self, rd: u8, rs1: u8, imm: i32) {
@@ -59,7 +59,7 @@ impl Code {
     }
 
     /// Loads `target` into rd with a pc-relative sequence.
-    pub fn address(&mut self, rd: u8, target: u64) {
+    pub fn load_address(&mut self, rd: u8, target: u64) {
         let here = self.base + 4 * self.words.len() as u64;
         let distance = target.wrapping_sub(here) as i32;
         let high = distance.wrapping_add(0x800) >> 12;
@@ -67,15 +67,15 @@ impl Code {
         self.addi(rd, rd, distance - (high << 12));
     }
 
-    pub fn branch(&mut self, op: Op, rs1: u8, rs2: u8) -> Jump {
-        let jump = Jump(self.words.len(), op, Fields { rs1, rs2, ..Fields::default() });
+    pub fn branch(&mut self, op: Op, rs1: u8, rs2: u8) -> PendingJump {
+        let jump = PendingJump(self.words.len(), op, Fields { rs1, rs2, ..Fields::default() });
         self.words.push(0);
         jump
     }
 
     /// Sets the target of a jump to the current position.
-    pub fn bind(&mut self, Jump(at, op, fields): Jump) {
+    pub fn bind(&mut self, PendingJump(at, op, fields): PendingJump) {
         let imm = 4 * (self.words.len() - at) as i32;
-        self.words[at] = word(op, Fields { imm, ..fields });
+        self.words[at] = encode(op, Fields { imm, ..fields });
     }
 }

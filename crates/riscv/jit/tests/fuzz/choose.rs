@@ -1,9 +1,10 @@
-//! Random choice helpers on top of `rng`, which the coverage-guided fuzzer replaces with its own.
+//! Random choice helpers. They are separate from the `rng` module, because the coverage-guided fuzzer replaces that
+//! module with its own.
 
 use super::rng::Rng;
 
 impl Rng {
-    /// A number from `first` to `last`.
+    /// Returns a random number in `first..=last`.
     pub fn between(&mut self, first: i64, last: i64) -> i64 {
         first + self.below((last - first + 1) as u64) as i64
     }

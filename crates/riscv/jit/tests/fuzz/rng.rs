@@ -14,7 +14,7 @@ impl Rng {
         prng::splitmix(&mut self.0)
     }
 
-    /// A number below `end`.
+    /// Returns a random number in `0..end`.
     pub fn below(&mut self, end: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(end)) >> 64) as u64
     }

@@ -1,17 +1,17 @@
 //! Generates straight-line code that the translator optimizes as a unit: hot registers, fusable pairs, short
 //! branches, page-crossing accesses and wait hints.
 
-use super::program::Program;
+use super::program::ProgramBuilder;
 use pollux_isa::Opcode as Op;
 
-impl Program<'_> {
+impl ProgramBuilder<'_> {
     /// Emits code that uses a few registers heavily, mixed with memory accesses.
-    pub(super) fn busy(&mut self) {
+    pub(super) fn emit_hot_registers(&mut self) {
         let registers = [self.free_register(), self.free_register(), self.free_register(), self.free_register()];
         for _ in 0..self.rng.between(8, 40) {
             let [rd, rs1, rs2] = [0; 3].map(|_| self.rng.pick(&registers));
             if self.rng.percent(25) {
-                let (base, imm) = (self.base(), 8 * self.rng.between(-8, 8) as i32);
+                let (base, imm) = (self.pick_base(), 8 * self.rng.between(-8, 8) as i32);
                 let op = self.rng.pick(&[Op::Ld, Op::Lw, Op::Lbu, Op::Sd, Op::Sw, Op::Sb]);
                 self.emit(op, rd, base, rs2, imm);
             } else {
@@ -34,8 +34,8 @@ impl Program<'_> {
         }
     }
 
-    /// A branch over instructions that compute one register.
-    fn skip(&mut self) {
+    /// Emits a branch over instructions that compute one register.
+    fn emit_short_branch(&mut self) {
         let (rd, rs1, rs2) = (self.free_register(), self.rng.below(32) as u8, self.rng.below(32) as u8);
         let branch = self.rng.pick(&[Op::Beq, Op::Bne, Op::Blt, Op::Bge, Op::Bltu, Op::Bgeu]);
         let count = self.rng.between(1, 4) as i32;
@@ -60,8 +60,8 @@ impl Program<'_> {
     }
 
     /// Emits page-crossing accesses of all widths.
-    pub(super) fn crossings(&mut self) {
-        let (page, base) = (self.free_register(), self.base());
+    pub(super) fn emit_page_crossing_accesses(&mut self) {
+        let (page, base) = (self.free_register(), self.pick_base());
         self.emit(Op::Srli, page, base, 0, 12);
         self.emit(Op::Slli, page, page, 0, 12);
         for _ in 0..self.rng.between(1, 8) {
@@ -89,32 +89,32 @@ impl Program<'_> {
         }
     }
 
-    /// Emits an instruction that yields the quantum on a machine with several harts.
-    pub(super) fn wait(&mut self) {
+    /// Emits an instruction that yields the hart's time slice on a machine with several harts.
+    pub(super) fn emit_wait_hint(&mut self) {
         let op = self.rng.pick(&[Op::Pause, Op::Pause, Op::WrsNto, Op::WrsSto]);
         self.emit(op, 0, 0, 0, 0);
     }
 
     /// Emits two instructions that the translator may fuse.
-    pub(super) fn pair(&mut self) {
+    pub(super) fn emit_fusable_pair(&mut self) {
         if self.rng.percent(30) {
-            return self.skip();
+            return self.emit_short_branch();
         }
         let (rd, rs1) = (self.free_register(), self.rng.below(32) as u8);
-        let any = self.rng.next() as i32;
-        let low = any << 12 >> 20;
+        let random_bits = self.rng.next() as i32;
+        let low_immediate = random_bits << 12 >> 20;
         match self.rng.below(4) {
-            0 => self.emit(Op::Lui, rd, 0, 0, any & !0xfff),
-            1 => self.emit(Op::Auipc, rd, 0, 0, any & !0xfff),
+            0 => self.emit(Op::Lui, rd, 0, 0, random_bits & !0xfff),
+            1 => self.emit(Op::Auipc, rd, 0, 0, random_bits & !0xfff),
             _ => {
-                let up = self.rng.pick(&[32, 32, 48, 48, 56, 56, 24, 63]);
-                let down = (up + self.rng.pick(&[0, 0, 0, 0, -2, -1, 1, 4])).min(63);
-                self.emit(Op::Slli, rd, rs1, 0, up);
+                let left_shift = self.rng.pick(&[32, 32, 48, 48, 56, 56, 24, 63]);
+                let right_shift = (left_shift + self.rng.pick(&[0, 0, 0, 0, -2, -1, 1, 4])).min(63);
+                self.emit(Op::Slli, rd, rs1, 0, left_shift);
                 let op = self.rng.pick(&[Op::Srli, Op::Srai]);
-                return self.emit(op, rd, rd, 0, down);
+                return self.emit(op, rd, rd, 0, right_shift);
             }
         }
         let op = self.rng.pick(&[Op::Addi, Op::Addiw]);
-        self.emit(op, rd, rd, 0, low);
+        self.emit(op, rd, rd, 0, low_immediate);
     }
 }

@@ -1,7 +1,7 @@
-//! Builds small single-hart guests that run in S-mode under Sv39, with RAM identity-mapped. Each test
-//! supplies the program and the mappings of its window.
+//! Builds small single-hart guests that run in S-mode under Sv39, with RAM identity-mapped. Each test supplies the
+//! program and the mappings of one virtual address range, [`WINDOW`].
 
-#![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test module uses only some of these helpers")]
 
 use crate::fuzz::asm::Code;
 use crate::pair::Pair;
@@ -9,7 +9,7 @@ use pollux_isa::{Opcode as Op, csr};
 use pollux_riscv::{Boot, Config, RAM_BASE};
 
 pub const PAGE: u64 = 4096;
-/// Where the program begins.
+/// Physical address of the test program.
 pub const PROGRAM: u64 = RAM_BASE + PAGE;
 /// The M-mode trap handler.
 pub const HANDLER: u64 = RAM_BASE + 2 * PAGE;
@@ -18,10 +18,10 @@ pub const TABLES: u64 = RAM_BASE + 4 * PAGE;
 /// A virtual region that each test maps through its own leaf table.
 pub const WINDOW: u64 = 1 << 30;
 const PAGES: u64 = 8;
-/// The status register's SUM.
+/// The SUM bit of `mstatus`.
 pub const SUM: i32 = 1 << 18;
-/// Floating point is dirty.
-pub const FLOAT: i32 = 3 << 13;
+/// The FS field of `mstatus`, set to Dirty.
+pub const FS_DIRTY: i32 = 3 << 13;
 
 pub const T0: u8 = 5;
 pub const T1: u8 = 6;
@@ -36,29 +36,29 @@ pub const A4: u8 = 14;
 pub const S2: u8 = 18;
 pub const S3: u8 = 19;
 
-/// A page-table entry: a leaf, or with V alone a pointer to a table.
-pub fn entry(page: u64, bits: u64) -> u64 {
+/// Returns a page table entry: a leaf, or a pointer to a table if `bits` is only V.
+pub fn make_pte(page: u64, bits: u64) -> u64 {
     page >> 12 << 10 | bits
 }
 
-/// Enters the program in supervisor mode, with more bits of `mstatus` set.
-fn reset(status: i32) -> Code {
+/// Builds reset code that sets the `status` bits in `mstatus` and enters the program in S-mode.
+fn reset_code(status: i32) -> Code {
     let mut code = Code::new(RAM_BASE);
     code.addi(T0, 0, -1);
     code.csrw(csr::PMPADDR0, T0);
     code.addi(T0, 0, 0x1f);
     code.csrw(csr::PMPCFG0, T0);
-    // MPP is S.
+    // Set MPP to S-mode.
     let status = 0x800 | status;
     let high = (status + 0x800) >> 12;
     code.emit(Op::Lui, T0, 0, 0, high);
     code.addi(T0, T0, status - (high << 12));
     code.csrw(csr::MSTATUS, T0);
     for (number, address) in [(csr::MTVEC, HANDLER), (csr::MEPC, PROGRAM)] {
-        code.address(T0, address);
+        code.load_address(T0, address);
         code.csrw(number, T0);
     }
-    code.address(T0, TABLES);
+    code.load_address(T0, TABLES);
     code.emit(Op::Srli, T0, T0, 0, 12);
     code.emit(Op::Bseti, T0, T0, 0, 63);
     code.csrw(csr::SATP, T0);
@@ -66,26 +66,26 @@ fn reset(status: i32) -> Code {
     code
 }
 
-/// Creates a pair of machines at reset with `codes` loaded. `leaves` is the address of the window's leaf
-/// table, and `entries` are its (index, entry) pairs.
-pub fn guest(status: i32, codes: &[&Code], leaves: u64, entries: &[(u64, u64)]) -> Pair {
+/// Creates an interpreted and a translated machine at reset, with `code_segments` loaded. `leaf_table` is the address
+/// of the window's leaf table, and `entries` are its (index, entry) pairs.
+pub fn boot_pair(status: i32, code_segments: &[&Code], leaf_table: u64, entries: &[(u64, u64)]) -> Pair {
     let mut image = vec![0; (PAGES * PAGE) as usize];
     let mut put = |at: u64, bytes: &[u8]| {
         let at = (at - RAM_BASE) as usize;
         image[at..at + bytes.len()].copy_from_slice(bytes);
     };
-    let reset = reset(status);
-    for code in [&reset].iter().chain(codes) {
+    let reset = reset_code(status);
+    for code in [&reset].iter().chain(code_segments) {
         let bytes: Vec<u8> = code.words.iter().flat_map(|word| word.to_le_bytes()).collect();
         put(code.base, &bytes);
     }
     let tables = [
-        (TABLES + 8, entry(TABLES + PAGE, 1)),
-        (TABLES + 16, entry(RAM_BASE, 0xcf)),
-        (TABLES + PAGE, entry(leaves, 1)),
+        (TABLES + 8, make_pte(TABLES + PAGE, 1)),
+        (TABLES + 16, make_pte(RAM_BASE, 0xcf)),
+        (TABLES + PAGE, make_pte(leaf_table, 1)),
     ];
     tables.iter().for_each(|(at, entry)| put(*at, &entry.to_le_bytes()));
-    entries.iter().for_each(|(index, entry)| put(leaves + 8 * index, &entry.to_le_bytes()));
+    entries.iter().for_each(|(index, entry)| put(leaf_table + 8 * index, &entry.to_le_bytes()));
     let image: &'static [u8] = image.leak();
     let config = Config { ram_bytes: 4 << 20, harts: 1, devices: vec![], rtc_base_ns: 0, ..Config::default() };
     Pair::new(&config, || Boot::Firmware { image, kernel: None, initrd: None, command_line: "" })
@@ -98,7 +98,7 @@ pub fn branch_back(code: &mut Code, register: u8, to: usize) {
 }
 
 /// Returns a register by name. Both machines have the same value.
-pub fn value(pair: &Pair, name: &str) -> u64 {
+pub fn register_value(pair: &Pair, name: &str) -> u64 {
     let hart = pair.interpreted.describe_hart(0);
-    hart.iter().find(|(known, _)| known == name).expect("a register").1
+    hart.iter().find(|(register_name, _)| register_name == name).expect("find the register by name").1
 }

@@ -1,14 +1,14 @@
 //! Two identically configured machines, one interpreted and one translated, that run in lockstep.
 
-#![allow(dead_code, unreachable_pub, reason = "every test file uses a part of this")]
+#![allow(dead_code, unreachable_pub, reason = "each test module uses only some of these helpers")]
 
 use pollux_jit::Jit;
-use pollux_riscv::{Boot, Computer, Config, Machine, OnReset, Replayable, StopReason};
+use pollux_riscv::{Boot, Config, Machine, OnReset, Replayable, RiscvMachine, StopReason};
 use pollux_types::{ClockRate, Input, Output};
 
-/// Step limit for a program that does not halt.
+/// Instruction limit for a program that does not halt.
 const MAX_STEPS: u64 = 400_000_000;
-/// Little code memory, so that it fills up.
+/// Size of the code memory. It is small, so that it fills up.
 pub const CODE_BYTES: usize = 4 << 20;
 
 pub fn jit() -> Option<Box<Jit>> {
@@ -17,13 +17,13 @@ pub fn jit() -> Option<Box<Jit>> {
 }
 
 pub struct Pair {
-    pub interpreted: Computer,
-    pub translated: Computer,
+    pub interpreted: RiscvMachine,
+    pub translated: RiscvMachine,
 }
 
 impl Pair {
     pub fn new(config: &Config, boot: impl Fn() -> Boot<'static>) -> Self {
-        let machine = || Computer::new(config, boot()).expect("a machine");
+        let machine = || RiscvMachine::new(config, boot()).expect("create the machine");
         let mut translated = machine();
         if let Some(jit) = jit() {
             translated.set_engine(Some(jit));
@@ -44,31 +44,32 @@ impl Pair {
     }
 
     /// Creates a pair that reboots in place on reset.
-    pub fn restarting(image: &'static [u8]) -> Self {
+    pub fn rebooting(image: &'static [u8]) -> Self {
         let config = Config { on_reset: OnReset::Restart, ..Self::config(1) };
         Self::new(&config, || Boot::Kernel { image, initrd: None, command_line: "" })
     }
 
-    /// Runs both machines to the same step and checks that they are equal. Returns the stop reason.
-    pub fn advance(&mut self, steps: u64, cold: bool) -> StopReason {
+    /// Runs both machines for `steps` instructions and checks that their states are equal. Returns the stop reason.
+    pub fn advance(&mut self, steps: u64, clear_caches: bool) -> StopReason {
         let until = self.interpreted.icount().after(steps);
         let mut stop = self.interpreted.run(until);
         while stop == StopReason::Limit && self.interpreted.icount() < until {
             stop = self.interpreted.run(until);
         }
-        let mut other = self.translated.run(until);
-        // An engine may stop for outputs only where the interpreter does; both report all of them.
-        while other == StopReason::Limit && self.translated.icount() < until {
-            other = self.translated.run(until);
+        let mut translated_stop = self.translated.run(until);
+        // The JIT may return before the limit. It must stop for outputs only where the interpreter does, and both must
+        // report the same outputs.
+        while translated_stop == StopReason::Limit && self.translated.icount() < until {
+            translated_stop = self.translated.run(until);
         }
-        assert_eq!((stop, self.interpreted.icount()), (other, self.translated.icount()));
+        assert_eq!((stop, self.interpreted.icount()), (translated_stop, self.translated.icount()));
         assert_eq!(
             self.interpreted.digest(),
             self.translated.digest(),
-            "at step {} of runs to step {until}",
+            "the states differ at instruction {}, in the run up to {until}",
             self.interpreted.icount()
         );
-        if cold {
+        if clear_caches {
             self.translated.clear_caches();
         }
         stop
@@ -80,10 +81,10 @@ impl Pair {
     }
 
     /// Runs the program to completion and checks that it exits with status 0.
-    pub fn passes(mut self, steps_per_run: u64, cold: bool) {
+    pub fn passes(mut self, steps_per_run: u64, clear_caches: bool) {
         let mut status = None;
         while self.interpreted.icount().0 < MAX_STEPS {
-            match self.advance(steps_per_run, cold) {
+            match self.advance(steps_per_run, clear_caches) {
                 StopReason::Idle { wake: Some(time) } => {
                     self.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }

@@ -77,7 +77,7 @@ fn parse_elf<'a>(file_kind: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, 
     }
     let (entry, segments) = (header.e_entry(LE), header.program_headers(LE, bytes).map_err(|_| truncated())?);
     let mut load_segments = Vec::new();
-    let mut start = None;
+    let mut physical_entry = None;
     for segment in segments.iter().filter(|segment| segment.p_type(LE) == PT_LOAD) {
         let (virt, addr, mem_bytes) = (segment.p_vaddr(LE), segment.p_paddr(LE), segment.p_memsz(LE));
         let content =
@@ -87,8 +87,8 @@ fn parse_elf<'a>(file_kind: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, 
         }
         // Like QEMU's loader, treat the entry point as a virtual address if virtual and physical addresses
         // differ.
-        let into = [virt, addr].map(|base| entry.wrapping_sub(base)).into_iter().find(|at| *at < mem_bytes);
-        start = start.or(into.map(|at| addr.wrapping_add(at)));
+        let entry_offset = [virt, addr].map(|base| entry.wrapping_sub(base)).into_iter().find(|at| *at < mem_bytes);
+        physical_entry = physical_entry.or(entry_offset.map(|at| addr.wrapping_add(at)));
         if mem_bytes > 0 {
             load_segments.push(Segment { addr, bytes: content, mem_bytes });
         }
@@ -96,6 +96,6 @@ fn parse_elf<'a>(file_kind: &'static str, bytes: &'a [u8]) -> Result<Image<'a>, 
     if load_segments.is_empty() {
         return Err(corrupt("no loadable segments"));
     }
-    let entry = start.ok_or_else(|| corrupt("entry point is outside the loaded segments"))?;
+    let entry = physical_entry.ok_or_else(|| corrupt("entry point is outside the loaded segments"))?;
     Ok(Image::Elf { entry, load_segments })
 }

@@ -6,21 +6,21 @@
 
 use super::image::{Image, Segment, parse_image};
 use super::{Board, ROM_BASE, fdt};
-use crate::config::{Boot, Config, DeviceConfig, MAX_HARTS, SLOTS};
+use crate::config::{Boot, Config, DeviceConfig, MAX_HARTS, VIRTIO_SLOTS};
 use crate::ram::{RAM_BASE, Ram};
 use alloc::vec::Vec;
 use pollux_types::GuestAddr;
 
 /// RAM offset at which firmware expects the next boot stage (QEMU, OpenSBI's `fw_jump`).
-const NEXT_STAGE: u64 = 0x20_0000;
+const NEXT_STAGE_OFFSET: u64 = 0x20_0000;
 /// Alignment of the kernel and the device tree.
 const ALIGN: u64 = 2 << 20;
 /// Space reserved for the device tree at the end of RAM.
 pub(crate) const FDT_RESERVED_BYTES: u64 = 2 << 20;
-/// Twice the space reserved for the device tree.
+/// Minimum RAM size: twice the space reserved for the device tree.
 const MIN_RAM_BYTES: u64 = 4 << 20;
 /// The initial RAM disk and device tree lie below this offset, so that every kernel maps them early.
-const LOW_RAM: u64 = 1 << 30;
+const LOW_RAM_BYTES: u64 = 1 << 30;
 const PAGE: u64 = 4096;
 /// Maximum command line length in bytes. Linux stores 1024 bytes (`COMMAND_LINE_SIZE` on riscv), including
 /// the NUL, and silently truncates the rest.
@@ -111,12 +111,12 @@ pub struct ResetState {
 }
 
 /// Tracks the RAM ranges occupied by boot files.
-struct Layout<'a> {
+struct RamLayout<'a> {
     ram: &'a mut Ram,
     reserved: Vec<(&'static str, u64, u64)>,
 }
 
-impl Layout<'_> {
+impl RamLayout<'_> {
     fn end(&self) -> u64 {
         RAM_BASE + self.ram.len()
     }
@@ -174,7 +174,7 @@ impl Layout<'_> {
         initrd: Option<&[u8]>,
         command_line: &str,
     ) -> Result<(u64, u64), BootError> {
-        let top = self.end().min(RAM_BASE + LOW_RAM);
+        let top = self.end().min(RAM_BASE + LOW_RAM_BYTES);
         let fdt_addr = top.saturating_sub(FDT_RESERVED_BYTES);
         let mut range = None;
         if let Some(initrd) = initrd {
@@ -188,19 +188,19 @@ impl Layout<'_> {
         if command_line.len() > COMMAND_LINE_MAX || command_line.contains('\0') {
             return Err(BootError::CommandLine { bytes: command_line.len() });
         }
-        let (blob, seed) =
+        let (blob, seed_offset) =
             fdt::build(config, command_line, range).map_err(|_| BootError::Config("cannot build the device tree"))?;
         self.put("device tree", fdt_addr, &blob, FDT_RESERVED_BYTES)?;
-        Ok((fdt_addr, fdt_addr + seed as u64))
+        Ok((fdt_addr, fdt_addr + seed_offset as u64))
     }
 }
 
 fn validate_config(config: &Config) -> Result<(), BootError> {
     let reason = if !(1..=MAX_HARTS).contains(&config.harts) {
         "the number of harts must be 1 to 8"
-    } else if config.devices.len() > SLOTS {
+    } else if config.devices.len() > VIRTIO_SLOTS {
         "at most 8 devices are supported"
-    } else if config.devices.contains(&DeviceConfig::Button) {
+    } else if config.devices.contains(&DeviceConfig::PowerButton) {
         "the power button has a fixed slot and cannot be added"
     } else if config.ram_bytes < MIN_RAM_BYTES || !config.ram_bytes.is_multiple_of(ALIGN) {
         "RAM size must be a multiple of 2 MiB and at least 4 MiB"
@@ -213,17 +213,17 @@ fn validate_config(config: &Config) -> Result<(), BootError> {
 /// Loads the files in `boot` into RAM and ROM.
 pub fn load(config: &Config, boot: &Boot<'_>, ram: &mut Ram, board: &mut Board) -> Result<ResetState, BootError> {
     validate_config(config)?;
-    let mut layout = Layout { ram, reserved: Vec::new() };
+    let mut layout = RamLayout { ram, reserved: Vec::new() };
     match *boot {
         Boot::Kernel { image, initrd, command_line } => {
-            let pc = layout.put_image("kernel", image, RAM_BASE + NEXT_STAGE)?;
+            let pc = layout.put_image("kernel", image, RAM_BASE + NEXT_STAGE_OFFSET)?;
             let (fdt, rng_seed) = layout.put_initrd_and_fdt(config, initrd, command_line)?;
             Ok(ResetState { pc, fdt, rng_seed, direct: true })
         }
         Boot::Firmware { image, kernel, initrd, command_line } => {
             let entry = layout.put_image("firmware", image, RAM_BASE)?;
             let next = match kernel {
-                Some(kernel) => layout.put_image("kernel", kernel, RAM_BASE + NEXT_STAGE)?,
+                Some(kernel) => layout.put_image("kernel", kernel, RAM_BASE + NEXT_STAGE_OFFSET)?,
                 None => 0,
             };
             let (fdt, rng_seed) = layout.put_initrd_and_fdt(config, initrd, command_line)?;
@@ -257,6 +257,6 @@ fn reset_code(entry: u64, fdt: u64, next: u64) -> Vec<u8> {
 impl Board {
     /// Sets the ROM contents at [`ROM_BASE`].
     fn set_rom(&mut self, rom: Vec<u8>) {
-        self.misc.rom = rom;
+        self.state.rom = rom;
     }
 }

@@ -1,8 +1,8 @@
-//! The board. It uses the memory map of QEMU's `virt`, so the same kernels, firmware and bare-metal programs
-//! run on both.
+//! The board: the memory-mapped devices and their interrupt wiring. It uses the memory map of QEMU's `virt`, so the
+//! same kernels, firmware and bare-metal programs run on both.
 //!
-//! `read` and `write` handle a hart's accesses outside RAM. `apply` delivers host inputs to the devices.
-//! Device outputs are queued in `outputs`.
+//! `read` and `write` handle a hart's accesses outside RAM. `apply` delivers host inputs to the devices. Device outputs
+//! are queued in `outputs`.
 
 mod fdt;
 mod image;
@@ -12,7 +12,7 @@ pub(crate) mod state;
 pub(crate) use load::FDT_RESERVED_BYTES;
 pub use load::{BootError, ResetState, load};
 
-use crate::config::{Config, DeviceConfig, OnPanic, OnReset, SLOTS};
+use crate::config::{Config, DeviceConfig, OnPanic, OnReset, VIRTIO_SLOTS};
 use crate::device::clint::{self, Clint};
 use crate::device::finisher;
 use crate::device::plic::{self, Plic};
@@ -21,7 +21,7 @@ use crate::device::uart::{self, Uart};
 use crate::hart::csr::irq;
 use crate::ram::Ram;
 use crate::snapshot::{SnapshotError, check_version};
-use crate::state::{Fields, INCONSISTENT, Saved, decode as decode_state, encode};
+use crate::state::{Fields, INCONSISTENT, Persist, decode as decode_state, encode};
 use crate::virtio::mmio::{self, Slot};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -30,7 +30,7 @@ use serde::Serialize;
 
 /// Reset code (QEMU's `VIRT_MROM`).
 pub const ROM_BASE: u64 = 0x1000;
-/// Test finisher.
+/// Test finisher (QEMU's power-off and reset device).
 pub const FINISHER_BASE: u64 = 0x10_0000;
 /// Real-time clock.
 pub const RTC_BASE: u64 = 0x10_1000;
@@ -48,9 +48,9 @@ pub const UART_SOURCE: usize = 10;
 pub const RTC_SOURCE: usize = 11;
 
 /// Slot of the power button, after the slots that QEMU's `virt` has.
-const BUTTON_SLOT: usize = SLOTS;
+const BUTTON_SLOT: usize = VIRTIO_SLOTS;
 
-/// Section kinds of the board's state.
+/// Snapshot section kinds of the board's state.
 mod kind {
     pub(super) const CLINT: u16 = 1;
     pub(super) const PLIC: u16 = 2;
@@ -83,7 +83,7 @@ pub struct Board {
     uart: Uart,
     rtc: Rtc,
     slots: Vec<Slot>,
-    misc: BoardState,
+    state: BoardState,
     /// Comes from the machine config and is not saved with the board.
     on_reset: OnReset,
     on_panic: OnPanic,
@@ -99,8 +99,8 @@ impl Board {
             plic: Plic::new(config.harts),
             uart: Uart::default(),
             rtc: Rtc::new(config.rtc_base_ns),
-            slots: (0..=BUTTON_SLOT).map(|slot| Slot::new(device_at(config, slot))).collect(),
-            misc: BoardState::default(),
+            slots: (0..=BUTTON_SLOT).map(|slot| Slot::new(device_config_at(config, slot))).collect(),
+            state: BoardState::default(),
             on_reset: config.on_reset,
             on_panic: config.on_panic,
         }
@@ -108,7 +108,7 @@ impl Board {
 
     /// Reads `bytes` (1, 2, 4 or 8) at `addr` for a hart. Returns `None` on an access fault.
     pub fn read(&mut self, _ram: &mut Ram, now: VirtTime, addr: u64, bytes: u8) -> Option<u64> {
-        let (device, offset) = decode(addr)?;
+        let (device, offset) = decode_address(addr)?;
         let value = match device {
             Device::Rom => self.read_rom(offset, bytes),
             Device::Finisher => 0,
@@ -131,7 +131,7 @@ impl Board {
 
     /// Writes `bytes` at `addr` for a hart. Returns `None` on an access fault.
     pub fn write(&mut self, ram: &mut Ram, now: VirtTime, addr: u64, bytes: u8, value: u64) -> Option<()> {
-        let (device, offset) = decode(addr)?;
+        let (device, offset) = decode_address(addr)?;
         match device {
             Device::Rom => return None,
             Device::Finisher => {
@@ -189,49 +189,49 @@ impl Board {
 
     /// Handles a reset or power-off: schedules a reboot if configured, otherwise halts and emits `output`.
     pub(crate) fn shut_down(&mut self, output: Output) {
-        if self.misc.halted || self.misc.restart {
+        if self.state.halted || self.state.restart {
             return;
         }
-        let should_restart = match output {
+        let should_reboot = match output {
             Output::Reset => self.on_reset == OnReset::Restart,
             Output::PowerOff { status } => status != 0 && self.on_panic == OnPanic::Restart,
             _ => false,
         };
-        if should_restart {
-            self.misc.restart = true;
+        if should_reboot {
+            self.state.restart = true;
         } else {
-            self.misc.halted = true;
+            self.state.halted = true;
             self.outputs.push_back(output);
         }
     }
 
-    /// Returns whether a reboot is due before the next step.
+    /// Returns whether a reboot is due before the next instruction.
     #[must_use]
-    pub fn is_restarting(&self) -> bool {
-        self.misc.restart
+    pub fn is_reboot_pending(&self) -> bool {
+        self.state.restart
     }
 
     /// Returns the number of reboots so far.
     #[must_use]
-    pub fn restarts(&self) -> u64 {
-        self.misc.restarts
+    pub fn reboot_count(&self) -> u64 {
+        self.state.restarts
     }
 
-    /// Resets all devices. Host requests in flight remain counted, the real-time clock keeps its time, and
-    /// queued outputs remain queued.
-    pub(crate) fn restart(&mut self, config: &Config) {
+    /// Resets all devices for a reboot. Requests that the host has not completed stay tracked, the real-time clock
+    /// keeps its time, and queued outputs remain queued.
+    pub(crate) fn reset_devices(&mut self, config: &Config) {
         self.clint = Clint::new(config.harts);
         self.plic = Plic::new(config.harts);
         self.uart = Uart::default();
-        self.slots.iter_mut().for_each(Slot::power_on);
-        self.misc.restart = false;
-        self.misc.restarts += 1;
+        self.slots.iter_mut().for_each(Slot::reset);
+        self.state.restart = false;
+        self.state.restarts += 1;
     }
 
     /// Halts instead of rebooting. Used when there is no boot image.
-    pub(crate) fn abort_restart(&mut self) {
-        self.misc.restart = false;
-        self.misc.halted = true;
+    pub(crate) fn abort_reboot(&mut self) {
+        self.state.restart = false;
+        self.state.halted = true;
         self.outputs.push_back(Output::Reset);
     }
 
@@ -254,9 +254,9 @@ impl Board {
 
     fn update_irq_lines(&mut self, device: Device) {
         match device {
-            Device::Uart => self.plic.set_level(UART_SOURCE, self.uart.interrupts()),
+            Device::Uart => self.plic.set_level(UART_SOURCE, self.uart.irq_level()),
             Device::Virtio(slot) => {
-                let high = self.slots.get(slot).is_some_and(Slot::interrupts);
+                let high = self.slots.get(slot).is_some_and(Slot::irq_level);
                 self.plic.set_level(slot + 1, high);
             }
             _ => {}
@@ -264,14 +264,14 @@ impl Board {
     }
 
     fn read_rom(&self, offset: u64, bytes: u8) -> u64 {
-        let byte = |i: u64| self.misc.rom.get((offset + i) as usize).copied().unwrap_or(0);
+        let byte = |i: u64| self.state.rom.get((offset + i) as usize).copied().unwrap_or(0);
         (0..u64::from(bytes)).fold(0, |value, i| value | u64::from(byte(i)) << (8 * i))
     }
 
     /// Returns the bits of a hart's `mip` that the board drives: MSIP, SEIP and MEIP.
     #[must_use]
-    pub fn interrupts(&self, hart: usize) -> u64 {
-        let (machine, supervisor) = self.plic.interrupts(hart);
+    pub fn pending_interrupts(&self, hart: usize) -> u64 {
+        let (machine, supervisor) = self.plic.pending_for_hart(hart);
         let bit = |on: bool, bit: u64| if on { bit } else { 0 };
         bit(self.clint.msip(hart), irq::MSI) | bit(supervisor, irq::SEI) | bit(machine, irq::MEI)
     }
@@ -284,29 +284,33 @@ impl Board {
 
     /// Returns whether the machine has halted after a reset or power-off.
     #[must_use]
-    pub fn halted(&self) -> bool {
-        self.misc.halted
+    pub fn is_halted(&self) -> bool {
+        self.state.halted
     }
 
     /// Returns whether the NIC in `slot` has a free receive buffer.
     #[must_use]
-    pub fn packet_room(&self, ram: &Ram, slot: SlotId) -> bool {
-        self.slots.get(usize::from(slot)).is_some_and(|device| device.packet_room(ram))
+    pub fn can_receive_packet(&self, ram: &Ram, slot: SlotId) -> bool {
+        self.slots.get(usize::from(slot)).is_some_and(|device| device.can_receive_packet(ram))
     }
 
     /// Returns how many bytes of input the console can accept.
     #[must_use]
-    pub fn console_room(&self, console: ConsoleId) -> usize {
+    pub fn console_capacity(&self, console: ConsoleId) -> usize {
         match console {
             ConsoleId::Uart => self.uart.input_space(),
-            ConsoleId::Virtio(slot) => self.slots.get(usize::from(slot)).map_or(0, Slot::console_room),
+            ConsoleId::Virtio(slot) => self.slots.get(usize::from(slot)).map_or(0, Slot::console_capacity),
         }
     }
 
     /// Returns the device requests that the host has not completed.
     #[must_use]
-    pub fn pending(&self) -> Vec<Output> {
-        self.slots.iter().enumerate().flat_map(|(slot, device)| device.chip().pending(slot as SlotId)).collect()
+    pub fn pending_requests(&self) -> Vec<Output> {
+        self.slots
+            .iter()
+            .enumerate()
+            .flat_map(|(slot, device)| device.chip().pending_requests(slot as SlotId))
+            .collect()
     }
 
     /// Returns the display name of a section of [`Board::save`].
@@ -326,7 +330,7 @@ impl Board {
     /// Serializes the state as (kind, version, bytes) sections.
     #[must_use]
     pub fn save(&self) -> Vec<(u16, u16, Vec<u8>)> {
-        fn section<T: Saved<State: Serialize>>(kind: u16, device: &T) -> (u16, u16, Vec<u8>) {
+        fn section<T: Persist<State: Serialize>>(kind: u16, device: &T) -> (u16, u16, Vec<u8>) {
             (kind, version_of(kind), encode(&device.save()))
         }
         alloc::vec![
@@ -334,7 +338,7 @@ impl Board {
             section(kind::PLIC, &self.plic),
             section(kind::UART, &self.uart),
             section(kind::RTC, &self.rtc),
-            section(kind::MISC, &self.misc),
+            section(kind::MISC, &self.state),
             section(kind::SLOTS, &self.slots),
         ]
     }
@@ -350,10 +354,10 @@ impl Board {
             plic: take_section(&mut rest, kind::PLIC, |p: &Plic| p.matches_config(config.harts))?,
             uart: take_section(&mut rest, kind::UART, Uart::is_valid)?,
             rtc: take_section(&mut rest, kind::RTC, |_: &Rtc| true)?,
-            misc: take_section(&mut rest, kind::MISC, |_: &BoardState| true)?,
+            state: take_section(&mut rest, kind::MISC, |_: &BoardState| true)?,
             slots: take_section(&mut rest, kind::SLOTS, |slots: &Vec<Slot>| {
-                slots.len() == SLOTS + 1
-                    && slots.iter().enumerate().all(|(i, slot)| slot.matches_config(device_at(config, i)))
+                slots.len() == VIRTIO_SLOTS + 1
+                    && slots.iter().enumerate().all(|(i, slot)| slot.matches_config(device_config_at(config, i)))
             })?,
         };
         match rest.first() {
@@ -368,7 +372,7 @@ pub(crate) const fn version_of(kind: u16) -> u16 {
     if matches!(kind, kind::UART | kind::MISC | kind::SLOTS) { V2 } else { V1 }
 }
 
-fn take_section<T: Saved<State: Fields>>(
+fn take_section<T: Persist<State: Fields>>(
     sections: &mut Vec<(u16, u16, Vec<u8>)>,
     kind: u16,
     is_valid: impl FnOnce(&T) -> bool,
@@ -381,9 +385,9 @@ fn take_section<T: Saved<State: Fields>>(
     if is_valid(&device) { Ok(device) } else { Err(malformed(INCONSISTENT)) }
 }
 
-fn device_at(config: &Config, slot: usize) -> &DeviceConfig {
+fn device_config_at(config: &Config, slot: usize) -> &DeviceConfig {
     if slot == BUTTON_SLOT {
-        return &DeviceConfig::Button;
+        return &DeviceConfig::PowerButton;
     }
     config.devices.get(slot).unwrap_or(&DeviceConfig::Empty)
 }
@@ -400,19 +404,19 @@ enum Device {
 }
 
 /// Returns the device mapped at `addr` and the offset in its register window.
-fn decode(addr: u64) -> Option<(Device, u64)> {
+fn decode_address(addr: u64) -> Option<(Device, u64)> {
     const MAP: [(u64, u64, Device); 6] = [
         (ROM_BASE, 0xf000, Device::Rom),
-        (FINISHER_BASE, finisher::BYTES, Device::Finisher),
-        (RTC_BASE, rtc::BYTES, Device::Rtc),
-        (CLINT_BASE, clint::BYTES, Device::Clint),
-        (PLIC_BASE, plic::BYTES, Device::Plic),
-        (UART_BASE, uart::BYTES, Device::Uart),
+        (FINISHER_BASE, finisher::MMIO_SIZE, Device::Finisher),
+        (RTC_BASE, rtc::MMIO_SIZE, Device::Rtc),
+        (CLINT_BASE, clint::MMIO_SIZE, Device::Clint),
+        (PLIC_BASE, plic::MMIO_SIZE, Device::Plic),
+        (UART_BASE, uart::MMIO_SIZE, Device::Uart),
     ];
     if let Some(offset) = addr.checked_sub(VIRTIO_BASE)
-        && offset < mmio::BYTES * (BUTTON_SLOT as u64 + 1)
+        && offset < mmio::MMIO_SIZE * (BUTTON_SLOT as u64 + 1)
     {
-        return Some((Device::Virtio((offset / mmio::BYTES) as usize), offset % mmio::BYTES));
+        return Some((Device::Virtio((offset / mmio::MMIO_SIZE) as usize), offset % mmio::MMIO_SIZE));
     }
     let within = |&&(base, bytes, _): &&(u64, u64, Device)| addr.checked_sub(base).is_some_and(|o| o < bytes);
     MAP.iter().find(within).map(|&(base, _, device)| (device, addr - base))

@@ -5,11 +5,11 @@ use crate::state::state;
 use alloc::vec::Vec;
 
 state!(
-    /// Version 2, which adds in-place reboots.
+    /// The board state that belongs to no device. Version 2 adds in-place reboots.
     MiscV2 of BoardState { halted: bool, rom: Vec<u8>, restart: bool, restarts: u64 }
 );
 
 state!(
-    /// Boot addresses of the boot image, version 1.
+    /// The entry point and device tree addresses that are stored with the boot image, version 1.
     ResetV1 of ResetState { pc: u64, fdt: u64, rng_seed: u64, direct: bool }
 );

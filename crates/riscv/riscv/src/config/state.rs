@@ -1,7 +1,7 @@
 //! Snapshot format of the machine config.
 
 use super::{Config, DeviceConfig, OnPanic, OnReset, RNG_SEED_BYTES};
-use crate::state::{Saved, state};
+use crate::state::{Persist, state};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -26,10 +26,10 @@ pub(crate) enum ExitActionV1 {
     Restart,
 }
 
-/// Implements `Saved` for `OnReset` or `OnPanic`.
-macro_rules! end {
-    ($live:ident) => {
-        impl Saved for $live {
+/// Implements `Persist` for the given type, `OnReset` or `OnPanic`.
+macro_rules! impl_persist_for_exit_action {
+    ($ty:ident) => {
+        impl Persist for $ty {
             type State = ExitActionV1;
 
             fn save(&self) -> ExitActionV1 {
@@ -49,10 +49,11 @@ macro_rules! end {
     };
 }
 
-end!(OnReset);
-end!(OnPanic);
+impl_persist_for_exit_action!(OnReset);
+impl_persist_for_exit_action!(OnPanic);
 
-/// Device config, version 1.
+/// Device config, version 1. `Button` is the power button. `Orbit` is the virtio port through which guest programs run
+/// functions in a forked copy of the VM.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum DeviceV1 {
     Empty,
@@ -64,7 +65,7 @@ pub(crate) enum DeviceV1 {
     Orbit,
 }
 
-impl Saved for DeviceConfig {
+impl Persist for DeviceConfig {
     type State = DeviceV1;
 
     fn save(&self) -> DeviceV1 {
@@ -76,8 +77,8 @@ impl Saved for DeviceConfig {
             Self::Net { mac } => DeviceV1::Net { mac: *mac },
             Self::Console => DeviceV1::Console,
             Self::Rng => DeviceV1::Rng,
-            Self::Button => DeviceV1::Button,
-            Self::Orbit => DeviceV1::Orbit,
+            Self::PowerButton => DeviceV1::Button,
+            Self::OrbitPort => DeviceV1::Orbit,
         }
     }
 
@@ -88,8 +89,8 @@ impl Saved for DeviceConfig {
             DeviceV1::Net { mac } => Self::Net { mac },
             DeviceV1::Console => Self::Console,
             DeviceV1::Rng => Self::Rng,
-            DeviceV1::Button => Self::Button,
-            DeviceV1::Orbit => Self::Orbit,
+            DeviceV1::Button => Self::PowerButton,
+            DeviceV1::Orbit => Self::OrbitPort,
         }
     }
 }

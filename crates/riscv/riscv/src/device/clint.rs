@@ -1,7 +1,7 @@
 //! The core-local interruptor (CLINT): software interrupts and the machine timer.
 //!
-//! Source: SiFive FU540-C000 manual, chapter 9. The layout matches QEMU's `virt`: `msip` at 4 × hart,
-//! `mtimecmp` at 0x4000 + 8 × hart, `mtime` at 0xbff8. Time is a function of icount, so `mtime` is read-only.
+//! Source: SiFive FU540-C000 manual, chapter 9. The layout matches QEMU's `virt`: `msip` at 4 × hart, `mtimecmp` at
+//! 0x4000 + 8 × hart, `mtime` at 0xbff8. Time is a function of the instruction count, so `mtime` is read-only.
 
 pub(crate) mod state;
 
@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use pollux_types::VirtTime;
 
 /// Size of the register window, in bytes.
-pub const BYTES: u64 = 0x1_0000;
+pub const MMIO_SIZE: u64 = 0x1_0000;
 const MTIMECMP: u64 = 0x4000;
 const MTIME: u64 = 0xbff8;
 
@@ -43,11 +43,11 @@ impl Clint {
         if !matches!(bytes, 4 | 8) || !offset.is_multiple_of(u64::from(bytes)) {
             return None;
         }
-        let word = |value: u64| if offset & 4 != 0 { value >> 32 } else { value };
+        let select_half = |value: u64| if offset & 4 != 0 { value >> 32 } else { value };
         let value = match offset {
             0..MTIMECMP => u64::from(self.msip.get((offset / 4) as usize).copied().unwrap_or(false)),
-            MTIMECMP..MTIME => word(self.mtimecmp.get(((offset - MTIMECMP) / 8) as usize).copied().unwrap_or(0)),
-            _ if offset & !7 == MTIME => word(now.0 / NS_PER_TICK),
+            MTIMECMP..MTIME => select_half(self.mtimecmp.get(((offset - MTIMECMP) / 8) as usize).copied().unwrap_or(0)),
+            _ if offset & !7 == MTIME => select_half(now.0 / NS_PER_TICK),
             _ => 0,
         };
         Some(if bytes == 4 { value & 0xffff_ffff } else { value })

@@ -6,7 +6,7 @@
 use pollux_types::Output;
 
 /// Size of the register window, in bytes.
-pub const BYTES: u64 = 0x1000;
+pub const MMIO_SIZE: u64 = 0x1000;
 const FAIL: u64 = 0x3333;
 const PASS: u64 = 0x5555;
 const RESET: u64 = 0x7777;

@@ -1,8 +1,8 @@
 //! The platform-level interrupt controller (PLIC), which routes device interrupts to harts.
 //!
-//! Source: RISC-V PLIC specification 1.0.0. As on QEMU's `virt`, each hart has an M context followed by an S
-//! context. All sources on this board are level-triggered. Each context's output is recomputed on every
-//! change, so [`Plic::interrupts`] is cheap.
+//! Source: RISC-V PLIC specification 1.0.0. As on QEMU's `virt`, each hart has an M context followed by an S context.
+//! All sources on this board are level-triggered. Each context's output is recomputed on every change, so
+//! [`Plic::pending_for_hart`] is cheap.
 
 pub(crate) mod state;
 
@@ -11,10 +11,10 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 /// Size of the register window, in bytes.
-pub const BYTES: u64 = 0x60_0000;
+pub const MMIO_SIZE: u64 = 0x60_0000;
 /// Number of sources, including the reserved source 0. Matches QEMU's `virt`.
 pub const SOURCES: usize = 96;
-/// Highest priority.
+/// Highest interrupt priority.
 const MAX_PRIORITY: u32 = 7;
 const WORDS: usize = SOURCES / 32;
 const PENDING: u64 = 0x1000;
@@ -43,7 +43,8 @@ pub struct Plic {
     pending: [u32; WORDS],
     claimed: [u32; WORDS],
     contexts: Vec<Context>,
-    /// One bit per context, set if it has an interrupt to deliver. Derived from the other fields.
+    /// The output lines: one bit per context, set if that context has an interrupt to deliver. Derived from the other
+    /// fields.
     outcome: u32,
 }
 
@@ -80,13 +81,13 @@ impl Plic {
         // request stays pending when the line falls (PLIC 1.0.0, chapter 2, "Interrupt Gateways").
         if high && self.claimed[word] & bit == 0 {
             self.pending[word] |= bit;
-            self.update_outcome();
+            self.update_context_outputs();
         }
     }
 
     /// Returns whether an interrupt is pending for the hart's (M-mode, S-mode) context.
     #[must_use]
-    pub fn interrupts(&self, hart: usize) -> (bool, bool) {
+    pub fn pending_for_hart(&self, hart: usize) -> (bool, bool) {
         let bits = self.outcome >> (2 * hart);
         (bits & 1 != 0, bits & 2 != 0)
     }
@@ -109,7 +110,7 @@ impl Plic {
         highest_pending.map(|(_, source)| source)
     }
 
-    fn update_outcome(&mut self) {
+    fn update_context_outputs(&mut self) {
         self.outcome = (0..self.contexts.len())
             .filter(|&context| self.highest_pending(context).is_some())
             .fold(0, |bits, c| bits | 1 << c);
@@ -120,7 +121,7 @@ impl Plic {
         let (word, bit) = (source / 32, 1u32 << (source % 32));
         self.pending[word] &= !bit;
         self.claimed[word] |= bit;
-        self.update_outcome();
+        self.update_context_outputs();
         source as u32
     }
 
@@ -134,10 +135,10 @@ impl Plic {
         }
         self.claimed[word] &= !bit;
         self.pending[word] |= self.level[word] & bit;
-        self.update_outcome();
+        self.update_context_outputs();
     }
 
-    /// Reads a register (4 bytes). Claiming is a read.
+    /// Reads a register (4 bytes). A read of the claim register claims an interrupt.
     pub fn read(&mut self, offset: u64, bytes: u8) -> Option<u64> {
         if bytes != 4 || !offset.is_multiple_of(4) {
             return None;
@@ -163,7 +164,7 @@ impl Plic {
         Some(u64::from(value.unwrap_or(0)))
     }
 
-    /// Writes a register (4 bytes). Completing is a write.
+    /// Writes a register (4 bytes). A write to the claim register completes an interrupt.
     pub fn write(&mut self, offset: u64, bytes: u8, value: u64) -> Option<()> {
         if bytes != 4 || !offset.is_multiple_of(4) {
             return None;
@@ -200,7 +201,7 @@ impl Plic {
                 }
             }
         }
-        self.update_outcome();
+        self.update_context_outputs();
         Some(())
     }
 }

@@ -9,7 +9,7 @@ pub(crate) mod state;
 use pollux_types::VirtTime;
 
 /// Size of the register window, in bytes.
-pub const BYTES: u64 = 0x1000;
+pub const MMIO_SIZE: u64 = 0x1000;
 
 /// The RTC device model.
 #[derive(Clone, PartialEq, Eq, Debug)]

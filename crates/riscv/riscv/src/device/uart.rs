@@ -12,7 +12,7 @@ pub(crate) mod state;
 use alloc::collections::VecDeque;
 
 /// Size of the register window, in bytes.
-pub const BYTES: u64 = 0x100;
+pub const MMIO_SIZE: u64 = 0x100;
 /// Size of the input buffer. The guest reads it through the registers of a 16-byte FIFO.
 pub const MAX_INPUT_BYTES: usize = 64;
 
@@ -39,14 +39,15 @@ pub struct Uart {
     input: VecDeque<u8>,
     /// The transmitter became empty, and the guest has not read that cause yet.
     thre: bool,
-    /// The transmitter-empty interrupt has not been claimed yet.
+    /// Whether the transmitter-empty interrupt still drives the interrupt line. Cleared when a hart claims it in the
+    /// PLIC.
     thre_asks: bool,
 }
 
 impl Uart {
     /// Returns the level of the interrupt line.
     #[must_use]
-    pub fn interrupts(&self) -> bool {
+    pub fn irq_level(&self) -> bool {
         match self.cause() {
             CAUSE_THRE => self.thre_asks,
             cause => cause != CAUSE_NONE,
@@ -138,14 +139,14 @@ impl Uart {
             }
             1 if self.lcr & LCR_DLAB != 0 => self.divisor = self.divisor & 0x00ff | u16::from(value) << 8,
             1 => {
-                // Enabling the transmitter's interrupt while it is empty raises it.
+                // Enabling the transmitter interrupt raises it immediately, because the transmitter is always empty.
                 if value & IER_THRE != 0 && self.ier & IER_THRE == 0 {
                     self.set_tx_empty();
                 }
                 self.ier = value & 0x0f;
             }
             2 => {
-                // A change of mode clears the FIFOs, too.
+                // Enabling or disabling the FIFOs also clears them.
                 let fifo = value & 1 != 0;
                 if value & 2 != 0 || fifo != self.fifo {
                     self.input.clear();

@@ -1,66 +1,66 @@
-//! The A and Zacas extensions, and `cbo.zero`.
+//! Executes the A and Zacas extensions, and `cbo.zero`.
 //!
-//! Implementation choices: a misaligned address raises an address-misaligned exception, and a device address
-//! raises an access fault. `sc` succeeds if the hart still has a reservation on exactly that doubleword (see
-//! [`Hart::reservation`]). An `sc` without a reservation touches no memory, so it cannot fault. Source:
-//! unprivileged specification, "A", "Zacas"; CMO.
+//! Implementation choices: a misaligned address raises an address-misaligned exception, and a device address raises an
+//! access fault. `sc` succeeds if the hart still has a reservation on exactly that doubleword (see
+//! [`Hart::reservation`]). An `sc` without a reservation touches no memory, so it cannot fault. Source: unprivileged
+//! specification, "A", "Zacas"; CMO.
 
-use super::code::{PackedInst, SINK};
+use super::code::{PackedInst, X0_SINK};
 use super::execute::Env;
-use super::memory::{Target, flush_stale, resolve};
+use super::memory::{Target, invalidate_stale_caches, resolve};
 use super::trap::{Exception, cause};
 use super::{Access, Hart, NO_RESERVATION};
 use crate::ram::{RAM_BASE, Ram};
 use pollux_isa::code;
 
 /// Cache block size in bytes (CMO), as reported in the device tree.
-pub(crate) const BLOCK_BYTES: u64 = 64;
+pub(crate) const CACHE_BLOCK_BYTES: u64 = 64;
 
 /// Executes one instruction of the A extension.
 #[inline(never)]
 pub(super) fn execute(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<(), Exception> {
     let kind = op.kind();
-    let double = kind >= code::LrD;
-    let bytes = if double { 8 } else { 4 };
+    let is_doubleword = kind >= code::LrD;
+    let bytes = if is_doubleword { 8 } else { 4 };
     let addr = hart.x[op.rs1()];
-    let reserve = kind == code::LrW || kind == code::LrD;
+    let is_lr = kind == code::LrW || kind == code::LrD;
     if !addr.is_multiple_of(bytes) {
-        let cause = if reserve { cause::LOAD_MISALIGNED } else { cause::STORE_MISALIGNED };
+        let cause = if is_lr { cause::LOAD_MISALIGNED } else { cause::STORE_MISALIGNED };
         return Err(Exception { cause, tval: addr });
     }
-    if reserve {
-        let at = resolve_ram(hart, ram, addr, bytes, Access::Load)?;
-        hart.reservation = RAM_BASE + (at & !7) as u64;
-        hart.x[op.rd()] = read(ram, at, double);
+    if is_lr {
+        let ram_offset = resolve_ram(hart, ram, addr, bytes, Access::Load)?;
+        hart.reservation = RAM_BASE + (ram_offset & !7) as u64;
+        hart.x[op.rd()] = read(ram, ram_offset, is_doubleword);
         // The walk may have set an accessed bit in a page that holds code.
-        flush_stale(ram, env);
+        invalidate_stale_caches(ram, env);
         return Ok(());
     }
     let source = hart.x[op.rs2()];
     if kind == code::ScW || kind == code::ScD {
-        let reserved = core::mem::replace(&mut hart.reservation, NO_RESERVATION);
-        if reserved == NO_RESERVATION {
+        let reservation = core::mem::replace(&mut hart.reservation, NO_RESERVATION);
+        if reservation == NO_RESERVATION {
             hart.x[op.rd()] = 1;
             return Ok(());
         }
-        let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
-        let is_reserved = reserved == RAM_BASE + (at & !7) as u64;
+        let ram_offset = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
+        let is_reserved = reservation == RAM_BASE + (ram_offset & !7) as u64;
         if is_reserved {
-            write(ram, env, at, double, source);
+            write(ram, env, ram_offset, is_doubleword, source);
         }
         hart.x[op.rd()] = u64::from(!is_reserved);
         return Ok(());
     }
-    let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
-    let old = read(ram, at, double);
-    let new = combine(kind, old, if double { source } else { source as i32 as u64 });
-    write(ram, env, at, double, new);
+    let ram_offset = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
+    let old = read(ram, ram_offset, is_doubleword);
+    let new = combine(kind, old, if is_doubleword { source } else { source as i32 as u64 });
+    write(ram, env, ram_offset, is_doubleword, new);
     hart.x[op.rd()] = old;
     Ok(())
 }
 
 /// Returns whether an `amocas.q` names an odd register, which is reserved. An rd of x0 has been replaced by
-/// [`SINK`], which is even.
+/// [`X0_SINK`], which is even.
 pub(super) fn has_odd_register(op: PackedInst) -> bool {
     (op.rd() | op.rs2()) & 1 != 0
 }
@@ -82,33 +82,33 @@ pub(super) fn compare_and_swap(
     if !addr.is_multiple_of(bytes) {
         return Err(Exception { cause: cause::STORE_MISALIGNED, tval: addr });
     }
-    let at = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
+    let ram_offset = resolve_ram(hart, ram, addr, bytes, Access::Store)?;
     // An rd of x0 is mapped to the sink register, whose value is arbitrary. Compare with zero instead.
-    let is_zero = op.rd() == usize::from(SINK);
-    let expected = if is_zero { 0 } else { hart.x[op.rd()] };
+    let rd_is_x0 = op.rd() == usize::from(X0_SINK);
+    let expected = if rd_is_x0 { 0 } else { hart.x[op.rd()] };
     if bytes < 16 {
-        let double = bytes == 8;
-        let old = read(ram, at, double);
-        if old == if double { expected } else { expected as i32 as u64 } {
-            write(ram, env, at, double, hart.x[op.rs2()]);
+        let is_doubleword = bytes == 8;
+        let old = read(ram, ram_offset, is_doubleword);
+        if old == if is_doubleword { expected } else { expected as i32 as u64 } {
+            write(ram, env, ram_offset, is_doubleword, hart.x[op.rs2()]);
         }
         hart.x[op.rd()] = old;
-        flush_stale(ram, env);
+        invalidate_stale_caches(ram, env);
         return Ok(());
     }
     let upper = |first: usize, hart: &Hart| if first == 0 { 0 } else { hart.x[first + 1] };
-    let expected_upper = if is_zero { 0 } else { upper(op.rd(), hart) };
-    let (low, high) = (read(ram, at, true), read(ram, at + 8, true));
+    let expected_upper = if rd_is_x0 { 0 } else { upper(op.rd(), hart) };
+    let (low, high) = (read(ram, ram_offset, true), read(ram, ram_offset + 8, true));
     if (low, high) == (expected, expected_upper) {
         let source = (hart.x[op.rs2()], upper(op.rs2(), hart));
-        write(ram, env, at, true, source.0);
-        write(ram, env, at + 8, true, source.1);
+        write(ram, env, ram_offset, true, source.0);
+        write(ram, env, ram_offset + 8, true, source.1);
     }
     hart.x[op.rd()] = low;
-    if !is_zero {
+    if !rd_is_x0 {
         hart.x[op.rd() + 1] = high;
     }
-    flush_stale(ram, env);
+    invalidate_stale_caches(ram, env);
     Ok(())
 }
 
@@ -136,7 +136,7 @@ fn resolve_ram(hart: &mut Hart, ram: &mut Ram, addr: u64, bytes: u64, access: Ac
         return Ok(addr.wrapping_add(entry.delta) as usize);
     }
     match resolve(hart, ram, addr, bytes, access)? {
-        Target::Ram(at) => Ok(at),
+        Target::Ram(ram_offset) => Ok(ram_offset),
         Target::Device(_) => {
             let cause = if access == Access::Load { cause::LOAD_ACCESS } else { cause::STORE_ACCESS };
             Err(Exception { cause, tval: addr })
@@ -144,36 +144,44 @@ fn resolve_ram(hart: &mut Hart, ram: &mut Ram, addr: u64, bytes: u64, access: Ac
     }
 }
 
-fn read(ram: &Ram, at: usize, double: bool) -> u64 {
-    if double { u64::from_le_bytes(ram.load(at)) } else { i32::from_le_bytes(ram.load(at)) as u64 }
+fn read(ram: &Ram, ram_offset: usize, is_doubleword: bool) -> u64 {
+    if is_doubleword {
+        u64::from_le_bytes(ram.load(ram_offset))
+    } else {
+        i32::from_le_bytes(ram.load(ram_offset)) as u64
+    }
 }
 
-fn write(ram: &mut Ram, env: &mut Env<'_>, at: usize, double: bool, value: u64) {
-    let stale = if double { ram.store(at, value.to_le_bytes()) } else { ram.store(at, (value as u32).to_le_bytes()) };
+fn write(ram: &mut Ram, env: &mut Env<'_>, ram_offset: usize, is_doubleword: bool, value: u64) {
+    let stale = if is_doubleword {
+        ram.store(ram_offset, value.to_le_bytes())
+    } else {
+        ram.store(ram_offset, (value as u32).to_le_bytes())
+    };
     if stale {
-        flush_stale(ram, env);
+        invalidate_stale_caches(ram, env);
     }
 }
 
 /// `cbo.zero`: zeroes the cache block around an address.
 pub(super) fn zero_block(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, addr: u64) -> Result<(), Exception> {
-    let block = addr & !(BLOCK_BYTES - 1);
-    let at = resolve_ram(hart, ram, block, BLOCK_BYTES, Access::Store)
+    let block = addr & !(CACHE_BLOCK_BYTES - 1);
+    let ram_offset = resolve_ram(hart, ram, block, CACHE_BLOCK_BYTES, Access::Store)
         .map_err(|exception| Exception { tval: addr, ..exception })?;
-    if ram.store(at, [0u8; BLOCK_BYTES as usize]) {
-        flush_stale(ram, env);
+    if ram.store(ram_offset, [0u8; CACHE_BLOCK_BYTES as usize]) {
+        invalidate_stale_caches(ram, env);
     }
     Ok(())
 }
 
 /// Checks permissions for a cache-block management instruction. It is allowed if a load or a store is
 /// allowed, and otherwise faults like a store (CMO, "Traps").
-pub(super) fn check_block(hart: &mut Hart, ram: &mut Ram, addr: u64) -> Result<(), Exception> {
-    let block = addr & !(BLOCK_BYTES - 1);
-    if resolve(hart, ram, block, BLOCK_BYTES, Access::Load).is_ok() {
+pub(super) fn check_cache_block_access(hart: &mut Hart, ram: &mut Ram, addr: u64) -> Result<(), Exception> {
+    let block = addr & !(CACHE_BLOCK_BYTES - 1);
+    if resolve(hart, ram, block, CACHE_BLOCK_BYTES, Access::Load).is_ok() {
         return Ok(());
     }
-    resolve(hart, ram, block, BLOCK_BYTES, Access::Store)
+    resolve(hart, ram, block, CACHE_BLOCK_BYTES, Access::Store)
         .map(|_| ())
         .map_err(|exception| Exception { tval: addr, ..exception })
 }

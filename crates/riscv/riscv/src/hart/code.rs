@@ -27,9 +27,9 @@ const INITIAL_WRITE_LIMIT: u32 = 16;
 pub(crate) type CodePage = [AtomicU64; SLOTS];
 
 /// The register that receives writes to x0. It is never read.
-pub(crate) const SINK: u8 = 32;
+pub(crate) const X0_SINK: u8 = 32;
 
-/// A decoded instruction in eight bytes: kind, rd, rs1, rs2, length, 24-bit immediate, from the low end.
+/// A decoded instruction in eight bytes. From the low end: opcode, rd, rs1, rs2, length, 24-bit immediate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PackedInst(pub(crate) u64);
 
@@ -91,23 +91,23 @@ impl PackedInst {
                 | Format::FFromIntRound
                 | Format::FConstant
         );
-        let rd = if inst.rd == 0 && !float_rd { SINK } else { inst.rd };
+        let rd = if inst.rd == 0 && !float_rd { X0_SINK } else { inst.rd };
         let fields = [inst.opcode as u8, rd, inst.rs1, inst.rs2, inst.len, 0, 0, 0];
         Self(u64::from_le_bytes(fields) | (imm as u64) << 40)
     }
 }
 
-/// All decoded pages. Not part of the state.
+/// All decoded pages. Not machine state.
 pub(crate) struct CodeCache {
     pages: Vec<Box<CodePage>>,
     origins: Vec<PageOrigin>,
     /// Per decoded page: the number of writes that hit no decoded instruction, and the limit for that number.
     write_counts: Vec<Cell<(u32, u32)>>,
-    /// Decoded page of each RAM page, plus one; 0 for none.
+    /// For each RAM page, the index of its decoded page plus one, or 0 if it has none.
     by_ram_page: Vec<u32>,
     /// Incremented whenever all pages are dropped.
     epoch: u64,
-    /// Whether to record written ranges of decoded pages in `written`, for an engine.
+    /// Whether to record written ranges of decoded pages in `written`, so that the JIT can drop its translations.
     tracks_writes: bool,
     written: RefCell<Vec<(u32, u16, u16)>>,
 }
@@ -118,7 +118,7 @@ pub(crate) struct PageOrigin {
     /// Guest physical address.
     pub(crate) physical: u64,
     /// Whether decoded instructions may be cached.
-    pub(crate) cached: bool,
+    pub(crate) is_cacheable: bool,
 }
 
 impl CodeCache {
@@ -151,7 +151,7 @@ impl CodeCache {
     }
 
     /// Enables or disables recording of writes to decoded pages.
-    pub(crate) fn report_writes(&mut self, enabled: bool) {
+    pub(crate) fn set_write_tracking(&mut self, enabled: bool) {
         self.tracks_writes = enabled;
         self.written.get_mut().clear();
         // A new engine must not rely on any earlier page index.
@@ -180,10 +180,10 @@ impl CodeCache {
     }
 
     /// Returns the decoded page for a RAM page, and creates an empty one if needed.
-    pub(crate) fn page_for(&mut self, ram: &mut Ram, ram_page: usize, physical: u64) -> u32 {
-        let known = self.by_ram_page[ram_page];
-        if known != 0 {
-            return known - 1;
+    pub(crate) fn find_or_create_page(&mut self, ram: &mut Ram, ram_page: usize, physical: u64) -> u32 {
+        let index_plus_one = self.by_ram_page[ram_page];
+        if index_plus_one != 0 {
+            return index_plus_one - 1;
         }
         let index = self.push(physical, true);
         self.by_ram_page[ram_page] = index + 1;
@@ -192,26 +192,26 @@ impl CodeCache {
     }
 
     /// The decoded page of a RAM page, if there is one.
-    pub(crate) fn known_page(&self, ram_page: usize) -> Option<u32> {
+    pub(crate) fn find_page(&self, ram_page: usize) -> Option<u32> {
         self.by_ram_page.get(ram_page)?.checked_sub(1)
     }
 
     /// Creates a decoded page whose slots stay empty, so that every fetch is checked. Used for ROM and for
     /// pages that PMP allows only in part.
-    pub(crate) fn uncached_page_for(&mut self, physical: u64) -> u32 {
+    pub(crate) fn create_uncached_page(&mut self, physical: u64) -> u32 {
         self.push(physical, false)
     }
 
-    fn push(&mut self, physical: u64, cached: bool) -> u32 {
+    fn push(&mut self, physical: u64, is_cacheable: bool) -> u32 {
         self.pages.push(Box::new([const { AtomicU64::new(0) }; SLOTS]));
-        self.origins.push(PageOrigin { physical, cached });
+        self.origins.push(PageOrigin { physical, is_cacheable });
         self.write_counts.push(Cell::new((0, INITIAL_WRITE_LIMIT)));
         self.pages.len() as u32 - 1
     }
 
     /// Caches a decoded instruction, unless its page is uncached.
     pub(crate) fn insert(&self, index: u32, slot: usize, packed: PackedInst) {
-        if let (Some(page), Some(PageOrigin { cached: true, .. })) = (self.page(index), self.origin(index)) {
+        if let (Some(page), Some(PageOrigin { is_cacheable: true, .. })) = (self.page(index), self.origin(index)) {
             page[slot % SLOTS].store(packed.0, Ordering::Relaxed);
         }
     }
@@ -220,8 +220,8 @@ impl CodeCache {
     /// written repeatedly without being executed, and the flag slows down stores. The page's write limit then
     /// doubles, in case it is executed again.
     fn invalidate(&self, stale: StaleCode) -> bool {
-        let Some(&known) = self.by_ram_page.get(stale.page as usize) else { return false };
-        let Some(index) = known.checked_sub(1) else { return false };
+        let Some(&index_plus_one) = self.by_ram_page.get(stale.page as usize) else { return false };
+        let Some(index) = index_plus_one.checked_sub(1) else { return false };
         let (Some(page), Some(write_counts)) = (self.page(index), self.write_counts.get(index as usize)) else {
             return false;
         };
@@ -229,14 +229,14 @@ impl CodeCache {
             self.written.borrow_mut().push((index, stale.first, stale.last));
         }
         let first = (stale.first / 2).saturating_sub(1);
-        let mut changed = false;
+        let mut cleared_any = false;
         for slot in first..=stale.last / 2 {
-            changed |=
+            cleared_any |=
                 page[usize::from(slot) % SLOTS].swap(PackedInst::EMPTY.0, Ordering::Relaxed) != PackedInst::EMPTY.0;
         }
         let (writes, write_limit) = write_counts.get();
-        if changed || writes < write_limit {
-            write_counts.set((if changed { 0 } else { writes + 1 }, write_limit));
+        if cleared_any || writes < write_limit {
+            write_counts.set((if cleared_any { 0 } else { writes + 1 }, write_limit));
             return false;
         }
         write_counts.set((0, write_limit.saturating_mul(2)));
@@ -248,7 +248,7 @@ impl CodeCache {
     }
 
     /// Clears the slots of all code ranges that `ram` reports as written.
-    pub(crate) fn drain(&self, ram: &mut Ram) {
+    pub(crate) fn invalidate_written(&self, ram: &mut Ram) {
         while let Some(stale) = ram.take_stale_code() {
             if self.invalidate(stale) {
                 ram.unmark_code(stale.page as usize);

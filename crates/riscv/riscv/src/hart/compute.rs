@@ -1,7 +1,7 @@
-//! Integer register-to-register instructions outside the base ISA: M, Zimop, Zicond and Zb*, in specification
-//! order.
+//! Executes the integer register-to-register instructions outside the base ISA: M, Zimop, Zicond and Zb*, in
+//! specification order.
 //!
-//! They have a separate `match` so that they do not slow down the common instructions in the inner loop.
+//! They have a separate `match` so that they do not slow down the common instructions in the interpreter's inner loop.
 //! (Moving the base instructions here too made the interpreter 40% slower.)
 
 use super::Hart;
@@ -10,7 +10,7 @@ use pollux_isa::code;
 
 /// Returns the value written to rd, or `None` if `op` is not implemented in this module.
 #[inline(never)]
-pub(super) fn value(hart: &Hart, op: PackedInst) -> Option<u64> {
+pub(super) fn execute(hart: &Hart, op: PackedInst) -> Option<u64> {
     let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
     let value = match op.kind() {
         // Zimop, Zicond
@@ -38,33 +38,33 @@ pub(super) fn value(hart: &Hart, op: PackedInst) -> Option<u64> {
         code::Divu => a().checked_div(b()).unwrap_or(u64::MAX),
         code::Rem => remainder(a() as i64, b() as i64),
         code::Remu => a().checked_rem(b()).unwrap_or(a()),
-        code::Mulw => word(a().wrapping_mul(b())),
-        code::Divw => word(divide(i64::from(a() as i32), i64::from(b() as i32))),
+        code::Mulw => sign_extend_word(a().wrapping_mul(b())),
+        code::Divw => sign_extend_word(divide(i64::from(a() as i32), i64::from(b() as i32))),
         code::Divuw => (a() as u32).checked_div(b() as u32).unwrap_or(u32::MAX) as i32 as u64,
-        code::Remw => word(remainder(i64::from(a() as i32), i64::from(b() as i32))),
+        code::Remw => sign_extend_word(remainder(i64::from(a() as i32), i64::from(b() as i32))),
         code::Remuw => {
             let dividend = a() as u32;
             dividend.checked_rem(b() as u32).unwrap_or(dividend) as i32 as u64
         }
-        _ => return bits(hart, op),
+        _ => return execute_bitmanip(hart, op),
     };
     Some(value)
 }
 
-/// Zba, Zbb, Zbc, Zbs, Zbkb.
+/// Executes a Zba, Zbb, Zbc, Zbs or Zbkb instruction.
 #[inline(always)]
-fn bits(hart: &Hart, op: PackedInst) -> Option<u64> {
+fn execute_bitmanip(hart: &Hart, op: PackedInst) -> Option<u64> {
     let (a, b) = (|| hart.x[op.rs1()], || hart.x[op.rs2()]);
     let value = match op.kind() {
         // Zba
-        code::AddUw => low(a()).wrapping_add(b()),
+        code::AddUw => zero_extend_word(a()).wrapping_add(b()),
         code::Sh1add => (a() << 1).wrapping_add(b()),
-        code::Sh1addUw => (low(a()) << 1).wrapping_add(b()),
+        code::Sh1addUw => (zero_extend_word(a()) << 1).wrapping_add(b()),
         code::Sh2add => (a() << 2).wrapping_add(b()),
-        code::Sh2addUw => (low(a()) << 2).wrapping_add(b()),
+        code::Sh2addUw => (zero_extend_word(a()) << 2).wrapping_add(b()),
         code::Sh3add => (a() << 3).wrapping_add(b()),
-        code::Sh3addUw => (low(a()) << 3).wrapping_add(b()),
-        code::SlliUw => low(a()) << (op.imm() & 63),
+        code::Sh3addUw => (zero_extend_word(a()) << 3).wrapping_add(b()),
+        code::SlliUw => zero_extend_word(a()) << (op.imm() & 63),
         // Zbb
         code::Andn => a() & !b(),
         code::Orn => a() | !b(),
@@ -91,9 +91,9 @@ fn bits(hart: &Hart, op: PackedInst) -> Option<u64> {
         code::OrcB => or_combine_bytes(a()),
         code::Rev8 => a().swap_bytes(),
         // Zbc
-        code::Clmul => carryless(a(), b()) as u64,
-        code::Clmulh => (carryless(a(), b()) >> 64) as u64,
-        code::Clmulr => (carryless(a(), b()) >> 63) as u64,
+        code::Clmul => carryless_multiply(a(), b()) as u64,
+        code::Clmulh => (carryless_multiply(a(), b()) >> 64) as u64,
+        code::Clmulr => (carryless_multiply(a(), b()) >> 63) as u64,
         // Zbs
         code::Bclr => a() & !(1 << (b() & 63)),
         code::Bclri => a() & !(1 << (op.imm() & 63)),
@@ -104,41 +104,42 @@ fn bits(hart: &Hart, op: PackedInst) -> Option<u64> {
         code::Bset => a() | 1 << (b() & 63),
         code::Bseti => a() | 1 << (op.imm() & 63),
         // Zbkb
-        code::Pack => low(a()) | b() << 32,
+        code::Pack => zero_extend_word(a()) | b() << 32,
         code::Packh => a() & 0xff | (b() & 0xff) << 8,
-        code::Packw => word(a() & 0xffff | b() << 16),
+        code::Packw => sign_extend_word(a() & 0xffff | b() << 16),
         code::Brev8 => a().reverse_bits().swap_bytes(),
         _ => return None,
     };
     Some(value)
 }
 
-/// The low word, sign-extended: what every W instruction writes.
+/// Sign-extends the low 32 bits, as every W instruction does with its result.
 #[inline(always)]
-pub(super) fn word(value: u64) -> u64 {
+pub(super) fn sign_extend_word(value: u64) -> u64 {
     value as i32 as u64
 }
 
 /// The low word, zero-extended.
 #[inline(always)]
-fn low(value: u64) -> u64 {
+fn zero_extend_word(value: u64) -> u64 {
     u64::from(value as u32)
 }
 
-/// Division by zero gives all ones, overflow the dividend (M, "Semantics for division by zero").
+/// Signed division. Division by zero returns all ones, and overflow returns the dividend (M, "Semantics for division by
+/// zero").
 #[inline(always)]
 fn divide(dividend: i64, divisor: i64) -> u64 {
     if divisor == 0 { u64::MAX } else { dividend.wrapping_div(divisor) as u64 }
 }
 
-/// A remainder by zero is the dividend, on overflow zero.
+/// Signed remainder. Division by zero returns the dividend, and overflow returns zero.
 #[inline(always)]
 fn remainder(dividend: i64, divisor: i64) -> u64 {
     if divisor == 0 { dividend as u64 } else { dividend.wrapping_rem(divisor) as u64 }
 }
 
 /// Returns the full carry-less product (Zbc).
-fn carryless(a: u64, b: u64) -> u128 {
+fn carryless_multiply(a: u64, b: u64) -> u128 {
     (0..64).filter(|bit| b >> bit & 1 != 0).fold(0, |sum, bit| sum ^ u128::from(a) << bit)
 }
 

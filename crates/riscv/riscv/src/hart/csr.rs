@@ -3,10 +3,10 @@
 //! Implementation choices (all WARL):
 //!
 //! - `misa`, `mcountinhibit` and the hardware performance counters are read-only.
-//! - `mcycle` is the icount plus a software offset. `minstret` counts the hart's retired instructions.
+//! - `mcycle` is the machine's count of attempted instructions plus a software offset. `minstret` counts the hart's
+//!   retired instructions.
 //! - `satp`, `mtvec` and `stvec` ignore writes with an unsupported or reserved mode.
-//! - The page table walker (`mmu::walk`) sets accessed and dirty bits if `menvcfg.ADUE` is set, as it is at
-//!   reset.
+//! - The page table walker (`mmu::walk`) sets accessed and dirty bits if `menvcfg.ADUE` is set, as it is at reset.
 //!
 //! Source: privileged specification, chapters "Machine-Level CSRs", "Supervisor CSRs"; Sstc; CMO.
 
@@ -86,7 +86,7 @@ macro_rules! csrs {
         pub(crate) struct Csrs { pub(crate) hart_id: u64, $(pub(crate) $field: u64,)* }
 
         impl Csrs {
-            /// Names in the order of [`Csrs::values`].
+            /// Names in the order of [`Csrs::impl_persist_as_self`].
             pub(crate) const NAMES: &[&str] = &[$(stringify!($field)),*];
 
             /// Returns all values in snapshot order.
@@ -133,9 +133,9 @@ impl Csrs {
 /// The machine state that CSR accesses depend on.
 #[derive(Clone, Copy)]
 pub(crate) struct CsrContext {
-    /// The machine's steps before this instruction.
+    /// Instructions that all harts attempted before this one.
     pub(crate) icount: u64,
-    /// This hart's steps before this instruction.
+    /// Instructions that this hart attempted before this one.
     pub(crate) steps: u64,
     /// Virtual time.
     pub(crate) time: VirtTime,
@@ -149,11 +149,11 @@ pub(crate) struct Illegal;
 
 /// The cached state that a CSR write may have invalidated.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct CsrEffects {
+pub(crate) struct CsrInvalidations {
     /// The hart's TLB contexts.
     pub(crate) contexts: bool,
     /// The TLB contexts and the address space.
-    pub(crate) space: bool,
+    pub(crate) address_space: bool,
     /// All TLB entries.
     pub(crate) translations: bool,
     /// The next timer deadline.
@@ -162,10 +162,10 @@ pub(crate) struct CsrEffects {
 
 impl Hart {
     /// Checks that the mode may access `csr` at all, and write it if `write`.
-    fn csr_access(&self, csr: u16, write: bool) -> Result<(), Illegal> {
-        let lowest = Mode::from_bits(u64::from(csr >> 8));
+    fn check_csr_access(&self, csr: u16, write: bool) -> Result<(), Illegal> {
+        let min_mode = Mode::from_bits(u64::from(csr >> 8));
         let hypervisor = csr >> 8 & 3 == 2;
-        if hypervisor || self.mode < lowest || (write && csr >> 10 == 3) {
+        if hypervisor || self.mode < min_mode || (write && csr >> 10 == 3) {
             return Err(Illegal);
         }
         let allowed = match csr {
@@ -188,19 +188,21 @@ impl Hart {
     }
 
     /// Reads a CSR in the current mode. With `write`, also checks write permission.
-    pub(crate) fn csr_read(&self, csr: u16, write: bool, now: &CsrContext) -> Result<u64, Illegal> {
-        self.csr_access(csr, write)?;
+    pub(crate) fn csr_read(&self, csr: u16, write: bool, context: &CsrContext) -> Result<u64, Illegal> {
+        self.check_csr_access(csr, write)?;
         let c = &self.csrs;
         Ok(match csr {
             number::FFLAGS => c.fflags,
             number::FRM => c.frm,
             number::FCSR => c.frm << 5 | c.fflags,
-            number::CYCLE | number::MCYCLE => now.icount.wrapping_add(c.mcycle_offset),
-            number::TIME => now.time.0 / NS_PER_TICK,
-            number::INSTRET | number::MINSTRET => now.steps.wrapping_sub(self.trapped).wrapping_add(c.minstret_offset),
+            number::CYCLE | number::MCYCLE => context.icount.wrapping_add(c.mcycle_offset),
+            number::TIME => context.time.0 / NS_PER_TICK,
+            number::INSTRET | number::MINSTRET => {
+                context.steps.wrapping_sub(self.trapped).wrapping_add(c.minstret_offset)
+            }
             number::SSTATUS => c.mstatus_read() & (status::S_WRITABLE | status::UXL | status::SD),
             number::SIE => c.mie & c.mideleg,
-            number::SIP => (c.mip | now.lines) & c.mideleg,
+            number::SIP => (c.mip | context.lines) & c.mideleg,
             number::STVEC => c.stvec,
             number::SCOUNTEREN => c.scounteren,
             number::SENVCFG => c.senvcfg,
@@ -217,7 +219,7 @@ impl Hart {
             number::MEDELEG => c.medeleg,
             number::MIDELEG => c.mideleg,
             number::MIE => c.mie,
-            number::MIP => c.mip | now.lines,
+            number::MIP => c.mip | context.lines,
             number::MTVEC => c.mtvec,
             number::MCOUNTEREN => c.mcounteren,
             number::MENVCFG => c.menvcfg,
@@ -237,14 +239,14 @@ impl Hart {
     }
 
     /// Writes a CSR whose access [`Hart::csr_read`] has checked. Read-only bits are ignored.
-    pub(crate) fn csr_write(&mut self, csr: u16, value: u64, now: &CsrContext) -> CsrEffects {
-        let mut effects = CsrEffects::default();
+    pub(crate) fn csr_write(&mut self, csr: u16, value: u64, context: &CsrContext) -> CsrInvalidations {
+        let mut invalidations = CsrInvalidations::default();
         let c = &mut self.csrs;
         match csr {
             number::FFLAGS | number::FRM | number::FCSR => self.fcsr_write(csr, value),
             number::SSTATUS => {
                 c.mstatus = c.mstatus & !status::S_WRITABLE | value & status::S_WRITABLE;
-                effects.contexts = true;
+                invalidations.contexts = true;
             }
             number::MSTATUS => {
                 let mut new = c.mstatus & !status::M_WRITABLE | value & status::M_WRITABLE;
@@ -252,7 +254,7 @@ impl Hart {
                     new = new & !status::MPP | c.mstatus & status::MPP;
                 }
                 c.mstatus = new;
-                effects.contexts = true;
+                invalidations.contexts = true;
             }
             number::SIE => c.mie = c.mie & !c.mideleg | value & c.mideleg,
             number::SIP => {
@@ -268,33 +270,34 @@ impl Hart {
             number::SATP => {
                 if matches!(value >> 60, 0 | SATP_SV39 | SATP_SV48) {
                     c.satp = value;
-                    effects.space = true;
+                    invalidations.address_space = true;
                 }
             }
             number::PMPCFG0 | number::PMPCFG2 => {
                 self.pmp.set_cfg(usize::from(csr - number::PMPCFG0) * 4, value);
-                effects.translations = true;
+                invalidations.translations = true;
             }
             number::PMPADDR0..=number::PMPADDR15 => {
                 self.pmp.set_addr(usize::from(csr - number::PMPADDR0), value);
-                effects.translations = true;
+                invalidations.translations = true;
             }
             number::MENVCFG => {
                 let old = c.menvcfg;
                 self.csr_write_plain(csr, value);
                 // These bits change translation rules, so cached translations become invalid.
-                let rules = envcfg::ADUE | envcfg::PBMTE;
-                effects.translations = (old ^ self.csrs.menvcfg) & rules != 0;
+                let translation_bits = envcfg::ADUE | envcfg::PBMTE;
+                invalidations.translations = (old ^ self.csrs.menvcfg) & translation_bits != 0;
             }
-            number::MCYCLE => c.mcycle_offset = value.wrapping_sub(now.icount).wrapping_sub(1),
+            number::MCYCLE => c.mcycle_offset = value.wrapping_sub(context.icount).wrapping_sub(1),
             number::MINSTRET => {
-                let retired = now.steps.wrapping_sub(self.trapped);
+                let retired = context.steps.wrapping_sub(self.trapped);
                 c.minstret_offset = value.wrapping_sub(retired).wrapping_sub(1);
             }
             _ => self.csr_write_plain(csr, value),
         }
-        effects.timers = matches!(csr, number::STIMECMP | number::MENVCFG | number::MIE | number::SIE | number::MIP);
-        effects
+        invalidations.timers =
+            matches!(csr, number::STIMECMP | number::MENVCFG | number::MIE | number::SIE | number::MIP);
+        invalidations
     }
 
     /// Writes a register that only stores its masked value.
@@ -305,9 +308,9 @@ impl Hart {
             number::MTVEC if value & 3 < 2 => c.mtvec = value,
             number::SCOUNTEREN => c.scounteren = value & COUNTEREN,
             number::MCOUNTEREN => c.mcounteren = value & COUNTEREN,
-            number::SENVCFG => c.senvcfg = legal_envcfg(c.senvcfg, value & envcfg::SENVCFG),
+            number::SENVCFG => c.senvcfg = legalize_envcfg(c.senvcfg, value & envcfg::SENVCFG),
             number::MENVCFG => {
-                c.menvcfg = legal_envcfg(c.menvcfg, value & envcfg::MENVCFG);
+                c.menvcfg = legalize_envcfg(c.menvcfg, value & envcfg::MENVCFG);
                 if c.menvcfg & envcfg::STCE != 0 {
                     c.mip &= !irq::STI;
                 }
@@ -347,12 +350,12 @@ impl Hart {
 
     /// Whether an interrupt would be taken before the next instruction.
     #[inline]
-    pub(crate) fn interrupt_due(&self, lines: u64) -> bool {
-        trap::due(self, lines).is_some()
+    pub(crate) fn is_interrupt_deliverable(&self, lines: u64) -> bool {
+        trap::deliverable_interrupt(self, lines).is_some()
     }
 }
 
-/// CBIE's encoding 2 is reserved: a write of it keeps the field.
-fn legal_envcfg(old: u64, new: u64) -> u64 {
+/// Applies a write to an `envcfg` register. The CBIE value 2 is reserved, so writing it leaves that field unchanged.
+fn legalize_envcfg(old: u64, new: u64) -> u64 {
     if new & envcfg::CBIE == 2 << 4 { new & !envcfg::CBIE | old & envcfg::CBIE } else { new }
 }

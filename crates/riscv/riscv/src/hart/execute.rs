@@ -1,19 +1,19 @@
 //! The interpreter's inner loop.
 //!
-//! The loop runs exactly the requested number of steps, unless the machine must handle an event (device
-//! access, changed translation, interrupt). In that case it exits between two steps. A step is one attempted
-//! instruction. No cache is visible to the guest.
+//! A *step* is one attempted instruction. The loop runs exactly the requested number of steps, unless the machine must
+//! handle an event (device access, changed translation, interrupt). In that case it exits between two steps. No cache
+//! is visible to the guest.
 //!
-//! For speed, instructions are decoded once and looked up in the current page. Loads and stores check the TLB
-//! tag and alignment with a single comparison. Interrupts are not polled, because the step budget ends where
-//! the next one could become due.
+//! For speed, instructions are decoded once and looked up in the current page. Loads and stores check the TLB tag and
+//! alignment with a single comparison. Interrupts are not polled, because the step budget ends where the next interrupt
+//! could become due.
 //!
-//! This module handles I, A and Zawrs and dispatches the rest, in specification order. Other register-only
-//! instructions are in [`compute`]. The function is long because its fast paths are macros over locals that
-//! must stay in host registers.
+//! This module handles I, A and Zawrs and dispatches the rest, in specification order. Other register-only instructions
+//! are in [`compute`]. The function is long because its fast paths are macros over locals that must stay in host
+//! registers.
 
 use super::code::{CodeCache, CodePage, PackedInst, SLOTS};
-use super::compute::{self, word};
+use super::compute::{self, sign_extend_word};
 use super::csr::irq;
 use super::system::Next;
 use super::trap::{self, Exception};
@@ -30,7 +30,7 @@ pub(crate) struct Env<'a> {
     pub(crate) board: &'a mut Board,
     pub(crate) code: &'a CodeCache,
     pub(crate) clock: Clock,
-    /// The machine's steps, and the hart's, when the loop was entered.
+    /// The step counts of the machine and of the hart when the loop was entered.
     pub(crate) icount_base: u64,
     pub(crate) steps_base: u64,
     /// Interrupt lines into the hart. They change only outside the loop.
@@ -43,11 +43,11 @@ pub(crate) struct Env<'a> {
     pub(crate) steps_started: u64,
     /// Leave the loop after this step.
     pub(crate) must_exit: bool,
-    /// Out: the page of `pc` is not in the fetch TLB.
+    /// Exit reason: the page of `pc` is not in the fetch TLB.
     pub(crate) fetch_miss: bool,
-    /// Out: the hart made an SBI call.
+    /// Exit reason: the hart made an SBI call.
     pub(crate) sbi_call: bool,
-    /// Out: the hart yields the rest of its quantum.
+    /// Exit reason: the hart yields the rest of its scheduling quantum.
     pub(crate) yielded: bool,
 }
 
@@ -64,7 +64,7 @@ impl Env<'_> {
 
     /// Returns the interrupt lines at the current instruction. Masked timers do not limit the step budget, so
     /// their lines are recomputed from the clock.
-    pub(super) fn lines_now(&self, hart: &Hart) -> u64 {
+    pub(super) fn current_irq_lines(&self, hart: &Hart) -> u64 {
         let mtimecmp = self.board.mtimecmp(hart.csrs.hart_id as usize);
         self.lines & !(irq::MTI | irq::STI) | hart.csrs.timer_lines(mtimecmp, self.time())
     }
@@ -77,7 +77,7 @@ impl Env<'_> {
 
 /// An empty page, used until the loop has looked up the current one.
 static NO_CODE: CodePage = [const { AtomicU64::new(0) }; SLOTS];
-/// No page starts at an odd address.
+/// Marks the absence of a current page. No page starts at an odd address.
 const NO_PAGE: u64 = 1;
 
 /// Runs at most `limit` steps, and with `ONE_BLOCK` stops after the first jump. Returns the number of steps
@@ -153,7 +153,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
                 let result = $call;
                 // A walk may have set bits of an entry in a page that also holds code.
                 if ram.is_stale() {
-                    memory::flush_stale(ram, env);
+                    memory::invalidate_stale_caches(ram, env);
                 }
                 match result {
                     Ok(value) => {
@@ -186,7 +186,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
                 if entry.tag == addr & (PAGE_MASK | ($bytes - 1)) | hart.data.tag(addr) {
                     let at = addr.wrapping_add(entry.delta) as usize;
                     if ram.store(at, (value as $type).to_le_bytes()) {
-                        memory::flush_stale(ram, env);
+                        memory::invalidate_stale_caches(ram, env);
                         if env.must_exit {
                             limit = steps_started;
                         }
@@ -278,14 +278,14 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
                 code::Lwu => x!(rd = load!(4, raw, raw)),
                 code::Ld => x!(rd = load!(8, raw, raw)),
                 code::Sd => store!(8, u64, x!(rs2)),
-                code::Addiw => x!(rd = word(x!(rs1).wrapping_add(op.imm()))),
-                code::Slliw => x!(rd = word(x!(rs1) << (op.imm() & 31))),
-                code::Srliw => x!(rd = word(u64::from(x!(rs1) as u32 >> (op.imm() & 31)))),
+                code::Addiw => x!(rd = sign_extend_word(x!(rs1).wrapping_add(op.imm()))),
+                code::Slliw => x!(rd = sign_extend_word(x!(rs1) << (op.imm() & 31))),
+                code::Srliw => x!(rd = sign_extend_word(u64::from(x!(rs1) as u32 >> (op.imm() & 31)))),
                 code::Sraiw => x!(rd = (x!(rs1) as i32 >> (op.imm() & 31)) as u64),
-                code::Addw => x!(rd = word(x!(rs1).wrapping_add(x!(rs2)))),
-                code::Subw => x!(rd = word(x!(rs1).wrapping_sub(x!(rs2)))),
-                code::Sllw => x!(rd = word(x!(rs1) << (x!(rs2) & 31))),
-                code::Srlw => x!(rd = word(u64::from(x!(rs1) as u32 >> (x!(rs2) & 31)))),
+                code::Addw => x!(rd = sign_extend_word(x!(rs1).wrapping_add(x!(rs2)))),
+                code::Subw => x!(rd = sign_extend_word(x!(rs1).wrapping_sub(x!(rs2)))),
+                code::Sllw => x!(rd = sign_extend_word(x!(rs1) << (x!(rs2) & 31))),
+                code::Srlw => x!(rd = sign_extend_word(u64::from(x!(rs1) as u32 >> (x!(rs2) & 31)))),
                 code::Sraw => x!(rd = (x!(rs1) as i32 >> (x!(rs2) & 31)) as u64),
                 // A
                 code::LrW..=code::AmomaxuD => slow!(amo::execute(hart, ram, env, op)),
@@ -297,7 +297,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
                 code::Flh | code::Fsh if !float::enabled(hart) => illegal!(),
                 code::Flh => x!(fd = load!(2, raw, super::fp::boxed_half(raw as u16))),
                 code::Fsh => store!(2, u16, hart.f[op.rs2() & 31]),
-                code::Flw => x!(fd = load!(4, raw, fp_boxed(raw))),
+                code::Flw => x!(fd = load!(4, raw, nan_box_single(raw))),
                 code::Fld => x!(fd = load!(8, raw, raw)),
                 code::Fsw => store!(4, u32, hart.f[op.rs2() & 31]),
                 code::Fsd => store!(8, u64, hart.f[op.rs2() & 31]),
@@ -306,7 +306,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
                         illegal!();
                     }
                 }
-                _ => match compute::value(hart, op) {
+                _ => match compute::execute(hart, op) {
                     // Zimop, Zicond, M, Zb*
                     Some(value) => x!(rd = value),
                     // Zicsr, cache blocks, privileged
@@ -329,7 +329,7 @@ pub(crate) fn run<const ONE_BLOCK: bool>(hart: &mut Hart, ram: &mut Ram, env: &m
     steps_started
 }
 
-/// Little-endian bytes as a number.
+/// Zero-extends little-endian bytes to a `u64`.
 #[inline(always)]
 fn widen<const N: usize>(bytes: [u8; N]) -> u64 {
     let mut wide = [0; 8];
@@ -338,6 +338,6 @@ fn widen<const N: usize>(bytes: [u8; N]) -> u64 {
 }
 
 #[inline(always)]
-fn fp_boxed(raw: u64) -> u64 {
+fn nan_box_single(raw: u64) -> u64 {
     super::fp::boxed(raw as u32)
 }

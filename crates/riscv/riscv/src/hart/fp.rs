@@ -60,7 +60,8 @@ pub enum Rounding {
 }
 
 impl Rounding {
-    /// The mode numbered `bits`; `None` for 5 and 6 (reserved), 7 (dynamic: ask `frm`) and larger.
+    /// Decodes a rounding mode. Returns `None` for 5 and 6 (reserved), 7 (dynamic, which selects `frm`) and larger
+    /// values.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Option<Self> {
         match bits {
@@ -240,10 +241,10 @@ instructions!(u64, Double, double:
 
 /// Double to single.
 pub fn cvt_s_d(a: u64, rm: Rounding, flags: &mut u8) -> u32 {
-    convert::between::<Double, Single>(a, rm, flags) as u32
+    convert::between_formats::<Double, Single>(a, rm, flags) as u32
 }
 
 /// Single to double: exact, so `rm` does not matter.
 pub fn cvt_d_s(a: u32, rm: Rounding, flags: &mut u8) -> u64 {
-    convert::between::<Single, Double>(a.into(), rm, flags)
+    convert::between_formats::<Single, Double>(a.into(), rm, flags)
 }

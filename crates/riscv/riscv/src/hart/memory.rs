@@ -27,7 +27,7 @@ fn exception(fault: Fault, access: Access, addr: u64) -> Exception {
 }
 
 /// Returns the effective privilege mode of an access.
-fn mode_of(hart: &Hart, access: Access) -> Mode {
+fn effective_mode(hart: &Hart, access: Access) -> Mode {
     if access == Access::Fetch { hart.mode } else { hart.data_mode() }
 }
 
@@ -40,7 +40,7 @@ pub(super) fn translate(
     access: Access,
     commit: bool,
 ) -> Result<u64, Exception> {
-    let mode = mode_of(hart, access);
+    let mode = effective_mode(hart, access);
     let satp = hart.satp_for(mode);
     if satp >> 60 == 0 {
         return Ok(addr);
@@ -89,7 +89,7 @@ fn check_and_cache(
     bytes: u64,
     access: Access,
 ) -> Result<Target, Exception> {
-    let mode = mode_of(hart, access);
+    let mode = effective_mode(hart, access);
     if !hart.pmp.allows(physical, bytes, access, mode) {
         return Err(exception(Fault::Access, access, addr));
     }
@@ -105,7 +105,7 @@ fn check_and_cache(
 }
 
 /// Bytes of an access that lie in the page it starts in.
-fn in_first_page(addr: u64, bytes: u64) -> u64 {
+fn bytes_in_first_page(addr: u64, bytes: u64) -> u64 {
     bytes.min(PAGE as u64 - addr % PAGE as u64)
 }
 
@@ -113,9 +113,9 @@ fn in_first_page(addr: u64, bytes: u64) -> u64 {
 #[cold]
 #[inline(never)]
 pub(super) fn load(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, addr: u64, bytes: u64) -> Result<u64, Exception> {
-    let first = in_first_page(addr, bytes);
+    let first_len = bytes_in_first_page(addr, bytes);
     let mut buffer = [0u8; 8];
-    match resolve(hart, ram, addr, first, Access::Load)? {
+    match resolve(hart, ram, addr, first_len, Access::Load)? {
         Target::Device(physical) => {
             let fault = exception(Fault::Access, Access::Load, addr);
             if physical % bytes != 0 {
@@ -127,22 +127,22 @@ pub(super) fn load(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, addr: u64,
             return env.board.read(ram, now, physical, bytes as u8).ok_or(fault);
         }
         Target::Ram(at) => {
-            let second_addr = addr.wrapping_add(first);
-            let mut rest = 0;
-            if first < bytes {
-                match resolve(hart, ram, second_addr, bytes - first, Access::Load)? {
-                    Target::Ram(second) => rest = second,
+            let second_addr = addr.wrapping_add(first_len);
+            let mut second_offset = 0;
+            if first_len < bytes {
+                match resolve(hart, ram, second_addr, bytes - first_len, Access::Load)? {
+                    Target::Ram(second) => second_offset = second,
                     Target::Device(_) => {
                         return Err(exception(Fault::Access, Access::Load, second_addr));
                     }
                 }
             }
             for i in 0..bytes {
-                let from = if i < first { at + i as usize } else { rest + (i - first) as usize };
+                let from = if i < first_len { at + i as usize } else { second_offset + (i - first_len) as usize };
                 buffer[i as usize] = ram.load::<1>(from)[0];
             }
             // The walk may have set an accessed bit in a page that holds code.
-            flush_stale(ram, env);
+            invalidate_stale_caches(ram, env);
         }
     }
     Ok(u64::from_le_bytes(buffer))
@@ -159,8 +159,8 @@ pub(super) fn store(
     bytes: u64,
     value: u64,
 ) -> Result<(), Exception> {
-    let first = in_first_page(addr, bytes);
-    match resolve(hart, ram, addr, first, Access::Store)? {
+    let first_len = bytes_in_first_page(addr, bytes);
+    match resolve(hart, ram, addr, first_len, Access::Store)? {
         Target::Device(physical) => {
             let fault = exception(Fault::Access, Access::Store, addr);
             if physical % bytes != 0 {
@@ -173,19 +173,19 @@ pub(super) fn store(
             env.board.write(ram, now, physical, bytes as u8, value).ok_or(fault)?;
         }
         Target::Ram(at) => {
-            let second_addr = addr.wrapping_add(first);
-            let mut rest = 0;
-            if first < bytes {
-                match resolve(hart, ram, second_addr, bytes - first, Access::Store)? {
-                    Target::Ram(second) => rest = second,
+            let second_addr = addr.wrapping_add(first_len);
+            let mut second_offset = 0;
+            if first_len < bytes {
+                match resolve(hart, ram, second_addr, bytes - first_len, Access::Store)? {
+                    Target::Ram(second) => second_offset = second,
                     Target::Device(_) => {
                         return Err(exception(Fault::Access, Access::Store, second_addr));
                     }
                 }
             }
-            store_ram(ram, at, &value.to_le_bytes()[..first as usize]);
-            store_ram(ram, rest, &value.to_le_bytes()[first as usize..bytes as usize]);
-            flush_stale(ram, env);
+            store_ram(ram, at, &value.to_le_bytes()[..first_len as usize]);
+            store_ram(ram, second_offset, &value.to_le_bytes()[first_len as usize..bytes as usize]);
+            invalidate_stale_caches(ram, env);
         }
     }
     Ok(())
@@ -200,13 +200,13 @@ fn store_ram(ram: &mut Ram, at: usize, bytes: &[u8]) {
     }
 }
 
-/// Handles invalidations after a store. Drops stale decoded instructions at once. Exits the inner loop if a
-/// watchpoint was hit or translations are stale, because other harts may cache them too.
+/// Drops the decoded instructions that a store invalidated. Exits the interpreter loop if a watchpoint was hit or
+/// translations are stale, because other harts may cache those translations too.
 #[cold]
 #[inline(never)]
-pub(crate) fn flush_stale(ram: &mut Ram, env: &mut Env<'_>) {
+pub(crate) fn invalidate_stale_caches(ram: &mut Ram, env: &mut Env<'_>) {
     if ram.is_stale() {
-        env.code.drain(ram);
-        env.must_exit |= ram.stale_translations() || ram.has_stopped();
+        env.code.invalidate_written(ram);
+        env.must_exit |= ram.stale_translations() || ram.has_trigger_hit();
     }
 }

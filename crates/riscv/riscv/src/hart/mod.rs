@@ -1,12 +1,12 @@
 //! A hardware thread (hart): its registers and, in the submodules, instruction execution.
 //!
-//! `execute` is the interpreter's inner loop and `code` its decode cache. `fetch`, `memory` and `amo` are the
-//! paths that translate addresses. `system`, `csr`, `trap` and `pmp` implement the privileged architecture.
-//! `float` implements F and D on top of the pure functions in [`fp`]. `single_step` executes single
-//! instructions for an engine.
+//! `execute` is the interpreter's inner loop and `code` its decode cache. `fetch`, `memory` and `amo` are the paths
+//! that translate addresses. `system`, `csr`, `trap` and `pmp` implement the privileged architecture. `float`
+//! implements F and D on top of the pure functions in [`fp`]. `single_step` executes single instructions for an
+//! execution engine (the JIT).
 //!
-//! Every field of [`Hart`] is machine state except `tlb`, its contexts, `upper`, `views` and `engine`, which
-//! are not visible to the guest.
+//! Every field of [`Hart`] is machine state, except for the TLB, its contexts (address space tags, see `mmu`) and the
+//! engine's scratch area. Those are not visible to the guest.
 
 mod amo;
 pub(crate) mod code;
@@ -72,7 +72,7 @@ pub enum Activity {
     Stopped = 2,
 }
 
-/// Bits of a context's key besides the mode.
+/// Bits of a TLB context key, next to the privilege mode.
 const SUM: u8 = 1 << 2;
 const MXR: u8 = 1 << 3;
 
@@ -85,7 +85,7 @@ pub(crate) const NO_RESERVATION: u64 = 0;
 pub(crate) struct Hart {
     /// Not machine state: the engine's scratch area.
     pub(crate) engine: [u64; crate::engine::layout::ENGINE_WORDS],
-    /// Integer registers 0 to 31, and the sink for writes to x0 at 32. The rest is padding, so that an 8-bit
+    /// Integer registers 0 to 31. Index 32 receives the discarded writes to x0. The rest is padding, so that an 8-bit
     /// register number needs no bounds check.
     pub(crate) x: [u64; 256],
     pub(crate) f: [u64; 32],
@@ -97,9 +97,9 @@ pub(crate) struct Hart {
     /// Physical address of the doubleword that `lr` reserved, or [`NO_RESERVATION`]. Cleared on every trap,
     /// trap return, `sc`, device access, input and hart switch, so stores need not check it.
     pub(crate) reservation: u64,
-    /// Steps this hart has taken: instructions attempted.
+    /// Number of instructions that this hart has attempted.
     pub(crate) steps: u64,
-    /// Steps that did not retire: exceptions.
+    /// Number of those instructions that raised an exception instead of retiring.
     pub(crate) trapped: u64,
     /// Not machine state: the software TLB.
     pub(crate) tlb: Tlb,
@@ -107,8 +107,8 @@ pub(crate) struct Hart {
     pub(crate) fetches: Contexts,
     pub(crate) data: Contexts,
     /// Not machine state: a `satp` value and the key that identifies its upper half in the TLB.
-    upper: (u64, u64),
-    /// Not machine state: the contexts of U-mode, S-mode, and S-mode data accesses with SUM, all with MXR
+    upper_half: (u64, u64),
+    /// Not machine state: precomputed TLB contexts for U-mode, S-mode, and S-mode data accesses with SUM, all with MXR
     /// clear.
     pub(crate) views: [Contexts; 3],
     /// Not machine state: the [`Tlb::changes`] count, `satp` and upper half for which `views` was computed.
@@ -132,7 +132,7 @@ impl Hart {
             tlb: Tlb::new(),
             fetches: Contexts::default(),
             data: Contexts::default(),
-            upper: (0, 0),
+            upper_half: (0, 0),
             views: [Contexts::default(); 3],
             views_key: (u64::MAX, 0, 0),
         };
@@ -160,25 +160,25 @@ impl Hart {
         let sum = data_mode == Mode::Supervisor && self.csrs.mstatus & status::SUM != 0;
         let mxr = data_mode != Mode::Machine && self.csrs.mstatus & status::MXR != 0;
         loop {
-            let (satp, upper) = (self.csrs.satp, self.upper_for(self.csrs.satp));
-            let changes = self.tlb.changes();
+            let (satp, upper) = (self.csrs.satp, self.upper_half_key_for(self.csrs.satp));
+            let changes = self.tlb.retire_count();
             if self.views_key != (changes, satp, upper) {
-                let user = self.contexts(Mode::User, Mode::User as u8);
-                let supervisor = self.contexts(Mode::Supervisor, Mode::Supervisor as u8);
-                let supervisor_sum = self.contexts(Mode::Supervisor, Mode::Supervisor as u8 | SUM);
+                let user = self.allocate_contexts(Mode::User, Mode::User as u8);
+                let supervisor = self.allocate_contexts(Mode::Supervisor, Mode::Supervisor as u8);
+                let supervisor_sum = self.allocate_contexts(Mode::Supervisor, Mode::Supervisor as u8 | SUM);
                 self.views = [user, supervisor, supervisor_sum];
             }
             self.fetches = match self.mode {
-                Mode::Machine => self.contexts(Mode::Machine, Mode::Machine as u8),
+                Mode::Machine => self.allocate_contexts(Mode::Machine, Mode::Machine as u8),
                 mode => self.views[mode as usize],
             };
             self.data = match data_mode {
-                Mode::Machine => self.contexts(Mode::Machine, Mode::Machine as u8),
-                mode if mxr => self.contexts(mode, mode as u8 | if sum { SUM } else { 0 } | MXR),
+                Mode::Machine => self.allocate_contexts(Mode::Machine, Mode::Machine as u8),
+                mode if mxr => self.allocate_contexts(mode, mode as u8 | if sum { SUM } else { 0 } | MXR),
                 mode => self.views[mode as usize + usize::from(sum)],
             };
             // Allocating one context number may have evicted another.
-            if self.tlb.changes() == changes {
+            if self.tlb.retire_count() == changes {
                 self.views_key = (changes, satp, upper);
                 return;
             }
@@ -186,22 +186,22 @@ impl Hart {
     }
 
     /// Returns the key that replaces `satp` for upper-half addresses.
-    fn upper_for(&self, satp: u64) -> u64 {
-        if satp == self.upper.0 { self.upper.1 } else { satp }
+    fn upper_half_key_for(&self, satp: u64) -> u64 {
+        if satp == self.upper_half.0 { self.upper_half.1 } else { satp }
     }
 
-    fn contexts(&mut self, mode: Mode, bits: u8) -> Contexts {
+    fn allocate_contexts(&mut self, mode: Mode, bits: u8) -> Contexts {
         let satp = self.satp_for(mode);
         let lower = self.tlb.context(ContextKey { satp, bits });
-        let upper = self.upper_for(satp);
+        let upper = self.upper_half_key_for(satp);
         Contexts::new(lower, self.tlb.context(ContextKey { satp: upper, bits }))
     }
 
     /// Recomputes the key of the upper half of the address space. Call after any change to `satp`, PMP or
     /// that half. Until then, the upper half is not shared with other address spaces.
-    pub(crate) fn refresh_upper(&mut self, ram: &mut Ram) {
+    pub(crate) fn refresh_upper_half(&mut self, ram: &mut Ram) {
         let satp = self.csrs.satp;
-        self.upper = (satp, self.tlb.upper_half_key(ram, &self.pmp, satp));
+        self.upper_half = (satp, self.tlb.upper_half_key(ram, &self.pmp, satp));
         self.refresh_contexts();
     }
 
@@ -213,10 +213,10 @@ impl Hart {
                     self.refresh_contexts();
                 }
             }
-            StaleTranslation::Space(root) => {
-                let was_cached = self.tlb.flush_space(root);
-                if was_cached || walk::root(self.csrs.satp) == Some(root) {
-                    self.refresh_upper(ram);
+            StaleTranslation::AddressSpace(root) => {
+                let was_cached = self.tlb.flush_address_space(root);
+                if was_cached || walk::root_table(self.csrs.satp) == Some(root) {
+                    self.refresh_upper_half(ram);
                 }
             }
         }
@@ -225,6 +225,6 @@ impl Hart {
     /// Drops every cached translation.
     pub(crate) fn flush_translations(&mut self, ram: &mut Ram) {
         self.tlb.flush();
-        self.refresh_upper(ram);
+        self.refresh_upper_half(ram);
     }
 }

@@ -8,7 +8,7 @@ pub(crate) mod state;
 
 use super::{Access, Mode};
 
-/// Entries implemented.
+/// Number of implemented PMP entries.
 pub(crate) const ENTRIES: usize = 16;
 
 const R: u8 = 1;
@@ -39,7 +39,7 @@ impl Pmp {
         pmp
     }
 
-    /// One of `pmpcfg0`, `pmpcfg2`: eight entries' configurations.
+    /// Reads `pmpcfg0` or `pmpcfg2`: the configurations of the eight entries from index `first`.
     pub(crate) fn cfg(&self, first: usize) -> u64 {
         (0..8).fold(0, |value, i| value | u64::from(self.cfg.get(first + i).copied().unwrap_or(0)) << (8 * i))
     }
@@ -63,17 +63,17 @@ impl Pmp {
         self.addr.get(index).copied().unwrap_or(0)
     }
 
-    /// Writes `pmpaddr<index>` unless it is locked, by itself or as the base of a locked range above it.
+    /// Writes `pmpaddr<index>`, unless the entry is locked or is the base of a locked TOR range in the next entry.
     pub(crate) fn set_addr(&mut self, index: usize, value: u64) {
         let Some(&cfg) = self.cfg.get(index) else { return };
-        let above = self.cfg.get(index + 1).copied().unwrap_or(0);
-        if cfg & LOCKED != 0 || (above & LOCKED != 0 && (above & MATCH) >> 3 == TOR) {
+        let next_cfg = self.cfg.get(index + 1).copied().unwrap_or(0);
+        if cfg & LOCKED != 0 || (next_cfg & LOCKED != 0 && (next_cfg & MATCH) >> 3 == TOR) {
             return;
         }
         self.addr[index] = value & 0x3f_ffff_ffff_ffff;
     }
 
-    /// The bytes an entry covers, first and one past the last; empty if it is off.
+    /// Returns the half-open address range of an entry, which is empty if the entry is off.
     fn range(&self, index: usize) -> (u64, u64) {
         let addr = self.addr[index];
         match (self.cfg[index] & MATCH) >> 3 {
@@ -89,14 +89,14 @@ impl Pmp {
     }
 
     /// Whether any entry is in use.
-    fn active(&self) -> bool {
+    fn has_active_entry(&self) -> bool {
         self.cfg.iter().any(|cfg| cfg & MATCH != 0)
     }
 
     /// Whether `mode` may access all `len` bytes at `addr`. The lowest-numbered entry that matches any byte
     /// decides, and it must match all of them.
     pub(crate) fn allows(&self, addr: u64, len: u64, access: Access, mode: Mode) -> bool {
-        if !self.active() {
+        if !self.has_active_entry() {
             return mode == Mode::Machine;
         }
         let end = addr.saturating_add(len);
@@ -134,9 +134,12 @@ mod tests {
         pmp.set_addr(1, u64::MAX);
         pmp.set_cfg(0, 0x1f18); // entry 0: NAPOT, nothing allowed; entry 1: NAPOT, RWX
         assert!(!pmp.allows(0x8000_0000, 8, Access::Load, Mode::Supervisor));
-        assert!(pmp.allows(0x8000_0000, 8, Access::Load, Mode::Machine), "not locked");
+        assert!(pmp.allows(0x8000_0000, 8, Access::Load, Mode::Machine), "an unlocked entry does not apply to M-mode");
         assert!(pmp.allows(0x8000_1000, 8, Access::Store, Mode::User));
-        assert!(!pmp.allows(0x8000_0ffc, 8, Access::Load, Mode::User), "straddles");
+        assert!(
+            !pmp.allows(0x8000_0ffc, 8, Access::Load, Mode::User),
+            "an access that only partly matches an entry fails"
+        );
     }
 
     #[test]

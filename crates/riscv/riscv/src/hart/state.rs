@@ -4,13 +4,14 @@ use super::csr::Csrs;
 use super::pmp::Pmp;
 use super::pmp::state::PmpV1;
 use super::{Activity, Hart, Mode, NO_RESERVATION};
-use crate::state::{Saved, fields};
+use crate::state::{Persist, fields};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_isa::{freg_name, reg_name};
 
 fields!(
-    /// Version 1. CSRs are in the order of [`Csrs::NAMES`]. Mode and activity are stored as numbers.
+    /// Version 1. CSRs are in the order of [`Csrs::NAMES`]. Mode and run state (`activity`) are stored as numbers.
+    /// `steps` counts attempted instructions, and `trapped` counts those that raised an exception.
     HartV1 {
         x: [u64; 32],
         f: [u64; 32],
@@ -46,18 +47,18 @@ impl HartV1 {
     /// Returns the registers as (name, value) pairs.
     pub(crate) fn describe(&self) -> Vec<(String, u64)> {
         let pmp = Pmp::from_state(self.pmp.clone());
-        let mut all = alloc::vec![("pc".to_string(), self.pc)];
-        all.extend((1..32u8).map(|i| (reg_name(i).to_string(), self.x[usize::from(i)])));
-        all.extend((0..32u8).map(|i| (freg_name(i).to_string(), self.f[usize::from(i)])));
-        all.extend(Csrs::NAMES.iter().zip(&self.csrs).map(|(name, value)| (name.to_string(), *value)));
-        all.extend((0..2).map(|i| (alloc::format!("pmpcfg{}", 2 * i), pmp.cfg(8 * i))));
-        all.extend((0..16).map(|i| (alloc::format!("pmpaddr{i}"), pmp.addr(i))));
-        all.push(("mode".to_string(), u64::from(self.mode)));
-        all.push(("activity".to_string(), u64::from(self.activity)));
-        all.push(("reservation".to_string(), self.reservation.unwrap_or(NO_RESERVATION)));
-        all.push(("steps".to_string(), self.steps));
-        all.push(("trapped".to_string(), self.trapped));
-        all
+        let mut registers = alloc::vec![("pc".to_string(), self.pc)];
+        registers.extend((1..32u8).map(|i| (reg_name(i).to_string(), self.x[usize::from(i)])));
+        registers.extend((0..32u8).map(|i| (freg_name(i).to_string(), self.f[usize::from(i)])));
+        registers.extend(Csrs::NAMES.iter().zip(&self.csrs).map(|(name, value)| (name.to_string(), *value)));
+        registers.extend((0..2).map(|i| (alloc::format!("pmpcfg{}", 2 * i), pmp.cfg(8 * i))));
+        registers.extend((0..16).map(|i| (alloc::format!("pmpaddr{i}"), pmp.addr(i))));
+        registers.push(("mode".to_string(), u64::from(self.mode)));
+        registers.push(("activity".to_string(), u64::from(self.activity)));
+        registers.push(("reservation".to_string(), self.reservation.unwrap_or(NO_RESERVATION)));
+        registers.push(("steps".to_string(), self.steps));
+        registers.push(("trapped".to_string(), self.trapped));
+        registers
     }
 
     /// Restores the hart, or returns `None` if the state is invalid.

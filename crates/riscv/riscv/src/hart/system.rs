@@ -17,7 +17,7 @@ use pollux_isa::code;
 /// The control flow after a system instruction.
 pub(super) enum Next {
     /// Continue with the next instruction.
-    Following,
+    Sequential,
     /// Continue at `hart.pc`.
     Jump,
 }
@@ -26,9 +26,9 @@ pub(super) enum Next {
 #[inline(never)]
 pub(super) fn execute(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<Next, Exception> {
     let pc = hart.pc;
-    let done = match op.kind() {
+    let result = match op.kind() {
         code::Csrrw | code::Csrrs | code::Csrrc | code::Csrrwi | code::Csrrsi | code::Csrrci => {
-            csr(hart, ram, env, op).map(|()| Next::Following)
+            execute_csr(hart, ram, env, op).map(|()| Next::Sequential)
         }
         code::Ecall => return environment_call(hart, env),
         code::Ebreak => return Err(Exception { cause: cause::BREAKPOINT, tval: pc }),
@@ -43,26 +43,26 @@ pub(super) fn execute(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: Pac
         code::Wfi if is_privileged(hart, status::TW) => {
             hart.activity = Activity::Waiting;
             env.must_exit = true;
-            Ok(Next::Following)
+            Ok(Next::Sequential)
         }
-        code::SfenceVma | code::SinvalVma if is_privileged(hart, status::TVM) => Ok(Next::Following),
-        code::SfenceWInval | code::SfenceInvalIr if hart.mode != Mode::User => Ok(Next::Following),
-        code::CboZero if block_op_enabled(hart, hart.mode, envcfg::CBZE) => {
+        code::SfenceVma | code::SinvalVma if is_privileged(hart, status::TVM) => Ok(Next::Sequential),
+        code::SfenceWInval | code::SfenceInvalIr if hart.mode != Mode::User => Ok(Next::Sequential),
+        code::CboZero if is_cache_block_op_enabled(hart, hart.mode, envcfg::CBZE) => {
             amo::zero_block(hart, ram, env, hart.x[op.rs1()])?;
-            Ok(Next::Following)
+            Ok(Next::Sequential)
         }
-        code::CboClean | code::CboFlush if block_op_enabled(hart, hart.mode, envcfg::CBCFE) => {
-            amo::check_block(hart, ram, hart.x[op.rs1()])?;
-            Ok(Next::Following)
+        code::CboClean | code::CboFlush if is_cache_block_op_enabled(hart, hart.mode, envcfg::CBCFE) => {
+            amo::check_cache_block_access(hart, ram, hart.x[op.rs1()])?;
+            Ok(Next::Sequential)
         }
-        code::CboInval if block_op_enabled(hart, hart.mode, envcfg::CBIE) => {
-            amo::check_block(hart, ram, hart.x[op.rs1()])?;
-            Ok(Next::Following)
+        code::CboInval if is_cache_block_op_enabled(hart, hart.mode, envcfg::CBIE) => {
+            amo::check_cache_block_access(hart, ram, hart.x[op.rs1()])?;
+            Ok(Next::Sequential)
         }
         _ => Err(Illegal),
     };
-    let next = done.map_err(|Illegal| Exception::illegal(bits_at(hart, ram, env, pc)))?;
-    env.must_exit |= hart.interrupt_due(env.lines);
+    let next = result.map_err(|Illegal| Exception::illegal(bits_at(hart, ram, env, pc)))?;
+    env.must_exit |= hart.is_interrupt_deliverable(env.lines);
     Ok(next)
 }
 
@@ -76,7 +76,7 @@ fn is_privileged(hart: &Hart, trapped_by: u64) -> bool {
 }
 
 /// Whether `menvcfg`, and for U-mode `senvcfg`, enable a cache-block operation in a mode.
-pub(crate) fn block_op_enabled(hart: &Hart, mode: Mode, field: u64) -> bool {
+pub(crate) fn is_cache_block_op_enabled(hart: &Hart, mode: Mode, field: u64) -> bool {
     let machine = hart.csrs.menvcfg & field != 0;
     let supervisor = hart.csrs.senvcfg & field != 0;
     match mode {
@@ -92,22 +92,27 @@ fn environment_call(hart: &mut Hart, env: &mut Env<'_>) -> Result<Next, Exceptio
         hart.trapped = hart.trapped.wrapping_add(1);
         env.sbi_call = true;
         env.must_exit = true;
-        return Ok(Next::Following);
+        return Ok(Next::Sequential);
     }
     Err(Exception { cause: cause::ECALL_U + hart.mode as u64, tval: 0 })
 }
 
-/// The six CSR instructions (Zicsr, table "Conditions determining whether a CSR instruction reads or writes").
-fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<(), Illegal> {
+/// Executes one of the six CSR instructions (Zicsr, table "Conditions determining whether a CSR instruction reads or
+/// writes").
+fn execute_csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Result<(), Illegal> {
     let kind = op.kind();
     let number = (op.imm() & 0xfff) as u16;
     let immediate = kind >= code::Csrrwi;
     let swap = kind == code::Csrrw || kind == code::Csrrwi;
     let writes = swap || op.rs1() != 0;
     let source = if immediate { op.rs1() as u64 } else { hart.x[op.rs1()] };
-    let now =
-        CsrContext { icount: env.icount(), steps: env.hart_steps(), time: env.time(), lines: env.lines_now(hart) };
-    let old = hart.csr_read(number, writes, &now)?;
+    let context = CsrContext {
+        icount: env.icount(),
+        steps: env.hart_steps(),
+        time: env.time(),
+        lines: env.current_irq_lines(hart),
+    };
+    let old = hart.csr_read(number, writes, &context)?;
     if writes {
         let base = hart.csr_modify_base(number, old);
         let new = match kind {
@@ -115,15 +120,15 @@ fn csr(hart: &mut Hart, ram: &mut Ram, env: &mut Env<'_>, op: PackedInst) -> Res
             code::Csrrs | code::Csrrsi => base | source,
             _ => base & !source,
         };
-        let effects = hart.csr_write(number, new, &now);
-        if effects.translations {
+        let invalidations = hart.csr_write(number, new, &context);
+        if invalidations.translations {
             hart.flush_translations(ram);
-        } else if effects.space {
-            hart.refresh_upper(ram);
-        } else if effects.contexts {
+        } else if invalidations.address_space {
+            hart.refresh_upper_half(ram);
+        } else if invalidations.contexts {
             hart.refresh_contexts();
         }
-        env.must_exit |= effects.timers;
+        env.must_exit |= invalidations.timers;
     }
     hart.x[op.rd()] = old;
     Ok(())

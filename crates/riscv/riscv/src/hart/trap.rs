@@ -1,7 +1,7 @@
 //! Trap entry and return (privileged specification, "Trap Handling", `mret`/`sret`).
 //!
-//! An interrupt is taken between two steps and does not count as a step. An exception ends its step without
-//! retiring the instruction. Both clear the LR reservation.
+//! An interrupt is taken between two instructions and does not advance the instruction count. An instruction that
+//! raises an exception advances the count but does not retire. Both clear the LR reservation.
 
 use super::csr::{irq, status};
 use super::{Hart, Mode, NO_RESERVATION};
@@ -40,31 +40,31 @@ impl Exception {
 const PRIORITY: [u64; 6] = [irq::MEI, irq::MSI, irq::MTI, irq::SEI, irq::SSI, irq::STI];
 
 /// The interrupt to take before the next instruction, if any: its number and the mode that takes it.
-pub(crate) fn due(hart: &Hart, lines: u64) -> Option<(u64, Mode)> {
-    let c = &hart.csrs;
-    let pending = (c.mip | lines) & c.mie;
+pub(crate) fn deliverable_interrupt(hart: &Hart, lines: u64) -> Option<(u64, Mode)> {
+    let csrs = &hart.csrs;
+    let pending = (csrs.mip | lines) & csrs.mie;
     if pending == 0 {
         return None;
     }
-    let machine = pending & !c.mideleg;
-    if machine != 0 && (hart.mode < Mode::Machine || c.mstatus & status::MIE != 0) {
-        return highest(machine).map(|number| (number, Mode::Machine));
+    let machine = pending & !csrs.mideleg;
+    if machine != 0 && (hart.mode < Mode::Machine || csrs.mstatus & status::MIE != 0) {
+        return highest_priority(machine).map(|number| (number, Mode::Machine));
     }
-    let supervisor = pending & c.mideleg;
-    let enabled = hart.mode == Mode::Supervisor && c.mstatus & status::SIE != 0;
+    let supervisor = pending & csrs.mideleg;
+    let enabled = hart.mode == Mode::Supervisor && csrs.mstatus & status::SIE != 0;
     if supervisor != 0 && (hart.mode < Mode::Supervisor || enabled) {
-        return highest(supervisor).map(|number| (number, Mode::Supervisor));
+        return highest_priority(supervisor).map(|number| (number, Mode::Supervisor));
     }
     None
 }
 
-fn highest(pending: u64) -> Option<u64> {
+fn highest_priority(pending: u64) -> Option<u64> {
     PRIORITY.iter().find(|&&bit| pending & bit != 0).map(|bit| u64::from(bit.trailing_zeros()))
 }
 
-/// Takes an interrupt returned by [`due`].
-pub(crate) fn interrupt(hart: &mut Hart, number: u64, mode: Mode) {
-    enter(hart, cause::INTERRUPT | number, 0, mode);
+/// Takes an interrupt returned by [`deliverable_interrupt`].
+pub(crate) fn take_interrupt(hart: &mut Hart, number: u64, mode: Mode) {
+    enter_trap(hart, cause::INTERRUPT | number, 0, mode);
 }
 
 /// Takes an exception raised by the instruction at `hart.pc`.
@@ -72,30 +72,32 @@ pub(crate) fn exception(hart: &mut Hart, exception: Exception) {
     let delegated = hart.mode < Mode::Machine && hart.csrs.medeleg >> exception.cause & 1 != 0;
     let mode = if delegated { Mode::Supervisor } else { Mode::Machine };
     hart.trapped = hart.trapped.wrapping_add(1);
-    enter(hart, exception.cause, exception.tval, mode);
+    enter_trap(hart, exception.cause, exception.tval, mode);
 }
 
-fn enter(hart: &mut Hart, cause: u64, tval: u64, mode: Mode) {
+fn enter_trap(hart: &mut Hart, cause: u64, tval: u64, mode: Mode) {
     let from = hart.mode;
-    let c = &mut hart.csrs;
-    let s = &mut c.mstatus;
+    let csrs = &mut hart.csrs;
+    let mstatus = &mut csrs.mstatus;
     let vector = if mode == Mode::Machine {
-        c.mcause = cause;
-        c.mepc = hart.pc;
-        c.mtval = tval;
-        *s = *s & !(status::MPIE | status::MPP) | (*s & status::MIE) << 4 | (from as u64) << status::MPP_SHIFT;
-        *s &= !status::MIE;
-        c.mtvec
+        csrs.mcause = cause;
+        csrs.mepc = hart.pc;
+        csrs.mtval = tval;
+        *mstatus = *mstatus & !(status::MPIE | status::MPP)
+            | (*mstatus & status::MIE) << 4
+            | (from as u64) << status::MPP_SHIFT;
+        *mstatus &= !status::MIE;
+        csrs.mtvec
     } else {
-        c.scause = cause;
-        c.sepc = hart.pc;
-        c.stval = tval;
-        *s = *s & !(status::SPIE | status::SPP) | (*s & status::SIE) << 4;
+        csrs.scause = cause;
+        csrs.sepc = hart.pc;
+        csrs.stval = tval;
+        *mstatus = *mstatus & !(status::SPIE | status::SPP) | (*mstatus & status::SIE) << 4;
         if from == Mode::Supervisor {
-            *s |= status::SPP;
+            *mstatus |= status::SPP;
         }
-        *s &= !status::SIE;
-        c.stvec
+        *mstatus &= !status::SIE;
+        csrs.stvec
     };
     let vectored = vector & 1 != 0 && cause & cause::INTERRUPT != 0;
     hart.pc = (vector & !3).wrapping_add(if vectored { (cause & 63) * 4 } else { 0 });
@@ -106,30 +108,30 @@ fn enter(hart: &mut Hart, cause: u64, tval: u64, mode: Mode) {
 
 /// Executes `mret`: returns to `mepc` in mode `mstatus.MPP`.
 pub(crate) fn return_machine(hart: &mut Hart) {
-    let s = &mut hart.csrs.mstatus;
-    let to = Mode::from_bits(*s >> status::MPP_SHIFT);
-    *s = *s & !status::MIE | (*s & status::MPIE) >> 4;
-    *s |= status::MPIE;
-    *s &= !status::MPP;
+    let mstatus = &mut hart.csrs.mstatus;
+    let to = Mode::from_bits(*mstatus >> status::MPP_SHIFT);
+    *mstatus = *mstatus & !status::MIE | (*mstatus & status::MPIE) >> 4;
+    *mstatus |= status::MPIE;
+    *mstatus &= !status::MPP;
     if to != Mode::Machine {
-        *s &= !status::MPRV;
+        *mstatus &= !status::MPRV;
     }
     hart.pc = hart.csrs.mepc;
-    leave(hart, to);
+    finish_trap_return(hart, to);
 }
 
 /// Executes `sret`: returns to `sepc` in mode `mstatus.SPP`.
 pub(crate) fn return_supervisor(hart: &mut Hart) {
-    let s = &mut hart.csrs.mstatus;
-    let to = if *s & status::SPP != 0 { Mode::Supervisor } else { Mode::User };
-    *s = *s & !status::SIE | (*s & status::SPIE) >> 4;
-    *s |= status::SPIE;
-    *s &= !(status::SPP | status::MPRV);
+    let mstatus = &mut hart.csrs.mstatus;
+    let to = if *mstatus & status::SPP != 0 { Mode::Supervisor } else { Mode::User };
+    *mstatus = *mstatus & !status::SIE | (*mstatus & status::SPIE) >> 4;
+    *mstatus |= status::SPIE;
+    *mstatus &= !(status::SPP | status::MPRV);
     hart.pc = hart.csrs.sepc;
-    leave(hart, to);
+    finish_trap_return(hart, to);
 }
 
-fn leave(hart: &mut Hart, to: Mode) {
+fn finish_trap_return(hart: &mut Hart, to: Mode) {
     hart.mode = to;
     hart.reservation = NO_RESERVATION;
     hart.refresh_contexts();

@@ -1,14 +1,13 @@
-//! Identifies the upper halves of address spaces by content.
+//! Detects address spaces whose upper halves are identical, so that they can share TLB entries.
 //!
-//! A kernel maps itself into the upper half of every address space through the same tables. Sharing a TLB
-//! context for that half lets a new process start with the kernel's translations already cached.
+//! A kernel maps itself into the upper half of every address space through the same tables. Sharing a TLB context
+//! (address space tag) for that half lets a new process start with the kernel's translations already cached.
 //!
-//! Two upper halves are treated as equal only if walks behave identically in both: their root table entries
-//! are equal, none is a leaf (whose accessed bit would differ per root), and PMP allows reading the root. The
-//! root is flagged, so that any write to that half is detected and the half is identified again. Lower-level
-//! tables are tracked like all others.
+//! Two upper halves are treated as equal only if walks behave identically in both: their root table entries are equal,
+//! none is a leaf (whose accessed bit would differ per root), and PMP allows reading the root. Writes to the upper half
+//! of a root table are trapped, and cause a new lookup. Lower-level tables are tracked like all other page tables.
 
-use super::walk::{pte, root};
+use super::walk::{pte, root_table};
 use crate::hart::pmp::Pmp;
 use crate::hart::{Access, Mode};
 use crate::ram::Ram;
@@ -16,12 +15,12 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_types::GuestAddr;
 
-/// Bytes of the upper half's entries.
-const BYTES: u64 = 2048;
+/// Size in bytes of half of a root table.
+const HALF_TABLE_BYTES: u64 = 2048;
 /// Maximum number of upper halves that are remembered.
 const MAX_UPPER_HALVES: usize = 4;
 /// The MODE field of an upper-half key. No valid `satp` has this value.
-const MODE: u64 = 0xf << 60;
+const KEY_MODE: u64 = 0xf << 60;
 
 struct UpperHalf {
     /// `satp` MODE.
@@ -33,35 +32,35 @@ struct UpperHalf {
 /// The known upper halves, most recently used last.
 #[derive(Default)]
 pub(super) struct UpperHalves {
-    known: Vec<UpperHalf>,
-    newest: u64,
+    recent: Vec<UpperHalf>,
+    last_id: u64,
 }
 
 impl UpperHalves {
     /// Returns the key of the upper half under `satp`, or `None` if it cannot be shared.
-    pub(super) fn identify(&mut self, ram: &mut Ram, pmp: &Pmp, satp: u64) -> Option<u64> {
-        let root = root(satp)?;
+    pub(super) fn key_for(&mut self, ram: &mut Ram, pmp: &Pmp, satp: u64) -> Option<u64> {
+        let root = root_table(satp)?;
         let mode = satp >> 60;
-        let entries = ram.slice(GuestAddr(root + BYTES), BYTES)?;
-        if !pmp.allows(root + BYTES, BYTES, Access::Load, Mode::Supervisor) {
+        let entries = ram.slice(GuestAddr(root + HALF_TABLE_BYTES), HALF_TABLE_BYTES)?;
+        if !pmp.allows(root + HALF_TABLE_BYTES, HALF_TABLE_BYTES, Access::Load, Mode::Supervisor) {
             return None;
         }
-        match self.known.iter().rposition(|upper| upper.mode == mode && *upper.entries == *entries) {
-            Some(known) => {
-                let upper = self.known.remove(known);
-                self.known.push(upper);
+        match self.recent.iter().rposition(|upper| upper.mode == mode && *upper.entries == *entries) {
+            Some(index) => {
+                let upper = self.recent.remove(index);
+                self.recent.push(upper);
             }
             None if has_leaf(entries) => return None,
             None => {
-                if self.known.len() == MAX_UPPER_HALVES {
-                    self.known.remove(0);
+                if self.recent.len() == MAX_UPPER_HALVES {
+                    self.recent.remove(0);
                 }
-                self.newest += 1;
-                self.known.push(UpperHalf { mode, entries: entries.into(), id: MODE | self.newest });
+                self.last_id += 1;
+                self.recent.push(UpperHalf { mode, entries: entries.into(), id: KEY_MODE | self.last_id });
             }
         }
-        ram.mark_root(root);
-        self.known.last().map(|upper| upper.id)
+        ram.mark_shared_root(root);
+        self.recent.last().map(|upper| upper.id)
     }
 }
 

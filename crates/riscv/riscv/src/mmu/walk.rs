@@ -15,7 +15,7 @@ pub(crate) const SATP_SV48: u64 = 9;
 const SATP_PPN: u64 = 0xfff_ffff_ffff;
 
 /// Returns the guest physical address of the root table, or `None` if paging is off.
-pub(crate) fn root(satp: u64) -> Option<u64> {
+pub(crate) fn root_table(satp: u64) -> Option<u64> {
     matches!(satp >> 60, SATP_SV39 | SATP_SV48).then_some((satp & SATP_PPN) << 12)
 }
 
@@ -69,12 +69,12 @@ pub(crate) struct WalkRequest {
 impl WalkRequest {
     /// Returns whether an entry uses a reserved encoding.
     fn is_reserved(&self, entry: u64) -> bool {
-        let kind = entry & pte::PBMT;
-        entry & pte::RESERVED != 0 || kind == pte::PBMT || (kind != 0 && !self.allows_pbmt)
+        let memory_type = entry & pte::PBMT;
+        entry & pte::RESERVED != 0 || memory_type == pte::PBMT || (memory_type != 0 && !self.allows_pbmt)
     }
 
     /// Whether a leaf entry allows the access.
-    fn allowed(&self, entry: u64) -> bool {
+    fn is_allowed(&self, entry: u64) -> bool {
         let user_page = entry & pte::U != 0;
         let mode_allowed = match self.mode {
             Mode::User => user_page,
@@ -89,19 +89,19 @@ impl WalkRequest {
     }
 }
 
-/// Translates `addr` to a physical address, sets accessed and dirty bits, and flags the table pages read. The
-/// caller must check PMP for the final access.
+/// Translates `addr` to a physical address, sets accessed and dirty bits, and flags the table pages that it read, so
+/// that writes to them are trapped. The caller must check PMP for the final access.
 pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &WalkRequest, addr: u64) -> Result<u64, Fault> {
     let levels = match request.satp >> 60 {
         SATP_SV39 => 3,
         SATP_SV48 => 4,
         _ => return Ok(addr),
     };
-    let unused = 64 - (12 + 9 * levels);
-    if ((addr as i64) << unused >> unused) as u64 != addr {
+    let unused_bits = 64 - (12 + 9 * levels);
+    if ((addr as i64) << unused_bits >> unused_bits) as u64 != addr {
         return Err(Fault::Page);
     }
-    let mut table = root(request.satp).unwrap_or_default();
+    let mut table = root_table(request.satp).unwrap_or_default();
     for level in (0..levels).rev() {
         let entry_addr = table + (addr >> (12 + 9 * level) & 0x1ff) * 8;
         if !pmp.allows(entry_addr, 8, Access::Load, Mode::Supervisor) {
@@ -130,7 +130,7 @@ pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &WalkRequest, addr: u64) -
             }
             target = target & !NAPOT_MASK | addr & NAPOT_MASK;
         }
-        if target & offset_mask != 0 || !request.allowed(entry) {
+        if target & offset_mask != 0 || !request.is_allowed(entry) {
             return Err(Fault::Page);
         }
         let required = if request.access == Access::Store { pte::A | pte::D } else { pte::A };
@@ -145,7 +145,7 @@ pub(crate) fn walk(ram: &mut Ram, pmp: &Pmp, request: &WalkRequest, addr: u64) -
         }
         let role = match level {
             // A last-level entry maps a single page.
-            0 => TableRole::Last(addr & !0x1f_ffff),
+            0 => TableRole::LastLevel(addr & !0x1f_ffff),
             _ if level == levels - 1 => TableRole::Root,
             _ => TableRole::Other,
         };

@@ -51,7 +51,7 @@ pub enum Shutdown {
     },
 }
 
-/// What a call returns in a0 and a1.
+/// The values that an SBI call returns in a0 and a1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SbiRet {
     /// 0, or a negative error.
@@ -118,7 +118,7 @@ const fn legacy(error: i64) -> SbiRet {
 /// Handles an SBI call: extension `eid` (a7), function `fid` (a6), arguments a0 to a5.
 pub fn handle(host: &mut impl SbiHost, hart: usize, eid: u64, fid: u64, args: [u64; 6]) -> SbiRet {
     match (eid, fid) {
-        (EID_BASE, _) => base(fid, args[0]),
+        (EID_BASE, _) => handle_base(fid, args[0]),
         (EID_TIME, 0) => {
             host.set_timer(hart, args[0]);
             ok(0)
@@ -128,20 +128,20 @@ pub fn handle(host: &mut impl SbiHost, hart: usize, eid: u64, fid: u64, args: [u
                 harts
                     .into_iter()
                     .enumerate()
-                    .filter(|(_, hit)| *hit)
+                    .filter(|(_, is_selected)| *is_selected)
                     .for_each(|(h, _)| host.raise_software_interrupt(h));
                 ok(0)
             }
             None => err(ERR_INVALID_PARAM),
         },
-        // Functions 3 to 6 are the hypervisor extension's, which these harts do not have.
+        // Functions 3 to 6 need the hypervisor extension, which these harts do not implement.
         (EID_RFENCE, 0..=2) => match decode_hart_mask(host, args[0], args[1]) {
             Some(_) => ok(0),
             None => err(ERR_INVALID_PARAM),
         },
-        (EID_HSM, _) => hsm(host, hart, fid, args),
-        (EID_SRST, 0) => reset(host, args[0], args[1]),
-        (EID_DBCN, _) => console(host, fid, args),
+        (EID_HSM, _) => handle_hsm(host, hart, fid, args),
+        (EID_SRST, 0) => handle_system_reset(host, args[0], args[1]),
+        (EID_DBCN, _) => handle_debug_console(host, fid, args),
         (EID_SET_TIMER, _) => {
             host.set_timer(hart, args[0]);
             legacy(0)
@@ -159,7 +159,7 @@ pub fn handle(host: &mut impl SbiHost, hart: usize, eid: u64, fid: u64, args: [u
     }
 }
 
-fn base(fid: u64, arg: u64) -> SbiRet {
+fn handle_base(fid: u64, arg: u64) -> SbiRet {
     match fid {
         0 => ok(SPEC_VERSION),
         1 => ok(IMPLEMENTATION_ID),
@@ -173,21 +173,21 @@ fn base(fid: u64, arg: u64) -> SbiRet {
 
 /// Decodes a hart mask (chapter 3.1) into one flag per hart. Returns `None` if it names a hart that does not
 /// exist.
-fn decode_hart_mask(host: &impl SbiHost, mask: u64, first: u64) -> Option<[bool; 64]> {
+fn decode_hart_mask(host: &impl SbiHost, mask: u64, mask_base: u64) -> Option<[bool; 64]> {
     let count = host.hart_count();
     let mut harts = [false; 64];
-    if first == u64::MAX {
+    if mask_base == u64::MAX {
         harts[..count.min(64) as usize].fill(true);
         return Some(harts);
     }
     for bit in (0..64).filter(|bit| mask >> bit & 1 != 0) {
-        let hart = first.checked_add(bit).filter(|hart| *hart < count)?;
+        let hart = mask_base.checked_add(bit).filter(|hart| *hart < count)?;
         *harts.get_mut(hart as usize)? = true;
     }
     Some(harts)
 }
 
-fn hsm(host: &mut impl SbiHost, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet {
+fn handle_hsm(host: &mut impl SbiHost, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet {
     let exists = args[0] < host.hart_count();
     match fid {
         0 if !exists => err(ERR_INVALID_PARAM),
@@ -209,7 +209,7 @@ fn hsm(host: &mut impl SbiHost, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet
                 host.suspend(hart);
                 ok(0)
             }
-            // Reserved types, and the non-retentive one.
+            // The default non-retentive suspend is not supported. Other types are invalid.
             _ if args[0] == 0x8000_0000 => err(ERR_NOT_SUPPORTED),
             _ => err(ERR_INVALID_PARAM),
         },
@@ -217,7 +217,7 @@ fn hsm(host: &mut impl SbiHost, hart: usize, fid: u64, args: [u64; 6]) -> SbiRet
     }
 }
 
-fn reset(host: &mut impl SbiHost, kind: u64, reason: u64) -> SbiRet {
+fn handle_system_reset(host: &mut impl SbiHost, kind: u64, reason: u64) -> SbiRet {
     match (kind, reason) {
         (0, 0 | 1) => host.shut_down(Shutdown::PowerOff { failed: reason == 1 }),
         // Cold and warm reboot.
@@ -227,7 +227,7 @@ fn reset(host: &mut impl SbiHost, kind: u64, reason: u64) -> SbiRet {
     ok(0)
 }
 
-fn console(host: &mut impl SbiHost, fid: u64, args: [u64; 6]) -> SbiRet {
+fn handle_debug_console(host: &mut impl SbiHost, fid: u64, args: [u64; 6]) -> SbiRet {
     let (length, addr) = (args[0].min(MAX_DBCN_BYTES) as usize, args[1]);
     match fid {
         0 if args[2] != 0 => err(ERR_INVALID_PARAM),

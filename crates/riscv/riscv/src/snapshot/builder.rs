@@ -3,11 +3,11 @@
 //! The RAM section comes last and is written directly to guest RAM, so at most one page is buffered. The
 //! machine is returned only after all section checksums have been verified.
 
-use super::{PAGES, Sections, SnapshotError, check_version, fill_ram, kind};
+use super::{PAGE_LIST_FIELD, Sections, SnapshotError, check_version, fill_ram, kind};
 use crate::boot_image::ImageReader;
-use crate::computer::Computer;
 use crate::config::DeviceConfig;
-use crate::snapshot::entries::Entries;
+use crate::machine::RiscvMachine;
+use crate::snapshot::entries::PageEntryParser;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_codec::snapshot::{Item, Reader};
@@ -17,7 +17,7 @@ use pollux_types::SlotId;
 /// The destination of the current section.
 enum Destination {
     None,
-    Small,
+    Buffered,
     Boot,
     Ram,
 }
@@ -25,26 +25,27 @@ enum Destination {
 /// An incremental snapshot reader.
 pub struct Builder {
     reader: Reader,
-    section: Destination,
-    small: Vec<(u16, u16, Vec<u8>)>,
+    destination: Destination,
+    buffered_sections: Vec<(u16, u16, Vec<u8>)>,
     boot: Option<ImageReader>,
     memory: Option<Box<dyn MemorySource>>,
-    entries: Entries,
-    computer: Option<Box<Computer>>,
+    entries: PageEntryParser,
+    machine: Option<Box<RiscvMachine>>,
 }
 
 impl Builder {
     fn start_section(&mut self, kind: u16, version: u16) -> Result<(), SnapshotError> {
-        if self.computer.is_some() {
+        if self.machine.is_some() {
             return Err(SnapshotError::AfterRam { kind });
         }
-        self.section = match kind {
+        self.destination = match kind {
             kind::RAM => {
                 check_version(kind, version)?;
                 let missing = SnapshotError::Missing { kind };
-                let (small, boot) = (core::mem::take(&mut self.small), self.boot.take());
-                let computer = Computer::build(Sections(small), boot, self.memory.take().ok_or(missing)?)?;
-                self.computer = Some(Box::new(computer));
+                let (buffered_sections, boot) = (core::mem::take(&mut self.buffered_sections), self.boot.take());
+                let machine =
+                    RiscvMachine::from_sections(Sections(buffered_sections), boot, self.memory.take().ok_or(missing)?)?;
+                self.machine = Some(Box::new(machine));
                 Destination::Ram
             }
             kind::BOOT => {
@@ -53,30 +54,30 @@ impl Builder {
                 Destination::Boot
             }
             _ => {
-                self.small.push((kind, version, Vec::new()));
-                Destination::Small
+                self.buffered_sections.push((kind, version, Vec::new()));
+                Destination::Buffered
             }
         };
         Ok(())
     }
 
     fn push_content(&mut self, content: &[u8]) -> Result<(), SnapshotError> {
-        let malformed = |kind| SnapshotError::Malformed { kind, field: PAGES };
-        match self.section {
+        let malformed = |kind| SnapshotError::Malformed { kind, field: PAGE_LIST_FIELD };
+        match self.destination {
             Destination::None => {}
-            Destination::Small => {
-                if let Some((_, _, bytes)) = self.small.last_mut() {
+            Destination::Buffered => {
+                if let Some((_, _, bytes)) = self.buffered_sections.last_mut() {
                     bytes.extend_from_slice(content);
                 }
             }
             Destination::Boot => {
-                let boot = self.boot.as_mut().and_then(|boot| boot.push(content));
-                boot.ok_or(malformed(kind::BOOT))?;
+                let result = self.boot.as_mut().and_then(|result| result.push(content));
+                result.ok_or(malformed(kind::BOOT))?;
             }
             Destination::Ram => {
-                let computer = self.computer.as_mut();
-                let filled = computer.and_then(|computer| fill_ram(computer, &mut self.entries, content));
-                filled.ok_or(malformed(kind::RAM))?;
+                let machine = self.machine.as_mut();
+                let result = machine.and_then(|machine| fill_ram(machine, &mut self.entries, content));
+                result.ok_or(malformed(kind::RAM))?;
             }
         }
         Ok(())
@@ -84,7 +85,7 @@ impl Builder {
 }
 
 impl RestoreBuilder for Builder {
-    type Machine = Computer;
+    type Machine = RiscvMachine;
     type Error = SnapshotError;
 
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
@@ -92,36 +93,36 @@ impl RestoreBuilder for Builder {
             match item {
                 Item::Begin { kind, version, .. } => self.start_section(kind, version)?,
                 Item::Content(content) => self.push_content(content)?,
-                Item::End => self.section = Destination::None,
+                Item::End => self.destination = Destination::None,
             }
         }
         Ok(())
     }
 
-    fn finish(self) -> Result<Computer, SnapshotError> {
+    fn finish(self) -> Result<RiscvMachine, SnapshotError> {
         self.reader.finish()?;
-        let computer = self.computer.ok_or(SnapshotError::Missing { kind: kind::RAM })?;
+        let machine = self.machine.ok_or(SnapshotError::Missing { kind: kind::RAM })?;
         if self.entries.is_complete() {
-            Ok(*computer)
+            Ok(*machine)
         } else {
-            Err(SnapshotError::Malformed { kind: kind::RAM, field: PAGES })
+            Err(SnapshotError::Malformed { kind: kind::RAM, field: PAGE_LIST_FIELD })
         }
     }
 }
 
-impl Restore for Computer {
+impl Restore for RiscvMachine {
     const KIND: &'static str = "riscv-virt";
     type Builder = Builder;
 
     fn builder(memory: Box<dyn MemorySource>) -> Builder {
         Builder {
             reader: Reader::default(),
-            section: Destination::None,
-            small: Vec::new(),
+            destination: Destination::None,
+            buffered_sections: Vec::new(),
             boot: None,
             memory: Some(memory),
-            entries: Entries::default(),
-            computer: None,
+            entries: PageEntryParser::default(),
+            machine: None,
         }
     }
 

@@ -1,22 +1,22 @@
-//! Incremental parser for the page entries of a snapshot section. An entry is a number (32 bits,
-//! little-endian) and its contents.
+//! Incremental parser for the page entries of a snapshot section. An entry is a page number (32 bits, little-endian)
+//! followed by the page's contents.
 
 use alloc::vec::Vec;
 
 /// Splits a section into entries, buffering at most one partial entry.
 #[derive(Default)]
-pub(crate) struct Entries {
+pub(crate) struct PageEntryParser {
     partial: Vec<u8>,
 }
 
-impl Entries {
-    /// Passes each entry that ends in `bytes` to `take`. `len_of` gives the content length for a number.
-    /// Returns `None` if `take` does.
+impl PageEntryParser {
+    /// Passes each entry that ends in `bytes` to `on_entry`. `len_of` returns the content length for a page number.
+    /// Returns `None` if `on_entry` does.
     pub(crate) fn push(
         &mut self,
         mut bytes: &[u8],
         len_of: impl Fn(u32) -> usize,
-        mut take: impl FnMut(u32, &[u8]) -> Option<()>,
+        mut on_entry: impl FnMut(u32, &[u8]) -> Option<()>,
     ) -> Option<()> {
         while !bytes.is_empty() {
             if self.partial.is_empty()
@@ -24,7 +24,7 @@ impl Entries {
                 && let number = u32::from_le_bytes(*number)
                 && let Some((content, rest)) = tail.split_at_checked(len_of(number))
             {
-                take(number, content)?;
+                on_entry(number, content)?;
                 bytes = rest;
                 continue;
             }
@@ -37,7 +37,7 @@ impl Entries {
             if let Some(number) = number(&self.partial)
                 && self.partial.len() == 4 + len_of(number)
             {
-                take(number, &self.partial[4..])?;
+                on_entry(number, &self.partial[4..])?;
                 self.partial.clear();
             }
         }
@@ -57,28 +57,28 @@ mod tests {
     #[test]
     fn entries_are_reassembled_from_any_chunking() {
         let len_of = |number: u32| number as usize % 10;
-        let all: Vec<u8> = [3u32, 10, 7, 20, 9]
+        let input: Vec<u8> = [3u32, 10, 7, 20, 9]
             .iter()
             .flat_map(|&n| n.to_le_bytes().into_iter().chain((0..len_of(n)).map(move |i| (n as usize + i) as u8)))
             .collect();
         let read = |chunk_len: usize| {
-            let (mut entries, mut got) = (Entries::default(), Vec::new());
-            for bytes in all.chunks(chunk_len) {
-                let take = |number: u32, content: &[u8]| {
-                    got.push((number, content.to_vec()));
+            let (mut entries, mut parsed) = (PageEntryParser::default(), Vec::new());
+            for bytes in input.chunks(chunk_len) {
+                let on_entry = |number: u32, content: &[u8]| {
+                    parsed.push((number, content.to_vec()));
                     Some(())
                 };
-                entries.push(bytes, len_of, take).expect("parse the entries");
+                entries.push(bytes, len_of, on_entry).expect("parse the entries");
             }
             assert!(entries.is_complete());
-            got
+            parsed
         };
-        assert_eq!(read(all.len()).iter().map(|entry| entry.0).collect::<Vec<_>>(), [3, 10, 7, 20, 9]);
-        for chunk_len in 1..all.len() {
-            assert_eq!(read(chunk_len), read(all.len()), "in chunks of {chunk_len}");
+        assert_eq!(read(input.len()).iter().map(|entry| entry.0).collect::<Vec<_>>(), [3, 10, 7, 20, 9]);
+        for chunk_len in 1..input.len() {
+            assert_eq!(read(chunk_len), read(input.len()), "in chunks of {chunk_len}");
         }
-        let mut entries = Entries::default();
-        entries.push(&all[..5], len_of, |_, _| Some(())).expect("parse the entries");
+        let mut entries = PageEntryParser::default();
+        entries.push(&input[..5], len_of, |_, _| Some(())).expect("parse the entries");
         assert!(!entries.is_complete());
     }
 }

@@ -1,4 +1,4 @@
-//! Just enough of an assembler for tests: one function per instruction format.
+//! A minimal assembler for tests, with one function per instruction.
 
 /// ABI register numbers.
 pub(super) mod r {

@@ -1,12 +1,13 @@
-//! Pins the guest-visible limits, which must be equal on both replicas.
+//! Checks that the guest-visible limits do not change without a new machine revision, because the primary and the
+//! backup must agree on them.
 
-use crate::computer::QUANTUM_STEPS;
 use crate::device::uart;
+use crate::machine::QUANTUM_STEPS;
 use crate::virtio::{blk, queue, rng};
 use pollux_types::MACHINE_REVISION;
 
 /// (name, current value, value since revision 2).
-const BOUNDS: [(&str, u64, u64); 8] = [
+const LIMITS: [(&str, u64, u64); 8] = [
     ("steps per quantum", QUANTUM_STEPS, 20_000),
     ("UART input buffer size", uart::MAX_INPUT_BYTES as u64, 64),
     ("descriptors per chain", queue::MAX_CHAIN_LEN as u64, 512),
@@ -19,7 +20,7 @@ const BOUNDS: [(&str, u64, u64); 8] = [
 
 #[test]
 fn guest_visible_limits_match_revision() {
-    for (name, actual, expected) in BOUNDS {
+    for (name, actual, expected) in LIMITS {
         assert_eq!(
             actual, expected,
             "{name} changed: increment pollux_types::REVISION, or incompatible older builds will be \

@@ -1,12 +1,12 @@
-//! Tests of the run loop: exact stops and interrupts, hart scheduling, and independence from caches and run
-//! boundaries.
+//! Tests of the run loop: exact stops and interrupts, hart scheduling, and independence from caches and from where
+//! execution pauses. A *step* is one attempted instruction.
 
 use super::asm::r::*;
 use super::asm::*;
-use super::{FAR, machine, steps, x};
-use crate::computer::Computer;
+use super::{UNREACHABLE_ICOUNT, new_machine, register_value, run_steps};
 use crate::hart::csr::{envcfg, irq, status};
 use crate::hart::{Activity, trap::cause};
+use crate::machine::RiscvMachine;
 use crate::ram::RAM_BASE;
 use pollux_machine::{Machine, Replayable, StopReason};
 use pollux_types::{ClockRate, Icount, Input, VirtTime};
@@ -16,7 +16,7 @@ const TIME: u16 = 0xc01;
 
 /// Creates a machine whose harts increment a shared counter with `amoadd` and `lr`/`sc`, store to private
 /// memory, pause occasionally and take timer interrupts. The handler is at +0x100.
-fn busy(harts: u32) -> Computer {
+fn busy_machine(harts: u32) -> RiscvMachine {
     let mut program = std::vec![
         auipc(T0, 0x100),
         slli(T1, A0, 14),
@@ -40,7 +40,7 @@ fn busy(harts: u32) -> Computer {
     ];
     program.resize(64, nop());
     program.extend([addi(A7, A7, 1), csrrs(A5, TIME, ZERO), addi(A5, A5, 17), csrrw(ZERO, STIMECMP, A5), mret()]);
-    let mut m = machine(harts, &program);
+    let mut m = new_machine(harts, &program);
     for hart in &mut m.harts {
         hart.csrs.mtvec = RAM_BASE + 0x100;
         hart.csrs.menvcfg = envcfg::STCE;
@@ -65,12 +65,12 @@ impl Lcg {
 fn split_run_with_cold_caches_matches_single_run() {
     for harts in [1, 2, 5] {
         let end = Icount(60_000);
-        let mut single_run = busy(harts);
+        let mut single_run = busy_machine(harts);
         assert_eq!(single_run.run(end), StopReason::Limit);
         let expected = single_run.digest();
         assert!(single_run.harts[0].x[A7 as usize] > 10, "interrupts were taken");
         for seed in 1..4 {
-            let mut split_run = busy(harts);
+            let mut split_run = busy_machine(harts);
             let mut rng = Lcg(seed);
             while split_run.icount() < end {
                 let until = Icount(end.0.min(split_run.icount().0 + rng.below(700)));
@@ -91,9 +91,9 @@ fn split_run_with_cold_caches_matches_single_run() {
 
 #[test]
 fn restored_machine_matches_original() {
-    let mut m = busy(3);
+    let mut m = busy_machine(3);
     m.run(Icount(12_345));
-    let mut restored = Computer::restore(&m.snapshot()).expect("restore the snapshot");
+    let mut restored = RiscvMachine::restore(&m.snapshot()).expect("restore the snapshot");
     assert_eq!(restored.icount(), m.icount());
     m.run(Icount(50_000));
     restored.run(Icount(50_000));
@@ -103,38 +103,38 @@ fn restored_machine_matches_original() {
 
 #[test]
 fn a_timer_interrupt_is_taken_at_the_exact_step() {
-    // At 10 ns a step, 10 steps a tick: tick 7 begins at step 70.
-    let mut m = machine(1, &[addi(A1, A1, 1), jal(ZERO, -4)]);
+    // A step takes 10 ns and a timer tick 10 steps, so tick 7 begins at step 70.
+    let mut m = new_machine(1, &[addi(A1, A1, 1), jal(ZERO, -4)]);
     let c = &mut m.harts[0].csrs;
     (c.mtvec, c.menvcfg, c.mie, c.stimecmp) = (RAM_BASE + 0x100, envcfg::STCE, irq::STI, 7);
     c.mstatus |= status::MIE;
-    super::put(&mut m, RAM_BASE + 0x100, &[csrrs(A2, 0xb00, ZERO), jal(ZERO, 0)]);
+    super::write_program(&mut m, RAM_BASE + 0x100, &[csrrs(A2, 0xb00, ZERO), jal(ZERO, 0)]);
     m.run(Icount(70));
-    assert_eq!(m.harts[0].csrs.mcause, 0, "not yet");
+    assert_eq!(m.harts[0].csrs.mcause, 0, "the interrupt is not taken before step 70");
     m.run(Icount(71));
     assert_eq!(m.harts[0].csrs.mcause, cause::INTERRUPT | 5);
-    assert_eq!(x(&m, A2), 70, "the handler's first instruction is step 70");
-    assert_eq!(x(&m, A1), 35);
+    assert_eq!(register_value(&m, A2), 70, "the handler's first instruction is step 70");
+    assert_eq!(register_value(&m, A1), 35);
 }
 
 #[test]
-fn minstret_counts_what_retired_and_mcycle_every_step() {
+fn minstret_counts_retired_and_mcycle_counts_attempted_instructions() {
     let program = [ecall(), nop(), csrrs(A0, 0xb02, ZERO), csrrs(A1, 0xb00, ZERO), jal(ZERO, 0)];
-    let mut m = machine(1, &program);
+    let mut m = new_machine(1, &program);
     m.harts[0].csrs.mtvec = RAM_BASE + 4;
-    steps(&mut m, 4);
-    assert_eq!((x(&m, A0), x(&m, A1)), (1, 3));
+    run_steps(&mut m, 4);
+    assert_eq!((register_value(&m, A0), register_value(&m, A1)), (1, 3));
 }
 
 #[test]
-fn waiting_harts_idle_until_the_clock_is_moved() {
-    let mut m = machine(2, &[wfi(), addi(A1, A1, 1), jal(ZERO, -8)]);
+fn waiting_harts_idle_until_clock_advances() {
+    let mut m = new_machine(2, &[wfi(), addi(A1, A1, 1), jal(ZERO, -8)]);
     for hart in &mut m.harts {
         (hart.csrs.menvcfg, hart.csrs.mie, hart.csrs.stimecmp) = (envcfg::STCE, irq::STI, 1000);
     }
     m.harts[1].csrs.stimecmp = 900;
     let wake = VirtTime(90_000);
-    assert_eq!(m.run(FAR), StopReason::Idle { wake: Some(wake) });
+    assert_eq!(m.run(UNREACHABLE_ICOUNT), StopReason::Idle { wake: Some(wake) });
     assert_eq!((m.icount(), m.harts[0].activity), (Icount(2), Activity::Waiting));
     assert_eq!(m.run(Icount(0)), StopReason::Idle { wake: Some(wake) });
     m.apply(&Input::Clock { time: wake, rate: ClockRate::default() });
@@ -143,23 +143,23 @@ fn waiting_harts_idle_until_the_clock_is_moved() {
 }
 
 #[test]
-fn a_machine_with_no_timer_armed_idles_for_ever() {
-    let mut m = machine(1, &[wfi()]);
-    assert_eq!(m.run(FAR), StopReason::Idle { wake: None });
+fn machine_without_timer_idles_forever() {
+    let mut m = new_machine(1, &[wfi()]);
+    assert_eq!(m.run(UNREACHABLE_ICOUNT), StopReason::Idle { wake: None });
 }
 
 #[test]
-fn a_fetch_that_faults_is_a_step() {
-    let mut m = machine(1, &[jalr(ZERO, ZERO, 0)]);
+fn faulting_fetch_counts_as_step() {
+    let mut m = new_machine(1, &[jalr(ZERO, ZERO, 0)]);
     m.harts[0].csrs.mtvec = RAM_BASE + 0x100;
-    steps(&mut m, 2);
+    run_steps(&mut m, 2);
     assert_eq!((m.harts[0].csrs.mcause, m.harts[0].csrs.mepc), (cause::FETCH_ACCESS, 0));
     assert_eq!(m.harts[0].pc, RAM_BASE + 0x100);
 }
 
 #[test]
 fn digest_detects_and_locates_flipped_bit() {
-    let mut m = busy(1);
+    let mut m = busy_machine(1);
     m.run(Icount(1000));
     let before = m.digest();
     m.flip_ram_bit(pollux_types::GuestAddr(RAM_BASE + 0x5123), 3);
@@ -174,11 +174,11 @@ fn digest_detects_and_locates_flipped_bit() {
 #[test]
 fn a_store_conditional_fails_after_a_trap() {
     let program = [lr_d(A0, T0), ecall(), sc_d(A1, ZERO, T0), jal(ZERO, 0)];
-    let mut m = machine(1, &program);
+    let mut m = new_machine(1, &program);
     m.harts[0].csrs.mtvec = RAM_BASE + 8;
     m.harts[0].x[T0 as usize] = RAM_BASE + 0x1000;
-    steps(&mut m, 3);
-    assert_eq!(x(&m, A1), 1);
+    run_steps(&mut m, 3);
+    assert_eq!(register_value(&m, A1), 1);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn masked_timer_becomes_pending_at_exact_step() {
     // budget.
     let program = [addi(A1, A1, 1), csrrs(A2, 0x344, ZERO), beq(A2, ZERO, -8), jal(ZERO, 0)];
     let machine = || {
-        let mut m = machine(1, &program);
+        let mut m = new_machine(1, &program);
         (m.harts[0].csrs.menvcfg, m.harts[0].csrs.stimecmp) = (envcfg::STCE, 50);
         m
     };
@@ -197,21 +197,23 @@ fn masked_timer_becomes_pending_at_exact_step() {
     for until in 0..2000 {
         split_run.run(Icount(until));
     }
-    // The poll at step 500 is the first that can see tick 50; polls are the steps 1, 4, 7, ...
-    assert_eq!((x(&single_run, A1), x(&split_run, A1)), (168, 168));
+    // Polls happen at steps 1, 4, 7 and so on. Tick 50 begins at step 500, and the first poll after that sees the
+    // interrupt.
+    assert_eq!((register_value(&single_run, A1), register_value(&split_run, A1)), (168, 168));
 }
 
 #[test]
 fn accessed_bit_update_invalidates_decoded_code() {
-    // A leaf entry whose accessed bit is an immediate bit of the next instruction to execute.
-    let mut m = machine(1, &[jal(ZERO, 0)]);
+    // Use a leaf entry as an instruction, so that setting its accessed bit modifies code.
+    let mut m = new_machine(1, &[jal(ZERO, 0)]);
     let (root, target) = (RAM_BASE + 0x10_0000, RAM_BASE + 0x20_0000);
     let entry = |physical: u64, bits: u64| physical >> 2 | bits;
     m.ram.write_u64(pollux_types::GuestAddr(root + 16), entry(0x8000_0000, 0xcf)).unwrap();
-    // Entry 1 maps a gigapage at 0x8000_0000 to 0x4000_0000, readable, A clear: as code, 0x2000_0003 is `lb x0`.
+    // Entry 1 maps virtual 0x4000_0000 to a readable gigapage at 0x8000_0000, with A clear. As an instruction, its
+    // value 0x2000_0003 is `lb x0`.
     m.ram.write_u64(pollux_types::GuestAddr(root + 8), entry(0x8000_0000, 0x03)).unwrap();
-    super::put(&mut m, root + 0x800, &[jal(ZERO, 8 - 0x800), jal(ZERO, 0)]);
-    super::put(&mut m, target, &[lbu(A0, 0, T0), jal(ZERO, 0)]);
+    super::write_program(&mut m, root + 0x800, &[jal(ZERO, 8 - 0x800), jal(ZERO, 0)]);
+    super::write_program(&mut m, target, &[lbu(A0, 0, T0), jal(ZERO, 0)]);
     let hart = &mut m.harts[0];
     hart.mode = crate::hart::Mode::Supervisor;
     hart.csrs.satp = 8 << 60 | root >> 12;
@@ -219,15 +221,15 @@ fn accessed_bit_update_invalidates_decoded_code() {
     hart.x[T0 as usize] = 0x4000_0000;
     hart.pc = root + 0x800;
     hart.refresh_contexts();
-    // Decodes the entry's low half as `lb zero, 512(zero)`: faults, but is cached.
-    steps(&mut m, 2);
+    // Execute the entry's low half as `lb zero, 512(zero)`. The load faults, but the decoded instruction is cached.
+    run_steps(&mut m, 2);
     let cached = m.code.page(m.harts[0].tlb.fetch[m.harts[0].fetches.slot(root)].code_page).unwrap()[4]
         .load(core::sync::atomic::Ordering::Relaxed);
     assert_ne!(cached, 0);
     let hart = &mut m.harts[0];
     (hart.mode, hart.pc) = (crate::hart::Mode::Supervisor, target);
     hart.refresh_contexts();
-    steps(&mut m, 1);
+    run_steps(&mut m, 1);
     let index = m.harts[0].tlb.fetch[m.harts[0].fetches.slot(root)].code_page;
     let slot = m.code.page(index).unwrap()[4].load(core::sync::atomic::Ordering::Relaxed);
     assert_eq!(slot, 0, "the walk changed the entry, so its decoded instruction is stale");
@@ -237,8 +239,8 @@ fn accessed_bit_update_invalidates_decoded_code() {
 fn pause_yields_only_with_several_harts() {
     const PAUSE: u32 = 0x0100_000f;
     for harts in [1, 2] {
-        let mut m = machine(harts, &[PAUSE, nop(), nop()]);
-        super::steps(&mut m, 1);
+        let mut m = new_machine(harts, &[PAUSE, nop(), nop()]);
+        super::run_steps(&mut m, 1);
         assert_eq!(m.quantum_left == 0, harts == 2, "{harts} harts");
     }
 }

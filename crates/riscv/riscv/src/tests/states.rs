@@ -1,7 +1,6 @@
-//! Snapshot format stability: a state must keep its fields or get a new version.
+//! Tests that the snapshot format is stable: a serialized state struct must keep its fields or get a new version.
 
 use crate::board::state::{MiscV2, ResetV1};
-use crate::computer::state::MachineV2;
 use crate::config::state::{ConfigV2, DeviceV1, ExitActionV1};
 use crate::config::{Config, DeviceConfig};
 use crate::device::clint::state::ClintV1;
@@ -11,8 +10,9 @@ use crate::device::uart::Uart;
 use crate::device::uart::state::UartV2;
 use crate::hart::pmp::state::PmpV1;
 use crate::hart::state::HartV1;
+use crate::machine::state::MachineV2;
 use crate::snapshot::SnapshotError;
-use crate::state::{ClockV1, Fields, Saved, TRAILING_BYTES, decode, encode};
+use crate::state::{ClockV1, Fields, Persist, TRAILING_BYTES, decode, encode};
 use crate::virtio::mmio::state::SlotV2;
 use crate::virtio::queue::state::{QueueV1, SegmentV1};
 use crate::virtio::state::ChipV2;
@@ -21,12 +21,13 @@ use alloc::string::ToString;
 use alloc::vec;
 use pollux_types::DiskOp;
 
-/// Every state that was ever written, sorted by name. Existing lines must never change.
+/// The fields of every state struct that was ever written to a snapshot, sorted by name. Existing lines must never
+/// change.
 const STATES: &str = include_str!("states.txt");
 
 #[test]
 fn state_fields_match_recorded_versions() {
-    let all = [
+    let current_states = [
         blk::state::BlkV1::FIELDS,
         blk::state::BlkInFlightV1::FIELDS,
         button::state::ButtonV1::FIELDS,
@@ -51,21 +52,21 @@ fn state_fields_match_recorded_versions() {
         SlotV2::FIELDS,
         UartV2::FIELDS,
     ];
-    for state in all {
+    for state in current_states {
         assert!(
             STATES.lines().any(|line| line == state),
             "the fields of this state changed; give it a new version and add this line to \
              states.txt:\n{state}"
         );
     }
-    let is_known = |line: &str| all.contains(&line) || line.starts_with('#');
-    assert!(STATES.lines().all(is_known), "a state that was written has changed");
+    let is_current = |line: &str| current_states.contains(&line) || line.starts_with('#');
+    assert!(STATES.lines().all(is_current), "states.txt lists a state that was changed or removed");
 }
 
 #[test]
 fn enum_encodings_are_stable() {
-    let ends = [ExitActionV1::Stop, ExitActionV1::Restart].map(|end| encode(&end));
-    assert_eq!(ends, [[0], [1]]);
+    let exit_actions = [ExitActionV1::Stop, ExitActionV1::Restart].map(|action| encode(&action));
+    assert_eq!(exit_actions, [[0], [1]]);
     let block = DeviceV1::Block { bytes: 1, read_only: true, serial: "s".to_string() };
     let devices =
         [DeviceV1::Empty, block, DeviceV1::Net { mac: [7; 6] }, DeviceV1::Console, DeviceV1::Rng, DeviceV1::Button];
@@ -77,7 +78,7 @@ fn enum_encodings_are_stable() {
     let button = ChipV2::Button(button::state::ButtonV1 { select: 1, subselect: 2, next: 3 });
     assert_eq!(encode(&button), [5, 1, 2, 3]);
     assert_eq!(encode(&DeviceV1::Orbit), [6]);
-    assert_eq!(encode(&crate::virtio::Chip::new(&DeviceConfig::Orbit).save()), [6, 0, 0]);
+    assert_eq!(encode(&crate::virtio::Chip::new(&DeviceConfig::OrbitPort).save()), [6, 0, 0]);
     let ops = [
         DiskOp::Read { offset: 1, len: 2 },
         DiskOp::Write { offset: 1, data: vec![9] },
@@ -94,9 +95,9 @@ fn errors_name_section_version_and_field() {
     assert_eq!(decode::<UartV2>(&uart), Ok(Uart::default().save()));
     assert_eq!(decode::<UartV2>(&uart[..3]), Err("scratch"));
     assert_eq!(decode::<UartV2>(&[&uart[..], &[0]].concat()), Err(TRAILING_BYTES));
-    let mut other = uart.clone();
-    other[4] = 7;
-    assert_eq!(decode::<UartV2>(&other), Err("fifo"), "7 is not a valid bool");
+    let mut corrupt = uart.clone();
+    corrupt[4] = 7;
+    assert_eq!(decode::<UartV2>(&corrupt), Err("fifo"), "7 is not a valid bool");
     let error = SnapshotError::Malformed { kind: 3, field: "fifo" }.to_string();
     assert!(error.contains("uart") && error.contains("version 2") && error.contains("fifo"), "{error}");
     let error = SnapshotError::Version { kind: 3, version: 9 }.to_string();
@@ -108,7 +109,7 @@ fn config_round_trips() {
     let devices = vec![
         DeviceConfig::Block { bytes: 512, read_only: true, serial: "s".to_string() },
         DeviceConfig::Net { mac: [1; 6] },
-        DeviceConfig::Button,
+        DeviceConfig::PowerButton,
     ];
     let config = Config { devices, rng_seed: [3; 32], harts: 4, ..Config::default() };
     assert_eq!(Config::from_state(config.save()), config);

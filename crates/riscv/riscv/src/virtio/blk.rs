@@ -1,11 +1,11 @@
 //! The block device (virtio 1.2, 5.2).
 //!
-//! Write data is copied at the kick, and read data when the completion is applied. Overlapping requests of
-//! which one writes are never issued together: the later one waits in the device, so every replica's disk
-//! sees the same order. A flush waits for earlier writes.
+//! Write data is copied when the guest kicks the queue, and read data when the completion is applied. Two overlapping
+//! requests are never issued together if either one writes. The later request waits in the device, so every replica's
+//! disk sees the same order. A flush waits for earlier writes.
 //!
-//! An issued request stays tracked until the host completes it, whatever the guest does. A reset discards
-//! only its response buffers. The request still counts towards the limits and the ordering.
+//! An issued request stays tracked until the host completes it, whatever the guest does. A device reset discards only
+//! the request's response buffers, and the request still counts towards the limits and the ordering.
 
 pub(crate) mod state;
 
@@ -78,7 +78,7 @@ pub struct Blk {
 }
 
 /// Returns whether `later` must wait for `earlier`.
-fn conflict(earlier: &DiskOp, later: &DiskOp) -> bool {
+fn must_wait_for(earlier: &DiskOp, later: &DiskOp) -> bool {
     let range = |op: &DiskOp| match op {
         DiskOp::Read { offset, len } => (*offset, u64::from(*len), false),
         DiskOp::Write { offset, data } => (*offset, data.len() as u64, true),
@@ -105,13 +105,13 @@ fn transfer_bytes(op: &DiskOp) -> u64 {
     }
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+fn read_u32(bytes: &[u8], at: usize) -> u32 {
     let byte = |i: usize| u32::from(bytes.get(at + i).copied().unwrap_or(0)) << (8 * i);
     byte(0) | byte(1) | byte(2) | byte(3)
 }
 
 fn read_u64(bytes: &[u8], at: usize) -> u64 {
-    u64::from(word(bytes, at)) | u64::from(word(bytes, at + 4)) << 32
+    u64::from(read_u32(bytes, at)) | u64::from(read_u32(bytes, at + 4)) << 32
 }
 
 impl Blk {
@@ -123,15 +123,16 @@ impl Blk {
 
     /// Returns whether this restored state is valid and has the same config as `fresh`.
     pub(crate) fn matches_config(&self, fresh: &Self) -> bool {
-        let same = (self.bytes, self.read_only, &self.serial) == (fresh.bytes, fresh.read_only, &fresh.serial);
-        let sane = |f: &InFlight| match &f.op {
+        let same_config = (self.bytes, self.read_only, &self.serial) == (fresh.bytes, fresh.read_only, &fresh.serial);
+        let is_valid_request = |entry: &InFlight| match &entry.op {
             DiskOp::Read { offset, len } => self.is_valid_range(*offset, u64::from(*len), MAX_REQUEST_BYTES),
             DiskOp::Write { offset, data } => self.is_valid_range(*offset, data.len() as u64, MAX_REQUEST_BYTES),
             DiskOp::Zero { offset, len, .. } => self.is_valid_range(*offset, *len, MAX_ZERO_BYTES),
             DiskOp::Flush => true,
         };
-        same && self.in_flight.len() <= usize::from(MAX_QUEUE_SIZE)
-            && self.in_flight.iter().all(sane)
+        same_config
+            && self.in_flight.len() <= usize::from(MAX_QUEUE_SIZE)
+            && self.in_flight.iter().all(is_valid_request)
             && self.in_flight_bytes() < MAX_SAVED_IN_FLIGHT_BYTES + MAX_REQUEST_BYTES
     }
 
@@ -156,8 +157,8 @@ impl Blk {
         space.extend_from_slice(&[0; 12]);
         // Discard: maximum sectors, maximum segments, sector alignment. Write zeroes: maximum sectors,
         // maximum segments.
-        for word in [zero_sectors, 1, 1, zero_sectors, 1] {
-            space.extend_from_slice(&word.to_le_bytes());
+        for value in [zero_sectors, 1, 1, zero_sectors, 1] {
+            space.extend_from_slice(&value.to_le_bytes());
         }
         space.extend_from_slice(&[1, 0, 0, 0]);
         space
@@ -165,18 +166,18 @@ impl Blk {
 
     /// Drops unissued requests and the response buffers of issued ones.
     pub(crate) fn reset(&mut self) {
-        self.in_flight.retain(|f| f.issued);
-        self.in_flight.iter_mut().for_each(|f| f.answer = Vec::new());
+        self.in_flight.retain(|entry| entry.issued);
+        self.in_flight.iter_mut().for_each(|entry| entry.answer = Vec::new());
     }
 
     /// Removes a request that the host has completed.
     fn retire_request(&mut self, request: RequestId) -> Option<InFlight> {
-        let index = self.in_flight.iter().position(|f| f.issued && f.request == request)?;
+        let index = self.in_flight.iter().position(|entry| entry.issued && entry.request == request)?;
         self.in_flight.remove(index)
     }
 
     /// Retires a completed request while no driver is active.
-    pub(crate) fn handle_without_driver(&mut self, request: RequestId) {
+    pub(crate) fn complete_without_driver(&mut self, request: RequestId) {
         self.retire_request(request);
     }
 
@@ -188,7 +189,7 @@ impl Blk {
             let Some(chain) = context.pop(0)? else { break };
             self.start_request(chain, context)?;
         }
-        self.issue(context);
+        self.issue_ready_requests(context);
         Ok(())
     }
 
@@ -198,7 +199,7 @@ impl Blk {
     }
 
     fn in_flight_bytes(&self) -> u64 {
-        self.in_flight.iter().map(|f| transfer_bytes(&f.op)).fold(0, u64::saturating_add)
+        self.in_flight.iter().map(|entry| transfer_bytes(&entry.op)).fold(0, u64::saturating_add)
     }
 
     fn start_request(&mut self, chain: Chain, context: &mut Context<'_>) -> Result<(), QueueError> {
@@ -210,13 +211,13 @@ impl Blk {
         let payload = total_len(&chain.readable) - HEADER_BYTES as u64;
         let header = gather(context.ram, &chain.readable, HEADER_BYTES)?;
         let sector = read_u64(&header, 8);
-        let op = match word(&header, 0) {
+        let op = match read_u32(&header, 0) {
             T_IN => self
-                .in_bounds(sector, capacity)
+                .checked_offset(sector, capacity)
                 .map(|offset| DiskOp::Read { offset, len: capacity as u32 })
                 .ok_or(S_IOERR),
             T_OUT if self.read_only => Err(S_IOERR),
-            T_OUT => match self.in_bounds(sector, payload) {
+            T_OUT => match self.checked_offset(sector, payload) {
                 Some(offset) => {
                     let header = HEADER_BYTES as u64;
                     let data = gather_from(context.ram, &chain.readable, header, payload as usize)?;
@@ -255,19 +256,19 @@ impl Blk {
     /// Parses a discard or write-zeroes segment (5.2.6). A discard also zeroes, so that later reads do not
     /// depend on the host.
     fn parse_zero_request(&self, kind: u32, segment: &[u8]) -> Result<DiskOp, u8> {
-        let unmap = match (kind, word(segment, 12)) {
+        let unmap = match (kind, read_u32(segment, 12)) {
             (T_DISCARD, 0) | (T_WRITE_ZEROES, ZERO_UNMAP) => true,
             (T_WRITE_ZEROES, 0) => false,
             _ => return Err(S_UNSUPP),
         };
-        let len = u64::from(word(segment, 8)) * SECTOR_BYTES;
+        let len = u64::from(read_u32(segment, 8)) * SECTOR_BYTES;
         let offset = read_u64(segment, 0).checked_mul(SECTOR_BYTES).ok_or(S_IOERR)?;
         let allowed = !self.read_only && self.is_valid_range(offset, len, MAX_ZERO_BYTES);
         if allowed { Ok(DiskOp::Zero { offset, len, unmap }) } else { Err(S_IOERR) }
     }
 
     /// Returns the byte offset of an access, if it is within the disk and the size limit.
-    fn in_bounds(&self, sector: u64, len: u64) -> Option<u64> {
+    fn checked_offset(&self, sector: u64, len: u64) -> Option<u64> {
         sector.checked_mul(SECTOR_BYTES).filter(|offset| self.is_valid_range(*offset, len, MAX_REQUEST_BYTES))
     }
 
@@ -278,10 +279,10 @@ impl Blk {
     }
 
     /// Issues every waiting request that conflicts with no earlier one.
-    fn issue(&mut self, context: &mut Context<'_>) {
+    fn issue_ready_requests(&mut self, context: &mut Context<'_>) {
         for index in 0..self.in_flight.len() {
-            let (earlier, this) = (self.in_flight.iter().take(index), &self.in_flight[index]);
-            if this.issued || earlier.into_iter().any(|e| conflict(&e.op, &this.op)) {
+            let (earlier, request_state) = (self.in_flight.iter().take(index), &self.in_flight[index]);
+            if request_state.issued || earlier.into_iter().any(|e| must_wait_for(&e.op, &request_state.op)) {
                 continue;
             }
             self.in_flight[index].issued = true;
@@ -291,15 +292,15 @@ impl Blk {
         }
     }
 
-    pub(crate) fn handle_done(
+    pub(crate) fn handle_completion(
         &mut self,
         request: RequestId,
         status: DiskStatus,
         data: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), QueueError> {
-        let Some(done) = self.retire_request(request) else { return Ok(()) };
-        let expected_len = match done.op {
+        let Some(completed) = self.retire_request(request) else { return Ok(()) };
+        let expected_len = match completed.op {
             DiskOp::Read { len, .. } => len as usize,
             DiskOp::Write { .. } | DiskOp::Flush | DiskOp::Zero { .. } => 0,
         };
@@ -307,8 +308,8 @@ impl Blk {
             DiskStatus::Ok if data.len() == expected_len => (data, S_OK),
             _ => (&[][..], S_IOERR),
         };
-        if !done.answer.is_empty() {
-            complete_chain(context, done.head, &done.answer, data, status)?;
+        if !completed.answer.is_empty() {
+            complete_chain(context, completed.head, &completed.answer, data, status)?;
         }
         // The completion freed capacity, so accept requests still in the virtqueue.
         self.handle_kick(context)
@@ -316,9 +317,9 @@ impl Blk {
 
     /// Returns the issued requests, including those orphaned by a reset.
     #[must_use]
-    pub fn pending(&self, slot: SlotId) -> Vec<Output> {
-        let issued = self.in_flight.iter().filter(|f| f.issued);
-        issued.map(|f| Output::Disk(DiskRequest { slot, request: f.request, op: f.op.clone() })).collect()
+    pub fn pending_requests(&self, slot: SlotId) -> Vec<Output> {
+        let issued = self.in_flight.iter().filter(|entry| entry.issued);
+        issued.map(|entry| Output::Disk(DiskRequest { slot, request: entry.request, op: entry.op.clone() })).collect()
     }
 }
 

@@ -25,16 +25,17 @@ const EV_SYN: u16 = 0;
 const EV_KEY: u16 = 1;
 const KEY_POWER: u16 = 116;
 /// A key press and release, each followed by `EV_SYN`.
-const PRESS: [(u16, u16, u32); 4] = [(EV_KEY, KEY_POWER, 1), (EV_SYN, 0, 0), (EV_KEY, KEY_POWER, 0), (EV_SYN, 0, 0)];
+const PRESS_EVENTS: [(u16, u16, u32); 4] =
+    [(EV_KEY, KEY_POWER, 1), (EV_SYN, 0, 0), (EV_KEY, KEY_POWER, 0), (EV_SYN, 0, 0)];
 /// The value of `next` when no event is pending.
-const ALL_DELIVERED: u8 = PRESS.len() as u8;
+const ALL_DELIVERED: u8 = PRESS_EVENTS.len() as u8;
 
 /// The power button device model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Button {
     select: u8,
     subselect: u8,
-    /// Index of the next event in `PRESS` to deliver.
+    /// Index of the next event in `PRESS_EVENTS` to deliver.
     next: u8,
 }
 
@@ -93,7 +94,7 @@ impl Button {
     }
 
     fn deliver(&mut self, context: &mut Context<'_>) -> Result<(), QueueError> {
-        while let Some((kind, code, value)) = PRESS.get(usize::from(self.next)) {
+        while let Some((kind, code, value)) = PRESS_EVENTS.get(usize::from(self.next)) {
             let Some(chain) = context.pop(EVENTS_QUEUE)? else { break };
             let mut event = [0; 8];
             event[..2].copy_from_slice(&kind.to_le_bytes());

@@ -1,4 +1,4 @@
-//! The console (virtio 1.2, 5.3): one port.
+//! The virtio console device (virtio 1.2, 5.3), with a single port.
 
 pub(crate) mod state;
 

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use pollux_types::{Input, Output, SlotId};
 
 /// Size of a slot's register window, in bytes.
-pub const BYTES: u64 = 0x1000;
+pub const MMIO_SIZE: u64 = 0x1000;
 const CONFIG: u64 = 0x100;
 const MAGIC: u32 = 0x7472_6976;
 /// "QEMU". Drivers written for its `virt` board check this value.
@@ -53,8 +53,8 @@ impl Slot {
         }
     }
 
-    /// Resets the slot. Host requests in flight remain counted.
-    pub(crate) fn power_on(&mut self) {
+    /// Resets the slot to its power-on state. Requests that the host has not completed stay tracked.
+    pub(crate) fn reset(&mut self) {
         self.set_status(0);
         (self.device_features_sel, self.driver_features_sel, self.queue_sel) = (0, 0, 0);
     }
@@ -74,7 +74,7 @@ impl Slot {
 
     /// Returns the level of the interrupt line.
     #[must_use]
-    pub fn interrupts(&self) -> bool {
+    pub fn irq_level(&self) -> bool {
         self.interrupt != 0
     }
 
@@ -86,14 +86,14 @@ impl Slot {
 
     /// Returns whether the NIC has a free receive buffer.
     #[must_use]
-    pub fn packet_room(&self, ram: &Ram) -> bool {
+    pub fn can_receive_packet(&self, ram: &Ram) -> bool {
         let header = super::net::header_bytes(self.has_version_1());
         matches!(self.chip, Chip::Net(_)) && self.is_driver_ok() && super::net::has_rx_buffer(&self.queues, ram, header)
     }
 
     /// Returns how many bytes of input the console can accept.
     #[must_use]
-    pub fn console_room(&self) -> usize {
+    pub fn console_capacity(&self) -> usize {
         match &self.chip {
             Chip::Console(chip) if self.is_driver_ok() => chip.input_space(),
             Chip::Port(chip) if self.is_driver_ok() => chip.console.input_space(),
@@ -136,7 +136,7 @@ impl Slot {
             0x44 => queue.map_or(0, |q| u32::from(q.ready)),
             0x60 => self.interrupt,
             0x70 => self.status,
-            // No shared memory: its length reads as all ones (4.2.2.1).
+            // There are no shared memory regions, so the length registers read as all ones (4.2.2.1).
             0xb0..=0xbc => u32::MAX,
             _ => 0,
         };
@@ -192,8 +192,8 @@ impl Slot {
         let mut status = value & !STATUS_NEEDS_RESET | self.status & STATUS_NEEDS_RESET;
         // Accept any subset of the offered features. Drivers should accept VERSION_1 (6.1), but some written
         // for QEMU's `virt` board do not. Like QEMU, serve them anyway.
-        let offered = self.driver_features & !self.chip.features() == 0;
-        if status & STATUS_FEATURES_OK != 0 && !offered {
+        let only_offered_features = self.driver_features & !self.chip.features() == 0;
+        if status & STATUS_FEATURES_OK != 0 && !only_offered_features {
             status &= !STATUS_FEATURES_OK;
         }
         self.status = status;
@@ -245,7 +245,7 @@ impl Slot {
     /// Delivers a host input to the device.
     pub(crate) fn handle_input(&mut self, slot: SlotId, input: &Input, ram: &mut Ram, outputs: &mut VecDeque<Output>) {
         if !self.is_driver_ok() {
-            return self.chip.handle_without_driver(input);
+            return self.chip.complete_without_driver(input);
         }
         self.with_device(slot, ram, outputs, |chip, context| chip.handle_input(input, context));
     }
@@ -258,9 +258,9 @@ impl Slot {
         handler: impl FnOnce(&mut Chip, &mut Context<'_>) -> Result<(), QueueError>,
     ) {
         let version_1 = self.has_version_1();
-        let mut context = Context { slot, ram, queues: &mut self.queues, outputs, version_1, used: false };
+        let mut context = Context { slot, ram, queues: &mut self.queues, outputs, version_1, needs_interrupt: false };
         let result = handler(&mut self.chip, &mut context);
-        if context.used {
+        if context.needs_interrupt {
             self.interrupt |= INTERRUPT_USED;
         }
         if result.is_err() {

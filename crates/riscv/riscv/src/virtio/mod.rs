@@ -36,7 +36,7 @@ pub(crate) struct Context<'a> {
     /// The driver has negotiated `VIRTIO_F_VERSION_1`.
     pub(crate) version_1: bool,
     /// Set if the guest must get a used-buffer interrupt.
-    pub(crate) used: bool,
+    pub(crate) needs_interrupt: bool,
 }
 
 impl Context<'_> {
@@ -44,9 +44,9 @@ impl Context<'_> {
     pub(crate) fn pop(&mut self, queue: usize) -> Result<Option<queue::Chain>, QueueError> {
         let Some(q) = self.queues.get_mut(queue) else { return Ok(None) };
         let chain = q.pop(self.ram);
-        self.ram.charge(match &chain {
-            Ok(chain) => chain.as_ref().map_or(0, queue::Chain::work),
-            Err(_) => queue::MAX_WALK_WORK,
+        self.ram.charge_device_work(match &chain {
+            Ok(chain) => chain.as_ref().map_or(0, queue::Chain::cost),
+            Err(_) => queue::MAX_WALK_COST,
         });
         chain
     }
@@ -54,13 +54,13 @@ impl Context<'_> {
     /// Returns a chain to the driver with `written` bytes filled.
     pub(crate) fn push(&mut self, queue: usize, head: u16, written: u32) -> Result<(), QueueError> {
         if let Some(q) = self.queues.get_mut(queue) {
-            self.used |= q.push(self.ram, head, written)?;
+            self.needs_interrupt |= q.push(self.ram, head, written)?;
         }
         Ok(())
     }
 }
 
-/// The device model in a virtio slot.
+/// The virtio device model in a slot, independent of the MMIO transport.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Chip {
     /// An empty slot.
@@ -75,7 +75,7 @@ pub enum Chip {
     Rng(rng::Rng),
     /// The power button.
     Button(button::Button),
-    /// A named port.
+    /// A named console port, through which guest programs run functions in a forked copy of the VM.
     Port(port::Port),
 }
 
@@ -89,8 +89,8 @@ impl Chip {
             DeviceConfig::Net { mac } => Self::Net(net::Net::new(*mac)),
             DeviceConfig::Console => Self::Console(console::Console::default()),
             DeviceConfig::Rng => Self::Rng(rng::Rng::default()),
-            DeviceConfig::Button => Self::Button(button::Button::default()),
-            DeviceConfig::Orbit => Self::Port(port::Port::default()),
+            DeviceConfig::PowerButton => Self::Button(button::Button::default()),
+            DeviceConfig::OrbitPort => Self::Port(port::Port::default()),
         }
     }
 
@@ -121,14 +121,14 @@ impl Chip {
     /// Returns the offered feature bits.
     #[must_use]
     pub fn features(&self) -> u64 {
-        let own = match self {
+        let device_features = match self {
             Self::Empty => return 0,
             Self::Blk(device) => device.features(),
             Self::Net(_) => net::FEATURES,
             Self::Port(_) => port::FEATURES,
             Self::Console(_) | Self::Rng(_) | Self::Button(_) => 0,
         };
-        own | F_VERSION_1 | F_INDIRECT_DESC
+        device_features | F_VERSION_1 | F_INDIRECT_DESC
     }
 
     /// Returns the configuration space.
@@ -180,32 +180,34 @@ impl Chip {
     pub(crate) fn handle_input(&mut self, input: &Input, context: &mut Context<'_>) -> Result<(), QueueError> {
         match (self, input) {
             (Self::Blk(device), Input::DiskDone { request, status, data, .. }) => {
-                device.handle_done(*request, *status, data, context)
+                device.handle_completion(*request, *status, data, context)
             }
             (Self::Button(device), Input::PowerButton) => device.handle_press(context),
             (Self::Net(_), Input::Packet { frame, .. }) => net::handle_packet(frame, context),
             (Self::Console(device), Input::Console { bytes, .. }) => device.handle_console_input(bytes, context),
             (Self::Port(device), Input::Console { bytes, .. }) => device.console.handle_console_input(bytes, context),
-            (Self::Rng(device), Input::Entropy { request, bytes, .. }) => device.handle_bytes(*request, bytes, context),
+            (Self::Rng(device), Input::Entropy { request, bytes, .. }) => {
+                device.handle_completion(*request, bytes, context)
+            }
             _ => Ok(()),
         }
     }
 
     /// Handles a host input while no driver is active: only retires the completed request.
-    pub(crate) fn handle_without_driver(&mut self, input: &Input) {
+    pub(crate) fn complete_without_driver(&mut self, input: &Input) {
         match (self, input) {
-            (Self::Blk(device), Input::DiskDone { request, .. }) => device.handle_without_driver(*request),
-            (Self::Rng(device), Input::Entropy { request, .. }) => device.handle_without_driver(*request),
+            (Self::Blk(device), Input::DiskDone { request, .. }) => device.complete_without_driver(*request),
+            (Self::Rng(device), Input::Entropy { request, .. }) => device.complete_without_driver(*request),
             _ => {}
         }
     }
 
     /// Returns the requests that the host has not completed, oldest first.
     #[must_use]
-    pub fn pending(&self, slot: SlotId) -> Vec<Output> {
+    pub fn pending_requests(&self, slot: SlotId) -> Vec<Output> {
         match self {
-            Self::Blk(device) => device.pending(slot),
-            Self::Rng(device) => device.pending(slot),
+            Self::Blk(device) => device.pending_requests(slot),
+            Self::Rng(device) => device.pending_requests(slot),
             _ => Vec::new(),
         }
     }

@@ -14,7 +14,7 @@ const F_STATUS: u64 = 1 << 16;
 pub const FEATURES: u64 = F_MAC | F_STATUS;
 /// Size of `struct virtio_net_hdr` with `num_buffers`, which VERSION_1 always includes (5.1.6).
 const HEADER_BYTES: usize = 12;
-/// The same without `num_buffers`, for a driver that has not accepted VERSION_1 (5.1.6.1).
+/// Size of the header without `num_buffers`, for a driver that has not accepted VERSION_1 (5.1.6.1).
 const LEGACY_HEADER_BYTES: usize = 10;
 /// Minimum size of a transmitted frame: two addresses and an EtherType.
 const MIN_FRAME_BYTES: usize = 14;

@@ -1,7 +1,8 @@
 //! A multiport console with one named, non-terminal port (virtio 1.2, 5.3.6.2). Linux exposes it as
-//! `/dev/virtio-ports/org.pollux.orbit.0`.
+//! `/dev/virtio-ports/org.pollux.orbit.0`. Guest programs use it to run functions ("orbits") in a forked copy of the
+//! VM.
 //!
-//! `console` transfers the data, and `pollux_codec::orbit` defines its format.
+//! The `console` module transfers the data, and `pollux_codec::orbit` defines the data format.
 
 pub(crate) mod state;
 
@@ -11,7 +12,7 @@ use super::queue::{MAX_QUEUE_SIZE, QueueError, gather, scatter};
 
 /// VIRTIO_CONSOLE_F_MULTIPORT.
 pub const FEATURES: u64 = 1 << 1;
-/// No size; `max_nr_ports` is 1.
+/// The configuration space. The console size is not set, and `max_nr_ports` is 1.
 pub const CONFIG_SPACE: [u8; 12] = [0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
 /// The port name that the guest sees.
 pub const NAME: &str = "org.pollux.orbit.0";
@@ -41,10 +42,10 @@ impl Port {
             CONTROL_TX => self.read_control_messages(context)?,
             _ => return self.console.handle_kick(queue, context),
         }
-        for (event, rest) in [(DEVICE_ADD, ""), (PORT_NAME, NAME), (PORT_OPEN, "")] {
+        for (event, payload) in [(DEVICE_ADD, ""), (PORT_NAME, NAME), (PORT_OPEN, "")] {
             if self.owed & 1 << event != 0 {
                 let Some(chain) = context.pop(CONTROL_RX)? else { break };
-                let message = [&[0, 0, 0, 0, event, 0, 1, 0], rest.as_bytes()].concat();
+                let message = [&[0, 0, 0, 0, event, 0, 1, 0], payload.as_bytes()].concat();
                 let written = scatter(context.ram, &chain.writable, &message)?;
                 context.push(CONTROL_RX, chain.head, written)?;
                 self.owed &= !(1 << event);

@@ -18,9 +18,9 @@ pub const MAX_QUEUE_SIZE: u16 = 256;
 pub const MAX_CHAIN_LEN: usize = 512;
 const DESC_BYTES: u64 = 16;
 /// Cost of reading one descriptor, in equivalent bytes copied.
-const DESC_WORK: u64 = 256;
+const DESC_COST: u64 = 256;
 /// Cost of walking the longest possible chain.
-pub(crate) const MAX_WALK_WORK: u64 = MAX_CHAIN_LEN as u64 * DESC_WORK;
+pub(crate) const MAX_WALK_COST: u64 = MAX_CHAIN_LEN as u64 * DESC_COST;
 const F_NEXT: u16 = 1;
 const F_WRITE: u16 = 2;
 const F_INDIRECT: u16 = 4;
@@ -65,18 +65,18 @@ pub struct Segment {
 pub struct Chain {
     /// Index of the first descriptor, which identifies the chain in the used ring.
     pub head: u16,
-    /// For the device to read.
+    /// The buffers that the device reads.
     pub readable: Vec<Segment>,
-    /// For the device to write.
+    /// The buffers that the device writes.
     pub writable: Vec<Segment>,
 }
 
 impl Chain {
     /// Returns the cost of walking and copying the chain, in bytes. No device copies more than the largest
     /// disk request.
-    pub(crate) fn work(&self) -> u64 {
+    pub(crate) fn cost(&self) -> u64 {
         let bytes = total_len(&self.readable).saturating_add(total_len(&self.writable));
-        let walk = (self.readable.len() + self.writable.len()) as u64 * DESC_WORK;
+        let walk = (self.readable.len() + self.writable.len()) as u64 * DESC_COST;
         walk + bytes.min(MAX_REQUEST_BYTES)
     }
 }
@@ -104,7 +104,7 @@ impl Default for Queue {
     }
 }
 
-fn at(base: u64, offset: u64) -> GuestAddr {
+fn offset_addr(base: u64, offset: u64) -> GuestAddr {
     GuestAddr(base.wrapping_add(offset))
 }
 
@@ -120,7 +120,7 @@ impl Queue {
         if !self.ready {
             return Ok(0);
         }
-        let count = ram.read_u16(at(self.avail, 2))?.wrapping_sub(self.next_avail);
+        let count = ram.read_u16(offset_addr(self.avail, 2))?.wrapping_sub(self.next_avail);
         if count > self.size { Err(QueueError::Index) } else { Ok(count) }
     }
 
@@ -129,8 +129,8 @@ impl Queue {
         if self.available(ram)? == 0 {
             return Ok(None);
         }
-        let slot = u64::from(self.next_avail % self.size);
-        let head = ram.read_u16(at(self.avail, 4 + 2 * slot))?;
+        let ring_index = u64::from(self.next_avail % self.size);
+        let head = ram.read_u16(offset_addr(self.avail, 4 + 2 * ring_index))?;
         let mut chain = Chain { head, readable: Vec::new(), writable: Vec::new() };
         self.walk(ram, self.desc, u64::from(self.size), head, true, &mut chain)?;
         Ok(Some(chain))
@@ -151,7 +151,7 @@ impl Queue {
         table: u64,
         entries: u64,
         first: u16,
-        may_nest: bool,
+        allow_indirect: bool,
         chain: &mut Chain,
     ) -> Result<(), QueueError> {
         let mut index = u64::from(first);
@@ -163,12 +163,13 @@ impl Queue {
                 return Err(QueueError::TooLong);
             }
             let desc = table.wrapping_add(index * DESC_BYTES);
-            let addr = ram.read_u64(at(desc, 0))?;
-            let len = ram.read_u32(at(desc, 8))?;
-            let flags = ram.read_u16(at(desc, 12))?;
+            let addr = ram.read_u64(offset_addr(desc, 0))?;
+            let len = ram.read_u32(offset_addr(desc, 8))?;
+            let flags = ram.read_u16(offset_addr(desc, 12))?;
             if flags & F_INDIRECT != 0 {
                 let entries = u64::from(len) / DESC_BYTES;
-                if !may_nest || flags & F_NEXT != 0 || entries == 0 || !u64::from(len).is_multiple_of(DESC_BYTES) {
+                if !allow_indirect || flags & F_NEXT != 0 || entries == 0 || !u64::from(len).is_multiple_of(DESC_BYTES)
+                {
                     return Err(QueueError::Indirect);
                 }
                 return self.walk(ram, addr, entries, 0, false, chain);
@@ -187,7 +188,7 @@ impl Queue {
             if flags & F_NEXT == 0 {
                 return Ok(());
             }
-            index = u64::from(ram.read_u16(at(desc, 14))?);
+            index = u64::from(ram.read_u16(offset_addr(desc, 14))?);
         }
     }
 
@@ -196,12 +197,12 @@ impl Queue {
         if !self.ready {
             return Ok(false);
         }
-        let slot = u64::from(self.next_used % self.size);
-        ram.write_u32(at(self.used, 4 + 8 * slot), u32::from(head))?;
-        ram.write_u32(at(self.used, 8 + 8 * slot), written)?;
+        let ring_index = u64::from(self.next_used % self.size);
+        ram.write_u32(offset_addr(self.used, 4 + 8 * ring_index), u32::from(head))?;
+        ram.write_u32(offset_addr(self.used, 8 + 8 * ring_index), written)?;
         self.next_used = self.next_used.wrapping_add(1);
-        ram.write_u16(at(self.used, 2), self.next_used)?;
-        Ok(ram.read_u16(at(self.avail, 0))? & AVAIL_F_NO_INTERRUPT == 0)
+        ram.write_u16(offset_addr(self.used, 2), self.next_used)?;
+        Ok(ram.read_u16(offset_addr(self.avail, 0))? & AVAIL_F_NO_INTERRUPT == 0)
     }
 }
 

@@ -35,20 +35,20 @@ impl Rng {
     /// Returns whether a restored state is valid.
     pub(crate) fn is_valid(&self) -> bool {
         self.in_flight.len() <= usize::from(MAX_QUEUE_SIZE)
-            && self.in_flight.iter().all(|f| u64::from(f.len) <= MAX_REQUEST_BYTES)
+            && self.in_flight.iter().all(|entry| u64::from(entry.len) <= MAX_REQUEST_BYTES)
     }
 
     pub(crate) fn reset(&mut self) {
-        self.in_flight.iter_mut().for_each(|f| f.answer = Vec::new());
+        self.in_flight.iter_mut().for_each(|entry| entry.answer = Vec::new());
     }
 
     fn retire_request(&mut self, request: RequestId) -> Option<InFlight> {
-        let index = self.in_flight.iter().position(|f| f.request == request)?;
+        let index = self.in_flight.iter().position(|entry| entry.request == request)?;
         self.in_flight.remove(index)
     }
 
     /// Retires a completed request while no driver is active.
-    pub(crate) fn handle_without_driver(&mut self, request: RequestId) {
+    pub(crate) fn complete_without_driver(&mut self, request: RequestId) {
         self.retire_request(request);
     }
 
@@ -71,16 +71,16 @@ impl Rng {
         Ok(())
     }
 
-    pub(crate) fn handle_bytes(
+    pub(crate) fn handle_completion(
         &mut self,
         request: RequestId,
         bytes: &[u8],
         context: &mut Context<'_>,
     ) -> Result<(), QueueError> {
-        let Some(done) = self.retire_request(request) else { return Ok(()) };
-        if !done.answer.is_empty() {
-            let written = scatter(context.ram, &done.answer, &bytes[..bytes.len().min(done.len as usize)])?;
-            context.push(0, done.head, written)?;
+        let Some(completed) = self.retire_request(request) else { return Ok(()) };
+        if !completed.answer.is_empty() {
+            let written = scatter(context.ram, &completed.answer, &bytes[..bytes.len().min(completed.len as usize)])?;
+            context.push(0, completed.head, written)?;
         }
         // The completion freed capacity, so accept requests still in the virtqueue.
         self.handle_kick(context)
@@ -88,8 +88,8 @@ impl Rng {
 
     /// Returns the requests that the host has not completed.
     #[must_use]
-    pub fn pending(&self, slot: SlotId) -> Vec<Output> {
-        let to_output = |f: &InFlight| Output::EntropyWanted { slot, request: f.request, len: f.len };
+    pub fn pending_requests(&self, slot: SlotId) -> Vec<Output> {
+        let to_output = |entry: &InFlight| Output::EntropyWanted { slot, request: entry.request, len: entry.len };
         self.in_flight.iter().map(to_output).collect()
     }
 }

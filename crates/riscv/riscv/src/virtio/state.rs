@@ -7,10 +7,10 @@ use super::console::state::ConsoleV1;
 use super::net::state::NetV1;
 use super::port::state::PortV1;
 use super::rng::state::RngV1;
-use crate::state::Saved;
+use crate::state::Persist;
 use serde::{Deserialize, Serialize};
 
-/// Version 2, which adds the power button.
+/// The device model in a virtio slot. Version 2 adds the power button.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum ChipV2 {
     Empty,
@@ -22,7 +22,7 @@ pub(crate) enum ChipV2 {
     Port(PortV1),
 }
 
-impl Saved for Chip {
+impl Persist for Chip {
     type State = ChipV2;
 
     fn save(&self) -> ChipV2 {
@@ -40,12 +40,12 @@ impl Saved for Chip {
     fn from_state(state: ChipV2) -> Self {
         match state {
             ChipV2::Empty => Self::Empty,
-            ChipV2::Blk(device) => Self::Blk(Saved::from_state(device)),
-            ChipV2::Net(device) => Self::Net(Saved::from_state(device)),
-            ChipV2::Console(device) => Self::Console(Saved::from_state(device)),
-            ChipV2::Rng(device) => Self::Rng(Saved::from_state(device)),
-            ChipV2::Button(device) => Self::Button(Saved::from_state(device)),
-            ChipV2::Port(device) => Self::Port(Saved::from_state(device)),
+            ChipV2::Blk(device) => Self::Blk(Persist::from_state(device)),
+            ChipV2::Net(device) => Self::Net(Persist::from_state(device)),
+            ChipV2::Console(device) => Self::Console(Persist::from_state(device)),
+            ChipV2::Rng(device) => Self::Rng(Persist::from_state(device)),
+            ChipV2::Button(device) => Self::Button(Persist::from_state(device)),
+            ChipV2::Port(device) => Self::Port(Persist::from_state(device)),
         }
     }
 }

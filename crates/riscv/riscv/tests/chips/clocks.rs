@@ -19,7 +19,11 @@ fn msip_has_one_bit_per_hart() {
     clint.write(4, 4, 0xffff_fffe).unwrap();
     assert!(!clint.msip(1));
     clint.write(8, 4, 1).unwrap();
-    assert_eq!((clint.read(NOW, 8, 4), clint.msip(2)), (Some(0), false), "no third hart");
+    assert_eq!(
+        (clint.read(NOW, 8, 4), clint.msip(2)),
+        (Some(0), false),
+        "the register of a nonexistent hart reads as zero"
+    );
 }
 
 #[test]
@@ -35,18 +39,22 @@ fn mtime_is_read_only() {
 #[test]
 fn mtimecmp_accepts_32_and_64_bit_writes() {
     let mut clint = Clint::new(2);
-    assert_eq!(clint.mtimecmp(0), u64::MAX, "not armed at reset");
+    assert_eq!(clint.mtimecmp(0), u64::MAX, "the timer is not armed at reset");
     clint.write(MTIMECMP, 8, 0x1122_3344_5566_7788).unwrap();
     clint.write(MTIMECMP + 8, 4, 0xffff_ffff_0000_0001).unwrap();
     clint.write(MTIMECMP + 12, 4, 2).unwrap();
     assert_eq!((clint.mtimecmp(0), clint.mtimecmp(1)), (0x1122_3344_5566_7788, 0x2_0000_0001));
     clint.write(MTIMECMP + 8, 4, 3).unwrap();
-    assert_eq!(clint.mtimecmp(1), 0x2_0000_0003, "the high half stays");
+    assert_eq!(clint.mtimecmp(1), 0x2_0000_0003, "writing the low half preserves the high half");
     assert_eq!(clint.read(NOW, MTIMECMP, 8), Some(0x1122_3344_5566_7788));
     assert_eq!(clint.read(NOW, MTIMECMP, 4), Some(0x5566_7788));
     assert_eq!(clint.read(NOW, MTIMECMP + 4, 4), Some(0x1122_3344));
     clint.write(MTIMECMP + 16, 8, 5).unwrap();
-    assert_eq!((clint.read(NOW, MTIMECMP + 16, 8), clint.mtimecmp(2)), (Some(0), u64::MAX), "no third hart");
+    assert_eq!(
+        (clint.read(NOW, MTIMECMP + 16, 8), clint.mtimecmp(2)),
+        (Some(0), u64::MAX),
+        "the register of a nonexistent hart ignores writes"
+    );
 }
 
 #[test]
@@ -63,7 +71,7 @@ fn reading_the_low_half_of_the_time_latches_the_high_half() {
     let mut rtc = Rtc::new(0xffff_ffff);
     let (before, after) = (VirtTime(0), VirtTime(1));
     assert_eq!(rtc.read(before, 0), 0xffff_ffff);
-    assert_eq!(rtc.read(after, 4), 0, "latched when the low half was read");
+    assert_eq!(rtc.read(after, 4), 0, "the high half was latched when the low half was read");
     assert_eq!((rtc.read(after, 0), rtc.read(after, 4)), (0, 1));
 }
 
@@ -81,7 +89,7 @@ fn rtc_continues_from_written_time() {
 }
 
 #[test]
-fn the_alarm_reads_back() {
+fn rtc_alarm_registers_read_back() {
     let mut rtc = Rtc::new(0);
     for (offset, value) in [(8, 0x1234_5678), (0xc, 0x9abc), (0x10, 1)] {
         rtc.write(NOW, offset, value);
@@ -93,13 +101,13 @@ fn the_alarm_reads_back() {
 }
 
 #[test]
-fn the_finisher_passes_fails_and_resets() {
-    let off = |status| Some(Output::PowerOff { status });
-    assert_eq!(finisher::decode_write(0, 0x5555), off(0));
-    assert_eq!(finisher::decode_write(0, 0x1234_5555), off(0), "a pass has no status");
-    assert_eq!(finisher::decode_write(0, 0x0001_3333), off(1));
-    assert_eq!(finisher::decode_write(0, 0xffff_3333), off(65535));
-    assert_eq!(finisher::decode_write(0, 0xaaaa_0007_3333), off(7), "the register has 32 bits");
+fn finisher_decodes_pass_fail_and_reset() {
+    let power_off = |status| Some(Output::PowerOff { status });
+    assert_eq!(finisher::decode_write(0, 0x5555), power_off(0));
+    assert_eq!(finisher::decode_write(0, 0x1234_5555), power_off(0), "the pass command ignores the status bits");
+    assert_eq!(finisher::decode_write(0, 0x0001_3333), power_off(1));
+    assert_eq!(finisher::decode_write(0, 0xffff_3333), power_off(65535));
+    assert_eq!(finisher::decode_write(0, 0xaaaa_0007_3333), power_off(7), "the register has 32 bits");
     assert_eq!(finisher::decode_write(0, 0x7777), Some(Output::Reset));
     for (offset, value) in [(0, 0), (0, 1), (0, 0x5554), (0, 0x5555_0000), (4, 0x5555), (0xffc, 0x7777)] {
         assert_eq!(finisher::decode_write(offset, value), None, "{value:#x} at {offset:#x}");

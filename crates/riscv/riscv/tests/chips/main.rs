@@ -1,6 +1,6 @@
 //! Register-level tests of the device models, and tests of the built-in SBI.
 
-use crate::world;
+use crate::harness;
 
 mod bus;
 mod clocks;

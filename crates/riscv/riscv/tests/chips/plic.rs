@@ -1,4 +1,4 @@
-//! The interrupt controller (RISC-V PLIC specification 1.0.0).
+//! Tests of the interrupt controller (RISC-V PLIC specification 1.0.0).
 
 use pollux_riscv::device::plic::{Plic, SOURCES};
 
@@ -11,40 +11,40 @@ const S0: u64 = 1;
 const S1: u64 = 3;
 
 /// A controller for two harts, with every source of priority 1.
-struct Bench(Plic);
+struct TestPlic(Plic);
 
-impl Bench {
+impl TestPlic {
     fn new() -> Self {
-        let mut bench = Self(Plic::new(2));
-        (1..SOURCES as u64).for_each(|source| bench.set(4 * source, 1));
-        bench
+        let mut plic = Self(Plic::new(2));
+        (1..SOURCES as u64).for_each(|source| plic.write_register(4 * source, 1));
+        plic
     }
 
-    fn get(&mut self, offset: u64) -> u64 {
-        self.0.read(offset, 4).expect("a register")
+    fn read_register(&mut self, offset: u64) -> u64 {
+        self.0.read(offset, 4).expect("read a PLIC register")
     }
 
-    fn set(&mut self, offset: u64, value: u64) {
-        self.0.write(offset, 4, value).expect("a register");
+    fn write_register(&mut self, offset: u64, value: u64) {
+        self.0.write(offset, 4, value).expect("write a PLIC register");
     }
 
     fn enable(&mut self, context: u64, sources: &[u64]) {
         for word in 0..3 {
             let bits = sources.iter().filter(|s| **s / 32 == word).fold(0, |bits, s| bits | 1 << (s % 32));
-            self.set(ENABLE + 0x80 * context + 4 * word, bits);
+            self.write_register(ENABLE + 0x80 * context + 4 * word, bits);
         }
     }
 
-    fn threshold(&mut self, context: u64, value: u64) {
-        self.set(CONTEXT + 0x1000 * context, value);
+    fn set_threshold(&mut self, context: u64, value: u64) {
+        self.write_register(CONTEXT + 0x1000 * context, value);
     }
 
     fn claim(&mut self, context: u64) -> u64 {
-        self.get(CONTEXT + 0x1000 * context + 4)
+        self.read_register(CONTEXT + 0x1000 * context + 4)
     }
 
     fn complete(&mut self, context: u64, source: u64) {
-        self.set(CONTEXT + 0x1000 * context + 4, source);
+        self.write_register(CONTEXT + 0x1000 * context + 4, source);
     }
 
     fn raise(&mut self, sources: &[usize]) {
@@ -56,35 +56,35 @@ impl Bench {
     }
 
     fn is_pending(&mut self, source: u64) -> bool {
-        self.get(PENDING + 4 * (source / 32)) >> (source % 32) & 1 != 0
+        self.read_register(PENDING + 4 * (source / 32)) >> (source % 32) & 1 != 0
     }
 }
 
 #[test]
 fn an_interrupt_goes_to_the_contexts_that_enabled_it() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
     plic.enable(S1, &[11]);
     plic.raise(&[10]);
-    assert_eq!((plic.0.interrupts(0), plic.0.interrupts(1)), ((false, true), (false, false)));
+    assert_eq!((plic.0.pending_for_hart(0), plic.0.pending_for_hart(1)), ((false, true), (false, false)));
     plic.raise(&[11]);
-    assert_eq!((plic.0.interrupts(0), plic.0.interrupts(1)), ((false, true), (false, true)));
+    assert_eq!((plic.0.pending_for_hart(0), plic.0.pending_for_hart(1)), ((false, true), (false, true)));
     assert_eq!((plic.claim(M0), plic.claim(S1), plic.claim(S0)), (0, 11, 10));
 }
 
 #[test]
 fn claim_clears_all_contexts_and_completion_rearms() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
     plic.enable(S1, &[10]);
     plic.raise(&[10]);
     assert_eq!(plic.claim(S0), 10);
-    assert_eq!((plic.0.interrupts(0), plic.0.interrupts(1)), ((false, false), (false, false)));
+    assert_eq!((plic.0.pending_for_hart(0), plic.0.pending_for_hart(1)), ((false, false), (false, false)));
     assert_eq!(plic.claim(S1), 0);
     assert!(!plic.is_pending(10));
     // The line is still high at completion, so the source becomes pending again.
     plic.complete(S0, 10);
-    assert_eq!((plic.is_pending(10), plic.0.interrupts(1)), (true, (false, true)));
+    assert_eq!((plic.is_pending(10), plic.0.pending_for_hart(1)), (true, (false, true)));
     assert_eq!(plic.claim(S1), 10);
     plic.lower(10);
     plic.complete(S1, 10);
@@ -93,7 +93,7 @@ fn claim_clears_all_contexts_and_completion_rearms() {
 
 #[test]
 fn request_stays_pending_until_claimed() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
     plic.raise(&[10]);
     plic.lower(10);
@@ -105,7 +105,7 @@ fn request_stays_pending_until_claimed() {
 #[test]
 fn a_line_that_pulses_during_service_is_not_remembered() {
     // During service, the gateway samples a level-triggered source only at completion.
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
     plic.raise(&[10]);
     plic.claim(S0);
@@ -119,11 +119,11 @@ fn a_line_that_pulses_during_service_is_not_remembered() {
 
 #[test]
 fn claims_follow_priority_then_source_number() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[3, 40, 41, 95]);
-    plic.set(4 * 40, 7);
-    plic.set(4 * 41, 7);
-    plic.set(4 * 95, 5);
+    plic.write_register(4 * 40, 7);
+    plic.write_register(4 * 41, 7);
+    plic.write_register(4 * 95, 5);
     plic.raise(&[3, 41, 95, 40]);
     let order: Vec<u64> = (0..5).map(|_| plic.claim(S0)).collect();
     assert_eq!(order, [40, 41, 95, 3, 0]);
@@ -131,33 +131,33 @@ fn claims_follow_priority_then_source_number() {
 
 #[test]
 fn only_priorities_above_the_threshold_interrupt() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10, 11]);
-    plic.set(4 * 11, 3);
+    plic.write_register(4 * 11, 3);
     plic.raise(&[10, 11]);
     for (threshold, claimed) in [(7, 0), (3, 0), (2, 11)] {
-        plic.threshold(S0, threshold);
-        assert_eq!(plic.0.interrupts(0).1, claimed != 0, "threshold {threshold}");
+        plic.set_threshold(S0, threshold);
+        assert_eq!(plic.0.pending_for_hart(0).1, claimed != 0, "threshold {threshold}");
         assert_eq!(plic.claim(S0), claimed);
     }
-    plic.threshold(S0, 0);
+    plic.set_threshold(S0, 0);
     assert_eq!(plic.claim(S0), 10);
 }
 
 #[test]
 fn priority_zero_never_interrupts() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
-    plic.set(4 * 10, 0);
+    plic.write_register(4 * 10, 0);
     plic.raise(&[10]);
-    assert_eq!((plic.is_pending(10), plic.0.interrupts(0).1, plic.claim(S0)), (true, false, 0));
-    plic.set(4 * 10, 1);
-    assert!(plic.0.interrupts(0).1);
+    assert_eq!((plic.is_pending(10), plic.0.pending_for_hart(0).1, plic.claim(S0)), (true, false, 0));
+    plic.write_register(4 * 10, 1);
+    assert!(plic.0.pending_for_hart(0).1);
 }
 
 #[test]
 fn a_disabled_interrupt_stays_pending() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.raise(&[10]);
     assert_eq!(plic.claim(S0), 0);
     plic.enable(S0, &[10]);
@@ -166,7 +166,7 @@ fn a_disabled_interrupt_stays_pending() {
 
 #[test]
 fn invalid_completions_are_ignored() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10, 11]);
     plic.raise(&[10]);
     assert_eq!(plic.claim(S0), 10);
@@ -180,25 +180,25 @@ fn invalid_completions_are_ignored() {
 
 #[test]
 fn register_writes_are_masked() {
-    let mut plic = Bench::new();
-    plic.set(4 * 10, 0xffff_ffff);
-    plic.threshold(S0, 0xffff_ffff);
-    assert_eq!((plic.get(4 * 10), plic.get(CONTEXT + 0x1000 * S0)), (7, 7));
-    plic.set(0, 7);
-    plic.set(ENABLE, 0xffff_ffff);
-    assert_eq!((plic.get(0), plic.get(ENABLE)), (0, 0xffff_fffe), "source 0 does not exist");
-    plic.set(PENDING, 0xffff_ffff);
-    assert_eq!(plic.get(PENDING), 0, "pending bits are read-only");
+    let mut plic = TestPlic::new();
+    plic.write_register(4 * 10, 0xffff_ffff);
+    plic.set_threshold(S0, 0xffff_ffff);
+    assert_eq!((plic.read_register(4 * 10), plic.read_register(CONTEXT + 0x1000 * S0)), (7, 7));
+    plic.write_register(0, 7);
+    plic.write_register(ENABLE, 0xffff_ffff);
+    assert_eq!((plic.read_register(0), plic.read_register(ENABLE)), (0, 0xffff_fffe), "source 0 does not exist");
+    plic.write_register(PENDING, 0xffff_ffff);
+    assert_eq!(plic.read_register(PENDING), 0, "pending bits are read-only");
     // Offsets past the last source, the last context and a context's last register.
     for offset in [4 * 96, PENDING + 12, ENABLE + 12, ENABLE + 0x80 * 4, CONTEXT + 8, CONTEXT + 0x4000, 0x5f_fffc] {
-        plic.set(offset, 0xffff_ffff);
-        assert_eq!(plic.get(offset), 0, "offset {offset:#x}");
+        plic.write_register(offset, 0xffff_ffff);
+        assert_eq!(plic.read_register(offset), 0, "offset {offset:#x}");
     }
 }
 
 #[test]
 fn only_aligned_words_are_registers() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     for (offset, bytes) in [(4, 1), (4, 2), (8, 8), (5, 4), (6, 4)] {
         assert_eq!(plic.0.read(offset, bytes), None);
         assert_eq!(plic.0.write(offset, bytes, 1), None);
@@ -207,8 +207,8 @@ fn only_aligned_words_are_registers() {
 
 #[test]
 fn out_of_range_sources_are_ignored() {
-    let mut plic = Bench::new();
+    let mut plic = TestPlic::new();
     plic.enable(S0, &[10]);
     plic.raise(&[96, 1000, usize::MAX]);
-    assert_eq!((plic.claim(S0), plic.get(PENDING), plic.get(PENDING + 8)), (0, 0, 0));
+    assert_eq!((plic.claim(S0), plic.read_register(PENDING), plic.read_register(PENDING + 8)), (0, 0, 0));
 }

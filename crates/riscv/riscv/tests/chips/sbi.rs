@@ -12,18 +12,18 @@ const NOT_SUPPORTED: i64 = -2;
 const INVALID_PARAM: i64 = -3;
 const INVALID_ADDRESS: i64 = -5;
 const ALREADY_AVAILABLE: i64 = -6;
-/// Performance monitoring, which this SBI does not have.
+/// The performance monitoring extension, which this SBI does not implement.
 const PMU: u64 = 0x50_4d55;
 const MEMORY: u64 = 0x1000;
 
 /// A fake machine with four harts, the last two stopped, and 8 KiB of memory at [`MEMORY`].
-struct Fake {
+struct FakeHost {
     actions: Vec<String>,
     input: Vec<u8>,
     memory: Vec<u8>,
 }
 
-impl SbiHost for Fake {
+impl SbiHost for FakeHost {
     fn hart_count(&self) -> u64 {
         4
     }
@@ -65,7 +65,7 @@ impl SbiHost for Fake {
         })
     }
     fn console_write(&mut self, bytes: &[u8]) {
-        self.actions.push(format!("show {}", String::from_utf8_lossy(&bytes[..bytes.len().min(8)])));
+        self.actions.push(format!("console {}", String::from_utf8_lossy(&bytes[..bytes.len().min(8)])));
     }
     fn console_read(&mut self) -> Option<u8> {
         (!self.input.is_empty()).then(|| self.input.remove(0))
@@ -75,9 +75,9 @@ impl SbiHost for Fake {
     }
 }
 
-fn fake() -> Fake {
+fn fake_host() -> FakeHost {
     let memory = (0..8192u32).map(|i| b'a' + (i % 26) as u8).collect();
-    Fake { actions: Vec::new(), input: Vec::new(), memory }
+    FakeHost { actions: Vec::new(), input: Vec::new(), memory }
 }
 
 fn ok(value: u64) -> SbiRet {
@@ -90,9 +90,9 @@ fn error(error: i64) -> SbiRet {
 
 /// Makes an SBI call from hart 1. Returns the result and the recorded actions.
 fn call(eid: u64, fid: u64, args: [u64; 3]) -> (SbiRet, Vec<String>) {
-    let mut fake = fake();
-    let result = handle(&mut fake, 1, eid, fid, [args[0], args[1], args[2], 0, 0, 0]);
-    (result, fake.actions)
+    let mut host = fake_host();
+    let result = handle(&mut host, 1, eid, fid, [args[0], args[1], args[2], 0, 0, 0]);
+    (result, host.actions)
 }
 
 fn assert_succeeds(eid: u64, fid: u64, args: [u64; 3], actions: &[&str]) {
@@ -140,8 +140,8 @@ fn interrupts_go_to_the_harts_of_the_mask() {
     assert_succeeds(IPI, 0, [0b11, 2, 0], &["interrupt 2", "interrupt 3"]);
     assert_succeeds(IPI, 0, [0, u64::MAX, 0], &["interrupt 0", "interrupt 1", "interrupt 2", "interrupt 3"]);
     assert_succeeds(IPI, 0, [0, 1000, 0], &[]);
-    for (mask, first) in [(0b1_0000, 0), (1, 4), (1 << 63, 0), (1, u64::MAX - 1), (0b11, 3), (u64::MAX, 0)] {
-        assert_fails(IPI, 0, [mask, first, 0], INVALID_PARAM);
+    for (mask, mask_base) in [(0b1_0000, 0), (1, 4), (1 << 63, 0), (1, u64::MAX - 1), (0b11, 3), (u64::MAX, 0)] {
+        assert_fails(IPI, 0, [mask, mask_base, 0], INVALID_PARAM);
     }
 }
 
@@ -155,7 +155,7 @@ fn remote_fences_only_validate_the_mask() {
 }
 
 #[test]
-fn only_a_stopped_hart_is_started_and_only_in_memory() {
+fn hart_start_requires_stopped_hart_and_ram_address() {
     assert_succeeds(HSM, 0, [3, MEMORY, 9], &["start 3 0x1000 9"]);
     assert_fails(HSM, 0, [4, MEMORY, 0], INVALID_PARAM);
     assert_fails(HSM, 0, [u64::MAX, MEMORY, 0], INVALID_PARAM);
@@ -190,38 +190,38 @@ fn system_reset_decodes_type_and_reason() {
 
 #[test]
 fn debug_console_writes_from_memory() {
-    assert_eq!(call(DBCN, 0, [3, MEMORY, 0]), (ok(3), vec!["show abc".to_owned()]));
-    assert_eq!(call(DBCN, 0, [100_000, MEMORY, 0]).0, ok(4096), "limited to the maximum per call");
+    assert_eq!(call(DBCN, 0, [3, MEMORY, 0]), (ok(3), vec!["console abc".to_owned()]));
+    assert_eq!(call(DBCN, 0, [100_000, MEMORY, 0]).0, ok(4096), "the write is limited to the maximum per call");
     assert_eq!(call(DBCN, 0, [u64::MAX, MEMORY, 0]).0, ok(4096));
     assert_fails(DBCN, 0, [3, 0, 0], INVALID_PARAM);
     assert_fails(DBCN, 0, [3, MEMORY + 8190, 0], INVALID_PARAM);
     assert_fails(DBCN, 0, [3, u64::MAX, 0], INVALID_PARAM);
     assert_fails(DBCN, 0, [3, MEMORY, 1], INVALID_PARAM);
-    assert_succeeds(DBCN, 2, [0x1_0041, 0, 0], &["show A"]);
+    assert_succeeds(DBCN, 2, [0x1_0041, 0, 0], &["console A"]);
 }
 
 #[test]
 fn debug_console_read_loses_no_input() {
-    let mut fake = fake();
-    fake.input = b"hello".to_vec();
-    let mut read = |length, addr, high| handle(&mut fake, 0, DBCN, 1, [length, addr, high, 0, 0, 0]);
+    let mut host = fake_host();
+    host.input = b"hello".to_vec();
+    let mut read = |length, addr, high| handle(&mut host, 0, DBCN, 1, [length, addr, high, 0, 0, 0]);
     for (addr, high) in [(0, 0), (MEMORY + 8190, 0), (u64::MAX, 0), (MEMORY, 1)] {
         assert_eq!(read(3, addr, high), error(INVALID_PARAM));
     }
     assert_eq!(read(3, MEMORY, 0), ok(3));
     assert_eq!(read(3, MEMORY + 3, 0), ok(2));
     assert_eq!(read(3, MEMORY + 5, 0), ok(0));
-    assert_eq!(&fake.memory[..6], b"hellof");
+    assert_eq!(&host.memory[..6], b"hellof");
 }
 
 #[test]
 fn legacy_calls_return_in_a0_only() {
     let legacy = |error| SbiRet { error, value: 0, legacy: true };
     assert_eq!(call(0, 5, [77, 0, 0]), (legacy(0), vec!["timer 1 77".to_owned()]));
-    assert_eq!(call(1, 0, [0x41, 0, 0]), (legacy(0), vec!["show A".to_owned()]));
+    assert_eq!(call(1, 0, [0x41, 0, 0]), (legacy(0), vec!["console A".to_owned()]));
     assert_eq!(call(2, 0, [0; 3]), (legacy(-1), vec![]));
     assert_eq!(call(8, 0, [0; 3]), (legacy(0), vec!["PowerOff { failed: false }".to_owned()]));
-    let mut fake = fake();
-    fake.input = vec![0xff];
-    assert_eq!(handle(&mut fake, 0, 2, 0, [0; 6]), legacy(255));
+    let mut host = fake_host();
+    host.input = vec![0xff];
+    assert_eq!(handle(&mut host, 0, 2, 0, [0; 6]), legacy(255));
 }

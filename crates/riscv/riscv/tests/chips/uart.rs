@@ -1,4 +1,4 @@
-//! The serial port (PC16550D data sheet).
+//! Tests of the 16550 UART (PC16550D data sheet).
 
 use pollux_riscv::device::uart::{MAX_INPUT_BYTES, Uart};
 
@@ -12,9 +12,9 @@ const LSR: u64 = 5;
 const MSR: u64 = 6;
 const SCRATCH: u64 = 7;
 const DLAB: u8 = 0x80;
-const NO_INTERRUPT: u8 = 1;
-const EMPTY_TRANSMITTER: u8 = 2;
-const RECEIVED: u8 = 4;
+const IIR_NONE: u8 = 1;
+const IIR_TX_EMPTY: u8 = 2;
+const IIR_RX_DATA: u8 = 4;
 
 #[test]
 fn output_is_transmitted_immediately() {
@@ -63,53 +63,53 @@ fn the_divisor_latch_hides_data_and_interrupt_enable() {
 fn rx_interrupt_stays_raised_until_drained() {
     let mut uart = Uart::default();
     uart.receive(b"ab");
-    assert_eq!((uart.interrupts(), uart.read(IIR)), (false, NO_INTERRUPT), "not enabled");
+    assert_eq!((uart.irq_level(), uart.read(IIR)), (false, IIR_NONE), "the receive interrupt is not enabled yet");
     uart.write(IER, 1);
-    assert_eq!((uart.interrupts(), uart.read(IIR)), (true, RECEIVED));
+    assert_eq!((uart.irq_level(), uart.read(IIR)), (true, IIR_RX_DATA));
     uart.read(DATA);
-    assert_eq!((uart.interrupts(), uart.read(IIR)), (true, RECEIVED), "reading IIR does not clear it");
+    assert_eq!(
+        (uart.irq_level(), uart.read(IIR)),
+        (true, IIR_RX_DATA),
+        "reading IIR does not clear the receive interrupt"
+    );
     uart.read(DATA);
-    assert_eq!((uart.interrupts(), uart.read(IIR)), (false, NO_INTERRUPT));
+    assert_eq!((uart.irq_level(), uart.read(IIR)), (false, IIR_NONE));
 }
 
 #[test]
 fn tx_interrupt_fires_once_per_transition() {
     let mut uart = Uart::default();
     uart.write(IER, 2);
-    assert!(uart.interrupts(), "enabling it while empty");
-    assert_eq!((uart.read(IIR), uart.read(IIR)), (EMPTY_TRANSMITTER, NO_INTERRUPT), "reading IIR clears it");
+    assert!(uart.irq_level(), "enabling the transmit interrupt raises it");
+    assert_eq!((uart.read(IIR), uart.read(IIR)), (IIR_TX_EMPTY, IIR_NONE), "reading IIR clears the transmit interrupt");
     uart.write(IER, 2);
-    assert!(!uart.interrupts(), "it was enabled already");
+    assert!(!uart.irq_level(), "enabling the interrupt a second time does not raise it");
     uart.write(DATA, b'x');
-    assert_eq!((uart.interrupts(), uart.read(IIR)), (true, EMPTY_TRANSMITTER));
+    assert_eq!((uart.irq_level(), uart.read(IIR)), (true, IIR_TX_EMPTY));
     uart.write(DATA, b'y');
     uart.write(IER, 0);
-    assert!(!uart.interrupts());
+    assert!(!uart.irq_level());
 }
 
 #[test]
-fn received_data_comes_before_the_empty_transmitter() {
+fn rx_interrupt_has_priority_over_tx() {
     let mut uart = Uart::default();
     uart.write(IER, 3);
     uart.receive(b"x");
-    assert_eq!((uart.read(IIR), uart.read(IIR)), (RECEIVED, RECEIVED));
+    assert_eq!((uart.read(IIR), uart.read(IIR)), (IIR_RX_DATA, IIR_RX_DATA));
     uart.read(DATA);
-    assert_eq!(
-        (uart.read(IIR), uart.read(IIR)),
-        (EMPTY_TRANSMITTER, NO_INTERRUPT),
-        "the transmitter interrupt stayed pending"
-    );
+    assert_eq!((uart.read(IIR), uart.read(IIR)), (IIR_TX_EMPTY, IIR_NONE), "the transmitter interrupt stayed pending");
 }
 
 #[test]
-fn the_fifo_shows_in_iir_and_can_be_cleared() {
+fn fifo_is_reported_in_iir_and_can_be_cleared() {
     let mut uart = Uart::default();
-    assert_eq!(uart.read(IIR), NO_INTERRUPT);
+    assert_eq!(uart.read(IIR), IIR_NONE);
     uart.receive(b"early");
     uart.write(FCR, 1);
-    assert_eq!(uart.read(IIR), 0xc0 | NO_INTERRUPT);
+    assert_eq!(uart.read(IIR), 0xc0 | IIR_NONE);
     uart.write(FCR, 7);
-    assert_eq!((uart.read(LSR), uart.read(IIR)), (0x60, 0xc0 | NO_INTERRUPT));
+    assert_eq!((uart.read(LSR), uart.read(IIR)), (0x60, 0xc0 | IIR_NONE));
     uart.receive(b"x");
     uart.write(FCR, 5);
     assert_eq!(uart.read(DATA), b'x', "clearing the transmit FIFO keeps received data");
@@ -118,7 +118,7 @@ fn the_fifo_shows_in_iir_and_can_be_cleared() {
 #[test]
 fn turning_the_fifo_on_or_off_clears_it() {
     let mut uart = Uart::default();
-    for (fcr, iir) in [(1, 0xc0 | NO_INTERRUPT), (0, NO_INTERRUPT)] {
+    for (fcr, iir) in [(1, 0xc0 | IIR_NONE), (0, IIR_NONE)] {
         uart.receive(b"x");
         uart.write(FCR, fcr);
         assert_eq!((uart.read(LSR), uart.read(IIR)), (0x60, iir));
@@ -128,13 +128,13 @@ fn turning_the_fifo_on_or_off_clears_it() {
 #[test]
 fn loopback_mirrors_data_and_modem_lines() {
     let mut uart = Uart::default();
-    assert_eq!(uart.read(MSR), 0xb0, "carrier, ready, clear to send");
+    assert_eq!(uart.read(MSR), 0xb0, "carrier detect, data set ready and clear to send are set");
     uart.write(MCR, 0x10);
     assert_eq!((uart.write(DATA, b'x'), uart.read(LSR), uart.read(DATA)), (None, 0x61, b'x'));
     // DTR shows as DSR, RTS as CTS, OUT1 as RI, OUT2 as DCD.
-    for (out, shown) in [(1, 0x20), (2, 0x10), (4, 0x40), (8, 0x80), (15, 0xf0)] {
-        uart.write(MCR, 0x10 | out);
-        assert_eq!(uart.read(MSR), shown);
+    for (mcr_bits, msr_bits) in [(1, 0x20), (2, 0x10), (4, 0x40), (8, 0x80), (15, 0xf0)] {
+        uart.write(MCR, 0x10 | mcr_bits);
+        assert_eq!(uart.read(MSR), msr_bits);
     }
     uart.write(MCR, 0xef);
     assert_eq!((uart.read(MCR), uart.read(MSR)), (0x0f, 0xb0), "bits 5 to 7 do not exist");

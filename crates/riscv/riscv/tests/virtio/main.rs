@@ -1,7 +1,7 @@
 //! Tests the virtio devices with a host-side driver, for conformance and for invalid requests. Randomized
 //! tests are in `hostile.rs`.
 
-use crate::world;
+use crate::harness;
 
 mod blk;
 mod button;
@@ -17,16 +17,16 @@ use pollux_riscv::DeviceConfig;
 const DISK: u8 = 0;
 const NET: u8 = 1;
 const RNG: u8 = 2;
-const TERMINAL: u8 = 3;
-const READ_ONLY: u8 = 4;
-const NOTHING: u8 = 7;
+const CONSOLE_SLOT: u8 = 3;
+const READ_ONLY_DISK: u8 = 4;
+const EMPTY_SLOT: u8 = 7;
 const BUTTON: u8 = 8;
 const DISK_SECTORS: u64 = 100_000;
 const MAC: [u8; 6] = [0x52, 0x54, 0, 1, 2, 3];
 
-fn bench() -> world::driver::Bench {
+fn new_fixture() -> harness::driver::BoardFixture {
     let disk = |read_only| DeviceConfig::Block { bytes: DISK_SECTORS * 512, read_only, serial: "a serial".into() };
-    world::driver::Bench::new(vec![
+    harness::driver::BoardFixture::new(vec![
         disk(false),
         DeviceConfig::Net { mac: MAC },
         DeviceConfig::Rng,

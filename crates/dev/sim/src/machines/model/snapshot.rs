@@ -1,16 +1,16 @@
 //! Snapshot format of the model machine: all state except queued outputs. Requests and responses are stored
 //! as network frames.
 
-use super::{Model, Stage, Work};
-use crate::machines::frames::model::{Request, read, reply};
+use super::{DiskStage, ModelMachine, Work};
+use crate::machines::frames::model::{Request, encode_response, parse_response};
 use crate::service::Response;
 use pollux_machine::{CowSnapshot, Inspect};
 use pollux_types::{Clock, ClockRate, Icount, VirtTime};
 
-/// Snapshot bytes that count as one page of the read budget.
+/// Number of snapshot bytes that count as one page for the `max_pages` limit of a read.
 pub(super) const BYTES_PER_PAGE: usize = 64;
 
-impl Model {
+impl ModelMachine {
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let words = [
@@ -26,30 +26,30 @@ impl Model {
             u64::from(self.halted),
             self.last_responses.len() as u64,
             self.work.len() as u64,
-            self.waiting.len() as u64,
+            self.disk_requests.len() as u64,
         ];
         words.iter().for_each(|word| out.extend(word.to_le_bytes()));
         for (client, (seq, answer)) in &self.last_responses {
-            out.extend(reply(*client, *seq, *answer, 0));
+            out.extend(encode_response(*client, *seq, *answer, 0));
         }
         for work in &self.work {
             match work {
                 Work::Begin(request) => {
                     out.push(0);
-                    out.extend(request.frame());
+                    out.extend(request.encode());
                 }
                 Work::Finish(request, answer) => {
                     out.push(1);
-                    out.extend(request.frame());
-                    out.extend(reply(request.client, request.seq, *answer, 0));
+                    out.extend(request.encode());
+                    out.extend(encode_response(request.client, request.seq, *answer, 0));
                 }
                 Work::Tick => out.push(2),
             }
         }
-        for (id, (_, request, stage)) in &self.waiting {
+        for (id, (_, request, stage)) in &self.disk_requests {
             out.extend(id.to_le_bytes());
             out.push(*stage as u8);
-            out.extend(request.frame());
+            out.extend(request.encode());
         }
         out
     }
@@ -72,23 +72,24 @@ impl Model {
             halted: reader.word()? != 0,
             ..Self::default()
         };
-        let [answered, work, waiting] = [reader.word()?, reader.word()?, reader.word()?];
-        for _ in 0..answered {
-            let (client, seq, answer) = reader.answer()?;
+        let [response_count, work_count, disk_request_count] = [reader.word()?, reader.word()?, reader.word()?];
+        for _ in 0..response_count {
+            let (client, seq, answer) = reader.response()?;
             model.last_responses.insert(client, (seq, answer));
         }
-        for _ in 0..work {
+        for _ in 0..work_count {
             model.work.push_back(match reader.byte()? {
                 0 => Work::Begin(reader.request()?),
-                1 => Work::Finish(reader.request()?, reader.answer()?.2),
+                1 => Work::Finish(reader.request()?, reader.response()?.2),
                 _ => Work::Tick,
             });
         }
-        for _ in 0..waiting {
+        for _ in 0..disk_request_count {
             let (id, stage) = (reader.word()?, reader.byte()?);
-            let stage = [Stage::Writing, Stage::Flushing, Stage::Reading].get(usize::from(stage)).copied()?;
+            let stage =
+                [DiskStage::Writing, DiskStage::Flushing, DiskStage::Reading].get(usize::from(stage)).copied()?;
             let request = reader.request()?;
-            model.waiting.insert(id, (stage.disk_request(id, &request), request, stage));
+            model.disk_requests.insert(id, (stage.disk_request(id, &request), request, stage));
         }
         reader.0.is_empty().then_some(model)
     }
@@ -98,8 +99,8 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn take(&mut self, bytes: usize) -> Option<&'a [u8]> {
-        let (taken, reader) = self.0.split_at_checked(bytes)?;
-        self.0 = reader;
+        let (taken, rest) = self.0.split_at_checked(bytes)?;
+        self.0 = rest;
         Some(taken)
     }
 
@@ -115,25 +116,25 @@ impl<'a> Reader<'a> {
         Request::parse(self.take(Request::FRAME_BYTES)?)
     }
 
-    fn answer(&mut self) -> Option<(u64, u64, Response)> {
-        let reply = read(self.take(Request::REPLY_BYTES)?)?;
-        Some((reply.client, reply.seq, reply.answer))
+    fn response(&mut self) -> Option<(u64, u64, Response)> {
+        let reply = parse_response(self.take(Request::REPLY_BYTES)?)?;
+        Some((reply.client, reply.seq, reply.response))
     }
 }
 
-impl CowSnapshot for Model {
+impl CowSnapshot for ModelMachine {
     fn begin_snapshot(&mut self) {
         self.snapshot = Some(self.encode());
     }
 
-    fn compute_snapshot_size(&mut self, _pages_max: usize) -> Option<u64> {
-        Some(self.snapshot.as_ref().map_or(0, |image| image.len() as u64))
+    fn compute_snapshot_size(&mut self, _max_pages: usize) -> Option<u64> {
+        Some(self.snapshot.as_ref().map_or(0, |bytes_left| bytes_left.len() as u64))
     }
 
     fn read_snapshot(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
-        let Some(image) = self.snapshot.as_mut().filter(|image| !image.is_empty()) else { return false };
-        let bytes = image.len().min(max_pages.saturating_mul(BYTES_PER_PAGE));
-        out.extend(image.drain(..bytes));
+        let Some(bytes_left) = self.snapshot.as_mut().filter(|bytes_left| !bytes_left.is_empty()) else { return false };
+        let bytes = bytes_left.len().min(max_pages.saturating_mul(BYTES_PER_PAGE));
+        out.extend(bytes_left.drain(..bytes));
         true
     }
 
@@ -149,19 +150,19 @@ impl CowSnapshot for Model {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machines::NET;
+    use crate::machines::NET_SLOT;
     use crate::service::Op;
     use pollux_machine::{Machine, Replayable};
     use pollux_types::Input;
 
     #[test]
     fn restored_model_behaves_like_original() {
-        let mut machine = Model::new();
+        let mut machine = ModelMachine::new();
         for (client, op) in
-            [(1, Op::Write { key: 0, value: 7 }), (2, Op::Add), (3, Op::Read { key: 0 }), (4, Op::Total)]
+            [(1, Op::Write { key: 0, value: 7 }), (2, Op::Increment), (3, Op::Read { key: 0 }), (4, Op::ReadCounter)]
         {
-            let frame = Request { client, seq: 1, op }.frame();
-            machine.apply(&Input::Packet { slot: NET, frame });
+            let frame = Request { client, seq: 1, op }.encode();
+            machine.apply(&Input::Packet { slot: NET_SLOT, frame });
         }
         for until in (10_000..1_500_000).step_by(10_000) {
             machine.run(Icount(until));
@@ -169,14 +170,14 @@ mod tests {
             let mut snapshot = Vec::new();
             machine.begin_snapshot();
             while machine.read_snapshot(1, &mut snapshot) {}
-            let mut copy = Model::restore(&snapshot).expect("restore the snapshot");
+            let mut copy = ModelMachine::restore(&snapshot).expect("restore the snapshot");
             assert_eq!((copy.digest(), copy.pending_requests()), (machine.digest(), machine.pending_requests()));
-            assert!(Model::restore(&snapshot[1..]).is_none());
-            let ends = [&mut copy, &mut machine.clone()].map(|machine| {
+            assert!(ModelMachine::restore(&snapshot[1..]).is_none());
+            let results = [&mut copy, &mut machine.clone()].map(|machine| {
                 let stop = machine.run(Icount(until + 300_000));
                 (stop, machine.take_output(), machine.digest())
             });
-            assert_eq!(ends[0], ends[1]);
+            assert_eq!(results[0], results[1]);
         }
     }
 }

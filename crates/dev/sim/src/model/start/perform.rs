@@ -1,7 +1,13 @@
-//! Stub implementations of the actions that startup, shutdown and the replicas request.
+//! Stub implementations of the host operations that the handshake, the shutdown logic and the replicas request in the
+//! startup model.
+//!
+//! A *claim* is a process's request to the arbiter (the store's primary-election interface) to become primary for a
+//! generation (failover number). It contains a secret with which the primary and the backup authenticate each other.
 
+use super::state::{
+    ARBITER_ID, ExitReason, Failure, INTRUDER, InFlight, Process, ProcessState, SNAPSHOT_BYTES, StartupState, VM_NAME,
+};
 use super::step::StepOutcome;
-use super::world::{ARBITER, ExitReason, Failure, INTRUDER, Proc, ProcessState, SNAPSHOT_BYTES, Sent, VM, World};
 use crate::fault::peer_of;
 use pollux_arbiter::Arbiter;
 use pollux_protocol::pairing::backup::BUSY_REASON;
@@ -15,75 +21,83 @@ use pollux_types::{Generation, Lsn};
 const UNKNOWN_SECRET: u8 = 0xee;
 
 /// Returns a stub authentication tag that contains the secret, the role and both nonces.
-fn auth_tag(secret: u8, side: u8, handshake: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
-    let mut auth_tag = [secret; 32];
-    auth_tag[1..4].copy_from_slice(&[side, handshake.nonce[0], nonce[0]]);
-    auth_tag
+fn auth_tag(secret: u8, role: u8, identity: &PeerIdentity, nonce: &[u8; 32]) -> [u8; 32] {
+    let mut tag = [secret; 32];
+    tag[1..4].copy_from_slice(&[role, identity.nonce[0], nonce[0]]);
+    tag
 }
 
-impl World {
+impl StartupState {
     /// Performs the next action of a process.
-    pub(super) fn act(&mut self, process: usize, outcome: StepOutcome) {
-        if let ProcessState::Retiring(own) = self.procs[process].state {
-            self.retire(process, own, outcome);
-            return self.terminate(process, ExitReason::Ended);
+    pub(super) fn perform_next_action(&mut self, process: usize, outcome: StepOutcome) {
+        if let ProcessState::Retiring(generation) = self.processes[process].state {
+            self.retire(process, generation, outcome);
+            return self.terminate(process, ExitReason::VmExited);
         }
-        if let Some(generation) = self.procs[process].pending_claim.take() {
-            return self.answer_claim(process, generation, outcome);
+        if let Some(generation) = self.processes[process].pending_claim.take() {
+            return self.resolve_claim(process, generation, outcome);
         }
-        let ProcessState::Starting(start) = &mut self.procs[process].state else { return };
-        let Some(action) = start.poll_action() else { return };
-        let input = if outcome == StepOutcome::Fails {
+        let ProcessState::Starting(pairing) = &mut self.processes[process].state else { return };
+        let Some(action) = pairing.poll_action() else { return };
+        let input = if outcome == StepOutcome::HostFailure {
             Some(PrimaryInput::Failed)
         } else {
-            self.perform(process, action, outcome)
+            self.perform_start_action(process, action, outcome)
         };
-        let at = &mut self.procs[process];
-        if let (ProcessState::Starting(start), Some(input)) = (&mut at.state, input) {
-            start.handle(at.now, input);
+        let process_state = &mut self.processes[process];
+        if let (ProcessState::Starting(pairing), Some(input)) = (&mut process_state.state, input) {
+            pairing.handle(process_state.now, input);
         }
     }
 
-    /// Delivers the arbiter's verdict to a replica.
-    fn answer_claim(&mut self, process: usize, generation: Generation, outcome: StepOutcome) {
-        if matches!(&self.procs[process].state, ProcessState::BackingUp(..))
-            && !generation.0.checked_sub(1).is_some_and(|before| self.ran.contains(&Generation(before)))
+    /// Submits a replica's claim and delivers the result to the replica.
+    fn resolve_claim(&mut self, process: usize, generation: Generation, outcome: StepOutcome) {
+        if matches!(&self.processes[process].state, ProcessState::BackingUp(..))
+            && !generation.0.checked_sub(1).is_some_and(|before| self.ran_generations.contains(&Generation(before)))
         {
             self.failure = Some(Failure::ClaimedUnstartedVm(process));
         }
-        let after = Some(self.procs[process].holder.clone());
-        let claim = self.claim(process, generation, after);
-        let verdict = self.submit_claim(&claim, outcome);
-        let at = &mut self.procs[process];
-        match &mut at.state {
-            ProcessState::Running(primary) => primary.handle_claim_result(at.now, generation, verdict),
-            ProcessState::BackingUp(backup, _) => backup.handle_claim_result(at.now, generation, verdict),
+        let predecessor = Some(self.processes[process].holder.clone());
+        let claim = self.make_claim(process, generation, predecessor);
+        let claim_result = self.submit_claim(&claim, outcome);
+        let process_state = &mut self.processes[process];
+        match &mut process_state.state {
+            ProcessState::Running(primary) => primary.handle_claim_result(process_state.now, generation, claim_result),
+            ProcessState::BackingUp(backup, _) => {
+                backup.handle_claim_result(process_state.now, generation, claim_result)
+            }
             _ => {}
         }
-        self.pump(process);
+        self.drive_replica(process);
     }
 
-    fn perform(&mut self, process: usize, action: PrimaryAction, outcome: StepOutcome) -> Option<PrimaryInput> {
-        let own = self.secret(process);
+    fn perform_start_action(
+        &mut self,
+        process: usize,
+        action: PrimaryAction,
+        outcome: StepOutcome,
+    ) -> Option<PrimaryInput> {
+        let secret = self.secret(process);
         Some(match action {
             PrimaryAction::Connect => self.connect(process),
             PrimaryAction::Claim(generation) => {
-                let claim = self.claim(process, generation, self.procs[process].after.clone());
+                let claim = self.make_claim(process, generation, self.processes[process].predecessor.clone());
                 PrimaryInput::Claimed(self.submit_claim(&claim, outcome))
             }
             PrimaryAction::LabelDisks => PrimaryInput::DisksLabeled,
-            PrimaryAction::GenerateNonce => PrimaryInput::Nonce([own; 32]),
+            PrimaryAction::GenerateNonce => PrimaryInput::Nonce([secret; 32]),
             PrimaryAction::Send(message) => {
                 self.send_to_backup(process, message);
                 return None;
             }
-            PrimaryAction::VerifyProof { identity: handshake, nonce, proof: remote } => {
-                let is_authentic = remote == auth_tag(own, 0, &handshake, &nonce);
-                PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(own, 1, &handshake, &nonce)))
+            PrimaryAction::VerifyProof { identity, nonce, proof: remote } => {
+                let is_authentic = remote == auth_tag(secret, 0, &identity, &nonce);
+                PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(secret, 1, &identity, &nonce)))
             }
             PrimaryAction::SendSnapshot => {
-                (0..SNAPSHOT_BYTES)
-                    .for_each(|at| self.send_to_backup(process, HandshakeMessage::State { offset: at, bytes: 1 }));
+                (0..SNAPSHOT_BYTES).for_each(|offset| {
+                    self.send_to_backup(process, HandshakeMessage::State { offset: offset, bytes: 1 })
+                });
                 self.send_to_backup(process, HandshakeMessage::StateEnd(SNAPSHOT_BYTES));
                 PrimaryInput::Sent
             }
@@ -97,96 +111,96 @@ impl World {
                 PrimaryInput::Retired
             }
             PrimaryAction::Run => {
-                self.run(process);
+                self.run_vm(process);
                 return None;
             }
             PrimaryAction::Abort(reason) => {
-                self.terminate(process, ExitReason::GaveUp(reason));
+                self.terminate(process, ExitReason::StartFailed(reason));
                 return None;
             }
         })
     }
 
     fn connect(&mut self, process: usize) -> PrimaryInput {
-        let Some(to) = self.procs[process].backup else { return PrimaryInput::Failed };
-        let Proc { now, state, .. } = &mut self.procs[to];
+        let Some(to) = self.processes[process].backup else { return PrimaryInput::Failed };
+        let Process { now, state, .. } = &mut self.processes[to];
         let now = *now;
         let is_open = match state {
             ProcessState::Listening(sessions) => {
                 sessions.insert(process, Self::new_session(now));
                 true
             }
-            ProcessState::ExitReason(_) => return PrimaryInput::NotConnected,
+            ProcessState::Exited(_) => return PrimaryInput::NotConnected,
             _ => false,
         };
         self.pipes.insert((process, to), std::collections::VecDeque::new());
         self.pipes.insert((to, process), std::collections::VecDeque::new());
         if !is_open {
-            self.enqueue(to, process, Sent::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
-            self.enqueue(to, process, Sent::Close);
+            self.enqueue(to, process, InFlight::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
+            self.enqueue(to, process, InFlight::Close);
         }
         PrimaryInput::Connected
     }
 
     /// Starts running the VM, with the backup that sent `Ready` if one is configured.
-    fn run(&mut self, process: usize) {
-        let at = &mut self.procs[process];
-        let Some(newest) = self.ledger.latest_claim(VM) else {
+    fn run_vm(&mut self, process: usize) {
+        let process_state = &mut self.processes[process];
+        let Some(newest) = self.arbiter.latest_claim(VM_NAME) else {
             self.failure = Some(Failure::RunsWithoutWin(process));
             return;
         };
         let generation = newest.generation;
-        let primary = match at.backup {
-            Some(to) => Primary::new_protected(Self::settings(), generation, at.now, peer_of(to)),
-            None => Primary::new_unprotected(Self::settings(), generation, at.now, Lsn(1)),
+        let primary = match process_state.backup {
+            Some(to) => Primary::new_protected(Self::protocol_config(), generation, process_state.now, peer_of(to)),
+            None => Primary::new_unprotected(Self::protocol_config(), generation, process_state.now, Lsn(1)),
         };
-        at.state = ProcessState::Running(primary);
-        self.ran.insert(generation);
-        if self.mismatched.contains(&process) {
+        process_state.state = ProcessState::Running(primary);
+        self.ran_generations.insert(generation);
+        if self.mismatched_primaries.contains(&process) {
             self.failure = Some(Failure::MachineMismatch);
         }
     }
 
     fn send_to_backup(&mut self, process: usize, message: HandshakeMessage) {
-        let holder = self.name(process);
-        let holds = self.ledger.latest_claim(VM).is_some_and(|claim| claim.holder == holder);
-        if !holds && matches!(message, HandshakeMessage::Greet(_)) {
+        let holder = self.holder_name(process);
+        let is_holder = self.arbiter.latest_claim(VM_NAME).is_some_and(|claim| claim.holder == holder);
+        if !is_holder && matches!(message, HandshakeMessage::Greet(_)) {
             self.failure = Some(Failure::HandshakeBeforeWin(process));
         }
         if self.foreign_arbiter && !matches!(message, HandshakeMessage::Greet(_)) {
             self.failure = Some(Failure::LeakedToIntruder(message.name().into()));
         }
-        if let Some(to) = self.procs[process].backup {
-            self.enqueue(process, to, Sent::Handshake(message));
+        if let Some(to) = self.processes[process].backup {
+            self.enqueue(process, to, InFlight::Handshake(message));
         }
     }
 
     /// Performs the next action of a backup's handshake with `client`.
-    pub(super) fn serve(&mut self, process: usize, client: usize, outcome: StepOutcome) {
-        let at = &mut self.procs[process];
-        let ProcessState::Listening(sessions) = &mut at.state else { return };
+    pub(super) fn perform_next_session_action(&mut self, process: usize, client: usize, outcome: StepOutcome) {
+        let process_state = &mut self.processes[process];
+        let ProcessState::Listening(sessions) = &mut process_state.state else { return };
         let Some(session) = sessions.get_mut(&client) else { return };
-        let Some(action) = session.start.poll_action() else { return };
+        let Some(action) = session.pairing.poll_action() else { return };
         let input = match (outcome, action) {
-            (StepOutcome::Fails, BackupAction::LookUpClaim(_)) => {
+            (StepOutcome::HostFailure, BackupAction::LookUpClaim(_)) => {
                 Some(BackupInput::ClaimLookedUp(Err("unreachable".into())))
             }
-            (StepOutcome::Fails, BackupAction::Send(_)) => Some(BackupInput::Failed),
-            (StepOutcome::Fails, BackupAction::Abort(_) | BackupAction::StartBackup) => {
+            (StepOutcome::HostFailure, BackupAction::Send(_)) => Some(BackupInput::Failed),
+            (StepOutcome::HostFailure, BackupAction::Abort(_) | BackupAction::StartBackup) => {
                 return self.terminate(process, ExitReason::Crashed);
             }
-            (StepOutcome::Fails, _) => Some(BackupInput::Rejected("this host".into())),
-            (outcome, action) => self.perform_backup(process, client, action, outcome),
+            (StepOutcome::HostFailure, _) => Some(BackupInput::Rejected("this host".into())),
+            (outcome, action) => self.perform_backup_action(process, client, action, outcome),
         };
-        let at = &mut self.procs[process];
-        if let (ProcessState::Listening(sessions), Some(input)) = (&mut at.state, input)
+        let process_state = &mut self.processes[process];
+        if let (ProcessState::Listening(sessions), Some(input)) = (&mut process_state.state, input)
             && let Some(session) = sessions.get_mut(&client)
         {
-            session.start.handle(at.now, input);
+            session.pairing.handle(process_state.now, input);
         }
     }
 
-    fn perform_backup(
+    fn perform_backup_action(
         &mut self,
         process: usize,
         client: usize,
@@ -194,7 +208,7 @@ impl World {
         outcome: StepOutcome,
     ) -> Option<BackupInput> {
         let lookup = match &action {
-            BackupAction::LookUpClaim(handshake) => Some(self.look_up_claim(handshake)),
+            BackupAction::LookUpClaim(identity) => Some(self.look_up_claim(identity)),
             BackupAction::Send(message) => return self.send_to_client(process, client, message.clone()),
             BackupAction::StartBackup => {
                 self.become_backup(process, client);
@@ -206,25 +220,26 @@ impl World {
             }
             _ => None,
         };
-        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return None };
+        let ProcessState::Listening(sessions) = &mut self.processes[process].state else { return None };
         let session = sessions.get_mut(&client)?;
         Some(match action {
-            BackupAction::LookUpClaim(handshake) => {
+            BackupAction::LookUpClaim(identity) => {
                 let (found, secret) = lookup?;
-                (session.handshake, session.secret) = (Some(handshake), secret);
+                (session.identity, session.secret) = (Some(identity), secret);
                 BackupInput::ClaimLookedUp(Ok(found))
             }
-            BackupAction::ComputeProof { identity: handshake, use_claim_secret } => {
+            BackupAction::ComputeProof { identity, use_claim_secret } => {
                 if !use_claim_secret {
                     session.secret = UNKNOWN_SECRET;
                 }
                 let nonce = [client as u8 + 100; 32];
-                BackupInput::ProofComputed { nonce, proof: auth_tag(session.secret, 0, &handshake, &nonce) }
+                BackupInput::ProofComputed { nonce, proof: auth_tag(session.secret, 0, &identity, &nonce) }
             }
             BackupAction::VerifyProof(remote) => {
                 let nonce = [client as u8 + 100; 32];
-                let local = session.handshake.as_ref().map(|handshake| auth_tag(session.secret, 1, handshake, &nonce));
-                BackupInput::ProofVerified(local == Some(remote))
+                let expected_proof =
+                    session.identity.as_ref().map(|identity| auth_tag(session.secret, 1, identity, &nonce));
+                BackupInput::ProofVerified(expected_proof == Some(remote))
             }
             BackupAction::RequestAdmission => {
                 session.awaits_admission = true;
@@ -234,14 +249,14 @@ impl World {
             BackupAction::CheckCapacity(_) => BackupInput::CapacityChecked(Ok(())),
             BackupAction::StoreChunk => return None,
             BackupAction::Build => {
-                session.equal = outcome != StepOutcome::BitFlip;
+                session.machine_matches = outcome != StepOutcome::BitFlip;
                 BackupInput::Built { ram_bytes: 1, read_only: Vec::new() }
             }
             BackupAction::AttachDevices => {
                 session.attached = true;
                 BackupInput::DevicesAttached
             }
-            BackupAction::ComputeDigest => BackupInput::DigestComputed(Self::digest(session.equal)),
+            BackupAction::ComputeDigest => BackupInput::DigestComputed(Self::digest(session.machine_matches)),
             BackupAction::Send(_) | BackupAction::ApplyResync | BackupAction::StartBackup | BackupAction::Abort(_) => {
                 return None;
             }
@@ -249,57 +264,64 @@ impl World {
     }
 
     /// Returns the claim at the backup's arbiter, and its secret.
-    fn look_up_claim(&mut self, handshake: &PeerIdentity) -> (ClaimLookup, u8) {
-        let Ok(held) = self.ledger.get_claim(VM, handshake.generation);
-        let Ok(next) = self.ledger.get_claim(VM, handshake.generation.next());
-        let held = held.filter(|claim| !claim.is_tombstone());
+    fn look_up_claim(&mut self, identity: &PeerIdentity) -> (ClaimLookup, u8) {
+        let Ok(claim_record) = self.arbiter.get_claim(VM_NAME, identity.generation);
+        let Ok(next_claim) = self.arbiter.get_claim(VM_NAME, identity.generation.next());
+        let claim_record = claim_record.filter(|claim| !claim.is_tombstone());
         // A different arbiter can hold a claim with the same names, but its secret differs.
-        let arbiter = if self.foreign_arbiter { [9; 16] } else { ARBITER };
-        let secret = held.as_ref().map_or(UNKNOWN_SECRET, |claim| claim.secret.0[0]);
+        let arbiter = if self.foreign_arbiter { [9; 16] } else { ARBITER_ID };
+        let secret = claim_record.as_ref().map_or(UNKNOWN_SECRET, |claim| claim.secret.0[0]);
         let secret = if self.foreign_arbiter { UNKNOWN_SECRET } else { secret };
-        (ClaimLookup { arbiter, holder: held.map(|claim| claim.holder), is_superseded: next.is_some() }, secret)
+        (
+            ClaimLookup {
+                arbiter,
+                holder: claim_record.map(|claim| claim.holder),
+                is_superseded: next_claim.is_some(),
+            },
+            secret,
+        )
     }
 
     fn send_to_client(&mut self, process: usize, client: usize, message: HandshakeMessage) -> Option<BackupInput> {
-        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return None };
+        let ProcessState::Listening(sessions) = &mut self.processes[process].state else { return None };
         let session = sessions.get(&client)?;
         let is_ready = matches!(message, HandshakeMessage::Ready(_));
         if is_ready && !session.attached {
             self.failure = Some(Failure::ReadyTooEarly);
         }
-        if is_ready && !session.equal {
-            self.mismatched.insert(client);
+        if is_ready && !session.machine_matches {
+            self.mismatched_primaries.insert(client);
         }
         let is_intruder = client == INTRUDER || self.foreign_arbiter;
         if is_intruder && !matches!(message, HandshakeMessage::Challenge { .. }) {
             self.failure = Some(Failure::LeakedToIntruder(message.name().into()));
         }
-        self.enqueue(process, client, Sent::Handshake(message));
+        self.enqueue(process, client, InFlight::Handshake(message));
         is_ready.then_some(BackupInput::Sent)
     }
 
     fn become_backup(&mut self, process: usize, client: usize) {
-        let holder_name = self.procs.get(client).map(|_| self.name(client)).unwrap_or_default();
-        let at = &mut self.procs[process];
-        let ProcessState::Listening(sessions) = &mut at.state else { return };
-        let generation = sessions.get(&client).and_then(|session| session.handshake.as_ref());
-        let generation = generation.map_or(Generation(0), |handshake| handshake.generation);
+        let holder_name = self.processes.get(client).map(|_| self.holder_name(client)).unwrap_or_default();
+        let process_state = &mut self.processes[process];
+        let ProcessState::Listening(sessions) = &mut process_state.state else { return };
+        let generation = sessions.get(&client).and_then(|session| session.identity.as_ref());
+        let generation = generation.map_or(Generation(0), |identity| identity.generation);
         let others: Vec<_> = sessions.keys().copied().filter(|other| *other != client).collect();
-        let backup = Backup::new(Self::settings(), generation, at.now, peer_of(client));
-        at.state = ProcessState::BackingUp(backup, client);
-        at.holder = holder_name;
-        at.backup = Some(client);
+        let backup = Backup::new(Self::protocol_config(), generation, process_state.now, peer_of(client));
+        process_state.state = ProcessState::BackingUp(backup, client);
+        process_state.holder = holder_name;
+        process_state.backup = Some(client);
         for other in others {
-            self.enqueue(process, other, Sent::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
-            self.enqueue(process, other, Sent::Close);
+            self.enqueue(process, other, InFlight::Handshake(HandshakeMessage::Refuse(BUSY_REASON.into())));
+            self.enqueue(process, other, InFlight::Close);
         }
     }
 
     fn disconnect(&mut self, process: usize, client: usize) {
-        if let ProcessState::Listening(sessions) = &mut self.procs[process].state {
+        if let ProcessState::Listening(sessions) = &mut self.processes[process].state {
             sessions.remove(&client);
         }
-        self.enqueue(process, client, Sent::Close);
+        self.enqueue(process, client, InFlight::Close);
         self.intruder_disconnected |= client == INTRUDER;
         if let Some(pipe) = self.pipes.get_mut(&(client, process)) {
             pipe.clear();

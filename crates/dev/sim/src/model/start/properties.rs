@@ -1,7 +1,10 @@
 //! Safety and liveness properties of the startup model.
+//!
+//! A process becomes the primary by winning a claim for a generation (failover number) in the store. When the VM stops,
+//! the process writes a tombstone after that generation, so that the VM may be started again.
 
-use super::step::{Action, backup_is_waiting, is_running, primary_is_waiting};
-use super::world::{ExitReason, Failure, ProcessState, VM, World};
+use super::state::{ExitReason, Failure, ProcessState, StartupState, VM_NAME};
+use super::step::{Action, backup_is_waiting, is_primary, primary_is_waiting};
 use pollux_arbiter::Claim;
 use pollux_protocol::Role;
 use pollux_types::Generation;
@@ -11,9 +14,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// connecting.
 const MAX_RECOVERY_STEPS: usize = 3_000;
 
-impl World {
+impl StartupState {
     /// Records the safety violation in this state, if any.
-    pub(super) fn check(&mut self) {
+    pub(super) fn check_safety(&mut self) {
         if self.failure.is_none() {
             self.failure = self.find_violation();
         }
@@ -21,31 +24,31 @@ impl World {
 
     fn claim_for(&self, generation: Generation) -> Option<Claim> {
         use pollux_arbiter::Arbiter;
-        let Ok(claim) = self.ledger.clone().get_claim(VM, generation);
+        let Ok(claim) = self.arbiter.clone().get_claim(VM_NAME, generation);
         claim
     }
 
     fn find_violation(&self) -> Option<Failure> {
-        let newest = self.ledger.latest_claim(VM);
-        for (process, state) in self.procs.iter().enumerate() {
-            let ProcessState::Running(primary) = &state.state else { continue };
-            let report = primary.status();
-            let own = report.generation;
-            if !is_running(primary) {
+        let newest = self.arbiter.latest_claim(VM_NAME);
+        for (process, process_state) in self.processes.iter().enumerate() {
+            let ProcessState::Running(primary) = &process_state.state else { continue };
+            let status = primary.status();
+            let generation = status.generation;
+            if !is_primary(primary) {
                 continue;
             }
-            if self.claim_for(own).is_none_or(|claim| claim.holder != self.name(process)) {
+            if self.claim_for(generation).is_none_or(|claim| claim.holder != self.holder_name(process)) {
                 return Some(Failure::RunsWithoutWin(process));
             }
-            if report.role == Role::Unprotected && newest.is_some_and(|newest| newest.generation > own) {
+            if status.role == Role::Unprotected && newest.is_some_and(|newest| newest.generation > generation) {
                 return Some(Failure::SplitBrain(process));
             }
         }
-        // An end marker may follow only a generation in which the VM exited or never ran.
-        let ran = self.ran.iter().filter(|own| !self.ended.contains(own));
-        for own in ran {
-            if self.claim_for(own.next()).is_some_and(|claim| claim.is_tombstone()) {
-                return Some(Failure::RetiredForeignGeneration(*own));
+        // A tombstone may follow only a generation in which the VM exited or never ran.
+        let ran = self.ran_generations.iter().filter(|generation| !self.ended_generations.contains(generation));
+        for generation in ran {
+            if self.claim_for(generation.next()).is_some_and(|claim| claim.is_tombstone()) {
+                return Some(Failure::RetiredForeignGeneration(*generation));
             }
         }
         self.find_wait_without_deadline().map(Failure::WaitsWithoutDeadline)
@@ -53,71 +56,75 @@ impl World {
 
     /// Returns a process that waits for its peer without a deadline.
     fn find_wait_without_deadline(&self) -> Option<usize> {
-        self.procs.iter().position(|state| match &state.state {
-            ProcessState::Starting(start) => {
-                !start.is_finished() && !primary_is_waiting(start) && start.clone().poll_action().is_none()
+        self.processes.iter().position(|process_state| match &process_state.state {
+            ProcessState::Starting(pairing) => {
+                !pairing.is_finished() && !primary_is_waiting(pairing) && pairing.clone().poll_action().is_none()
             }
             ProcessState::Listening(sessions) => sessions.values().any(|session| {
-                let idle = session.start.clone().poll_action().is_none();
-                idle && !session.awaits_admission && !session.start.is_finished() && !backup_is_waiting(&session.start)
+                let idle = session.pairing.clone().poll_action().is_none();
+                idle && !session.awaits_admission
+                    && !session.pairing.is_finished()
+                    && !backup_is_waiting(&session.pairing)
             }),
             _ => false,
         })
     }
 
     /// Checks that the state recovers without further faults.
-    pub fn recovers(&self) -> Result<(), Failure> {
+    pub fn check_recovery(&self) -> Result<(), Failure> {
         if self.failure.is_some() {
             return Ok(());
         }
         let result = catch_unwind(AssertUnwindSafe(|| self.run_without_faults()));
-        result.unwrap_or_else(|_| Err(Failure::Panicked("without faults".into())))
+        result.unwrap_or_else(|_| Err(Failure::Panicked("panic during the fault-free continuation".into())))
     }
 
     fn run_without_faults(&self) -> Result<(), Failure> {
-        let mut world = self.clone();
+        let mut continuation = self.clone();
         for _ in 0..MAX_RECOVERY_STEPS {
-            let mut next = Vec::new();
-            world.fault_free_actions(&mut next);
-            if next.is_empty() {
-                world.deadlines(&mut next);
+            let mut actions = Vec::new();
+            continuation.fault_free_actions(&mut actions);
+            if actions.is_empty() {
+                continuation.timeout_actions(&mut actions);
             }
-            let Some(action) = next.first() else { return world.check_final_state() };
-            world.apply_action(*action);
-            world.check();
-            if let Some(failure) = world.failure {
+            let Some(action) = actions.first() else { return continuation.check_final_state() };
+            continuation.apply_action(*action);
+            continuation.check_safety();
+            if let Some(failure) = continuation.failure {
                 return Err(failure);
             }
         }
-        let starts = |side: &ProcessState| matches!(side, ProcessState::Starting(_));
-        Err(Failure::Stuck(world.states().position(starts).unwrap_or(0)))
+        let is_starting = |activity: &ProcessState| matches!(activity, ProcessState::Starting(_));
+        Err(Failure::Stuck(continuation.process_states().position(is_starting).unwrap_or(0)))
     }
 
     /// Appends the timeouts of starting processes and of replicas that retry a claim.
-    fn deadlines(&self, next: &mut Vec<Action>) {
-        for (process, state) in self.procs.iter().enumerate() {
-            let claims = match &state.state {
+    fn timeout_actions(&self, actions: &mut Vec<Action>) {
+        for (process, process_state) in self.processes.iter().enumerate() {
+            let has_timeout = match &process_state.state {
                 ProcessState::Running(primary) => primary.status().role == Role::Claiming,
                 ProcessState::BackingUp(backup, _) => backup.status().role == Role::Claiming,
                 _ => true,
             };
-            if claims {
-                self.ticks(process, next);
+            if has_timeout {
+                self.tick_actions(process, actions);
             }
         }
     }
 
-    /// Checks that a shutdown or failed start leaves the VM restartable, unless the holder is still running,
-    /// crashed or could not reach the arbiter.
+    /// Checks that a shutdown or failed start leaves the VM restartable, unless the primary is still running, crashed
+    /// or could not reach the store.
     fn check_final_state(&self) -> Result<(), Failure> {
-        let Some(newest) = self.ledger.latest_claim(VM).filter(|claim| !claim.is_tombstone()) else { return Ok(()) };
-        let exited_holder = self.procs.iter().enumerate().find(|(process, state)| {
+        let Some(newest) = self.arbiter.latest_claim(VM_NAME).filter(|claim| !claim.is_tombstone()) else {
+            return Ok(());
+        };
+        let exited_holder = self.processes.iter().enumerate().find(|(process, process_state)| {
             let has_exited = matches!(
-                &state.state,
-                ProcessState::ExitReason(ExitReason::GaveUp(_) | ExitReason::Ended | ExitReason::Held)
+                &process_state.state,
+                ProcessState::Exited(ExitReason::StartFailed(_) | ExitReason::VmExited | ExitReason::AlreadyRunning)
             );
-            has_exited && !state.retire_failed && self.name(*process) == newest.holder
+            has_exited && !process_state.retire_failed && self.holder_name(*process) == newest.holder
         });
-        exited_holder.map_or(Ok(()), |_| Err(Failure::NotFree(newest.holder.clone())))
+        exited_holder.map_or(Ok(()), |_| Err(Failure::NotRestartable(newest.holder.clone())))
     }
 }

@@ -1,6 +1,9 @@
 //! Enumerates and applies the actions and faults of the startup model.
+//!
+//! A *claim* is a process's request to the arbiter (the store's primary-election interface) to become primary for a
+//! generation (failover number).
 
-use super::world::{ARBITER, ExitReason, INTRUDER, ProcessState, Sent, VM, World};
+use super::state::{ARBITER_ID, ExitReason, INTRUDER, InFlight, ProcessState, StartupState, VM_NAME};
 use crate::fault::peer_of;
 use pollux_arbiter::{Arbiter, Claim, Decision};
 use pollux_protocol::pairing::{
@@ -17,12 +20,12 @@ pub enum StepOutcome {
     /// The action succeeds.
     Success,
     /// The host operation fails.
-    Fails,
+    HostFailure,
     /// The arbiter is unreachable.
     Unreachable,
-    /// The arbiter decides, but its verdict is lost.
-    VerdictLost,
-    /// The machine is built with a flipped bit.
+    /// The arbiter decides, but its response is lost.
+    ResponseLost,
+    /// The backup's machine is restored with a flipped bit.
     BitFlip,
 }
 
@@ -30,9 +33,9 @@ pub enum StepOutcome {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Action {
     /// A process performs its next action.
-    Act(usize, StepOutcome),
+    Step(usize, StepOutcome),
     /// A backup performs the next action of its handshake with a client.
-    Serve(usize, usize, StepOutcome),
+    StepSession(usize, usize, StepOutcome),
     /// A backup admits a client or rejects it as busy.
     Admit(usize, usize),
     /// A message from the first process reaches the second.
@@ -49,7 +52,7 @@ pub enum Action {
     Crash(usize),
     /// The link between two processes fails.
     Cut(usize, usize),
-    /// An intruder sends the message with this index.
+    /// An unauthenticated peer sends the message with this index.
     Intruder(u8),
     /// A process is started again.
     Start(usize),
@@ -58,58 +61,60 @@ pub enum Action {
 /// Number of different messages that an intruder can send.
 const INTRUDER_MESSAGE_KINDS: u8 = 4;
 
-impl World {
+impl StartupState {
     /// Appends all enabled actions to `actions`.
     pub fn actions(&self, actions: &mut Vec<Action>) {
         self.fault_free_actions(actions);
         let fault_free = actions.clone();
         for action in fault_free {
             let outcomes: &[StepOutcome] = match action {
-                Action::Act(process, _) if self.contacts_arbiter(process) => {
-                    &[StepOutcome::Unreachable, StepOutcome::VerdictLost]
+                Action::Step(process, _) if self.contacts_arbiter(process) => {
+                    &[StepOutcome::Unreachable, StepOutcome::ResponseLost]
                 }
-                Action::Act(..) | Action::Serve(..) => &[StepOutcome::Fails, StepOutcome::BitFlip],
+                Action::Step(..) | Action::StepSession(..) => &[StepOutcome::HostFailure, StepOutcome::BitFlip],
                 _ => &[],
             };
             for outcome in outcomes {
-                let left = match outcome {
-                    StepOutcome::Unreachable | StepOutcome::VerdictLost => self.budget.unreachable,
-                    StepOutcome::BitFlip if matches!(action, Action::Serve(..)) => self.budget.bit_flips,
-                    StepOutcome::Fails => self.budget.faults,
+                let budget_left = match outcome {
+                    StepOutcome::Unreachable | StepOutcome::ResponseLost => self.budget.arbiter_failures,
+                    StepOutcome::BitFlip if matches!(action, Action::StepSession(..)) => self.budget.bit_flips,
+                    StepOutcome::HostFailure => self.budget.host_failures,
                     StepOutcome::Success | StepOutcome::BitFlip => 0,
                 };
                 match action {
-                    Action::Act(process, _) if left > 0 => actions.push(Action::Act(process, *outcome)),
-                    Action::Serve(process, client, _) if left > 0 => {
-                        actions.push(Action::Serve(process, client, *outcome));
+                    Action::Step(process, _) if budget_left > 0 => actions.push(Action::Step(process, *outcome)),
+                    Action::StepSession(process, client, _) if budget_left > 0 => {
+                        actions.push(Action::StepSession(process, client, *outcome));
                     }
                     _ => {}
                 }
             }
         }
-        self.faults(actions);
+        self.fault_actions(actions);
     }
 
-    fn faults(&self, actions: &mut Vec<Action>) {
-        for (process, state) in self.procs.iter().enumerate() {
-            let is_up = !matches!(state.state, ProcessState::ExitReason(_));
+    fn fault_actions(&self, actions: &mut Vec<Action>) {
+        for (process, process_state) in self.processes.iter().enumerate() {
+            let is_up = !matches!(process_state.state, ProcessState::Exited(_));
             if is_up && self.budget.crashes > 0 {
                 actions.push(Action::Crash(process));
             }
-            if self.budget.stops > 0 && matches!(state.state, ProcessState::Starting(_) | ProcessState::Listening(_)) {
+            if self.budget.stops > 0
+                && matches!(process_state.state, ProcessState::Starting(_) | ProcessState::Listening(_))
+            {
                 actions.push(Action::Stop(process));
             }
             if self.budget.ticks > 0 {
-                self.ticks(process, actions);
+                self.tick_actions(process, actions);
             }
             // Includes a primary with a pending claim, which may have won without knowing it.
-            let asks = |primary: &Primary| primary.status().role == Role::Claiming;
-            let ends = matches!(&state.state, ProcessState::Running(primary) if is_running(primary) || asks(primary));
-            let ends = ends && state.pending_claim.is_none();
-            if ends && self.budget.power_offs > 0 {
+            let is_claiming = |primary: &Primary| primary.status().role == Role::Claiming;
+            let can_power_off = matches!(&process_state.state, ProcessState::Running(primary) if is_primary(primary) || is_claiming(primary));
+            let can_power_off = can_power_off && process_state.pending_claim.is_none();
+            if can_power_off && self.budget.power_offs > 0 {
                 actions.push(Action::PowerOff(process));
             }
-            if !is_up && !state.is_backup && self.budget.starts > 0 {
+            if !is_up && !process_state.is_backup && self.budget.starts > 0 {
                 actions.push(Action::Start(process));
             }
         }
@@ -122,15 +127,15 @@ impl World {
         }
     }
 
-    pub(super) fn ticks(&self, process: usize, actions: &mut Vec<Action>) {
-        match &self.procs[process].state {
-            ProcessState::Starting(start) if primary_is_waiting(start) => actions.push(Action::Tick(process)),
+    pub(super) fn tick_actions(&self, process: usize, actions: &mut Vec<Action>) {
+        match &self.processes[process].state {
+            ProcessState::Starting(pairing) if primary_is_waiting(pairing) => actions.push(Action::Tick(process)),
             ProcessState::Running(_) | ProcessState::BackingUp(..) => actions.push(Action::Tick(process)),
             ProcessState::Listening(sessions) => actions.extend(
                 sessions
                     .iter()
-                    .filter(|(_, v)| backup_is_waiting(&v.start))
-                    .map(|(i, _)| Action::TickSession(process, *i)),
+                    .filter(|(_, session)| backup_is_waiting(&session.pairing))
+                    .map(|(client, _)| Action::TickSession(process, *client)),
             ),
             _ => {}
         }
@@ -138,21 +143,21 @@ impl World {
 
     /// Appends the enabled actions other than faults and timeouts.
     pub(super) fn fault_free_actions(&self, actions: &mut Vec<Action>) {
-        for (process, state) in self.procs.iter().enumerate() {
-            match &state.state {
-                ProcessState::Starting(start) if start.clone().poll_action().is_some() => {
-                    actions.push(Action::Act(process, StepOutcome::Success));
+        for (process, process_state) in self.processes.iter().enumerate() {
+            match &process_state.state {
+                ProcessState::Starting(pairing) if pairing.clone().poll_action().is_some() => {
+                    actions.push(Action::Step(process, StepOutcome::Success));
                 }
-                ProcessState::Retiring(_) => actions.push(Action::Act(process, StepOutcome::Success)),
-                ProcessState::Running(_) | ProcessState::BackingUp(..) if state.pending_claim.is_some() => {
-                    actions.push(Action::Act(process, StepOutcome::Success));
+                ProcessState::Retiring(_) => actions.push(Action::Step(process, StepOutcome::Success)),
+                ProcessState::Running(_) | ProcessState::BackingUp(..) if process_state.pending_claim.is_some() => {
+                    actions.push(Action::Step(process, StepOutcome::Success));
                 }
                 ProcessState::Listening(sessions) => {
                     for (client, session) in sessions {
                         if session.awaits_admission {
                             actions.push(Action::Admit(process, *client));
-                        } else if session.start.clone().poll_action().is_some() {
-                            actions.push(Action::Serve(process, *client, StepOutcome::Success));
+                        } else if session.pairing.clone().poll_action().is_some() {
+                            actions.push(Action::StepSession(process, *client, StepOutcome::Success));
                         }
                     }
                 }
@@ -166,10 +171,10 @@ impl World {
 
     /// Returns whether `to` is reading. A handshake reads only while it waits for its peer.
     fn is_receiving(&self, from: usize, to: usize) -> bool {
-        match self.procs.get(to).map(|state| &state.state) {
-            Some(ProcessState::Starting(start)) => primary_is_waiting(start),
+        match self.processes.get(to).map(|process_state| &process_state.state) {
+            Some(ProcessState::Starting(pairing)) => primary_is_waiting(pairing),
             Some(ProcessState::Listening(sessions)) => {
-                sessions.get(&from).is_some_and(|session| backup_is_waiting(&session.start))
+                sessions.get(&from).is_some_and(|session| backup_is_waiting(&session.pairing))
             }
             Some(_) => true,
             None => true,
@@ -179,9 +184,9 @@ impl World {
     /// Returns whether the next action of the process is an arbiter request.
     fn contacts_arbiter(&self, process: usize) -> bool {
         use pollux_protocol::pairing::PrimaryAction;
-        match &self.procs[process].state {
-            ProcessState::Starting(start) => {
-                matches!(start.clone().poll_action(), Some(PrimaryAction::Claim(_) | PrimaryAction::Retire(_)))
+        match &self.processes[process].state {
+            ProcessState::Starting(pairing) => {
+                matches!(pairing.clone().poll_action(), Some(PrimaryAction::Claim(_) | PrimaryAction::Retire(_)))
             }
             ProcessState::Retiring(_) => true,
             ProcessState::Running(_) | ProcessState::BackingUp(..) => true,
@@ -192,13 +197,13 @@ impl World {
     /// Applies `action`.
     pub fn apply_action(&mut self, action: Action) {
         match action {
-            Action::Act(process, outcome) => {
+            Action::Step(process, outcome) => {
                 self.charge_budget(outcome);
-                self.act(process, outcome);
+                self.perform_next_action(process, outcome);
             }
-            Action::Serve(process, client, outcome) => {
+            Action::StepSession(process, client, outcome) => {
                 self.charge_budget(outcome);
-                self.serve(process, client, outcome);
+                self.perform_next_session_action(process, client, outcome);
             }
             Action::Admit(process, client) => self.admit(process, client),
             Action::Deliver(from, to) => self.deliver(from, to),
@@ -224,18 +229,18 @@ impl World {
             }
             Action::Cut(a, b) => {
                 self.budget.cuts -= 1;
-                self.pipes.insert((a, b), VecDeque::from([Sent::Close]));
-                self.pipes.insert((b, a), VecDeque::from([Sent::Close]));
+                self.pipes.insert((a, b), VecDeque::from([InFlight::Close]));
+                self.pipes.insert((b, a), VecDeque::from([InFlight::Close]));
             }
-            Action::Intruder(word) => {
+            Action::Intruder(message_index) => {
                 self.budget.intruder_messages -= 1;
-                self.send_as_intruder(word);
+                self.send_as_intruder(message_index);
             }
             Action::Start(process) => {
                 self.budget.starts -= 1;
-                self.procs[process].boot += 1;
+                self.processes[process].incarnation += 1;
                 self.pipes.retain(|(a, b), _| *a != process && *b != process);
-                self.start(process);
+                self.spawn_primary(process);
             }
         }
     }
@@ -243,28 +248,28 @@ impl World {
     fn charge_budget(&mut self, outcome: StepOutcome) {
         match outcome {
             StepOutcome::Success => {}
-            StepOutcome::Fails => self.budget.faults -= 1,
-            StepOutcome::Unreachable | StepOutcome::VerdictLost => self.budget.unreachable -= 1,
+            StepOutcome::HostFailure => self.budget.host_failures -= 1,
+            StepOutcome::Unreachable | StepOutcome::ResponseLost => self.budget.arbiter_failures -= 1,
             StepOutcome::BitFlip => self.budget.bit_flips -= 1,
         }
     }
 
     /// Terminates a process. Its sent messages still arrive, followed by a close.
     pub(super) fn terminate(&mut self, process: usize, reason: ExitReason) {
-        self.procs[process].state = ProcessState::ExitReason(reason);
-        self.procs[process].pending_claim = None;
+        self.processes[process].state = ProcessState::Exited(reason);
+        self.processes[process].pending_claim = None;
         for ((from, to), pipe) in &mut self.pipes {
             if *from == process {
-                pipe.push_back(Sent::Close);
+                pipe.push_back(InFlight::Close);
             } else if *to == process {
                 pipe.clear();
             }
         }
     }
 
-    pub(super) fn enqueue(&mut self, from: usize, to: usize, message: Sent) {
+    pub(super) fn enqueue(&mut self, from: usize, to: usize, message: InFlight) {
         if let Some(pipe) = self.pipes.get_mut(&(from, to))
-            && pipe.back() != Some(&Sent::Close)
+            && pipe.back() != Some(&InFlight::Close)
         {
             pipe.push_back(message);
         }
@@ -272,82 +277,82 @@ impl World {
 
     fn deliver(&mut self, from: usize, to: usize) {
         let Some(message) = self.pipes.get_mut(&(from, to)).and_then(VecDeque::pop_front) else { return };
-        if message == Sent::Close {
+        if message == InFlight::Close {
             self.pipes.remove(&(from, to));
         }
-        let Some(state) = self.procs.get_mut(to) else { return };
-        let now = state.now;
-        match (&mut state.state, message) {
-            (ProcessState::Starting(start), message) => start.handle(
+        let Some(process_state) = self.processes.get_mut(to) else { return };
+        let now = process_state.now;
+        match (&mut process_state.state, message) {
+            (ProcessState::Starting(pairing), message) => pairing.handle(
                 now,
                 match message {
-                    Sent::Handshake(word) => PrimaryInput::Received(word),
-                    Sent::Message(_) => PrimaryInput::Received(HandshakeMessage::Other("message")),
-                    Sent::Close => PrimaryInput::Failed,
+                    InFlight::Handshake(handshake_message) => PrimaryInput::Received(handshake_message),
+                    InFlight::Message(_) => PrimaryInput::Received(HandshakeMessage::Other("message")),
+                    InFlight::Close => PrimaryInput::Failed,
                 },
             ),
             (ProcessState::Listening(sessions), message) => {
                 if let Some(session) = sessions.get_mut(&from) {
-                    session.start.handle(
+                    session.pairing.handle(
                         now,
                         match message {
-                            Sent::Handshake(word) => BackupInput::Received(word),
-                            Sent::Message(_) => BackupInput::Received(HandshakeMessage::Other("message")),
-                            Sent::Close => BackupInput::Failed,
+                            InFlight::Handshake(handshake_message) => BackupInput::Received(handshake_message),
+                            InFlight::Message(_) => BackupInput::Received(HandshakeMessage::Other("message")),
+                            InFlight::Close => BackupInput::Failed,
                         },
                     );
                 }
             }
-            (ProcessState::Running(primary), Sent::Message(message)) => {
+            (ProcessState::Running(primary), InFlight::Message(message)) => {
                 primary.handle_message(now, peer_of(from), message)
             }
             (ProcessState::Running(primary), _) => primary.handle_link_lost(now, peer_of(from)),
-            (ProcessState::BackingUp(backup, peer), Sent::Message(message)) if *peer == from => {
+            (ProcessState::BackingUp(backup, peer), InFlight::Message(message)) if *peer == from => {
                 backup.handle_message(now, peer_of(from), message);
             }
             (ProcessState::BackingUp(backup, peer), _) if *peer == from => backup.handle_link_lost(now, peer_of(from)),
             _ => {}
         }
-        self.pump(to);
+        self.drive_replica(to);
     }
 
     fn tick(&mut self, process: usize) {
-        let state = &mut self.procs[process];
-        match &mut state.state {
-            ProcessState::Starting(start) => {
-                state.now = start.deadline().unwrap_or(state.now);
-                start.handle(state.now, PrimaryInput::Tick);
+        let process_state = &mut self.processes[process];
+        match &mut process_state.state {
+            ProcessState::Starting(pairing) => {
+                process_state.now = pairing.deadline().unwrap_or(process_state.now);
+                pairing.handle(process_state.now, PrimaryInput::Tick);
             }
             ProcessState::Running(primary) => {
-                state.now = HostTime(state.now.0 + 1);
-                primary.handle_tick(state.now);
+                process_state.now = HostTime(process_state.now.0 + 1);
+                primary.handle_tick(process_state.now);
             }
             ProcessState::BackingUp(backup, _) => {
-                state.now = HostTime(state.now.0 + 1);
-                backup.handle_tick(state.now);
+                process_state.now = HostTime(process_state.now.0 + 1);
+                backup.handle_tick(process_state.now);
             }
             _ => {}
         }
-        self.pump(process);
+        self.drive_replica(process);
     }
 
     fn tick_session(&mut self, process: usize, client: usize) {
-        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return };
+        let ProcessState::Listening(sessions) = &mut self.processes[process].state else { return };
         if let Some(session) = sessions.get_mut(&client) {
-            // Each session has its own thread and an independent clock.
-            let now = session.start.deadline().unwrap_or_default();
-            session.start.handle(now, BackupInput::Tick);
+            // In production each session has its own thread, so sessions time out independently.
+            let now = session.pairing.deadline().unwrap_or_default();
+            session.pairing.handle(now, BackupInput::Tick);
         }
     }
 
     fn stop(&mut self, process: usize) {
-        let state = &mut self.procs[process];
-        match &mut state.state {
-            ProcessState::Starting(start) => start.handle(state.now, PrimaryInput::Stop),
+        let process_state = &mut self.processes[process];
+        match &mut process_state.state {
+            ProcessState::Starting(pairing) => pairing.handle(process_state.now, PrimaryInput::Stop),
             ProcessState::Listening(sessions) => {
                 sessions.values_mut().for_each(|session| {
                     session.awaits_admission = false;
-                    session.start.handle(state.now, BackupInput::Stop);
+                    session.pairing.handle(process_state.now, BackupInput::Stop);
                 });
             }
             _ => {}
@@ -355,53 +360,53 @@ impl World {
     }
 
     fn admit(&mut self, process: usize, client: usize) {
-        let now = self.procs[process].now;
-        let ProcessState::Listening(sessions) = &mut self.procs[process].state else { return };
-        let taken = sessions.iter().any(|(other, session)| *other != client && is_admitted(session));
+        let now = self.processes[process].now;
+        let ProcessState::Listening(sessions) = &mut self.processes[process].state else { return };
+        let has_other_client = sessions.iter().any(|(other, session)| *other != client && is_admitted(session));
         if let Some(session) = sessions.get_mut(&client) {
-            (session.awaits_admission, session.admitted) = (false, !taken);
-            session.start.handle(now, if taken { BackupInput::Busy } else { BackupInput::Admitted });
+            (session.awaits_admission, session.admitted) = (false, !has_other_client);
+            session.pairing.handle(now, if has_other_client { BackupInput::Busy } else { BackupInput::Admitted });
         }
     }
 
     /// Powers the VM off, notifying first the backup and then the arbiter.
     fn power_off(&mut self, process: usize) {
-        let state = &mut self.procs[process];
-        let ProcessState::Running(primary) = &mut state.state else { return };
-        let own = primary.status().generation;
+        let process_state = &mut self.processes[process];
+        let ProcessState::Running(primary) = &mut process_state.state else { return };
+        let generation = primary.status().generation;
         primary.queue_goodbye();
-        self.ended.insert(own);
-        self.pump_messages(process);
-        let part = ReplicaRole::Active;
-        match generation_to_retire(part, ExitKind::Clean, own) {
-            Some(own) => self.procs[process].state = ProcessState::Retiring(own),
-            None => self.terminate(process, ExitReason::Ended),
+        self.ended_generations.insert(generation);
+        self.send_pending_messages(process);
+        let role = ReplicaRole::Active;
+        match generation_to_retire(role, ExitKind::Clean, generation) {
+            Some(generation) => self.processes[process].state = ProcessState::Retiring(generation),
+            None => self.terminate(process, ExitReason::VmExited),
         }
     }
 
     /// Sends a running replica's messages and executes its commands.
-    pub(super) fn pump(&mut self, process: usize) {
-        self.pump_messages(process);
-        let name = self.name(process);
+    pub(super) fn drive_replica(&mut self, process: usize) {
+        self.send_pending_messages(process);
+        let name = self.holder_name(process);
         loop {
-            let state = &mut self.procs[process];
-            match &mut state.state {
+            let process_state = &mut self.processes[process];
+            match &mut process_state.state {
                 ProcessState::Running(primary) => match primary.poll_command() {
-                    Some(PrimaryCommand::Claim(generation)) => state.pending_claim = Some(generation),
+                    Some(PrimaryCommand::Claim(generation)) => process_state.pending_claim = Some(generation),
                     Some(PrimaryCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
                     Some(_) => {}
                     None => return,
                 },
                 ProcessState::BackingUp(backup, _) => match drain_records(backup).poll_command() {
-                    Some(BackupCommand::Claim(generation)) => state.pending_claim = Some(generation),
+                    Some(BackupCommand::Claim(generation)) => process_state.pending_claim = Some(generation),
                     Some(BackupCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
                     Some(BackupCommand::Joined(_)) => {}
                     Some(BackupCommand::TakeOver { generation, .. }) => {
-                        let (settings, now) = (Self::settings(), state.now);
-                        let solo = Primary::from_backup(backup, settings, generation, now, Lsn(1));
-                        state.state = ProcessState::Running(solo);
-                        state.holder.clone_from(&name);
-                        self.ran.insert(generation);
+                        let (settings, now) = (Self::protocol_config(), process_state.now);
+                        let primary = Primary::from_backup(backup, settings, generation, now, Lsn(1));
+                        process_state.state = ProcessState::Running(primary);
+                        process_state.holder.clone_from(&name);
+                        self.ran_generations.insert(generation);
                     }
                     None => return,
                 },
@@ -410,57 +415,61 @@ impl World {
         }
     }
 
-    fn pump_messages(&mut self, process: usize) {
+    fn send_pending_messages(&mut self, process: usize) {
         loop {
-            let state = &mut self.procs[process];
-            let message = match &mut state.state {
+            let process_state = &mut self.processes[process];
+            let message = match &mut process_state.state {
                 ProcessState::Running(primary) => primary.poll_message(),
                 ProcessState::BackingUp(backup, _) => backup.poll_message(),
                 _ => return,
             };
             let Some((to, message)) = message else { return };
-            self.enqueue(process, usize::from(to.0), Sent::Message(message));
+            self.enqueue(process, usize::from(to.0), InFlight::Message(message));
         }
     }
 
-    /// Performs the arbiter's test-and-set and returns the verdict that the claimant sees.
+    /// Performs the arbiter's test-and-set and returns the result that the claimant sees.
     pub(super) fn submit_claim(&mut self, claim: &Claim, outcome: StepOutcome) -> ClaimResult {
         if outcome == StepOutcome::Unreachable {
             return ClaimResult::Unreachable;
         }
-        let Ok(decision) = self.ledger.claim(claim);
+        let Ok(decision) = self.arbiter.claim(claim);
         match decision {
-            _ if outcome == StepOutcome::VerdictLost => ClaimResult::Unreachable,
+            _ if outcome == StepOutcome::ResponseLost => ClaimResult::Unreachable,
             Decision::Won => ClaimResult::Won,
             Decision::Lost { .. } => ClaimResult::Lost,
             Decision::WrongStore => ClaimResult::Unreachable,
         }
     }
 
-    /// Writes the end marker after generation `own`, if the arbiter is reachable.
-    pub(super) fn retire(&mut self, process: usize, own: Generation, outcome: StepOutcome) {
-        self.procs[process].retire_failed |= outcome == StepOutcome::Unreachable;
+    /// Writes a tombstone after `generation` to record that the VM has stopped, if the arbiter is reachable.
+    pub(super) fn retire(&mut self, process: usize, generation: Generation, outcome: StepOutcome) {
+        self.processes[process].retire_failed |= outcome == StepOutcome::Unreachable;
         if outcome != StepOutcome::Unreachable {
-            let holder = self.name(process);
-            let Ok(_) = self.ledger.retire(VM, own, &holder);
+            let holder = self.holder_name(process);
+            let Ok(_) = self.arbiter.retire(VM_NAME, generation, &holder);
         }
     }
 
-    fn send_as_intruder(&mut self, word: u8) {
-        let Some(to) = self.procs.iter().position(|state| state.is_backup) else { return };
-        let now = self.procs[to].now;
-        let ProcessState::Listening(sessions) = &mut self.procs[to].state else { return };
+    fn send_as_intruder(&mut self, message_index: u8) {
+        let Some(to) = self.processes.iter().position(|process_state| process_state.is_backup) else { return };
+        let now = self.processes[to].now;
+        let ProcessState::Listening(sessions) = &mut self.processes[to].state else { return };
         sessions.entry(INTRUDER).or_insert_with(|| Self::new_session(now));
         self.pipes.entry((INTRUDER, to)).or_default();
         self.pipes.entry((to, INTRUDER)).or_default();
-        let (vm, generation) = (VM.into(), Generation(1));
+        let (vm, generation) = (VM_NAME.into(), Generation(1));
         // Uses only public information: names, generation numbers and the arbiter ID.
         let (holder, nonce) = ("p0-1".into(), [3; 32]);
-        let message = match word {
-            0 => HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER, holder, nonce }),
-            1 => {
-                HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER, holder: "p9-1".into(), nonce })
-            }
+        let message = match message_index {
+            0 => HandshakeMessage::Greet(PeerIdentity { vm, generation, arbiter: ARBITER_ID, holder, nonce }),
+            1 => HandshakeMessage::Greet(PeerIdentity {
+                vm,
+                generation,
+                arbiter: ARBITER_ID,
+                holder: "p9-1".into(),
+                nonce,
+            }),
             2 => HandshakeMessage::Proof([0; 32]),
             _ => {
                 let (disks, snapshot_bytes) = (Vec::new(), 2);
@@ -477,26 +486,26 @@ impl World {
                 })
             }
         };
-        self.enqueue(INTRUDER, to, Sent::Handshake(message));
+        self.enqueue(INTRUDER, to, InFlight::Handshake(message));
     }
 }
 
 /// Returns whether the primary believes that it runs the VM.
-pub(super) fn is_running(primary: &Primary) -> bool {
+pub(super) fn is_primary(primary: &Primary) -> bool {
     matches!(primary.status().role, Role::Unprotected | Role::Primary)
 }
 
 /// Returns whether a primary's handshake is blocked on input.
-pub(super) fn primary_is_waiting(start: &PrimaryPairing) -> bool {
-    start.deadline().is_some() && start.clone().poll_action().is_none()
+pub(super) fn primary_is_waiting(pairing: &PrimaryPairing) -> bool {
+    pairing.deadline().is_some() && pairing.clone().poll_action().is_none()
 }
 
 /// Returns whether a backup's handshake is blocked on input.
-pub(super) fn backup_is_waiting(start: &BackupPairing) -> bool {
-    start.deadline().is_some() && start.clone().poll_action().is_none()
+pub(super) fn backup_is_waiting(pairing: &BackupPairing) -> bool {
+    pairing.deadline().is_some() && pairing.clone().poll_action().is_none()
 }
 
-fn is_admitted(session: &super::world::Session) -> bool {
+fn is_admitted(session: &super::state::Session) -> bool {
     session.admitted
 }
 

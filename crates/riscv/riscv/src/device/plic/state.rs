@@ -5,12 +5,12 @@ use crate::state::state;
 use alloc::vec::Vec;
 
 state!(
-    /// A context: version 1.
+    /// One PLIC context (the interrupt target for one hart and mode), version 1.
     PlicContextV1 of Context { enable: [u32; WORDS], threshold: u32 }
 );
 
 state!(
-    /// Version 1.
+    /// The PLIC, version 1. `outcome` holds the output lines, one bit per context.
     PlicV1 of Plic {
         priority: Vec<u32>,
         level: [u32; WORDS],

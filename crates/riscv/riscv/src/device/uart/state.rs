@@ -5,7 +5,8 @@ use crate::state::state;
 use alloc::collections::VecDeque;
 
 state!(
-    /// Version 2. In version 1 the transmitter interrupt stayed raised until its cause was read.
+    /// Version 2. In version 1 the transmitter interrupt stayed raised until its cause was read. `thre_asks` is set
+    /// while the transmitter-empty interrupt has not been claimed.
     UartV2 of Uart {
         ier: u8,
         lcr: u8,

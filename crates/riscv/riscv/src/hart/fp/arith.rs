@@ -5,7 +5,8 @@
 //! [`round_pack`]. Source: IEEE 754-2019, 5.4.1, 6.1 to 6.3, 7.2, 7.3.
 
 use super::format::{
-    Finite, Format, Value, infinity, invalid, nan_of, round_pack, shift_right_jam, shift_right_jam_wide, unpack, zero,
+    Finite, Format, Value, infinity, invalid, propagate_nan, round_pack, shift_right_jam, shift_right_jam_wide, unpack,
+    zero,
 };
 use super::{DZ, Rounding};
 
@@ -18,7 +19,7 @@ fn zero_sum_sign(a: bool, b: bool, rm: Rounding) -> bool {
 /// `a + b`.
 pub(super) fn add<F: Format>(a: u64, b: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match (unpack::<F>(a), unpack::<F>(b)) {
-        (Value::Nan, _) | (_, Value::Nan) => nan_of::<F>(&[a, b], flags),
+        (Value::Nan, _) | (_, Value::Nan) => propagate_nan::<F>(&[a, b], flags),
         (Value::Infinity(x), Value::Infinity(y)) if x != y => invalid::<F>(flags),
         (Value::Infinity(_), _) | (Value::Finite(_), Value::Zero(_)) => a,
         (_, Value::Infinity(_)) | (Value::Zero(_), Value::Finite(_)) => b,
@@ -43,15 +44,15 @@ fn add_finite(a: Finite, b: Finite) -> Option<Finite> {
     if sum == 0 {
         return None;
     }
-    let lead = sum.leading_zeros();
-    Some(Finite { sign: large.sign, exp: large.exp + 1 - lead as i32, sig: sum << lead })
+    let leading_zeros = sum.leading_zeros();
+    Some(Finite { sign: large.sign, exp: large.exp + 1 - leading_zeros as i32, sig: sum << leading_zeros })
 }
 
 /// `a * b`.
 pub(super) fn mul<F: Format>(a: u64, b: u64, rm: Rounding, flags: &mut u8) -> u64 {
     let sign = (a ^ b) & F::SIGN != 0;
     match (unpack::<F>(a), unpack::<F>(b)) {
-        (Value::Nan, _) | (_, Value::Nan) => nan_of::<F>(&[a, b], flags),
+        (Value::Nan, _) | (_, Value::Nan) => propagate_nan::<F>(&[a, b], flags),
         (Value::Infinity(_), Value::Zero(_)) | (Value::Zero(_), Value::Infinity(_)) => invalid::<F>(flags),
         (Value::Infinity(_), _) | (_, Value::Infinity(_)) => infinity::<F>(sign),
         (Value::Zero(_), _) | (_, Value::Zero(_)) => zero::<F>(sign),
@@ -70,8 +71,8 @@ struct Wide {
 #[inline]
 fn product(a: Finite, b: Finite) -> Wide {
     let sig = u128::from(a.sig) * u128::from(b.sig);
-    let lead = sig.leading_zeros();
-    Wide { sign: a.sign != b.sign, exp: a.exp + b.exp + 1 - lead as i32, sig: sig << lead }
+    let leading_zeros = sig.leading_zeros();
+    Wide { sign: a.sign != b.sign, exp: a.exp + b.exp + 1 - leading_zeros as i32, sig: sig << leading_zeros }
 }
 
 /// Returns the upper 64 bits, with the lower half folded into a sticky bit.
@@ -85,7 +86,7 @@ fn narrow(wide: Wide) -> Finite {
 pub(super) fn div<F: Format>(a: u64, b: u64, rm: Rounding, flags: &mut u8) -> u64 {
     let sign = (a ^ b) & F::SIGN != 0;
     match (unpack::<F>(a), unpack::<F>(b)) {
-        (Value::Nan, _) | (_, Value::Nan) => nan_of::<F>(&[a, b], flags),
+        (Value::Nan, _) | (_, Value::Nan) => propagate_nan::<F>(&[a, b], flags),
         (Value::Infinity(_), Value::Infinity(_)) | (Value::Zero(_), Value::Zero(_)) => invalid::<F>(flags),
         (Value::Infinity(_), _) => infinity::<F>(sign),
         (Value::Zero(_), _) | (_, Value::Infinity(_)) => zero::<F>(sign),
@@ -110,7 +111,7 @@ fn quotient(sign: bool, a: Finite, b: Finite) -> Finite {
 /// The square root of `a`.
 pub(super) fn sqrt<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match unpack::<F>(a) {
-        Value::Nan => nan_of::<F>(&[a], flags),
+        Value::Nan => propagate_nan::<F>(&[a], flags),
         Value::Zero(_) | Value::Infinity(false) => a,
         Value::Infinity(true) => invalid::<F>(flags),
         Value::Finite(x) if x.sign => invalid::<F>(flags),
@@ -135,7 +136,7 @@ pub(super) fn fma<F: Format>(a: u64, b: u64, c: u64, rm: Rounding, flags: &mut u
     match (unpack::<F>(a), unpack::<F>(b), unpack::<F>(c)) {
         // RISC-V: invalid even if the addend is a quiet NaN.
         (Value::Infinity(_), Value::Zero(_), _) | (Value::Zero(_), Value::Infinity(_), _) => invalid::<F>(flags),
-        (Value::Nan, _, _) | (_, Value::Nan, _) | (_, _, Value::Nan) => nan_of::<F>(&[a, b, c], flags),
+        (Value::Nan, _, _) | (_, Value::Nan, _) | (_, _, Value::Nan) => propagate_nan::<F>(&[a, b, c], flags),
         (Value::Infinity(_), _, Value::Infinity(z)) | (_, Value::Infinity(_), Value::Infinity(z)) if z != sign => {
             invalid::<F>(flags)
         }
@@ -164,6 +165,6 @@ fn add_wide(a: Wide, b: Finite) -> Option<Wide> {
     if sum == 0 {
         return None;
     }
-    let lead = sum.leading_zeros();
-    Some(Wide { sign: large.sign, exp: large.exp + 1 - lead as i32, sig: sum << lead })
+    let leading_zeros = sum.leading_zeros();
+    Some(Wide { sign: large.sign, exp: large.exp + 1 - leading_zeros as i32, sig: sum << leading_zeros })
 }

@@ -1,14 +1,15 @@
 //! Comparison, minimum, maximum and classification.
 //!
-//! Source: Unprivileged ISA, F extension (since 2.2 `fmin` and `fmax` are IEEE 754-2019's `minimumNumber` and
-//! `maximumNumber`: a NaN, even a signalling one, loses against a number); IEEE 754-2019, 5.11, 9.6.
+//! Source: Unprivileged ISA, F extension; IEEE 754-2019, 5.11, 9.6. Since version 2.2 of F, `fmin` and `fmax` are IEEE
+//! 754-2019's `minimumNumber` and `maximumNumber`: if only one operand is a NaN, even a signalling one, the result is
+//! the other operand.
 
 use super::NV;
-use super::format::{Format, is_nan, is_signalling, nan_of};
+use super::format::{Format, is_nan, is_signalling, propagate_nan};
 
-/// A key that orders numbers as integers, -0 right below +0. Not for NaNs.
+/// Returns an integer key that sorts like the number, with -0 just below +0. `bits` must not be a NaN.
 #[inline]
-fn order<F: Format>(bits: u64) -> i64 {
+fn sort_key<F: Format>(bits: u64) -> i64 {
     let magnitude = (bits & !F::SIGN) as i64;
     if bits & F::SIGN == 0 { magnitude } else { -1 - magnitude }
 }
@@ -38,7 +39,7 @@ pub(super) fn lt<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
         *flags |= NV;
         return false;
     }
-    order::<F>(a) < order::<F>(b) && !both_zero::<F>(a, b)
+    sort_key::<F>(a) < sort_key::<F>(b) && !both_zero::<F>(a, b)
 }
 
 /// `a <= b`.
@@ -48,49 +49,49 @@ pub(super) fn le<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
         *flags |= NV;
         return false;
     }
-    order::<F>(a) <= order::<F>(b) || both_zero::<F>(a, b)
+    sort_key::<F>(a) <= sort_key::<F>(b) || both_zero::<F>(a, b)
 }
 
 /// `a < b`, quiet.
 pub(super) fn lt_quiet<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
-    are_numbers::<F>(a, b, flags) && lt::<F>(a, b, flags)
+    check_ordered_quiet::<F>(a, b, flags) && lt::<F>(a, b, flags)
 }
 
 /// `a <= b`, quiet.
 pub(super) fn le_quiet<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
-    are_numbers::<F>(a, b, flags) && le::<F>(a, b, flags)
+    check_ordered_quiet::<F>(a, b, flags) && le::<F>(a, b, flags)
 }
 
-/// Whether both are numbers; a signalling NaN is invalid.
-fn are_numbers<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
+/// Returns whether neither operand is a NaN. Raises NV for a signalling NaN.
+fn check_ordered_quiet<F: Format>(a: u64, b: u64, flags: &mut u8) -> bool {
     if is_signalling::<F>(a) || is_signalling::<F>(b) {
         *flags |= NV;
     }
     !is_nan::<F>(a) && !is_nan::<F>(b)
 }
 
-/// The smaller; NaN if either is.
+/// Returns the smaller operand, or NaN if either operand is a NaN.
 pub(super) fn min_or_nan<F: Format>(a: u64, b: u64, flags: &mut u8) -> u64 {
-    if is_nan::<F>(a) || is_nan::<F>(b) { nan_of::<F>(&[a, b], flags) } else { min::<F>(a, b, flags) }
+    if is_nan::<F>(a) || is_nan::<F>(b) { propagate_nan::<F>(&[a, b], flags) } else { min::<F>(a, b, flags) }
 }
 
-/// The larger; NaN if either is.
+/// Returns the larger operand, or NaN if either operand is a NaN.
 pub(super) fn max_or_nan<F: Format>(a: u64, b: u64, flags: &mut u8) -> u64 {
-    if is_nan::<F>(a) || is_nan::<F>(b) { nan_of::<F>(&[a, b], flags) } else { max::<F>(a, b, flags) }
+    if is_nan::<F>(a) || is_nan::<F>(b) { propagate_nan::<F>(&[a, b], flags) } else { max::<F>(a, b, flags) }
 }
 
-/// The smaller.
+/// Returns the smaller operand, ignoring a single NaN.
 pub(super) fn min<F: Format>(a: u64, b: u64, flags: &mut u8) -> u64 {
-    number_or::<F>(a, b, flags).unwrap_or(if order::<F>(a) <= order::<F>(b) { a } else { b })
+    min_max_with_nan::<F>(a, b, flags).unwrap_or(if sort_key::<F>(a) <= sort_key::<F>(b) { a } else { b })
 }
 
-/// The larger.
+/// Returns the larger operand, ignoring a single NaN.
 pub(super) fn max<F: Format>(a: u64, b: u64, flags: &mut u8) -> u64 {
-    number_or::<F>(a, b, flags).unwrap_or(if order::<F>(a) >= order::<F>(b) { a } else { b })
+    min_max_with_nan::<F>(a, b, flags).unwrap_or(if sort_key::<F>(a) >= sort_key::<F>(b) { a } else { b })
 }
 
 /// Returns the result of `min` or `max` if an operand is a NaN, and `None` otherwise.
-fn number_or<F: Format>(a: u64, b: u64, flags: &mut u8) -> Option<u64> {
+fn min_max_with_nan<F: Format>(a: u64, b: u64, flags: &mut u8) -> Option<u64> {
     if is_signalling::<F>(a) || is_signalling::<F>(b) {
         *flags |= NV;
     }
@@ -108,12 +109,12 @@ pub(super) fn class<F: Format>(bits: u64) -> u64 {
     if is_nan::<F>(bits) {
         return if is_signalling::<F>(bits) { 1 << 8 } else { 1 << 9 };
     }
-    // Counted outwards from zero; negative classes are 3 down to 0, positive ones 4 up to 7.
-    let outwards = match magnitude {
+    // Rank the classes from zero to infinity. Negative values use bits 3 down to 0, and positive values bits 4 up to 7.
+    let rank = match magnitude {
         0 => 0,
         m if m <= F::FRACTION_MASK => 1,
         m if m < F::INFINITY => 2,
         _ => 3,
     };
-    if bits & F::SIGN == 0 { 1 << (4 + outwards) } else { 1 << (3 - outwards) }
+    if bits & F::SIGN == 0 { 1 << (4 + rank) } else { 1 << (3 - rank) }
 }

@@ -4,14 +4,14 @@
 //! An out-of-range value saturates and raises only NV. A NaN converts like plus infinity. All 32-bit results
 //! are sign-extended, including unsigned ones.
 
-use super::format::{Finite, Format, Value, infinity, nan_of, round_pack, rounds_up, unpack, zero};
+use super::format::{Finite, Format, Value, infinity, propagate_nan, round_pack, rounds_up, unpack, zero};
 use super::{NV, NX, Rounding};
 
 /// Converts `a` to another format.
-pub(super) fn between<From: Format, To: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
+pub(super) fn between_formats<From: Format, To: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match unpack::<From>(a) {
         Value::Nan => {
-            nan_of::<From>(&[a], flags);
+            propagate_nan::<From>(&[a], flags);
             To::NAN
         }
         Value::Zero(sign) => zero::<To>(sign),
@@ -34,8 +34,8 @@ fn from_magnitude<F: Format>(sign: bool, x: u64, rm: Rounding, flags: &mut u8) -
     if x == 0 {
         return 0;
     }
-    let lead = x.leading_zeros();
-    round_pack::<F>(Finite { sign, exp: 63 - lead as i32, sig: x << lead }, rm, flags)
+    let leading_zeros = x.leading_zeros();
+    round_pack::<F>(Finite { sign, exp: 63 - leading_zeros as i32, sig: x << leading_zeros }, rm, flags)
 }
 
 /// To a signed 64-bit integer.
@@ -58,19 +58,19 @@ pub(super) fn to_u32<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     to_integer::<F>(a, u32::MAX.into(), 0, rm, flags) as i32 as u64
 }
 
-/// To an integer between `-below` and `above`, in two's complement.
-fn to_integer<F: Format>(a: u64, above: u64, below: u64, rm: Rounding, flags: &mut u8) -> u64 {
+/// Converts to an integer between `-max_negative` and `max_positive`, in two's complement.
+fn to_integer<F: Format>(a: u64, max_positive: u64, max_negative: u64, rm: Rounding, flags: &mut u8) -> u64 {
     let (sign, magnitude, inexact) = match unpack::<F>(a) {
         Value::Zero(_) => return 0,
         Value::Finite(x) => match round_to_integer(x, rm) {
             Some((magnitude, inexact)) => (x.sign, magnitude, inexact),
-            None => return saturate(x.sign, above, below, flags),
+            None => return saturate(x.sign, max_positive, max_negative, flags),
         },
-        Value::Infinity(sign) => return saturate(sign, above, below, flags),
-        Value::Nan => return saturate(false, above, below, flags),
+        Value::Infinity(sign) => return saturate(sign, max_positive, max_negative, flags),
+        Value::Nan => return saturate(false, max_positive, max_negative, flags),
     };
-    if magnitude > if sign { below } else { above } {
-        return saturate(sign, above, below, flags);
+    if magnitude > if sign { max_negative } else { max_positive } {
+        return saturate(sign, max_positive, max_negative, flags);
     }
     if inexact {
         *flags |= NX;
@@ -81,7 +81,7 @@ fn to_integer<F: Format>(a: u64, above: u64, below: u64, rm: Rounding, flags: &m
 /// Rounds to an integral value in the same format (`fround`). Raises NX like `froundnx`.
 pub(super) fn round<F: Format>(a: u64, rm: Rounding, flags: &mut u8) -> u64 {
     match unpack::<F>(a) {
-        Value::Nan => nan_of::<F>(&[a], flags),
+        Value::Nan => propagate_nan::<F>(&[a], flags),
         // Values with a larger exponent are already integral.
         Value::Finite(x) if x.exp < F::FRACTION as i32 => match round_to_integer(x, rm) {
             Some((magnitude, inexact)) => {
@@ -111,18 +111,19 @@ pub(super) fn to_i32_modular<F: Format>(a: u64, flags: &mut u8) -> u64 {
 }
 
 #[cold]
-fn saturate(sign: bool, above: u64, below: u64, flags: &mut u8) -> u64 {
+fn saturate(sign: bool, max_positive: u64, max_negative: u64, flags: &mut u8) -> u64 {
     *flags |= NV;
-    if sign { below.wrapping_neg() } else { above }
+    if sign { max_negative.wrapping_neg() } else { max_positive }
 }
 
-/// The magnitude rounded to an integer, and whether that lost anything; `None` if it needs over 64 bits.
+/// Returns the magnitude rounded to an integer, and whether the result is inexact. Returns `None` if it needs more than
+/// 64 bits.
 #[inline]
 fn round_to_integer(x: Finite, rm: Rounding) -> Option<(u64, bool)> {
     if x.exp > 63 {
         return None;
     }
-    // The integer's lowest bit is `sig`'s bit 63 - exp; `rest` is what lies below it, as a fraction of 2^64.
+    // The integer's lowest bit is bit `63 - exp` of `sig`. `rest` holds the bits below that one, as a fraction of 2^64.
     let (kept, rest) = match x.exp {
         63 => (x.sig, 0),
         0..63 => (x.sig >> (63 - x.exp), x.sig << (x.exp + 1)),

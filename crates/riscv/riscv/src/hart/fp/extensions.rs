@@ -21,22 +21,22 @@ pub const fn boxed_half(half: u16) -> u64 {
 
 /// Half to single: exact.
 pub fn cvt_s_h(a: u16, rm: Rounding, flags: &mut u8) -> u32 {
-    convert::between::<Half, Single>(a.into(), rm, flags) as u32
+    convert::between_formats::<Half, Single>(a.into(), rm, flags) as u32
 }
 
 /// Single to half.
 pub fn cvt_h_s(a: u32, rm: Rounding, flags: &mut u8) -> u16 {
-    convert::between::<Single, Half>(a.into(), rm, flags) as u16
+    convert::between_formats::<Single, Half>(a.into(), rm, flags) as u16
 }
 
 /// Half to double: exact.
 pub fn cvt_d_h(a: u16, rm: Rounding, flags: &mut u8) -> u64 {
-    convert::between::<Half, Double>(a.into(), rm, flags)
+    convert::between_formats::<Half, Double>(a.into(), rm, flags)
 }
 
 /// Double to half.
 pub fn cvt_h_d(a: u64, rm: Rounding, flags: &mut u8) -> u16 {
-    convert::between::<Double, Half>(a, rm, flags) as u16
+    convert::between_formats::<Double, Half>(a, rm, flags) as u16
 }
 
 /// The `fli` constants as (significand in quarters, exponent). Entry 1 is the format's smallest normal
@@ -77,15 +77,15 @@ const CONSTANTS: [(u64, i32); 32] = [
 ];
 
 /// Encodes `fli` constant `index` in the given format.
-fn constant(index: usize, fraction_bits: u32, special: u64, nan: u64) -> u64 {
+fn constant(index: usize, fraction_bits: u32, max_exponent: u64, nan: u64) -> u64 {
     match index & 31 {
         1 => 1 << fraction_bits,
-        30 => special << fraction_bits,
+        30 => max_exponent << fraction_bits,
         31 => nan,
         index => {
             let (quarters, exp) = CONSTANTS[index];
-            let sign = u64::from(index == 0) * ((special + 1) << fraction_bits);
-            let exponent = (special as i64 / 2 + i64::from(exp)) as u64;
+            let sign = u64::from(index == 0) * ((max_exponent + 1) << fraction_bits);
+            let exponent = (max_exponent as i64 / 2 + i64::from(exp)) as u64;
             sign | exponent << fraction_bits | (quarters & 3) << (fraction_bits - 2)
         }
     }
@@ -103,40 +103,40 @@ pub fn li_d(index: usize) -> u64 {
     constant(index, 52, 0x7ff, CANONICAL_NAN_D)
 }
 
-/// The smaller, or NaN.
+/// `fminm.s`: returns the smaller operand, or NaN if either operand is a NaN.
 pub fn minm_s(a: u32, b: u32, flags: &mut u8) -> u32 {
     compare::min_or_nan::<Single>(a.into(), b.into(), flags) as u32
 }
 
-/// The larger, or NaN.
+/// `fmaxm.s`: returns the larger operand, or NaN if either operand is a NaN.
 pub fn maxm_s(a: u32, b: u32, flags: &mut u8) -> u32 {
     compare::max_or_nan::<Single>(a.into(), b.into(), flags) as u32
 }
 
-/// The smaller, or NaN.
+/// `fminm.d`: returns the smaller operand, or NaN if either operand is a NaN.
 pub fn minm_d(a: u64, b: u64, flags: &mut u8) -> u64 {
     compare::min_or_nan::<Double>(a, b, flags)
 }
 
-/// The larger, or NaN.
+/// `fmaxm.d`: returns the larger operand, or NaN if either operand is a NaN.
 pub fn maxm_d(a: u64, b: u64, flags: &mut u8) -> u64 {
     compare::max_or_nan::<Double>(a, b, flags)
 }
 
-/// To an integer in the same format; `inexact` says whether NX is raised (`froundnx`).
-pub fn round_s(a: u32, rm: Rounding, inexact: bool, flags: &mut u8) -> u32 {
-    with_inexact_mask(inexact, flags, |flags| convert::round::<Single>(a.into(), rm, flags)) as u32
+/// Rounds a single to an integral value. With `raise_inexact`, an inexact result raises NX (`froundnx`).
+pub fn round_s(a: u32, rm: Rounding, raise_inexact: bool, flags: &mut u8) -> u32 {
+    with_inexact_mask(raise_inexact, flags, |flags| convert::round::<Single>(a.into(), rm, flags)) as u32
 }
 
-/// To an integer in the same format; `inexact` says whether NX is raised (`froundnx`).
-pub fn round_d(a: u64, rm: Rounding, inexact: bool, flags: &mut u8) -> u64 {
-    with_inexact_mask(inexact, flags, |flags| convert::round::<Double>(a, rm, flags))
+/// Rounds a double to an integral value. With `raise_inexact`, an inexact result raises NX (`froundnx`).
+pub fn round_d(a: u64, rm: Rounding, raise_inexact: bool, flags: &mut u8) -> u64 {
+    with_inexact_mask(raise_inexact, flags, |flags| convert::round::<Double>(a, rm, flags))
 }
 
-fn with_inexact_mask(inexact: bool, flags: &mut u8, round: impl Fn(&mut u8) -> u64) -> u64 {
+fn with_inexact_mask(raise_inexact: bool, flags: &mut u8, round: impl Fn(&mut u8) -> u64) -> u64 {
     let mut raised = 0;
     let result = round(&mut raised);
-    *flags |= if inexact { raised } else { raised & !NX };
+    *flags |= if raise_inexact { raised } else { raised & !NX };
     result
 }
 

@@ -22,7 +22,7 @@ macro_rules! host_arithmetic {
             /// Twice the smallest normal number. Results of at least this magnitude cannot have underflowed.
             const SMALL: $float = <$float>::MIN_POSITIVE * 2.0;
 
-            /// Results in the middle of the range: neither special nor near underflow.
+            /// Returns whether a result is finite and large enough that it cannot have underflowed.
             #[inline]
             fn safe(result: $float) -> bool {
                 let magnitude = result.abs();

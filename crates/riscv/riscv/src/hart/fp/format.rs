@@ -61,9 +61,9 @@ pub(super) fn is_signalling<F: Format>(bits: u64) -> bool {
     is_nan::<F>(bits) && bits & F::QUIET == 0
 }
 
-/// The canonical NaN as the result of an operation with a NaN among `operands`: NV if one signals.
+/// Returns the canonical NaN for an operation with a NaN among `operands`. Raises NV if one is a signalling NaN.
 #[cold]
-pub(super) fn nan_of<F: Format>(operands: &[u64], flags: &mut u8) -> u64 {
+pub(super) fn propagate_nan<F: Format>(operands: &[u64], flags: &mut u8) -> u64 {
     if operands.iter().any(|&bits| is_signalling::<F>(bits)) {
         *flags |= NV;
     }
@@ -163,27 +163,28 @@ pub(super) fn rounds_up(sign: bool, odd: bool, rest: u64, half: u64, rm: Roundin
     }
 }
 
-/// Rounds a number whose `sig` may hold more bits than the format (the lowest jammed) and encodes it.
+/// Rounds a number to the format and encodes it. `sig` may hold more bits than the format, and its lowest bit is a
+/// sticky bit.
 ///
-/// Tininess is detected after rounding (Unprivileged ISA, F extension): a result is tiny if, rounded to the
-/// format's precision *with an unbounded exponent*, it lies below the smallest normal number. That is not
-/// the same as "the encoded result is subnormal": just below the smallest normal number a result may be
-/// encoded as that number and still be tiny.
+/// Tininess is detected after rounding (Unprivileged ISA, F extension): a result is tiny if, rounded to the format's
+/// precision *with an unbounded exponent*, it lies below the smallest normal number. That is not the same as "the
+/// encoded result is subnormal": just below the smallest normal number a result may be encoded as that number and still
+/// be tiny.
 #[inline]
 pub(super) fn round_pack<F: Format>(number: Finite, rm: Rounding, flags: &mut u8) -> u64 {
     let Finite { sign, exp, mut sig } = number;
-    let drop = 63 - F::FRACTION;
-    let half = 1 << (drop - 1);
+    let dropped_bits = 63 - F::FRACTION;
+    let half = 1 << (dropped_bits - 1);
     if exp > F::BIAS {
         return overflow::<F>(sign, rm, flags);
     }
     let mut exponent_field = 0;
     let mut tiny = false;
     if exp >= F::EXP_MIN {
-        // One less than the field: the significand's top bit adds the one back.
+        // Store the exponent field minus one, because adding the significand's top bit increments the field.
         exponent_field = (exp - F::EXP_MIN) as u64;
     } else {
-        let reaches_normal = exp == F::EXP_MIN - 1 && sig >> drop == (2 << F::FRACTION) - 1 && {
+        let reaches_normal = exp == F::EXP_MIN - 1 && sig >> dropped_bits == (2 << F::FRACTION) - 1 && {
             let rest = sig & (2 * half - 1);
             rounds_up(sign, true, rest, half, rm)
         };
@@ -191,9 +192,9 @@ pub(super) fn round_pack<F: Format>(number: Finite, rm: Rounding, flags: &mut u8
         sig = shift_right_jam(sig, exp.abs_diff(F::EXP_MIN));
     }
     let rest = sig & (2 * half - 1);
-    let kept = sig >> drop;
+    let kept = sig >> dropped_bits;
     let up = rounds_up(sign, kept & 1 != 0, rest, half, rm);
-    // A carry out of the fraction runs into the exponent field, which is right in every case.
+    // A carry out of the fraction increments the exponent field, which gives the correct result in every case.
     let magnitude = (exponent_field << F::FRACTION) + kept + u64::from(up);
     if magnitude >= F::INFINITY {
         return overflow::<F>(sign, rm, flags);

@@ -13,7 +13,7 @@ use rustc_apfloat::{Float, FloatConvert, Round, Status, StatusAnd};
 use std::vec::Vec;
 
 const MODES: [Rounding; 5] = [Rounding::Rne, Rounding::Rtz, Rounding::Rdn, Rounding::Rup, Rounding::Rmm];
-const ROUNDS: usize = 200_000;
+const ITERATIONS: usize = 200_000;
 
 /// The precision of binary64 with 15 exponent bits, so that no double-precision operation underflows or
 /// overflows.
@@ -23,7 +23,7 @@ impl Semantics for WideDoubleS {
     const EXP_BITS: usize = 15;
 }
 
-/// The same for binary32.
+/// Like [`WideDoubleS`], with the precision of binary32.
 struct WideSingleS;
 impl Semantics for WideSingleS {
     const BITS: usize = 39;
@@ -71,7 +71,7 @@ impl Random {
     }
 }
 
-fn round_of(rm: Rounding) -> Round {
+fn apfloat_rounding(rm: Rounding) -> Round {
     match rm {
         Rounding::Rne => Round::NearestTiesToEven,
         Rounding::Rtz => Round::TowardZero,
@@ -82,7 +82,7 @@ fn round_of(rm: Rounding) -> Round {
 }
 
 /// Converts a `rustc_apfloat` status to `fflags`.
-fn flags_of(status: Status) -> u8 {
+fn fflags_from_status(status: Status) -> u8 {
     let has = |s: Status, bit: u8| if status.contains(s) { bit } else { 0 };
     has(Status::INVALID_OP, NV) | has(Status::DIV_BY_ZERO, DZ) | has(Status::OVERFLOW, OF) | has(Status::INEXACT, NX)
 }
@@ -92,7 +92,7 @@ fn reference_result<F: Format, S: Semantics, R: Semantics>(
     result: StatusAnd<IeeeFloat<S>>,
     wide_exponent: IeeeFloat<R>,
 ) -> (u64, u8) {
-    let mut flags = flags_of(result.status);
+    let mut flags = fflags_from_status(result.status);
     let tiny = wide_exponent.is_finite_non_zero() && wide_exponent.ilogb() < F::EXP_MIN;
     if wide_exponent.is_finite_non_zero() && wide_exponent.ilogb() > F::BIAS {
         flags |= OF;
@@ -110,7 +110,7 @@ fn reference_operation<S: Semantics>(
     [a, b, c]: [IeeeFloat<S>; 3],
     rm: Rounding,
 ) -> StatusAnd<IeeeFloat<S>> {
-    let round = round_of(rm);
+    let round = apfloat_rounding(rm);
     match name {
         "add" => a.add_r(b, round),
         "sub" => a.sub_r(b, round),
@@ -138,8 +138,8 @@ where
     if narrow[..used].iter().any(|x| x.is_nan()) {
         let signals = narrow[..used].iter().any(|x| x.is_signaling());
         let [a, b, _] = narrow;
-        let no_product = used == 3 && (a.is_infinite() && b.is_zero() || a.is_zero() && b.is_infinite());
-        (bits, flags) = (F::NAN, if signals || no_product { NV } else { 0 });
+        let is_infinity_times_zero = used == 3 && (a.is_infinite() && b.is_zero() || a.is_zero() && b.is_infinite());
+        (bits, flags) = (F::NAN, if signals || is_infinity_times_zero { NV } else { 0 });
     }
     (bits, flags)
 }
@@ -171,7 +171,7 @@ const SINGLES: [Operation<u32>; 8] = [
 #[test]
 fn arithmetic_matches_apfloat_in_all_rounding_modes() {
     let mut rng = Random(1);
-    for _ in 0..ROUNDS {
+    for _ in 0..ITERATIONS {
         let rm = if rng.below(2) == 0 { Rounding::Rne } else { rng.mode() };
         let before = if rng.below(2) == 0 { 0 } else { NX };
         let operands = [0; 3].map(|_| rng.operand::<Double>());
@@ -201,9 +201,9 @@ fn canonical<F: Format>(bits: u64) -> u64 {
 }
 
 #[test]
-fn arithmetic_agrees_with_the_host_to_nearest_even() {
+fn arithmetic_matches_host_when_rounding_to_nearest_even() {
     let mut rng = Random(2);
-    for _ in 0..ROUNDS {
+    for _ in 0..ITERATIONS {
         let [a, b, c] = [0; 3].map(|_| rng.operand::<Double>());
         let [x, y, z] = [a, b, c].map(f64::from_bits);
         let host = [x + y, x - y, x * y, x / y, x.mul_add(y, z), x.sqrt()];
@@ -235,7 +235,7 @@ fn arithmetic_agrees_with_the_host_to_nearest_even() {
 #[test]
 fn accrued_flags_are_kept_and_do_not_affect_results() {
     let mut rng = Random(3);
-    for _ in 0..ROUNDS {
+    for _ in 0..ITERATIONS {
         let [a, b, c] = [0; 3].map(|_| rng.operand::<Double>());
         let (rm, before) = (rng.mode(), rng.below(32) as u8);
         for (name, operation) in DOUBLES {
@@ -259,7 +259,7 @@ fn sqrt_rounds_correctly_in_all_modes() {
     let exact =
         |bits: u64| -> IeeeFloat<SquareS> { IeeeFloat::<DoubleS>::from_bits(bits.into()).convert(&mut false).value };
     let mut rng = Random(4);
-    for _ in 0..ROUNDS {
+    for _ in 0..ITERATIONS {
         let a = rng.operand::<Double>() & !Double::SIGN;
         if a == 0 || a >= Double::INFINITY {
             continue;
@@ -267,8 +267,8 @@ fn sqrt_rounds_correctly_in_all_modes() {
         let mut flags = 0;
         let down = sqrt_d(a, Rounding::Rtz, &mut flags);
         let next = exact(down + 1);
-        let (square, over) = ((exact(down) * exact(down)).value, (next * next).value);
-        assert!(square <= exact(a) && exact(a) < over, "{a:#x}");
+        let (square, next_square) = ((exact(down) * exact(down)).value, (next * next).value);
+        assert!(square <= exact(a) && exact(a) < next_square, "{a:#x}");
         assert_eq!(flags, if square == exact(a) { 0 } else { NX }, "{a:#x}");
         let up = if flags == 0 { down } else { down + 1 };
         assert_eq!(sqrt_d(a, Rounding::Rdn, &mut flags), down);
@@ -282,7 +282,7 @@ fn sqrt_rounds_correctly_in_all_modes() {
 /// Returns the expected result of a conversion to an integer of `width` bits.
 fn reference_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Rounding) -> (u64, u8) {
     let x = IeeeFloat::<S>::from_bits(bits.into());
-    let (mut exact, round) = (false, round_of(rm));
+    let (mut exact, round) = (false, apfloat_rounding(rm));
     let (value, status) = if signed {
         let result = x.to_i128_r(width, round, &mut exact);
         (result.value as u64, result.status)
@@ -301,17 +301,17 @@ fn reference_integer<S: Semantics>(bits: u64, width: usize, signed: bool, rm: Ro
         };
         return (sign_extend(saturated), NV);
     }
-    (sign_extend(value), flags_of(status))
+    (sign_extend(value), fflags_from_status(status))
 }
 
 #[test]
 fn float_to_int_matches_apfloat() {
     let mut rng = Random(5);
-    for round in 0..ROUNDS {
+    for round in 0..ITERATIONS {
         let rm = rng.mode();
         let mut a = rng.operand::<Double>();
         if round % 2 == 0 {
-            // Around the integers' sizes, where rounding and saturation are decided.
+            // Choose exponents within and just beyond the integer range, where rounding and saturation matter.
             a = a & (Double::SIGN | Double::FRACTION_MASK) | (1020 + rng.below(70)) << 52;
         }
         let s = cvt_s_d(a, rm, &mut 0);
@@ -341,14 +341,14 @@ fn float_to_int_matches_apfloat() {
 #[test]
 fn int_to_float_and_format_conversions_match_apfloat() {
     let mut rng = Random(6);
-    for _ in 0..ROUNDS {
+    for _ in 0..ITERATIONS {
         let rm = rng.mode();
         let x = rng.next() >> rng.below(64) << rng.below(8);
         let from = |value: i128| {
-            let single = IeeeFloat::<SingleS>::from_i128_r(value, round_of(rm));
-            let double = IeeeFloat::<DoubleS>::from_i128_r(value, round_of(rm));
-            let single = (single.value.to_bits() as u64, flags_of(single.status));
-            (single, (double.value.to_bits() as u64, flags_of(double.status)))
+            let single = IeeeFloat::<SingleS>::from_i128_r(value, apfloat_rounding(rm));
+            let double = IeeeFloat::<DoubleS>::from_i128_r(value, apfloat_rounding(rm));
+            let single = (single.value.to_bits() as u64, fflags_from_status(single.status));
+            (single, (double.value.to_bits() as u64, fflags_from_status(double.status)))
         };
         type FromInteger<T> = fn(u64, Rounding, &mut u8) -> T;
         let pairs: [(FromInteger<u32>, FromInteger<u64>, i128); 4] = [
@@ -364,8 +364,8 @@ fn int_to_float_and_format_conversions_match_apfloat() {
         }
         let a = rng.operand::<Double>();
         let wide = IeeeFloat::<DoubleS>::from_bits(a.into());
-        let result: StatusAnd<IeeeFloat<SingleS>> = wide.convert_r(round_of(rm), &mut false);
-        let wide_exponent: StatusAnd<IeeeFloat<WideSingleS>> = wide.convert_r(round_of(rm), &mut false);
+        let result: StatusAnd<IeeeFloat<SingleS>> = wide.convert_r(apfloat_rounding(rm), &mut false);
+        let wide_exponent: StatusAnd<IeeeFloat<WideSingleS>> = wide.convert_r(apfloat_rounding(rm), &mut false);
         let (bits, mut want) = reference_result::<Single, SingleS, WideSingleS>(result, wide_exponent.value);
         if wide.is_nan() {
             want = if wide.is_signaling() { NV } else { 0 };
@@ -381,7 +381,7 @@ fn int_to_float_and_format_conversions_match_apfloat() {
 const SNAN: u64 = 0x7ff0_0000_0000_0001;
 const QNAN: u64 = 0xfff8_0000_0000_0123;
 const INF: u64 = 0x7ff0_0000_0000_0000;
-const MINUS: u64 = 1 << 63;
+const SIGN_BIT: u64 = 1 << 63;
 const MIN_NORMAL: u64 = 0x0010_0000_0000_0000;
 const MAX: u64 = INF - 1;
 const ONE: u64 = 0x3ff0_0000_0000_0000;
@@ -399,11 +399,11 @@ fn nan_results_are_canonical() {
     assert_eq!(with_flags(|f| add_d(ONE, SNAN, rm, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| mul_d(QNAN, SNAN, rm, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| sqrt_d(QNAN, rm, f)), (CANONICAL_NAN_D, 0));
-    assert_eq!(with_flags(|f| sqrt_d(MINUS | ONE, rm, f)), (CANONICAL_NAN_D, NV));
-    assert_eq!(with_flags(|f| sqrt_d(MINUS, rm, f)), (MINUS, 0));
-    assert_eq!(with_flags(|f| add_d(INF, INF | MINUS, rm, f)), (CANONICAL_NAN_D, NV));
+    assert_eq!(with_flags(|f| sqrt_d(SIGN_BIT | ONE, rm, f)), (CANONICAL_NAN_D, NV));
+    assert_eq!(with_flags(|f| sqrt_d(SIGN_BIT, rm, f)), (SIGN_BIT, 0));
+    assert_eq!(with_flags(|f| add_d(INF, INF | SIGN_BIT, rm, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| div_d(0, 0, rm, f)), (CANONICAL_NAN_D, NV));
-    assert_eq!(with_flags(|f| div_d(MINUS | ONE, 0, rm, f)), (INF | MINUS, DZ));
+    assert_eq!(with_flags(|f| div_d(SIGN_BIT | ONE, 0, rm, f)), (INF | SIGN_BIT, DZ));
     assert_eq!(with_flags(|f| div_d(INF, 0, rm, f)), (INF, 0));
     assert_eq!(with_flags(|f| cvt_s_d(SNAN, rm, f)), (CANONICAL_NAN_S, NV));
 }
@@ -413,7 +413,7 @@ fn infinity_times_zero_plus_a_quiet_nan_is_invalid() {
     assert_eq!(with_flags(|f| fmadd_d(INF, 0, QNAN, Rounding::Rne, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| fmadd_d(0, INF, QNAN, Rounding::Rne, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| fmadd_d(INF, ONE, QNAN, Rounding::Rne, f)), (CANONICAL_NAN_D, 0));
-    assert_eq!(with_flags(|f| fmadd_d(INF, ONE, INF | MINUS, Rounding::Rne, f)), (CANONICAL_NAN_D, NV));
+    assert_eq!(with_flags(|f| fmadd_d(INF, ONE, INF | SIGN_BIT, Rounding::Rne, f)), (CANONICAL_NAN_D, NV));
 }
 
 #[test]
@@ -422,8 +422,8 @@ fn minimum_and_maximum_prefer_numbers_and_order_the_zeros() {
     assert_eq!(with_flags(|f| max_d(ONE, QNAN, f)), (ONE, 0));
     assert_eq!(with_flags(|f| max_d(SNAN, QNAN, f)), (CANONICAL_NAN_D, NV));
     assert_eq!(with_flags(|f| min_d(QNAN, QNAN, f)), (CANONICAL_NAN_D, 0));
-    assert_eq!((min_d(0, MINUS, &mut 0), min_d(MINUS, 0, &mut 0)), (MINUS, MINUS));
-    assert_eq!((max_d(0, MINUS, &mut 0), max_d(MINUS, 0, &mut 0)), (0, 0));
+    assert_eq!((min_d(0, SIGN_BIT, &mut 0), min_d(SIGN_BIT, 0, &mut 0)), (SIGN_BIT, SIGN_BIT));
+    assert_eq!((max_d(0, SIGN_BIT, &mut 0), max_d(SIGN_BIT, 0, &mut 0)), (0, 0));
     assert_eq!((min_s(0x8000_0000, 0, &mut 0), max_s(0xff80_0000, 1, &mut 0)), (0x8000_0000, 1));
 }
 
@@ -433,13 +433,26 @@ fn comparisons_are_quiet_for_equality_and_signalling_for_order() {
     assert_eq!(with_flags(|f| eq_d(SNAN, ONE, f)), (false, NV));
     assert_eq!(with_flags(|f| lt_d(QNAN, ONE, f)), (false, NV));
     assert_eq!(with_flags(|f| le_d(ONE, QNAN, f)), (false, NV));
-    assert_eq!(with_flags(|f| (eq_d(0, MINUS, f), lt_d(MINUS, 0, f), le_d(0, MINUS, f))), ((true, false, true), 0));
+    assert_eq!(
+        with_flags(|f| (eq_d(0, SIGN_BIT, f), lt_d(SIGN_BIT, 0, f), le_d(0, SIGN_BIT, f))),
+        ((true, false, true), 0)
+    );
 }
 
 #[test]
-fn every_class_has_its_bit() {
-    let patterns =
-        [INF | MINUS, ONE | MINUS, 1 | MINUS, MINUS, 0, MIN_NORMAL - 1, MIN_NORMAL, INF, SNAN, CANONICAL_NAN_D];
+fn fclass_sets_one_bit_per_class() {
+    let patterns = [
+        INF | SIGN_BIT,
+        ONE | SIGN_BIT,
+        1 | SIGN_BIT,
+        SIGN_BIT,
+        0,
+        MIN_NORMAL - 1,
+        MIN_NORMAL,
+        INF,
+        SNAN,
+        CANONICAL_NAN_D,
+    ];
     for (bit, pattern) in patterns.into_iter().enumerate() {
         assert_eq!(class_d(pattern), 1 << bit, "{pattern:#x}");
     }
@@ -453,10 +466,12 @@ fn every_class_has_its_bit() {
 
 #[test]
 fn tininess_is_detected_after_rounding() {
-    // The smallest normal number times the largest double below one: with an unbounded exponent the product
-    // is exact and below the smallest normal, so it is tiny; encoded, it rounds up to the smallest normal.
+    // Multiply the smallest normal number by the largest double below one. With an unbounded exponent, the product is
+    // exact and below the smallest normal number, so it is tiny. The encoded result still rounds up to the smallest
+    // normal number.
     assert_eq!(with_flags(|f| mul_d(MIN_NORMAL, ONE - 1, Rounding::Rne, f)), (MIN_NORMAL, UF | NX));
-    // (1 + 2^-52) * (1 - 2^-52) = 1 - 2^-104: rounds up to the smallest normal at full precision: not tiny.
+    // (1 + 2^-52) * (1 - 2^-52) = 1 - 2^-104. At full precision this rounds up to the smallest normal number, so it is
+    // not tiny.
     assert_eq!(with_flags(|f| mul_d(MIN_NORMAL + 1, ONE - 2, Rounding::Rne, f)), (MIN_NORMAL, NX));
     assert_eq!(with_flags(|f| mul_d(MIN_NORMAL + 1, ONE - 2, Rounding::Rtz, f)), (MIN_NORMAL - 1, UF | NX));
     // An exact subnormal result is not an underflow.
@@ -467,28 +482,28 @@ fn tininess_is_detected_after_rounding() {
 fn overflow_follows_rounding_mode() {
     let sums = MODES.map(|rm| with_flags(|f| add_d(MAX, MAX, rm, f)));
     assert_eq!(sums, [INF, MAX, MAX, INF, INF].map(|bits| (bits, OF | NX)));
-    let sums = MODES.map(|rm| with_flags(|f| add_d(MAX | MINUS, MAX | MINUS, rm, f).wrapping_sub(MINUS)));
+    let sums = MODES.map(|rm| with_flags(|f| add_d(MAX | SIGN_BIT, MAX | SIGN_BIT, rm, f).wrapping_sub(SIGN_BIT)));
     assert_eq!(sums, [INF, MAX, INF, MAX, INF].map(|bits| (bits, OF | NX)));
 }
 
 #[test]
 fn exact_zero_sums_are_negative_only_when_rounding_down() {
     for rm in MODES {
-        let zero = if rm == Rounding::Rdn { MINUS } else { 0 };
+        let zero = if rm == Rounding::Rdn { SIGN_BIT } else { 0 };
         assert_eq!(with_flags(|f| sub_d(ONE, ONE, rm, f)), (zero, 0));
-        assert_eq!(with_flags(|f| add_d(0, MINUS, rm, f)), (zero, 0));
+        assert_eq!(with_flags(|f| add_d(0, SIGN_BIT, rm, f)), (zero, 0));
         assert_eq!(with_flags(|f| fmsub_d(ONE, ONE, ONE, rm, f)), (zero, 0));
-        assert_eq!(with_flags(|f| add_d(MINUS, MINUS, rm, f)), (MINUS, 0));
+        assert_eq!(with_flags(|f| add_d(SIGN_BIT, SIGN_BIT, rm, f)), (SIGN_BIT, 0));
     }
 }
 
 #[test]
-fn integers_that_do_not_fit_saturate_with_nv_alone() {
+fn out_of_range_conversions_saturate_and_raise_only_nv() {
     let rm = Rounding::Rtz;
     assert_eq!(with_flags(|f| cvt_w_d(CANONICAL_NAN_D, rm, f)), (0x7fff_ffff, NV));
     assert_eq!(with_flags(|f| cvt_wu_d(CANONICAL_NAN_D, rm, f)), (u64::MAX, NV));
-    assert_eq!(with_flags(|f| cvt_wu_d(MINUS | ONE, rm, f)), (0, NV));
-    assert_eq!(with_flags(|f| cvt_lu_d(MINUS | (ONE - 1), rm, f)), (0, NX));
+    assert_eq!(with_flags(|f| cvt_wu_d(SIGN_BIT | ONE, rm, f)), (0, NV));
+    assert_eq!(with_flags(|f| cvt_lu_d(SIGN_BIT | (ONE - 1), rm, f)), (0, NX));
     assert_eq!(with_flags(|f| cvt_w_s(0xff80_0000, rm, f)), (0xffff_ffff_8000_0000, NV));
     assert_eq!(with_flags(|f| cvt_l_s(0xdf00_0000, rm, f)), (1 << 63, 0));
     assert_eq!(with_flags(|f| cvt_lu_s(0x5f80_0000, rm, f)), (u64::MAX, NV));
@@ -507,8 +522,11 @@ fn reserved_and_dynamic_rounding_modes_are_rejected() {
 }
 
 #[test]
-fn sign_injection_touches_nothing_but_the_sign() {
-    assert_eq!((sgnj_d(SNAN, MINUS), sgnjn_d(SNAN, MINUS), sgnjx_d(QNAN, MINUS)), (SNAN | MINUS, SNAN, QNAN ^ MINUS));
+fn sign_injection_changes_only_the_sign() {
+    assert_eq!(
+        (sgnj_d(SNAN, SIGN_BIT), sgnjn_d(SNAN, SIGN_BIT), sgnjx_d(QNAN, SIGN_BIT)),
+        (SNAN | SIGN_BIT, SNAN, QNAN ^ SIGN_BIT)
+    );
     assert_eq!(
         (sgnj_s(1, 0x8000_0000), sgnjn_s(1, 0), sgnjx_s(0x8000_0001, 0x8000_0000)),
         (0x8000_0001, 0x8000_0001, 1)

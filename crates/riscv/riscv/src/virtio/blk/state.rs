@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use pollux_types::{DiskOp, RequestId};
 
 state!(
-    /// A request in flight, version 1.
+    /// A request in flight, version 1. `answer` holds the guest buffers for the response.
     BlkInFlightV1 of InFlight { request: RequestId, head: u16, op: DiskOp, answer: Vec<Segment>, issued: bool }
 );
 

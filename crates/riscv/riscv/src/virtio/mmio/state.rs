@@ -7,7 +7,7 @@ use crate::virtio::queue::Queue;
 use alloc::vec::Vec;
 
 state!(
-    /// Version 2, which adds a slot for the power button.
+    /// Version 2, which adds a slot for the power button. `chip` is the slot's device model.
     SlotV2 of Slot {
         chip: Chip,
         queues: Vec<Queue>,

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use pollux_types::RequestId;
 
 state!(
-    /// A request in flight, version 1.
+    /// A request in flight, version 1. `answer` holds the guest buffers for the response.
     RngInFlightV1 of InFlight { request: RequestId, head: u16, len: u32, answer: Vec<Segment> }
 );
 

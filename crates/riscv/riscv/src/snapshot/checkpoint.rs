@@ -1,24 +1,26 @@
-//! Incremental checkpoints: encodes the changes since the previous checkpoint, and applies them to a replica
-//! that is at that checkpoint.
+//! Incremental checkpoints: encodes the changes since the previous checkpoint, and applies them to a replica whose
+//! state is that previous checkpoint.
 //!
-//! ```text
-//!  count u8; per section: kind u16, version u16, length u32, content    all state except RAM
-//!  per page: number u32 and 4096 bytes, or only the number with ZEROS   changed pages
-//! ```
+//! A checkpoint has two parts:
 //!
-//! Integers are little-endian. The channel provides checksums. An invalid checkpoint leaves the machine
+//! 1. All state except RAM: a section count (u8), then for each section its kind (u16), version (u16), length (u32) and
+//!    content.
+//! 2. For each changed page: its number (u32) and 4096 bytes. An all-zero page has only the page number, with
+//!    `ZERO_PAGE_FLAG` set.
+//!
+//! Integers are little-endian. The replication connection provides checksums. An invalid checkpoint leaves the machine
 //! unchanged.
 
 use super::{RestoredState, Sections, SnapshotError, kind};
-use crate::computer::Computer;
+use crate::machine::RiscvMachine;
 use crate::ram::{PAGE, RAM_BASE};
-use crate::state::Saved;
+use crate::state::Persist;
 use alloc::vec::Vec;
 use pollux_codec::varint::Cursor;
 use pollux_types::{GuestAddr, PAGE_BYTES};
 
-/// Set in the number of a page that holds nothing but zeros.
-const ZEROS: u32 = 1 << 31;
+/// Set in a page number if the page is all zero, in which case its contents are omitted.
+const ZERO_PAGE_FLAG: u32 = 1 << 31;
 /// Pseudo field name for errors about a truncated checkpoint.
 const LENGTH_FIELD: &str = "(length)";
 
@@ -32,7 +34,7 @@ fn parse_sections(cursor: &mut Cursor<'_>) -> Option<Sections> {
     Some(Sections(sections))
 }
 
-impl Computer {
+impl RiscvMachine {
     pub(crate) fn capture_checkpoint(&mut self) {
         let sections = self.sections();
         let mut state = alloc::vec![sections.len() as u8];
@@ -52,7 +54,7 @@ impl Computer {
         for _ in 0..max_pages {
             let has_page = self.ram.read_captured_page(|page, content| {
                 if *content == [0; PAGE] {
-                    out.extend((page | ZEROS).to_le_bytes());
+                    out.extend((page | ZERO_PAGE_FLAG).to_le_bytes());
                 } else {
                     out.extend(page.to_le_bytes());
                     out.extend(content);
@@ -66,16 +68,16 @@ impl Computer {
     }
 
     /// Validates a checkpoint and applies everything except its pages.
-    pub(crate) fn start_applying(&mut self, changes: Vec<u8>) -> Result<(), SnapshotError> {
+    pub(crate) fn begin_apply_checkpoint(&mut self, checkpoint: Vec<u8>) -> Result<(), SnapshotError> {
         let malformed = |kind| SnapshotError::Malformed { kind, field: LENGTH_FIELD };
-        let mut cursor = Cursor::new(&changes);
+        let mut cursor = Cursor::new(&checkpoint);
         let sections = parse_sections(&mut cursor).ok_or(malformed(kind::MACHINE))?;
-        let at = cursor.position();
-        let RestoredState { config, machine, harts, board } = sections.restore()?;
+        let pages_offset = cursor.position();
+        let RestoredState { config, machine_state, harts, board } = sections.restore()?;
         if config.save() != self.config.save() {
             return Err(malformed(kind::CONFIG));
         }
-        let mut rest = &changes[at..];
+        let mut rest = &checkpoint[pages_offset..];
         while !rest.is_empty() {
             let (page, _, remainder) = parse_page(rest).ok_or(malformed(kind::RAM))?;
             if page as usize >= self.ram.pages() {
@@ -85,30 +87,30 @@ impl Computer {
         }
         self.clear_caches();
         (self.harts, self.board, self.next_ram) = (harts, board, None);
-        machine.apply(self);
-        self.incoming_changes = Some((changes, at));
+        machine_state.apply(self);
+        self.incoming_checkpoint = Some((checkpoint, pages_offset));
         Ok(())
     }
 
     /// Applies up to `max_pages` pages. Returns whether more remain.
-    pub(crate) fn apply_pages(&mut self, max_pages: usize) -> bool {
-        let Some((changes, at)) = self.incoming_changes.take() else { return false };
-        let mut rest = changes.get(at..).unwrap_or_default();
+    pub(crate) fn apply_checkpoint_pages(&mut self, max_pages: usize) -> bool {
+        let Some((checkpoint, pages_offset)) = self.incoming_checkpoint.take() else { return false };
+        let mut rest = checkpoint.get(pages_offset..).unwrap_or_default();
         for _ in 0..max_pages {
             let Some((page, content, remainder)) = parse_page(rest) else { break };
             // Skip equal pages, so that untouched RAM needs no host memory.
             if self.ram.page(page as usize).is_some_and(|old| old != content) {
-                // Cannot fail: the page number was validated in `start_applying`.
+                // Cannot fail: the page number was validated in `begin_apply_checkpoint`.
                 let _ = self.ram.write(GuestAddr(RAM_BASE + u64::from(page) * PAGE_BYTES), content);
             }
             rest = remainder;
         }
-        let at = changes.len() - rest.len();
-        self.flush_stale();
-        if at < changes.len() {
-            self.incoming_changes = Some((changes, at));
+        let pages_offset = checkpoint.len() - rest.len();
+        self.invalidate_stale_caches();
+        if pages_offset < checkpoint.len() {
+            self.incoming_checkpoint = Some((checkpoint, pages_offset));
         }
-        self.incoming_changes.is_some()
+        self.incoming_checkpoint.is_some()
     }
 }
 
@@ -116,8 +118,8 @@ impl Computer {
 fn parse_page(bytes: &[u8]) -> Option<(u32, &[u8; PAGE], &[u8])> {
     let (number, rest) = bytes.split_first_chunk()?;
     let number = u32::from_le_bytes(*number);
-    if number & ZEROS != 0 {
-        return Some((number & !ZEROS, &[0; PAGE], rest));
+    if number & ZERO_PAGE_FLAG != 0 {
+        return Some((number & !ZERO_PAGE_FLAG, &[0; PAGE], rest));
     }
     let (content, rest) = rest.split_first_chunk()?;
     Some((number, content, rest))

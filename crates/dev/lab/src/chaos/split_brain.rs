@@ -1,14 +1,14 @@
-//! Detects split brain from the replicas' status and from the switch's counters.
+//! Detects split brain from the replicas' status and from the virtual switch's counters.
 //!
-//! - *Status.* A host that reports `primary` or `solo` runs the VM in the reported generation. No two hosts
-//!   may ever report this for the same generation.
-//! - *Switch.* After a takeover, frames arrive on a new port, and the previous port must stay silent. The
-//!   per-port frame counters are polled every few milliseconds to derive the order of senders. The guest's
-//!   address, which the switch tracks per frame, must not move more often than the sender changes.
+//! - *Status.* A host that reports a primary role, with or without a backup, runs the VM in the reported generation
+//!   (failover number). No two hosts may ever report a primary role for the same generation.
+//! - *Switch.* After a takeover, frames arrive on a new port, and the previous port must stay silent. The per-port
+//!   frame counters are polled every few milliseconds to derive the order of senders. The switch also counts how often
+//!   the guest's MAC address moves between ports; it must not move more often than the sender changes.
 //!
 //! Each host is polled by its own thread, because a stopped process does not respond.
 
-use super::hosts::NAMES;
+use super::hosts::HOST_NAMES;
 use pollux_api::ReplicaStatus;
 use pollux_demo::processes::status_of;
 use pollux_switch::Stats;
@@ -24,7 +24,7 @@ const SWITCH_POLL_INTERVAL: Duration = Duration::from_millis(4);
 #[derive(Clone, Default, Debug)]
 struct Observations {
     /// Latest status of each host.
-    last: BTreeMap<usize, ReplicaStatus>,
+    last_status: BTreeMap<usize, ReplicaStatus>,
     /// Hosts that ran the VM in each generation.
     active_hosts: BTreeMap<u64, BTreeSet<usize>>,
     /// Frames from each port.
@@ -52,46 +52,49 @@ impl Observations {
         if status.role.is_primary() {
             self.active_hosts.entry(status.generation).or_default().insert(host);
         }
-        self.last.insert(host, status);
+        self.last_status.insert(host, status);
     }
 
     fn record_ports(&mut self, ports: impl IntoIterator<Item = (u64, u64)>) {
-        let before = self.senders.last().copied();
+        let previous_sender = self.senders.last().copied();
         for (id, frames) in ports {
             let has_sent = frames > self.frames.insert(id, frames).unwrap_or(0);
             // The previous sender may have sent frames early in this polling interval.
-            if has_sent && before != Some(id) {
+            if has_sent && previous_sender != Some(id) {
                 self.senders.push(id);
             }
         }
     }
 
     /// Returns the evidence of split brain.
-    fn faults(&self, moves: u64) -> Vec<String> {
+    fn violations(&self, mac_moves: u64) -> Vec<String> {
         let conflicts = self.active_hosts.iter().filter(|(_, hosts)| hosts.len() > 1);
-        let mut faults: Vec<_> = conflicts.map(|(g, _)| format!("two hosts ran the VM in generation {g}")).collect();
+        let mut messages: Vec<_> = conflicts.map(|(g, _)| format!("two hosts ran the VM in generation {g}")).collect();
         let changes = self.senders.len().saturating_sub(1) as u64;
-        if moves > changes {
-            faults.push(format!(
-                "the guest's address moved {moves} times but the sender changed only {changes} \
+        if mac_moves > changes {
+            messages.push(format!(
+                "the guest's address moved {mac_moves} times but the sender changed only {changes} \
                  times: two hosts sent frames"
             ));
         }
         if self.senders.iter().collect::<BTreeSet<_>>().len() < self.senders.len() {
-            faults.push(format!("the switch received frames from ports in the order {:?}", self.senders));
+            messages.push(format!(
+                "a previous primary sent frames again: the switch received frames from ports in the order {:?}",
+                self.senders
+            ));
         }
-        faults
+        messages
     }
 }
 
 impl SplitBrainMonitor {
     /// Starts the polling threads.
     pub fn start(directory: &Path, stats: Stats) -> std::io::Result<Self> {
-        let watch = Self { observations: Arc::default(), stop_requested: Arc::default(), stats: stats.clone() };
-        for (host, name) in NAMES.iter().enumerate() {
+        let monitor = Self { observations: Arc::default(), stop_requested: Arc::default(), stats: stats.clone() };
+        for (host, name) in HOST_NAMES.iter().enumerate() {
             let (observations, stop_requested, directory) =
-                (watch.observations.clone(), watch.stop_requested.clone(), directory.to_owned());
-            std::thread::Builder::new().name(format!("watch{host}")).spawn(move || {
+                (monitor.observations.clone(), monitor.stop_requested.clone(), directory.to_owned());
+            std::thread::Builder::new().name(format!("poll-host{host}")).spawn(move || {
                 while !stop_requested.load(Ordering::Relaxed) {
                     if let Ok(status) = status_of(&directory, name) {
                         lock(&observations).record_status(host, status);
@@ -100,26 +103,26 @@ impl SplitBrainMonitor {
                 }
             })?;
         }
-        let (observations, stop_requested) = (watch.observations.clone(), watch.stop_requested.clone());
-        std::thread::Builder::new().name("watch-switch".into()).spawn(move || {
+        let (observations, stop_requested) = (monitor.observations.clone(), monitor.stop_requested.clone());
+        std::thread::Builder::new().name("poll-switch".into()).spawn(move || {
             while !stop_requested.load(Ordering::Relaxed) {
                 lock(&observations).record_ports(stats.snapshot().ports.iter().map(|port| (port.id, port.frames_in)));
                 std::thread::sleep(SWITCH_POLL_INTERVAL);
             }
         })?;
-        Ok(watch)
+        Ok(monitor)
     }
 
     /// Returns the number of matched digests that `host` last reported.
-    pub fn digests(&self, host: usize) -> u64 {
-        lock(&self.observations).last.get(&host).map_or(0, |status| status.log.digests_agreed)
+    pub fn matched_digests(&self, host: usize) -> u64 {
+        lock(&self.observations).last_status.get(&host).map_or(0, |status| status.log.digests_agreed)
     }
 
     /// Returns the evidence of split brain.
-    pub fn faults(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         let (mut observations, snapshot) = (lock(&self.observations), self.stats.snapshot());
         observations.record_ports(snapshot.ports.iter().map(|port| (port.id, port.frames_in)));
-        observations.faults(snapshot.gateway.moves)
+        observations.violations(snapshot.gateway.moves)
     }
 }
 
@@ -142,13 +145,13 @@ mod tests {
     #[test]
     fn detects_two_primaries_in_one_generation() {
         let mut observations = Observations::default();
-        for (side, role, generation) in [(0, Primary, 1), (1, Backup, 1), (1, Claiming, 1), (1, Unprotected, 2)] {
-            observations.record_status(side, status(role, generation));
+        for (host, role, generation) in [(0, Primary, 1), (1, Backup, 1), (1, Claiming, 1), (1, Unprotected, 2)] {
+            observations.record_status(host, status(role, generation));
         }
         observations.record_status(0, status(Claiming, 2));
-        assert_eq!(observations.faults(0), Vec::<String>::new());
+        assert_eq!(observations.violations(0), Vec::<String>::new());
         observations.record_status(0, status(Unprotected, 2));
-        assert_eq!(observations.faults(0).len(), 1);
+        assert_eq!(observations.violations(0).len(), 1);
     }
 
     #[test]
@@ -157,10 +160,10 @@ mod tests {
         for ports in [[(1, 5), (2, 0)], [(1, 9), (2, 0)], [(1, 9), (2, 4)], [(1, 9), (2, 8)]] {
             observations.record_ports(ports);
         }
-        assert_eq!(observations.faults(1), Vec::<String>::new());
+        assert_eq!(observations.violations(1), Vec::<String>::new());
         observations.record_ports([(1, 10), (2, 8)]);
-        assert_eq!(observations.faults(2).len(), 1);
-        assert_eq!(observations.faults(3).len(), 2);
+        assert_eq!(observations.violations(2).len(), 1);
+        assert_eq!(observations.violations(3).len(), 2);
     }
 
     #[test]
@@ -170,7 +173,7 @@ mod tests {
         for ports in [[(2, 5), (1, 0)], [(2, 9), (1, 1)], [(1, 4), (5, 0)], [(1, 4), (5, 3)]] {
             observations.record_ports(ports);
         }
-        assert_eq!(observations.faults(2), Vec::<String>::new());
-        assert_eq!(observations.faults(3).len(), 1);
+        assert_eq!(observations.violations(2), Vec::<String>::new());
+        assert_eq!(observations.violations(3).len(), 1);
     }
 }

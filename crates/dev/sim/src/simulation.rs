@@ -1,22 +1,23 @@
-//! The simulated world: hosts, networks, the arbiter and the event queue. Virtual time jumps from one event
-//! to the next, and simultaneous events run in scheduling order.
+//! The complete state of a simulation: hosts, networks, the store and the event queue. Virtual time jumps from one
+//! event to the next, and simultaneous events run in scheduling order.
 //!
-//! Hosts are identified by index. Pairs can change; [`Host::peer`] holds the current peer.
+//! Hosts are identified by index. Primary/backup pairs can change; [`Host::peer`] holds the current peer. A process
+//! becomes the primary (the *holder*) for a *generation* (failover number) by winning a *claim* in the store.
 //!
-//! Invariant: all randomness derives from the plan's seed and all collections are ordered, so a plan has
-//! exactly one execution.
+//! Invariant: all randomness derives from the plan's seed and all collections are ordered, so a plan has exactly one
+//! execution.
 
 use crate::check::Failure;
 use crate::check::digests::DigestChecker;
-use crate::check::exclusive::ExclusionChecker;
 use crate::check::lease::SharedDiskChecker;
 use crate::check::linearizability::History;
+use crate::check::mutual_exclusion::ExclusionChecker;
 use crate::check::outputs::OutputChecker;
 use crate::check::rules::{EVENTUALLY_PROTECTED, JOIN_HOLDS_NO_OUTPUT, RESTART_AFTER_EXIT};
-use crate::check::termination::{FinalHostState, FinalState, Halt, ProcessState};
+use crate::check::termination::{FinalHostState, FinalState, HaltedReplica, ProcessState};
 use crate::client::Client;
 use crate::deploy::{ProcessConfig, idle_host};
-use crate::fault::{HostId, NAMES, TimeBase};
+use crate::fault::{HOST_NAMES, HostId, TimeBase};
 use crate::host::Host;
 use crate::host_io::SimIo;
 use crate::image::Image;
@@ -25,7 +26,7 @@ use crate::net::ClientNetwork;
 use crate::pairing::{ArbiterRequest, PairingStep};
 use crate::plan::{MS, Plan};
 use crate::random::Rng;
-use crate::storage::{ArbiterStore, Process};
+use crate::store::{ProcessId, SimStore};
 use crate::timeline::Timeline;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
 use pollux_protocol::{ClaimResult, Role};
@@ -35,7 +36,7 @@ use std::collections::BTreeMap;
 
 /// A run that schedules more events than this is considered stuck.
 const MAX_EVENTS: u64 = 5_000_000;
-/// Interval at which a fenced shared disk checks for a new lease.
+/// Interval at which a fenced shared disk checks whether its host may issue requests again.
 const FENCE_POLL_INTERVAL_NS: u64 = 5 * MS;
 /// Time allowed for the clients' final readback.
 const READBACK_TIMEOUT_NS: u64 = 1_500 * MS;
@@ -63,8 +64,8 @@ pub(crate) enum SimEvent {
     Disk(HostId),
     /// A host's disk has finished a request.
     DiskDone(HostId, DiskCompletion),
-    /// A request from a process reaches the arbiter.
-    ArbiterRequest(Process, ArbiterRequest),
+    /// A request from a process reaches the store.
+    ArbiterRequest(ProcessId, ArbiterRequest),
     /// Resumes the handshake with the given session ID on a host.
     Pairing(HostId, u64, Box<PairingStep>),
     /// Injects the fault with the given index.
@@ -95,8 +96,8 @@ impl SimEvent {
 
 /// State of all checkers.
 #[derive(Debug, Default)]
-pub(crate) struct Checks {
-    pub(crate) exclusive: ExclusionChecker,
+pub(crate) struct Checkers {
+    pub(crate) exclusion: ExclusionChecker,
     pub(crate) outputs: OutputChecker,
     pub(crate) digests: DigestChecker,
     pub(crate) history: History,
@@ -114,9 +115,8 @@ pub struct Stats {
     pub steps: u64,
     /// Outputs released.
     pub outputs: u64,
-    /// Outputs of an older generation that left after the first of a newer one. The survivor repeats them
-    /// all.
-    pub late: u64,
+    /// Outputs of an older generation that left after the first of a newer one. The new primary repeats them all.
+    pub late_outputs: u64,
     /// Operations checked for linearizability.
     pub operations: u64,
     /// Registers whose linearizability search exceeded its limit.
@@ -132,25 +132,25 @@ pub struct Stats {
 }
 
 /// Complete state of a simulation.
-pub(crate) struct World {
+pub(crate) struct Simulation {
     pub(crate) now: u64,
     queue: BTreeMap<(u64, u64), SimEvent>,
-    scheduled: u64,
+    scheduled_count: u64,
     pub(crate) plan: Plan,
     pub(crate) process_config: ProcessConfig,
     pub(crate) hosts: Vec<Host>,
     pub(crate) links: Links,
     pub(crate) net: ClientNetwork,
-    pub(crate) storage: ArbiterStore,
+    pub(crate) store: SimStore,
     /// One image per host, or a single shared image.
     pub(crate) images: Vec<Image>,
     pub(crate) clients: Vec<Client>,
-    pub(crate) checks: Checks,
+    pub(crate) checks: Checkers,
     pub(crate) timeline: Timeline,
     pub(crate) stats: Stats,
-    /// Number of pairs started.
-    pub(crate) pairs: u64,
-    /// Number of backups that joined the running VM.
+    /// Number of times that the VM was started.
+    pub(crate) vm_starts: u64,
+    /// Number of backups that were added to the running VM.
     pub(crate) joins: u64,
     /// Time at which the VM first ran. Clients and most faults start then.
     pub(crate) started_ns: Option<u64>,
@@ -158,43 +158,43 @@ pub(crate) struct World {
     pub(crate) vm_running: bool,
     /// The most recent primary, whose disk is authoritative.
     pub(crate) last_primary: HostId,
-    /// The host last tried as a joining backup, and the start time of that join.
+    /// The host last tried as a new backup, and the start time of its initial sync.
     pub(crate) last_candidate: HostId,
     pub(crate) join_started_ns: u64,
     /// Number of handshake sessions opened.
     pub(crate) session_count: u64,
 }
 
-impl Checks {
-    /// Clears the per-generation state, because generation numbering restarts.
+impl Checkers {
+    /// Clears the per-generation state. Called when the store is cleared and generation numbers restart.
     pub(crate) fn reset_generations(&mut self) {
-        self.exclusive.reset_generations();
+        self.exclusion.reset_generations();
         self.shared_disk = SharedDiskChecker::default();
     }
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn new(plan: Plan, process_config: ProcessConfig, timeline: Timeline) -> Self {
         let (seed, hosts) = (plan.seed, plan.hosts());
         let stream = |name: &str| Rng::new(seed, name);
-        let copies = if plan.shared_disk { 1 } else { hosts };
+        let image_count = if plan.shared_disk { 1 } else { hosts };
         let clients = (0..plan.clients).map(|id| Client::new(id + 1, stream(&format!("client {id}")))).collect();
-        let mut world = Self {
+        let mut sim = Self {
             now: 0,
             queue: BTreeMap::new(),
-            scheduled: 0,
+            scheduled_count: 0,
             hosts: (0..hosts).map(|host| idle_host(&plan, host)).collect(),
-            links: Links::new(seed, hosts, plan.link_ns),
+            links: Links::new(seed, hosts, plan.link_delay_ns),
             net: ClientNetwork::new(hosts, stream("net")),
-            storage: ArbiterStore::new(hosts, stream("storage")),
-            images: vec![Image::new(process_config.image.clone()); copies],
+            store: SimStore::new(hosts, stream("storage")),
+            images: vec![Image::new(process_config.disk_image.clone()); image_count],
             clients,
-            checks: Checks {
+            checks: Checkers {
                 digests: DigestChecker::new(!process_config.protocol().strategy.backup_executes()),
-                ..Checks::default()
+                ..Checkers::default()
             },
             timeline,
-            pairs: 0,
+            vm_starts: 0,
             joins: 0,
             started_ns: None,
             vm_running: false,
@@ -207,16 +207,16 @@ impl World {
             plan,
         };
         // Schedule faults first, so that one at time 0 precedes all other events.
-        world.schedule_faults(TimeBase::Start);
-        world.schedule(0, SimEvent::Operator);
-        world
+        sim.schedule_faults(TimeBase::Start);
+        sim.schedule(0, SimEvent::Operator);
+        sim
     }
 
     /// Schedules the faults whose reference event has just occurred.
     pub(crate) fn schedule_faults(&mut self, since: TimeBase) {
         for index in 0..self.plan.faults.len() {
             let fault = &self.plan.faults[index];
-            if fault.since == since {
+            if fault.time_base == since {
                 self.schedule(self.now + fault.at_ns, SimEvent::Fault(index));
             }
         }
@@ -224,8 +224,8 @@ impl World {
 
     /// Adds an event to the queue.
     pub(crate) fn schedule(&mut self, at_ns: u64, sim_event: SimEvent) {
-        self.scheduled += 1;
-        self.queue.insert((at_ns.max(self.now), self.scheduled), sim_event);
+        self.scheduled_count += 1;
+        self.queue.insert((at_ns.max(self.now), self.scheduled_count), sim_event);
     }
 
     /// Drops the events addressed to the current process on `host`.
@@ -240,8 +240,8 @@ impl World {
 
     /// Returns the start of the clients' readback, after all faults and protocol timeouts.
     pub(crate) fn readback_start_ns(&self) -> u64 {
-        let grace_ns = 2 * self.plan.failure_ns + 2 * self.plan.retry_max_ns + 300 * MS;
-        self.started_ns.map_or(u64::MAX, |started_ns| started_ns + self.plan.healed_ns + grace_ns)
+        let grace_ns = 2 * self.plan.failure_timeout_ns + 2 * self.plan.max_claim_retry_ns + 300 * MS;
+        self.started_ns.map_or(u64::MAX, |started_ns| started_ns + self.plan.faults_end_ns + grace_ns)
     }
 
     /// Runs to completion and checks the final state.
@@ -249,14 +249,14 @@ impl World {
         while let Some(((at, _), sim_event)) = self.queue.pop_first() {
             self.now = at;
             self.dispatch(sim_event)?;
-            if self.scheduled > MAX_EVENTS {
+            if self.scheduled_count > MAX_EVENTS {
                 return Err(Failure("time advances", format!("more than {MAX_EVENTS} events")));
             }
             if at > self.readback_start_ns() && self.is_finished() {
                 break;
             }
         }
-        self.check()
+        self.check_end_of_run()
     }
 
     /// Returns whether the run can stop.
@@ -272,14 +272,14 @@ impl World {
     /// Returns whether a failover is in progress. A throttled link's backlog can cause one after the last
     /// fault.
     fn is_failing_over(&self) -> bool {
-        let has = |role| self.hosts.iter().any(|host| host.state == ProcessState::Running(role));
-        has(Role::Claiming) || has(Role::Unprotected) && has(Role::Backup)
+        let any_has_role = |role| self.hosts.iter().any(|host| host.state == ProcessState::Running(role));
+        any_has_role(Role::Claiming) || any_has_role(Role::Unprotected) && any_has_role(Role::Backup)
     }
 
     /// Returns whether the VM has a backup.
     fn is_protected(&self) -> bool {
-        let runs = |host: &&Host| host.state == ProcessState::Running(Role::Primary);
-        let peer = self.hosts.iter().find(runs).and_then(|host| host.peer);
+        let is_primary = |host: &&Host| host.state == ProcessState::Running(Role::Primary);
+        let peer = self.hosts.iter().find(is_primary).and_then(|host| host.peer);
         peer.is_some_and(|peer| self.hosts[peer].state == ProcessState::Running(Role::Backup))
     }
 
@@ -288,14 +288,14 @@ impl World {
         self.hosts.iter().any(|host| matches!(host.state, ProcessState::Running(Role::Unprotected | Role::Primary)))
     }
 
-    fn check(&mut self) -> Result<(), Failure> {
+    fn check_end_of_run(&mut self) -> Result<(), Failure> {
         for client in &self.clients {
-            client.finish(&mut self.checks.history);
+            client.record_pending_request(&mut self.checks.history);
             self.stats.max_latency_ns = self.stats.max_latency_ns.max(client.max_latency_ns);
         }
-        self.stats.operations = self.checks.history.operations;
+        self.stats.operations = self.checks.history.operation_count;
         self.stats.digests = self.checks.digests.compared as u64;
-        self.stats.late = self.checks.exclusive.late;
+        self.stats.late_outputs = self.checks.exclusion.late_outputs;
         self.stats.outputs = self.checks.outputs.count();
         self.stats.steps = self.hosts.iter().map(Host::steps).sum();
         self.checks.outputs.check()?;
@@ -305,13 +305,14 @@ impl World {
         if !self.plan.has_spares() {
             self.check_termination()?;
         } else if !self.is_protected() {
-            let ends: Vec<_> = self.hosts.iter().map(|host| &host.state).collect();
-            return Err(Failure(EVENTUALLY_PROTECTED, format!("{ends:?}")));
+            let states: Vec<_> = self.hosts.iter().map(|host| &host.state).collect();
+            return Err(Failure(EVENTUALLY_PROTECTED, format!("{states:?}")));
         }
         let waiting_client = self.clients.iter().find(|client| !client.done);
         match waiting_client {
             Some(client) if self.is_serving() => {
-                let description = format!("client {} is still waiting for a response to {:?}", client.id, client.op());
+                let description =
+                    format!("client {} is still waiting for a response to {:?}", client.id, client.last_op());
                 Err(Failure("the VM serves clients after the faults stop", description))
             }
             _ => Ok(()),
@@ -320,15 +321,15 @@ impl World {
 
     /// Checks the final states of the remaining processes.
     fn check_termination(&self) -> Result<(), Failure> {
-        let hosts = self.hosts.iter().map(|at| FinalHostState { state: &at.state, peer: at.peer }).collect();
+        let hosts = self.hosts.iter().map(|host| FinalHostState { state: &host.state, peer: host.peer }).collect();
         // A later process on the same host does not inherit the claim.
-        let holder = self.storage.newest_holder().filter(|holder| self.is_current(*holder));
+        let holder = self.store.newest_holder().filter(|holder| self.is_current(*holder));
         FinalState { hosts, holder: holder.map(|holder| holder.host) }.check()
     }
 
     /// Returns whether `process` is the newest one on its host.
-    fn is_current(&self, process: Process) -> bool {
-        self.hosts[process.host].process(process.host) == process
+    fn is_current(&self, process: ProcessId) -> bool {
+        self.hosts[process.host].process_id(process.host) == process
     }
 
     fn dispatch(&mut self, sim_event: SimEvent) -> Result<(), Failure> {
@@ -340,7 +341,7 @@ impl World {
             SimEvent::LinkBytes(connection, bytes) => self.receive_bytes(connection, &bytes),
             SimEvent::LinkClosed(connection) => self.handle_connection_closed(connection),
             SimEvent::ToGuest(host, frame) => {
-                self.deliver_event(host, Event::Packet { slot: crate::machines::NET, frame });
+                self.deliver_event(host, Event::Packet { slot: crate::machines::NET_SLOT, frame });
             }
             SimEvent::ToClient(frame) => self.deliver_to_clients(&frame)?,
             SimEvent::Client(index, seq) => self.send_client_request(index, seq),
@@ -361,7 +362,7 @@ impl World {
                 self.inject(&fault);
             }
             SimEvent::Crash(host) => self.crash_process(host),
-            SimEvent::Restart(host) => self.restart(host)?,
+            SimEvent::Restart(host) => self.check_restart(host)?,
             SimEvent::Operator => self.reconcile()?,
         }
         Ok(())
@@ -369,13 +370,19 @@ impl World {
 
     // ---- hosts ----
 
-    /// Schedules the delivery of a verdict to a replica at `at_ns`.
-    pub(crate) fn handle_verdict(&mut self, claimant: Process, at_ns: u64, own: Generation, verdict: ClaimResult) {
+    /// Schedules the delivery of a claim's result to a replica at `at_ns`.
+    pub(crate) fn schedule_claim_result(
+        &mut self,
+        claimant: ProcessId,
+        at_ns: u64,
+        generation: Generation,
+        claim_result: ClaimResult,
+    ) {
         if self.is_current(claimant) {
-            if verdict == ClaimResult::Won {
-                self.hosts[claimant.host].known_holders.insert(own.0, claimant.name());
+            if claim_result == ClaimResult::Won {
+                self.hosts[claimant.host].known_holders.insert(generation.0, claimant.name());
             }
-            self.schedule(at_ns, SimEvent::Deliver(claimant.host, Event::ClaimResult(own, verdict)));
+            self.schedule(at_ns, SimEvent::Deliver(claimant.host, Event::ClaimResult(generation, claim_result)));
         }
     }
 
@@ -384,10 +391,10 @@ impl World {
         if !self.hosts[host].accepts_events() {
             return;
         }
-        if let Event::ClaimResult(generation, verdict @ (ClaimResult::Won | ClaimResult::Lost)) = &event {
-            let line = format_args!("receives verdict for generation {generation}: {verdict:?}");
-            self.timeline.log(self.now, NAMES[host], line);
-            let stop_delay = self.hosts[host].stop_after_win_ns.filter(|_| *verdict == ClaimResult::Won);
+        if let Event::ClaimResult(generation, claim_result @ (ClaimResult::Won | ClaimResult::Lost)) = &event {
+            let line = format_args!("receives the claim result for generation {generation}: {claim_result:?}");
+            self.timeline.log(self.now, HOST_NAMES[host], line);
+            let stop_delay = self.hosts[host].stop_after_win_ns.filter(|_| *claim_result == ClaimResult::Won);
             if let Some(after_ns) = stop_delay {
                 self.schedule(self.now + after_ns, SimEvent::Deliver(host, Event::Stop));
             }
@@ -402,11 +409,11 @@ impl World {
 
     /// Schedules a loop iteration at `at_ns`, unless an earlier one is pending.
     pub(crate) fn wake(&mut self, host: HostId, at_ns: u64) {
-        let state = &mut self.hosts[host];
-        let at = at_ns.max(state.busy_until_ns).max(self.now);
-        if at < state.next_iteration.0 && state.replicator.is_some() {
-            let number = state.next_iteration.1 + 1;
-            state.next_iteration = (at, number);
+        let host_state = &mut self.hosts[host];
+        let at = at_ns.max(host_state.busy_until_ns).max(self.now);
+        if at < host_state.next_iteration.0 && host_state.replicator.is_some() {
+            let number = host_state.next_iteration.1 + 1;
+            host_state.next_iteration = (at, number);
             self.schedule(at, SimEvent::Iteration(host, number));
         }
     }
@@ -424,88 +431,93 @@ impl World {
         if !io.killed && !matches!(next, NextStep::Finished(_)) {
             io.advance_copy(&mut replicator);
         }
-        let (ended, released, killed, failure) = (io.at_ns(), io.released, io.killed, io.failure.take());
-        let (report, lease) = (replicator.status(), io.lease);
-        let process = self.hosts[host_id].process(host_id);
+        let (end_ns, released, killed, failure) = (io.now_ns(), io.released_outputs, io.killed, io.failure.take());
+        let (status, lease) = (replicator.status(), io.lease_expiry);
+        let process = self.hosts[host_id].process_id(host_id);
         let host = &mut self.hosts[host_id];
-        // A backup that has just taken over holds the outputs to repeat until its next iteration.
+        // A backup that has just taken over holds back the outputs that it must repeat until its next iteration.
         let was_primary = !std::mem::replace(&mut host.is_backup, matches!(replicator, Replicator::Standby(_)));
-        host.generation = report.generation.0;
+        host.generation = status.generation.0;
         host.replicator = Some(replicator);
         if !host.is_backup && !killed {
             host.lease_checker.handle_lease(host_id, lease)?;
         }
-        host.busy_until_ns = ended;
-        host.state = ProcessState::Running(report.role);
+        host.busy_until_ns = end_ns;
+        host.state = ProcessState::Running(status.role);
         if let Some(failure) = failure {
             return Err(failure);
         }
-        let generation = report.generation.0;
-        let holder = self.storage.holder(generation).filter(|holder| *holder == process);
+        let generation = status.generation.0;
+        let holder = self.store.holder(generation).filter(|holder| *holder == process);
         let holder = holder.map(|holder| holder.host);
-        self.checks.exclusive.handle_iteration(host_id, report.role, generation, released, holder)?;
+        self.checks.exclusion.handle_iteration(host_id, status.role, generation, released, holder)?;
         if killed {
             self.crash_process(host_id);
             return Ok(());
         }
-        if report.role == Role::Unprotected && was_primary && report.held_outputs > 0 {
-            let description = format!("{} is unprotected but holds {} outputs", NAMES[host_id], report.held_outputs);
+        if status.role == Role::Unprotected && was_primary && status.held_outputs > 0 {
+            let description =
+                format!("{} is unprotected but holds {} outputs", HOST_NAMES[host_id], status.held_outputs);
             return Err(Failure(JOIN_HOLDS_NO_OUTPUT, description));
         }
         match next {
-            NextStep::Continue => self.wake(host_id, ended + 200),
+            NextStep::Continue => self.wake(host_id, end_ns + 200),
             NextStep::WaitUntil(until) => {
-                let soon = if self.hosts[host_id].inbox.is_empty() && !self.is_copying(host_id) {
+                let next_poll_ns = if self.hosts[host_id].inbox.is_empty() && !self.is_copying(host_id) {
                     u64::MAX
                 } else {
-                    ended + 1_000
+                    end_ns + 1_000
                 };
-                let at = self.hosts[host_id].clock.world_time_of(until).min(soon);
+                let at = self.hosts[host_id].clock.sim_time_of(until).min(next_poll_ns);
                 self.wake(host_id, at);
             }
-            NextStep::Finished(outcome) => self.finish(host_id, outcome, report.generation)?,
+            NextStep::Finished(outcome) => self.finish_process(host_id, outcome, status.generation)?,
         }
         Ok(())
     }
 
-    fn finish(&mut self, host_id: HostId, outcome: Outcome, generation: Generation) -> Result<(), Failure> {
-        self.timeline.log(self.now, NAMES[host_id], format_args!("has finished: {outcome:?}"));
-        let process = self.hosts[host_id].process(host_id);
-        let holds = self.storage.newest_holder() == Some(process);
-        let part = if self.hosts[host_id].is_backup { ReplicaRole::Standby } else { ReplicaRole::Active };
-        let ended = outcome.exit_kind();
+    fn finish_process(&mut self, host_id: HostId, outcome: Outcome, generation: Generation) -> Result<(), Failure> {
+        self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("has finished: {outcome:?}"));
+        let process = self.hosts[host_id].process_id(host_id);
+        let is_holder = self.store.newest_holder() == Some(process);
+        let role = if self.hosts[host_id].is_backup { ReplicaRole::Standby } else { ReplicaRole::Active };
+        let exit_kind = outcome.exit_kind();
         if let Outcome::Halted(cause) = &outcome {
-            let at = &self.hosts[host_id];
+            let host_state = &self.hosts[host_id];
             let disk_failed = self.hosts.iter().any(|host| host.disk.failed);
-            let (hangs, has_gap, has_ended) = (at.disk.hangs(), self.links.has_gap_to(host_id), !self.vm_running);
+            let (disk_hangs, has_gap, vm_exited) =
+                (host_state.disk.hangs(), self.links.has_gap_to(host_id), !self.vm_running);
             // An iteration checks timeouts before it processes events.
-            let [heard, counts] = [at.history.first_message_at, at.history.joined_at]
+            let [has_received, has_joined] = [host_state.history.first_message_at, host_state.history.joined_at]
                 .map(|iteration| iteration.is_some_and(|iteration| iteration < self.stats.iterations));
-            Halt {
+            HaltedReplica {
                 host: host_id,
                 cause,
-                history: &at.history,
-                has_received: heard,
-                has_joined: counts,
-                is_holder: holds,
-                disk_hangs: hangs,
-                has_gap,
-                vm_exited: has_ended,
+                history: &host_state.history,
+                has_received_message: has_received,
+                has_joined: has_joined,
+                is_holder: is_holder,
+                disk_hangs: disk_hangs,
+                has_log_gap: has_gap,
+                vm_exited: vm_exited,
                 disk_failed,
             }
             .check()?;
         }
-        let is_confirmed = match generation_to_retire(part, ended, generation) {
-            Some(own) => self.storage.retire(self.now, process, own)?,
+        let is_confirmed = match generation_to_retire(role, exit_kind, generation) {
+            Some(retired_generation) => self.store.retire(self.now, process, retired_generation)?,
             None => true,
         };
-        if (part, ended) == (ReplicaRole::Active, ExitKind::Clean) {
+        if (role, exit_kind) == (ReplicaRole::Active, ExitKind::Clean) {
             self.vm_running = false;
-            // A clean shutdown must retire the process's own generation.
-            if is_confirmed && self.storage.newest_holder() == Some(process) {
+            // A clean shutdown must retire the process's own generation, so that the VM can be started again.
+            if is_confirmed && self.store.newest_holder() == Some(process) {
                 return Err(Failure(
                     RESTART_AFTER_EXIT,
-                    format!("the VM exited on {}, which still holds it", NAMES[host_id]),
+                    format!(
+                        "the VM exited on {}, but the store still names that host as the primary",
+                        HOST_NAMES[host_id]
+                    ),
                 ));
             }
         }
@@ -515,66 +527,67 @@ impl World {
     }
 
     /// Removes an exited process from its host.
-    pub(crate) fn clean_up_process(&mut self, host: HostId, end: ProcessState, power_loss: bool) {
-        let image = self.image_of(host);
-        let state = &mut self.hosts[host];
-        (state.replicator, state.outgoing, state.listener) = (None, None, None);
-        state.state = end;
-        state.inbox.clear();
-        state.disk.shut_down(power_loss, &mut self.images[image].bytes);
+    pub(crate) fn clean_up_process(&mut self, host: HostId, final_state: ProcessState, power_loss: bool) {
+        let image = self.image_index(host);
+        let host_state = &mut self.hosts[host];
+        (host_state.replicator, host_state.primary_session, host_state.listener) = (None, None, None);
+        host_state.state = final_state;
+        host_state.inbox.clear();
+        host_state.disk.shut_down(power_loss, &mut self.images[image].bytes);
         if power_loss {
             self.images[image].reset_dirty_map();
         }
         self.net.forget(host);
-        self.checks.exclusive.handle_exit(host);
+        self.checks.exclusion.handle_exit(host);
     }
 
     // ---- disks ----
 
     /// Returns the index of the host's disk image.
-    fn image_of(&self, host: HostId) -> usize {
+    fn image_index(&self, host: HostId) -> usize {
         if self.plan.shared_disk { 0 } else { host }
     }
 
     /// Returns the contents of the host's disk.
     pub(crate) fn image(&self, host: HostId) -> &[u8] {
-        &self.images[self.image_of(host)].bytes
+        &self.images[self.image_index(host)].bytes
     }
 
     fn poll_disk(&mut self, host: HostId) -> Result<(), Failure> {
         if self.hosts[host].disk.take_snapshot_due() {
             self.send_disk_copy(host);
         }
-        let (shared, image) = (self.plan.shared_disk, self.image_of(host));
-        let state = &mut self.hosts[host];
-        if state.replicator.is_none() || state.disk.busy {
+        let (shared, image) = (self.plan.shared_disk, self.image_index(host));
+        let host_state = &mut self.hosts[host];
+        if host_state.replicator.is_none() || host_state.disk.busy {
             return Ok(());
         }
-        let host_time = state.clock.read(self.now);
-        // The lease from an iteration takes effect when the iteration ends.
-        let in_iteration = self.now < state.busy_until_ns;
-        if !state.disk.can_start(host_time, in_iteration, shared) {
-            if shared && state.disk.has_fenced_requests(host_time) {
+        let host_time = host_state.clock.read(self.now);
+        // The lease (the time until which the host may use a shared disk) from an iteration takes effect when the
+        // iteration ends.
+        let in_iteration = self.now < host_state.busy_until_ns;
+        if !host_state.disk.can_start(host_time, in_iteration, shared) {
+            if shared && host_state.disk.has_fenced_requests(host_time) {
                 self.schedule(self.now + FENCE_POLL_INTERVAL_NS, SimEvent::Disk(host));
             }
             return Ok(());
         }
         if shared && !in_iteration {
-            state.lease_checker.handle_disk_request(host, host_time)?;
+            host_state.lease_checker.handle_disk_request(host, host_time)?;
             // Leases rely on clocks: a jump while the link is cut can make a lease end too late.
             if !self.plan.has_clock_jumps() {
-                self.checks.shared_disk.handle_disk_request(host, state.generation)?;
+                self.checks.shared_disk.handle_disk_request(host, host_state.generation)?;
             }
         }
-        let (min_ns, max_ns) = self.plan.disk_ns;
-        let latency_ns = state.random.between(min_ns, max_ns) + state.disk.extra_ns(self.now);
-        if let Some(bytes) = state.disk.next_write_range() {
+        let (min_ns, max_ns) = self.plan.disk_latency_ns;
+        let latency_ns = host_state.random.between(min_ns, max_ns) + host_state.disk.extra_latency_ns(self.now);
+        if let Some(bytes) = host_state.disk.next_write_range() {
             self.images[image].mark_dirty(&bytes);
         }
-        if let Some(done) = state.disk.start_request(self.now, &mut self.images[image].bytes) {
+        if let Some(done) = host_state.disk.start_request(self.now, &mut self.images[image].bytes) {
             if done.status != pollux_types::DiskStatus::Ok {
                 let line = format_args!("disk request {} fails", done.request);
-                self.timeline.log(self.now, NAMES[host], line);
+                self.timeline.log(self.now, HOST_NAMES[host], line);
             }
             self.schedule(self.now + latency_ns, SimEvent::DiskDone(host, done));
         }

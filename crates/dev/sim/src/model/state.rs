@@ -1,11 +1,15 @@
-//! Global state of the model: hosts, links, the arbiter, released outputs and the remaining fault budget.
+//! Global state of the protocol model: hosts, links, the arbiter (the store's primary-election interface), released
+//! outputs and the remaining fault budget.
 //!
-//! The protocol and the arbiter are the unmodified production types. The other fields model the bookkeeping
-//! of `pollux-replica` (unconfirmed outputs, holder names) and the environment (links, faults).
+//! A replica submits a *claim* to the arbiter to become the primary (the *holder*) for a *generation* (failover
+//! number).
+//!
+//! The protocol and the arbiter are the unmodified production types. The other fields model the bookkeeping of
+//! `pollux-replica` (unconfirmed outputs, holder names) and the environment (links, faults).
 
-use super::bounds::{Bounds, FAILURE_UNITS, settings};
+use super::bounds::{Bounds, FAILURE_TIMEOUT_UNITS, protocol_config};
 use super::joining::MachineCopy;
-use super::toy::{ToyMachine, ToyOutput};
+use super::stub_machine::{StubMachine, StubOutput};
 use crate::fault::host_of;
 use pollux_arbiter::{Arbiter, Claim, Decision, MemoryArbiter, Secret};
 use pollux_protocol::{Backup, ClaimResult, HaltReason, HostTime, Message, PeerId, Primary, Role};
@@ -15,7 +19,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 /// Name of the VM.
-pub const VM: &str = "castor";
+pub const VM_NAME: &str = "castor";
 
 /// One direction of the link between two hosts.
 #[derive(Clone, Hash, Debug)]
@@ -29,7 +33,7 @@ pub struct Wire {
     /// The wire drops all messages.
     pub cut: bool,
     /// A message was lost or reordered, so the log may have gaps.
-    pub damaged: bool,
+    pub has_gap: bool,
     /// The receiver's end is closed, or there never was a link.
     pub closed: bool,
     /// The sender's process has exited.
@@ -40,7 +44,7 @@ impl Wire {
     /// Creates an open, empty wire.
     #[must_use]
     pub fn new(from: usize, to: usize) -> Self {
-        Self { from, to, messages: Vec::new(), cut: false, damaged: false, closed: false, sender_exited: false }
+        Self { from, to, messages: Vec::new(), cut: false, has_gap: false, closed: false, sender_exited: false }
     }
 
     /// Returns whether the receiver is due to learn that the sender has exited.
@@ -62,7 +66,7 @@ pub struct Holder {
     /// Host index.
     pub host: u8,
     /// Number of the process on that host.
-    pub boot: u8,
+    pub incarnation: u8,
 }
 
 /// A claim in flight to the arbiter.
@@ -78,10 +82,10 @@ pub struct ClaimRequest {
 
 /// An output of the backup's machine that the primary may not have released.
 #[derive(Clone, Hash, Debug)]
-pub struct Unconfirmed {
-    /// LSN of the output mark that covers it, once that mark has been replayed.
-    pub covering: Option<Lsn>,
-    pub output: ToyOutput,
+pub struct UnconfirmedOutput {
+    /// Log sequence number of the output barrier record that follows the output, once that record has been replayed.
+    pub barrier_lsn: Option<Lsn>,
+    pub output: StubOutput,
 }
 
 /// Reason that a host has no process.
@@ -92,8 +96,8 @@ pub enum DownReason {
     /// The process crashed.
     Crashed,
     /// According to the arbiter, the VM runs elsewhere.
-    Refused,
-    /// The protocol halted it.
+    AlreadyRunning,
+    /// The protocol halted the process.
     Halted(HaltReason),
 }
 
@@ -107,60 +111,60 @@ pub enum ProcessState {
     /// A new process that tries to boot the VM from reset.
     Starting {
         /// Whether a backup is waiting on the other host.
-        protected: bool,
+        has_backup: bool,
         /// The free generation that the process has claimed.
-        found: Option<Generation>,
+        claimed_generation: Option<Generation>,
     },
     /// No process runs.
-    DownReason(DownReason),
+    Down(DownReason),
 }
 
 #[derive(Clone, Hash, Debug)]
 pub struct Host {
-    pub side: ProcessState,
+    pub process: ProcessState,
     /// Current or most recent peer.
     pub peer: Option<usize>,
     /// The primary that this process was started to back up.
     pub primary_holder: Option<Holder>,
-    /// The process joined a running VM.
+    /// The process is a backup that was added to a running VM.
     pub joined: bool,
-    /// The process was released while it was a backup.
-    pub released: bool,
-    /// Copy of the machine for a joining backup that is not built yet.
-    pub copied: Option<Arc<MachineCopy>>,
+    /// The process was a backup, and its primary told it that it is no longer needed.
+    pub was_dismissed: bool,
+    /// Copy of the machine for a new backup that is not built yet.
+    pub machine_copy: Option<Arc<MachineCopy>>,
     /// Number of processes started on this host.
-    pub boot: u8,
+    pub incarnation: u8,
     /// Local clock in model time units.
     pub clock: u64,
     /// The process was paused and must read its clock before it receives anything.
     pub paused: bool,
     /// The disk hangs, so replay has stopped.
     pub disk_hangs: bool,
-    /// The host can reach the service network.
+    /// The host can reach the client network.
     pub has_network: bool,
     /// The process received a handover.
     pub handover_received: bool,
-    /// Local time at which the process started claiming.
-    pub claims_since: Option<u64>,
-    /// The host lacks the service network and must not claim yet.
+    /// Local time at which the process started trying to become primary.
+    pub claiming_since: Option<u64>,
+    /// The host lacks the client network and must not submit a claim yet.
     pub must_delay_claim: bool,
     /// The process has handed over and has not won a generation since.
     pub handed_over: bool,
-    /// Last LSN and local send time of each unacknowledged message.
-    pub sent: Vec<(u64, u64)>,
+    /// Last log sequence number and local send time of each unacknowledged message.
+    pub unacked_messages: Vec<(u64, u64)>,
     /// Local send time of the newest acknowledged message.
-    pub confirmed_at: u64,
+    pub acked_send_time: u64,
     /// Checkpoint parts that are not queued yet, in reverse order.
-    pub parts: Vec<CheckpointPart>,
+    pub checkpoint_parts: Vec<CheckpointPart>,
     /// The machine was restored from a checkpoint.
     pub from_checkpoint: bool,
-    pub toy: ToyMachine,
+    pub machine: StubMachine,
     /// Outputs that are not yet known to be released.
-    pub unconfirmed: Vec<Unconfirmed>,
+    pub unconfirmed: Vec<UnconfirmedOutput>,
     /// Claim in flight to the arbiter.
     pub pending_claim: Option<ClaimRequest>,
-    /// Verdict in flight from the arbiter.
-    pub pending_verdict: Option<(Generation, ClaimResult)>,
+    /// Claim result in flight from the arbiter.
+    pub pending_claim_result: Option<(Generation, ClaimResult)>,
 }
 
 const FIRST_GENERATION: Generation = Generation(1);
@@ -173,27 +177,27 @@ pub enum InitialRoles {
     /// A backup, and a primary that has not won its first generation yet.
     Unclaimed,
     /// An unprotected primary.
-    Solo,
+    Unprotected,
 }
 
 /// Global state of the model.
 #[expect(clippy::derived_hash_with_manual_eq, reason = "the checker treats states with equal hashes as equal")]
 #[derive(Clone, Hash, Debug)]
-pub struct World {
+pub struct ModelState {
     /// The initial hosts and an optional spare.
     pub hosts: Vec<Host>,
     /// Both directions between all hosts that can form a pair.
     pub wires: Vec<Wire>,
     /// The production arbiter.
-    pub ledger: Arc<MemoryArbiter>,
-    /// The newest generation in the ledger, and its holder.
+    pub arbiter: Arc<MemoryArbiter>,
+    /// The newest generation in the arbiter, and its holder.
     pub newest: Option<(Generation, Holder)>,
     /// The store that a host finds when it cannot reach the arbiter.
     pub foreign_store: Arc<MemoryArbiter>,
     /// Outputs that clients have seen, without duplicates.
-    pub released_outputs: Vec<ToyOutput>,
+    pub released_outputs: Vec<StubOutput>,
     /// The process that released outputs in each generation.
-    pub owners: Vec<(Generation, Holder)>,
+    pub releasers: Vec<(Generation, Holder)>,
     /// Backups that the holder of the newest generation has admitted.
     pub backups: Vec<Holder>,
     /// Remaining event budget.
@@ -206,29 +210,29 @@ pub struct World {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Failure {
     /// Two processes released outputs in one generation.
-    TwoReleased(Generation),
-    /// Two primaries run unprotected, or one does so in a retired generation.
+    TwoPrimariesReleased(Generation),
+    /// Two primaries run unprotected, or one does so in a generation that is not the newest.
     SplitBrain,
-    /// Clients saw two different outputs for the same icount.
-    Contradicted(ToyOutput),
+    /// Clients saw two different outputs for the same machine step.
+    InconsistentOutput(StubOutput),
     /// The running machine has not produced an output that was released.
-    MissingFromMachine(ToyOutput),
+    MissingFromMachine(StubOutput),
     /// An output of the running machine is neither released nor held.
-    Gap(ToyOutput),
-    /// A primary released an output without a lease or a won claim.
+    Gap(StubOutput),
+    /// A primary released an output although its backup may have taken over and it had not won a claim.
     ReleasedWithoutLease,
-    /// A replica without the service network claimed without waiting for its peer.
+    /// A replica without the client network submitted a claim without waiting for its peer.
     ClaimedWithoutNetwork,
-    /// A process restarted the VM while another one held it.
+    /// A process restarted the VM while another one was its primary.
     StartedTwice,
     /// The winner was neither the previous holder nor its backup.
     IneligibleWinner(Holder),
-    /// An unprotected primary held an output or made a claim.
-    SoloWaited,
-    /// A second backup started joining during a join.
+    /// A primary without a backup held back an output or made a claim.
+    UnprotectedPrimaryWaited,
+    /// A second backup started its initial sync while another one was in progress.
     ConcurrentJoins,
-    /// A released backup claimed the VM.
-    ClaimedAfterRelease,
+    /// A dismissed backup submitted a claim.
+    ClaimedAfterDismissal,
     /// With a shared disk, a replica released an output after another one took over.
     ReleasedAfterTakeover,
     /// A replica reported a peer fault although no message was lost or reordered.
@@ -239,12 +243,12 @@ pub enum Failure {
     Stuck(&'static str),
 }
 
-impl PartialEq for World {
+impl PartialEq for ModelState {
     /// Compares hashes, as the model checker does.
     fn eq(&self, other: &Self) -> bool {
-        let hash = |world: &Self| {
+        let hash = |state: &Self| {
             let mut hasher = DefaultHasher::new();
-            world.hash(&mut hasher);
+            state.hash(&mut hasher);
             hasher.finish()
         };
         hash(self) == hash(other)
@@ -254,31 +258,31 @@ impl PartialEq for World {
 impl Host {
     /// Creates a host in the given state.
     #[must_use]
-    pub fn new(side: ProcessState) -> Self {
+    pub fn new(process: ProcessState) -> Self {
         Self {
-            side,
+            process,
             peer: None,
             primary_holder: None,
             joined: false,
-            released: false,
-            copied: None,
-            boot: 1,
+            was_dismissed: false,
+            machine_copy: None,
+            incarnation: 1,
             clock: 0,
             paused: false,
             disk_hangs: false,
             has_network: true,
             handover_received: false,
-            claims_since: None,
+            claiming_since: None,
             must_delay_claim: false,
             handed_over: false,
-            sent: Vec::new(),
-            confirmed_at: 0,
-            parts: Vec::new(),
+            unacked_messages: Vec::new(),
+            acked_send_time: 0,
+            checkpoint_parts: Vec::new(),
             from_checkpoint: false,
-            toy: ToyMachine::default(),
+            machine: StubMachine::default(),
             unconfirmed: Vec::new(),
             pending_claim: None,
-            pending_verdict: None,
+            pending_claim_result: None,
         }
     }
 
@@ -288,30 +292,31 @@ impl Host {
         HostTime(self.clock)
     }
 
-    /// Clears the lease state when no backup can take over.
+    /// Clears the lease state when no backup can take over. The lease is the time during which the backup's failure
+    /// timeout cannot have expired.
     pub(super) fn reset_lease(&mut self) {
-        self.sent.clear();
-        self.confirmed_at = 0;
+        self.unacked_messages.clear();
+        self.acked_send_time = 0;
     }
 
     /// Returns whether the backup may have taken over, as far as this host knows.
     #[must_use]
     pub fn lease_expired(&self) -> bool {
-        self.handed_over || self.clock - self.confirmed_at >= FAILURE_UNITS
+        self.handed_over || self.clock - self.acked_send_time >= FAILURE_TIMEOUT_UNITS
     }
 
-    /// Returns whether the primary wants to hand over because it lost the service network.
+    /// Returns whether the primary wants to hand over because it lost the client network.
     #[must_use]
     pub fn wants_handover(&self) -> bool {
-        matches!(&self.side, ProcessState::Active(primary) if !self.paused && primary.wants_handover(self.now()))
+        matches!(&self.process, ProcessState::Active(primary) if !self.paused && primary.wants_handover(self.now()))
     }
 
     /// Returns whether the protocol's lease extends past the time at which the backup may take over.
     #[must_use]
     pub fn overestimates_lease(&self) -> bool {
-        match &self.side {
-            ProcessState::Active(primary) if !self.is_solo() => {
-                let until = HostTime(self.confirmed_at + FAILURE_UNITS);
+        match &self.process {
+            ProcessState::Active(primary) if !self.runs_unprotected() => {
+                let until = HostTime(self.acked_send_time + FAILURE_TIMEOUT_UNITS);
                 primary.lease_expiry() > if self.handed_over { HostTime(0) } else { until }
             }
             _ => false,
@@ -321,52 +326,57 @@ impl Host {
     /// Returns the role and generation, if the host has a replica.
     #[must_use]
     pub fn role(&self) -> Option<(Role, Generation)> {
-        let report = match &self.side {
+        let status = match &self.process {
             ProcessState::Active(primary) => primary.status(),
             ProcessState::Standby(backup) => backup.status(),
-            ProcessState::Starting { .. } | ProcessState::DownReason(_) => return None,
+            ProcessState::Starting { .. } | ProcessState::Down(_) => return None,
         };
-        Some((report.role, report.generation))
+        Some((status.role, status.generation))
     }
 
     /// Returns whether the host is an unprotected primary.
     #[must_use]
-    pub fn is_solo(&self) -> bool {
-        matches!(self.side, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Unprotected, _)))
+    pub fn runs_unprotected(&self) -> bool {
+        matches!(self.process, ProcessState::Active(_)) && matches!(self.role(), Some((Role::Unprotected, _)))
     }
 
     #[must_use]
     pub fn has_role(&self, role: Role) -> bool {
-        self.role().is_some_and(|(own, _)| own == role)
+        self.role().is_some_and(|(own_role, _)| own_role == role)
     }
 
     /// Returns whether the host is the primary in a generation after `older`.
     #[must_use]
     pub fn is_active_after(&self, older: Generation) -> bool {
-        matches!(self.side, ProcessState::Active(_)) && self.role().is_some_and(|(_, own)| own > older)
+        matches!(self.process, ProcessState::Active(_)) && self.role().is_some_and(|(_, generation)| generation > older)
     }
 
     /// Returns whether the host has a process.
     #[must_use]
     pub fn is_up(&self) -> bool {
-        !matches!(self.side, ProcessState::DownReason(_))
+        !matches!(self.process, ProcessState::Down(_))
     }
 }
 
-impl World {
+impl ModelState {
     /// Creates the initial state.
     #[must_use]
-    pub fn new(start: InitialRoles, bounds: Bounds) -> Self {
-        let backup = Backup::new(settings(&bounds), FIRST_GENERATION, HostTime(0), PeerId(0));
-        let spare = || Host { boot: 0, ..Host::new(ProcessState::DownReason(DownReason::NotStarted)) };
-        let mut hosts =
-            vec![Host::new(ProcessState::Starting { protected: start != InitialRoles::Solo, found: None }), spare()];
-        if start != InitialRoles::Solo {
+    pub fn new(roles: InitialRoles, bounds: Bounds) -> Self {
+        let backup = Backup::new(protocol_config(&bounds), FIRST_GENERATION, HostTime(0), PeerId(0));
+        let spare = || Host { incarnation: 0, ..Host::new(ProcessState::Down(DownReason::NotStarted)) };
+        let mut hosts = vec![
+            Host::new(ProcessState::Starting {
+                has_backup: roles != InitialRoles::Unprotected,
+                claimed_generation: None,
+            }),
+            spare(),
+        ];
+        if roles != InitialRoles::Unprotected {
             hosts[0].peer = Some(1);
             hosts[1] = Host { peer: Some(0), ..Host::new(ProcessState::Standby(Arc::new(backup))) };
-            hosts[1].primary_holder = Some(Holder { host: 0, boot: hosts[0].boot });
+            hosts[1].primary_holder = Some(Holder { host: 0, incarnation: hosts[0].incarnation });
         }
-        hosts.extend((bounds.starts + bounds.joins > 0 && start != InitialRoles::Solo).then(spare));
+        hosts.extend((bounds.starts + bounds.joins > 0 && roles != InitialRoles::Unprotected).then(spare));
         let mut wires = vec![Wire::new(1, 0), Wire::new(0, 1)];
         if bounds.joins > 0 {
             let others = (2..hosts.len()).flat_map(|spare| (0..spare).map(move |other| (spare, other)));
@@ -375,29 +385,29 @@ impl World {
         for wire in &mut wires {
             wire.closed = ![wire.from, wire.to].iter().all(|host| hosts[*host].is_up());
         }
-        let mut world = Self {
+        let mut state = Self {
             hosts,
             wires,
-            ledger: Arc::default(),
+            arbiter: Arc::default(),
             newest: None,
             foreign_store: Arc::new(foreign_store(&bounds)),
             released_outputs: Vec::new(),
-            owners: Vec::new(),
+            releasers: Vec::new(),
             backups: Vec::new(),
             budget: bounds,
             failure: None,
         };
-        if start != InitialRoles::Unclaimed {
-            world.grant(&world.claim_request(0, FIRST_GENERATION));
-            world.finish_start(0, FIRST_GENERATION, ClaimResult::Won, start != InitialRoles::Solo);
+        if roles != InitialRoles::Unclaimed {
+            state.submit_to_arbiter(&state.claim_request(0, FIRST_GENERATION));
+            state.finish_start(0, FIRST_GENERATION, ClaimResult::Won, roles != InitialRoles::Unprotected);
         }
-        world
+        state
     }
 
     /// Returns the identity of the process on `host`.
     #[must_use]
     pub fn holder(&self, host: usize) -> Holder {
-        Holder { host: host as u8, boot: self.hosts[host].boot }
+        Holder { host: host as u8, incarnation: self.hosts[host].incarnation }
     }
 
     /// Builds a claim for the process on `host`.
@@ -405,30 +415,30 @@ impl World {
     pub fn claim_request(&self, host: usize, generation: Generation) -> ClaimRequest {
         // For a primary, the previous holder is the primary itself.
         let primary =
-            self.hosts[host].primary_holder.filter(|_| !matches!(self.hosts[host].side, ProcessState::Active(_)));
+            self.hosts[host].primary_holder.filter(|_| !matches!(self.hosts[host].process, ProcessState::Active(_)));
         ClaimRequest { generation, holder: self.holder(host), primary }
     }
 
     /// Performs the arbiter's test-and-set.
-    pub fn grant(&mut self, asked: &ClaimRequest) -> ClaimResult {
-        let verdict = verdict(Arc::make_mut(&mut self.ledger), &claim(asked));
+    pub fn submit_to_arbiter(&mut self, request: &ClaimRequest) -> ClaimResult {
+        let claim_result = decide(Arc::make_mut(&mut self.arbiter), &to_claim(request));
         let before = self.newest;
-        if let Some(claim) = self.ledger.latest_claim(VM) {
-            let holder = before.map(|(_, holder)| holder).filter(|holder| name(*holder) == claim.holder);
-            self.newest = Some((claim.generation, holder.unwrap_or(asked.holder)));
+        if let Some(newest_claim) = self.arbiter.latest_claim(VM_NAME) {
+            let holder = before.map(|(_, holder)| holder).filter(|holder| holder_name(*holder) == newest_claim.holder);
+            self.newest = Some((newest_claim.generation, holder.unwrap_or(request.holder)));
         }
         if let Some((_, holder)) = before.filter(|_| before.map(generation_of) < self.newest.map(generation_of)) {
-            self.check_winner(asked.holder, holder == asked.holder);
+            self.check_winner(request.holder, holder == request.holder);
         }
-        verdict
+        claim_result
     }
 
-    /// Submits a claim to the wrong store: an empty one (a lost mount or an old copy) or another pair's. A
-    /// first claim never gets this far, because opening a store with a missing or different marker fails.
-    pub fn grant_at_foreign_store(&mut self, asked: &ClaimRequest) -> ClaimResult {
-        let claim = claim(asked);
-        match claim.predecessor {
-            Some(_) => verdict(Arc::make_mut(&mut self.foreign_store), &claim),
+    /// Submits a claim to the wrong store: an empty one (a lost mount or an old copy) or another pair's. A first claim
+    /// never gets this far, because opening a store with a missing or different store ID fails.
+    pub fn submit_to_foreign_store(&mut self, request: &ClaimRequest) -> ClaimResult {
+        let store_claim = to_claim(request);
+        match store_claim.predecessor {
+            Some(_) => decide(Arc::make_mut(&mut self.foreign_store), &store_claim),
             None => ClaimResult::Unreachable,
         }
     }
@@ -438,7 +448,10 @@ impl World {
     pub fn holder_host(&self) -> Option<usize> {
         let (_, holder) = self.newest?;
         let host = usize::from(holder.host);
-        self.hosts.get(host).filter(|at| at.is_up() && at.boot == holder.boot).map(|_| host)
+        self.hosts
+            .get(host)
+            .filter(|host_state| host_state.is_up() && host_state.incarnation == holder.incarnation)
+            .map(|_| host)
     }
 
     /// Returns whether the current or last process on `host` holds the newest generation.
@@ -449,7 +462,7 @@ impl World {
 
     /// Returns the primary and its backup, if there is such a pair.
     #[must_use]
-    pub fn protected(&self) -> Option<(&Host, &Host)> {
+    pub fn protected_pair(&self) -> Option<(&Host, &Host)> {
         self.hosts.iter().find_map(|primary| {
             let backup = &self.hosts[primary.peer?];
             (primary.has_role(Role::Primary) && backup.has_role(Role::Backup)).then_some((primary, backup))
@@ -464,7 +477,7 @@ impl World {
         if wire.closed {
             // The receiver gets no later messages either, so there is no gap.
         } else if wire.cut {
-            wire.damaged = true;
+            wire.has_gap = true;
         } else if wire.messages.last().is_none_or(|last| **last != message) {
             wire.messages.push(Arc::new(message));
         }
@@ -472,22 +485,22 @@ impl World {
 
     /// Returns whether the link has capacity for the host's next message.
     #[must_use]
-    pub fn has_room(&self, from: usize) -> bool {
-        let room = usize::from(self.budget.link_capacity);
-        let is_full = |wire: &Wire| !wire.cut && !wire.closed && wire.messages.len() >= room;
+    pub fn link_has_capacity(&self, from: usize) -> bool {
+        let capacity = usize::from(self.budget.link_capacity);
+        let is_full = |wire: &Wire| !wire.cut && !wire.closed && wire.messages.len() >= capacity;
         let mut full = self.wires.iter().filter(|wire| wire.from == from && is_full(wire)).peekable();
         full.peek().is_none() || {
-            let next = match &self.hosts[from].side {
+            let next = match &self.hosts[from].process {
                 ProcessState::Active(primary) => Primary::clone(primary).poll_message(),
                 ProcessState::Standby(backup) => Backup::clone(backup).poll_message(),
-                ProcessState::Starting { .. } | ProcessState::DownReason(_) => None,
+                ProcessState::Starting { .. } | ProcessState::Down(_) => None,
             };
             next.is_none_or(|(to, _)| full.all(|wire| wire.to != host_of(to)))
         }
     }
 
     /// Closes the links of an exited process and drops the messages addressed to it.
-    pub fn unlink(&mut self, host: usize) {
+    pub fn close_links(&mut self, host: usize) {
         for wire in &mut self.wires {
             wire.sender_exited |= wire.from == host;
             if wire.to == host {
@@ -501,21 +514,27 @@ impl World {
 fn foreign_store(bounds: &Bounds) -> MemoryArbiter {
     let mut store = MemoryArbiter::default();
     if bounds.foreign_store {
-        let other_holder = Holder { host: 9, boot: 1 };
-        verdict(&mut store, &claim(&ClaimRequest { generation: Generation(1), holder: other_holder, primary: None }));
+        let other_holder = Holder { host: 9, incarnation: 1 };
+        decide(&mut store, &to_claim(&ClaimRequest { generation: Generation(1), holder: other_holder, primary: None }));
     }
     store
 }
 
-/// Converts a request to a ledger claim that names the previous holder.
-fn claim(asked: &ClaimRequest) -> Claim {
-    let ClaimRequest { generation, holder, primary } = *asked;
-    let after = (generation > Generation(1)).then(|| name(primary.unwrap_or(holder)));
-    Claim { vm: VM.into(), generation, holder: name(holder), predecessor: after, secret: Secret::default() }
+/// Converts a request to the arbiter's `Claim`, which names the previous holder.
+fn to_claim(request: &ClaimRequest) -> Claim {
+    let ClaimRequest { generation, holder, primary } = *request;
+    let predecessor = (generation > Generation(1)).then(|| holder_name(primary.unwrap_or(holder)));
+    Claim {
+        vm: VM_NAME.into(),
+        generation,
+        holder: holder_name(holder),
+        predecessor: predecessor,
+        secret: Secret::default(),
+    }
 }
 
-fn verdict(ledger: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {
-    match ledger.claim(claim) {
+fn decide(arbiter: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {
+    match arbiter.claim(claim) {
         Ok(Decision::Won) => ClaimResult::Won,
         Ok(Decision::Lost { .. }) => ClaimResult::Lost,
         Ok(Decision::WrongStore) => ClaimResult::Unreachable,
@@ -527,7 +546,7 @@ fn generation_of((generation, _): (Generation, Holder)) -> Generation {
     generation
 }
 
-/// Returns the holder's name in the ledger.
-fn name(holder: Holder) -> String {
-    format!("host-{}-{}", holder.host, holder.boot)
+/// Returns the holder's name in the arbiter.
+fn holder_name(holder: Holder) -> String {
+    format!("host-{}-{}", holder.host, holder.incarnation)
 }

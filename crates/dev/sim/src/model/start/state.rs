@@ -1,4 +1,7 @@
-//! State of the startup model: processes, messages in flight and the arbiter.
+//! State of the startup model: processes, messages in flight and the arbiter (the store's primary-election interface).
+//!
+//! A process submits a *claim* to the arbiter to become the primary (the *holder*) for a *generation* (failover
+//! number). When the VM stops, the holder *retires* the generation by writing a tombstone after it.
 
 use pollux_arbiter::{Claim, MemoryArbiter, Secret, first_generation};
 use pollux_protocol::pairing::{
@@ -11,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{Hash, Hasher};
 
 /// Name of the VM.
-pub(super) const VM: &str = "castor";
+pub(super) const VM_NAME: &str = "castor";
 /// ID of the VM's arbiter.
-pub(super) const ARBITER: [u8; 16] = [1; 16];
+pub(super) const ARBITER_ID: [u8; 16] = [1; 16];
 /// Process index of the intruder, which connects to the first backup and has no arbiter access.
 pub(super) const INTRUDER: usize = 9;
 /// Snapshot size. Each byte is sent as one chunk.
@@ -29,12 +32,12 @@ pub struct Bounds {
     /// Stop requests during startup.
     pub stops: u8,
     /// Failed host operations.
-    pub faults: u8,
-    /// Arbiter requests that fail or whose verdict is lost.
-    pub unreachable: u8,
+    pub host_failures: u8,
+    /// Arbiter requests that fail or whose response is lost.
+    pub arbiter_failures: u8,
     /// Timeouts and heartbeats.
     pub ticks: u8,
-    /// Machines built with a flipped bit.
+    /// Backup machines that are restored with a flipped bit.
     pub bit_flips: u8,
     /// Messages from an intruder.
     pub intruder_messages: u8,
@@ -46,7 +49,7 @@ pub struct Bounds {
 
 /// An item in flight between two processes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Sent {
+pub enum InFlight {
     /// A message sent before pairing completes.
     Handshake(HandshakeMessage),
     /// A message sent after pairing.
@@ -59,19 +62,19 @@ pub enum Sent {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Session {
     /// The production state machine.
-    pub start: BackupPairing,
+    pub pairing: BackupPairing,
     /// The client's first message.
-    pub handshake: Option<PeerIdentity>,
+    pub identity: Option<PeerIdentity>,
     /// Secret of the claim that was looked up, or a random one.
     pub secret: u8,
-    /// The client is waiting for the backup slot.
+    /// The client is waiting to be accepted as this backup's only primary.
     pub awaits_admission: bool,
-    /// The client has the backup slot.
+    /// The client has been accepted as this backup's only primary.
     pub admitted: bool,
     /// All devices are attached.
     pub attached: bool,
     /// Whether the backup's machine equals the primary's.
-    pub equal: bool,
+    pub machine_matches: bool,
 }
 
 /// Reason that a process has exited.
@@ -80,13 +83,13 @@ pub enum ExitReason {
     /// The process crashed.
     Crashed,
     /// The start failed.
-    GaveUp(PairingFailure),
-    /// The protocol halted it.
+    StartFailed(PairingFailure),
+    /// The protocol halted the process.
     Halted(HaltReason),
     /// The VM shut down in this process.
-    Ended,
+    VmExited,
     /// The VM already has a holder, so the process did not start it.
-    Held,
+    AlreadyRunning,
 }
 
 /// Current activity of a process.
@@ -104,22 +107,22 @@ pub enum ProcessState {
     /// Reports to the arbiter that the VM exited in the given generation.
     Retiring(Generation),
     /// Has exited.
-    ExitReason(ExitReason),
+    Exited(ExitReason),
 }
 
 /// A process.
 #[derive(Clone, Hash, Debug)]
-pub struct Proc {
+pub struct Process {
     /// Whether the process was started as a backup.
     pub is_backup: bool,
     /// Start count, from 1.
-    pub boot: u8,
+    pub incarnation: u8,
     /// Local clock.
     pub now: HostTime,
     /// Index of the configured backup.
     pub backup: Option<usize>,
     /// The previous holder, to which the first claim refers.
-    pub after: Option<String>,
+    pub predecessor: Option<String>,
     /// Holder of the generation that the process starts or backs up.
     pub holder: String,
     /// Generation that the replica is claiming.
@@ -137,7 +140,7 @@ pub enum Failure {
     RunsWithoutWin(usize),
     /// A process runs unprotected although a newer generation exists.
     SplitBrain(usize),
-    /// An end marker retired a generation in which the VM still runs.
+    /// A tombstone retired a generation in which the VM still runs.
     RetiredForeignGeneration(Generation),
     /// A primary started the handshake for a generation that it has not won.
     HandshakeBeforeWin(usize),
@@ -153,8 +156,8 @@ pub enum Failure {
     WaitsWithoutDeadline(usize),
     /// A start never completes.
     Stuck(usize),
-    /// An exited process still holds the VM.
-    NotFree(String),
+    /// The store still names an exited process as the primary, so the VM cannot be started again.
+    NotRestartable(String),
     /// An assertion failed.
     Panicked(String),
 }
@@ -162,21 +165,21 @@ pub enum Failure {
 /// Global state of the model.
 #[expect(clippy::derived_hash_with_manual_eq, reason = "the checker treats states with equal hashes as equal")]
 #[derive(Clone, Hash, Debug)]
-pub struct World {
+pub struct StartupState {
     /// All processes, primaries first.
-    pub procs: Vec<Proc>,
+    pub processes: Vec<Process>,
     /// Messages in flight, keyed by sender and receiver. A missing key means no link.
-    pub pipes: BTreeMap<(usize, usize), VecDeque<Sent>>,
+    pub pipes: BTreeMap<(usize, usize), VecDeque<InFlight>>,
     /// The arbiter.
-    pub ledger: MemoryArbiter,
+    pub arbiter: MemoryArbiter,
     /// The first backup uses a different arbiter with the same claims.
     pub foreign_arbiter: bool,
     /// Generations in which the VM ran.
-    pub ran: BTreeSet<Generation>,
-    /// Generations in which it ended.
-    pub ended: BTreeSet<Generation>,
+    pub ran_generations: BTreeSet<Generation>,
+    /// Generations in which the VM exited.
+    pub ended_generations: BTreeSet<Generation>,
     /// Primaries whose backup sent `Ready` with a different machine.
-    pub mismatched: BTreeSet<usize>,
+    pub mismatched_primaries: BTreeSet<usize>,
     /// A backup has disconnected an intruder.
     pub intruder_disconnected: bool,
     /// Remaining event budget.
@@ -185,74 +188,74 @@ pub struct World {
     pub failure: Option<Failure>,
 }
 
-impl PartialEq for World {
+impl PartialEq for StartupState {
     fn eq(&self, other: &Self) -> bool {
-        let [one, another] = [self, other].map(|world| {
+        let [own_hash, other_hash] = [self, other].map(|state| {
             let mut hasher = DefaultHasher::new();
-            world.hash(&mut hasher);
+            state.hash(&mut hasher);
             hasher.finish()
         });
-        one == another
+        own_hash == other_hash
     }
 }
 
-impl World {
+impl StartupState {
     /// Creates the initial state. `primaries` start concurrently, each with the zero-based index of its
     /// backup.
     #[must_use]
     pub fn new(primaries: &[Option<usize>], backups: usize, budget: Bounds, foreign_arbiter: bool) -> Self {
-        let proc = |is_backup, backup, state| Proc {
+        let new_process = |is_backup, backup, state| Process {
             is_backup,
-            boot: 1,
+            incarnation: 1,
             now: HostTime(0),
             backup,
-            after: None,
+            predecessor: None,
             holder: String::new(),
             pending_claim: None,
             retire_failed: false,
             state,
         };
-        let mut procs: Vec<_> = primaries
+        let mut processes: Vec<_> = primaries
             .iter()
             .map(|backup| {
                 let backup = backup.map(|backup| primaries.len() + backup);
-                proc(false, backup, ProcessState::ExitReason(ExitReason::Held))
+                new_process(false, backup, ProcessState::Exited(ExitReason::AlreadyRunning))
             })
             .collect();
-        procs.extend((0..backups).map(|_| proc(true, None, ProcessState::Listening(BTreeMap::new()))));
-        let mut world = Self {
-            procs,
+        processes.extend((0..backups).map(|_| new_process(true, None, ProcessState::Listening(BTreeMap::new()))));
+        let mut state = Self {
+            processes,
             pipes: BTreeMap::new(),
-            ledger: MemoryArbiter::default(),
+            arbiter: MemoryArbiter::default(),
             foreign_arbiter,
-            ran: BTreeSet::new(),
-            ended: BTreeSet::new(),
-            mismatched: BTreeSet::new(),
+            ran_generations: BTreeSet::new(),
+            ended_generations: BTreeSet::new(),
+            mismatched_primaries: BTreeSet::new(),
             intruder_disconnected: false,
             budget,
             failure: None,
         };
         for process in 0..primaries.len() {
-            world.start(process);
+            state.spawn_primary(process);
         }
-        world
+        state
     }
 
-    /// Starts the VM in a process, unless the ledger shows a holder.
-    pub fn start(&mut self, process: usize) {
-        self.mismatched.remove(&process);
-        let newest = self.ledger.latest_claim(VM);
-        let after = newest.map(|claim| claim.holder.clone());
+    /// Starts the VM in a process, unless the arbiter shows that the VM already has a primary.
+    pub fn spawn_primary(&mut self, process: usize) {
+        self.mismatched_primaries.remove(&process);
+        let newest = self.arbiter.latest_claim(VM_NAME);
+        let predecessor = newest.map(|claim| claim.holder.clone());
         let Ok(generation) = first_generation(newest) else {
-            self.procs[process].state = ProcessState::ExitReason(ExitReason::Held);
+            self.processes[process].state = ProcessState::Exited(ExitReason::AlreadyRunning);
             return;
         };
-        let holder = self.name(process);
-        let vm: String = VM.into();
+        let holder = self.holder_name(process);
+        let vm: String = VM_NAME.into();
         let nonce = [0; 32];
-        let handshake = PeerIdentity { vm: vm.clone(), generation, arbiter: ARBITER, holder: holder.clone(), nonce };
+        let identity = PeerIdentity { vm: vm.clone(), generation, arbiter: ARBITER_ID, holder: holder.clone(), nonce };
         let (disks, snapshot_bytes) = (Vec::new(), SNAPSHOT_BYTES);
-        let terms = WorkloadOffer {
+        let offer = WorkloadOffer {
             vm,
             generation,
             ram_bytes: 1,
@@ -262,67 +265,67 @@ impl World {
             snapshot_bytes,
             running: false,
         };
-        let at = &mut self.procs[process];
-        let terms = at.backup.map(|_| terms);
-        (at.after, at.holder) = (after, holder);
-        at.state = ProcessState::Starting(PrimaryPairing::new(handshake, terms, at.now));
+        let process_state = &mut self.processes[process];
+        let offer = process_state.backup.map(|_| offer);
+        (process_state.predecessor, process_state.holder) = (predecessor, holder);
+        process_state.state = ProcessState::Starting(PrimaryPairing::new(identity, offer, process_state.now));
     }
 
     /// Returns the holder name of a process.
     #[must_use]
-    pub fn name(&self, process: usize) -> String {
-        format!("p{process}-{}", self.procs[process].boot)
+    pub fn holder_name(&self, process: usize) -> String {
+        format!("p{process}-{}", self.processes[process].incarnation)
     }
 
     /// Returns the secret in the claims of a process.
     #[must_use]
     pub fn secret(&self, process: usize) -> u8 {
-        process as u8 * 16 + self.procs[process].boot
+        process as u8 * 16 + self.processes[process].incarnation
     }
 
-    /// Builds a claim. `after` is the previous holder as known to the process.
+    /// Builds a claim. `predecessor` is the previous holder as known to the process.
     #[must_use]
-    pub fn claim(&self, process: usize, generation: Generation, after: Option<String>) -> Claim {
+    pub fn make_claim(&self, process: usize, generation: Generation, predecessor: Option<String>) -> Claim {
         let secret = Secret([self.secret(process); 32]);
-        Claim { vm: VM.into(), generation, holder: self.name(process), predecessor: after, secret }
+        Claim { vm: VM_NAME.into(), generation, holder: self.holder_name(process), predecessor: predecessor, secret }
     }
 
     /// Returns the state of each process.
-    pub fn states(&self) -> impl Iterator<Item = &ProcessState> {
-        self.procs.iter().map(|at| &at.state)
+    pub fn process_states(&self) -> impl Iterator<Item = &ProcessState> {
+        self.processes.iter().map(|process| &process.state)
     }
 
     /// Returns whether the VM may be started.
     #[must_use]
-    pub fn is_free(&self) -> bool {
-        first_generation(self.ledger.latest_claim(VM)).is_ok()
+    pub fn may_start(&self) -> bool {
+        first_generation(self.arbiter.latest_claim(VM_NAME)).is_ok()
     }
 
     /// Returns whether any start has failed.
     #[must_use]
-    pub fn has_given_up(&self) -> bool {
-        self.states().any(|state| matches!(state, ProcessState::ExitReason(ExitReason::GaveUp(_))))
+    pub fn has_failed_start(&self) -> bool {
+        self.process_states().any(|state| matches!(state, ProcessState::Exited(ExitReason::StartFailed(_))))
     }
 
     /// Creates a session for a new client.
     #[must_use]
     pub fn new_session(now: HostTime) -> Session {
-        let start = BackupPairing::new(BackupRequirements::default(), now);
+        let pairing = BackupPairing::new(BackupRequirements::default(), now);
         Session {
-            start,
-            handshake: None,
+            pairing,
+            identity: None,
             secret: 0,
             awaits_admission: false,
             admitted: false,
             attached: false,
-            equal: true,
+            machine_matches: true,
         }
     }
 
     /// Returns the settings of a running pair. One time unit is one heartbeat, and only link loss triggers
     /// failover.
     #[must_use]
-    pub fn settings() -> ProtocolConfig {
+    pub fn protocol_config() -> ProtocolConfig {
         ProtocolConfig {
             heartbeat_interval_ns: 1,
             failure_timeout_ns: u64::MAX / 8,
@@ -334,9 +337,9 @@ impl World {
         }
     }
 
-    /// Returns the digest of the VM's machine, or a different one if `equal` is false.
+    /// Returns the digest of the VM's machine, or a different one if `matches` is false.
     #[must_use]
-    pub fn digest(equal: bool) -> Digest {
-        Digest { ram: 7 + u64::from(!equal), ..Digest::default() }
+    pub fn digest(matches: bool) -> Digest {
+        Digest { ram: 7 + u64::from(!matches), ..Digest::default() }
     }
 }

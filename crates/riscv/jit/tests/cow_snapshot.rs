@@ -2,28 +2,28 @@
 
 use pollux_jit::Jit;
 use pollux_machine::{CowSnapshot, Machine};
-use pollux_riscv::{Boot, Computer, Config};
+use pollux_riscv::{Boot, Config, RiscvMachine};
 
 const CODE_BYTES: usize = 4 << 20;
 /// A loop that stores a changing value to every page of RAM from page 16 on.
-const WRITER: [u32; 8] = [
+const PAGE_WRITER: [u32; 8] = [
     0x0001_0297, // auipc t0, 0x10: start address
     0x007f_0317, // auipc t1, 0x7f0: end address
-    0x0000_1e37, // lui t3, 1: a page
+    0x0000_1e37, // lui t3, 1: page size
     0x0072_b023, // sd t2, 0(t0)
     0x0013_8393, // addi t2, t2, 1
     0x01c2_82b3, // add t0, t0, t3
     0xfe62_eae3, // bltu t0, t1, -12
-    0xfe5f_f06f, // j -28: again
+    0xfe5f_f06f, // j -28: restart
 ];
 
 #[test]
-fn translated_stores_do_not_change_frozen_image() {
-    let jit = Jit::eager(CODE_BYTES).expect("an x86-64 host");
-    let image: Vec<u8> = WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
+fn translated_stores_do_not_change_cow_snapshot() {
+    let jit = Jit::eager(CODE_BYTES).expect("create the JIT");
+    let image: Vec<u8> = PAGE_WRITER.iter().flat_map(|word| word.to_le_bytes()).collect();
     let config = Config { ram_bytes: 8 << 20, ..Config::default() };
     let boot = Boot::Firmware { image: &image, kernel: None, initrd: None, command_line: "" };
-    let mut machine = Computer::new(&config, boot).expect("a machine");
+    let mut machine = RiscvMachine::new(&config, boot).expect("create the machine");
     machine.set_engine(Some(Box::new(jit)));
     machine.run(machine.icount().after(100_000));
     for _ in 0..3 {

@@ -1,14 +1,15 @@
-//! A minimal deterministic machine whose state is an icount and its input history. It emits one output every
-//! two steps. Each output contains all earlier inputs, so machines with different histories produce different
-//! outputs.
+//! A minimal deterministic machine whose state is an icount (the number of steps executed) and its input history. It
+//! emits one output every two steps. Each output contains all earlier inputs, so machines with different histories
+//! produce different outputs.
 
 use pollux_types::{ConsoleId, Input, Output};
 
-/// Steps per time slice. The output occurs at the first step, after any input and before the output mark.
+/// Steps per time slice. The output occurs at the first step, after any input and before the primary logs its output
+/// barrier.
 pub const SLICE_STEPS: u8 = 2;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub struct ToyMachine {
+pub struct StubMachine {
     /// Steps since reset.
     pub icount: u8,
     /// Icount and value of each input.
@@ -17,20 +18,20 @@ pub struct ToyMachine {
 
 /// An output: its icount and all earlier inputs.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct ToyOutput {
+pub struct StubOutput {
     /// Step at which the output was produced.
     pub icount: u8,
     inputs: Vec<(u8, u8)>,
 }
 
-impl ToyMachine {
+impl StubMachine {
     /// Applies an input at the current icount.
     pub fn apply_input(&mut self, value: u8) {
         self.inputs.push((self.icount, value));
     }
 
     /// Runs to `until` and returns the outputs produced.
-    pub fn run(&mut self, until: u8) -> Vec<ToyOutput> {
+    pub fn run(&mut self, until: u8) -> Vec<StubOutput> {
         let from = self.icount.min(until);
         self.icount = self.icount.max(until);
         (from + 1..=until).filter_map(|icount| self.output_at(icount)).collect()
@@ -38,13 +39,13 @@ impl ToyMachine {
 
     /// Returns the output produced at a past step, if any.
     #[must_use]
-    pub fn output_at(&self, icount: u8) -> Option<ToyOutput> {
+    pub fn output_at(&self, icount: u8) -> Option<StubOutput> {
         let inputs = || self.inputs.iter().copied().filter(|(at, _)| *at < icount).collect();
-        (icount % SLICE_STEPS == 1 && icount <= self.icount).then(|| ToyOutput { icount, inputs: inputs() })
+        (icount % SLICE_STEPS == 1 && icount <= self.icount).then(|| StubOutput { icount, inputs: inputs() })
     }
 }
 
-impl ToyMachine {
+impl StubMachine {
     /// Encodes the state for a checkpoint.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -60,7 +61,7 @@ impl ToyMachine {
     }
 }
 
-impl ToyOutput {
+impl StubOutput {
     /// Encodes the output as console bytes.
     #[must_use]
     pub fn to_output(&self) -> Output {

@@ -1,7 +1,7 @@
 //! Checks the bounds on a board's outputs and memory use, and completes its requests. Used by the random
 //! hostile guest (`hostile.rs`) and the fuzzer (`fuzz/src/guest.rs`).
 
-use super::driver::Bench;
+use super::driver::BoardFixture;
 use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output};
 
 /// Maximum outputs from one kick: one per queue entry.
@@ -11,8 +11,8 @@ const MAX_PENDING_BYTES: u64 = (64 + 16) << 20;
 
 /// Takes the board's outputs, and checks that they and the pending requests are valid and within bounds. The
 /// caller checks which slot they came from.
-pub fn listen(bench: &mut Bench, disk_bytes: u64) -> Vec<Output> {
-    let outputs = bench.outputs();
+pub fn take_checked_outputs(fixture: &mut BoardFixture, disk_bytes: u64) -> Vec<Output> {
+    let outputs = fixture.take_outputs();
     assert!(outputs.len() <= MAX_OUTPUTS, "{} outputs at once", outputs.len());
     for output in &outputs {
         match output {
@@ -23,13 +23,13 @@ pub fn listen(bench: &mut Bench, disk_bytes: u64) -> Vec<Output> {
             _ => {}
         }
     }
-    let held = |output: &Output| match output {
+    let buffered_bytes = |output: &Output| match output {
         Output::Disk(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => data.len() as u64,
         _ => 0,
     };
-    let pending = bench.board.pending();
-    assert!(pending.len() <= 2 * 256, "{} requests are open", pending.len());
-    assert!(pending.iter().map(held).sum::<u64>() <= MAX_PENDING_BYTES);
+    let pending = fixture.board.pending_requests();
+    assert!(pending.len() <= 2 * 256, "{} requests are pending", pending.len());
+    assert!(pending.iter().map(buffered_bytes).sum::<u64>() <= MAX_PENDING_BYTES);
     outputs
 }
 
@@ -50,39 +50,39 @@ const MAX_COMPLETED: usize = 16;
 /// A simulated host that completes requests at any time, in any order and across resets, sometimes with
 /// errors or twice.
 #[derive(Default)]
-pub struct Host {
+pub struct SimulatedHost {
     pending: Vec<Output>,
     completed: Vec<Output>,
 }
 
-impl Host {
+impl SimulatedHost {
     /// Records `output` if it is a request.
-    pub fn hear(&mut self, output: &Output) {
+    pub fn record_request(&mut self, output: &Output) {
         if matches!(output, Output::Disk(_) | Output::EntropyWanted { .. }) {
             self.pending.push(output.clone());
         }
     }
 
-    /// Builds the completion of the `nth` pending request, or with `again` of an already completed one. `len`
+    /// Builds the completion of the `nth` pending request, or with `is_duplicate` of an already completed one. `len`
     /// maps the requested length to the returned one.
-    pub fn answer(
+    pub fn next_completion(
         &mut self,
         nth: usize,
-        again: bool,
+        is_duplicate: bool,
         status: DiskStatus,
         fill: u8,
         len: impl FnOnce(u32) -> u32,
     ) -> Option<Input> {
-        let from = if again { &mut self.completed } else { &mut self.pending };
+        let from = if is_duplicate { &mut self.completed } else { &mut self.pending };
         let request = if from.is_empty() { return None } else { from.swap_remove(nth % from.len()) };
-        if !again && self.completed.len() < MAX_COMPLETED {
+        if !is_duplicate && self.completed.len() < MAX_COMPLETED {
             self.completed.push(request.clone());
         }
-        answer(request, status, fill, len)
+        build_completion(request, status, fill, len)
     }
 
     /// Removes the pending request that `input` happens to complete, if any.
-    pub fn complete(&mut self, input: &Input) {
+    pub fn remove_completed(&mut self, input: &Input) {
         let matches_input = |output: &Output| match (output, input) {
             (Output::Disk(requested), Input::DiskDone { slot, request, .. }) => {
                 (requested.slot, requested.request) == (*slot, *request)
@@ -97,11 +97,11 @@ impl Host {
 
     /// Checks that the host and the board agree on the pending requests, so that the board's limits also
     /// bound the host.
-    pub fn check(&self, bench: &Bench) {
+    pub fn assert_pending_matches(&self, fixture: &BoardFixture) {
         let key = |output: &Output| match output {
             Output::Disk(DiskRequest { slot, request, .. }) => (*slot, *request),
             Output::EntropyWanted { slot, request, .. } => (*slot, *request),
-            _ => unreachable!("no request"),
+            _ => unreachable!("only requests can be pending"),
         };
         let sorted = |outputs: &[Output]| {
             let mut keys: Vec<_> = outputs.iter().map(key).collect();
@@ -110,14 +110,19 @@ impl Host {
         };
         assert_eq!(
             sorted(&self.pending),
-            sorted(&bench.board.pending()),
+            sorted(&fixture.board.pending_requests()),
             "the host and the board must agree on the pending requests"
         );
     }
 }
 
-fn answer(owed: Output, status: DiskStatus, fill: u8, len: impl FnOnce(u32) -> u32) -> Option<Input> {
-    match owed {
+fn build_completion(
+    request_output: Output,
+    status: DiskStatus,
+    fill: u8,
+    len: impl FnOnce(u32) -> u32,
+) -> Option<Input> {
+    match request_output {
         Output::Disk(DiskRequest { slot, request, op }) => {
             let requested = if let DiskOp::Read { len, .. } = op { len } else { 0 };
             Some(Input::DiskDone { slot, request, status, data: vec![fill; len(requested) as usize] })

@@ -1,12 +1,14 @@
-//! The arbiter's store: the production logic on a ledger, reached by requests that can be delayed or lost.
+//! The simulated store: the production primary-election logic (`MemoryArbiter`), reached by requests that can be
+//! delayed or lost. A process submits a *claim* to become the primary (the *holder*) for a *generation* (failover
+//! number).
 //!
-//! As in production, each host sends one request at a time, and claims pass through the production encoding.
-//! A request without a response may still have taken effect. A host that is cut off finds a different store
-//! ([`WrongStore`]), where the production logic must not grant a takeover.
+//! As in production, each host sends one request at a time, and claims pass through the production encoding. A request
+//! without a response may still have taken effect. A host that is cut off finds a different store ([`WrongStore`]),
+//! where the production logic must not grant a takeover.
 
 use crate::check::Failure;
 use crate::check::rules::RETIRE_OWN_GENERATION;
-use crate::fault::{HostId, NAMES};
+use crate::fault::{HOST_NAMES, HostId};
 use crate::random::Rng;
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision, MemoryArbiter, Secret, decode, encode, first_generation};
 use pollux_protocol::ClaimResult;
@@ -15,42 +17,42 @@ use pollux_types::Generation;
 use std::collections::BTreeMap;
 
 /// The VM's name.
-pub(crate) const VM: &str = "vm";
+pub(crate) const VM_NAME: &str = "vm";
 /// Holder of an earlier run that shut down cleanly, so that the pair starts in generation 3.
 const PREVIOUS_HOLDER: &str = "earlier";
 const FIRST_GENERATION: Generation = Generation(3);
-/// ID of the real arbiter.
-const ID: ArbiterId = ArbiterId([1; 16]);
-const FOREIGN_ID: ArbiterId = ArbiterId([2; 16]);
+/// ID of the correct store.
+const STORE_ID: ArbiterId = ArbiterId([1; 16]);
+const FOREIGN_STORE_ID: ArbiterId = ArbiterId([2; 16]);
 
 /// Identity of a process in its claims.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Process {
+pub(crate) struct ProcessId {
     pub(crate) host: HostId,
     /// Number of the process on that host.
-    pub(crate) boot: u64,
+    pub(crate) incarnation: u64,
 }
 
-impl Process {
+impl ProcessId {
     pub(crate) fn name(self) -> String {
-        format!("{}-{}", NAMES[self.host], self.boot)
+        format!("{}-{}", HOST_NAMES[self.host], self.incarnation)
     }
 
     /// Returns the secret stored in the process's claims.
     pub(crate) fn secret(self) -> Secret {
         let mut secret = [self.host as u8; 32];
-        secret[..8].copy_from_slice(&self.boot.to_le_bytes());
+        secret[..8].copy_from_slice(&self.incarnation.to_le_bytes());
         Secret(secret)
     }
 }
 
-/// The store that a host finds when it cannot reach the real one.
+/// The store that a host finds when it cannot reach the correct one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WrongStore {
     /// An empty store, as after a lost mount.
-    Emptied,
+    Empty,
     /// The store of another pair with the same VM name and history.
-    Swapped,
+    Foreign,
     /// A stale copy that contains only the earlier run.
     OldCopy,
 }
@@ -58,7 +60,7 @@ enum WrongStore {
 /// Outcome of sending a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Delivery {
-    Answered,
+    Delivered,
     /// The request takes effect, but the response is lost.
     ResponseLost,
     /// The request reaches the wrong store.
@@ -68,13 +70,13 @@ enum Delivery {
 
 /// The store that all hosts share.
 #[derive(Debug)]
-pub(crate) struct ArbiterStore {
-    ledger: MemoryArbiter,
-    kind: WrongStore,
+pub(crate) struct SimStore {
+    arbiter: MemoryArbiter,
+    wrong_store_kind: WrongStore,
     /// The wrong store of each host.
     wrong_stores: Vec<MemoryArbiter>,
     /// Winner of each generation, as ground truth for the checkers.
-    granted: BTreeMap<u64, Process>,
+    granted: BTreeMap<u64, ProcessId>,
     pub(crate) down_until_ns: u64,
     /// For each host, the end of its outage, and whether only responses are lost.
     pub(crate) cut_until_ns: Vec<(u64, bool)>,
@@ -84,38 +86,38 @@ pub(crate) struct ArbiterStore {
 }
 
 /// A response and its arrival time.
-pub(crate) type Answered<T> = (u64, T);
+pub(crate) type TimedResponse<T> = (u64, T);
 
 impl WrongStore {
-    fn store(self) -> MemoryArbiter {
-        let mut store = MemoryArbiter::new(if matches!(self, Self::Swapped) { FOREIGN_ID } else { ID });
-        let claim = |generation, holder: &str, after| Claim {
-            vm: VM.into(),
+    fn create(self) -> MemoryArbiter {
+        let mut store = MemoryArbiter::new(if matches!(self, Self::Foreign) { FOREIGN_STORE_ID } else { STORE_ID });
+        let claim = |generation, holder: &str, predecessor| Claim {
+            vm: VM_NAME.into(),
             generation,
             holder: holder.into(),
-            predecessor: after,
+            predecessor: predecessor,
             secret: Secret::default(),
         };
         // The store is empty, so these claims succeed.
-        if !matches!(self, Self::Emptied) {
+        if !matches!(self, Self::Empty) {
             let _ = store.claim(&claim(Generation(1), PREVIOUS_HOLDER, None));
-            let _ = store.claim(&Claim::tombstone(VM, Generation(1), PREVIOUS_HOLDER));
+            let _ = store.claim(&Claim::tombstone(VM_NAME, Generation(1), PREVIOUS_HOLDER));
         }
-        if matches!(self, Self::Swapped) {
-            let end = store.latest_claim(VM).map(|end| end.holder.clone());
-            let _ = store.claim(&claim(FIRST_GENERATION, "foreign", end));
+        if matches!(self, Self::Foreign) {
+            let tombstone = store.latest_claim(VM_NAME).map(|tombstone| tombstone.holder.clone());
+            let _ = store.claim(&claim(FIRST_GENERATION, "foreign", tombstone));
         }
         store
     }
 }
 
-impl ArbiterStore {
+impl SimStore {
     pub(crate) fn new(hosts: usize, mut random: Rng) -> Self {
-        let kind = random.pick(&[WrongStore::Emptied, WrongStore::Swapped, WrongStore::OldCopy]);
+        let kind = random.pick(&[WrongStore::Empty, WrongStore::Foreign, WrongStore::OldCopy]);
         Self {
-            ledger: WrongStore::OldCopy.store(),
-            kind,
-            wrong_stores: vec![kind.store(); hosts],
+            arbiter: WrongStore::OldCopy.create(),
+            wrong_store_kind: kind,
+            wrong_stores: vec![kind.create(); hosts],
             granted: BTreeMap::new(),
             down_until_ns: 0,
             cut_until_ns: vec![(0, false); hosts],
@@ -146,34 +148,34 @@ impl ArbiterStore {
             (_, true) if self.random.chance(300) => Delivery::ResponseLost,
             (_, true) => Delivery::Dropped,
             (true, false) => Delivery::ResponseLost,
-            (false, false) => Delivery::Answered,
+            (false, false) => Delivery::Delivered,
         }
     }
 
-    /// Returns the ledger that a read reaches, if it is a valid arbiter store.
-    fn ledger_for(&self, delivery: Delivery, host: HostId) -> Option<&MemoryArbiter> {
+    /// Returns the arbiter that a read reaches, if it reaches an initialized store.
+    fn arbiter_for(&self, delivery: Delivery, host: HostId) -> Option<&MemoryArbiter> {
         match delivery {
-            Delivery::Answered => Some(&self.ledger),
-            Delivery::Misrouted if self.kind != WrongStore::Emptied => Some(&self.wrong_stores[host]),
+            Delivery::Delivered => Some(&self.arbiter),
+            Delivery::Misrouted if self.wrong_store_kind != WrongStore::Empty => Some(&self.wrong_stores[host]),
             _ => None,
         }
     }
 
-    /// Processes a claim. `after` is the previous holder as known to the claimant; `is_start` marks the first
+    /// Processes a claim. `predecessor` is the previous holder as known to the claimant; `is_start` marks the first
     /// claim of a VM start.
     pub(crate) fn claim(
         &mut self,
         now_ns: u64,
-        claimant: Process,
+        claimant: ProcessId,
         generation: Generation,
-        after: Option<String>,
+        predecessor: Option<String>,
         is_start: bool,
-    ) -> Result<Answered<ClaimResult>, Failure> {
+    ) -> Result<TimedResponse<ClaimResult>, Failure> {
         let (holder, secret) = (claimant.name(), claimant.secret());
-        let claim = Claim { vm: VM.into(), generation, holder, predecessor: after, secret };
+        let claim = Claim { vm: VM_NAME.into(), generation, holder, predecessor: predecessor, secret };
         let delivery = self.delivery(now_ns, claimant.host);
-        let verdict = match delivery {
-            Delivery::Answered => self.decide(claimant, &claim, false)?,
+        let claim_result = match delivery {
+            Delivery::Delivered => self.decide(claimant, &claim, false)?,
             Delivery::ResponseLost => {
                 self.decide(claimant, &claim, false)?;
                 ClaimResult::Unreachable
@@ -189,16 +191,16 @@ impl ArbiterStore {
             },
             Delivery::Dropped => ClaimResult::Unreachable,
         };
-        let at = self.response_ns(now_ns, claimant.host, verdict != ClaimResult::Unreachable);
-        Ok((at, verdict))
+        let at = self.response_ns(now_ns, claimant.host, claim_result != ClaimResult::Unreachable);
+        Ok((at, claim_result))
     }
 
-    fn decide(&mut self, claimant: Process, claim: &Claim, misrouted: bool) -> Result<ClaimResult, Failure> {
+    fn decide(&mut self, claimant: ProcessId, claim: &Claim, misrouted: bool) -> Result<ClaimResult, Failure> {
         let generation = claim.generation;
         let to_failure = |description: String| Failure("a claim survives encoding and decoding", description);
-        let written = decode(&encode(claim)).map_err(|error| to_failure(error.to_string()))?;
-        let ledger = if misrouted { &mut self.wrong_stores[claimant.host] } else { &mut self.ledger };
-        match ledger.claim(&written) {
+        let decoded = decode(&encode(claim)).map_err(|error| to_failure(error.to_string()))?;
+        let arbiter = if misrouted { &mut self.wrong_stores[claimant.host] } else { &mut self.arbiter };
+        match arbiter.claim(&decoded) {
             Ok(Decision::Won) => {}
             Ok(Decision::Lost { .. }) => return Ok(ClaimResult::Lost),
             Ok(Decision::WrongStore) => return Ok(ClaimResult::Unreachable),
@@ -215,7 +217,7 @@ impl ArbiterStore {
     /// Returns the generation in which `host` may start the VM, and the previous holder.
     pub(crate) fn find_free_generation(&mut self, now_ns: u64, host: HostId) -> Option<(Generation, Option<String>)> {
         let delivery = self.delivery(now_ns, host);
-        let newest = self.ledger_for(delivery, host)?.latest_claim(VM);
+        let newest = self.arbiter_for(delivery, host)?.latest_claim(VM_NAME);
         let generation = first_generation(newest).ok()?;
         Some((generation, newest.map(|claim| claim.holder.clone())))
     }
@@ -226,69 +228,70 @@ impl ArbiterStore {
         now_ns: u64,
         host: HostId,
         generation: Generation,
-    ) -> Answered<Result<(ClaimLookup, Option<Secret>), String>> {
+    ) -> TimedResponse<Result<(ClaimLookup, Option<Secret>), String>> {
         let delivery = self.delivery(now_ns, host);
-        let found = self.ledger_for(delivery, host).cloned().map(|mut ledger| {
-            let Ok(held) = ledger.get_claim(VM, generation);
-            let Ok(next) = ledger.get_claim(VM, generation.next());
-            let held = held.filter(|claim| !claim.is_tombstone());
-            let secret = held.as_ref().map(|claim| claim.secret);
-            let holder = held.map(|claim| claim.holder);
-            (ClaimLookup { arbiter: ledger.id().0, holder, is_superseded: next.is_some() }, secret)
+        let found = self.arbiter_for(delivery, host).cloned().map(|mut arbiter| {
+            let Ok(claim_record) = arbiter.get_claim(VM_NAME, generation);
+            let Ok(next_claim) = arbiter.get_claim(VM_NAME, generation.next());
+            let claim_record = claim_record.filter(|claim| !claim.is_tombstone());
+            let secret = claim_record.as_ref().map(|claim| claim.secret);
+            let holder = claim_record.map(|claim| claim.holder);
+            (ClaimLookup { arbiter: arbiter.id().0, holder, is_superseded: next_claim.is_some() }, secret)
         });
         let at = self.response_ns(now_ns, host, found.is_some());
-        (at, found.ok_or_else(|| "the arbiter is unreachable".into()))
+        (at, found.ok_or_else(|| "the store is unreachable".into()))
     }
 
-    /// Writes the end marker after generation `own`. Returns false if the process gets no confirmation.
-    pub(crate) fn retire(&mut self, now_ns: u64, process: Process, own: Generation) -> Result<bool, Failure> {
+    /// Writes a tombstone after `generation`, to record that the VM has stopped. Returns false if the process gets no
+    /// confirmation.
+    pub(crate) fn retire(&mut self, now_ns: u64, process: ProcessId, generation: Generation) -> Result<bool, Failure> {
         let delivery = self.delivery(now_ns, process.host);
         let holder = self.newest_holder();
-        let ledger = match delivery {
-            Delivery::Answered | Delivery::ResponseLost => &mut self.ledger,
+        let arbiter = match delivery {
+            Delivery::Delivered | Delivery::ResponseLost => &mut self.arbiter,
             Delivery::Misrouted => &mut self.wrong_stores[process.host],
             Delivery::Dropped => return Ok(false),
         };
-        let Ok(_) = ledger.retire(VM, own, &process.name());
+        let Ok(_) = arbiter.retire(VM_NAME, generation, &process.name());
         match holder {
             Some(holder) if holder != process && self.may_start() => Err(Failure(
                 RETIRE_OWN_GENERATION,
                 format!("{} retired the generation of {}", process.name(), holder.name()),
             )),
-            _ => Ok(delivery == Delivery::Answered),
+            _ => Ok(delivery == Delivery::Delivered),
         }
     }
 
     /// Clears the store like `pollux cluster store forget`. No process of the VM may be running.
-    pub(crate) fn forget(&mut self) {
-        self.ledger = MemoryArbiter::new(ID);
+    pub(crate) fn clear(&mut self) {
+        self.arbiter = MemoryArbiter::new(STORE_ID);
         self.granted.clear();
     }
 
     /// Returns the public part of the newest claim: its generation and holder.
     pub(crate) fn public_claim(&self) -> (Generation, String) {
-        let newest = self.ledger.latest_claim(VM);
+        let newest = self.arbiter.latest_claim(VM_NAME);
         newest.map_or((FIRST_GENERATION, PREVIOUS_HOLDER.into()), |claim| (claim.generation, claim.holder.clone()))
     }
 
-    /// Returns the arbiter's ID.
+    /// Returns the store's ID.
     pub(crate) fn id(&self) -> [u8; 16] {
-        ID.0
+        STORE_ID.0
     }
 
     /// Returns whether the VM may be started.
     pub(crate) fn may_start(&self) -> bool {
-        first_generation(self.ledger.latest_claim(VM)).is_ok()
+        first_generation(self.arbiter.latest_claim(VM_NAME)).is_ok()
     }
 
     /// Returns the holder of `generation`.
-    pub(crate) fn holder(&self, generation: u64) -> Option<Process> {
+    pub(crate) fn holder(&self, generation: u64) -> Option<ProcessId> {
         self.granted.get(&generation).copied()
     }
 
     /// Returns the holder of the newest generation, or `None` if the VM has shut down.
-    pub(crate) fn newest_holder(&self) -> Option<Process> {
-        let newest = self.ledger.latest_claim(VM).filter(|claim| !claim.is_tombstone())?;
+    pub(crate) fn newest_holder(&self) -> Option<ProcessId> {
+        let newest = self.arbiter.latest_claim(VM_NAME).filter(|claim| !claim.is_tombstone())?;
         self.holder(newest.generation.0)
     }
 }

@@ -1,10 +1,10 @@
 //! Dirty page tracking for checkpoints.
 //!
-//! Only the first write to a clean page is recorded, so repeated writes cost nothing extra. A checkpoint
-//! captures the dirty set at one instant and is read while the guest keeps running (copy-on-write).
+//! Only the first write to a clean page is recorded, so repeated writes cost nothing extra. A checkpoint captures the
+//! dirty set at one instant and is read while the guest keeps running (copy-on-write).
 //!
-//! A captured page reads as it was at that instant. No changed page is omitted, even if the guest reboots
-//! into new memory.
+//! Reading a captured page returns its contents at the time of the capture. No changed page is omitted, even if a
+//! reboot replaces the guest's memory.
 
 use super::{PAGE, Ram, flag};
 use alloc::boxed::Box;
@@ -25,32 +25,32 @@ pub(super) struct DirtyTracker {
 impl Ram {
     /// Starts dirty tracking.
     pub(crate) fn start_tracking(&mut self) {
-        self.changes = DirtyTracker { is_enabled: true, ..DirtyTracker::default() };
-        self.flags.iter_mut().for_each(|flags| *flags = *flags & !flag::CHECKPOINT | flag::CLEAN);
+        self.dirty_tracker = DirtyTracker { is_enabled: true, ..DirtyTracker::default() };
+        self.flags.iter_mut().for_each(|flags| *flags = *flags & !flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN);
     }
 
     /// Stops dirty tracking and drops the captured pages.
     pub(crate) fn stop_tracking(&mut self) {
-        self.changes = DirtyTracker::default();
-        self.flags.iter_mut().for_each(|flags| *flags &= !(flag::CHECKPOINT | flag::CLEAN));
+        self.dirty_tracker = DirtyTracker::default();
+        self.flags.iter_mut().for_each(|flags| *flags &= !(flag::CHECKPOINT_COW | flag::CHECKPOINT_CLEAN));
     }
 
     /// Returns the number of pages written since the last capture or the start of tracking.
     #[must_use]
     pub fn changed_pages(&self) -> usize {
-        self.changes.dirty.len()
+        self.dirty_tracker.dirty.len()
     }
 
     /// Captures the dirty pages. Unread pages of the previous capture are included with their current
     /// contents.
     pub(crate) fn capture_dirty_pages(&mut self) {
-        let DirtyTracker { dirty, captured, copies, .. } = &mut self.changes;
+        let DirtyTracker { dirty, captured, copies, .. } = &mut self.dirty_tracker;
         copies.clear();
         captured.append(dirty);
         captured.sort_unstable_by(|a, b| b.cmp(a));
         captured.dedup();
         for page in captured {
-            self.flags[*page as usize] |= flag::CLEAN | flag::CHECKPOINT;
+            self.flags[*page as usize] |= flag::CHECKPOINT_CLEAN | flag::CHECKPOINT_COW;
         }
     }
 
@@ -58,15 +58,15 @@ impl Ram {
     pub(super) fn copy_captured_page(&mut self, page: usize) {
         if let Some(content) = self.page(page) {
             let copy = Box::new(*content);
-            self.changes.copies.insert(page as u32, copy);
+            self.dirty_tracker.copies.insert(page as u32, copy);
         }
     }
 
     /// Passes the number and contents of the next captured page to `consume`. Returns false if none is left.
     pub(crate) fn read_captured_page(&mut self, consume: impl FnOnce(u32, &[u8; PAGE])) -> bool {
-        let Some(page) = self.changes.captured.pop() else { return false };
-        self.flags[page as usize] &= !flag::CHECKPOINT;
-        if let Some(copy) = self.changes.copies.remove(&page) {
+        let Some(page) = self.dirty_tracker.captured.pop() else { return false };
+        self.flags[page as usize] &= !flag::CHECKPOINT_COW;
+        if let Some(copy) = self.dirty_tracker.copies.remove(&page) {
             consume(page, &copy);
         } else if let Some(content) = self.page(page as usize) {
             consume(page, content);
@@ -74,29 +74,29 @@ impl Ram {
         true
     }
 
-    /// Handles a reboot into this memory: marks every page dirty that was written in the old or the new
-    /// memory, and copies captured pages out of the old memory.
+    /// Handles a reboot that replaced `old` with this memory. Marks every page dirty that was written in the old or the
+    /// new memory, and copies captured pages out of the old memory.
     pub(super) fn track_reboot(&mut self, old: &[u8], old_written: &[u64]) {
-        if !self.changes.is_enabled {
+        if !self.dirty_tracker.is_enabled {
             return;
         }
-        for page in &self.changes.captured {
+        for page in &self.dirty_tracker.captured {
             let content = old.get(*page as usize * PAGE..).and_then(|rest| rest.first_chunk::<PAGE>());
-            if let (Some(content), false) = (content, self.changes.copies.contains_key(page)) {
-                self.changes.copies.insert(*page, Box::new(*content));
+            if let (Some(content), false) = (content, self.dirty_tracker.copies.contains_key(page)) {
+                self.dirty_tracker.copies.insert(*page, Box::new(*content));
             }
         }
         // Keep existing dirty pages, which may date from an earlier boot and are recorded nowhere else.
         let mut changed = self.written.clone();
         changed.iter_mut().zip(old_written).for_each(|(word, old)| *word |= old);
-        for page in core::mem::take(&mut self.changes.dirty) {
+        for page in core::mem::take(&mut self.dirty_tracker.dirty) {
             changed[page as usize / 64] |= 1 << (page % 64);
         }
         for page in 0..self.flags.len() {
             if changed[page / 64] >> (page % 64) & 1 != 0 {
-                self.changes.dirty.push(page as u32);
+                self.dirty_tracker.dirty.push(page as u32);
             } else {
-                self.flags[page] |= flag::CLEAN;
+                self.flags[page] |= flag::CHECKPOINT_CLEAN;
             }
         }
     }
@@ -109,7 +109,7 @@ mod tests {
     use pollux_types::{GuestAddr, PAGE_BYTES};
 
     fn write(ram: &mut Ram, page: u64, value: u64) {
-        ram.write_u64(GuestAddr(RAM_BASE + page * PAGE_BYTES), value).expect("it is RAM");
+        ram.write_u64(GuestAddr(RAM_BASE + page * PAGE_BYTES), value).expect("write to guest RAM");
     }
 
     /// Reads up to `pages` captured pages as (number, first byte).
@@ -132,7 +132,7 @@ mod tests {
         assert_eq!(read(&mut ram, 9), [(3, 4), (5, 4)]);
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 9), []);
-        assert!(ram.changes.copies.is_empty());
+        assert!(ram.dirty_tracker.copies.is_empty());
     }
 
     #[test]
@@ -158,7 +158,7 @@ mod tests {
         write(&mut next, 6, 9);
         ram.replace(next);
         write(&mut ram, 1, 5);
-        assert_eq!(read(&mut ram, 9), [(1, 1)], "contents from before the reboot");
+        assert_eq!(read(&mut ram, 9), [(1, 1)], "the captured page keeps its contents from before the reboot");
         write(&mut ram, 7, 3);
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 9), [(0, 0), (1, 5), (6, 9), (7, 3)]);

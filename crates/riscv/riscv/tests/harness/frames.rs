@@ -27,8 +27,8 @@ fn ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
     [&GUEST_MAC[..], &CLIENT_MAC, &[8, 0], &header, payload].concat()
 }
 
-/// A request to the service.
-pub fn udp(text: &str) -> Vec<u8> {
+/// Builds a UDP request to the guest's service.
+pub fn udp_request(text: &str) -> Vec<u8> {
     let len = 8 + text.len() as u16;
     let mut datagram = [CLIENT_PORT.to_be_bytes(), SERVICE_PORT.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();
     datagram.extend_from_slice(text.as_bytes());
@@ -38,7 +38,7 @@ pub fn udp(text: &str) -> Vec<u8> {
 }
 
 /// Returns the payload if the frame is a UDP response from the service, and verifies its checksums.
-pub fn udp_text(frame: &[u8]) -> Option<String> {
+pub fn udp_response_text(frame: &[u8]) -> Option<String> {
     let (ip, datagram) = (frame.get(14..34)?, frame.get(34..)?);
     let is_for_client = frame[..6] == CLIENT_MAC && frame[6..12] == GUEST_MAC && frame[12..14] == [8, 0];
     if !is_for_client || ip[9] != 17 || ip[12..16] != GUEST_IP || ip[16..20] != CLIENT_IP || datagram.len() < 8 {
@@ -54,24 +54,24 @@ pub fn udp_text(frame: &[u8]) -> Option<String> {
 
 /// An ARP request for the guest's address.
 pub fn arp_request() -> Vec<u8> {
-    let head = [0, 1, 8, 0, 6, 4, 0, 1];
-    [&[0xff; 6][..], &CLIENT_MAC, &[8, 6], &head, &CLIENT_MAC, &CLIENT_IP, &[0; 6], &GUEST_IP].concat()
+    let arp_header = [0, 1, 8, 0, 6, 4, 0, 1];
+    [&[0xff; 6][..], &CLIENT_MAC, &[8, 6], &arp_header, &CLIENT_MAC, &CLIENT_IP, &[0; 6], &GUEST_IP].concat()
 }
 
 /// The guest's reply to [`arp_request`].
 pub fn arp_reply() -> Vec<u8> {
-    let head = [0, 1, 8, 0, 6, 4, 0, 2];
-    [&CLIENT_MAC[..], &GUEST_MAC, &[8, 6], &head, &GUEST_MAC, &GUEST_IP, &CLIENT_MAC, &CLIENT_IP].concat()
+    let arp_header = [0, 1, 8, 0, 6, 4, 0, 2];
+    [&CLIENT_MAC[..], &GUEST_MAC, &[8, 6], &arp_header, &GUEST_MAC, &GUEST_IP, &CLIENT_MAC, &CLIENT_IP].concat()
 }
 
 /// The gratuitous ARP that the guest sends when its network comes up.
 pub fn gratuitous_arp() -> Vec<u8> {
-    let head = [0, 1, 8, 0, 6, 4, 0, 1];
-    [&[0xff; 6][..], &GUEST_MAC, &[8, 6], &head, &GUEST_MAC, &GUEST_IP, &[0; 6], &GUEST_IP].concat()
+    let arp_header = [0, 1, 8, 0, 6, 4, 0, 1];
+    [&[0xff; 6][..], &GUEST_MAC, &[8, 6], &arp_header, &GUEST_MAC, &GUEST_IP, &[0; 6], &GUEST_IP].concat()
 }
 
-/// A ping with a payload.
-pub fn ping(payload: &[u8]) -> Vec<u8> {
+/// Builds an ICMP echo request with `payload`.
+pub fn echo_request(payload: &[u8]) -> Vec<u8> {
     let mut message = [&[8, 0, 0, 0, 0x12, 0x34, 0, 1], payload].concat();
     let sum = checksum(&[&message]);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
@@ -79,7 +79,7 @@ pub fn ping(payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the payload if the frame is an ICMP echo reply, and verifies its checksums.
-pub fn pong_payload(frame: &[u8]) -> Option<&[u8]> {
+pub fn echo_reply_payload(frame: &[u8]) -> Option<&[u8]> {
     let message = frame.get(34..).filter(|message| frame[23] == 1 && message.len() >= 8 && message[0] == 0)?;
     assert_eq!((checksum(&[&frame[14..34]]), checksum(&[message])), (0, 0));
     Some(&message[8..])

@@ -1,30 +1,30 @@
 //! The RV64 machine: harts, RAM and board behind the [`Machine`] trait, and the loop that runs them.
 //!
-//! Invariants:
+//! A *step* is one attempted instruction, and the *icount* is the total number of steps. A *run* is one call to
+//! [`Machine::run`]. Invariants:
 //!
 //! - A run stops exactly at the requested icount.
 //! - The icount at which an interrupt is taken does not depend on where runs stopped.
-//! - Harts run round-robin with a fixed quantum. The current hart and its remaining quantum are machine
-//!   state.
-//! - Every decision (switching harts, waking a hart, taking an interrupt) is made immediately before a step
-//!   that is then executed, so stopping a run has no effect on the state.
+//! - Harts run round-robin with a fixed quantum. The current hart and its remaining quantum are machine state.
+//! - Every decision (switching harts, waking a hart, taking an interrupt) is made only when the next step will execute,
+//!   so stopping a run has no effect on the state.
 //!
-//! See also `hart` (instructions), `board` (devices), `board::load` (boot files), `boot_image` (reboot),
-//! `snapshot` and `digest`.
+//! See also `hart` (instructions), `board` (devices), `board::load` (boot files), `boot_image` (reboot), `snapshot` and
+//! `digest`.
 
 pub(crate) mod state;
 
 use crate::board::{self, Board, BootError};
 use crate::boot_image::{BootImage, RetiredRam};
 use crate::config::{Boot, Config};
-use crate::digest::Digester;
+use crate::digest::RamHasher;
 use crate::engine::{Engine, Guest};
 use crate::hart::code::CodeCache;
 use crate::hart::csr::{NS_PER_TICK, envcfg, irq};
 use crate::hart::execute::{self, Env};
 use crate::hart::{Activity, Hart, NO_RESERVATION, fetch, trap};
-use crate::ram::{PAGE, Ram, Stopped, Stops};
-use crate::snapshot::frozen::FrozenImage;
+use crate::ram::{DebugTriggers, PAGE, Ram, TriggerHit};
+use crate::snapshot::cow::CowSnapshotState;
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -35,7 +35,7 @@ use pollux_types::{Clock, ConsoleId, Digest, Icount, Input, Output, SlotId, Virt
 pub(crate) const QUANTUM_STEPS: u64 = 20_000;
 
 /// A complete RISC-V machine.
-pub struct Computer {
+pub struct RiscvMachine {
     pub(crate) config: Config,
     pub(crate) harts: Vec<Hart>,
     pub(crate) ram: Ram,
@@ -43,29 +43,29 @@ pub struct Computer {
     pub(crate) clock: Clock,
     pub(crate) icount: u64,
     /// Index of the scheduled hart.
-    pub(crate) current: usize,
-    /// Steps left in its quantum.
+    pub(crate) current_hart_index: usize,
+    /// Steps left in the scheduled hart's quantum.
     pub(crate) quantum_left: u64,
     /// The built-in SBI handles `ecall` from S-mode.
     pub(crate) builtin_sbi: bool,
     /// Initial RAM contents, if the machine reboots in place.
-    pub(crate) image: Option<BootImage>,
+    pub(crate) boot_image: Option<BootImage>,
     /// Not machine state: the allocator for guest RAM.
-    pub(crate) memory: Box<dyn MemorySource>,
+    pub(crate) memory_source: Box<dyn MemorySource>,
     /// Not machine state: the copy-on-write snapshot in progress.
-    pub(crate) frozen: Option<Box<FrozenImage>>,
+    pub(crate) cow_snapshot: Option<Box<CowSnapshotState>>,
     /// Not machine state: the non-RAM state of the pending checkpoint, until it is read.
     pub(crate) checkpoint_state: Vec<u8>,
     /// Not machine state: the checkpoint being applied, and the number of bytes applied so far.
-    pub(crate) incoming_changes: Option<(Vec<u8>, usize)>,
+    pub(crate) incoming_checkpoint: Option<(Vec<u8>, usize)>,
     /// Not machine state: the next boot's RAM, and the number of pages filled so far.
     pub(crate) next_ram: Option<(Ram, usize)>,
     /// Not machine state: the part of the previous boot's RAM that is not freed yet.
-    pub(crate) retired: RetiredRam,
+    pub(crate) retired_ram: RetiredRam,
     /// Not machine state: decoded instructions.
     pub(crate) code: CodeCache,
     /// Not machine state: page hashes.
-    pub(crate) digester: Digester,
+    pub(crate) digester: RamHasher,
     /// Not machine state: the execution engine, or `None` for the interpreter.
     pub(crate) engine: Option<Box<dyn Engine>>,
 }
@@ -82,7 +82,7 @@ pub(crate) fn new_ram(memory: &mut dyn MemorySource, bytes: u64) -> Option<Ram> 
     Some(Ram::from_memory(allocation))
 }
 
-impl Computer {
+impl RiscvMachine {
     /// Creates a machine in its reset state and loads the files in `boot`.
     pub fn new(config: &Config, boot: Boot<'_>) -> Result<Self, BootError> {
         Self::new_in(config, boot, Box::new(HeapMemory))
@@ -92,11 +92,11 @@ impl Computer {
     pub fn new_in(config: &Config, boot: Boot<'_>, mut memory: Box<dyn MemorySource>) -> Result<Self, BootError> {
         let no_memory = BootError::NoMemory { bytes: config.ram_bytes };
         let ram = new_ram(&mut *memory, config.ram_bytes & !(PAGE as u64 - 1)).ok_or(no_memory)?;
-        let mut computer = Self::assemble_in(config, Board::new(config), ram, memory);
-        let state = board::load(config, &boot, &mut computer.ram, &mut computer.board)?;
-        computer.image = BootImage::capture(config, &state, &computer.ram);
-        computer.enter_reset_state(&state);
-        Ok(computer)
+        let mut machine = Self::assemble_in(config, Board::new(config), ram, memory);
+        let state = board::load(config, &boot, &mut machine.ram, &mut machine.board)?;
+        machine.boot_image = BootImage::capture(config, &state, &machine.ram);
+        machine.enter_reset_state(&state);
+        Ok(machine)
     }
 
     /// Like [`Self::assemble_in`], but allocates RAM from the heap.
@@ -116,31 +116,31 @@ impl Computer {
             board,
             clock: Clock::default(),
             icount: 0,
-            current: 0,
+            current_hart_index: 0,
             quantum_left: 0,
             builtin_sbi: false,
-            image: None,
-            memory,
-            frozen: None,
+            boot_image: None,
+            memory_source: memory,
+            cow_snapshot: None,
             checkpoint_state: Vec::new(),
-            incoming_changes: None,
+            incoming_checkpoint: None,
             next_ram: None,
-            retired: RetiredRam::default(),
+            retired_ram: RetiredRam::default(),
             code: CodeCache::new(pages),
-            digester: Digester::new(pages),
+            digester: RamHasher::new(pages),
             engine: None,
         }
     }
 
     /// Sets the execution engine. `None` selects the interpreter. The choice is not visible to the guest.
     pub fn set_engine(&mut self, engine: Option<Box<dyn Engine>>) {
-        self.code.report_writes(engine.is_some());
+        self.code.set_write_tracking(engine.is_some());
         self.engine = engine;
     }
 
     /// Removes the engine. The machine uses the interpreter until another engine is set.
     pub fn take_engine(&mut self) -> Option<Box<dyn Engine>> {
-        self.code.report_writes(false);
+        self.code.set_write_tracking(false);
         self.engine.take()
     }
 
@@ -162,32 +162,32 @@ impl Computer {
         &mut self.ram
     }
 
-    /// Sets breakpoints and watchpoints, which are not visible to the guest. A run returns when one is hit,
-    /// and [`Self::take_stopped`] reports the hit once. With `skip_current`, breakpoints at the harts'
-    /// current positions are ignored.
-    pub fn set_stops(&mut self, stops: &Stops, skip_current: bool) {
-        let here = || (Icount(self.icount), self.harts.iter().map(|hart| hart.pc).collect());
-        if self.ram.set_stops(stops, skip_current.then(here)) {
+    /// Sets breakpoints and watchpoints, which are not visible to the guest. A run returns when one is hit, and
+    /// [`Self::take_trigger_hit`] reports the hit once. With `skip_current`, breakpoints at the harts' current
+    /// positions are ignored.
+    pub fn set_debug_triggers(&mut self, triggers: &DebugTriggers, skip_current: bool) {
+        let current_position = || (Icount(self.icount), self.harts.iter().map(|hart| hart.pc).collect());
+        if self.ram.set_debug_triggers(triggers, skip_current.then(current_position)) {
             self.clear_caches();
         }
     }
 
     /// Takes the breakpoint or watchpoint hit that ended the last run, if any.
-    pub fn take_stopped(&mut self) -> Option<Stopped> {
-        self.ram.take_stopped()
+    pub fn take_trigger_hit(&mut self) -> Option<TriggerHit> {
+        self.ram.take_trigger_hit()
     }
 
     /// Returns the hart that executed the last step or is about to execute the next one.
     #[must_use]
     pub fn current_hart(&self) -> usize {
-        self.current
+        self.current_hart_index
     }
 
     /// Releases guest RAM that is no longer in use.
     pub(crate) fn release_memory(&mut self, memory: Option<Memory>) {
         match memory {
-            Some(Memory::Owned(bytes)) => self.retired = RetiredRam::new(bytes),
-            Some(external) => self.memory.release(external),
+            Some(Memory::Owned(bytes)) => self.retired_ram = RetiredRam::new(bytes),
+            Some(external) => self.memory_source.release(external),
             None => {}
         }
     }
@@ -204,17 +204,18 @@ impl Computer {
 
     /// Returns the interrupt lines into a hart's `mip`: those of the board and the expired timers.
     pub(crate) fn irq_lines(&self, hart: usize) -> u64 {
-        let board = self.board.interrupts(hart) & (irq::MSI | irq::SEI | irq::MEI);
+        let board = self.board.pending_interrupts(hart) & (irq::MSI | irq::SEI | irq::MEI);
         board | self.harts[hart].csrs.timer_lines(self.board.mtimecmp(hart), self.now())
     }
 
     /// Returns the deadline of the hart's next timer interrupt that is enabled and not yet pending.
     fn next_timer(&self, hart: usize, irq_lines: u64) -> Option<VirtTime> {
-        let c = &self.harts[hart].csrs;
-        let waiting = c.mie & !irq_lines;
-        let machine = (waiting & irq::MTI != 0).then(|| self.board.mtimecmp(hart));
-        let supervisor = (waiting & irq::STI != 0 && c.menvcfg & envcfg::STCE != 0).then_some(c.stimecmp);
-        let ticks = machine.unwrap_or(u64::MAX).min(supervisor.unwrap_or(u64::MAX));
+        let csrs = &self.harts[hart].csrs;
+        let armed_interrupts = csrs.mie & !irq_lines;
+        let machine_deadline = (armed_interrupts & irq::MTI != 0).then(|| self.board.mtimecmp(hart));
+        let supervisor_deadline =
+            (armed_interrupts & irq::STI != 0 && csrs.menvcfg & envcfg::STCE != 0).then_some(csrs.stimecmp);
+        let ticks = machine_deadline.unwrap_or(u64::MAX).min(supervisor_deadline.unwrap_or(u64::MAX));
         ticks.checked_mul(NS_PER_TICK).map(VirtTime)
     }
 
@@ -224,8 +225,8 @@ impl Computer {
             Activity::Running => true,
             Activity::Stopped => false,
             Activity::Waiting => {
-                let c = &self.harts[hart].csrs;
-                (c.mip | self.irq_lines(hart)) & c.mie != 0
+                let csrs = &self.harts[hart].csrs;
+                (csrs.mip | self.irq_lines(hart)) & csrs.mie != 0
             }
         }
     }
@@ -233,21 +234,21 @@ impl Computer {
     /// Returns the hart that executes the next step, if any is runnable.
     fn next_hart(&self) -> Option<usize> {
         let count = self.harts.len();
-        if self.quantum_left > 0 && self.is_runnable(self.current) {
-            return Some(self.current);
+        if self.quantum_left > 0 && self.is_runnable(self.current_hart_index) {
+            return Some(self.current_hart_index);
         }
-        (1..=count).map(|i| (self.current + i) % count).find(|&hart| self.is_runnable(hart))
+        (1..=count).map(|i| (self.current_hart_index + i) % count).find(|&hart| self.is_runnable(hart))
     }
 
     /// Makes `hart` the current hart. A switch or an expired quantum starts a full quantum.
     pub(crate) fn schedule_hart(&mut self, hart: usize) {
-        if hart != self.current {
-            self.harts[self.current].reservation = NO_RESERVATION;
+        if hart != self.current_hart_index {
+            self.harts[self.current_hart_index].reservation = NO_RESERVATION;
         }
-        if hart != self.current || self.quantum_left == 0 {
+        if hart != self.current_hart_index || self.quantum_left == 0 {
             self.quantum_left = self.quantum();
         }
-        self.current = hart;
+        self.current_hart_index = hart;
         self.harts[hart].activity = Activity::Running;
     }
 
@@ -259,12 +260,13 @@ impl Computer {
             .min()
     }
 
-    /// Drops cache entries invalidated by page table writes or by stores outside the inner loop.
-    pub(crate) fn flush_stale(&mut self) {
+    /// Drops the cached translations and decoded instructions that page table writes, or stores outside the interpreter
+    /// loop, have invalidated.
+    pub(crate) fn invalidate_stale_caches(&mut self) {
         if !self.ram.is_stale() {
             return;
         }
-        self.code.drain(&mut self.ram);
+        self.code.invalidate_written(&mut self.ram);
         while let Some(stale) = self.ram.take_stale_translation() {
             self.harts.iter_mut().for_each(|hart| hart.invalidate_translation(&mut self.ram, stale));
         }
@@ -280,7 +282,7 @@ impl Computer {
 
     /// Drops every cache. Tests use this to verify that caches are not visible to the guest.
     pub fn clear_caches(&mut self) {
-        self.flush_stale();
+        self.invalidate_stale_caches();
         self.code.clear(&mut self.ram);
         self.flush_translations();
         if let Some(engine) = &mut self.engine {
@@ -290,10 +292,10 @@ impl Computer {
 
     /// Runs the current hart until its next event: at least one step, at most up to `until`.
     pub(crate) fn run_current_hart(&mut self, until: u64) {
-        let index = self.current;
+        let index = self.current_hart_index;
         let irq_lines = self.irq_lines(index);
-        if let Some((number, mode)) = trap::due(&self.harts[index], irq_lines) {
-            trap::interrupt(&mut self.harts[index], number, mode);
+        if let Some((number, mode)) = trap::deliverable_interrupt(&self.harts[index], irq_lines) {
+            trap::take_interrupt(&mut self.harts[index], number, mode);
         }
         let timer = self.next_timer(index, irq_lines).map_or(u64::MAX, |time| self.clock.icount_reaching(time).0);
         let is_single_hart = self.harts.len() == 1;
@@ -321,7 +323,7 @@ impl Computer {
                 Some(engine) => engine.run(&mut Guest::new(hart, &mut self.ram, &mut env), limit),
                 None => execute::run::<false>(hart, &mut self.ram, &mut env, limit),
             };
-            let (leave, miss, sbi, yielded) = (env.must_exit, env.fetch_miss, env.sbi_call, env.yielded);
+            let (must_exit, fetch_miss, sbi, yielded) = (env.must_exit, env.fetch_miss, env.sbi_call, env.yielded);
             self.count_steps(steps);
             if yielded {
                 self.quantum_left = 0;
@@ -329,11 +331,11 @@ impl Computer {
             if sbi {
                 self.sbi_call();
             }
-            if !miss || leave {
+            if !fetch_miss || must_exit {
                 return;
             }
-            self.fetch_page();
-            self.flush_stale();
+            self.fill_fetch_tlb();
+            self.invalidate_stale_caches();
         }
     }
 
@@ -341,25 +343,25 @@ impl Computer {
     fn count_steps(&mut self, steps: u64) {
         self.icount += steps;
         self.quantum_left = self.quantum_left.saturating_sub(steps);
-        let hart = &mut self.harts[self.current];
+        let hart = &mut self.harts[self.current_hart_index];
         hart.steps = hart.steps.wrapping_add(steps);
     }
 
     /// Fills the fetch TLB for the current hart's `pc`, or executes the faulting step.
-    fn fetch_page(&mut self) {
+    fn fill_fetch_tlb(&mut self) {
         if self.code.is_full() {
             self.code.clear(&mut self.ram);
             self.harts.iter_mut().for_each(|hart| hart.flush_translations(&mut self.ram));
         }
-        let hart = &mut self.harts[self.current];
-        if let Err(exception) = fetch::fill(hart, &mut self.ram, &mut self.code) {
+        let hart = &mut self.harts[self.current_hart_index];
+        if let Err(exception) = fetch::fill_tlb(hart, &mut self.ram, &mut self.code) {
             trap::exception(hart, exception);
             self.count_steps(1);
         }
     }
 }
 
-impl Machine for Computer {
+impl Machine for RiscvMachine {
     fn icount(&self) -> Icount {
         Icount(self.icount)
     }
@@ -375,15 +377,15 @@ impl Machine for Computer {
             if !self.board.outputs.is_empty() {
                 return StopReason::Output;
             }
-            if self.board.halted() {
+            if self.board.is_halted() {
                 return StopReason::Halted;
             }
-            self.retired.shrink();
-            if self.board.is_restarting() {
+            self.retired_ram.free_batch();
+            if self.board.is_reboot_pending() {
                 if self.icount >= end {
                     return StopReason::Limit;
                 }
-                if !self.restart() {
+                if !self.continue_reboot() {
                     return StopReason::Limit;
                 }
                 // Execute one step, so that no input can be applied between the reboot and that step. Then
@@ -395,7 +397,7 @@ impl Machine for Computer {
             if self.icount >= end || self.ram.is_work_budget_spent() {
                 return StopReason::Limit;
             }
-            self.flush_stale();
+            self.invalidate_stale_caches();
             self.schedule_hart(hart);
             self.run_current_hart(end);
         }
@@ -415,11 +417,11 @@ impl Machine for Computer {
     }
 
     fn is_mid_step(&self) -> bool {
-        self.incoming_changes.is_some()
+        self.incoming_checkpoint.is_some()
     }
 
     fn reboot_count(&self) -> u64 {
-        self.board.restarts()
+        self.board.reboot_count()
     }
 
     fn take_output(&mut self) -> Option<Output> {
@@ -427,15 +429,15 @@ impl Machine for Computer {
     }
 
     fn can_receive_packet(&self, slot: SlotId) -> bool {
-        self.board.packet_room(&self.ram, slot)
+        self.board.can_receive_packet(&self.ram, slot)
     }
 
     fn console_capacity(&self, console: ConsoleId) -> usize {
-        self.board.console_room(console)
+        self.board.console_capacity(console)
     }
 
     fn pending_requests(&self) -> Vec<Output> {
-        self.board.pending()
+        self.board.pending_requests()
     }
 
     fn preemption(&self) -> Option<&dyn Preempt> {
@@ -447,7 +449,7 @@ impl Machine for Computer {
     }
 }
 
-impl Replayable for Computer {
+impl Replayable for RiscvMachine {
     fn prepare_digest(&mut self, max_pages: usize) -> bool {
         self.digester.prepare(&mut self.ram, max_pages)
     }
@@ -460,7 +462,7 @@ impl Replayable for Computer {
     }
 }
 
-impl TrackChanges for Computer {
+impl TrackChanges for RiscvMachine {
     fn start_tracking(&mut self) {
         self.checkpoint_state.clear();
         self.ram.start_tracking();
@@ -475,11 +477,11 @@ impl TrackChanges for Computer {
     }
 
     fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
-        self.start_applying(changes).map_err(|error| error.to_string())
+        self.begin_apply_checkpoint(changes).map_err(|error| error.to_string())
     }
 
     fn continue_apply_changes(&mut self, max_pages: usize) -> bool {
-        self.apply_pages(max_pages)
+        self.apply_checkpoint_pages(max_pages)
     }
 
     fn stop_tracking(&mut self) {
