@@ -30,6 +30,8 @@ pub fn from_usage(error: &clap::Error) -> Error {
     let cause = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
     let cause = cause.lines().map(str::trim).collect::<Vec<_>>().join(" ");
     let tip = text.lines().find_map(|line| line.trim().strip_prefix("tip: "));
+    // For an unknown flag, clap suggests passing it as a value after `--`, which is rarely what the user meant.
+    let tip = tip.filter(|tip| !tip.starts_with("to pass"));
     Error::new(ErrorCode::InvalidArgument, format!("cannot parse the command line: {cause}"))
         .hint(tip.unwrap_or("add --help to see the usage and an example"))
 }

@@ -22,7 +22,7 @@ Exit status: 0 success; 1 failure; 2 invalid usage; 70 another replica holds the
 #[rustfmt::skip]
 const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("run", "run the workload", &[
-        "run -p 6379:6379 --rootfs root.tar -- redis-server --protected-mode no",
+        "run -p 127.0.0.1:6379:6379 --rootfs root.tar -- redis-server --protected-mode no",
         "run -d --name db --net switch=tcp:10.0.0.9:7880 --rootfs root.tar -- redis-server",
         "run --kernel Image --disk root.img --append root=/dev/vda",
     ]),

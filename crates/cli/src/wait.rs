@@ -79,7 +79,7 @@ impl Watchdog {
     }
 }
 
-/// Polls until `is_task_done`. Fails with `StateNotReached` and the cause if the workload does not get there.
+/// Polls until `is_done` returns true. Fails with `StateNotReached` and the cause if the workload does not get there.
 pub fn until(
     workload: &WorkloadClient,
     verb: &str,

@@ -68,6 +68,19 @@ fn invalid_inputs_are_rejected_with_a_cause() {
 }
 
 #[test]
+fn host_with_a_busy_port_does_not_become_a_member() {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("listen on a free port");
+    let address = listener.local_addr().expect("get the listener's address").to_string();
+    let store = dir.path().join("store").display().to_string();
+    let init = ["cluster", "init", "--store", &store, "--address", &address];
+    // A member would get `AlreadyExists` the second time.
+    for _ in 0..2 {
+        assert_eq!(run_expect_err(dir.path(), &init).1.code, ErrorCode::InvalidArgument);
+    }
+}
+
+#[test]
 fn oversized_kernel_reports_the_memory_it_needs() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let big = dir.path().join("big");

@@ -32,13 +32,7 @@ fn start(wrapper: &[&str], dir: &Path, listen: &str) -> (Process, String) {
 
 fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
     let (predecessor, secret) = (predecessor.map(Into::into), Secret([7; 32]));
-    Claim {
-        vm: "castor".into(),
-        generation: Generation(generation),
-        holder: holder.into(),
-        predecessor: predecessor,
-        secret,
-    }
+    Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
 }
 
 /// Repeats a claim until the witness responds.

@@ -2,7 +2,7 @@
 //! model of processes that start a workload, and the unit tests of each rule.
 //!
 //! To start, a process claims a generation (failover number) at the arbiter, the store's primary-election interface. To
-//! stop, it retires that generation.
+//! stop, it releases its claim, so that the workload can be started again.
 
 use super::table::{Checker, Mutant, SIM};
 
@@ -37,35 +37,35 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         new: "(State::Connecting { .. }, In::Connected) => self.enter(State::GeneratingNonce, None, PrimaryAction::GenerateNonce),",
     },
     Mutant {
-        name: "undecided-is-won",
+        name: "undecided-claim-counts-as-won",
         rule: "a start needs the arbiter's decision",
         file: PRIMARY,
         old: "ClaimResult::Won => self.enter(State::LabelingDisks",
         new: "ClaimResult::Won | ClaimResult::Unreachable => self.enter(State::LabelingDisks",
     },
     Mutant {
-        name: "failed-start-keeps",
+        name: "failed-start-keeps-claim",
         rule: "a start that fails after it has won its generation retires it",
         file: PRIMARY,
         old: "if self.may_hold_generation {",
         new: "if self.may_hold_generation && self.offer.is_none() {",
     },
     Mutant {
-        name: "undecided-keeps",
+        name: "undecided-start-keeps-claim",
         rule: "a start that gets no response from the arbiter retires the generation that it may have won",
         file: PRIMARY,
         old: "ClaimResult::Unreachable => self.fail(PairingFailure::ClaimUndecided),",
         new: "ClaimResult::Unreachable => self.finish(PrimaryAction::Abort(PairingFailure::ClaimUndecided)),",
     },
     Mutant {
-        name: "any-backup",
+        name: "accepts-unauthenticated-backup",
         rule: "a primary sends nothing about its machine to an unauthenticated backup",
         file: PRIMARY,
         old: "self.fail(PairingFailure::Unauthenticated(PeerRole::Backup, None))",
         new: "self.send_offer(now, [0; 32])",
     },
     Mutant {
-        name: "runs-unequal",
+        name: "runs-despite-digest-mismatch",
         rule: "a primary runs only with a backup that has the same machine",
         file: PRIMARY,
         old: "self.fail(PairingFailure::DigestMismatch(difference))",
@@ -86,7 +86,7 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         new: "let deadline = Some(now.after(AUTH_TIMEOUT_NS)).filter(|_| false);",
     },
     Mutant {
-        name: "any-primary",
+        name: "accepts-unauthenticated-primary",
         rule: "a backup accepts no machine from an unauthenticated primary",
         file: BACKUP,
         old: "(State::Verifying(identity), In::ProofVerified(true)) => {",
@@ -107,14 +107,14 @@ pub(super) const MUTANTS: [Mutant; 13] = [
         new: "Ok(()) => self.enter(State::ComputingDigest, None, BackupAction::ComputeDigest),",
     },
     Mutant {
-        name: "end-not-recorded",
+        name: "clean-exit-not-recorded",
         rule: "a workload that has shut down cleanly can be started again",
         file: SHUTDOWN,
         old: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation),",
         new: "(ReplicaRole::Active, ExitKind::Clean) => Some(generation).filter(|_| false),",
     },
     Mutant {
-        name: "end-by-any-holder",
+        name: "non-holder-releases-claim",
         rule: "only the holder of a claim can release it",
         file: ARBITER,
         old: "Some(claim) if claim.holder == holder => {}",

@@ -65,7 +65,7 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         new: "drop(in_flight);",
     },
     Mutant {
-        name: "warm-writes-twice",
+        name: "warm-backup-repeats-disk-writes",
         rule: "a warm backup does not repeat the checkpoint's disk requests that it has already made",
         file: "crates/core/replica/src/checkpoint_install.rs",
         old: ".map_or(0, |last| last + 1)",

@@ -76,14 +76,14 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "let is_released = |_: Lsn| true;",
     },
     Mutant {
-        name: "part-twice",
+        name: "accepts-duplicate-checkpoint-part",
         rule: "a duplicate part of a checkpoint is ignored",
         file: BACKUP_CHECKPOINTS,
         old: "if !matches!(self.state, State::Backup) || number <= incoming.parts_received {",
         new: "if !matches!(self.state, State::Backup) {",
     },
     Mutant {
-        name: "no-mark",
+        name: "no-output-barrier",
         rule: "an output is covered by an output barrier that follows it in the log",
         file: PRIMARY,
         old: "let barrier = self.append_record(icount, body);\n            self.gate.assign_barrier(barrier.lsn);\n            if must_wait {",
@@ -139,7 +139,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "State::Claiming(_) => true,\n            State::Halted => false,",
     },
     Mutant {
-        name: "loser-runs-on",
+        name: "losing-primary-continues",
         rule: "the loser halts (primary)",
         file: PRIMARY,
         old: "(State::Claiming(_), Trigger::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),",
@@ -181,7 +181,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "State::Claiming(_) => {}",
     },
     Mutant {
-        name: "claims-its-own",
+        name: "claims-current-generation",
         rule: "a backup claims the next generation, not the current one",
         file: BACKUP,
         old: "let next = self.generation.next();",
@@ -195,21 +195,21 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "{\n            self.claims.insert(key, requested.clone());\n            Decision::Won\n        }",
     },
     Mutant {
-        name: "any-holder-wins",
+        name: "two-holders-win",
         rule: "test-and-set: a generation has one holder",
         file: ARBITER,
         old: "if existing == requested {",
         new: "if existing.vm == requested.vm {",
     },
     Mutant {
-        name: "any-store-decides",
+        name: "empty-store-decides",
         rule: "a store that lacks the previous claim decides nothing",
         file: ARBITER,
         old: "Some(holder) => previous.is_some_and(|previous| previous.holder == *holder),",
         new: "Some(holder) => previous.is_none_or(|previous| previous.holder == *holder),",
     },
     Mutant {
-        name: "any-holder-before",
+        name: "wrong-predecessor-accepted",
         rule: "a store whose previous claim has another holder decides nothing",
         file: ARBITER,
         old: "Some(holder) => previous.is_some_and(|previous| previous.holder == *holder),",
@@ -237,7 +237,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "        {\n            self.log.clear();\n            self.log_bytes = 0;",
     },
     Mutant {
-        name: "takeover-before-last-mark",
+        name: "takeover-before-last-barrier",
         rule: "a backup replays up to the last output barrier before it takes over",
         file: BACKUP,
         old: "            && self.config.strategy.may_take_over(self.log.len())\n        {",
@@ -251,7 +251,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "if matches!(self.state, State::Active | State::Halted) {",
     },
     Mutant {
-        name: "never-received-claims",
+        name: "backup-without-messages-claims",
         rule: "a backup that has received nothing from its primary claims nothing",
         file: BACKUP,
         old: "(State::Backup, Trigger::PrimaryGone(_)) if !self.has_heard_from_primary => self.halt(HaltReason::NoMessageFromPrimary),",
@@ -307,14 +307,14 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "State::HandingOver(_) => {\n                self.gate.ack(self.lsn);\n                true\n            }",
     },
     Mutant {
-        name: "handover-runs-on",
+        name: "continues-after-handover",
         rule: "after a handover a primary continues only if it wins a claim",
         file: PRIMARY,
         old: "(State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.start_claim(now),",
         new: "(State::HandingOver(_), Trigger::HandoverWaitEnded(_)) => self.become_unprotected(),",
     },
     Mutant {
-        name: "handover-is-a-grant",
+        name: "handover-without-claim",
         rule: "a backup still needs a claim after a handover",
         file: BACKUP,
         old: "Message::Handover { last, .. } if last <= self.received_lsn => {\n                    self.transition(Trigger::HandedOver(now));",
@@ -328,28 +328,28 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "State::HandingOver(_) if false && timers.is_expired(Timer::Handover, now) => {",
     },
     Mutant {
-        name: "stalled-is-alive",
+        name: "stalled-backup-is-kept",
         rule: "a backup that makes no progress within the stall timeout counts as lost",
         file: STALL,
         old: "self.stalled_ns >= self.timeout_ns",
         new: "self.stalled_ns >= self.timeout_ns && false",
     },
     Mutant {
-        name: "unserved-claims-at-once",
+        name: "isolated-primary-claims-at-once",
         rule: "a primary without the service network delays its claim",
         file: PRIMARY,
         old: "State::Claiming(PendingClaim::new(&self.config, now, next, self.network.reachable));",
         new: "State::Claiming(PendingClaim::new(&self.config, now, next, true));",
     },
     Mutant {
-        name: "unserved-takes-over-at-once",
+        name: "isolated-backup-claims-at-once",
         rule: "a backup without the service network delays its claim",
         file: BACKUP,
         old: "self.start_claim(now, self.has_network);",
         new: "self.start_claim(now, true);",
     },
     Mutant {
-        name: "unserved-stays",
+        name: "isolated-primary-keeps-role",
         rule: "a primary that has lost only the service network hands over to a backup that has it",
         file: NETWORK,
         old: "lost && self.peers.iter().any(|peer| peer.has_network) && matches!",
@@ -398,7 +398,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         new: "",
     },
     Mutant {
-        name: "two-join",
+        name: "concurrent-joins",
         rule: "one replica joins at a time",
         file: JOINING,
         old: "if !may_copy || self.joining.is_some() {",
@@ -417,7 +417,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
 /// them from the simulator.
 pub(crate) const MODEL_ONLY: [Mutant; 5] = [
     Mutant {
-        name: "copied-while-held",
+        name: "joins-with-held-outputs",
         rule: "outputs from before the snapshot are released before the join completes",
         file: JOINING,
         old: "let outputs_released = self.gate.released_lsn() >= joining.snapshot_lsn;",
@@ -438,7 +438,7 @@ pub(crate) const MODEL_ONLY: [Mutant; 5] = [
         new: "self.queue_for_all(now, goodbye);\n            self.unsent.clear();\n            self.peers.clear();\n            self.open_gate();\n            self.state = State::Unprotected;",
     },
     Mutant {
-        name: "forgets-unreached",
+        name: "forgets-network-state",
         rule: "the state of the service network is kept across a takeover",
         file: HANDOVER,
         old: "primary.handle_network(now, backup.has_network());",

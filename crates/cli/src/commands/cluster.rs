@@ -163,6 +163,14 @@ impl HostArgs {
                 })?
             }
         };
+        // A host whose daemon cannot listen must not become a member.
+        if !self.no_start
+            && let Err(error) = std::net::TcpListener::bind(&address)
+            && error.kind() == std::io::ErrorKind::AddrInUse
+        {
+            let message = format!("cannot listen on {address}: the address is in use");
+            return Err(invalid_argument(message, "choose another port with --address").into());
+        }
         let (rack, memory_bytes) = (self.rack.clone(), self.memory.map(|size| size.0));
         Ok(Config { name: HostName::default(), address, store: String::new(), rack, memory_bytes })
     }

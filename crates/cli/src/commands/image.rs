@@ -51,7 +51,7 @@ pub struct BuildArgs {
     /// The image cache [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// A directory to copy over the root file system
+    /// A directory to copy over the root file system (not with --native)
     #[arg(long, value_name = "DIR")]
     overlay: Option<PathBuf>,
     /// A Debian mirror, for hosts whose apt has no Debian source

@@ -73,7 +73,10 @@ pub fn run(args: SwitchArgs, global: &GlobalArgs) -> Result<()> {
         let socket = paths::socket(&paths::create_run_dir()?, &name, paths::SWITCH_EXTENSION);
         Ok(server::serve(&socket, move |request, _| match request {
             Request::SwitchStatus => Ok(Some(Response::Switch(to_api_status(stats.snapshot(), &published)))),
-            _ => Err(Error::new(ErrorCode::InvalidRequest, "a switch serves only its status")),
+            _ => Err(Error::new(
+                ErrorCode::InvalidRequest,
+                "this socket belongs to a network switch, which supports only the `status` request",
+            )),
         })?)
     };
     let _server =

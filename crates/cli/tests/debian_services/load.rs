@@ -67,12 +67,8 @@ pub fn run_load_test(service: &Service, address: SocketAddr, process: &mut Proce
         (service.handshake)(&mut connection)?;
         (service.increment)(&mut connection).map(|first| (connection, first))
     });
-    let state = LoadState {
-        address: address,
-        is_ready_for_fault: false.into(),
-        fault_happened: false.into(),
-        last_count: first.into(),
-    };
+    let state =
+        LoadState { address, is_ready_for_fault: false.into(), fault_happened: false.into(), last_count: first.into() };
     let (state, background) = (std::sync::Arc::new(state), service.background);
     let shared = state.clone();
     let background_thread = std::thread::spawn(move || background(&shared));

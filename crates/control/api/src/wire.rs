@@ -49,7 +49,7 @@ fn receive_frame(reader: &mut dyn BufRead) -> io::Result<(String, Vec<u8>)> {
         return Err(if read as u64 == MAX_BYTES { too_long() } else { ErrorKind::UnexpectedEof.into() });
     }
     let Some((json_len, length)) =
-        line.rsplit_once('\t').and_then(|(json_len, n)| Some((json_len.len(), n.parse::<u64>().ok()?)))
+        line.rsplit_once('\t').and_then(|(json, length)| Some((json.len(), length.parse::<u64>().ok()?)))
     else {
         return Ok((line, Vec::new()));
     };

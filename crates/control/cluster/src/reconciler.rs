@@ -465,7 +465,7 @@ impl Reconciler {
             ReplicaState::Failed { cause } => format!("the guest has exited with {cause}"),
             _ => "the guest has exited".into(),
         });
-        let updated = WorkloadState { desired: DesiredState::Stopped, start: None, note: note, ..workload.clone() };
+        let updated = WorkloadState { desired: DesiredState::Stopped, start: None, note, ..workload.clone() };
         update_step(updated, Some(Event::new(EventKind::Exited, text)))
     }
 

@@ -329,7 +329,7 @@ fn every_rejected_host_has_a_reason() {
     ];
     for (name, rack, draining) in members {
         let name = host(name);
-        let member = Host { name: name.clone(), rack: rack.map(Into::into), draining: draining, ..Host::default() };
+        let member = Host { name: name.clone(), rack: rack.map(Into::into), draining, ..Host::default() };
         view.hosts.insert(name.clone(), member);
         let report =
             HostReport { versions: SUPPORTED_VERSIONS, memory_bytes: 1 << 30, cpus: 1, ..HostReport::default() };
@@ -404,7 +404,7 @@ fn newer_and_restored_records_stop_no_process() {
 
 #[test]
 fn host_is_alive_only_while_its_report_changes() {
-    let report = |name: &str, heartbeat| HostReport { host: host(name), heartbeat: heartbeat, ..HostReport::default() };
+    let report = |name: &str, heartbeat| HostReport { host: host(name), heartbeat, ..HostReport::default() };
     let mut reconciler = Reconciler::new(host("a"));
     let mut is_alive = |now: Duration, heartbeat| {
         let mut view = ClusterView::default();

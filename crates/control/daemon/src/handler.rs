@@ -187,7 +187,7 @@ impl<S: Store> Handler<S> {
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
         if records.contains_key(&name) {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
-            return Err(error.hint(format!("see `pollux status {name}`, or choose another --name")));
+            return Err(error.hint(format!("choose another --name, or remove the workload with `pollux rm {name}`")));
         }
         let replica = self.dir.replica(&name);
         if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {

@@ -25,7 +25,8 @@ const HOST_MARKER_ENV: &str = "POLLUX_LOCAL_HOST";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the processes of a host may take to exit. A guest without a backup shuts down first.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long protection may take. It covers a copy of the whole disk and a retry on a busy machine.
+/// How long to wait until a workload has an up-to-date backup. Allows for a full disk copy and one retry on a busy
+/// machine.
 const PROTECT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `$1` is the marker variable and `$2` the cluster's directory. The directory is kept if any text was written to the

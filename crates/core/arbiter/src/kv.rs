@@ -114,7 +114,7 @@ pub enum EntryError {
     #[error("key is longer than {MAX_KEY_BYTES} bytes")]
     KeyLength,
     /// A component of the key is not a valid name.
-    #[error("invalid key component: {0}")]
+    #[error("cannot use this name in a store key: {0}")]
     Name(#[from] NameError),
     /// The value is too long.
     #[error("value has {0} bytes, but the maximum is {MAX_VALUE_BYTES}")]

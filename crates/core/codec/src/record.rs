@@ -161,8 +161,8 @@ const fn tag_of(body: &RecordBody) -> u8 {
     match body {
         RecordBody::OutputBarrier => tag::MARK,
         RecordBody::Progress => tag::PROGRESS,
-        RecordBody::DiskDoneLocal { status: DiskStatus::Ok, .. } => tag::DISK_LOCAL_OK,
-        RecordBody::DiskDoneLocal { status: DiskStatus::IoError, .. } => tag::DISK_LOCAL_ERROR,
+        RecordBody::DiskDoneWithoutData { status: DiskStatus::Ok, .. } => tag::DISK_LOCAL_OK,
+        RecordBody::DiskDoneWithoutData { status: DiskStatus::IoError, .. } => tag::DISK_LOCAL_ERROR,
         RecordBody::Input(Input::Packet { .. }) => tag::PACKET,
         RecordBody::Input(Input::DiskDone { status: DiskStatus::Ok, .. }) => tag::DISK_OK,
         RecordBody::Input(Input::DiskDone { status: DiskStatus::IoError, .. }) => tag::DISK_ERROR,
@@ -183,7 +183,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
 fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
     match body {
         RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(Control::Stop) => {}
-        RecordBody::DiskDoneLocal { slot, request, status: _ } => {
+        RecordBody::DiskDoneWithoutData { slot, request, status: _ } => {
             out.push(*slot);
             varint::put(out, *request);
         }
@@ -259,7 +259,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
     Some(match tag {
         tag::MARK => RecordBody::OutputBarrier,
         tag::PROGRESS => RecordBody::Progress,
-        tag::DISK_LOCAL_OK | tag::DISK_LOCAL_ERROR => RecordBody::DiskDoneLocal {
+        tag::DISK_LOCAL_OK | tag::DISK_LOCAL_ERROR => RecordBody::DiskDoneWithoutData {
             slot: cursor.u8()?,
             request: cursor.varint()?,
             status: status(tag::DISK_LOCAL_ERROR),

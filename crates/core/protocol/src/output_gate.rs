@@ -26,15 +26,15 @@ impl<T> Default for OutputGate<T> {
 
 impl<T> OutputGate<T> {
     /// Queues an output. It cannot be released until it has a barrier.
-    pub fn hold(&mut self, console_output: T) {
-        self.unassigned.push_back(console_output);
+    pub fn hold(&mut self, output: T) {
+        self.unassigned.push_back(output);
     }
 
     /// Assigns a barrier to all outputs that have none. The barrier record must have been written after the newest of
     /// those outputs was produced.
     pub fn assign_barrier(&mut self, barrier_lsn: Lsn) {
         assert!(self.assigned.back().is_none_or(|(lsn, _)| *lsn <= barrier_lsn), "barrier LSNs never decrease");
-        self.assigned.extend(self.unassigned.drain(..).map(|console_output| (barrier_lsn, console_output)));
+        self.assigned.extend(self.unassigned.drain(..).map(|output| (barrier_lsn, output)));
     }
 
     /// Records that the backup has all records up to and including `received`. Older acknowledgements are
@@ -47,7 +47,7 @@ impl<T> OutputGate<T> {
     pub fn release(&mut self) -> Option<T> {
         match self.assigned.front() {
             Some((barrier_lsn, _)) if *barrier_lsn <= self.acked_lsn => {
-                self.assigned.pop_front().map(|(_, console_output)| console_output)
+                self.assigned.pop_front().map(|(_, output)| output)
             }
             _ => None,
         }

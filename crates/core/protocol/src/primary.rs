@@ -12,9 +12,10 @@
 //! ```
 //!
 //! To continue without its backup, the primary must *claim* the next generation (failover number) from the arbiter, the
-//! shared store's election interface. An LSN is a log sequence number, and an icount is a value of the machine's
-//! logical clock. An *output barrier* is the record that the backup must acknowledge before earlier outputs are
-//! released. The *lease* is the period in which the backup cannot have taken over.
+//! shared store's election interface. An LSN is a log sequence number, and an icount is the number of steps
+//! (instructions or syscalls) that the machine has executed. An *output barrier* is the record that the backup must
+//! acknowledge before earlier outputs are released. The *lease* is the period in which the backup cannot have taken
+//! over.
 //!
 //! Invariants: every input enters through [`Primary::append_record`] and gets the next LSN. Every output leaves through
 //! the [`OutputGate`]. While the primary claims or hands over, no output is released until the arbiter has decided.
@@ -23,12 +24,15 @@
 //! timeouts and `lag` for throttling.
 
 mod checkpoints;
+mod command;
 mod handover;
 mod joining;
 mod network;
 mod status;
 
 use self::checkpoints::CheckpointState;
+use self::command::MAX_COMMANDS;
+pub use self::command::PrimaryCommand;
 use self::joining::JoiningBackup;
 use self::network::NetworkState;
 use crate::claim::{ClaimOutcome, PendingClaim};
@@ -50,31 +54,6 @@ use pollux_types::{Generation, Icount, Lsn, Output, Record, RecordBody, VirtTime
 pub const MAX_HELD_OUTPUTS: usize = 65_536;
 /// Maximum total size of held outputs in bytes. The workload pauses above this limit.
 pub const MAX_HELD_BYTES: u64 = 256 << 20;
-/// Upper bound on queued commands: between two polls at most one backup joins, no state is entered twice, and
-/// a queued claim is not duplicated.
-const MAX_COMMANDS: usize = 7;
-
-/// An action or notification for the replication loop.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum PrimaryCommand {
-    /// Claim this generation from the arbiter.
-    Claim(Generation),
-    /// The backup is alive, but has made no progress or kept the window full for too long.
-    BackupStalled,
-    /// The backup is lost.
-    BackupLost,
-    /// This peer is the workload's new backup.
-    Joined(PeerId),
-    /// The joining backup was dropped. The caller can free the remaining snapshot.
-    JoinFailed(JoinFailure),
-    /// The workload continues without a backup.
-    BecameUnprotected {
-        /// The generation that was won.
-        generation: Generation,
-    },
-    /// Stop running.
-    Halt(HaltReason),
-}
 
 #[derive(Clone, Hash, Debug)]
 enum State {
@@ -105,14 +84,14 @@ enum Trigger {
 /// An output and the time at which it entered the gate.
 #[derive(Clone, Debug)]
 struct HeldOutput {
-    console_output: Output,
+    output: Output,
     held_since: HostTime,
 }
 
 impl Hash for HeldOutput {
     /// Ignores `held_since`, which is used only for statistics.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.console_output.hash(hasher);
+        self.output.hash(hasher);
     }
 }
 
@@ -334,7 +313,7 @@ impl Primary {
             (State::Primary, Trigger::BackupGone(now)) => self.handle_backup_lost(now),
             (State::Primary, Trigger::HandoverRequested(now)) => {
                 let (generation, last) = (self.generation, self.lsn);
-                self.drop_joining_backup(JoinFailure::Moved);
+                self.drop_joining_backup(JoinFailure::NoLongerPrimary);
                 self.queue_for_all(now, Message::Handover { generation, last });
                 self.handed_over = true;
                 self.state = State::HandingOver(now.after(self.config.handover_timeout_ns));
@@ -421,7 +400,7 @@ impl Primary {
         self.messages.clear();
         self.unsent.clear();
         self.heartbeats_due.clear();
-        self.drop_joining_backup(JoinFailure::Moved);
+        self.drop_joining_backup(JoinFailure::NoLongerPrimary);
         self.commands.push_back(PrimaryCommand::Halt(reason));
     }
 
@@ -447,10 +426,10 @@ impl Primary {
 
     /// Puts an output that the machine produced at `icount` into the gate. `icount` must not exceed that of
     /// the next flush.
-    pub fn hold_output(&mut self, now: HostTime, icount: Icount, console_output: Output) {
+    pub fn hold_output(&mut self, now: HostTime, icount: Icount, output: Output) {
         self.advance_icount(icount);
-        self.held_bytes += output_buffer_bytes(&console_output);
-        self.gate.hold(HeldOutput { console_output, held_since: now });
+        self.held_bytes += output_buffer_bytes(&output);
+        self.gate.hold(HeldOutput { output, held_since: now });
     }
 
     /// Enforces a monotonic icount, which ensures that an output barrier follows every output that waits for it.
@@ -459,9 +438,9 @@ impl Primary {
         self.icount = icount;
     }
 
-    /// Writes an output barrier for the held outputs if the strategy allows it here, and sends pending records. All
-    /// inputs and outputs up to `icount` must have been logged and held. If there are no other records, logs progress
-    /// periodically.
+    /// Writes an output barrier for the held outputs if the replication strategy allows one at this icount (the epoch
+    /// strategy does only at the end of an epoch), and sends pending records. All inputs and outputs up to `icount`
+    /// must have been logged and held. If there are no other records, logs progress periodically.
     pub fn flush(&mut self, now: HostTime, icount: Icount, time: VirtTime) {
         self.advance_icount(icount);
         match self.state {
@@ -555,10 +534,10 @@ impl Primary {
         if !may_release {
             return None;
         }
-        let HeldOutput { console_output, held_since } = self.gate.release()?;
-        self.held_bytes -= output_buffer_bytes(&console_output);
+        let HeldOutput { output, held_since } = self.gate.release()?;
+        self.held_bytes -= output_buffer_bytes(&output);
         self.hold_stats.add_sample(now.since(held_since));
-        Some(console_output)
+        Some(output)
     }
 
     /// Returns the next message to send, with its recipient.

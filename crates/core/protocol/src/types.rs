@@ -281,7 +281,7 @@ pub enum JoinFailure {
     /// The workload has exited.
     Ended,
     /// The workload has moved to another host.
-    Moved,
+    NoLongerPrimary,
 }
 
 impl fmt::Display for JoinFailure {
@@ -298,7 +298,7 @@ impl fmt::Display for JoinFailure {
             Self::TooSlow => "the backup did not catch up, although the VM was throttled to 40%",
             Self::NoMemory => "the primary's host has too little memory for a snapshot",
             Self::Ended => "the VM has exited",
-            Self::Moved => "the VM has moved to another host",
+            Self::NoLongerPrimary => "the workload has moved to another host",
         })
     }
 }
@@ -391,9 +391,9 @@ pub fn record_buffer_bytes(record: &Record) -> u64 {
 
 /// Estimates the buffer space of a held output in bytes.
 #[must_use]
-pub fn output_buffer_bytes(console_output: &Output) -> u64 {
+pub fn output_buffer_bytes(output: &Output) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
-    let payload = match console_output {
+    let payload = match output {
         Output::Packet { frame, .. } => frame.len(),
         Output::Console { bytes, .. } => bytes.len(),
         Output::Disk(request) => match &request.op {

@@ -249,8 +249,7 @@ impl Simulation {
                         BackupCommand::Halt(_) => next_state = Some(Replica::Stopped),
                         BackupCommand::Joined(_) => {}
                         BackupCommand::TakeOver { generation, next_lsn } => {
-                            let primary =
-                                Primary::new_unprotected(ProtocolConfig::default(), generation, now, next_lsn);
+                            let primary = Primary::new_unprotected(Default::default(), generation, now, next_lsn);
                             next_state = Some(Replica::Active(Box::new(primary)));
                         }
                     }

@@ -107,7 +107,11 @@ fn primary_reclaims_after_handover_timeout() {
     assert_eq!(p.next_timeout(), Some(at(2_001)));
     p.handle_tick(at(2_001));
     assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::Claim(GENERATION_2)]);
-    assert_eq!(p.run_mode(at(2_001)), RunMode::Pause, "the workload stays paused where the backup may resume");
+    assert_eq!(
+        p.run_mode(at(2_001)),
+        RunMode::Pause,
+        "the workload stays paused, because the backup may already have taken over from this point"
+    );
     p.handle_claim_result(at(2_002), GENERATION_2, ClaimResult::Won);
     assert_eq!((p.poll_release(at(2_002)), p.status().role), (Some(console_output()), Role::Unprotected));
     assert_eq!(p.run_mode(at(2_002)), RunMode::Run { share_permille: 1000 });

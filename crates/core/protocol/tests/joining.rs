@@ -486,10 +486,14 @@ fn join_continues_when_old_backup_fails() {
 fn join_is_aborted_when_workload_moves() {
     let mut fixture = ReplacementFixture::start();
     fixture.primary.hand_over(at(1), Icount(60), VirtTime(60));
-    assert!(drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
+    assert!(
+        drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::NoLongerPrimary))
+    );
     let mut fixture = ReplacementFixture::start();
     fixture.primary.handle_link_lost(at(2), OLD_BACKUP);
     fixture.primary.handle_claim_result(at(3), GENERATION_2, ClaimResult::Lost);
-    assert!(drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::Moved)));
+    assert!(
+        drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::NoLongerPrimary))
+    );
     assert_eq!(fixture.primary.status().role, Role::Halted);
 }

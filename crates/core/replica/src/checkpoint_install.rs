@@ -1,9 +1,9 @@
 //! Checkpoint installation on the backup: updates the machine, and repeats the primary's disk requests in the
 //! same order.
 //!
-//! Invariants: the machine switches to the checkpoint's state before the first disk request is submitted, so
-//! it never reads data from its own future. Replay resumes only after the disks have completed the
-//! checkpoint's requests, so a failed request can be retried in order.
+//! Invariants: the machine state is updated before the checkpoint's disk writes are submitted, so the guest never reads
+//! disk contents that are newer than its memory. Replay resumes only after the disks have completed the checkpoint's
+//! requests, so a failed request can be retried in order.
 //!
 //! `checkpoints` is the sending side. `pollux-protocol` decides when a checkpoint may be used.
 
@@ -26,8 +26,8 @@ const MAX_APPLY_PAGES_PER_STEP: usize = 256;
 #[derive(Debug)]
 pub(crate) struct CheckpointInstall {
     lsn: Lsn,
-    /// Requests that the primary had completed, with their local results. The first entry has not succeeded
-    /// yet.
+    /// Disk requests that completed on the primary and must be repeated here, each with its local result if known.
+    /// Successful entries are popped from the front.
     requests: VecDeque<(DiskRequest, Option<DiskStatus>)>,
     /// When a request first failed, and when the next retry is due.
     retry: Option<(HostTime, HostTime)>,
@@ -111,9 +111,9 @@ impl<M: Replayable> Standby<M> {
         // The checkpoint skips records and their disk read data, which leaves a gap in the recording.
         io.mark_recording_gap();
         // The primary has released all outputs from before the checkpoint.
-        self.clear_unconfirmed();
+        self.discard_unconfirmed_outputs();
         let disk_key = |output| match output {
-            Output::Disk(disk_key) => Some((disk_key.slot, disk_key.request)),
+            Output::Disk(request) => Some((request.slot, request.request)),
             _ => None,
         };
         let pending: BTreeSet<_> = self.machine.pending_requests().into_iter().filter_map(disk_key).collect();
@@ -164,7 +164,7 @@ impl<M: Replayable> Standby<M> {
         Ok(())
     }
 
-    /// Returns how many of a checkpoint's disk actions this replica has already submitted by executing.
+    /// Returns how many of the checkpoint's disk actions this backup already submitted while it replayed the log.
     ///
     /// These must not be repeated: an old write on top of a newer one would leave the disk in a state that
     /// never existed.

@@ -198,7 +198,7 @@ pub trait HostIo {
     /// Announces on the network that the guest's addresses are now reachable through this host.
     fn announce_addresses(&mut self);
     /// Appends a record to the recording, if there is one. `read_data` is the data of a
-    /// [`pollux_types::RecordBody::DiskDoneLocal`].
+    /// [`pollux_types::RecordBody::DiskDoneWithoutData`].
     fn append_to_recording(&mut self, record: &Record, read_data: Option<&[u8]>);
     /// Marks a gap in the recording, because records were skipped.
     fn mark_recording_gap(&mut self) {}

@@ -171,7 +171,7 @@ impl<M: Replayable> Active<M> {
                 if status != DiskStatus::Ok {
                     self.record_disk_failure(slot, request);
                 }
-                let body = RecordBody::DiskDoneLocal { slot, request, status };
+                let body = RecordBody::DiskDoneWithoutData { slot, request, status };
                 let record = self.protocol.append_record(self.machine.icount(), body);
                 io.append_to_recording(&record, Some(&data));
                 self.machine.apply(&Input::DiskDone { slot, request, status, data });

@@ -1,8 +1,8 @@
 //! Replays a recording on a machine in its initial state. The log must contain every input, including disk data.
 //!
 //! Each record is applied at its *icount*: the number of steps (instructions or syscalls) that the machine has
-//! executed. This works like [`crate::standby`], with the same delivery points and state digest checks, but without a
-//! protocol, disks or a peer.
+//! executed. This works like a backup's replay ([`crate::standby`]): it applies inputs at the same icounts and checks
+//! the same state digests, but without a protocol, disks or a peer.
 
 use crate::divergence::compare;
 use crate::host_io::Divergence;
@@ -99,7 +99,7 @@ impl<M: Replayable> Replay<M> {
                 self.inputs_applied += 1;
                 self.machine.apply(input);
             }
-            RecordBody::DiskDoneLocal { slot, request, .. } => {
+            RecordBody::DiskDoneWithoutData { slot, request, .. } => {
                 return Err(self.divergence(format!(
                     "request {request} of disk {slot} completes without its data: this is a \
                      replication log, not a recording"

@@ -110,7 +110,7 @@ impl<M: Replayable> Standby<M> {
     }
 
     /// Discards all unconfirmed outputs, because the primary has released them.
-    pub(crate) fn clear_unconfirmed(&mut self) {
+    pub(crate) fn discard_unconfirmed_outputs(&mut self) {
         self.unconfirmed = UnconfirmedOutputs::default();
     }
 
@@ -348,7 +348,7 @@ impl<M: Replayable> Standby<M> {
                 io.append_to_recording(record, None);
                 self.machine.apply(input);
             }
-            RecordBody::DiskDoneLocal { slot, request, status } => {
+            RecordBody::DiskDoneWithoutData { slot, request, status } => {
                 if let ApplyResult::WaitingForDisk = self.apply_completion(io, record, (*slot, *request), *status)? {
                     return Ok(ApplyResult::WaitingForDisk);
                 }

@@ -157,10 +157,8 @@ fn short_lived_machine() -> FakeMachine {
 #[test]
 fn recording_extends_to_power_off() {
     for digest_interval_ns in [0, MS] {
-        let mut replicator = unprotected_primary(
-            short_lived_machine(),
-            ReplicaConfig { digest_interval_ns: digest_interval_ns, ..test_config() },
-        );
+        let mut replicator =
+            unprotected_primary(short_lived_machine(), ReplicaConfig { digest_interval_ns, ..test_config() });
         let mut host = FakeHost { clock_step_ns: 1000, ..FakeHost::default() };
         assert_eq!(
             run_until_blocked(&mut replicator, &mut host),

@@ -21,7 +21,7 @@ fn write_request(request: RequestId, offset: u64) -> Output {
 }
 
 fn logged_completion(request: RequestId, status: DiskStatus) -> RecordBody {
-    RecordBody::DiskDoneLocal { slot: 1, request, status }
+    RecordBody::DiskDoneWithoutData { slot: 1, request, status }
 }
 
 fn local_completion(request: RequestId, status: DiskStatus) -> Event {

@@ -27,7 +27,7 @@ pub enum RecordBody {
     Input(Input),
     /// Completion of a request to a replicated disk. Each replica performs the request on its own image and
     /// applies its own data. Shared disks use [`Input::DiskDone`], which carries the data.
-    DiskDoneLocal {
+    DiskDoneWithoutData {
         slot: SlotId,
         request: RequestId,
         /// The result on the primary.

@@ -215,7 +215,7 @@ fn describe_hit(timeline: &mut Timeline<RecordingReader>, hit: Hit, change: Opti
     let (old, new) = change.unzip();
     let Some(hart) = hit.hart else {
         let (task, location) = ("a device".into(), "none".into());
-        return Event { icount, seconds, hart: None, task: task, pc: None, location, old, new };
+        return Event { icount, seconds, hart: None, task, pc: None, location, old, new };
     };
     let registers = view.harts().into_iter().nth(hart).unwrap_or_default();
     let pc = match hit.cause {

@@ -71,12 +71,12 @@ impl Screen {
         Self {
             name: name.into(),
             sample: first_sample,
-            previous_cpu: previous_cpu,
+            previous_cpu,
             last_log_sample: log,
             log_rate,
             refresh_error,
             order,
-            scroll: scroll,
+            scroll,
             paused,
         }
     }

@@ -149,8 +149,8 @@ impl Simulation {
         }
     }
 
-    /// Runs the backup after a successful handshake. If the VM is already running, `snapshot_lsn` is the last
-    /// record that the copied machine has seen and `digests` is the number of digests taken until then.
+    /// Runs the backup after a successful handshake. If the VM is already running, `join_lsn` is the last record that
+    /// the copied machine has seen and `digest_count` is the number of digests taken until then.
     pub(crate) fn start_backup(
         &mut self,
         (host_id, primary): (HostId, HostId),

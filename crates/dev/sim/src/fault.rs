@@ -310,13 +310,8 @@ impl fmt::Display for FaultKind {
             }
             K::Partition { for_ns } => write!(f, "the link is cut both ways for {}", Millis(for_ns)),
             K::SlowLink { direction, for_ns, extra_ns } => {
-                write!(
-                    f,
-                    "the link from {} has {} of extra latency for {}",
-                    LinkName(direction),
-                    Millis(extra_ns),
-                    Millis(for_ns)
-                )
+                let (from, extra) = (LinkName(direction), Millis(extra_ns));
+                write!(f, "the link from {from} has {extra} of extra latency for {}", Millis(for_ns))
             }
             K::ThrottleLink { direction, for_ns, bytes_per_s } => {
                 let from = LinkName(direction);
@@ -329,12 +324,8 @@ impl fmt::Display for FaultKind {
                 write!(f, "the link is reset at {name}; the peer notices {delay} later")
             }
             K::LoseHeartbeats { direction, for_ns } => {
-                write!(
-                    f,
-                    "heartbeats and acknowledgements from {} are lost for {}",
-                    LinkName(direction),
-                    Millis(for_ns)
-                )
+                let from = LinkName(direction);
+                write!(f, "heartbeats and acknowledgements from {from} are lost for {}", Millis(for_ns))
             }
             K::LoseRecords { direction } => write!(f, "the next records from {} are lost", LinkName(direction)),
             K::Duplicate { direction, for_ns } => {
@@ -359,23 +350,14 @@ impl fmt::Display for FaultKind {
                 write!(f, "the clock of {} jumps by {}", HOST_NAMES[host], Millis(jump_ns))
             }
             K::StopWinner { host, after_ns } => {
-                write!(
-                    f,
-                    "an operator stops {} {} after it wins an election, if it does",
-                    HOST_NAMES[host],
-                    Millis(after_ns)
-                )
+                write!(f, "an operator stops {} {} after it wins an election", HOST_NAMES[host], Millis(after_ns))
             }
             K::Drain { host, for_ns } => write!(f, "{} is drained for {}", HOST_NAMES[host], Millis(for_ns)),
             K::SetupFailure { host } => write!(f, "the next setup step on {} fails", HOST_NAMES[host]),
             K::BitFlip { host } => write!(f, "a bit flips in the next machine that {} restores", HOST_NAMES[host]),
             K::ConcurrentStart { host, replies_lost } => {
-                write!(
-                    f,
-                    "{} also tries to start the VM{}",
-                    HOST_NAMES[host],
-                    only_if(replies_lost, REPLIES_LOST_SUFFIX)
-                )
+                let suffix = only_if(replies_lost, REPLIES_LOST_SUFFIX);
+                write!(f, "{} also tries to start the VM{suffix}", HOST_NAMES[host])
             }
             K::Intruder { host, silent } => {
                 write!(f, "an intruder connects to {}{}", HOST_NAMES[host], only_if(silent, SILENT_SUFFIX))

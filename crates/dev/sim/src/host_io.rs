@@ -242,7 +242,7 @@ impl HostIo for SimIo<'_> {
             let host = &self.sim.hosts[self.host_id];
             let predecessor = host.known_holders.range(..generation.0).next_back().map(|(_, holder)| holder.clone());
             let (process, is_start) = (host.process_id(self.host_id), false);
-            let request = ArbiterRequest::Claim { generation, predecessor, is_start: is_start };
+            let request = ArbiterRequest::Claim { generation, predecessor, is_start };
             self.sim.schedule(arrival, SimEvent::ArbiterRequest(process, request));
         }
     }

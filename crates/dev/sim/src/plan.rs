@@ -246,7 +246,7 @@ impl Plan {
                 self.add(at_ns, FaultKind::Disk { host: backup, for_ns, fault });
                 let effects = random.below(12);
                 let power_loss = random.chance(500);
-                let crash = FaultKind::Crash { host: primary, effects, power_loss: power_loss, restart_ns: None };
+                let crash = FaultKind::Crash { host: primary, effects, power_loss, restart_ns: None };
                 self.add(at_ns + random.between(20 * MS, 100 * MS), crash);
                 let after_ns = random.log_between(US, 10 * MS);
                 self.add(at_ns, FaultKind::StopWinner { host: backup, after_ns });
@@ -343,7 +343,7 @@ impl Plan {
         let host = self.pair.random_host(random);
         let (effects, power_loss) = (random.below(12), random.chance(700));
         match random.below(10) {
-            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss: power_loss, restart_ns: None }),
+            0..3 => self.add(near_ns, FaultKind::Crash { host, effects, power_loss, restart_ns: None }),
             3 => self.add(near_ns, FaultKind::Cut { direction: self.pair.direction_from(host), for_ns }),
             4 => self.add(near_ns, FaultKind::ArbiterCut { host, for_ns, silent: random.chance(500) }),
             5 => self.add(near_ns, FaultKind::Pause { host, for_ns }),

@@ -495,11 +495,11 @@ impl Simulation {
                 cause,
                 history: &host_state.history,
                 has_received_message: has_received,
-                has_joined: has_joined,
-                is_holder: is_holder,
-                disk_hangs: disk_hangs,
+                has_joined,
+                is_holder,
+                disk_hangs,
                 has_log_gap: has_gap,
-                vm_exited: vm_exited,
+                vm_exited,
                 disk_failed,
             }
             .check()?;

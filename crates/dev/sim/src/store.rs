@@ -95,7 +95,7 @@ impl WrongStore {
             vm: VM_NAME.into(),
             generation,
             holder: holder.into(),
-            predecessor: predecessor,
+            predecessor,
             secret: Secret::default(),
         };
         // The store is empty, so these claims succeed.
@@ -172,7 +172,7 @@ impl SimStore {
         is_start: bool,
     ) -> Result<TimedResponse<ClaimResult>, Failure> {
         let (holder, secret) = (claimant.name(), claimant.secret());
-        let claim = Claim { vm: VM_NAME.into(), generation, holder, predecessor: predecessor, secret };
+        let claim = Claim { vm: VM_NAME.into(), generation, holder, predecessor, secret };
         let delivery = self.delivery(now_ns, claimant.host);
         let claim_result = match delivery {
             Delivery::Delivered => self.decide(claimant, &claim, false)?,

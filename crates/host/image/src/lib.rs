@@ -209,7 +209,7 @@ pub enum ImageError {
     #[error("the cache is locked by a running build\nhint: retry when the build has finished")]
     CacheLocked,
     /// Debian has no such package.
-    #[error("Debian 13 (trixie) has no package {name} for riscv64")]
+    #[error("Debian 13 (trixie) has no package {name} for this architecture")]
     NoPackage {
         /// The package name.
         name: String,

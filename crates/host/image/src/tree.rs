@@ -92,7 +92,7 @@ fn owner(field: [u8; 8], parsed: io::Result<u64>) -> io::Result<u64> {
 
 fn directory_inode() -> Inode {
     let (link, extent) = (Vec::new(), (0, 0, 0));
-    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent: extent }
+    Inode { kind: EntryType::Directory, mode: 0o755, uid: 0, gid: 0, mtime: 0, device: [0; 2], link, extent }
 }
 
 impl<R: Read + Seek> LayerTree<R> {

@@ -150,7 +150,7 @@ mod tests {
         let (events, inbox) = inbox();
         let clients = ConsoleClients::default();
         clients.serve(&path, ConsoleId::Uart, &events).expect("serve the console socket");
-        TestConsole { clients: clients, path, inbox, _directory: directory }
+        TestConsole { clients, path, inbox, _directory: directory }
     }
 
     impl TestConsole {

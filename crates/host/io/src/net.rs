@@ -40,11 +40,8 @@ pub enum NetTarget {
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The switch is unreachable.
-    #[error(
-        "cannot connect to the switch at {addr}: {reason}\n\
-         hint: start one with `pollux serve switch --listen {addr}`"
-    )]
-    Switch { addr: String, reason: String },
+    #[error(transparent)]
+    Switch(#[from] pollux_switch::PortError),
     /// The TAP device cannot be opened.
     #[error(
         "cannot open the TAP device {name}: {source}\n\
@@ -97,8 +94,7 @@ impl NetPort {
         let queue_name = format!("net{slot}-out");
         let queue = match target {
             NetTarget::Switch(addr, policy) => {
-                let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)
-                    .map_err(|e| NetError::Switch { addr: addr.to_string(), reason: e.to_string() })?;
+                let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)?;
                 let receiver = connection.attach(client);
                 let endpoint = (addr.clone(), policy.clone());
                 thread

@@ -91,7 +91,7 @@ impl DirtyMapFile {
             last_write_ns: mtime_ns(&metadata),
             ..header
         };
-        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras: extent_eras }, last_timestamp: None };
+        let mut dirty_map = Self { file, map: DirtyMap { header, extent_eras }, last_timestamp: None };
         if is_new {
             // Clear the old extent eras first, so that a crash cannot leave them under the new header.
             dirty_map.file.set_len(0)?;

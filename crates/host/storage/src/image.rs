@@ -112,7 +112,7 @@ impl AlignedBuffer {
     fn new(len: usize) -> Self {
         let bytes = vec![0; len + MEMORY_ALIGN];
         let start = bytes.as_ptr().align_offset(MEMORY_ALIGN).min(MEMORY_ALIGN);
-        Self { bytes, start: start, len }
+        Self { bytes, start, len }
     }
 
     fn as_mut_slice(&mut self) -> &mut [u8] {

@@ -263,7 +263,7 @@ impl Labeler {
                 }
             }
         })?;
-        Ok(Self { requests: requests, completions: completions })
+        Ok(Self { requests, completions })
     }
 
     /// Requests that the images be labeled with `generation`. Does not block.

@@ -129,7 +129,7 @@ pub enum TokenRejection {
     #[error("token was already used by another key")]
     Used,
     /// The server did not issue the token.
-    #[error("no such token was issued, or the issuer's trust directory was recreated")]
+    #[error("unknown join token: it was never issued, or the issuing host's keys have been regenerated since")]
     Unknown,
     /// The hosts belong to different clusters.
     #[error("the issuer belongs to cluster {local}, but this host belongs to another cluster")]

@@ -68,7 +68,7 @@ fn unknown_token_does_not_reveal_cluster() {
     );
     std::fs::remove_file(b.trust.directory().join("tokens")).expect("remove the tokens file");
     let error = try_join().expect_err("the token is unknown").to_string();
-    assert!(error.contains("no such token") && !error.contains("north"), "{error}");
+    assert!(error.contains("unknown join token") && !error.contains("north"), "{error}");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn rejected_token_reports_reason() {
     assert!(join_error(&b.trust.invite(&expired_invitation).expect("issue a token")).contains("expired"));
     let valid_token = b.trust.invite(&invitation(address)).expect("issue a token");
     std::fs::remove_file(b.trust.directory().join("tokens")).expect("remove the tokens file");
-    assert!(join_error(&valid_token).contains("no such token"));
+    assert!(join_error(&valid_token).contains("unknown join token"));
     // The client detects a cluster mismatch without connecting.
     b.trust.set_cluster(Some("north")).expect("set the cluster");
     a.trust.set_cluster(Some("south")).expect("set the cluster");

@@ -43,27 +43,21 @@ pub(crate) fn bind_secret(secret: &Secret, binding: &[u8; 32]) -> Secret {
 
 /// Computes the proof that `side` knows `secret`.
 #[must_use]
-pub(crate) fn prove(secret: &Secret, side: Side, claim_info: &Greet, nonce: &[u8; 32]) -> [u8; 32] {
-    mac(secret, side, claim_info, nonce).finalize().into_bytes().into()
+pub(crate) fn prove(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32]) -> [u8; 32] {
+    mac(secret, side, greet, nonce).finalize().into_bytes().into()
 }
 
 /// Verifies `proof` in constant time.
 #[must_use]
-pub(crate) fn verify_proof(
-    secret: &Secret,
-    side: Side,
-    claim_info: &Greet,
-    nonce: &[u8; 32],
-    proof: &[u8; 32],
-) -> bool {
-    mac(secret, side, claim_info, nonce).verify_slice(proof).is_ok()
+pub(crate) fn verify_proof(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32], proof: &[u8; 32]) -> bool {
+    mac(secret, side, greet, nonce).verify_slice(proof).is_ok()
 }
 
-fn mac(secret: &Secret, side: Side, claim_info: &Greet, nonce: &[u8; 32]) -> Hmac<Sha256> {
+fn mac(secret: &Secret, side: Side, greet: &Greet, nonce: &[u8; 32]) -> Hmac<Sha256> {
     let mut mac = new_hmac(secret);
     mac.update(PROOF_DOMAIN);
     mac.update(&[side as u8]);
-    mac.update(&WireMessage::Greet(claim_info.clone()).encode());
+    mac.update(&WireMessage::Greet(greet.clone()).encode());
     mac.update(nonce);
     mac
 }
@@ -83,26 +77,20 @@ mod tests {
 
     #[test]
     fn proof_is_bound_to_secret_side_claim_and_nonce() {
-        let claim_info =
+        let greet =
             Greet { vm: "vm".into(), generation: Generation(2), arbiter: [3; 16], holder: "a".into(), nonce: [4; 32] };
         let (secret, nonce) = (Secret([5; 32]), [6; 32]);
-        let proof = prove(&secret, Side::Primary, &claim_info, &nonce);
-        assert!(verify_proof(&secret, Side::Primary, &claim_info, &nonce, &proof));
-        assert!(!verify_proof(&Secret([0; 32]), Side::Primary, &claim_info, &nonce, &proof));
-        assert!(
-            !verify_proof(&secret, Side::Backup, &claim_info, &nonce, &proof),
-            "a reflected proof must be rejected"
-        );
-        assert!(
-            !verify_proof(&secret, Side::Primary, &claim_info, &[7; 32], &proof),
-            "a replayed proof must be rejected"
-        );
+        let proof = prove(&secret, Side::Primary, &greet, &nonce);
+        assert!(verify_proof(&secret, Side::Primary, &greet, &nonce, &proof));
+        assert!(!verify_proof(&Secret([0; 32]), Side::Primary, &greet, &nonce, &proof));
+        assert!(!verify_proof(&secret, Side::Backup, &greet, &nonce, &proof), "a reflected proof must be rejected");
+        assert!(!verify_proof(&secret, Side::Primary, &greet, &[7; 32], &proof), "a replayed proof must be rejected");
         for other in [
-            Greet { vm: "other".into(), ..claim_info.clone() },
-            Greet { generation: Generation(3), ..claim_info.clone() },
-            Greet { arbiter: [0; 16], ..claim_info.clone() },
-            Greet { holder: "b".into(), ..claim_info.clone() },
-            Greet { nonce: [0; 32], ..claim_info.clone() },
+            Greet { vm: "other".into(), ..greet.clone() },
+            Greet { generation: Generation(3), ..greet.clone() },
+            Greet { arbiter: [0; 16], ..greet.clone() },
+            Greet { holder: "b".into(), ..greet.clone() },
+            Greet { nonce: [0; 32], ..greet.clone() },
         ] {
             assert!(!verify_proof(&secret, Side::Primary, &other, &nonce, &proof), "{other:?}");
         }

@@ -48,8 +48,8 @@ pub(crate) fn join(
     context.open_console()?;
     let lookup_store = arbiter.clone();
     let listener = Listener::open(socket, context.host.policy.clone(), move |link, reader| {
-        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |claim_info| {
-            lookup_claim(claim_info, &mut lookup_store.clone())
+        Ok(pairing::authenticate(link, reader, BackupRequirements::default(), |greet| {
+            lookup_claim(greet, &mut lookup_store.clone())
         })?)
     })?;
     let mut status = context.io.status.lock();
@@ -73,8 +73,7 @@ pub(crate) fn join(
         }
         listener.set_busy(false);
     };
-    let claim =
-        ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.claim_info)?;
+    let claim = ElectionState::for_backup(arbiter, &store, context.host.new_process_name(), &received.session.greet)?;
     let replicator = start_replay(context, received, &claim)?;
     tracing::info!(name = context.spec.name, generation = %claim.generation, "joining as the backup");
     Ok(Some((replicator, claim)))
@@ -143,8 +142,8 @@ fn start_replay(
 
 /// Reads the claim (election record) with which a peer says it became primary, and that claim's secret.
 /// `pollux_protocol::pairing` evaluates the result.
-fn lookup_claim(claim_info: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
-    let Greet { vm, generation, .. } = claim_info;
+fn lookup_claim(greet: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
+    let Greet { vm, generation, .. } = greet;
     pollux_arbiter::validate_name(vm).map_err(|error| format!("invalid workload name {vm:?}: {error}"))?;
     if *generation >= MAX_GENERATION {
         return Err(format!("the primary's generation {generation} is out of range"));
@@ -168,10 +167,10 @@ mod tests {
         let store = StoreUrl::Directory(directory.path().into());
         store.init(&Policy::default()).unwrap();
         let mut claim = ElectionState::find(&store, &Policy::default(), "vm", "a".into()).unwrap();
-        let (claim_info, arbiter) = (claim.claim_info(), claim.arbiter.clone());
+        let (greet, arbiter) = (claim.greet(), claim.arbiter.clone());
         let lookup = |generation| {
             let found =
-                lookup_claim(&Greet { generation: Generation(generation), ..claim_info.clone() }, &mut arbiter.clone());
+                lookup_claim(&Greet { generation: Generation(generation), ..greet.clone() }, &mut arbiter.clone());
             found.map(|(found, secret)| (found.holder, found.is_superseded, secret))
         };
         assert_eq!(lookup(1), Ok((None, false, None)));

@@ -56,9 +56,9 @@ impl ElectionState {
         Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor })
     }
 
-    /// Creates the state for a backup whose primary has authenticated as `claim_info`.
-    pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, claim_info: &Greet) -> Result<Self> {
-        let (name, primary, generation) = (claim_info.vm.clone(), claim_info.holder.clone(), claim_info.generation);
+    /// Creates the state for a backup whose primary has authenticated as `greet`.
+    pub(crate) fn for_backup(arbiter: AnyStore, store: &StoreUrl, holder: String, greet: &Greet) -> Result<Self> {
+        let (name, primary, generation) = (greet.vm.clone(), greet.holder.clone(), greet.generation);
         let store = store.clone();
         Ok(Self { arbiter, generation, secret: random_secret()?, name, store, holder, primary, predecessor: None })
     }
@@ -77,7 +77,7 @@ impl ElectionState {
     }
 
     /// Returns the first handshake message for this process as the primary.
-    pub(crate) fn claim_info(&self) -> Greet {
+    pub(crate) fn greet(&self) -> Greet {
         let (vm, holder) = (self.name.clone(), self.holder.clone());
         Greet { vm, generation: self.generation, arbiter: self.arbiter.id().0, holder, nonce: [0; 32] }
     }

@@ -120,7 +120,7 @@ impl ReplicaContext {
             }
         })?;
         auto::spawn(status, events)?;
-        let run_loop = RunLoop { copier: copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
+        let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
         let (join_requests, switch) = (Some(join_requests), None);
         Ok(Self {
             spec,

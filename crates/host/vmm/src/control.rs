@@ -79,8 +79,8 @@ impl RequestHandler {
             ReplicaRequest::Pause { paused } => self.pause(paused),
             ReplicaRequest::AddBackup { address } => self.add_backup(address),
             ReplicaRequest::Snapshot { address, secret, bandwidth } => {
-                let (bytes_per_s, snapshot) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
-                self.start_join("snapshot", JoinRequest { address, bytes_per_s, snapshot })
+                let (bytes_per_s, snapshot_secret) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
+                self.start_join("snapshot", JoinRequest { address, bytes_per_s, snapshot_secret })
             }
             ReplicaRequest::CancelJoin => {
                 self.join.cancelled.store(true, Ordering::Release);
@@ -225,7 +225,7 @@ impl RequestHandler {
         if !self.status.lock().ports.is_empty() {
             return Err(self.error(ErrorCode::Unsupported, "protect", "its own process publishes its ports"));
         }
-        self.start_join("protect", JoinRequest { address, bytes_per_s: None, snapshot: None })
+        self.start_join("protect", JoinRequest { address, bytes_per_s: None, snapshot_secret: None })
     }
 
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {
@@ -236,7 +236,7 @@ impl RequestHandler {
             return Err(self.error(ErrorCode::WrongState, verb, &format!("it is being copied to {other}")));
         }
         // Set here, so that the status shows the join as soon as the response is sent.
-        let (backup, for_snapshot) = (request.address.clone(), request.snapshot.is_some());
+        let (backup, for_snapshot) = (request.address.clone(), request.snapshot_secret.is_some());
         (status.join, status.join_error) =
             (Some(JoinProgress { backup, for_snapshot, ..JoinProgress::default() }), None);
         self.join.cancelled.store(false, Ordering::Release);

@@ -268,7 +268,7 @@ impl HistoryWriter {
 
 /// Ends a recording at `icount`. The machine must have had no unrecorded input up to that point.
 fn end_recording(mut recorder: Recorder, icount: Icount) -> Option<JoinHandle<io::Result<()>>> {
-    recorder.append(&Record { lsn: Lsn(0), icount: icount, body: RecordBody::Progress }, None);
+    recorder.append(&Record { lsn: Lsn(0), icount, body: RecordBody::Progress }, None);
     recorder.finish_in_background()
 }
 

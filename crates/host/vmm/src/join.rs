@@ -16,7 +16,7 @@ pub(crate) struct JoinRequest {
     /// Overrides `clone-bandwidth`.
     pub(crate) bytes_per_s: Option<u64>,
     /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.
-    pub(crate) snapshot: Option<Secret>,
+    pub(crate) snapshot_secret: Option<Secret>,
 }
 
 /// The shared state of the current join. Clones refer to the same state.

@@ -171,7 +171,7 @@ mod tests {
 
     const SECRET: Secret = Secret([9; 32]);
 
-    fn claim_info() -> Greet {
+    fn greet() -> Greet {
         let (vm, holder) = ("vm".into(), "a".into());
         let generation = pollux_types::Generation(1);
         Greet { vm, generation, arbiter: [0; 16], holder, nonce: [0; 32] }
@@ -183,7 +183,7 @@ mod tests {
 
     /// Sends the first handshake message and returns the nonce of the challenge.
     fn request_challenge(link: &mut LinkSender, reader: &mut LinkReader) -> [u8; 32] {
-        link.send(&WireMessage::Greet(claim_info()));
+        link.send(&WireMessage::Greet(greet()));
         let response = reader.receive_within(&deadline()).expect("receive the message");
         let WireMessage::Challenge { nonce, .. } = response else { panic!("{}", response.name()) };
         nonce
@@ -204,7 +204,7 @@ mod tests {
             machine: String::new(),
             spec: Vec::new(),
         };
-        link.send(&WireMessage::Proof { proof: prove(&SECRET, Side::Primary, &claim_info(), &nonce) });
+        link.send(&WireMessage::Proof { proof: prove(&SECRET, Side::Primary, &greet(), &nonce) });
         link.send(&WireMessage::Hello(hello));
     }
 

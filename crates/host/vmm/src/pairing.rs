@@ -51,7 +51,7 @@ pub(crate) enum PairingError {
     UnexpectedMessage { expected: &'static str, got: &'static str },
     /// The backup's restored machine differs from the primary's.
     #[error(
-        "the backup restored a different machine from the same snapshot ({difference})\n\
+        "after restoring the primary's snapshot, the backup's state differs from the primary's ({difference})\n\
          hint: check that both hosts run the same version of Pollux, and test their memory"
     )]
     StateMismatch { difference: String },

@@ -113,9 +113,9 @@ fn start_active(
 
 /// Runs the startup protocol without a backup, which claims the generation and labels the disks.
 fn acquire(claim: &mut ElectionState, spec: &Spec, io: &mut SystemIo) -> Result<()> {
-    let (claim_info, secret, stop) = (claim.claim_info(), claim.secret, io.sender());
+    let (greet, secret, stop) = (claim.greet(), claim.secret, io.sender());
     let name = &spec.name;
-    match pairing::start((&claim_info, secret), None, &mut InitialStart { claim, spec, io }, &stop) {
+    match pairing::start((&greet, secret), None, &mut InitialStart { claim, spec, io }, &stop) {
         Ok(()) => Ok(()),
         Err((PairingError::NotStarted(PairingFailure::ClaimLost), _)) => {
             let message = format!("cannot start {name}: another process has just started it");

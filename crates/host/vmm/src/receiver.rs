@@ -120,10 +120,10 @@ impl BackupHost for Transfer<'_> {
         Ok(local_disks.collect())
     }
 
-    fn check_offer(&mut self, claim_info: &Greet, _: &Hello) -> Result<(), String> {
+    fn check_offer(&mut self, greet: &Greet, _: &Hello) -> Result<(), String> {
         let Receiver { spec, store, allow_stale, .. } = self.receiver;
-        let (vm, arbiter) = (&claim_info.vm, &ArbiterId(claim_info.arbiter).to_string());
-        self.label = Some(DiskLabel::new(vm, claim_info.generation, arbiter, store));
+        let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
+        self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
         check_labels(spec, ImageUse::ResyncTarget { vm, arbiter }, allow_stale).map_err(|error| refusal_message(&error))
     }
 

@@ -221,7 +221,7 @@ impl Recorder {
             return;
         }
         let mut record = record.clone();
-        if let (RecordBody::DiskDoneLocal { slot, request, status }, Some(data)) = (&record.body, read) {
+        if let (RecordBody::DiskDoneWithoutData { slot, request, status }, Some(data)) = (&record.body, read) {
             let done = Input::DiskDone { slot: *slot, request: *request, status: *status, data: data.to_vec() };
             record.body = RecordBody::Input(done);
         }

@@ -41,7 +41,7 @@ use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long the store may take to respond before an old backup is released.
+/// Timeout of the store check that must succeed before the old backup is dropped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The refusal with which the receiver of a snapshot ends the handshake.
@@ -49,20 +49,21 @@ pub(crate) const SNAPSHOT_RECEIVED: &str = "the snapshot has been received";
 
 /// The credentials with which a primary authenticates to a backup.
 pub(crate) struct Identity {
-    /// Each handshake replaces the generation (failover number) with the current one.
-    claim_info: Greet,
+    /// Template of the first handshake message. Its `generation` (failover number) is overwritten with the current one
+    /// before each handshake.
+    greet: Greet,
     /// `None` without a store; then only snapshots are possible.
     secret: Option<Secret>,
 }
 
 impl Identity {
     pub(crate) fn from_claim(claim: &ElectionState) -> Self {
-        Self { claim_info: claim.claim_info(), secret: Some(claim.secret) }
+        Self { greet: claim.greet(), secret: Some(claim.secret) }
     }
 
     pub(crate) fn without_store(name: &str, holder: String) -> Self {
-        let claim_info = Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
-        Self { claim_info, secret: None }
+        let greet = Greet { vm: name.into(), generation: Generation(0), arbiter: [0; 16], holder, nonce: [0; 32] };
+        Self { greet, secret: None }
     }
 }
 
@@ -98,7 +99,7 @@ impl Worker {
     fn serve(&mut self, request: &JoinRequest) {
         let address = &request.address;
         let mut error = self.copy(request).err();
-        if request.snapshot.is_some() && error.take_if(|cause| cause.ends_with(SNAPSHOT_RECEIVED)).is_some() {
+        if request.snapshot_secret.is_some() && error.take_if(|cause| cause.ends_with(SNAPSHOT_RECEIVED)).is_some() {
             tracing::info!("the workload has been copied for a snapshot");
         }
         error.iter().for_each(|cause| tracing::info!(%address, "the copy has failed: {cause}"));
@@ -132,10 +133,11 @@ impl Worker {
     }
 
     fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
-        let JoinRequest { address, bytes_per_s, snapshot } = request;
-        let secret = snapshot.or(self.identity.secret).ok_or("the workload has no store")?;
+        let JoinRequest { address, bytes_per_s, snapshot_secret } = request;
+        let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
         let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
-        let (backup, total_bytes, for_snapshot) = (address.clone(), self.layout.memory_bytes, snapshot.is_some());
+        let (backup, total_bytes, for_snapshot) =
+            (address.clone(), self.layout.memory_bytes, snapshot_secret.is_some());
         self.status.lock().join = Some(JoinProgress {
             backup,
             total_bytes,
@@ -144,7 +146,7 @@ impl Worker {
             ..JoinProgress::default()
         });
         *self.join.outcome() = None;
-        let claim_info = Greet { generation, ..self.identity.claim_info.clone() };
+        let greet = Greet { generation, ..self.identity.greet.clone() };
         let hello = self.hello(&spec, generation)?;
         self.last_peer = self.last_peer.checked_add(1).unwrap_or(1);
         let (copy_handle, status, disks) = (&self.copy_handle, self.status.clone(), self.disks.clone());
@@ -155,7 +157,7 @@ impl Worker {
             Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
         let source = &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, snapshot: None };
         let pairing_result =
-            pairing::start((&claim_info, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
+            pairing::start((&greet, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
         if let Err((cause, host_error)) = pairing_result {
             let outcome = *self.join.outcome();
             copy_handle.cancel();
@@ -197,8 +199,8 @@ impl Worker {
         }
     }
 
-    /// Releases the old backup once the new one has caught up. The store must be reachable, because all output is held
-    /// until it responds.
+    /// Releases the old backup once the new one has caught up. Dropping the old backup needs an election at the store,
+    /// which blocks all output until it is decided, so check first that the store responds.
     fn replace_backup_if_ready(&self) {
         if !self.join.is_replacement_ready.load(Ordering::Acquire) {
             return;
@@ -379,7 +381,7 @@ impl LiveSource<'_> {
     }
 }
 
-/// Forwards the peer's resync frames until the last one, an error, or `is_task_done`.
+/// Forwards the peer's resync frames until the last one arrives, an error occurs, or `is_done` is set.
 fn receive_resync_frames(
     reader: &mut LinkReader,
     is_done: &AtomicBool,

@@ -1,7 +1,7 @@
 //! Copies a running VM, machine and disks as of one instant, into a directory.
 //!
-//! The calling process receives what a new backup would, and then does not join. The guest therefore pauses as briefly as
-//! for a backup, keeps the backup that it has, and continues whatever happens to the copy.
+//! The caller poses as a new backup, receives the state and disconnects. The guest pauses only briefly, keeps its
+//! current backup, and keeps running even if the copy fails.
 
 use crate::listener::{AuthenticatedPeer, Listener};
 use crate::machine::AnyMachine;
@@ -65,7 +65,8 @@ pub struct SnapshotOptions {
     pub bandwidth: Option<ByteSize>,
 }
 
-/// Copies `workload` into `directory`, which must not exist, and returns the instant. A failure removes the directory.
+/// Copies `workload` into `directory`, which must not exist, and returns the instruction count at which the snapshot
+/// was taken. A failure removes the directory.
 pub fn create(
     workload: &WorkloadClient,
     directory: &Path,
@@ -131,13 +132,9 @@ fn receive(
     let socket = TcpListener::bind((options.listen, 0)).context("cannot listen for the primary")?;
     let address = socket.local_addr()?.to_string();
     let listener = Listener::open(socket, options.policy.clone(), move |link, reader| {
-        let accept_any_claim = |claim_info: &Greet| {
+        let accept_any_claim = |greet: &Greet| {
             Ok((
-                ClaimLookup {
-                    arbiter: claim_info.arbiter,
-                    holder: Some(claim_info.holder.clone()),
-                    is_superseded: false,
-                },
+                ClaimLookup { arbiter: greet.arbiter, holder: Some(greet.holder.clone()), is_superseded: false },
                 Some(secret),
             ))
         };
@@ -200,7 +197,8 @@ pub(crate) fn save(
     let checksums = disks.iter().map(|disk| Ok(checksum(disk)? + "\n")).collect::<Result<String>>()?;
     pollux_fs::replace(&directory.join(CHECKSUMS_FILE), 0o600, checksums.as_bytes()).with_context(error_context)?;
     for disk in disks {
-        // The images were labelled as those of a joining backup. Now they belong to no workload.
+        // Receiving the disk images marked them as owned by a new backup. Remove that ownership label: a snapshot's
+        // disks belong to no workload.
         label::remove(disk)?;
         let _ = fs::remove_file(format!("{}.pollux-changes", disk.display()));
     }

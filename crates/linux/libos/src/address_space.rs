@@ -1,7 +1,8 @@
 //! Address spaces and the syscalls that change them.
 //!
-//! Every change is forwarded to the backend, so both memory maps stay identical. The pages of a `MAP_SHARED`
-//! file mapping are the file's contents (`vfs::contents`). A private file mapping is copied eagerly.
+//! Every change is forwarded to the backend that runs the guest's code, so its real mappings match the library OS's
+//! table of mappings. The pages of a `MAP_SHARED` file mapping are the file's contents (`vfs::contents`). A private
+//! file mapping is copied eagerly.
 
 use crate::backend::{MapChange, Protection, SharedMemoryId};
 use crate::context::{SyscallContext, SyscallExit, SyscallResult};
@@ -35,8 +36,8 @@ const MAP_FIXED: u64 = 0x10;
 const MAP_ANONYMOUS: u64 = 0x20;
 const MAP_HUGETLB: u64 = 0x4_0000;
 const MAP_FIXED_NOREPLACE: u64 = 0x10_0000;
-/// The flags that `MAP_SHARED_VALIDATE` accepts (`include/linux/mman.h`). `MAP_SYNC` is not among them: a database that
-/// is granted it takes the file for persistent memory and stops calling `fsync`.
+/// The flags that `MAP_SHARED_VALIDATE` accepts (`include/linux/mman.h`). `MAP_SYNC` is not among them: if `MAP_SYNC`
+/// succeeded, a database would assume that the file is on persistent memory and stop calling `fsync`.
 const LEGACY_MAP_MASK: u64 = 0x7c07_f9f3;
 
 /// The memory behind a mapping.

@@ -32,7 +32,7 @@ pub(crate) enum SyscallExit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Restart {
     /// Restart if the handler was installed with `SA_RESTART`.
-    IfSaRestart,
+    IfRequested,
     /// Always restart.
     Always,
     /// Fail with `EINTR`.
@@ -112,7 +112,7 @@ impl<'a> SyscallContext<'a> {
     /// Blocks on `key`, restarting under `SA_RESTART`.
     pub(crate) fn block_on(&mut self, key: WaitKey) -> SyscallExit {
         self.enqueue_waiter(key);
-        SyscallExit::Block(Restart::IfSaRestart)
+        SyscallExit::Block(Restart::IfRequested)
     }
 
     /// Returns how many bytes at `addr` are accessible, up to `len`.

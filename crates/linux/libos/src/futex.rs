@@ -160,7 +160,7 @@ impl SyscallContext<'_> {
         }
         self.enqueue_waiter_with_bits(key, bits);
         // Linux resumes a timed wait through `restart_syscall`, which a signal handler turns into `EINTR`.
-        Err(SyscallExit::Block(if deadline.is_some() { Restart::Eintr } else { Restart::IfSaRestart }))
+        Err(SyscallExit::Block(if deadline.is_some() { Restart::Eintr } else { Restart::IfRequested }))
     }
 
     /// Implements `FUTEX_WAKE_OP`.

@@ -194,7 +194,7 @@ impl SyscallContext<'_> {
                 return Err(Errno::EAGAIN.into());
             }
             self.enqueue_waiter(WaitKey::Lock);
-            return Err(SyscallExit::Block(Restart::IfSaRestart));
+            return Err(SyscallExit::Block(Restart::IfRequested));
         }
         // Another thread may have closed the descriptor, which drops the process's locks. A lock granted after that
         // would never be released.

@@ -325,7 +325,7 @@ impl SyscallContext<'_> {
         let is_handled = action.handler > SIG_IGN;
         if !is_handled
             || restart == Restart::Always
-            || restart == Restart::IfSaRestart && action.flags & SA_RESTART != 0
+            || restart == Restart::IfRequested && action.flags & SA_RESTART != 0
         {
             self.regs.pc = self.regs.restart_pc;
         } else {

@@ -37,7 +37,7 @@ impl Machine {
     fn new(number: u8) -> Self {
         let mut config = drive::config(drive::root_image());
         let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
-        config.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address: address });
+        config.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
         let (mut backend, mut regs) = (drive::FakeBackend::default(), Regs::default());
         let mut os = Libos::new(config).expect("load the root image");
         os.start(&mut regs, &mut backend).expect("start the program");

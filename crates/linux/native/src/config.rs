@@ -70,12 +70,12 @@ impl MachineConfig {
             seed: self.seed,
             hostname: self.hostname,
             max_memory: self.max_memory,
-            net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address: address }),
+            net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address }),
             is_terminal: self.is_terminal,
             volumes: self
                 .volumes
                 .into_iter()
-                .map(|(slot, bytes, mount_path)| VolumeConfig { slot, bytes, mount_path: mount_path })
+                .map(|(slot, bytes, mount_path)| VolumeConfig { slot, bytes, mount_path })
                 .collect(),
         };
         (libos_config, self.hardware)

@@ -30,7 +30,7 @@ fn max_code_sizes(page: &[u8; PAGE]) -> (usize, usize) {
             for entry in [0, 2, 2048, 4094] {
                 let options = TranslateOptions {
                     features: HostFeatures { fma, ..HostFeatures::default() },
-                    share_checks: share_checks,
+                    share_checks,
                     upper_half: false,
                 };
                 let region = translate(page, entry, bases, &stubs, options, &|_| None, next_page);

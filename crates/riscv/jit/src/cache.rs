@@ -290,8 +290,7 @@ impl Cache {
             0 => None,
             code_offset => Some(code_offset),
         };
-        let options =
-            TranslateOptions { features: self.features, share_checks: share_checks, upper_half: guest.pc() >> 63 != 0 };
+        let options = TranslateOptions { features: self.features, share_checks, upper_half: guest.pc() >> 63 != 0 };
         let region = translate(
             bytes,
             halfword_index as u16 * 2,

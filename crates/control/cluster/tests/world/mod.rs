@@ -48,6 +48,7 @@ pub enum Role {
 
 #[derive(Clone, Debug)]
 pub struct Process {
+    /// The number of the start or task that created this process; unique within the workload.
     pub number: u64,
     pub role: Role,
     pub generation: u64,
@@ -182,23 +183,6 @@ impl SimCluster {
         let number = workload.allocate_number();
         workload.task = Some(Task { number, kind });
         number
-    }
-
-    /// Returns the host of the workload's primary.
-    pub fn primary_host(&self, name: &str) -> Option<HostName> {
-        let name = workload_name(name);
-        let runs_primary =
-            |sim_host: &SimHost| sim_host.processes.get(&name).is_some_and(|p| matches!(p.role, Role::Primary { .. }));
-        self.hosts.iter().find(|(_, sim_host)| runs_primary(sim_host)).map(|(host, _)| host.clone())
-    }
-
-    /// Returns the host of the workload's backup.
-    pub fn backup_host(&self, name: &str) -> Option<HostName> {
-        let host_name = self.primary_host(name)?;
-        match &self.hosts[&host_name].processes[&workload_name(name)].role {
-            Role::Primary { backup, .. } => backup.clone(),
-            _ => None,
-        }
     }
 
     /// Simulates a power loss: the host's processes and memory are lost.
@@ -571,13 +555,8 @@ impl SimCluster {
         let generation = first_generation(newest.as_ref()).expect("the workload is unclaimed");
         let holder = format!("{local_host}-{number}");
         let predecessor = newest.map(|claim| claim.holder);
-        let claim = Claim {
-            vm: workload.0.clone(),
-            generation,
-            holder: holder.clone(),
-            predecessor: predecessor,
-            secret: Secret([0; 32]),
-        };
+        let claim =
+            Claim { vm: workload.0.clone(), generation, holder: holder.clone(), predecessor, secret: Secret([0; 32]) };
         assert_eq!(self.arbiter.claim(&claim), Ok(Decision::Won));
         let write_count = self.hosts[local_host].disks[workload].1;
         assert!(

@@ -3,6 +3,23 @@
 use super::*;
 
 impl SimCluster {
+    /// Returns the host of the workload's primary.
+    pub fn primary_host(&self, name: &str) -> Option<HostName> {
+        let name = workload_name(name);
+        let runs_primary =
+            |sim_host: &SimHost| sim_host.processes.get(&name).is_some_and(|p| matches!(p.role, Role::Primary { .. }));
+        self.hosts.iter().find(|(_, sim_host)| runs_primary(sim_host)).map(|(host, _)| host.clone())
+    }
+
+    /// Returns the host of the workload's backup.
+    pub fn backup_host(&self, name: &str) -> Option<HostName> {
+        let host_name = self.primary_host(name)?;
+        match &self.hosts[&host_name].processes[&workload_name(name)].role {
+            Role::Primary { backup, .. } => backup.clone(),
+            _ => None,
+        }
+    }
+
     /// Returns the diagnosis that `pollux status` would show on the host `host_name`.
     pub fn diagnose(&self, host_name: &str, workload: &str) -> Diagnosis {
         let view = self.views[&host(host_name)].clone();

@@ -15,7 +15,7 @@ pub fn record(lsn: u64, icount: u64, body: RecordBody) -> Record {
 pub fn every_record() -> Vec<Record> {
     let input = RecordBody::Input;
     let disk = |status, data| Input::DiskDone { slot: 2, request: 300, status, data };
-    let local_completion = |status| RecordBody::DiskDoneLocal { slot: 0, request: 9, status };
+    let local_completion = |status| RecordBody::DiskDoneWithoutData { slot: 0, request: 9, status };
     let clock = |time, rate| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) };
     let digest = Digest {
         harts: vec![1, u64::MAX],
@@ -257,7 +257,7 @@ fn body() -> impl Strategy<Value = RecordBody> {
     prop_oneof![
         4 => input().prop_map(RecordBody::Input),
         1 => (any::<u8>(), any::<u64>(), status())
-            .prop_map(|(slot, request, status)| RecordBody::DiskDoneLocal { slot, request, status }),
+            .prop_map(|(slot, request, status)| RecordBody::DiskDoneWithoutData { slot, request, status }),
         1 => Just(RecordBody::OutputBarrier),
         1 => Just(RecordBody::Progress),
         1 => Just(RecordBody::Control(Control::Stop)),

@@ -380,5 +380,5 @@ pub(crate) fn completion(request: RequestId) -> DiskCompletion {
 }
 
 pub(crate) fn completion_record(request: RequestId) -> RecordBody {
-    RecordBody::DiskDoneLocal { slot: 1, request, status: DiskStatus::Ok }
+    RecordBody::DiskDoneWithoutData { slot: 1, request, status: DiskStatus::Ok }
 }

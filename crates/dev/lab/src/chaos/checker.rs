@@ -72,7 +72,7 @@ mod tests {
     use pollux_sim::Effect;
 
     fn completed(object: Object, effect: Effect, invoked_ns: u64, response: u64) -> (Object, Operation) {
-        (object, Operation { effect, invoked_ns: invoked_ns, returned: Some((invoked_ns + 5, response)) })
+        (object, Operation { effect, invoked_ns, returned: Some((invoked_ns + 5, response)) })
     }
 
     fn history(operations: Vec<(Object, Operation)>, tokens: &[(&str, u64)]) -> ClientHistory {

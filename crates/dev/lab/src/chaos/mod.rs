@@ -208,7 +208,7 @@ impl Environment<'_> {
         let plan = generate(self.seed, number, self.network.is_some());
         let strategy = self.args.strategy.unwrap_or(plan.strategy);
         match self.args.native {
-            // A native workload starts immediately and needs no snapshot.
+            // A native workload boots quickly, so it never starts from a snapshot.
             true => Plan { strategy: strategy.for_native(), harts: 1, boots: true, ..plan },
             false => Plan { strategy, ..plan },
         }
@@ -342,8 +342,8 @@ impl<'a> Run<'a> {
             failed_checks => format!("; FAILED: {}", failed_checks.join("; ")),
         };
         log(&format!(
-            "round {}, {:.1} s: {}: {:?}, takeover after {:.0} ms{protected}, gap {:.0} ms (limit \
-             {:.0} ms) at {:.0} ms (baseline {:.0} ms){stalled}, {} replies{failures}",
+            "round {}, {:.1} s: {}: {:?}, takeover after {:.0} ms{protected}, longest client wait {:.0} ms (limit \
+             {:.0} ms) at {:.0} ms into the round ({:.0} ms without faults){stalled}, {} replies{failures}",
             outcome.plan.round,
             started.elapsed().as_secs_f64(),
             outcome.plan,

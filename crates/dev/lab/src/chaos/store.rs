@@ -158,15 +158,15 @@ impl Store {
                 }
             }
             Backend::Witness(witness) => witness.end_outage()?,
-            Backend::Etcd(cluster, renamed) => {
-                let is_stopped = |member| *renamed == Some((member, OutageKind::Stopped));
+            Backend::Etcd(cluster, failed_member) => {
+                let is_stopped = |member| *failed_member == Some((member, OutageKind::Stopped));
                 (0..ETCD_MEMBERS).for_each(|member| cluster.set_stopped(member, is_stopped(member)));
             }
         }
         Ok(())
     }
 
-    /// Fails the etcd member on `trace_on_host`, or else the leader.
+    /// Kills or suspends the etcd member on host `on_host`, or the leader if `on_host` is `None`.
     pub fn fail_member(&self, on_host: Option<usize>, outage: OutageKind) {
         if let Backend::Etcd(cluster, failed_member) = &mut *self.backend() {
             let member = on_host.or_else(|| cluster.leader()).unwrap_or(0);

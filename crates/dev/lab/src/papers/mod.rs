@@ -4,7 +4,8 @@
 //! Each experiment starts its VMs (`vm`), runs the same load (`load`) on each of them in turn, and writes a Markdown
 //! page with figures.
 //!
-//! Host speed varies from minute to minute, so each number is the median of several ratios of consecutive runs.
+//! Host speed varies from minute to minute, so the baseline and the tested configuration run back to back several
+//! times, and each number is the median of their speed ratios.
 
 mod bressoud;
 pub(crate) mod clients;

@@ -90,8 +90,7 @@ impl Vm {
         let (launcher, (processes, backup_process, warmed_up)) =
             (Launcher::with_own_store(directory.path())?, Default::default());
         let (addresses, link) = (Vec::new(), None);
-        let mut vm =
-            Self { processes, backup_process: backup_process, launcher, directory, addresses, link, warmed_up };
+        let mut vm = Self { processes, backup_process, launcher, directory, addresses, link, warmed_up };
         vm.boot(guest, backup).with_context(|| vm.log_tails())?;
         Ok(vm)
     }

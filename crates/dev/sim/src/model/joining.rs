@@ -1,9 +1,9 @@
 //! Models how `pollux-replica` and its caller add a backup to a running VM (a *join*), and how they remove one.
 //!
 //! A join has three stages: the primary copies its machine and starts retaining the log, the backup is built from the
-//! copy, and the backup catches up with the log. Any action can occur between the first two stages, including an abort.
-//! Building the backup and connecting its link are one step, because a primary crash between the two is equivalent to a
-//! crash just after them.
+//! copy, and the backup catches up with the log. The model checker may interleave any other event, including an abort,
+//! between the first two stages. Building the backup and connecting its link are one step, because a primary crash
+//! between the two is equivalent to a crash just after them.
 //!
 //! `pollux-protocol` decides when a join completes, and `pollux-host` transfers the machine.
 
@@ -106,7 +106,7 @@ impl ModelState {
             joined: true,
             incarnation,
             clock,
-            has_network: has_network,
+            has_network,
             machine,
             ..new_host
         };
@@ -162,8 +162,8 @@ impl ModelState {
     }
 
     /// Checks that the winner of a new generation (failover number) was the previous primary or its backup.
-    pub(super) fn check_winner(&mut self, winner: Holder, was_holder: bool) {
-        if !was_holder && !self.backups.contains(&winner) {
+    pub(super) fn check_winner(&mut self, winner: Holder, was_previous_primary: bool) {
+        if !was_previous_primary && !self.backups.contains(&winner) {
             self.failure.get_or_insert(Failure::IneligibleWinner(winner));
         }
         self.backups.clear();

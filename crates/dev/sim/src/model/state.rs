@@ -524,13 +524,7 @@ fn foreign_store(bounds: &Bounds) -> MemoryArbiter {
 fn to_claim(request: &ClaimRequest) -> Claim {
     let ClaimRequest { generation, holder, primary } = *request;
     let predecessor = (generation > Generation(1)).then(|| holder_name(primary.unwrap_or(holder)));
-    Claim {
-        vm: VM_NAME.into(),
-        generation,
-        holder: holder_name(holder),
-        predecessor: predecessor,
-        secret: Secret::default(),
-    }
+    Claim { vm: VM_NAME.into(), generation, holder: holder_name(holder), predecessor, secret: Secret::default() }
 }
 
 fn decide(arbiter: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {

@@ -47,7 +47,7 @@ pub(crate) struct Session {
     machine: Option<TracedMachine>,
     trace: Rc<RefCell<MachineTrace>>,
     /// The primary's machine trace and digest count at the time of the copy.
-    source_trace: (MachineTrace, usize),
+    primary_trace: (MachineTrace, usize),
     /// Checksum of the primary's disk at the time of the copy.
     disk_checksum: Option<u64>,
     /// The client has proven that it uses the same store.
@@ -127,10 +127,15 @@ impl Simulation {
     }
 
     /// Records the trace of the client's machine at the time of the copy.
-    pub(super) fn set_source_trace(&mut self, host: HostId, client: HostId, source_trace: (MachineTrace, usize)) {
+    pub(super) fn inherit_execution_trace(
+        &mut self,
+        host: HostId,
+        client: HostId,
+        primary_trace: (MachineTrace, usize),
+    ) {
         let sessions = self.hosts[host].listener.as_mut().map(|listener| &mut listener.sessions);
         if let Some(session) = sessions.and_then(|sessions| sessions.get_mut(&client)) {
-            session.source_trace = source_trace;
+            session.primary_trace = primary_trace;
         }
     }
 
@@ -172,7 +177,7 @@ impl Simulation {
             snapshot: Vec::new(),
             machine: None,
             trace: Rc::default(),
-            source_trace: (MachineTrace::default(), 0),
+            primary_trace: (MachineTrace::default(), 0),
             disk_checksum: None,
             is_authenticated: false,
             is_admitted: false,
@@ -271,9 +276,7 @@ impl Simulation {
                 self.send_to_arbiter(host_id, ArbiterRequest::LookUp { client, generation, session_id });
                 None
             }
-            Do::ComputeProof { identity, use_claim_secret } => {
-                Some(session.prove(&identity, use_claim_secret, random))
-            }
+            Do::ComputeProof { identity, use_claim_secret } => Some(session.prove(&identity, use_claim_secret, random)),
             Do::Send(message) => self.send_to_client(host_id, client, session_id, message)?,
             Do::VerifyProof(proof) => Some(session.verify_proof(&proof)),
             Do::RequestAdmission => Some(session.request_admission(is_busy).map_err(|description| {
@@ -361,7 +364,7 @@ impl Simulation {
                     let time = VirtTime(machine.time().0 + 1);
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
-                *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.source_trace.0.clone() };
+                *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.primary_trace.0.clone() };
                 session.machine = Some(TracedMachine::new(machine, session.trace.clone()));
                 BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK_SLOT, false)] }
             }
@@ -431,7 +434,7 @@ impl Simulation {
                 self.close_link(Direction { from: host_id, to: other });
             }
         }
-        let Session { pairing, identity, machine, trace, source_trace, channel, .. } = session;
+        let Session { pairing, identity, machine, trace, primary_trace, channel, .. } = session;
         let (Some(machine), Some(identity)) = (machine, identity) else { return };
         if !pairing.vm_running() && !self.plan.shared_disk {
             // The handshake verified that the disks are equal, so record a sync point.
@@ -445,7 +448,7 @@ impl Simulation {
             identity.generation,
             pairing.snapshot_lsn(),
             (machine, trace),
-            source_trace.1,
+            primary_trace.1,
         );
         if channel.peer_closed {
             self.deliver_event(host_id, Event::LinkLost(peer_of(client)));

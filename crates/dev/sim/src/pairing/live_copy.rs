@@ -2,9 +2,9 @@
 //! iterations of the replication loop.
 //!
 //! Production code takes a copy-on-write snapshot of the machine, which is read in chunks between iterations; the
-//! protocol retains the log from that instant. As in production, the disk snapshot is ordered in the request queue, so
-//! it contains all earlier requests. Unlike `pollux-host`, the simulator sends the disk at once: the blocks changed
-//! since the two disks were last equal (a sync point), or all blocks.
+//! protocol retains the log from that instant. As in production, the disk snapshot is queued behind the pending disk
+//! requests, so it includes their writes. Unlike `pollux-host`, the simulator sends the disk at once: the blocks
+//! changed since the two disks were last equal (a sync point), or all blocks.
 
 use super::primary::MachineSource;
 use super::{PairingStep, sync_point_id};
@@ -161,8 +161,8 @@ impl SimIo<'_> {
         let (host_id, lsn) = (self.host_id, snapshot.lsn);
         replicator.machine().begin_snapshot();
         while replicator.machine().compute_snapshot_size(usize::MAX).is_none() {}
-        let source_trace = (self.sim.hosts[host_id].trace.borrow().clone(), self.sim.checks.digests.count(host_id));
-        self.sim.set_source_trace(backup, host_id, source_trace);
+        let primary_trace = (self.sim.hosts[host_id].trace.borrow().clone(), self.sim.checks.digests.count(host_id));
+        self.sim.inherit_execution_trace(backup, host_id, primary_trace);
         let shared = self.sim.plan.shared_disk;
         if let Some((live_copy, ..)) = self.sim.copy_in_progress(host_id) {
             (live_copy.stage, live_copy.snapshot, live_copy.disk_sent) =

@@ -221,12 +221,8 @@ impl Simulation {
                 session.channel.busy = true;
                 let connected = self.connect_to_backup(host_id, backup);
                 let input = if connected { PrimaryInput::Connected } else { PrimaryInput::NotConnected };
-                self.schedule_step(
-                    2 * self.plan.link_delay_ns.1,
-                    host_id,
-                    session_id,
-                    PairingStep::Primary(Some(input)),
-                );
+                let round_trip_ns = 2 * self.plan.link_delay_ns.1;
+                self.schedule_step(round_trip_ns, host_id, session_id, PairingStep::Primary(Some(input)));
                 None
             }
             Do::Claim(generation) => {
@@ -237,12 +233,8 @@ impl Simulation {
             }
             Do::LabelDisks => {
                 session.channel.busy = true;
-                self.schedule_step(
-                    SETUP_NS,
-                    host_id,
-                    session_id,
-                    PairingStep::Primary(Some(PrimaryInput::DisksLabeled)),
-                );
+                let step = PairingStep::Primary(Some(PrimaryInput::DisksLabeled));
+                self.schedule_step(SETUP_NS, host_id, session_id, step);
                 None
             }
             Do::GenerateNonce => {

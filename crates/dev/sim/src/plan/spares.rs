@@ -69,7 +69,7 @@ impl Plan {
         match random.below(10) {
             0..6 => {
                 let (effects, power_loss) = (random.below(12), random.chance(500));
-                FaultKind::Crash { host, effects, power_loss: power_loss, restart_ns: None }
+                FaultKind::Crash { host, effects, power_loss, restart_ns: None }
             }
             6 => FaultKind::Pause { host, for_ns },
             7 | 8 => FaultKind::Cut { direction: self.pair.direction_from(host), for_ns },

@@ -49,7 +49,7 @@ impl Plan {
         match random.below(100) {
             0..20 => {
                 let (effects, power_loss) = (random.below(6), random.chance(500));
-                FaultKind::Crash { host, effects, power_loss: power_loss, restart_ns: None }
+                FaultKind::Crash { host, effects, power_loss, restart_ns: None }
             }
             20..28 => FaultKind::Pause { host, for_ns },
             28..38 => FaultKind::Cut { direction, for_ns },

@@ -100,12 +100,7 @@ impl ResyncSource {
             let sync_points =
                 image.with_dirty_map(|dirty_map| Ok(dirty_map.sync_points().to_vec())).unwrap_or_default();
             let data_bytes = image.allocated_bytes();
-            source_disks.push(SourceDisk {
-                slot: tracker.slot(),
-                bytes: tracker.bytes(),
-                data_bytes,
-                sync_points: sync_points,
-            });
+            source_disks.push(SourceDisk { slot: tracker.slot(), bytes: tracker.bytes(), data_bytes, sync_points });
         }
         let begin = ResyncMessage::Begin { seed, disks: source_disks }.encode();
         let disk = |tracker: WriteTracker| DiskState {

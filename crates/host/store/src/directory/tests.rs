@@ -13,7 +13,7 @@ fn claim(holder: &str, generation: u64) -> Claim {
 fn claim_after(holder: &str, generation: u64, previous_holder: &str) -> Claim {
     let predecessor = (generation > 1).then(|| previous_holder.into());
     let (generation, secret) = (Generation(generation), Secret([1; 32]));
-    Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor: predecessor, secret }
+    Claim { vm: "vm".into(), generation, holder: holder.into(), predecessor, secret }
 }
 
 fn init_and_open(directory: &Path) -> DirectoryStore {

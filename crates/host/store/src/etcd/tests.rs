@@ -21,13 +21,7 @@ fn etcd(directory: &std::path::Path, members: usize) -> EtcdCluster {
 
 fn claim(generation: u64, holder: &str, predecessor: Option<&str>) -> Claim {
     let (predecessor, secret) = (predecessor.map(Into::into), Secret([7; 32]));
-    Claim {
-        vm: "castor".into(),
-        generation: Generation(generation),
-        holder: holder.into(),
-        predecessor: predecessor,
-        secret,
-    }
+    Claim { vm: "castor".into(), generation: Generation(generation), holder: holder.into(), predecessor, secret }
 }
 
 fn init_and_open(url: &EtcdUrl) -> EtcdStore {

@@ -34,9 +34,7 @@ impl SystemIo {
     pub(super) fn report(&mut self, event: &ReplicaEvent) {
         let now = clock::now().0;
         match event {
-            ReplicaEvent::BackupStalled => {
-                tracing::error!("the backup responds but neither executes nor accepts the log; treating it as failed");
-            }
+            ReplicaEvent::BackupStalled => tracing::error!("the backup makes no progress; treating it as failed"),
             ReplicaEvent::BackupSuspected => {
                 tracing::warn!("lost the backup; claiming the next generation to continue unprotected");
                 self.with_status(|s| s.timeline.suspected_ns = now);

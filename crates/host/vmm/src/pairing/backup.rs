@@ -23,7 +23,7 @@ pub(crate) trait BackupHost {
     /// Opens the local disks, and hashes them if they are to be compared.
     fn open_disks(&mut self) -> Result<Vec<LocalDisk>, String>;
     /// Checks that this host can run the offered machine.
-    fn check_offer(&mut self, claim_info: &Greet, hello: &Hello) -> Result<(), String>;
+    fn check_offer(&mut self, greet: &Greet, hello: &Hello) -> Result<(), String>;
     /// Handles a disk resync frame from a running primary, and returns the response frames.
     fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String>;
 }
@@ -34,7 +34,7 @@ pub(crate) struct PairingSession {
     /// The primary's description of the workload.
     pub hello: Hello,
     /// Identifies the claim (election record) with which the peer has proven to be the primary.
-    pub claim_info: Greet,
+    pub greet: Greet,
     handshake: Handshake,
 }
 
@@ -44,7 +44,7 @@ struct Handshake {
     state: BackupPairing,
     link: LinkSender,
     reader: Option<LinkReader>,
-    claim_info: Option<Greet>,
+    greet: Option<Greet>,
     hello: Option<Hello>,
     /// The most recently received snapshot chunk or resync frame.
     payload: Vec<u8>,
@@ -65,35 +65,35 @@ pub(crate) fn authenticate(
     let binding = link.channel_binding();
     // Without fast keepalive, a peer that loses power would occupy this backup until the step times out.
     reader.set_fast_keepalive(true);
-    let (claim_info, hello, payload, link_error) = (None, None, Vec::new(), None);
+    let (greet, hello, payload, link_error) = (None, None, Vec::new(), None);
     let mut handshake =
-        Handshake { state: state_machine, link, reader: Some(reader), claim_info, hello, payload, link_error };
+        Handshake { state: state_machine, link, reader: Some(reader), greet, hello, payload, link_error };
     let mut lookup = Some(lookup);
     let (mut claim_secret, mut nonce) = (None, [0; 32]);
     loop {
-        let input = match (handshake.next_action(None)?, handshake.claim_info.clone(), handshake.hello.clone()) {
-            (BackupAction::RequestAdmission, Some(claim_info), Some(hello)) => {
-                return Ok(PairingSession { hello, claim_info, handshake });
+        let input = match (handshake.next_action(None)?, handshake.greet.clone(), handshake.hello.clone()) {
+            (BackupAction::RequestAdmission, Some(greet), Some(hello)) => {
+                return Ok(PairingSession { hello, greet, handshake });
             }
-            (BackupAction::LookUpClaim(_), Some(claim_info), _) => {
-                let result = lookup.take().map(|lookup| lookup(&claim_info));
+            (BackupAction::LookUpClaim(_), Some(greet), _) => {
+                let result = lookup.take().map(|lookup| lookup(&greet));
                 let result = result.unwrap_or_else(|| Err("the claim was already looked up".into()));
                 BackupInput::ClaimLookedUp(result.map(|(found, secret)| {
                     claim_secret = secret.map(|secret| bind_secret(&secret, &binding));
                     found
                 }))
             }
-            (BackupAction::ComputeProof { use_claim_secret, .. }, Some(claim_info), _) => {
+            (BackupAction::ComputeProof { use_claim_secret, .. }, Some(greet), _) => {
                 // If the claim is unknown, use a random secret so that authentication fails.
                 let secret = match claim_secret.filter(|_| use_claim_secret) {
                     Some(secret) => secret,
                     None => Secret(random_bytes()?),
                 };
                 (nonce, claim_secret) = (random_bytes()?, Some(secret));
-                BackupInput::ProofComputed { nonce, proof: prove(&secret, Side::Backup, &claim_info, &nonce) }
+                BackupInput::ProofComputed { nonce, proof: prove(&secret, Side::Backup, &greet, &nonce) }
             }
-            (BackupAction::VerifyProof(proof), Some(claim_info), _) => {
-                let is_valid = |secret| verify_proof(&secret, Side::Primary, &claim_info, &nonce, &proof);
+            (BackupAction::VerifyProof(proof), Some(greet), _) => {
+                let is_valid = |secret| verify_proof(&secret, Side::Primary, &greet, &nonce, &proof);
                 BackupInput::ProofVerified(claim_secret.is_some_and(is_valid))
             }
             _ => BackupInput::Failed,
@@ -127,7 +127,7 @@ impl PairingSession {
                 }
                 BackupAction::CheckCapacity(terms) => {
                     let result =
-                        host.check_offer(&self.claim_info, &self.hello).and_then(|()| check_kind(&self.hello, kind));
+                        host.check_offer(&self.greet, &self.hello).and_then(|()| check_kind(&self.hello, kind));
                     BackupInput::CapacityChecked(
                         result.and_then(|()| check_snapshot(&self.hello, terms.running, memory::available())),
                     )
@@ -265,7 +265,7 @@ impl Handshake {
         let Transfer::Done(wire) = received else { return self.handle_failure(received) };
         let message = transport::from_wire(&wire);
         match wire {
-            WireMessage::Greet(claim_info) => self.claim_info = Some(claim_info),
+            WireMessage::Greet(greet) => self.greet = Some(greet),
             WireMessage::Hello(hello) => self.hello = Some(hello),
             WireMessage::State { bytes, .. } | WireMessage::Disks { frame: bytes } => self.payload = bytes,
             _ => {}

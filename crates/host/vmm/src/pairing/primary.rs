@@ -63,17 +63,17 @@ struct Startup<'a, 'o, H: PrimaryHost> {
     host_error: Option<H::Error>,
 }
 
-/// Starts a workload in the generation of `claim_info`, whose election record contains `secret`, and pairs it with a
+/// Starts a workload in the generation of `greet`, whose election record contains `secret`, and pairs it with a
 /// backup if `offer` is given. The error includes the host's error if that was the cause.
 pub(crate) fn start<H: PrimaryHost>(
-    (claim_info, secret): (&Greet, Secret),
+    (greet, secret): (&Greet, Secret),
     offer: Option<Offer<'_>>,
     host: &mut H,
     stop: &EventSender,
 ) -> Result<(), (PairingError, Option<H::Error>)> {
     let vm_offer =
         offer.as_ref().map(|offer| WorkloadOffer { running: offer.is_running, ..transport::to_offer(&offer.hello) });
-    let state_machine = PrimaryPairing::new(transport::to_identity(claim_info), vm_offer, clock::now());
+    let state_machine = PrimaryPairing::new(transport::to_identity(greet), vm_offer, clock::now());
     let (link, reader, link_error, host_error) = (None, None, None, None);
     Startup { state: state_machine, host, offer, secret, stop, link, reader, link_error, host_error }.run()
 }
@@ -123,9 +123,9 @@ impl<H: PrimaryHost> Startup<'_, '_, H> {
             PrimaryAction::Send(message) => return self.send(message),
             PrimaryAction::VerifyProof { identity, nonce, proof } => {
                 let binding = self.link.as_ref().map(LinkSender::channel_binding).unwrap_or_default();
-                let (claim_info, secret) = (transport::to_greet(identity), &bind_secret(&self.secret, &binding));
-                let is_valid = verify_proof(secret, Side::Backup, &claim_info, &nonce, &proof);
-                PrimaryInput::ProofVerified(is_valid.then(|| prove(secret, Side::Primary, &claim_info, &nonce)))
+                let (greet, secret) = (transport::to_greet(identity), &bind_secret(&self.secret, &binding));
+                let is_valid = verify_proof(secret, Side::Backup, &greet, &nonce, &proof);
+                PrimaryInput::ProofVerified(is_valid.then(|| prove(secret, Side::Primary, &greet, &nonce)))
             }
             PrimaryAction::SendSnapshot => self.send_state(),
             PrimaryAction::CompareDigests(remote) => {

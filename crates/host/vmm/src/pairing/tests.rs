@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 const SECRET: Secret = Secret([9; 32]);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_nanos(HANDSHAKE_TIMEOUT_NS);
 
-fn claim_info() -> Greet {
+fn greet() -> Greet {
     let (vm, holder) = ("vm".into(), "a".into());
     Greet { vm, generation: Generation(1), arbiter: [0; 16], holder, nonce: [0; 32] }
 }
@@ -151,7 +151,7 @@ fn run_primary(
     let hello = Hello { disks, ..hello(16 << 20, snapshot.bytes()) };
     let offer = Offer { hello, is_running: false, source: &mut snapshot };
     let mut host = FakePrimary(Some(primary_end), Vec::new());
-    let start_result = start((&claim_info(), SECRET), Some(offer), &mut host, stop);
+    let start_result = start((&greet(), SECRET), Some(offer), &mut host, stop);
     (start_result.map_err(|(reason, _)| reason), host)
 }
 
@@ -211,10 +211,10 @@ fn read_only_mismatch_is_rejected() {
 /// Sends the messages of a primary that knows the secret, up to `hello`.
 fn send_handshake(link: &mut LinkSender, reader: &mut LinkReader, hello: Hello) {
     let deadline = Deadline::new(AUTH_TIMEOUT, None);
-    link.send_within(&WireMessage::Greet(claim_info()), &deadline).expect("send the message");
+    link.send_within(&WireMessage::Greet(greet()), &deadline).expect("send the message");
     let challenge = reader.receive_within(&deadline).expect("receive the message");
     let WireMessage::Challenge { nonce, .. } = challenge else { panic!("{}", challenge.name()) };
-    let proof = prove(&SECRET, Side::Primary, &claim_info(), &nonce);
+    let proof = prove(&SECRET, Side::Primary, &greet(), &nonce);
     link.send_within(&WireMessage::Proof { proof }, &deadline).expect("send the message");
     link.send_within(&WireMessage::Hello(hello), &deadline).expect("send the message");
 }
@@ -295,7 +295,7 @@ fn running_vm_drops_stalled_backup() {
         let offer = Offer { hello: hello(16 << 20, 17 << 20), is_running: true, source: &mut StalledSource };
         let mut host = FakePrimary(Some(primary_end), Vec::new());
         let (reason, _) =
-            start((&claim_info(), SECRET), Some(offer), &mut host, stop).expect_err("a stalled transfer must fail");
+            start((&greet(), SECRET), Some(offer), &mut host, stop).expect_err("a stalled transfer must fail");
         assert!(matches!(reason, PairingError::Link(LinkError::TimedOut)), "{reason}");
         assert!(host.1.is_empty(), "a running VM must not claim or retire a generation: {:?}", host.1);
         drop(host);
@@ -312,7 +312,7 @@ fn trickling_peer_cannot_extend_deadline() {
     let (_, mut reader) = link::split(listener.accept().expect("accept the connection").0).expect("split the link");
     let started = Instant::now();
     let slow_sender = std::thread::spawn(move || {
-        for byte in WireMessage::Greet(claim_info()).encode() {
+        for byte in WireMessage::Greet(greet()).encode() {
             if primary_end.write_all(&[byte]).is_err() {
                 return;
             }
@@ -354,12 +354,12 @@ fn unauthenticated_primary_is_rejected_without_details() {
         let [(mut primary_end, mut primary_reader), backup_end] = connected_pair();
         let backup = std::thread::spawn(move || authenticate_with(backup_end, local));
         primary_end
-            .send_within(&WireMessage::Greet(claim_info()), &Deadline::new(AUTH_TIMEOUT, None))
+            .send_within(&WireMessage::Greet(greet()), &Deadline::new(AUTH_TIMEOUT, None))
             .expect("send the message");
         let deadline = Deadline::new(AUTH_TIMEOUT, None);
         let response = primary_reader.receive_within(&deadline).expect("receive the message");
         let WireMessage::Challenge { nonce, .. } = response else { panic!("{}", response.name()) };
-        let proof = prove(&remote, Side::Primary, &claim_info(), &nonce);
+        let proof = prove(&remote, Side::Primary, &greet(), &nonce);
         primary_end.send_within(&WireMessage::Proof { proof }, &deadline).expect("send the message");
         let result = backup.join().expect("join the thread");
         assert!(matches!(result, Err(PairingError::Unauthenticated(_))), "{result:?}");
@@ -374,10 +374,10 @@ fn unauthenticated_backup_receives_no_offer() {
     let backup = std::thread::spawn(move || {
         let (mut link, mut reader) = backup_end;
         let deadline = Deadline::new(AUTH_TIMEOUT, None);
-        let claim_info = reader.receive_within(&deadline).expect("receive the message");
-        let WireMessage::Greet(claim_info) = claim_info else { panic!("{}", claim_info.name()) };
-        assert_eq!(to_identity(&claim_info).vm, "vm");
-        let proof = prove(&Secret([1; 32]), Side::Backup, &claim_info, &[0; 32]);
+        let greet = reader.receive_within(&deadline).expect("receive the message");
+        let WireMessage::Greet(greet) = greet else { panic!("{}", greet.name()) };
+        assert_eq!(to_identity(&greet).vm, "vm");
+        let proof = prove(&Secret([1; 32]), Side::Backup, &greet, &[0; 32]);
         link.send_within(&WireMessage::Challenge { nonce: [0; 32], proof }, &deadline).expect("send the message");
         reader.receive_within(&deadline).map(|wire| wire.name())
     });

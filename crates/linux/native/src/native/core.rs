@@ -232,7 +232,7 @@ impl Core {
             registers,
             vectors: self.platform.fpstate(),
             scanned_regions: self.platform.scanned_regions(),
-            dirty_ranges: dirty_ranges,
+            dirty_ranges,
         };
         postcard::to_extend(&state, vec![flags | if remaining.is_empty() { LAST_CHUNK } else { 0 }]).ok()
     }

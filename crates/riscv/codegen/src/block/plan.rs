@@ -175,7 +175,7 @@ impl Planner<'_> {
         CheckPlan { check, in_check_group }: CheckPlan,
     ) -> PlannedInst {
         let kind = execution_of(decoded.inst, self.options.features);
-        PlannedInst { decoded: decoded, execution: kind, unexecuted, check, in_check_group }
+        PlannedInst { decoded, execution: kind, unexecuted, check, in_check_group }
     }
 
     /// Allocates registers. A block with an interpreted instruction keeps the default allocation.

@@ -112,7 +112,7 @@ impl Emitter<'_, '_> {
         if let Some(miss) = &mut self.pending_slow_path.miss
             && miss.failure_jumps.is_empty()
         {
-            miss.resume = Resume::AtAccess(here);
+            miss.resume = Resume::Access(here);
         }
     }
 
@@ -141,7 +141,7 @@ impl Emitter<'_, '_> {
             aligned: false,
             standalone: false,
             inline_lookup: false,
-            resume: Resume::AtChecks(self.asm.here()),
+            resume: Resume::Checks(self.asm.here()),
             failure_jumps: Vec::new(),
         }
     }

@@ -25,12 +25,12 @@ const TP: u8 = 4;
 #[derive(Clone, Copy)]
 pub(crate) enum Resume {
     /// At the remaining checks. The page is now in the inline cache.
-    AtChecks(u32),
+    Checks(u32),
     /// At the access. rax holds the addend, or the host address if there is no base register.
-    AtAccess(u32),
+    Access(u32),
     /// At the access, if the byte at offset `high` is in the same page. `group` is the engine word for the
     /// addend.
-    AtGroupAccess { at: u32, high: i32, group: usize },
+    GroupAccess { at: u32, high: i32, group: usize },
 }
 
 /// A miss in the inline cache or in an inline TLB lookup.
@@ -127,8 +127,8 @@ impl Emitter<'_, '_> {
         };
         let at = self.asm.here();
         let resume = match is_leader {
-            true => Resume::AtGroupAccess { at, high, group: group_addend_word(base, store) },
-            false => Resume::AtAccess(at),
+            true => Resume::GroupAccess { at, high, group: group_addend_word(base, store) },
+            false => Resume::Access(at),
         };
         let tag = self.tag_word(base, store);
         self.pending_slow_path.miss = Some(TlbMiss {
@@ -172,7 +172,7 @@ impl TlbMiss {
             asm.lea(RAX, at(RAX, -low));
         }
         failures.push(asm.jcc(Cond::Ne as u8));
-        if let Resume::AtGroupAccess { high, group, .. } = resume {
+        if let Resume::GroupAccess { high, group, .. } = resume {
             asm.lea(RCX, at(base.unwrap_or(RAX), high));
             asm.alu_imm(Alu::And, Width::Q, RCX, -4096);
             asm.alu(Alu::Xor, Width::Q, RCX, engine_word(tag));
@@ -181,8 +181,8 @@ impl TlbMiss {
             asm.store(Width::Q, engine_word(group), RDX);
         }
         let resume_at = match resume {
-            Resume::AtChecks(position) => position,
-            Resume::AtAccess(position) | Resume::AtGroupAccess { at: position, .. } => {
+            Resume::Checks(position) => position,
+            Resume::Access(position) | Resume::GroupAccess { at: position, .. } => {
                 match base {
                     Some(_) => asm.mov(RAX, RDX),
                     None => asm.alu(Alu::Add, Width::Q, RAX, RDX),

@@ -5,7 +5,8 @@ use crate::state::{ClockV1, Persist, fields};
 use pollux_types::Clock;
 
 fields!(
-    /// Version 2. Version 1 had a shorter scheduling quantum, and even a machine's only hart could yield its quantum.
+    /// Version 2. In version 1 the scheduling quantum was shorter, and a hart could end its quantum early even on a
+    /// single-hart machine.
     MachineV2 {
         clock: ClockV1,
         icount: u64,

@@ -95,9 +95,8 @@ impl StartupState {
                 PrimaryInput::ProofVerified(is_authentic.then(|| auth_tag(secret, 1, &identity, &nonce)))
             }
             PrimaryAction::SendSnapshot => {
-                (0..SNAPSHOT_BYTES).for_each(|offset| {
-                    self.send_to_backup(process, HandshakeMessage::State { offset: offset, bytes: 1 })
-                });
+                (0..SNAPSHOT_BYTES)
+                    .for_each(|offset| self.send_to_backup(process, HandshakeMessage::State { offset, bytes: 1 }));
                 self.send_to_backup(process, HandshakeMessage::StateEnd(SNAPSHOT_BYTES));
                 PrimaryInput::Sent
             }

@@ -287,7 +287,7 @@ impl StartupState {
     #[must_use]
     pub fn make_claim(&self, process: usize, generation: Generation, predecessor: Option<String>) -> Claim {
         let secret = Secret([self.secret(process); 32]);
-        Claim { vm: VM_NAME.into(), generation, holder: self.holder_name(process), predecessor: predecessor, secret }
+        Claim { vm: VM_NAME.into(), generation, holder: self.holder_name(process), predecessor, secret }
     }
 
     /// Returns the state of each process.

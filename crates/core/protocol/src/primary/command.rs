@@ -1,0 +1,30 @@
+//! What the primary's state machine asks the replication loop to do.
+
+use crate::peer::PeerId;
+use crate::types::{HaltReason, JoinFailure};
+use pollux_types::Generation;
+
+/// Upper bound on queued commands. Between two polls, each variant of [`PrimaryCommand`] is queued at most once.
+pub(super) const MAX_COMMANDS: usize = 7;
+
+/// An action or notification for the replication loop.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub enum PrimaryCommand {
+    /// Claim this generation from the arbiter.
+    Claim(Generation),
+    /// The backup is alive, but has made no progress or kept the window full for too long.
+    BackupStalled,
+    /// The backup is lost.
+    BackupLost,
+    /// This peer is the workload's new backup.
+    Joined(PeerId),
+    /// The joining backup was dropped. The caller can free the remaining snapshot.
+    JoinFailed(JoinFailure),
+    /// The workload continues without a backup.
+    BecameUnprotected {
+        /// The generation that was won.
+        generation: Generation,
+    },
+    /// Stop running.
+    Halt(HaltReason),
+}
