@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use pollux_types::{
     CheckpointConfig, ClockRate, ConsoleId, Control, Digest, DiskRange, DiskStatus, EpochConfig, Icount, Input, Lsn,
-    PageHash, Record, RecordBody, VirtTime,
+    OutputHash, PageHash, Record, RecordBody, VirtTime,
 };
 
 /// The version of the batch that this build writes, and the only one it reads.
@@ -25,7 +25,7 @@ const TARGET_BATCH_BYTES: usize = 1 << 20;
 
 /// Tags, in the low seven bits of a record's first byte.
 mod tag {
-    pub(super) const MARK: u8 = 0;
+    pub(super) const BARRIER: u8 = 0;
     pub(super) const PROGRESS: u8 = 1;
     pub(super) const DISK_LOCAL_OK: u8 = 2;
     pub(super) const DISK_LOCAL_ERROR: u8 = 3;
@@ -43,6 +43,7 @@ mod tag {
     pub(super) const EPOCHS: u8 = 15;
     pub(super) const CHECKPOINTS: u8 = 16;
     pub(super) const AUTO: u8 = 17;
+    pub(super) const OUTPUT_HASH: u8 = 18;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -159,7 +160,7 @@ fn put_record(out: &mut Vec<u8>, base: &mut DeltaBase, record: &Record) {
 
 const fn tag_of(body: &RecordBody) -> u8 {
     match body {
-        RecordBody::OutputBarrier => tag::MARK,
+        RecordBody::OutputBarrier => tag::BARRIER,
         RecordBody::Progress => tag::PROGRESS,
         RecordBody::DiskDoneWithoutData { status: DiskStatus::Ok, .. } => tag::DISK_LOCAL_OK,
         RecordBody::DiskDoneWithoutData { status: DiskStatus::IoError, .. } => tag::DISK_LOCAL_ERROR,
@@ -177,6 +178,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Control(Control::Checkpoints(_)) => tag::CHECKPOINTS,
         RecordBody::Control(Control::Auto(_)) => tag::AUTO,
         RecordBody::Digest(_) => tag::DIGEST,
+        RecordBody::OutputHash(_) => tag::OUTPUT_HASH,
     }
 }
 
@@ -204,6 +206,10 @@ fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
             varint::put(out, selection.map_or(0, encode_checkpoint_config))
         }
         RecordBody::Digest(digest) => put_digest(out, digest),
+        RecordBody::OutputHash(OutputHash { count, hash }) => {
+            varint::put(out, *count);
+            out.extend(hash.to_le_bytes());
+        }
         RecordBody::Input(input) => put_input(out, base, input),
     }
 }
@@ -257,7 +263,7 @@ fn record(cursor: &mut Cursor<'_>, base: &mut DeltaBase) -> Option<Record> {
 fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option<RecordBody> {
     let status = |error| if tag == error { DiskStatus::IoError } else { DiskStatus::Ok };
     Some(match tag {
-        tag::MARK => RecordBody::OutputBarrier,
+        tag::BARRIER => RecordBody::OutputBarrier,
         tag::PROGRESS => RecordBody::Progress,
         tag::DISK_LOCAL_OK | tag::DISK_LOCAL_ERROR => RecordBody::DiskDoneWithoutData {
             slot: cursor.u8()?,
@@ -307,6 +313,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             0 => None,
             encoded => Some(decode_checkpoint_config(encoded)?),
         })),
+        tag::OUTPUT_HASH => RecordBody::OutputHash(OutputHash { count: cursor.varint()?, hash: cursor.u64()? }),
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),
         _ => return None,
     })

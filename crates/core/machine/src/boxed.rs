@@ -51,6 +51,15 @@ impl<M: Replayable + ?Sized> Replayable for Box<M> {
     fn digest(&mut self) -> Digest {
         (**self).digest()
     }
+    fn take_output_hash(&mut self) -> Option<pollux_types::OutputHash> {
+        (**self).take_output_hash()
+    }
+    fn verify_output_hash(&mut self, expected: pollux_types::OutputHash) -> Result<(), crate::Difference> {
+        (**self).verify_output_hash(expected)
+    }
+    fn boot_time_ns(&self) -> Option<u64> {
+        (**self).boot_time_ns()
+    }
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         (**self).change_tracker()
     }

@@ -15,6 +15,21 @@ pub trait Replayable: Machine {
     /// Computes a digest of the complete current state. The cost is proportional to the number of pages that
     /// changed since the previous call and that [`Replayable::prepare_digest`] has not hashed.
     fn digest(&mut self) -> Digest;
+    /// Returns the hash of all outputs, if there were new ones since the last call. A machine that runs guest code on the
+    /// host's CPU must implement this, because its digests do not cover all of its state.
+    fn take_output_hash(&mut self) -> Option<pollux_types::OutputHash> {
+        None
+    }
+    /// Compares the primary's [`Replayable::take_output_hash`] with this machine's outputs, at the same icount. It may
+    /// produce outputs.
+    fn verify_output_hash(&mut self, _expected: pollux_types::OutputHash) -> Result<(), crate::Difference> {
+        Ok(())
+    }
+    /// Returns the wall-clock time at virtual time zero, in nanoseconds since 1970, if the guest's wall clock is that plus
+    /// virtual time.
+    fn boot_time_ns(&self) -> Option<u64> {
+        None
+    }
     /// Returns `Some` if this kind of machine supports incremental checkpoints.
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges>;
 }

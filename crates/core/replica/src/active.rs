@@ -156,6 +156,7 @@ impl<M: Replayable> Active<M> {
         if share < 1000 && now < self.run_not_before {
             return self.wait_until(now, [Some(self.run_not_before), None]);
         }
+        self.follow_wall_clock(io);
         if let Some(next) = self.end_idle_wait(now, io) {
             return next;
         }
@@ -290,6 +291,16 @@ impl<M: Replayable> Active<M> {
         }
     }
 
+    /// Aims the guest's wall clock at this host's. Time that passed during a start or a failover is not lost.
+    fn follow_wall_clock(&mut self, io: &mut impl HostIo) {
+        if self.config.follow_wall_clock
+            && let Some(boot_time_ns) = self.machine.boot_time_ns()
+            && let Some(wall_clock_ns) = io.wall_clock_ns()
+        {
+            self.pacer.set_target(io.now(), VirtTime(wall_clock_ns.saturating_sub(boot_time_ns)));
+        }
+    }
+
     /// If the machine is idle, either ends the wait with a clock record or returns how long to wait.
     fn end_idle_wait(&mut self, now: HostTime, io: &mut impl HostIo) -> Option<NextStep> {
         let wake_time = self.idle_wait?;
@@ -372,6 +383,9 @@ impl<M: Replayable> Active<M> {
                 StopReason::Output | StopReason::Limit => {}
             }
             break;
+        }
+        if let Some(hash) = self.machine.take_output_hash() {
+            self.protocol.append_record(self.machine.icount(), RecordBody::OutputHash(hash));
         }
         if self.machine.reboot_count() != self.reboot_count {
             self.reboot_count = self.machine.reboot_count();

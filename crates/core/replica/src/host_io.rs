@@ -167,6 +167,10 @@ pub struct Divergence {
 pub trait HostIo {
     /// Returns the monotonic host time.
     fn now(&mut self) -> HostTime;
+    /// Returns the host's wall clock in nanoseconds since 1970, if it has one.
+    fn wall_clock_ns(&mut self) -> Option<u64> {
+        None
+    }
     /// Returns the next pending event, if any.
     fn poll_event(&mut self) -> Option<Event>;
     /// Sends a message to another replica without blocking for long. A failure is reported as

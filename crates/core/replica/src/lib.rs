@@ -63,6 +63,9 @@ pub struct ReplicaConfig {
     pub protocol: pollux_protocol::ProtocolConfig,
     /// How virtual time relates to host time.
     pub pacing: Pacing,
+    /// Whether the guest's wall clock follows the primary's host, for machines that have
+    /// [`pollux_machine::Replayable::boot_time_ns`].
+    pub follow_wall_clock: bool,
     /// The mode of each disk. Unlisted disks are replicated.
     pub disk_modes: Vec<(SlotId, DiskMode)>,
     /// Host nanoseconds between state digests in the log; 0 disables them.

@@ -59,6 +59,8 @@ pub struct Pacer {
     spent_ns: u64,
     adjusted_at: HostTime,
     adjusted_virt_time: VirtTime,
+    /// An adjustment is due at once.
+    has_target_jumped: bool,
 }
 
 impl Pacer {
@@ -75,6 +77,7 @@ impl Pacer {
             spent_ns: 0,
             adjusted_at: host,
             adjusted_virt_time: virt,
+            has_target_jumped: false,
         }
     }
 
@@ -82,6 +85,14 @@ impl Pacer {
     #[must_use]
     pub fn target_time(&self, now: HostTime) -> VirtTime {
         VirtTime(self.origin_virt.0.saturating_add(now.since(self.origin_host)))
+    }
+
+    /// Makes `target` the virtual time that corresponds to `now`. An earlier target is approached at half speed, so that
+    /// the guest's timers keep running on a host whose clock is behind.
+    pub fn set_target(&mut self, now: HostTime, target: VirtTime) {
+        let slowest = self.origin_virt.0.saturating_add(now.since(self.origin_host).div_ceil(MAX_RATE_FACTOR));
+        self.has_target_jumped |= target.0 > self.target_time(now).0.saturating_add(ADJUST_INTERVAL_NS);
+        (self.origin_host, self.origin_virt) = (now, VirtTime(target.0.max(slowest)));
     }
 
     /// Returns the host time that corresponds to `virt`, saturating at the maximum.
@@ -104,7 +115,8 @@ impl Pacer {
     pub fn poll_adjustment(&mut self, now: HostTime, virt: VirtTime, has_variable_steps: bool) -> Option<Input> {
         let spent_ns = now.since(self.adjusted_at);
         let virt_elapsed_ns = virt.0.saturating_sub(self.adjusted_virt_time.0);
-        if self.pacing == Pacing::Virtual || spent_ns.max(virt_elapsed_ns) < ADJUST_INTERVAL_NS {
+        let is_due = self.has_target_jumped || spent_ns.max(virt_elapsed_ns) >= ADJUST_INTERVAL_NS;
+        if self.pacing == Pacing::Virtual || !is_due {
             return None;
         }
         self.add_speed_sample(spent_ns);
@@ -152,7 +164,7 @@ impl Pacer {
     /// Returns an adjustment that continues from `time` at a rate that closes the gap to host time.
     fn adjustment(&mut self, now: HostTime, time: VirtTime) -> Input {
         (self.adjusted_at, self.adjusted_virt_time) = (now, time);
-        (self.steps, self.spent_ns) = (0, 0);
+        (self.steps, self.spent_ns, self.has_target_jumped) = (0, 0, false);
         let target = self.target_time(now);
         let (behind, ahead) = (target.0.saturating_sub(time.0), time.0.saturating_sub(target.0));
         // Virtual time to cover during the next `CATCH_UP_NS` of host time, including the gap.

@@ -190,3 +190,13 @@ fn clock_advances_without_steps() {
     let adjustment = pacer.poll_adjustment(HostTime(4_000_000), VirtTime(0), true);
     assert!(matches!(adjustment, Some(Input::Clock { time: VirtTime(4_000_000), .. })), "{adjustment:?}");
 }
+
+#[test]
+fn later_target_is_adopted_at_once_and_earlier_one_at_half_speed() {
+    let mut pacer = Pacer::new(Pacing::RealTime, HostTime(0), VirtTime(1000 * MS));
+    pacer.set_target(HostTime(0), VirtTime(21_000 * MS));
+    let adjustment = pacer.poll_adjustment(HostTime(0), VirtTime(1000 * MS), true);
+    assert!(matches!(adjustment, Some(Input::Clock { time, .. }) if time.0 == 21_000 * MS));
+    pacer.set_target(HostTime(100 * MS), VirtTime(0));
+    assert_eq!(pacer.target_time(HostTime(100 * MS)), VirtTime(21_050 * MS));
+}

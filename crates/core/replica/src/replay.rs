@@ -113,7 +113,7 @@ impl<M: Replayable> Replay<M> {
                 self.digests_matched += 1;
             }
             RecordBody::Control(Control::Stop) => return Ok(ReplayProgress::Ended),
-            RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(_) => {}
+            RecordBody::OutputBarrier | RecordBody::OutputHash(_) | RecordBody::Progress | RecordBody::Control(_) => {}
         }
         Ok(ReplayProgress::Applied)
     }

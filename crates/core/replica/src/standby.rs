@@ -373,6 +373,9 @@ impl<M: Replayable> Standby<M> {
                 self.unconfirmed.push(record.icount, Output::PowerOff { status: 0 });
             }
             RecordBody::Control(Control::ChecksumDisk(range)) => io.checksum_disk(range),
+            RecordBody::OutputHash(hash) => {
+                self.machine.verify_output_hash(*hash).map_err(|difference| self.divergence_outcome(difference))?;
+            }
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes.
             RecordBody::Progress

@@ -25,3 +25,12 @@ pub struct PageHash {
     /// Hash of the page content; 0 for an all-zero page.
     pub hash: u64,
 }
+
+/// A running hash of everything that a machine has output since it booted.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+pub struct OutputHash {
+    /// The number of outputs.
+    pub count: u64,
+    /// The hash of their contents and order.
+    pub hash: u64,
+}

@@ -16,7 +16,7 @@ mod record;
 mod units;
 
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
-pub use digest::{Digest, PageHash};
+pub use digest::{Digest, OutputHash, PageHash};
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
 pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};

@@ -4,7 +4,7 @@
 //! machine had executed.
 
 use crate::checkpoint::CheckpointConfig;
-use crate::digest::Digest;
+use crate::digest::{Digest, OutputHash};
 use crate::io::{DiskStatus, Input, RequestId, SlotId};
 use crate::units::{Icount, Lsn};
 use core::num::NonZeroU32;
@@ -42,6 +42,8 @@ pub enum RecordBody {
     Control(Control),
     /// The state digest at this icount.
     Digest(Digest),
+    /// The hash of the outputs so far. It precedes the barrier that releases them.
+    OutputHash(OutputHash),
 }
 
 /// An operation that both replicas perform at the same icount.

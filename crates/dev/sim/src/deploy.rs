@@ -62,6 +62,7 @@ impl ProcessConfig {
         };
         let mode = if plan.shared_disk { DiskMode::Shared } else { DiskMode::Replicated };
         let settings = ReplicaConfig {
+            follow_wall_clock: false,
             protocol,
             pacing: Pacing::RealTime,
             disk_modes: vec![(DISK_SLOT, mode)],

@@ -393,6 +393,10 @@ impl HostIo for SystemIo {
         clock::now()
     }
 
+    fn wall_clock_ns(&mut self) -> Option<u64> {
+        u64::try_from(std::time::SystemTime::UNIX_EPOCH.elapsed().ok()?.as_nanos()).ok()
+    }
+
     fn poll_event(&mut self) -> Option<Event> {
         self.net_event.take().or_else(|| self.pending_event.take()).or_else(|| self.events.try_next())
     }

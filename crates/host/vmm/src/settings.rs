@@ -34,6 +34,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
             Clock::Real => Pacing::RealTime,
             Clock::Virtual => Pacing::Virtual,
         },
+        follow_wall_clock: spec.boot_time.is_none(),
         disk_modes: (0..=SlotId::MAX).zip(modes).collect(),
         digest_interval_ns: protection.digest_interval.nanos(),
         digest_interval_steps: 0,

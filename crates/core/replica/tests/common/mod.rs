@@ -283,6 +283,7 @@ pub(crate) fn max_hash_batch(replicator: &mut Replicator<FakeMachine>) -> usize 
 
 pub(crate) fn test_config() -> ReplicaConfig {
     ReplicaConfig {
+        follow_wall_clock: false,
         protocol: pollux_protocol::ProtocolConfig::default(),
         pacing: Pacing::RealTime,
         disk_modes: Vec::new(),
