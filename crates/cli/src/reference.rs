@@ -167,3 +167,32 @@ fn metrics_page_is_up_to_date() {
     }
     check_page("metrics.md", "Metrics", &page);
 }
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn syscalls_page_is_current() {
+    use pollux_libos::{SYSCALLS, Support};
+    let (mut full, mut partial, mut refused) = (Vec::new(), String::new(), String::new());
+    let mut syscalls = SYSCALLS.to_vec();
+    syscalls.sort_by_key(|syscall| syscall.name());
+    for syscall in syscalls {
+        let name = format!("`{}`", syscall.name());
+        match syscall.support {
+            Support::Full => full.push(name),
+            Support::Partial(note) => partial += &format!("| {name} | {note} |\n"),
+            Support::Refused(errno, reason) => {
+                refused += &format!("| {name} | {} | {reason} |\n", std::io::Error::from_raw_os_error(errno.0.into()));
+            }
+        }
+    }
+    let full: Vec<_> = full.chunks(5).map(|names| names.join(", ")).collect();
+    let body = format!(
+        "This page lists every x86-64 syscall, as a native workload sees it. See also\n\
+         [Linux compatibility](compatibility.md).\n\n\
+         ## Partly supported\n\n| Syscall | Difference from Linux |\n|---|---|\n{partial}\n\
+         ## Refused\n\n| Syscall | Error | Reason |\n|---|---|---|\n{refused}\n\
+         ## Fully supported\n\n{}.\n",
+        full.join(",\n")
+    );
+    check_page("syscalls.md", "Syscalls", &body);
+}

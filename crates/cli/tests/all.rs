@@ -3,6 +3,8 @@
 
 mod common;
 
+#[cfg(target_arch = "x86_64")]
+mod abi;
 mod bad_input;
 mod cluster;
 mod debian;

@@ -346,3 +346,83 @@ fn server_beside_a_busy_loop_survives_two_failovers() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30);
 }
+
+fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {
+    let (source, program) = (dir.join(format!("{name}.c")), dir.join(name));
+    std::fs::write(&source, text).expect("write the program");
+    let status = Command::new("cc").arg("-o").arg(&program).arg(source).status().expect("run cc");
+    assert!(status.success(), "cannot compile {name}");
+    program
+}
+
+/// Prints a random number of the host's CPU. The instruction is written after its page has run, so it does not trap.
+const UNTRAPPED_RDRAND: &str = r#"
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+int main(void) {
+    char *code = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    code[0] = 0xc3;
+    ((void (*)(void))code)();
+    static volatile int scrambled[] = {~0x48, ~0x0f, ~0xc7, ~0xf0, ~0xc3};
+    for (int i = 0; i < 5; i++) code[i] = ~scrambled[i];
+    long value = ((long (*)(void))code)();
+    return write(1, &value, sizeof value) < 0 || pause();
+}"#;
+
+#[test]
+fn backup_with_different_output_leaves() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let flags = strings(&["--", &compile_with_libc(dir, "random", UNTRAPPED_RDRAND).display().to_string()]);
+    let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+    let _primary = HostConfig::default().start_primary(dir, &listen, &flags);
+    assert_eq!(backup.wait(TIMEOUT).expect("the backup exits").code(), Some(71), "{}", backup.log());
+    assert!(backup.log().contains("output 1 (console output of 8 bytes, after thread 1 `random`"), "{}", backup.log());
+    wait_for_role(dir, "vm", Role::Unprotected);
+}
+
+/// Answers each byte on port 7000 with the wall clock, as a `struct timespec`. It has no timers.
+const CLOCK_SERVER: &str = r#"
+#include <netinet/in.h>
+#include <time.h>
+#include <unistd.h>
+int main(void) {
+    int listener = socket(AF_INET, SOCK_STREAM, 0);
+    if (bind(listener, (void *)&(struct sockaddr_in){AF_INET, htons(7000)}, 16) || listen(listener, 8)) return 1;
+    for (struct timespec now;;)
+        for (int fd = accept(listener, 0, 0); read(fd, &now, 1) == 1;)
+            if (clock_gettime(CLOCK_REALTIME, &now) || write(fd, &now, sizeof now) < 0) break;
+}"#;
+
+#[test]
+fn wall_clock_follows_the_host_across_a_failover() {
+    use std::io::{Read, Write};
+    const TOLERANCE: Duration = Duration::from_millis(50);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let switch = Switch::start(dir, &["7000"]);
+    let flags =
+        strings(&["--net", &switch.net, "--", &compile_with_libc(dir, "clock", CLOCK_SERVER).display().to_string()]);
+    let (_backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+    let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
+    wait_paired(dir);
+    let check_clock = |mut stream: &std::net::TcpStream| -> std::io::Result<()> {
+        let host_clock = || std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970");
+        let (before, mut reply) = (host_clock(), [0; 16]);
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"?").and_then(|()| stream.read_exact(&mut reply))?;
+        let fields = u128::from_le_bytes(reply);
+        let (guest, after) = (Duration::new(fields as u64, (fields >> 64) as u32), host_clock());
+        assert!((before - TOLERANCE..after + TOLERANCE).contains(&guest), "{guest:?} is not in {before:?}..{after:?}");
+        Ok(())
+    };
+    let connect =
+        || std::net::TcpStream::connect(switch.published[0]).ok().filter(|stream| check_clock(stream).is_ok());
+    let stream = eventually("the program responds", connect);
+    // An idle guest logs no time, so the backup must get it from its own host.
+    std::thread::sleep(Duration::from_secs(1));
+    primary.kill();
+    wait_for_role(dir, "backup", Role::Unprotected);
+    check_clock(&stream).expect("the connection survives");
+}

@@ -61,9 +61,9 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(vocabulary::check(&tree)?);
     problems.extend(paths::check(&tree));
     let pages = || tree.texts().filter(|(path, _)| path.ends_with(".md"));
-    // The long names on the limits page are constants and fields, not tests.
-    let non_limits_pages = || pages().filter(|(path, _)| *path != limits::PAGE);
-    problems.extend(test_references::check(&sources, non_limits_pages()));
+    // The long names on these pages are constants, fields and syscalls, not tests.
+    let prose_pages = || pages().filter(|(path, _)| ![limits::PAGE, "docs/reference/syscalls.md"].contains(path));
+    problems.extend(test_references::check(&sources, prose_pages()));
     problems.extend(lines::check(pages()));
     problems.extend(duplicates::check(pages()));
     problems.extend(tables::check(&tree, &sources));

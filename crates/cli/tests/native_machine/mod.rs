@@ -72,7 +72,7 @@ fn out_of_memory_ends_the_workload_with_a_message() {
     let guest = Guest::new();
     for scenario in ["memory_bomb", "fork_bomb"] {
         let [output, _] = guest.record_and_replay(scenario, 137, &[]);
-        assert!(output.contains("uses more than 64 MiB"), "{scenario}: {output}");
+        assert!(output.contains("out of memory: killing"), "{scenario}: {output}");
     }
 }
 

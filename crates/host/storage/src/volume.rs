@@ -232,7 +232,7 @@ impl<'a> Importer<'a> {
 }
 
 fn to_file_metadata(metadata: &Metadata, target: PathBuf) -> FileMetadata {
-    let ns = |seconds: i64, ns: i64| (seconds.max(0) as u64).saturating_mul(1_000_000_000) + ns.max(0) as u64;
+    let ns = |seconds: i64, ns: i64| seconds.saturating_mul(1_000_000_000).saturating_add(ns).cast_unsigned();
     let times = [
         ns(metadata.atime(), metadata.atime_nsec()),
         ns(metadata.mtime(), metadata.mtime_nsec()),
@@ -282,7 +282,10 @@ fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u6
         return Ok(skipped);
     }
     let _ = chown(to, Some(node.meta.uid), Some(node.meta.gid));
-    let time = |ns| SystemTime::UNIX_EPOCH + Duration::from_nanos(ns);
+    let time = |ns: u64| match ns.cast_signed() {
+        ns @ ..0 => SystemTime::UNIX_EPOCH - Duration::from_nanos(ns.unsigned_abs()),
+        _ => SystemTime::UNIX_EPOCH + Duration::from_nanos(ns),
+    };
     let times = FileTimes::new().set_accessed(time(node.meta.times[0])).set_modified(time(node.meta.times[1]));
     let result = File::open(to).and_then(|file| file.set_times(times));
     result

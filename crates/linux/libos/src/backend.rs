@@ -42,7 +42,7 @@ pub enum MapChange {
         protection: Protection,
     },
     /// Maps part of a shared object, replacing any existing mapping.
-    Shared {
+    Object {
         /// Start address.
         start: u64,
         /// Length in bytes.
@@ -53,6 +53,8 @@ pub enum MapChange {
         object: SharedMemoryId,
         /// Byte offset in the object.
         offset: u64,
+        /// A write makes a private copy of its page, and does not change the object.
+        is_private: bool,
     },
     /// Changes permissions and keeps the contents. The range may contain holes.
     Protect {
@@ -157,8 +159,7 @@ pub trait Backend {
     /// Applies a change to a memory map.
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory>;
 
-    /// Creates an address space, either empty or as a copy of `parent` in which shared objects stay shared. A
-    /// backend with a single address space returns [`OutOfMemory`], and `fork` then fails with `ENOSYS`.
+    /// Creates an address space, either empty or as a copy of `parent` in which shared objects stay shared.
     fn create_space(&mut self, space: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory>;
 
     /// Destroys an address space and its mappings.
@@ -172,6 +173,9 @@ pub trait Backend {
 
     /// Writes to a shared object.
     fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
+
+    /// Zeroes whole pages of a shared object, and frees their memory.
+    fn clear_object(&mut self, object: SharedMemoryId, range: core::ops::Range<u64>) -> Result<(), OutOfMemory>;
 
     /// Destroys an object that is no longer mapped.
     fn drop_object(&mut self, object: SharedMemoryId);

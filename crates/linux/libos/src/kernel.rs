@@ -4,85 +4,44 @@
 //! task wakes, the syscall runs again from the start and either completes or blocks again. Each syscall is
 //! therefore one function, with no suspended stack.
 
-use crate::address_space::{AddressSpace, Backing, SharedObject};
-use crate::arch::Regs;
+use crate::abi::Regs;
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
-use crate::context::{Restart, SyscallContext, SyscallExit};
-use crate::epoll::Epolls;
-use crate::exec_agent::{AGENT_CONSOLE, ExecAgent};
-use crate::file::OpenFiles;
-use crate::inotify::Inotify;
-use crate::locks::Lock;
-use crate::pipe::Pipe;
-use crate::process::Process;
+use crate::config::LibosConfig;
+use crate::exec_agent::AGENT_CONSOLE;
+use crate::exec_sessions::ExecAgent;
+use crate::fs::epoll::Epolls;
+use crate::fs::file::OpenFiles;
+use crate::fs::inotify::Inotify;
+use crate::fs::locks::Locks;
+use crate::fs::pipe::Pipe;
+use crate::fs::proc::random_uuid;
+use crate::fs::vfs::Vfs;
+use crate::fs::volume::Disks;
+use crate::ipc::eventfd::EventFd;
+use crate::ipc::mqueue::PosixQueues;
+use crate::ipc::msg::MessageQueues;
+use crate::ipc::sem::Semaphores;
+use crate::ipc::shm::Segments;
+use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
+use crate::mm::usage::MemoryState;
+use crate::net::socket::Sockets;
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
-use crate::sem::Semaphores;
-use crate::shm::Segments;
-use crate::signal::{self, SigInfo};
-use crate::socket::Sockets;
+use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::table::Table;
-use crate::task::{Task, TaskState};
-use crate::terminal::Terminal;
-use crate::timer::TimerTables;
-use crate::vfs::Vfs;
-use crate::volume::Disks;
+use crate::task::process::Process;
+use crate::task::signal;
+use crate::task::signal::SigInfo;
+use crate::task::thread::{Task, TaskState};
+use crate::time::clock::{LoadAverage, Usage};
+use crate::time::timer::Timers;
+use crate::tty::terminal::Terminal;
 use crate::wait_queue::{Alarm, AlarmQueue, WaitKey, WaitQueues};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_types::{ConsoleId, Input, Output, SlotId, VirtTime};
-
-/// The read-only bytes of a root file system archive.
-pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;
-
-/// A persistent volume and its mount point.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct VolumeConfig {
-    /// Device slot of the disk.
-    pub slot: SlotId,
-    /// Size of the disk.
-    pub bytes: u64,
-    /// Absolute path of the mount point.
-    pub mount_path: Vec<u8>,
-}
-
-/// The machine config. Equal configs produce identical initial states.
-#[derive(Clone)]
-pub struct LibosConfig {
-    /// The root file system as a read-only `tar` archive. Changes are kept in memory.
-    pub root: RootImage,
-    /// The program and its arguments. The program is searched in `PATH`.
-    pub args: Vec<Vec<u8>>,
-    /// Environment entries as `NAME=value`.
-    pub env: Vec<Vec<u8>>,
-    /// Initial working directory.
-    pub working_dir: Vec<u8>,
-    /// `USER[:GROUP]`, by name or number. Empty means root.
-    pub user: Vec<u8>,
-    /// Wall-clock time at boot, in nanoseconds since the Unix epoch.
-    pub epoch_ns: u64,
-    /// Seed for all randomness.
-    pub seed: [u8; 32],
-    /// `uname -n`.
-    pub hostname: Vec<u8>,
-    /// Memory size in bytes as reported to the guest. It also bounds in-memory files.
-    pub max_memory: u64,
-    /// The network interface, if any.
-    pub net: Option<crate::net::NicConfig>,
-    /// Whether the console is a terminal rather than a pipe.
-    pub is_terminal: bool,
-    /// Persistent volumes. Their mount points must not nest.
-    pub volumes: Vec<VolumeConfig>,
-}
-
-impl core::fmt::Debug for LibosConfig {
-    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        let args: Vec<_> = self.args.iter().map(|arg| String::from_utf8_lossy(arg)).collect();
-        f.debug_struct("LibosConfig").field("args", &args).finish_non_exhaustive()
-    }
-}
+use linux_raw_sys::general::RLIMIT_STACK;
+use pollux_types::{ConsoleId, Input, Output, VirtTime};
 
 /// What the backend must do next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -121,16 +80,29 @@ pub struct Libos {
     pub(crate) vfs: Vfs,
     pub(crate) disks: Disks,
     pub(crate) files: OpenFiles,
-    pub(crate) locks: Vec<Lock>,
+    pub(crate) locks: Locks,
+    pub(crate) aio: crate::fs::aio::AioContexts,
     pub(crate) pipes: Table<Pipe>,
     pub(crate) sockets: Sockets,
     pub(crate) epolls: Epolls,
     pub(crate) inotify: Inotify,
-    pub(crate) timer_tables: TimerTables,
+    pub(crate) timers: Timers,
+    pub(crate) eventfds: Table<EventFd>,
+    pub(crate) memory: MemoryState,
+    /// What all threads have used, excluding the CPU time since `quantum_start`.
+    pub(crate) usage: Usage,
+    pub(crate) load: LoadAverage,
+    pub(crate) hostname: Vec<u8>,
+    pub(crate) domain_name: Vec<u8>,
+    pub(crate) boot_id: String,
+    /// `next_pid` has wrapped around, so it may be in use.
+    pub(crate) has_wrapped_pids: bool,
     pub(crate) terminals: Table<Terminal>,
     pub(crate) semaphores: Semaphores,
     pub(crate) exec_agent: ExecAgent,
     pub(crate) shm_segments: Segments,
+    pub(crate) message_queues: MessageQueues,
+    pub(crate) posix_queues: PosixQueues,
     pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) report: UnsupportedReport,
@@ -147,8 +119,8 @@ const MAX_TRACE_LINES: usize = 1 << 16;
 
 impl Libos {
     /// Builds the file system. No program is loaded until [`Libos::start`].
-    pub fn new(config: LibosConfig) -> Result<Self, crate::vfs::RootImageError> {
-        let vfs = Vfs::new(&config)?;
+    pub fn new(config: LibosConfig) -> Result<Self, crate::fs::image::RootImageError> {
+        let (vfs, mut random) = (Vfs::new(&config)?, ChaChaRng::new(&config.seed));
         Ok(Self {
             now: VirtTime(0),
             tasks: BTreeMap::new(),
@@ -166,17 +138,28 @@ impl Libos {
             disks: Disks::new(&config.volumes, vfs.max_pages),
             vfs,
             files: OpenFiles::default(),
-            locks: Vec::new(),
+            locks: Locks::default(),
+            aio: Default::default(),
             pipes: Table::default(),
             sockets: Sockets::new(config.net.as_ref(), &config.seed),
             epolls: Epolls::default(),
             inotify: Inotify::default(),
-            timer_tables: TimerTables::default(),
-            terminals: crate::console::initial_terminals(config.is_terminal),
+            timers: Timers::default(),
+            eventfds: Table::default(),
+            memory: MemoryState::default(),
+            usage: Usage::default(),
+            load: LoadAverage::default(),
+            hostname: config.hostname.clone(),
+            domain_name: b"(none)".to_vec(),
+            boot_id: random_uuid(&mut random),
+            has_wrapped_pids: false,
+            terminals: crate::tty::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),
             exec_agent: ExecAgent::default(),
             shm_segments: Segments::default(),
-            random: ChaChaRng::new(&config.seed),
+            random,
+            message_queues: MessageQueues::default(),
+            posix_queues: PosixQueues::default(),
             outputs: VecDeque::new(),
             report: UnsupportedReport::default(),
             trace: None,
@@ -208,12 +191,18 @@ impl Libos {
     /// Delivers a fault of the running task as a signal.
     pub fn fault(&mut self, mut fault: Fault, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
         self.advance_time(backend);
+        let process = self.current.and_then(|id| self.processes.get(&self.process_of(id.0)));
+        if let (FaultKind::Page(_), Some(process)) = (fault.kind, process)
+            && self.grow_down(process.space, fault.addr, process.limits.soft(RLIMIT_STACK), backend)
+        {
+            return self.schedule(regs, backend);
+        }
         let mapped = self.mapped_at(fault.addr).filter(|_| matches!(fault.kind, FaultKind::Page(_)));
         if mapped == Some(Backing::BeyondEof) {
             fault.kind = FaultKind::BeyondEof;
         }
         if let Some(id) = self.current {
-            signal::force_signal(self, id, SigInfo::fault(fault, mapped.is_some()));
+            signal::force_signal(self, id, SigInfo::from_fault(fault, mapped.is_some()));
         }
         self.schedule(regs, backend)
     }
@@ -232,9 +221,8 @@ impl Libos {
         if self.exit_status.is_none() && !self.disks.is_loading() {
             self.spawn_pending_execs(backend);
         }
-        if let Some(id) = self.current.filter(|_| !self.run_queue.is_empty()) {
-            self.deschedule(regs);
-            self.run_queue.push_back(id);
+        if !self.run_queue.is_empty() {
+            self.deschedule(regs, TaskState::Ready);
         }
         self.schedule(regs, backend)
     }
@@ -363,6 +351,7 @@ impl Libos {
     /// Updates the time, fires due alarms and runs pending disk work.
     fn advance_time(&mut self, backend: &mut dyn Backend) {
         self.now = self.now.max(backend.now());
+        self.load.update(self.now, self.run_queue.len() + usize::from(self.current.is_some()));
         while let Some(alarm) = self.alarms.take_due(self.now) {
             self.fire_alarm(alarm);
         }
@@ -383,10 +372,7 @@ impl Libos {
                 }
                 self.wake_task(id);
             }
-            Alarm::RealTimer(process) => self.fire_real_timer(process),
-            Alarm::Cpu(process, which) => self.handle_cpu_timer_alarm(process, which),
-            Alarm::Posix(process, number) => self.fire_posix_timer(process, number),
-            Alarm::TimerFd(timer) => self.fire_timerfd(timer),
+            Alarm::Timer(id) => self.handle_timer_alarm(id),
             Alarm::Net => self.poll_net(None),
             Alarm::Tcp(id) => self.poll_connection(id, None),
             Alarm::Writeback => self.fire_writeback_timer(),
@@ -400,12 +386,15 @@ impl Libos {
             return;
         }
         task.state = TaskState::Ready;
-        let (wait_entries, alarm) = (core::mem::take(&mut task.wait_entries), task.alarm.take());
-        wait_entries.into_iter().for_each(|wait_entry| self.wait_queues.remove(wait_entry));
-        if let Some(alarm) = alarm {
-            self.alarms.cancel(alarm);
-        }
+        self.leave_wait_queues(id);
         self.run_queue.push_back(id);
+    }
+
+    /// Removes a task from all wait queues, and cancels its timeout.
+    pub(crate) fn leave_wait_queues(&mut self, id: TaskId) {
+        let Some(task) = self.tasks.get_mut(&id) else { return };
+        task.wait_entries.drain(..).for_each(|entry| self.wait_queues.remove(entry));
+        task.alarm.take().into_iter().for_each(|alarm| self.alarms.cancel(alarm));
     }
 
     /// Wakes up to `count` waiters of `key` that match `bits`. Returns how many were woken.
@@ -425,13 +414,17 @@ impl Libos {
         self.wake(key, u32::MAX, usize::MAX);
     }
 
-    /// Saves the running task's registers and leaves no task running.
-    pub(crate) fn deschedule(&mut self, regs: &Regs) {
-        let cpu_time_ns = self.now.0.saturating_sub(self.quantum_start.0);
+    /// Saves the running task's registers, gives it `state`, and leaves no task running.
+    pub(crate) fn deschedule(&mut self, regs: &Regs, state: TaskState) {
+        let is_ready = state == TaskState::Ready;
+        self.charge(Usage {
+            voluntary_switches: (!is_ready).into(),
+            involuntary_switches: is_ready.into(),
+            ..Usage::default()
+        });
         if let Some(task) = self.current.take().and_then(|id| self.tasks.get_mut(&id)) {
-            task.cpu_time_ns += cpu_time_ns;
-            task.regs = *regs;
-            task.state = TaskState::Ready;
+            (task.regs, task.state) = (*regs, state);
+            self.run_queue.extend(is_ready.then_some(task.id));
         }
     }
 
@@ -445,26 +438,18 @@ impl Libos {
         backend: &mut dyn Backend,
     ) {
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return };
-        let id = ctx.tid;
         match result {
             Ok(value) => regs.set_result(value),
             Err(SyscallExit::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
             Err(SyscallExit::NoReturn) => {}
             Err(SyscallExit::Yield) => {
                 regs.set_result(0);
-                self.deschedule(regs);
-                self.run_queue.push_back(id);
+                self.deschedule(regs, TaskState::Ready);
             }
-            Err(SyscallExit::Block(kind))
-                if ctx.has_signal() && (kind != Restart::Uninterruptible || ctx.os.is_killed(ctx.pid)) =>
-            {
-                ctx.interrupt(kind);
-            }
-            Err(SyscallExit::Block(_)) => {
-                ctx.task().blocked_syscall = Some((number, args));
-                self.deschedule(regs);
-                if let Some(task) = self.tasks.get_mut(&id) {
-                    task.state = TaskState::Blocked;
+            Err(SyscallExit::Block(restart)) => {
+                if !ctx.interrupt_wait(restart) {
+                    ctx.task().blocked_syscall = Some((number, args));
+                    self.deschedule(regs, TaskState::Blocked);
                 }
             }
         }
@@ -495,7 +480,7 @@ impl Libos {
                 }
                 continue;
             }
-            if self.disks.is_loading() {
+            if self.disks.is_loading() || self.memory_request().is_some() {
                 return NextAction::Blocked;
             }
             let Some(id) = self.run_queue.pop_front() else { return NextAction::Blocked };
@@ -503,7 +488,7 @@ impl Libos {
                 continue;
             };
             // The task was woken while its process is stopped.
-            if self.processes.get(&task.process).is_some_and(|process| process.stopped.is_some()) {
+            if self.processes.get(&task.process).is_some_and(|process| process.is_stopped) {
                 task.state = TaskState::Stopped;
                 continue;
             }
@@ -511,8 +496,9 @@ impl Libos {
             *regs = task.regs;
             let call = task.blocked_syscall.take();
             let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
-            self.current = Some(id);
-            self.quantum_start = self.now;
+            let pid = task.process;
+            (self.current, self.quantum_start) = (Some(id), self.now);
+            self.resume_cpu_timers(pid);
             backend.switch(id, space);
             let Some((number, args)) = call else { continue };
             let result = match SyscallContext::new(self, regs, backend) {

@@ -16,7 +16,8 @@
 //!    - the end of the time slice (quantum), or the time returned by [`Libos::wake_time`]: [`Libos::tick`];
 //! 3. acts on the returned [`NextAction`];
 //! 4. between these events, applies inputs ([`Libos::apply`]) and drains outputs ([`Libos::take_output`]). An input
-//!    never changes the running task's registers. Tasks that an input wakes run at the next syscall or tick.
+//!    never changes the running task's registers. Tasks that an input wakes run at the next syscall or tick;
+//! 5. answers [`Libos::memory_request`] with a measurement that is the same on all replicas.
 //!
 //! Only this crate schedules tasks. It calls [`Backend::switch`] before it returns `Switch`, so that the backend can
 //! swap the floating-point and vector registers.
@@ -38,77 +39,71 @@
 //!
 //! # Modules
 //!
-//! `arch` defines the x86-64 ABI, `kernel` the entry points, `context` the state of one syscall, and `dispatch` the
-//! syscall table. `exec_agent` starts programs on behalf of the host, and `volume` persists directories. Each other
-//! module implements one subsystem.
+//! `kernel` holds the entry points and the scheduler. `syscall` is the only module that touches registers and guest
+//! memory; its table ([`SYSCALLS`]) lists every syscall with its level of support. `abi` defines the x86-64 structures.
+//! The subsystems are `task`, `mm`, `fs`, `net`, `ipc`, `tty` and `time`. `exec_agent` starts programs on behalf of the
+//! host.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-mod address_space;
-mod ancillary;
-pub mod arch;
-mod backend;
-mod console;
-mod context;
-mod cpu_timer;
-mod dispatch;
-mod epoll;
-mod errno;
-mod exec;
+mod config;
 pub mod exec_agent;
-mod exit;
-mod fast_path;
-mod file;
-mod futex;
-mod inotify;
-mod io;
-mod ipc;
-mod kernel;
-mod locks;
-mod messages;
-mod net;
-mod netlink;
-mod pidfd;
-mod pipe;
-mod process;
-mod pty;
-mod random;
-mod ranges;
+#[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
-mod sched;
-mod sem;
-mod shm;
-mod signal;
-mod signal_calls;
-mod socket;
-mod socket_calls;
-mod socket_options;
-mod socket_shutdown;
-mod splice;
-mod system;
+
+pub use config::{LibosConfig, NicConfig, RootImage, VolumeConfig};
+pub use report::{UnsupportedFeature, UnsupportedReport};
+
+// `linux-raw-sys` describes only the host's ABI. Other hosts cannot run guests, and get just the items above.
+#[cfg(target_arch = "x86_64")]
+mod abi;
+#[cfg(target_arch = "x86_64")]
+mod backend;
+#[cfg(target_arch = "x86_64")]
+mod exec_sessions;
+#[cfg(target_arch = "x86_64")]
+mod fs;
+#[cfg(target_arch = "x86_64")]
+mod ipc;
+#[cfg(target_arch = "x86_64")]
+mod kernel;
+#[cfg(target_arch = "x86_64")]
+mod mm;
+#[cfg(target_arch = "x86_64")]
+mod net;
+#[cfg(target_arch = "x86_64")]
+mod random;
+#[cfg(target_arch = "x86_64")]
+mod syscall;
+#[cfg(target_arch = "x86_64")]
 mod table;
+#[cfg(target_arch = "x86_64")]
 mod task;
-mod tcp;
-mod terminal;
-mod terminal_calls;
-mod timer;
-mod user;
-mod vfs;
-mod volume;
+#[cfg(target_arch = "x86_64")]
+mod time;
+#[cfg(target_arch = "x86_64")]
+mod tty;
+#[cfg(target_arch = "x86_64")]
 mod wait_queue;
 
-pub use arch::{Regs, Sys};
+#[cfg(target_arch = "x86_64")]
+pub use abi::{Errno, Regs};
+#[cfg(target_arch = "x86_64")]
 pub use backend::{
     Access, AddressSpaceId, Backend, Fault, FaultKind, MapChange, OutOfMemory, Protection, SharedMemoryId, TaskId,
 };
-pub use errno::Errno;
-pub use exec::StartError;
-pub use fast_path::FastPathState;
-pub use kernel::{Libos, LibosConfig, NextAction, RootImage, VolumeConfig};
-pub use net::NicConfig;
-pub use ranges::{RangeMap, Split};
-pub use report::{UnsupportedFeature, UnsupportedReport};
-pub use vfs::RootImageError;
+#[cfg(target_arch = "x86_64")]
+pub use fs::image::RootImageError;
+#[cfg(target_arch = "x86_64")]
+pub use kernel::{Libos, NextAction};
+#[cfg(target_arch = "x86_64")]
+pub use mm::ranges::{RangeMap, Split};
+#[cfg(target_arch = "x86_64")]
+pub use mm::usage::{MemoryRequest, OomVictim};
+#[cfg(target_arch = "x86_64")]
+pub use syscall::{FastPathState, SYSCALLS, Support, SyscallInfo};
+#[cfg(target_arch = "x86_64")]
+pub use task::start::StartError;

@@ -3,6 +3,7 @@
 //! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were set.
 
 use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
+use crate::time::timer::TimerId;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;
@@ -16,21 +17,28 @@ pub(crate) enum WaitKey {
     Child(u32),
     /// This child called `execve` or exited, which releases its `vfork` parent.
     VforkDone(u32),
-    /// A signal arrived for this task.
-    Signal(TaskId),
+    /// A signal arrived for this process or one of its threads.
+    Signal(u32),
     Pipe(u32),
     Event(u32),
-    Timer(u32),
+    Timer(TimerId),
     Epoll(u32),
     Socket(u32),
     Inotify(u32),
     Terminal(u32),
     Exited(u32),
     /// A System V semaphore set changed.
-    Semaphores(u32),
+    Semaphores(i32),
+    /// A System V message queue changed.
+    Messages(i32),
+    /// A POSIX message queue changed. Its receivers wait apart, because they take precedence over notification.
+    Queue(u32),
+    QueueReceiver(u32),
     /// DHCP assigned an address.
     Network,
     Lock,
+    /// An event arrived in an AIO context.
+    Aio,
     /// A commit finished on this volume.
     Disk(usize),
 }
@@ -60,6 +68,10 @@ impl WaitQueues {
 
     pub(crate) fn remove(&mut self, entry: WaitEntry) {
         self.queue.remove(&entry);
+    }
+
+    pub(crate) fn has_waiter(&self, key: WaitKey) -> bool {
+        self.queue.range((key, 0)..=(key, u64::MAX)).next().is_some()
     }
 
     /// Dequeues up to `count` waiters of `key` that match `bits`.
@@ -95,13 +107,7 @@ impl WaitQueues {
 pub(crate) enum Alarm {
     /// A blocked syscall times out.
     Task(TaskId),
-    /// `ITIMER_REAL` of a process.
-    RealTimer(u32),
-    /// `ITIMER_VIRTUAL` or `ITIMER_PROF` of a process.
-    Cpu(u32, usize),
-    /// A POSIX timer, by PID and timer ID.
-    Posix(u32, u32),
-    TimerFd(u32),
+    Timer(TimerId),
     /// Poll the network stack.
     Net,
     /// Poll a TCP connection.
@@ -151,7 +157,7 @@ mod tests {
     #[test]
     fn alarm_at_max_time_never_fires() {
         let mut alarms = AlarmQueue::default();
-        alarms.set(VirtTime(u64::MAX), Alarm::RealTimer(1));
+        alarms.set(VirtTime(u64::MAX), Alarm::Writeback);
         assert_eq!(alarms.take_due(VirtTime(u64::MAX)), None);
     }
 }

@@ -5,6 +5,7 @@
 #[allow(dead_code)]
 mod drive;
 
+use linux_raw_sys::net::{SO_BROADCAST, SOL_SOCKET};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NicConfig, Regs};
 use pollux_types::{Input, Output, VirtTime};
 
@@ -170,6 +171,8 @@ fn udp_loopback_sockets_are_unreachable_from_the_nic() {
     assert_eq!(private.map(|fd| server.receive(fd)), [EAGAIN; 3]);
 
     let public = server.bind_socket(DGRAM, &v4([10, 0, 0, 1]));
+    let on = client.copy_to_guest(&1i32.to_le_bytes());
+    assert_eq!(client.syscall(SETSOCKOPT, &[sender, SOL_SOCKET.into(), SO_BROADCAST.into(), on, 4]), 0);
     for to in [[10, 0, 0, 1], [10, 0, 0, 255]] {
         assert_eq!(client.send_datagram(sender, to), 5);
     }

@@ -5,13 +5,16 @@
 //! snapshots. For a longer run, use `POLLUX_VOLUME_SEEDS=1000 cargo test -p pollux-libos --test volume`. A failure
 //! prints its seed.
 
+#[path = "volume/disk.rs"]
+mod disk;
 #[path = "hostile/drive.rs"]
 #[allow(dead_code)]
 mod drive;
 
+use disk::{Disk, Rng};
 use drive::FakeBackend;
 use pollux_libos::{AddressSpaceId, Backend, Libos, NextAction, Regs, VolumeConfig};
-use pollux_types::{DiskOp, DiskRequest, DiskStatus, Input, Output, VirtTime};
+use pollux_types::{Output, VirtTime};
 use std::collections::BTreeMap;
 
 const OPENAT: u64 = 257;
@@ -33,107 +36,20 @@ const RENAME: u64 = 316;
 const MMAP: u64 = 9;
 const MSYNC: u64 = 26;
 const EXIT: u64 = 231;
+const FALLOCATE: u64 = 285;
+const LSETXATTR: u64 = 189;
+const LGETXATTR: u64 = 192;
+const LREMOVEXATTR: u64 = 198;
 
 const AT_FDCWD: u64 = -100i64 as u64;
 const O_RDWR_CREAT: u64 = 0o102;
 const O_TRUNC: u64 = 0o1000;
 const O_SYNC: u64 = 0o4010000;
+const O_NOATIME: u64 = 0o1000000;
+const PUNCH_HOLE_KEEP_SIZE: u64 = 3;
 const NOFOLLOW: u64 = 0x100;
 const ENOSPC: i64 = -28;
 const EIO: i64 = -5;
-
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        let mixed = (self.0 ^ self.0 >> 31).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (mixed >> 33) % end.max(1)
-    }
-
-    fn percent_chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
-
-/// A disk with a volatile write cache.
-struct Disk {
-    durable: Vec<u8>,
-    cached: Vec<u8>,
-    unflushed_writes: Vec<(usize, Vec<u8>)>,
-    pending: Vec<DiskRequest>,
-    completed_requests: u64,
-    /// Number of requests after which the power fails.
-    power_fails_after: u64,
-    image_at_power_failure: Option<Vec<u8>>,
-    /// Percentage of requests that fail.
-    error_percent: u64,
-    rng: Rng,
-}
-
-impl Disk {
-    fn new(image: Vec<u8>, seed: u64) -> Self {
-        Self {
-            cached: image.clone(),
-            durable: image,
-            unflushed_writes: Vec::new(),
-            pending: Vec::new(),
-            completed_requests: 0,
-            power_fails_after: u64::MAX,
-            image_at_power_failure: None,
-            error_percent: 0,
-            rng: Rng(seed),
-        }
-    }
-
-    /// Returns the image after a power failure, which keeps a random subset of the unflushed sectors.
-    fn crash_image(&mut self) -> Vec<u8> {
-        let mut recovered = self.durable.clone();
-        let keep_percent = self.rng.below(101);
-        for (offset, data) in &self.unflushed_writes {
-            for (i, sector) in data.chunks(512).enumerate() {
-                if self.rng.percent_chance(keep_percent) {
-                    let at = offset + i * 512;
-                    recovered[at..at + sector.len()].copy_from_slice(sector);
-                }
-            }
-        }
-        recovered
-    }
-
-    fn write(&mut self, offset: u64, data: Vec<u8>) {
-        let at = offset as usize;
-        self.cached[at..at + data.len()].copy_from_slice(&data);
-        self.unflushed_writes.push((at, data));
-    }
-
-    /// Completes a randomly chosen pending request.
-    fn complete_request(&mut self) -> Option<Input> {
-        if self.pending.is_empty() {
-            return None;
-        }
-        let index = self.rng.below(self.pending.len() as u64) as usize;
-        let DiskRequest { slot, request, op } = self.pending.remove(index);
-        let has_failed = self.rng.percent_chance(self.error_percent);
-        let (mut data, is_applied) = (Vec::new(), has_failed && self.rng.percent_chance(50));
-        match op {
-            DiskOp::Read { offset, len } => data = self.cached[offset as usize..][..len as usize].to_vec(),
-            _ if has_failed && !is_applied => {}
-            DiskOp::Write { offset, data } => self.write(offset, data),
-            DiskOp::Zero { offset, len, .. } => self.write(offset, vec![0; len as usize]),
-            DiskOp::Flush => {
-                self.durable.clone_from(&self.cached);
-                self.unflushed_writes.clear();
-            }
-        }
-        self.completed_requests += 1;
-        if self.completed_requests == self.power_fails_after {
-            self.image_at_power_failure = Some(self.crash_image());
-        }
-        let status = if has_failed { DiskStatus::IoError } else { DiskStatus::Ok };
-        Some(Input::DiskDone { slot, request, status, data: if has_failed { Vec::new() } else { data } })
-    }
-}
 
 struct Machine {
     os: Libos,
@@ -222,7 +138,7 @@ impl Machine {
 
     /// Recursively records the attributes and content of a directory.
     fn read_directory(&mut self, directory: &str, snapshot: &mut TreeSnapshot) {
-        let fd = self.open(directory, 0o200000) as u64;
+        let fd = self.open(directory, O_NOATIME) as u64;
         let list = self.copy_to_guest(2, &[]);
         let len = self.syscall(GETDENTS, &[fd, list, 60000]);
         self.syscall(CLOSE, &[fd]);
@@ -243,10 +159,16 @@ impl Machine {
         }
     }
 
+    /// Returns a `struct stat`, followed by the value of the attribute `user.a`.
     fn stat(&mut self, path: &str) -> Vec<u8> {
         let (name, to) = (self.copy_path_to_guest(0, path), self.copy_to_guest(1, &[]));
         assert_eq!(self.syscall(FSTATAT, &[AT_FDCWD, name, to, NOFOLLOW]), 0, "{path}");
-        self.copy_from_guest(to, 144)
+        let attribute = self.copy_path_to_guest(3, "user.a");
+        let len = self.syscall(LGETXATTR, &[name, attribute, to + 144, 1000]);
+        let mut stat = self.copy_from_guest(to, 144 + len.max(0) as usize);
+        // `st_blocks` may shrink, because compaction turns pages of zeros into holes.
+        stat[64..72].fill(0);
+        stat
     }
 
     fn read_entry(&mut self, path: &str, snapshot: &mut TreeSnapshot) {
@@ -262,7 +184,7 @@ impl Machine {
                 content = self.copy_from_guest(to, len as usize);
             }
             _ => {
-                let fd = self.open(path, 0) as u64;
+                let fd = self.open(path, O_NOATIME) as u64;
                 while (content.len() as u64) < size {
                     let to = self.copy_to_guest(1, &[]);
                     let len = self.syscall(PREAD, &[fd, to, 60000, content.len() as u64]);
@@ -305,7 +227,10 @@ const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x
 fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
     let [first, other] = [0, 0].map(|_| NAMES[rng.below(8) as usize]);
     let (a, b) = (machine.copy_path_to_guest(0, first), machine.copy_path_to_guest(3, other));
-    match rng.below(16) {
+    let attribute = machine.copy_path_to_guest(4, "user.a");
+    match rng.below(19) {
+        17 => drop(machine.syscall(LSETXATTR, &[a, attribute, b, rng.below(8), 0])),
+        18 => drop(machine.syscall(LREMOVEXATTR, &[a, attribute])),
         0 => drop(machine.syscall(MKDIR, &[AT_FDCWD, a, 0o755])),
         1 => drop(machine.syscall(UNLINK, &[AT_FDCWD, a, 0])),
         2 => drop(machine.syscall(UNLINK, &[AT_FDCWD, a, 0x200])),
@@ -327,6 +252,7 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
             let data = machine.copy_to_guest(1, &vec![fill; rng.below(12_000) as usize + 1]);
             let result = match kind {
                 11 => machine.syscall(FTRUNCATE, &[fd as u64, offset]),
+                16 => machine.syscall(FALLOCATE, &[fd as u64, PUNCH_HOLE_KEEP_SIZE, offset, rng.below(12_000) + 1]),
                 12 | 13 => machine.syscall(FSYNC, &[fd as u64]),
                 _ => machine.syscall(PWRITE, &[fd as u64, data, rng.below(12_000) + 1, offset]),
             };
@@ -368,7 +294,6 @@ fn run_boots(seed: u64) {
                 break;
             }
             if is_durable {
-                // Reading changes nothing except access times.
                 candidates.drain(..candidates.len() - 1);
             }
         }
@@ -568,4 +493,23 @@ fn o_sync_copies_are_durable() {
         let recovered = Machine::start(Disk::new(machine.disk.durable.clone(), 2)).snapshot_tree().remove("/data/a");
         assert_eq!((copied, recovered.map(|file| file.1)), (9, Some(b"something".to_vec())), "syscall {syscall}");
     }
+}
+
+#[test]
+fn aio_event_follows_durability() {
+    const IO_SETUP: u64 = 206;
+    const IO_GETEVENTS: u64 = 208;
+    const IO_SUBMIT: u64 = 209;
+    const IOCB_CMD_PWRITE: u64 = 1;
+    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let fd = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
+    let (data, result) = (machine.copy_to_guest(1, b"something"), machine.copy_to_guest(2, &[0; 8]));
+    assert_eq!(machine.syscall(IO_SETUP, &[1, result]), 0);
+    let context = u64::from_le_bytes(machine.copy_from_guest(result, 8).try_into().expect("read the context"));
+    let request = [0, 0, fd << 32 | IOCB_CMD_PWRITE, data, 9, 0, 0, 0].map(u64::to_le_bytes);
+    let request = machine.copy_to_guest(3, request.as_flattened());
+    let requests = machine.copy_to_guest(4, &request.to_le_bytes());
+    assert_eq!(machine.syscall(IO_SUBMIT, &[context, 1, requests]), 1);
+    assert_eq!(machine.syscall(IO_GETEVENTS, &[context, 1, 1, result, 0]), 1);
+    assert_eq!(Machine::start(Disk::new(machine.disk.durable, 2)).snapshot_tree()["/data/a"].1, b"something");
 }

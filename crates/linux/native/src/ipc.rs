@@ -7,6 +7,8 @@
 //! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
 use crate::config::MachineConfig;
+use crate::memory_usage::Victim;
+use crate::output_hash::Writer;
 use crate::watchdog::BusyThread;
 use pollux_types::{ClockRate, Digest, Icount, Input, Output, VirtTime};
 use serde::de::DeserializeOwned;
@@ -87,7 +89,17 @@ pub(crate) enum GuestRequest {
     /// work waits.
     Preempt {
         force: bool,
+        /// The running process is killed at the end, so its private memory is left out.
+        kill: bool,
         max_bytes: u64,
+    },
+    /// Requests the resident size of an address space.
+    ResidentSize {
+        space: u32,
+    },
+    /// Applies inputs and asks which process to kill for lack of memory.
+    ChooseVictim {
+        inputs: Vec<Input>,
     },
     /// Requests the next chunk of that state.
     NextChunk,
@@ -141,11 +153,15 @@ pub(crate) enum GuestResponse {
         system_bytes: u64,
         /// The running thread, if it delays other work.
         busy_thread: Option<BusyThread>,
-        outputs: Vec<Output>,
+        /// `Some` while the guest waits for a measurement of its memory, with the address space to measure.
+        memory_request: Option<Option<u32>>,
+        outputs: Vec<(Output, Writer)>,
         /// Bytes of input that the console can accept.
         console_space: u64,
     },
     Digest(Digest),
+    ResidentSize(u64),
+    Victim(Option<Victim>),
     /// An encoded chunk, or `None` if no other work waits or the state is too large.
     PreemptionChunk(Option<serde_bytes::ByteBuf>),
     Done,

@@ -6,14 +6,18 @@
 //! syscalls and traps.
 
 mod cow_snapshot;
+mod interrupt;
+mod memory_limit;
 
 use crate::config::{Hardware, MachineConfig, disks};
 use crate::initial::InitialSnapshot;
 use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop};
 use crate::memory_file;
+use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
+use crate::output_hash::OutputHasher;
 use crate::preemption::{
-    BASE_STATE_BYTES, CHUNK_BYTES, LAST_CHUNK, OUT_OF_MEMORY, PREEMPTION_CONSOLE, PreemptionPolicy, PreemptionTransfer,
+    BASE_STATE_BYTES, CHUNK_BYTES, KILL_PROCESS, LAST_CHUNK, PREEMPTION_CONSOLE, PreemptionPolicy, PreemptionTransfer,
     max_state_bytes,
 };
 use crate::process::GuestProcess;
@@ -22,9 +26,12 @@ use crate::watchdog::Watchdog;
 use pollux_libos::LibosConfig;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_machine::{
-    CowSnapshot, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason, TrackChanges,
+    CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
+    TrackChanges,
 };
-use pollux_types::{Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, SlotId, VirtTime};
+use pollux_types::{
+    Clock, ConsoleId, Digest, DiskOp, DiskRequest, Icount, Input, Output, OutputHash, SlotId, VirtTime,
+};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
@@ -35,7 +42,6 @@ use std::time::{Duration, Instant};
 
 /// Consecutive 10 ms timeouts after which the library OS is considered hung.
 const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const CONSOLE_TAIL_BYTES: usize = 2000;
 
 /// Limits on the size and number of disk requests. The library OS stays well below them.
@@ -95,7 +101,13 @@ pub struct NativeMachine {
     response_timeouts: Option<u32>,
     /// Memory used by the library OS and its files.
     system_bytes: u64,
-    last_memory_check: Instant,
+    next_memory_check: Instant,
+    /// When processes were recently killed for lack of memory.
+    kill_times: Vec<Instant>,
+    /// See [`GuestResponse::Ran`].
+    memory_request: Option<Option<u32>>,
+    resident_sizes: ResidentSizeCache,
+    output_hasher: OutputHasher,
 }
 
 fn unexpected_response() -> BuildError {
@@ -145,6 +157,7 @@ impl NativeMachine {
         machine.clock = Clock { base_icount, base, rate };
         (machine.steps, machine.is_mid_step) = (steps, is_mid_step);
         (machine.is_unstarted, machine.console_space) = (false, console_space as usize);
+        machine.output_hasher = OutputHasher::resume(metadata.output_hash);
         for disk_request in metadata.pending_requests {
             if !machine.is_valid_disk_request(&disk_request) {
                 return Err(BuildError::Rejected("snapshot contains an invalid disk request".into()));
@@ -188,7 +201,11 @@ impl NativeMachine {
             console_tail: VecDeque::new(),
             response_timeouts: Some(0),
             system_bytes: u64::MAX,
-            last_memory_check: Instant::now(),
+            next_memory_check: Instant::now(),
+            kill_times: Vec::new(),
+            memory_request: None,
+            resident_sizes: ResidentSizeCache::default(),
+            output_hasher: OutputHasher::default(),
         }
     }
 
@@ -248,22 +265,6 @@ impl NativeMachine {
         response
     }
 
-    /// Returns whether the guest exceeds its memory limit, not counting the root image and the library OS.
-    fn is_out_of_memory(&mut self) -> bool {
-        if self.last_memory_check.elapsed() < MEMORY_CHECK_INTERVAL || self.stop_reason == RunnerStop::Halted {
-            return false;
-        }
-        self.last_memory_check = Instant::now();
-        let used = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        // A snapshot in progress retains overwritten and unmapped pages.
-        let limit = self.libos_config.max_memory.saturating_mul(if self.snapshot.is_some() || self.release_snapshot {
-            3
-        } else {
-            1
-        });
-        used.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes) > limit
-    }
-
     /// Finishes any run in progress, sends a request and waits for its response.
     fn round_trip(&mut self, request: &GuestRequest) -> GuestResponse {
         while self.is_run_in_progress {
@@ -317,28 +318,6 @@ impl NativeMachine {
             && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
     }
 
-    /// Fetches one chunk of preemption state from the guest process.
-    fn fetch_preemption_chunk(&mut self, request: &GuestRequest) -> Option<Input> {
-        let (started, bytes_so_far) =
-            self.preemption_transfer.take().map_or((Instant::now(), 0), |transfer| (transfer.started, transfer.bytes));
-        let GuestResponse::PreemptionChunk(chunk) = self.round_trip(request) else {
-            self.process.abort("unexpected response")
-        };
-        let Some(chunk) = chunk else {
-            self.preemption_policy.record_oversized(self.compute_time[0]);
-            return None;
-        };
-        let bytes = bytes_so_far + chunk.len();
-        if chunk.len() as u64 > 2 * CHUNK_BYTES || bytes as u64 > 2 * max_state_bytes(self.compute_time[0]) {
-            self.process.abort("preemption state exceeds the size limit");
-        }
-        match chunk.first().is_some_and(|flags| flags & LAST_CHUNK != 0) {
-            true => self.preemption_policy.record_transfer(bytes, started.elapsed()),
-            false => self.preemption_transfer = Some(PreemptionTransfer { started, bytes, should_yield: true }),
-        }
-        Some(Input::Console { console: PREEMPTION_CONSOLE, bytes: chunk.into_vec() })
-    }
-
     /// Returns why the machine cannot run now, or `None` if it can.
     fn current_stop(&self, until: Icount) -> Option<StopReason> {
         match self.stop_reason {
@@ -348,6 +327,18 @@ impl NativeMachine {
             RunnerStop::Limit if until > self.steps => None,
             reason => Some(reason.into()),
         }
+    }
+
+    /// Sends the queued inputs, and lets the guest run up to step `until`.
+    fn start_run(&mut self, until: Icount) {
+        while self.is_run_in_progress {
+            self.wait_for_run();
+        }
+        self.mark_started();
+        let release_snapshot = std::mem::take(&mut self.release_snapshot);
+        let (track_dirty, inputs) = (self.preemption_policy.tracking_request(), self.take_inputs());
+        (self.until, self.is_run_in_progress) = (until, true);
+        self.send(&GuestRequest::Run { inputs, until, release_snapshot, track_dirty });
     }
 
     /// Waits briefly for the run in progress to end.
@@ -364,6 +355,7 @@ impl NativeMachine {
             dirty_pages,
             system_bytes,
             busy_thread,
+            memory_request,
             outputs,
             console_space,
         } = response
@@ -373,7 +365,9 @@ impl NativeMachine {
         if steps < self.steps || steps > self.until.max(self.steps) {
             self.process.abort("invalid step count");
         }
-        if outputs.iter().any(|output| matches!(output, Output::Disk(request) if !self.is_valid_disk_request(request)))
+        if outputs
+            .iter()
+            .any(|(output, _)| matches!(output, Output::Disk(request) if !self.is_valid_disk_request(request)))
         {
             self.process.abort("invalid disk request");
         }
@@ -390,7 +384,11 @@ impl NativeMachine {
         // connections, plus incoming preemption state.
         self.system_bytes =
             system_bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
-        self.outputs.extend(outputs);
+        for (output, writer) in outputs {
+            self.output_hasher.add(&output, writer);
+            self.outputs.push_back(output);
+        }
+        self.memory_request = memory_request;
         self.console_space = console_space as usize;
     }
 }
@@ -423,12 +421,7 @@ impl Machine for NativeMachine {
                 if let Some(stop) = self.current_stop(until) {
                     return stop;
                 }
-                self.mark_started();
-                let (release_snapshot, track_dirty) =
-                    (std::mem::take(&mut self.release_snapshot), self.preemption_policy.tracking_request());
-                let inputs = self.take_inputs();
-                self.until = until;
-                self.send(&GuestRequest::Run { inputs, until, release_snapshot, track_dirty });
+                self.start_run(until);
             }
             self.wait_for_run();
             // Also return after a run that started earlier. If all runs are long, this is the caller's only
@@ -446,15 +439,14 @@ impl Machine for NativeMachine {
             Input::Console { console: ConsoleId::Uart, bytes } => {
                 self.console_space = self.console_space.saturating_sub(bytes.len());
             }
-            Input::Console { console: PREEMPTION_CONSOLE, bytes } if *bytes == [OUT_OF_MEMORY] => {
-                let mib = self.libos_config.max_memory >> 20;
-                tracing::error!(
-                    "out of memory: killing the workload, which uses more than {mib} MiB; raise the \
-                     limit with --memory"
-                );
+            Input::Console { console: MEMORY_CONSOLE, bytes } => {
+                if let Some(MemoryEvent::Measured { .. }) = MemoryEvent::decode(bytes) {
+                    self.memory_request = None;
+                }
             }
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
-                let is_last = bytes.first().is_some_and(|end_marker| end_marker & LAST_CHUNK != 0);
+                let flags = bytes.first().map_or(0, |flags| flags & (LAST_CHUNK | KILL_PROCESS));
+                let is_last = flags & LAST_CHUNK != 0;
                 if is_last {
                     (self.compute_time[0], self.watchdog) = (Duration::ZERO, Watchdog::default());
                     self.preemption_policy.record_applied();
@@ -462,7 +454,7 @@ impl Machine for NativeMachine {
                 // The guest process produced this state itself, so it needs only the end marker.
                 if self.is_mid_step {
                     self.is_mid_step = !is_last;
-                    let end_marker = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![LAST_CHUNK] };
+                    let end_marker = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![flags] };
                     return self.inputs.extend(is_last.then_some(end_marker));
                 }
                 if !is_last {
@@ -526,33 +518,6 @@ impl Machine for NativeMachine {
     }
 }
 
-impl Preempt for NativeMachine {
-    fn is_in_long_step(&self) -> bool {
-        self.is_run_in_progress
-    }
-
-    fn interrupt(&mut self, force: bool) -> Option<Input> {
-        if let Some(transfer) = &mut self.preemption_transfer {
-            return if std::mem::take(&mut transfer.should_yield) {
-                None
-            } else {
-                self.fetch_preemption_chunk(&GuestRequest::NextChunk)
-            };
-        }
-        let oom_input = Input::Console { console: PREEMPTION_CONSOLE, bytes: vec![OUT_OF_MEMORY] };
-        if self.inputs.last() == Some(&oom_input) {
-            return None;
-        }
-        if !self.is_run_in_progress && self.is_out_of_memory() {
-            return Some(oom_input);
-        }
-        if self.is_run_in_progress || !self.is_mid_step || !self.preemption_policy.is_due(self.compute_time[0], force) {
-            return None;
-        }
-        self.fetch_preemption_chunk(&GuestRequest::Preempt { force, max_bytes: max_state_bytes(self.compute_time[0]) })
-    }
-}
-
 impl Replayable for NativeMachine {
     fn prepare_digest(&mut self, _pages_max: usize) -> bool {
         true
@@ -565,6 +530,26 @@ impl Replayable for NativeMachine {
             _ => self.process.abort("unexpected response"),
         }
     }
+
+    fn take_output_hash(&mut self) -> Option<OutputHash> {
+        self.output_hasher.take()
+    }
+
+    fn verify_output_hash(&mut self, expected: OutputHash) -> Result<(), Difference> {
+        if self.output_hasher.current().count < expected.count {
+            // Queued inputs can cause outputs without a step, such as a TCP acknowledgement.
+            self.start_run(self.steps);
+            while self.is_run_in_progress {
+                self.wait_for_run();
+            }
+        }
+        Ok(self.output_hasher.verify(expected)?)
+    }
+
+    fn boot_time_ns(&self) -> Option<u64> {
+        Some(self.libos_config.epoch_ns)
+    }
+
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         None
     }

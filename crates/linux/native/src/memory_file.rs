@@ -49,14 +49,15 @@ pub(crate) fn next_data(file: &File, range: Range<u64>) -> Option<u64> {
     rustix::fs::seek(file, SeekFrom::Data(range.start)).ok().filter(|start| range.contains(start))
 }
 
+/// Returns the first allocated part of `range`.
+pub(crate) fn next_data_run(file: &File, range: Range<u64>) -> Option<Range<u64>> {
+    let start = next_data(file, range.clone())?;
+    Some(start..rustix::fs::seek(file, SeekFrom::Hole(start)).map_or(range.end, |end| end.min(range.end)))
+}
+
 /// Returns the allocated parts of `range`.
 pub(crate) fn data_ranges(file: &File, range: Range<u64>) -> Vec<Range<u64>> {
-    let (mut at, mut ranges) = (range.start, Vec::new());
-    while let Some(start) = next_data(file, at..range.end) {
-        at = rustix::fs::seek(file, SeekFrom::Hole(start)).map_or(range.end, |end| end.min(range.end));
-        ranges.push(start..at);
-    }
-    ranges
+    std::iter::successors(next_data_run(file, range.clone()), |run| next_data_run(file, run.end..range.end)).collect()
 }
 
 /// Reads data as it was when the snapshot started. The range must lie within one chunk.

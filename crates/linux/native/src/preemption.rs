@@ -28,9 +28,8 @@ pub(crate) const CHUNK_BYTES: u64 = 2 << 20;
 /// Flags in the first byte of a chunk.
 pub(crate) const FIRST_CHUNK: u8 = 1;
 pub(crate) const LAST_CHUNK: u8 = 2;
-/// Sent instead of a chunk to kill a guest that exceeds its memory limit. Only the host can measure memory
-/// use.
-pub(crate) const OUT_OF_MEMORY: u8 = 4;
+/// With `LAST_CHUNK`: the preempted process has run out of memory and is killed. Only its shared memory was sent.
+pub(crate) const KILL_PROCESS: u8 = 4;
 
 /// Minimum run time before preemption.
 const MIN_TIME_SLICE: Duration = Duration::from_millis(10);

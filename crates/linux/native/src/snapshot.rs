@@ -98,6 +98,8 @@ pub(crate) struct SnapshotMetadata {
     pub(crate) build_id: u64,
     /// Outstanding disk requests.
     pub(crate) pending_requests: Vec<DiskRequest>,
+    /// Covers the outputs that the guest process has already delivered.
+    pub(crate) output_hash: pollux_types::OutputHash,
 }
 
 /// Size and checksum of the root image.

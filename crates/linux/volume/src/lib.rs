@@ -36,9 +36,9 @@ mod tree;
 mod writer;
 
 pub use reader::{Corruption, LogPosition, VolumeReader};
-pub use record::{FileMetadata, Record, Transaction};
+pub use record::{FileMetadata, Record, Transaction, Xattrs};
 pub use superblock::{MIN_IMAGE_BYTES, capacity, image_bytes, initial_superblocks};
-pub use tree::{FilePages, MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
+pub use tree::{FilePages, MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree, punch_hole};
 pub use writer::VolumeWriter;
 
 /// Alignment of all on-disk structures, so that no write touches a block of an earlier write.

@@ -3,12 +3,16 @@
 //! Records are concatenated postcard encodings. They apply in order, and several may change the same file.
 
 use crate::{BLOCK_BYTES, checksum, read_u64};
+use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PXVOLTX1");
 pub(crate) const HEADER_BYTES: usize = 64;
+
+/// Extended attributes: values by their full names.
+pub type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Inode attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -19,7 +23,7 @@ pub struct FileMetadata {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
+    /// atime, mtime and ctime, in nanoseconds since the Unix epoch. Earlier times are in two's complement.
     pub times: [u64; 3],
     /// File size in bytes, or the device number of a device node.
     pub size: u64,
@@ -71,6 +75,22 @@ pub enum Record<'a> {
     Delete {
         /// Inode number.
         id: u64,
+    },
+    /// Replaces all extended attributes of a file.
+    Xattrs {
+        /// Inode number.
+        id: u64,
+        /// Values by their full names.
+        xattrs: Xattrs,
+    },
+    /// Replaces file content with zeros, and frees the pages that the range covers.
+    Hole {
+        /// Inode number.
+        id: u64,
+        /// Offset in the file.
+        offset: u64,
+        /// Length in bytes.
+        len: u64,
     },
 }
 

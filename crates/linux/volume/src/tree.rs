@@ -4,11 +4,12 @@
 //! reachable from [`ROOT`], and each directory has one name. No record causes a panic or exceeds the memory
 //! limit.
 
-use crate::{FileMetadata, Record};
+use crate::{FileMetadata, Record, Xattrs};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 
 /// Inode number of the root directory.
 pub const ROOT: u64 = 1;
@@ -24,6 +25,24 @@ const PAGE: u64 = 4096;
 /// File content by page index. Missing pages read as zeros.
 pub type FilePages = BTreeMap<u64, Box<[u8; PAGE as usize]>>;
 
+/// Zeroes a byte range, and frees the pages that it covers. Returns how many pages it freed.
+pub fn punch_hole(pages: &mut FilePages, range: Range<u64>) -> u64 {
+    if range.is_empty() {
+        return 0;
+    }
+    let before = pages.len();
+    let touched: Vec<u64> = pages.range(range.start / PAGE..range.end.div_ceil(PAGE)).map(|page| *page.0).collect();
+    for index in touched {
+        let (start, end) = (range.start.saturating_sub(index * PAGE), (range.end - index * PAGE).min(PAGE));
+        if end - start == PAGE {
+            pages.remove(&index);
+        } else if let Some(page) = pages.get_mut(&index) {
+            page[start as usize..end as usize].fill(0);
+        }
+    }
+    (before - pages.len()) as u64
+}
+
 /// A file, directory or special file.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VolumeInode {
@@ -33,6 +52,8 @@ pub struct VolumeInode {
     pub pages: FilePages,
     /// Entries of a directory, mapped to inode numbers.
     pub entries: BTreeMap<Vec<u8>, u64>,
+    /// Extended attributes.
+    pub xattrs: Xattrs,
 }
 
 /// All files of a volume.
@@ -106,6 +127,15 @@ impl VolumeTree {
             }
             Record::Unlink { directory, name } => {
                 self.directory_entries(*directory)?.remove(*name);
+                Ok(())
+            }
+            Record::Xattrs { id, xattrs } => {
+                self.nodes.get_mut(id).ok_or("extended attributes refer to a missing inode")?.xattrs.clone_from(xattrs);
+                Ok(())
+            }
+            Record::Hole { id, offset, len } => {
+                let node = self.nodes.get_mut(id).ok_or("hole refers to a missing inode")?;
+                self.pages -= punch_hole(&mut node.pages, *offset..offset.saturating_add(*len));
                 Ok(())
             }
             Record::Delete { id } => {

@@ -24,7 +24,9 @@ fn random_records(rng: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
     for _ in 0..rng(12) {
         let [id, directory] = [0, 0].map(|_| rng(5) as u64);
         let name = &b"abc/"[rng(4)..][..1];
-        let record = match rng(6) {
+        let record = match rng(8) {
+            6 => Record::Hole { id, offset: rng(20_000) as u64, len: [1, 9000, u64::MAX][rng(3)] },
+            7 => Record::Xattrs { id, xattrs: [(name.to_vec(), Vec::new())].into() },
             0 => Record::Delete { id },
             1 => Record::Unlink { directory, name },
             2 | 3 => Record::Link { directory, name, id },

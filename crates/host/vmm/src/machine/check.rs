@@ -29,20 +29,12 @@ const IMPORT_NOTES: &[(&[&str], &str)] = &[
         &["pthread_create", "thrd_create"],
         "threads: all share one core, and a CPU-bound thread is preempted only after a delay",
     ),
-    (
-        &["ptrace", "process_vm_readv", "process_vm_writev"],
-        "access to other processes: not supported, so debuggers cannot run in the machine",
-    ),
+    (&["ptrace"], "ptrace: not supported, so debuggers cannot run in the machine"),
     (&["fanotify_init", "fanotify_mark"], "fanotify: not supported; inotify is available"),
-    (
-        &["msgget", "msgsnd", "mq_open"],
-        "System V and POSIX message queues: not supported; shared memory and semaphores are available",
-    ),
     (
         &["unshare", "setns", "mount", "umount", "umount2", "pivot_root"],
         "namespaces and mounts: not supported; disable the program's own sandbox",
     ),
-    (&["setxattr", "lsetxattr", "fsetxattr"], "extended attributes: not supported, as on a file system without them"),
     (&["pthread_mutexattr_setprotocol"], "priority inheritance: such mutexes behave as plain mutexes"),
     (&["io_uring_queue_init", "io_uring_queue_init_params"], "io_uring: not supported; epoll is available"),
     (

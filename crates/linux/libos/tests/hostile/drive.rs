@@ -85,7 +85,7 @@ impl Backend for FakeBackend {
         let space = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
         match change {
             MapChange::Anonymous { start, len, .. }
-            | MapChange::Shared { start, len, .. }
+            | MapChange::Object { start, len, .. }
             | MapChange::Unmap { start, len }
             | MapChange::Zero { start, len } => {
                 assert!(start.is_multiple_of(PAGE) && len.is_multiple_of(PAGE) && len > 0);
@@ -137,6 +137,10 @@ impl Backend for FakeBackend {
     fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let bytes = self.objects.get_mut(&object).ok_or(OutOfMemory)?;
         bytes[offset as usize..offset as usize + from.len()].copy_from_slice(from);
+        Ok(())
+    }
+
+    fn clear_object(&mut self, _: SharedMemoryId, _: std::ops::Range<u64>) -> Result<(), OutOfMemory> {
         Ok(())
     }
 

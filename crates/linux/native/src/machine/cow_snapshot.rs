@@ -17,7 +17,8 @@ impl CowSnapshot for NativeMachine {
         };
         self.release_snapshot = false;
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
-        let metadata = SnapshotMetadata { config, build_id, pending_requests: self.pending_requests.clone() };
+        let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
+        let metadata = SnapshotMetadata { config, build_id, pending_requests, output_hash };
         let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root));
         self.snapshot = Some(Box::new(snapshot));
     }

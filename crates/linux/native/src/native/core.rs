@@ -8,15 +8,17 @@
 
 mod traps;
 
+use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
 use crate::native::cpu::Cpu;
 use crate::native::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
 use crate::native::platform::Platform;
 use crate::native::sys::enter::{self, ContextParts, ENTRY_CANCELLED, INTERRUPTED, Trap};
+use crate::output_hash::Writer;
 use crate::preemption::{
-    CHUNK_BYTES, DirtyRange, FIRST_CHUNK, LAST_CHUNK, OUT_OF_MEMORY, PREEMPTION_CONSOLE, PreemptionChunk,
+    CHUNK_BYTES, DirtyRange, FIRST_CHUNK, KILL_PROCESS, LAST_CHUNK, PREEMPTION_CONSOLE, PreemptionChunk,
 };
 use crate::watchdog::BusyThread;
-use pollux_libos::{Backend, Libos, LibosConfig, NextAction, Regs};
+use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, Regs, TaskId};
 use pollux_machine::StopReason;
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use std::ops::Range;
@@ -63,8 +65,10 @@ pub(crate) struct Core {
     /// The preemption chunks received so far.
     preemption_chunks: Vec<PreemptionChunk>,
     /// Outputs not yet sent to the host process.
-    pub(crate) outputs: Vec<Output>,
+    pub(crate) outputs: Vec<(Output, Writer)>,
     first_output_step: u64,
+    /// The thread that made the last step.
+    last_task: Option<TaskId>,
     /// Running hash of all syscall results.
     result_hash: u64,
 }
@@ -103,6 +107,7 @@ impl Core {
             preemption_chunks: Vec::new(),
             outputs: Vec::new(),
             first_output_step: 0,
+            last_task: None,
             result_hash: 0,
         };
         core.apply_next_action(next);
@@ -186,8 +191,16 @@ impl Core {
             if self.outputs.is_empty() {
                 self.first_output_step = self.platform.steps.0;
             }
-            self.outputs.push(output);
+            self.outputs.push((output, self.last_writer()));
         }
+    }
+
+    /// Returns the thread that ran last.
+    fn last_writer(&self) -> Writer {
+        let Some(task) = self.last_task else { return Writer::default() };
+        let mut writer = Writer { thread: task.0, ..Writer::default() };
+        writer.name.iter_mut().zip(self.os.task_name(task)).for_each(|(to, from)| *to = *from);
+        writer
     }
 
     /// Applies an input at the current step.
@@ -196,22 +209,49 @@ impl Core {
             Input::Clock { time, rate } => {
                 self.platform.clock = self.platform.clock.adjusted(self.platform.steps, *time, *rate);
             }
-            Input::Console { console: PREEMPTION_CONSOLE, bytes } if *bytes == [OUT_OF_MEMORY] => {
-                // Volumes are not flushed: between steps, replicas do not agree on the content of mapped
-                // files.
-                self.collect_outputs();
-                self.outputs.push(Output::PowerOff { status: 128 + libc::SIGKILL });
-                self.state = RunState::Exited;
+            Input::Console { console: MEMORY_CONSOLE, bytes } => {
+                MemoryEvent::decode(bytes).into_iter().for_each(|event| self.apply_memory_event(event));
             }
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => self.receive_preemption_chunk(bytes),
             _ => self.os.apply(input, self.platform.now()),
         }
     }
 
+    fn apply_memory_event(&mut self, event: MemoryEvent) {
+        match event {
+            _ if self.state == RunState::Exited => {}
+            MemoryEvent::Measured { used_bytes, resident_bytes } => {
+                self.os.apply_measurement(used_bytes, resident_bytes)
+            }
+            MemoryEvent::Kill { space } => {
+                self.os.kill_out_of_memory(AddressSpaceId(space), &mut self.platform);
+                self.tick();
+            }
+            MemoryEvent::KillAll => {
+                // Volumes are not flushed: between steps, replicas do not agree on the content of mapped files.
+                self.collect_outputs();
+                self.outputs.push((Output::PowerOff { status: 128 + libc::SIGKILL }, Writer::default()));
+                self.state = RunState::Exited;
+            }
+        }
+    }
+
+    pub(crate) fn resident_bytes(&self, space: AddressSpaceId) -> u64 {
+        self.platform.resident_bytes(space)
+    }
+
+    /// Returns the process to kill for lack of memory.
+    pub(crate) fn choose_victim(&self) -> Option<Victim> {
+        let victim = self.os.choose_oom_victim(|space| self.resident_bytes(space))?;
+        let is_running = self.is_mid_step && victim.space == self.platform.space;
+        Some(Victim { space: victim.space.0, pid: victim.pid, name: victim.name, is_running })
+    }
+
     /// Returns the memory that the running task may have modified since the last step, if other work is
     /// waiting or `force` is set. See `preemption`.
-    pub(crate) fn preemption_ranges(&self, force: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
-        (self.is_mid_step && (force || self.busy_thread().is_some())).then(|| self.platform.dirty_ranges(max_bytes))?
+    pub(crate) fn preemption_ranges(&self, force: bool, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
+        (self.is_mid_step && (force || self.busy_thread().is_some()))
+            .then(|| self.platform.dirty_ranges(max_bytes, shared_only))?
     }
 
     /// Encodes the next chunk of preemption state and removes its ranges from `remaining`.
@@ -250,13 +290,13 @@ impl Core {
         self.preemption_chunks.extend(postcard::from_bytes::<PreemptionChunk>(chunk));
         if flags & LAST_CHUNK != 0 {
             let chunks = std::mem::take(&mut self.preemption_chunks);
-            self.apply_preemption(&chunks);
+            self.apply_preemption(&chunks, flags & KILL_PROCESS != 0);
         }
     }
 
     /// Ends the running task's quantum between two steps. A replica that did not execute the code first loads
     /// the resulting state.
-    fn apply_preemption(&mut self, chunks: &[PreemptionChunk]) {
+    fn apply_preemption(&mut self, chunks: &[PreemptionChunk], kill: bool) {
         if self.state != RunState::Running {
             return;
         }
@@ -280,6 +320,9 @@ impl Core {
             self.regs.pc = *pc;
             self.platform.set_fpstate(vectors);
         }
+        if kill {
+            self.os.kill_out_of_memory(self.platform.space, &mut self.platform);
+        }
         self.tick();
     }
 
@@ -296,9 +339,12 @@ impl Core {
                 self.collect_outputs();
             }
             let now = self.platform.steps;
+            // A measurement arrives as an input, so the caller is asked to come back at once.
+            let awaits_measurement = self.os.memory_request().is_some();
             let is_idle = self.state == RunState::Blocked
-                && !self.os.has_pending_work()
-                && self.os.wake_time().is_none_or(|time| time > self.platform.now());
+                && (awaits_measurement
+                    || !self.os.has_pending_work()
+                        && self.os.wake_time().is_none_or(|time| time > self.platform.now()));
             if !self.outputs.is_empty() {
                 let should_flush = self.outputs.len() >= MAX_OUTPUTS
                     || now.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
@@ -311,7 +357,9 @@ impl Core {
                 return StopReason::Halted;
             }
             if is_idle {
-                return StopReason::Idle { wake: self.os.wake_time() };
+                return StopReason::Idle {
+                    wake: if awaits_measurement { Some(VirtTime(0)) } else { self.os.wake_time() },
+                };
             }
             if now >= until {
                 return StopReason::Limit;
@@ -405,6 +453,7 @@ impl Core {
 
     fn count_step(&mut self) {
         self.platform.steps.0 += 1;
+        self.last_task = self.os.current_task().or(self.last_task);
         self.is_mid_step = false;
     }
 

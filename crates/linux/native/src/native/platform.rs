@@ -36,7 +36,7 @@ struct Region {
     object: Option<SharedMemoryId>,
     /// The code has been scanned for non-deterministic instructions and may execute.
     is_scanned: bool,
-    /// Other regions may share the same extent.
+    /// The extent is copied before it is written, because other regions or `object` may use it.
     is_cow: bool,
 }
 
@@ -75,8 +75,8 @@ pub(crate) struct Platform {
     spaces: BTreeMap<AddressSpaceId, RangeMap<Region>>,
     objects: BTreeMap<SharedMemoryId, SharedObject>,
     cow: cow::CowState,
-    /// More than one address space has existed.
-    has_forked: bool,
+    /// Copy-on-write has been used, by a second address space or by a private file mapping.
+    has_shared_pages: bool,
     /// Host mappings left over from a destroyed address space.
     stale_mappings: RangeMap<Region>,
     /// Address spaces whose last quantum ended by preemption.
@@ -115,7 +115,7 @@ impl Platform {
             spaces: BTreeMap::new(),
             objects: BTreeMap::new(),
             cow: cow::CowState::default(),
-            has_forked: false,
+            has_shared_pages: false,
             stale_mappings: RangeMap::default(),
             preempted_spaces: BTreeSet::new(),
             free_objects: Vec::new(),
@@ -212,7 +212,9 @@ impl Platform {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
         let Some((range, &region)) = found else { return false };
         if region.protection.write && region.is_cow {
-            return self.unshare(self.space, addr..addr + 1).is_ok();
+            let target =
+                if region.object.is_some() { self.cow.file_pages_to_copy(addr, &range) } else { addr..addr + 1 };
+            return !self.is_beyond_eof(addr) && self.unshare(self.space, target).is_ok();
         }
         if !region.protection.write || !self.ram.is_write_protected(region.offset) || self.is_beyond_eof(addr) {
             return false;
@@ -382,9 +384,11 @@ impl Platform {
 
     /// Returns the writable pages modified since tracking started, or all allocated ones without tracking.
     /// Returns `None` if they exceed `max_bytes`.
-    pub(crate) fn dirty_ranges(&self, max_bytes: u64) -> Option<Vec<Range<u64>>> {
+    pub(crate) fn dirty_ranges(&self, max_bytes: u64, shared_only: bool) -> Option<Vec<Range<u64>>> {
         let (mut ranges, mut total) = (Vec::new(), 0);
-        for (range, region) in self.active_regions().iter().filter(|(_, region)| region.effective_protection().write) {
+        let is_wanted =
+            |region: &Region| region.effective_protection().write && (region.object.is_some() || !shared_only);
+        for (range, region) in self.active_regions().iter().filter(|(_, region)| is_wanted(region)) {
             let end = region.offset + self.backed_len(range, region);
             for extent in self.ram.dirty_ranges(region.offset..end) {
                 let len = extent.end - extent.start;
@@ -397,6 +401,27 @@ impl Platform {
             }
         }
         Some(ranges)
+    }
+
+    /// Returns the bytes of an address space that occupy host memory. The result can differ between replicas.
+    pub(crate) fn resident_bytes(&self, space: AddressSpaceId) -> u64 {
+        let regions = self.spaces.get(&space).into_iter().flat_map(RangeMap::iter);
+        let extents = regions.map(|(range, region)| region.offset..region.offset + self.backed_len(&range, region));
+        let mut extents: Vec<_> = extents.filter(|extent| !extent.is_empty()).collect();
+        extents.sort_by_key(|extent| extent.start);
+        // Finding the end of an allocated run costs its whole length, so each run is looked up only once.
+        let (mut total, mut run) = (0, 0..0);
+        for extent in extents {
+            let mut at = extent.start;
+            while at < extent.end {
+                if run.end <= at {
+                    run = self.ram.next_data_run(at);
+                }
+                total += run.end.min(extent.end).saturating_sub(run.start.max(at));
+                at = run.end;
+            }
+        }
+        total
     }
 
     /// Returns the start addresses of the scanned code regions.

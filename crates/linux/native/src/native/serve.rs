@@ -12,11 +12,13 @@ use crate::native::sys::heap::{self, with_machine_heap};
 use crate::native::sys::memory::{GuestMemory, MappedRootImage, is_guest_range_free};
 use crate::native::sys::program::build_id;
 use crate::native::sys::sandbox;
-use crate::preemption::FIRST_CHUNK;
+use crate::preemption::{FIRST_CHUNK, KILL_PROCESS};
 use crate::snapshot::BUILD_MISMATCH;
+use pollux_libos::AddressSpaceId;
 use pollux_machine::StopReason;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// A machine and the first response to the host process.
@@ -41,6 +43,7 @@ pub(crate) fn serve(channel: &mut IpcChannel<File>) -> io::Result<()> {
 fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()> {
     // The dirty ranges of a preemption that have not been sent yet.
     let mut remaining = None;
+    let mut chunk_flags = 0;
     loop {
         let response = match channel.receive()? {
             GuestRequest::Create { .. } | GuestRequest::Resume { .. } => {
@@ -71,18 +74,19 @@ fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result
                 GuestResponse::SnapshotStarted { build_id: build_id() }
             }
             // These allocations are not machine state, so they use the system allocator.
-            GuestRequest::Preempt { force, max_bytes } => {
-                remaining = core.preemption_ranges(force, max_bytes);
-                GuestResponse::PreemptionChunk(
-                    remaining
-                        .as_mut()
-                        .and_then(|remaining| core.encode_preemption_chunk(FIRST_CHUNK, remaining))
-                        .map(Into::into),
-                )
+            GuestRequest::Preempt { force, kill, max_bytes } => {
+                remaining = core.preemption_ranges(force, kill, max_bytes);
+                chunk_flags = if kill { KILL_PROCESS } else { 0 };
+                next_chunk(core, chunk_flags | FIRST_CHUNK, &mut remaining)
             }
-            GuestRequest::NextChunk => GuestResponse::PreemptionChunk(
-                remaining.as_mut().and_then(|remaining| core.encode_preemption_chunk(0, remaining)).map(Into::into),
-            ),
+            GuestRequest::NextChunk => next_chunk(core, chunk_flags, &mut remaining),
+            GuestRequest::ResidentSize { space } => {
+                GuestResponse::ResidentSize(core.resident_bytes(AddressSpaceId(space)))
+            }
+            GuestRequest::ChooseVictim { inputs } => {
+                with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
+                GuestResponse::Victim(core.choose_victim())
+            }
             GuestRequest::ApplyInputs { inputs } => {
                 with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
                 GuestResponse::Done
@@ -101,6 +105,11 @@ fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result
     }
 }
 
+fn next_chunk(core: &mut Core, flags: u8, remaining: &mut Option<Vec<Range<u64>>>) -> GuestResponse {
+    let chunk = remaining.as_mut().and_then(|remaining| core.encode_preemption_chunk(flags, remaining));
+    GuestResponse::PreemptionChunk(chunk.map(Into::into))
+}
+
 fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
     let reason = match stop {
         StopReason::Limit | StopReason::Output => RunnerStop::Limit,
@@ -114,6 +123,7 @@ fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
         dirty_pages: core.dirty_pages(),
         system_bytes: heap::high_water_mark().saturating_add(core.os().mapped_file_bytes()),
         busy_thread: core.busy_thread(),
+        memory_request: core.os().memory_request().map(|request| request.space.map(|space| space.0)),
         outputs: std::mem::take(&mut core.outputs),
         console_space: core.os_mut().console_input_space() as u64,
     }

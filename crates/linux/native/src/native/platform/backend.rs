@@ -25,7 +25,7 @@ impl Platform {
         let changed: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
         // The search for non-deterministic instructions runs per region, and copy-on-write may have split regions
         // differently on another replica. Merge them, so that all replicas find the same instructions.
-        let should_merge = protection.execute && self.has_forked;
+        let should_merge = protection.execute && self.has_shared_pages;
         let runs = changed.chunk_by(|a, b| should_merge && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
         runs.into_iter().try_for_each(|run| match run {
             [(range, region)] => self.refresh_protection(space, range, region),
@@ -67,7 +67,7 @@ impl Backend for Platform {
     }
 
     fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
-        if self.has_forked {
+        if self.has_shared_pages {
             self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
         }
         self.for_each_chunk(space, (addr, from.len()), true, |location, range| match location {
@@ -100,9 +100,10 @@ impl Backend for Platform {
                     Region { offset, protection, object: None, is_scanned, is_cow },
                 )
             }
-            MapChange::Shared { start, len, protection, object, offset } => {
+            MapChange::Object { start, len, protection, object, offset, is_private } => {
+                self.has_shared_pages |= is_private;
                 let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
-                let region = Region { offset, protection, object: Some(object), is_scanned, is_cow };
+                let region = Region { offset, protection, object: Some(object), is_scanned, is_cow: is_private };
                 self.insert_region(space, start..start + len, region)
             }
             MapChange::Protect { start, len, protection } => self.protect(space, start..start + len, protection),
@@ -134,7 +135,7 @@ impl Backend for Platform {
     }
 
     fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
-        self.has_forked |= !self.spaces.is_empty();
+        self.has_shared_pages |= !self.spaces.is_empty();
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
         self.spaces.insert(id, regions);
         Ok(())
@@ -191,6 +192,12 @@ impl Backend for Platform {
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
         self.ram.write(object.offset + offset, from).map_err(to_oom)
+    }
+
+    fn clear_object(&mut self, id: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory> {
+        let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let extent = object.offset + range.start..object.offset + range.end.min(object.len);
+        if extent.is_empty() { Ok(()) } else { self.ram.clear(extent).map_err(to_oom) }
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {

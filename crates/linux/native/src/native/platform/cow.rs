@@ -1,4 +1,5 @@
-//! Memory shared between processes: copy-on-write after `fork`, and a cache of repeatedly loaded programs.
+//! Memory shared between processes: copy-on-write after `fork` and for private file mappings, and a cache of
+//! repeatedly loaded programs.
 //!
 //! Regions common to two address spaces stay mapped across a context switch.
 //!
@@ -18,6 +19,9 @@ const COPY_BYTES: u64 = 128 << 10;
 /// Above this many regions, copies are larger, because the host allows only about 65,000 mappings.
 const MANY_REGIONS: usize = 8192;
 const COPY_BYTES_LARGE: u64 = 4 << 20;
+/// Private file mappings are copied page by page, as on Linux, until this many bytes have been copied. After that, a
+/// fault copies `COPY_BYTES`. The guest can observe the difference, so the rule depends on nothing but this total.
+const MAX_PAGEWISE_FILE_BYTES: u64 = 64 << 20;
 /// Adjacent regions are merged if there are at least this many within `COALESCE_MAX_BYTES`.
 const COALESCE_MIN_REGIONS: usize = 4;
 const COALESCE_MAX_BYTES: u64 = 4 << 20;
@@ -37,6 +41,8 @@ impl Split for ExtraRefs {
 #[derive(Default)]
 pub(super) struct CowState {
     extra_refs: RangeMap<ExtraRefs>,
+    /// Bytes copied from files for private mappings.
+    copied_file_bytes: u64,
     /// Cached extents, keyed by root image offset, length and, for code, the address that it is patched for.
     image_cache: BTreeMap<(u64, usize, Option<u64>), Range<u64>>,
 }
@@ -55,6 +61,13 @@ impl CowState {
         exclusive.push(at..extent.end);
         exclusive.retain(|range| !range.is_empty());
         exclusive
+    }
+
+    /// Returns what a write fault at `addr` copies of the private file mapping at `mapping`.
+    pub(super) fn file_pages_to_copy(&self, addr: u64, mapping: &Range<u64>) -> Range<u64> {
+        let bytes = if self.copied_file_bytes < MAX_PAGEWISE_FILE_BYTES { PAGE } else { COPY_BYTES };
+        let start = addr / bytes * bytes;
+        start.max(mapping.start)..(start + bytes).min(mapping.end)
     }
 
     fn add_ref(&mut self, extent: Range<u64>) {
@@ -103,7 +116,9 @@ impl Platform {
         let granularity = if regions.len() > MANY_REGIONS { COPY_BYTES_LARGE } else { COPY_BYTES };
         let shared = regions.overlapping(target.clone()).filter(|(_, region)| region.is_cow);
         for (range, region) in shared.map(|(r, v)| (r, *v)).collect::<Vec<_>>() {
-            if self.is_shared(region.file_range(&range)) {
+            if region.object.is_some() {
+                self.copy_from_file(space, (range, region), &target)?;
+            } else if self.is_shared(region.file_range(&range)) {
                 let chunk = range.start.max(target.start / granularity * granularity)
                     ..range.end.min(target.end.next_multiple_of(granularity));
                 let copy = self.copy_of(&chunk, region.skip_bytes(chunk.start - range.start))?;
@@ -117,6 +132,25 @@ impl Platform {
         Ok(())
     }
 
+    /// Replaces the pages of a private file mapping that overlap `target` with copies.
+    fn copy_from_file(
+        &mut self,
+        space: AddressSpaceId,
+        (range, region): (Range<u64>, Region),
+        target: &Range<u64>,
+    ) -> Result<(), OutOfMemory> {
+        let end = (range.start + self.backed_len(&range, &region)).min(target.end.next_multiple_of(PAGE));
+        let pages = range.start.max(target.start / PAGE * PAGE)..end;
+        if pages.is_empty() {
+            return Ok(());
+        }
+        let offset = self.allocate(pages.end - pages.start)?;
+        // A preemption sends only allocated pages, and the other replica must copy exactly the same ones.
+        self.ram.copy_dense(region.skip_bytes(pages.start - range.start).file_range(&pages), offset).map_err(to_oom)?;
+        self.cow.copied_file_bytes += pages.end - pages.start;
+        self.insert_region(space, pages, Region { offset, object: None, is_cow: false, ..region })
+    }
+
     /// Implements [`Backend::load_from_image`]. A single-process machine caches nothing, since that would only enlarge
     /// its snapshots.
     pub(super) fn load_shared(
@@ -128,7 +162,7 @@ impl Platform {
     ) -> Result<(), OutOfMemory> {
         let protection = self.regions(space)?.get(addr).ok_or(OutOfMemory)?.1.protection;
         let len = (from.len() as u64).next_multiple_of(PAGE);
-        if !self.has_forked || protection.write || len > MAX_CACHED_BYTES / 4 {
+        if !self.has_shared_pages || protection.write || len > MAX_CACHED_BYTES / 4 {
             return self.write(space, addr, from);
         }
         let key = (image_offset, from.len(), protection.execute.then_some(addr));

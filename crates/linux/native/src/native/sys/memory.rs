@@ -266,9 +266,24 @@ impl GuestMemory {
         memory_file::next_data(&self.file, extent)
     }
 
+    /// Returns the first allocated run at or after `offset`, or an empty one at the highest offset.
+    pub(crate) fn next_data_run(&self, offset: u64) -> Range<u64> {
+        memory_file::next_data_run(&self.file, offset..u64::MAX).unwrap_or(u64::MAX..u64::MAX)
+    }
+
     /// Returns the allocated parts of an extent.
     pub(crate) fn data_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
         memory_file::data_ranges(&self.file, extent)
+    }
+
+    /// Copies an extent into a hole at `to`, and allocates every page there, even if it contains only zeros.
+    pub(crate) fn copy_dense(&self, extent: Range<u64>, to: u64) -> io::Result<()> {
+        let mut buffer = [0; CHUNK as usize];
+        extent.clone().step_by(buffer.len()).try_for_each(|at| {
+            let chunk = &mut buffer[..CHUNK.min(extent.end - at) as usize];
+            self.read(at, chunk)?;
+            self.file.write_all_at(chunk, to + (at - extent.start))
+        })
     }
 
     /// Copies the allocated parts of an extent into a hole at `to`.

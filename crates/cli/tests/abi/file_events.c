@@ -1,0 +1,161 @@
+// Locks, signal-driven I/O, readiness and asynchronous I/O.
+#include "test.h"
+#include <linux/aio_abi.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <sys/file.h>
+#include <sys/select.h>
+
+static int lock(int fd, int command, int type, long start, long len) {
+    return fcntl(fd, command, &(struct flock){.l_type = type, .l_start = start, .l_len = len});
+}
+
+static sigset_t block_signal(int signal) {
+    sigset_t set;
+    sigemptyset(&set);
+    sigaddset(&set, signal);
+    OK(sigprocmask(SIG_BLOCK, &set, NULL));
+    return set;
+}
+
+static int watch(int epoll, int fd, int events) {
+    return epoll_ctl(epoll, EPOLL_CTL_ADD, fd, &(struct epoll_event){events});
+}
+
+TEST(two_shared_flocks_can_both_upgrade) {
+    int fd = create_file("file", "");
+    OK(flock(fd, LOCK_SH));
+    pid_t child = CHILD(int own = OK(open("file", O_RDONLY)); OK(flock(own, LOCK_SH)); OK(flock(own, LOCK_EX)));
+    wait_until_blocked(child);
+    OK(flock(fd, LOCK_EX));
+    OK(flock(fd, LOCK_UN));
+    EQUAL(wait_status(child), 0);
+}
+
+TEST(record_lock_deadlock_is_detected) {
+    int fd = create_file("file", "");
+    OK(lock(fd, F_SETLK, F_WRLCK, 0, 1));
+    pid_t child = CHILD(OK(lock(fd, F_SETLK, F_WRLCK, 1, 1)); OK(lock(fd, F_SETLKW, F_WRLCK, 0, 1)));
+    wait_until_blocked(child);
+    FAILS(lock(fd, F_SETLKW, F_WRLCK, 1, 1), EDEADLK);
+    close(fd);
+    EQUAL(wait_status(child), 0);
+}
+
+TEST(getlk_reports_the_lowest_merged_lock) {
+    int fd = create_file("file", "");
+    long starts[] = {50, 20, 10};
+    for (int i = 0; i < 3; i++) OK(lock(fd, F_SETLK, F_WRLCK, starts[i], 10));
+    struct flock query = {.l_type = F_RDLCK};
+    OK(fcntl(fd, F_OFD_GETLK, &query));
+    ASSERT(query.l_start == 10 && query.l_len == 20 && query.l_pid == getpid());
+}
+
+TEST(async_pipe_and_socket_signal_their_owner) {
+    sigset_t set = block_signal(SIGRTMIN);
+    block_signal(SIGIO);
+    for (int is_socket = 0; is_socket < 2; is_socket++) {
+        int ends[2];
+        OK(is_socket ? socketpair(AF_UNIX, SOCK_STREAM, 0, ends) : pipe(ends));
+        OK(fcntl(ends[0], F_SETOWN_EX, &(struct f_owner_ex){F_OWNER_TID, gettid()}));
+        EQUAL(fcntl(ends[0], F_GETOWN), gettid());
+        OK(fcntl(ends[0], F_SETSIG, SIGRTMIN));
+        OK(fcntl(ends[0], F_SETFL, O_ASYNC));
+        OK(write(ends[1], "x", 1));
+        siginfo_t info;
+        OK(sigwaitinfo(&set, &info));
+        ASSERT(info.si_code == POLL_IN && info.si_fd == ends[0] && info.si_band & POLLIN);
+    }
+}
+
+TEST(async_terminal_sends_sigio) {
+    sigset_t set = block_signal(SIGIO);
+    int master = OK(posix_openpt(O_RDWR | O_NOCTTY));
+    OK(unlockpt(master));
+    int slave = OK(open(ptsname(master), O_RDWR | O_NOCTTY));
+    OK(fcntl(slave, F_SETOWN, getpid()));
+    OK(fcntl(slave, F_SETFL, O_ASYNC));
+    OK(write(master, "x\n", 2));
+    EQUAL(sigwaitinfo(&set, NULL), SIGIO);
+}
+
+TEST(exclusive_watch_wakes_one_waiter) {
+    int counter = OK(eventfd(0, 0)), epolls[2];
+    pid_t children[2];
+    struct epoll_event event;
+    for (int i = 0; i < 2; i++) {
+        OK(watch(epolls[i] = OK(epoll_create1(0)), counter, EPOLLIN | EPOLLEXCLUSIVE));
+        wait_until_blocked(children[i] = CHILD(EQUAL(epoll_wait(epolls[i], &event, 1, -1), 1)));
+    }
+    OK(eventfd_write(counter, 1));
+    int sleeper = OK(wait(NULL)) == children[0];
+    EQUAL(epoll_wait(epolls[sleeper], &event, 1, 0), 0);
+}
+
+TEST(epoll_nesting_is_bounded_in_both_directions) {
+    int chain[6], counter = OK(eventfd(0, 0));
+    for (int i = 0; i < 6; i++) chain[i] = OK(epoll_create1(0));
+    for (int i = 0; i < 4; i++) OK(watch(chain[i], chain[i + 1], EPOLLIN));
+    FAILS(watch(chain[5], chain[0], EPOLLIN), ELOOP);
+    FAILS(watch(chain[4], chain[0], EPOLLIN), ELOOP);
+    ASSERT(watch(chain[4], chain[5], EPOLLIN) == -1 || watch(chain[5], counter, EPOLLIN) == -1);
+    OK(watch(chain[4], counter, EPOLLIN));
+    OK(eventfd_write(counter, 1));
+    EQUAL(poll(&(struct pollfd){chain[0], POLLIN}, 1, 0), 1);
+}
+
+static void ignore(int signal) { (void)signal; }
+
+TEST(timeouts_of_ppoll_and_select) {
+    struct timespec timeout = {0, 1000000};
+    EQUAL(syscall(SYS_ppoll, NULL, 0, &timeout, NULL, 8), 0);
+    EQUAL(timeout.tv_nsec, 0);
+    FAILS(syscall(SYS_select, 0, NULL, NULL, NULL, &(struct timeval){-1, 0}), EINVAL);
+    FAILS(syscall(SYS_poll, NULL, INT32_MAX, 0), EINVAL);
+    signal(SIGUSR1, ignore);
+    sigset_t mask = block_signal(SIGUSR1);
+    raise(SIGUSR1);
+    sigemptyset(&mask);
+    FAILS(ppoll(NULL, 0, &timeout, &mask), EINTR);
+}
+
+TEST(aio_completes_requests_and_counts_them) {
+    aio_context_t context = 0;
+    OK(syscall(SYS_io_setup, 8, &context));
+    int fd = create_file("file", ""), counter = OK(eventfd(0, 0));
+    char text[8] = "";
+    struct iocb requests[] = {
+        {.aio_lio_opcode = IOCB_CMD_PWRITE, .aio_buf = (long)"abc", .aio_nbytes = 3, .aio_offset = 2},
+        {.aio_lio_opcode = IOCB_CMD_FSYNC},
+        {.aio_lio_opcode = IOCB_CMD_PREAD, .aio_buf = (long)text, .aio_nbytes = 7, .aio_offset = 3},
+    };
+    long results[] = {3, 0, 2};
+    struct io_event event;
+    for (int i = 0; i < 3; i++) {
+        struct iocb *request = &requests[i];
+        request->aio_fildes = fd, request->aio_data = i;
+        request->aio_flags = IOCB_FLAG_RESFD, request->aio_resfd = counter;
+        EQUAL(syscall(SYS_io_submit, context, 1, &request), 1);
+        OK(eventfd_read(counter, &(eventfd_t){0}));
+        EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, NULL), 1);
+        ASSERT(event.res == results[i] && event.data == (unsigned)i && event.obj == (uintptr_t)request);
+    }
+    ASSERT(!strcmp(text, "bc"));
+    EQUAL(syscall(SYS_io_getevents, context, 1, 1, &event, &(struct timespec){0, 1000}), 0);
+    OK(syscall(SYS_io_destroy, context));
+    FAILS(syscall(SYS_io_destroy, context), EINVAL);
+}
+
+// Each socket is in an unread message of the next. A limit on files in flight may end the chain early.
+POLLUX_TEST(closing_a_long_chain_of_sockets) {
+    int last = OK(eventfd(0, 0)), ends[2];
+    for (int i = 0; i < 60000 && !socketpair(AF_UNIX, SOCK_STREAM, 0, ends); i++) {
+        struct { struct cmsghdr header; int fd; } rights = {{CMSG_LEN(sizeof(int)), SOL_SOCKET, SCM_RIGHTS}, last};
+        struct iovec byte = {"x", 1};
+        if (sendmsg(ends[0], &(struct msghdr){NULL, 0, &byte, 1, &rights, sizeof rights}, 0) == -1) break;
+        close(ends[0]);
+        close(last);
+        last = ends[1];
+    }
+    OK(close(last));
+}

@@ -1,0 +1,57 @@
+//! Self-checking C programs for the syscall interface. Each must pass under Pollux and on the host's kernel.
+//!
+//! Every `*.c` file in this directory is one program; `test.h` explains how to write a test. `POLLUX_ABI=NAME` runs only
+//! the files whose names start with NAME.
+
+use crate::common::command;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Compiles each program, runs the command that `runner` builds for it, and fails with the output of those that fail.
+fn run_all(runner: impl Fn(&Path, &Path) -> Command) {
+    let prefix = std::env::var("POLLUX_ABI").unwrap_or_default();
+    let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/abi")).expect("list the programs");
+    let is_selected = |name: &str| name.starts_with(&prefix) && name.ends_with(".c");
+    let entries = entries.flatten().filter(|entry| is_selected(&entry.file_name().to_string_lossy()));
+    let sources: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    assert!(!sources.is_empty(), "no program starts with {prefix:?}");
+    let mut failures = String::new();
+    for source in sources {
+        let dir = tempfile::tempdir().expect("create a directory");
+        let program = dir.path().join("test");
+        let mut cc = Command::new("cc");
+        let compiled = cc.args(["-O1", "-pthread", "-o"]).arg(&program).arg(&source).output().expect("run cc");
+        assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
+        let output = runner(dir.path(), &program).output().expect("run the program");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if !output.status.success() || !text.contains("all passed") {
+            failures += &format!("{}: {}\n{text}\n", source.display(), output.status);
+        }
+    }
+    assert!(failures.is_empty(), "{failures}");
+}
+
+#[test]
+fn programs_pass_under_pollux() {
+    run_all(|dir, program| {
+        let mut pollux = command(dir);
+        pollux.args(["run", "--memory", "512M", "--"]).arg(program);
+        pollux
+    });
+}
+
+/// Shows that the programs expect what Linux does.
+#[test]
+#[ignore = "needs root"]
+fn programs_pass_on_the_host_kernel() {
+    pollux_testing::require!(root);
+    run_all(|_, program| {
+        // The namespaces keep the host's files, ports, IPC objects and host name apart from the test's.
+        let script = r#"exec 3< "$0"; ip link set lo up; mount -t tmpfs test /tmp; cp /proc/self/fd/3 /tmp/test
+            chmod 755 /tmp/test; exec /tmp/test 3<&-"#;
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "--net", "--ipc", "--uts", "sh", "-ec", script]).arg(program);
+        unshare.stdin(std::process::Stdio::null());
+        unshare
+    });
+}

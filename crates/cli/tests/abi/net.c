@@ -1,0 +1,102 @@
+// Sockets: options, control messages, blocked calls and limits.
+#include "test.h"
+#include <netinet/in.h>
+
+static struct sockaddr_in address;
+
+static void set(int fd, int level, int name, int value) { OK(setsockopt(fd, level, name, &value, sizeof value)); }
+
+// Binds a new socket to `address`, or to a free port if that has none.
+static int bound(int type) {
+    int fd = OK(socket(AF_INET, type, 0));
+    address.sin_family = AF_INET, address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+    set(fd, SOL_SOCKET, SO_REUSEPORT, 1);
+    OK(bind(fd, (void *)&address, sizeof address));
+    OK(getsockname(fd, (void *)&address, &(socklen_t){sizeof address}));
+    if (type != SOCK_DGRAM) OK(listen(fd, 128));
+    return fd;
+}
+
+static int connected(int type) {
+    int fd = OK(socket(AF_INET, type, 0));
+    OK(connect(fd, (void *)&address, sizeof address));
+    return fd;
+}
+
+static int send_file(int socket, int fd) {
+    struct { struct cmsghdr header; int fd; } control = {{CMSG_LEN(sizeof fd), SOL_SOCKET, SCM_RIGHTS}, fd};
+    return sendmsg(socket, &(struct msghdr){0, 0, &(struct iovec){"x", 1}, 1, &control, sizeof control}, 0);
+}
+
+TEST(accepted_socket_inherits_the_timeout) {
+    int listener = bound(SOCK_STREAM);
+    OK(setsockopt(listener, SOL_SOCKET, SO_RCVTIMEO, &(struct timeval){0, 20000}, sizeof(struct timeval)));
+    FAILS(accept(listener, NULL, NULL), EAGAIN);
+    connected(SOCK_STREAM);
+    FAILS(read(OK(accept(listener, NULL, NULL)), &(char){0}, 1), EAGAIN);
+}
+
+TEST(reuseport_spreads_connections) {
+    struct pollfd listeners[] = {{bound(SOCK_STREAM), POLLIN}, {bound(SOCK_STREAM), POLLIN}};
+    for (int i = 0; i < 64; i++) connected(SOCK_STREAM);
+    EQUAL(poll(listeners, 2, -1), 2);
+}
+
+TEST(closed_listener_resets_and_then_refuses) {
+    int listener = bound(SOCK_STREAM), client = connected(SOCK_STREAM);
+    close(listener);
+    FAILS(read(client, &(char){0}, 1), ECONNRESET);
+    client = OK(socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0));
+    FAILS(connect(client, (void *)&address, sizeof address), EINPROGRESS);
+    EQUAL(poll(&(struct pollfd){client, POLLOUT}, 1, -1), 1);
+    FAILS(connect(client, (void *)&address, sizeof address), ECONNREFUSED);
+}
+
+TEST(low_water_mark_delays_a_read) {
+    int listener = bound(SOCK_STREAM), client = connected(SOCK_STREAM), server = OK(accept(listener, NULL, NULL));
+    set(server, SOL_SOCKET, SO_RCVLOWAT, 4);
+    OK(write(client, "ab", 2));
+    EQUAL(poll(&(struct pollfd){server, POLLIN}, 1, 0), 0);
+    pid_t reader = CHILD(EQUAL(recv(server, (char[8]){0}, 4, MSG_PEEK | MSG_WAITALL), 4));
+    wait_until_blocked(reader);
+    OK(write(client, "cd", 2));
+    EQUAL(wait_status(reader), 0);
+}
+
+TEST(corked_datagram_arrives_with_its_hop_limit) {
+    int server = bound(SOCK_DGRAM), client = connected(SOCK_DGRAM);
+    set(server, SOL_IP, IP_RECVTTL, 1), set(client, SOL_IP, IP_TTL, 9);
+    OK(send(client, "ab", 2, MSG_MORE)), OK(send(client, "c", 1, 0));
+    struct { struct cmsghdr header; int value; } control;
+    EQUAL(recvmsg(server, &(struct msghdr){0, 0, &(struct iovec){(char[8]){0}, 8}, 1, &control, sizeof control}, 0), 3);
+    ASSERT(control.header.cmsg_type == IP_TTL && control.value == 9);
+    set(OK(socket(AF_INET6, SOCK_DGRAM, 0)), SOL_IPV6, IPV6_MTU, 1280);
+}
+
+TEST(batch_of_large_messages_loses_nothing) {
+    static char data[MIB];
+    int ends[2];
+    OK(socketpair(AF_UNIX, SOCK_STREAM, 0, ends));
+    struct mmsghdr batch[2] = {{{0, 0, &(struct iovec){data, MIB - 9}, 1}}, {{0, 0, &(struct iovec){data, 9}, 1}}};
+    pid_t sender = CHILD(EQUAL(sendmmsg(ends[0], batch, 2, 0), 2); EQUAL(batch[1].msg_len, 9));
+    EQUAL(recv(ends[1], data, MIB, MSG_WAITALL), MIB);
+    EQUAL(wait_status(sender), 0);
+}
+
+TEST(user_is_limited_in_files_in_flight) {
+    int ends[2], file = create_file("file", ""), sent = 0;
+    OK(setrlimit(RLIMIT_NOFILE, &(struct rlimit){32, 32}));
+    become_user();
+    OK(socketpair(AF_UNIX, SOCK_STREAM, 0, ends));
+    while (send_file(ends[0], file) == 1) BETWEEN(++sent, 1, 33);
+    EQUAL(errno, ETOOMANYREFS);
+}
+
+TEST(cycle_of_sockets_is_collected) {
+    int ends[2], pipe_ends[2];
+    OK(socketpair(AF_UNIX, SOCK_STREAM, 0, ends)), OK(pipe(pipe_ends));
+    OK(send_file(ends[0], ends[1])), OK(send_file(ends[0], pipe_ends[1]));
+    close(pipe_ends[1]), close(ends[1]), close(ends[0]);
+    // Linux collects when a UNIX socket closes or sends a file.
+    while (!poll(&(struct pollfd){pipe_ends[0], POLLIN}, 1, 10)) close(socket(AF_UNIX, SOCK_STREAM, 0));
+}

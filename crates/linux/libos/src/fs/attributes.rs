@@ -1,0 +1,130 @@
+//! Changes to the mode, owner and times of a file.
+//!
+//! Source: chmod(2), chown(2), utimensat(2), capabilities(7).
+
+use crate::abi::Errno;
+use crate::fs::file::FileKind;
+use crate::fs::permission::{EXECUTE_BITS, MODE_BITS, Permissions};
+use crate::fs::vfs::{Ino, Node, S_IFDIR, S_IFLNK, S_IFMT};
+use crate::kernel::Libos;
+use linux_raw_sys::general::{CAP_FSETID, IN_ACCESS, IN_ATTRIB, IN_MODIFY, O_NOATIME, S_ISGID, S_ISUID, W_OK};
+
+/// The new value of a file time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NewTime {
+    Now,
+    Unchanged,
+    /// Nanoseconds since the Unix epoch.
+    At(i64),
+}
+
+impl Libos {
+    pub(crate) fn chmod(&mut self, pid: u32, node: Node, mode: u32) -> Result<(), Errno> {
+        let old = Permissions::from(self.stat(node)?);
+        if matches!(old.mode & S_IFMT, 0 | S_IFLNK) {
+            return Err(Errno::EOPNOTSUPP);
+        }
+        self.set_permissions(node, old.after_chmod(self.credentials_of(pid)?, mode)?, true)
+    }
+
+    pub(crate) fn chown(&mut self, pid: u32, node: Node, uid: Option<u32>, gid: Option<u32>) -> Result<(), Errno> {
+        let old = Permissions::from(self.stat(node)?);
+        let new = old.after_chown(self.credentials_of(pid)?, uid, gid)?;
+        self.set_permissions(node, new, uid.or(gid).is_some() || new != old)?;
+        if let Some(ino) = self.ino_of(node).filter(|_| old.mode & S_IFMT != S_IFDIR) {
+            self.vfs.remove_file_capabilities(ino);
+        }
+        Ok(())
+    }
+
+    fn set_permissions(
+        &mut self,
+        node: Node,
+        Permissions { mode, uid, gid }: Permissions,
+        notifies: bool,
+    ) -> Result<(), Errno> {
+        if let Some(ino) = self.ino_of(node) {
+            let now = self.wall_clock() as i64;
+            let inode = self.vfs.get_mut(ino)?;
+            (inode.mode, inode.uid, inode.gid, inode.times[2]) = (mode, uid, gid, now);
+            if notifies {
+                self.notify_file(ino, IN_ATTRIB);
+            }
+            return Ok(());
+        }
+        let Node::Open(file) = node else { return Err(Errno::EPERM) };
+        let description = self.files.get_mut(file).ok_or(Errno::EBADF)?;
+        if let Some(pipe) = description.kind.pipe().and_then(|id| self.pipes.get_mut(id)) {
+            (pipe.mode, pipe.owner) = (mode & MODE_BITS, (uid, gid));
+            return Ok(());
+        }
+        match description.kind {
+            FileKind::Socket(id) => {
+                description.owner = (uid, gid);
+                self.socket_mut(id)?.mode = mode & MODE_BITS;
+            }
+            FileKind::Device(_) | FileKind::Terminal(_) => description.owner = (uid, gid),
+            _ => return Err(Errno::EOPNOTSUPP),
+        }
+        Ok(())
+    }
+
+    /// Sets atime and mtime. Anyone who may write to a file may set both to the current time.
+    pub(crate) fn set_times(&mut self, pid: u32, node: Node, times: [NewTime; 2]) -> Result<(), Errno> {
+        let (who, permissions) = (self.credentials_of(pid)?, Permissions::from(self.stat(node)?));
+        match permissions.require_owner(who) {
+            Err(_) if times == [NewTime::Now; 2] => permissions.check(who, W_OK)?,
+            result => result?,
+        }
+        // Files outside the tree keep no times.
+        let Some(ino) = self.ino_of(node) else { return Ok(()) };
+        let now = self.wall_clock() as i64;
+        for (time, new) in self.vfs.get_mut(ino)?.times.iter_mut().zip([times[0], times[1], NewTime::Now]) {
+            *time = match new {
+                NewTime::Now => now,
+                NewTime::Unchanged => *time,
+                NewTime::At(ns) => ns,
+            };
+        }
+        self.notify_file(
+            ino,
+            match times {
+                [_, NewTime::Unchanged] => IN_ACCESS,
+                [NewTime::Unchanged, _] => IN_MODIFY,
+                _ => IN_ATTRIB,
+            },
+        );
+        Ok(())
+    }
+
+    /// Records that a process changes a file's data: updates its times, and removes the privileges that it grants.
+    pub(crate) fn record_write(&mut self, pid: u32, ino: Ino) -> Result<(), Errno> {
+        let now = self.wall_clock() as i64;
+        let inode = self.vfs.get_mut(ino)?;
+        (inode.times[1], inode.times[2]) = (now, now);
+        let permissions = Permissions::from(&*inode);
+        if !inode.xattrs.is_empty() {
+            self.vfs.remove_file_capabilities(ino);
+        }
+        if permissions.mode & (S_ISUID | S_ISGID) != 0
+            && let who = self.credentials_of(pid)?
+            && !who.has(CAP_FSETID)
+        {
+            self.vfs.get_mut(ino)?.mode = permissions.mode_without_set_id(who);
+        }
+        Ok(())
+    }
+
+    /// Records a read through an open file that has these flags.
+    pub(crate) fn record_read(&mut self, ino: Ino, flags: u32) {
+        if flags & O_NOATIME == 0 {
+            self.vfs.record_access(ino, self.wall_clock());
+        }
+        self.notify_file(ino, IN_ACCESS);
+    }
+
+    /// Fails with `ETXTBSY` if a process runs the file.
+    pub(crate) fn check_not_executing(&self, ino: Ino) -> Result<(), Errno> {
+        if self.vfs.get(ino)?.mode & EXECUTE_BITS != 0 && self.is_executing(ino) { Err(Errno::ETXTBSY) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,390 @@
+//! File data. A file consists of private pages layered over the root image and zeros. Once it is mapped with
+//! `MAP_SHARED`, its data moves to a shared memory object in the backend.
+//!
+//! Each file has one copy of its data. After the first shared mapping, all reads and writes use the backend's pages.
+//! Bytes beyond the end of the file are always zero, so a file that grows again exposes no old data.
+
+use crate::abi::Errno;
+use crate::backend::{Backend, SharedMemoryId};
+
+use crate::fs::vfs::{Ino, InodeData};
+use crate::fs::writeback::volume_of;
+use crate::kernel::Libos;
+use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec;
+use core::ops::Range;
+use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, IN_MODIFY};
+
+pub(crate) const MAX_FILE_SIZE: u64 = 1 << 43;
+
+/// `F_SEAL_FUTURE_WRITE` does not affect existing mappings.
+pub(crate) const SEAL_WRITES: u32 = F_SEAL_WRITE | F_SEAL_FUTURE_WRITE;
+const ALL_SEALS: u32 = F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW | SEAL_WRITES;
+/// The unit of `st_blocks`.
+pub(crate) const BLOCK_BYTES: u64 = 512;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct FileContents {
+    pub(crate) size: u64,
+    /// The part of the root image that still backs this file.
+    pub(crate) image: Range<usize>,
+    pub(crate) pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
+    object: Option<SharedMemoryId>,
+    /// The active seals, if the file supports sealing.
+    seals: Option<u32>,
+}
+
+impl FileContents {
+    pub(crate) fn from_image(range: Range<usize>) -> Self {
+        Self { size: range.len() as u64, image: range, ..Self::default() }
+    }
+
+    pub(crate) fn for_memfd(allows_seals: bool) -> Self {
+        Self { seals: allows_seals.then_some(0), ..Self::default() }
+    }
+
+    /// Fails with `EPERM` if the seals forbid resizing to `size` or include `seal`.
+    fn check_seals(&self, size: u64, seal: u32) -> Result<(), Errno> {
+        let seal =
+            seal | if size < self.size { F_SEAL_SHRINK } else { 0 } | if size > self.size { F_SEAL_GROW } else { 0 };
+        if self.seals.unwrap_or(0) & seal == 0 { Ok(()) } else { Err(Errno::EPERM) }
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
+        let mut contents = Self { size: bytes.len() as u64, ..Self::default() };
+        for (page, chunk) in bytes.chunks(PAGE as usize).enumerate() {
+            let mut page_data = Box::new([0; PAGE as usize]);
+            page_data[..chunk.len()].copy_from_slice(chunk);
+            contents.pages.insert(page as u64, page_data);
+        }
+        contents
+    }
+
+    pub(crate) fn from_pages(size: u64, pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>) -> Self {
+        Self { size, pages, ..Self::default() }
+    }
+
+    /// Returns an upper bound on the pages that the file needs on a volume.
+    pub(crate) fn page_count(&self) -> u64 {
+        let private_pages = self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE);
+        if self.object.is_some() { self.size.div_ceil(PAGE) } else { private_pages }
+    }
+
+    /// Returns the first offset at or after `from` that is not in a hole.
+    pub(crate) fn next_data(&self, from: u64) -> Option<u64> {
+        let has_data = self.object.is_some() || from < page_align_up(self.image.len() as u64);
+        let page = || self.pages.range(from / PAGE..).next().map(|(page, _)| from.max(page * PAGE));
+        if has_data { Some(from) } else { page() }.filter(|&at| at < self.size)
+    }
+
+    /// Returns the first offset in `range` that is in a hole, or the end of the range.
+    pub(crate) fn next_hole(&self, range: Range<u64>) -> u64 {
+        if self.object.is_some() {
+            return range.end;
+        }
+        let mut at = range.start.max(page_align_up(self.image.len() as u64));
+        while at < range.end && self.pages.contains_key(&(at / PAGE)) {
+            at = (at / PAGE + 1) * PAGE;
+        }
+        at.min(range.end)
+    }
+
+    /// Returns `st_blocks`.
+    pub(crate) fn block_count(&self) -> u64 {
+        self.page_count().min(self.size.div_ceil(PAGE)) * (PAGE / BLOCK_BYTES)
+    }
+
+    /// Reads at `offset`. The range must lie within one page.
+    fn read_page(&self, image: &[u8], offset: u64, to: &mut [u8]) {
+        let page_offset = (offset % PAGE) as usize;
+        if let Some(page) = self.pages.get(&(offset / PAGE)) {
+            to.copy_from_slice(&page[page_offset..page_offset + to.len()]);
+            return;
+        }
+        to.fill(0);
+        let remaining = (self.image.len() as u64).saturating_sub(offset).min(to.len() as u64) as usize;
+        if remaining > 0 {
+            let from = self.image.start + offset as usize;
+            if let Some(bytes) = image.get(from..from + remaining) {
+                to[..remaining].copy_from_slice(bytes);
+            }
+        }
+    }
+
+    /// Truncates or zero-extends the file. Returns the number of pages freed.
+    fn resize(&mut self, size: u64) -> u64 {
+        let before = self.pages.len();
+        if size < self.size {
+            self.pages.split_off(&size.div_ceil(PAGE));
+            if !size.is_multiple_of(PAGE)
+                && let Some(page) = self.pages.get_mut(&(size / PAGE))
+            {
+                page[(size % PAGE) as usize..].fill(0);
+            }
+            self.image.end = self.image.end.min(self.image.start + usize::try_from(size).unwrap_or(usize::MAX / 2));
+        }
+        self.size = size;
+        (before - self.pages.len()) as u64
+    }
+}
+
+/// Splits a byte range at page boundaries.
+fn page_chunks(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+    let mut done = 0;
+    core::iter::from_fn(move || {
+        let at = offset + done as u64;
+        let chunk = (len - done).min((PAGE - at % PAGE) as usize);
+        let range = done..done + chunk;
+        done += chunk;
+        (chunk > 0).then_some((at, range))
+    })
+}
+
+impl Libos {
+    pub(crate) fn contents(&mut self, ino: Ino) -> Result<&mut FileContents, Errno> {
+        // This does not mark the inode dirty. Callers mark exactly what they change.
+        match &mut self.vfs.inodes.get_mut(&ino).ok_or(Errno::ENOENT)?.data {
+            InodeData::File(contents) => Ok(contents),
+            InodeData::Directory(_) => Err(Errno::EISDIR),
+            _ => Err(Errno::EINVAL),
+        }
+    }
+
+    pub(crate) fn seals(&mut self, ino: Ino) -> u32 {
+        self.contents(ino).ok().and_then(|contents| contents.seals).unwrap_or(F_SEAL_SEAL)
+    }
+
+    /// `F_ADD_SEALS`.
+    pub(crate) fn add_seals(&mut self, ino: Ino, additional: u32) -> Result<(), Errno> {
+        let (before, object) = (self.seals(ino), self.contents(ino)?.object);
+        if additional & !ALL_SEALS != 0 {
+            return Err(Errno::EINVAL);
+        }
+        if before & F_SEAL_SEAL != 0 {
+            return Err(Errno::EPERM);
+        }
+        let may_write = |vma: &crate::mm::address_space::Vma| {
+            !vma.deny_write
+                && matches!(vma.backing, crate::mm::address_space::Backing::Shared(mapped_object, _) if Some(mapped_object) == object)
+        };
+        if additional & F_SEAL_WRITE != 0
+            && self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| may_write(vma)))
+        {
+            return Err(Errno::EBUSY);
+        }
+        self.contents(ino)?.seals = Some(before | additional);
+        Ok(())
+    }
+
+    /// Reads from a file and returns the number of bytes read.
+    pub(crate) fn read_file(
+        &mut self,
+        ino: Ino,
+        offset: u64,
+        to: &mut [u8],
+        backend: &mut dyn Backend,
+    ) -> Result<usize, Errno> {
+        let image = self.vfs.image.clone();
+        let contents = self.contents(ino)?;
+        let len = contents.size.saturating_sub(offset).min(to.len() as u64) as usize;
+        let to = &mut to[..len];
+        match contents.object {
+            Some(object) => backend.read_object(object, offset, to).map_err(|_| Errno::EIO)?,
+            None => {
+                let image = (*image).as_ref();
+                page_chunks(offset, len).for_each(|(at, range)| contents.read_page(image, at, &mut to[range]));
+            }
+        }
+        Ok(len)
+    }
+
+    /// Writes as much as there is space for, and returns the number of bytes. Fails with `ENOSPC` if that is none.
+    pub(crate) fn write_file(
+        &mut self,
+        ino: Ino,
+        offset: u64,
+        from: &[u8],
+        backend: &mut dyn Backend,
+    ) -> Result<usize, Errno> {
+        self.notify_file(ino, IN_MODIFY);
+        let end = offset.checked_add(from.len() as u64).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
+        let image = self.vfs.image.clone();
+        let space_left = self.vfs.free_pages(ino);
+        self.vfs.mark_data_dirty(ino, offset..end);
+        let contents = self.contents(ino)?;
+        contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
+        if let Some(object) = contents.object {
+            if end > contents.size {
+                self.resize_file(ino, end, backend)?;
+            }
+            return backend.write_object(object, offset, from).map(|()| from.len()).map_err(|_| Errno::ENOSPC);
+        }
+        let mut new_pages = 0;
+        for (at, range) in page_chunks(offset, from.len()) {
+            if !contents.pages.contains_key(&(at / PAGE)) {
+                if new_pages >= space_left {
+                    self.vfs.used_pages += new_pages;
+                    self.vfs.account_pages(ino, 0, new_pages);
+                    return if at > offset { Ok(range.start) } else { Err(Errno::ENOSPC) };
+                }
+                let mut page = Box::new([0; PAGE as usize]);
+                if range.len() < PAGE as usize {
+                    contents.read_page((*image).as_ref(), at / PAGE * PAGE, &mut page[..]);
+                }
+                contents.pages.insert(at / PAGE, page);
+                new_pages += 1;
+            }
+            if let Some(page) = contents.pages.get_mut(&(at / PAGE)) {
+                let page_offset = (at % PAGE) as usize;
+                page[page_offset..page_offset + range.len()].copy_from_slice(&from[range.clone()]);
+            }
+            contents.size = contents.size.max(at + range.len() as u64);
+        }
+        self.vfs.used_pages += new_pages;
+        self.vfs.account_pages(ino, 0, new_pages);
+        Ok(from.len())
+    }
+
+    pub(crate) fn resize_file(&mut self, ino: Ino, size: u64, backend: &mut dyn Backend) -> Result<(), Errno> {
+        self.notify_file(ino, IN_MODIFY);
+        if size > MAX_FILE_SIZE {
+            return Err(Errno::EFBIG);
+        }
+        let contents = self.contents(ino)?;
+        contents.check_seals(size, 0)?;
+        let (object, old_size, page_count) = (contents.object, contents.size, contents.page_count());
+        let additional = size.div_ceil(PAGE).saturating_sub(page_count);
+        if object.is_some() && volume_of(ino).is_some() && additional > self.vfs.free_pages(ino) {
+            return Err(Errno::ENOSPC);
+        }
+        self.vfs.mark_resized(ino, size);
+        if let Some(object) = object {
+            backend.resize_object(object, page_align_up(size)).map_err(|_| Errno::ENOSPC)?;
+            self.objects.insert(object, SharedObject { is_file: true, len: page_align_up(size) });
+            if size < old_size && !size.is_multiple_of(PAGE) {
+                let zero_tail = vec![0; (PAGE - size % PAGE) as usize];
+                backend.write_object(object, size, &zero_tail).map_err(|_| Errno::ENOSPC)?;
+            }
+        }
+        let contents = self.contents(ino)?;
+        let freed = contents.resize(size);
+        let new_page_count = contents.page_count();
+        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, page_count, new_page_count);
+        Ok(())
+    }
+
+    /// Zeroes a range without changing the file's size, and frees the pages that it covers.
+    ///
+    /// Neither the root image nor a shared object can have holes, so their part of the range is overwritten.
+    pub(crate) fn punch_hole(&mut self, ino: Ino, range: Range<u64>, backend: &mut dyn Backend) -> Result<(), Errno> {
+        let max_len = self.config.max_memory;
+        let contents = self.contents(ino)?;
+        contents.check_seals(contents.size, SEAL_WRITES)?;
+        let dense_len =
+            if contents.object.is_some() { contents.size } else { page_align_up(contents.image.len() as u64) };
+        let (dense, sparse) =
+            (range.start..range.end.min(dense_len).min(contents.size), range.start.max(dense_len)..range.end);
+        let len = dense.end.saturating_sub(dense.start);
+        if len > max_len {
+            return Err(Errno::EOPNOTSUPP);
+        }
+        let freed = pollux_volume::punch_hole(&mut contents.pages, sparse.clone());
+        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.vfs.account_pages(ino, freed, 0);
+        if !sparse.is_empty() {
+            self.vfs.mark_hole(ino, sparse);
+        }
+        let mut page = [0; PAGE as usize];
+        for (at, chunk) in page_chunks(dense.start, len as usize) {
+            let bytes = &mut page[..chunk.len()];
+            self.read_file(ino, at, bytes, backend)?;
+            if bytes.iter().any(|&byte| byte != 0) {
+                bytes.fill(0);
+                self.write_file(ino, at, bytes, backend)?;
+            }
+        }
+        self.notify_file(ino, IN_MODIFY);
+        Ok(())
+    }
+
+    /// Moves a file's data into a shared object, unless it is already there.
+    pub(crate) fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<SharedMemoryId, Errno> {
+        let image = self.vfs.image.clone();
+        let new_object_id = SharedMemoryId(self.next_object);
+        let contents = self.contents(ino)?;
+        if let Some(object) = contents.object {
+            return Ok(object);
+        }
+        backend.resize_object(new_object_id, page_align_up(contents.size)).map_err(|_| Errno::ENOMEM)?;
+        let mut page = [0; PAGE as usize];
+        let image_bytes = contents.image.len() as u64;
+        let data_pages =
+            (0..image_bytes.div_ceil(PAGE)).chain(contents.pages.range(image_bytes.div_ceil(PAGE)..).map(|p| *p.0));
+        for at in data_pages {
+            contents.read_page((*image).as_ref(), at * PAGE, &mut page);
+            if page != [0; PAGE as usize] && backend.write_object(new_object_id, at * PAGE, &page).is_err() {
+                backend.drop_object(new_object_id);
+                return Err(Errno::ENOMEM);
+            }
+        }
+        let (freed, page_count) = (contents.pages.len() as u64, contents.page_count());
+        contents.pages.clear();
+        contents.image = 0..0;
+        contents.object = Some(new_object_id);
+        let new_page_count = contents.page_count();
+        self.vfs.account_pages(ino, page_count, new_page_count);
+        self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
+        self.next_object += 1;
+        Ok(new_object_id)
+    }
+
+    /// Deletes files that are unlinked, closed and unmapped.
+    pub(crate) fn reap_orphans(&mut self, backend: &mut dyn Backend) {
+        if self.vfs.orphans.is_empty() {
+            return;
+        }
+        let orphans = core::mem::take(&mut self.vfs.orphans);
+        for ino in orphans {
+            let Some(inode) = self.vfs.inodes.get(&ino) else { continue };
+            let is_file = matches!(inode.data, InodeData::File(_));
+            let is_used =
+                inode.refs > 0 || inode.nlink > u32::from(!is_file && inode.kind() == crate::fs::vfs::S_IFDIR);
+            if is_used {
+                continue;
+            }
+            let maps_file = |space: &crate::mm::address_space::AddressSpace| {
+                space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino))
+            };
+            if is_file && self.spaces.values().any(maps_file) {
+                self.vfs.orphans.insert(ino);
+                continue;
+            }
+            self.notify_deleted(ino);
+            self.vfs.linkable.remove(&ino);
+            self.vfs.replace_xattrs(ino, BTreeMap::new());
+            self.vfs.mark_dirty(ino);
+            self.vfs.account_pages(ino, 1, 0);
+            if let Some(InodeData::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.data) {
+                self.vfs.account_pages(ino, contents.page_count(), 0);
+                self.vfs.used_pages = self.vfs.used_pages.saturating_sub(contents.pages.len() as u64);
+                if let Some(object) = contents.object {
+                    self.objects.remove(&object);
+                    backend.drop_object(object);
+                }
+            }
+        }
+    }
+
+    /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
+    pub(crate) fn release_object(&mut self, object: SharedMemoryId, backend: &mut dyn Backend) {
+        let maps_object = |vma: &crate::mm::address_space::Vma| matches!(vma.backing, crate::mm::address_space::Backing::Shared(other, _) if other == object);
+        let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
+        if !has_file && !self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| maps_object(vma))) {
+            self.objects.remove(&object);
+            backend.drop_object(object);
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! `epoll` instances.
+//!
+//! An epoll instance checks only the files on its ready list, in notification order. A wait therefore costs
+//! time proportional to the ready files, not the watched files. A level-triggered file stays on the list
+//! while it is ready.
+//!
+//! Source: epoll(7), epoll_ctl(2).
+
+use crate::abi::Errno;
+use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::kernel::Libos;
+use crate::table::Table;
+use crate::wait_queue::{WaitKey, WaitQueues};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
+
+use linux_raw_sys::general::{
+    EPOLLERR, EPOLLET, EPOLLEXCLUSIVE, EPOLLHUP, EPOLLIN, EPOLLONESHOT, EPOLLOUT, EPOLLWAKEUP,
+};
+
+/// Event bits that select a mode.
+const MODE_FLAGS: u32 = EPOLLET | EPOLLONESHOT | EPOLLWAKEUP | EPOLLEXCLUSIVE;
+/// Errors and hang-ups are reported even if not requested.
+pub(crate) const ALWAYS_REPORTED: u32 = EPOLLERR | EPOLLHUP;
+const ALLOWED_IF_EXCLUSIVE: u32 = EPOLLIN | EPOLLOUT | ALWAYS_REPORTED | MODE_FLAGS & !EPOLLONESHOT;
+/// The longest chain of instances that watch each other.
+const MAX_NESTING: usize = 5;
+/// Limit per machine.
+const MAX_WATCHES: usize = 1 << 20;
+
+/// The descriptor and open file that identify a watch.
+pub(crate) type WatchKey = (u32, FileId);
+
+#[derive(Clone, Copy, Debug)]
+struct Watch {
+    /// Includes [`ALWAYS_REPORTED`], except after a one-shot watch has fired.
+    events: u32,
+    data: u64,
+    wait_key: Option<WaitKey>,
+    is_on_ready_list: bool,
+}
+
+#[derive(Default)]
+struct Epoll {
+    /// The instances that this one watches, and those that watch it, with the key of each watch.
+    inner: BTreeSet<(u32, WatchKey)>,
+    outer: BTreeSet<(u32, WatchKey)>,
+    watches: BTreeMap<WatchKey, Watch>,
+    /// Watches that may be ready.
+    ready_list: VecDeque<WatchKey>,
+}
+
+/// All epoll instances, with indices of their watches.
+#[derive(Default)]
+pub(crate) struct Epolls {
+    table: Table<Epoll>,
+    by_key: BTreeSet<(WaitKey, u32, WatchKey)>,
+    by_file: BTreeSet<(u32, u32, u32)>,
+}
+
+impl Epoll {
+    fn mark_ready(&mut self, watch_key: WatchKey) {
+        if let Some(watch) = self.watches.get_mut(&watch_key).filter(|watch| !watch.is_on_ready_list) {
+            watch.is_on_ready_list = true;
+            self.ready_list.push_back(watch_key);
+        }
+    }
+}
+
+impl Epolls {
+    pub(crate) fn create(&mut self) -> u32 {
+        self.table.insert(Epoll::default())
+    }
+
+    /// Marks the watches of `key` as ready, and appends the affected instances to `notified`.
+    ///
+    /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
+    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut Vec<u32>) {
+        let mut has_woken_one = false;
+        for &(_, id, watch_key) in self.by_key.range((key, 0, (0, 0))..).take_while(|(other, ..)| *other == key) {
+            let Some(epoll) = self.table.get_mut(id) else { continue };
+            let events = epoll.watches.get(&watch_key).map_or(0, |watch| watch.events);
+            let is_exclusive = events & EPOLLEXCLUSIVE != 0 && ready != Readiness::ALL;
+            if ready.with_norm_flags().0 & events & !MODE_FLAGS == 0 || is_exclusive && has_woken_one {
+                continue;
+            }
+            has_woken_one |= is_exclusive && waiters.has_waiter(WaitKey::Epoll(id));
+            epoll.mark_ready(watch_key);
+            if notified.last() != Some(&id) {
+                notified.push(id);
+            }
+        }
+    }
+
+    /// Returns the instances at each distance from `id`, following the watches that `next` selects.
+    fn levels(&self, id: u32, next: fn(&Epoll) -> &BTreeSet<(u32, WatchKey)>) -> Vec<BTreeSet<u32>> {
+        let step = |level: &BTreeSet<u32>| {
+            let ids: BTreeSet<u32> =
+                level.iter().filter_map(|&id| self.table.get(id)).flat_map(next).map(|link| link.0).collect();
+            (!ids.is_empty()).then_some(ids)
+        };
+        core::iter::successors(Some(BTreeSet::from([id])), step).take(MAX_NESTING).collect()
+    }
+
+    /// Records that `outer` watches `inner`. Fails with `ELOOP` if that makes a cycle or too long a chain.
+    fn nest(&mut self, outer: u32, inner: u32, watch_key: WatchKey) -> Result<(), Errno> {
+        let (above, below) = (self.levels(outer, |epoll| &epoll.outer), self.levels(inner, |epoll| &epoll.inner));
+        if above.len() + below.len() > MAX_NESTING || below.iter().any(|level| level.contains(&outer)) {
+            return Err(Errno::ELOOP);
+        }
+        self.table.get_mut(outer).ok_or(Errno::EBADF)?.inner.insert((inner, watch_key));
+        self.table.get_mut(inner).ok_or(Errno::EBADF)?.outer.insert((outer, watch_key));
+        Ok(())
+    }
+
+    /// `EPOLL_CTL_DEL`.
+    pub(crate) fn delete(&mut self, id: u32, watch_key: WatchKey) -> Result<(), Errno> {
+        self.remove(id, watch_key).map(drop).ok_or(Errno::ENOENT)
+    }
+
+    fn remove(&mut self, id: u32, watch_key: WatchKey) -> Option<Watch> {
+        let epoll = self.table.get_mut(id)?;
+        let watch = epoll.watches.remove(&watch_key)?;
+        if watch.is_on_ready_list
+            && let Some(at) = epoll.ready_list.iter().position(|listed| *listed == watch_key)
+        {
+            epoll.ready_list.remove(at);
+        }
+        if let Some(WaitKey::Epoll(inner)) = watch.wait_key {
+            epoll.inner.remove(&(inner, watch_key));
+            if let Some(inner) = self.table.get_mut(inner) {
+                inner.outer.remove(&(id, watch_key));
+            }
+        }
+        if let Some(key) = watch.wait_key {
+            self.by_key.remove(&(key, id, watch_key));
+        }
+        self.by_file.remove(&(watch_key.1, id, watch_key.0));
+        Some(watch)
+    }
+
+    /// Removes all watches of a file after its last close.
+    pub(crate) fn remove_file(&mut self, file: u32) {
+        let watching = self.by_file.range((file, 0, 0)..=(file, u32::MAX, u32::MAX));
+        let watching: Vec<(u32, u32)> = watching.map(|&(_, epoll, fd)| (epoll, fd)).collect();
+        watching.into_iter().for_each(|(epoll, fd)| {
+            self.remove(epoll, (fd, file));
+        });
+    }
+
+    pub(crate) fn close(&mut self, id: u32) {
+        let watch_keys: Vec<WatchKey> =
+            self.table.get(id).map_or(Vec::new(), |epoll| epoll.watches.keys().copied().collect());
+        watch_keys.into_iter().for_each(|watch_key| {
+            self.remove(id, watch_key);
+        });
+        self.table.remove(id);
+    }
+}
+
+impl Libos {
+    /// Passes an event to the instances that watch `key`, and on to those that watch them, once per level.
+    pub(super) fn notify_epolls(&mut self, key: WaitKey, ready: Readiness) {
+        let mut level = Vec::new();
+        self.epolls.propagate(key, ready, &self.wait_queues, &mut level);
+        while !level.is_empty() {
+            for id in core::mem::take(&mut level) {
+                self.wake_all(WaitKey::Epoll(id));
+                self.epolls.propagate(WaitKey::Epoll(id), Readiness::IN, &self.wait_queues, &mut level);
+            }
+            level.sort_unstable();
+            level.dedup();
+        }
+    }
+
+    /// Returns whether a wait on the instance would return an event.
+    pub(crate) fn has_ready_events(&self, id: u32) -> bool {
+        let (mut pending, mut seen) = (Vec::from([id]), BTreeSet::new());
+        while let Some(epoll) = pending.pop().and_then(|id| self.epolls.table.get(id)) {
+            for (file, watch) in epoll.ready_list.iter().filter_map(|key| Some((key.1, epoll.watches.get(key)?))) {
+                if let Some(WaitKey::Epoll(inner)) = watch.wait_key {
+                    if watch.events & Readiness::IN.with_norm_flags().0 != 0 && seen.insert(inner) {
+                        pending.push(inner);
+                    }
+                } else if self.poll_file(file).0.with_norm_flags().0 & watch.events & !MODE_FLAGS != 0 {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// `EPOLL_CTL_ADD` if `is_new`, and otherwise `EPOLL_CTL_MOD`.
+    pub(crate) fn set_epoll_watch(
+        &mut self,
+        id: u32,
+        watch_key: WatchKey,
+        events: u32,
+        data: u64,
+        is_new: bool,
+    ) -> Result<(), Errno> {
+        let (fd, file) = watch_key;
+        let (ready, wait_key) = self.poll_file(file);
+        let inner = if let Some(WaitKey::Epoll(inner)) = wait_key { Some(inner) } else { None };
+        if events & EPOLLEXCLUSIVE != 0 && (!is_new || inner.is_some() || events & !ALLOWED_IF_EXCLUSIVE != 0) {
+            return Err(Errno::EINVAL);
+        }
+        let existing = self.epolls.table.get(id).ok_or(Errno::EBADF)?.watches.get(&watch_key).copied();
+        match (existing, inner) {
+            (Some(_), _) if is_new => return Err(Errno::EEXIST),
+            (Some(watch), _) if watch.events & EPOLLEXCLUSIVE != 0 => return Err(Errno::EINVAL),
+            (None, _) if !is_new => return Err(Errno::ENOENT),
+            (None, _) if self.epolls.by_file.len() >= MAX_WATCHES => return Err(Errno::ENOSPC),
+            (None, Some(inner)) => self.epolls.nest(id, inner, watch_key)?,
+            _ => {}
+        }
+        // Both ends of a pipe share a wait key. Events of the other end must not count as an edge.
+        let events = ALWAYS_REPORTED
+            | match self.files.get(file).map(|file| &file.kind) {
+                Some(FileKind::PipeReader(_)) => events & !Readiness::OUT.with_norm_flags().0,
+                Some(FileKind::PipeWriter(_)) => events & !Readiness::IN.with_norm_flags().0,
+                _ => events,
+            };
+        let wait_key = existing.map_or(wait_key, |watch| watch.wait_key);
+        self.epolls.by_key.extend(wait_key.map(|key| (key, id, watch_key)));
+        self.epolls.by_file.insert((file, id, fd));
+        let epoll = self.epolls.table.get_mut(id).ok_or(Errno::EBADF)?;
+        let is_on_ready_list = existing.is_some_and(|watch| watch.is_on_ready_list);
+        epoll.watches.insert(watch_key, Watch { events, data, wait_key, is_on_ready_list });
+        if ready.with_norm_flags().0 & events & !MODE_FLAGS != 0 {
+            epoll.mark_ready(watch_key);
+            self.notify(WaitKey::Epoll(id), Readiness::IN);
+        }
+        Ok(())
+    }
+
+    /// Takes up to `max` ready events.
+    pub(crate) fn take_events(&mut self, id: u32, max: usize) -> Vec<(u32, u64)> {
+        let mut events = Vec::new();
+        let mut requeue = Vec::new();
+        let mut remaining = self.epolls.table.get(id).map_or(0, |epoll| epoll.ready_list.len());
+        while remaining > 0 && events.len() < max {
+            remaining -= 1;
+            let Some(watch_key) = self.epolls.table.get_mut(id).and_then(|epoll| epoll.ready_list.pop_front()) else {
+                break;
+            };
+            let ready = self.poll_file(watch_key.1).0.with_norm_flags();
+            let Some(epoll) = self.epolls.table.get_mut(id) else { break };
+            let Some(watch) = epoll.watches.get_mut(&watch_key) else { continue };
+            watch.is_on_ready_list = false;
+            let revents = ready.0 & watch.events & !MODE_FLAGS;
+            if revents == 0 {
+                continue;
+            }
+            events.push((revents, watch.data));
+            if watch.events & EPOLLONESHOT != 0 {
+                watch.events &= MODE_FLAGS;
+            } else if watch.events & EPOLLET == 0 {
+                requeue.push(watch_key);
+            }
+        }
+        if let Some(epoll) = self.epolls.table.get_mut(id) {
+            requeue.into_iter().for_each(|watch_key| epoll.mark_ready(watch_key));
+        }
+        events
+    }
+}

@@ -1,0 +1,186 @@
+//! `inotify`: file change notifications.
+//!
+//! Event queues are bounded, and overflow is reported as `IN_Q_OVERFLOW`.
+//!
+//! Source: inotify(7). Unlike on Linux, a directory watch reports content changes only under the file's most
+//! recent name, and only while that name exists.
+
+use crate::abi::Errno;
+use crate::fs::file::Readiness;
+use crate::fs::vfs::Ino;
+use crate::kernel::Libos;
+use crate::table::Table;
+use crate::wait_queue::WaitKey;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use linux_raw_sys::general::{
+    IN_ALL_EVENTS, IN_ATTRIB, IN_DELETE_SELF, IN_IGNORED, IN_ISDIR, IN_MASK_ADD, IN_MASK_CREATE, IN_MOVE_SELF,
+    IN_MOVED_FROM, IN_MOVED_TO, IN_ONESHOT, IN_Q_OVERFLOW,
+};
+
+/// Limits per machine.
+pub(crate) const MAX_INSTANCES: usize = 128;
+pub(crate) const MAX_WATCHES: usize = 1 << 18;
+/// Limit per instance. It equals Linux's 16,384 events if names are short.
+const MAX_QUEUED_BYTES: usize = 512 << 10;
+
+#[derive(Default)]
+struct Instance {
+    watched: BTreeMap<u32, Ino>,
+    last_wd: u32,
+    /// Encoded `struct inotify_event`s.
+    queue: VecDeque<Vec<u8>>,
+    bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Watch {
+    wd: u32,
+    mask: u32,
+}
+
+#[derive(Default)]
+pub(crate) struct Inotify {
+    instances: Table<Instance>,
+    /// Keyed by inode and instance.
+    watches: BTreeMap<(Ino, u32), Watch>,
+    last_cookie: u32,
+}
+
+fn encode_event(wd: u32, mask: u32, cookie: u32, name: &[u8]) -> Vec<u8> {
+    let padded_len = if name.is_empty() { 0 } else { (name.len() + 1).next_multiple_of(16) };
+    let mut bytes = [[wd, mask, cookie, padded_len as u32].map(u32::to_le_bytes).as_flattened(), name].concat();
+    bytes.resize(16 + padded_len, 0);
+    bytes
+}
+
+impl Inotify {
+    pub(crate) fn create(&mut self) -> Result<u32, Errno> {
+        if self.instances.len() >= MAX_INSTANCES {
+            return Err(Errno::EMFILE);
+        }
+        Ok(self.instances.insert(Instance::default()))
+    }
+
+    /// Adds or changes a watch, and returns its descriptor.
+    pub(crate) fn watch(&mut self, id: u32, ino: Ino, mask: u32) -> Result<u32, Errno> {
+        if let Some(watch) = self.watches.get_mut(&(ino, id)) {
+            if mask & IN_MASK_CREATE != 0 {
+                return Err(Errno::EEXIST);
+            }
+            watch.mask = if mask & IN_MASK_ADD == 0 { mask } else { watch.mask | mask };
+            return Ok(watch.wd);
+        }
+        let instance = self.instances.get_mut(id).ok_or(Errno::EBADF)?;
+        if self.watches.len() >= MAX_WATCHES || instance.last_wd == i32::MAX as u32 {
+            return Err(Errno::ENOSPC);
+        }
+        instance.last_wd += 1;
+        instance.watched.insert(instance.last_wd, ino);
+        self.watches.insert((ino, id), Watch { wd: instance.last_wd, mask });
+        Ok(instance.last_wd)
+    }
+
+    fn watches_of(&self, ino: Ino) -> Vec<(u32, Watch)> {
+        self.watches.range((ino, 0)..=(ino, u32::MAX)).map(|(&(_, id), &watch)| (id, watch)).collect()
+    }
+
+    pub(crate) fn queued_bytes(&self, id: u32) -> usize {
+        self.instances.get(id).map_or(0, |instance| instance.bytes)
+    }
+
+    /// Dequeues as many complete events as fit in `max` bytes.
+    pub(crate) fn read(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+        let (instance, mut events) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
+        while instance.queue.front().is_some_and(|next| events.len() + next.len() <= max) {
+            events.extend(instance.queue.pop_front().into_iter().flatten());
+        }
+        instance.bytes -= events.len();
+        match (events.len(), instance.bytes) {
+            (0, 0) => Ok(None),
+            (0, _) => Err(Errno::EINVAL),
+            _ => Ok(Some(events)),
+        }
+    }
+
+    pub(crate) fn close(&mut self, id: u32) {
+        for ino in self.instances.remove(id).unwrap_or_default().watched.into_values() {
+            self.watches.remove(&(ino, id));
+        }
+    }
+}
+
+impl Libos {
+    fn queue_event(&mut self, id: u32, event: Vec<u8>) {
+        let Some(instance) = self.inotify.instances.get_mut(id) else { return };
+        let event =
+            if instance.bytes < MAX_QUEUED_BYTES { event } else { encode_event(u32::MAX, IN_Q_OVERFLOW, 0, b"") };
+        if instance.queue.back() != Some(&event) {
+            instance.bytes += event.len();
+            instance.queue.push_back(event);
+            self.notify(WaitKey::Inotify(id), Readiness::IN);
+        }
+    }
+
+    pub(crate) fn remove_watch(&mut self, id: u32, wd: u32) -> Option<()> {
+        let ino = self.inotify.instances.get_mut(id)?.watched.remove(&wd)?;
+        self.inotify.watches.remove(&(ino, id));
+        self.queue_event(id, encode_event(wd, IN_IGNORED, 0, b""));
+        Some(())
+    }
+
+    fn notify_watches(&mut self, ino: Ino, mask: u32, cookie: u32, name: &[u8]) {
+        for (id, watch) in
+            self.inotify.watches_of(ino).into_iter().filter(|(_, watch)| watch.mask & mask & IN_ALL_EVENTS != 0)
+        {
+            self.queue_event(id, encode_event(watch.wd, mask, cookie, name));
+            if watch.mask & IN_ONESHOT != 0 {
+                self.remove_watch(id, watch.wd);
+            }
+        }
+    }
+
+    fn isdir_flag(&self, ino: Ino) -> u32 {
+        if self.vfs.directory(ino).is_ok() { IN_ISDIR } else { 0 }
+    }
+
+    /// Reports an event to the watches of a file and of its directory.
+    #[inline]
+    pub(crate) fn notify_file(&mut self, ino: Ino, event_mask: u32) {
+        if self.inotify.watches.is_empty() {
+            return;
+        }
+        let mask = event_mask | self.isdir_flag(ino);
+        if let Some((directory, name)) = self.vfs.newest_name(ino) {
+            self.notify_watches(directory, mask, 0, &name);
+        }
+        self.notify_watches(ino, mask, 0, b"");
+    }
+
+    /// Reports the creation or removal of a directory entry.
+    pub(crate) fn notify_entry(&mut self, (directory, name): (Ino, &[u8]), ino: Ino, event_mask: u32) {
+        self.notify_watches(directory, event_mask | self.isdir_flag(ino), 0, name);
+    }
+
+    pub(crate) fn notify_link_count(&mut self, ino: Ino) {
+        if self.isdir_flag(ino) == 0 {
+            self.notify_watches(ino, IN_ATTRIB, 0, b"");
+        }
+    }
+
+    pub(crate) fn notify_move(&mut self, from: (Ino, &[u8]), to: (Ino, &[u8]), ino: Ino) {
+        self.inotify.last_cookie = self.inotify.last_cookie.wrapping_add(1).max(1);
+        for ((directory, name), event_mask) in [(from, IN_MOVED_FROM), (to, IN_MOVED_TO)] {
+            self.notify_watches(directory, event_mask | self.isdir_flag(ino), self.inotify.last_cookie, name);
+        }
+        self.notify_watches(ino, IN_MOVE_SELF, 0, b"");
+    }
+
+    /// Reports that a file has lost its last link and reference, and removes its watches.
+    pub(crate) fn notify_deleted(&mut self, ino: Ino) {
+        self.notify_watches(ino, IN_DELETE_SELF, 0, b"");
+        for (id, watch) in self.inotify.watches_of(ino) {
+            self.remove_watch(id, watch.wd);
+        }
+    }
+}

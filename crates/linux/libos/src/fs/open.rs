@@ -1,0 +1,100 @@
+//! The checks of `open`, and the creation of files without a name.
+//!
+//! Source: open(2), memfd_create(2).
+
+use crate::abi::Errno;
+use crate::fs::contents::FileContents;
+use crate::fs::file::{FileId, FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
+use crate::fs::path::PathLookup;
+use crate::fs::permission::MODE_BITS;
+use crate::fs::vfs::{InodeData, Node, S_IFREG};
+use crate::fs::writeback::id_of;
+use crate::kernel::Libos;
+use alloc::format;
+use linux_raw_sys::general::{O_CREAT, O_DIRECTORY, O_EXCL, O_LARGEFILE, O_NOATIME, O_PATH, O_TRUNC, R_OK, W_OK};
+
+impl Libos {
+    /// Returns the node to open and whether it is new, after checking that the process may open it with `flags`.
+    pub(crate) fn find_or_create(
+        &mut self,
+        pid: u32,
+        lookup: &PathLookup,
+        flags: u32,
+        mode: u32,
+    ) -> Result<(Node, bool), Errno> {
+        let node = match lookup.node {
+            _ if flags & O_CREAT != 0 && lookup.must_be_directory && !lookup.name.is_empty() => {
+                return Err(Errno::EISDIR);
+            }
+            Some(_) if flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL => return Err(Errno::EEXIST),
+            Some(node) => node,
+            None if flags & O_CREAT == 0 => return Err(Errno::ENOENT),
+            None => {
+                let data = InodeData::File(FileContents::default());
+                let ino = self.create_file(pid, lookup.parent_and_name()?, S_IFREG | mode & MODE_BITS, data)?;
+                return Ok((Node::File(ino), true));
+            }
+        };
+        match self.is_directory(node) {
+            false if flags & O_DIRECTORY != 0 || lookup.must_be_directory => return Err(Errno::ENOTDIR),
+            true if flags & (O_ACCMODE | O_CREAT | O_TRUNC) != 0 => return Err(Errno::EISDIR),
+            _ if flags & O_PATH == 0 => self.check_open(pid, node, flags)?,
+            _ => {}
+        }
+        Ok((node, false))
+    }
+
+    fn check_open(&self, pid: u32, node: Node, flags: u32) -> Result<(), Errno> {
+        let Some(ino) = self.ino_of(node) else { return Ok(()) };
+        // Any user may reopen the workload's console through `/dev/stdout`, regardless of the device's permissions.
+        if let Node::Open(file) = node
+            && self.files.get(file).is_some_and(|file| matches!(file.kind, FileKind::Terminal(_)))
+        {
+            return Ok(());
+        }
+        let read = if flags & O_ACCMODE == O_WRONLY { 0 } else { R_OK };
+        let write = if flags & (O_ACCMODE | O_TRUNC) == 0 { 0 } else { W_OK };
+        self.check_permission(pid, ino, read | write)?;
+        if flags & O_NOATIME != 0 {
+            self.permissions(ino)?.require_owner(self.credentials_of(pid)?)?;
+        }
+        if is_writable(flags) || flags & O_TRUNC != 0 { self.check_not_executing(ino) } else { Ok(()) }
+    }
+
+    /// `O_TMPFILE`. `flags` are those of the new open file.
+    pub(crate) fn open_tmpfile(
+        &mut self,
+        pid: u32,
+        directory: Node,
+        flags: u32,
+        mode: u32,
+        may_link: bool,
+    ) -> Result<FileId, Errno> {
+        if !self.is_directory(directory) {
+            return Err(Errno::ENOTDIR);
+        }
+        let parent = self.ino_of(directory).ok_or(Errno::EOPNOTSUPP)?;
+        let ino =
+            self.create_inode(pid, parent, S_IFREG | mode & MODE_BITS, InodeData::File(FileContents::default()))?;
+        if may_link {
+            self.vfs.linkable.insert(ino);
+        }
+        let path = [self.path_of(directory), format!("/#{} (deleted)", id_of(ino)).into_bytes()].concat();
+        self.open_file(FileKind::File(ino), flags, Some(Node::File(ino)), path)
+            .inspect_err(|_| self.vfs.queue_if_orphaned(ino))
+    }
+
+    pub(crate) fn open_memfd(&mut self, name: &[u8], allows_seals: bool) -> Result<FileId, Errno> {
+        if self.vfs.is_full() {
+            return Err(Errno::ENFILE);
+        }
+        let ino =
+            self.vfs.add(S_IFREG | 0o777, InodeData::File(FileContents::for_memfd(allows_seals)), self.wall_clock());
+        let owner = self.current_owner();
+        let inode = self.vfs.get_mut(ino)?;
+        (inode.uid, inode.gid) = owner;
+        let path = [b"/memfd:", name, b" (deleted)"].concat();
+        self.open_file(FileKind::File(ino), O_RDWR | O_LARGEFILE, Some(Node::File(ino)), path)
+            .inspect_err(|_| self.vfs.queue_if_orphaned(ino))
+    }
+}

@@ -1,0 +1,273 @@
+//! Path resolution.
+//!
+//! At most [`MAX_SYMLINKS`] symbolic links are followed, so resolution always terminates.
+//!
+//! Source: path_resolution(7), openat2(2).
+
+use crate::abi::{Errno, abi_flags};
+use crate::fs::file::FileKind;
+use crate::fs::proc;
+use crate::fs::proc::ProcNode;
+use crate::fs::vfs::{Ino, InodeData, NAME_MAX, Node, ROOT};
+use crate::kernel::Libos;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{PATH_MAX, X_OK};
+
+const MAX_SYMLINKS: u32 = 40;
+
+abi_flags! {
+    /// The restrictions of `openat2`.
+    struct Resolve: general {
+        RESOLVE_NO_XDEV RESOLVE_NO_MAGICLINKS RESOLVE_NO_SYMLINKS RESOLVE_BENEATH RESOLVE_IN_ROOT RESOLVE_CACHED
+    }
+}
+
+impl Resolve {
+    /// The flags that confine resolution to the starting directory.
+    pub(crate) const SCOPED: Self = Self::RESOLVE_BENEATH.union(Self::RESOLVE_IN_ROOT);
+}
+
+/// Whether a symbolic link in the last component is followed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Follow {
+    Always,
+    IfTrailingSlash,
+    /// For syscalls that create, rename or remove the entry itself.
+    Never,
+}
+
+/// The result of resolving a path: the parent directory, the last component, and its node if it exists.
+#[derive(Clone, Debug)]
+pub(crate) struct PathLookup {
+    pub(crate) parent: Node,
+    /// Empty if the path is `/`, or ends in `.` or `..`.
+    pub(crate) name: Vec<u8>,
+    pub(crate) node: Option<Node>,
+    /// The last component was `..`.
+    pub(crate) is_parent: bool,
+    /// The path ended with a slash.
+    pub(crate) must_be_directory: bool,
+}
+
+impl PathLookup {
+    pub(crate) fn existing_node(&self) -> Result<Node, Errno> {
+        self.node.ok_or(Errno::ENOENT)
+    }
+
+    /// Returns the parent inode and name, for creating, renaming or removing the entry.
+    pub(crate) fn parent_and_name(&self) -> Result<(Ino, &[u8]), Errno> {
+        match self.parent {
+            Node::File(ino) => Ok((ino, &self.name)),
+            _ => Err(Errno::EPERM),
+        }
+    }
+}
+
+impl Libos {
+    fn root_of(&self, pid: u32) -> Ino {
+        self.processes.get(&pid).map_or(ROOT, |process| process.root)
+    }
+
+    fn lookup_entry(&self, pid: u32, directory: Node, name: &[u8]) -> Result<Option<Node>, Errno> {
+        match directory {
+            Node::File(ino) => {
+                let dir = self.vfs.directory(ino)?;
+                self.check_permission(pid, ino, X_OK)?;
+                if name == b".." {
+                    return Ok(Some(Node::File(if ino == self.root_of(pid) { ino } else { dir.parent })));
+                }
+                let entry = dir.entries.get(name).map(|entry| Node::File(entry.ino));
+                if entry.is_none() && dir.is_proc_root {
+                    return Ok(proc::process_named(self, pid, name).map(Node::Proc));
+                }
+                Ok(entry)
+            }
+            Node::Proc(at) => proc::lookup(self, at, name),
+            Node::Open(_) => Err(Errno::ENOTDIR),
+        }
+    }
+
+    /// Returns the target if `node` is a symbolic link.
+    pub(crate) fn link_target(&self, node: Node) -> Option<Vec<u8>> {
+        match node {
+            Node::File(ino) => match &self.vfs.get(ino).ok()?.data {
+                InodeData::Symlink(target) => Some(target.clone()),
+                _ => None,
+            },
+            Node::Proc(at) => proc::link_target(self, at),
+            Node::Open(_) => None,
+        }
+    }
+
+    /// Resolves a `/proc/PID/fd/N` link to its open file.
+    fn resolve_magic_link(&self, node: Node) -> Option<Node> {
+        let Node::Proc(ProcNode::Fd(pid, fd)) = node else { return None };
+        let fd = self.processes.get(&pid)?.fds.get(fd as usize)?.as_ref()?;
+        match self.files.get(fd.file)?.kind {
+            FileKind::Directory(directory) => Some(directory),
+            _ => Some(Node::Open(fd.file)),
+        }
+    }
+
+    pub(crate) fn walk(&self, pid: u32, start: Node, path: &[u8], follow: bool) -> Result<PathLookup, Errno> {
+        self.walk_with(
+            pid,
+            start,
+            path,
+            if follow { Follow::Always } else { Follow::IfTrailingSlash },
+            Resolve::empty(),
+        )
+    }
+
+    pub(crate) fn walk_with(
+        &self,
+        pid: u32,
+        start: Node,
+        path: &[u8],
+        follow: Follow,
+        resolve: Resolve,
+    ) -> Result<PathLookup, Errno> {
+        let is_scoped = resolve.intersects(Resolve::SCOPED);
+        let root = if is_scoped { start } else { Node::File(self.root_of(pid)) };
+        let first_node = |path: &[u8], directory| match path.first() {
+            None => Err(Errno::ENOENT),
+            Some(b'/') if resolve.contains(Resolve::RESOLVE_BENEATH) => Err(Errno::EXDEV),
+            Some(b'/') => Ok(root),
+            Some(_) => Ok(directory),
+        };
+        let (mut rest, mut at, mut links, mut current) = (path.to_vec(), 0, 0, first_node(path, start)?);
+        let mut lookup =
+            PathLookup { parent: current, name: Vec::new(), node: None, is_parent: false, must_be_directory: false };
+        while let Some(slashes) = rest[at..].iter().position(|&byte| byte != b'/') {
+            let part = rest[at + slashes..].split(|&byte| byte == b'/').next().unwrap_or_default();
+            at += slashes + part.len();
+            let (tail, directory) = (&rest[at..], current);
+            let is_last = tail.iter().all(|&byte| byte == b'/');
+            let found = match part {
+                b".." if directory == root && resolve.contains(Resolve::RESOLVE_BENEATH) => return Err(Errno::EXDEV),
+                b".." if directory != root => self.lookup_entry(pid, directory, part)?,
+                // These too need a directory that may be searched.
+                b"." | b".." => self.lookup_entry(pid, directory, b"..").map(|_| Some(directory))?,
+                _ => self.lookup_entry(pid, directory, part)?,
+            };
+            if part.len() > NAME_MAX {
+                return Err(Errno::ENAMETOOLONG);
+            }
+            if is_last {
+                let name = if matches!(part, b"." | b"..") { Vec::new() } else { part.to_vec() };
+                lookup = PathLookup {
+                    parent: directory,
+                    name,
+                    node: None,
+                    is_parent: part == b"..",
+                    must_be_directory: !tail.is_empty() || lookup.must_be_directory,
+                };
+            }
+            let Some(found) = found else { return if is_last { Ok(lookup) } else { Err(Errno::ENOENT) } };
+            current = found;
+            if !is_last || follow == Follow::Always || follow == Follow::IfTrailingSlash && !tail.is_empty() {
+                if let Some(open) = self.resolve_magic_link(found) {
+                    self.check_link(found, resolve)?;
+                    current = open;
+                } else if let Some(target) = self.link_target(found) {
+                    self.check_link(found, resolve)?;
+                    links += 1;
+                    if links > MAX_SYMLINKS {
+                        return Err(Errno::ELOOP);
+                    }
+                    current = first_node(&target, directory)?;
+                    lookup.name.clear();
+                    (rest, at) = ([&target[..], tail].concat(), 0);
+                }
+            }
+            if resolve.contains(Resolve::RESOLVE_NO_XDEV) && self.file_system(directory) != self.file_system(current) {
+                return Err(Errno::EXDEV);
+            }
+        }
+        Ok(PathLookup { node: Some(current), ..lookup })
+    }
+
+    /// Checks that the restrictions allow following a link.
+    fn check_link(&self, link: Node, resolve: Resolve) -> Result<(), Errno> {
+        if resolve.is_empty() {
+            return Ok(());
+        }
+        // All links below `/proc/PID` are magic links. `/proc/self` is not, and its target is a relative path.
+        let is_magic = matches!(link, Node::Proc(_))
+            && (self.resolve_magic_link(link).is_some()
+                || self.link_target(link).is_some_and(|target| target.starts_with(b"/")));
+        if resolve.contains(Resolve::RESOLVE_NO_SYMLINKS)
+            || is_magic && resolve.contains(Resolve::RESOLVE_NO_MAGICLINKS)
+        {
+            return Err(Errno::ELOOP);
+        }
+        if is_magic && resolve.intersects(Resolve::SCOPED) { Err(Errno::EXDEV) } else { Ok(()) }
+    }
+
+    /// Returns the node behind a `/proc/PID/fd` link, or `None` if the open file has none.
+    pub(crate) fn underlying_node(&self, node: Node) -> Option<Node> {
+        match node {
+            Node::Open(file) => self.files.get(file)?.node,
+            _ => Some(node),
+        }
+    }
+
+    /// Returns the inode behind a node, if it is in the tree.
+    pub(crate) fn ino_of(&self, node: Node) -> Option<Ino> {
+        if let Some(Node::File(ino)) = self.underlying_node(node) { Some(ino) } else { None }
+    }
+
+    /// Returns a node's path, for `getcwd`, `/proc` and error messages.
+    pub(crate) fn path_of(&self, node: Node) -> Vec<u8> {
+        match node {
+            Node::File(ino) => self.file_path(ino).unwrap_or_else(|| b"(deleted)".to_vec()),
+            Node::Proc(at) => proc::path(at),
+            Node::Open(file) => self.files.get(file).map_or(Vec::new(), |file| file.path.clone()),
+        }
+    }
+
+    /// Returns `None` if the file has no name, or its path is longer than `PATH_MAX`.
+    pub(crate) fn file_path(&self, ino: Ino) -> Option<Vec<u8>> {
+        let (mut parts, mut len) = (Vec::new(), 0);
+        let mut at = ino;
+        while at != ROOT {
+            let (directory, name) = self.vfs.newest_name(at).or_else(|| {
+                let parent = self.vfs.directory(at).ok()?.parent;
+                let (name, _) = self.vfs.directory(parent).ok()?.entries.iter().find(|(_, entry)| entry.ino == at)?;
+                Some((parent, name.clone()))
+            })?;
+            len += name.len() + 1;
+            if len >= PATH_MAX as usize {
+                return None;
+            }
+            parts.push(name);
+            at = directory;
+        }
+        let path: Vec<u8> = parts.iter().rev().flat_map(|part| [b"/", &part[..]].concat()).collect();
+        Some(if path.is_empty() { b"/".to_vec() } else { path })
+    }
+
+    /// Returns the absolute path of a lookup result.
+    pub(crate) fn lookup_path(&self, lookup: &PathLookup) -> Vec<u8> {
+        if lookup.name.is_empty() {
+            return lookup.node.map_or(Vec::new(), |node| self.path_of(node));
+        }
+        let mut path = self.path_of(lookup.parent);
+        if path != b"/" {
+            path.push(b'/');
+        }
+        path.extend_from_slice(&lookup.name);
+        path
+    }
+
+    pub(crate) fn is_directory(&self, node: Node) -> bool {
+        match node {
+            Node::File(ino) => self.vfs.directory(ino).is_ok(),
+            Node::Proc(at) => proc::is_directory(at),
+            Node::Open(file) => self.files.get(file).and_then(|file| file.node).is_some_and(|node| match node {
+                Node::Open(_) => false,
+                node => self.is_directory(node),
+            }),
+        }
+    }
+}

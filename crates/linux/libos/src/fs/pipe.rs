@@ -1,0 +1,243 @@
+//! Pipes and FIFOs.
+//!
+//! Writes of up to 4096 bytes are atomic. As on Linux, capacity is counted in pages: a small write may share
+//! the last page, and other writes start new pages. Programs can observe this through when a write blocks.
+//!
+//! Source: pipe(7), fifo(7), pipe(2) for packet mode.
+
+use crate::abi::Errno;
+use crate::fs::file::{FileKind, O_ACCMODE, O_NONBLOCK, O_RDONLY, O_WRONLY, Readiness};
+use crate::fs::vfs::{Ino, InodeData};
+use crate::kernel::Libos;
+use crate::wait_queue::WaitKey;
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+pub(crate) type PipeId = u32;
+
+const DEFAULT_CAPACITY: usize = 64 << 10;
+/// `/proc/sys/fs/pipe-max-size`.
+const MAX_CAPACITY: usize = 1 << 20;
+/// Page size, which is also the atomic write limit (`PIPE_BUF`).
+const PAGE: usize = 4096;
+const MAX_PIPES: usize = 1 << 16;
+
+/// The unread part of one page.
+#[derive(Clone, Copy, Debug)]
+struct Buffer {
+    start: usize,
+    end: usize,
+    /// Written with `O_DIRECT`: a read ends with this buffer, and discards the rest of it.
+    is_packet: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Pipe {
+    bytes: VecDeque<u8>,
+    /// Oldest first.
+    pages: VecDeque<Buffer>,
+    capacity: usize,
+    pub(crate) readers: u32,
+    pub(crate) writers: u32,
+    /// How many times the FIFO has been opened for reading and for writing.
+    pub(crate) open_counts: [u64; 2],
+    /// The inode of a FIFO.
+    pub(crate) ino: Option<Ino>,
+    /// Permissions, used only by `fstat`.
+    pub(crate) mode: u32,
+    pub(crate) owner: (u32, u32),
+    /// The `pollux exec` session at the other end, and whether the session is the writer.
+    pub(crate) exec_session: Option<(u64, bool)>,
+}
+
+/// Copies up to `max` bytes from the front of a queue.
+pub(crate) fn copy_front(bytes: &VecDeque<u8>, max: usize) -> Vec<u8> {
+    let (first, second) = bytes.as_slices();
+    let first = &first[..max.min(first.len())];
+    [first, &second[..(max - first.len()).min(second.len())]].concat()
+}
+
+impl Pipe {
+    fn is_full(&self) -> bool {
+        self.pages.len() >= self.capacity / PAGE
+    }
+
+    fn take(&mut self, max: usize) -> Vec<u8> {
+        let (mut len, mut discarded) = (0, 0);
+        while let Some(page) = self.pages.front_mut().filter(|_| len < max) {
+            let chunk = (max - len).min(page.end - page.start);
+            page.start += chunk;
+            len += chunk;
+            let Buffer { start, end, is_packet } = *page;
+            if start == end || is_packet {
+                self.pages.pop_front();
+            }
+            if is_packet {
+                discarded = end - start;
+                break;
+            }
+        }
+        let taken = copy_front(&self.bytes, len);
+        self.bytes.drain(..len + discarded);
+        taken
+    }
+
+    /// Appends as much as fits, and returns the number of bytes.
+    fn put(&mut self, bytes: &[u8], is_packet: bool) -> usize {
+        let partial = bytes.len() % PAGE;
+        let mut done = 0;
+        if let Some(page) = self.pages.back_mut().filter(|page| !page.is_packet && page.end + partial <= PAGE) {
+            page.end += partial;
+            done = partial;
+        }
+        while done < bytes.len() && !self.is_full() {
+            let chunk = (bytes.len() - done).min(PAGE);
+            self.pages.push_back(Buffer { start: 0, end: chunk, is_packet });
+            done += chunk;
+        }
+        self.bytes.extend(&bytes[..done]);
+        done
+    }
+}
+
+impl Libos {
+    pub(crate) fn new_pipe(&mut self) -> Result<PipeId, Errno> {
+        if self.pipes.len() >= MAX_PIPES {
+            return Err(Errno::ENFILE);
+        }
+        let owner = self.current_owner();
+        Ok(self.pipes.insert(Pipe {
+            owner,
+            bytes: VecDeque::new(),
+            pages: VecDeque::new(),
+            capacity: DEFAULT_CAPACITY,
+            readers: 0,
+            writers: 0,
+            open_counts: [0; 2],
+            ino: None,
+            mode: 0o600,
+            exec_session: None,
+        }))
+    }
+
+    /// Adds a reader, a writer or both, as the access mode in `flags` says.
+    pub(crate) fn open_pipe(&mut self, id: PipeId, flags: u32) -> Result<FileKind, Errno> {
+        let (reads, writes) = (flags & O_ACCMODE != O_WRONLY, flags & O_ACCMODE != O_RDONLY);
+        let pipe = self.pipes.get_mut(id).ok_or(Errno::ENXIO)?;
+        pipe.readers += u32::from(reads);
+        pipe.writers += u32::from(writes);
+        pipe.open_counts = [pipe.open_counts[0] + u64::from(reads), pipe.open_counts[1] + u64::from(writes)];
+        self.wake_all(WaitKey::Pipe(id));
+        Ok(match (reads, writes) {
+            (true, true) => FileKind::PipeReadWrite(id),
+            (true, false) => FileKind::PipeReader(id),
+            _ => FileKind::PipeWriter(id),
+        })
+    }
+
+    /// Opens the FIFO `ino`, whose pipe is `existing` if it is already open.
+    pub(crate) fn open_fifo(&mut self, ino: Ino, existing: Option<PipeId>, flags: u32) -> Result<FileKind, Errno> {
+        let readers = existing.and_then(|id| self.pipes.get(id)).map_or(0, |pipe| pipe.readers);
+        if flags & O_ACCMODE == O_ACCMODE {
+            return Err(Errno::EINVAL);
+        }
+        if flags & (O_ACCMODE | O_NONBLOCK) == O_WRONLY | O_NONBLOCK && readers == 0 {
+            return Err(Errno::ENXIO);
+        }
+        let id = existing.map_or_else(|| self.new_pipe(), Ok)?;
+        self.vfs.get_mut(ino)?.data = InodeData::Pipe(Some(id));
+        self.pipes.get_mut(id).ok_or(Errno::ENXIO)?.ino = Some(ino);
+        self.open_pipe(id, flags)
+    }
+
+    /// `F_GETPIPE_SZ`.
+    pub(crate) fn pipe_capacity(&self, id: PipeId) -> usize {
+        self.pipes.get(id).map_or(0, |pipe| pipe.capacity)
+    }
+
+    /// `F_SETPIPE_SZ`. Returns the new capacity.
+    pub(crate) fn resize_pipe(&mut self, id: PipeId, requested: u32) -> Result<usize, Errno> {
+        let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
+        let capacity =
+            requested.checked_next_power_of_two().map(|capacity| PAGE.max(capacity as usize)).ok_or(Errno::EINVAL)?;
+        if capacity > MAX_CAPACITY {
+            return Err(Errno::EPERM);
+        }
+        if capacity < pipe.pages.len() * PAGE {
+            return Err(Errno::EBUSY);
+        }
+        pipe.capacity = capacity;
+        self.notify(WaitKey::Pipe(id), Readiness::OUT);
+        Ok(capacity)
+    }
+
+    /// Returns up to `max` bytes without consuming them.
+    pub(crate) fn peek_pipe(&self, id: PipeId, max: usize) -> Vec<u8> {
+        self.pipes.get(id).map(|pipe| copy_front(&pipe.bytes, max)).unwrap_or_default()
+    }
+
+    pub(crate) fn read_pipe(&mut self, id: PipeId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+        let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
+        if pipe.bytes.is_empty() {
+            return Ok((pipe.writers == 0 || max == 0).then(Vec::new));
+        }
+        let (was_full, taken, exec_session) = (pipe.is_full(), pipe.take(max), pipe.exec_session);
+        if was_full {
+            self.notify(WaitKey::Pipe(id), Readiness::OUT);
+        }
+        if let Some((session, true)) = exec_session {
+            self.forward_stdin(session);
+        }
+        Ok(Some(taken))
+    }
+
+    /// Returns the number of bytes written.
+    pub(crate) fn write_pipe(&mut self, id: PipeId, bytes: &[u8]) -> Result<usize, Errno> {
+        self.write_pipe_as(id, bytes, false)
+    }
+
+    pub(crate) fn write_pipe_as(&mut self, id: PipeId, bytes: &[u8], is_packet: bool) -> Result<usize, Errno> {
+        let pipe = self.pipes.get_mut(id).ok_or(Errno::EBADF)?;
+        if pipe.readers == 0 {
+            return Err(Errno::EPIPE);
+        }
+        let (len, exec_session) = (pipe.put(bytes, is_packet), pipe.exec_session);
+        if len > 0 {
+            self.notify(WaitKey::Pipe(id), Readiness::IN);
+        }
+        if let Some((session, false)) = exec_session {
+            self.forward_output(session);
+        }
+        Ok(len)
+    }
+
+    pub(crate) fn pipe_ready(&self, id: PipeId, reads: bool, writes: bool) -> Readiness {
+        let Some(pipe) = self.pipes.get(id) else { return Readiness::ERR };
+        let has_space = !pipe.is_full();
+        let had_writer = pipe.ino.is_none() || pipe.open_counts[1] > 0;
+        let readable =
+            Readiness::IN.when(!pipe.bytes.is_empty()).union(Readiness::HUP.when(pipe.writers == 0 && had_writer));
+        let writable = Readiness::OUT.when(has_space).union(Readiness::ERR.when(pipe.readers == 0));
+        match (reads, writes) {
+            (true, false) => readable,
+            (false, _) => writable,
+            (true, true) => readable.union(writable),
+        }
+    }
+
+    pub(crate) fn close_pipe(&mut self, id: PipeId, reads: bool, writes: bool) {
+        let Some(pipe) = self.pipes.get_mut(id) else { return };
+        pipe.readers -= u32::from(reads);
+        pipe.writers -= u32::from(writes);
+        if pipe.readers + pipe.writers == 0 {
+            let ino = self.pipes.remove(id).and_then(|pipe| pipe.ino);
+            ino.into_iter().for_each(|ino| self.vfs.detach_pipe(ino));
+        }
+        self.notify(WaitKey::Pipe(id), Readiness::ALL);
+    }
+
+    /// Returns the number of buffered bytes.
+    pub(crate) fn pipe_len(&self, id: PipeId) -> usize {
+        self.pipes.get(id).map_or(0, |pipe| pipe.bytes.len())
+    }
+}

@@ -1,0 +1,411 @@
+//! The files in `/proc/PID`.
+//!
+//! Source: proc_pid_stat(5), proc_pid_status(5), proc_pid_maps(5) and their siblings.
+
+use super::{Subject, check_inspectable};
+use crate::abi::Errno;
+use crate::abi::time::NS_PER_TICK;
+use crate::backend::{Backend, TaskId};
+use crate::fs::vfs::{Ino, Node};
+use crate::fs::writeback::device;
+use crate::kernel::Libos;
+use crate::mm::address_space::{AddressSpace, PAGE, Vma, VmaFlags};
+use crate::task::credentials::Ids;
+use crate::task::limits::UNLIMITED;
+use crate::task::process::Process;
+use crate::task::signal::{SIG_IGN, SigAction};
+use crate::task::thread::{Task, TaskState};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt::Write;
+use core::ops::Range;
+use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_CLOEXEC, RLIMIT_RSS, RLIMIT_SIGPENDING, SCHED_RESET_ON_FORK};
+use zerocopy::IntoBytes;
+
+/// A file in the directory of a process or a thread.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum ProcessFile {
+    Auxv,
+    Cgroup,
+    Children,
+    CommandLine,
+    Comm,
+    CoredumpFilter,
+    Cwd,
+    Environment,
+    Exe,
+    FdInfo(u32),
+    Limits,
+    Maps,
+    MountInfo,
+    Mounts,
+    OomScoreAdj,
+    Root,
+    Smaps,
+    SmapsRollup,
+    Stat,
+    Statm,
+    Status,
+}
+
+pub(super) const PROCESS_FILES: [(&str, ProcessFile); 20] = [
+    ("auxv", ProcessFile::Auxv),
+    ("cgroup", ProcessFile::Cgroup),
+    ("children", ProcessFile::Children),
+    ("cmdline", ProcessFile::CommandLine),
+    ("comm", ProcessFile::Comm),
+    ("coredump_filter", ProcessFile::CoredumpFilter),
+    ("cwd", ProcessFile::Cwd),
+    ("environ", ProcessFile::Environment),
+    ("exe", ProcessFile::Exe),
+    ("limits", ProcessFile::Limits),
+    ("maps", ProcessFile::Maps),
+    ("mountinfo", ProcessFile::MountInfo),
+    ("mounts", ProcessFile::Mounts),
+    ("oom_score_adj", ProcessFile::OomScoreAdj),
+    ("root", ProcessFile::Root),
+    ("smaps", ProcessFile::Smaps),
+    ("smaps_rollup", ProcessFile::SmapsRollup),
+    ("stat", ProcessFile::Stat),
+    ("statm", ProcessFile::Statm),
+    ("status", ProcessFile::Status),
+];
+
+/// The mounts other than volumes: device number, mount point, options and type.
+const MOUNTS: [(u64, &str, &str, &str); 5] = [
+    (1, "/", "rw,relatime", "tmpfs"),
+    (2, "/proc", "rw,relatime", "proc"),
+    (3, "/sys", "ro,relatime", "sysfs"),
+    (4, "/sys/fs/cgroup", "ro,relatime", "cgroup2"),
+    (1, "/dev/shm", "rw,relatime", "tmpfs"),
+];
+/// The rows of `limits`, in the order of the `RLIMIT_*` numbers.
+const LIMIT_NAMES: [(&str, &str); 16] = [
+    ("cpu time", "seconds"),
+    ("file size", "bytes"),
+    ("data size", "bytes"),
+    ("stack size", "bytes"),
+    ("core file size", "bytes"),
+    ("resident set", "bytes"),
+    ("processes", "processes"),
+    ("open files", "files"),
+    ("locked memory", "bytes"),
+    ("address space", "bytes"),
+    ("file locks", "locks"),
+    ("pending signals", "signals"),
+    ("msgqueue size", "bytes"),
+    ("nice priority", ""),
+    ("realtime priority", ""),
+    ("realtime timeout", "us"),
+];
+/// `PF_RANDOMIZE`, which is the usual value of the flags in `stat`.
+const TASK_FLAGS: u32 = 0x40_0000;
+const DEFAULT_PRIORITY: i32 = 20;
+
+impl ProcessFile {
+    /// Returns whether the text includes the resident size.
+    pub(crate) fn needs_measurement(self) -> bool {
+        matches!(self, Self::Stat | Self::Statm | Self::Status | Self::Smaps | Self::SmapsRollup)
+    }
+}
+
+/// What the files of a [`Subject`] describe.
+struct View<'a> {
+    subject: Subject,
+    process: &'a Process,
+    /// The thread, or the process's main thread. `None` if it has exited.
+    task: Option<&'a Task>,
+    /// Empty for a zombie.
+    space: &'a AddressSpace,
+}
+
+impl View<'_> {
+    fn name(&self) -> String {
+        let name = self.task.map_or(&self.process.last_name, |task| &task.name);
+        String::from_utf8_lossy(name).trim_end_matches('\0').into()
+    }
+
+    fn id(&self) -> u32 {
+        self.subject.thread.map_or(self.subject.pid, |thread| thread.0)
+    }
+
+    fn state(&self) -> (char, &'static str) {
+        match self.task.map(|task| task.state) {
+            None => ('Z', "zombie"),
+            _ if self.process.is_stopped => ('T', "stopped"),
+            Some(TaskState::Blocked) => ('S', "sleeping"),
+            Some(_) => ('R', "running"),
+        }
+    }
+
+    fn usage(&self) -> crate::time::clock::Usage {
+        self.task.filter(|_| self.subject.thread.is_some()).map_or(self.process.usage, |task| task.usage)
+    }
+
+    /// Returns the pending, blocked, ignored and caught signals.
+    fn signals(&self) -> [u64; 4] {
+        let (pending, blocked) = self.task.map_or((0, 0), |task| (task.pending_signals.set(), task.signal_mask));
+        let ignored = self.process.signals_with(|action| action.handler == SIG_IGN);
+        [pending, blocked, ignored, self.process.signals_with(SigAction::has_handler)]
+    }
+
+    fn stat(&self) -> String {
+        let (process, scheduling) = (self.process, self.task.map(|task| task.scheduling).unwrap_or_default());
+        let Process { parent, group, session, exit_signal, program, .. } = process;
+        let [ticks, children_ticks, started] =
+            [self.usage().cpu_ns, process.children_usage.cpu_ns, process.started_ns].map(|ns| ns / NS_PER_TICK);
+        let (id, name, state, threads) = (self.id(), self.name(), self.state().0, process.tasks.len().max(1));
+        let (nice, priority) = (scheduling.nice, DEFAULT_PRIORITY + scheduling.nice);
+        let (size, pages) = (self.space.bytes_where(|_| true), self.space.resident_bytes / PAGE);
+        let (rss_limit, policy) = (process.limits.soft(RLIMIT_RSS), scheduling.policy & !SCHED_RESET_ON_FORK);
+        let [pending, blocked, ignored, caught] = self.signals().map(|set| set & i32::MAX as u64);
+        let (stack, heap, status) = (program.stack, self.space.heap.start, process.exit_status.unwrap_or(0));
+        format!(
+            "{id} ({name}) {state} {parent} {group} {session} 0 -1 {TASK_FLAGS} 0 0 0 0 {ticks} 0 {children_ticks} 0 \
+             {priority} {nice} {threads} 0 {started} {size} {pages} {rss_limit} 0 0 {stack} 0 0 {pending} {blocked} \
+             {ignored} {caught} 0 0 0 {exit_signal} 0 0 {policy} 0 0 0 0 0 {heap} {} {} {} {} {status}\n",
+            program.args.start, program.args.end, program.env.start, program.env.end
+        )
+    }
+
+    fn status(&self) -> String {
+        let (process, (letter, state)) = (self.process, self.state());
+        let credentials = self.task.map_or(&process.credentials, |task| &task.credentials);
+        let ids = |ids: Ids| format!("{}\t{}\t{}\t{}", ids.real, ids.effective, ids.saved, ids.fs);
+        let groups: String = credentials.groups().iter().map(|group| group.to_string() + " ").collect();
+        let (Process { id: pid, parent, umask, .. }, id, name) = (process, self.id(), self.name());
+        let mut text = format!(
+            "Name:\t{name}\nUmask:\t{umask:04o}\nState:\t{letter} ({state})\nTgid:\t{pid}\nNgid:\t0\nPid:\t{id}\n\
+             PPid:\t{parent}\nTracerPid:\t0\nUid:\t{}\nGid:\t{}\nFDSize:\t{}\nGroups:\t{groups}\n",
+            ids(credentials.uid()),
+            ids(credentials.gid()),
+            process.fds.len().next_power_of_two().max(64),
+        );
+        let (space, resident) = (self.space, self.space.resident_bytes);
+        let sizes = [
+            ("VmPeak", space.bytes_where(|_| true)),
+            ("VmSize", space.bytes_where(|_| true)),
+            ("VmLck", space.bytes_where(|vma| vma.flags.contains(VmaFlags::LOCKED))),
+            ("VmHWM", process.usage.peak_resident_bytes.max(resident)),
+            ("VmRSS", resident),
+            ("RssAnon", resident),
+            ("RssFile", 0),
+            ("RssShmem", 0),
+            ("VmData", space.bytes_where(Vma::is_data)),
+            ("VmStk", space.bytes_where(|vma| vma.flags.contains(VmaFlags::GROWS_DOWN))),
+            ("VmSwap", 0),
+        ];
+        for (label, bytes) in sizes.into_iter().filter(|_| process.exit_status.is_none()) {
+            let _ = writeln!(text, "{label}:\t{:>8} kB", bytes / 1024);
+        }
+        let queued = process.pending.len() + self.task.map_or(0, |task| task.pending_signals.len());
+        let (threads, max_queued) = (process.tasks.len().max(1), process.limits.soft(RLIMIT_SIGPENDING));
+        let _ = writeln!(text, "Threads:\t{threads}\nSigQ:\t{queued}/{max_queued}");
+        let ([pending, blocked, ignored, caught], sets) = (self.signals(), credentials.capabilities());
+        let masks = [
+            ("SigPnd", pending),
+            ("ShdPnd", process.pending.set()),
+            ("SigBlk", blocked),
+            ("SigIgn", ignored),
+            ("SigCgt", caught),
+            ("CapInh", sets.inheritable),
+            ("CapPrm", sets.permitted),
+            ("CapEff", sets.effective),
+            ("CapBnd", sets.bounding),
+            ("CapAmb", sets.ambient),
+        ];
+        masks.into_iter().for_each(|(label, mask)| _ = writeln!(text, "{label}:\t{mask:016x}"));
+        let usage = self.task.map_or(process.usage, |task| task.usage);
+        text + &format!(
+            "NoNewPrivs:\t{}\nSeccomp:\t0\nCpus_allowed:\t1\nCpus_allowed_list:\t0\nMems_allowed:\t1\n\
+             Mems_allowed_list:\t0\nvoluntary_ctxt_switches:\t{}\nnonvoluntary_ctxt_switches:\t{}\n",
+            u8::from(credentials.no_new_privileges()),
+            usage.voluntary_switches,
+            usage.involuntary_switches,
+        )
+    }
+
+    fn limits(&self) -> String {
+        let mut text = format!("{:<25} {:<20} {:<20} {:<10}\n", "Limit", "Soft Limit", "Hard Limit", "Units");
+        for (resource, (name, unit)) in (0..).zip(LIMIT_NAMES) {
+            let limit = self.process.limits.get(resource);
+            let [soft, hard] =
+                [limit.soft, limit.hard].map(|n| if n == UNLIMITED { "unlimited".into() } else { n.to_string() });
+            let _ = writeln!(text, "Max {name:<21} {soft:<20} {hard:<20} {unit:<10}");
+        }
+        text
+    }
+}
+
+/// Returns the lines of `smaps` for resident memory.
+fn resident_lines(resident: u64, is_shared: bool) -> String {
+    let [private, shared] = if is_shared { [0, resident] } else { [resident, 0] };
+    let lines = [
+        ("Rss:", resident),
+        ("Pss:", resident),
+        ("Shared_Clean:", 0),
+        ("Shared_Dirty:", shared),
+        ("Private_Clean:", 0),
+        ("Private_Dirty:", private),
+        ("Anonymous:", private),
+        ("AnonHugePages:", 0),
+        ("Swap:", 0),
+    ];
+    lines.map(|(label, bytes)| format!("{label:<16}{:>8} kB\n", bytes / 1024)).concat()
+}
+
+impl Libos {
+    /// Generates the text of a file in `/proc/PID`.
+    pub(crate) fn render_process_file(
+        &self,
+        subject: Subject,
+        file: ProcessFile,
+        backend: &mut dyn Backend,
+    ) -> Result<Vec<u8>, Errno> {
+        let (process, no_space) = (self.processes.get(&subject.pid).ok_or(Errno::ESRCH)?, AddressSpace::default());
+        let space = self.spaces.get(&process.space).filter(|_| process.exit_status.is_none()).unwrap_or(&no_space);
+        let task = self.tasks.get(&subject.thread.unwrap_or(TaskId(subject.pid)));
+        let (view, program) = (View { subject, process, task, space }, &process.program);
+        let mut read = |range: Range<u64>| {
+            let len = if process.exit_status.is_none() { range.end - range.start } else { 0 };
+            self.read_memory(process.space, range.start, len, backend)
+        };
+        if matches!(file, ProcessFile::Auxv | ProcessFile::Environment | ProcessFile::Maps | ProcessFile::Smaps) {
+            check_inspectable(self, subject.pid)?;
+        }
+        Ok(match file {
+            ProcessFile::Auxv => return Ok(program.auxv.as_bytes().to_vec()),
+            ProcessFile::Environment => return Ok(read(program.env.clone())),
+            ProcessFile::CommandLine => {
+                // Servers overwrite their arguments with a status line, which may extend into the environment.
+                let args = read(program.args.clone());
+                if args.last().is_none_or(|&byte| byte == 0) {
+                    return Ok(args);
+                }
+                let title = read(program.args.start..program.env.end);
+                return Ok(title.split_inclusive(|&byte| byte == 0).next().unwrap_or_default().to_vec());
+            }
+            ProcessFile::Cgroup => "0::/\n".into(),
+            ProcessFile::Children => {
+                let is_child = |child: &&Process| {
+                    child.parent == subject.pid && subject.thread.is_none_or(|id| id == child.parent_thread)
+                };
+                self.processes.values().filter(is_child).map(|child| format!("{} ", child.id)).collect()
+            }
+            ProcessFile::Comm => view.name() + "\n",
+            ProcessFile::CoredumpFilter => "00000033\n".into(),
+            ProcessFile::FdInfo(fd) => {
+                let fd = process.fds.get(fd as usize).copied().flatten().ok_or(Errno::ENOENT)?;
+                let file = self.files.get(fd.file).ok_or(Errno::ENOENT)?;
+                let flags = file.flags | if fd.close_on_exec { O_CLOEXEC } else { 0 };
+                format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t1\n", file.offset)
+            }
+            ProcessFile::Limits => view.limits(),
+            ProcessFile::Maps => self.render_maps(space, false),
+            ProcessFile::Smaps => self.render_maps(space, true),
+            ProcessFile::SmapsRollup => {
+                format!(
+                    "{:<73}[rollup]\n{}",
+                    "00000000-00000000 ---p 00000000 00:00 0",
+                    resident_lines(space.resident_bytes, false)
+                )
+            }
+            ProcessFile::MountInfo | ProcessFile::Mounts => self.render_mounts(file == ProcessFile::MountInfo),
+            ProcessFile::OomScoreAdj => format!("{}\n", process.oom_score_adj),
+            ProcessFile::Stat => view.stat(),
+            ProcessFile::Statm => {
+                let sizes = [space.bytes_where(|_| true), space.resident_bytes, space.bytes_where(Vma::is_data)];
+                let [size, resident, data] = sizes.map(|bytes| bytes / PAGE);
+                format!("{size} {resident} 0 0 0 {data} 0\n")
+            }
+            ProcessFile::Status => view.status(),
+            ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root => return Err(Errno::EINVAL),
+        }
+        .into_bytes())
+    }
+
+    /// Applies a write by the process `caller`.
+    pub(crate) fn write_process_file(
+        &mut self,
+        caller: u32,
+        subject: Subject,
+        file: ProcessFile,
+        bytes: &[u8],
+    ) -> Result<(), Errno> {
+        match file {
+            ProcessFile::Comm if caller == subject.pid => {
+                self.tasks.get_mut(&subject.thread.unwrap_or(TaskId(caller))).ok_or(Errno::ESRCH)?.set_name(bytes);
+            }
+            ProcessFile::OomScoreAdj => {
+                check_inspectable(self, subject.pid)?;
+                let may_lower = self.credentials_of(caller)?.has(CAP_SYS_RESOURCE);
+                let current = &mut self.processes.get_mut(&subject.pid).ok_or(Errno::ESRCH)?.oom_score_adj;
+                *current = match String::from_utf8_lossy(bytes).trim_matches(['\0', '\n', ' ']).parse() {
+                    Ok(score @ -1000..0) if score < *current && !may_lower => return Err(Errno::EACCES),
+                    Ok(score @ -1000..=1000) => score,
+                    _ => return Err(Errno::EINVAL),
+                };
+            }
+            // There are no core dumps, so the filter has nothing to select from.
+            ProcessFile::CoredumpFilter => {}
+            _ => return Err(Errno::EINVAL),
+        }
+        Ok(())
+    }
+
+    fn render_mounts(&self, as_mountinfo: bool) -> String {
+        let built_in = MOUNTS.map(|(device, path, options, kind)| (device, path.into(), options, kind));
+        let volumes = self.config.volumes.iter().enumerate().map(|(index, volume)| {
+            (device(index), String::from_utf8_lossy(&volume.mount_path).replace(' ', "\\040"), "rw,relatime", "volume")
+        });
+        let line = |(id, (device, path, options, kind)): (u32, (u64, String, &str, &str))| match as_mountinfo {
+            true => format!("{id} {} 0:{device} / {path} {options} - {kind} {kind} rw\n", u32::from(id > 1)),
+            false => format!("{kind} {path} {kind} {options} 0 0\n"),
+        };
+        (1..).zip(built_in.into_iter().chain(volumes)).map(line).collect()
+    }
+
+    /// Only the resident size of the whole address space is measured, so `smaps` divides it among the readable mappings
+    /// by their size.
+    fn render_maps(&self, space: &AddressSpace, with_sizes: bool) -> String {
+        let (mut text, readable) = (String::new(), space.bytes_where(|vma| vma.protection.read).max(1));
+        for (Range { start, end }, vma) in space.vmas.iter() {
+            let letters = [(vma.protection.read, 'r'), (vma.protection.write, 'w'), (vma.protection.execute, 'x')];
+            let access: String = letters.iter().map(|&(is_set, letter)| if is_set { letter } else { '-' }).collect();
+            let (sharing, (ino, offset)) = (if vma.is_shared() { 's' } else { 'p' }, vma.file.unwrap_or_default());
+            let (device, number) = self.vfs.stat(ino).map_or((0, 0), |stat| (stat.dev, stat.ino));
+            let path =
+                if ino == 0 { vma.name.into() } else { String::from_utf8_lossy(&self.mapped_path(ino)).into_owned() };
+            let line = format!("{start:08x}-{end:08x} {access}{sharing} {offset:08x} 00:{device:02x} {number} ");
+            let _ = if path.is_empty() { writeln!(text, "{line}") } else { writeln!(text, "{line:<73}{path}") };
+            if with_sizes {
+                let len = if vma.protection.read { end - start } else { 0 };
+                let share = (u128::from(space.resident_bytes) * u128::from(len) / u128::from(readable)) as u64;
+                let is_locked = vma.flags.contains(VmaFlags::LOCKED);
+                let (resident, locked) = if is_locked { (len, len / 1024) } else { (share / PAGE * PAGE, 0) };
+                let flags = [
+                    (vma.protection.read, "rd "),
+                    (vma.protection.write, "wr "),
+                    (vma.protection.execute, "ex "),
+                    (is_locked, "lo "),
+                ];
+                let flags: String = flags.iter().filter(|flag| flag.0).map(|flag| flag.1).collect();
+                let (size, resident) = ((end - start) / 1024, resident_lines(resident, vma.is_shared()));
+                let _ = writeln!(
+                    text,
+                    "{:<16}{size:>8} kB\n{resident}{:<16}{locked:>8} kB\nVmFlags: {flags}",
+                    "Size:", "Locked:"
+                );
+            }
+        }
+        text
+    }
+
+    fn mapped_path(&self, ino: Ino) -> Vec<u8> {
+        let open = || {
+            self.files.iter().find(|(_, file)| file.node == Some(Node::File(ino))).map(|(_, file)| file.path.clone())
+        };
+        self.file_path(ino).or_else(open).unwrap_or_else(|| b"(deleted)".to_vec())
+    }
+}

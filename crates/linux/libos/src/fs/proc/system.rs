@@ -1,0 +1,207 @@
+//! The files of `/proc` and `/sys` that describe the whole machine. All are read-only, as in a container.
+//!
+//! The machine appears as the root of a cgroup, because runtimes such as the JVM, Go and .NET size themselves by its
+//! files.
+//!
+//! Source: proc(5), proc_sys(5); Linux, `Documentation/admin-guide/cgroup-v2.rst`.
+
+use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
+use crate::abi::{KERNEL_RELEASE, KERNEL_VERSION};
+use crate::fs::{aio, inotify};
+use crate::ipc::msg::{MSGMAX, MSGMNB, MSGMNI};
+use crate::ipc::sem::{SEMMNI, SEMMNS, SEMMSL, SEMOPM};
+use crate::ipc::shm::SHMMNI;
+use crate::kernel::Libos;
+use crate::mm::address_space::{MAX_MAP_COUNT, PAGE};
+use crate::random::ChaChaRng;
+use crate::task::limits::{MAX_FDS, MAX_TASKS};
+use crate::task::process::PID_MAX;
+use crate::time::clock::LOAD_ONE;
+use SystemFile::{Generated, Measured, Number, Text};
+use alloc::format;
+use alloc::string::{String, ToString};
+use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX};
+
+/// The content of a file, without its final newline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SystemFile {
+    Text(&'static str),
+    Number(u64),
+    Generated(fn(&mut Libos) -> String),
+    /// Like `Generated`, and needs a measurement of the memory usage.
+    Measured(fn(&mut Libos) -> String),
+}
+
+pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
+    (
+        "/proc/cgroups",
+        Text(
+            "#subsys_name\thierarchy\tnum_cgroups\tenabled\ncpuset\t0\t1\t1\ncpu\t0\t1\t1\ncpuacct\t0\t1\t1\nmemory\t0\t1\t1\npids\t0\t1\t1",
+        ),
+    ),
+    ("/proc/cmdline", Text("")),
+    (
+        "/proc/cpuinfo",
+        Text(
+            "processor\t: 0\nvendor_id\t: Pollux\ncpu family\t: 6\nmodel\t\t: 0\nmodel name\t: Pollux\nstepping\t: 0\n\
+             cpu MHz\t\t: 1000.000\ncache size\t: 4096 KB\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\
+             flags\t\t: fpu tsc cx8 cmov mmx fxsr sse sse2 syscall nx lm\n",
+        ),
+    ),
+    ("/proc/filesystems", Text("nodev\tproc\nnodev\ttmpfs\nnodev\tsysfs\nnodev\tcgroup2")),
+    ("/proc/loadavg", Generated(load_average)),
+    ("/proc/meminfo", Measured(memory_info)),
+    ("/proc/net/if_inet6", Text("00000000000000000000000000000001 01 80 10 80       lo")),
+    (
+        "/proc/net/tcp",
+        Text("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode"),
+    ),
+    ("/proc/stat", Generated(statistics)),
+    ("/proc/swaps", Text("Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority")),
+    ("/proc/sys/fs/aio-max-nr", Number(aio::MAX_REQUESTS as u64)),
+    ("/proc/sys/fs/file-max", Number(1 << 20)),
+    ("/proc/sys/fs/inotify/max_queued_events", Number(16384)),
+    ("/proc/sys/fs/inotify/max_user_instances", Number(inotify::MAX_INSTANCES as u64)),
+    ("/proc/sys/fs/inotify/max_user_watches", Number(inotify::MAX_WATCHES as u64)),
+    ("/proc/sys/fs/lease-break-time", Number(45)),
+    ("/proc/sys/fs/nr_open", Number(MAX_FDS)),
+    ("/proc/sys/fs/pipe-max-size", Number(1 << 20)),
+    ("/proc/sys/kernel/cap_last_cap", Number(CAP_LAST_CAP as u64)),
+    ("/proc/sys/kernel/domainname", Generated(|os| String::from_utf8_lossy(&os.domain_name).into())),
+    ("/proc/sys/kernel/hostname", Generated(|os| String::from_utf8_lossy(&os.hostname).into())),
+    ("/proc/sys/kernel/msgmax", Generated(|_| MSGMAX.to_string())),
+    ("/proc/sys/kernel/msgmnb", Generated(|_| MSGMNB.to_string())),
+    ("/proc/sys/kernel/msgmni", Generated(|_| MSGMNI.to_string())),
+    ("/proc/sys/kernel/ngroups_max", Number(NGROUPS_MAX as u64)),
+    ("/proc/sys/kernel/osrelease", Text(KERNEL_RELEASE)),
+    ("/proc/sys/kernel/ostype", Text("Linux")),
+    ("/proc/sys/kernel/pid_max", Number(PID_MAX as u64)),
+    ("/proc/sys/kernel/random/boot_id", Generated(|os| os.boot_id.clone())),
+    ("/proc/sys/kernel/random/entropy_avail", Number(256)),
+    ("/proc/sys/kernel/random/poolsize", Number(256)),
+    ("/proc/sys/kernel/random/uuid", Generated(|os| random_uuid(&mut os.random))),
+    ("/proc/sys/kernel/sem", Generated(|_| format!("{SEMMSL}\t{SEMMNS}\t{SEMOPM}\t{SEMMNI}"))),
+    ("/proc/sys/kernel/shmall", Generated(|os| (os.config.max_memory / PAGE).to_string())),
+    ("/proc/sys/kernel/shmmax", Generated(|os| os.config.max_memory.to_string())),
+    ("/proc/sys/kernel/shmmni", Generated(|_| SHMMNI.to_string())),
+    ("/proc/sys/kernel/tainted", Number(0)),
+    ("/proc/sys/kernel/threads-max", Number(MAX_TASKS)),
+    ("/proc/sys/kernel/version", Text(KERNEL_VERSION)),
+    ("/proc/sys/net/core/somaxconn", Number(4096)),
+    ("/proc/sys/net/ipv4/ip_local_port_range", Text("32768\t60999")),
+    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", Number(0)),
+    ("/proc/sys/vm/max_map_count", Number(MAX_MAP_COUNT as u64)),
+    ("/proc/sys/vm/mmap_min_addr", Number(crate::abi::USER_ADDRESSES.start)),
+    ("/proc/sys/vm/overcommit_memory", Number(1)),
+    ("/proc/sys/vm/swappiness", Number(60)),
+    ("/proc/sysvipc/msg", Generated(Libos::list_message_queues)),
+    ("/proc/sysvipc/sem", Generated(Libos::list_semaphore_sets)),
+    ("/proc/sysvipc/shm", Generated(Libos::list_segments)),
+    ("/proc/uptime", Generated(|os| format!("{} {}", seconds(os.now.0), seconds(os.now.0 - os.usage.cpu_ns)))),
+    ("/proc/version", Generated(|_| format!("Linux version {KERNEL_RELEASE} (pollux) {KERNEL_VERSION}"))),
+    ("/sys/devices/system/clocksource/clocksource0/available_clocksource", Text("pollux")),
+    ("/sys/devices/system/clocksource/clocksource0/current_clocksource", Text("pollux")),
+    ("/sys/devices/system/cpu/online", Number(0)),
+    ("/sys/devices/system/cpu/possible", Number(0)),
+    ("/sys/devices/system/cpu/present", Number(0)),
+    ("/sys/devices/system/node/online", Number(0)),
+    ("/sys/fs/cgroup/cgroup.controllers", Text("cpuset cpu memory pids")),
+    ("/sys/fs/cgroup/cpu.max", Text("100000 100000")),
+    (
+        "/sys/fs/cgroup/cpu.stat",
+        Generated(|os| format!("usage_usec {0}\nuser_usec {0}\nsystem_usec 0", os.usage.cpu_ns / 1000)),
+    ),
+    ("/sys/fs/cgroup/cpu.weight", Number(100)),
+    ("/sys/fs/cgroup/cpuset.cpus", Number(0)),
+    ("/sys/fs/cgroup/cpuset.cpus.effective", Number(0)),
+    ("/sys/fs/cgroup/cpuset.mems", Number(0)),
+    ("/sys/fs/cgroup/cpuset.mems.effective", Number(0)),
+    ("/sys/fs/cgroup/memory.current", Measured(|os| (os.config.max_memory - os.memory_summary().free).to_string())),
+    (
+        "/sys/fs/cgroup/memory.events",
+        Generated(|os| format!("low 0\nhigh 0\nmax {0}\noom {0}\noom_kill {0}", os.memory.oom_kills())),
+    ),
+    ("/sys/fs/cgroup/memory.high", Text("max")),
+    ("/sys/fs/cgroup/memory.low", Number(0)),
+    ("/sys/fs/cgroup/memory.max", Generated(|os| os.config.max_memory.to_string())),
+    ("/sys/fs/cgroup/memory.stat", Measured(cgroup_memory)),
+    ("/sys/fs/cgroup/memory.swap.current", Number(0)),
+    ("/sys/fs/cgroup/memory.swap.max", Number(0)),
+    ("/sys/fs/cgroup/pids.current", Generated(|os| os.tasks.len().to_string())),
+    ("/sys/fs/cgroup/pids.max", Number(MAX_TASKS)),
+    ("/sys/kernel/mm/transparent_hugepage/enabled", Text("always madvise [never]")),
+    ("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size", Number(2 << 20)),
+];
+
+impl SystemFile {
+    pub(crate) fn render(self, os: &mut Libos) -> String {
+        let text = match self {
+            Text(text) => text.into(),
+            Number(number) => number.to_string(),
+            Generated(generate) | Measured(generate) => generate(os),
+        };
+        text + "\n"
+    }
+}
+
+/// Returns a random UUID (RFC 9562, version 4).
+pub(crate) fn random_uuid(random: &mut ChaChaRng) -> String {
+    let mut bytes = [0; 16];
+    random.fill(&mut bytes);
+    let hex = format!("{:032x}", u128::from_le_bytes(bytes));
+    format!("{}-{}-4{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..])
+}
+
+fn seconds(ns: u64) -> String {
+    format!("{}.{:02}", ns / NS_PER_SECOND, ns % NS_PER_SECOND / NS_PER_TICK)
+}
+
+fn load_average(os: &mut Libos) -> String {
+    let [one, five, fifteen] =
+        os.load.get().map(|load| format!("{}.{:02}", load / LOAD_ONE, load % LOAD_ONE * 100 / LOAD_ONE));
+    format!("{one} {five} {fifteen} {}/{} {}", os.run_queue.len() + 1, os.tasks.len(), os.next_pid - 1)
+}
+
+fn statistics(os: &mut Libos) -> String {
+    let [busy, idle] = [os.usage.cpu_ns, os.now.0 - os.usage.cpu_ns].map(|ns| ns / NS_PER_TICK);
+    let (times, switches) =
+        (format!("{busy} 0 0 {idle} 0 0 0 0 0 0"), os.usage.voluntary_switches + os.usage.involuntary_switches);
+    format!(
+        "cpu  {times}\ncpu0 {times}\nintr 0\nctxt {switches}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0",
+        os.config.epoch_ns / NS_PER_SECOND,
+        os.next_pid - 1,
+        os.run_queue.len() + 1,
+    )
+}
+
+/// File data cannot be evicted, so it counts as shared memory and not as available.
+fn memory_info(os: &mut Libos) -> String {
+    let memory = os.memory_summary();
+    let lines = [
+        ("MemTotal:", memory.total),
+        ("MemFree:", memory.free),
+        ("MemAvailable:", memory.free),
+        ("Buffers:", 0),
+        ("Cached:", memory.files),
+        ("SwapCached:", 0),
+        ("Active:", memory.programs),
+        ("Inactive:", memory.files),
+        ("SwapTotal:", 0),
+        ("SwapFree:", 0),
+        ("Dirty:", 0),
+        ("AnonPages:", memory.programs),
+        ("Shmem:", memory.files),
+        ("Slab:", 0),
+        ("SReclaimable:", 0),
+    ];
+    lines.map(|(label, bytes)| format!("{label:<16}{:>8} kB\n", bytes / 1024)).concat()
+        + "HugePages_Total:       0\nHugePages_Free:        0\nHugepagesize:       2048 kB"
+}
+
+fn cgroup_memory(os: &mut Libos) -> String {
+    let memory = os.memory_summary();
+    let (programs, files) = (memory.programs, memory.files);
+    format!(
+        "anon {programs}\nfile {files}\nshmem {files}\ninactive_anon {files}\nactive_anon {programs}\ninactive_file 0\nactive_file 0"
+    )
+}

@@ -1,0 +1,222 @@
+//! Creation, removal and renaming of directory entries.
+//!
+//! Each operation makes its checks in the order of Linux, which decides between errors.
+//!
+//! Source: mknod(2), link(2), unlink(2), rmdir(2), rename(2).
+
+use crate::abi::{Errno, abi_flags};
+use crate::fs::path::PathLookup;
+use crate::fs::permission::Permissions;
+use crate::fs::vfs::{Ino, Inode, InodeData, Node, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
+use crate::fs::writeback::{is_mount_point, volume_of};
+use crate::kernel::Libos;
+use linux_raw_sys::general::{CAP_MKNOD, IN_CREATE, IN_DELETE, W_OK, X_OK};
+
+abi_flags! {
+    struct RenameFlags: general { RENAME_NOREPLACE RENAME_EXCHANGE }
+}
+
+/// A directory and a name in it.
+type EntryName<'a> = (Ino, &'a [u8]);
+
+impl Vfs {
+    /// Detaches the pipe of a FIFO after its last close.
+    pub(crate) fn detach_pipe(&mut self, ino: Ino) {
+        if let Some(Inode { data: InodeData::Pipe(pipe), .. }) = self.inodes.get_mut(&ino) {
+            *pipe = None;
+        }
+    }
+
+    /// Returns whether `directory` is `ancestor` or lies below it.
+    pub(crate) fn is_within(&self, mut directory: Ino, ancestor: Ino) -> bool {
+        while directory != ancestor {
+            match self.directory(directory) {
+                Ok(current) if current.parent != directory => directory = current.parent,
+                _ => return false,
+            }
+        }
+        true
+    }
+}
+
+impl PathLookup {
+    /// Returns the entry to create. Fails if it exists, or if a trailing slash follows the name of a non-directory.
+    pub(crate) fn new_entry(&self, is_directory: bool) -> Result<EntryName<'_>, Errno> {
+        match self.node {
+            Some(_) => Err(Errno::EEXIST),
+            None if self.must_be_directory && !is_directory => Err(Errno::ENOENT),
+            None => self.parent_and_name(),
+        }
+    }
+}
+
+impl Libos {
+    /// Checks that a process may add an entry to a directory.
+    fn check_creation(&self, pid: u32, directory: Ino) -> Result<(), Errno> {
+        if self.vfs.stat(directory)?.nlink == 0 {
+            return Err(Errno::ENOENT);
+        }
+        self.check_permission(pid, directory, W_OK | X_OK)
+    }
+
+    /// Creates an inode for `directory` without linking it. Applies the umask.
+    pub(crate) fn create_inode(&mut self, pid: u32, directory: Ino, mode: u32, data: InodeData) -> Result<Ino, Errno> {
+        self.check_creation(pid, directory)?;
+        let who = self.credentials_of(pid)?;
+        if matches!(data, InodeData::Device(_)) {
+            who.require(CAP_MKNOD)?;
+        }
+        if self.vfs.is_full() || volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0 {
+            return Err(Errno::ENOSPC);
+        }
+        let umask = self.processes.get(&pid).filter(|_| mode & S_IFMT != S_IFLNK).map_or(0, |process| process.umask);
+        let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
+        let ino = self.vfs.add_on_same_volume(directory, mode, data, self.wall_clock());
+        let inode = self.vfs.get_mut(ino)?;
+        (inode.uid, inode.gid) = (uid, gid);
+        Ok(ino)
+    }
+
+    /// Creates a file under an unused name.
+    pub(crate) fn create_file(
+        &mut self,
+        pid: u32,
+        (directory, name): EntryName<'_>,
+        mode: u32,
+        data: InodeData,
+    ) -> Result<Ino, Errno> {
+        self.vfs.directory(directory)?;
+        let ino = self.create_inode(pid, directory, mode, data)?;
+        self.vfs.link(directory, name, ino, self.wall_clock())?;
+        self.notify_entry((directory, name), ino, IN_CREATE);
+        Ok(ino)
+    }
+
+    pub(crate) fn link(&mut self, pid: u32, source: Node, target: &PathLookup) -> Result<(), Errno> {
+        let (directory, name) = target.new_entry(false)?;
+        let ino = self
+            .ino_of(source)
+            .filter(|_| self.file_system(source) == self.file_system(target.parent))
+            .ok_or(Errno::EXDEV)?;
+        self.check_creation(pid, directory)?;
+        let inode = self.vfs.get(ino)?;
+        if inode.kind() == S_IFDIR {
+            return Err(Errno::EPERM);
+        }
+        if inode.nlink == 0 && !self.vfs.linkable.remove(&ino) {
+            return Err(Errno::ENOENT);
+        }
+        self.vfs.link(directory, name, ino, self.wall_clock())?;
+        self.notify_link_count(ino);
+        self.notify_entry((directory, name), ino, IN_CREATE);
+        Ok(())
+    }
+
+    /// Checks that a process may remove `ino` from `directory`, and that it is a directory exactly if one is expected.
+    fn check_removal(&self, pid: u32, directory: Ino, ino: Ino, expects_directory: bool) -> Result<(), Errno> {
+        self.permissions(directory)?.check_removal(self.credentials_of(pid)?, self.permissions(ino)?)?;
+        match (self.vfs.directory(ino).is_ok(), expects_directory) {
+            (true, false) => Err(Errno::EISDIR),
+            (false, true) => Err(Errno::ENOTDIR),
+            _ if is_mount_point(ino) => Err(Errno::EBUSY),
+            _ => Ok(()),
+        }
+    }
+
+    /// `rmdir` if `is_rmdir`, and otherwise `unlink`.
+    pub(crate) fn remove(&mut self, pid: u32, lookup: &PathLookup, is_rmdir: bool) -> Result<(), Errno> {
+        let node = lookup.existing_node()?;
+        if lookup.name.is_empty() {
+            return Err(match is_rmdir {
+                false => Errno::EISDIR,
+                true if lookup.is_parent => Errno::ENOTEMPTY,
+                true => Errno::EINVAL,
+            });
+        }
+        if lookup.must_be_directory && !is_rmdir {
+            return Err(if self.is_directory(node) { Errno::EISDIR } else { Errno::ENOTDIR });
+        }
+        let (Node::File(ino), entry) = (node, lookup.parent_and_name()?) else { return Err(Errno::EPERM) };
+        self.check_removal(pid, entry.0, ino, is_rmdir)?;
+        self.remove_entry(entry, ino)?;
+        self.notify_entry(entry, ino, IN_DELETE);
+        Ok(())
+    }
+
+    fn remove_entry(&mut self, (directory, name): EntryName<'_>, ino: Ino) -> Result<(), Errno> {
+        if self.vfs.directory(ino).is_ok_and(|directory| !directory.entries.is_empty()) {
+            return Err(Errno::ENOTEMPTY);
+        }
+        self.vfs.unlink(directory, name, self.wall_clock())?;
+        self.notify_link_count(ino);
+        self.vfs.queue_if_orphaned(ino);
+        Ok(())
+    }
+
+    pub(crate) fn rename(
+        &mut self,
+        pid: u32,
+        source: &PathLookup,
+        target: &PathLookup,
+        flags: RenameFlags,
+    ) -> Result<(), Errno> {
+        let (exchanges, keeps_target) = (flags == RenameFlags::RENAME_EXCHANGE, flags == RenameFlags::RENAME_NOREPLACE);
+        if source.name.is_empty() || target.name.is_empty() {
+            return Err(if keeps_target && !source.name.is_empty() { Errno::EEXIST } else { Errno::EBUSY });
+        }
+        let (old, new) = (source.parent_and_name()?, target.parent_and_name()?);
+        if old.0 != new.0 && self.file_system(source.parent) != self.file_system(target.parent) {
+            return Err(Errno::EXDEV);
+        }
+        let Node::File(ino) = source.existing_node()? else { return Err(Errno::EXDEV) };
+        let existing = match target.node {
+            Some(_) if keeps_target => return Err(Errno::EEXIST),
+            None if exchanges => return Err(Errno::ENOENT),
+            Some(node) => Some(self.ino_of(node).ok_or(Errno::EXDEV)?),
+            None => None,
+        };
+        let is_directory = |ino| self.vfs.directory(ino).is_ok();
+        // The file whose type the target's name must suit.
+        let at_target = existing.filter(|_| exchanges).unwrap_or(ino);
+        if source.must_be_directory && !is_directory(ino) || target.must_be_directory && !is_directory(at_target) {
+            return Err(Errno::ENOTDIR);
+        }
+        if is_directory(ino) && self.vfs.is_within(new.0, ino) {
+            return Err(Errno::EINVAL);
+        }
+        if existing.is_some_and(|existing| is_directory(existing) && self.vfs.is_within(old.0, existing)) {
+            return Err(if exchanges { Errno::EINVAL } else { Errno::ENOTEMPTY });
+        }
+        if existing == Some(ino) {
+            return Ok(());
+        }
+        self.check_removal(pid, old.0, ino, is_directory(ino))?;
+        match existing {
+            Some(existing) => self.check_removal(pid, new.0, existing, is_directory(at_target))?,
+            None => self.check_creation(pid, new.0)?,
+        }
+        // A directory that gets a new parent has its `..` entry changed.
+        for moved in [ino, at_target].into_iter().filter(|&moved| old.0 != new.0 && is_directory(moved)) {
+            self.check_permission(pid, moved, W_OK)?;
+        }
+        match existing {
+            Some(existing) if exchanges => return self.move_entries(&[(ino, old, new), (existing, new, old)]),
+            Some(existing) => self.remove_entry(new, existing)?,
+            None => {}
+        }
+        self.move_entries(&[(ino, old, new)])
+    }
+
+    /// Removes all old entries before it adds the new ones, so that entries can be exchanged.
+    fn move_entries(&mut self, moves: &[(Ino, EntryName<'_>, EntryName<'_>)]) -> Result<(), Errno> {
+        let now = self.wall_clock();
+        for &(_, (directory, name), _) in moves {
+            self.vfs.unlink(directory, name, now)?;
+        }
+        for &(ino, old, new @ (directory, name)) in moves {
+            self.vfs.link(directory, name, ino, now)?;
+            self.notify_move(old, new, ino);
+        }
+        Ok(())
+    }
+}

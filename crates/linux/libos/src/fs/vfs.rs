@@ -1,0 +1,372 @@
+//! The virtual file system: an in-memory tree over the read-only root image.
+//!
+//! Unmodified data is read from the image and uses no memory. Pages are copied on write. Directories list entries in
+//! creation order, so a reader misses no entry during concurrent deletes. An unlinked file lives while it is open or
+//! mapped.
+//!
+//! Source: inode(7), tmpfs(5).
+
+use crate::abi::{Errno, Stat};
+use crate::fs::contents::FileContents;
+use crate::fs::image::RootImageError;
+use crate::fs::proc::ProcNode;
+use crate::{LibosConfig, RootImage};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// An inode number. Numbers are never reused.
+pub(crate) type Ino = u64;
+
+pub(crate) use linux_raw_sys::general::{S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFMT, S_IFREG, S_IFSOCK};
+
+pub(crate) const NAME_MAX: usize = 255;
+pub(crate) const MAX_FILES: usize = 1 << 22;
+/// An access time older than this is updated by the next access (`relatime` in mount(8)).
+const MAX_ATIME_AGE_NS: i64 = 24 * 3600 * 1_000_000_000;
+pub(crate) const ROOT: Ino = 1;
+
+/// The target of a path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Node {
+    /// An inode in the tree.
+    File(Ino),
+    /// An entry under `/proc/PID`.
+    Proc(ProcNode),
+    /// An open file, by its ID.
+    Open(u32),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Device {
+    Null,
+    Zero,
+    Full,
+    Random,
+    Console,
+    /// `/dev/tty`.
+    ControllingTerminal,
+    /// `/dev/ptmx`.
+    Ptmx,
+    /// A pseudo-terminal slave, by terminal ID.
+    Pty(u32),
+    /// A device number without a driver.
+    Unknown(u64),
+}
+
+impl Device {
+    /// Returns the device number as in `st_rdev`.
+    pub(crate) fn number(self) -> u64 {
+        match self {
+            Self::Null => 0x103,
+            Self::Zero => 0x105,
+            Self::Full => 0x107,
+            Self::Random => 0x109,
+            Self::ControllingTerminal => 0x500,
+            Self::Console => 0x501,
+            Self::Ptmx => 0x502,
+            Self::Pty(id) => 0x8800 + u64::from(id) - 1,
+            Self::Unknown(number) => number,
+        }
+    }
+
+    /// Returns the outcome of a write to a device that is not a terminal. The data is discarded.
+    pub(crate) fn check_write(self) -> Result<(), Errno> {
+        match self {
+            Self::Null | Self::Zero | Self::Random => Ok(()),
+            Self::Full => Err(Errno::ENOSPC),
+            _ => Err(Errno::ENXIO),
+        }
+    }
+
+    pub(crate) fn from_number(number: u64) -> Self {
+        match number {
+            0x103 => Self::Null,
+            0x105 => Self::Zero,
+            0x107 => Self::Full,
+            0x108 | 0x109 => Self::Random,
+            0x500 => Self::ControllingTerminal,
+            0x501 => Self::Console,
+            0x502 => Self::Ptmx,
+            _ => Self::Unknown(number),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct DirEntry {
+    pub(crate) ino: Ino,
+    /// Position in the directory listing.
+    pub(crate) position: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Directory {
+    pub(crate) entries: BTreeMap<Vec<u8>, DirEntry>,
+    pub(crate) order: BTreeMap<u64, Vec<u8>>,
+    pub(crate) last_position: u64,
+    pub(crate) parent: Ino,
+    /// Whether this is `/proc`, which also lists processes.
+    pub(crate) is_proc_root: bool,
+}
+
+impl Directory {
+    pub(crate) fn add(&mut self, name: Vec<u8>, ino: Ino) {
+        self.last_position += 1;
+        self.order.insert(self.last_position, name.clone());
+        self.entries.insert(name, DirEntry { ino, position: self.last_position });
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum InodeData {
+    File(FileContents),
+    Directory(Directory),
+    Symlink(Vec<u8>),
+    Device(Device),
+    /// A FIFO, with its pipe while it is open.
+    Pipe(Option<u32>),
+    /// A UNIX socket file.
+    Socket,
+    /// A file whose content is generated on read.
+    Synthetic(super::proc::SystemFile),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Inode {
+    /// File type and permissions.
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) nlink: u32,
+    /// References from open files and working directories.
+    pub(crate) refs: u32,
+    /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
+    pub(crate) times: [i64; 3],
+    /// Directory and position of the most recently created link.
+    pub(crate) latest_entry: (Ino, u64),
+    /// Extended attributes by their full names.
+    pub(crate) xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub(crate) data: InodeData,
+}
+
+impl Inode {
+    pub(crate) fn kind(&self) -> u32 {
+        self.mode & S_IFMT
+    }
+}
+
+pub(crate) struct Vfs {
+    pub(crate) inodes: BTreeMap<Ino, Inode>,
+    next_ino: Ino,
+    pub(crate) image: RootImage,
+    /// Inodes that are unlinked and closed, but possibly still mapped.
+    pub(crate) orphans: BTreeSet<Ino>,
+    /// Files from `O_TMPFILE` that may still get their first link.
+    pub(crate) linkable: BTreeSet<Ino>,
+    /// Pages of file data held in memory.
+    pub(crate) used_pages: u64,
+    pub(crate) max_pages: u64,
+    /// Write-back state of each volume.
+    pub(crate) volumes: Vec<super::writeback::VolumeState>,
+}
+
+impl Vfs {
+    pub(crate) fn new(config: &LibosConfig) -> Result<Self, RootImageError> {
+        let mut vfs = Self {
+            inodes: BTreeMap::new(),
+            next_ino: ROOT,
+            image: config.root.clone(),
+            orphans: BTreeSet::new(),
+            linkable: BTreeSet::new(),
+            used_pages: 0,
+            max_pages: config.max_memory / 4096 / 2,
+            volumes: Vec::new(),
+        };
+        let root = Directory { parent: ROOT, ..Directory::default() };
+        vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), config.epoch_ns);
+        super::image::load(&mut vfs, config.epoch_ns)?;
+        super::populate::add_builtin_files(&mut vfs, config);
+        for volume in &config.volumes {
+            vfs.create_mount_point(volume, config.epoch_ns).ok_or_else(|| RootImageError {
+                offset: 0,
+                reason: "volume mount point is a file or overlaps another volume",
+                name: String::from_utf8_lossy(&volume.mount_path).into_owned(),
+            })?;
+        }
+        Ok(vfs)
+    }
+
+    /// Creates an unlinked inode.
+    pub(crate) fn add(&mut self, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+        let ino = self.next_ino;
+        self.next_ino += 1;
+        self.insert_inode(ino, mode, data, now_ns)
+    }
+
+    /// Creates an unlinked inode on the same volume as `other`, if any.
+    pub(crate) fn add_on_same_volume(&mut self, other: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+        match self.allocate_ino_on_volume(other) {
+            Some(ino) => {
+                self.mark_dirty(ino);
+                self.insert_inode(ino, mode, data, now_ns)
+            }
+            None => self.add(mode, data, now_ns),
+        }
+    }
+
+    fn insert_inode(&mut self, ino: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
+        let nlink = if mode & S_IFMT == S_IFDIR { 1 } else { 0 };
+        self.inodes.insert(
+            ino,
+            Inode {
+                mode,
+                uid: 0,
+                gid: 0,
+                nlink,
+                refs: 0,
+                times: [now_ns as i64; 3],
+                latest_entry: (0, 0),
+                xattrs: BTreeMap::new(),
+                data,
+            },
+        );
+        ino
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.inodes.len() >= MAX_FILES
+    }
+
+    pub(crate) fn get(&self, ino: Ino) -> Result<&Inode, Errno> {
+        self.inodes.get(&ino).ok_or(Errno::ENOENT)
+    }
+
+    /// Returns an inode for modification and marks it dirty.
+    pub(crate) fn get_mut(&mut self, ino: Ino) -> Result<&mut Inode, Errno> {
+        self.mark_dirty(ino);
+        self.inodes.get_mut(&ino).ok_or(Errno::ENOENT)
+    }
+
+    pub(crate) fn directory(&self, ino: Ino) -> Result<&Directory, Errno> {
+        match &self.get(ino)?.data {
+            InodeData::Directory(directory) => Ok(directory),
+            _ => Err(Errno::ENOTDIR),
+        }
+    }
+
+    pub(crate) fn directory_mut(&mut self, ino: Ino) -> Result<&mut Directory, Errno> {
+        match &mut self.get_mut(ino)?.data {
+            InodeData::Directory(directory) => Ok(directory),
+            _ => Err(Errno::ENOTDIR),
+        }
+    }
+
+    /// Adds a directory entry. The name must be unused.
+    pub(crate) fn link(&mut self, directory: Ino, name: &[u8], ino: Ino, now_ns: u64) -> Result<(), Errno> {
+        let parent_dir = self.directory_mut(directory)?;
+        parent_dir.add(name.to_vec(), ino);
+        let position = parent_dir.last_position;
+        self.mark_entry_dirty(directory, name);
+        let inode = self.get_mut(ino)?;
+        inode.latest_entry = (directory, position);
+        inode.nlink += 1;
+        inode.times[2] = now_ns as i64;
+        if let InodeData::Directory(child) = &mut inode.data {
+            child.parent = directory;
+            self.get_mut(directory)?.nlink += 1;
+        }
+        self.touch(directory, now_ns);
+        Ok(())
+    }
+
+    /// Returns the directory and name of the most recent link, if it still exists.
+    pub(crate) fn newest_name(&self, ino: Ino) -> Option<(Ino, Vec<u8>)> {
+        let (directory, position) = self.get(ino).ok()?.latest_entry;
+        Some((directory, self.directory(directory).ok()?.order.get(&position)?.clone()))
+    }
+
+    /// Removes a directory entry but keeps the inode. See [`Vfs::queue_if_orphaned`].
+    pub(crate) fn unlink(&mut self, directory: Ino, name: &[u8], now_ns: u64) -> Result<Ino, Errno> {
+        let parent_dir = self.directory_mut(directory)?;
+        let entry = parent_dir.entries.remove(name).ok_or(Errno::ENOENT)?;
+        parent_dir.order.remove(&entry.position);
+        self.mark_entry_dirty(directory, name);
+        let inode = self.get_mut(entry.ino)?;
+        inode.nlink = inode.nlink.saturating_sub(1);
+        inode.times[2] = now_ns as i64;
+        if inode.kind() == S_IFDIR {
+            let directory = self.get_mut(directory)?;
+            directory.nlink = directory.nlink.saturating_sub(1);
+        }
+        self.touch(directory, now_ns);
+        Ok(entry.ino)
+    }
+
+    /// Updates mtime and ctime.
+    pub(crate) fn touch(&mut self, ino: Ino, now_ns: u64) {
+        self.mark_dirty(ino);
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            (inode.times[1], inode.times[2]) = (now_ns as i64, now_ns as i64);
+        }
+    }
+
+    /// Updates atime if it is not later than the last change, or is a day old.
+    pub(crate) fn record_access(&mut self, ino: Ino, now_ns: u64) {
+        let Some(Inode { times: [atime, mtime, ctime], .. }) = self.inodes.get_mut(&ino) else { return };
+        if *atime <= *mtime.max(ctime) || (now_ns as i64).saturating_sub(*atime) >= MAX_ATIME_AGE_NS {
+            *atime = now_ns as i64;
+            self.mark_dirty(ino);
+        }
+    }
+
+    pub(crate) fn acquire(&mut self, node: Node) {
+        if let Node::File(ino) = node
+            && let Some(inode) = self.inodes.get_mut(&ino)
+        {
+            inode.refs += 1;
+        }
+    }
+
+    pub(crate) fn release(&mut self, node: Node) {
+        if let Node::File(ino) = node {
+            if let Some(inode) = self.inodes.get_mut(&ino) {
+                inode.refs = inode.refs.saturating_sub(1);
+            }
+            self.queue_if_orphaned(ino);
+        }
+    }
+
+    /// Queues an inode for deletion if it has no links or references.
+    pub(crate) fn queue_if_orphaned(&mut self, ino: Ino) {
+        let Some(inode) = self.inodes.get(&ino) else { return };
+        let min_links = if inode.kind() == S_IFDIR { 1 } else { 0 };
+        if inode.nlink <= min_links && inode.refs == 0 && ino != ROOT {
+            self.orphans.insert(ino);
+        }
+    }
+
+    pub(crate) fn stat(&self, ino: Ino) -> Result<Stat, Errno> {
+        let inode = self.get(ino)?;
+        let (size, blocks, rdev) = match &inode.data {
+            InodeData::File(contents) => (contents.size, contents.block_count(), 0),
+            InodeData::Directory(directory) => (directory.entries.len() as u64 * 20 + 40, 0, 0),
+            InodeData::Symlink(target) => (target.len() as u64, 0, 0),
+            InodeData::Device(device) => (0, 0, device.number()),
+            InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic(_) => (0, 0, 0),
+        };
+        Ok(Stat {
+            dev: super::writeback::volume_of(ino).map_or(1, super::writeback::device),
+            ino: super::writeback::id_of(ino),
+            mode: inode.mode,
+            // A removed directory keeps its link to itself, which Linux does not count.
+            nlink: if inode.kind() == S_IFDIR && inode.nlink < 2 { 0 } else { inode.nlink },
+            uid: inode.uid,
+            gid: inode.gid,
+            rdev,
+            size,
+            blocks,
+            times: inode.times,
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! Extended attributes in the `user`, `trusted` and `security` namespaces.
+//!
+//! The attributes of a file count toward the same page limits as its data.
+//!
+//! Source: xattr(7), setxattr(2), capabilities(7).
+
+use crate::abi::{Errno, abi_flags};
+use crate::fs::permission::Permissions;
+use crate::fs::vfs::{Ino, Node, S_IFDIR, S_IFMT, S_IFREG, Vfs};
+use crate::kernel::Libos;
+use crate::mm::address_space::PAGE;
+use crate::task::credentials::FileCapabilities;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{CAP_SETFCAP, CAP_SYS_ADMIN, IN_ATTRIB, R_OK, S_ISVTX, W_OK};
+use pollux_volume::Xattrs;
+
+const USER: &[u8] = b"user.";
+const TRUSTED: &[u8] = b"trusted.";
+const SECURITY: &[u8] = b"security.";
+const CAPABILITY: &[u8] = b"security.capability";
+/// Limit on the attributes of one file.
+const MAX_PAGES: u64 = 32;
+/// The bytes that an attribute needs besides its name and value.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
+
+abi_flags! {
+    struct XattrFlags: general { XATTR_CREATE XATTR_REPLACE }
+}
+
+pub(super) fn is_supported(name: &[u8]) -> bool {
+    [USER, TRUSTED, SECURITY].iter().any(|prefix| name.starts_with(prefix))
+}
+
+pub(super) fn page_count(xattrs: &Xattrs) -> u64 {
+    xattrs
+        .iter()
+        .map(|(name, value)| (name.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64)
+        .sum::<u64>()
+        .div_ceil(PAGE)
+}
+
+impl Vfs {
+    /// Replaces all attributes of a file, without checking any limit.
+    pub(super) fn replace_xattrs(&mut self, ino: Ino, xattrs: Xattrs) {
+        let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.xattrs != xattrs) else { return };
+        let (before, after) = (page_count(&inode.xattrs), page_count(&xattrs));
+        inode.xattrs = xattrs;
+        self.used_pages = (self.used_pages + after).saturating_sub(before);
+        self.account_pages(ino, before, after);
+        self.mark_xattrs_dirty(ino);
+    }
+
+    pub(super) fn remove_file_capabilities(&mut self, ino: Ino) {
+        if let Some(inode) = self.inodes.get(&ino).filter(|inode| inode.xattrs.contains_key(CAPABILITY)) {
+            let mut xattrs = inode.xattrs.clone();
+            xattrs.remove(CAPABILITY);
+            self.replace_xattrs(ino, xattrs);
+        }
+    }
+}
+
+impl Libos {
+    /// Checks that a process may read (`R_OK`) or change (`W_OK`) an attribute, and returns the file's inode.
+    fn check_xattr_access(&self, pid: u32, node: Node, name: &[u8], access: u32) -> Result<Ino, Errno> {
+        let (who, file) = (self.credentials_of(pid)?, Permissions::from(self.stat(node)?));
+        let (writes, kind) = (access == W_OK, file.mode & S_IFMT);
+        let is_hidden = name.starts_with(TRUSTED) && !who.has(CAP_SYS_ADMIN)
+            || name.starts_with(USER) && !matches!(kind, S_IFREG | S_IFDIR);
+        if is_hidden {
+            return Err(if writes { Errno::EPERM } else { Errno::ENODATA });
+        }
+        if name.starts_with(USER) {
+            if writes && kind == S_IFDIR && file.mode & S_ISVTX != 0 {
+                file.require_owner(who)?;
+            }
+            file.check(who, access)?;
+        } else if name.starts_with(SECURITY) && writes {
+            who.require(if name == CAPABILITY { CAP_SETFCAP } else { CAP_SYS_ADMIN })?;
+        }
+        if [USER, TRUSTED, SECURITY].contains(&name) {
+            return Err(Errno::EINVAL);
+        }
+        self.ino_of(node).filter(|_| is_supported(name)).ok_or(Errno::EOPNOTSUPP)
+    }
+
+    pub(crate) fn get_xattr(&self, pid: u32, node: Node, name: &[u8]) -> Result<Vec<u8>, Errno> {
+        let ino = self.check_xattr_access(pid, node, name, R_OK)?;
+        self.vfs.get(ino)?.xattrs.get(name).cloned().ok_or(Errno::ENODATA)
+    }
+
+    /// Returns the names that the process may see, each followed by a NUL.
+    pub(crate) fn list_xattrs(&self, pid: u32, node: Node) -> Result<Vec<u8>, Errno> {
+        let Some(ino) = self.ino_of(node) else { return Ok(Vec::new()) };
+        let sees_trusted = self.credentials_of(pid)?.has(CAP_SYS_ADMIN);
+        let names = self.vfs.get(ino)?.xattrs.keys().filter(|name| sees_trusted || !name.starts_with(TRUSTED));
+        Ok(names.flat_map(|name| name.iter().copied().chain([0])).collect())
+    }
+
+    /// Sets an attribute, or removes it if `value` is `None`.
+    pub(crate) fn set_xattr(
+        &mut self,
+        pid: u32,
+        node: Node,
+        name: &[u8],
+        value: Option<Vec<u8>>,
+        flags: XattrFlags,
+    ) -> Result<(), Errno> {
+        if name == CAPABILITY && value.as_deref().is_some_and(|value| FileCapabilities::parse(value).is_none()) {
+            return Err(Errno::EINVAL);
+        }
+        let ino = self.check_xattr_access(pid, node, name, W_OK)?;
+        let mut xattrs = self.vfs.get(ino)?.xattrs.clone();
+        let before = page_count(&xattrs);
+        let old = match value {
+            Some(value) => xattrs.insert(name.to_vec(), value),
+            None => xattrs.remove(name),
+        };
+        match old {
+            Some(_) if flags.contains(XattrFlags::XATTR_CREATE) => return Err(Errno::EEXIST),
+            None if flags.contains(XattrFlags::XATTR_REPLACE) => return Err(Errno::ENODATA),
+            _ if page_count(&xattrs) > MAX_PAGES.min(before + self.vfs.free_pages(ino)).max(before) => {
+                return Err(Errno::ENOSPC);
+            }
+            _ => self.vfs.replace_xattrs(ino, xattrs),
+        }
+        self.vfs.get_mut(ino)?.times[2] = self.wall_clock() as i64;
+        self.notify_file(ino, IN_ATTRIB);
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! POSIX message queues.
+//!
+//! A queue lives while it has a name or an open file.
+//!
+//! Source: mq_overview(7), mq_notify(3); `linux/mqueue.h`.
+
+use super::sysv::IpcPermissions;
+use crate::abi::Errno;
+use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::kernel::Libos;
+use crate::table::Table;
+use crate::task::signal::{self, SigInfo};
+use crate::wait_queue::WaitKey;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use linux_raw_sys::general::SI_MESGQ;
+
+/// What a message costs besides its text.
+const OVERHEAD_BYTES: u64 = 96;
+/// All queues together may reserve this fraction of the machine's memory.
+const MEMORY_DIVISOR: u64 = 4;
+/// The last byte of a cookie tells the C library what has happened.
+const NOTIFY_WOKENUP: u8 = 1;
+const NOTIFY_REMOVED: u8 = 2;
+
+pub(crate) type QueueId = u32;
+pub(crate) type Cookie = [u8; 32];
+
+/// How a process learns that a message has arrived in an empty queue.
+#[derive(Clone, Copy)]
+pub(crate) enum Notification {
+    None,
+    Signal {
+        signal: u32,
+        value: u64,
+    },
+    /// For `SIGEV_THREAD`, the C library waits for a cookie on this netlink socket.
+    Netlink(FileId, Cookie),
+}
+
+#[derive(Default)]
+pub(crate) struct PosixQueue {
+    pub(crate) permissions: IpcPermissions,
+    pub(crate) max_messages: u64,
+    pub(crate) message_size: u64,
+    /// By priority and sequence number.
+    messages: BTreeMap<(Reverse<u32>, u64), Vec<u8>>,
+    sequence: u64,
+    /// The number of names and open files.
+    references: u32,
+    registration: Option<(u32, Notification)>,
+}
+
+impl PosixQueue {
+    pub(crate) fn new(permissions: IpcPermissions, max_messages: u64, message_size: u64) -> Self {
+        Self { permissions, max_messages, message_size, ..Self::default() }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.messages.len() as u64
+    }
+
+    fn reserved_bytes(&self) -> u64 {
+        self.max_messages * (self.message_size + OVERHEAD_BYTES)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct PosixQueues {
+    table: Table<PosixQueue>,
+    by_name: BTreeMap<Vec<u8>, QueueId>,
+}
+
+impl PosixQueues {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<QueueId> {
+        self.by_name.get(name).copied()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    pub(crate) fn get(&self, id: QueueId) -> Result<&PosixQueue, Errno> {
+        self.table.get(id).ok_or(Errno::EBADF)
+    }
+
+    fn get_mut(&mut self, id: QueueId) -> Result<&mut PosixQueue, Errno> {
+        self.table.get_mut(id).ok_or(Errno::EBADF)
+    }
+
+    pub(crate) fn acquire(&mut self, id: QueueId) -> Result<(), Errno> {
+        self.get_mut(id).map(|queue| queue.references += 1)
+    }
+
+    pub(crate) fn readiness(&self, id: QueueId) -> Readiness {
+        self.get(id).map_or(Readiness::ERR, |queue| {
+            Readiness::IN.when(queue.len() > 0).union(Readiness::OUT.when(queue.len() < queue.max_messages))
+        })
+    }
+}
+
+impl Libos {
+    /// Adds a queue. Those of its owner may reserve `limit` bytes (`RLIMIT_MSGQUEUE`).
+    pub(crate) fn create_queue(&mut self, name: Vec<u8>, queue: PosixQueue, limit: u64) -> Result<QueueId, Errno> {
+        let all = || self.posix_queues.table.iter().map(|(_, other)| other).chain([&queue]);
+        let own = all().filter(|other| other.permissions.uid == queue.permissions.uid);
+        if own.map(PosixQueue::reserved_bytes).sum::<u64>() > limit {
+            return Err(Errno::EMFILE);
+        }
+        if all().map(PosixQueue::reserved_bytes).sum::<u64>() > self.config.max_memory / MEMORY_DIVISOR {
+            return Err(Errno::ENOMEM);
+        }
+        let id = self.posix_queues.table.insert(PosixQueue { references: 1, ..queue });
+        self.posix_queues.by_name.insert(name, id);
+        Ok(id)
+    }
+
+    pub(crate) fn unlink_queue(&mut self, name: &[u8]) {
+        self.posix_queues.by_name.remove(name).into_iter().for_each(|id| self.release_queue(id));
+    }
+
+    /// Drops the reference of a name or an open file.
+    pub(crate) fn release_queue(&mut self, id: QueueId) {
+        self.drop_stale_registration(id);
+        let Ok(queue) = self.posix_queues.get_mut(id) else { return };
+        queue.references -= 1;
+        if queue.references == 0 {
+            self.posix_queues.table.remove(id);
+        }
+    }
+
+    /// Removes the registration of a process that no longer has the queue open.
+    fn drop_stale_registration(&mut self, id: QueueId) {
+        let Some((pid, _)) = self.posix_queues.get(id).ok().and_then(|queue| queue.registration) else { return };
+        let mut fds = self.processes.get(&pid).into_iter().flat_map(|process| process.fds.iter().flatten());
+        if !fds.any(|fd| self.files.get(fd.file).is_some_and(|file| file.kind == FileKind::MessageQueue(id))) {
+            self.unregister_from_queue(id, pid);
+        }
+    }
+
+    pub(crate) fn register_with_queue(&mut self, id: QueueId, pid: u32, how: Notification) -> Result<(), Errno> {
+        self.drop_stale_registration(id);
+        let registration = &mut self.posix_queues.get_mut(id)?.registration;
+        if registration.is_some() {
+            return Err(Errno::EBUSY);
+        }
+        *registration = Some((pid, how));
+        if let Notification::Netlink(file, _) = how {
+            self.files.add_ref(file);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn unregister_from_queue(&mut self, id: QueueId, pid: u32) {
+        let Ok(queue) = self.posix_queues.get_mut(id) else { return };
+        if let Some((_, Notification::Netlink(file, cookie))) = queue.registration.take_if(|it| it.0 == pid) {
+            self.send_cookie(file, cookie, NOTIFY_REMOVED);
+        }
+    }
+
+    fn send_cookie(&mut self, file: FileId, cookie: Cookie, event: u8) {
+        let [start @ .., _] = cookie;
+        if let Some(&FileKind::Socket(socket)) = self.files.get(file).map(|file| &file.kind) {
+            let _ = self.queue_netlink_response(socket, [&start[..], &[event]].concat());
+        }
+        self.close_file(file);
+    }
+
+    /// Returns `false` if the queue is full. `sender` is a PID and a user.
+    pub(crate) fn send_to_queue(
+        &mut self,
+        id: QueueId,
+        priority: u32,
+        text: Vec<u8>,
+        sender: (u32, u32),
+    ) -> Result<bool, Errno> {
+        self.drop_stale_registration(id);
+        let has_receiver = self.wait_queues.has_waiter(WaitKey::QueueReceiver(id));
+        let queue = self.posix_queues.get_mut(id)?;
+        if queue.len() >= queue.max_messages {
+            return Ok(false);
+        }
+        queue.sequence += 1;
+        queue.messages.insert((Reverse(priority), queue.sequence), text);
+        let is_due = queue.len() == 1 && !has_receiver;
+        match queue.registration.take_if(|_| is_due) {
+            Some((pid, Notification::Signal { signal: signal @ 1.., value })) => {
+                let words = [u64::from(sender.0) | u64::from(sender.1) << u32::BITS, value, 0, 0];
+                signal::send_to_process(self, pid, SigInfo { code: SI_MESGQ, words, ..SigInfo::kernel(signal) });
+            }
+            Some((_, Notification::Netlink(file, cookie))) => self.send_cookie(file, cookie, NOTIFY_WOKENUP),
+            _ => {}
+        }
+        self.wake_all(WaitKey::QueueReceiver(id));
+        self.notify(WaitKey::Queue(id), Readiness::IN);
+        Ok(true)
+    }
+
+    /// Takes the oldest message of the highest priority.
+    pub(crate) fn receive_from_queue(&mut self, id: QueueId) -> Option<(u32, Vec<u8>)> {
+        let ((Reverse(priority), _), text) = self.posix_queues.get_mut(id).ok()?.messages.pop_first()?;
+        self.notify(WaitKey::Queue(id), Readiness::OUT);
+        Some((priority, text))
+    }
+}

@@ -1,0 +1,59 @@
+//! System V shared memory.
+//!
+//! A removed segment keeps its ID and its pages until the last mapping is gone.
+//!
+//! Source: shmget(2), shmop(2), shmctl(2); `linux/shm.h`.
+
+use super::sysv::{IpcId, IpcTable};
+use crate::abi::Errno;
+use crate::backend::{Backend, SharedMemoryId};
+use crate::kernel::Libos;
+use crate::mm::address_space::Backing;
+use alloc::vec::Vec;
+
+/// Linux's default limit on the number of segments.
+pub(crate) const SHMMNI: usize = 4096;
+/// A bit in the mode of a removed segment.
+const SHM_DEST: u32 = 0o1000;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Segment {
+    pub(crate) size: u64,
+    pub(crate) object: SharedMemoryId,
+    pub(crate) attach_time: u64,
+    pub(crate) detach_time: u64,
+    pub(crate) creator_pid: u32,
+    /// The last process to attach or detach.
+    pub(crate) last_pid: u32,
+}
+
+pub(crate) type Segments = IpcTable<Segment>;
+
+impl Libos {
+    /// Returns the segments, after dropping those whose pages were freed.
+    pub(crate) fn segments(&mut self) -> &mut Segments {
+        let freed = self.shm_segments.iter().filter(|segment| !self.objects.contains_key(&segment.body.object));
+        freed.map(|segment| segment.id).collect::<Vec<_>>().into_iter().for_each(|id| _ = self.shm_segments.remove(id));
+        &mut self.shm_segments
+    }
+
+    pub(crate) fn count_attachments(&self, segment: &Segment) -> u64 {
+        let vmas = self.spaces.values().flat_map(|space| space.vmas.iter());
+        vmas.filter(|(_, vma)| vma.backing == Backing::Shared(segment.object, 0)).count() as u64
+    }
+
+    /// Sets whether an object survives without a mapping.
+    pub(crate) fn set_object_persistent(&mut self, object: SharedMemoryId, is_persistent: bool) {
+        self.objects.get_mut(&object).into_iter().for_each(|object| object.is_file = is_persistent);
+    }
+
+    pub(crate) fn remove_segment(&mut self, id: IpcId, backend: &mut dyn Backend) -> Result<(), Errno> {
+        self.shm_segments.forget_key(id);
+        let segment = self.shm_segments.get(id)?;
+        segment.permissions.mode |= SHM_DEST;
+        let object = segment.body.object;
+        self.set_object_persistent(object, false);
+        self.release_object(object, backend);
+        Ok(())
+    }
+}

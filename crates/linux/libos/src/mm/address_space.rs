@@ -1,0 +1,220 @@
+//! The memory map of one address space.
+//!
+//! The pages of a file mapping are the file's contents (`fs::contents`), and a private mapping copies each page at its
+//! first write. Programs and libraries are the exception: they are copied when they are mapped, because the backend
+//! patches their code.
+
+use super::ranges::{RangeMap, Split};
+use crate::abi::USER_ADDRESSES;
+use crate::backend::{Protection, SharedMemoryId};
+use crate::fs::vfs::Ino;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::ops::Range;
+
+pub(crate) const PAGE: u64 = 4096;
+/// Linux's default `vm.max_map_count`.
+pub(crate) const MAX_MAP_COUNT: usize = 65530;
+/// The largest stack of a main thread, regardless of `RLIMIT_STACK`. Libraries are mapped below it, and must stay
+/// within 2 GiB of the top of the address space, where a backend may keep code that they jump to.
+pub(crate) const MAX_STACK_BYTES: u64 = 512 << 20;
+/// The gap that a growing stack leaves to the mapping below it.
+pub(crate) const STACK_GUARD_BYTES: u64 = 256 * PAGE;
+pub(crate) const STACK_END: u64 = USER_ADDRESSES.end - 16 * PAGE;
+/// The addresses that `mmap` allocates from, top down.
+pub(crate) const MMAP_ADDRESSES: Range<u64> = USER_ADDRESSES.start..STACK_END - MAX_STACK_BYTES - STACK_GUARD_BYTES;
+pub(crate) const READ_WRITE: Protection = Protection { read: true, write: true, execute: false };
+
+/// Rounds up to a page boundary. Returns 0 on overflow.
+pub(crate) fn page_align_up(len: u64) -> u64 {
+    len.checked_next_multiple_of(PAGE).unwrap_or(0)
+}
+
+/// The memory behind a mapping.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Backing {
+    /// Private memory.
+    Private,
+    /// A shared object, and the byte offset in it.
+    Shared(SharedMemoryId, u64),
+    /// Like `Shared`, except that a page becomes private when it is written.
+    CopyOnWrite(SharedMemoryId, u64),
+    /// The part of a copied file mapping beyond the end of the file.
+    BeyondEof,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SharedObject {
+    /// The object outlives its mappings.
+    pub(crate) is_file: bool,
+    /// Page-aligned size in bytes.
+    pub(crate) len: u64,
+}
+
+bitflags::bitflags! {
+    /// Attributes of a mapping, named as in Linux's `VM_*` flags.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+    pub(crate) struct VmaFlags: u8 {
+        const LOCKED = 1;
+        const GROWS_DOWN = 2;
+        const DONT_COPY = 4;
+        const WIPE_ON_FORK = 8;
+    }
+}
+
+/// A virtual memory area: one contiguous mapping.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Vma {
+    pub(crate) protection: Protection,
+    pub(crate) backing: Backing,
+    /// The mapped file, and the offset in it.
+    pub(crate) file: Option<(Ino, u64)>,
+    /// The label in `/proc/self/maps`, such as `[heap]`.
+    pub(crate) name: &'static str,
+    /// A shared mapping of a file that was not opened for writing never becomes writable.
+    pub(crate) deny_write: bool,
+    pub(crate) flags: VmaFlags,
+}
+
+impl Vma {
+    pub(crate) fn private(protection: Protection, name: &'static str) -> Self {
+        Self { protection, backing: Backing::Private, file: None, name, deny_write: false, flags: VmaFlags::empty() }
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        matches!(self.backing, Backing::Shared(..))
+    }
+
+    pub(crate) fn is_private_anonymous(&self) -> bool {
+        self.backing == Backing::Private && self.file.is_none()
+    }
+
+    /// Returns whether the mapping counts towards `RLIMIT_DATA`.
+    pub(crate) fn is_data(&self) -> bool {
+        self.protection.write && !self.is_shared() && !self.flags.contains(VmaFlags::GROWS_DOWN)
+    }
+
+    /// Returns the file that stores to this mapping modify.
+    pub(crate) fn written_file(&self) -> Option<Ino> {
+        self.file.filter(|_| self.is_shared() && self.protection.write).map(|(ino, _)| ino)
+    }
+}
+
+impl Split for Vma {
+    fn skip_bytes(&self, bytes: u64) -> Self {
+        let backing = match self.backing {
+            Backing::Shared(object, offset) => Backing::Shared(object, offset + bytes),
+            Backing::CopyOnWrite(object, offset) => Backing::CopyOnWrite(object, offset + bytes),
+            other => other,
+        };
+        Self { backing, file: self.file.map(|(file, offset)| (file, offset + bytes)), ..*self }
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AddressSpace {
+    pub(crate) vmas: RangeMap<Vma>,
+    /// From the initial to the current program break.
+    pub(crate) heap: Range<u64>,
+    /// The lowest address of the main thread's stack.
+    pub(crate) stack_start: u64,
+    /// `MCL_FUTURE`.
+    pub(crate) locks_new_mappings: bool,
+    /// The `membarrier` commands that were issued, including registrations.
+    pub(crate) membarrier_commands: u32,
+    /// The resident size at the last measurement.
+    pub(crate) resident_bytes: u64,
+    /// How many processes share this address space with the first.
+    pub(super) extra_users: u32,
+}
+
+impl AddressSpace {
+    /// Returns how many bytes at `addr` are accessible, up to `len`.
+    pub(crate) fn accessible_len(
+        &self,
+        objects: &BTreeMap<SharedMemoryId, SharedObject>,
+        addr: u64,
+        len: u64,
+        is_write: bool,
+    ) -> u64 {
+        let end = addr.saturating_add(len);
+        let mut at = addr;
+        while at < end {
+            let Some((range, vma)) = self.vmas.get(at) else { break };
+            let limit = match vma.backing {
+                Backing::Private => range.end,
+                Backing::BeyondEof => range.start,
+                Backing::Shared(object, offset) | Backing::CopyOnWrite(object, offset) => {
+                    let remaining = objects.get(&object).map_or(0, |object| object.len.saturating_sub(offset));
+                    range.end.min(range.start.saturating_add(remaining))
+                }
+            };
+            let allowed = if is_write { vma.protection.write } else { vma.protection.read };
+            if !allowed || limit <= at {
+                break;
+            }
+            at = limit;
+        }
+        at.min(end) - addr
+    }
+
+    /// Returns the parts of the mappings that lie within `range`.
+    pub(crate) fn clipped(&self, range: Range<u64>) -> Vec<(Range<u64>, Vma)> {
+        let clip = |(found, vma): (Range<u64>, &Vma)| {
+            let start = found.start.max(range.start);
+            (start..found.end.min(range.end), vma.skip_bytes(start - found.start))
+        };
+        self.vmas.overlapping(range.clone()).map(clip).filter(|(part, _)| !part.is_empty()).collect()
+    }
+
+    /// Returns the end of the part of `range` that is mapped without a hole.
+    pub(crate) fn mapped_end(&self, range: Range<u64>) -> u64 {
+        let mut at = range.start;
+        while let Some((found, _)) = self.vmas.get(at).filter(|_| at < range.end) {
+            at = found.end;
+        }
+        at.min(range.end)
+    }
+
+    pub(crate) fn is_free(&self, range: Range<u64>) -> bool {
+        self.vmas.overlapping(range).next().is_none()
+    }
+
+    pub(crate) fn is_user_range(&self, addr: u64, len: u64) -> bool {
+        addr >= USER_ADDRESSES.start && addr.checked_add(len).is_some_and(|end| end <= USER_ADDRESSES.end - PAGE)
+    }
+
+    /// Returns the total size of the mappings that match `predicate`.
+    pub(crate) fn bytes_where(&self, predicate: impl Fn(&Vma) -> bool) -> u64 {
+        self.vmas.iter().filter(|(_, vma)| predicate(vma)).map(|(range, _)| range.end - range.start).sum()
+    }
+
+    /// Changes the attributes of the mappings in `range`, and merges equal neighbours.
+    pub(crate) fn update(&mut self, range: Range<u64>, change: impl FnMut(&mut Vma)) {
+        self.vmas.update(range.clone(), change);
+        self.merge_adjacent(range);
+    }
+
+    pub(super) fn merge_adjacent(&mut self, range: Range<u64>) {
+        self.vmas.merge(range, |first_range, first, second| {
+            first.skip_bytes(first_range.end - first_range.start) == *second
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn access_ends_at_a_hole_and_at_the_end_of_a_file() {
+        let (mut space, object) = (AddressSpace::default(), SharedMemoryId(1));
+        let objects = BTreeMap::from([(object, SharedObject { is_file: true, len: PAGE })]);
+        let vma = Vma::private(READ_WRITE, "");
+        space.vmas.insert(0..PAGE, vma);
+        space.vmas.insert(PAGE..3 * PAGE, Vma { backing: Backing::CopyOnWrite(object, 0), ..vma });
+        assert_eq!(space.accessible_len(&objects, 8, 9 * PAGE, true), 2 * PAGE - 8);
+        assert_eq!(space.mapped_end(0..9 * PAGE), 3 * PAGE);
+        assert_eq!(space.clipped(2 * PAGE..9 * PAGE)[0].1.backing, Backing::CopyOnWrite(object, PAGE));
+    }
+}

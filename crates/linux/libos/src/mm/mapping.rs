@@ -1,0 +1,193 @@
+//! Changes to address spaces. Every change is forwarded to the backend, so both memory maps stay identical.
+
+use super::address_space::{
+    AddressSpace, Backing, MAX_STACK_BYTES, PAGE, READ_WRITE, STACK_END, STACK_GUARD_BYTES, Vma, VmaFlags,
+};
+use crate::abi::{Errno, USER_ADDRESSES};
+use crate::backend::{AddressSpaceId, Backend, MapChange};
+use crate::kernel::Libos;
+use alloc::vec::Vec;
+use core::ops::Range;
+
+impl Libos {
+    fn space_mut(&mut self, id: AddressSpaceId) -> Result<&mut AddressSpace, Errno> {
+        self.spaces.get_mut(&id).ok_or(Errno::ESRCH)
+    }
+
+    /// Creates an address space, which is a copy of `parent` or else empty.
+    pub(crate) fn create_space(
+        &mut self,
+        parent: Option<AddressSpaceId>,
+        backend: &mut dyn Backend,
+    ) -> Result<AddressSpaceId, Errno> {
+        let mut unused = (self.next_space..=u32::MAX).chain(1..).map(AddressSpaceId);
+        let id = unused.find(|id| !self.spaces.contains_key(id)).ok_or(Errno::ENOMEM)?;
+        backend.create_space(id, parent).map_err(|_| Errno::ENOMEM)?;
+        self.next_space = id.0.wrapping_add(1).max(1);
+        let copy = parent.and_then(|parent| self.spaces.get(&parent)).cloned().unwrap_or_default();
+        self.spaces.insert(id, AddressSpace { extra_users: 0, locks_new_mappings: false, ..copy });
+        Ok(id)
+    }
+
+    /// Creates the address space of a child of `fork`.
+    pub(crate) fn fork_space(
+        &mut self,
+        parent: AddressSpaceId,
+        backend: &mut dyn Backend,
+    ) -> Result<AddressSpaceId, Errno> {
+        let id = self.create_space(Some(parent), backend)?;
+        let special = self.space_mut(id)?.vmas.iter().filter(|(_, vma)| !(vma.flags - VmaFlags::GROWS_DOWN).is_empty());
+        for (range, vma) in special.map(|(range, vma)| (range, *vma)).collect::<Vec<_>>() {
+            self.space_mut(id)?.update(range.clone(), |vma| vma.flags -= VmaFlags::LOCKED);
+            let result = match vma.flags - VmaFlags::LOCKED {
+                flags if flags.contains(VmaFlags::DONT_COPY) => self.unmap(id, range, backend),
+                flags if flags.contains(VmaFlags::WIPE_ON_FORK) => {
+                    self.install_vma(id, range, Vma { flags, ..vma }, backend)
+                }
+                _ => Ok(()),
+            };
+            result.inspect_err(|_| self.release_space(id, backend))?;
+        }
+        Ok(id)
+    }
+
+    /// Adds a process to the users of an address space.
+    pub(crate) fn share_space(&mut self, id: AddressSpaceId) -> AddressSpaceId {
+        self.space_mut(id).into_iter().for_each(|space| space.extra_users += 1);
+        id
+    }
+
+    /// Removes a process from the users of an address space, and destroys the space after the last.
+    pub(crate) fn release_space(&mut self, id: AddressSpaceId, backend: &mut dyn Backend) {
+        if let Some(space) = self.spaces.get_mut(&id).filter(|space| space.extra_users > 0) {
+            space.extra_users -= 1;
+        } else if let Some(space) = self.spaces.remove(&id) {
+            backend.drop_space(id);
+            self.release_vmas(space.vmas.iter().map(|(_, vma)| *vma), backend);
+        }
+    }
+
+    /// Returns an empty address space for `execve`: `id` itself, unless another process shares it.
+    pub(crate) fn replace_space(
+        &mut self,
+        id: AddressSpaceId,
+        backend: &mut dyn Backend,
+    ) -> Result<AddressSpaceId, Errno> {
+        if self.space_mut(id)?.extra_users > 0 {
+            return self.create_space(None, backend).inspect(|_| self.release_space(id, backend));
+        }
+        for (range, _) in self.space_mut(id)?.clipped(USER_ADDRESSES) {
+            self.unmap(id, range, backend)?;
+        }
+        *self.space_mut(id)? = AddressSpace::default();
+        Ok(id)
+    }
+
+    /// Installs a mapping, replacing any that overlap.
+    pub(crate) fn install_vma(
+        &mut self,
+        id: AddressSpaceId,
+        range: Range<u64>,
+        vma: Vma,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        let (start, len, protection) = (range.start, range.end - range.start, vma.protection);
+        let change = match vma.backing {
+            Backing::Private => MapChange::Anonymous { start, len, protection },
+            Backing::Shared(object, offset) | Backing::CopyOnWrite(object, offset) => {
+                MapChange::Object { start, len, protection, object, offset, is_private: !vma.is_shared() }
+            }
+            Backing::BeyondEof => MapChange::Unmap { start, len },
+        };
+        backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
+        vma.written_file().into_iter().for_each(|ino| self.track_mapped_file(ino, backend));
+        let space = self.space_mut(id)?;
+        let replaced = space.vmas.remove(range.clone());
+        space.vmas.insert(range.clone(), vma);
+        space.merge_adjacent(range);
+        self.release_vmas(replaced.into_iter().map(|(_, vma)| vma), backend);
+        Ok(())
+    }
+
+    pub(crate) fn unmap(
+        &mut self,
+        id: AddressSpaceId,
+        range: Range<u64>,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        let space = self.space_mut(id)?;
+        if !range.is_empty() && !space.is_free(range.clone()) {
+            let change = MapChange::Unmap { start: range.start, len: range.end - range.start };
+            backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
+            let removed = space.vmas.remove(range);
+            self.release_vmas(removed.into_iter().map(|(_, vma)| vma), backend);
+        }
+        Ok(())
+    }
+
+    /// Frees what only the removed mappings have used. Stores cannot be observed, so a file that could be written
+    /// counts as modified.
+    fn release_vmas(&mut self, removed: impl Iterator<Item = Vma>, backend: &mut dyn Backend) {
+        for vma in removed {
+            vma.written_file().into_iter().for_each(|ino| self.vfs.touch(ino, self.wall_clock()));
+            if let Backing::Shared(object, _) = vma.backing {
+                self.release_object(object, backend);
+            }
+        }
+        self.reap_orphans(backend);
+    }
+
+    /// Maps the main thread's stack down to `limit` bytes below its end, unless it is already that large.
+    ///
+    /// The pages are allocated when they are used. Mapping them in advance spares the faults that would grow the stack.
+    pub(crate) fn grow_main_stack(
+        &mut self,
+        id: AddressSpaceId,
+        limit: u64,
+        backend: &mut dyn Backend,
+    ) -> Result<(), Errno> {
+        let space = self.space_mut(id)?;
+        let end = if space.stack_start == 0 { STACK_END } else { space.stack_start };
+        let wanted = STACK_END - limit.min(MAX_STACK_BYTES) / PAGE * PAGE;
+        let below = space.vmas.overlapping(wanted - STACK_GUARD_BYTES..end).next_back();
+        let start = below.map_or(wanted, |(range, _)| range.end + STACK_GUARD_BYTES);
+        if start >= end {
+            return Ok(());
+        }
+        let protection = space.vmas.get(end).map_or(READ_WRITE, |(_, vma)| vma.protection);
+        space.stack_start = start;
+        self.install_vma(
+            id,
+            start..end,
+            Vma { flags: VmaFlags::GROWS_DOWN, ..Vma::private(protection, "[stack]") },
+            backend,
+        )
+    }
+
+    /// Extends the `MAP_GROWSDOWN` mapping above `addr` to it, if that leaves a guard gap and the mapping stays within
+    /// `limit` bytes. Returns whether it did.
+    pub(crate) fn grow_down(&mut self, id: AddressSpaceId, addr: u64, limit: u64, backend: &mut dyn Backend) -> bool {
+        let (start, Some(space)) = (addr / PAGE * PAGE, self.spaces.get(&id)) else { return false };
+        let Some((above, &vma)) = space.vmas.overlapping(start..u64::MAX).next() else { return false };
+        let below = space.vmas.overlapping(start.saturating_sub(STACK_GUARD_BYTES)..start).next_back();
+        vma.flags.contains(VmaFlags::GROWS_DOWN)
+            && (USER_ADDRESSES.start..above.start).contains(&start)
+            && above.end - start <= limit.min(MAX_STACK_BYTES)
+            && below.is_none_or(|(_, below)| !below.protection.read || below.flags.contains(VmaFlags::GROWS_DOWN))
+            && self.install_vma(id, start..above.start, vma, backend).is_ok()
+    }
+
+    /// Reads the readable bytes at the start of a range of any address space.
+    pub(crate) fn read_memory(&self, id: AddressSpaceId, addr: u64, max: u64, backend: &mut dyn Backend) -> Vec<u8> {
+        let len = self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, max, false));
+        let mut bytes = alloc::vec![0; len as usize];
+        if backend.read(id, addr, &mut bytes).is_ok() { bytes } else { Vec::new() }
+    }
+
+    /// Writes as many of `bytes` as the mappings of any address space allow, and returns their number.
+    pub(crate) fn write_memory(&self, id: AddressSpaceId, addr: u64, bytes: &[u8], backend: &mut dyn Backend) -> u64 {
+        let len =
+            self.spaces.get(&id).map_or(0, |space| space.accessible_len(&self.objects, addr, bytes.len() as u64, true));
+        backend.write(id, addr, &bytes[..len as usize]).map_or(0, |()| len)
+    }
+}

@@ -1,0 +1,8 @@
+//! Address spaces, their mappings, and memory usage.
+
+pub(crate) mod address_space;
+mod mapping;
+pub(crate) mod ranges;
+pub(crate) mod usage;
+
+pub(crate) use address_space::PAGE;

@@ -1,0 +1,133 @@
+//! Memory usage, and the out-of-memory killer.
+//!
+//! Only the host knows which pages are in use, and two hosts may disagree. A syscall that reports usage therefore waits,
+//! with all other threads, for a measurement that the primary makes and logs as an input. The primary also chooses the
+//! victim when memory runs out.
+//!
+//! Source: proc_meminfo(5), proc_pid_oom_score_adj(5); Linux, `Documentation/admin-guide/cgroup-v2.rst`.
+
+use super::PAGE;
+use crate::abi::time::NS_PER_SECOND;
+use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::kernel::Libos;
+use crate::task::signal::SIGKILL;
+use alloc::string::String;
+use alloc::vec::Vec;
+use pollux_types::VirtTime;
+
+/// How often per second syscalls that are not mainly about memory may ask for a measurement, counting their retries.
+const OPTIONAL_MEASUREMENTS_PER_SECOND: u32 = 16;
+/// The `oom_score_adj` that exempts a process, and the number of units that equals the whole memory.
+const OOM_SCORE_ADJ_MIN: i16 = -1000;
+
+/// A request for a measurement of the machine's memory usage.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemoryRequest {
+    /// The address space whose resident size is also needed.
+    pub space: Option<AddressSpaceId>,
+}
+
+/// The process that the out-of-memory killer has chosen.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct OomVictim {
+    /// All processes in this address space are killed.
+    pub space: AddressSpaceId,
+    /// The PID of the first of them.
+    pub pid: u32,
+    /// Its name (`comm`), which the guest controls.
+    pub name: String,
+}
+
+/// The machine's memory in bytes.
+pub(crate) struct MemorySummary {
+    pub(crate) total: u64,
+    /// Used by programs, at the last measurement.
+    pub(crate) programs: u64,
+    /// Used by file data.
+    pub(crate) files: u64,
+    pub(crate) free: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct MemoryState {
+    request: Option<(TaskId, MemoryRequest)>,
+    used_bytes: u64,
+    /// The current second of virtual time, and the optional measurements in it.
+    optional_measurements: (u64, u32),
+    oom_kills: u64,
+}
+
+impl MemoryState {
+    /// Stops all threads until [`Libos::apply_measurement`] wakes `task`.
+    pub(crate) fn request(&mut self, task: TaskId, space: Option<AddressSpaceId>) {
+        self.request = Some((task, MemoryRequest { space }));
+    }
+
+    /// Returns whether a syscall that could also report the last measurement may ask for a new one.
+    pub(crate) fn take_optional_measurement(&mut self, now: VirtTime) -> bool {
+        let (second, (last_second, count)) = (now.0 / NS_PER_SECOND, self.optional_measurements);
+        self.optional_measurements = (second, if second == last_second { count.saturating_add(1) } else { 1 });
+        self.optional_measurements.1 <= OPTIONAL_MEASUREMENTS_PER_SECOND
+    }
+
+    pub(crate) fn oom_kills(&self) -> u64 {
+        self.oom_kills
+    }
+}
+
+impl Libos {
+    /// Returns the measurement that the guest waits for. No thread runs until [`Libos::apply_measurement`] is called.
+    #[must_use]
+    #[inline]
+    pub fn memory_request(&self) -> Option<MemoryRequest> {
+        self.memory.request.map(|(_, request)| request)
+    }
+
+    /// Completes the [`MemoryRequest`] with the bytes that all programs use, and the resident size of its address space.
+    pub fn apply_measurement(&mut self, used_bytes: u64, resident_bytes: u64) {
+        let Some((id, request)) = self.memory.request.take() else { return };
+        self.memory.used_bytes = used_bytes;
+        if let Some(space) = request.space.and_then(|id| self.spaces.get_mut(&id)) {
+            space.resident_bytes = resident_bytes;
+            let users = self.processes.values_mut().filter(|process| Some(process.space) == request.space);
+            users.for_each(|user| user.usage.peak_resident_bytes = user.usage.peak_resident_bytes.max(resident_bytes));
+        }
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.progress.has_measurement = true;
+            self.wake_task(id);
+            self.run_queue.retain(|&other| other != id);
+            self.run_queue.push_front(id);
+        }
+    }
+
+    pub(crate) fn memory_summary(&self) -> MemorySummary {
+        let (total, files) = (self.config.max_memory, self.vfs.used_pages * PAGE);
+        let programs = self.memory.used_bytes.min(total);
+        MemorySummary { total, programs, files, free: (total - programs).saturating_sub(files) }
+    }
+
+    /// Chooses the process with the largest resident size, adjusted by its `oom_score_adj`. Changes no state.
+    pub fn choose_oom_victim(&self, resident_bytes: impl Fn(AddressSpaceId) -> u64) -> Option<OomVictim> {
+        let unit = self.config.max_memory / u64::from(OOM_SCORE_ADJ_MIN.unsigned_abs());
+        let victim = self.processes.values().filter(|process| !process.tasks.is_empty()).max_by_key(|process| {
+            let score =
+                i128::from(resident_bytes(process.space)) + i128::from(process.oom_score_adj) * i128::from(unit);
+            (process.oom_score_adj != OOM_SCORE_ADJ_MIN, score)
+        })?;
+        let name = String::from_utf8_lossy(self.task_name(*victim.tasks.first()?)).into_owned();
+        Some(OomVictim { space: victim.space, pid: victim.id, name })
+    }
+
+    /// Kills all processes in an address space at once. If [`Libos::current_task`] is then `None`, the backend must
+    /// call [`Libos::tick`].
+    ///
+    /// The victims' private memory is not read, so it need not be equal on all replicas. Their robust futexes stay
+    /// locked.
+    pub fn kill_out_of_memory(&mut self, space: AddressSpaceId, backend: &mut dyn Backend) {
+        let victims = self.processes.values().filter(|process| process.space == space && !process.tasks.is_empty());
+        for pid in victims.map(|process| process.id).collect::<Vec<_>>() {
+            self.memory.oom_kills += 1;
+            self.exit_process(pid, SIGKILL as i32, backend);
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Binding, listening and connecting.
+//!
+//! Source: bind(2), listen(2), accept(2), connect(2), socket(7), ip(7), unix(7).
+
+use super::address::{AF_INET6, AF_UNIX, Address, Ip};
+use super::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, SOMAXCONN, Socket, SocketId, SocketState, Transport};
+use crate::abi::Errno;
+use crate::fs::file::Readiness;
+use crate::kernel::Libos;
+use crate::wait_queue::WaitKey;
+use alloc::collections::VecDeque;
+use alloc::format;
+use linux_raw_sys::net::{IP_FREEBIND, IPV6_FREEBIND, SO_REUSEADDR, SO_REUSEPORT, SOL_IP, SOL_IPV6, SOL_SOCKET};
+
+impl Socket {
+    /// Returns whether binding this socket to `ip` conflicts with `other`, which has the same port.
+    fn conflicts_with(&self, ip: Ip, other: &Self) -> bool {
+        let Some(other_ip) = other.ip() else { return false };
+        let covers = |socket: &Self, wide: Ip, narrow: Ip| {
+            wide.is_any() && (wide.is_v4() == narrow.is_v4() || !wide.is_v4() && !socket.is_v6_only())
+        };
+        let both = |name| self.options.is_on(SOL_SOCKET, name) && other.options.is_on(SOL_SOCKET, name);
+        let may_share = both(SO_REUSEPORT) && self.owner == other.owner || both(SO_REUSEADDR) && !other.is_listening();
+        (ip == other_ip || covers(self, ip, other_ip) || covers(other, other_ip, ip)) && !may_share
+    }
+
+    /// Checks that the UNIX socket `sender`, of type `kind`, may connect or send to this one.
+    pub(super) fn check_sender(&self, sender: SocketId, kind: u32) -> Result<(), Errno> {
+        match self.transport {
+            _ if self.kind != kind => Err(Errno::EPROTOTYPE),
+            Transport::Peer(peer) if peer != sender => Err(Errno::EPERM),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Libos {
+    /// Binds a UNIX socket to an abstract name. Chooses an unused one if `name` is empty.
+    pub(crate) fn bind_abstract(&mut self, id: SocketId, name: &[u8]) -> Result<(), Errno> {
+        let names = &mut self.sockets.by_abstract_name;
+        let name = match name {
+            [] => (id..).map(|n| format!("\0{n:05x}").into_bytes()).find(|name| !names.contains_key(name)),
+            _ => (!names.contains_key(name)).then(|| name.to_vec()),
+        };
+        let name = name.ok_or(Errno::EADDRINUSE)?;
+        names.insert(name.clone(), id);
+        self.socket_mut(id)?.local = Address::Unix(name);
+        Ok(())
+    }
+
+    /// Any user may bind any port, as in a Docker container.
+    pub(crate) fn bind_inet(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
+        let socket = self.socket(id)?;
+        let is_free_bind = socket.options.is_on(SOL_IP, IP_FREEBIND) || socket.options.is_on(SOL_IPV6, IPV6_FREEBIND);
+        if !self.is_local_address(ip) && !is_free_bind {
+            return Err(Errno::EADDRNOTAVAIL);
+        }
+        if socket.local != Address::None || socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() {
+            return Err(Errno::EINVAL);
+        }
+        self.check_port(id, ip, port)?;
+        self.take_port(id, ip, port).map(drop)
+    }
+
+    fn check_port(&self, id: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
+        let socket = self.socket(id)?;
+        let mut others = self.sockets.bound_to(socket.kind, port).filter(|&(other, _)| other != id);
+        if others.any(|(_, other)| socket.conflicts_with(ip, other)) { Err(Errno::EADDRINUSE) } else { Ok(()) }
+    }
+
+    /// Records a binding, and returns its port. Chooses an ephemeral port if `port` is 0.
+    fn take_port(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<u16, Errno> {
+        let kind = self.socket(id)?.kind;
+        let port = if port == 0 { self.sockets.allocate_port(kind)? } else { port };
+        self.sockets.ports.insert((kind, port, id));
+        self.socket_mut(id)?.local = Address::Inet(ip, port);
+        if kind == SOCK_DGRAM && !ip.is_loopback() {
+            self.open_udp(id, port);
+        }
+        Ok(port)
+    }
+
+    /// Binds the socket to an ephemeral port if it has none. Returns its port.
+    pub(super) fn autobind(&mut self, id: SocketId) -> Result<u16, Errno> {
+        let socket = self.socket(id)?;
+        let any = Ip::any(socket.family);
+        socket.port().map_or_else(|| self.take_port(id, any, 0), Ok)
+    }
+
+    pub(crate) fn listen(&mut self, id: SocketId, backlog: usize, caller: Identity) -> Result<(), Errno> {
+        let socket = self.socket(id)?;
+        match (&socket.state, &socket.local) {
+            _ if socket.kind == SOCK_DGRAM => return Err(Errno::EOPNOTSUPP),
+            (SocketState::Connecting | SocketState::Connected, _) => return Err(Errno::EINVAL),
+            (_, Address::None) if socket.family == AF_UNIX => return Err(Errno::EINVAL),
+            (_, Address::None) => self.autobind(id).map(drop)?,
+            (SocketState::Idle, &Address::Inet(ip, port)) => self.check_port(id, ip, port)?,
+            _ => {}
+        }
+        self.forget_failed_connection(id)?;
+        let (socket, backlog) = (self.socket_mut(id)?, backlog.min(SOMAXCONN));
+        match &mut socket.state {
+            SocketState::Listening { backlog: old, .. } => *old = backlog,
+            state => *state = SocketState::Listening { queue: VecDeque::new(), backlog },
+        }
+        socket.peer_identity = (socket.family == AF_UNIX).then_some(caller);
+        // A larger backlog admits waiting clients.
+        self.wake_all(WaitKey::Socket(id));
+        Ok(())
+    }
+
+    /// Releases what remains of an external connection that was never established.
+    fn forget_failed_connection(&mut self, id: SocketId) -> Result<(), Errno> {
+        let socket = self.socket_mut(id)?;
+        if let Transport::Tcp(failed) = socket.transport {
+            (socket.transport, socket.remote) = (Transport::None, Address::None);
+            self.close_tcp(failed, true);
+        }
+        Ok(())
+    }
+
+    /// Takes the oldest connection from a listener's queue.
+    pub(crate) fn accept(&mut self, id: SocketId) -> Result<Option<SocketId>, Errno> {
+        let socket = self.socket_mut(id)?;
+        let SocketState::Listening { queue, .. } = &mut socket.state else {
+            return Err(if socket.kind == SOCK_DGRAM { Errno::EOPNOTSUPP } else { Errno::EINVAL });
+        };
+        Ok(queue.pop_front().inspect(|_| self.wake_all(WaitKey::Socket(id))))
+    }
+
+    /// Sets the default destination of a UDP socket, or with `None` removes it.
+    pub(crate) fn connect_udp(&mut self, id: SocketId, to: Option<(Ip, u16)>) -> Result<(), Errno> {
+        let mut source = None;
+        if let Some((ip, _)) = to {
+            self.autobind(id)?;
+            self.check_destination(self.socket(id)?, ip)?;
+            source = Some(self.source_for(ip).ok_or(Errno::ENETUNREACH)?);
+        }
+        let socket = self.socket_mut(id)?;
+        if let Address::Inet(ip, _) = &mut socket.local
+            && let Some(wildcard) = socket.wildcard.or(ip.is_any().then_some(*ip))
+        {
+            (socket.wildcard, *ip) = (Some(wildcard), source.unwrap_or(wildcard));
+        }
+        socket.remote = to.map_or(Address::None, |(ip, port)| Address::Inet(ip, port));
+        Ok(())
+    }
+
+    /// Sets the peer of a UNIX datagram socket, or with `None` removes it.
+    pub(crate) fn connect_unix_datagram(&mut self, id: SocketId, to: Option<SocketId>) -> Result<(), Errno> {
+        let (transport, state, remote) = match to {
+            Some(to) => {
+                self.socket(to)?.check_sender(id, SOCK_DGRAM)?;
+                (Transport::Peer(to), SocketState::Connected, self.socket(to)?.local.clone())
+            }
+            None => (Transport::None, SocketState::Idle, Address::None),
+        };
+        let socket = self.socket_mut(id)?;
+        (socket.transport, socket.state, socket.remote, socket.has_lost_peer) = (transport, state, remote, false);
+        self.notify(WaitKey::Socket(id), Readiness::OUT);
+        self.notify_datagram_senders(id);
+        Ok(())
+    }
+
+    /// Starts a TCP connection. Returns the listener if it is local; [`Libos::connect_local`] must then follow.
+    ///
+    /// A refusal becomes the socket's pending error, as if a reset had arrived.
+    pub(crate) fn start_tcp(&mut self, id: SocketId, ip: Ip, port: u16) -> Result<Option<SocketId>, Errno> {
+        self.check_destination(self.socket(id)?, ip)?;
+        self.forget_failed_connection(id)?;
+        if !self.is_local_address(ip) {
+            return self.connect_tcp(id, ip, port).map(|()| None);
+        }
+        let source_port = self.autobind(id).map_err(|_| Errno::EADDRNOTAVAIL)?;
+        let listener = self.sockets.find_receiver(SOCK_STREAM, (ip, port), source_port, Socket::is_listening);
+        if listener.is_none() {
+            self.socket_mut(id)?.error = Some(Errno::ECONNREFUSED);
+            self.notify(WaitKey::Socket(id), Readiness::ALL);
+        }
+        Ok(listener)
+    }
+
+    /// Connects to a local listener at the address `to`. Returns `false` if its queue is full.
+    ///
+    /// A TCP client that cannot wait would retransmit its SYN, so `may_exceed_backlog` admits it at once.
+    pub(crate) fn connect_local(
+        &mut self,
+        id: SocketId,
+        (listener_id, to): (SocketId, Address),
+        caller: Identity,
+        may_exceed_backlog: bool,
+    ) -> Result<bool, Errno> {
+        let listener = self.socket(listener_id)?;
+        if listener.kind != self.socket(id)?.kind {
+            return Err(Errno::EPROTOTYPE);
+        }
+        let (SocketState::Listening { queue, backlog }, false) = (&listener.state, listener.is_read_shut) else {
+            return Err(Errno::ECONNREFUSED);
+        };
+        if queue.len() > if may_exceed_backlog { SOMAXCONN } else { *backlog } {
+            return Ok(false);
+        }
+        let (mut server, listener_identity) = (listener.new_connection(), listener.peer_identity.clone());
+        server.remote = self.socket(id)?.local.clone();
+        match (&mut server.remote, &to) {
+            (Address::Inet(ip, _), &Address::Inet(to, _)) if ip.is_any() => *ip = self.source_for(to).unwrap_or(to),
+            (_, Address::Inet(..)) => {}
+            _ => server.peer_identity = Some(caller),
+        }
+        server.local = if listener.family == AF_UNIX { listener.local.clone() } else { to };
+        let (local, remote) = (server.remote.clone(), server.local.clone());
+        let server = self.new_socket(server)?;
+        let client = self.socket_mut(id)?;
+        (client.local, client.remote, client.peer_identity) = (local, remote, listener_identity);
+        self.connect_pair(id, server);
+        if let SocketState::Listening { queue, .. } = &mut self.socket_mut(listener_id)?.state {
+            queue.push_back(server);
+        }
+        self.notify(WaitKey::Socket(listener_id), Readiness::IN);
+        self.notify(WaitKey::Socket(id), Readiness::OUT);
+        Ok(true)
+    }
+
+    pub(crate) fn connect_pair(&mut self, a: SocketId, b: SocketId) {
+        for (id, peer) in [(a, b), (b, a)] {
+            if let Ok(socket) = self.socket_mut(id) {
+                (socket.transport, socket.state) = (Transport::Peer(peer), SocketState::Connected);
+            }
+        }
+    }
+}

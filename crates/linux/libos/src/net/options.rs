@@ -1,0 +1,164 @@
+//! The socket options that a program can set, with their defaults and valid values.
+//!
+//! The notes on `setsockopt` in `syscall::table` name those that are stored without effect.
+//!
+//! Source: socket(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7).
+
+use super::socket::MAX_RECV_QUEUE_BYTES;
+use crate::abi::{Errno, abi_structs};
+use alloc::collections::BTreeMap;
+use linux_raw_sys::net::*;
+use linux_raw_sys::netlink::{NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_NO_ENOBUFS};
+
+pub(crate) const UDP_CORK: u32 = 1;
+pub(crate) const DEFAULT_HOP_LIMIT: i32 = 64;
+const BUFFER_BYTES: i32 = MAX_RECV_QUEUE_BYTES as i32;
+/// Linux's `SOCK_MIN_SNDBUF` and `SOCK_MIN_RCVBUF`.
+const MIN_SEND_BUFFER: i32 = 4608;
+const MIN_RECEIVE_BUFFER: i32 = 2304;
+const MAX_BYTE: i32 = u8::MAX as i32;
+const MAX_SHORT: i32 = i16::MAX as i32;
+
+abi_structs! {
+    struct Linger = linger {
+        is_on: i32,
+        seconds: i32,
+    }
+}
+
+/// How an integer option treats a new value.
+#[derive(Clone, Copy)]
+enum Rule {
+    /// Any value but 0 becomes 1.
+    Flag,
+    Any,
+    /// Other values fail with `EINVAL`.
+    Range(i32, i32),
+    /// A byte, or -1 for the default.
+    ByteOrDefault,
+    /// The value is limited to `rmem_max` or `wmem_max`, doubled, and raised to this minimum.
+    Buffer(i32),
+}
+
+/// Returns the default and the rule of an integer option, or `None` if it is not supported.
+fn describe(level: u32, name: u32) -> Option<(i32, Rule)> {
+    Some(match (level, name) {
+        (SOL_SOCKET, SO_REUSEADDR | SO_REUSEPORT | SO_BROADCAST | SO_KEEPALIVE | SO_OOBINLINE | SO_DONTROUTE)
+        | (SOL_SOCKET, SO_PASSCRED | SO_PASSSEC | SO_TIMESTAMP | SO_TIMESTAMPNS | SO_DEBUG | SO_NO_CHECK)
+        | (SOL_IP, IP_PKTINFO | IP_RECVERR | IP_RECVTTL | IP_RECVTOS | IP_RECVORIGDSTADDR | IP_FREEBIND)
+        | (SOL_IP, IP_BIND_ADDRESS_NO_PORT)
+        | (SOL_IPV6, IPV6_V6ONLY | IPV6_RECVERR | IPV6_RECVPKTINFO | IPV6_RECVHOPLIMIT | IPV6_RECVTCLASS)
+        | (SOL_IPV6, IPV6_RECVORIGDSTADDR | IPV6_FREEBIND | IPV6_DONTFRAG)
+        | (SOL_TCP, TCP_NODELAY | TCP_CORK | TCP_INQ | TCP_THIN_LINEAR_TIMEOUTS)
+        | (SOL_UDP, UDP_CORK)
+        | (SOL_NETLINK, NETLINK_EXT_ACK | NETLINK_CAP_ACK | NETLINK_NO_ENOBUFS) => (0, Rule::Flag),
+        (SOL_IP, IP_MULTICAST_LOOP | IP_MULTICAST_ALL)
+        | (SOL_IPV6, IPV6_MULTICAST_LOOP | IPV6_MULTICAST_ALL)
+        | (SOL_TCP, TCP_QUICKACK) => (1, Rule::Flag),
+        (SOL_SOCKET, SO_SNDBUF) => (BUFFER_BYTES, Rule::Buffer(MIN_SEND_BUFFER)),
+        (SOL_SOCKET, SO_RCVBUF) => (BUFFER_BYTES, Rule::Buffer(MIN_RECEIVE_BUFFER)),
+        (SOL_SOCKET, SO_PRIORITY | SO_MARK) | (SOL_IP, IP_TOS) | (SOL_TCP, TCP_DEFER_ACCEPT | TCP_NOTSENT_LOWAT) => {
+            (0, Rule::Any)
+        }
+        (SOL_SOCKET, SO_RCVLOWAT) => (1, Rule::Any),
+        (SOL_SOCKET, SO_INCOMING_CPU) => (-1, Rule::Any),
+        (SOL_SOCKET, SO_BUSY_POLL)
+        | (SOL_IPV6, IPV6_MTU)
+        | (SOL_TCP, TCP_USER_TIMEOUT | TCP_FASTOPEN | TCP_WINDOW_CLAMP) => (0, Rule::Range(0, i32::MAX)),
+        (SOL_IP, IP_TTL) | (SOL_IPV6, IPV6_UNICAST_HOPS) => (DEFAULT_HOP_LIMIT, Rule::ByteOrDefault),
+        (SOL_IP, IP_MULTICAST_TTL) | (SOL_IPV6, IPV6_MULTICAST_HOPS) => (1, Rule::ByteOrDefault),
+        (SOL_IPV6, IPV6_TCLASS) => (0, Rule::ByteOrDefault),
+        (SOL_IP, IP_MTU_DISCOVER) | (SOL_IPV6, IPV6_MTU_DISCOVER) => {
+            (IP_PMTUDISC_WANT as i32, Rule::Range(0, IP_PMTUDISC_OMIT as i32))
+        }
+        (SOL_TCP, TCP_MAXSEG) => (1460, Rule::Range(0, MAX_SHORT)),
+        (SOL_TCP, TCP_KEEPIDLE) => (7200, Rule::Range(1, MAX_SHORT)),
+        (SOL_TCP, TCP_KEEPINTVL) => (75, Rule::Range(1, MAX_SHORT)),
+        (SOL_TCP, TCP_KEEPCNT) => (9, Rule::Range(1, i8::MAX.into())),
+        (SOL_TCP, TCP_SYNCNT) => (6, Rule::Range(1, i8::MAX.into())),
+        (SOL_TCP, TCP_LINGER2) => (60, Rule::Any),
+        _ => return None,
+    })
+}
+
+/// The options of one socket. An accepted socket starts with those of its listener.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Options {
+    /// The integer options that were set, by level and name.
+    integers: BTreeMap<(u32, u32), i32>,
+    /// `SO_RCVLOWAT` if it is above 1, and otherwise 0. Every read looks at it.
+    low_water: usize,
+    pub(crate) linger: Linger,
+    pub(crate) receive_timeout_ns: Option<u64>,
+    pub(crate) send_timeout_ns: Option<u64>,
+}
+
+impl Options {
+    /// Returns `None` if there is no such integer option.
+    pub(crate) fn get(&self, level: u32, name: u32) -> Option<i32> {
+        self.integers.get(&(level, name)).copied().or_else(|| Some(describe(level, name)?.0))
+    }
+
+    /// Returns whether a flag that is off by default has been set.
+    pub(crate) fn is_on(&self, level: u32, name: u32) -> bool {
+        self.integers.get(&(level, name)).is_some_and(|&value| value != 0)
+    }
+
+    pub(crate) fn low_water(&self) -> usize {
+        self.low_water
+    }
+
+    /// Returns whether `close` resets the connection.
+    pub(crate) fn aborts_on_close(&self) -> bool {
+        self.linger.is_on != 0 && self.linger.seconds == 0
+    }
+
+    pub(crate) fn set(&mut self, level: u32, name: u32, value: i32) -> Result<(), Errno> {
+        let (default, rule) = describe(level, name).ok_or(Errno::ENOPROTOOPT)?;
+        let value = match (level, name, rule) {
+            (SOL_SOCKET, SO_RCVLOWAT, _) => {
+                let value = if value < 0 { i32::MAX } else { value.max(1) };
+                self.low_water = if value > 1 { value as usize } else { 0 };
+                value
+            }
+            (SOL_IP, IP_TOS, _) => value & MAX_BYTE,
+            (SOL_IP, IP_TTL, _) if value == 0 => return Err(Errno::EINVAL),
+            (SOL_IPV6, IPV6_MTU, _) if (1..IPV6_MIN_MTU as i32).contains(&value) => return Err(Errno::EINVAL),
+            (SOL_SOCKET, SO_TIMESTAMP | SO_TIMESTAMPNS, _) => {
+                // The two exclude each other.
+                self.integers.retain(|&key, _| !matches!(key, (SOL_SOCKET, SO_TIMESTAMP | SO_TIMESTAMPNS)));
+                i32::from(value != 0)
+            }
+            (.., Rule::Flag) => i32::from(value != 0),
+            (.., Rule::Any) => value,
+            (.., Rule::Range(min, max)) if (min..=max).contains(&value) => value,
+            (.., Rule::ByteOrDefault) if value == -1 => default,
+            (.., Rule::ByteOrDefault) if (0..=MAX_BYTE).contains(&value) => value,
+            (.., Rule::Buffer(min)) => ((value as u32).min(BUFFER_BYTES as u32) as i32 * 2).max(min),
+            _ => return Err(Errno::EINVAL),
+        };
+        self.integers.insert((level, name), value);
+        Ok(())
+    }
+
+    /// `SO_SNDBUFFORCE` and `SO_RCVBUFFORCE`, which set the option `name` without the upper limit.
+    pub(crate) fn force_buffer(&mut self, name: u32, value: i32) {
+        let min = if name == SO_SNDBUF { MIN_SEND_BUFFER } else { MIN_RECEIVE_BUFFER };
+        self.integers.insert((SOL_SOCKET, name), (value.clamp(0, i32::MAX / 2) * 2).max(min));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_value_leaves_the_option_unchanged() {
+        let mut options = Options::default();
+        assert_eq!(options.set(SOL_IP, IP_TTL, 9), Ok(()));
+        assert_eq!(options.set(SOL_IP, IP_TTL, 256), Err(Errno::EINVAL));
+        assert_eq!(options.get(SOL_IP, IP_TTL), Some(9));
+        assert_eq!(options.set(SOL_IP, IP_TTL, -1), Ok(()));
+        assert_eq!(options.get(SOL_IP, IP_TTL), Some(DEFAULT_HOP_LIMIT));
+    }
+}

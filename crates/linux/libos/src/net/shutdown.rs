@@ -1,0 +1,214 @@
+//! `shutdown` and `close` for connections between local sockets.
+//!
+//! A UNIX socket's peer sees a close immediately. A TCP peer sees only end of file, and learns that the reader is gone
+//! from the reset that follows its next send (RFC 9293, 3.6.1).
+//!
+//! Source: shutdown(2), unix(7).
+
+use crate::abi::Errno;
+use crate::fs::file::Readiness;
+use crate::fs::vfs::Node;
+use crate::kernel::Libos;
+use crate::net::address::{AF_NETLINK, AF_UNIX, Address};
+use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState, Transport};
+use crate::wait_queue::WaitKey;
+use alloc::vec::Vec;
+
+impl Socket {
+    /// Returns whether this is a TCP socket that is emulated with local queues.
+    pub(crate) fn is_local_tcp(&self) -> bool {
+        self.kind == SOCK_STREAM && self.family != AF_UNIX && !matches!(self.transport, Transport::Tcp(_))
+    }
+
+    /// Returns whether both directions are shut down.
+    pub(crate) fn is_fully_closed(&self) -> bool {
+        self.peer_finished && self.is_write_shut
+    }
+}
+
+impl Libos {
+    /// Returns the error that any send on this socket would fail with. Clears a pending socket error that it returns.
+    pub(crate) fn take_send_error(&mut self, id: SocketId) -> Option<Errno> {
+        let Ok(socket) = self.socket_mut(id) else { return Some(Errno::EBADF) };
+        let (family, kind) = (socket.family, socket.kind);
+        if (family, kind) != (AF_UNIX, SOCK_STREAM)
+            && !matches!(socket.transport, Transport::Tcp(_))
+            && let Some(error) = socket.error.take()
+        {
+            return Some(error);
+        }
+        if socket.is_write_shut {
+            return Some(Errno::EPIPE);
+        }
+        match (socket.transport, family) {
+            (Transport::Tcp(_), _) => None,
+            (Transport::Peer(peer), _) => {
+                self.socket(peer).is_ok_and(|other| other.is_read_shut && family == AF_UNIX).then_some(Errno::EPIPE)
+            }
+            (_, AF_UNIX) if kind != SOCK_DGRAM && socket.peer_finished => Some(Errno::EPIPE),
+            (_, AF_UNIX) if core::mem::take(&mut socket.has_lost_peer) => {
+                // Discard unread messages from the closed peer.
+                let discarded = socket.take_queue();
+                self.discard_messages(discarded);
+                Some(Errno::ECONNREFUSED)
+            }
+            (_, AF_UNIX) => Some(Errno::ENOTCONN),
+            _ if kind != SOCK_DGRAM => (!socket.peer_finished).then_some(Errno::EPIPE),
+            _ => (socket.remote == Address::None && socket.corked.is_none()).then_some(Errno::EDESTADDRREQ),
+        }
+    }
+
+    /// Returns whether TCP would respond to a send with a reset.
+    pub(crate) fn would_be_reset(&self, id: SocketId) -> bool {
+        self.socket(id).is_ok_and(|socket| {
+            socket.is_local_tcp()
+                && match socket.transport {
+                    Transport::Peer(peer) => {
+                        self.socket(peer).is_ok_and(|other| other.is_read_shut && other.is_write_shut)
+                    }
+                    _ => true,
+                }
+        })
+    }
+
+    /// Resets both ends of a local TCP connection.
+    pub(crate) fn reset_local_tcp(&mut self, id: SocketId) {
+        let Ok(socket) = self.socket_mut(id) else { return };
+        if !socket.is_fully_closed() {
+            socket.error = Some(if socket.peer_finished { Errno::EPIPE } else { Errno::ECONNRESET });
+        }
+        (socket.peer_finished, socket.is_read_shut, socket.is_write_shut) = (true, true, true);
+        if let Transport::Peer(peer) = core::mem::replace(&mut socket.transport, Transport::None) {
+            self.reset_local_tcp(peer);
+        }
+        self.notify(WaitKey::Socket(id), Readiness::ALL);
+    }
+
+    /// Returns the sockets connected to `id`, which need not be connected back to them.
+    pub(crate) fn senders_to(&self, id: SocketId) -> Vec<SocketId> {
+        self.sockets.table.iter().filter(|(_, s)| s.transport == Transport::Peer(id)).map(|s| s.0).collect()
+    }
+
+    /// Disconnects the datagram sockets that were connected to a closed socket.
+    fn disconnect_datagram_peers(&mut self, id: SocketId, has_unread: bool) {
+        for peer in self.senders_to(id) {
+            if let Some(socket) = self.sockets.table.get_mut(peer) {
+                (socket.transport, socket.has_lost_peer) = (Transport::None, true);
+            }
+            self.notify(WaitKey::Socket(peer), Readiness::OUT.when(has_unread));
+        }
+    }
+
+    /// Notifies `peer` that the other end has closed.
+    fn disconnect_peer(&mut self, peer: SocketId, has_unread: bool, abort: bool) {
+        let Ok(other) = self.socket_mut(peer) else { return };
+        other.transport = Transport::None;
+        if other.family == AF_UNIX {
+            (other.is_write_shut, other.error) = (true, (has_unread || abort).then_some(Errno::ECONNRESET));
+        } else if has_unread || abort {
+            return self.reset_local_tcp(peer);
+        }
+        other.peer_finished = true;
+        self.notify(WaitKey::Socket(peer), Readiness::ALL);
+    }
+
+    /// Resets the connections that were not yet accepted, and wakes the waiters.
+    fn stop_listening(&mut self, id: SocketId) {
+        let Some(socket) = self.sockets.table.get_mut(id).filter(|socket| socket.is_listening()) else { return };
+        let state = core::mem::replace(&mut socket.state, SocketState::Idle);
+        core::mem::take(&mut socket.pending_handshakes).iter().for_each(|&id| self.close_tcp(id, true));
+        if let SocketState::Listening { queue, .. } = state {
+            queue.into_iter().for_each(|unaccepted| self.release_socket(unaccepted, true));
+        }
+        self.notify(WaitKey::Socket(id), Readiness::ALL);
+    }
+
+    pub(crate) fn shut_down_socket(&mut self, id: SocketId, reads: bool, writes: bool) -> Result<(), Errno> {
+        let socket = self.socket_mut(id)?;
+        let is_unconnected = socket.state != SocketState::Connected && socket.remote == Address::None;
+        match socket.family {
+            AF_UNIX => {}
+            AF_NETLINK => return Err(Errno::EOPNOTSUPP),
+            // Servers use this to wake a thread that is blocked in `accept`.
+            _ if socket.is_listening() => return if reads { self.disconnect_tcp(id) } else { Ok(()) },
+            _ if socket.state == SocketState::Connecting => {
+                return self.disconnect_tcp(id).and_then(|()| self.socket_mut(id)).map(|socket| {
+                    socket.error = Some(Errno::ECONNRESET);
+                });
+            }
+            _ if socket.kind == SOCK_DGRAM => {}
+            _ if is_unconnected || socket.is_local_tcp() && socket.is_fully_closed() => return Err(Errno::ENOTCONN),
+            _ => {}
+        }
+        socket.is_read_shut |= reads;
+        socket.is_write_shut |= writes;
+        let is_unix = socket.family == AF_UNIX;
+        match socket.transport {
+            Transport::Tcp(handle) if writes => self.shutdown_tcp(handle),
+            Transport::Peer(peer) if socket.kind != SOCK_DGRAM => {
+                let other = self.socket_mut(peer)?;
+                other.peer_finished |= writes;
+                other.is_write_shut |= reads && is_unix;
+                self.notify(WaitKey::Socket(peer), Readiness::ALL);
+            }
+            _ if is_unix && reads && socket.kind == SOCK_DGRAM => self.notify_datagram_senders(id),
+            _ => {}
+        }
+        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        // An unconnected UDP socket reports an error, and is shut down all the same.
+        if is_unconnected && !is_unix { Err(Errno::ENOTCONN) } else { Ok(()) }
+    }
+
+    /// Aborts a TCP socket's connection or stops its listening, so that it can connect again.
+    pub(crate) fn disconnect_tcp(&mut self, id: SocketId) -> Result<(), Errno> {
+        self.stop_listening(id);
+        let socket = self.socket_mut(id)?;
+        let fresh = Socket { local: socket.local.clone(), mode: socket.mode, ..socket.new_connection() };
+        match core::mem::replace(socket, fresh).transport {
+            Transport::Tcp(handle) => self.close_tcp(handle, true),
+            Transport::Peer(peer) => self.disconnect_peer(peer, false, true),
+            _ => {}
+        }
+        self.notify(WaitKey::Socket(id), Readiness::ALL);
+        Ok(())
+    }
+
+    pub(crate) fn close_socket(&mut self, id: SocketId) {
+        let Ok(socket) = self.socket(id) else { return };
+        let (is_unix, abort) = (socket.family == AF_UNIX, socket.options.aborts_on_close());
+        self.stop_listening(id);
+        self.release_socket(id, abort && !is_unix);
+        if is_unix {
+            self.note_unix_close();
+        }
+    }
+
+    /// Frees a socket that is not listening. With `abort`, its peer sees a reset.
+    fn release_socket(&mut self, id: SocketId, abort: bool) {
+        let Some(socket) = self.sockets.table.remove(id) else { return };
+        if let Some(port) = socket.port() {
+            self.sockets.ports.remove(&(socket.kind, port, id));
+        }
+        if let Address::Unix(name) = &socket.local
+            && self.sockets.by_abstract_name.get(name) == Some(&id)
+        {
+            self.sockets.by_abstract_name.remove(name);
+        }
+        if let Some(ino) = socket.ino {
+            self.sockets.by_inode.remove(&ino);
+            self.vfs.release(Node::File(ino));
+        }
+        let has_unread = !socket.recv_queue.is_empty();
+        if socket.kind == SOCK_DGRAM && socket.family == AF_UNIX {
+            self.disconnect_datagram_peers(id, has_unread);
+            self.wake_all(WaitKey::Socket(id));
+        }
+        match socket.transport {
+            Transport::Peer(peer) if socket.kind != SOCK_DGRAM => self.disconnect_peer(peer, has_unread, abort),
+            Transport::Tcp(handle) => self.close_tcp(handle, abort),
+            Transport::Udp(handle) => self.close_udp(handle),
+            Transport::Peer(_) | Transport::None => {}
+        }
+        self.discard_messages(socket.recv_queue);
+    }
+}

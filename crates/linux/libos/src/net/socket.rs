@@ -1,0 +1,411 @@
+//! The state of sockets, and their readiness.
+//!
+//! Two connected local sockets of any family are a pair of queues. Real TCP is used only for external peers
+//! (`tcp`). Receive queues and accept queues are bounded.
+//!
+//! Source: socket(7), unix(7), poll(2).
+
+use super::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use super::options::Options;
+use super::rights::{InFlight, Rights};
+use super::stack::NetStack;
+use super::tcp::TCP_BUFFER_BYTES;
+use crate::NicConfig;
+use crate::abi::{Errno, abi_structs};
+use crate::fs::file::Readiness;
+use crate::fs::vfs::Ino;
+use crate::kernel::Libos;
+use crate::table::Table;
+use crate::task::credentials::Credentials;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::ops::RangeInclusive;
+use linux_raw_sys::net::{IPV6_V6ONLY, SO_REUSEPORT, SOL_IPV6, SOL_SOCKET, ucred};
+use pollux_types::VirtTime;
+use smoltcp::iface::SocketHandle;
+
+pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM};
+
+pub(crate) type SocketId = u32;
+
+pub(super) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
+const MAX_QUEUED_MESSAGES: usize = 1024;
+/// Free bytes needed for a socket to poll as writable.
+const WRITABLE_THRESHOLD: usize = 4096;
+const MAX_SOCKETS: usize = 1 << 17;
+/// Maximum listen backlog.
+pub(crate) const SOMAXCONN: usize = 4096;
+/// Linux's default `ip_local_port_range`.
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
+/// 2^32 divided by the golden ratio.
+const HASH_MULTIPLIER: u32 = 0x9e37_79b9;
+
+abi_structs! {
+    struct Ucred = ucred {
+        pid: u32,
+        uid: u32,
+        gid: u32,
+    }
+}
+
+/// The process that listened, connected or created a pair, with its credentials at that time.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) pid: u32,
+    pub(crate) credentials: Arc<Credentials>,
+}
+
+/// What a receiver can learn about a message.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Envelope {
+    pub(crate) from: Address,
+    pub(crate) credentials: Ucred,
+    /// The wall-clock time of arrival.
+    pub(crate) time_ns: u64,
+    /// Fields of a UDP datagram's IP header.
+    pub(crate) to: Ip,
+    pub(crate) hop_limit: u8,
+    pub(crate) traffic_class: u8,
+}
+
+/// An entry in a receive queue.
+#[derive(Debug, Default)]
+pub(crate) struct Message {
+    pub(crate) bytes: VecDeque<u8>,
+    pub(crate) rights: Rights,
+    pub(crate) envelope: Envelope,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum SocketState {
+    Idle,
+    Listening { queue: VecDeque<SocketId>, backlog: usize },
+    Connecting,
+    Connected,
+}
+
+/// How a socket reaches its peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Transport {
+    None,
+    /// Another local socket.
+    Peer(SocketId),
+    Tcp(u32),
+    Udp(SocketHandle),
+}
+
+#[derive(Debug)]
+pub(crate) struct Socket {
+    pub(crate) family: u16,
+    pub(crate) kind: u32,
+    pub(crate) state: SocketState,
+    pub(crate) transport: Transport,
+    pub(crate) local: Address,
+    pub(crate) remote: Address,
+    /// The wildcard address that the socket had before `connect` chose a local address.
+    pub(crate) wildcard: Option<Ip>,
+    pub(crate) recv_queue: VecDeque<Message>,
+    pub(crate) recv_queue_bytes: usize,
+    /// A sender ran out of space and must be notified when space frees up.
+    pub(crate) was_full: bool,
+    /// The peer will send no more data.
+    pub(crate) peer_finished: bool,
+    /// The peer has closed, and no send has reported that yet.
+    pub(crate) has_lost_peer: bool,
+    pub(crate) is_read_shut: bool,
+    pub(crate) is_write_shut: bool,
+    pub(crate) error: Option<Errno>,
+    /// `connect` has not yet reported its result.
+    pub(crate) connect_unreported: bool,
+    pub(crate) options: Options,
+    /// For `SO_PEERCRED`. A listener keeps its own identity here.
+    pub(crate) peer_identity: Option<Identity>,
+    /// The user who created the socket.
+    pub(super) owner: u32,
+    /// The destination and the start of a UDP datagram that is not yet complete.
+    pub(super) corked: Option<((Ip, u16), Vec<u8>)>,
+    /// External connections to this listener that are still in the handshake.
+    pub(crate) pending_handshakes: Vec<u32>,
+    /// The inode that a UNIX socket is bound to.
+    pub(crate) ino: Option<Ino>,
+    /// Permissions, used only by `fstat`.
+    pub(crate) mode: u32,
+}
+
+impl Socket {
+    pub(crate) fn new(family: u16, kind: u32, owner: u32) -> Self {
+        Self {
+            family,
+            kind,
+            state: SocketState::Idle,
+            transport: Transport::None,
+            local: Address::None,
+            wildcard: None,
+            remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
+            recv_queue: VecDeque::new(),
+            recv_queue_bytes: 0,
+            was_full: false,
+            peer_finished: false,
+            has_lost_peer: false,
+            is_read_shut: false,
+            is_write_shut: false,
+            error: None,
+            connect_unreported: false,
+            options: Options::default(),
+            peer_identity: None,
+            owner,
+            corked: None,
+            pending_handshakes: Vec::new(),
+            ino: None,
+            mode: 0o777,
+        }
+    }
+
+    /// Returns the server's end of a new connection to this listener.
+    pub(super) fn new_connection(&self) -> Self {
+        Self { options: self.options.clone(), ..Self::new(self.family, self.kind, self.owner) }
+    }
+
+    pub(crate) fn is_listening(&self) -> bool {
+        matches!(self.state, SocketState::Listening { .. })
+    }
+
+    pub(super) fn is_v6_only(&self) -> bool {
+        self.options.is_on(SOL_IPV6, IPV6_V6ONLY)
+    }
+
+    pub(super) fn take_queue(&mut self) -> VecDeque<Message> {
+        self.recv_queue_bytes = 0;
+        core::mem::take(&mut self.recv_queue)
+    }
+
+    pub(super) fn is_writable_for_peer(&self) -> bool {
+        self.has_space(WRITABLE_THRESHOLD)
+    }
+
+    pub(super) fn has_space(&self, bytes: usize) -> bool {
+        self.recv_queue.is_empty()
+            || self.recv_queue_bytes + bytes <= MAX_RECV_QUEUE_BYTES && self.recv_queue.len() < MAX_QUEUED_MESSAGES
+    }
+
+    /// Ranks how closely the bound address matches `to`, where 0 is exact. Returns `None` if it does not
+    /// match.
+    pub(crate) fn address_rank(&self, to: Ip) -> Option<u8> {
+        match self.local {
+            Address::Inet(bound_ip, _) if bound_ip == to => Some(0),
+            Address::Inet(bound_ip, _) if bound_ip.is_any() && bound_ip.as_v4().is_some() == to.as_v4().is_some() => {
+                Some(1)
+            }
+            // `::` also matches IPv4, unless `IPV6_V6ONLY` is set.
+            Address::Inet(bound_ip, _) if bound_ip == Ip::default() && !self.is_v6_only() => Some(2),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the socket was bound to a loopback address, in which case it cannot use the NIC.
+    pub(crate) fn is_on_loopback(&self) -> bool {
+        self.wildcard.is_none() && matches!(self.local, Address::Inet(ip, _) if ip.is_loopback())
+    }
+
+    pub(super) fn ip(&self) -> Option<Ip> {
+        match self.local {
+            Address::Inet(ip, _) => Some(ip),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn port(&self) -> Option<u16> {
+        match self.local {
+            Address::Inet(_, port) => Some(port),
+            _ => None,
+        }
+    }
+}
+
+/// All sockets and their bindings.
+pub(crate) struct Sockets {
+    pub(crate) table: Table<Socket>,
+    /// UNIX sockets by file and by abstract name.
+    pub(crate) by_inode: BTreeMap<Ino, SocketId>,
+    pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
+    /// Port bindings as socket type, port and socket ID.
+    pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
+    next_port: u16,
+    pub(super) in_flight: InFlight,
+    pub(crate) net: Option<NetStack>,
+    pub(crate) connections: crate::net::tcp::Connections,
+}
+
+impl Sockets {
+    pub(crate) fn new(nic: Option<&NicConfig>, seed: &[u8; 32]) -> Self {
+        Self {
+            table: Table::default(),
+            by_inode: BTreeMap::new(),
+            by_abstract_name: BTreeMap::new(),
+            ports: BTreeSet::new(),
+            next_port: *EPHEMERAL_PORTS.start(),
+            in_flight: InFlight::default(),
+            net: nic.map(|nic| NetStack::new(nic, seed)),
+            connections: Default::default(),
+        }
+    }
+
+    /// Returns the sockets bound to a port.
+    pub(crate) fn bound_to(&self, kind: u32, port: u16) -> impl Iterator<Item = (SocketId, &Socket)> {
+        let entries = self.ports.range((kind, port, 0)..=(kind, port, u32::MAX));
+        entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
+    }
+
+    /// Selects the receiving socket for an address. Connected sockets and exact bindings win over wildcards. The source
+    /// port chooses among equal sockets with `SO_REUSEPORT`.
+    pub(super) fn find_receiver(
+        &self,
+        kind: u32,
+        (ip, port): (Ip, u16),
+        source_port: u16,
+        accepts: impl Fn(&Socket) -> bool,
+    ) -> Option<SocketId> {
+        let rank = |socket: &Socket| Some((socket.remote == Address::None, socket.address_rank(ip)?));
+        let candidates = || self.bound_to(kind, port).filter(|(_, socket)| accepts(socket));
+        let (best, first) = candidates().filter_map(|(id, socket)| Some((rank(socket)?, id))).min()?;
+        if !self.table.get(first)?.options.is_on(SOL_SOCKET, SO_REUSEPORT) {
+            return Some(first);
+        }
+        let group = || candidates().filter(|(_, socket)| rank(socket) == Some(best));
+        // Linux's clients use only even ports, so the remainder of the port itself would not spread them.
+        let hash = u32::from(source_port).wrapping_mul(HASH_MULTIPLIER) >> u16::BITS;
+        group().nth(hash as usize % group().count()).map(|(id, _)| id)
+    }
+
+    /// Returns an unused ephemeral port.
+    pub(super) fn allocate_port(&mut self, kind: u32) -> Result<u16, Errno> {
+        for _ in EPHEMERAL_PORTS {
+            let port = self.next_port;
+            self.next_port = if port >= *EPHEMERAL_PORTS.end() { *EPHEMERAL_PORTS.start() } else { port + 1 };
+            if self.bound_to(kind, port).next().is_none() {
+                return Ok(port);
+            }
+        }
+        Err(Errno::EADDRINUSE)
+    }
+}
+
+impl Libos {
+    pub(crate) fn socket(&self, id: SocketId) -> Result<&Socket, Errno> {
+        self.sockets.table.get(id).ok_or(Errno::EBADF)
+    }
+
+    pub(crate) fn socket_mut(&mut self, id: SocketId) -> Result<&mut Socket, Errno> {
+        self.sockets.table.get_mut(id).ok_or(Errno::EBADF)
+    }
+
+    pub(crate) fn new_socket(&mut self, socket: Socket) -> Result<SocketId, Errno> {
+        if self.sockets.table.len() >= MAX_SOCKETS {
+            return Err(Errno::ENFILE);
+        }
+        Ok(self.sockets.table.insert(socket))
+    }
+
+    pub(crate) fn is_local_address(&self, ip: Ip) -> bool {
+        ip.is_loopback() || ip.is_any() || self.sockets.net.as_ref().is_some_and(|net| net.has_address(ip))
+    }
+
+    /// Returns the source address for packets to `to`.
+    pub(crate) fn source_for(&self, to: Ip) -> Option<Ip> {
+        if to.is_loopback() || to.is_any() {
+            return Some(Ip::any(if to.is_v4() { AF_INET } else { AF_INET6 }).or_loopback());
+        }
+        to.as_v4().and(self.sockets.net.as_ref()?.local_address()).map(|own| Ip::v4(own.0))
+    }
+
+    pub(crate) fn socket_ready(&self, id: SocketId) -> Readiness {
+        let Some(socket) = self.sockets.table.get(id) else { return Readiness::ERR };
+        // Linux's UNIX sockets ignore `SO_RCVLOWAT` here.
+        let is_short = socket.family != AF_UNIX && self.is_short_of(id, socket.options.low_water());
+        Readiness(self.readiness_of(socket).0 & !Readiness::IN.when(is_short).0)
+    }
+
+    fn readiness_of(&self, socket: &Socket) -> Readiness {
+        let error = Readiness::ERR.when(socket.error.is_some());
+        if let (Transport::Tcp(handle), SocketState::Connected | SocketState::Connecting) =
+            (socket.transport, &socket.state)
+        {
+            return self.tcp_ready(socket, handle).union(error);
+        }
+        let read_closed = socket.peer_finished || socket.is_read_shut;
+        let hangup = Readiness::HUP.when(read_closed && socket.is_write_shut);
+        let reads =
+            Readiness::IN.when(!socket.recv_queue.is_empty() || read_closed).union(Readiness::RDHUP.when(read_closed));
+        match (&socket.state, socket.transport) {
+            (SocketState::Listening { queue, .. }, _) => {
+                Readiness::IN.when(!queue.is_empty()).union(reads).union(hangup)
+            }
+            (SocketState::Connecting, _) => error,
+            (SocketState::Idle, _) if socket.kind != SOCK_DGRAM => {
+                let failed = Readiness::IN.union(Readiness::RDHUP).when(socket.error.is_some());
+                Readiness::OUT.union(Readiness::HUP).union(reads).union(failed).union(error)
+            }
+            (_, Transport::Peer(peer)) => {
+                let other = self.sockets.table.get(peer);
+                let writes = Readiness::OUT.when(other.is_none_or(Socket::is_writable_for_peer));
+                reads.union(writes).union(hangup).union(error)
+            }
+            _ => reads.union(Readiness::OUT).union(hangup).union(error),
+        }
+    }
+
+    /// Returns the readable bytes. For a datagram socket, this is the size of the first message.
+    pub(crate) fn socket_readable_bytes(&self, id: SocketId) -> usize {
+        let Some(socket) = self.sockets.table.get(id) else { return 0 };
+        match (socket.transport, socket.kind) {
+            (Transport::Tcp(handle), _) => self.tcp_readable_bytes(handle),
+            (_, SOCK_DGRAM) => socket.recv_queue.front().map_or(0, |message| message.bytes.len()),
+            _ => socket.recv_queue_bytes,
+        }
+    }
+
+    /// Returns the bytes that the peer has not yet taken or acknowledged (`SIOCOUTQ`).
+    pub(crate) fn socket_unsent_bytes(&self, id: SocketId) -> Result<usize, Errno> {
+        let socket = self.socket(id)?;
+        Ok(match socket.transport {
+            Transport::Tcp(handle) => self.tcp_unsent_bytes(handle),
+            Transport::Peer(peer) if socket.family == AF_UNIX => self.socket(peer)?.recv_queue_bytes,
+            _ if socket.is_listening() && socket.family != AF_UNIX => return Err(Errno::EINVAL),
+            _ => 0,
+        })
+    }
+
+    /// Returns whether a stream has some data but less than `wanted` bytes, and can still get more.
+    pub(crate) fn is_short_of(&self, id: SocketId, wanted: usize) -> bool {
+        let Some(socket) = self.sockets.table.get(id).filter(|_| wanted > 1) else { return false };
+        let can_grow = match socket.transport {
+            Transport::Tcp(handle) => self.tcp_can_receive_more(handle),
+            Transport::Peer(_) => socket.is_writable_for_peer() && !socket.peer_finished,
+            _ => false,
+        };
+        socket.kind == SOCK_STREAM
+            && can_grow
+            && !socket.is_read_shut
+            && (1..wanted).contains(&self.socket_readable_bytes(id))
+    }
+
+    /// Returns how many bytes to copy from the guest for a send. For a stream, this is one more than fits.
+    pub(crate) fn send_size_limit(&self, id: SocketId, max: u64) -> u64 {
+        let space = match self.socket(id).map(|socket| (socket.transport, socket.kind)) {
+            Ok((Transport::Tcp(handle), _)) => TCP_BUFFER_BYTES - self.tcp_unsent_bytes(handle),
+            Ok((Transport::Peer(peer), SOCK_STREAM)) => {
+                MAX_RECV_QUEUE_BYTES.saturating_sub(self.socket(peer).map_or(0, |peer| peer.recv_queue_bytes))
+            }
+            _ => return max,
+        };
+        max.min(space as u64 + 1)
+    }
+
+    /// Returns the deadline from `SO_RCVTIMEO` or `SO_SNDTIMEO`.
+    pub(crate) fn socket_deadline(&self, id: SocketId, is_read: bool) -> Option<VirtTime> {
+        let options = &self.sockets.table.get(id)?.options;
+        let limit = if is_read { options.receive_timeout_ns } else { options.send_timeout_ns }?;
+        Some(VirtTime(self.now.0.saturating_add(limit)))
+    }
+}

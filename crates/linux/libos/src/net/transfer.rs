@@ -1,0 +1,360 @@
+//! Sending and receiving. Nothing here blocks: a result of `None` tells the caller to wait.
+//!
+//! Source: send(2), recv(2), unix(7), udp(7).
+
+use super::address::{AF_INET6, AF_UNIX, Address, Ip};
+use super::options::{DEFAULT_HOP_LIMIT, UDP_CORK};
+use super::socket::{
+    Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState, Transport, Ucred,
+};
+use crate::abi::Errno;
+use crate::fs::file::{FileId, Readiness};
+use crate::fs::pipe::copy_front;
+use crate::kernel::Libos;
+use crate::wait_queue::WaitKey;
+use alloc::vec::Vec;
+use linux_raw_sys::net::{
+    IP_RECVERR, IP_TOS, IP_TTL, IPV6_RECVERR, IPV6_TCLASS, IPV6_UNICAST_HOPS, SO_BROADCAST, SO_PASSCRED, SOL_IP,
+    SOL_IPV6, SOL_SOCKET, SOL_UDP,
+};
+
+/// The largest UDP payloads.
+const MAX_UDP_V4_BYTES: usize = 65507;
+const MAX_UDP_V6_BYTES: usize = 65527;
+
+/// What a sender gives besides the data.
+#[derive(Default)]
+pub(crate) struct SendOptions {
+    pub(crate) files: Vec<FileId>,
+    pub(crate) credentials: Option<Ucred>,
+    /// The destination of a UDP or netlink datagram, if it is not the peer.
+    pub(crate) to: Option<Address>,
+    /// The receiver of a UNIX datagram, if it is not the peer.
+    pub(crate) receiver: Option<SocketId>,
+    pub(crate) source: Option<Ip>,
+    pub(crate) hop_limit: Option<u8>,
+    pub(crate) traffic_class: Option<u8>,
+    /// `MSG_MORE`.
+    pub(crate) has_more: bool,
+}
+
+impl Socket {
+    /// Returns how many bytes one read of a stream takes from each queued message.
+    ///
+    /// A read ends after a message that carries files, and with `SO_PASSCRED` before one from another sender.
+    fn readable_parts(&self, mut max: usize) -> impl Iterator<Item = (usize, &Message)> {
+        let mut previous: Option<&Message> = None;
+        self.recv_queue.iter().map_while(move |message| {
+            let is_separate = previous.replace(message).is_some_and(|previous| {
+                max == 0
+                    || !previous.rights.is_empty()
+                    || previous.envelope.credentials != message.envelope.credentials
+                        && self.options.is_on(SOL_SOCKET, SO_PASSCRED)
+            });
+            let len = message.bytes.len().min(max);
+            max -= len;
+            (!is_separate).then_some((len, message))
+        })
+    }
+
+    /// Removes up to `max` bytes of a stream.
+    fn take_stream(&mut self, max: usize) -> Option<Message> {
+        let mut taken: Option<Message> = None;
+        for _ in 0..self.readable_parts(max).count() {
+            let room = max - taken.as_ref().map_or(0, |taken| taken.bytes.len());
+            let next = self.recv_queue.front_mut()?;
+            let part = if next.bytes.len() <= room {
+                self.recv_queue.pop_front()?
+            } else {
+                let bytes = copy_front(&next.bytes, room).into();
+                next.bytes.drain(..room);
+                Message { bytes, rights: core::mem::take(&mut next.rights), envelope: next.envelope.clone() }
+            };
+            self.recv_queue_bytes -= part.bytes.len();
+            match &mut taken {
+                None => taken = Some(part),
+                Some(taken) => {
+                    taken.bytes.extend(part.bytes);
+                    taken.rights = part.rights;
+                }
+            }
+        }
+        taken
+    }
+}
+
+impl Libos {
+    /// Receives up to `max` bytes, and closes any files that came with them. End of file is an empty result.
+    pub(crate) fn receive_bytes(&mut self, id: SocketId, max: usize, peek: bool) -> Result<Option<Vec<u8>>, Errno> {
+        Ok(self.receive_message(id, max, peek)?.map(|mut message| {
+            self.discard_rights(message.rights);
+            message.bytes.truncate(max);
+            message.bytes.into()
+        }))
+    }
+
+    /// Receives up to `max` bytes of a stream, or a whole datagram.
+    pub(crate) fn receive_message(&mut self, id: SocketId, max: usize, peek: bool) -> Result<Option<Message>, Errno> {
+        let socket = self.socket_mut(id)?;
+        if let Transport::Tcp(handle) = socket.transport {
+            return self.receive_tcp(id, handle, max, peek);
+        }
+        let is_stream = socket.kind == SOCK_STREAM;
+        // A stream reports an error only after its queued data. `EPIPE` is reported only to writers.
+        let is_error_due = !is_stream || socket.recv_queue.is_empty();
+        if let Some(error) = socket.error.take_if(|error| is_error_due && *error != Errno::EPIPE) {
+            return Err(error);
+        }
+        if socket.kind != SOCK_DGRAM && socket.state != SocketState::Connected && !socket.peer_finished {
+            return Err(if socket.family == AF_UNIX && is_stream { Errno::EINVAL } else { Errno::ENOTCONN });
+        }
+        if socket.recv_queue.is_empty() {
+            let is_finished = socket.peer_finished || socket.is_read_shut && socket.kind != SOCK_DGRAM;
+            return Ok(is_finished.then(Message::default));
+        }
+        if peek {
+            return self.peek_message(id, max).map(Some);
+        }
+        let message = if is_stream {
+            socket.take_stream(max)
+        } else {
+            socket.recv_queue.pop_front().inspect(|message| socket.recv_queue_bytes -= message.bytes.len())
+        };
+        self.notify_senders(id);
+        Ok(message)
+    }
+
+    /// Copies what a read would return. The copy has its own references to the files.
+    fn peek_message(&mut self, id: SocketId, max: usize) -> Result<Message, Errno> {
+        let socket = self.socket(id)?;
+        let first = socket.recv_queue.front().ok_or(Errno::EAGAIN)?;
+        let (mut copy, mut last) = (Message { envelope: first.envelope.clone(), ..Message::default() }, first);
+        if socket.kind == SOCK_STREAM {
+            for (len, message) in socket.readable_parts(max) {
+                copy.bytes.extend(copy_front(&message.bytes, len));
+                last = message;
+            }
+        } else {
+            copy.bytes.clone_from(&first.bytes);
+        }
+        let (files, user) = last.rights.parts();
+        copy.rights = self.hold_files(&files, user);
+        Ok(copy)
+    }
+
+    /// Notifies senders that the receive queue has space again.
+    fn notify_senders(&mut self, id: SocketId) {
+        let Ok(socket) = self.socket_mut(id) else { return };
+        // Any socket can send to a UNIX datagram socket that has a name.
+        let has_other_senders = core::mem::take(&mut socket.was_full)
+            && (socket.family, socket.kind) == (AF_UNIX, SOCK_DGRAM)
+            && socket.local != Address::None;
+        if let Transport::Peer(peer) = socket.transport {
+            self.notify(WaitKey::Socket(peer), Readiness::OUT);
+        }
+        if has_other_senders {
+            self.notify_datagram_senders(id);
+        }
+    }
+
+    pub(super) fn notify_datagram_senders(&mut self, id: SocketId) {
+        self.senders_to(id).into_iter().for_each(|sender| self.notify(WaitKey::Socket(sender), Readiness::OUT));
+        // Unconnected senders wait on the receiver's key.
+        self.wake_all(WaitKey::Socket(id));
+    }
+
+    /// Sends to the peer. Returns the number of bytes accepted.
+    pub(crate) fn send_bytes(&mut self, id: SocketId, bytes: &[u8]) -> Result<usize, Errno> {
+        match self.send_message(id, bytes, &SendOptions::default())? {
+            None if bytes.is_empty() => Err(Errno::EAGAIN),
+            sent => Ok(sent.unwrap_or(0)),
+        }
+    }
+
+    /// Sends a datagram, or as much of a stream as fits. Returns the number of bytes accepted.
+    pub(crate) fn send_message(
+        &mut self,
+        id: SocketId,
+        bytes: &[u8],
+        options: &SendOptions,
+    ) -> Result<Option<usize>, Errno> {
+        let error = if options.to.is_some() || options.receiver.is_some() {
+            let socket = self.socket_mut(id)?;
+            socket.error.take().or(socket.is_write_shut.then_some(Errno::EPIPE))
+        } else {
+            self.take_send_error(id)
+        };
+        error.map_or(Ok(()), Err)?;
+        if self.would_be_reset(id) {
+            if !bytes.is_empty() {
+                self.reset_local_tcp(id);
+            }
+            return Ok(Some(bytes.len()));
+        }
+        let socket = self.socket(id)?;
+        match (options.receiver.map_or(socket.transport, Transport::Peer), socket.kind) {
+            (Transport::Tcp(handle), _) => {
+                Ok(Some(self.send_tcp(id, handle, bytes)?).filter(|&sent| sent > 0 || bytes.is_empty()))
+            }
+            (Transport::Peer(_), SOCK_STREAM) if bytes.is_empty() => Ok(Some(0)),
+            (Transport::Peer(receiver), _) => self.send_locally(id, receiver, bytes, options),
+            _ => match *options.to.as_ref().unwrap_or(&socket.remote) {
+                _ if socket.corked.is_some() => self.send_or_cork(id, Default::default(), bytes, options),
+                Address::Inet(ip, port) => self.send_or_cork(id, (ip, port), bytes, options),
+                Address::Netlink(0) => self.handle_netlink_request(id, bytes),
+                Address::Netlink(_) => Err(Errno::ECONNREFUSED),
+                _ => Err(Errno::EDESTADDRREQ),
+            }
+            .map(|()| Some(bytes.len())),
+        }
+    }
+
+    /// Sends on a UNIX socket or a local TCP connection.
+    fn send_locally(
+        &mut self,
+        id: SocketId,
+        to: SocketId,
+        bytes: &[u8],
+        options: &SendOptions,
+    ) -> Result<Option<usize>, Errno> {
+        let (sender, time_ns) = (self.socket(id)?, self.wall_clock());
+        let (kind, is_unix) = (sender.kind, sender.family == AF_UNIX);
+        let own = if is_unix { self.real_credentials() } else { Ucred::default() };
+        let credentials = options.credentials.unwrap_or(own);
+        if is_unix && sender.local == Address::None && sender.options.is_on(SOL_SOCKET, SO_PASSCRED) {
+            self.bind_abstract(id, &[])?;
+        }
+        let receiver = self.socket_mut(to).map_err(|_| Errno::EPIPE)?;
+        let len = match kind {
+            SOCK_STREAM => MAX_RECV_QUEUE_BYTES.saturating_sub(receiver.recv_queue_bytes).min(bytes.len()),
+            _ if bytes.len() > MAX_RECV_QUEUE_BYTES => return Err(Errno::EMSGSIZE),
+            _ if receiver.is_read_shut => return receiver.check_sender(id, kind).and(Err(Errno::EPIPE)),
+            _ => receiver.check_sender(id, kind).map(|()| bytes.len())?,
+        };
+        if !receiver.has_space(len) || len == 0 && kind == SOCK_STREAM {
+            receiver.was_full = true;
+            return Ok(None);
+        }
+        let can_extend = |last: &&mut Message| {
+            kind == SOCK_STREAM
+                && options.files.is_empty()
+                && last.rights.is_empty()
+                && last.envelope.credentials == credentials
+        };
+        if let Some(last) = receiver.recv_queue.back_mut().filter(can_extend) {
+            last.bytes.extend(&bytes[..len]);
+            receiver.recv_queue_bytes += len;
+            self.notify(WaitKey::Socket(to), Readiness::IN);
+        } else {
+            let from = if is_unix { self.socket(id)?.local.clone() } else { Address::None };
+            let envelope = Envelope { from, credentials, time_ns, ..Envelope::default() };
+            let rights = self.hold_files(&options.files, own.uid);
+            self.deliver(to, Message { bytes: bytes[..len].to_vec().into(), rights, envelope });
+        }
+        Ok(Some(len))
+    }
+
+    /// Returns the default of `SCM_CREDENTIALS` for the running task.
+    fn real_credentials(&self) -> Ucred {
+        self.current.and_then(|id| self.tasks.get(&id)).map_or(Ucred::default(), |task| Ucred {
+            pid: task.process,
+            uid: task.credentials.uid().real,
+            gid: task.credentials.gid().real,
+        })
+    }
+
+    /// Queues a message for which the socket has space.
+    pub(super) fn deliver(&mut self, to: SocketId, message: Message) {
+        let Ok(receiver) = self.socket_mut(to) else { return self.discard_rights(message.rights) };
+        receiver.recv_queue_bytes += message.bytes.len();
+        receiver.recv_queue.push_back(message);
+        receiver.was_full |= !receiver.is_writable_for_peer();
+        self.notify(WaitKey::Socket(to), Readiness::IN);
+    }
+
+    /// Sends a UDP datagram, or with `MSG_MORE` or `UDP_CORK` keeps the bytes as the start of the next one.
+    fn send_or_cork(&mut self, id: SocketId, to: (Ip, u16), bytes: &[u8], options: &SendOptions) -> Result<(), Errno> {
+        let socket = self.socket_mut(id)?;
+        let corked = socket.corked.take();
+        // The first part has chosen the destination.
+        let (to, start) = corked.as_ref().map_or((to, &[][..]), |(to, start)| (*to, start));
+        if start.len() + bytes.len() > if to.0.is_v4() { MAX_UDP_V4_BYTES } else { MAX_UDP_V6_BYTES } {
+            return Err(Errno::EMSGSIZE);
+        }
+        if options.has_more || socket.options.is_on(SOL_UDP, UDP_CORK) {
+            socket.corked = Some((to, [start, bytes].concat()));
+            return Ok(());
+        }
+        let whole = if start.is_empty() { bytes } else { &[start, bytes].concat() };
+        self.send_udp_datagram(id, to, whole, options)
+    }
+
+    /// Sends what `UDP_CORK` has held back.
+    pub(crate) fn uncork(&mut self, id: SocketId) -> Result<(), Errno> {
+        let Some((to, bytes)) = self.socket_mut(id)?.corked.take() else { return Ok(()) };
+        self.send_udp_datagram(id, to, &bytes, &SendOptions::default())
+    }
+
+    /// Checks that a socket may address `ip`.
+    pub(super) fn check_destination(&self, socket: &Socket, ip: Ip) -> Result<(), Errno> {
+        let subnet = self.sockets.net.as_ref().and_then(|net| net.local_address()).filter(|address| address.1 < 31);
+        let is_broadcast = ip.as_v4().is_some_and(|ip| {
+            ip == [u8::MAX; 4] || subnet.is_some_and(|address| super::netlink::Subnet::of(address).broadcast == ip)
+        });
+        match () {
+            () if socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() => Err(Errno::ENETUNREACH),
+            () if is_broadcast && socket.kind != SOCK_DGRAM => Err(Errno::ENETUNREACH),
+            () if is_broadcast && !socket.options.is_on(SOL_SOCKET, SO_BROADCAST) => Err(Errno::EACCES),
+            () if socket.is_on_loopback() && !self.is_local_address(ip) => Err(Errno::EINVAL),
+            () => Ok(()),
+        }
+    }
+
+    fn send_udp_datagram(
+        &mut self,
+        id: SocketId,
+        (ip, port): (Ip, u16),
+        bytes: &[u8],
+        options: &SendOptions,
+    ) -> Result<(), Errno> {
+        let (local_port, to) = (self.autobind(id)?, ip.or_loopback());
+        let socket = self.socket(id)?;
+        self.check_destination(socket, to)?;
+        if !self.is_local_address(to) {
+            return self.send_udp(id, to, port, bytes);
+        }
+        let (level, [hops, class, errors]) = match to.is_v4() {
+            true => (SOL_IP, [IP_TTL, IP_TOS, IP_RECVERR]),
+            false => (SOL_IPV6, [IPV6_UNICAST_HOPS, IPV6_TCLASS, IPV6_RECVERR]),
+        };
+        let bound = socket.ip().filter(|ip| !ip.is_any());
+        let envelope = Envelope {
+            from: Address::Inet(options.source.or(bound).or(self.source_for(to)).unwrap_or(to), local_port),
+            to,
+            time_ns: self.wall_clock(),
+            hop_limit: options.hop_limit.unwrap_or(socket.options.get(level, hops).unwrap_or(DEFAULT_HOP_LIMIT) as u8),
+            traffic_class: options.traffic_class.unwrap_or(socket.options.get(level, class).unwrap_or(0) as u8),
+            ..Envelope::default()
+        };
+        let wants_errors = socket.remote == Address::Inet(to, port) || socket.options.is_on(level, errors);
+        if !self.deliver_datagram(port, bytes.to_vec(), envelope) && wants_errors {
+            // This stands for an ICMP "port unreachable" message.
+            self.socket_mut(id)?.error = Some(Errno::ECONNREFUSED);
+            self.notify(WaitKey::Socket(id), Readiness::ERR);
+        }
+        Ok(())
+    }
+
+    /// Queues a UDP datagram, or drops it if the queue is full. Returns whether a socket is bound to its destination.
+    pub(super) fn deliver_datagram(&mut self, port: u16, bytes: Vec<u8>, envelope: Envelope) -> bool {
+        let Address::Inet(_, source_port) = envelope.from else { return false };
+        let accepts = |socket: &Socket| socket.remote == Address::None || socket.remote == envelope.from;
+        let Some(id) = self.sockets.find_receiver(SOCK_DGRAM, (envelope.to, port), source_port, accepts) else {
+            return false;
+        };
+        if self.socket(id).is_ok_and(|socket| socket.has_space(bytes.len())) {
+            self.deliver(id, Message { bytes: bytes.into(), envelope, ..Message::default() });
+        }
+        true
+    }
+}

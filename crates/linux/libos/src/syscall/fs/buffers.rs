@@ -1,0 +1,75 @@
+//! Guest buffers of vectored transfers.
+//!
+//! Buffers are validated first and truncated at the first inaccessible byte, so a fault never loses stream data.
+//!
+//! Source: readv(2).
+
+use crate::abi::Errno;
+use crate::syscall::context::SyscallContext;
+use alloc::vec;
+use alloc::vec::Vec;
+
+/// Guest buffers as address and length.
+pub(crate) type IoVecs = Vec<(u64, u64)>;
+
+pub(crate) fn total_len(iovecs: &IoVecs) -> u64 {
+    iovecs.iter().map(|chunk| chunk.1).sum()
+}
+
+/// Skips `skip` bytes and returns at most the next `max`.
+pub(crate) fn slice_iovecs(iovecs: &IoVecs, mut skip: u64, mut max: u64) -> IoVecs {
+    let mut remaining = Vec::new();
+    for &(addr, len) in iovecs {
+        let skipped = skip.min(len);
+        skip -= skipped;
+        let len = (len - skipped).min(max);
+        max -= len;
+        if len > 0 {
+            remaining.push((addr + skipped, len));
+        }
+    }
+    remaining
+}
+
+impl SyscallContext<'_> {
+    /// Truncates the buffers at the first inaccessible byte. Fails with `EFAULT` if nothing remains.
+    pub(crate) fn accessible_prefix(&mut self, iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
+        let mut usable = Vec::with_capacity(iovecs.len());
+        for (addr, len) in iovecs {
+            let available = self.accessible_len(addr, len, is_write);
+            if available > 0 {
+                usable.push((addr, available));
+            }
+            if available < len {
+                return if usable.is_empty() { Err(Errno::EFAULT) } else { Ok(usable) };
+            }
+        }
+        Ok(usable)
+    }
+
+    /// Copies `bytes` into validated guest buffers.
+    pub(crate) fn scatter(&mut self, iovecs: &IoVecs, bytes: &[u8]) -> Result<(), Errno> {
+        let mut rest = bytes;
+        for &(addr, len) in iovecs {
+            let (chunk, remainder) = rest.split_at(rest.len().min(len as usize));
+            if chunk.is_empty() {
+                break;
+            }
+            self.backend.write(self.space, addr, chunk).map_err(|_| Errno::EFAULT)?;
+            rest = remainder;
+        }
+        Ok(())
+    }
+
+    /// Concatenates the contents of validated guest buffers.
+    pub(crate) fn gather(&mut self, iovecs: &IoVecs) -> Result<Vec<u8>, Errno> {
+        let mut bytes = vec![0; total_len(iovecs) as usize];
+        let mut at = 0;
+        for &(addr, len) in iovecs {
+            let end = at + len as usize;
+            self.backend.read(self.space, addr, &mut bytes[at..end]).map_err(|_| Errno::EFAULT)?;
+            at = end;
+        }
+        Ok(bytes)
+    }
+}

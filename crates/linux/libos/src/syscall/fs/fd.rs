@@ -1,0 +1,171 @@
+//! The descriptor table: lookups, `close` and `dup`.
+//!
+//! Source: close(2), close_range(2), dup(2).
+
+use crate::abi::Errno;
+use crate::fs::file::{Fd, FileId, FileKind, O_CLOEXEC, O_PATH, OpenFile, ResolvedFd};
+
+use crate::syscall::context::{SyscallContext, SyscallResult};
+use linux_raw_sys::general::RLIMIT_NOFILE;
+
+const CLOSE_RANGE_UNSHARE: u32 = 2;
+const CLOSE_RANGE_CLOEXEC: u32 = 4;
+
+/// A descriptor number as a syscall received it. Only the low 32 bits count.
+pub(crate) trait FdNumber: Copy {
+    fn number(self) -> u32;
+}
+
+impl FdNumber for i32 {
+    fn number(self) -> u32 {
+        self as u32
+    }
+}
+
+impl FdNumber for u64 {
+    fn number(self) -> u32 {
+        self as u32
+    }
+}
+
+impl SyscallContext<'_> {
+    /// Returns the open file of a descriptor. `O_PATH` descriptors fail with `EBADF`.
+    pub(crate) fn file(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
+        let file = self.file_or_path(fd)?;
+        let is_path = self.os.files.get(file).is_none_or(|file| file.flags & O_PATH != 0);
+        if is_path { Err(Errno::EBADF) } else { Ok(file) }
+    }
+
+    /// Returns the open file of any descriptor, including `O_PATH` descriptors.
+    pub(crate) fn file_or_path(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
+        if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd.number()) {
+            return Ok(entry.file);
+        }
+        let file = self.installed_file(fd)?;
+        self.os.files.resolved.push(ResolvedFd { fd: fd.number(), file });
+        Ok(file)
+    }
+
+    /// Returns the open file currently in the descriptor table, ignoring pinned files.
+    pub(crate) fn installed_file(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
+        self.process().fds.get(fd.number() as usize).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
+    }
+
+    /// Keeps references to all resolved files while the syscall blocks.
+    pub(crate) fn pin_files(&mut self) {
+        let mut pinned = core::mem::take(&mut self.os.files.pinned);
+        while let Some(entry) = self.os.files.resolved.pop() {
+            if pinned.iter().all(|other| other.fd != entry.fd) {
+                self.os.files.add_ref(entry.file);
+                pinned.push(entry);
+            }
+        }
+        self.task().pinned_files = pinned;
+    }
+
+    pub(crate) fn file_description(&mut self, fd: impl FdNumber) -> Result<&mut OpenFile, Errno> {
+        let file = self.file(fd)?;
+        self.os.files.get_mut(file).ok_or(Errno::EBADF)
+    }
+
+    /// Returns the lowest free descriptor that is at least `min`.
+    pub(crate) fn lowest_free_fd(&mut self, min: usize) -> Result<usize, Errno> {
+        let process = self.process();
+        let fds = &process.fds;
+        let fd = (min..fds.len()).find(|&fd| fds[fd].is_none()).unwrap_or(fds.len().max(min));
+        if fd < process.limits.soft(RLIMIT_NOFILE) as usize { Ok(fd) } else { Err(Errno::EMFILE) }
+    }
+
+    /// Assigns a descriptor to an open file. Closes the file if no descriptor is free.
+    pub(crate) fn install_fd(&mut self, file: FileId, close_on_exec: bool, min: usize) -> Result<u64, Errno> {
+        let fd = self.lowest_free_fd(min).inspect_err(|_| self.os.close_file(file))?;
+        let fds = &mut self.process().fds;
+        if fd >= fds.len() {
+            fds.resize(fd + 1, None);
+        }
+        fds[fd] = Some(Fd { file, close_on_exec });
+        Ok(fd as u64)
+    }
+
+    /// Opens an anonymous file, honoring `O_NONBLOCK` and `O_CLOEXEC` in `flags`.
+    pub(crate) fn open_anonymous(&mut self, kind: FileKind, flags: u32, path: &[u8]) -> Result<u64, Errno> {
+        let file = self
+            .os
+            .open_file(kind.clone(), flags & !O_CLOEXEC, None, path.to_vec())
+            .inspect_err(|_| self.os.release_object_of(&kind))?;
+        self.install_fd(file, flags & O_CLOEXEC != 0, 0)
+    }
+
+    pub(crate) fn close(&mut self, fd: impl FdNumber) -> SyscallResult {
+        let file = self.installed_file(fd)?;
+        self.process().fds[fd.number() as usize] = None;
+        if self.os.files.get(file).is_some_and(|file| file.flags & O_PATH == 0) {
+            self.os.drop_record_locks(self.pid, file);
+        }
+        self.os.close_file(file);
+        self.os.reap_orphans(self.backend);
+        Ok(0)
+    }
+}
+
+impl SyscallContext<'_> {
+    pub(crate) fn sys_close(&mut self, fd: i32) -> SyscallResult {
+        self.close(fd)
+    }
+
+    pub(crate) fn sys_close_range(&mut self, first: u32, last: u32, flags: u32) -> SyscallResult {
+        if first > last || flags & !(CLOSE_RANGE_UNSHARE | CLOSE_RANGE_CLOEXEC) != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        if flags & CLOSE_RANGE_UNSHARE != 0 && self.process().tasks.len() > 1 {
+            return Err(self.refuse("CLOSE_RANGE_UNSHARE", Errno::EINVAL).into());
+        }
+        for fd in u64::from(first)..(self.process().fds.len() as u64).min(u64::from(last) + 1) {
+            if flags & CLOSE_RANGE_CLOEXEC == 0 {
+                let _ = self.close(fd);
+            } else if let Ok(fd) = self.descriptor(fd) {
+                fd.close_on_exec = true;
+            }
+        }
+        Ok(0)
+    }
+
+    pub(super) fn descriptor(&mut self, fd: impl FdNumber) -> Result<&mut Fd, Errno> {
+        self.process().fds.get_mut(fd.number() as usize).and_then(Option::as_mut).ok_or(Errno::EBADF)
+    }
+
+    pub(super) fn descriptor_limit(&mut self) -> u64 {
+        self.process().limits.soft(RLIMIT_NOFILE)
+    }
+
+    /// Assigns another descriptor, at least `min`, to an open file.
+    pub(super) fn duplicate(&mut self, file: FileId, min: u32, close_on_exec: bool) -> SyscallResult {
+        self.os.files.add_ref(file);
+        Ok(self.install_fd(file, close_on_exec, min as usize)?)
+    }
+
+    pub(crate) fn sys_dup(&mut self, fd: i32) -> SyscallResult {
+        let file = self.file_or_path(fd)?;
+        self.duplicate(file, 0, false)
+    }
+
+    pub(crate) fn sys_dup2(&mut self, fd: i32, new_fd: i32) -> SyscallResult {
+        if fd != new_fd {
+            return self.sys_dup3(fd, new_fd, 0);
+        }
+        self.file_or_path(fd)?;
+        Ok(fd as u64)
+    }
+
+    pub(crate) fn sys_dup3(&mut self, fd: i32, new_fd: i32, flags: u32) -> SyscallResult {
+        if fd == new_fd || flags & !O_CLOEXEC != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let file = self.file_or_path(fd)?;
+        if u64::from(new_fd.number()) >= self.descriptor_limit() {
+            return Err(Errno::EBADF.into());
+        }
+        let _ = self.close(new_fd);
+        self.duplicate(file, new_fd.number(), flags != 0)
+    }
+}

@@ -1,0 +1,23 @@
+//! Syscalls of the `fs` subsystem.
+
+mod aio;
+mod attributes;
+mod buffers;
+mod directory;
+mod epoll;
+mod fcntl;
+pub(crate) mod fd;
+mod inotify;
+pub(crate) mod io;
+mod locks;
+mod names;
+mod open;
+mod path;
+mod pipe;
+mod poll;
+mod proc;
+mod size;
+mod splice;
+mod stat;
+mod sync;
+mod xattr;

@@ -1,0 +1,47 @@
+//! Reads and writes of generated files, such as those in `/proc`.
+
+use crate::abi::Errno;
+use crate::fs::file::FileKind;
+use crate::fs::proc::{ProcNode, SystemFile};
+use crate::fs::vfs::{InodeData, Node};
+use crate::syscall::context::{SyscallContext, SyscallExit};
+use crate::time::clock::Usage;
+use alloc::vec::Vec;
+
+impl SyscallContext<'_> {
+    /// Generates the current text of an open file, and stores it there for later reads. May block.
+    pub(crate) fn regenerate_file(&mut self, file: u32) -> Result<Vec<u8>, SyscallExit> {
+        self.os.charge(Usage::default());
+        let text = match self.os.files.get(file).and_then(|file| file.node) {
+            Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
+                let process = self.os.processes.get(&subject.pid).filter(|process| process.exit_status.is_none());
+                if let Some(space) = process.map(|process| process.space).filter(|_| item.needs_measurement()) {
+                    self.measure_memory(Some(space))?;
+                }
+                self.os.render_process_file(subject, item, self.backend)?
+            }
+            Some(Node::File(ino)) => {
+                let InodeData::Synthetic(system_file) = self.os.vfs.get(ino)?.data else {
+                    return Err(Errno::EIO.into());
+                };
+                if matches!(system_file, SystemFile::Measured(_)) {
+                    self.measure_memory(None)?;
+                }
+                system_file.render(self.os).into_bytes()
+            }
+            _ => return Err(Errno::EIO.into()),
+        };
+        self.os.files.get_mut(file).ok_or(Errno::EBADF)?.kind = FileKind::Synthetic(text.clone());
+        Ok(text)
+    }
+
+    /// Applies a write to a generated file.
+    pub(crate) fn write_generated_file(&mut self, file: u32, bytes: &[u8]) -> Result<(), Errno> {
+        match self.os.files.get(file).and_then(|file| file.node) {
+            Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
+                self.os.write_process_file(self.pid, subject, item, bytes)
+            }
+            _ => Err(Errno::EROFS),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Syscalls that change a file's size or allocation, and hints about access patterns.
+//!
+//! Source: truncate(2), fallocate(2), posix_fadvise(2), readahead(2).
+
+use super::io::Direction;
+use super::path::AtFlags;
+use crate::abi::Errno;
+use crate::fs::contents::MAX_FILE_SIZE;
+use crate::fs::file::{FileKind, is_writable};
+use crate::fs::vfs::Ino;
+use crate::syscall::context::{SyscallContext, SyscallResult};
+use linux_raw_sys::general::{
+    AT_FDCWD, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, POSIX_FADV_NOREUSE, W_OK,
+};
+
+impl SyscallContext<'_> {
+    pub(crate) fn sys_truncate(&mut self, path: u64, size: i64) -> SyscallResult {
+        let size = u64::try_from(size).map_err(|_| Errno::EINVAL)?;
+        let node = self.lookup_at(AT_FDCWD, path, AtFlags::empty())?;
+        let ino = self.os.ino_of(node).ok_or(if self.os.is_directory(node) { Errno::EISDIR } else { Errno::EINVAL })?;
+        self.os.contents(ino)?;
+        self.os.check_permission(self.pid, ino, W_OK)?;
+        self.os.check_not_executing(ino)?;
+        self.resize(ino, size)
+    }
+
+    pub(crate) fn sys_ftruncate(&mut self, fd: i32, size: i64) -> SyscallResult {
+        let size = u64::try_from(size).map_err(|_| Errno::EINVAL)?;
+        let description = self.file_description(fd)?;
+        match description.kind {
+            FileKind::File(ino) if is_writable(description.flags) => self.resize(ino, size),
+            _ => Err(Errno::EINVAL.into()),
+        }
+    }
+
+    pub(super) fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
+        if size > self.os.contents(ino)?.size {
+            self.check_file_size_limit(size - 1)?;
+        }
+        self.os.resize_file(ino, size, self.backend)?;
+        self.os.record_write(self.pid, ino)?;
+        Ok(0)
+    }
+
+    pub(crate) fn sys_fallocate(&mut self, fd: i32, mode: u32, offset: i64, len: i64) -> SyscallResult {
+        self.file(fd)?;
+        if offset < 0 || len <= 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let (operation, keeps_size) = (mode & !FALLOC_FL_KEEP_SIZE, mode & FALLOC_FL_KEEP_SIZE != 0);
+        if !matches!((operation, keeps_size), (0 | FALLOC_FL_ZERO_RANGE, _) | (FALLOC_FL_PUNCH_HOLE, true)) {
+            return Err(Errno::EOPNOTSUPP.into());
+        }
+        let ino = match self.begin_transfer(fd, Direction::Write, None)?.kind {
+            FileKind::File(ino) => ino,
+            kind => return Err(if kind.pipe().is_some() { Errno::ESPIPE } else { Errno::ENODEV }.into()),
+        };
+        let end = offset.checked_add(len).ok_or(Errno::EFBIG)? as u64;
+        if end > MAX_FILE_SIZE && operation != FALLOC_FL_PUNCH_HOLE {
+            return Err(Errno::EFBIG.into());
+        }
+        self.throttle_writes(ino)?;
+        if !keeps_size && end > self.os.contents(ino)?.size {
+            self.resize(ino, end)?;
+        }
+        if operation != 0 {
+            self.os.punch_hole(ino, offset as u64..end, self.backend)?;
+        }
+        self.os.record_write(self.pid, ino)?;
+        Ok(0)
+    }
+
+    /// All files are in memory, so advice has no effect.
+    pub(crate) fn sys_fadvise64(&mut self, fd: i32, _offset: i64, len: i64, advice: u32) -> SyscallResult {
+        if self.file_description(fd)?.kind.pipe().is_some() {
+            return Err(Errno::ESPIPE.into());
+        }
+        if len < 0 || advice > POSIX_FADV_NOREUSE { Err(Errno::EINVAL.into()) } else { Ok(0) }
+    }
+
+    pub(crate) fn sys_readahead(&mut self, fd: i32) -> SyscallResult {
+        match self.begin_transfer(fd, Direction::Read, None)?.kind {
+            FileKind::File(_) | FileKind::Synthetic(_) => Ok(0),
+            _ => Err(Errno::EINVAL.into()),
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Syscalls of the `mm` subsystem.
+
+mod advice;
+pub(crate) mod file_mapping;
+pub(crate) mod mapping;

@@ -1,0 +1,119 @@
+//! The syscall layer: the only code that reads registers and guest memory.
+//!
+//! `table` maps each number to a handler. A handler decodes and checks its arguments, calls its subsystem, and encodes
+//! the result. A handler that blocks runs again from its start when the task wakes.
+
+pub(crate) mod context;
+mod fast_path;
+pub(crate) mod fs;
+mod handler;
+pub(crate) mod ipc;
+pub(crate) mod mm;
+pub(crate) mod net;
+mod system;
+mod table;
+pub(crate) mod task;
+pub(crate) mod time;
+pub(crate) mod tty;
+
+pub use fast_path::FastPathState;
+pub use handler::{Support, SyscallInfo};
+pub use table::SYSCALLS;
+
+use crate::abi::Errno;
+use crate::exec_sessions::EXEC_PSEUDO_SYSCALL;
+use crate::task::thread::Task;
+use alloc::format;
+use alloc::string::String;
+use context::{SyscallContext, SyscallExit, SyscallResult};
+use core::fmt::Write;
+use linux_raw_sys::general as nr;
+
+/// Returns the name of a syscall, or `syscall NUMBER` if Linux defines none.
+fn name_of(number: u32) -> String {
+    let info = SYSCALLS.iter().find(|info| info.number == number);
+    info.map_or_else(|| format!("syscall {number}"), |info| info.name().into())
+}
+
+impl SyscallContext<'_> {
+    /// Executes one syscall.
+    pub(crate) fn dispatch(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
+        if number == EXEC_PSEUDO_SYSCALL
+            && let Some(result) = self.run_pending_exec()
+        {
+            return result;
+        }
+        // Linux ignores the upper half of the register.
+        let number = number as u32;
+        self.syscall = (number, args);
+        let task = self.task();
+        let (sync_wait, pinned) = (task.progress.sync_wait.take(), core::mem::take(&mut task.pinned_files));
+        self.os.files.pinned = pinned;
+        self.os.files.resolved.clear();
+        let result = match sync_wait {
+            Some(sync_wait) => self.continue_sync(sync_wait),
+            None => table::call_handler(self, number, args),
+        };
+        let blocks = matches!(result, Err(SyscallExit::Block(_)));
+        // Linux's `poll` and `select` look their descriptors up again at every wake-up.
+        if blocks && !matches!(number, nr::__NR_poll | nr::__NR_ppoll | nr::__NR_select | nr::__NR_pselect6) {
+            self.pin_files();
+        } else {
+            let pinned = core::mem::take(&mut self.os.files.pinned);
+            self.os.unpin(pinned, self.backend);
+        }
+        if !blocks {
+            self.finish_waiting();
+        }
+        if self.os.trace.is_some() {
+            self.trace_syscall(result);
+        }
+        result
+    }
+
+    /// Leaves all wait queues, and restores a temporary signal mask. After an interrupted wait, signal delivery
+    /// restores the mask instead.
+    fn finish_waiting(&mut self) {
+        let Some(task) = self.os.tasks.get_mut(&self.tid) else { return };
+        if let Some(mask) = task.saved_signal_mask.take() {
+            task.signal_mask = mask;
+        }
+        let is_queued = |task: &Task| !task.wait_entries.is_empty() || task.alarm.is_some();
+        if is_queued(task) {
+            self.leave_wait_queues();
+        }
+    }
+
+    /// Reports that the running syscall needs `feature`, which Linux has and the library OS lacks. Returns `errno`.
+    pub(crate) fn refuse(&mut self, feature: &str, errno: Errno) -> Errno {
+        let (name, args) = (name_of(self.syscall.0), self.syscall.1);
+        self.report_unsupported(if feature.is_empty() { name } else { format!("{name}({feature})") }, args);
+        errno
+    }
+
+    fn trace_syscall(&mut self, result: SyscallResult) {
+        let (number, args) = self.syscall;
+        let mut line = format!("{} {}({}", self.tid.0, name_of(number), args.map(|arg| format!("{arg:#x}")).join(", "));
+        let _ = match result {
+            Ok(value) => write!(line, ") = {value:#x}"),
+            Err(SyscallExit::Error(errno)) => write!(line, ") = -1 {}", errno.name()),
+            Err(SyscallExit::Block(_)) => write!(line, ") <blocked>"),
+            Err(_) => write!(line, ") = done"),
+        };
+        let path = match number {
+            // A successful `execve` has unmapped its path argument.
+            nr::__NR_execve if result == Err(SyscallExit::NoReturn) => {
+                self.os.processes.get(&self.pid).map(|process| process.program.path.clone())
+            }
+            nr::__NR_open | nr::__NR_execve => self.read_path(args[0]).ok(),
+            nr::__NR_openat | nr::__NR_newfstatat | nr::__NR_readlinkat | nr::__NR_faccessat => {
+                self.read_path(args[1]).ok()
+            }
+            _ => None,
+        };
+        if let Some(path) = path {
+            let _ = write!(line, "  {}", String::from_utf8_lossy(&path));
+        }
+        self.os.push_trace(line);
+    }
+}

@@ -1,0 +1,346 @@
+//! The `send` and `recv` families of syscalls.
+//!
+//! Source: send(2), recv(2), sendmmsg(2), recvmmsg(2).
+
+use super::ancillary::ControlBuffer;
+use crate::abi::time::Timespec;
+use crate::abi::{Errno, abi_structs};
+use crate::net::address::{AF_UNIX, Address};
+use crate::net::rights::Rights;
+use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState};
+use crate::net::transfer::SendOptions;
+use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
+use crate::syscall::fs::io::{IoVecs, slice_iovecs, total_len};
+use crate::wait_queue::WaitKey;
+use alloc::vec;
+use core::mem::offset_of;
+use linux_raw_sys::general::UIO_MAXIOV;
+use linux_raw_sys::net::{
+    MSG_CMSG_CLOEXEC, MSG_CTRUNC, MSG_DONTWAIT, MSG_ERRQUEUE, MSG_MORE, MSG_NOSIGNAL, MSG_OOB, MSG_PEEK, MSG_TRUNC,
+    MSG_WAITALL, mmsghdr, msghdr,
+};
+
+const MSG_WAITFORONE: u32 = 0x1_0000;
+const MSG_FASTOPEN: u32 = 0x2000_0000;
+/// More than any socket's queue holds.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+
+abi_structs! {
+    struct MessageHeader = msghdr {
+        name: u64,
+        name_len: i32,
+        padding: u32,
+        iovecs: u64,
+        iovec_count: u64,
+        control: u64,
+        control_len: u64,
+        flags: u32,
+        end_padding: u32,
+    }
+}
+
+/// The outcome of a receive.
+#[derive(Default)]
+struct Received {
+    /// The syscall's result.
+    len: u64,
+    is_truncated: bool,
+    envelope: Envelope,
+    rights: Rights,
+}
+
+impl SyscallContext<'_> {
+    /// Returns a descriptor's socket, and `flags` with `MSG_DONTWAIT` added if the file does not block.
+    fn socket_with_flags(&mut self, fd: i32, flags: u32) -> Result<(SocketId, u32), Errno> {
+        let (id, is_blocking) = self.socket_of(fd)?;
+        Ok((id, if is_blocking { flags } else { flags | MSG_DONTWAIT }))
+    }
+
+    fn read_header(&mut self, addr: u64) -> Result<(MessageHeader, IoVecs), Errno> {
+        let header: MessageHeader = self.read_value(addr)?;
+        if header.name != 0 && header.name_len < 0 {
+            return Err(Errno::EINVAL);
+        }
+        if header.iovec_count > UIO_MAXIOV.into() {
+            return Err(Errno::EMSGSIZE);
+        }
+        Ok((header, self.read_iovecs(header.iovecs, header.iovec_count)?))
+    }
+
+    pub(crate) fn sys_sendto(
+        &mut self,
+        fd: i32,
+        addr: u64,
+        len: u64,
+        flags: u32,
+        name: u64,
+        name_len: i32,
+    ) -> SyscallResult {
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        let header = MessageHeader { name, name_len, ..MessageHeader::default() };
+        self.send(id, &header, vec![(addr, len.min(MAX_RW_COUNT))], flags)
+    }
+
+    pub(crate) fn sys_sendmsg(&mut self, fd: i32, addr: u64, flags: u32) -> SyscallResult {
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        let (header, iovecs) = self.read_header(addr)?;
+        self.send(id, &header, iovecs, flags)
+    }
+
+    /// Applies the address that a sender has named.
+    fn read_destination(
+        &mut self,
+        id: SocketId,
+        header: &MessageHeader,
+        options: &mut SendOptions,
+    ) -> Result<(), Errno> {
+        if header.name == 0 || header.name_len == 0 {
+            return Ok(());
+        }
+        let (bytes, socket) = (self.read_sockaddr(header.name, header.name_len)?, self.os.socket(id)?);
+        match (socket.family, socket.kind) {
+            (AF_UNIX, SOCK_STREAM) if socket.state == SocketState::Connected => return Err(Errno::EISCONN),
+            (AF_UNIX, SOCK_STREAM) => return Err(Errno::EOPNOTSUPP),
+            (family, SOCK_DGRAM) => match Address::parse(&bytes, family)? {
+                Address::Unix(name) => options.receiver = Some(self.find_unix_socket(&name)?),
+                Address::None if family != AF_UNIX => {}
+                Address::None | Address::Inet(_, 0) => return Err(Errno::EINVAL),
+                address => options.to = Some(address),
+            },
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, id: SocketId, header: &MessageHeader, iovecs: IoVecs, flags: u32) -> SyscallResult {
+        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        match kind {
+            SOCK_STREAM if flags & MSG_OOB != 0 => return Err(self.refuse("MSG_OOB", Errno::EOPNOTSUPP).into()),
+            SOCK_STREAM if flags & MSG_FASTOPEN != 0 && family != AF_UNIX => {
+                return Err(self.refuse("MSG_FASTOPEN", Errno::EOPNOTSUPP).into());
+            }
+            _ if flags & MSG_OOB != 0 => return Err(Errno::EOPNOTSUPP.into()),
+            _ => {}
+        }
+        // Control messages go with the first byte.
+        let done = self.task().progress.done;
+        let mut options = self.read_ancillary(id, header.control, if done == 0 { header.control_len } else { 0 })?;
+        options.has_more = flags & MSG_MORE != 0;
+        self.read_destination(id, header, &mut options)?;
+        // A stream sends the bytes before a bad address, and a datagram is sent whole or not at all.
+        let is_partial = kind == SOCK_STREAM && total_len(&iovecs) > 0;
+        let iovecs = if is_partial { self.accessible_prefix(iovecs, false)? } else { iovecs };
+        let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
+        let done = match self.os.send_message(id, &bytes, &options) {
+            Ok(Some(sent)) if done + sent as u64 >= total_len(&iovecs) => return Ok(done + sent as u64),
+            Ok(sent) => done + sent.unwrap_or(0) as u64,
+            Err(_) if done > 0 => return Ok(done),
+            Err(errno) => {
+                if errno == Errno::EPIPE && kind == SOCK_STREAM && flags & MSG_NOSIGNAL == 0 {
+                    self.raise_sigpipe();
+                }
+                return Err(errno.into());
+            }
+        };
+        self.os.files.signal_owners.await_space(WaitKey::Socket(id));
+        if self.must_return(flags, done) {
+            return if done > 0 { Ok(done) } else { Err(Errno::EAGAIN.into()) };
+        }
+        self.task().progress.done = done;
+        if let Some(receiver) = options.receiver {
+            self.enqueue_waiter(WaitKey::Socket(receiver));
+        }
+        Err(self.block_on_socket(id, false))
+    }
+
+    /// Returns whether a transfer that has moved `done` bytes must return instead of blocking.
+    fn must_return(&mut self, flags: u32, done: u64) -> bool {
+        flags & MSG_DONTWAIT != 0 || self.task().progress.timed_out || done > 0 && self.has_signal()
+    }
+
+    pub(crate) fn sys_recvfrom(
+        &mut self,
+        fd: i32,
+        addr: u64,
+        len: u64,
+        flags: u32,
+        name: u64,
+        len_addr: u64,
+    ) -> SyscallResult {
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        let family = self.os.socket(id)?.family;
+        let received = self.receive(id, vec![(addr, len.min(MAX_RW_COUNT))], flags)?;
+        self.os.discard_rights(received.rights);
+        if name != 0 {
+            self.write_sender(&received.envelope.from, family, name, len_addr)?;
+        }
+        Ok(received.len)
+    }
+
+    fn write_sender(&mut self, from: &Address, family: u16, addr: u64, len_addr: u64) -> Result<(), Errno> {
+        self.write_sockaddr(&if *from == Address::None { vec![] } else { from.encode(family) }, addr, len_addr)
+    }
+
+    pub(crate) fn sys_recvmsg(&mut self, fd: i32, addr: u64, flags: u32) -> SyscallResult {
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        self.receive_with_header(id, addr, flags)
+    }
+
+    fn receive_with_header(&mut self, id: SocketId, addr: u64, flags: u32) -> SyscallResult {
+        let (header, iovecs) = self.read_header(addr)?;
+        let family = self.os.socket(id)?.family;
+        let Received { len, is_truncated, envelope, rights } = self.receive(id, iovecs, flags)?;
+        let mut control = ControlBuffer::new(if header.control == 0 { 0 } else { header.control_len as usize });
+        self.describe_message(id, &envelope, &mut control);
+        let files = self.os.take_files(rights);
+        self.install_rights(files, flags & MSG_CMSG_CLOEXEC != 0, &mut control);
+        if header.name != 0 {
+            self.write_sender(&envelope.from, family, header.name, addr + offset_of!(MessageHeader, name_len) as u64)?;
+        }
+        self.write(header.control, &control.bytes)?;
+        let flags = flags & MSG_CMSG_CLOEXEC
+            | if is_truncated { MSG_TRUNC } else { 0 }
+            | if control.is_truncated { MSG_CTRUNC } else { 0 };
+        self.write_value(addr + offset_of!(MessageHeader, control_len) as u64, &control.bytes.len())?;
+        self.write_value(addr + offset_of!(MessageHeader, flags) as u64, &flags)?;
+        Ok(len)
+    }
+
+    /// Returns whether a blocking read of `max` bytes must wait because of `SO_RCVLOWAT`.
+    pub(crate) fn is_below_low_water(&mut self, id: SocketId, max: usize) -> bool {
+        let low_water = self.os.socket(id).map_or(0, |socket| socket.options.low_water());
+        self.os.is_short_of(id, low_water.min(max)) && !self.must_return(0, 1)
+    }
+
+    fn receive(&mut self, id: SocketId, iovecs: IoVecs, flags: u32) -> Result<Received, SyscallExit> {
+        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        // There is never urgent data or a queued error.
+        match (family, kind) {
+            (_, SOCK_STREAM) if flags & MSG_OOB != 0 => return Err(Errno::EINVAL.into()),
+            (AF_UNIX, _) if flags & MSG_OOB != 0 => return Err(Errno::EOPNOTSUPP.into()),
+            _ if flags & MSG_ERRQUEUE != 0 && family != AF_UNIX => return Err(Errno::EAGAIN.into()),
+            (_, SOCK_STREAM) => return self.receive_stream(id, iovecs, flags, family != AF_UNIX),
+            _ => {}
+        }
+        let Some(mut message) = self.os.receive_message(id, usize::MAX, flags & MSG_PEEK != 0)? else {
+            return match self.must_return(flags, 0) {
+                true => Err(Errno::EAGAIN.into()),
+                false if self.os.socket(id)?.is_read_shut => Ok(Received::default()),
+                false => Err(self.block_on_socket(id, true)),
+            };
+        };
+        let full_len = message.bytes.len() as u64;
+        let copied = full_len.min(total_len(&iovecs));
+        if let Err(errno) = self.scatter(&iovecs, &message.bytes.make_contiguous()[..copied as usize]) {
+            self.os.discard_rights(message.rights);
+            return Err(errno.into());
+        }
+        let len = if flags & MSG_TRUNC != 0 { full_len } else { copied };
+        Ok(Received { len, is_truncated: copied < full_len, envelope: message.envelope, rights: message.rights })
+    }
+
+    fn receive_stream(
+        &mut self,
+        id: SocketId,
+        iovecs: IoVecs,
+        flags: u32,
+        is_tcp: bool,
+    ) -> Result<Received, SyscallExit> {
+        let (peek, discards) = (flags & MSG_PEEK != 0, is_tcp && flags & MSG_TRUNC != 0);
+        let iovecs = if discards || total_len(&iovecs) == 0 { iovecs } else { self.accessible_prefix(iovecs, true)? };
+        let (total, mut received) =
+            (total_len(&iovecs), Received { len: self.task().progress.done, ..Default::default() });
+        let waits_for_all = flags & MSG_WAITALL != 0;
+        let is_short = match (waits_for_all, peek) {
+            _ if flags & MSG_DONTWAIT != 0 => false,
+            (true, true) => is_tcp && self.os.is_short_of(id, total as usize) && !self.must_return(flags, 1),
+            (true, false) => false,
+            (false, _) => self.is_below_low_water(id, total as usize),
+        };
+        if is_short {
+            return Err(self.block_on_socket(id, true));
+        }
+        loop {
+            // After some data, an error stays for the next call.
+            if received.len > 0 && self.os.socket(id)?.error.is_some() && self.os.socket_readable_bytes(id) == 0 {
+                return Ok(received);
+            }
+            let max = (total - received.len).min(MAX_MESSAGE_BYTES);
+            let Some(mut message) = self.os.receive_message(id, max as usize, peek)? else { break };
+            let (len, bytes) = (message.bytes.len() as u64, message.bytes.make_contiguous());
+            if !discards && let Err(errno) = self.scatter(&slice_iovecs(&iovecs, received.len, len), bytes) {
+                self.os.discard_rights(message.rights);
+                return Err(errno.into());
+            }
+            (received.len, received.envelope, received.rights) = (received.len + len, message.envelope, message.rights);
+            if !waits_for_all || peek || len == 0 || received.len == total || !received.rights.is_empty() {
+                return Ok(received);
+            }
+        }
+        if self.must_return(flags, received.len) {
+            return if received.len > 0 { Ok(received) } else { Err(Errno::EAGAIN.into()) };
+        }
+        self.task().progress.done = received.len;
+        Err(self.block_on_socket(id, true))
+    }
+
+    pub(crate) fn sys_sendmmsg(&mut self, fd: i32, addr: u64, count: u32, flags: u32) -> SyscallResult {
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        self.transfer_batch(addr, count.min(UIO_MAXIOV), |context, at, _| {
+            let (header, iovecs) = context.read_header(at)?;
+            let total = total_len(&iovecs);
+            context.send(id, &header, iovecs, flags).map(|len| (len, len < total))
+        })
+    }
+
+    pub(crate) fn sys_recvmmsg(&mut self, fd: i32, addr: u64, count: u32, flags: u32, timeout: u64) -> SyscallResult {
+        let deadline = self.read_timeout(timeout)?;
+        let deadline = deadline.map(|deadline| *self.task().progress.batch.1.get_or_insert(deadline));
+        let (id, flags) = self.socket_with_flags(fd, flags)?;
+        let received = self.transfer_batch(addr, count.min(UIO_MAXIOV), |context, at, index| {
+            let flags = if index > 0 && flags & MSG_WAITFORONE != 0 { flags | MSG_DONTWAIT } else { flags };
+            match context.receive_with_header(id, at, flags) {
+                // As on Linux, the time limit is checked only after a message.
+                Ok(len) => Ok((len, deadline.is_some_and(|deadline| deadline <= context.os.now))),
+                Err(SyscallExit::Error(errno)) if index > 0 && errno != Errno::EAGAIN => {
+                    context.os.socket_mut(id)?.error = Some(errno);
+                    Err(errno.into())
+                }
+                Err(exit) => Err(exit),
+            }
+        })?;
+        if let Some(deadline) = deadline.filter(|_| received > 0) {
+            self.write_value(timeout, &Timespec::from_ns(deadline.0.saturating_sub(self.os.now.0)))?;
+        }
+        Ok(received)
+    }
+
+    /// Runs `transfer` on each `mmsghdr` of an array, with its address and index. It returns the message's length, and
+    /// whether the batch ends there.
+    fn transfer_batch(
+        &mut self,
+        addr: u64,
+        count: u32,
+        transfer: impl Fn(&mut Self, u64, u32) -> Result<(u64, bool), SyscallExit>,
+    ) -> SyscallResult {
+        for index in self.task().progress.batch.0..count {
+            let at = addr.wrapping_add(u64::from(index) * size_of::<mmsghdr>() as u64);
+            let result = transfer(self, at, index).and_then(|(len, is_last)| {
+                self.write_value(at + offset_of!(mmsghdr, msg_len) as u64, &(len as u32))?;
+                Ok(is_last)
+            });
+            match result {
+                Ok(true) => return Ok(u64::from(index) + 1),
+                Ok(false) => {}
+                Err(exit) if index == 0 || matches!(exit, SyscallExit::Block(_)) && !self.has_signal() => {
+                    return Err(exit);
+                }
+                Err(_) => return Ok(index.into()),
+            }
+            // Each message has its own byte count and socket timeout.
+            let progress = &mut self.task().progress;
+            (progress.batch.0, progress.done, progress.deadline, progress.timed_out) = (index + 1, 0, None, false);
+        }
+        Ok(count.into())
+    }
+}

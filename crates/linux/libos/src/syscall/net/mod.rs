@@ -1,0 +1,7 @@
+//! Syscalls of the `net` subsystem.
+
+mod ancillary;
+mod ioctl;
+mod messages;
+mod options;
+mod socket;

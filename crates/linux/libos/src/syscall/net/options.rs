@@ -1,0 +1,262 @@
+//! `getsockopt` and `setsockopt`.
+//!
+//! Source: socket(7), ip(7), ipv6(7), tcp(7), unix(7).
+
+use crate::abi::time::Timeval;
+use crate::abi::{Errno, abi_structs};
+use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address};
+use crate::net::options::{Linger, UDP_CORK};
+use crate::net::socket::{Socket, SocketId, SocketState, Ucred};
+use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::wait_queue::WaitKey;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use linux_raw_sys::general::CAP_NET_ADMIN;
+use linux_raw_sys::net::*;
+use linux_raw_sys::netlink::NETLINK_GET_STRICT_CHK;
+use zerocopy::{FromBytes, IntoBytes};
+
+const UDP_SEGMENT: u32 = 103;
+const UDP_GRO: u32 = 104;
+/// The name of the only congestion control algorithm, padded to `TCP_CA_NAME_MAX`.
+const CONGESTION_CONTROL: [u8; 16] = *b"reno\0\0\0\0\0\0\0\0\0\0\0\0";
+/// Higher values of `SO_PRIORITY` need `CAP_NET_ADMIN`.
+const MAX_USER_PRIORITY: i32 = 6;
+const MICROSECONDS_PER_SECOND: i64 = 1_000_000;
+
+/// Values of `tcpi_state`.
+#[derive(Clone, Copy)]
+enum TcpState {
+    Established = 1,
+    SynSent = 2,
+    FinWait2 = 5,
+    Close = 7,
+    CloseWait = 8,
+    Listen = 10,
+}
+
+abi_structs! {
+    /// The part of `tcp_info` that glibc declares.
+    struct TcpInfo {
+        state: u8,
+        flags: [u8; 7],
+        timeouts: [u32; 2],
+        send_mss: u32,
+        receive_mss: u32,
+        /// For a listener, the length of its queue and its backlog.
+        unacknowledged: u32,
+        selectively_acknowledged: u32,
+        statistics: [u32; 18],
+    }
+}
+
+/// Returns the name of an unsupported option for a report.
+fn option_name(level: u32, name: u32) -> String {
+    macro_rules! names {
+        ($($level:ident: $($name:ident)*;)*) => {
+            match (level, name) {
+                $($(($level, $name) => stringify!($name).into(),)* ($level, _) => format!("{}, {name}", stringify!($level)),)*
+                _ => format!("{level}, {name}"),
+            }
+        };
+    }
+    names! {
+        SOL_SOCKET: SO_BINDTODEVICE SO_BINDTOIFINDEX SO_ATTACH_FILTER SO_DETACH_FILTER SO_LOCK_FILTER SO_ATTACH_BPF
+            SO_ATTACH_REUSEPORT_CBPF SO_ATTACH_REUSEPORT_EBPF SO_TIMESTAMPING SO_RXQ_OVFL SO_PEEK_OFF SO_ZEROCOPY
+            SO_MAX_PACING_RATE SO_MEMINFO SO_COOKIE SO_TXTIME;
+        SOL_IP: IP_OPTIONS IP_HDRINCL IP_TRANSPARENT IP_MINTTL IP_MULTICAST_IF IP_ADD_MEMBERSHIP IP_DROP_MEMBERSHIP
+            IP_ADD_SOURCE_MEMBERSHIP MCAST_JOIN_GROUP MCAST_LEAVE_GROUP IP_UNICAST_IF;
+        SOL_IPV6: IPV6_ADDRFORM IPV6_MULTICAST_IF IPV6_ADD_MEMBERSHIP IPV6_DROP_MEMBERSHIP IPV6_TRANSPARENT IPV6_PKTINFO
+            IPV6_MINHOPCOUNT IPV6_RECVPATHMTU;
+        SOL_TCP: TCP_MD5SIG TCP_REPAIR TCP_FASTOPEN_CONNECT TCP_ULP TCP_SAVE_SYN TCP_ZEROCOPY_RECEIVE;
+        SOL_UDP: UDP_SEGMENT UDP_GRO;
+    }
+}
+
+/// Returns whether a socket has options at `level`.
+fn has_level(socket: &Socket, level: u32) -> bool {
+    matches!(
+        (level, socket.family, socket.kind),
+        (SOL_SOCKET, ..)
+            | (SOL_NETLINK, AF_NETLINK, _)
+            | (SOL_IPV6, AF_INET6, _)
+            | (SOL_IP, AF_INET | AF_INET6, _)
+            | (SOL_TCP, AF_INET | AF_INET6, SOCK_STREAM)
+            | (SOL_UDP, AF_INET | AF_INET6, SOCK_DGRAM)
+    )
+}
+
+fn tcp_info(socket: &Socket) -> TcpInfo {
+    let mss = socket.options.get(SOL_TCP, TCP_MAXSEG).unwrap_or(0) as u32;
+    let mut info = TcpInfo { send_mss: mss, receive_mss: mss, ..TcpInfo::default() };
+    info.state = match (&socket.state, socket.peer_finished, socket.is_write_shut) {
+        (SocketState::Listening { queue, backlog }, ..) => {
+            (info.unacknowledged, info.selectively_acknowledged) = (queue.len() as u32, *backlog as u32);
+            TcpState::Listen
+        }
+        (SocketState::Idle, ..) | (_, true, true) => TcpState::Close,
+        (SocketState::Connecting, ..) => TcpState::SynSent,
+        (_, true, false) => TcpState::CloseWait,
+        (_, false, true) => TcpState::FinWait2,
+        (_, false, false) => TcpState::Established,
+    } as u8;
+    info
+}
+
+impl SyscallContext<'_> {
+    fn refuse_option(&mut self, level: u32, name: u32) -> Errno {
+        match (level, name) {
+            // Linux can reject these too, and programs probe for them.
+            (SOL_SOCKET, SO_TYPE | SO_ERROR | SO_ACCEPTCONN | SO_DOMAIN | SO_PROTOCOL | SO_SNDLOWAT | SO_PEERCRED)
+            | (SOL_SOCKET, SO_PEERSEC | SO_PEERPIDFD | SO_PASSPIDFD | SO_PASSRIGHTS)
+            | (SOL_NETLINK, NETLINK_GET_STRICT_CHK) => Errno::ENOPROTOOPT,
+            _ => self.refuse(&option_name(level, name), Errno::ENOPROTOOPT),
+        }
+    }
+
+    fn read_option<T: FromBytes + IntoBytes>(&mut self, addr: u64, len: usize) -> Result<T, Errno> {
+        if len < size_of::<T>() { Err(Errno::EINVAL) } else { self.read_value(addr) }
+    }
+
+    pub(crate) fn sys_setsockopt(&mut self, fd: i32, level: u32, name: u32, addr: u64, len: i32) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        let (len, socket) = (usize::try_from(len).map_err(|_| Errno::EINVAL)?, self.os.socket(id)?);
+        match (level, name) {
+            _ if !has_level(socket, level) => {
+                return Err(if socket.family == AF_UNIX { Errno::EOPNOTSUPP } else { Errno::ENOPROTOOPT }.into());
+            }
+            (SOL_SOCKET, SO_RCVTIMEO | SO_RCVTIMEO_NEW) => {
+                self.os.socket_mut(id)?.options.receive_timeout_ns = self.read_socket_timeout(addr, len)?;
+            }
+            (SOL_SOCKET, SO_SNDTIMEO | SO_SNDTIMEO_NEW) => {
+                self.os.socket_mut(id)?.options.send_timeout_ns = self.read_socket_timeout(addr, len)?;
+            }
+            (SOL_SOCKET, SO_LINGER) => {
+                let new: Linger = self.read_option(addr, len)?;
+                let linger = &mut self.os.socket_mut(id)?.options.linger;
+                *linger = if new.is_on == 0 { Linger { is_on: 0, ..*linger } } else { Linger { is_on: 1, ..new } };
+            }
+            (SOL_SOCKET, SO_SNDBUFFORCE | SO_RCVBUFFORCE) => {
+                let value = self.read_option(addr, len)?;
+                self.credentials().require(CAP_NET_ADMIN)?;
+                let name = if name == SO_SNDBUFFORCE { SO_SNDBUF } else { SO_RCVBUF };
+                self.os.socket_mut(id)?.options.force_buffer(name, value);
+            }
+            // These remove what was never set.
+            (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) if len == 0 => {}
+            (SOL_TCP, TCP_CONGESTION) => {
+                let mut name = self.read(addr, len.min(CONGESTION_CONTROL.len()))?;
+                name.truncate(name.iter().position(|&byte| byte == 0).unwrap_or(len));
+                name.resize(CONGESTION_CONTROL.len(), 0);
+                if name != CONGESTION_CONTROL {
+                    return Err(self.refuse("TCP_CONGESTION", Errno::ENOENT).into());
+                }
+            }
+            _ if socket.options.get(level, name).is_none() => return Err(self.refuse_option(level, name).into()),
+            // IPv4 options also take a single byte.
+            (SOL_IP, _) if (1..size_of::<i32>()).contains(&len) => {
+                let value: u8 = self.read_value(addr)?;
+                self.set_integer_option(id, level, name, value.into())?;
+            }
+            _ => {
+                let value = self.read_option(addr, len)?;
+                self.set_integer_option(id, level, name, value)?;
+            }
+        }
+        Ok(0)
+    }
+
+    /// Reads a `timeval`. Zero means no limit, and a negative time means no waiting.
+    fn read_socket_timeout(&mut self, addr: u64, len: usize) -> Result<Option<u64>, Errno> {
+        let time: Timeval = self.read_option(addr, len)?;
+        if !(0..MICROSECONDS_PER_SECOND).contains(&time.microseconds) {
+            return Err(Errno::EDOM);
+        }
+        Ok((time != Timeval::default()).then(|| time.to_ns().unwrap_or(0)))
+    }
+
+    fn set_integer_option(&mut self, id: SocketId, level: u32, name: u32, value: i32) -> Result<(), Errno> {
+        let is_admin = self.credentials().has(CAP_NET_ADMIN);
+        let socket = self.os.socket_mut(id)?;
+        match (level, name) {
+            (SOL_SOCKET, SO_MARK) if !is_admin => return Err(Errno::EPERM),
+            (SOL_SOCKET, SO_PRIORITY) if !is_admin && !(0..=MAX_USER_PRIORITY).contains(&value) => {
+                return Err(Errno::EPERM);
+            }
+            (SOL_SOCKET, SO_DEBUG) if !is_admin && value != 0 => return Err(Errno::EACCES),
+            (SOL_IPV6, IPV6_V6ONLY) if socket.port().is_some() => return Err(Errno::EINVAL),
+            _ => socket.options.set(level, name, value)?,
+        }
+        match (level, name) {
+            (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
+            (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn sys_getsockopt(&mut self, fd: i32, level: u32, name: u32, addr: u64, len_addr: u64) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        let socket = self.os.socket(id)?;
+        if !has_level(socket, level) {
+            let is_unknown = matches!(socket.family, AF_INET6 | AF_NETLINK);
+            return Err(if is_unknown { Errno::ENOPROTOOPT } else { Errno::EOPNOTSUPP }.into());
+        }
+        let capacity = self.read_capacity(len_addr)?;
+        let mut bytes = self.encode_option(id, level, name)?;
+        if (level, name) == (SOL_SOCKET, SO_PEERGROUPS) && bytes.len() > capacity {
+            self.write_value(len_addr, &(bytes.len() as u32))?;
+            return Err(Errno::ERANGE.into());
+        }
+        bytes.truncate(capacity);
+        self.write(addr, &bytes)?;
+        self.write_value(len_addr, &(bytes.len() as u32))?;
+        Ok(0)
+    }
+
+    fn encode_option(&mut self, id: SocketId, level: u32, name: u32) -> Result<Vec<u8>, Errno> {
+        let socket = self.os.socket_mut(id)?;
+        let timeout = |ns: Option<u64>| Ok(Timeval::from_ns(ns.unwrap_or(0)).as_bytes().to_vec());
+        let integer = match (level, name) {
+            (SOL_SOCKET, SO_TYPE) => socket.kind,
+            (SOL_SOCKET, SO_ERROR) => socket.error.take().map_or(0, |errno| errno.0.into()),
+            (SOL_SOCKET, SO_ACCEPTCONN) => socket.is_listening().into(),
+            (SOL_SOCKET, SO_DOMAIN) => socket.family.into(),
+            (SOL_SOCKET, SO_PROTOCOL) => [SOL_TCP, SOL_UDP].into_iter().find(|&it| has_level(socket, it)).unwrap_or(0),
+            (SOL_SOCKET, SO_SNDLOWAT) => 1,
+            (SOL_SOCKET, SO_INCOMING_NAPI_ID) => 0,
+            (SOL_IP, IP_MTU) | (SOL_IPV6, IPV6_MTU) => {
+                let Address::Inet(ip, _) = socket.remote else { return Err(Errno::ENOTCONN) };
+                self.os.interface_to(ip).mtu.min(if ip.is_v4() { u16::MAX.into() } else { u32::MAX })
+            }
+            (SOL_SOCKET, SO_PEERCRED) => {
+                let unknown = Ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
+                let peer = socket.peer_identity.as_ref().map_or(unknown, |peer| Ucred {
+                    pid: peer.pid,
+                    uid: peer.credentials.uid().effective,
+                    gid: peer.credentials.gid().effective,
+                });
+                return Ok(peer.as_bytes().to_vec());
+            }
+            (SOL_SOCKET, SO_PEERGROUPS) => {
+                return Ok(socket
+                    .peer_identity
+                    .as_ref()
+                    .ok_or(Errno::ENODATA)?
+                    .credentials
+                    .groups()
+                    .as_bytes()
+                    .to_vec());
+            }
+            (SOL_SOCKET, SO_LINGER) => return Ok(socket.options.linger.as_bytes().to_vec()),
+            (SOL_SOCKET, SO_RCVTIMEO | SO_RCVTIMEO_NEW) => return timeout(socket.options.receive_timeout_ns),
+            (SOL_SOCKET, SO_SNDTIMEO | SO_SNDTIMEO_NEW) => return timeout(socket.options.send_timeout_ns),
+            (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) => return Ok(Vec::new()),
+            (SOL_TCP, TCP_CONGESTION) => return Ok(CONGESTION_CONTROL.to_vec()),
+            (SOL_TCP, TCP_INFO) => return Ok(tcp_info(socket).as_bytes().to_vec()),
+            _ => socket.options.get(level, name).ok_or_else(|| self.refuse_option(level, name))? as u32,
+        };
+        Ok(integer.as_bytes().to_vec())
+    }
+}

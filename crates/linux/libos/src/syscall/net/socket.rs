@@ -1,0 +1,333 @@
+//! Syscalls that create, bind, connect and shut down sockets.
+//!
+//! Source: socket(2), socketpair(2), bind(2), listen(2), accept(2), connect(2), shutdown(2), getsockname(2).
+
+use crate::abi::Errno;
+use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
+use crate::fs::vfs::{InodeData, Node};
+use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
+use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketId, SocketState};
+use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::wait_queue::WaitKey;
+use alloc::format;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{CAP_NET_RAW, S_IFSOCK, W_OK};
+use linux_raw_sys::net::{
+    __kernel_sockaddr_storage, AF_MAX, IPPROTO_ICMP, IPPROTO_ICMPV6, IPPROTO_MAX, IPPROTO_MPTCP, IPPROTO_SCTP,
+    IPPROTO_UDPLITE, SHUT_RD, SHUT_RDWR, SHUT_WR, SOCK_RAW, SOL_TCP, SOL_UDP,
+};
+use linux_raw_sys::netlink::{NETLINK_AUDIT, NETLINK_ROUTE};
+
+/// The flags that `socket` accepts in its type argument. `SOCK_CLOEXEC` and `SOCK_NONBLOCK` have these values.
+const OPEN_FLAGS: u32 = O_CLOEXEC | O_NONBLOCK;
+const LAST_SOCKET_TYPE: u32 = 10;
+
+impl SyscallContext<'_> {
+    /// Checks the arguments of `socket`, and returns an unconnected socket.
+    fn build_socket(&mut self, family: u32, kind: u32, protocol: u32) -> Result<Socket, Errno> {
+        let kind = kind & !OPEN_FLAGS;
+        let short_family = u16::try_from(family).unwrap_or(0);
+        let kind = match (short_family, kind, protocol) {
+            _ if kind > LAST_SOCKET_TYPE => return Err(Errno::EINVAL),
+            _ if family == 0 || family >= AF_MAX => return Err(Errno::EAFNOSUPPORT),
+            (AF_UNIX, _, 2..) => return Err(Errno::EPROTONOSUPPORT),
+            (AF_UNIX, SOCK_STREAM | SOCK_DGRAM | SOCK_SEQPACKET, _) => kind,
+            (AF_UNIX, SOCK_RAW, _) | (AF_NETLINK, SOCK_DGRAM | SOCK_RAW, NETLINK_ROUTE) => SOCK_DGRAM,
+            // Programs that log users in probe for auditing, which Linux can be built without.
+            (AF_NETLINK, SOCK_DGRAM | SOCK_RAW, NETLINK_AUDIT) => return Err(Errno::EPROTONOSUPPORT),
+            (AF_NETLINK, SOCK_DGRAM | SOCK_RAW, _) => {
+                return Err(self.refuse(&format!("AF_NETLINK, protocol {protocol}"), Errno::EPROTONOSUPPORT));
+            }
+            (AF_UNIX | AF_NETLINK, ..) => return Err(Errno::ESOCKTNOSUPPORT),
+            (AF_INET | AF_INET6, SOCK_STREAM, 0 | SOL_TCP) | (AF_INET | AF_INET6, SOCK_DGRAM, 0 | SOL_UDP) => kind,
+            (AF_INET | AF_INET6, ..) => return Err(self.refuse_protocol(kind, protocol)),
+            _ => return Err(self.refuse(&format!("family {family}"), Errno::EAFNOSUPPORT)),
+        };
+        Ok(Socket::new(short_family, kind, self.credentials().uid().fs))
+    }
+
+    /// Returns the error for an Internet socket other than TCP and UDP.
+    fn refuse_protocol(&mut self, kind: u32, protocol: u32) -> Errno {
+        match kind {
+            _ if protocol >= IPPROTO_MAX as u32 => Errno::EINVAL,
+            SOCK_RAW if protocol != 0 && self.credentials().has(CAP_NET_RAW) => self.refuse("SOCK_RAW", Errno::EPERM),
+            SOCK_RAW if protocol != 0 => Errno::EPERM,
+            // Linux's default `ping_group_range` is empty.
+            SOCK_DGRAM if protocol == IPPROTO_ICMP as u32 || protocol == IPPROTO_ICMPV6 => Errno::EACCES,
+            _ if protocol == IPPROTO_SCTP as u32 => self.refuse("IPPROTO_SCTP", Errno::EPROTONOSUPPORT),
+            _ if protocol == IPPROTO_UDPLITE as u32 => self.refuse("IPPROTO_UDPLITE", Errno::EPROTONOSUPPORT),
+            // Go tries this for every listener.
+            _ if protocol == IPPROTO_MPTCP as u32 => Errno::EPROTONOSUPPORT,
+            SOCK_STREAM | SOCK_DGRAM | SOCK_RAW => Errno::EPROTONOSUPPORT,
+            _ => Errno::ESOCKTNOSUPPORT,
+        }
+    }
+
+    pub(crate) fn sys_socket(&mut self, family: u32, kind: u32, protocol: u32) -> SyscallResult {
+        let socket = self.build_socket(family, kind, protocol)?;
+        let id = self.os.new_socket(socket)?;
+        Ok(self.open_socket(id, kind)?)
+    }
+
+    /// Gives a socket a descriptor, or closes it.
+    fn open_socket(&mut self, id: SocketId, flags: u32) -> Result<u64, Errno> {
+        self.open_anonymous(
+            FileKind::Socket(id),
+            flags & OPEN_FLAGS | O_RDWR,
+            format!("socket:[{}]", id + 1).as_bytes(),
+        )
+    }
+
+    fn identity(&mut self) -> Identity {
+        Identity { pid: self.pid, credentials: self.task().credentials.clone() }
+    }
+
+    pub(crate) fn sys_socketpair(&mut self, family: u32, kind: u32, protocol: u32, addr: u64) -> SyscallResult {
+        let mut ends = Vec::new();
+        let result =
+            self.open_pair((family, kind, protocol), &mut ends).and_then(|()| self.write_value(addr, &ends[..]));
+        if result.is_err() {
+            ends.into_iter().for_each(|fd| _ = self.close(fd));
+        }
+        Ok(result.map(|()| 0)?)
+    }
+
+    /// Opens two connected sockets. Even after a failure, `fds` holds those that were opened.
+    fn open_pair(&mut self, (family, kind, protocol): (u32, u32, u32), fds: &mut Vec<i32>) -> Result<(), Errno> {
+        let mut ids = [0; 2];
+        for id in &mut ids {
+            let mut socket = self.build_socket(family, kind, protocol)?;
+            if socket.family != AF_UNIX {
+                return Err(Errno::EOPNOTSUPP);
+            }
+            socket.peer_identity = Some(self.identity());
+            *id = self.os.new_socket(socket)?;
+            fds.push(self.open_socket(*id, kind)? as i32);
+        }
+        self.os.connect_pair(ids[0], ids[1]);
+        Ok(())
+    }
+
+    /// Returns a descriptor's socket, and whether it blocks.
+    pub(super) fn socket_of(&mut self, fd: i32) -> Result<(SocketId, bool), Errno> {
+        let description = self.file_description(fd)?;
+        match description.kind {
+            FileKind::Socket(id) => Ok((id, description.flags & O_NONBLOCK == 0)),
+            _ => Err(Errno::ENOTSOCK),
+        }
+    }
+
+    /// Applies `SO_RCVTIMEO` or `SO_SNDTIMEO` to a wait. A wait with a timeout is never restarted (signal(7)).
+    pub(crate) fn apply_socket_timeout(&mut self, id: SocketId, is_read: bool) -> Restart {
+        // Another thread may have removed the option since the first attempt.
+        let Some(deadline) = self.task().progress.deadline.or(self.os.socket_deadline(id, is_read)) else {
+            return Restart::IfRequested;
+        };
+        self.set_wait_deadline(deadline);
+        Restart::Eintr
+    }
+
+    pub(super) fn block_on_socket(&mut self, id: SocketId, is_read: bool) -> SyscallExit {
+        self.enqueue_waiter(WaitKey::Socket(id));
+        SyscallExit::Block(self.apply_socket_timeout(id, is_read))
+    }
+
+    pub(super) fn read_sockaddr(&mut self, addr: u64, len: i32) -> Result<Vec<u8>, Errno> {
+        let len = usize::try_from(len).ok().filter(|&len| len <= size_of::<__kernel_sockaddr_storage>());
+        self.read(addr, len.ok_or(Errno::EINVAL)?)
+    }
+
+    /// Reads a `socklen_t` that gives the size of a buffer.
+    pub(super) fn read_capacity(&mut self, addr: u64) -> Result<usize, Errno> {
+        usize::try_from(self.read_value::<i32>(addr)?).map_err(|_| Errno::EINVAL)
+    }
+
+    /// Writes as much of an address as fits, and its full length.
+    pub(super) fn write_sockaddr(&mut self, bytes: &[u8], addr: u64, len_addr: u64) -> Result<(), Errno> {
+        let capacity = self.read_capacity(len_addr)?;
+        self.write(addr, &bytes[..bytes.len().min(capacity)])?;
+        self.write_value(len_addr, &(bytes.len() as u32))
+    }
+
+    pub(crate) fn sys_bind(&mut self, fd: i32, addr: u64, len: i32) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        let bytes = self.read_sockaddr(addr, len)?;
+        let socket = self.os.socket(id)?;
+        let is_bound = socket.local != Address::None;
+        match Address::parse(&bytes, socket.family)? {
+            Address::Inet(..) if socket.family == AF_INET6 && decode::<u16>(&bytes)? == AF_INET => Err(Errno::EINVAL),
+            Address::Inet(ip, port) => self.os.bind_inet(id, ip, port),
+            // For old programs, IPv4 accepts the wildcard address without a family.
+            Address::None if socket.family == AF_INET => match decode(&bytes)? {
+                SockaddrIn { ip: any @ [0, 0, 0, 0], port, .. } => {
+                    self.os.bind_inet(id, Ip::v4(any), u16::from_be_bytes(port))
+                }
+                _ => Err(Errno::EAFNOSUPPORT),
+            },
+            Address::Unix(name) if name.is_empty() && is_bound => Ok(()),
+            Address::Unix(path) if path.first().is_some_and(|&byte| byte != 0) => self.bind_file(id, path),
+            Address::Unix(name) if !is_bound => self.os.bind_abstract(id, &name),
+            Address::Netlink(requested) if !is_bound || socket.local == Address::Netlink(requested) => {
+                self.os.bind_netlink(id, requested).map(drop)
+            }
+            _ => Err(Errno::EINVAL),
+        }?;
+        Ok(0)
+    }
+
+    fn bind_file(&mut self, id: SocketId, path: Vec<u8>) -> Result<(), Errno> {
+        let directory = self.process().cwd;
+        let (lookup, socket) = (self.os.walk(self.pid, directory, &path, false)?, self.os.socket(id)?);
+        if lookup.node.is_some() {
+            return Err(Errno::EADDRINUSE);
+        }
+        if socket.local != Address::None {
+            return Err(Errno::EINVAL);
+        }
+        let (directory, name) = lookup.parent_and_name()?;
+        let ino = self.create_node(directory, name, S_IFSOCK | socket.mode, InodeData::Socket)?;
+        self.os.sockets.by_inode.insert(ino, id);
+        // The inode's number must not pass to another file while it leads to this socket.
+        self.os.vfs.acquire(Node::File(ino));
+        let socket = self.os.socket_mut(id)?;
+        (socket.ino, socket.local) = (Some(ino), Address::Unix(path));
+        Ok(())
+    }
+
+    pub(super) fn find_unix_socket(&mut self, name: &[u8]) -> Result<SocketId, Errno> {
+        if *name.first().ok_or(Errno::EINVAL)? == 0 {
+            return self.os.sockets.by_abstract_name.get(name).copied().ok_or(Errno::ECONNREFUSED);
+        }
+        let directory = self.process().cwd;
+        let Node::File(ino) = self.os.walk(self.pid, directory, name, true)?.existing_node()? else {
+            return Err(Errno::ECONNREFUSED);
+        };
+        self.os.check_permission(self.pid, ino, W_OK)?;
+        self.os.sockets.by_inode.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
+    }
+
+    pub(crate) fn sys_listen(&mut self, fd: i32, backlog: u32) -> SyscallResult {
+        let ((id, _), caller) = (self.socket_of(fd)?, self.identity());
+        self.os.listen(id, backlog as usize, caller)?;
+        Ok(0)
+    }
+
+    pub(crate) fn sys_accept(&mut self, fd: i32, addr: u64, len_addr: u64) -> SyscallResult {
+        self.sys_accept4(fd, addr, len_addr, 0)
+    }
+
+    pub(crate) fn sys_accept4(&mut self, fd: i32, addr: u64, len_addr: u64, flags: u32) -> SyscallResult {
+        if flags & !OPEN_FLAGS != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let (id, is_blocking) = self.socket_of(fd)?;
+        // If no descriptor is free, the connection must stay in the queue.
+        self.lowest_free_fd(0)?;
+        let Some(accepted) = self.os.accept(id)? else {
+            return Err(match is_blocking && !self.task().progress.timed_out {
+                false => Errno::EAGAIN.into(),
+                true if self.os.socket(id)?.is_read_shut => Errno::EINVAL.into(),
+                true => self.block_on_socket(id, true),
+            });
+        };
+        if addr != 0 {
+            let socket = self.os.socket(accepted)?;
+            let remote = socket.remote.encode(socket.family);
+            self.write_sockaddr(&remote, addr, len_addr).inspect_err(|_| self.os.close_socket(accepted))?;
+        }
+        Ok(self.open_socket(accepted, flags)?)
+    }
+
+    pub(crate) fn sys_connect(&mut self, fd: i32, addr: u64, len: i32) -> SyscallResult {
+        let (id, is_blocking) = self.socket_of(fd)?;
+        let &Socket { family, kind, .. } = self.os.socket(id)?;
+        let may_wait = is_blocking && !self.task().progress.timed_out;
+        match (Address::parse(&self.read_sockaddr(addr, len)?, family)?, family, kind) {
+            (_, AF_NETLINK, _) => self.os.bind_netlink(id, 0).map(drop)?,
+            (Address::Unix(name), _, SOCK_DGRAM) => {
+                let peer = self.find_unix_socket(&name)?;
+                self.os.connect_unix_datagram(id, Some(peer))?;
+            }
+            (Address::Unix(name), ..) => self.connect_unix_stream(id, &name, may_wait)?,
+            (_, AF_UNIX, SOCK_DGRAM) => self.os.connect_unix_datagram(id, None)?,
+            (_, AF_UNIX, _) => return Err(Errno::EINVAL.into()),
+            (Address::Inet(ip, port), _, SOCK_DGRAM) => self.os.connect_udp(id, Some((ip.or_loopback(), port)))?,
+            (_, _, SOCK_DGRAM) => self.os.connect_udp(id, None)?,
+            (Address::Inet(ip, port), ..) => self.connect_tcp(id, (ip.or_loopback(), port), may_wait)?,
+            _ => self.os.disconnect_tcp(id)?,
+        }
+        Ok(0)
+    }
+
+    fn connect_unix_stream(&mut self, id: SocketId, name: &[u8], may_wait: bool) -> Result<(), SyscallExit> {
+        let (listener, caller) = (self.find_unix_socket(name)?, self.identity());
+        match self.os.socket(id)?.state {
+            SocketState::Idle => match self.os.connect_local(id, (listener, Address::None), caller, false)? {
+                true => Ok(()),
+                false if may_wait => Err(self.wait_for_listener(id, listener)),
+                false => Err(Errno::EAGAIN.into()),
+            },
+            SocketState::Connected => Err(Errno::EISCONN.into()),
+            _ => Err(Errno::EINVAL.into()),
+        }
+    }
+
+    fn wait_for_listener(&mut self, id: SocketId, listener: SocketId) -> SyscallExit {
+        self.enqueue_waiter(WaitKey::Socket(listener));
+        self.block_on_socket(id, false)
+    }
+
+    fn connect_tcp(&mut self, id: SocketId, (ip, port): (Ip, u16), may_wait: bool) -> Result<(), SyscallExit> {
+        // `done` records that an earlier attempt of this call has started the connection.
+        let (has_started, caller) = (self.task().progress.done != 0, self.identity());
+        let socket = self.os.socket(id)?;
+        if socket.state == SocketState::Idle && socket.error.is_none() && !has_started {
+            if let Some(listener) = self.os.start_tcp(id, ip, port)?
+                && !self.os.connect_local(id, (listener, Address::Inet(ip, port)), caller, !may_wait)?
+            {
+                return Err(if may_wait { self.wait_for_listener(id, listener) } else { Errno::EAGAIN.into() });
+            }
+            self.os.socket_mut(id)?.connect_unreported = true;
+            if !may_wait {
+                return Err(Errno::EINPROGRESS.into());
+            }
+            self.task().progress.done = 1;
+        }
+        let socket = self.os.socket_mut(id)?;
+        Err(match socket.state {
+            SocketState::Connecting if may_wait => self.block_on_socket(id, false),
+            SocketState::Connecting => if has_started { Errno::EINPROGRESS } else { Errno::EALREADY }.into(),
+            SocketState::Connected if core::mem::take(&mut socket.connect_unreported) || has_started => return Ok(()),
+            SocketState::Idle => socket.error.take().unwrap_or(Errno::ECONNABORTED).into(),
+            _ => Errno::EISCONN.into(),
+        })
+    }
+
+    pub(crate) fn sys_shutdown(&mut self, fd: i32, how: u32) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        if how > SHUT_RDWR {
+            return Err(Errno::EINVAL.into());
+        }
+        self.os.shut_down_socket(id, how != SHUT_WR, how != SHUT_RD)?;
+        Ok(0)
+    }
+
+    pub(crate) fn sys_getsockname(&mut self, fd: i32, addr: u64, len_addr: u64) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        let socket = self.os.socket(id)?;
+        self.write_sockaddr(&socket.local.encode(socket.family), addr, len_addr)?;
+        Ok(0)
+    }
+
+    pub(crate) fn sys_getpeername(&mut self, fd: i32, addr: u64, len_addr: u64) -> SyscallResult {
+        let (id, _) = self.socket_of(fd)?;
+        let socket = self.os.socket(id)?;
+        let has_peer =
+            socket.state == SocketState::Connected || socket.kind == SOCK_DGRAM && socket.remote != Address::None;
+        if !has_peer || socket.is_local_tcp() && socket.is_fully_closed() {
+            return Err(Errno::ENOTCONN.into());
+        }
+        self.write_sockaddr(&socket.remote.encode(socket.family), addr, len_addr)?;
+        Ok(0)
+    }
+}

@@ -1,0 +1,251 @@
+//! Syscalls that create threads and processes.
+//!
+//! A thread shares everything with its process, and a process shares at most its memory with its parent.
+//!
+//! Source: clone(2), fork(2), vfork(2).
+
+use crate::abi::{Errno, abi_flags, abi_structs};
+use crate::backend::{AddressSpaceId, TaskId};
+use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::task::limits::MAX_TASKS;
+use crate::task::pidfd::ProcessHandle;
+use crate::task::process::Process;
+use crate::task::signal::{MAX_SIGNAL, SIGCHLD};
+use crate::task::thread::Task;
+use crate::wait_queue::WaitKey;
+use linux_raw_sys::general::{
+    CAP_SYS_ADMIN, CAP_SYS_RESOURCE, CLONE_ARGS_SIZE_VER0, CLONE_CLEAR_SIGHAND, CLONE_INTO_CGROUP, CLONE_NEWTIME,
+    CLONE_VFORK, CLONE_VM, CSIGNAL, RLIMIT_NPROC, clone_args,
+};
+use zerocopy::IntoBytes;
+
+abi_flags! {
+    struct CloneFlags: general {
+        CLONE_VM CLONE_FS CLONE_FILES CLONE_SIGHAND CLONE_PIDFD CLONE_PTRACE CLONE_VFORK CLONE_PARENT CLONE_THREAD
+        CLONE_SYSVSEM CLONE_SETTLS CLONE_PARENT_SETTID CLONE_CHILD_CLEARTID CLONE_DETACHED CLONE_UNTRACED
+        CLONE_CHILD_SETTID CLONE_IO CLONE_NEWNS CLONE_NEWCGROUP CLONE_NEWUTS CLONE_NEWIPC CLONE_NEWUSER CLONE_NEWPID
+        CLONE_NEWNET CLONE_NEWTIME
+    }
+}
+
+impl CloneFlags {
+    const SHARED_BY_THREADS: Self = Self::CLONE_FS.union(Self::CLONE_FILES).union(Self::CLONE_SIGHAND);
+    const NAMESPACES: Self = Self::CLONE_NEWNS
+        .union(Self::CLONE_NEWCGROUP)
+        .union(Self::CLONE_NEWUTS)
+        .union(Self::CLONE_NEWIPC)
+        .union(Self::CLONE_NEWUSER)
+        .union(Self::CLONE_NEWPID)
+        .union(Self::CLONE_NEWNET)
+        .union(Self::CLONE_NEWTIME);
+
+    fn is_consistent(self) -> bool {
+        let needs = |flag, other| !self.contains(flag) || self.contains(other);
+        needs(Self::CLONE_THREAD, Self::CLONE_SIGHAND)
+            && needs(Self::CLONE_SIGHAND, Self::CLONE_VM)
+            && !self.contains(Self::CLONE_NEWNS | Self::CLONE_FS)
+            && !self.contains(Self::CLONE_PIDFD | Self::CLONE_THREAD)
+            && !self.contains(Self::CLONE_PIDFD | Self::CLONE_DETACHED)
+    }
+}
+
+abi_structs! {
+    struct CloneArgs = clone_args {
+        flags: u64,
+        pidfd_addr: u64,
+        child_tid_addr: u64,
+        parent_tid_addr: u64,
+        exit_signal: u64,
+        stack: u64,
+        stack_size: u64,
+        thread_pointer: u64,
+        set_tid: u64,
+        set_tid_count: u64,
+        cgroup: u64,
+    }
+}
+
+impl CloneArgs {
+    fn has(&self, flag: CloneFlags) -> bool {
+        self.flags & u64::from(flag.bits()) != 0
+    }
+}
+
+impl SyscallContext<'_> {
+    pub(crate) fn sys_clone(
+        &mut self,
+        flags: u32,
+        stack: u64,
+        parent_tid_addr: u64,
+        child_tid_addr: u64,
+        thread_pointer: u64,
+    ) -> SyscallResult {
+        let (flags, exit_signal) = ((flags & !CSIGNAL).into(), (flags & CSIGNAL).into());
+        let args = CloneArgs { flags, exit_signal, stack, thread_pointer, ..CloneArgs::default() };
+        if args.has(CloneFlags::CLONE_PIDFD) && args.has(CloneFlags::CLONE_PARENT_SETTID) {
+            return Err(Errno::EINVAL.into());
+        }
+        self.clone_task(&CloneArgs { parent_tid_addr, child_tid_addr, pidfd_addr: parent_tid_addr, ..args })
+    }
+
+    pub(crate) fn sys_clone3(&mut self, addr: u64, size: u64) -> SyscallResult {
+        if size < CLONE_ARGS_SIZE_VER0.into() {
+            return Err(Errno::EINVAL.into());
+        }
+        // A `vfork` child may have overwritten the arguments.
+        if self.task().progress.done != 0 {
+            return self.wait_for_vfork_child();
+        }
+        let args: CloneArgs = self.read_extensible(addr, size)?;
+        let known = u64::from(u32::MAX & !CSIGNAL | CLONE_NEWTIME) | CLONE_CLEAR_SIGHAND | CLONE_INTO_CGROUP;
+        if args.flags & !known != 0
+            || args.has(CloneFlags::CLONE_DETACHED)
+            || args.has(CloneFlags::CLONE_SIGHAND) && args.flags & CLONE_CLEAR_SIGHAND != 0
+            || args.exit_signal > MAX_SIGNAL.into()
+            || args.exit_signal != 0 && args.has(CloneFlags::CLONE_THREAD | CloneFlags::CLONE_PARENT)
+            || (args.stack == 0) != (args.stack_size == 0)
+            || (args.set_tid == 0) != (args.set_tid_count == 0)
+        {
+            return Err(Errno::EINVAL.into());
+        }
+        match (args.set_tid, args.flags & CLONE_INTO_CGROUP) {
+            (0, 0) => self.clone_task(&args),
+            (0, _) => Err(self.refuse("CLONE_INTO_CGROUP", Errno::EINVAL).into()),
+            _ => Err(self.refuse("set_tid", Errno::EPERM).into()),
+        }
+    }
+
+    pub(crate) fn sys_fork(&mut self) -> SyscallResult {
+        self.sys_clone(SIGCHLD, 0, 0, 0, 0)
+    }
+
+    pub(crate) fn sys_vfork(&mut self) -> SyscallResult {
+        self.sys_clone(CLONE_VM | CLONE_VFORK | SIGCHLD, 0, 0, 0, 0)
+    }
+
+    fn check_clone_flags(&mut self, flags: CloneFlags) -> Result<(), Errno> {
+        if !flags.is_consistent() || flags.contains(CloneFlags::CLONE_PARENT) && self.process().parent == 0 {
+            return Err(Errno::EINVAL);
+        }
+        if let Some((name, _)) = (flags & CloneFlags::NAMESPACES).iter_names().next() {
+            return Err(self.refuse(name, Errno::EPERM));
+        }
+        let is_thread = flags.contains(CloneFlags::CLONE_THREAD);
+        match (if is_thread { !flags } else { flags } & CloneFlags::SHARED_BY_THREADS).iter_names().next() {
+            Some((name, _)) if is_thread => Err(self.refuse(&["CLONE_THREAD without ", name].concat(), Errno::EINVAL)),
+            Some((name, _)) => Err(self.refuse(&[name, " without CLONE_THREAD"].concat(), Errno::EINVAL)),
+            None => Ok(()),
+        }
+    }
+
+    fn clone_task(&mut self, args: &CloneArgs) -> SyscallResult {
+        if self.task().progress.done != 0 {
+            return self.wait_for_vfork_child();
+        }
+        self.check_clone_flags(CloneFlags::from_bits_truncate(args.flags as u32))?;
+        if self.os.tasks.len().max(self.os.processes.len()) as u64 >= MAX_TASKS || self.is_at_task_limit() {
+            return Err(Errno::EAGAIN.into());
+        }
+        let id = self.os.allocate_pid();
+        if args.has(CloneFlags::CLONE_THREAD) {
+            self.create_task(TaskId(id), self.pid, self.space, args);
+        } else {
+            let space = self.create_process_with_pidfd(id, args)?;
+            self.create_task(TaskId(id), id, space, args);
+        }
+        if args.has(CloneFlags::CLONE_VFORK) {
+            self.task().progress.done = id.into();
+            return self.wait_for_vfork_child();
+        }
+        Ok(id.into())
+    }
+
+    /// Returns whether the user has reached `RLIMIT_NPROC`. A zombie counts as one thread.
+    fn is_at_task_limit(&mut self) -> bool {
+        let (own, limit) = (self.credentials(), self.process().limits.soft(RLIMIT_NPROC));
+        let processes = self.os.processes.values().filter(|process| process.credentials.uid().real == own.uid().real);
+        !(own.uid().real == 0 || own.has(CAP_SYS_RESOURCE) || own.has(CAP_SYS_ADMIN))
+            && (self.os.tasks.len() + self.os.processes.len()) as u64 >= limit
+            && processes.map(|process| process.tasks.len().max(1) as u64).sum::<u64>() >= limit
+    }
+
+    fn wait_for_vfork_child(&mut self) -> SyscallResult {
+        let child = self.task().progress.done as u32;
+        if self.os.processes.get(&child).is_none_or(|child| child.has_execed || child.exit_status.is_some()) {
+            return Ok(child.into());
+        }
+        self.enqueue_waiter(WaitKey::VforkDone(child));
+        // Signals must wait too, because the child uses the parent's stack.
+        Err(SyscallExit::Block(Restart::Uninterruptible))
+    }
+
+    fn create_task(&mut self, id: TaskId, pid: u32, space: AddressSpaceId, args: &CloneArgs) {
+        let mut regs = *self.regs;
+        regs.set_result(0);
+        if args.stack != 0 {
+            regs.set_stack_pointer(args.stack.wrapping_add(args.stack_size));
+        }
+        if args.has(CloneFlags::CLONE_SETTLS) {
+            regs.set_thread_pointer(args.thread_pointer);
+        }
+        let mut task = Task::new(id, pid, regs, self.credentials());
+        let parent = self.task();
+        (task.signal_mask, task.name, task.scheduling) =
+            (parent.signal_mask, parent.name, parent.scheduling.for_child());
+        if args.has(CloneFlags::CLONE_VFORK) || !args.has(CloneFlags::CLONE_VM) {
+            task.alt_stack = parent.alt_stack;
+        }
+        if args.has(CloneFlags::CLONE_CHILD_CLEARTID) {
+            task.clear_child_tid = args.child_tid_addr;
+        }
+        // As on Linux, a bad pointer does not undo the clone.
+        if args.has(CloneFlags::CLONE_PARENT_SETTID) {
+            let _ = self.write_value(args.parent_tid_addr, &id.0);
+        }
+        if args.has(CloneFlags::CLONE_CHILD_SETTID) {
+            let _ = self.os.write_memory(space, args.child_tid_addr, id.0.as_bytes(), self.backend);
+        }
+        self.backend.copy_fpstate_to(id);
+        self.os.tasks.insert(id, task);
+        self.os.processes.get_mut(&pid).into_iter().for_each(|process| _ = process.tasks.insert(id));
+        self.os.run_queue.push_back(id);
+    }
+
+    /// Creates a process and, if requested, its pidfd. Either both succeed or neither does.
+    fn create_process_with_pidfd(&mut self, pid: u32, args: &CloneArgs) -> Result<AddressSpaceId, Errno> {
+        if !args.has(CloneFlags::CLONE_PIDFD) {
+            return self.create_process(pid, args);
+        }
+        let fd = self.open_pidfd(ProcessHandle { pid, started_ns: self.os.now.0 }, 0)?;
+        // The child must not inherit the pidfd.
+        let entry = self.process().fds[fd as usize].take();
+        let result = self.write_value(args.pidfd_addr, &(fd as u32)).and_then(|()| self.create_process(pid, args));
+        self.process().fds[fd as usize] = entry;
+        if result.is_err() {
+            let _ = self.close(fd);
+        }
+        result
+    }
+
+    fn create_process(&mut self, id: u32, args: &CloneArgs) -> Result<AddressSpaceId, Errno> {
+        let space = match args.has(CloneFlags::CLONE_VM) {
+            true => self.os.share_space(self.space),
+            false => self.os.fork_space(self.space, self.backend)?,
+        };
+        let (credentials, now_ns, tid) = (self.credentials(), self.os.now.0, self.tid);
+        let parent = self.process();
+        let mut child = parent.fork(Process::new(id, space, parent.cwd, credentials, now_ns));
+        (child.parent, child.parent_thread, child.exit_signal) = match args.has(CloneFlags::CLONE_PARENT) {
+            true => (parent.parent, parent.parent_thread, parent.exit_signal),
+            false => (parent.id, tid, args.exit_signal as u32),
+        };
+        if args.flags & CLONE_CLEAR_SIGHAND != 0 {
+            child.reset_handlers();
+        }
+        child.fds.iter().flatten().for_each(|fd| self.os.files.add_ref(fd.file));
+        self.os.vfs.acquire(child.cwd);
+        self.os.processes.insert(id, child);
+        self.os.apply_cpu_limit(id);
+        Ok(space)
+    }
+}

@@ -1,0 +1,214 @@
+//! Syscalls that end threads and processes, and that wait for children.
+//!
+//! Source: _exit(2), wait(2), set_robust_list(2), set_tid_address(2).
+
+use super::resources::ResourceUsage;
+use crate::abi::{Errno, abi_flags, abi_structs};
+use crate::backend::TaskId;
+use crate::fs::file::O_NONBLOCK;
+use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::process::{ChildEvent, Process};
+use crate::task::signal::{SIGCHLD, SigInfo};
+use crate::wait_queue::WaitKey;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{
+    FUTEX_OWNER_DIED, FUTEX_TID_MASK, FUTEX_WAITERS, P_ALL, P_PGID, P_PID, P_PIDFD, ROBUST_LIST_LIMIT, robust_list_head,
+};
+use zerocopy::IntoBytes;
+
+/// The lowest bit of a pointer in a robust list marks a futex with priority inheritance.
+const ROBUST_PI_BIT: u64 = 1;
+
+abi_structs! {
+    struct RobustListHead = robust_list_head {
+        first: u64,
+        /// From an entry to its futex word.
+        futex_offset: u64,
+        /// An entry that the thread was adding or removing.
+        pending: u64,
+    }
+}
+
+abi_flags! {
+    struct WaitFlags: general { WNOHANG WSTOPPED WEXITED WCONTINUED WNOWAIT __WNOTHREAD __WALL __WCLONE }
+}
+
+/// The children that a wait selects.
+#[derive(Clone, Copy)]
+enum WaitTarget {
+    Any,
+    Process(u32),
+    Group(u32),
+}
+
+/// The result of a wait.
+struct Waited {
+    event: ChildEvent,
+    info: SigInfo,
+    usage: ResourceUsage,
+}
+
+impl SyscallContext<'_> {
+    pub(crate) fn sys_exit(&mut self, code: i32) -> SyscallResult {
+        self.release_futexes(self.tid);
+        self.os.remove_task(self.tid, self.backend);
+        if self.process().tasks.is_empty() {
+            self.os.exit_process(self.pid, (code & 0xff) << 8, self.backend);
+        }
+        Err(SyscallExit::NoReturn)
+    }
+
+    pub(crate) fn sys_exit_group(&mut self, code: i32) -> SyscallResult {
+        self.exit_process((code & 0xff) << 8);
+        Err(SyscallExit::NoReturn)
+    }
+
+    /// Ends the whole process with a wait status.
+    pub(crate) fn exit_process(&mut self, status: i32) {
+        self.kill_other_threads();
+        self.release_futexes(self.tid);
+        self.os.exit_process(self.pid, status, self.backend);
+    }
+
+    /// Destroys all other threads of the process.
+    pub(crate) fn kill_other_threads(&mut self) {
+        let own = self.tid;
+        for other in self.process().tasks.iter().copied().filter(|&other| other != own).collect::<Vec<_>>() {
+            self.release_futexes(other);
+            self.os.remove_task(other, self.backend);
+        }
+    }
+
+    /// Marks the robust futexes that an exiting thread holds as abandoned, and wakes a thread that joins it.
+    pub(super) fn release_futexes(&mut self, id: TaskId) {
+        let Some(task) = self.os.tasks.get_mut(&id) else { return };
+        let (list, tid_addr) = (core::mem::take(&mut task.robust_list), core::mem::take(&mut task.clear_child_tid));
+        if let Ok(head) = self.read_value::<RobustListHead>(list) {
+            let (mut entry, pending) = (head.first & !ROBUST_PI_BIT, head.pending & !ROBUST_PI_BIT);
+            for _ in 0..ROBUST_LIST_LIMIT {
+                let Some(next) = self.read_value::<u64>(entry).ok().filter(|_| entry != list) else { break };
+                self.release_robust_futex(id, entry.wrapping_add(head.futex_offset));
+                entry = next & !ROBUST_PI_BIT;
+            }
+            if pending != 0 {
+                self.release_robust_futex(id, pending.wrapping_add(head.futex_offset));
+            }
+        }
+        if tid_addr != 0 && self.write_value(tid_addr, &0u32).is_ok() {
+            self.futex_wake(tid_addr, 1);
+        }
+    }
+
+    fn release_robust_futex(&mut self, owner: TaskId, addr: u64) {
+        match self.read_value::<u32>(addr) {
+            // The thread died between unlocking the futex and waking a waiter.
+            Ok(0) => self.futex_wake(addr, 1),
+            Ok(value) if addr.is_multiple_of(4) && value & FUTEX_TID_MASK == owner.0 => {
+                let _ = self.write_value(addr, &(value & FUTEX_WAITERS | FUTEX_OWNER_DIED));
+                self.futex_wake(addr, 1);
+            }
+            _ => {}
+        }
+    }
+
+    pub(crate) fn sys_set_tid_address(&mut self, addr: u64) -> SyscallResult {
+        self.task().clear_child_tid = addr;
+        Ok(self.tid.0.into())
+    }
+
+    pub(crate) fn sys_set_robust_list(&mut self, list: u64, size: u64) -> SyscallResult {
+        if size != size_of::<RobustListHead>() as u64 {
+            return Err(Errno::EINVAL.into());
+        }
+        self.task().robust_list = list;
+        Ok(0)
+    }
+
+    pub(crate) fn sys_get_robust_list(&mut self, tid: i32, list_addr: u64, size_addr: u64) -> SyscallResult {
+        let task = self.target_task(tid).map_err(|_| Errno::ESRCH)?;
+        let (pid, list) = (task.process, task.robust_list);
+        self.os.inspect_process(self.pid, pid)?;
+        self.write_value(size_addr, &(size_of::<RobustListHead>() as u64))?;
+        self.write_value(list_addr, &list)?;
+        Ok(0)
+    }
+
+    /// Returns the first event of a selected child, and consumes it unless `WNOWAIT` is set. Without an event, it blocks
+    /// or, with `WNOHANG`, returns `None`.
+    fn wait_for_child(&mut self, target: WaitTarget, flags: WaitFlags) -> Result<Option<Waited>, SyscallExit> {
+        let is_selected = |child: &&Process| {
+            let is_target = match target {
+                WaitTarget::Any => true,
+                WaitTarget::Process(pid) => child.id == pid,
+                WaitTarget::Group(group) => child.group == group,
+            };
+            let is_other_threads = child.parent_thread != self.tid && self.os.tasks.contains_key(&child.parent_thread);
+            child.parent == self.pid
+                && is_target
+                && (flags.contains(WaitFlags::__WALL)
+                    || (child.exit_signal != SIGCHLD) == flags.contains(WaitFlags::__WCLONE))
+                && !(flags.contains(WaitFlags::__WNOTHREAD) && is_other_threads)
+                && (child.exit_status.is_none() || flags.contains(WaitFlags::WEXITED))
+        };
+        let mut children = self.os.processes.values().filter(is_selected).peekable();
+        children.peek().ok_or(Errno::ECHILD)?;
+        let found = children.find_map(|child| {
+            let event = child.exit_status.map(ChildEvent::Exited).or(child.unreported).filter(|event| match event {
+                ChildEvent::Exited(_) => true,
+                ChildEvent::Stopped(_) => flags.contains(WaitFlags::WSTOPPED),
+                ChildEvent::Continued => flags.contains(WaitFlags::WCONTINUED),
+            })?;
+            let mut usage = child.usage;
+            usage.add(child.children_usage);
+            Some(Waited { event, info: event.info(SIGCHLD, child), usage: usage.into() })
+        });
+        match &found {
+            Some(waited) if !flags.contains(WaitFlags::WNOWAIT) => {
+                self.os.consume_child_event(waited.info.first_fields().0)
+            }
+            None if !flags.contains(WaitFlags::WNOHANG) => return Err(self.block_on(WaitKey::Child(self.pid))),
+            _ => {}
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn sys_wait4(&mut self, pid: i32, status: u64, flags: u32, usage: u64) -> SyscallResult {
+        let flags = WaitFlags::parse(flags)?;
+        let target = match pid {
+            _ if flags.intersects(WaitFlags::WEXITED | WaitFlags::WNOWAIT) => return Err(Errno::EINVAL.into()),
+            i32::MIN => return Err(Errno::ESRCH.into()),
+            -1 => WaitTarget::Any,
+            0 => WaitTarget::Group(self.process().group),
+            ..0 => WaitTarget::Group(pid.unsigned_abs()),
+            _ => WaitTarget::Process(pid as u32),
+        };
+        let Some(waited) = self.wait_for_child(target, flags | WaitFlags::WEXITED)? else { return Ok(0) };
+        self.write_optional(status, waited.event.wait_status().as_bytes())?;
+        self.write_optional(usage, waited.usage.as_bytes())?;
+        Ok(waited.info.first_fields().0.into())
+    }
+
+    pub(crate) fn sys_waitid(&mut self, kind: u32, id: i32, info: u64, flags: u32, usage: u64) -> SyscallResult {
+        let flags = WaitFlags::parse(flags)?;
+        if !flags.intersects(WaitFlags::WEXITED | WaitFlags::WSTOPPED | WaitFlags::WCONTINUED) {
+            return Err(Errno::EINVAL.into());
+        }
+        let target = match (kind, id) {
+            (P_ALL, _) => WaitTarget::Any,
+            (P_PID, 1..) => WaitTarget::Process(id as u32),
+            (P_PGID, 0) => WaitTarget::Group(self.process().group),
+            (P_PGID, 1..) => WaitTarget::Group(id as u32),
+            (P_PIDFD, 0..) => WaitTarget::Process(self.pid_of(id)?.ok_or(Errno::ECHILD)?),
+            _ => return Err(Errno::EINVAL.into()),
+        };
+        let is_nonblocking = kind == P_PIDFD && self.file_description(id as u64)?.flags & O_NONBLOCK != 0;
+        let waited = self.wait_for_child(target, if is_nonblocking { flags | WaitFlags::WNOHANG } else { flags })?;
+        match &waited {
+            Some(waited) => self.write_optional(usage, waited.usage.as_bytes())?,
+            None if !flags.contains(WaitFlags::WNOHANG) => return Err(Errno::EAGAIN.into()),
+            None => {}
+        }
+        self.write_optional(info, waited.map(|waited| waited.info.encode()).unwrap_or_default().as_bytes())?;
+        Ok(0)
+    }
+}

@@ -1,0 +1,70 @@
+//! Syscalls for the IDs of threads, processes, process groups and sessions.
+//!
+//! Source: setpgid(2), setsid(2).
+
+use crate::abi::Errno;
+use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::task::process::Process;
+
+impl SyscallContext<'_> {
+    pub(crate) fn sys_getpid(&mut self) -> SyscallResult {
+        Ok(self.pid.into())
+    }
+
+    pub(crate) fn sys_gettid(&mut self) -> SyscallResult {
+        Ok(self.tid.0.into())
+    }
+
+    pub(crate) fn sys_getppid(&mut self) -> SyscallResult {
+        Ok(self.process().parent.into())
+    }
+
+    /// Returns the process that has this PID or thread ID, or the caller's for 0.
+    fn target_process(&self, id: u32) -> Result<&Process, Errno> {
+        self.os.processes.get(&if id == 0 { self.pid } else { self.os.process_of(id) }).ok_or(Errno::ESRCH)
+    }
+
+    pub(crate) fn sys_getpgid(&mut self, pid: u32) -> SyscallResult {
+        Ok(self.target_process(pid)?.group.into())
+    }
+
+    pub(crate) fn sys_getpgrp(&mut self) -> SyscallResult {
+        self.sys_getpgid(0)
+    }
+
+    pub(crate) fn sys_getsid(&mut self, pid: u32) -> SyscallResult {
+        Ok(self.target_process(pid)?.session.into())
+    }
+
+    pub(crate) fn sys_setpgid(&mut self, pid: i32, group: i32) -> SyscallResult {
+        let pid = if pid == 0 { self.pid as i32 } else { pid };
+        let group = u32::try_from(if group == 0 { pid } else { group }).map_err(|_| Errno::EINVAL)?;
+        let (pid, session) = (pid as u32, self.process().session);
+        let target = self.target_process(pid)?;
+        let is_in_session = |other: &Process| other.group == group && other.session == session;
+        let errno = match target.parent == self.pid {
+            _ if target.id != pid => Errno::EINVAL,
+            false if pid != self.pid => Errno::ESRCH,
+            true if target.session != session => Errno::EPERM,
+            true if target.has_execed => Errno::EACCES,
+            _ if target.session == pid || group != pid && !self.os.processes.values().any(is_in_session) => {
+                Errno::EPERM
+            }
+            _ => {
+                self.os.processes.get_mut(&pid).into_iter().for_each(|target| target.group = group);
+                return Ok(0);
+            }
+        };
+        Err(errno.into())
+    }
+
+    pub(crate) fn sys_setsid(&mut self) -> SyscallResult {
+        let pid = self.pid;
+        if self.os.processes.values().any(|process| process.group == pid) {
+            return Err(Errno::EPERM.into());
+        }
+        let process = self.process();
+        (process.session, process.group) = (pid, pid);
+        Ok(pid.into())
+    }
+}

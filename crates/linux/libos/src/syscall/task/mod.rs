@@ -1,0 +1,14 @@
+//! Syscalls of the `task` subsystem.
+
+pub(crate) mod agent_exec;
+pub(crate) mod clone;
+pub(crate) mod credentials;
+pub(crate) mod exec;
+pub(crate) mod exit;
+mod ids;
+pub(crate) mod pidfd;
+mod prctl;
+mod resources;
+pub(crate) mod sched;
+pub(crate) mod signal;
+pub(crate) mod signal_delivery;

@@ -1,0 +1,93 @@
+//! Syscalls on process descriptors, and `kcmp`.
+//!
+//! Source: pidfd_open(2), pidfd_send_signal(2), pidfd_getfd(2), kcmp(2).
+
+use crate::abi::Errno;
+use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
+use crate::fs::proc::ProcNode;
+use crate::fs::vfs::Node;
+use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::task::pidfd::ProcessHandle;
+use crate::task::process::Process;
+use core::cmp::Ordering;
+use linux_raw_sys::general::SI_USER;
+
+// From `linux/kcmp.h`, which `linux-raw-sys` lacks. The kinds between `KCMP_FILES` and `KCMP_SYSVSEM` are all per process.
+const KCMP_FILE: u32 = 0;
+const KCMP_VM: u32 = 1;
+const KCMP_FILES: u32 = 2;
+const KCMP_SYSVSEM: u32 = 6;
+const KCMP_EPOLL_TFD: u32 = 7;
+
+impl SyscallContext<'_> {
+    pub(crate) fn open_pidfd(&mut self, handle: ProcessHandle, flags: u32) -> Result<u64, Errno> {
+        self.open_anonymous(FileKind::PidFd(handle), flags | O_RDWR | O_CLOEXEC, b"anon_inode:[pidfd]")
+    }
+
+    pub(crate) fn sys_pidfd_open(&mut self, pid: i32, flags: u32) -> SyscallResult {
+        if pid <= 0 || flags & !O_NONBLOCK != 0 || self.os.process_of(pid as u32) != pid as u32 {
+            return Err(Errno::EINVAL.into());
+        }
+        let process = self.os.processes.get(&(pid as u32)).ok_or(Errno::ESRCH)?;
+        Ok(self.open_pidfd(ProcessHandle { pid: process.id, started_ns: process.started_ns }, flags)?)
+    }
+
+    /// Returns the PID behind a pidfd, or `None` if the process has been reaped.
+    pub(crate) fn pid_of(&mut self, fd: i32) -> Result<Option<u32>, Errno> {
+        match self.file_description(fd as u64)?.kind {
+            FileKind::PidFd(handle) => Ok(self.os.process_for_handle(handle).map(|process| process.id)),
+            FileKind::Directory(Node::Proc(ProcNode::Process(pid))) => Ok(Some(pid)),
+            _ => Err(Errno::EBADF),
+        }
+    }
+
+    pub(crate) fn sys_pidfd_send_signal(&mut self, fd: i32, signal: u32, info: u64, flags: u32) -> SyscallResult {
+        if flags != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let pid = self.pid_of(fd)?.ok_or(Errno::ESRCH)?;
+        let info = match self.read_optional::<u32>(info)? {
+            None => self.sender_info(signal, SI_USER as i32),
+            Some(own_signal) if own_signal == signal => self.read_signal_info(info, signal, pid)?,
+            Some(_) => return Err(Errno::EINVAL.into()),
+        };
+        self.send_signal(pid, None, info)
+    }
+
+    pub(crate) fn sys_pidfd_getfd(&mut self, fd: i32, target_fd: u32, flags: u32) -> SyscallResult {
+        if flags != 0 {
+            return Err(Errno::EINVAL.into());
+        }
+        let pid = self.pid_of(fd)?.ok_or(Errno::ESRCH)?;
+        let target = self.os.inspect_process(self.pid, pid)?;
+        target.tasks.first().ok_or(Errno::ESRCH)?;
+        let file = target.fds.get(target_fd as usize).copied().flatten().ok_or(Errno::EBADF)?.file;
+        self.os.files.add_ref(file);
+        Ok(self.install_fd(file, true, 0)?)
+    }
+
+    pub(crate) fn sys_kcmp(
+        &mut self,
+        first: u32,
+        second: u32,
+        kind: u32,
+        first_fd: u32,
+        second_fd: u32,
+    ) -> SyscallResult {
+        let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.os.process_of(id)));
+        let (first, second) = (first?, second?);
+        let file = |process: &Process, fd: u32| process.fds.get(fd as usize).copied().flatten().ok_or(Errno::EBADF);
+        let order = match kind {
+            KCMP_FILE => file(first, first_fd)?.file.cmp(&file(second, second_fd)?.file),
+            KCMP_VM => first.space.cmp(&second.space),
+            KCMP_FILES..=KCMP_SYSVSEM => first.id.cmp(&second.id),
+            KCMP_EPOLL_TFD => return Err(self.refuse("KCMP_EPOLL_TFD", Errno::EOPNOTSUPP).into()),
+            _ => return Err(Errno::EINVAL.into()),
+        };
+        Ok(match order {
+            Ordering::Equal => 0,
+            Ordering::Less => 1,
+            Ordering::Greater => 2,
+        })
+    }
+}

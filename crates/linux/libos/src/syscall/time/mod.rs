@@ -1,0 +1,4 @@
+//! Syscalls of the `time` subsystem.
+
+mod clock;
+mod timer;

@@ -1,0 +1,165 @@
+//! Reading from a terminal, and its `ioctl` requests.
+//!
+//! Source: ioctl_tty(2).
+
+use crate::abi::{Errno, abi_structs};
+use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK, Readiness};
+use crate::fs::vfs::{Device, Node};
+use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::signal;
+use crate::task::signal::{SIG_IGN, SIGTTIN, SIGWINCH};
+use crate::tty::console;
+use crate::tty::terminal::{Terminal, TerminalEnd, Termios};
+use crate::wait_queue::WaitKey;
+use alloc::format;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{CAP_SYS_ADMIN, TCIFLUSH, TCIOFLUSH, TCION, TCOFLUSH, TCOOFF, TCOON, termio, termios2};
+use linux_raw_sys::ioctl::*;
+use pollux_types::VirtTime;
+
+const BITS_PER_SECOND: u32 = 38400;
+
+abi_structs! {
+    struct Termios2 = termios2 {
+        settings: Termios,
+        speeds: [u32; 2],
+    }
+
+    /// The System V form, with the lower half of each word of flags.
+    struct Termio = termio {
+        flags: [u16; 4],
+        discipline: u8,
+        control_chars: [u8; 8],
+        padding: u8,
+    }
+}
+
+impl Termio {
+    fn of(it: Termios) -> Self {
+        let flags = [it.input, it.output, it.control, it.local].map(|flags| flags as u16);
+        Self {
+            flags,
+            discipline: it.discipline,
+            control_chars: core::array::from_fn(|i| it.control_chars[i]),
+            padding: 0,
+        }
+    }
+
+    fn applied_to(self, mut it: Termios) -> Termios {
+        for (flags, low) in [&mut it.input, &mut it.output, &mut it.control, &mut it.local].into_iter().zip(self.flags)
+        {
+            *flags = *flags & !u32::from(u16::MAX) | u32::from(low);
+        }
+        it.control_chars[..self.control_chars.len()].copy_from_slice(&self.control_chars);
+        it
+    }
+}
+
+impl SyscallContext<'_> {
+    /// Returns `None` if the read would block.
+    pub(crate) fn read_terminal(&mut self, end: TerminalEnd, max: usize) -> Result<Option<Vec<u8>>, SyscallExit> {
+        let (session, group) = (self.process().session, self.process().group);
+        let terminal = self.os.terminal(end.id)?;
+        if !end.is_master && terminal.session == session && terminal.foreground_group != group && !terminal.is_hung_up {
+            // A background job stops until it moves to the foreground.
+            if self.process().action(SIGTTIN).handler == SIG_IGN || self.task().signal_mask & signal::bit(SIGTTIN) != 0
+            {
+                return Err(Errno::EIO.into());
+            }
+            signal::send_to_group(self.os, group, SIGTTIN);
+            return Err(self.block_on(WaitKey::Terminal(end.id)));
+        }
+        let data = match (end.is_master, terminal.output.len()) {
+            (false, _) => terminal.take_input(max),
+            (true, 0) if terminal.open_count == Some(0) => return Err(Errno::EIO.into()),
+            (true, 0) => return Ok(None),
+            (true, len) => Some(terminal.output.drain(..len.min(max)).collect()),
+        };
+        if data.is_some() {
+            self.os.notify(WaitKey::Terminal(end.id), Readiness::OUT);
+        } else if let Some(ns) = terminal.read_timeout_ns() {
+            if ns == 0 || self.task().progress.timed_out {
+                return Ok(Some(Vec::new()));
+            }
+            self.set_wait_deadline(VirtTime(self.os.now.0.saturating_add(ns)));
+        }
+        Ok(data)
+    }
+
+    pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> SyscallResult {
+        if end == console::CONSOLE_END && !self.os.config.is_terminal {
+            return Err(Errno::ENOTTY.into());
+        }
+        let terminal = self.os.terminal(end.id)?;
+        let (settings, size, group) = (terminal.termios(), terminal.winsize, terminal.foreground_group);
+        match (request, arg as u32) {
+            _ if terminal.is_hung_up => return Err(Errno::EIO.into()),
+            (TCGETS, _) => self.write_value(arg, &settings)?,
+            (TIOCGLCKTRMIOS, _) => self.write_value(arg, &Termios::default())?,
+            (TCGETS2, _) => self.write_value(arg, &Termios2 { settings, speeds: [BITS_PER_SECOND; 2] })?,
+            (TCSETS..=TCSETSF | TCSETS2..=TCSETSF2, _) => {
+                let settings = self.read_value(arg)?;
+                self.os.terminal(end.id)?.set_termios(settings);
+            }
+            (TCGETA, _) => self.write_value(arg, &Termio::of(settings))?,
+            (TCSETA..=TCSETAF, _) => {
+                let settings = self.read_value::<Termio>(arg)?.applied_to(settings);
+                self.os.terminal(end.id)?.set_termios(settings);
+            }
+            (TIOCGWINSZ, _) => self.write_value(arg, &size)?,
+            (TIOCSWINSZ, _) => {
+                self.os.terminal(end.id)?.winsize = self.read_value(arg)?;
+                if self.os.terminal(end.id)?.winsize != size {
+                    signal::send_to_group(self.os, group, SIGWINCH);
+                }
+            }
+            (TCFLSH, TCIFLUSH | TCIOFLUSH) if end.is_master => terminal.output.clear(),
+            (TCFLSH, TCIFLUSH | TCIOFLUSH) => terminal.flush_input(),
+            (TCXONC, action @ (TCOOFF | TCOON)) if !end.is_master => terminal.is_stopped = action == TCOOFF,
+            // Output is delivered immediately, so there is nothing to drain.
+            (TCSBRK | TCSBRKP, _) | (TCFLSH, TCOFLUSH) | (TCXONC, TCOOFF..=TCION) => {}
+            (TCFLSH | TCXONC, _) => return Err(Errno::EINVAL.into()),
+            (TIOCOUTQ | TIOCGETD, _) => self.write_value(arg, &0u32)?,
+            (TIOCGPTN, _) if end.is_master => self.write_value(arg, &(end.id - 1))?,
+            (TIOCSPTLCK, _) if end.is_master => self.os.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0,
+            (TIOCGPTPEER, flags) if end.is_master => {
+                let (node, path) = (Node::File(terminal.ino), crate::tty::pty::path(end.id));
+                let kind = self.open_device(Device::Pty(end.id), flags)?;
+                let file = self.os.open_file(kind, flags & (O_ACCMODE | O_NONBLOCK), Some(node), path)?;
+                return Ok(self.install_fd(file, flags & O_CLOEXEC != 0, 0)?);
+            }
+            _ => self.session_ioctl(end, request, arg)?,
+        }
+        if matches!(request, TCSETSF | TCSETAF | TCSETSF2) {
+            self.os.terminal(end.id)?.flush_input();
+        }
+        if matches!(request, TCSETS..=TCFLSH | TCSETS2..=TCSETSF2) {
+            self.os.notify(WaitKey::Terminal(end.id), Readiness::ALL);
+        }
+        Ok(0)
+    }
+
+    fn session_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> Result<(), Errno> {
+        let (own_session, is_admin) = (self.process().session, self.credentials().has(CAP_SYS_ADMIN));
+        let &mut Terminal { session, foreground_group, .. } = self.os.terminal(end.id)?;
+        match request {
+            TIOCSCTTY => self.set_controlling_terminal(end.id, is_admin && arg == 1)?,
+            TIOCGPGRP if session == own_session || end.is_master => self.write_value(arg, &foreground_group)?,
+            TIOCGSID if session == own_session || end.is_master && session != 0 => self.write_value(arg, &session)?,
+            TIOCNOTTY if session == own_session => self.os.release_controlling_terminal(self.pid),
+            TIOCSPGRP if session == own_session => {
+                let group = self.read_value::<u32>(arg)?;
+                let member = self.os.processes.values().find(|entry| entry.group == group || entry.id == group);
+                if member.ok_or(Errno::ESRCH)?.session != own_session {
+                    return Err(Errno::EPERM);
+                }
+                self.os.terminal(end.id)?.foreground_group = group;
+            }
+            TIOCGPGRP | TIOCGSID | TIOCNOTTY | TIOCSPGRP | TIOCGPTN | TIOCSPTLCK => {
+                return Err(Errno::ENOTTY);
+            }
+            _ => return Err(self.refuse(&format!("{request:#x}"), Errno::ENOTTY)),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,4 @@
+//! Syscalls of the `tty` subsystem.
+
+pub(crate) mod ioctl;
+pub(crate) mod open;

@@ -1,0 +1,129 @@
+//! The exit of threads and processes.
+//!
+//! The workload stops when its initial process exits. Orphans are reparented to the nearest subreaper, or else to the
+//! initial process.
+//!
+//! Source: _exit(2), wait(2).
+
+use super::process::ChildEvent;
+use super::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
+use crate::backend::{Backend, TaskId};
+use crate::fs::file::Readiness;
+use crate::kernel::Libos;
+use crate::time::clock::Usage;
+use crate::wait_queue::WaitKey;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use linux_raw_sys::general::SA_NOCLDWAIT;
+
+/// Converts a wait status to the status that a shell reports.
+fn shell_status(status: i32) -> i32 {
+    if status & 0x7f == 0 { status >> 8 & 0xff } else { 128 + (status & 0x7f) }
+}
+
+impl Libos {
+    /// Destroys a thread.
+    pub(crate) fn remove_task(&mut self, id: TaskId, backend: &mut dyn Backend) {
+        if self.current == Some(id) {
+            self.charge(Usage::default());
+            self.current = None;
+        }
+        self.leave_wait_queues(id);
+        let Some(task) = self.tasks.remove(&id) else { return };
+        if let Some(process) = self.processes.get_mut(&task.process) {
+            process.tasks.remove(&id);
+            if id.0 == process.id {
+                process.last_name = task.name;
+            }
+        }
+        task.opening_fifo.into_iter().for_each(|file| self.close_file(file));
+        self.unpin(task.pinned_files, backend);
+        signal::retarget_shared_signals(self, task.process, !task.signal_mask);
+        backend.drop_task(id);
+    }
+
+    /// Ends a process with the wait status `status`: destroys its remaining threads, releases its resources, and
+    /// notifies its parent. Guest memory is not accessed.
+    pub(crate) fn exit_process(&mut self, pid: u32, status: i32, backend: &mut dyn Backend) {
+        let tasks = self.processes.get(&pid).map(|process| process.tasks.clone()).unwrap_or_default();
+        tasks.into_iter().for_each(|id| self.remove_task(id, backend));
+        self.close_all(pid);
+        let Some(process) = self.processes.get_mut(&pid) else { return };
+        (process.exit_status, process.is_stopped, process.unreported) = (Some(status), false, None);
+        let (directory, space, timers) = (process.cwd, process.space, core::mem::take(&mut process.timers));
+        let timers = timers.posix.into_values().chain(timers.interval.into_iter().flatten()).chain(timers.cpu_limit);
+        timers.for_each(|timer| self.delete_timer(timer));
+        self.resume_cpu_timers(pid);
+        self.release_space(space, backend);
+        self.vfs.release(directory);
+        self.wake_all(WaitKey::VforkDone(pid));
+        self.notify(WaitKey::Exited(pid), Readiness::IN);
+        self.undo_semaphores(pid);
+        self.release_controlling_terminal(pid);
+        self.reparent_children(pid);
+        if pid == 1 {
+            self.exit_status = Some(shell_status(status));
+        } else if self.processes.get(&pid).is_some_and(|process| process.parent == 0) {
+            self.processes.remove(&pid);
+            self.report_exec_exit(pid, shell_status(status));
+        } else {
+            self.notify_parent(pid, status);
+        }
+    }
+
+    /// Signals the parent of a zombie, and reaps the zombie if the parent does not wait for its children.
+    fn notify_parent(&mut self, pid: u32, status: i32) {
+        let Some(child) = self.processes.get(&pid) else { return };
+        let (parent, info) = (child.parent, ChildEvent::Exited(status).info(child.exit_signal, child));
+        let action = self.processes.get(&parent).map(|parent| parent.action(SIGCHLD)).unwrap_or_default();
+        let is_ignored = info.signal == SIGCHLD && action.handler == SIG_IGN;
+        if is_ignored || info.signal == SIGCHLD && action.has_flag(SA_NOCLDWAIT) {
+            self.processes.remove(&pid);
+        }
+        if signal::bit(info.signal) != 0 && !is_ignored {
+            signal::send_to_process(self, parent, info);
+        }
+        self.wake_all(WaitKey::Child(parent));
+    }
+
+    fn reparent_children(&mut self, pid: u32) {
+        let Some(exited) = self.processes.get(&pid) else { return };
+        let mut ancestors = core::iter::successors(Some(exited), |process| self.processes.get(&process.parent));
+        let reaper = ancestors.find(|process| process.is_subreaper && process.exit_status.is_none());
+        let reaper = reaper.map_or(1, |process| process.id);
+        // The groups for which the process may have been the last link to the rest of their session.
+        let is_link = self.processes.get(&exited.parent).is_some_and(|parent| parent.group != exited.group);
+        let (own_group, mut groups) = (exited.group, BTreeSet::from_iter(is_link.then_some(exited.group)));
+        let children = self.processes.values().filter(|child| child.parent == pid).map(|child| child.id);
+        for id in children.collect::<Vec<_>>() {
+            let Some(child) = self.processes.get_mut(&id) else { continue };
+            (child.parent, child.parent_thread, child.exit_signal) = (reaper, TaskId(reaper), SIGCHLD);
+            groups.extend((child.group != own_group).then_some(child.group));
+            match (child.exit_status, child.parent_death_signal) {
+                (Some(status), _) if pid != 1 => self.notify_parent(id, status),
+                (None, signal @ 1..) => _ = signal::send_to_process(self, id, SigInfo::kernel(signal)),
+                _ => {}
+            }
+        }
+        for group in groups {
+            let is_stopped = self.processes.values().any(|member| member.group == group && member.is_stopped);
+            if is_stopped && self.is_orphaned_group(group) {
+                signal::send_to_group(self, group, SIGHUP);
+                signal::send_to_group(self, group, SIGCONT);
+            }
+        }
+    }
+
+    /// Marks a child's event as reported, and reaps the child if it has exited.
+    pub(crate) fn consume_child_event(&mut self, pid: u32) {
+        let Some(child) = self.processes.get_mut(&pid) else { return };
+        child.unreported = None;
+        if child.exit_status.is_some()
+            && let Some(child) = self.processes.remove(&pid)
+            && let Some(parent) = self.processes.get_mut(&child.parent)
+        {
+            parent.children_usage.add(child.usage);
+            parent.children_usage.add(child.children_usage);
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Signal actions, pending signals and signal generation.
+//!
+//! A standard signal is pending at most once, and is never lost. Real-time signals queue up to `RLIMIT_SIGPENDING`.
+//! `syscall::task::signal_delivery` delivers them when a thread returns to guest code.
+//!
+//! Source: signal(7), sigaction(2).
+
+use crate::abi::abi_structs;
+use crate::abi::signal_frame::RawSigInfo;
+use crate::backend::{Fault, FaultKind, TaskId};
+use crate::fs::file::Readiness;
+use crate::kernel::Libos;
+use crate::wait_queue::WaitKey;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+use linux_raw_sys::general::{
+    _NSIG, BUS_ADRALN, BUS_ADRERR, FPE_INTDIV, ILL_ILLOPN, RLIMIT_SIGPENDING, SEGV_ACCERR, SEGV_MAPERR, SI_KERNEL,
+    SI_TIMER, SI_USER, SIGRTMIN, TRAP_TRACE, kernel_sigaction,
+};
+pub(crate) use linux_raw_sys::general::{
+    SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGHUP, SIGILL, SIGINT, SIGKILL, SIGQUIT, SIGSEGV, SIGSTOP, SIGSYS, SIGTERM,
+    SIGTRAP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH, SIGXFSZ,
+};
+
+/// The highest signal number. Numbering starts at 1.
+pub(crate) const MAX_SIGNAL: u32 = _NSIG;
+/// The most queued signals of one thread or process, regardless of `RLIMIT_SIGPENDING`.
+pub(crate) const MAX_QUEUED_SIGNALS: u64 = 1 << 16;
+pub(crate) const SIG_DFL: u64 = 0;
+pub(crate) const SIG_IGN: u64 = 1;
+pub(crate) const UNBLOCKABLE: u64 = bit(SIGKILL) | bit(SIGSTOP);
+pub(crate) const STOP_SIGNALS: u64 = bit(SIGSTOP) | bit(SIGTSTP) | bit(SIGTTIN) | bit(SIGTTOU);
+const IGNORED_BY_DEFAULT: u64 = bit(SIGCHLD) | bit(SIGCONT) | bit(SIGURG) | bit(SIGWINCH);
+const FAULT_SIGNALS: u64 = bit(SIGSEGV) | bit(SIGBUS) | bit(SIGILL) | bit(SIGTRAP) | bit(SIGFPE) | bit(SIGSYS);
+/// The x86-64 exceptions for which Linux reports no address.
+const BREAKPOINT_TRAP: u64 = 3;
+const GENERAL_PROTECTION_TRAP: u64 = 13;
+
+/// Returns a signal's bit in a mask, or 0 for an invalid number.
+pub(crate) const fn bit(signal: u32) -> u64 {
+    if signal >= 1 && signal <= MAX_SIGNAL { 1 << (signal - 1) } else { 0 }
+}
+
+abi_structs! {
+    /// A signal's disposition.
+    struct SigAction = kernel_sigaction {
+        handler: u64,
+        flags: u64,
+        restorer: u64,
+        mask: u64,
+    }
+}
+
+impl SigAction {
+    /// Returns whether the `SA_*` flag is set.
+    pub(crate) fn has_flag(&self, flag: u32) -> bool {
+        self.flags & u64::from(flag) != 0
+    }
+
+    pub(crate) fn has_handler(&self) -> bool {
+        self.handler > SIG_IGN
+    }
+
+    pub(crate) fn ignores(&self, signal: u32) -> bool {
+        self.handler == SIG_IGN || self.handler == SIG_DFL && bit(signal) & IGNORED_BY_DEFAULT != 0
+    }
+}
+
+/// The contents of a `siginfo_t`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SigInfo {
+    pub(crate) signal: u32,
+    pub(crate) code: i32,
+    /// The union of fields that depend on the cause.
+    pub(crate) words: [u64; 4],
+    /// Trap number, error code and fault address for the signal frame.
+    pub(crate) fault: [u64; 3],
+}
+
+fn pair(low: u32, high: u32) -> u64 {
+    u64::from(low) | u64::from(high) << 32
+}
+
+impl SigInfo {
+    /// A signal without a sender (`SI_KERNEL`).
+    pub(crate) fn kernel(signal: u32) -> Self {
+        Self { signal, code: SI_KERNEL as i32, words: [0; 4], fault: [0; 3] }
+    }
+
+    /// A signal from the process `pid` of the user `uid`. `value` is `si_value`, or a child's `si_status`.
+    pub(crate) fn from_process(signal: u32, code: i32, (pid, uid): (u32, u32), value: u64) -> Self {
+        Self { signal, code, words: [pair(pid, uid), value, 0, 0], fault: [0; 3] }
+    }
+
+    /// The expiry of a POSIX timer.
+    pub(crate) fn from_timer(signal: u32, timer: u32, overrun: u32, value: u64) -> Self {
+        Self { signal, code: SI_TIMER, words: [pair(timer, overrun), value, 0, 0], fault: [0; 3] }
+    }
+
+    pub(crate) fn from_fault(fault: Fault, is_mapped: bool) -> Self {
+        let [trap, error] = fault.code;
+        let (signal, code, addr) = match fault.kind {
+            FaultKind::Page(_) if trap == GENERAL_PROTECTION_TRAP => (SIGSEGV, SI_KERNEL, 0),
+            FaultKind::Page(_) => (SIGSEGV, if is_mapped { SEGV_ACCERR } else { SEGV_MAPERR }, fault.addr),
+            FaultKind::BeyondEof => (SIGBUS, BUS_ADRERR, fault.addr),
+            FaultKind::Misaligned => (SIGBUS, BUS_ADRALN, fault.addr),
+            FaultKind::Illegal => (SIGILL, ILL_ILLOPN, fault.addr),
+            FaultKind::Breakpoint if trap == BREAKPOINT_TRAP => (SIGTRAP, SI_KERNEL, 0),
+            FaultKind::Breakpoint => (SIGTRAP, TRAP_TRACE, fault.addr),
+            FaultKind::Arithmetic => (SIGFPE, FPE_INTDIV, fault.addr),
+        };
+        Self { signal, code: code as i32, words: [addr, 0, 0, 0], fault: [trap, error, fault.addr] }
+    }
+
+    /// Returns the two 32-bit fields at the start of the union: `si_pid` and `si_uid`, or a timer's ID and overrun.
+    pub(crate) fn first_fields(&self) -> (u32, u32) {
+        (self.words[0] as u32, (self.words[0] >> 32) as u32)
+    }
+
+    /// Returns the ID of the POSIX timer that sent this signal.
+    pub(crate) fn timer(&self) -> Option<u32> {
+        (self.code == SI_TIMER).then_some(self.first_fields().0)
+    }
+
+    pub(crate) fn encode(&self) -> RawSigInfo {
+        RawSigInfo { signal: self.signal, code: self.code, fields: self.words, ..RawSigInfo::default() }
+    }
+}
+
+/// The pending signals of a thread or a process.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PendingSignals {
+    set: u64,
+    /// The queue of each signal in `set`, oldest first.
+    queues: BTreeMap<u32, VecDeque<SigInfo>>,
+    len: u64,
+}
+
+impl PendingSignals {
+    pub(crate) fn set(&self) -> u64 {
+        self.set
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Queues a signal. Returns `false` if it is a real-time signal with data, and `limit` signals are queued.
+    ///
+    /// A timer may exceed the limit, because each timer queues at most one signal.
+    fn push(&mut self, info: SigInfo, limit: u64) -> bool {
+        let is_pending = self.set & bit(info.signal) != 0;
+        let is_full = self.len >= limit.min(MAX_QUEUED_SIGNALS);
+        if info.signal >= SIGRTMIN && is_full && info.code < SI_USER as i32 && info.timer().is_none() {
+            return false;
+        }
+        let may_repeat =
+            info.timer().is_some() && self.len < 2 * MAX_QUEUED_SIGNALS || info.signal >= SIGRTMIN && !is_full;
+        if !is_pending || may_repeat {
+            self.set |= bit(info.signal);
+            self.len += 1;
+            self.queues.entry(info.signal).or_default().push_back(info);
+        }
+        true
+    }
+
+    /// Returns the next signal in `mask` to be delivered: `SIGKILL`, then faults, then the lowest number.
+    pub(crate) fn peek(&self, mask: u64) -> Option<u32> {
+        let candidates = [bit(SIGKILL), FAULT_SIGNALS, u64::MAX].map(|class| self.set & mask & class);
+        candidates.into_iter().find(|&set| set != 0).map(|set| set.trailing_zeros() + 1)
+    }
+
+    fn take(&mut self, mask: u64) -> Option<SigInfo> {
+        let signal = self.peek(mask)?;
+        let queue = self.queues.get_mut(&signal)?;
+        let info = queue.pop_front()?;
+        self.len -= 1;
+        if queue.is_empty() {
+            self.discard(bit(signal));
+        }
+        Some(info)
+    }
+
+    fn discard(&mut self, mask: u64) {
+        self.retain(mask, |_| false);
+    }
+
+    /// Keeps only those of the signals in `mask` for which `keep` returns true.
+    pub(crate) fn retain(&mut self, mask: u64, keep: impl Fn(&SigInfo) -> bool) {
+        self.queues.retain(|&signal, queue| {
+            if bit(signal) & mask != 0 {
+                self.len -= queue.len() as u64;
+                queue.retain(&keep);
+                self.len += queue.len() as u64;
+            }
+            if queue.is_empty() {
+                self.set &= !bit(signal);
+            }
+            !queue.is_empty()
+        });
+    }
+
+    /// Returns whether the POSIX timer `timer` has queued `signal`.
+    pub(crate) fn has_timer_signal(&self, signal: u32, timer: u32) -> bool {
+        self.queues.get(&signal).is_some_and(|queue| queue.iter().any(|info| info.timer() == Some(timer)))
+    }
+}
+
+/// Sends a signal to one thread. Returns `false` if its queue is full.
+pub(crate) fn send_to_task(os: &mut Libos, id: TaskId, info: SigInfo) -> bool {
+    let Some(pid) = os.tasks.get(&id).map(|task| task.process) else { return true };
+    if bit(info.signal) & UNBLOCKABLE != 0 {
+        return send_to_process(os, pid, info);
+    }
+    prepare_signal(os, pid, info.signal);
+    let (Some(task), Some(process)) = (os.tasks.get_mut(&id), os.processes.get(&pid)) else { return true };
+    let is_blocked = task.signal_mask & bit(info.signal) != 0;
+    if !is_blocked && process.action(info.signal).ignores(info.signal) {
+        return true;
+    }
+    let is_queued = task.pending_signals.push(info, process.limits.soft(RLIMIT_SIGPENDING));
+    if !is_blocked {
+        os.wake_task(id);
+    }
+    os.notify(WaitKey::Signal(pid), Readiness::IN);
+    is_queued
+}
+
+/// Sends a signal to a process, and wakes a thread that does not block it. Returns `false` if the queue is full.
+pub(crate) fn send_to_process(os: &mut Libos, pid: u32, info: SigInfo) -> bool {
+    prepare_signal(os, pid, info.signal);
+    let Some(process) = os.processes.get_mut(&pid).filter(|process| !process.tasks.is_empty()) else { return true };
+    let accepts = |id: &&TaskId| os.tasks.get(id).is_some_and(|task| task.signal_mask & bit(info.signal) == 0);
+    let target = process.tasks.iter().find(accepts).copied();
+    if target.as_ref() == process.tasks.first() && process.action(info.signal).ignores(info.signal) {
+        return true;
+    }
+    let is_queued = process.pending.push(info, process.limits.soft(RLIMIT_SIGPENDING));
+    target.into_iter().for_each(|id| os.wake_task(id));
+    os.notify(WaitKey::Signal(pid), Readiness::IN);
+    is_queued
+}
+
+/// Sends a signal without a sender to a process group.
+pub(crate) fn send_to_group(os: &mut Libos, group: u32, signal: u32) {
+    let members = os.processes.values().filter(|process| process.group == group);
+    for pid in members.map(|process| process.id).collect::<Vec<_>>() {
+        send_to_process(os, pid, SigInfo::kernel(signal));
+    }
+}
+
+/// Wakes all threads of a process if any of `signals` is pending for the process. Call it when a thread blocks those
+/// signals or exits, so that another thread handles them.
+pub(crate) fn retarget_shared_signals(os: &mut Libos, pid: u32, signals: u64) {
+    if let Some(process) = os.processes.get(&pid).filter(|process| process.pending.set & signals != 0) {
+        process.tasks.clone().into_iter().for_each(|id| os.wake_task(id));
+    }
+}
+
+/// Discards the signals in `mask` that are pending for a process or any of its threads.
+pub(crate) fn discard(os: &mut Libos, pid: u32, mask: u64) {
+    let Some(process) = os.processes.get_mut(&pid) else { return };
+    process.pending.discard(mask);
+    for id in &process.tasks {
+        os.tasks.get_mut(id).into_iter().for_each(|task| task.pending_signals.discard(mask));
+    }
+}
+
+/// Applies the effects that occur even for a blocked signal. Stop signals and `SIGCONT` cancel each other, and
+/// `SIGCONT` and `SIGKILL` resume a stopped process.
+fn prepare_signal(os: &mut Libos, pid: u32, signal: u32) {
+    match signal {
+        SIGCONT => {
+            discard(os, pid, STOP_SIGNALS);
+            os.continue_process(pid, true);
+        }
+        SIGKILL => os.continue_process(pid, false),
+        _ if bit(signal) & STOP_SIGNALS != 0 => discard(os, pid, bit(SIGCONT)),
+        _ => {}
+    }
+}
+
+/// Sends a fault signal, which cannot be ignored or blocked.
+pub(crate) fn force_signal(os: &mut Libos, id: TaskId, info: SigInfo) {
+    let Some(task) = os.tasks.get_mut(&id) else { return };
+    let Some(action) = os.processes.get_mut(&task.process).and_then(|process| process.action_mut(info.signal)) else {
+        return;
+    };
+    if task.signal_mask & bit(info.signal) != 0 || action.handler == SIG_IGN {
+        action.handler = SIG_DFL;
+    }
+    task.signal_mask &= !bit(info.signal);
+    task.pending_signals.push(info, u64::MAX);
+}
+
+impl Libos {
+    /// Dequeues a signal of the thread `id` that is in `thread_mask`, or else one of its process in `process_mask`.
+    pub(crate) fn dequeue_signal(&mut self, id: TaskId, thread_mask: u64, process_mask: u64) -> Option<SigInfo> {
+        let task = self.tasks.get_mut(&id)?;
+        let (pid, shared) = (task.process, &mut self.processes.get_mut(&task.process)?.pending);
+        let kill = shared.take(process_mask & bit(SIGKILL));
+        let info = kill.or_else(|| task.pending_signals.take(thread_mask)).or_else(|| shared.take(process_mask))?;
+        Some(info.timer().and_then(|timer| self.acknowledge_timer_signal(pid, timer)).unwrap_or(info))
+    }
+
+    /// Returns the readiness of a signalfd for the running thread, and the key that announces a change.
+    pub(crate) fn signalfd_ready(&self, mask: u64) -> (Readiness, Option<WaitKey>) {
+        let Some(task) = self.current.and_then(|id| self.tasks.get(&id)) else { return (Readiness::default(), None) };
+        let shared = self.processes.get(&task.process).map_or(0, |process| process.pending.set);
+        (Readiness::IN.when((task.pending_signals.set | shared) & mask != 0), Some(WaitKey::Signal(task.process)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use linux_raw_sys::general::SI_QUEUE;
+
+    #[test]
+    fn full_queue_refuses_sigqueue_but_accepts_sigkill() {
+        let (mut pending, queued) = (PendingSignals::default(), SigInfo::from_process(SIGRTMIN, SI_QUEUE, (1, 0), 0));
+        assert_eq!([(); 3].map(|()| pending.push(queued, 2)), [true, true, false]);
+        assert!(pending.push(SigInfo::kernel(SIGKILL), 2));
+        let delivered: Vec<_> = core::iter::from_fn(|| pending.take(u64::MAX)).map(|info| info.signal).collect();
+        assert_eq!(delivered, [SIGKILL, SIGRTMIN, SIGRTMIN]);
+        assert_eq!((pending.set(), pending.len()), (0, 0));
+    }
+
+    #[test]
+    fn standard_signal_is_pending_once() {
+        let mut pending = PendingSignals::default();
+        assert!(pending.push(SigInfo::kernel(SIGTERM), 8) && pending.push(SigInfo::kernel(SIGTERM), 8));
+        assert_eq!(pending.len(), 1);
+    }
+}

@@ -1,0 +1,126 @@
+//! Starts the initial process.
+
+use crate::abi::{Errno, Regs};
+use crate::backend::{Backend, TaskId};
+use crate::fs::file::{Fd, FileKind, O_RDWR};
+use crate::fs::vfs::{Node, ROOT};
+use crate::kernel::{Libos, NextAction};
+use crate::syscall::context::SyscallContext;
+use crate::task::credentials::Credentials;
+use crate::task::process::Process;
+use crate::task::thread::{Task, TaskState};
+use crate::wait_queue::{Alarm, WaitKey};
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::fmt;
+use pollux_types::VirtTime;
+
+/// How long the initial process waits for a network address.
+const DHCP_TIMEOUT_NS: u64 = 5_000_000_000;
+
+/// The error returned when a program cannot be started.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StartError {
+    /// The program name as given.
+    pub program: String,
+    /// The underlying error.
+    pub errno: Errno,
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self.errno {
+            Errno::ENOENT => "program or its interpreter not found in the root image",
+            Errno::ENOEXEC | Errno::ELIBBAD => "not an x86-64 Linux executable",
+            Errno::EACCES => "permission denied",
+            Errno::ENOMEM => "out of memory",
+            Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
+            Errno::ENOTDIR => "working directory is not a directory",
+            _ => "loading failed",
+        };
+        write!(f, "cannot start {}: {reason} ({})", self.program, self.errno.name())
+    }
+}
+
+impl core::error::Error for StartError {}
+
+impl Libos {
+    /// Creates the initial process and loads its program. Call it once, before any other entry point.
+    pub fn start(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Result<NextAction, StartError> {
+        let program = self.config.args.first().cloned().unwrap_or_default();
+        let error = |errno| StartError { program: String::from_utf8_lossy(&program).into_owned(), errno };
+        let (id, space) = (TaskId(1), self.create_space(None, backend).map_err(error)?);
+        self.next_pid = 2;
+        let mut process = Process::new(1, space, Node::File(ROOT), Arc::new(Credentials::new(0, 0, Vec::new())), 0);
+        process.tasks.insert(id);
+        let file = self.open_file(
+            FileKind::Terminal(crate::tty::console::CONSOLE_END),
+            O_RDWR,
+            self.console_node(),
+            b"/dev/console".to_vec(),
+        );
+        let file = file.map_err(error)?;
+        process.fds = vec![Some(Fd { file, close_on_exec: false }); 3];
+        self.files.add_ref(file);
+        self.files.add_ref(file);
+        self.processes.insert(1, process);
+        let directory = self.resolve_directory(&self.config.working_dir).map_err(error)?;
+        self.vfs.acquire(directory);
+        let user = self.lookup_user(&self.config.user.clone(), backend).map_err(error)?;
+        if let Some(process) = self.processes.get_mut(&1) {
+            process.cwd = directory;
+            process.credentials = user.credentials();
+            self.vfs.chown_new_volumes(process.credentials.uid().real, process.credentials.gid().real);
+        }
+        self.tasks
+            .insert(id, Task { state: TaskState::Running, ..Task::new(id, 1, Regs::default(), user.credentials()) });
+        self.current = Some(id);
+        backend.switch(id, space);
+        let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return Err(error(Errno::ENOEXEC)) };
+        let (args, mut env) = (ctx.os.config.args.clone(), ctx.os.config.env.clone());
+        user.add_default_home(&mut env);
+        let (ino, path) = ctx.search_path(&program, &env).map_err(error)?;
+        let program = ctx.prepare_program(ino, path, args, env).map_err(error)?;
+        ctx.exec_program(program).map_err(|_| error(Errno::ENOMEM))?;
+        if self.sockets.net.as_ref().is_some_and(|net| net.local_address().is_none()) {
+            self.wait_for_network(id, regs);
+            return Ok(NextAction::Blocked);
+        }
+        if self.disks.is_loading() {
+            self.deschedule(regs, TaskState::Ready);
+            return Ok(NextAction::Blocked);
+        }
+        Ok(NextAction::Switch)
+    }
+
+    /// Resolves a directory relative to the machine's root. An empty path is the root.
+    pub(crate) fn resolve_directory(&self, path: &[u8]) -> Result<Node, Errno> {
+        let path = &[b"./", path].concat();
+        let node = self.walk(1, Node::File(ROOT), path, true)?.existing_node()?;
+        if let Node::File(ino) = node {
+            self.vfs.directory(ino)?;
+        }
+        Ok(node)
+    }
+
+    fn console_node(&self) -> Option<Node> {
+        let dev = self.vfs.directory(ROOT).ok()?.entries.get(&b"dev"[..])?.ino;
+        self.vfs.directory(dev).ok()?.entries.get(&b"console"[..]).map(|entry| Node::File(entry.ino))
+    }
+
+    /// Blocks the initial task until DHCP assigns an address or times out.
+    fn wait_for_network(&mut self, id: TaskId, regs: &Regs) {
+        let wait_entry = self.wait_queues.enqueue(WaitKey::Network, id, u32::MAX);
+        let alarm = self.alarms.set(VirtTime(self.now.0 + DHCP_TIMEOUT_NS), Alarm::Task(id));
+        if let Some(task) = self.tasks.get_mut(&id) {
+            task.regs = *regs;
+            task.state = TaskState::Blocked;
+            task.wait_entries.push(wait_entry);
+            task.alarm = Some(alarm);
+        }
+        self.current = None;
+        self.poll_net(None);
+    }
+}

@@ -1,0 +1,141 @@
+//! Tasks (guest threads).
+
+use crate::abi::Regs;
+use crate::abi::signal_frame::AltStack;
+use crate::backend::TaskId;
+use crate::task::credentials::Credentials;
+use crate::task::signal::PendingSignals;
+use crate::time::clock::Usage;
+use crate::wait_queue::{AlarmId, WaitEntry};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{SCHED_NORMAL, SCHED_RESET_ON_FORK};
+use pollux_types::VirtTime;
+
+/// The size of a thread's name, including a NUL byte.
+pub(crate) const NAME_BYTES: usize = 16;
+pub(crate) const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
+
+/// A thread's scheduling hints, which are reported back and have no other effect.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scheduling {
+    /// A `SCHED_*` policy, possibly with `SCHED_RESET_ON_FORK`.
+    pub(crate) policy: u32,
+    pub(crate) nice: i32,
+    pub(crate) io_priority: u16,
+    pub(crate) timer_slack_ns: u64,
+}
+
+impl Default for Scheduling {
+    fn default() -> Self {
+        Self { policy: SCHED_NORMAL, nice: 0, io_priority: 0, timer_slack_ns: DEFAULT_TIMER_SLACK_NS }
+    }
+}
+
+impl Scheduling {
+    /// Returns the hints that a new thread inherits.
+    pub(crate) fn for_child(self) -> Self {
+        let nice = if self.policy & SCHED_RESET_ON_FORK == 0 { self.nice } else { self.nice.max(0) };
+        Self { policy: self.policy & !SCHED_RESET_ON_FORK, nice, ..self }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum TaskState {
+    Running,
+    /// Runnable but not scheduled.
+    Ready,
+    /// Blocked in a syscall.
+    Blocked,
+    /// Its process is stopped by a signal.
+    Stopped,
+}
+
+/// State that a blocked syscall keeps across retries. Each new syscall resets it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SyscallProgress {
+    /// The awaited event has occurred.
+    pub(crate) is_woken: bool,
+    pub(crate) timed_out: bool,
+    pub(crate) deadline: Option<VirtTime>,
+    /// The memory usage was measured for this syscall.
+    pub(crate) has_measurement: bool,
+    /// Work completed so far, usually in bytes.
+    pub(crate) done: u64,
+    /// The result, if another task has completed the syscall.
+    pub(crate) outcome: Option<Result<(), crate::abi::Errno>>,
+    /// The messages that `sendmmsg` or `recvmmsg` has completed, and the time limit of the whole batch.
+    pub(crate) batch: (u32, Option<VirtTime>),
+    /// Set when the syscall only waits for its changes to become durable.
+    pub(crate) sync_wait: Option<crate::fs::volume::SyncWait>,
+}
+
+pub(crate) struct Task {
+    pub(crate) id: TaskId,
+    /// PID of the owning process.
+    pub(crate) process: u32,
+    pub(crate) state: TaskState,
+    pub(crate) credentials: Arc<Credentials>,
+    /// Saved registers while the task is not running.
+    pub(crate) regs: Regs,
+    /// Number and arguments of the syscall to retry.
+    pub(crate) blocked_syscall: Option<(u64, [u64; 6])>,
+    pub(crate) progress: SyscallProgress,
+    /// The FIFO that the task holds open while it waits for the other end.
+    pub(crate) opening_fifo: Option<u32>,
+    /// The open files that its blocked syscall refers to.
+    pub(crate) pinned_files: Vec<crate::fs::file::ResolvedFd>,
+    pub(crate) wait_entries: Vec<WaitEntry>,
+    pub(crate) alarm: Option<AlarmId>,
+    /// Blocked signals.
+    pub(crate) signal_mask: u64,
+    /// The mask to restore after a syscall that uses a temporary mask.
+    pub(crate) saved_signal_mask: Option<u64>,
+    pub(crate) pending_signals: PendingSignals,
+    pub(crate) alt_stack: AltStack,
+    /// Address that is cleared and futex-woken when the task exits.
+    pub(crate) clear_child_tid: u64,
+    pub(crate) robust_list: u64,
+    pub(crate) name: [u8; NAME_BYTES],
+    pub(crate) scheduling: Scheduling,
+    /// Excludes the CPU time since the last call of `Libos::charge`.
+    pub(crate) usage: Usage,
+}
+
+impl Task {
+    pub(crate) fn new(id: TaskId, process: u32, regs: Regs, credentials: Arc<Credentials>) -> Self {
+        Self {
+            credentials,
+            id,
+            process,
+            state: TaskState::Ready,
+            regs,
+            blocked_syscall: None,
+            opening_fifo: None,
+            pinned_files: Vec::new(),
+            progress: SyscallProgress::default(),
+            wait_entries: Vec::new(),
+            alarm: None,
+            signal_mask: 0,
+            saved_signal_mask: None,
+            pending_signals: PendingSignals::default(),
+            alt_stack: AltStack::DISABLED,
+            clear_child_tid: 0,
+            robust_list: 0,
+            name: [0; NAME_BYTES],
+            scheduling: Scheduling::default(),
+            usage: Usage::default(),
+        }
+    }
+
+    /// Returns the name without its NUL padding.
+    pub(crate) fn name(&self) -> &[u8] {
+        self.name.split(|&byte| byte == 0).next().unwrap_or(&[])
+    }
+
+    pub(crate) fn set_name(&mut self, name: &[u8]) {
+        self.name = [0; NAME_BYTES];
+        let len = name.len().min(NAME_BYTES - 1);
+        self.name[..len].copy_from_slice(&name[..len]);
+    }
+}

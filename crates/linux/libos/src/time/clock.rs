@@ -1,0 +1,149 @@
+//! Clocks, and the accounting of CPU time.
+//!
+//! Every clock is a function of virtual time. The wall clock is virtual time plus the time of boot, and cannot be set.
+//! All CPU time counts as user time.
+//!
+//! Source: clock_gettime(2), proc_loadavg(5).
+
+use crate::abi::Errno;
+use crate::abi::time::NS_PER_SECOND;
+use crate::backend::TaskId;
+use crate::kernel::Libos;
+use linux_raw_sys::general::{
+    CLOCK_BOOTTIME, CLOCK_BOOTTIME_ALARM, CLOCK_MONOTONIC, CLOCK_MONOTONIC_COARSE, CLOCK_MONOTONIC_RAW,
+    CLOCK_PROCESS_CPUTIME_ID, CLOCK_REALTIME, CLOCK_REALTIME_ALARM, CLOCK_REALTIME_COARSE, CLOCK_TAI,
+    CLOCK_THREAD_CPUTIME_ID,
+};
+use pollux_types::VirtTime;
+
+/// A negative clock ID is `!pid << 3`, plus this bit for a thread, plus one of three kinds of CPU time.
+const CPU_CLOCK_PER_THREAD: i32 = 4;
+const CPU_CLOCK_KINDS: i32 = 3;
+const CPU_CLOCK_ID_SHIFT: u32 = 3;
+const LOAD_INTERVAL_NS: u64 = 5 * NS_PER_SECOND;
+/// The fixed-point representation of 1 in a load average.
+pub(crate) const LOAD_ONE: u64 = 1 << 16;
+/// `exp(-5 s / period)` for periods of 1, 5 and 15 minutes, in units of [`LOAD_ONE`].
+const LOAD_DECAY: [u64; 3] = [60_296, 64_453, 65_173];
+/// After this many intervals without load, every average is 0.
+const MAX_LOAD_INTERVALS: u64 = 4096;
+
+/// A source of time in nanoseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Clock {
+    Realtime,
+    Monotonic,
+    /// The CPU time of all threads of a process.
+    Process(u32),
+    Thread(TaskId),
+}
+
+/// The resources that a thread or a group of threads has used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) cpu_ns: u64,
+    /// How often a thread blocked.
+    pub(crate) voluntary_switches: u64,
+    /// How often a runnable thread gave way to another.
+    pub(crate) involuntary_switches: u64,
+    /// The largest resident size that was measured.
+    pub(crate) peak_resident_bytes: u64,
+}
+
+impl Usage {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.cpu_ns = self.cpu_ns.saturating_add(other.cpu_ns);
+        self.voluntary_switches += other.voluntary_switches;
+        self.involuntary_switches += other.involuntary_switches;
+        self.peak_resident_bytes = self.peak_resident_bytes.max(other.peak_resident_bytes);
+    }
+}
+
+/// The number of runnable threads, averaged over 1, 5 and 15 minutes.
+#[derive(Default)]
+pub(crate) struct LoadAverage {
+    averages: [u64; 3],
+    sampled_at: VirtTime,
+}
+
+impl LoadAverage {
+    /// Adds a sample for each interval that has ended by `now`.
+    #[inline]
+    pub(crate) fn update(&mut self, now: VirtTime, runnable: usize) {
+        let intervals = now.0.saturating_sub(self.sampled_at.0) / LOAD_INTERVAL_NS;
+        self.sampled_at.0 += intervals * LOAD_INTERVAL_NS;
+        for _ in 0..intervals.min(MAX_LOAD_INTERVALS) {
+            for (average, decay) in self.averages.iter_mut().zip(LOAD_DECAY) {
+                *average = *average * decay / LOAD_ONE + runnable as u64 * (LOAD_ONE - decay);
+            }
+        }
+    }
+
+    /// Returns the averages in units of [`LOAD_ONE`].
+    pub(crate) fn get(&self) -> [u64; 3] {
+        self.averages
+    }
+}
+
+impl Libos {
+    /// Returns nanoseconds since the Unix epoch.
+    pub(crate) fn wall_clock(&self) -> u64 {
+        self.config.epoch_ns.saturating_add(self.now.0)
+    }
+
+    /// Resolves a `clockid_t` for the thread `caller`. Fails with `EINVAL`.
+    pub(crate) fn find_clock(&self, id: i32, caller: TaskId) -> Result<Clock, Errno> {
+        let own_process = self.process_of(caller.0);
+        let target = !(id >> CPU_CLOCK_ID_SHIFT) as u32;
+        let clock = match id as u32 {
+            CLOCK_REALTIME | CLOCK_REALTIME_COARSE | CLOCK_REALTIME_ALARM | CLOCK_TAI => Clock::Realtime,
+            CLOCK_MONOTONIC | CLOCK_MONOTONIC_RAW | CLOCK_MONOTONIC_COARSE | CLOCK_BOOTTIME | CLOCK_BOOTTIME_ALARM => {
+                Clock::Monotonic
+            }
+            CLOCK_PROCESS_CPUTIME_ID => Clock::Process(own_process),
+            CLOCK_THREAD_CPUTIME_ID => Clock::Thread(caller),
+            _ if id >= 0 || id & CPU_CLOCK_KINDS == CPU_CLOCK_KINDS => return Err(Errno::EINVAL),
+            _ if id & CPU_CLOCK_PER_THREAD == 0 => Clock::Process(if target == 0 { own_process } else { target }),
+            _ if target == 0 => Clock::Thread(caller),
+            _ if self.process_of(target) == own_process => Clock::Thread(TaskId(target)),
+            _ => return Err(Errno::EINVAL),
+        };
+        self.read_clock(clock).map(|_| clock).ok_or(Errno::EINVAL)
+    }
+
+    /// Returns `None` if the clock's process or thread no longer exists.
+    pub(crate) fn read_clock(&self, clock: Clock) -> Option<u64> {
+        let (charged_ns, is_running) = match clock {
+            Clock::Realtime => return Some(self.wall_clock()),
+            Clock::Monotonic => return Some(self.now.0),
+            Clock::Process(pid) => {
+                (self.processes.get(&pid)?.usage.cpu_ns, self.current.is_some_and(|id| self.process_of(id.0) == pid))
+            }
+            Clock::Thread(id) => (self.tasks.get(&id)?.usage.cpu_ns, self.current == Some(id)),
+        };
+        Some(charged_ns + if is_running { self.now.0 - self.quantum_start.0 } else { 0 })
+    }
+
+    /// Adds `usage`, and the CPU time since the last call, to the running thread, its process and the machine.
+    pub(crate) fn charge(&mut self, usage: Usage) {
+        let usage = Usage { cpu_ns: self.now.0 - core::mem::replace(&mut self.quantum_start, self.now).0, ..usage };
+        let Some(task) = self.current.and_then(|id| self.tasks.get_mut(&id)) else { return };
+        task.usage.add(usage);
+        self.processes.get_mut(&task.process).into_iter().for_each(|process| process.usage.add(usage));
+        self.usage.add(usage);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn load_average_rises_and_decays() {
+        let mut load = LoadAverage::default();
+        load.update(VirtTime(60 * NS_PER_SECOND), 1);
+        assert_eq!(load.get().map(|average| average * 100 / LOAD_ONE), [63, 18, 6]);
+        load.update(VirtTime(u64::MAX), 0);
+        assert_eq!(load.get(), [0; 3]);
+    }
+}

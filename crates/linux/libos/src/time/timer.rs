@@ -1,0 +1,260 @@
+//! Interval timers: one implementation behind `setitimer`, POSIX timers, timerfds and `RLIMIT_CPU`.
+//!
+//! An armed timer has an alarm at the earliest virtual time at which it can expire. CPU time is slower than virtual
+//! time, so a timer on a CPU clock may find that it is not due yet. It is then *parked* until its process runs again.
+//!
+//! Source: timer_create(2), timer_getoverrun(2), setitimer(2), timerfd_create(2), getrlimit(2).
+
+use super::clock::Clock;
+use crate::abi::Errno;
+use crate::abi::time::NS_PER_SECOND;
+use crate::backend::TaskId;
+use crate::fs::file::Readiness;
+use crate::kernel::Libos;
+use crate::table::Table;
+use crate::task::signal::{self, SigInfo};
+use crate::wait_queue::{Alarm, AlarmId, WaitKey};
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{RLIMIT_CPU, SIGKILL, SIGXCPU};
+use pollux_types::VirtTime;
+
+/// The most timers of a machine.
+const MAX_TIMERS: usize = 1 << 17;
+/// The shortest time between two alarms of one timer. Expirations in between are counted as overruns.
+const MIN_ALARM_INTERVAL_NS: u64 = 10_000;
+/// The same for a timer whose last expiry has not been consumed, and so would only keep the machine busy.
+const UNCONSUMED_ALARM_INTERVAL_NS: u64 = 100_000_000;
+
+/// Identifies a timer within the machine.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct TimerId(u32);
+
+/// What a timer does when it expires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum TimerAction {
+    /// `SIGEV_NONE`.
+    Nothing,
+    /// Makes a timerfd readable.
+    Count,
+    /// Signals a process, for `setitimer`.
+    Signal { pid: u32, signal: u32 },
+    /// Queues the signal of a POSIX timer for a process or one of its threads. `number` is the timer's `timer_t`.
+    Queue { pid: u32, thread: Option<TaskId>, signal: u32, number: u32, value: u64 },
+    /// Enforces a process's `RLIMIT_CPU`.
+    CpuLimit { pid: u32 },
+}
+
+/// The time until a timer's next expiry, or 0 if it is disarmed, and its period, or 0 if it expires once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct TimerSetting {
+    pub(crate) value_ns: u64,
+    pub(crate) interval_ns: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Timer {
+    clock: Clock,
+    action: TimerAction,
+    /// The clock's value at the next expiry that has not been counted.
+    due_ns: Option<u64>,
+    interval_ns: u64,
+    /// Expirations since the last read or delivered signal.
+    expirations: u64,
+    /// The overrun count of the last delivered signal.
+    overrun: u32,
+    alarm: Option<AlarmId>,
+}
+
+impl Timer {
+    /// Counts the expirations up to the clock's value `now_ns`, and returns whether there were any.
+    fn catch_up(&mut self, now_ns: u64) -> bool {
+        let Some(due_ns) = self.due_ns.filter(|&due_ns| due_ns <= now_ns) else { return false };
+        let count = (now_ns - due_ns).checked_div(self.interval_ns).unwrap_or(0).saturating_add(1);
+        self.expirations = self.expirations.saturating_add(count);
+        self.due_ns = (self.interval_ns > 0).then(|| due_ns.saturating_add(count.saturating_mul(self.interval_ns)));
+        true
+    }
+}
+
+/// All timers of a machine.
+#[derive(Default)]
+pub(crate) struct Timers {
+    table: Table<Timer>,
+    /// Timers on CPU clocks, by the PID that they wait for.
+    parked: BTreeSet<(u32, TimerId)>,
+}
+
+impl Libos {
+    /// Creates a disarmed timer. Fails with `EAGAIN` if there are too many.
+    pub(crate) fn create_timer(&mut self, clock: Clock, action: TimerAction) -> Result<TimerId, Errno> {
+        if self.timers.table.len() >= MAX_TIMERS {
+            return Err(Errno::EAGAIN);
+        }
+        let timer = Timer { clock, action, due_ns: None, interval_ns: 0, expirations: 0, overrun: 0, alarm: None };
+        Ok(TimerId(self.timers.table.insert(timer)))
+    }
+
+    pub(crate) fn delete_timer(&mut self, id: TimerId) {
+        self.set_timer(id, TimerSetting::default(), false);
+        self.timers.table.remove(id.0);
+    }
+
+    pub(crate) fn timer_setting(&self, id: TimerId) -> TimerSetting {
+        let Some(&(mut timer)) = self.timers.table.get(id.0) else { return TimerSetting::default() };
+        let Some(now_ns) = self.read_clock(timer.clock) else { return TimerSetting::default() };
+        // A one-shot timer whose signal has not been sent yet still counts as armed.
+        let is_late = timer.catch_up(now_ns) && timer.action != TimerAction::Nothing;
+        let value_ns = timer.due_ns.map_or(u64::from(is_late), |due_ns| due_ns - now_ns);
+        TimerSetting { value_ns, interval_ns: timer.interval_ns }
+    }
+
+    /// Arms or disarms a timer, and returns its previous setting. `is_absolute` means that the value is a reading of
+    /// the timer's clock.
+    pub(crate) fn set_timer(&mut self, id: TimerId, setting: TimerSetting, is_absolute: bool) -> TimerSetting {
+        let previous = self.timer_setting(id);
+        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock)).unwrap_or(0);
+        let Some(timer) = self.timers.table.get_mut(id.0) else { return previous };
+        let origin_ns = if is_absolute { 0 } else { now_ns };
+        timer.due_ns = (setting.value_ns > 0).then(|| origin_ns.saturating_add(setting.value_ns));
+        (timer.interval_ns, timer.expirations, timer.overrun) = (setting.interval_ns, 0, 0);
+        if let TimerAction::Queue { pid, thread, signal, number, .. } = timer.action
+            && let Some(pending) = self.pending_signals_mut(pid, thread)
+        {
+            pending.retain(signal::bit(signal), |info| info.timer() != Some(number));
+        }
+        self.schedule_timer(id, 0);
+        self.fire_timer_if_due(id);
+        previous
+    }
+
+    /// Replaces the timer's alarm with one that is at least `min_delay_ns` from now.
+    fn schedule_timer(&mut self, id: TimerId, min_delay_ns: u64) {
+        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
+        let Some(timer) = self.timers.table.get_mut(id.0) else { return };
+        timer.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
+        let due_ns = timer.due_ns.filter(|_| timer.action != TimerAction::Nothing);
+        let delay_ns = due_ns.zip(now_ns).map(|(due_ns, now_ns)| due_ns.saturating_sub(now_ns).max(min_delay_ns));
+        timer.alarm = delay_ns.map(|ns| self.alarms.set(VirtTime(self.now.0.saturating_add(ns)), Alarm::Timer(id)));
+    }
+
+    /// Handles a timer's alarm.
+    pub(crate) fn handle_timer_alarm(&mut self, id: TimerId) {
+        if self.fire_timer_if_due(id) {
+            return;
+        }
+        let Some(timer) = self.timers.table.get(id.0) else { return };
+        let pid = match timer.clock {
+            Clock::Process(pid) => Some(pid),
+            Clock::Thread(thread) => Some(self.process_of(thread.0)),
+            Clock::Realtime | Clock::Monotonic => None,
+        };
+        match pid.filter(|&pid| self.current.is_none_or(|task| self.process_of(task.0) != pid)) {
+            Some(pid) => _ = self.timers.parked.insert((pid, id)),
+            None => self.schedule_timer(id, MIN_ALARM_INTERVAL_NS),
+        }
+    }
+
+    /// Gives the parked timers of a process that starts to run new alarms.
+    pub(crate) fn resume_cpu_timers(&mut self, pid: u32) {
+        while let Some(&entry) = self.timers.parked.range((pid, TimerId(0))..=(pid, TimerId(u32::MAX))).next() {
+            self.timers.parked.remove(&entry);
+            self.schedule_timer(entry.1, MIN_ALARM_INTERVAL_NS);
+        }
+    }
+
+    fn fire_timer_if_due(&mut self, id: TimerId) -> bool {
+        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
+        let Some((timer, now_ns)) = self.timers.table.get_mut(id.0).zip(now_ns) else { return false };
+        let (action, was_consumed) = (timer.action, timer.expirations == 0);
+        if !timer.catch_up(now_ns) {
+            return false;
+        }
+        let is_consumed = match action {
+            TimerAction::Nothing => true,
+            TimerAction::Count => {
+                self.notify(WaitKey::Timer(id), Readiness::IN);
+                was_consumed
+            }
+            TimerAction::Signal { pid, signal } => signal::send_to_process(self, pid, SigInfo::kernel(signal)),
+            TimerAction::Queue { pid, thread, signal, number, value } => {
+                let pending = self.pending_signals_mut(pid, thread);
+                let info = SigInfo::from_timer(signal, number, 0, value);
+                match thread {
+                    _ if pending.is_none_or(|pending| pending.has_timer_signal(signal, number)) => false,
+                    Some(thread) => signal::send_to_task(self, thread, info) && was_consumed,
+                    None => signal::send_to_process(self, pid, info) && was_consumed,
+                }
+            }
+            TimerAction::CpuLimit { pid } => {
+                let hard = self.processes.get(&pid).map_or(u64::MAX, |process| process.limits.get(RLIMIT_CPU).hard);
+                let signal = if now_ns / NS_PER_SECOND >= hard { SIGKILL } else { SIGXCPU };
+                signal::send_to_process(self, pid, SigInfo::kernel(signal))
+            }
+        };
+        self.schedule_timer(id, if is_consumed { MIN_ALARM_INTERVAL_NS } else { UNCONSUMED_ALARM_INTERVAL_NS });
+        true
+    }
+
+    /// Returns and resets the number of expirations up to now.
+    fn take_expirations(&mut self, id: TimerId) -> u64 {
+        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
+        let Some(timer) = self.timers.table.get_mut(id.0) else { return 0 };
+        timer.catch_up(now_ns.unwrap_or(0));
+        let count = core::mem::take(&mut timer.expirations);
+        self.schedule_timer(id, MIN_ALARM_INTERVAL_NS);
+        count
+    }
+
+    /// Records that the signal of a process's POSIX timer was dequeued. Returns that signal with its overrun count.
+    pub(crate) fn acknowledge_timer_signal(&mut self, pid: u32, number: u32) -> Option<SigInfo> {
+        let id = *self.processes.get(&pid)?.timers.posix.get(&number)?;
+        let timer = self.timers.table.get(id.0).filter(|timer| timer.expirations > 0)?;
+        let TimerAction::Queue { signal, value, .. } = timer.action else { return None };
+        let overrun = (self.take_expirations(id) - 1).min(i32::MAX as u64) as u32;
+        self.timers.table.get_mut(id.0)?.overrun = overrun;
+        Some(SigInfo::from_timer(signal, number, overrun, value))
+    }
+
+    pub(crate) fn timer_overrun(&self, id: TimerId) -> u32 {
+        self.timers.table.get(id.0).map_or(0, |timer| timer.overrun)
+    }
+
+    /// Arms the timer that enforces a process's `RLIMIT_CPU`. It signals once per second from the soft limit on.
+    pub(crate) fn apply_cpu_limit(&mut self, pid: u32) {
+        let Some(process) = self.processes.get_mut(&pid) else { return };
+        let (seconds, old) = (process.limits.soft(RLIMIT_CPU), process.timers.cpu_limit.take());
+        old.into_iter().for_each(|id| self.delete_timer(id));
+        let Some(value_ns) = seconds.checked_mul(NS_PER_SECOND) else { return };
+        let Ok(id) = self.create_timer(Clock::Process(pid), TimerAction::CpuLimit { pid }) else { return };
+        self.processes.get_mut(&pid).into_iter().for_each(|process| process.timers.cpu_limit = Some(id));
+        self.set_timer(id, TimerSetting { value_ns: value_ns.max(1), interval_ns: NS_PER_SECOND }, true);
+    }
+
+    /// Reads a timerfd. Returns `None` if it has not expired.
+    pub(crate) fn read_timerfd(&mut self, id: TimerId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+        if max < size_of::<u64>() {
+            return Err(Errno::EINVAL);
+        }
+        let count = self.take_expirations(id);
+        Ok((count > 0).then(|| count.to_le_bytes().to_vec()))
+    }
+
+    pub(crate) fn timerfd_ready(&self, id: TimerId) -> Readiness {
+        Readiness::IN.when(self.timers.table.get(id.0).is_some_and(|timer| timer.expirations > 0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_periodic_timer_counts_every_expiration_and_keeps_its_phase() {
+        let (clock, action) = (Clock::Monotonic, TimerAction::Count);
+        let mut timer =
+            Timer { clock, action, due_ns: Some(5), interval_ns: 10, expirations: 0, overrun: 0, alarm: None };
+        assert!(!timer.catch_up(4) && timer.catch_up(37));
+        assert_eq!((timer.expirations, timer.due_ns), (4, Some(45)));
+    }
+}

@@ -1,0 +1,60 @@
+//! Pseudo-terminals: creation (`/dev/ptmx`), opening (`/dev/pts/N`, `/dev/tty`) and closing.
+//!
+//! A pseudo-terminal keeps its path while the master is open, and its number while either end is open.
+//!
+//! Source: pty(7), pts(4).
+
+use crate::fs::file::Readiness;
+use crate::fs::vfs::Node;
+use crate::kernel::Libos;
+use crate::task::signal;
+use crate::task::signal::{SIGCONT, SIGHUP, SigInfo};
+use crate::tty::console;
+use crate::tty::terminal::TerminalEnd;
+use crate::wait_queue::WaitKey;
+use alloc::format;
+use alloc::vec::Vec;
+
+/// The console is terminal 0, and so `/dev/pts/0` is terminal 1.
+pub(crate) fn path(id: u32) -> Vec<u8> {
+    format!("/dev/pts/{}", id.saturating_sub(1)).into_bytes()
+}
+
+impl Libos {
+    pub(crate) fn controlling_terminal(&self, session: u32) -> Option<u32> {
+        self.terminals.iter().find(|(_, terminal)| terminal.session == session).map(|(id, _)| id)
+    }
+
+    /// Detaches a session's terminal after its leader exits or calls `TIOCNOTTY`.
+    pub(crate) fn release_controlling_terminal(&mut self, session: u32) {
+        if let Some(terminal) = self.controlling_terminal(session).and_then(|id| self.terminals.get_mut(id)) {
+            terminal.session = 0;
+            let group = core::mem::take(&mut terminal.foreground_group);
+            signal::send_to_group(self, group, SIGHUP);
+        }
+    }
+
+    pub(crate) fn close_terminal(&mut self, end: TerminalEnd) {
+        let Some(terminal) = self.terminals.get_mut(end.id).filter(|_| end != console::CONSOLE_END) else { return };
+        if end.is_master {
+            terminal.is_hung_up = true;
+            terminal.flush_input();
+        } else {
+            terminal.open_count = terminal.open_count.map(|count| count.saturating_sub(1));
+        }
+        let (ino, leader) = (terminal.ino, terminal.session);
+        if terminal.is_hung_up && terminal.open_count.unwrap_or(0) == 0 {
+            self.terminals.remove(end.id);
+        }
+        if end.is_master {
+            if let Some((directory, name)) = self.vfs.newest_name(ino) {
+                let _ = self.vfs.unlink(directory, &name, self.wall_clock());
+            }
+            self.vfs.release(Node::File(ino));
+            for signal in [SIGHUP, SIGCONT] {
+                signal::send_to_process(self, leader, SigInfo::kernel(signal));
+            }
+        }
+        self.notify(WaitKey::Terminal(end.id), Readiness::ALL);
+    }
+}

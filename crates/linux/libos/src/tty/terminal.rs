@@ -1,0 +1,225 @@
+//! The terminal line discipline.
+//!
+//! Both queues are bounded. Writers learn how many bytes were accepted, and echo output that does not fit is
+//! dropped.
+//!
+//! Source: termios(3). Canonical and raw input, echo and signal characters are implemented. Flow control,
+//! `VLNEXT` and `VREPRINT` are not.
+
+use crate::abi::abi_structs;
+use crate::fs::vfs::Ino;
+use crate::task::signal::{SIGINT, SIGQUIT, SIGTSTP};
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{
+    B38400, CREAD, CS8, ECHO, ECHOCTL, ECHOE, ECHOK, ECHOKE, ECHONL, ICANON, ICRNL, IEXTEN, IGNCR, INLCR, ISIG, IXON,
+    NCCS, NOFLSH, ONLCR, OPOST, VEOF, VEOL, VEOL2, VERASE, VINTR, VKILL, VMIN, VQUIT, VSUSP, VTIME, VWERASE, termios,
+    winsize,
+};
+
+const MAX_INPUT_BYTES: usize = 4096;
+const MAX_OUTPUT_BYTES: usize = 16 << 10;
+
+const CONTROL_CHARS: usize = NCCS as usize;
+/// `VTIME` counts tenths of a second.
+const VTIME_NS: u64 = 100_000_000;
+
+abi_structs! {
+    struct Termios = termios {
+        input: u32,
+        output: u32,
+        control: u32,
+        local: u32,
+        discipline: u8,
+        control_chars: [u8; CONTROL_CHARS],
+    }
+
+    struct WindowSize = winsize {
+        rows: u16,
+        columns: u16,
+        pixels: [u16; 2],
+    }
+}
+
+/// The master or slave end of a terminal.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct TerminalEnd {
+    pub(crate) id: u32,
+    /// The master writes input and reads output.
+    pub(crate) is_master: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Terminal {
+    settings: Termios,
+    /// The line being edited.
+    line: Vec<u8>,
+    /// Input that is ready to read.
+    pub(crate) input: VecDeque<u8>,
+    /// Lengths of the lines in `input`, in canonical mode. An empty line reads as end of file.
+    line_lengths: VecDeque<usize>,
+    pub(crate) output: VecDeque<u8>,
+    /// No more input will arrive.
+    pub(crate) is_hung_up: bool,
+    /// `tcflow` has suspended output.
+    pub(crate) is_stopped: bool,
+    pub(crate) winsize: WindowSize,
+    /// The controlling session, or 0 for none.
+    pub(crate) session: u32,
+    pub(crate) foreground_group: u32,
+    /// For a pseudo-terminal: its inode, its lock state, and its open count (`None` until first opened).
+    pub(crate) ino: Ino,
+    pub(crate) is_locked: bool,
+    pub(crate) open_count: Option<u32>,
+}
+
+impl Terminal {
+    /// Creates a terminal with Linux's default settings, or a raw one.
+    pub(crate) fn new(is_cooked: bool) -> Self {
+        let local = ISIG | ICANON | ECHO | ECHOE | ECHOK | ECHOCTL | ECHOKE | IEXTEN;
+        let control_chars = [3, 28, 127, 21, 4, 0, 1, 0, 17, 19, 26, 0, 18, 15, 23, 22, 0, 0, 0];
+        let raw = Termios { control_chars, ..Termios::default() };
+        let cooked =
+            Termios { input: ICRNL | IXON, output: OPOST | ONLCR, control: B38400 | CS8 | CREAD, local, ..raw };
+        Self { settings: if is_cooked { cooked } else { raw }, ..Self::default() }
+    }
+
+    fn has_lflag(&self, flag: u32) -> bool {
+        self.settings.local & flag != 0
+    }
+
+    pub(crate) fn termios(&self) -> Termios {
+        self.settings
+    }
+
+    pub(crate) fn set_termios(&mut self, settings: Termios) {
+        let was_canonical = self.has_lflag(ICANON);
+        self.settings = settings;
+        if self.has_lflag(ICANON) != was_canonical {
+            // Keep typed-ahead input across a mode change.
+            self.input.extend(self.line.drain(..));
+            self.line_lengths.clear();
+            if !was_canonical && !self.input.is_empty() {
+                self.line_lengths.push_back(self.input.len());
+            }
+        }
+    }
+
+    pub(crate) fn flush_input(&mut self) {
+        self.line.clear();
+        self.input.clear();
+        self.line_lengths.clear();
+    }
+
+    /// Returns how many input bytes fit. A single line never fills the buffer, so its terminator always fits.
+    pub(crate) fn input_space(&self) -> usize {
+        MAX_INPUT_BYTES.saturating_sub(self.input.len().max(self.line_lengths.len()) + self.line.len())
+    }
+
+    /// Processes one input byte, for which there must be space. Returns the signal that it generates, if any.
+    pub(crate) fn receive_byte(&mut self, byte: u8) -> Option<u32> {
+        let byte = match byte {
+            b'\r' if self.settings.input & IGNCR != 0 => return None,
+            b'\r' if self.settings.input & ICRNL != 0 => b'\n',
+            b'\n' if self.settings.input & INLCR != 0 => b'\r',
+            _ => byte,
+        };
+        let control_chars = self.settings.control_chars;
+        let is_char = |key: u32| byte != 0 && control_chars[key as usize] == byte;
+        let signal = [(VINTR, SIGINT), (VQUIT, SIGQUIT), (VSUSP, SIGTSTP)].into_iter().find(|key| is_char(key.0));
+        if let Some((_, signal)) = signal.filter(|_| self.has_lflag(ISIG)) {
+            if !self.has_lflag(NOFLSH) {
+                self.flush_input();
+            }
+            self.echo(byte);
+            return Some(signal);
+        }
+        if !self.has_lflag(ICANON) {
+            self.input.push_back(byte);
+            self.echo(byte);
+        } else if is_char(VERASE) {
+            self.erase(self.line.len().saturating_sub(1));
+        } else if is_char(VWERASE) {
+            self.erase(self.line.trim_ascii_end().iter().rposition(|&b| b == b' ').map_or(0, |at| at + 1));
+        } else if is_char(VKILL) {
+            self.erase(0);
+        } else {
+            let ends_line = byte == b'\n' || is_char(VEOL) || is_char(VEOL2) || is_char(VEOF);
+            if !is_char(VEOF) && (ends_line || self.line.len() < MAX_INPUT_BYTES - 1) {
+                self.line.push(byte);
+                self.echo(byte);
+            }
+            if ends_line {
+                self.line_lengths.push_back(self.line.len());
+                self.input.extend(self.line.drain(..));
+            }
+        }
+        None
+    }
+
+    fn erase(&mut self, keep_len: usize) {
+        if self.has_lflag(ECHO) {
+            self.write_output(&b"\x08 \x08".repeat(self.line.len() - keep_len));
+        }
+        self.line.truncate(keep_len);
+    }
+
+    fn echo(&mut self, byte: u8) {
+        if self.has_lflag(ECHO) || byte == b'\n' && self.has_lflag(ECHONL) && self.has_lflag(ICANON) {
+            let use_caret = byte.is_ascii_control() && !b"\n\t".contains(&byte) && self.has_lflag(ECHOCTL);
+            if use_caret {
+                self.write_output(&[b'^', byte ^ 64])
+            } else {
+                self.write_output(&[byte])
+            };
+        }
+    }
+
+    pub(crate) fn has_input(&self) -> bool {
+        !self.input.is_empty() || !self.line_lengths.is_empty() || self.is_hung_up
+    }
+
+    /// Returns the `VTIME` read timeout, or `None` if reads block indefinitely.
+    pub(crate) fn read_timeout_ns(&self) -> Option<u64> {
+        (!self.has_lflag(ICANON) && self.settings.control_chars[VMIN as usize] == 0)
+            .then(|| u64::from(self.settings.control_chars[VTIME as usize]) * VTIME_NS)
+    }
+
+    /// Takes up to `max` input bytes. Returns `None` if the read would block.
+    pub(crate) fn take_input(&mut self, max: usize) -> Option<Vec<u8>> {
+        if !self.has_input() {
+            return None;
+        }
+        let mut len = max.min(self.input.len());
+        if let Some(line) = self.line_lengths.pop_front() {
+            len = len.min(line);
+            if len < line {
+                self.line_lengths.push_front(line - len);
+            }
+        }
+        Some(self.input.drain(..len).collect())
+    }
+
+    pub(crate) fn can_write(&self) -> bool {
+        !self.is_stopped && self.output.len() + 2 <= MAX_OUTPUT_BYTES
+    }
+
+    /// Returns whether output maps NL to CR NL.
+    pub(crate) fn translates_newlines(&self) -> bool {
+        self.settings.output & (OPOST | ONLCR) == OPOST | ONLCR
+    }
+
+    /// Queues output and returns the number of bytes accepted.
+    pub(crate) fn write_output(&mut self, bytes: &[u8]) -> usize {
+        for (done, &byte) in bytes.iter().enumerate() {
+            if !self.can_write() {
+                return done;
+            }
+            if byte == b'\n' && self.translates_newlines() {
+                self.output.push_back(b'\r');
+            }
+            self.output.push_back(byte);
+        }
+        bytes.len()
+    }
+}

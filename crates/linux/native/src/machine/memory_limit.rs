@@ -1,0 +1,96 @@
+//! The primary's decisions about memory: measurements, and which process to kill at the limit.
+//!
+//! Source: Linux, `Documentation/admin-guide/cgroup-v2.rst`, `memory.max`.
+
+use super::*;
+use crate::memory_usage::Victim;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// After this many kills within `KILL_WINDOW`, as in a fork bomb, the whole workload is killed.
+const MAX_KILLS: usize = 64;
+const KILL_WINDOW: Duration = Duration::from_secs(60);
+
+impl NativeMachine {
+    /// Returns the memory that programs use, not counting the root image and the library OS.
+    fn used_bytes(&self) -> u64 {
+        let allocated = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
+        allocated.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes)
+    }
+
+    /// Returns the measurement that the guest waits for, if any.
+    pub(super) fn measure_memory(&mut self) -> Option<Input> {
+        let resident_bytes = self.memory_request?.map_or(0, |space| self.resident_bytes(space));
+        Some(MemoryEvent::Measured { used_bytes: self.used_bytes(), resident_bytes }.to_input())
+    }
+
+    fn resident_bytes(&mut self, space: u32) -> u64 {
+        let started = Instant::now();
+        if let Some(bytes) = self.resident_sizes.get(space, started) {
+            return bytes;
+        }
+        let GuestResponse::ResidentSize(bytes) = self.round_trip(&GuestRequest::ResidentSize { space }) else {
+            self.process.abort("unexpected response")
+        };
+        // A busy host makes a small measurement slow too, so the size bounds the estimate.
+        let cost = started.elapsed().min(Duration::from_nanos(bytes / 64));
+        self.resident_sizes.insert(space, bytes, cost, Instant::now());
+        bytes
+    }
+
+    /// Returns the next input that brings the guest back under its memory limit, if it exceeds the limit.
+    pub(super) fn enforce_memory_limit(&mut self) -> Option<Input> {
+        let now = Instant::now();
+        if now < self.next_memory_check || self.stop_reason == RunnerStop::Halted {
+            return None;
+        }
+        self.next_memory_check = now + CHECK_INTERVAL;
+        // A snapshot in progress retains overwritten and unmapped pages.
+        let factor = if self.snapshot.is_some() || self.release_snapshot { 3 } else { 1 };
+        let limit = self.libos_config.max_memory.saturating_mul(factor);
+        if self.used_bytes() <= limit || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input()) {
+            return None;
+        }
+        let inputs = self.take_inputs();
+        let GuestResponse::Victim(victim) = self.round_trip(&GuestRequest::ChooseVictim { inputs }) else {
+            self.process.abort("unexpected response")
+        };
+        // The inputs may have killed a process already.
+        let used_bytes = self.used_bytes();
+        if used_bytes <= limit {
+            return None;
+        }
+        self.kill_times.retain(|&time| now - time < KILL_WINDOW);
+        let is_hopeless = self.kill_times.len() >= MAX_KILLS;
+        if let Some(input) = victim.filter(|_| !is_hopeless).and_then(|victim| self.kill(&victim)) {
+            // One kill may not be enough.
+            self.next_memory_check = now;
+            return Some(input);
+        }
+        // A running thread whose state is too large to log gets some room to reach its next syscall.
+        (is_hopeless || used_bytes > limit + limit / 2).then(|| {
+            self.log_kill("all processes");
+            MemoryEvent::KillAll.to_input()
+        })
+    }
+
+    /// Returns the first input that kills `victim`, or `None` if the running thread cannot be preempted.
+    fn kill(&mut self, victim: &Victim) -> Option<Input> {
+        if self.is_mid_step && !victim.is_running {
+            // Kill at the step boundary that follows.
+            return self.begin_preemption(true, false);
+        }
+        let input = match victim.is_running {
+            true => self.begin_preemption(true, true)?,
+            false => MemoryEvent::Kill { space: victim.space }.to_input(),
+        };
+        self.kill_times.push(Instant::now());
+        let name: String = victim.name.chars().filter(|character| !character.is_control()).take(16).collect();
+        self.log_kill(&format!("process {} ({name})", victim.pid));
+        Some(input)
+    }
+
+    fn log_kill(&self, what: &str) {
+        let mib = self.libos_config.max_memory >> 20;
+        tracing::error!("out of memory: killing {what}; the limit is {mib} MiB, and --memory raises it");
+    }
+}
