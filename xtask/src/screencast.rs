@@ -5,7 +5,7 @@
 use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 const PICTURE: &str = "docs/demo.svg";
@@ -21,10 +21,12 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         command
     };
     ensure!(cargo(&["build", "--release"]).status().context("cannot run cargo")?.success(), "cannot build the demo");
-    let demo = cargo(&["run", "--quiet", "--release", "--", "demo"]).stdout(Stdio::piped()).spawn();
+    // Progress goes to standard error, and the summary to standard output.
+    let (reader, writer) = std::io::pipe()?;
+    let demo = cargo(&["run", "--quiet", "--release", "--", "demo"]).stdout(writer.try_clone()?).stderr(writer).spawn();
     let (mut demo, start) = (demo.context("cannot run cargo")?, Instant::now());
     let mut lines = vec![(Duration::ZERO, "$ cargo run --release -- demo".to_owned())];
-    for line in BufReader::new(demo.stdout.take().context("cannot read the demo's output")?).lines() {
+    for line in BufReader::new(reader).lines() {
         let line = line.context("cannot read the demo's output")?;
         lines.push((start.elapsed(), line));
     }

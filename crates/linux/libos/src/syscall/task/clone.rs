@@ -97,7 +97,7 @@ impl SyscallContext<'_> {
             return self.wait_for_vfork_child();
         }
         let args: CloneArgs = self.read_extensible(addr, size)?;
-        let known = u64::from(u32::MAX & !CSIGNAL | CLONE_NEWTIME) | CLONE_CLEAR_SIGHAND | CLONE_INTO_CGROUP;
+        let known = u64::from(!CSIGNAL | CLONE_NEWTIME) | CLONE_CLEAR_SIGHAND | CLONE_INTO_CGROUP;
         if args.flags & !known != 0
             || args.has(CloneFlags::CLONE_DETACHED)
             || args.has(CloneFlags::CLONE_SIGHAND) && args.flags & CLONE_CLEAR_SIGHAND != 0

@@ -179,7 +179,7 @@ impl SyscallContext<'_> {
             i32::MIN => return Err(Errno::ESRCH.into()),
             -1 => WaitTarget::Any,
             0 => WaitTarget::Group(self.process().group),
-            ..0 => WaitTarget::Group(pid.unsigned_abs()),
+            _ if pid < 0 => WaitTarget::Group(pid.unsigned_abs()),
             _ => WaitTarget::Process(pid as u32),
         };
         let Some(waited) = self.wait_for_child(target, flags | WaitFlags::WEXITED)? else { return Ok(0) };
