@@ -51,6 +51,20 @@ TEST(getlk_reports_the_lowest_merged_lock) {
     ASSERT(query.l_start == 10 && query.l_len == 20 && query.l_pid == getpid());
 }
 
+TEST(open_waits_for_the_holder_of_a_lease) {
+    sigset_t set = block_signal(SIGIO);
+    int writer = create_file("file", ""), fd = OK(open("file", O_RDONLY));
+    FAILS(fcntl(fd, F_SETLEASE, F_RDLCK), EAGAIN);
+    close(writer);
+    OK(fcntl(fd, F_SETLEASE, F_RDLCK));
+    pid_t child = CHILD(FAILS(open("file", O_WRONLY | O_NONBLOCK), EAGAIN); OK(open("file", O_WRONLY)));
+    EQUAL(sigwaitinfo(&set, NULL), SIGIO);
+    wait_until_blocked(child);
+    EQUAL(fcntl(fd, F_GETLEASE), F_UNLCK);
+    OK(fcntl(fd, F_SETLEASE, F_UNLCK));
+    EQUAL(wait_status(child), 0);
+}
+
 TEST(async_pipe_and_socket_signal_their_owner) {
     sigset_t set = block_signal(SIGRTMIN);
     block_signal(SIGIO);

@@ -37,6 +37,8 @@ pub(crate) enum WaitKey {
     /// DHCP assigned an address.
     Network,
     Lock,
+    /// A lease ended or became weaker.
+    Lease,
     /// An event arrived in an AIO context.
     Aio,
     /// A commit finished on this volume.

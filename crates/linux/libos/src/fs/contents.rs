@@ -10,7 +10,7 @@ use crate::backend::{Backend, SharedMemoryId};
 use crate::fs::vfs::{Ino, InodeData};
 use crate::fs::writeback::volume_of;
 use crate::kernel::Libos;
-use crate::mm::address_space::{PAGE, SharedObject, page_align_up};
+use crate::mm::address_space::{AddressSpace, Backing, PAGE, SharedObject, Vma, page_align_up};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -165,10 +165,8 @@ impl Libos {
         if before & F_SEAL_SEAL != 0 {
             return Err(Errno::EPERM);
         }
-        let may_write = |vma: &crate::mm::address_space::Vma| {
-            !vma.deny_write
-                && matches!(vma.backing, crate::mm::address_space::Backing::Shared(mapped_object, _) if Some(mapped_object) == object)
-        };
+        let may_write =
+            |vma: &Vma| !vma.deny_write && matches!(vma.backing, Backing::Shared(mapped, _) if Some(mapped) == object);
         if additional & F_SEAL_WRITE != 0
             && self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| may_write(vma)))
         {
@@ -355,9 +353,8 @@ impl Libos {
             if is_used {
                 continue;
             }
-            let maps_file = |space: &crate::mm::address_space::AddressSpace| {
-                space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino))
-            };
+            let maps_file =
+                |space: &AddressSpace| space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino));
             if is_file && self.spaces.values().any(maps_file) {
                 self.vfs.orphans.insert(ino);
                 continue;
@@ -380,7 +377,7 @@ impl Libos {
 
     /// Frees an anonymous object if it is no longer mapped. A file's object lives as long as the file.
     pub(crate) fn release_object(&mut self, object: SharedMemoryId, backend: &mut dyn Backend) {
-        let maps_object = |vma: &crate::mm::address_space::Vma| matches!(vma.backing, crate::mm::address_space::Backing::Shared(other, _) if other == object);
+        let maps_object = |vma: &Vma| matches!(vma.backing, Backing::Shared(other, _) if other == object);
         let has_file = self.objects.get(&object).is_none_or(|object| object.is_file);
         if !has_file && !self.spaces.values().any(|space| space.vmas.iter().any(|(_, vma)| maps_object(vma))) {
             self.objects.remove(&object);

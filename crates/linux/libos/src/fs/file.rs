@@ -5,6 +5,7 @@
 
 use crate::abi::Errno;
 use crate::backend::Backend;
+use crate::fs::lease::Leases;
 use crate::fs::pipe::PipeId;
 use crate::fs::sigio::SignalOwners;
 use crate::fs::vfs::{Device, Ino, Node};
@@ -142,6 +143,7 @@ pub(crate) struct OpenFiles {
     /// Files that the running syscall has resolved in this attempt. They are pinned only if it blocks.
     pub(crate) resolved: Vec<ResolvedFd>,
     pub(crate) signal_owners: SignalOwners,
+    pub(crate) leases: Leases,
     /// Files that have lost their last reference. The first one is being released.
     closing: VecDeque<FileId>,
 }
@@ -196,8 +198,8 @@ impl Libos {
 
     /// Drops one reference, and closes the file if it was the last.
     ///
-    /// Closing a socket closes the files in its unread messages, which may be sockets again. Those wait in a queue, so the depth
-    /// of calls does not depend on the guest.
+    /// Closing a socket closes the files in its unread messages, which may be sockets again. Those wait in a queue, so
+    /// the depth of calls does not depend on the guest.
     pub(crate) fn close_file(&mut self, file: FileId) {
         let Some(description) = self.files.table.get_mut(file) else { return };
         description.refs -= 1;
@@ -218,6 +220,9 @@ impl Libos {
         self.epolls.remove_file(file);
         let Some(OpenFile { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
         self.files.signal_owners.remove(file);
+        if let FileKind::File(ino) = kind {
+            self.drop_lease(ino, file);
+        }
         self.release_object_of(&kind);
         if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {
             self.notify_file(ino, if is_writable(flags) { IN_CLOSE_WRITE } else { IN_CLOSE_NOWRITE });

@@ -1,7 +1,7 @@
 //! File locks: `flock`, POSIX record locks and open file description (OFD) locks.
 //!
-//! A lock is released with its owning process or open file. As on Linux, the locks of a file are grouped by owner, oldest
-//! owner first, and sorted within a group. That order decides which lock `F_GETLK` reports.
+//! A lock is released with its owning process or open file. As on Linux, the locks of a file are grouped by owner,
+//! oldest owner first, and sorted within a group. That order decides which lock `F_GETLK` reports.
 //!
 //! Source: flock(2), fcntl_locking(2).
 

@@ -8,6 +8,7 @@ pub(crate) mod epoll;
 pub(crate) mod file;
 pub(crate) mod image;
 pub(crate) mod inotify;
+pub(crate) mod lease;
 pub(crate) mod locks;
 pub(crate) mod open;
 pub(crate) mod operations;

@@ -29,8 +29,8 @@ pub(crate) struct SignalOwner {
     pub(crate) recipient: Option<(Recipient, Ids)>,
     /// The signal to send with details. 0 stands for `SIGIO` without them.
     pub(crate) signal: u32,
-    /// The descriptor through which `O_ASYNC` was set.
-    fd: i32,
+    /// The descriptor through which `O_ASYNC` or a lease was set.
+    pub(super) fd: i32,
     /// The file's wait key, while `O_ASYNC` is set.
     key: Option<WaitKey>,
     /// A write did not fit. Only then does a socket signal free space.
@@ -118,7 +118,15 @@ impl Libos {
             }
             _ => return,
         };
-        let SignalOwner { recipient: Some((recipient, sender)), signal, fd, .. } = *owner else { return };
+        self.send_io_signal(file, code, band);
+    }
+
+    /// Signals a file's owner, with a `POLL_*` code and the `poll` events that it stands for.
+    pub(super) fn send_io_signal(&mut self, file: FileId, code: u32, band: u32) {
+        let SignalOwner { recipient: Some((recipient, sender)), signal, fd, .. } = self.files.signal_owners.get(file)
+        else {
+            return;
+        };
         for pid in self.processes_of(recipient) {
             let Ok(target) = self.credentials_of(pid).map(|target| target.uid()) else { continue };
             if sender.effective != 0

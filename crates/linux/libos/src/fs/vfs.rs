@@ -54,19 +54,30 @@ pub(crate) enum Device {
     Unknown(u64),
 }
 
+const fn device_number(major: u64, minor: u64) -> u64 {
+    major << 8 | minor
+}
+
+/// Source: Linux, `Documentation/admin-guide/devices.txt`.
+const DEVICE_NUMBERS: [(Device, u64); 8] = [
+    (Device::Null, device_number(1, 3)),
+    (Device::Zero, device_number(1, 5)),
+    (Device::Full, device_number(1, 7)),
+    (Device::Random, device_number(1, 9)),
+    (Device::Random, device_number(1, 8)),
+    (Device::ControllingTerminal, device_number(5, 0)),
+    (Device::Console, device_number(5, 1)),
+    (Device::Ptmx, device_number(5, 2)),
+];
+const PTY_MAJOR: u64 = 136;
+
 impl Device {
     /// Returns the device number as in `st_rdev`.
     pub(crate) fn number(self) -> u64 {
         match self {
-            Self::Null => 0x103,
-            Self::Zero => 0x105,
-            Self::Full => 0x107,
-            Self::Random => 0x109,
-            Self::ControllingTerminal => 0x500,
-            Self::Console => 0x501,
-            Self::Ptmx => 0x502,
-            Self::Pty(id) => 0x8800 + u64::from(id) - 1,
+            Self::Pty(id) => device_number(PTY_MAJOR, 0) + u64::from(id) - 1,
             Self::Unknown(number) => number,
+            _ => DEVICE_NUMBERS.iter().find(|entry| entry.0 == self).map_or(0, |entry| entry.1),
         }
     }
 
@@ -80,16 +91,7 @@ impl Device {
     }
 
     pub(crate) fn from_number(number: u64) -> Self {
-        match number {
-            0x103 => Self::Null,
-            0x105 => Self::Zero,
-            0x107 => Self::Full,
-            0x108 | 0x109 => Self::Random,
-            0x500 => Self::ControllingTerminal,
-            0x501 => Self::Console,
-            0x502 => Self::Ptmx,
-            _ => Self::Unknown(number),
-        }
+        DEVICE_NUMBERS.iter().find(|entry| entry.1 == number).map_or(Self::Unknown(number), |entry| entry.0)
     }
 }
 

@@ -4,8 +4,8 @@
 //! harmless. Writes through shared mappings cannot be observed, so those files are compared by page checksums
 //! ([`Libos::scan_mapped_files`]).
 //!
-//! The high bits of an inode number identify its volume. [`super::volume`] schedules the writes. A *checkpoint* is a full
-//! copy of a volume's files, written to compact its log.
+//! The high bits of an inode number identify its volume. [`super::volume`] schedules the writes. A *checkpoint* is a
+//! full copy of a volume's files, written to compact its log.
 
 use crate::backend::Backend;
 use crate::fs::contents::FileContents;

@@ -29,8 +29,8 @@ syscall_table! {
         __NR_dup2 => sys_dup2;
         __NR_dup3 => sys_dup3;
         __NR_fcntl => sys_fcntl,
-            "`F_SETLEASE`, `F_NOTIFY` and the write hints fail with `EINVAL`. A pipe holds at most 1 MiB, even for \
-             root. `SIGURG` is never sent.";
+            "`F_NOTIFY` and the write hints fail with `EINVAL`. A pipe holds at most 1 MiB, even for root. `SIGURG` \
+             is never sent.";
         __NR_ioctl => sys_ioctl,
             "Files support `FIONREAD`, `FIONBIO`, `FIOASYNC`, `FIOCLEX`, `FIONCLEX`, `FIOQSIZE` and `FIGETBSZ`, but \
              no inode flags, extent maps or clones. \

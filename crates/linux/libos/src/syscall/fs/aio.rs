@@ -1,7 +1,7 @@
 //! The syscalls of Linux's asynchronous I/O.
 //!
-//! A context is named by the address of a page of zeros. libaio looks there for a ring of events, finds no magic number,
-//! and makes the syscall.
+//! A context is named by the address of a page of zeros. libaio looks there for a ring of events, finds no magic
+//! number, and makes the syscall.
 //!
 //! Source: io_setup(2), io_submit(2), io_getevents(2), io_cancel(2), io_destroy(2); `linux/aio_abi.h`.
 

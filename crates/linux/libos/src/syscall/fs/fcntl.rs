@@ -5,6 +5,7 @@
 use crate::abi::stat::BLOCK_SIZE;
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{FileId, FileKind, is_writable};
+use crate::fs::lease::LeaseKind;
 use crate::fs::permission::Permissions;
 use crate::fs::sigio::Recipient;
 use crate::fs::vfs::{Device, Node};
@@ -13,8 +14,9 @@ use alloc::format;
 use linux_raw_sys::general::{
     self, _NSIG, F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GET_RW_HINT, F_GET_SEALS, F_GETFD, F_GETFL, F_GETLEASE,
     F_GETLK, F_GETOWN, F_GETOWN_EX, F_GETPIPE_SZ, F_GETSIG, F_NOTIFY, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW,
-    F_OWNER_PGRP, F_OWNER_PID, F_OWNER_TID, F_SET_RW_HINT, F_SETFD, F_SETFL, F_SETLEASE, F_SETLK, F_SETLKW, F_SETOWN,
-    F_SETOWN_EX, F_SETPIPE_SZ, F_SETSIG, F_UNLCK, FASYNC, FD_CLOEXEC, O_APPEND, O_DIRECT, O_NOATIME, O_NONBLOCK,
+    F_OWNER_PGRP, F_OWNER_PID, F_OWNER_TID, F_RDLCK, F_SET_RW_HINT, F_SETFD, F_SETFL, F_SETLEASE, F_SETLK, F_SETLKW,
+    F_SETOWN, F_SETOWN_EX, F_SETPIPE_SZ, F_SETSIG, F_UNLCK, F_WRLCK, FASYNC, FD_CLOEXEC, O_APPEND, O_DIRECT, O_NOATIME,
+    O_NONBLOCK,
 };
 use linux_raw_sys::ioctl::{
     FICLONE, FICLONERANGE, FIGETBSZ, FIOASYNC, FIOCLEX, FIOGETOWN, FIONBIO, FIONCLEX, FIONREAD, FIOQSIZE, FIOSETOWN,
@@ -25,6 +27,9 @@ use linux_raw_sys::ioctl::{
 const SETFL_MASK: u32 = O_APPEND | O_NONBLOCK | O_DIRECT | O_NOATIME;
 /// The bits of a request that name its driver.
 const IOCTL_TYPE_MASK: u32 = 0xff00;
+/// In the order of [`LeaseKind`].
+const LEASE_TYPES: [(u32, LeaseKind); 3] =
+    [(F_UNLCK, LeaseKind::None), (F_RDLCK, LeaseKind::Read), (F_WRLCK, LeaseKind::Write)];
 /// The pool of `/dev/random` is always full.
 const ENTROPY_BITS: i32 = 256;
 
@@ -69,8 +74,16 @@ impl SyscallContext<'_> {
             F_GET_SEALS => return Ok(self.os.seals(ino?).into()),
             F_ADD_SEALS if !is_writable(flags) => return Err(Errno::EPERM.into()),
             F_ADD_SEALS => self.os.add_seals(ino?, value)?,
-            F_GETLEASE => return Ok(F_UNLCK.into()),
-            F_SETLEASE => return Err(self.refuse("F_SETLEASE", Errno::EINVAL).into()),
+            F_GETLEASE => {
+                return Ok(LEASE_TYPES
+                    [ino.map_or(LeaseKind::None, |ino| self.os.files.leases.get(ino, file)) as usize]
+                    .0
+                    .into());
+            }
+            F_SETLEASE => {
+                let (_, kind) = LEASE_TYPES.into_iter().find(|entry| entry.0 == value).ok_or(Errno::EINVAL)?;
+                self.os.set_lease(self.pid, ino?, (fd, file), kind)?;
+            }
             F_NOTIFY => return Err(self.refuse("F_NOTIFY", Errno::EINVAL).into()),
             F_GET_RW_HINT | F_SET_RW_HINT => return Err(self.refuse("F_SET_RW_HINT", Errno::EINVAL).into()),
             _ => return Err(Errno::EINVAL.into()),

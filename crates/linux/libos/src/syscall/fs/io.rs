@@ -369,8 +369,8 @@ impl SyscallContext<'_> {
 
     /// Writes up to `len` bytes to a regular file, and advances the offset. `chunk(done, max)` supplies the data.
     ///
-    /// Applies the limit on dirty data, `O_APPEND` and `RLIMIT_FSIZE`, and updates the file's times and privileges. Blocks only
-    /// before it writes anything.
+    /// Applies the limit on dirty data, `O_APPEND` and `RLIMIT_FSIZE`, and updates the file's times and privileges.
+    /// Blocks only before it writes anything.
     pub(super) fn write_regular(
         &mut self,
         target: &mut Transfer,

@@ -1,17 +1,17 @@
-//! `flock`, and the record locks of `fcntl`.
+//! `flock`, the record locks of `fcntl`, and waiting for leases.
 //!
 //! Source: flock(2), fcntl_locking(2).
 
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{FileId, is_readable, is_writable};
 use crate::fs::locks::{END_OF_FILE, Lock, LockOwner, LockTarget};
-use crate::fs::vfs::Node;
+use crate::fs::vfs::{Ino, Node};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
 use core::ops::Range;
 use linux_raw_sys::general::{
     self, F_GETLK, F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW, F_RDLCK, F_SETLKW, F_UNLCK, F_WRLCK, LOCK_EX, LOCK_NB,
-    LOCK_SH, LOCK_UN, SEEK_CUR, SEEK_END, SEEK_SET,
+    LOCK_SH, LOCK_UN, O_ACCMODE, O_NONBLOCK, O_TRUNC, SEEK_CUR, SEEK_END, SEEK_SET,
 };
 
 abi_structs! {
@@ -68,6 +68,18 @@ impl SyscallContext<'_> {
         Err(self.block_on(WaitKey::Lock))
     }
 
+    /// Waits until no lease conflicts with opening a file with `flags`.
+    pub(super) fn wait_for_leases(&mut self, ino: Ino, flags: u32) -> Result<(), SyscallExit> {
+        let Some(deadline) = self.os.break_leases(ino, flags & (O_ACCMODE | O_TRUNC) != 0) else { return Ok(()) };
+        if flags & O_NONBLOCK != 0 {
+            return Err(Errno::EAGAIN.into());
+        }
+        // Another break may have moved the deadline since the last attempt.
+        self.task().progress.deadline = None;
+        self.set_wait_deadline(deadline);
+        Err(self.block_on(WaitKey::Lease))
+    }
+
     fn lock_range(&self, file: FileId, request: Flock) -> Result<Range<u64>, Errno> {
         let base = match u32::from(request.whence) {
             SEEK_SET => 0,
@@ -110,8 +122,8 @@ impl SyscallContext<'_> {
         if kind != F_UNLCK {
             self.wait_for_conflicts(target, &requested, matches!(command, F_SETLKW | F_OFD_SETLKW))?;
         }
-        // Another thread may have closed the descriptor, which drops the process's locks. A lock granted after that would never be
-        // released.
+        // Another thread may have closed the descriptor, which drops the process's locks. A lock granted after that
+        // would never be released.
         if !is_ofd && self.installed_file(fd) != Ok(file) {
             return Err(Errno::EBADF.into());
         }

@@ -102,8 +102,11 @@ impl SyscallContext<'_> {
         let (node, is_new) = self.os.find_or_create(self.pid, &lookup, flags, mode)?;
         let name = if let Node::Open(_) = node { self.os.path_of(node) } else { self.os.lookup_path(&lookup) };
         let kind = self.open_kind(node, flags)?;
-        if let (&FileKind::File(ino), true) = (&kind, flags & O_TRUNC != 0 && !is_new) {
-            self.resize(ino, 0)?;
+        if let (&FileKind::File(ino), false) = (&kind, is_new) {
+            self.wait_for_leases(ino, flags)?;
+            if flags & O_TRUNC != 0 {
+                self.resize(ino, 0)?;
+            }
         }
         // The new file may outlive the descriptor behind `/proc/self/fd/N`, so it refers to the node itself.
         let file = self
@@ -134,7 +137,8 @@ impl SyscallContext<'_> {
         }
     }
 
-    /// Installs a descriptor for `file`. For a blocking FIFO, first waits until the other end has been opened, even briefly.
+    /// Installs a descriptor for `file`. For a blocking FIFO, first waits until the other end has been opened, even
+    /// briefly.
     fn wait_for_fifo_peer(&mut self, file: FileId, flags: u32) -> SyscallResult {
         if let Some(kind @ &(FileKind::PipeReader(id) | FileKind::PipeWriter(id))) =
             self.os.files.get(file).map(|file| &file.kind)

@@ -119,7 +119,8 @@ impl SyscallContext<'_> {
         Err(SyscallExit::Block(Restart::Eintr))
     }
 
-    /// Like [`Self::block_or_time_out`], but a signal that the temporary mask unblocks also interrupts a timeout of zero.
+    /// Like [`Self::block_or_time_out`], but a signal that the temporary mask unblocks also interrupts a timeout of
+    /// zero.
     fn wait_for_descriptors(&mut self, keys: &[WaitKey], deadline: Option<VirtTime>) -> SyscallResult {
         let result = self.block_or_time_out(keys, deadline);
         if self.task().saved_signal_mask.is_some() && self.has_signal() {

@@ -10,7 +10,7 @@ use crate::fs::file::{FileKind, is_writable};
 use crate::fs::vfs::Ino;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
-    AT_FDCWD, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, POSIX_FADV_NOREUSE, W_OK,
+    AT_FDCWD, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC, POSIX_FADV_NOREUSE, W_OK,
 };
 
 impl SyscallContext<'_> {
@@ -21,6 +21,7 @@ impl SyscallContext<'_> {
         self.os.contents(ino)?;
         self.os.check_permission(self.pid, ino, W_OK)?;
         self.os.check_not_executing(ino)?;
+        self.wait_for_leases(ino, O_TRUNC)?;
         self.resize(ino, size)
     }
 

@@ -204,8 +204,8 @@ impl SyscallContext<'_> {
 
     /// Copies up to `count` bytes from a file that has an offset.
     ///
-    /// A socket or terminal gets all of them, so the copy may block after some. The caller must then store the offsets, from
-    /// which the retry continues. Any other target gets what it accepts before it would block.
+    /// A socket or terminal gets all of them, so the copy may block after some. The caller must then store the offsets,
+    /// from which the retry continues. Any other target gets what it accepts before it would block.
     fn copy_from_file(&mut self, source: &mut Transfer, target: &mut Transfer, count: u64) -> SyscallResult {
         let waits_for_all = matches!(target.kind, FileKind::Socket(_) | FileKind::Terminal(_));
         let (count, mut done) = (count.min(MAX_RW_COUNT), self.task().progress.done);
