@@ -161,7 +161,11 @@ pub(crate) enum GuestResponse {
     },
     Digest(Digest),
     ResidentSize(u64),
-    Victim(Option<Victim>),
+    Victim {
+        victim: Option<Victim>,
+        /// As in [`GuestResponse::Ran`].
+        system_bytes: u64,
+    },
     /// An encoded chunk, or `None` if no other work waits or the state is too large.
     PreemptionChunk(Option<serde_bytes::ByteBuf>),
     Done,

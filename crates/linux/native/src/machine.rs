@@ -380,10 +380,7 @@ impl NativeMachine {
         if let Some(warning) = self.watchdog.observe(steps, busy_thread, Instant::now()) {
             tracing::warn!("{warning}");
         }
-        // Cap the reported overhead: the memory size each for files and mapped files, twice that for
-        // connections, plus incoming preemption state.
-        self.system_bytes =
-            system_bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
+        self.set_system_bytes(system_bytes);
         for (output, writer) in outputs {
             self.output_hasher.add(&output, writer);
             self.outputs.push_back(output);

@@ -11,6 +11,13 @@ const MAX_KILLS: usize = 64;
 const KILL_WINDOW: Duration = Duration::from_secs(60);
 
 impl NativeMachine {
+    /// Records the overhead that the guest process reports, up to the memory size each for files and mapped files, twice
+    /// that for connections, and the incoming preemption state.
+    pub(super) fn set_system_bytes(&mut self, bytes: u64) {
+        self.system_bytes =
+            bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
+    }
+
     /// Returns the memory that programs use, not counting the root image and the library OS.
     fn used_bytes(&self) -> u64 {
         let allocated = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
@@ -51,10 +58,12 @@ impl NativeMachine {
             return None;
         }
         let inputs = self.take_inputs();
-        let GuestResponse::Victim(victim) = self.round_trip(&GuestRequest::ChooseVictim { inputs }) else {
+        let GuestResponse::Victim { victim, system_bytes } = self.round_trip(&GuestRequest::ChooseVictim { inputs })
+        else {
             self.process.abort("unexpected response")
         };
-        // The inputs may have killed a process already.
+        // The inputs may have killed a process already, or have grown the library OS.
+        self.set_system_bytes(system_bytes);
         let used_bytes = self.used_bytes();
         if used_bytes <= limit {
             return None;
@@ -62,8 +71,6 @@ impl NativeMachine {
         self.kill_times.retain(|&time| now - time < KILL_WINDOW);
         let is_hopeless = self.kill_times.len() >= MAX_KILLS;
         if let Some(input) = victim.filter(|_| !is_hopeless).and_then(|victim| self.kill(&victim)) {
-            // One kill may not be enough.
-            self.next_memory_check = now;
             return Some(input);
         }
         // A running thread whose state is too large to log gets some room to reach its next syscall.
@@ -77,13 +84,15 @@ impl NativeMachine {
     fn kill(&mut self, victim: &Victim) -> Option<Input> {
         if self.is_mid_step && !victim.is_running {
             // Kill at the step boundary that follows.
-            return self.begin_preemption(true, false);
+            return self.begin_preemption(true, false).inspect(|_| self.next_memory_check = Instant::now());
         }
         let input = match victim.is_running {
             true => self.begin_preemption(true, true)?,
             false => MemoryEvent::Kill { space: victim.space }.to_input(),
         };
         self.kill_times.push(Instant::now());
+        // Choosing a victim is slow, so the replication loop gets to send heartbeats before the next one.
+        self.next_memory_check = Instant::now() + CHECK_INTERVAL;
         let name: String = victim.name.chars().filter(|character| !character.is_control()).take(16).collect();
         self.log_kill(&format!("process {} ({name})", victim.pid));
         Some(input)

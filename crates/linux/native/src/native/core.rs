@@ -272,6 +272,7 @@ impl Core {
             registers,
             vectors: self.platform.fpstate(),
             scanned_regions: self.platform.scanned_regions(),
+            copied_file_bytes: *self.platform.copied_file_bytes(),
             dirty_ranges,
         };
         postcard::to_extend(&state, vec![flags | if remaining.is_empty() { LAST_CHUNK } else { 0 }]).ok()
@@ -306,7 +307,8 @@ impl Core {
             let vectors = self.platform.fpstate();
             self.platform.set_fpstate(&vectors);
         } else {
-            let Some(PreemptionChunk { registers, vectors, scanned_regions, .. }) = chunks.last() else {
+            let Some(PreemptionChunk { registers, vectors, scanned_regions, copied_file_bytes, .. }) = chunks.last()
+            else {
                 return;
             };
             let Some((pc, general)) = registers.split_last() else { return };
@@ -315,6 +317,7 @@ impl Core {
                 // An unmapped address means that the primary sent invalid state. Ignore it.
                 let _ = self.platform.write(space, pages.addr, &pages.bytes);
             }
+            *self.platform.copied_file_bytes() = *copied_file_bytes;
             scanned_regions.iter().for_each(|&addr| self.platform.mark_scanned(addr));
             self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
             self.regs.pc = *pc;

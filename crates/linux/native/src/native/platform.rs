@@ -449,7 +449,9 @@ impl Platform {
     pub(crate) fn scan_code(&mut self, addr: u64) -> bool {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
         let Some((range, &region)) = found else { return false };
-        if !region.protection.execute || region.is_scanned || self.is_beyond_eof(addr) {
+        // A private mapping still shows its file only where the file has grown since the mapping became executable.
+        let shows_file = region.is_cow && region.object.is_some();
+        if !region.protection.execute || region.is_scanned || shows_file || self.is_beyond_eof(addr) {
             return false;
         }
         let end = region.offset + self.backed_len(&range, &region);

@@ -85,7 +85,7 @@ fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result
             }
             GuestRequest::ChooseVictim { inputs } => {
                 with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
-                GuestResponse::Victim(core.choose_victim())
+                GuestResponse::Victim { victim: core.choose_victim(), system_bytes: system_bytes(core) }
             }
             GuestRequest::ApplyInputs { inputs } => {
                 with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
@@ -110,6 +110,10 @@ fn next_chunk(core: &mut Core, flags: u8, remaining: &mut Option<Vec<Range<u64>>
     GuestResponse::PreemptionChunk(chunk.map(Into::into))
 }
 
+fn system_bytes(core: &Core) -> u64 {
+    heap::high_water_mark().saturating_add(core.os().mapped_file_bytes())
+}
+
 fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
     let reason = match stop {
         StopReason::Limit | StopReason::Output => RunnerStop::Limit,
@@ -121,7 +125,7 @@ fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
         steps: core.steps(),
         is_mid_step: core.is_mid_step,
         dirty_pages: core.dirty_pages(),
-        system_bytes: heap::high_water_mark().saturating_add(core.os().mapped_file_bytes()),
+        system_bytes: system_bytes(core),
         busy_thread: core.busy_thread(),
         memory_request: core.os().memory_request().map(|request| request.space.map(|space| space.0)),
         outputs: std::mem::take(&mut core.outputs),

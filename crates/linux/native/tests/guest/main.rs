@@ -6,7 +6,7 @@
 mod tar;
 
 use pollux_libos::LibosConfig;
-use pollux_machine::{HeapMemory, Machine, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
+use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
 use pollux_native::{CpuModel, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
 use std::path::{Path, PathBuf};
@@ -77,7 +77,11 @@ fn run(machine: &mut NativeMachine, end: Icount, steps: u64) -> (String, Option<
         match stop {
             StopReason::Halted => break,
             StopReason::Limit if machine.icount() >= end => break,
-            StopReason::Idle { wake: Some(time) } => machine.apply(&Input::Clock { time, rate: ClockRate::default() }),
+            StopReason::Idle { wake: Some(time) } => {
+                // The guest may be waiting for a measurement of its memory.
+                let measurement = machine.interrupt(false);
+                machine.apply(&measurement.unwrap_or(Input::Clock { time, rate: ClockRate::default() }));
+            }
             StopReason::Idle { wake: None } => panic!("deadlock: {}", String::from_utf8_lossy(&console)),
             StopReason::Limit | StopReason::Output => {}
         }

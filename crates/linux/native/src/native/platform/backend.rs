@@ -104,7 +104,9 @@ impl Backend for Platform {
                 self.has_shared_pages |= is_private;
                 let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
                 let region = Region { offset, protection, object: Some(object), is_scanned, is_cow: is_private };
-                self.insert_region(space, start..start + len, region)
+                self.insert_region(space, start..start + len, region)?;
+                // Code is patched in place, which must not change the file.
+                if protection.execute { self.unshare(space, start..start + len) } else { Ok(()) }
             }
             MapChange::Protect { start, len, protection } => self.protect(space, start..start + len, protection),
             MapChange::Unmap { start, len } => {

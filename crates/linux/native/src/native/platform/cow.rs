@@ -80,6 +80,11 @@ impl Platform {
         self.cow.extra_refs.overlapping(extent).next().is_some()
     }
 
+    /// The total that decides how much a write to a private file mapping copies. It must be equal on all replicas.
+    pub(crate) fn copied_file_bytes(&mut self) -> &mut u64 {
+        &mut self.cow.copied_file_bytes
+    }
+
     /// Returns copy-on-write regions for a child of `parent`.
     pub(super) fn fork(&mut self, parent: AddressSpaceId) -> Result<RangeMap<Region>, OutOfMemory> {
         let mut copy = self.regions(parent)?.clone();
@@ -145,9 +150,12 @@ impl Platform {
             return Ok(());
         }
         let offset = self.allocate(pages.end - pages.start)?;
-        // A preemption sends only allocated pages, and the other replica must copy exactly the same ones.
-        self.ram.copy_dense(region.skip_bytes(pages.start - range.start).file_range(&pages), offset).map_err(to_oom)?;
-        self.cow.copied_file_bytes += pages.end - pages.start;
+        let (source, len) = (region.skip_bytes(pages.start - range.start).file_range(&pages), pages.end - pages.start);
+        // A preemption sends only allocated pages, and the other replica must copy exactly the same ones. Larger copies
+        // come from syscalls, which both replicas execute, and must not fill the holes of a huge file.
+        let copy = if len <= COPY_BYTES { GuestMemory::copy_dense } else { GuestMemory::copy };
+        copy(&self.ram, source, offset).map_err(to_oom)?;
+        self.cow.copied_file_bytes = self.cow.copied_file_bytes.saturating_add(len);
         self.insert_region(space, pages, Region { offset, object: None, is_cow: false, ..region })
     }
 
