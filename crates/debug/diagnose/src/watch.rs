@@ -33,7 +33,7 @@ const MAX_QUEUED_ACTIONS: usize = 16;
 const ACTION_COOLDOWN: Duration = Duration::from_secs(60);
 /// The largest finding that fits into a pipe, so that a command which does not read cannot block the write.
 const MAX_JSON_BYTES: usize = 60_000;
-/// How often a webhook is tried, and how long one attempt may take.
+/// How many times a webhook is tried, and how long one attempt may take.
 const WEBHOOK_ATTEMPTS: u32 = 4;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -301,7 +301,7 @@ fn run_action(
         std::fs::create_dir_all(directory)?;
         Ok(directory.join(format!("{name}.{kind}.{now}")))
     };
-    // These actions apply to the workload, also when its backup is watched.
+    // Snapshot, pause and stop go to the primary, even if the backup is being watched.
     let primary = WorkloadClient { side: Side::Primary, ..workload.clone() };
     match action {
         Action::Exec(command) => run_command(command, name, kind, json),

@@ -183,9 +183,9 @@ mod tests {
     fn image(cache: &Path, name: &str, age: Duration) -> Image {
         let dir = cache.join("images").join(name);
         fs::create_dir_all(&dir).expect("create the directory");
-        let write_file = |write_file: &str| {
-            fs::write(dir.join(write_file), vec![7; 8192]).expect("write the file");
-            dir.join(write_file)
+        let write_file = |file_name: &str| {
+            fs::write(dir.join(file_name), vec![7; 8192]).expect("write the file");
+            dir.join(file_name)
         };
         let image = Image {
             kernel: write_file("kernel"),

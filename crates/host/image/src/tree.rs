@@ -238,7 +238,8 @@ impl<R: Read + Seek> LayerTree<R> {
             }
             let found = match (self.paths.entry(path.clone()), layer) {
                 (Place::Occupied(mut found), _) => {
-                    // A layer also owns the parents of its entries.
+                    // Assign the parent directory to this layer, so that a whiteout in the same layer does not remove
+                    // it.
                     found.get_mut().layer = layer.unwrap_or(found.get().layer);
                     &self.inodes[found.get().inode]
                 }

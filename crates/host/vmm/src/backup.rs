@@ -140,7 +140,7 @@ fn start_replay(
     Ok(Replicator::Standby(Box::new(standby)))
 }
 
-/// Reads the claim (election record) with which a peer says it became primary, and that claim's secret.
+/// Looks up in the store who won the election that the peer claims to have won, and the winner's secret.
 /// `pollux_protocol::pairing` evaluates the result.
 fn lookup_claim(greet: &Greet, arbiter: &mut AnyStore) -> Result<(ClaimLookup, Option<Secret>), String> {
     let Greet { vm, generation, .. } = greet;

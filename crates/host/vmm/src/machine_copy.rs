@@ -45,7 +45,7 @@ const MIN_PAUSE_NS: u64 = 10_000;
 /// A message from the guest's thread to the consumer of a copy.
 #[derive(Debug)]
 pub(crate) enum CopyMessage {
-    /// The copy-on-write snapshot was taken in this state.
+    /// The snapshot has begun. Carries the generation, log position and state hash at that moment.
     SnapshotStarted(JoinSnapshot),
     /// The total size of the snapshot, in bytes.
     Size(u64),
@@ -232,7 +232,8 @@ impl MachineCopier {
         requested_cpu_ns: u64,
         messages: SyncSender<CopyMessage>,
     ) -> Option<HostTime> {
-        // Measure in CPU time: while a busy host deschedules this thread, the loop cannot prepare the snapshot.
+        // Measure the wait since the request in CPU time, so that time during which this thread was descheduled does
+        // not count.
         let cpu_ns = clock::thread_cpu_time_ns() - requested_cpu_ns;
         let requested_at = HostTime(clock::now().0.saturating_sub(cpu_ns));
         match replicator.begin_join(io, requested_at) {

@@ -44,7 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of the store check that must succeed before the old backup is dropped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The refusal with which the receiver of a snapshot ends the handshake.
+/// A receiver that only wants a snapshot ends the handshake with a `Refuse` message. This reason means that it
+/// succeeded.
 pub(crate) const SNAPSHOT_RECEIVED: &str = "the snapshot has been received";
 
 /// The credentials with which a primary authenticates to a backup.

@@ -56,8 +56,8 @@ pub struct Region {
 pub struct TranslateOptions {
     /// The host features to use.
     pub features: HostFeatures,
-    /// Whether accesses may share address checks. Disable this for code entered mid-block after a shared
-    /// check failed.
+    /// Whether one address check may cover several loads and stores in a block. Disable this for code entered mid-block
+    /// after a shared check failed.
     pub share_checks: bool,
     /// Whether the code, and so most of its data, is probably in the upper half of the address space.
     pub upper_half: bool,

@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 const PROGRAM_DIRS: [&str; 8] = ["/usr/", "/bin/", "/sbin/", "/lib", "/opt/", "/snap/", "/nix/", "/var/lib/"];
 /// The maximum number of components in a path.
 const MAX_DEPTH: usize = 256;
-/// The components of the dynamic linker's preload list.
+/// The path components of `/etc/ld.so.preload`.
 const PRELOAD: [&str; 2] = ["etc", "ld.so.preload"];
 
 pub(super) struct Files;

@@ -130,7 +130,7 @@ pub struct Host {
     pub joined: bool,
     /// The process was a backup, and its primary told it that it is no longer needed.
     pub was_dismissed: bool,
-    /// Copy of the machine for a new backup that is not built yet.
+    /// Snapshot from which a new backup has yet to restore its machine.
     pub machine_copy: Option<Arc<MachineCopy>>,
     /// Number of processes started on this host.
     pub incarnation: u8,
@@ -192,7 +192,8 @@ pub struct ModelState {
     pub arbiter: Arc<MemoryArbiter>,
     /// The newest generation in the arbiter, and its holder.
     pub newest: Option<(Generation, Holder)>,
-    /// The store that a host finds when it cannot reach the arbiter.
+    /// The wrong store (an empty one, or another pair's) that a host may reach instead of the real one, such as after a
+    /// lost mount.
     pub foreign_store: Arc<MemoryArbiter>,
     /// Outputs that clients have seen, without duplicates.
     pub released_outputs: Vec<StubOutput>,
@@ -510,7 +511,7 @@ impl ModelState {
     }
 }
 
-/// Creates the store that a host finds when it cannot reach the arbiter.
+/// Creates the wrong store (an empty one, or another pair's) that a host may reach instead of the real one.
 fn foreign_store(bounds: &Bounds) -> MemoryArbiter {
     let mut store = MemoryArbiter::default();
     if bounds.foreign_store {

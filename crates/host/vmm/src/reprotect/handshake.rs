@@ -1,5 +1,5 @@
 //! The primary's side of the handshake with a new backup. This replica is already the primary, so the election and disk
-//! label operations of [`PrimaryHost`] do nothing here.
+//! label operations of [`PrimaryHost`] do nothing here. (A label records which primary last wrote a disk.)
 
 use crate::machine_copy::CopyHandle;
 use crate::pairing::PrimaryHost;

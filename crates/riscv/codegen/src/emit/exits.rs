@@ -9,7 +9,8 @@ use crate::stubs::{Stubs, emit_jump_table_lookup};
 use pollux_isa::{Inst, Opcode as Op};
 
 impl Emitter<'_, '_> {
-    /// Emits the terminator, up to the fall-through point. `body` is the start of the block's body.
+    /// Emits the block's last instruction, but not the jump to the block that follows it. `body` is the start of the
+    /// block's body.
     pub(super) fn terminate(&mut self, body: u32) {
         match self.block.terminator {
             Terminator::FallThrough => self.restore_allocation(),

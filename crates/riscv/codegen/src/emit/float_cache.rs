@@ -48,7 +48,8 @@ impl FloatCache {
     /// Starts an instruction. Returns a guest register that the caller must write back to make space.
     pub(crate) fn begin_instruction(&mut self) -> Option<u8> {
         self.reserved = [false; XMM_COUNT];
-        // A register that is written back stays reserved for this instruction.
+        // Keep one more clean register than an instruction needs, because a register that is written back cannot be
+        // reused until the next instruction.
         if self.dirty().count() < XMM_COUNT - MAX_OPERANDS {
             return None;
         }

@@ -162,7 +162,8 @@ mod tests {
         write(&mut ram, 7, 3);
         ram.capture_dirty_pages();
         assert_eq!(read(&mut ram, 9), [(0, 0), (1, 5), (6, 9), (7, 3)]);
-        // Reboot twice between checkpoints. Only the dirty set then records the second boot's pages.
+        // Reboot twice between checkpoints. The pages written before the first of these reboots are then recorded only
+        // in the dirty set.
         ram.replace(Ram::new(8 * PAGE_BYTES));
         ram.replace(Ram::new(8 * PAGE_BYTES));
         ram.capture_dirty_pages();

@@ -35,7 +35,7 @@ impl SyscallContext<'_> {
         if access & !(R_OK | W_OK | X_OK) != 0 {
             return Err(Errno::EINVAL.into());
         }
-        // The real IDs also apply to the directories on the way.
+        // Without `AT_EACCESS`, path resolution also uses the real user and group IDs.
         let own = self.credentials();
         let who = if flags & AT_EACCESS == 0 { Arc::new(own.for_access()) } else { own.clone() };
         self.task().credentials = who.clone();
@@ -118,7 +118,8 @@ impl SyscallContext<'_> {
         if times == Some([Ok(NewTime::Unchanged); 2]) { Ok(0) } else { self.set_times(fd, path, times, flags) }
     }
 
-    /// Without `times`, sets both to the current time. An error of the path comes before one in `times`.
+    /// Sets the access and modification times, to the current time if `times` is `None`. A path lookup error takes
+    /// precedence over an invalid time.
     fn set_times(
         &mut self,
         fd: i32,

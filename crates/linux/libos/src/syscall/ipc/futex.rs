@@ -83,7 +83,8 @@ impl SyscallContext<'_> {
         }
     }
 
-    /// Wakes waiters, and leaves in `progress.done` which of their futexes it was.
+    /// Wakes up to `count` waiters. Stores the index of the woken futex in each waiter's `progress.done`, which
+    /// `futex_waitv` returns.
     fn wake_futex(&mut self, key: WaitKey, bits: u32, count: usize) -> u64 {
         let woken = self.os.wait_queues.take(key, bits, count);
         for &id in &woken {
@@ -96,7 +97,7 @@ impl SyscallContext<'_> {
         woken.len() as u64
     }
 
-    /// `time` is a pointer to a timeout or a second count, depending on the operation.
+    /// Depending on the operation, `time` is either a pointer to a timeout or a number of waiters (`val2` in futex(2)).
     pub(crate) fn sys_futex(
         &mut self,
         addr: u64,

@@ -142,12 +142,13 @@ impl SyscallContext<'_> {
                 WaitTarget::Process(pid) => child.id == pid,
                 WaitTarget::Group(group) => child.group == group,
             };
-            let is_other_threads = child.parent_thread != self.tid && self.os.tasks.contains_key(&child.parent_thread);
+            let belongs_to_other_thread =
+                child.parent_thread != self.tid && self.os.tasks.contains_key(&child.parent_thread);
             child.parent == self.pid
                 && is_target
                 && (flags.contains(WaitFlags::__WALL)
                     || (child.exit_signal != SIGCHLD) == flags.contains(WaitFlags::__WCLONE))
-                && !(flags.contains(WaitFlags::__WNOTHREAD) && is_other_threads)
+                && !(flags.contains(WaitFlags::__WNOTHREAD) && belongs_to_other_thread)
                 && (child.exit_status.is_none() || flags.contains(WaitFlags::WEXITED))
         };
         let mut children = self.os.processes.values().filter(is_selected).peekable();
