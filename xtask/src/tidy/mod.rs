@@ -9,6 +9,7 @@ mod duplicates;
 mod graph;
 mod headers;
 mod ignored;
+mod layers;
 mod limits;
 mod lines;
 mod markers;
@@ -57,6 +58,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     problems.extend(unsafe_code::check(&sources));
     problems.extend(purity::check(&sources));
     problems.extend(graph::check(&metadata, tree.text("docs/internals/layout.md").unwrap_or_default())?);
+    problems.extend(layers::check(&tree));
     problems.extend(markers::check(&tree));
     problems.extend(vocabulary::check(&tree)?);
     problems.extend(paths::check(&tree));

@@ -6,11 +6,13 @@ use crate::exec_agent::{
     AGENT_CONSOLE, AgentRequest, AgentResponse, ExecSpec, INPUT_WINDOW, MessageDecoder, OUTPUT_WINDOW, encode_message,
 };
 use crate::fs::file::{Fd, FileKind, O_WRONLY};
+use crate::ids::PipeId;
 use crate::kernel::Libos;
+use crate::signal;
+use crate::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
+use crate::start::StartError;
+use crate::table::Key;
 use crate::task::process::Process;
-use crate::task::signal;
-use crate::task::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
-use crate::task::start::StartError;
 use crate::task::thread::Task;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
@@ -33,7 +35,7 @@ struct Session {
     /// PID of the program, or 0 if there is none.
     pid: u32,
     /// Pipes for stdin, stdout and stderr, while the agent's end is open.
-    pipes: [Option<u32>; 3],
+    pipes: [Option<PipeId>; 3],
     /// Standard input not yet written to the pipe.
     input: VecDeque<u8>,
     stdin_closed: bool,
@@ -284,7 +286,7 @@ impl Libos {
             if let Some(pipe) = self.pipes.get_mut(pipe) {
                 (pipe.readers, pipe.writers, pipe.exec_session) = (1, 1, Some((id, fd_number == 0)));
             }
-            let path = format!("pipe:[{pipe}]").into_bytes();
+            let path = format!("pipe:[{}]", pipe.index() + 1).into_bytes();
             let (kind, flags) = match fd_number {
                 0 => (FileKind::PipeReader(pipe), 0),
                 _ => (FileKind::PipeWriter(pipe), O_WRONLY),

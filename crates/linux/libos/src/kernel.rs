@@ -14,9 +14,9 @@ use crate::fs::file::OpenFiles;
 use crate::fs::inotify::Inotify;
 use crate::fs::locks::Locks;
 use crate::fs::pipe::Pipe;
-use crate::fs::proc::random_uuid;
 use crate::fs::vfs::Vfs;
 use crate::fs::volume::Disks;
+use crate::ids::{EventFdId, PipeId};
 use crate::ipc::eventfd::EventFd;
 use crate::ipc::mqueue::PosixQueues;
 use crate::ipc::msg::MessageQueues;
@@ -25,13 +25,15 @@ use crate::ipc::shm::Segments;
 use crate::mm::address_space::{AddressSpace, Backing, SharedObject};
 use crate::mm::usage::MemoryState;
 use crate::net::socket::Sockets;
+use crate::procfs::SYSTEM_FILES;
+use crate::procfs::random_uuid;
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
+use crate::signal;
+use crate::signal::SigInfo;
 use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::table::Table;
 use crate::task::process::Process;
-use crate::task::signal;
-use crate::task::signal::SigInfo;
 use crate::task::thread::{Task, TaskState};
 use crate::time::clock::{LoadAverage, Usage};
 use crate::time::timer::Timers;
@@ -82,12 +84,12 @@ pub struct Libos {
     pub(crate) files: OpenFiles,
     pub(crate) locks: Locks,
     pub(crate) aio: crate::fs::aio::AioContexts,
-    pub(crate) pipes: Table<Pipe>,
+    pub(crate) pipes: Table<Pipe, PipeId>,
     pub(crate) sockets: Sockets,
     pub(crate) epolls: Epolls,
     pub(crate) inotify: Inotify,
     pub(crate) timers: Timers,
-    pub(crate) eventfds: Table<EventFd>,
+    pub(crate) eventfds: Table<EventFd, EventFdId>,
     pub(crate) memory: MemoryState,
     /// What all threads have used, excluding the CPU time since `quantum_start`.
     pub(crate) usage: Usage,
@@ -120,7 +122,7 @@ const MAX_TRACE_LINES: usize = 1 << 16;
 impl Libos {
     /// Builds the file system. No program is loaded until [`Libos::start`].
     pub fn new(config: LibosConfig) -> Result<Self, crate::fs::image::RootImageError> {
-        let (vfs, mut random) = (Vfs::new(&config)?, ChaChaRng::new(&config.seed));
+        let (vfs, mut random) = (Vfs::new(&config, SYSTEM_FILES)?, ChaChaRng::new(&config.seed));
         Ok(Self {
             now: VirtTime(0),
             tasks: BTreeMap::new(),

@@ -41,8 +41,12 @@
 //!
 //! `kernel` holds the entry points and the scheduler. `syscall` is the only module that touches registers and guest
 //! memory; its table ([`SYSCALLS`]) lists every syscall with its level of support. `abi` defines the x86-64 structures.
-//! The subsystems are `task`, `mm`, `fs`, `net`, `ipc`, `tty` and `time`. `exec_agent` starts programs on behalf of the
-//! host.
+//! `exec_agent` starts programs on behalf of the host.
+//!
+//! The subsystems are layered: `signal`, `mm`, `fs`, `time`, `task`, `ipc`, `tty`, `net`, `procfs`. Each imports only
+//! from those before it, and from the small modules that all share, such as `ids`, `credentials` and `wait_queue`.
+//! [`Libos`] is the one interface in the other direction: it owns the state of all subsystems, and each adds its
+//! operations to it as methods. `cargo xtask tidy` checks the imports.
 #![no_std]
 #![forbid(unsafe_code)]
 extern crate alloc;
@@ -63,9 +67,13 @@ mod abi;
 #[cfg(target_arch = "x86_64")]
 mod backend;
 #[cfg(target_arch = "x86_64")]
+mod credentials;
+#[cfg(target_arch = "x86_64")]
 mod exec_sessions;
 #[cfg(target_arch = "x86_64")]
 mod fs;
+#[cfg(target_arch = "x86_64")]
+mod ids;
 #[cfg(target_arch = "x86_64")]
 mod ipc;
 #[cfg(target_arch = "x86_64")]
@@ -75,7 +83,13 @@ mod mm;
 #[cfg(target_arch = "x86_64")]
 mod net;
 #[cfg(target_arch = "x86_64")]
+mod procfs;
+#[cfg(target_arch = "x86_64")]
 mod random;
+#[cfg(target_arch = "x86_64")]
+mod signal;
+#[cfg(target_arch = "x86_64")]
+mod start;
 #[cfg(target_arch = "x86_64")]
 mod syscall;
 #[cfg(target_arch = "x86_64")]
@@ -104,6 +118,6 @@ pub use mm::ranges::{RangeMap, Split};
 #[cfg(target_arch = "x86_64")]
 pub use mm::usage::{MemoryRequest, OomVictim};
 #[cfg(target_arch = "x86_64")]
-pub use syscall::{FastPathState, SYSCALLS, Support, SyscallInfo};
+pub use start::StartError;
 #[cfg(target_arch = "x86_64")]
-pub use task::start::StartError;
+pub use syscall::{FastPathState, SYSCALLS, Support, SyscallInfo};

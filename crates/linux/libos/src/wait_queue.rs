@@ -3,10 +3,42 @@
 //! Waiters on one key wake in FIFO order. Alarms with the same deadline fire in the order in which they were set.
 
 use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
-use crate::time::timer::TimerId;
+use crate::ids::{EpollId, EventFdId, InotifyId, PipeId, QueueId, SocketId, TimerId};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM};
 use pollux_types::VirtTime;
+
+/// `poll` and `epoll` event bits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Readiness(pub(crate) u32);
+
+impl Readiness {
+    pub(crate) const IN: Self = Self(POLLIN);
+    pub(crate) const OUT: Self = Self(POLLOUT);
+    pub(crate) const ERR: Self = Self(POLLERR);
+    pub(crate) const HUP: Self = Self(POLLHUP);
+    pub(crate) const RDHUP: Self = Self(POLLRDHUP);
+    pub(crate) const ALL: Self = Self(u32::MAX);
+
+    #[must_use]
+    pub(crate) fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    #[must_use]
+    pub(crate) fn when(self, condition: bool) -> Self {
+        if condition { self } else { Self(0) }
+    }
+
+    /// Adds `POLLRDNORM` to `POLLIN`, and `POLLWRNORM` to `POLLOUT`.
+    #[must_use]
+    pub(crate) fn with_norm_flags(self) -> Self {
+        let read = if self.0 & POLLIN != 0 { POLLRDNORM } else { 0 };
+        let write = if self.0 & POLLOUT != 0 { POLLWRNORM } else { 0 };
+        Self(self.0 | read | write)
+    }
+}
 
 /// An event that tasks can wait for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -19,12 +51,12 @@ pub(crate) enum WaitKey {
     VforkDone(u32),
     /// A signal arrived for this process or one of its threads.
     Signal(u32),
-    Pipe(u32),
-    Event(u32),
+    Pipe(PipeId),
+    Event(EventFdId),
     Timer(TimerId),
-    Epoll(u32),
-    Socket(u32),
-    Inotify(u32),
+    Epoll(EpollId),
+    Socket(SocketId),
+    Inotify(InotifyId),
     Terminal(u32),
     Exited(u32),
     /// A System V semaphore set changed.
@@ -32,8 +64,8 @@ pub(crate) enum WaitKey {
     /// A System V message queue changed.
     Messages(i32),
     /// A POSIX message queue changed. Its receivers wait apart, because they take precedence over notification.
-    Queue(u32),
-    QueueReceiver(u32),
+    Queue(QueueId),
+    QueueReceiver(QueueId),
     /// DHCP assigned an address.
     Network,
     Lock,

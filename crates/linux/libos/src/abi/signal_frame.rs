@@ -2,8 +2,8 @@
 //!
 //! Source: Linux, `arch/x86/include/uapi/asm/{sigcontext,ucontext}.h`; sigreturn(2).
 
-use super::x86_64::{FIXED_FLAGS, FLAGS, RAX, RDI, RDX, RSI, RSP};
 use super::{Regs, abi_structs};
+use crate::abi::x86_64::{FIXED_FLAGS, FLAGS, RAX, RDI, RDX, RSI, RSP};
 use alloc::vec::Vec;
 use linux_raw_sys::general;
 use zerocopy::{FromBytes, IntoBytes};

@@ -3,7 +3,7 @@
 //! Source: stat(2), statx(2), statfs(2).
 
 use super::abi_structs;
-use super::time::{NS_PER_SECOND, Timespec};
+use crate::abi::time::{NS_PER_SECOND, Timespec};
 use linux_raw_sys::general::{self, STATX_BASIC_STATS};
 
 /// The preferred size of a transfer.

@@ -7,7 +7,8 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::backend::AddressSpaceId;
-use crate::fs::file::{FileId, FileKind};
+use crate::fs::file::FileKind;
+use crate::ids::FileId;
 use crate::kernel::Libos;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, VecDeque};

@@ -7,8 +7,9 @@
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 
-use crate::fs::vfs::{Ino, InodeData};
+use crate::fs::vfs::InodeData;
 use crate::fs::writeback::volume_of;
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{AddressSpace, Backing, PAGE, SharedObject, Vma, page_align_up};
 use alloc::boxed::Box;

@@ -5,9 +5,9 @@
 //! Source: getdents(2).
 
 use crate::abi::Errno;
-use crate::fs::proc;
-use crate::fs::vfs::{Ino, Node};
+use crate::fs::vfs::Node;
 use crate::fs::writeback::id_of;
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use alloc::format;
 use alloc::vec::Vec;
@@ -52,7 +52,7 @@ impl Libos {
             Node::Proc(at) => {
                 // Offsets derive from numeric names, so they stay stable while descriptors close during a listing.
                 let parse_number = |name: &[u8]| core::str::from_utf8(name).ok()?.parse::<u64>().ok();
-                listing.extend(proc::entries(self, at).into_iter().enumerate().map(|(index, (name, kind))| {
+                listing.extend(self.proc_entries(at).into_iter().enumerate().map(|(index, (name, kind))| {
                     let next_offset = parse_number(&name).unwrap_or(index as u64) + DOT_ENTRIES + 1;
                     ListedEntry { next_offset, ino: next_offset, kind, name }
                 }));

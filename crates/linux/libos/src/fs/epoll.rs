@@ -7,10 +7,11 @@
 //! Source: epoll(7), epoll_ctl(2).
 
 use crate::abi::Errno;
-use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::fs::file::FileKind;
+use crate::ids::{EpollId, FileId};
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::wait_queue::{WaitKey, WaitQueues};
+use crate::wait_queue::{Readiness, WaitKey, WaitQueues};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
@@ -43,8 +44,8 @@ struct Watch {
 #[derive(Default)]
 struct Epoll {
     /// The instances that this one watches, and those that watch it, with the key of each watch.
-    inner: BTreeSet<(u32, WatchKey)>,
-    outer: BTreeSet<(u32, WatchKey)>,
+    inner: BTreeSet<(EpollId, WatchKey)>,
+    outer: BTreeSet<(EpollId, WatchKey)>,
     watches: BTreeMap<WatchKey, Watch>,
     /// Watches that may be ready.
     ready_list: VecDeque<WatchKey>,
@@ -53,9 +54,9 @@ struct Epoll {
 /// All epoll instances, with indices of their watches.
 #[derive(Default)]
 pub(crate) struct Epolls {
-    table: Table<Epoll>,
-    by_key: BTreeSet<(WaitKey, u32, WatchKey)>,
-    by_file: BTreeSet<(u32, u32, u32)>,
+    table: Table<Epoll, EpollId>,
+    by_key: BTreeSet<(WaitKey, EpollId, WatchKey)>,
+    by_file: BTreeSet<(FileId, EpollId, u32)>,
 }
 
 impl Epoll {
@@ -68,16 +69,18 @@ impl Epoll {
 }
 
 impl Epolls {
-    pub(crate) fn create(&mut self) -> u32 {
+    pub(crate) fn create(&mut self) -> EpollId {
         self.table.insert(Epoll::default())
     }
 
     /// Marks the watches of `key` as ready, and appends the affected instances to `notified`.
     ///
     /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
-    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut Vec<u32>) {
+    fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut Vec<EpollId>) {
         let mut has_woken_one = false;
-        for &(_, id, watch_key) in self.by_key.range((key, 0, (0, 0))..).take_while(|(other, ..)| *other == key) {
+        for &(_, id, watch_key) in
+            self.by_key.range((key, EpollId::MIN, (0, FileId::MIN))..).take_while(|(other, ..)| *other == key)
+        {
             let Some(epoll) = self.table.get_mut(id) else { continue };
             let events = epoll.watches.get(&watch_key).map_or(0, |watch| watch.events);
             let is_exclusive = events & EPOLLEXCLUSIVE != 0 && ready != Readiness::ALL;
@@ -93,9 +96,9 @@ impl Epolls {
     }
 
     /// Returns the instances at each distance from `id`, following the watches that `next` selects.
-    fn levels(&self, id: u32, next: fn(&Epoll) -> &BTreeSet<(u32, WatchKey)>) -> Vec<BTreeSet<u32>> {
-        let step = |level: &BTreeSet<u32>| {
-            let ids: BTreeSet<u32> =
+    fn levels(&self, id: EpollId, next: fn(&Epoll) -> &BTreeSet<(EpollId, WatchKey)>) -> Vec<BTreeSet<EpollId>> {
+        let step = |level: &BTreeSet<EpollId>| {
+            let ids: BTreeSet<EpollId> =
                 level.iter().filter_map(|&id| self.table.get(id)).flat_map(next).map(|link| link.0).collect();
             (!ids.is_empty()).then_some(ids)
         };
@@ -103,7 +106,7 @@ impl Epolls {
     }
 
     /// Records that `outer` watches `inner`. Fails with `ELOOP` if that makes a cycle or too long a chain.
-    fn nest(&mut self, outer: u32, inner: u32, watch_key: WatchKey) -> Result<(), Errno> {
+    fn nest(&mut self, outer: EpollId, inner: EpollId, watch_key: WatchKey) -> Result<(), Errno> {
         let (above, below) = (self.levels(outer, |epoll| &epoll.outer), self.levels(inner, |epoll| &epoll.inner));
         if above.len() + below.len() > MAX_NESTING || below.iter().any(|level| level.contains(&outer)) {
             return Err(Errno::ELOOP);
@@ -114,11 +117,11 @@ impl Epolls {
     }
 
     /// `EPOLL_CTL_DEL`.
-    pub(crate) fn delete(&mut self, id: u32, watch_key: WatchKey) -> Result<(), Errno> {
+    pub(crate) fn delete(&mut self, id: EpollId, watch_key: WatchKey) -> Result<(), Errno> {
         self.remove(id, watch_key).map(drop).ok_or(Errno::ENOENT)
     }
 
-    fn remove(&mut self, id: u32, watch_key: WatchKey) -> Option<Watch> {
+    fn remove(&mut self, id: EpollId, watch_key: WatchKey) -> Option<Watch> {
         let epoll = self.table.get_mut(id)?;
         let watch = epoll.watches.remove(&watch_key)?;
         if watch.is_on_ready_list
@@ -140,15 +143,15 @@ impl Epolls {
     }
 
     /// Removes all watches of a file after its last close.
-    pub(crate) fn remove_file(&mut self, file: u32) {
-        let watching = self.by_file.range((file, 0, 0)..=(file, u32::MAX, u32::MAX));
-        let watching: Vec<(u32, u32)> = watching.map(|&(_, epoll, fd)| (epoll, fd)).collect();
+    pub(crate) fn remove_file(&mut self, file: FileId) {
+        let watching = self.by_file.range((file, EpollId::MIN, 0)..=(file, EpollId::MAX, u32::MAX));
+        let watching: Vec<_> = watching.map(|&(_, epoll, fd)| (epoll, fd)).collect();
         watching.into_iter().for_each(|(epoll, fd)| {
             self.remove(epoll, (fd, file));
         });
     }
 
-    pub(crate) fn close(&mut self, id: u32) {
+    pub(crate) fn close(&mut self, id: EpollId) {
         let watch_keys: Vec<WatchKey> =
             self.table.get(id).map_or(Vec::new(), |epoll| epoll.watches.keys().copied().collect());
         watch_keys.into_iter().for_each(|watch_key| {
@@ -174,7 +177,7 @@ impl Libos {
     }
 
     /// Returns whether a wait on the instance would return an event.
-    pub(crate) fn has_ready_events(&self, id: u32) -> bool {
+    pub(crate) fn has_ready_events(&self, id: EpollId) -> bool {
         let (mut pending, mut seen) = (Vec::from([id]), BTreeSet::new());
         while let Some(epoll) = pending.pop().and_then(|id| self.epolls.table.get(id)) {
             for (file, watch) in epoll.ready_list.iter().filter_map(|key| Some((key.1, epoll.watches.get(key)?))) {
@@ -193,7 +196,7 @@ impl Libos {
     /// `EPOLL_CTL_ADD` if `is_new`, and otherwise `EPOLL_CTL_MOD`.
     pub(crate) fn set_epoll_watch(
         &mut self,
-        id: u32,
+        id: EpollId,
         watch_key: WatchKey,
         events: u32,
         data: u64,
@@ -235,7 +238,7 @@ impl Libos {
     }
 
     /// Takes up to `max` ready events.
-    pub(crate) fn take_events(&mut self, id: u32, max: usize) -> Vec<(u32, u64)> {
+    pub(crate) fn take_events(&mut self, id: EpollId, max: usize) -> Vec<(u32, u64)> {
         let mut events = Vec::new();
         let mut requeue = Vec::new();
         let mut remaining = self.epolls.table.get(id).map_or(0, |epoll| epoll.ready_list.len());

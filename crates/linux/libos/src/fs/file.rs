@@ -6,24 +6,21 @@
 use crate::abi::Errno;
 use crate::backend::Backend;
 use crate::fs::lease::Leases;
-use crate::fs::pipe::PipeId;
 use crate::fs::sigio::SignalOwners;
-use crate::fs::vfs::{Device, Ino, Node};
+use crate::fs::vfs::{Device, Node};
+use crate::ids::{
+    EpollId, EventFdId, FileId, Ino, InotifyId, PipeId, ProcessHandle, QueueId, SocketId, TerminalEnd, TimerId,
+};
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{
-    IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, IN_OPEN, POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM,
-};
+use linux_raw_sys::general::{IN_CLOSE_NOWRITE, IN_CLOSE_WRITE, IN_OPEN};
 
 pub(crate) use linux_raw_sys::general::{
     O_ACCMODE, O_CLOEXEC, O_NOCTTY, O_NONBLOCK, O_PATH, O_RDONLY, O_RDWR, O_WRONLY,
 };
-
-/// The ID of an open file.
-pub(crate) type FileId = u32;
 
 /// Whether open flags allow reading. Access mode 3 allows neither reading nor writing (open(2), NOTES).
 pub(crate) fn is_readable(flags: u32) -> bool {
@@ -35,37 +32,6 @@ pub(crate) fn is_writable(flags: u32) -> bool {
     matches!(flags & O_ACCMODE, O_WRONLY | O_RDWR)
 }
 
-/// `poll` and `epoll` event bits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Readiness(pub(crate) u32);
-
-impl Readiness {
-    pub(crate) const IN: Self = Self(POLLIN);
-    pub(crate) const OUT: Self = Self(POLLOUT);
-    pub(crate) const ERR: Self = Self(POLLERR);
-    pub(crate) const HUP: Self = Self(POLLHUP);
-    pub(crate) const RDHUP: Self = Self(POLLRDHUP);
-    pub(crate) const ALL: Self = Self(u32::MAX);
-
-    #[must_use]
-    pub(crate) fn union(self, other: Self) -> Self {
-        Self(self.0 | other.0)
-    }
-
-    #[must_use]
-    pub(crate) fn when(self, condition: bool) -> Self {
-        if condition { self } else { Self(0) }
-    }
-
-    /// Adds `POLLRDNORM` to `POLLIN`, and `POLLWRNORM` to `POLLOUT`.
-    #[must_use]
-    pub(crate) fn with_norm_flags(self) -> Self {
-        let read = if self.0 & POLLIN != 0 { POLLRDNORM } else { 0 };
-        let write = if self.0 & POLLOUT != 0 { POLLWRNORM } else { 0 };
-        Self(self.0 | read | write)
-    }
-}
-
 /// The object behind an open file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum FileKind {
@@ -74,20 +40,20 @@ pub(crate) enum FileKind {
     /// Generated content, such as a `/proc` file.
     Synthetic(Vec<u8>),
     Device(Device),
-    Terminal(crate::tty::terminal::TerminalEnd),
-    PidFd(crate::task::pidfd::ProcessHandle),
+    Terminal(TerminalEnd),
+    PidFd(ProcessHandle),
     PipeReader(PipeId),
     PipeWriter(PipeId),
     /// A FIFO opened with `O_RDWR`.
     PipeReadWrite(PipeId),
-    EventFd(u32),
-    TimerFd(crate::time::timer::TimerId),
-    Epoll(u32),
-    Socket(u32),
+    EventFd(EventFdId),
+    TimerFd(TimerId),
+    Epoll(EpollId),
+    Socket(SocketId),
     /// A signalfd with its signal mask.
     SignalFd(u64),
-    Inotify(u32),
-    MessageQueue(crate::ipc::mqueue::QueueId),
+    Inotify(InotifyId),
+    MessageQueue(QueueId),
     /// Opened with `O_PATH`.
     Path,
 }
@@ -136,7 +102,7 @@ pub(crate) struct ResolvedFd {
 
 #[derive(Default)]
 pub(crate) struct OpenFiles {
-    table: Table<OpenFile>,
+    table: Table<OpenFile, FileId>,
     /// Files that the running syscall resolved before it blocked. Each entry holds a reference. A restarted
     /// syscall uses these, because another thread may have closed or reused the descriptors.
     pub(crate) pinned: Vec<ResolvedFd>,
@@ -169,7 +135,7 @@ impl OpenFiles {
         self.table.get(file).map_or(0, |file| file.refs)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &OpenFile)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (FileId, &OpenFile)> {
         self.table.iter()
     }
 }
@@ -182,7 +148,7 @@ impl Libos {
         flags: u32,
         node: Option<Node>,
         path: Vec<u8>,
-    ) -> Result<u32, Errno> {
+    ) -> Result<FileId, Errno> {
         if self.files.table.len() >= MAX_OPEN_FILES {
             return Err(Errno::ENFILE);
         }

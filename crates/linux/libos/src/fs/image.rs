@@ -7,9 +7,8 @@
 //! and base-256 numbers; star's `SCHILY.xattr` records.
 
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{
-    Device, Directory, Ino, InodeData, ROOT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs,
-};
+use crate::fs::vfs::{Device, Directory, InodeData, ROOT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFREG, Vfs};
+use crate::ids::Ino;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;

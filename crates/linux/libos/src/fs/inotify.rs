@@ -6,11 +6,10 @@
 //! recent name, and only while that name exists.
 
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
-use crate::fs::vfs::Ino;
+use crate::ids::{Ino, InotifyId};
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -41,9 +40,9 @@ struct Watch {
 
 #[derive(Default)]
 pub(crate) struct Inotify {
-    instances: Table<Instance>,
+    instances: Table<Instance, InotifyId>,
     /// Keyed by inode and instance.
-    watches: BTreeMap<(Ino, u32), Watch>,
+    watches: BTreeMap<(Ino, InotifyId), Watch>,
     last_cookie: u32,
 }
 
@@ -55,7 +54,7 @@ fn encode_event(wd: u32, mask: u32, cookie: u32, name: &[u8]) -> Vec<u8> {
 }
 
 impl Inotify {
-    pub(crate) fn create(&mut self) -> Result<u32, Errno> {
+    pub(crate) fn create(&mut self) -> Result<InotifyId, Errno> {
         if self.instances.len() >= MAX_INSTANCES {
             return Err(Errno::EMFILE);
         }
@@ -63,7 +62,7 @@ impl Inotify {
     }
 
     /// Adds or changes a watch, and returns its descriptor.
-    pub(crate) fn watch(&mut self, id: u32, ino: Ino, mask: u32) -> Result<u32, Errno> {
+    pub(crate) fn watch(&mut self, id: InotifyId, ino: Ino, mask: u32) -> Result<u32, Errno> {
         if let Some(watch) = self.watches.get_mut(&(ino, id)) {
             if mask & IN_MASK_CREATE != 0 {
                 return Err(Errno::EEXIST);
@@ -81,16 +80,19 @@ impl Inotify {
         Ok(instance.last_wd)
     }
 
-    fn watches_of(&self, ino: Ino) -> Vec<(u32, Watch)> {
-        self.watches.range((ino, 0)..=(ino, u32::MAX)).map(|(&(_, id), &watch)| (id, watch)).collect()
+    fn watches_of(&self, ino: Ino) -> Vec<(InotifyId, Watch)> {
+        self.watches
+            .range((ino, InotifyId::MIN)..=(ino, InotifyId::MAX))
+            .map(|(&(_, id), &watch)| (id, watch))
+            .collect()
     }
 
-    pub(crate) fn queued_bytes(&self, id: u32) -> usize {
+    pub(crate) fn queued_bytes(&self, id: InotifyId) -> usize {
         self.instances.get(id).map_or(0, |instance| instance.bytes)
     }
 
     /// Dequeues as many complete events as fit in `max` bytes.
-    pub(crate) fn read(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+    pub(crate) fn read(&mut self, id: InotifyId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
         let (instance, mut events) = (self.instances.get_mut(id).ok_or(Errno::EBADF)?, Vec::new());
         while instance.queue.front().is_some_and(|next| events.len() + next.len() <= max) {
             events.extend(instance.queue.pop_front().into_iter().flatten());
@@ -103,7 +105,7 @@ impl Inotify {
         }
     }
 
-    pub(crate) fn close(&mut self, id: u32) {
+    pub(crate) fn close(&mut self, id: InotifyId) {
         for ino in self.instances.remove(id).unwrap_or_default().watched.into_values() {
             self.watches.remove(&(ino, id));
         }
@@ -111,7 +113,7 @@ impl Inotify {
 }
 
 impl Libos {
-    fn queue_event(&mut self, id: u32, event: Vec<u8>) {
+    fn queue_event(&mut self, id: InotifyId, event: Vec<u8>) {
         let Some(instance) = self.inotify.instances.get_mut(id) else { return };
         let event =
             if instance.bytes < MAX_QUEUED_BYTES { event } else { encode_event(u32::MAX, IN_Q_OVERFLOW, 0, b"") };
@@ -122,7 +124,7 @@ impl Libos {
         }
     }
 
-    pub(crate) fn remove_watch(&mut self, id: u32, wd: u32) -> Option<()> {
+    pub(crate) fn remove_watch(&mut self, id: InotifyId, wd: u32) -> Option<()> {
         let ino = self.inotify.instances.get_mut(id)?.watched.remove(&wd)?;
         self.inotify.watches.remove(&(ino, id));
         self.queue_event(id, encode_event(wd, IN_IGNORED, 0, b""));

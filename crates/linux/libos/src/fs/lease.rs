@@ -3,9 +3,9 @@
 //! Source: fcntl(2), "Leases".
 
 use crate::abi::Errno;
-use crate::fs::file::{FileId, FileKind, is_writable};
+use crate::fs::file::{FileKind, is_writable};
 use crate::fs::sigio::Recipient;
-use crate::fs::vfs::Ino;
+use crate::ids::{FileId, Ino};
 use crate::kernel::Libos;
 use crate::wait_queue::WaitKey;
 use alloc::collections::BTreeMap;
@@ -43,7 +43,7 @@ impl Leases {
     }
 
     fn of(&self, ino: Ino) -> Vec<(FileId, Lease)> {
-        self.0.range((ino, 0)..=(ino, FileId::MAX)).map(|(key, &lease)| (key.1, lease)).collect()
+        self.0.range((ino, FileId::MIN)..=(ino, FileId::MAX)).map(|(key, &lease)| (key.1, lease)).collect()
     }
 }
 

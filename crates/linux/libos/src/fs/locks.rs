@@ -7,8 +7,8 @@
 
 use crate::abi::Errno;
 use crate::backend::TaskId;
-use crate::fs::file::FileId;
 use crate::fs::vfs::Node;
+use crate::ids::FileId;
 use crate::kernel::Libos;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, BTreeSet};

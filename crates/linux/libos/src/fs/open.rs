@@ -4,11 +4,12 @@
 
 use crate::abi::Errno;
 use crate::fs::contents::FileContents;
-use crate::fs::file::{FileId, FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
+use crate::fs::file::{FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::vfs::{InodeData, Node, S_IFREG};
 use crate::fs::writeback::id_of;
+use crate::ids::FileId;
 use crate::kernel::Libos;
 use alloc::format;
 use linux_raw_sys::general::{O_CREAT, O_DIRECTORY, O_EXCL, O_LARGEFILE, O_NOATIME, O_PATH, O_TRUNC, R_OK, W_OK};

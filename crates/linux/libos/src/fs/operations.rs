@@ -5,10 +5,11 @@
 //! Source: read(2), write(2), poll(2), lseek(2).
 
 use crate::abi::Errno;
-use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::fs::file::FileKind;
 use crate::fs::vfs::Device;
+use crate::ids::FileId;
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{O_DIRECT, SEEK_CUR, SEEK_DATA, SEEK_END, SEEK_HOLE, SEEK_MAX, SEEK_SET};
 

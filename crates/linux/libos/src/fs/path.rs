@@ -8,7 +8,8 @@ use crate::abi::{Errno, abi_flags};
 use crate::fs::file::FileKind;
 use crate::fs::proc;
 use crate::fs::proc::ProcNode;
-use crate::fs::vfs::{Ino, InodeData, NAME_MAX, Node, ROOT};
+use crate::fs::vfs::{InodeData, NAME_MAX, Node, ROOT};
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{PATH_MAX, X_OK};
@@ -78,11 +79,11 @@ impl Libos {
                 }
                 let entry = dir.entries.get(name).map(|entry| Node::File(entry.ino));
                 if entry.is_none() && dir.is_proc_root {
-                    return Ok(proc::process_named(self, pid, name).map(Node::Proc));
+                    return Ok(self.proc_process_named(pid, name).map(Node::Proc));
                 }
                 Ok(entry)
             }
-            Node::Proc(at) => proc::lookup(self, at, name),
+            Node::Proc(at) => self.proc_lookup(at, name),
             Node::Open(_) => Err(Errno::ENOTDIR),
         }
     }
@@ -94,7 +95,7 @@ impl Libos {
                 InodeData::Symlink(target) => Some(target.clone()),
                 _ => None,
             },
-            Node::Proc(at) => proc::link_target(self, at),
+            Node::Proc(at) => self.proc_link_target(at),
             Node::Open(_) => None,
         }
     }

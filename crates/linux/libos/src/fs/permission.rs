@@ -3,9 +3,10 @@
 //! Source: path_resolution(7), capabilities(7), chmod(2), chown(2), inode(7).
 
 use crate::abi::{Errno, Stat};
-use crate::fs::vfs::{Ino, Inode, S_IFDIR, S_IFMT};
+use crate::credentials::Credentials;
+use crate::fs::vfs::{Inode, S_IFDIR, S_IFMT};
+use crate::ids::Ino;
 use crate::kernel::Libos;
-use crate::task::credentials::Credentials;
 use linux_raw_sys::general::{
     CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH, CAP_FOWNER, CAP_FSETID, R_OK, S_ISGID, S_ISUID, S_ISVTX, S_IXGRP,
     S_IXOTH, S_IXUSR, W_OK, X_OK,

@@ -6,14 +6,13 @@
 //! Source: pipe(7), fifo(7), pipe(2) for packet mode.
 
 use crate::abi::Errno;
-use crate::fs::file::{FileKind, O_ACCMODE, O_NONBLOCK, O_RDONLY, O_WRONLY, Readiness};
-use crate::fs::vfs::{Ino, InodeData};
+use crate::fs::file::{FileKind, O_ACCMODE, O_NONBLOCK, O_RDONLY, O_WRONLY};
+use crate::fs::vfs::InodeData;
+use crate::ids::{Ino, PipeId};
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-
-pub(crate) type PipeId = u32;
 
 const DEFAULT_CAPACITY: usize = 64 << 10;
 /// `/proc/sys/fs/pipe-max-size`.

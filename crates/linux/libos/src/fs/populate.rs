@@ -5,7 +5,7 @@
 use crate::LibosConfig;
 use crate::fs::contents::FileContents;
 use crate::fs::image::create_directories;
-use crate::fs::proc::SYSTEM_FILES;
+use crate::fs::proc::SystemFile;
 use crate::fs::vfs::{Device, InodeData, ROOT, S_IFCHR, S_IFLNK, S_IFREG, Vfs};
 use alloc::vec::Vec;
 
@@ -77,7 +77,7 @@ fn add_hosts_entries(vfs: &mut Vfs, config: &LibosConfig) -> Option<()> {
     Some(())
 }
 
-pub(crate) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig) {
+pub(crate) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig, system_files: &[(&str, SystemFile)]) {
     let now = config.epoch_ns;
     if let Ok(root) = vfs.get_mut(ROOT) {
         root.nlink += 1;
@@ -93,7 +93,7 @@ pub(crate) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig) {
         install(vfs, path, S_IFCHR | 0o666, InodeData::Device(device), now);
     }
     add_hosts_entries(vfs, config);
-    for &(path, file) in SYSTEM_FILES {
+    for &(path, file) in system_files {
         install(vfs, path, S_IFREG | 0o444, InodeData::Synthetic(file), now);
     }
     for (path, target) in SYMLINKS {

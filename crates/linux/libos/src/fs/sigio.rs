@@ -3,11 +3,12 @@
 //! Source: fcntl(2), "Managing signals"; socket(7), "Signals".
 
 use crate::backend::TaskId;
-use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::credentials::Ids;
+use crate::fs::file::FileKind;
+use crate::ids::FileId;
 use crate::kernel::Libos;
-use crate::task::credentials::Ids;
-use crate::task::signal::{self, SigInfo};
-use crate::wait_queue::WaitKey;
+use crate::signal::{self, SigInfo};
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -59,7 +60,7 @@ impl SignalOwners {
     }
 
     fn files_of(&self, key: WaitKey) -> Vec<FileId> {
-        self.by_key.range((key, 0)..=(key, FileId::MAX)).map(|entry| entry.1).collect()
+        self.by_key.range((key, FileId::MIN)..=(key, FileId::MAX)).map(|entry| entry.1).collect()
     }
 
     /// Records that a write to the object behind `key` did not fit.

@@ -4,11 +4,12 @@
 
 use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
-use crate::fs::file::{FileId, FileKind};
-use crate::fs::proc;
+use crate::fs::file::FileKind;
 use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, ROOT, S_IFCHR, S_IFIFO, S_IFSOCK};
 use crate::fs::writeback::{device, volume_of};
+use crate::ids::FileId;
 use crate::kernel::Libos;
+use crate::table::Key;
 use linux_raw_sys::general::{
     ANON_INODE_FS_MAGIC, CGROUP2_SUPER_MAGIC, DEVPTS_SUPER_MAGIC, PIPEFS_MAGIC, PROC_SUPER_MAGIC, SOCKFS_MAGIC,
     SYSFS_MAGIC, TMPFS_MAGIC,
@@ -40,7 +41,7 @@ impl Libos {
     pub(crate) fn stat(&self, node: Node) -> Result<Stat, Errno> {
         match self.underlying_node(node).unwrap_or(node) {
             Node::File(ino) => self.vfs.stat(ino),
-            Node::Proc(at) => Ok(proc::stat(self, at)),
+            Node::Proc(at) => Ok(self.proc_stat(at)),
             Node::Open(file) => self.stat_unnamed(file),
         }
     }
@@ -50,11 +51,11 @@ impl Libos {
         let (dev, id, mode, (uid, gid)) = match description.kind {
             FileKind::PipeReader(id) | FileKind::PipeWriter(id) | FileKind::PipeReadWrite(id) => {
                 let pipe = self.pipes.get(id).ok_or(Errno::EBADF)?;
-                (PIPE_DEVICE, id, S_IFIFO | pipe.mode, pipe.owner)
+                (PIPE_DEVICE, id.index(), S_IFIFO | pipe.mode, pipe.owner)
             }
-            FileKind::Socket(id) => (SOCKET_DEVICE, id, S_IFSOCK | self.socket(id)?.mode, description.owner),
+            FileKind::Socket(id) => (SOCKET_DEVICE, id.index(), S_IFSOCK | self.socket(id)?.mode, description.owner),
             FileKind::Device(_) | FileKind::Terminal(_) => {
-                (ANONYMOUS_DEVICE, file + 1, S_IFCHR | 0o620, description.owner)
+                (ANONYMOUS_DEVICE, file.index() + 1, S_IFCHR | 0o620, description.owner)
             }
             // As on Linux, all other files share one inode.
             _ => (ANONYMOUS_DEVICE, 0, 0o600, (0, 0)),

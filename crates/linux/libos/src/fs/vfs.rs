@@ -9,14 +9,12 @@
 use crate::abi::{Errno, Stat};
 use crate::fs::contents::FileContents;
 use crate::fs::image::RootImageError;
-use crate::fs::proc::ProcNode;
+use crate::fs::proc::{ProcNode, SystemFile};
+use crate::ids::{FileId, Ino, PipeId};
 use crate::{LibosConfig, RootImage};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-
-/// An inode number. Numbers are never reused.
-pub(crate) type Ino = u64;
 
 pub(crate) use linux_raw_sys::general::{S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO, S_IFLNK, S_IFMT, S_IFREG, S_IFSOCK};
 
@@ -34,7 +32,7 @@ pub(crate) enum Node {
     /// An entry under `/proc/PID`.
     Proc(ProcNode),
     /// An open file, by its ID.
-    Open(u32),
+    Open(FileId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,11 +125,11 @@ pub(crate) enum InodeData {
     Symlink(Vec<u8>),
     Device(Device),
     /// A FIFO, with its pipe while it is open.
-    Pipe(Option<u32>),
+    Pipe(Option<PipeId>),
     /// A UNIX socket file.
     Socket,
     /// A file whose content is generated on read.
-    Synthetic(super::proc::SystemFile),
+    Synthetic(SystemFile),
 }
 
 #[derive(Clone, Debug)]
@@ -174,7 +172,7 @@ pub(crate) struct Vfs {
 }
 
 impl Vfs {
-    pub(crate) fn new(config: &LibosConfig) -> Result<Self, RootImageError> {
+    pub(crate) fn new(config: &LibosConfig, system_files: &[(&str, SystemFile)]) -> Result<Self, RootImageError> {
         let mut vfs = Self {
             inodes: BTreeMap::new(),
             next_ino: ROOT,
@@ -188,7 +186,7 @@ impl Vfs {
         let root = Directory { parent: ROOT, ..Directory::default() };
         vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), config.epoch_ns);
         super::image::load(&mut vfs, config.epoch_ns)?;
-        super::populate::add_builtin_files(&mut vfs, config);
+        super::populate::add_builtin_files(&mut vfs, config, system_files);
         for volume in &config.volumes {
             vfs.create_mount_point(volume, config.epoch_ns).ok_or_else(|| RootImageError {
                 offset: 0,

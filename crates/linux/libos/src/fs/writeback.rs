@@ -9,8 +9,9 @@
 
 use crate::backend::Backend;
 use crate::fs::contents::FileContents;
-use crate::fs::vfs::{Device, Directory, Ino, Inode, InodeData, ROOT, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
+use crate::fs::vfs::{Device, Directory, Inode, InodeData, ROOT, S_IFDIR, S_IFMT, S_IFSOCK, Vfs};
 use crate::fs::xattr;
+use crate::ids::Ino;
 use crate::mm::address_space::{Backing, PAGE};
 use crate::{Libos, VolumeConfig};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};

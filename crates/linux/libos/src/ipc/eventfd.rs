@@ -3,9 +3,9 @@
 //! Source: eventfd(2).
 
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
+use crate::ids::EventFdId;
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 
 const MAX_COUNT: u64 = u64::MAX - 1;
@@ -18,12 +18,12 @@ pub(crate) struct EventFd {
 }
 
 impl Libos {
-    pub(crate) fn create_eventfd(&mut self, count: u32, is_semaphore: bool) -> u32 {
+    pub(crate) fn create_eventfd(&mut self, count: u32, is_semaphore: bool) -> EventFdId {
         self.eventfds.insert(EventFd { count: count.into(), is_semaphore })
     }
 
     /// Returns `None` if the count is 0.
-    pub(crate) fn read_eventfd(&mut self, id: u32, max: usize) -> Result<Option<Vec<u8>>, Errno> {
+    pub(crate) fn read_eventfd(&mut self, id: EventFdId, max: usize) -> Result<Option<Vec<u8>>, Errno> {
         let event = self.eventfds.get_mut(id).filter(|_| max >= size_of::<u64>()).ok_or(Errno::EINVAL)?;
         if event.count == 0 {
             return Ok(None);
@@ -35,7 +35,7 @@ impl Libos {
     }
 
     /// Returns 0 if the count would overflow.
-    pub(crate) fn write_eventfd(&mut self, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+    pub(crate) fn write_eventfd(&mut self, id: EventFdId, bytes: &[u8]) -> Result<usize, Errno> {
         let event = self.eventfds.get_mut(id).ok_or(Errno::EBADF)?;
         let added = bytes.try_into().map(u64::from_le_bytes).ok().filter(|&added| added <= MAX_COUNT);
         if added.ok_or(Errno::EINVAL)? > MAX_COUNT - event.count {
@@ -46,7 +46,7 @@ impl Libos {
         Ok(bytes.len())
     }
 
-    pub(crate) fn eventfd_ready(&self, id: u32) -> Readiness {
+    pub(crate) fn eventfd_ready(&self, id: EventFdId) -> Readiness {
         let Some(event) = self.eventfds.get(id) else { return Readiness::ERR };
         Readiness::IN.when(event.count > 0).union(Readiness::OUT.when(event.count < MAX_COUNT))
     }

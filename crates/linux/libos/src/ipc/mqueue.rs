@@ -4,13 +4,14 @@
 //!
 //! Source: mq_overview(7), mq_notify(3); `linux/mqueue.h`.
 
-use super::sysv::IpcPermissions;
 use crate::abi::Errno;
-use crate::fs::file::{FileId, FileKind, Readiness};
+use crate::fs::file::FileKind;
+use crate::ids::{FileId, QueueId};
+use crate::ipc::sysv::IpcPermissions;
 use crate::kernel::Libos;
+use crate::signal::{self, SigInfo};
 use crate::table::Table;
-use crate::task::signal::{self, SigInfo};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -24,7 +25,6 @@ const MEMORY_DIVISOR: u64 = 4;
 const NOTIFY_WOKENUP: u8 = 1;
 const NOTIFY_REMOVED: u8 = 2;
 
-pub(crate) type QueueId = u32;
 pub(crate) type Cookie = [u8; 32];
 
 /// How a process learns that a message has arrived in an empty queue.
@@ -68,7 +68,7 @@ impl PosixQueue {
 
 #[derive(Default)]
 pub(crate) struct PosixQueues {
-    table: Table<PosixQueue>,
+    table: Table<PosixQueue, QueueId>,
     by_name: BTreeMap<Vec<u8>, QueueId>,
 }
 

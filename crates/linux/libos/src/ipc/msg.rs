@@ -2,8 +2,8 @@
 //!
 //! Source: msgget(2), msgop(2), msgctl(2); `linux/msg.h`.
 
-use super::sysv::{IpcId, IpcTable};
 use crate::abi::Errno;
+use crate::ipc::sysv::{IpcId, IpcTable};
 use crate::kernel::Libos;
 use crate::wait_queue::WaitKey;
 use alloc::collections::VecDeque;

@@ -2,9 +2,9 @@
 //!
 //! Source: proc_sysvipc(5).
 
-use super::msg::Queue;
-use super::shm::Segment;
-use super::sysv::IpcObject;
+use crate::ipc::msg::Queue;
+use crate::ipc::shm::Segment;
+use crate::ipc::sysv::IpcObject;
 use crate::kernel::Libos;
 use crate::mm::address_space::page_align_up;
 use alloc::format;

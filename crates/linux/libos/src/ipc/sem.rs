@@ -5,11 +5,11 @@
 //!
 //! Source: semget(2), semop(2), semctl(2); `linux/sem.h`.
 
-use super::sysv::{IPC_NOWAIT, IpcId, IpcTable};
 use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
+use crate::credentials::Credentials;
+use crate::ipc::sysv::{IPC_NOWAIT, IpcId, IpcTable};
 use crate::kernel::Libos;
-use crate::task::credentials::Credentials;
 use crate::wait_queue::WaitKey;
 use alloc::collections::BTreeMap;
 use alloc::vec;

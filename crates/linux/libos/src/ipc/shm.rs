@@ -4,9 +4,9 @@
 //!
 //! Source: shmget(2), shmop(2), shmctl(2); `linux/shm.h`.
 
-use super::sysv::{IpcId, IpcTable};
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
+use crate::ipc::sysv::{IpcId, IpcTable};
 use crate::kernel::Libos;
 use crate::mm::address_space::Backing;
 use alloc::vec::Vec;

@@ -6,9 +6,9 @@
 
 use crate::abi::time::NS_PER_SECOND;
 use crate::abi::{Errno, abi_structs};
+use crate::credentials::Credentials;
 use crate::kernel::Libos;
 use crate::table::Table;
-use crate::task::credentials::Credentials;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;

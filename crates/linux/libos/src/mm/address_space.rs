@@ -4,10 +4,10 @@
 //! first write. Programs and libraries are the exception: they are copied when they are mapped, because the backend
 //! patches their code.
 
-use super::ranges::{RangeMap, Split};
 use crate::abi::USER_ADDRESSES;
 use crate::backend::{Protection, SharedMemoryId};
-use crate::fs::vfs::Ino;
+use crate::ids::Ino;
+use crate::mm::ranges::{RangeMap, Split};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;

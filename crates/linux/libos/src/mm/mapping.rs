@@ -1,11 +1,11 @@
 //! Changes to address spaces. Every change is forwarded to the backend, so both memory maps stay identical.
 
-use super::address_space::{
-    AddressSpace, Backing, MAX_STACK_BYTES, PAGE, READ_WRITE, STACK_END, STACK_GUARD_BYTES, Vma, VmaFlags,
-};
 use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{AddressSpaceId, Backend, MapChange};
 use crate::kernel::Libos;
+use crate::mm::address_space::{
+    AddressSpace, Backing, MAX_STACK_BYTES, PAGE, READ_WRITE, STACK_END, STACK_GUARD_BYTES, Vma, VmaFlags,
+};
 use alloc::vec::Vec;
 use core::ops::Range;
 

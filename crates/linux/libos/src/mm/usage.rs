@@ -10,7 +10,7 @@ use super::PAGE;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::kernel::Libos;
-use crate::task::signal::SIGKILL;
+use crate::signal::SIGKILL;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::VirtTime;

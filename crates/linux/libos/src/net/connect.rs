@@ -2,12 +2,13 @@
 //!
 //! Source: bind(2), listen(2), accept(2), connect(2), socket(7), ip(7), unix(7).
 
-use super::address::{AF_INET6, AF_UNIX, Address, Ip};
-use super::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, SOMAXCONN, Socket, SocketId, SocketState, Transport};
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
+use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
+use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_STREAM, SOMAXCONN, Socket, SocketState, Transport};
+use crate::table::Key;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::format;
 use linux_raw_sys::net::{IP_FREEBIND, IPV6_FREEBIND, SO_REUSEADDR, SO_REUSEPORT, SOL_IP, SOL_IPV6, SOL_SOCKET};
@@ -39,7 +40,7 @@ impl Libos {
     pub(crate) fn bind_abstract(&mut self, id: SocketId, name: &[u8]) -> Result<(), Errno> {
         let names = &mut self.sockets.by_abstract_name;
         let name = match name {
-            [] => (id..).map(|n| format!("\0{n:05x}").into_bytes()).find(|name| !names.contains_key(name)),
+            [] => (id.index()..).map(|n| format!("\0{n:05x}").into_bytes()).find(|name| !names.contains_key(name)),
             _ => (!names.contains_key(name)).then(|| name.to_vec()),
         };
         let name = name.ok_or(Errno::EADDRINUSE)?;

@@ -4,11 +4,13 @@
 //!
 //! Source: netlink(7), rtnetlink(7).
 
-use super::address::{AF_INET, AF_INET6, Address, Ip, decode};
-use super::socket::{Envelope, Message, SocketId};
-use super::stack::MTU;
 use crate::abi::{Errno, abi_structs};
+use crate::ids::SocketId;
 use crate::kernel::Libos;
+use crate::net::address::{AF_INET, AF_INET6, Address, Ip, decode};
+use crate::net::socket::{Envelope, Message};
+use crate::net::stack::MTU;
+use crate::table::Key;
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::if_arp::{ARPHRD_ETHER, ARPHRD_LOOPBACK};
@@ -235,7 +237,7 @@ impl Libos {
         if let Address::Netlink(port_id) = socket.local {
             return Ok(port_id);
         }
-        let port_id = if requested == 0 { !id } else { requested };
+        let port_id = if requested == 0 { !id.index() } else { requested };
         socket.local = Address::Netlink(port_id);
         Ok(port_id)
     }

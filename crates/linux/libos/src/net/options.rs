@@ -4,8 +4,8 @@
 //!
 //! Source: socket(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7).
 
-use super::socket::MAX_RECV_QUEUE_BYTES;
 use crate::abi::{Errno, abi_structs};
+use crate::net::socket::MAX_RECV_QUEUE_BYTES;
 use alloc::collections::BTreeMap;
 use linux_raw_sys::net::*;
 use linux_raw_sys::netlink::{NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_NO_ENOBUFS};

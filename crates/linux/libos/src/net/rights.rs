@@ -5,10 +5,11 @@
 //!
 //! Source: unix(7).
 
-use super::socket::{Message, SocketId, SocketState};
 use crate::abi::Errno;
-use crate::fs::file::{FileId, FileKind};
+use crate::fs::file::FileKind;
+use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
+use crate::net::socket::{Message, SocketState};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -43,7 +44,7 @@ pub(crate) struct InFlight {
     closes_since_collection: usize,
 }
 
-fn count_down(counts: &mut BTreeMap<u32, u64>, key: u32) {
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K) {
     match counts.get_mut(&key) {
         Some(count @ 2..) => *count -= 1,
         _ => drop(counts.remove(&key)),

@@ -6,12 +6,12 @@
 //! Source: shutdown(2), unix(7).
 
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
 use crate::fs::vfs::Node;
+use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{AF_NETLINK, AF_UNIX, Address};
-use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState, Transport};
-use crate::wait_queue::WaitKey;
+use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport};
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 
 impl Socket {

@@ -5,18 +5,18 @@
 //!
 //! Source: socket(7), unix(7), poll(2).
 
-use super::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
-use super::options::Options;
-use super::rights::{InFlight, Rights};
-use super::stack::NetStack;
-use super::tcp::TCP_BUFFER_BYTES;
 use crate::NicConfig;
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::Readiness;
-use crate::fs::vfs::Ino;
+use crate::credentials::Credentials;
+use crate::ids::{Ino, SocketId};
 use crate::kernel::Libos;
+use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use crate::net::options::Options;
+use crate::net::rights::{InFlight, Rights};
+use crate::net::stack::NetStack;
+use crate::net::tcp::TCP_BUFFER_BYTES;
 use crate::table::Table;
-use crate::task::credentials::Credentials;
+use crate::wait_queue::Readiness;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -26,8 +26,6 @@ use pollux_types::VirtTime;
 use smoltcp::iface::SocketHandle;
 
 pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM};
-
-pub(crate) type SocketId = u32;
 
 pub(super) const MAX_RECV_QUEUE_BYTES: usize = 208 << 10;
 const MAX_QUEUED_MESSAGES: usize = 1024;
@@ -225,7 +223,7 @@ impl Socket {
 
 /// All sockets and their bindings.
 pub(crate) struct Sockets {
-    pub(crate) table: Table<Socket>,
+    pub(crate) table: Table<Socket, SocketId>,
     /// UNIX sockets by file and by abstract name.
     pub(crate) by_inode: BTreeMap<Ino, SocketId>,
     pub(crate) by_abstract_name: BTreeMap<Vec<u8>, SocketId>,
@@ -253,7 +251,7 @@ impl Sockets {
 
     /// Returns the sockets bound to a port.
     pub(crate) fn bound_to(&self, kind: u32, port: u16) -> impl Iterator<Item = (SocketId, &Socket)> {
-        let entries = self.ports.range((kind, port, 0)..=(kind, port, u32::MAX));
+        let entries = self.ports.range((kind, port, SocketId::MIN)..=(kind, port, SocketId::MAX));
         entries.filter_map(|&(.., id)| Some((id, self.table.get(id)?)))
     }
 

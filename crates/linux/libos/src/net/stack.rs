@@ -10,10 +10,11 @@ use crate::NicConfig;
 use crate::abi::Errno;
 use crate::fs::contents::FileContents;
 use crate::fs::vfs::{InodeData, ROOT, S_IFREG};
+use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip};
 use crate::net::options::DEFAULT_HOP_LIMIT;
-use crate::net::socket::{Envelope, SOCK_DGRAM, SocketId, Transport};
+use crate::net::socket::{Envelope, SOCK_DGRAM, Transport};
 use crate::wait_queue::{Alarm, AlarmId, WaitKey};
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -307,7 +308,9 @@ impl Libos {
         let time_ns = self.wall_clock();
         let Some(net) = &mut self.sockets.net else { return };
         let mut received = Vec::new();
-        for &(_, port, id) in self.sockets.ports.range((SOCK_DGRAM, 0, 0)..=(SOCK_DGRAM, u16::MAX, u32::MAX)) {
+        for &(_, port, id) in
+            self.sockets.ports.range((SOCK_DGRAM, 0, SocketId::MIN)..=(SOCK_DGRAM, u16::MAX, SocketId::MAX))
+        {
             let Some(Transport::Udp(handle)) = self.sockets.table.get(id).map(|socket| socket.transport) else {
                 continue;
             };

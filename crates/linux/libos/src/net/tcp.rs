@@ -7,13 +7,13 @@
 //! A connection is polled only on frame arrival, on a guest operation and when its alarm fires.
 
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
+use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip};
-use crate::net::socket::{Message, SOCK_STREAM, Socket, SocketId, SocketState, Transport};
+use crate::net::socket::{Message, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::net::stack::{address_from_endpoint, endpoint, instant, poll_deadline};
 use crate::table::Table;
-use crate::wait_queue::{Alarm, AlarmId, WaitKey};
+use crate::wait_queue::{Alarm, AlarmId, Readiness, WaitKey};
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;

@@ -2,16 +2,16 @@
 //!
 //! Source: send(2), recv(2), unix(7), udp(7).
 
-use super::address::{AF_INET6, AF_UNIX, Address, Ip};
-use super::options::{DEFAULT_HOP_LIMIT, UDP_CORK};
-use super::socket::{
-    Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState, Transport, Ucred,
-};
 use crate::abi::Errno;
-use crate::fs::file::{FileId, Readiness};
 use crate::fs::pipe::copy_front;
+use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
+use crate::net::options::{DEFAULT_HOP_LIMIT, UDP_CORK};
+use crate::net::socket::{
+    Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred,
+};
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use linux_raw_sys::net::{
     IP_RECVERR, IP_TOS, IP_TTL, IPV6_RECVERR, IPV6_TCLASS, IPV6_UNICAST_HOPS, SO_BROADCAST, SO_PASSCRED, SOL_IP,

@@ -4,7 +4,7 @@
 
 use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{Backend, Protection};
-use crate::fs::vfs::Ino;
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{PAGE, page_align_up};
 use alloc::vec;

@@ -5,13 +5,12 @@
 //!
 //! Source: _exit(2), wait(2).
 
-use super::process::ChildEvent;
-use super::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
 use crate::backend::{Backend, TaskId};
-use crate::fs::file::Readiness;
 use crate::kernel::Libos;
+use crate::signal::{self, SIG_IGN, SIGCHLD, SIGCONT, SIGHUP, SigInfo};
+use crate::task::process::ChildEvent;
 use crate::time::clock::Usage;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use linux_raw_sys::general::SA_NOCLDWAIT;

@@ -2,8 +2,8 @@
 //!
 //! Source: getrlimit(2).
 
-use super::signal::MAX_QUEUED_SIGNALS;
 use crate::abi::{Errno, abi_structs};
+use crate::signal::MAX_QUEUED_SIGNALS;
 use linux_raw_sys::general::{
     RLIM_NLIMITS, RLIMIT_CORE, RLIMIT_MEMLOCK, RLIMIT_MSGQUEUE, RLIMIT_NICE, RLIMIT_NOFILE, RLIMIT_NPROC,
     RLIMIT_RTPRIO, RLIMIT_SIGPENDING, RLIMIT_STACK, rlimit64,

@@ -4,16 +4,10 @@
 //!
 //! Source: pidfd_open(2), pidfd_send_signal(2), pidfd_getfd(2).
 
-use crate::fs::file::Readiness;
+use crate::ids::ProcessHandle;
 use crate::kernel::Libos;
 use crate::task::process::Process;
-
-/// Identifies a process even after PID reuse.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ProcessHandle {
-    pub(crate) pid: u32,
-    pub(crate) started_ns: u64,
-}
+use crate::wait_queue::Readiness;
 
 impl Libos {
     pub(crate) fn process_for_handle(&self, handle: ProcessHandle) -> Option<&Process> {

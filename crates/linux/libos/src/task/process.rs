@@ -4,18 +4,18 @@
 //!
 //! Source: fork(2), credentials(7), signal(7).
 
-use super::credentials::Credentials;
-use super::limits::Limits;
-use super::signal::{self, MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
-use super::thread::TaskState;
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{AddressSpaceId, TaskId};
+use crate::credentials::Credentials;
 use crate::fs::file::Fd;
-use crate::fs::vfs::{Ino, Node, ROOT};
+use crate::fs::vfs::{Node, ROOT};
+use crate::ids::{Ino, TimerId};
 use crate::kernel::Libos;
+use crate::signal::{self, MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
+use crate::task::limits::Limits;
+use crate::task::thread::TaskState;
 use crate::time::clock::Usage;
-use crate::time::timer::TimerId;
 use crate::wait_queue::WaitKey;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;

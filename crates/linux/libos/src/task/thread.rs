@@ -3,8 +3,9 @@
 use crate::abi::Regs;
 use crate::abi::signal_frame::AltStack;
 use crate::backend::TaskId;
-use crate::task::credentials::Credentials;
-use crate::task::signal::PendingSignals;
+use crate::credentials::Credentials;
+use crate::ids::FileId;
+use crate::signal::PendingSignals;
 use crate::time::clock::Usage;
 use crate::wait_queue::{AlarmId, WaitEntry};
 use alloc::sync::Arc;
@@ -82,7 +83,7 @@ pub(crate) struct Task {
     pub(crate) blocked_syscall: Option<(u64, [u64; 6])>,
     pub(crate) progress: SyscallProgress,
     /// The FIFO that the task holds open while it waits for the other end.
-    pub(crate) opening_fifo: Option<u32>,
+    pub(crate) opening_fifo: Option<FileId>,
     /// The open files that its blocked syscall refers to.
     pub(crate) pinned_files: Vec<crate::fs::file::ResolvedFd>,
     pub(crate) wait_entries: Vec<WaitEntry>,

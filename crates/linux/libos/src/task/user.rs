@@ -4,9 +4,9 @@
 
 use crate::abi::Errno;
 use crate::backend::Backend;
+use crate::credentials::Credentials;
 use crate::fs::vfs::{Node, ROOT};
 use crate::kernel::Libos;
-use crate::task::credentials::Credentials;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;

@@ -5,15 +5,15 @@
 //!
 //! Source: timer_create(2), timer_getoverrun(2), setitimer(2), timerfd_create(2), getrlimit(2).
 
-use super::clock::Clock;
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_SECOND;
 use crate::backend::TaskId;
-use crate::fs::file::Readiness;
+use crate::ids::TimerId;
 use crate::kernel::Libos;
+use crate::signal::{self, SigInfo};
 use crate::table::Table;
-use crate::task::signal::{self, SigInfo};
-use crate::wait_queue::{Alarm, AlarmId, WaitKey};
+use crate::time::clock::Clock;
+use crate::wait_queue::{Alarm, AlarmId, Readiness, WaitKey};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{RLIMIT_CPU, SIGKILL, SIGXCPU};
@@ -25,10 +25,6 @@ const MAX_TIMERS: usize = 1 << 17;
 const MIN_ALARM_INTERVAL_NS: u64 = 10_000;
 /// The same for a timer whose last expiry has not been consumed, and so would only keep the machine busy.
 const UNCONSUMED_ALARM_INTERVAL_NS: u64 = 100_000_000;
-
-/// Identifies a timer within the machine.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct TimerId(u32);
 
 /// What a timer does when it expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +76,7 @@ impl Timer {
 /// All timers of a machine.
 #[derive(Default)]
 pub(crate) struct Timers {
-    table: Table<Timer>,
+    table: Table<Timer, TimerId>,
     /// Timers on CPU clocks, by the PID that they wait for.
     parked: BTreeSet<(u32, TimerId)>,
 }
@@ -92,16 +88,16 @@ impl Libos {
             return Err(Errno::EAGAIN);
         }
         let timer = Timer { clock, action, due_ns: None, interval_ns: 0, expirations: 0, overrun: 0, alarm: None };
-        Ok(TimerId(self.timers.table.insert(timer)))
+        Ok(self.timers.table.insert(timer))
     }
 
     pub(crate) fn delete_timer(&mut self, id: TimerId) {
         self.set_timer(id, TimerSetting::default(), false);
-        self.timers.table.remove(id.0);
+        self.timers.table.remove(id);
     }
 
     pub(crate) fn timer_setting(&self, id: TimerId) -> TimerSetting {
-        let Some(&(mut timer)) = self.timers.table.get(id.0) else { return TimerSetting::default() };
+        let Some(&(mut timer)) = self.timers.table.get(id) else { return TimerSetting::default() };
         let Some(now_ns) = self.read_clock(timer.clock) else { return TimerSetting::default() };
         // A one-shot timer whose signal has not been sent yet still counts as armed.
         let is_late = timer.catch_up(now_ns) && timer.action != TimerAction::Nothing;
@@ -113,8 +109,8 @@ impl Libos {
     /// the timer's clock.
     pub(crate) fn set_timer(&mut self, id: TimerId, setting: TimerSetting, is_absolute: bool) -> TimerSetting {
         let previous = self.timer_setting(id);
-        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock)).unwrap_or(0);
-        let Some(timer) = self.timers.table.get_mut(id.0) else { return previous };
+        let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock)).unwrap_or(0);
+        let Some(timer) = self.timers.table.get_mut(id) else { return previous };
         let origin_ns = if is_absolute { 0 } else { now_ns };
         timer.due_ns = (setting.value_ns > 0).then(|| origin_ns.saturating_add(setting.value_ns));
         (timer.interval_ns, timer.expirations, timer.overrun) = (setting.interval_ns, 0, 0);
@@ -130,8 +126,8 @@ impl Libos {
 
     /// Replaces the timer's alarm with one that is at least `min_delay_ns` from now.
     fn schedule_timer(&mut self, id: TimerId, min_delay_ns: u64) {
-        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
-        let Some(timer) = self.timers.table.get_mut(id.0) else { return };
+        let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock));
+        let Some(timer) = self.timers.table.get_mut(id) else { return };
         timer.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
         let due_ns = timer.due_ns.filter(|_| timer.action != TimerAction::Nothing);
         let delay_ns = due_ns.zip(now_ns).map(|(due_ns, now_ns)| due_ns.saturating_sub(now_ns).max(min_delay_ns));
@@ -143,7 +139,7 @@ impl Libos {
         if self.fire_timer_if_due(id) {
             return;
         }
-        let Some(timer) = self.timers.table.get(id.0) else { return };
+        let Some(timer) = self.timers.table.get(id) else { return };
         let pid = match timer.clock {
             Clock::Process(pid) => Some(pid),
             Clock::Thread(thread) => Some(self.process_of(thread.0)),
@@ -157,15 +153,15 @@ impl Libos {
 
     /// Gives the parked timers of a process that starts to run new alarms.
     pub(crate) fn resume_cpu_timers(&mut self, pid: u32) {
-        while let Some(&entry) = self.timers.parked.range((pid, TimerId(0))..=(pid, TimerId(u32::MAX))).next() {
+        while let Some(&entry) = self.timers.parked.range((pid, TimerId::MIN)..=(pid, TimerId::MAX)).next() {
             self.timers.parked.remove(&entry);
             self.schedule_timer(entry.1, MIN_ALARM_INTERVAL_NS);
         }
     }
 
     fn fire_timer_if_due(&mut self, id: TimerId) -> bool {
-        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
-        let Some((timer, now_ns)) = self.timers.table.get_mut(id.0).zip(now_ns) else { return false };
+        let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock));
+        let Some((timer, now_ns)) = self.timers.table.get_mut(id).zip(now_ns) else { return false };
         let (action, was_consumed) = (timer.action, timer.expirations == 0);
         if !timer.catch_up(now_ns) {
             return false;
@@ -198,8 +194,8 @@ impl Libos {
 
     /// Returns and resets the number of expirations up to now.
     fn take_expirations(&mut self, id: TimerId) -> u64 {
-        let now_ns = self.timers.table.get(id.0).and_then(|timer| self.read_clock(timer.clock));
-        let Some(timer) = self.timers.table.get_mut(id.0) else { return 0 };
+        let now_ns = self.timers.table.get(id).and_then(|timer| self.read_clock(timer.clock));
+        let Some(timer) = self.timers.table.get_mut(id) else { return 0 };
         timer.catch_up(now_ns.unwrap_or(0));
         let count = core::mem::take(&mut timer.expirations);
         self.schedule_timer(id, MIN_ALARM_INTERVAL_NS);
@@ -209,15 +205,15 @@ impl Libos {
     /// Records that the signal of a process's POSIX timer was dequeued. Returns that signal with its overrun count.
     pub(crate) fn acknowledge_timer_signal(&mut self, pid: u32, number: u32) -> Option<SigInfo> {
         let id = *self.processes.get(&pid)?.timers.posix.get(&number)?;
-        let timer = self.timers.table.get(id.0).filter(|timer| timer.expirations > 0)?;
+        let timer = self.timers.table.get(id).filter(|timer| timer.expirations > 0)?;
         let TimerAction::Queue { signal, value, .. } = timer.action else { return None };
         let overrun = (self.take_expirations(id) - 1).min(i32::MAX as u64) as u32;
-        self.timers.table.get_mut(id.0)?.overrun = overrun;
+        self.timers.table.get_mut(id)?.overrun = overrun;
         Some(SigInfo::from_timer(signal, number, overrun, value))
     }
 
     pub(crate) fn timer_overrun(&self, id: TimerId) -> u32 {
-        self.timers.table.get(id.0).map_or(0, |timer| timer.overrun)
+        self.timers.table.get(id).map_or(0, |timer| timer.overrun)
     }
 
     /// Arms the timer that enforces a process's `RLIMIT_CPU`. It signals once per second from the soft limit on.
@@ -241,7 +237,7 @@ impl Libos {
     }
 
     pub(crate) fn timerfd_ready(&self, id: TimerId) -> Readiness {
-        Readiness::IN.when(self.timers.table.get(id.0).is_some_and(|timer| timer.expirations > 0))
+        Readiness::IN.when(self.timers.table.get(id).is_some_and(|timer| timer.expirations > 0))
     }
 }
 

@@ -2,11 +2,11 @@
 //!
 //! The input buffer is bounded. Excess input is dropped identically on every replica.
 
-use crate::fs::file::Readiness;
+use crate::ids::TerminalEnd;
 use crate::kernel::{CONSOLE, Libos};
 use crate::table::Table;
-use crate::tty::terminal::{Terminal, TerminalEnd, WindowSize};
-use crate::wait_queue::WaitKey;
+use crate::tty::terminal::{Terminal, WindowSize};
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
 use pollux_types::Output;
 

@@ -4,12 +4,12 @@
 //! change settings.
 
 use crate::abi::Errno;
-use crate::fs::file::Readiness;
+use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
-use crate::task::signal;
+use crate::signal;
 use crate::tty::console;
-use crate::tty::terminal::{Terminal, TerminalEnd};
-use crate::wait_queue::WaitKey;
+use crate::tty::terminal::Terminal;
+use crate::wait_queue::{Readiness, WaitKey};
 
 impl Libos {
     pub(crate) fn terminal(&mut self, id: u32) -> Result<&mut Terminal, Errno> {

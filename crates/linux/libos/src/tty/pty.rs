@@ -4,14 +4,13 @@
 //!
 //! Source: pty(7), pts(4).
 
-use crate::fs::file::Readiness;
 use crate::fs::vfs::Node;
+use crate::ids::TerminalEnd;
 use crate::kernel::Libos;
-use crate::task::signal;
-use crate::task::signal::{SIGCONT, SIGHUP, SigInfo};
+use crate::signal;
+use crate::signal::{SIGCONT, SIGHUP, SigInfo};
 use crate::tty::console;
-use crate::tty::terminal::TerminalEnd;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
 use alloc::vec::Vec;
 

@@ -7,8 +7,8 @@
 //! `VLNEXT` and `VREPRINT` are not.
 
 use crate::abi::abi_structs;
-use crate::fs::vfs::Ino;
-use crate::task::signal::{SIGINT, SIGQUIT, SIGTSTP};
+use crate::ids::Ino;
+use crate::signal::{SIGINT, SIGQUIT, SIGTSTP};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -39,14 +39,6 @@ abi_structs! {
         columns: u16,
         pixels: [u16; 2],
     }
-}
-
-/// The master or slave end of a terminal.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct TerminalEnd {
-    pub(crate) id: u32,
-    /// The master writes input and reads output.
-    pub(crate) is_master: bool,
 }
 
 #[derive(Default)]

@@ -5,11 +5,11 @@
 use super::path::AtFlags;
 use crate::abi::Errno;
 use crate::abi::time::{NS_PER_SECOND, Timespec, Timeval};
+use crate::credentials::KEEP_ID;
 use crate::fs::attributes::NewTime;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::Node;
 use crate::syscall::context::{SyscallContext, SyscallResult};
-use crate::task::credentials::KEEP_ID;
 use alloc::sync::Arc;
 use linux_raw_sys::general::{AT_EACCESS, AT_FDCWD, AT_SYMLINK_NOFOLLOW, R_OK, UTIME_NOW, UTIME_OMIT, W_OK, X_OK};
 

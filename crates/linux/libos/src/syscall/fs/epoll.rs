@@ -4,6 +4,7 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::FileKind;
+use crate::ids::EpollId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
@@ -34,7 +35,7 @@ impl SyscallContext<'_> {
         Ok(self.open_anonymous(FileKind::Epoll(id), flags | O_RDWR, b"anon_inode:[eventpoll]")?)
     }
 
-    fn epoll_of(&mut self, fd: i32) -> Result<u32, Errno> {
+    fn epoll_of(&mut self, fd: i32) -> Result<EpollId, Errno> {
         if let FileKind::Epoll(id) = self.file_description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
     }
 

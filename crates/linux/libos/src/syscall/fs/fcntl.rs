@@ -4,11 +4,12 @@
 
 use crate::abi::stat::BLOCK_SIZE;
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::{FileId, FileKind, is_writable};
+use crate::fs::file::{FileKind, is_writable};
 use crate::fs::lease::LeaseKind;
 use crate::fs::permission::Permissions;
 use crate::fs::sigio::Recipient;
 use crate::fs::vfs::{Device, Node};
+use crate::ids::FileId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::format;
 use linux_raw_sys::general::{

@@ -3,7 +3,8 @@
 //! Source: close(2), close_range(2), dup(2).
 
 use crate::abi::Errno;
-use crate::fs::file::{Fd, FileId, FileKind, O_CLOEXEC, O_PATH, OpenFile, ResolvedFd};
+use crate::fs::file::{Fd, FileKind, O_CLOEXEC, O_PATH, OpenFile, ResolvedFd};
+use crate::ids::FileId;
 
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::RLIMIT_NOFILE;

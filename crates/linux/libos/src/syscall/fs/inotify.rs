@@ -5,6 +5,7 @@
 use super::path::AtFlags;
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
+use crate::ids::InotifyId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_FDCWD, IN_CLOEXEC, IN_DONT_FOLLOW, IN_MASK_ADD, IN_MASK_CREATE, IN_NONBLOCK, IN_ONLYDIR, R_OK,
@@ -23,7 +24,7 @@ impl SyscallContext<'_> {
         Ok(self.open_anonymous(FileKind::Inotify(id), flags, b"anon_inode:inotify")?)
     }
 
-    fn inotify_of(&mut self, fd: i32) -> Result<u32, Errno> {
+    fn inotify_of(&mut self, fd: i32) -> Result<InotifyId, Errno> {
         if let FileKind::Inotify(id) = self.file_description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
     }
 

@@ -8,12 +8,13 @@
 pub(crate) use super::buffers::{IoVecs, slice_iovecs, total_len};
 use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
-use crate::fs::file::{FileId, FileKind, O_NONBLOCK, Readiness, is_readable, is_writable};
-use crate::fs::vfs::{Device, Ino};
+use crate::fs::file::{FileKind, O_NONBLOCK, is_readable, is_writable};
+use crate::fs::vfs::Device;
+use crate::ids::{FileId, Ino};
 use crate::net::socket::SOCK_STREAM;
+use crate::signal::{self, SigInfo};
 use crate::syscall::context::{MAX_RW_COUNT, PATH_MAX, Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal::{self, SigInfo};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{O_APPEND, O_DSYNC, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SIGPIPE};

@@ -3,9 +3,10 @@
 //! Source: flock(2), fcntl_locking(2).
 
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::{FileId, is_readable, is_writable};
+use crate::fs::file::{is_readable, is_writable};
 use crate::fs::locks::{END_OF_FILE, Lock, LockOwner, LockTarget};
-use crate::fs::vfs::{Ino, Node};
+use crate::fs::vfs::Node;
+use crate::ids::{FileId, Ino};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
 use core::ops::Range;

@@ -7,7 +7,8 @@ use crate::abi::Errno;
 use crate::fs::contents::FileContents;
 use crate::fs::permission::MODE_BITS;
 use crate::fs::tree::RenameFlags;
-use crate::fs::vfs::{Device, Directory, Ino, InodeData};
+use crate::fs::vfs::{Device, Directory, InodeData};
+use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_EMPTY_PATH, AT_FDCWD, AT_REMOVEDIR, AT_SYMLINK_FOLLOW, RENAME_WHITEOUT, S_IFBLK, S_IFCHR, S_IFDIR, S_IFIFO,

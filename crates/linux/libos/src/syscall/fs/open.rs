@@ -5,10 +5,11 @@
 //! Source: open(2), openat2(2), memfd_create(2), fifo(7).
 
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::{FileId, FileKind};
+use crate::fs::file::FileKind;
 use crate::fs::path::{Follow, Resolve};
 use crate::fs::permission::MODE_BITS;
-use crate::fs::vfs::{Device, Ino, InodeData, Node, S_IFLNK, S_IFMT};
+use crate::fs::vfs::{Device, InodeData, Node, S_IFLNK, S_IFMT};
+use crate::ids::{FileId, Ino};
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;

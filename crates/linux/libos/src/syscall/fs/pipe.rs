@@ -3,8 +3,9 @@
 //! Source: pipe(2).
 
 use crate::abi::Errno;
-use crate::fs::pipe::PipeId;
+use crate::ids::PipeId;
 use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::table::Key;
 use alloc::format;
 use linux_raw_sys::general::{O_CLOEXEC, O_DIRECT, O_NONBLOCK, O_RDONLY, O_WRONLY};
 
@@ -32,6 +33,6 @@ impl SyscallContext<'_> {
 
     fn open_pipe_end(&mut self, id: PipeId, flags: u32) -> Result<i32, Errno> {
         let kind = self.os.open_pipe(id, flags)?;
-        Ok(self.open_anonymous(kind, flags, format!("pipe:[{}]", id + 1).as_bytes())? as i32)
+        Ok(self.open_anonymous(kind, flags, format!("pipe:[{}]", id.index() + 1).as_bytes())? as i32)
     }
 }

@@ -4,13 +4,14 @@ use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::proc::{ProcNode, SystemFile};
 use crate::fs::vfs::{InodeData, Node};
+use crate::ids::FileId;
 use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::time::clock::Usage;
 use alloc::vec::Vec;
 
 impl SyscallContext<'_> {
     /// Generates the current text of an open file, and stores it there for later reads. May block.
-    pub(crate) fn regenerate_file(&mut self, file: u32) -> Result<Vec<u8>, SyscallExit> {
+    pub(crate) fn regenerate_file(&mut self, file: FileId) -> Result<Vec<u8>, SyscallExit> {
         self.os.charge(Usage::default());
         let text = match self.os.files.get(file).and_then(|file| file.node) {
             Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
@@ -36,7 +37,7 @@ impl SyscallContext<'_> {
     }
 
     /// Applies a write to a generated file.
-    pub(crate) fn write_generated_file(&mut self, file: u32, bytes: &[u8]) -> Result<(), Errno> {
+    pub(crate) fn write_generated_file(&mut self, file: FileId, bytes: &[u8]) -> Result<(), Errno> {
         match self.os.files.get(file).and_then(|file| file.node) {
             Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
                 self.os.write_process_file(self.pid, subject, item, bytes)

@@ -7,7 +7,7 @@ use super::path::AtFlags;
 use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, is_writable};
-use crate::fs::vfs::Ino;
+use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_FDCWD, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC, POSIX_FADV_NOREUSE, W_OK,

@@ -6,10 +6,10 @@
 
 use super::io::{COPY_BUFFER_BYTES, Direction, Transfer, slice_iovecs, total_len};
 use crate::abi::{Errno, abi_flags};
-use crate::fs::file::{FileKind, O_NONBLOCK, Readiness, is_writable};
+use crate::fs::file::{FileKind, O_NONBLOCK, is_writable};
 use crate::net::socket::SOCK_STREAM;
 use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{O_APPEND, O_DIRECT};

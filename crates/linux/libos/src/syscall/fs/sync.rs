@@ -6,9 +6,10 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::fs::vfs::{Ino, Node};
+use crate::fs::vfs::Node;
 use crate::fs::volume::SyncWait;
 use crate::fs::writeback::volume_of;
+use crate::ids::Ino;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
 use linux_raw_sys::general::{SYNC_FILE_RANGE_WAIT_AFTER, SYNC_FILE_RANGE_WRITE_AND_WAIT};

@@ -4,7 +4,8 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::fs::file::{FileKind, is_readable, is_writable};
-use crate::ipc::mqueue::{Notification, PosixQueue, QueueId};
+use crate::ids::QueueId;
+use crate::ipc::mqueue::{Notification, PosixQueue};
 use crate::ipc::sysv::{IpcPermissions, MODE_BITS};
 use crate::net::address::AF_NETLINK;
 use crate::syscall::context::{SyscallContext, SyscallResult};

@@ -2,11 +2,11 @@
 
 use crate::abi::Errno;
 use crate::backend::SharedMemoryId;
-use crate::fs::vfs::Ino;
+use crate::ids::Ino;
 use crate::mm::address_space::{SharedObject, page_align_up};
+use crate::signal;
+use crate::signal::{SIGXFSZ, SigInfo};
 use crate::syscall::context::SyscallContext;
-use crate::task::signal;
-use crate::task::signal::{SIGXFSZ, SigInfo};
 use alloc::vec;
 use linux_raw_sys::general::RLIMIT_FSIZE;
 

@@ -6,8 +6,8 @@ use crate::abi::{Errno, abi_flags};
 use crate::backend::{MapChange, Protection};
 use crate::fs::contents::SEAL_WRITES;
 use crate::fs::file::{is_readable, is_writable};
-use crate::fs::vfs::Ino;
 use crate::fs::writeback::volume_of;
+use crate::ids::Ino;
 use crate::mm::address_space::{
     AddressSpace, Backing, MAX_MAP_COUNT, MMAP_ADDRESSES, PAGE, READ_WRITE, Vma, VmaFlags, page_align_up,
 };

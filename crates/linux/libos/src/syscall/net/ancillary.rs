@@ -4,9 +4,9 @@
 
 use crate::abi::time::{Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::FileId;
+use crate::ids::{FileId, SocketId};
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, decode};
-use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, Ucred};
+use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, Ucred};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::SyscallContext;
 use alloc::format;

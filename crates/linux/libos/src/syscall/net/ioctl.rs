@@ -3,9 +3,10 @@
 //! Source: netdevice(7), tcp(7), unix(7).
 
 use crate::abi::{Errno, abi_structs};
+use crate::ids::SocketId;
 use crate::net::address::{AF_INET, Address, Ip};
 use crate::net::netlink::{Interface, QUEUE_LENGTH, Subnet};
-use crate::net::socket::{SOCK_STREAM, SocketId};
+use crate::net::socket::SOCK_STREAM;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use alloc::format;
 use alloc::vec::Vec;

@@ -5,9 +5,10 @@
 use super::ancillary::ControlBuffer;
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
+use crate::ids::SocketId;
 use crate::net::address::{AF_UNIX, Address};
 use crate::net::rights::Rights;
-use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, SocketId, SocketState};
+use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
 use crate::syscall::fs::io::{IoVecs, slice_iovecs, total_len};

@@ -4,9 +4,10 @@
 
 use crate::abi::time::Timeval;
 use crate::abi::{Errno, abi_structs};
+use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address};
 use crate::net::options::{Linger, UDP_CORK};
-use crate::net::socket::{Socket, SocketId, SocketState, Ucred};
+use crate::net::socket::{Socket, SocketState, Ucred};
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::format;

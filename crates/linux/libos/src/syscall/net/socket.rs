@@ -5,9 +5,11 @@
 use crate::abi::Errno;
 use crate::fs::file::{FileKind, O_CLOEXEC, O_NONBLOCK, O_RDWR};
 use crate::fs::vfs::{InodeData, Node};
+use crate::ids::SocketId;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip, SockaddrIn, decode};
-use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketId, SocketState};
+use crate::net::socket::{Identity, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
+use crate::table::Key;
 use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::vec::Vec;
@@ -74,7 +76,7 @@ impl SyscallContext<'_> {
         self.open_anonymous(
             FileKind::Socket(id),
             flags & OPEN_FLAGS | O_RDWR,
-            format!("socket:[{}]", id + 1).as_bytes(),
+            format!("socket:[{}]", id.index() + 1).as_bytes(),
         )
     }
 
@@ -94,7 +96,7 @@ impl SyscallContext<'_> {
 
     /// Opens two connected sockets. Even after a failure, `fds` holds those that were opened.
     fn open_pair(&mut self, (family, kind, protocol): (u32, u32, u32), fds: &mut Vec<i32>) -> Result<(), Errno> {
-        let mut ids = [0; 2];
+        let mut ids = [SocketId::MIN; 2];
         for id in &mut ids {
             let mut socket = self.build_socket(family, kind, protocol)?;
             if socket.family != AF_UNIX {

@@ -2,8 +2,8 @@
 
 use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
+use crate::credentials::{Credentials, IdKind};
 use crate::syscall::context::{SyscallContext, SyscallResult};
-use crate::task::credentials::{Credentials, IdKind};
 use alloc::sync::Arc;
 use linux_raw_sys::general::{
     __user_cap_data_struct, __user_cap_header_struct, _LINUX_CAPABILITY_VERSION_1, _LINUX_CAPABILITY_VERSION_2,

@@ -6,9 +6,9 @@ use super::resources::ResourceUsage;
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::O_NONBLOCK;
+use crate::signal::{SIGCHLD, SigInfo};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::process::{ChildEvent, Process};
-use crate::task::signal::{SIGCHLD, SigInfo};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

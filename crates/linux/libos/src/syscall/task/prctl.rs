@@ -3,9 +3,9 @@
 //! Source: prctl(2) and its `PR_*(2const)` pages, arch_prctl(2), personality(2).
 
 use crate::abi::{Errno, USER_ADDRESSES};
+use crate::credentials::{Credentials, SecureBits};
+use crate::signal::MAX_SIGNAL;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::task::credentials::{Credentials, SecureBits};
-use crate::task::signal::MAX_SIGNAL;
 use crate::task::thread::{DEFAULT_TIMER_SLACK_NS, NAME_BYTES};
 use alloc::format;
 use linux_raw_sys::general::{ARCH_SET_FS, CAP_SETPCAP};

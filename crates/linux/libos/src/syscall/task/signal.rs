@@ -7,8 +7,8 @@ use crate::abi::signal_frame::{AltStack, RawSigInfo};
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::TaskId;
 use crate::fs::file::{FileKind, O_RDWR};
+use crate::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal::{self, MAX_SIGNAL, SIGCHLD, SIGCONT, SigAction, SigInfo, UNBLOCKABLE, bit};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -266,7 +266,7 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         };
         *current = mask;
-        self.os.notify(WaitKey::Signal(self.pid), crate::fs::file::Readiness::IN);
+        self.os.notify(WaitKey::Signal(self.pid), crate::wait_queue::Readiness::IN);
         Ok(fd as u64)
     }
 

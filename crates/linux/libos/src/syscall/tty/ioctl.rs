@@ -3,14 +3,15 @@
 //! Source: ioctl_tty(2).
 
 use crate::abi::{Errno, abi_structs};
-use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK, Readiness};
+use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK};
 use crate::fs::vfs::{Device, Node};
+use crate::ids::TerminalEnd;
+use crate::signal;
+use crate::signal::{SIG_IGN, SIGTTIN, SIGWINCH};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::task::signal;
-use crate::task::signal::{SIG_IGN, SIGTTIN, SIGWINCH};
 use crate::tty::console;
-use crate::tty::terminal::{Terminal, TerminalEnd, Termios};
-use crate::wait_queue::WaitKey;
+use crate::tty::terminal::{Terminal, Termios};
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SYS_ADMIN, TCIFLUSH, TCIOFLUSH, TCION, TCOFLUSH, TCOOFF, TCOON, termio, termios2};

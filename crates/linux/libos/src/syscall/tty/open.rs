@@ -5,10 +5,11 @@
 use crate::abi::Errno;
 use crate::fs::file::{FileKind, O_ACCMODE, O_NOCTTY, O_WRONLY};
 use crate::fs::vfs::{Device, InodeData, Node, ROOT, S_IFCHR};
+use crate::ids::TerminalEnd;
 use crate::syscall::context::SyscallContext;
 use crate::tty::console;
 use crate::tty::pty::path;
-use crate::tty::terminal::{Terminal, TerminalEnd};
+use crate::tty::terminal::Terminal;
 
 const MAX_PTYS: usize = 256;
 const TTY_GID: u32 = 5;

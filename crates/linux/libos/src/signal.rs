@@ -8,9 +8,8 @@
 use crate::abi::abi_structs;
 use crate::abi::signal_frame::RawSigInfo;
 use crate::backend::{Fault, FaultKind, TaskId};
-use crate::fs::file::Readiness;
 use crate::kernel::Libos;
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use linux_raw_sys::general::{

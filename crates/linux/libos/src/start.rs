@@ -2,11 +2,11 @@
 
 use crate::abi::{Errno, Regs};
 use crate::backend::{Backend, TaskId};
+use crate::credentials::Credentials;
 use crate::fs::file::{Fd, FileKind, O_RDWR};
 use crate::fs::vfs::{Node, ROOT};
 use crate::kernel::{Libos, NextAction};
 use crate::syscall::context::SyscallContext;
-use crate::task::credentials::Credentials;
 use crate::task::process::Process;
 use crate::task::thread::{Task, TaskState};
 use crate::wait_queue::{Alarm, WaitKey};

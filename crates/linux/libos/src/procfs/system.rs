@@ -7,6 +7,7 @@
 
 use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
 use crate::abi::{KERNEL_RELEASE, KERNEL_VERSION};
+use crate::fs::proc::SystemFile::{self, Generated, Measured, Number, Text};
 use crate::fs::{aio, inotify};
 use crate::ipc::msg::{MSGMAX, MSGMNB, MSGMNI};
 use crate::ipc::sem::{SEMMNI, SEMMNS, SEMMSL, SEMOPM};
@@ -17,20 +18,9 @@ use crate::random::ChaChaRng;
 use crate::task::limits::{MAX_FDS, MAX_TASKS};
 use crate::task::process::PID_MAX;
 use crate::time::clock::LOAD_ONE;
-use SystemFile::{Generated, Measured, Number, Text};
 use alloc::format;
 use alloc::string::{String, ToString};
 use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX};
-
-/// The content of a file, without its final newline.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum SystemFile {
-    Text(&'static str),
-    Number(u64),
-    Generated(fn(&mut Libos) -> String),
-    /// Like `Generated`, and needs a measurement of the memory usage.
-    Measured(fn(&mut Libos) -> String),
-}
 
 pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     (

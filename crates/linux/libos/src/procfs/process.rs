@@ -2,18 +2,20 @@
 //!
 //! Source: proc_pid_stat(5), proc_pid_status(5), proc_pid_maps(5) and their siblings.
 
-use super::{Subject, check_inspectable};
+use super::check_inspectable;
 use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{Backend, TaskId};
-use crate::fs::vfs::{Ino, Node};
+use crate::credentials::Ids;
+use crate::fs::proc::{ProcessFile, Subject};
+use crate::fs::vfs::Node;
 use crate::fs::writeback::device;
+use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{AddressSpace, PAGE, Vma, VmaFlags};
-use crate::task::credentials::Ids;
+use crate::signal::{SIG_IGN, SigAction};
 use crate::task::limits::UNLIMITED;
 use crate::task::process::Process;
-use crate::task::signal::{SIG_IGN, SigAction};
 use crate::task::thread::{Task, TaskState};
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -22,55 +24,6 @@ use core::fmt::Write;
 use core::ops::Range;
 use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_CLOEXEC, RLIMIT_RSS, RLIMIT_SIGPENDING, SCHED_RESET_ON_FORK};
 use zerocopy::IntoBytes;
-
-/// A file in the directory of a process or a thread.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum ProcessFile {
-    Auxv,
-    Cgroup,
-    Children,
-    CommandLine,
-    Comm,
-    CoredumpFilter,
-    Cwd,
-    Environment,
-    Exe,
-    FdInfo(u32),
-    Limits,
-    Maps,
-    MountInfo,
-    Mounts,
-    OomScoreAdj,
-    Root,
-    Smaps,
-    SmapsRollup,
-    Stat,
-    Statm,
-    Status,
-}
-
-pub(super) const PROCESS_FILES: [(&str, ProcessFile); 20] = [
-    ("auxv", ProcessFile::Auxv),
-    ("cgroup", ProcessFile::Cgroup),
-    ("children", ProcessFile::Children),
-    ("cmdline", ProcessFile::CommandLine),
-    ("comm", ProcessFile::Comm),
-    ("coredump_filter", ProcessFile::CoredumpFilter),
-    ("cwd", ProcessFile::Cwd),
-    ("environ", ProcessFile::Environment),
-    ("exe", ProcessFile::Exe),
-    ("limits", ProcessFile::Limits),
-    ("maps", ProcessFile::Maps),
-    ("mountinfo", ProcessFile::MountInfo),
-    ("mounts", ProcessFile::Mounts),
-    ("oom_score_adj", ProcessFile::OomScoreAdj),
-    ("root", ProcessFile::Root),
-    ("smaps", ProcessFile::Smaps),
-    ("smaps_rollup", ProcessFile::SmapsRollup),
-    ("stat", ProcessFile::Stat),
-    ("statm", ProcessFile::Statm),
-    ("status", ProcessFile::Status),
-];
 
 /// The mounts other than volumes: device number, mount point, options and type.
 const MOUNTS: [(u64, &str, &str, &str); 5] = [

@@ -1,0 +1,153 @@
+//! The nodes of `/proc`: their names and modes. `procfs` supplies their content.
+//!
+//! Source: proc(5), proc_pid(5).
+
+use crate::backend::TaskId;
+use crate::kernel::Libos;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use linux_raw_sys::general::{S_IFDIR, S_IFLNK, S_IFREG};
+
+/// A process, or one of its threads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Subject {
+    pub(crate) pid: u32,
+    pub(crate) thread: Option<TaskId>,
+}
+
+/// A node under `/proc/PID`, or a link to one. A number is a PID, followed by a thread ID or a descriptor.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum ProcNode {
+    /// `/proc/self` or `/proc/thread-self`.
+    SelfLink(Subject),
+    Process(u32),
+    Tasks(u32),
+    Task(u32, u32),
+    Fds(u32),
+    Fd(u32, u32),
+    FdInfos(u32),
+    ProcessFile(Subject, ProcessFile),
+}
+
+impl ProcNode {
+    pub(crate) fn pid(self) -> u32 {
+        match self {
+            Self::SelfLink(subject) | Self::ProcessFile(subject, _) => subject.pid,
+            Self::Process(pid) | Self::Tasks(pid) | Self::Fds(pid) | Self::FdInfos(pid) => pid,
+            Self::Task(pid, _) | Self::Fd(pid, _) => pid,
+        }
+    }
+}
+
+impl Subject {
+    /// Returns the directory relative to `/proc`.
+    pub(crate) fn directory(self) -> String {
+        self.thread.map_or_else(|| self.pid.to_string(), |thread| format!("{}/task/{}", self.pid, thread.0))
+    }
+}
+
+/// A file in the directory of a process or a thread.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum ProcessFile {
+    Auxv,
+    Cgroup,
+    Children,
+    CommandLine,
+    Comm,
+    CoredumpFilter,
+    Cwd,
+    Environment,
+    Exe,
+    FdInfo(u32),
+    Limits,
+    Maps,
+    MountInfo,
+    Mounts,
+    OomScoreAdj,
+    Root,
+    Smaps,
+    SmapsRollup,
+    Stat,
+    Statm,
+    Status,
+}
+
+const PROCESS_FILES: [(&str, ProcessFile); 20] = [
+    ("auxv", ProcessFile::Auxv),
+    ("cgroup", ProcessFile::Cgroup),
+    ("children", ProcessFile::Children),
+    ("cmdline", ProcessFile::CommandLine),
+    ("comm", ProcessFile::Comm),
+    ("coredump_filter", ProcessFile::CoredumpFilter),
+    ("cwd", ProcessFile::Cwd),
+    ("environ", ProcessFile::Environment),
+    ("exe", ProcessFile::Exe),
+    ("limits", ProcessFile::Limits),
+    ("maps", ProcessFile::Maps),
+    ("mountinfo", ProcessFile::MountInfo),
+    ("mounts", ProcessFile::Mounts),
+    ("oom_score_adj", ProcessFile::OomScoreAdj),
+    ("root", ProcessFile::Root),
+    ("smaps", ProcessFile::Smaps),
+    ("smaps_rollup", ProcessFile::SmapsRollup),
+    ("stat", ProcessFile::Stat),
+    ("statm", ProcessFile::Statm),
+    ("status", ProcessFile::Status),
+];
+
+/// The content of a file, without its final newline.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SystemFile {
+    Text(&'static str),
+    Number(u64),
+    Generated(fn(&mut Libos) -> String),
+    /// Like `Generated`, and needs a measurement of the memory usage.
+    Measured(fn(&mut Libos) -> String),
+}
+
+/// Returns the entries of a directory of a process or a thread.
+pub(crate) fn named_entries(subject: Subject) -> impl Iterator<Item = (&'static str, ProcNode)> {
+    let pid = subject.pid;
+    let directories = [("fd", ProcNode::Fds(pid)), ("fdinfo", ProcNode::FdInfos(pid))];
+    let tasks = subject.thread.is_none().then_some(("task", ProcNode::Tasks(pid)));
+    let files = PROCESS_FILES.into_iter().map(move |(name, file)| (name, ProcNode::ProcessFile(subject, file)));
+    files.chain(directories).chain(tasks)
+}
+
+pub(crate) fn is_directory(at: ProcNode) -> bool {
+    mode(at) & linux_raw_sys::general::S_IFMT == S_IFDIR
+}
+
+pub(crate) fn mode(at: ProcNode) -> u32 {
+    match at {
+        ProcNode::Process(_) | ProcNode::Tasks(_) | ProcNode::Task(..) | ProcNode::FdInfos(_) => S_IFDIR | 0o555,
+        ProcNode::Fds(_) => S_IFDIR | 0o500,
+        ProcNode::SelfLink(_) | ProcNode::Fd(..) => S_IFLNK | 0o777,
+        ProcNode::ProcessFile(_, ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root) => S_IFLNK | 0o777,
+        ProcNode::ProcessFile(_, ProcessFile::Comm | ProcessFile::OomScoreAdj) => S_IFREG | 0o644,
+        ProcNode::ProcessFile(_, ProcessFile::Auxv | ProcessFile::Environment) => S_IFREG | 0o400,
+        ProcNode::ProcessFile(..) => S_IFREG | 0o444,
+    }
+}
+
+pub(crate) fn path(at: ProcNode) -> Vec<u8> {
+    let relative = match at {
+        ProcNode::SelfLink(subject) => (if subject.thread.is_some() { "thread-self" } else { "self" }).into(),
+        ProcNode::Process(pid) => pid.to_string(),
+        ProcNode::Tasks(pid) => format!("{pid}/task"),
+        ProcNode::Task(pid, id) => format!("{pid}/task/{id}"),
+        ProcNode::Fds(pid) => format!("{pid}/fd"),
+        ProcNode::Fd(pid, fd) => format!("{pid}/fd/{fd}"),
+        ProcNode::FdInfos(pid) => format!("{pid}/fdinfo"),
+        ProcNode::ProcessFile(subject, ProcessFile::FdInfo(fd)) => format!("{}/fdinfo/{fd}", subject.pid),
+        ProcNode::ProcessFile(subject, _) => {
+            format!(
+                "{}/{}",
+                subject.directory(),
+                named_entries(subject).find(|entry| entry.1 == at).map_or("", |entry| entry.0)
+            )
+        }
+    };
+    format!("/proc/{relative}").into_bytes()
+}

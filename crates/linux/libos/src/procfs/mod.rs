@@ -1,0 +1,149 @@
+//! The directories of processes and threads in `/proc`.
+//!
+//! `process` and `system` generate the text of files when they are read. It depends only on the machine's state, so it
+//! is identical on every replica.
+//!
+//! Source: proc(5), proc_pid(5).
+
+mod process;
+mod system;
+
+pub(crate) use system::{SYSTEM_FILES, random_uuid};
+
+use crate::abi::{Errno, Stat};
+use crate::backend::TaskId;
+use crate::fs::proc::{ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
+use crate::fs::vfs::{Node, ROOT};
+use crate::kernel::Libos;
+use alloc::string::ToString;
+use alloc::vec::Vec;
+use linux_raw_sys::general::{DT_DIR, DT_LNK, DT_REG, S_IFLNK};
+
+/// The `st_dev` of `/proc`.
+const DEVICE: u64 = 2;
+
+fn parse_number(name: &[u8]) -> Option<u32> {
+    core::str::from_utf8(name).ok()?.parse().ok().filter(|number: &u32| number.to_string().as_bytes() == name)
+}
+
+/// Returns the entry `number` of a directory whose entries are threads or descriptors.
+fn numbered_entry(os: &Libos, at: ProcNode, number: u32) -> Option<ProcNode> {
+    let (pid, process) = (at.pid(), os.processes.get(&at.pid())?);
+    let fd = process.fds.get(number as usize).copied().flatten();
+    match at {
+        // The main thread's entry stays until the process is reaped.
+        ProcNode::Tasks(_) => {
+            (number == pid || process.tasks.contains(&TaskId(number))).then_some(ProcNode::Task(pid, number))
+        }
+        ProcNode::Fds(_) => fd.map(|_| ProcNode::Fd(pid, number)),
+        _ => fd.map(|_| ProcNode::ProcessFile(Subject { pid, thread: None }, ProcessFile::FdInfo(number))),
+    }
+}
+
+fn subject_of(at: ProcNode) -> Option<Subject> {
+    match at {
+        ProcNode::Process(pid) => Some(Subject { pid, thread: None }),
+        ProcNode::Task(pid, id) => Some(Subject { pid, thread: Some(TaskId(id)) }),
+        _ => None,
+    }
+}
+
+/// Fails with `EACCES` unless the running process may inspect the process `pid`.
+pub(crate) fn check_inspectable(os: &Libos, pid: u32) -> Result<(), Errno> {
+    let caller = os.current.map_or(pid, |id| os.process_of(id.0));
+    os.inspect_process(caller, pid)
+        .map(drop)
+        .map_err(|errno| if errno == Errno::EPERM { Errno::EACCES } else { Errno::ENOENT })
+}
+
+impl Libos {
+    /// Resolves `self`, `thread-self`, a PID or a thread ID in `/proc`.
+    pub(crate) fn proc_process_named(&self, caller: u32, name: &[u8]) -> Option<ProcNode> {
+        match name {
+            b"self" => Some(ProcNode::SelfLink(Subject { pid: caller, thread: None })),
+            b"thread-self" => Some(ProcNode::SelfLink(Subject { pid: caller, thread: self.current })),
+            _ => {
+                let id = parse_number(name)?;
+                let thread = || self.tasks.get(&TaskId(id)).map(|task| ProcNode::Task(task.process, id));
+                self.processes.get(&id).map(|_| ProcNode::Process(id)).or_else(thread)
+            }
+        }
+    }
+
+    pub(crate) fn proc_lookup(&self, at: ProcNode, name: &[u8]) -> Result<Option<Node>, Errno> {
+        let found = match (at, subject_of(at), name) {
+            _ if !is_directory(at) => return Err(Errno::ENOTDIR),
+            (ProcNode::Process(_), _, b"..") => {
+                return Ok(self.vfs.directory(ROOT)?.entries.get(&b"proc"[..]).map(|entry| Node::File(entry.ino)));
+            }
+            (ProcNode::Task(pid, _), _, b"..") => Some(ProcNode::Tasks(pid)),
+            (_, _, b"..") => Some(ProcNode::Process(at.pid())),
+            _ if !self.processes.contains_key(&at.pid()) => None,
+            (_, Some(subject), _) => {
+                named_entries(subject).find(|entry| entry.0.as_bytes() == name).map(|entry| entry.1)
+            }
+            (_, None, _) => {
+                if !matches!(at, ProcNode::Tasks(_)) {
+                    check_inspectable(self, at.pid())?;
+                }
+                parse_number(name).and_then(|number| numbered_entry(self, at, number))
+            }
+        };
+        Ok(found.map(Node::Proc))
+    }
+
+    pub(crate) fn proc_link_target(&self, at: ProcNode) -> Option<Vec<u8>> {
+        let process = self.processes.get(&at.pid())?;
+        match at {
+            ProcNode::SelfLink(subject) => Some(subject.directory().into_bytes()),
+            ProcNode::Fd(_, fd) => Some(self.files.get(process.fds.get(fd as usize)?.as_ref()?.file)?.path.clone()),
+            ProcNode::ProcessFile(_, ProcessFile::Exe) => Some(process.program.path.clone()),
+            ProcNode::ProcessFile(_, ProcessFile::Cwd) => Some(self.path_of(process.cwd)),
+            ProcNode::ProcessFile(_, ProcessFile::Root) => Some(b"/".to_vec()),
+            _ => None,
+        }
+    }
+
+    /// Returns a directory's entries with their `DT_*` types.
+    pub(crate) fn proc_entries(&self, at: ProcNode) -> Vec<(Vec<u8>, u8)> {
+        let Some(process) = self.processes.get(&at.pid()) else { return Vec::new() };
+        let entry = |name: &str, node| {
+            let kind = if is_directory(node) {
+                DT_DIR
+            } else if mode(node) & S_IFLNK == S_IFLNK {
+                DT_LNK
+            } else {
+                DT_REG
+            };
+            (name.into(), kind as u8)
+        };
+        let numbers: Vec<u32> = match (at, subject_of(at)) {
+            (_, Some(subject)) => return named_entries(subject).map(|(name, node)| entry(name, node)).collect(),
+            (ProcNode::Tasks(pid), _) => {
+                process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).collect()
+            }
+            _ => (0..process.fds.len() as u32).collect(),
+        };
+        numbers
+            .into_iter()
+            .filter_map(|number| Some(entry(&number.to_string(), numbered_entry(self, at, number)?)))
+            .collect()
+    }
+
+    pub(crate) fn proc_stat(&self, at: ProcNode) -> Stat {
+        // Any inode number that identifies the node will do.
+        let ino = path(at).iter().fold(1 << 40, |hash: u64, &byte| hash.wrapping_mul(31).wrapping_add(u64::from(byte)));
+        let process = self.processes.get(&at.pid());
+        let owner = process
+            .filter(|process| process.is_dumpable || subject_of(at).is_some())
+            .map(|process| &process.credentials);
+        let (uid, gid) = owner.map_or((0, 0), |owner| (owner.uid().effective, owner.gid().effective));
+        // Programs count a process's threads by the links of its `task` directory.
+        let nlink = match (at, process) {
+            (ProcNode::Tasks(_), Some(process)) => 2 + process.tasks.len() as u32,
+            _ => 1 + u32::from(is_directory(at)),
+        };
+        let started_ns = self.config.epoch_ns.saturating_add(process.map_or(0, |process| process.started_ns));
+        Stat { dev: DEVICE, ino, uid, gid, mode: mode(at), nlink, times: [started_ns as i64; 3], ..Stat::default() }
+    }
+}
