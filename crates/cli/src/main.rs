@@ -85,7 +85,7 @@ enum Command {
     /// Create and read volumes, and compare the replicas' disks
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Copy a running VM, or restore it to an earlier instant
+    /// Copy a running workload, or restore a VM to an earlier instant
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Pause, resume or log in to a guest

@@ -39,6 +39,33 @@ fn debian_shuts_down_cleanly_on_the_power_button() {
     vm.process.expect_exit(0);
 }
 
+#[test]
+#[ignore = "needs a Debian image"]
+fn copies_of_a_vm_have_their_own_entropy_and_the_current_time() {
+    const IDLE: Duration = Duration::from_secs(3);
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let args = kernel_args(image(), &fresh_disk(image(), dir.join("disk.img")));
+    let mut vm = Vm::start(dir, &["run"], &args);
+    vm.wait_for_shell();
+    let read_ids =
+        |vm: &mut Vm| vm.run_command("cd /proc/sys/kernel/random; cat boot_id uuid; dmesg | grep -c 'machine fork'");
+    let original = read_ids(&mut vm);
+    run_ok(dir, &["snapshot", "create", "vm", &path_in(dir, "a")]);
+    drop(vm);
+    assert!(Command::new("cp").args(["-a", "a", "b"]).current_dir(dir).status().expect("run cp").success());
+    std::thread::sleep(IDLE);
+    let [a, b] = ["a", "b"].map(|name| {
+        let started = std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970").as_secs();
+        let mut copy = Vm::start(dir, &["run", &path_in(dir, &format!("{name}/spec.toml"))], &[]);
+        let time: u64 = copy.run_command("date +%s")[0].parse().expect("the time is a number");
+        assert!(time + 1 >= started, "the clock is {} s behind", started - time);
+        read_ids(&mut copy)
+    });
+    assert!(a[0] != b[0] && a[0] != original[0] && a[1] != b[1], "{original:?} {a:?} {b:?}");
+    assert_eq!([&original[2], &a[2], &b[2]], ["0", "1", "1"], "the kernel reseeds once in each copy");
+}
+
 /// Boots the guest twice, with a reboot in between. The guest counts its boots on its disk.
 fn boot_twice(vm: &mut Vm) {
     for boot in 1..=2 {

@@ -1,4 +1,4 @@
-//! `pollux snapshot create` of a running VM, and `pollux snapshot restore` to an instant of its history.
+//! `pollux snapshot create` of a running workload, and `pollux snapshot restore` to an instant of its history.
 
 use crate::common::*;
 use pollux_api::spec::SpecFile;
@@ -88,6 +88,37 @@ fn foreground_vm_allows_snapshots_but_no_backup() {
     );
     let address = "127.0.0.1:1".into();
     assert_eq!(request_error(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+fn copies_of_a_native_workload_have_their_own_entropy() {
+    // At every turn, appends a line to a volume, and prints the boot ID and a random number.
+    const SCRIPT: &str = "n=0; until [ -e /data/stop ]; do n=$((n + 1)); [ $((n % 2000)) = 0 ] || continue
+        read b < /proc/sys/kernel/random/boot_id; read u < /proc/sys/kernel/random/uuid
+        echo $n >> /data/turns; echo turn $n $b $u; done";
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let dir = temp.path();
+    let turns = |process: &Process| {
+        let turn = |line: &str| line.strip_prefix("turn ").map(|rest| rest.split(' ').map(str::to_owned).collect());
+        let all = || Some(process.log().lines().filter_map(turn).collect::<Vec<Vec<String>>>());
+        eventually("the program has made three turns", || all().filter(|turns| turns.len() > 3))
+    };
+    let volume = format!("{}:/data,size=16M", path_in(dir, "data.img"));
+    let original = spawn(dir, "vm", &[], &strings(&["run", "--name=vm", "-v", &volume, "--", "/bin/sh", "-c", SCRIPT]));
+    let first = turns(&original);
+    run_ok(dir, &["snapshot", "create", "vm", &path_in(dir, "a")]);
+    let copy = std::process::Command::new("cp").args(["-a", "a", "b"]).current_dir(dir).status();
+    assert!(copy.expect("run cp").success());
+    let [a, b] = ["a", "b"].map(|name| {
+        let spec = path_in(dir, &format!("{name}/{SPEC_FILE}"));
+        // The first turn may have begun before the snapshot.
+        turns(&spawn(dir, name, &[], &strings(&["run", &spec, "--name", name]))).swap_remove(2)
+    });
+    assert!(a[0] == b[0] && a[0] != first[2][0], "both copies continue from the snapshot: {a:?} {b:?}");
+    assert!(a[1] != b[1] && a[1] != first[0][1] && a[2] != b[2], "{a:?} {b:?}");
+    let (_, error) = run_expect_err(dir, &["run", &path_in(dir, "a/spec.toml"), "--name=c", "--memory=99M"]);
+    assert!(error.message.contains("its memory in bytes is"), "{error}");
 }
 
 /// The primary's status at an instant well after the last response, and well before the next request.

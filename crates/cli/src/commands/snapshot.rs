@@ -1,4 +1,4 @@
-//! `pollux snapshot`: saves a running VM to a directory, or restores it to an earlier point in time.
+//! `pollux snapshot`: saves a running workload to a directory, or restores a VM to an earlier point in time.
 
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
@@ -13,14 +13,14 @@ use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub enum SnapshotCommand {
-    /// Save a running VM's memory and disks, as of one instant, in a directory on this host
+    /// Save a running workload's memory and disks, as of one instant, in a directory on this host
     Create {
-        /// The VM
+        /// The workload
         name: String,
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// The bandwidth limit in bytes per second [default: the VM's clone-bandwidth]
+        /// The bandwidth limit in bytes per second [default: the workload's clone-bandwidth]
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
     },

@@ -5,11 +5,12 @@
 //! and `cargo xtask soak` runs the rest.
 //!
 //! Modules: `services` defines the services; `load`, `background` and `connection` are their clients;
-//! `strace` compares syscalls with the kernel.
+//! `strace` compares syscalls with the kernel; `patches` compares patched code with `objdump`.
 
 mod background;
 mod connection;
 mod load;
+mod patches;
 mod services;
 mod strace;
 

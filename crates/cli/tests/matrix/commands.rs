@@ -68,7 +68,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
     ("volume verify", [KeepsPair(verify); 2]),
-    ("snapshot create", [KeepsPair(snapshot), Refused("snapshot create vm /nonexistent")]),
+    ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
     ("debug gdb", [KeepsPair(gdb), KeepsPair(gdb_is_rejected_while_protected)]),
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
@@ -208,6 +208,17 @@ fn snapshot(s: &mut TestWorkload<'_>) {
     let [copy, original] =
         [s.dir.join("copy/disk0.img"), original].map(|path| std::fs::read(path).expect("access the disk image"));
     assert!(copy == original && copy.iter().any(|byte| *byte != 0));
+    let before = s.hosts;
+    assert_eq!(s.wait_and_check(), before);
+}
+
+/// The copy's volume has what the workload has synced.
+fn native_snapshot(s: &mut TestWorkload<'_>) {
+    s.shell("echo saved > /data/snapshot-note; sync");
+    let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
+    s.cluster.run_ok(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("the value is a path")]);
+    let image = std::fs::read(s.dir.join("copy/disk0.img")).expect("read the volume");
+    assert!(image.windows(6).any(|bytes| bytes == b"saved\n"));
     let before = s.hosts;
     assert_eq!(s.wait_and_check(), before);
 }

@@ -1,6 +1,8 @@
 //! Runs unusual and hostile programs (`guest.c`) as native workloads. They must not harm the `pollux` process, which
 //! must report why a workload has ended.
 
+mod instructions;
+
 use crate::common::{Process, eventually, pollux, spawn, strings};
 use std::process::Command;
 use std::time::Duration;

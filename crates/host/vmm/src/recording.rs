@@ -178,8 +178,12 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
 
 /// Restores a RISC-V machine from a snapshot file.
 pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
+    load_machine(path)
+}
+
+pub(crate) fn load_machine<M: Restore>(path: &Path) -> Result<M> {
     let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
-    let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
+    let mut builder = M::builder(Box::new(HeapMemory));
     read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
     builder.finish().map_err(invalid)
 }

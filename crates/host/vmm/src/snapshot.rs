@@ -1,4 +1,4 @@
-//! Copies a running VM, machine and disks as of one instant, into a directory.
+//! Copies a running workload, machine and disks as of one instant, into a directory.
 //!
 //! The caller poses as a new backup, receives the state and disconnects. The guest pauses only briefly, keeps its
 //! current backup, and keeps running even if the copy fails.
@@ -10,7 +10,7 @@ use crate::receiver::Receiver;
 use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::spec::{Disk, DiskMode, Machine, Net, Protection, Riscv};
+use pollux_api::spec::{Disk, DiskMode, Machine, Native, Net, Protection, Riscv, Volume};
 use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
@@ -33,9 +33,9 @@ use std::time::{Duration, Instant};
 
 /// The file with the machine's state.
 pub const MACHINE_FILE: &str = "machine.snapshot";
-/// The file with the specification that starts a VM from the snapshot.
+/// The file with the specification that starts a workload from the snapshot.
 pub const SPEC_FILE: &str = "spec.toml";
-/// The checksums of the disks, by which a restore detects that a VM has written to them since.
+/// The checksums of the disks, by which a restore detects that a workload has written to them since.
 pub(crate) const CHECKSUMS_FILE: &str = "disks.sums";
 
 /// How long the primary may take to connect, and how often that is checked.
@@ -92,31 +92,41 @@ pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Resul
     fill().inspect_err(|_| drop(fs::remove_dir_all(directory)))
 }
 
-/// Returns the specification of a VM that continues from the snapshot. Its NICs are unconnected, because the
-/// original VM still uses their addresses.
+/// Returns the specification of a workload that continues from the snapshot. Its NICs are unconnected, because the
+/// original still uses their addresses.
 fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
-    let unsupported =
-        |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: {cause}", spec.name));
-    let Machine::Riscv(riscv) = &spec.machine else {
-        return Err(unsupported("native workloads do not support snapshots"));
+    let machine = match &spec.machine {
+        Machine::Native(native) => {
+            let volumes = (0..=SlotId::MAX).zip(&native.volumes);
+            let volumes = volumes.map(|(slot, volume)| Volume { source: disk_name(slot).into(), ..volume.clone() });
+            Machine::Native(Native {
+                snapshot: Some(MACHINE_FILE.into()),
+                volumes: volumes.collect(),
+                ..Native::default()
+            })
+        }
+        Machine::Riscv(riscv) if riscv.disks.iter().any(|disk| disk.mode == DiskMode::Shared) => {
+            let error =
+                Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
+            return Err(error.hint("copy that disk with the tools of its storage"));
+        }
+        Machine::Riscv(riscv) => {
+            let disks = (0..=SlotId::MAX).zip(&riscv.disks);
+            Machine::Riscv(Riscv {
+                kernel: None,
+                initrd: None,
+                bios: None,
+                engine: None,
+                snapshot: Some(MACHINE_FILE.into()),
+                disks: disks.map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() }).collect(),
+                ..riscv.clone()
+            })
+        }
     };
-    if riscv.disks.iter().any(|disk| disk.mode == DiskMode::Shared) {
-        return Err(unsupported("it has a shared disk").hint("copy that disk with the tools of its storage"));
-    }
-    let disks =
-        (0..=SlotId::MAX).zip(&riscv.disks).map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() });
-    let machine = Machine::Riscv(Riscv {
-        kernel: None,
-        initrd: None,
-        bios: None,
-        engine: None,
-        snapshot: Some(MACHINE_FILE.into()),
-        disks: disks.collect(),
-        ..riscv.clone()
-    });
     let nets = vec![Net::default(); spec.nets.len() + usize::from(!spec.ports.is_empty())];
     let protection = Protection { enabled: None, prefer: Vec::new(), ..spec.protection };
-    Ok(Spec { name: spec.name, memory: spec.memory, clock: spec.clock, nets, machine, protection, ..Spec::default() })
+    let Spec { name, memory, clock, boot_time, .. } = spec;
+    Ok(Spec { name, memory, clock, boot_time, nets, machine, protection, ..Spec::default() })
 }
 
 fn receive(

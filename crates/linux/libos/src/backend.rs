@@ -4,6 +4,7 @@
 //! mismatch. Addresses and sizes in map changes are multiples of 4096.
 
 use alloc::vec::Vec;
+use core::ops::Range;
 use pollux_types::VirtTime;
 
 /// Linux thread ID of a guest task.
@@ -133,6 +134,9 @@ pub enum FaultKind {
     Arithmetic,
 }
 
+/// Reads a file at a byte offset, and returns the number of bytes read.
+pub type FileReader<'a> = dyn FnMut(&mut dyn Backend, u64, &mut [u8]) -> usize + 'a;
+
 /// Executes guest code and owns guest memory.
 pub trait Backend {
     /// Returns the virtual time, which does not advance during a syscall.
@@ -156,6 +160,18 @@ pub trait Backend {
         self.write(space, addr, from)
     }
 
+    /// Announces that `_range` is an executable, private copy of an ELF file from `_file_offset` on. The backend may read
+    /// the file's headers to tell code from data. This call follows every [`Backend::load_from_image`] of code.
+    fn prepare_elf_code(
+        &mut self,
+        _space: AddressSpaceId,
+        _range: Range<u64>,
+        _file_offset: u64,
+        _read_file: &mut FileReader<'_>,
+    ) -> Result<(), OutOfMemory> {
+        Ok(())
+    }
+
     /// Applies a change to a memory map.
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory>;
 
@@ -175,7 +191,7 @@ pub trait Backend {
     fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
 
     /// Zeroes whole pages of a shared object, and frees their memory.
-    fn clear_object(&mut self, object: SharedMemoryId, range: core::ops::Range<u64>) -> Result<(), OutOfMemory>;
+    fn clear_object(&mut self, object: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory>;
 
     /// Destroys an object that is no longer mapped.
     fn drop_object(&mut self, object: SharedMemoryId);

@@ -261,7 +261,17 @@ impl Libos {
             Input::DiskDone { slot, request, status, data } => {
                 self.handle_disk_completion(*slot, *request, *status, data)
             }
-            Input::Entropy { .. } | Input::Clock { .. } => {}
+            Input::Entropy { bytes, .. } => self.reseed(bytes),
+            Input::Clock { .. } => {}
+        }
+    }
+
+    /// Makes a copy of a machine differ from the others: replaces the random seed and the boot ID. The library OS never
+    /// asks for entropy, so this is the only use of that input.
+    fn reseed(&mut self, seed: &[u8]) {
+        if let Ok(seed) = seed.try_into() {
+            self.random = ChaChaRng::new(seed);
+            self.boot_id = random_uuid(&mut self.random);
         }
     }
 

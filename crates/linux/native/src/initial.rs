@@ -13,8 +13,8 @@ use pollux_libos::RootImage;
 use pollux_types::PAGE_BYTES;
 use std::sync::Arc;
 
-/// Version 2 added the user, 3 added volumes, and 4 dropped the section of inputs that followed.
-const CONFIG_VERSION: u16 = 4;
+/// Changes with the encoding of the machine configuration or of the CPU.
+const CONFIG_VERSION: u16 = 5;
 
 /// Streams an initial snapshot.
 pub(crate) struct InitialSnapshot {

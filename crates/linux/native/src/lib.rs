@@ -52,15 +52,25 @@ use native::{serve::serve, sys::program::reexec_without_aslr};
 pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
 pub use snapshot::{NativeBuilder, PROBE_BYTES, SnapshotError, is_native};
 
-/// Fuzzing entry point: decodes `bytes` as guest process responses and as machine code.
+/// Fuzzing entry point: decodes `bytes` as guest process responses and as an ELF file.
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
     let mut channel = ipc::IpcChannel::new(std::io::Cursor::new(bytes.to_vec()));
     while channel.receive::<ipc::GuestResponse>().is_ok() {}
     #[cfg(target_arch = "x86_64")]
-    for (offset, _) in native::code::find_nondeterministic(bytes) {
-        assert_eq!(bytes[offset], 0x0f);
+    for position in patched_positions(bytes) {
+        assert_eq!(bytes[position as usize - 1], 0x0f);
     }
+}
+
+/// For tests: returns the offsets of the bytes that are patched if all of an ELF file is mapped as executable.
+#[doc(hidden)]
+#[must_use]
+#[cfg(target_arch = "x86_64")]
+pub fn patched_positions(file: &[u8]) -> Vec<u64> {
+    let reader = native::code::slice_reader(file);
+    let sites = native::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64);
+    sites.iter().map(|site| site.position).collect()
 }
 
 /// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a running workload.

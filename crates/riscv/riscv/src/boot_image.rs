@@ -202,6 +202,13 @@ fn boot_seed(initial_seed: &[u8; RNG_SEED_BYTES], reboot_count: u64) -> [u8; RNG
 }
 
 impl RiscvMachine {
+    /// Makes a machine that was restored from a snapshot differ from all other copies. `seed` becomes its VM generation
+    /// ID, and the seed of its later boots.
+    pub fn reseed(&mut self, seed: [u8; RNG_SEED_BYTES]) {
+        self.config.rng_seed = seed;
+        self.board.set_generation_id(&seed);
+    }
+
     /// Returns whether the kernel command line makes a warm reset signal a panic. Returns false without a
     /// boot image, in which case both reset and panic halt the machine anyway.
     pub(crate) fn warm_reset_means_panic(&self) -> bool {

@@ -457,6 +457,11 @@ impl Replayable for RiscvMachine {
     fn digest(&mut self) -> Digest {
         self.state_digest()
     }
+
+    fn boot_time_ns(&self) -> Option<u64> {
+        Some(self.config.rtc_base_ns)
+    }
+
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
         Some(self)
     }

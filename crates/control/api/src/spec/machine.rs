@@ -62,7 +62,7 @@ impl Machine {
     #[must_use]
     pub fn boot_files(&self) -> Vec<&Path> {
         let files = match self {
-            Self::Native(native) => vec![&native.rootfs],
+            Self::Native(native) => vec![&native.rootfs, &native.snapshot],
             Self::Riscv(riscv) => vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot],
         };
         files.into_iter().filter_map(Option::as_deref).collect()
@@ -70,8 +70,9 @@ impl Machine {
 
     /// Drops the snapshot. Once the workload has run, its disks no longer match that memory image.
     pub fn clear_snapshot(&mut self) {
-        if let Self::Riscv(riscv) = self {
-            riscv.snapshot = None;
+        match self {
+            Self::Native(native) => native.snapshot = None,
+            Self::Riscv(riscv) => riscv.snapshot = None,
         }
     }
 
@@ -85,7 +86,8 @@ impl Machine {
                 {
                     *program = base.join(&*program).to_string_lossy().into_owned();
                 }
-                native.volumes.iter_mut().map(|volume| &mut volume.source).chain(&mut native.rootfs).collect()
+                let files = [&mut native.rootfs, &mut native.snapshot];
+                native.volumes.iter_mut().map(|volume| &mut volume.source).chain(files.into_iter().flatten()).collect()
             }
             Self::Riscv(riscv) => {
                 let files = [&mut riscv.kernel, &mut riscv.initrd, &mut riscv.bios, &mut riscv.snapshot];
@@ -114,6 +116,9 @@ pub struct Native {
     pub user: Option<String>,
     /// The working directory in the guest. The default is `/`.
     pub workdir: Option<String>,
+    /// A machine snapshot to resume, from the same build of Pollux. Under a daemon only the first start uses it; later
+    /// starts run `command`.
+    pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
     /// Writes each syscall to the replica's standard error.

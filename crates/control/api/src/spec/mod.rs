@@ -43,7 +43,8 @@ pub struct Spec {
     pub console: Option<Console>,
     /// How the guest's clock advances.
     pub clock: Clock,
-    /// The guest's wall-clock time at boot, in seconds since 1970. The default is the host's time.
+    /// The guest's wall-clock time at boot, in seconds since 1970. The default is the host's time, which the clock
+    /// then follows. If this is set, a resumed snapshot continues at its own time.
     pub boot_time: Option<u64>,
     /// The seed of the guest's random number generator: 64 hexadecimal digits. The default is random at each start.
     pub rng_seed: Option<Seed>,

@@ -136,7 +136,10 @@ impl Spec {
         ensure(self.watch.is_none(), "watch", cause, hint)?;
         ensure(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
         ensure(
-            native.rootfs.is_some() || !native.command.is_empty() || !native.entrypoint.is_empty(),
+            native.rootfs.is_some()
+                || native.snapshot.is_some()
+                || !native.command.is_empty()
+                || !native.entrypoint.is_empty(),
             "machine.native.command",
             "there is nothing to run",
             "name a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",

@@ -135,6 +135,14 @@ pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<Pat
     Ok(name.into())
 }
 
+/// Returns the message for a snapshot whose `description` has the value `found`, and not that of the specification.
+pub(super) fn snapshot_mismatch(path: &Path, description: &str, found: &dyn std::fmt::Debug) -> String {
+    format!(
+        "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot",
+        path.display()
+    )
+}
+
 /// Returns the guest's wall-clock time at boot, in nanoseconds since the Unix epoch.
 pub(super) fn boot_time_ns(spec: &Spec) -> u64 {
     let now = || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());

@@ -2,18 +2,19 @@
 
 use super::interface::{
     AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
-    rng_seed, write_boot_file,
+    rng_seed, snapshot_mismatch, write_boot_file,
 };
 use crate::orbit::Runner;
+use crate::recording::load_machine;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Volume};
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig};
-use pollux_machine::{MachineLayout, MemorySource, Restore};
+use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
 use pollux_native::NativeMachine;
 use pollux_storage::volume;
-use pollux_types::{ConsoleId, SlotId};
+use pollux_types::{ConsoleId, Input, SlotId};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,7 +55,10 @@ impl MachineFactory for Native {
             CpuModel::V2 => pollux_native::CpuModel::V2,
             CpuModel::V3 => pollux_native::CpuModel::V3,
         };
-        let mut machine = NativeMachine::new(libos_config(self, spec, disk_bytes)?, model)?;
+        let mut machine = match &self.snapshot {
+            Some(path) => restore(path, spec, disk_bytes)?,
+            None => NativeMachine::new(libos_config(self, spec, disk_bytes)?, model)?,
+        };
         if self.trace {
             machine.trace(true);
         }
@@ -73,10 +77,12 @@ impl MachineFactory for Native {
 
     fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
         let mut copy = self.clone();
-        copy.rootfs = Some(match &self.rootfs {
-            Some(archive) if !archive.is_dir() => copy_boot_file(archive, directory, "rootfs.tar")?,
-            _ => write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?,
-        });
+        copy.snapshot = self.snapshot.as_deref().map(|from| copy_boot_file(from, directory, "snapshot")).transpose()?;
+        copy.rootfs = match &self.rootfs {
+            Some(archive) if !archive.is_dir() => Some(copy_boot_file(archive, directory, "rootfs.tar")?),
+            None if self.entrypoint.is_empty() && self.command.is_empty() => None,
+            _ => Some(write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?),
+        };
         for (slot, volume) in copy.volumes.iter_mut().enumerate() {
             let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
@@ -93,6 +99,19 @@ impl MachineFactory for Native {
     fn has_exec_agent(&self) -> bool {
         true
     }
+}
+
+/// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.
+fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine> {
+    let mut machine: NativeMachine = load_machine(path)?;
+    let MachineLayout { memory_bytes, disks, .. } = Restore::layout(&machine);
+    let (volumes, nics) = (disks.iter().map(|disk| disk.bytes).collect::<Vec<_>>(), machine.nics().len());
+    let has_memory = spec.memory.is_none() || memory_bytes == spec.memory_bytes();
+    ensure!(has_memory, snapshot_mismatch(path, "memory in bytes is", &memory_bytes));
+    ensure!(volumes == disk_bytes, snapshot_mismatch(path, "volume sizes in bytes are", &volumes));
+    ensure!(nics == spec.nets.len(), snapshot_mismatch(path, "number of interfaces is", &nics));
+    machine.apply(&Input::Entropy { slot: 0, request: 0, bytes: rng_seed(spec)?.into() });
+    Ok(machine)
 }
 
 fn warn_if_directory(volume: &Volume) {

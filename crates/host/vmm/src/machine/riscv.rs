@@ -2,7 +2,7 @@
 
 use super::interface::{
     AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
-    rng_seed,
+    rng_seed, snapshot_mismatch,
 };
 use crate::engine;
 use crate::orbit::Runner;
@@ -10,9 +10,10 @@ use crate::recording;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{DiskMode, Machine as MachineSpec, OnExit, Riscv};
-use pollux_machine::{MachineLayout, MemorySource, Restore};
+use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, Restore};
+use pollux_observer::{Kernel, SnapshotView};
 use pollux_riscv::{Boot, Config, DeviceConfig, OnPanic, OnReset, RiscvMachine};
-use pollux_types::{ConsoleId, SlotId};
+use pollux_types::{ConsoleId, GuestAddr, SlotId};
 use std::path::{Path, PathBuf};
 
 impl MachineFactory for Riscv {
@@ -94,9 +95,9 @@ fn cold_boot(riscv: &Riscv, config: &Config) -> Result<RiscvMachine> {
     RiscvMachine::new(config, boot).map_err(|error| anyhow!("cannot start the machine: {error}"))
 }
 
-/// Restores the machine from a snapshot. Fails if the specification describes a different machine.
+/// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.
 fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<RiscvMachine> {
-    let riscv_machine = recording::load_snapshot(path)?;
+    let mut riscv_machine = recording::load_snapshot(path)?;
     let found = riscv_machine.config();
     let devices = |config: &Config| {
         let describe = |device: &DeviceConfig| match device {
@@ -108,19 +109,30 @@ fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<RiscvMachine> 
         };
         config.devices.iter().map(describe).collect::<Vec<_>>()
     };
-    let mismatch = |description: &str, found: &dyn std::fmt::Debug| {
-        format!(
-            "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot",
-            path.display()
-        )
-    };
+    let mismatch = |description, found: &dyn std::fmt::Debug| snapshot_mismatch(path, description, found);
     ensure!(
         spec.memory.is_none() || found.ram_bytes == expected.ram_bytes,
         mismatch("memory in bytes is", &found.ram_bytes)
     );
     ensure!(found.harts == expected.harts, mismatch("number of CPUs is", &found.harts));
     ensure!(devices(found) == devices(expected), mismatch("devices are", &devices(found)));
+    riscv_machine.reseed(expected.rng_seed);
+    clear_boot_id(&mut riscv_machine);
     Ok(riscv_machine)
+}
+
+/// Makes a Linux guest draw a new `/proc/sys/kernel/random/boot_id` at the next read. Linux has no interface for this,
+/// so the variable is cleared in its memory. Any other guest, or a kernel without symbols, is left as it is.
+fn clear_boot_id(riscv_machine: &mut RiscvMachine) {
+    const UUID_BYTES: usize = 16;
+    riscv_machine.begin_snapshot();
+    let view = SnapshotView::new(&*riscv_machine);
+    let addr =
+        Kernel::open(&view).ok().and_then(|kernel| kernel.physical_address(kernel.find_symbol("sysctl_bootid")?));
+    riscv_machine.discard_snapshot();
+    if addr.is_none_or(|addr| riscv_machine.ram_mut().write(GuestAddr(addr), &[0; UUID_BYTES]).is_err()) {
+        tracing::info!("the guest keeps the snapshot's boot ID: it is not Linux, or lacks kernel symbols");
+    }
 }
 
 impl HostedMachine for RiscvMachine {

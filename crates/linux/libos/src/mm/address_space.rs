@@ -13,8 +13,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 pub(crate) const PAGE: u64 = 4096;
-/// A little below Linux's default `vm.max_map_count`, because a backend needs some of the host's mappings itself.
-pub(crate) const MAX_MAP_COUNT: usize = 65_000;
+/// Linux's default `vm.max_map_count`.
+pub(crate) const MAX_MAP_COUNT: usize = 65_530;
 /// The largest stack of a main thread, regardless of `RLIMIT_STACK`. Libraries are mapped below it, and must stay
 /// within 2 GiB of the top of the address space, where a backend may keep code that they jump to.
 pub(crate) const MAX_STACK_BYTES: u64 = 512 << 20;

@@ -1,11 +1,16 @@
-//! A minimal x86-64 decoder. It computes instruction lengths and finds the instructions that expose the host
-//! (`cpuid`, `xgetbv`, `rdrand`, `rdseed`, `rdpid`).
+//! Finds the instructions that expose the host: `cpuid`, `xgetbv`, `rdrand`, `rdseed` and `rdpid`.
 //!
-//! Bytes that only resemble such an instruction must not be patched. A match counts only if decoding from
-//! most earlier offsets reaches it, and the surrounding bytes look like code.
+//! Bytes that only resemble such an instruction must not be patched. Each match is therefore confirmed by decoding:
 //!
-//! Source: Intel SDM, volume 2, chapter 2 and the opcode maps of appendix A.
+//! - In a function that has unwind information (`elf`), decoding from the function's start must reach the match.
+//! - Elsewhere in an executable section, and in generated code, no instruction boundary is known. Decoding from most
+//!   earlier offsets must reach the match, and the instructions around it must be those that programs contain.
+//!
+//! Source: Intel SDM, volume 2.
 
+pub(crate) mod elf;
+
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register};
 use std::ops::Range;
 
 /// Replacement bytes after `0f`, which are invalid opcodes on every CPU. `RANDOM` covers the three
@@ -13,275 +18,258 @@ use std::ops::Range;
 pub(crate) const CPUID: u8 = 0x04;
 pub(crate) const XGETBV: u8 = 0x0a;
 pub(crate) const RANDOM: u8 = 0x0c;
+/// The bytes that they replace.
+const ORIGINALS: [(u8, u8); 3] = [(CPUID, 0xa2), (XGETBV, 0x01), (RANDOM, 0xc7)];
 
-/// How many bytes before a candidate decoding starts: far enough to resynchronize with the instruction
-/// stream, and near enough to be fast.
-const RESYNC_DISTANCES: Range<usize> = 48..176;
+const MAX_INSTRUCTION_BYTES: usize = 15;
+const CHUNK_BYTES: u64 = 64 << 10;
+/// How many bytes on each side of a match are decoded if its function is unknown. Decoding that starts in the middle of
+/// an instruction nearly always finds the real boundaries within this distance.
+const CONTEXT_BYTES: usize = 128;
+/// This many zeros cannot be part of one instruction, so code starts after them.
+const PADDING_BYTES: usize = MAX_INSTRUCTION_BYTES + 1;
+/// How many consecutive ordinary instructions identify code, and how many of them must be of the most frequent kinds.
+const MIN_ORDINARY_RUN: usize = 20;
+const MIN_FREQUENT: usize = 2;
 
-/// The bytes that follow an opcode.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Operands {
-    None,
-    ModRm,
-    /// ModRM and an immediate of this size.
-    ModRmImm(usize),
-    /// An immediate of this size.
-    Imm(usize),
-    /// A four-byte immediate, or two bytes with an operand-size prefix.
-    ImmWord,
-    /// ModRM and an `ImmWord` immediate.
-    ModRmImmWord,
+/// Fills a buffer with the bytes at a position, and with zeros where there are none.
+pub(crate) type Reader<'a> = &'a dyn Fn(u64, &mut [u8]);
+
+/// An instruction to trap.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Site {
+    /// The position of the byte after `0f`.
+    pub(crate) position: u64,
+    /// The byte to write there.
+    pub(crate) trap: u8,
 }
 
-/// Decodes a one-byte opcode, or returns `None` if it is invalid. `wide` means REX.W, and `short` means
-/// 32-bit addressing.
-fn one_byte_operands(opcode: u8, modrm: u8, wide: bool, short: bool) -> Option<Operands> {
-    Some(match opcode {
-        0x00..=0x3f => match opcode & 7 {
-            0..=3 => Operands::ModRm,
-            4 => Operands::Imm(1),
-            5 => Operands::ImmWord,
-            _ => return None,
-        },
-        0x50..=0x5f | 0x6c..=0x6f | 0x90..=0x99 | 0x9b..=0x9f | 0xa4..=0xa7 | 0xaa..=0xaf => Operands::None,
-        0x63 | 0x84..=0x8f | 0xd0..=0xd3 | 0xd8..=0xdf | 0xfe | 0xff => Operands::ModRm,
-        0x68 | 0xa9 => Operands::ImmWord,
-        0x69 | 0x81 | 0xc7 => Operands::ModRmImmWord,
-        0x6a | 0x70..=0x7f | 0xa8 | 0xb0..=0xb7 | 0xcd | 0xe0..=0xe7 | 0xeb => Operands::Imm(1),
-        0x6b | 0x80 | 0x83 | 0xc0 | 0xc1 | 0xc6 => Operands::ModRmImm(1),
-        0xa0..=0xa3 => Operands::Imm(if short { 4 } else { 8 }),
-        0xb8..=0xbf if wide => Operands::Imm(8),
-        0xb8..=0xbf => Operands::ImmWord,
-        0xc2 | 0xca => Operands::Imm(2),
-        0xc3 | 0xc9 | 0xcb | 0xcc | 0xcf | 0xd7 | 0xec..=0xef | 0xf1 | 0xf4 | 0xf5 | 0xf8..=0xfd => Operands::None,
-        0xc8 => Operands::Imm(3),
-        0xe8 | 0xe9 => Operands::Imm(4),
-        0xf6 if modrm >> 3 & 7 < 2 => Operands::ModRmImm(1),
-        0xf7 if modrm >> 3 & 7 < 2 => Operands::ModRmImmWord,
-        0xf6 | 0xf7 => Operands::ModRm,
-        _ => return None,
-    })
+/// Builds the decoder's tables. Call it before the machine's heap is used: the tables are not machine state.
+pub(crate) fn initialize() {
+    decode(&[]);
 }
 
-/// Decodes an opcode after `0f`.
-fn two_byte_operands(opcode: u8) -> Option<Operands> {
-    Some(match opcode {
-        0x05..=0x09 | 0x0b | 0x0e | 0x30..=0x35 | 0x37 | 0x77 | 0xa0..=0xa2 | 0xa8..=0xaa | 0xc8..=0xcf => {
-            Operands::None
-        }
-        0x04 | 0x0a | 0x0c | 0x0f | 0x24..=0x27 | 0x36 | 0x39 | 0x3b..=0x3f | 0xa6 | 0xa7 => return None,
-        0x70..=0x73 | 0xa4 | 0xac | 0xba | 0xc2 | 0xc4..=0xc6 => Operands::ModRmImm(1),
-        0x80..=0x8f => Operands::Imm(4),
-        _ => Operands::ModRm,
-    })
-}
-
-/// Decodes a VEX or EVEX opcode.
-fn vex_operands(map: u8, opcode: u8) -> Option<Operands> {
-    match map {
-        1 if opcode == 0x77 => Some(Operands::None),
-        1 => two_byte_operands(opcode).filter(|rest| matches!(rest, Operands::ModRm | Operands::ModRmImm(_))),
-        2 | 5 | 6 => Some(Operands::ModRm),
-        3 => Some(Operands::ModRmImm(1)),
-        _ => None,
-    }
-}
-
-/// Returns the length of ModRM, SIB and displacement.
-fn modrm_len(code: &[u8]) -> Option<usize> {
-    let modrm = *code.first()?;
-    let (mode, rm) = (modrm >> 6, modrm & 7);
-    let sib = usize::from(mode != 3 && rm == 4);
-    let base = if sib == 1 { *code.get(1)? & 7 } else { rm };
-    let displacement = match mode {
-        0 if base == 5 => 4,
-        1 => 1,
-        2 => 4,
-        _ => 0,
-    };
-    Some(1 + sib + displacement)
+fn decode(code: &[u8]) -> Instruction {
+    Decoder::new(64, code, DecoderOptions::NONE).decode()
 }
 
 /// Returns the length of the first instruction, or `None` if it is invalid or truncated.
 pub(crate) fn instruction_len(code: &[u8]) -> Option<usize> {
-    let mut at = 0;
-    let (mut short_operands, mut short_addresses) = (false, false);
-    loop {
-        match *code.get(at)? {
-            0x66 => short_operands = true,
-            0x67 => short_addresses = true,
-            0x26 | 0x2e | 0x36 | 0x3e | 0x64 | 0x65 | 0xf0 | 0xf2 | 0xf3 => {}
-            _ => break,
+    Some(decode(code)).filter(|instruction| !instruction.is_invalid()).map(|instruction| instruction.len())
+}
+
+/// Decodes the first instruction as it was before an earlier search patched it.
+fn decode_original(code: &[u8]) -> Instruction {
+    let instruction = decode(code);
+    let opcode = code.iter().take(3).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
+    let original = ORIGINALS.iter().find(|(trap, _)| code[opcode..].starts_with(&[0x0f, *trap]));
+    match original {
+        Some((_, original)) => {
+            let mut bytes = code[..code.len().min(MAX_INSTRUCTION_BYTES)].to_vec();
+            bytes[opcode + 1] = *original;
+            decode(&bytes)
         }
-        at += 1;
+        None => instruction,
     }
-    let mut opcode = code[at];
-    let wide = opcode & 0xf8 == 0x48;
-    if opcode & 0xf0 == 0x40 {
-        at += 1;
-        opcode = *code.get(at)?;
+}
+
+/// Returns whether `instruction`, which starts at `start`, must be trapped and has its `0f` at `opcode`.
+fn is_site(instruction: &Instruction, start: u64, opcode: u64) -> bool {
+    let opcode_bytes = match instruction.mnemonic() {
+        Mnemonic::Cpuid => 2,
+        Mnemonic::Xgetbv | Mnemonic::Rdrand | Mnemonic::Rdseed | Mnemonic::Rdpid => 3,
+        _ => return false,
+    };
+    start + instruction.len() as u64 == opcode + opcode_bytes
+}
+
+/// Returns whether programs commonly contain such an instruction. More than half of those in random bytes fail this
+/// test, as do two zero bytes, which are frequent in tables.
+fn is_ordinary(instruction: &Instruction) -> bool {
+    use Mnemonic::*;
+    let exceeds = |displacement: u64, bits: u32| (displacement as i64).unsigned_abs() >> bits != 0;
+    let has_far_operand = (0..instruction.op_count()).any(|operand| match instruction.op_kind(operand) {
+        OpKind::Memory if instruction.is_ip_rel_memory_operand() || instruction.mnemonic() == Lea => false,
+        OpKind::Memory => exceeds(instruction.memory_displacement64(), 20),
+        OpKind::NearBranch64 => instruction.is_jcc_near() && exceeds(instruction.near_branch64(), 26),
+        OpKind::Register => instruction.op_register(operand).is_segment_register(),
+        _ => false,
+    });
+    let has_odd_prefix = match instruction.segment_prefix() {
+        Register::None | Register::FS => false,
+        _ => !matches!(instruction.mnemonic(), Nop | Jmp | Call),
+    };
+    let is_rare = match instruction.mnemonic() {
+        Adc | Sbb | Add => instruction.op0_register().is_gpr8() || instruction.op1_register().is_gpr8(),
+        Lahf | Sahf | Cmc | Std | Int | Int1 | Iretd | Retf | Enter | Wait | Xlatb | Loope | Loopne | Rcl | Rcr => true,
+        _ => instruction.is_string_instruction() && !instruction.has_rep_prefix(),
+    };
+    let is_rare_form = matches!(instruction.code(), Code::Xchg_r32_EAX | Code::Retnq_imm16);
+    let is_privileged = instruction.is_privileged() && instruction.mnemonic() != Hlt;
+    !(instruction.is_invalid() || has_far_operand || has_odd_prefix || is_rare || is_rare_form || is_privileged)
+}
+
+/// Returns whether an instruction copies, tests or clears a register of at least 32 bits, or loads a constant into `eax`.
+fn is_frequent(instruction: &Instruction) -> bool {
+    let (first, second) = (instruction.op0_register(), instruction.op1_register());
+    match instruction.mnemonic() {
+        Mnemonic::Mov => second.size() >= size_of::<u32>() || first == Register::EAX,
+        Mnemonic::Xor | Mnemonic::Test => second.size() >= size_of::<u32>() && first == second,
+        _ => false,
     }
-    at += 1;
-    let next = code.get(at).copied().unwrap_or(0);
-    let operands = match opcode {
-        0x0f => {
-            at += 1;
-            match next {
-                0x38 => {
-                    at += 1;
-                    Operands::ModRm
+}
+
+/// Decodes `code` from `start`, and skips invalid bytes one at a time.
+fn instructions(code: &[u8], start: usize) -> impl Iterator<Item = (usize, Instruction)> {
+    let mut next = start;
+    std::iter::from_fn(move || {
+        let (at, instruction) = (next, decode_original(code.get(next..).filter(|rest| !rest.is_empty())?));
+        next += if instruction.is_invalid() { 1 } else { instruction.len() };
+        Some((at, instruction))
+    })
+}
+
+/// Returns whether the match in the middle of `context` is an instruction, judging only by the bytes around it.
+fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> bool {
+    let reaches_site = |start: &usize| {
+        let last = instructions(context, *start).take_while(|(at, _)| *at <= CONTEXT_BYTES).last();
+        last.is_some_and(|(at, instruction)| is_site(&instruction, at as u64, CONTEXT_BYTES as u64))
+    };
+    let padding = context[..CONTEXT_BYTES].windows(PADDING_BYTES).rposition(|bytes| bytes == [0; PADDING_BYTES]);
+    // One of any 15 consecutive offsets is a real boundary.
+    let starts = padding.map_or(0..MAX_INSTRUCTION_BYTES, |at| at + PADDING_BYTES..at + PADDING_BYTES + 1);
+    let agreeing: Vec<_> = starts.clone().filter(reaches_site).collect();
+    if agreeing.len() * 4 < starts.len() * 3 {
+        return false;
+    }
+    let (before, after): (Vec<_>, Vec<_>) =
+        instructions(context, agreeing[0]).partition(|(at, _)| *at <= CONTEXT_BYTES);
+    let ordinary = |(_, instruction): &(usize, Instruction)| Some(*instruction).filter(is_ordinary);
+    let run_before: Vec<_> = before.iter().rev().map_while(ordinary).collect();
+    let run_after: Vec<_> = after.iter().map_while(ordinary).collect();
+    let ends_function = |instruction: &Instruction| {
+        matches!(
+            instruction.flow_control(),
+            FlowControl::Return | FlowControl::UnconditionalBranch | FlowControl::IndirectBranch
+        )
+    };
+    let is_whole_function =
+        padding.is_some() && run_before.len() == before.len() && run_after.iter().any(ends_function);
+    // A table of similar entries can decode to a long run, but not to one with the most frequent instructions.
+    let run = [run_before, run_after].concat();
+    is_whole_function
+        || run.len() >= MIN_ORDINARY_RUN && run.iter().filter(|it| is_frequent(it)).count() >= MIN_FREQUENT
+}
+
+/// Decodes from the instruction at `*cursor` to the one that contains `opcode`, and leaves the cursor there. Returns
+/// whether that is a site, or `None` after an invalid instruction.
+fn is_site_after(code: Reader, cursor: &mut u64, opcode: u64) -> Option<bool> {
+    loop {
+        let (base, len) = (*cursor, (opcode - *cursor + 1).min(CHUNK_BYTES) as usize);
+        let mut bytes = vec![0; len + MAX_INSTRUCTION_BYTES];
+        code(base, &mut bytes);
+        for (_, instruction) in instructions(&bytes, 0).take_while(|(at, _)| *at < len) {
+            if instruction.is_invalid() {
+                return None;
+            }
+            if *cursor + instruction.len() as u64 > opcode {
+                return Some(is_site(&instruction, *cursor, opcode));
+            }
+            *cursor += instruction.len() as u64;
+        }
+    }
+}
+
+/// Calls `visit` with the position of each `0f` that may begin a site's opcode, and with the site's trap.
+fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8)) {
+    const BLOCK: usize = 256;
+    let mut bytes = Vec::new();
+    for base in range.clone().step_by(CHUNK_BYTES as usize) {
+        let len = (range.end - base).min(CHUNK_BYTES) as usize;
+        bytes.resize(len + 2, 0);
+        code(base, &mut bytes);
+        for start in (0..len).step_by(BLOCK) {
+            let end = len.min(start + BLOCK);
+            // Branch-free so that it vectorizes. Almost no block has a match.
+            let has_match = |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
+            if !bytes[start..end].iter().zip(&bytes[start + 1..]).fold(false, has_match) {
+                continue;
+            }
+            for at in start..end {
+                match bytes[at..] {
+                    [0x0f, 0xa2, ..] => visit(base + at as u64, CPUID),
+                    [0x0f, 0x01, 0xd0, ..] => visit(base + at as u64, XGETBV),
+                    [0x0f, 0xc7, 0xf0..=0xff, ..] => visit(base + at as u64, RANDOM),
+                    _ => {}
                 }
-                0x3a => {
-                    at += 1;
-                    Operands::ModRmImm(1)
-                }
-                _ => two_byte_operands(next)?,
             }
         }
-        0xc5 => {
-            at += 2;
-            vex_operands(1, *code.get(at - 1)?)?
-        }
-        0xc4 => {
-            at += 3;
-            vex_operands(next & 0x1f, *code.get(at - 1)?)?
-        }
-        0x62 => {
-            at += 4;
-            vex_operands(next & 7, *code.get(at - 1)?)?
-        }
-        _ => one_byte_operands(opcode, next, wide, short_addresses)?,
-    };
-    let word = if short_operands && !wide { 2 } else { 4 };
-    let len = at
-        + match operands {
-            Operands::None => 0,
-            Operands::ModRm => modrm_len(code.get(at..)?)?,
-            Operands::ModRmImm(bytes) => modrm_len(code.get(at..)?)? + bytes,
-            Operands::Imm(bytes) => bytes,
-            Operands::ImmWord => word,
-            Operands::ModRmImmWord => modrm_len(code.get(at..)?)? + word,
-        };
-    (len <= 15 && len <= code.len()).then_some(len)
-}
-
-fn is_instruction_start(code: &[u8], offset: usize) -> bool {
-    let reaches = |start: &usize| {
-        let mut at = *start;
-        while at < offset {
-            // Skip invalid bytes, as `objdump` does.
-            at += instruction_len(&code[at..]).unwrap_or(1);
-        }
-        at == offset
-    };
-    let starts = offset.saturating_sub(RESYNC_DISTANCES.end)..offset.saturating_sub(RESYNC_DISTANCES.start).max(1);
-    let hits = starts.clone().filter(reaches).count();
-    hits * 4 >= starts.len() * 3
-}
-
-/// Returns whether a range looks like a data table, as found in cryptographic libraries. In random bytes, one
-/// instruction in five is invalid or unused by programs (port I/O, segments, interrupts).
-fn looks_like_data(code: &[u8], range: Range<usize>) -> bool {
-    let (mut at, mut suspicious) = (range.start, 0);
-    while at < range.end.min(code.len()) {
-        let len = instruction_len(&code[at..]);
-        let is_rare = matches!(code[at], 0x6c..=0x6f | 0x8c | 0x8e | 0xa0..=0xa3 | 0xc8 | 0xca | 0xcb | 0xcd | 0xcf)
-            || matches!(code[at], 0xd7 | 0xe0 | 0xe1 | 0xe4..=0xe7 | 0xec..=0xef | 0xf1 | 0xf5 | 0xfa | 0xfb);
-        suspicious += usize::from(is_rare || len.is_none());
-        at += len.unwrap_or(1);
     }
-    suspicious >= 3
 }
 
-/// Returns whether `offset` holds the opcode of a real instruction.
-fn is_opcode(code: &[u8], offset: usize) -> bool {
-    let prefixes = code[..offset].iter().rev().take(2).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3));
-    let is_in_table = looks_like_data(code, offset.saturating_sub(RESYNC_DISTANCES.end)..offset)
-        && looks_like_data(code, offset..offset + RESYNC_DISTANCES.end);
-    !is_in_table && (offset - prefixes.count()..=offset).any(|start| is_instruction_start(code, start))
+/// Returns the sites in `range`, in ascending order. `function_at` returns the start of the function that contains a
+/// position, if that is known.
+pub(crate) fn find_sites(code: Reader, range: Range<u64>, function_at: impl Fn(u64) -> Option<u64>) -> Vec<Site> {
+    let code = &|position: u64, to: &mut [u8]| {
+        let inside = range.end.saturating_sub(position).min(to.len() as u64) as usize;
+        code(position, &mut to[..inside]);
+        to[inside..].fill(0);
+    };
+    let (mut sites, mut cursor) = (Vec::new(), range.start);
+    for_each_match(code, range.clone(), |opcode, trap| {
+        let exact = function_at(opcode).filter(|start| (range.start..=opcode).contains(start)).and_then(|start| {
+            cursor = cursor.max(start);
+            is_site_after(code, &mut cursor, opcode)
+        });
+        let is_site = exact.unwrap_or_else(|| {
+            let (mut context, before) = ([0; 2 * CONTEXT_BYTES], (opcode - range.start).min(CONTEXT_BYTES as u64));
+            code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
+            is_site_in_context(&context)
+        });
+        sites.extend(is_site.then_some(Site { position: opcode + 1, trap }));
+    });
+    sites
 }
 
-/// Returns the offset of each non-deterministic instruction, and the byte to write after its `0f`.
-pub(crate) fn find_nondeterministic(code: &[u8]) -> Vec<(usize, u8)> {
-    const BLOCK: usize = 256;
-    let mut found = Vec::new();
-    for start in (0..code.len()).step_by(BLOCK) {
-        let end = code.len().min(start + BLOCK);
-        // Branch-free so that it vectorizes. Almost no block has a candidate.
-        let has_candidate = |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
-        if !code[start..end].iter().zip(&code[start + 1..]).fold(false, has_candidate) {
-            continue;
-        }
-        for at in start..end {
-            let trap = match code[at..] {
-                [0x0f, 0xa2, ..] => CPUID,
-                [0x0f, 0x01, 0xd0, ..] => XGETBV,
-                [0x0f, 0xc7, 0xf0..=0xff, ..] => RANDOM,
-                _ => continue,
-            };
-            found.extend(is_opcode(code, at).then_some((at, trap)));
-        }
+/// Returns a reader of `bytes`.
+pub(crate) fn slice_reader(bytes: &[u8]) -> impl Fn(u64, &mut [u8]) {
+    |position, to| {
+        let rest = usize::try_from(position).ok().and_then(|position| bytes.get(position..)).unwrap_or_default();
+        let len = rest.len().min(to.len());
+        to[..len].copy_from_slice(&rest[..len]);
+        to[len..].fill(0);
     }
-    found
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::process::Command;
 
-    /// Compares with `objdump` on host libraries with and without `cpuid`.
-    #[test]
-    #[ignore = "needs objdump and Debian's x86-64 libraries"]
-    fn decoder_matches_objdump() {
-        let directory = "/usr/lib/x86_64-linux-gnu";
-        for name in ["ld-linux-x86-64.so.2", "libcrypto.so.3", "libstdc++.so.6", "libc.so.6"] {
-            let path = format!("{directory}/{name}");
-            let listing = Command::new("objdump").args(["-d", "-w", "-j", ".text", &path]).output();
-            let listing = listing.expect("run objdump");
-            assert!(listing.status.success(), "cannot disassemble {path}: {listing:?}");
-            let (mut code, mut lengths, mut start, mut expected_cpuids) = (Vec::new(), Vec::new(), None, Vec::new());
-            let mut bad = Vec::new();
-            for line in String::from_utf8_lossy(&listing.stdout).lines() {
-                let mut parts = line.split('\t');
-                let (Some(addr), Some(bytes), text) = (parts.next(), parts.next(), parts.next()) else {
-                    continue;
-                };
-                let Ok(addr) = usize::from_str_radix(addr.trim().trim_end_matches(':'), 16) else { continue };
-                let bytes: Vec<u8> = bytes.split_whitespace().filter_map(|b| u8::from_str_radix(b, 16).ok()).collect();
-                let at = addr - *start.get_or_insert(addr);
-                code.resize(at, 0);
-                bad.extend(text.is_some_and(|text| text.contains("(bad)")).then_some(at));
-                if text.is_some_and(|text| text.trim() == "cpuid") {
-                    expected_cpuids.push(at);
-                }
-                if text.is_some_and(|text| !text.contains("(bad)") && !text.starts_with('.')) {
-                    lengths.push((at, bytes.len()));
-                }
-                code.extend(bytes);
-            }
-            let mismatches: Vec<_> =
-                lengths.iter().filter(|(at, len)| instruction_len(&code[*at..]) != Some(*len)).collect();
-            // Embedded data decodes differently, and this decoder treats `fwait` as a separate instruction.
-            assert!(
-                mismatches.len() * 500 < lengths.len(),
-                "{name}: {} of {}: {:x?}",
-                mismatches.len(),
-                lengths.len(),
-                &mismatches[..mismatches.len().min(20)]
-            );
-            // `objdump` also decodes tables as code. Ignore matches near invalid instructions.
-            expected_cpuids.retain(|at| !bad.iter().any(|bad| (*at..at + RESYNC_DISTANCES.end).contains(bad)));
-            let found = find_nondeterministic(&code).into_iter().filter(|(_, trap)| *trap == CPUID).map(|(at, _)| at);
-            assert_eq!(found.collect::<Vec<_>>(), expected_cpuids, "{name}");
-        }
+    fn positions(code: &[u8], function: Option<u64>) -> Vec<u64> {
+        let sites = find_sites(&slice_reader(code), 0..code.len() as u64, |_| function);
+        sites.iter().map(|site| site.position).collect()
     }
 
     #[test]
-    fn embedded_data_is_not_patched() {
-        let table: Vec<u8> =
-            (0..1u64 << 19).flat_map(|i| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes()).to_le_bytes()).collect();
-        assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 40);
-        assert_eq!(find_nondeterministic(&table), []);
+    fn operands_are_not_patched() {
+        // `mov $0xa20f, %eax; cpuid; rdrand %rax; ret`
+        let code = [0xb8, 0x0f, 0xa2, 0, 0, 0x0f, 0xa2, 0x48, 0x0f, 0xc7, 0xf0, 0xc3];
+        assert_eq!(positions(&code, Some(0)), [6, 9]);
+        assert_eq!(positions(&code, None), [6, 9]);
+    }
+
+    #[test]
+    fn new_site_is_found_beside_a_patched_one() {
+        assert_eq!(positions(&[0x0f, CPUID, 0x48, 0x0f, RANDOM, 0xf0, 0x0f, 0x01, 0xd0, 0xc3], None), [7]);
+    }
+
+    #[test]
+    fn tables_are_not_patched() {
+        let table = |entry: fn(u64) -> u64| (0..1 << 20).flat_map(|i| entry(i).to_le_bytes()).collect::<Vec<u8>>();
+        let random = |i: u64| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes());
+        for table in [table(random), table(|i| i * i), table(|i| i), table(|i| i << 40 | i << 8)] {
+            assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 10);
+            assert_eq!(positions(&table, None), []);
+        }
     }
 }

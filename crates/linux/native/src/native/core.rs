@@ -88,7 +88,7 @@ impl Core {
         parts: ContextParts,
     ) -> Result<Self, String> {
         let ContextParts { regs, sse, entry_state } = parts;
-        let mut platform = Platform::new(ram, sse).map_err(|error| error.to_string())?;
+        let mut platform = Platform::new(ram, sse, cpu.has_cpuid_faulting()).map_err(|error| error.to_string())?;
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
         let next = os.start(regs, &mut platform).map_err(|error| error.to_string())?;
         let mut core = Self {

@@ -8,6 +8,7 @@
 
 use crate::model::CpuModel;
 use crate::native::sys::enter::{components, cpuid};
+use crate::native::sys::sandbox::supports_cpuid_faulting;
 use serde::{Deserialize, Serialize};
 
 /// Highest leaf queried, in both the basic and the extended range.
@@ -24,6 +25,8 @@ pub(crate) struct Cpu {
     entries: Vec<CpuidEntry>,
     /// The XSAVE state components in signal frames.
     components: u64,
+    /// The host makes `cpuid` fault, so the guest's code holds it unpatched.
+    has_cpuid_faulting: bool,
 }
 
 /// The encoding in a machine config. Changing it requires a new config version (`initial`).
@@ -31,6 +34,7 @@ pub(crate) struct Cpu {
 struct CpuV1 {
     entries: Vec<CpuidEntry>,
     components: u64,
+    has_cpuid_faulting: bool,
 }
 
 fn has_subleaves(leaf: u32) -> bool {
@@ -56,8 +60,8 @@ fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
             let bytes = if components() >> 5 == 0 { 832 } else { 2688 };
             [components() as u32, bytes, bytes, 0]
         }
-        // Keep `xsaveopt`, `xsavec` and `xgetbv` with ECX = 1.
-        (0xd, 1) => [a & 7, if components() >> 5 == 0 { 832 } else { 2688 }, 0, 0],
+        // Keep `xsaveopt` and `xsavec`.
+        (0xd, 1) => [a & 3, if components() >> 5 == 0 { 832 } else { 2688 }, 0, 0],
         (0xd, subleaf) if subleaf < 8 && components() >> subleaf & 1 != 0 => [a, b, c, d],
         // Hide monitoring, topology, SGX, tracing, frequencies and the remaining subleaves.
         (5 | 6 | 0xa | 0xb | 0xd | 0xf | 0x10 | 0x12..=0x1f, _) => [0; 4],
@@ -88,7 +92,7 @@ impl Cpu {
                 }
             }
         }
-        Self { entries, components: components() }
+        Self { entries, components: components(), has_cpuid_faulting: supports_cpuid_faulting() }
     }
 
     /// Returns this CPU with the features of `model`, whether or not the host has them.
@@ -99,6 +103,8 @@ impl Cpu {
         if model == CpuModel::Host {
             return cpu;
         }
+        // A named model must run on every host that has its instructions.
+        cpu.has_cpuid_faulting = false;
         cpu.components = u64::from(bits(&[0, 1]) | v3(&[2]));
         for (leaf, subleaf, registers) in &mut cpu.entries {
             let [a, b, ..] = *registers;
@@ -130,15 +136,19 @@ impl Cpu {
         self.components
     }
 
+    pub(crate) fn has_cpuid_faulting(&self) -> bool {
+        self.has_cpuid_faulting
+    }
+
     /// Encodes the CPU for the machine config.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { entries, components } = self.clone();
-        postcard::to_allocvec(&CpuV1 { entries, components }).expect("serialize the CPU to memory")
+        let Self { entries, components, has_cpuid_faulting } = self.clone();
+        postcard::to_allocvec(&CpuV1 { entries, components, has_cpuid_faulting }).expect("serialize the CPU to memory")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let CpuV1 { entries, components } = postcard::from_bytes(bytes).ok()?;
-        Some(Self { entries, components })
+        let CpuV1 { entries, components, has_cpuid_faulting } = postcard::from_bytes(bytes).ok()?;
+        Some(Self { entries, components, has_cpuid_faulting })
     }
 
     /// Returns the result of `cpuid`.
@@ -159,6 +169,7 @@ impl Cpu {
         let vendor = |cpu: &Self| cpu.lookup(0, 0)[1..].to_vec();
         // The results of some instructions (`rcpps`) depend on the vendor.
         vendor(self) == vendor(host)
+            && (host.has_cpuid_faulting || !self.has_cpuid_faulting)
             && self.components & !host.components == 0
             && (self.components == host.components || self.lookup(0xd, 0) == [0; 4])
             && features(self).iter().zip(features(host)).all(|(&required, available)| required & !available == 0)
@@ -192,9 +203,17 @@ mod tests {
     }
 
     #[test]
+    fn unpatched_cpuid_needs_a_host_that_traps_it() {
+        let [with, without] = [true, false].map(|has_cpuid_faulting| Cpu { has_cpuid_faulting, ..Cpu::of_host() });
+        assert!(without.is_supported_by(&with) && !with.is_supported_by(&without));
+        assert!(!with.as_model(CpuModel::V2).has_cpuid_faulting);
+    }
+
+    #[test]
     fn encoding_matches_golden_bytes() {
-        const GOLDEN: &[u8] = &[2, 1, 0, 3, 0, 128, 2, 255, 255, 255, 255, 15, 7, 2, 4, 5, 6, 7, 231, 1];
-        let cpu = Cpu { entries: vec![(1, 0, [3, 0, 256, u32::MAX]), (7, 2, [4, 5, 6, 7])], components: 231 };
+        const GOLDEN: &[u8] = &[2, 1, 0, 3, 0, 128, 2, 255, 255, 255, 255, 15, 7, 2, 4, 5, 6, 7, 231, 1, 1];
+        let entries = vec![(1, 0, [3, 0, 256, u32::MAX]), (7, 2, [4, 5, 6, 7])];
+        let cpu = Cpu { entries, components: 231, has_cpuid_faulting: true };
         assert_eq!(cpu.encode(), GOLDEN);
         assert_eq!(Cpu::decode(GOLDEN), Some(cpu));
     }

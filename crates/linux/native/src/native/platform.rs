@@ -4,18 +4,19 @@
 //! the running task's space is mapped in the host. Each extent belongs to one region, except for shared objects,
 //! copy-on-write extents (`cow`), and the first extent, which holds the syscall stubs (`patch`).
 //!
-//! Before a code region first executes, it is *scanned*: its non-deterministic instructions (`cpuid`, `rdrand` and
-//! others, see `code`) are replaced with traps.
+//! A region may execute only after it has been *scanned* for non-deterministic instructions (`scan`).
 
 mod backend;
 mod cow;
+mod host_map;
+mod scan;
 
 use crate::memory_file::{OBJECTS, PAGE};
-use crate::native::code;
 use crate::native::sys::enter::{SseState, VectorState};
 use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
 use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
 use pollux_types::{Clock, Icount};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -77,6 +78,10 @@ pub(crate) struct Platform {
     cow: cow::CowState,
     /// Copy-on-write has been used, by a second address space or by a private file mapping.
     has_shared_pages: bool,
+    /// The host traps `cpuid`, so it is not patched.
+    has_cpuid_faulting: bool,
+    /// `Some` while regions are mapped on demand (`host_map`).
+    changes_since_eviction: Cell<Option<usize>>,
     /// Host mappings left over from a destroyed address space.
     stale_mappings: RangeMap<Region>,
     /// Address spaces whose last quantum ended by preemption.
@@ -108,7 +113,7 @@ fn map_stubs(ram: &GuestMemory) -> std::io::Result<()> {
 }
 
 impl Platform {
-    pub(crate) fn new(ram: GuestMemory, sse: &'static mut SseState) -> std::io::Result<Self> {
+    pub(crate) fn new(ram: GuestMemory, sse: &'static mut SseState, has_cpuid_faulting: bool) -> std::io::Result<Self> {
         map_stubs(&ram)?;
         Ok(Self {
             ram,
@@ -116,6 +121,8 @@ impl Platform {
             objects: BTreeMap::new(),
             cow: cow::CowState::default(),
             has_shared_pages: false,
+            has_cpuid_faulting,
+            changes_since_eviction: Cell::new(None),
             stale_mappings: RangeMap::default(),
             preempted_spaces: BTreeSet::new(),
             free_objects: Vec::new(),
@@ -191,21 +198,6 @@ impl Platform {
         }
     }
 
-    /// Reapplies a region's host protection, if its address space is mapped.
-    fn refresh_protection(
-        &self,
-        space: AddressSpaceId,
-        range: &Range<u64>,
-        region: &Region,
-    ) -> Result<(), OutOfMemory> {
-        match self.backed_len(range, region) {
-            len @ 1.. if space == self.space => {
-                GuestMemory::protect(range.start..range.start + len, self.effective_protection(region)).map_err(to_oom)
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Resolves a write fault caused by copy-on-write, a snapshot or dirty tracking. Returns `false` for a
     /// real fault.
     pub(crate) fn handle_write_fault(&mut self, addr: u64) -> bool {
@@ -224,20 +216,10 @@ impl Platform {
         let granularity = self.ram.fault_granularity();
         let chunk = offset / granularity * granularity;
         let extent = chunk.max(region.offset)..(chunk + granularity).min(end);
-        let unprotect = |extent: Range<u64>| {
-            let to_addr = |offset| range.start + (offset - region.offset);
-            GuestMemory::protect(to_addr(extent.start)..to_addr(extent.end), region.effective_protection())
-        };
-        if self.ram.prepare_write(extent.clone()).is_err() {
-            return false;
-        }
-        // If the host's limit on mappings is reached, unprotect the whole region.
-        unprotect(extent).is_ok() || {
-            self.ram.mark_untracked(region.offset..end);
-            let extents = self.ram.data_ranges(region.offset..end);
-            extents.into_iter().all(|extent| self.ram.prepare_write(extent).is_ok())
-                && unprotect(region.offset..end).is_ok()
-        }
+        let to_addr = |offset| range.start + (offset - region.offset);
+        let pages = to_addr(extent.start)..to_addr(extent.end);
+        self.ram.prepare_write(extent.clone()).is_ok()
+            && self.protect_on_host(pages, extent.start, region.effective_protection()).is_ok()
     }
 
     /// Returns a region's host protection, including write protection for snapshots and dirty tracking.
@@ -252,10 +234,6 @@ impl Platform {
     /// Returns the regions of the mapped address space.
     fn active_regions(&self) -> Vec<(Range<u64>, Region)> {
         self.spaces.get(&self.space).iter().flat_map(|r| r.iter()).map(|(r, v)| (r, *v)).collect()
-    }
-
-    fn map_active_space(&self) -> Result<(), OutOfMemory> {
-        self.active_regions().iter().try_for_each(|(range, region)| self.map_region(self.space, range, region))
     }
 
     /// Writes a syscall stub, which appears at the same address in every address space.
@@ -280,13 +258,6 @@ impl Platform {
         }
     }
 
-    /// Replaces non-deterministic instructions with traps. `code` is the file's content at `offset`.
-    fn insert_traps(&self, offset: u64, code: &[u8]) -> std::io::Result<()> {
-        code::find_nondeterministic(code)
-            .into_iter()
-            .try_for_each(|(at, trap)| self.ram.write(offset + at as u64 + 1, &[trap]))
-    }
-
     /// Allocates a zeroed extent.
     fn allocate(&mut self, len: u64) -> Result<u64, OutOfMemory> {
         let offset = self.next_offset;
@@ -300,15 +271,6 @@ impl Platform {
         let Some(object) = region.object else { return len };
         let end = self.objects.get(&object).map_or(0, |object| object.offset + object.len);
         end.saturating_sub(region.offset).min(len)
-    }
-
-    /// Maps a region in the host, if its address space is mapped.
-    fn map_region(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> Result<(), OutOfMemory> {
-        let len = self.backed_len(range, region);
-        if space != self.space || len == 0 {
-            return Ok(());
-        }
-        self.ram.map(range.start..range.start + len, region.offset, self.effective_protection(region)).map_err(to_oom)
     }
 
     /// Releases the extents of removed regions.
@@ -333,7 +295,7 @@ impl Platform {
         }
         let removed = self.regions(space)?.remove(range.clone());
         if space == self.space && !removed.is_empty() && region.object.is_some() {
-            GuestMemory::unmap(range.clone()).map_err(to_oom)?;
+            self.unmap_on_host(range.clone())?;
         }
         self.free_regions(&removed)?;
         self.regions(space)?.insert(range.clone(), region);
@@ -356,7 +318,8 @@ impl Platform {
             let (range, region) = regions.get(at).ok_or(OutOfMemory)?;
             let chunk = (len - done).min((range.end - at) as usize);
             let allowed = if writes { region.protection.write } else { region.protection.read };
-            let is_direct = allowed && space == self.space && !(writes && self.ram.is_write_protected(region.offset));
+            let is_mapped = space == self.space && !self.is_partly_mapped();
+            let is_direct = allowed && is_mapped && !(writes && self.ram.is_write_protected(region.offset));
             let location = if is_direct { Ok(at) } else { Err(region.offset + (at - range.start)) };
             visit(location, done..done + chunk).map_err(to_oom)?;
             done += chunk;
@@ -370,7 +333,9 @@ impl Platform {
     pub(crate) fn try_store(&self, writable: &mut Range<u64>, addr: u64, bytes: [u8; 16]) -> bool {
         if !writable.contains(&addr) {
             let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-            let found = found.filter(|(_, region)| region.object.is_none() && self.effective_protection(region).write);
+            let found = found.filter(|(_, region)| {
+                region.object.is_none() && self.effective_protection(region).write && !self.is_partly_mapped()
+            });
             *writable = found.map_or(0..0, |(range, _)| range.start..range.end - bytes.len() as u64);
         }
         writable.contains(&addr).then(|| memory::write(addr, &bytes)).is_some()
@@ -422,52 +387,6 @@ impl Platform {
             }
         }
         total
-    }
-
-    /// Returns the start addresses of the scanned code regions.
-    pub(crate) fn scanned_regions(&self) -> Vec<u64> {
-        let scanned_start = |(range, region): (Range<u64>, Region)| region.is_scanned.then_some(range.start);
-        self.active_regions().into_iter().filter_map(scanned_start).collect()
-    }
-
-    /// Marks a region as scanned because the primary has scanned it.
-    pub(crate) fn mark_scanned(&mut self, addr: u64) {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, &region)) = found.filter(|(_, region)| !region.is_scanned) else { return };
-        if !region.protection.write {
-            self.scan_code(addr);
-        } else if let Ok(regions) = self.regions(self.space) {
-            // The content came from the primary and already contains the traps.
-            let region = Region { is_scanned: true, ..region };
-            regions.insert(range.clone(), region);
-            let end = range.start + self.backed_len(&range, &region);
-            let _ = GuestMemory::protect(range.start..end, self.effective_protection(&region));
-        }
-    }
-
-    /// Scans a code region on its first execution and makes it executable. Returns `false` for a real fault.
-    pub(crate) fn scan_code(&mut self, addr: u64) -> bool {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, &region)) = found else { return false };
-        // A private mapping still shows its file only where the file has grown since the mapping became executable.
-        let shows_file = region.is_cow && region.object.is_some();
-        if !region.protection.execute || region.is_scanned || shows_file || self.is_beyond_eof(addr) {
-            return false;
-        }
-        let end = region.offset + self.backed_len(&range, &region);
-        let mut code = Vec::new();
-        for extent in self.ram.data_ranges(region.offset..end) {
-            code.resize((extent.end - extent.start) as usize, 0);
-            if self.ram.read(extent.start, &mut code).and_then(|()| self.insert_traps(extent.start, &code)).is_err() {
-                return false;
-            }
-        }
-        let region = Region { is_scanned: true, ..region };
-        let mapped = range.start..range.start + (end - region.offset);
-        if let Ok(regions) = self.regions(self.space) {
-            regions.insert(range, region);
-        }
-        GuestMemory::protect(mapped, self.effective_protection(&region)).is_ok()
     }
 
     /// Hashes guest memory. If there are many pages, `salt` selects a sample.

@@ -5,6 +5,7 @@
 //! the file is therefore a copy of the machine.
 
 use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop, dup_as_file};
+use crate::native::code;
 use crate::native::core::Core;
 use crate::native::cpu::Cpu;
 use crate::native::sys::enter;
@@ -151,13 +152,14 @@ fn map_memory(root_bytes: u64) -> Result<(GuestMemory, MappedRootImage), String>
 }
 
 /// Installs the context at `addr` and sandboxes the process.
-fn enter_sandbox(addr: usize) -> Result<(), String> {
+fn enter_sandbox(addr: usize, cpu: &Cpu) -> Result<(), String> {
     if !enter::install_context(addr) {
         return Err(
             "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
         );
     }
-    sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
+    code::initialize();
+    sandbox::confine(cpu.has_cpuid_faulting()).map_err(with_context("cannot sandbox the guest process"))
 }
 
 /// Checks that the host supports the guest's CPU, and restricts the XSAVE components to match.
@@ -189,7 +191,7 @@ fn create(
     let encoded_cpu = cpu.encode();
     let (ram, root) = map_memory(root_bytes)?;
     let context = enter::create_context();
-    enter_sandbox(context)?;
+    enter_sandbox(context, &cpu)?;
     let parts = enter::context_parts(context).ok_or("cannot allocate the guest context")?;
     let result: Result<&'static mut Core, String> = with_machine_heap(|| {
         // Clone these so that they live in the machine's heap.
@@ -207,9 +209,9 @@ fn resume(expected_build_id: u64, root_bytes: u64) -> StartResult {
     }
     let (ram, _) = map_memory(root_bytes)?;
     let [context, core] = heap::roots();
-    enter_sandbox(context)?;
     let core = heap::object_at::<Core>(core).ok_or("the snapshot is corrupt\nhint: create the snapshot again")?;
     check_cpu(core.cpu(), &Cpu::of_host())?;
+    enter_sandbox(context, core.cpu())?;
     with_machine_heap(|| core.resume(ram)).map_err(with_context("cannot map guest memory"))?;
     let clock = core.clock();
     let response = GuestResponse::Resumed {

@@ -3,7 +3,10 @@
 //! The tree is built with `vm-fdt` and is deterministic: the random seed comes from the machine config, and there is no
 //! timestamp.
 
-use super::{CLINT_BASE, FINISHER_BASE, PLIC_BASE, RTC_BASE, RTC_SOURCE, UART_BASE, UART_SOURCE, VIRTIO_BASE};
+use super::{
+    CLINT_BASE, FINISHER_BASE, GENERATION_ID_BASE, GENERATION_ID_BYTES, GENERATION_ID_SOURCE, PLIC_BASE, RTC_BASE,
+    RTC_SOURCE, UART_BASE, UART_SOURCE, VIRTIO_BASE,
+};
 use crate::config::{Config, RNG_SEED_BYTES, VIRTIO_SLOTS};
 use crate::device::{clint, finisher, plic, rtc, uart};
 use crate::ram::RAM_BASE;
@@ -119,6 +122,7 @@ pub(super) fn build(
     fdt.property_string("compatible", "simple-bus")?;
     fdt.property_null("ranges")?;
     add_device_nodes(&mut fdt, config.harts)?;
+    add_generation_id_node(&mut fdt)?;
     fdt.end_node(soc)?;
     fdt.end_node(root)?;
     let mut blob = with_padding(fdt.finish()?);
@@ -243,6 +247,14 @@ fn add_device_nodes(fdt: &mut FdtWriter, harts: u32) -> FdtWriterResult<()> {
         fdt.end_node(node)?;
     }
     Ok(())
+}
+
+fn add_generation_id_node(fdt: &mut FdtWriter) -> FdtWriterResult<()> {
+    let node = fdt.begin_node(&format!("rng@{GENERATION_ID_BASE:x}"))?;
+    fdt.property_string("compatible", "microsoft,vmgenid")?;
+    fdt.property_array_u64("reg", &reg_property(GENERATION_ID_BASE, GENERATION_ID_BYTES as u64))?;
+    add_interrupt_properties(fdt, GENERATION_ID_SOURCE)?;
+    fdt.end_node(node)
 }
 
 fn add_interrupt_properties(fdt: &mut FdtWriter, source: usize) -> FdtWriterResult<()> {

@@ -30,6 +30,10 @@ use serde::Serialize;
 
 /// Reset code (QEMU's `VIRT_MROM`).
 pub const ROM_BASE: u64 = 0x1000;
+/// The VM generation ID, which lies in the ROM after the reset code. It is zero until the machine is cloned.
+pub const GENERATION_ID_BASE: u64 = ROM_BASE + 0x100;
+/// Size of the VM generation ID.
+pub const GENERATION_ID_BYTES: usize = 16;
 /// Test finisher (QEMU's power-off and reset device).
 pub const FINISHER_BASE: u64 = 0x10_0000;
 /// Real-time clock.
@@ -46,6 +50,8 @@ pub const VIRTIO_BASE: u64 = 0x1000_1000;
 pub const UART_SOURCE: usize = 10;
 /// PLIC source of the real-time clock.
 pub const RTC_SOURCE: usize = 11;
+/// PLIC source that announces a new VM generation ID.
+pub const GENERATION_ID_SOURCE: usize = 12;
 
 /// Slot of the power button, after the slots that QEMU's `virt` has.
 const BUTTON_SLOT: usize = VIRTIO_SLOTS;
@@ -174,6 +180,16 @@ impl Board {
             Input::PowerButton => self.press_button(ram),
             Input::Clock { .. } => {}
         }
+    }
+
+    /// Changes the VM generation ID and interrupts the guest. Linux then reseeds its random number generator.
+    ///
+    /// Source: Microsoft, "Virtual Machine Generation ID"; the Linux binding `microsoft,vmgenid`.
+    pub(crate) fn set_generation_id(&mut self, id: &[u8]) {
+        self.state.rom.resize((GENERATION_ID_BASE - ROM_BASE) as usize, 0);
+        self.state.rom.extend(id.iter().take(GENERATION_ID_BYTES));
+        self.plic.set_level(GENERATION_ID_SOURCE, true);
+        self.plic.set_level(GENERATION_ID_SOURCE, false);
     }
 
     /// Sends a power button event to the guest, or powers off if no driver is attached.

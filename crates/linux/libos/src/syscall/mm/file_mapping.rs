@@ -1,13 +1,15 @@
 //! Syscall handlers for [`crate::fs::contents`].
 
 use crate::abi::Errno;
-use crate::backend::SharedMemoryId;
+use crate::backend::{Backend, SharedMemoryId};
 use crate::ids::Ino;
-use crate::mm::address_space::{SharedObject, page_align_up};
+use crate::mm::address_space::{Backing, SharedObject, page_align_up};
+use crate::mm::ranges::Split;
 use crate::signal;
 use crate::signal::{SIGXFSZ, SigInfo};
 use crate::syscall::context::SyscallContext;
 use alloc::vec;
+use core::ops::Range;
 use linux_raw_sys::general::RLIMIT_FSIZE;
 
 impl SyscallContext<'_> {
@@ -38,12 +40,37 @@ impl SyscallContext<'_> {
         Ok(object)
     }
 
+    pub(super) fn is_elf_file(&mut self, ino: Ino) -> bool {
+        let mut magic = [0; 4];
+        self.os.read_file(ino, 0, &mut magic, self.backend).is_ok() && magic == object::elf::ELFMAG
+    }
+
+    /// Lets the backend examine `range`, which lies in one mapping, if it is code from an ELF file.
+    pub(super) fn prepare_code(&mut self, range: Range<u64>) -> Result<(), Errno> {
+        let found =
+            self.address_space().vmas.get(range.start).map(|(found, vma)| vma.skip_bytes(range.start - found.start));
+        let copied_code = found.filter(|vma| vma.protection.execute && vma.backing == Backing::Private);
+        let Some((ino, offset)) = copied_code.and_then(|vma| vma.file).filter(|(ino, _)| self.is_elf_file(*ino)) else {
+            return Ok(());
+        };
+        let read_file = &mut |backend: &mut dyn Backend, offset, to: &mut [u8]| {
+            self.os.read_file(ino, offset, to, backend).unwrap_or(0)
+        };
+        self.backend.prepare_elf_code(self.space, range, offset, read_file).map_err(|_| Errno::ENOMEM)
+    }
+
     /// Copies file data into a new private mapping.
     pub(crate) fn load_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
+        self.copy_file(ino, offset, start, len)?;
+        self.prepare_code(start..start + page_align_up(len))
+    }
+
+    fn copy_file(&mut self, ino: Ino, offset: u64, start: u64, len: u64) -> Result<(), Errno> {
         const CHUNK_BYTES: usize = 64 << 10;
+        let is_elf = self.is_elf_file(ino);
         let image = self.os.vfs.image.clone();
         let contents = self.os.contents(ino)?;
-        if contents.pages.is_empty() && offset < contents.image.len() as u64 {
+        if is_elf && contents.pages.is_empty() && offset < contents.image.len() as u64 {
             let at = contents.image.start + offset as usize;
             let bytes = (*image).as_ref().get(at..contents.image.end.min(at.saturating_add(len as usize)));
             return self

@@ -7,7 +7,6 @@ use crate::backend::{MapChange, Protection};
 use crate::fs::contents::SEAL_WRITES;
 use crate::fs::file::{is_readable, is_writable};
 use crate::fs::writeback::volume_of;
-use crate::ids::Ino;
 use crate::mm::address_space::{
     AddressSpace, Backing, MAX_MAP_COUNT, MMAP_ADDRESSES, PAGE, READ_WRITE, Vma, VmaFlags, page_align_up,
 };
@@ -175,11 +174,6 @@ impl SyscallContext<'_> {
         if writes_file && is_sealed { Err(Errno::EPERM) } else { Ok(()) }
     }
 
-    fn is_elf_file(&mut self, ino: Ino) -> bool {
-        let mut magic = [0; 4];
-        self.os.read_file(ino, 0, &mut magic, self.backend).is_ok() && magic == object::elf::ELFMAG
-    }
-
     /// Installs a mapping with its initial contents.
     pub(super) fn populate(&mut self, range: Range<u64>, vma: Vma) -> Result<(), Errno> {
         let (Backing::Private | Backing::BeyondEof, Some((ino, offset))) = (vma.backing, vma.file) else {
@@ -231,6 +225,9 @@ impl SyscallContext<'_> {
             let files = vmas[..allowed].iter().filter_map(|(_, vma)| Vma { protection, ..*vma }.written_file());
             files.for_each(|ino| self.os.track_mapped_file(ino, self.backend));
             self.address_space().update(range.start..last.end, |vma| vma.protection = protection);
+            for (range, _) in vmas[..allowed].iter().filter(|_| protection.execute) {
+                self.prepare_code(range.clone())?;
+            }
         }
         match vmas.last() {
             _ if allowed < vmas.len() => Err(Errno::EACCES.into()),

@@ -2,7 +2,7 @@
 
 use super::{Core, RAX, RSP};
 use crate::native::code::{CPUID, RANDOM, XGETBV};
-use crate::native::sys::enter::{PAGE_FAULT, Trap};
+use crate::native::sys::enter::{GENERAL_PROTECTION, PAGE_FAULT, Trap};
 use pollux_libos::{Access, Backend, Fault, FaultKind};
 
 const RCX: usize = 1;
@@ -14,7 +14,6 @@ const ARITHMETIC_FLAGS: u64 = 0x8d5;
 
 /// Trap numbers and page fault error code bits.
 const INVALID_OPCODE: u64 = 6;
-const GENERAL_PROTECTION: u64 = 13;
 const PF_FETCH: u64 = 1 << 4;
 const PF_WRITE: u64 = 1 << 1;
 
@@ -25,12 +24,24 @@ const VSYSCALLS: [(u64, i64); 3] = [
     (0xffff_ffff_ff60_0800, libc::SYS_getcpu),
 ];
 
+/// Returns the kind of access if `trap` is a page fault.
+fn page_access(trap: Trap) -> Option<Access> {
+    (trap.number == PAGE_FAULT).then_some(match trap.error {
+        error if error & PF_FETCH != 0 => Access::Fetch,
+        error if error & PF_WRITE != 0 => Access::Store,
+        _ => Access::Load,
+    })
+}
+
 impl Core {
     pub(super) fn handle_trap(&mut self, trap: Trap) {
-        let is_fetch = trap.number == PAGE_FAULT && trap.error & PF_FETCH != 0;
-        let is_store = trap.number == PAGE_FAULT && trap.error & PF_WRITE != 0;
-        let is_resolved =
-            is_fetch && self.platform.scan_code(trap.addr) || is_store && self.platform.handle_write_fault(trap.addr);
+        let access = page_access(trap);
+        let is_fetch = access == Some(Access::Fetch);
+        let is_resolved = match access {
+            Some(Access::Fetch) => self.platform.scan_code(trap.addr),
+            Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
+            _ => false,
+        } || access.is_some_and(|access| self.platform.map_evicted(trap.addr, access));
         if is_resolved || trap.number == INVALID_OPCODE && self.redirect_into_stub() {
             // This fault does not count as a step (a tick of the logical clock), but guest code has run since the last
             // one.
@@ -90,7 +101,7 @@ impl Core {
             (GENERAL_PROTECTION, [0x0f, 0x01, 0xf9, ..]) => {
                 (general[RAX], general[RDX], general[RCX]) = (time & 0xffff_ffff, time >> 32, 0)
             }
-            (INVALID_OPCODE, [0x0f, CPUID, ..]) => {
+            (INVALID_OPCODE, [0x0f, CPUID, ..]) | (GENERAL_PROTECTION, [0x0f, 0xa2, ..]) => {
                 let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
@@ -98,7 +109,7 @@ impl Core {
             (INVALID_OPCODE, [0x0f, RANDOM, modrm @ 0xf0..=0xff, ..]) => self.emulate_rdrand(prefixes, *modrm),
             _ => return None,
         }
-        Some(prefixes.len() as u64 + if matches!(code[1], 0x31 | CPUID) { 2 } else { 3 })
+        Some(prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | CPUID) { 2 } else { 3 })
     }
 
     /// Emulates `rdrand` and `rdseed` from the machine's seed, and `rdpid`, which shares their opcode.
@@ -125,14 +136,12 @@ impl Core {
             1 | 3 => (FaultKind::Breakpoint, pc),
             6 => (FaultKind::Illegal, pc),
             17 => (FaultKind::Misaligned, 0),
-            14 if self.platform.is_beyond_eof(trap.addr) => (FaultKind::BeyondEof, trap.addr),
-            14 if trap.error & 1 << 4 != 0 => (FaultKind::Page(Access::Fetch), trap.addr),
-            14 if trap.error & 2 != 0 => (FaultKind::Page(Access::Store), trap.addr),
-            14 => (FaultKind::Page(Access::Load), trap.addr),
-            _ => (FaultKind::Page(Access::Load), 0),
+            PAGE_FAULT if self.platform.is_beyond_eof(trap.addr) => (FaultKind::BeyondEof, trap.addr),
+            _ => page_access(trap)
+                .map_or((FaultKind::Page(Access::Load), 0), |access| (FaultKind::Page(access), trap.addr)),
         };
         // Clear the present bit, which depends on the host's page tables.
-        let error = if trap.number == 14 { trap.error & !1 } else { trap.error };
+        let error = if trap.number == PAGE_FAULT { trap.error & !1 } else { trap.error };
         Fault { kind, addr, code: [trap.number, error] }
     }
 }

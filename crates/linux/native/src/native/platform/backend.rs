@@ -6,9 +6,9 @@
 use super::{OBJECT_BYTES, Platform, Region, SharedObject, to_oom};
 use crate::memory_file::OBJECTS;
 use crate::native::sys::enter::VectorState;
-use crate::native::sys::memory::{self, GuestMemory};
+use crate::native::sys::memory;
 use pollux_libos::{
-    AddressSpaceId, Backend, MapChange, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
+    AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
 };
 use pollux_types::VirtTime;
 use std::ops::Range;
@@ -21,7 +21,7 @@ impl Platform {
             self.unshare(space, range.clone())?;
         }
         let regions = self.regions(space)?;
-        regions.update(range.clone(), |region| region.protection = protection);
+        regions.update(range.clone(), |region| region.set_protection(protection));
         let changed: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
         // The search for non-deterministic instructions runs per region, and copy-on-write may have split regions
         // differently on another replica. Merge them, so that all replicas find the same instructions.
@@ -89,6 +89,16 @@ impl Backend for Platform {
         self.load_shared(space, addr, image_offset, from)
     }
 
+    fn prepare_elf_code(
+        &mut self,
+        space: AddressSpaceId,
+        range: Range<u64>,
+        file_offset: u64,
+        read_file: &mut FileReader<'_>,
+    ) -> Result<(), OutOfMemory> {
+        self.scan_elf(space, range, file_offset, read_file)
+    }
+
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         let (is_scanned, is_cow) = (false, false);
         match change {
@@ -112,7 +122,7 @@ impl Backend for Platform {
             MapChange::Unmap { start, len } => {
                 let removed = self.regions(space)?.remove(start..start + len);
                 if space == self.space && !removed.is_empty() {
-                    GuestMemory::unmap(start..start + len).map_err(to_oom)?;
+                    self.unmap_on_host(start..start + len)?;
                 }
                 self.free_regions(&removed)
             }
@@ -124,7 +134,7 @@ impl Backend for Platform {
                 }
                 let moved = self.regions(space)?.remove(from..from + len);
                 if space == self.space && !moved.is_empty() {
-                    GuestMemory::unmap(from..from + len).map_err(to_oom)?;
+                    self.unmap_on_host(from..from + len)?;
                 }
                 for (range, region) in moved {
                     let range = range.start - from + to..range.end - from + to;
@@ -180,7 +190,7 @@ impl Backend for Platform {
             .map(|regions| regions.iter().filter(is_mapped).map(|(r, v)| (r, *v)).collect())
             .unwrap_or_default();
         for (range, region) in mapped {
-            GuestMemory::unmap(range.clone()).map_err(to_oom)?;
+            self.unmap_on_host(range.clone())?;
             self.map_region(self.space, &range, &region)?;
         }
         Ok(())

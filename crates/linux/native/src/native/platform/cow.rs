@@ -174,7 +174,9 @@ impl Platform {
             return self.write(space, addr, from);
         }
         let key = (image_offset, from.len(), protection.execute.then_some(addr));
-        if !self.cow.image_cache.contains_key(&key) {
+        // Cached code was scanned right after it was first loaded.
+        let is_cached = self.cow.image_cache.contains_key(&key);
+        if !is_cached {
             if self.cow.image_cache.values().map(|extent| extent.end - extent.start).sum::<u64>() + len
                 > MAX_CACHED_BYTES
             {
@@ -184,14 +186,11 @@ impl Platform {
             }
             let offset = self.allocate(len)?;
             self.ram.write(offset, from).map_err(to_oom)?;
-            if protection.execute {
-                self.insert_traps(offset, from).map_err(to_oom)?;
-            }
             self.cow.image_cache.insert(key, offset..offset + len);
         }
         let extent = self.cow.image_cache[&key].clone();
-        let region =
-            Region { offset: extent.start, protection, object: None, is_scanned: protection.execute, is_cow: true };
+        let is_scanned = protection.execute && is_cached;
+        let region = Region { offset: extent.start, protection, object: None, is_scanned, is_cow: true };
         self.cow.add_ref(extent);
         self.insert_region(space, addr..addr + len, region)
     }
@@ -233,6 +232,10 @@ impl Platform {
     /// Maps another address space, changing only the mappings that differ.
     pub(super) fn switch_mappings(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
         let stale = std::mem::take(&mut self.stale_mappings);
+        if self.is_partly_mapped() {
+            self.space = space;
+            return self.map_active_space();
+        }
         let previous_regions = self.spaces.get(&std::mem::replace(&mut self.space, space));
         // The objects of a destroyed address space may have been resized since.
         let is_unchanged = |(_, region): &(Range<u64>, &Region)| previous_regions.is_some() || region.object.is_none();
@@ -244,7 +247,7 @@ impl Platform {
             }
             if old.next_if(|old| *old == new && is_unchanged(old)).is_some() {
                 if std::mem::take(&mut is_stale) {
-                    GuestMemory::unmap(kept_end..new.0.start).map_err(to_oom)?;
+                    self.unmap_on_host(kept_end..new.0.start)?;
                 }
                 kept_end = new.0.end;
             } else {
@@ -254,7 +257,7 @@ impl Platform {
             }
         }
         if is_stale || old.next().is_some() {
-            GuestMemory::unmap(kept_end..GUEST.end).map_err(to_oom)?;
+            self.unmap_on_host(kept_end..GUEST.end)?;
         }
         missing.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
     }

@@ -39,7 +39,8 @@ const RESUME_FLAG: u64 = 1 << 16;
 /// All flags except the six arithmetic flags and the two that are always set. Only these need the slow
 /// `popf`.
 const RARE_FLAGS: u32 = !0xad7;
-/// Trap number of a page fault.
+/// Trap numbers.
+pub(crate) const GENERAL_PROTECTION: u64 = 13;
 pub(crate) const PAGE_FAULT: u64 = 14;
 
 /// The reason why guest code exited.
@@ -335,11 +336,23 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
     } else if signal == TIMER_SIGNAL {
         context.entry_state.exit_requested.store(1, Ordering::Relaxed);
         return;
+    } else if trap.number == GENERAL_PROTECTION && is_cpuid(pc) {
+        // A library of this process is detecting CPU features. Without any, it leaves the guest's vector state alone.
+        [libc::REG_RAX, libc::REG_RBX, libc::REG_RCX, libc::REG_RDX].iter().for_each(|&at| registers[at as usize] = 0);
+        registers[libc::REG_RIP as usize] += 2;
+        return;
     } else {
         super::sandbox::die(signal, pc, word(libc::REG_RAX), trap.addr);
     }
     registers[libc::REG_RSP as usize] = context.entry_state.host_stack as i64;
     registers[libc::REG_EFL as usize] = 0x202;
+}
+
+/// Returns whether the instruction that has just raised a general protection fault at `pc` is `cpuid`.
+fn is_cpuid(pc: u64) -> bool {
+    let byte = |offset: u64| std::ptr::with_exposed_provenance::<u8>((pc + offset) as usize);
+    // SAFETY: the CPU has fetched the instruction, which has a second byte if its first is `0f`.
+    unsafe { byte(0).read() == 0x0f && byte(1).read() == 0xa2 }
 }
 
 /// A task's vector registers in `xsave` format.

@@ -40,8 +40,6 @@ struct DirtyTracker {
     allocated_end: u64,
     /// Indices of the written pages.
     pages: BTreeSet<u64>,
-    /// Extents whose writes are not tracked.
-    untracked: Vec<Range<u64>>,
 }
 
 /// Returns whether `offset` was in use when allocation had reached `allocated_end`.
@@ -100,8 +98,7 @@ impl GuestMemory {
 
     /// Starts tracking writes for [`GuestMemory::dirty_ranges`].
     pub(crate) fn start_dirty_tracking(&self, allocated_end: u64) {
-        let (pages, untracked) = Default::default();
-        *self.tracker.borrow_mut() = Some(DirtyTracker { allocated_end, pages, untracked });
+        *self.tracker.borrow_mut() = Some(DirtyTracker { allocated_end, pages: BTreeSet::new() });
     }
 
     /// Stops tracking writes. Returns whether tracking was on.
@@ -119,22 +116,11 @@ impl GuestMemory {
         if self.tracker.borrow().is_some() { PAGE } else { CHUNK }
     }
 
-    /// Gives up tracking an extent, so that all of it counts as dirty.
-    pub(crate) fn mark_untracked(&self, extent: Range<u64>) {
-        if let Some(tracker) = &mut *self.tracker.borrow_mut() {
-            tracker.untracked.push(extent);
-        }
-    }
-
     /// Returns the pages of an extent written since tracking started, or all allocated pages without
     /// tracking. A page restored to its old content still counts, because it may have differed in between.
     pub(crate) fn dirty_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
         let tracker = self.tracker.borrow();
-        let is_untracked = |tracker: &&DirtyTracker| {
-            let overlaps = |range: &Range<u64>| range.start < extent.end && extent.start < range.end;
-            !existed_at(extent.start, tracker.allocated_end) || tracker.untracked.iter().any(overlaps)
-        };
-        let Some(tracker) = tracker.as_ref().filter(|tracker| !is_untracked(tracker)) else {
+        let Some(tracker) = tracker.as_ref().filter(|tracker| existed_at(extent.start, tracker.allocated_end)) else {
             return self.data_ranges(extent);
         };
         let mut ranges = Vec::<Range<u64>>::new();

@@ -89,9 +89,21 @@ fn check_result(result: i32) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Sandboxes this thread, and turns guest syscalls, faults and `rdtsc` into signals. Call it after
-/// [`enter::create_context`].
-pub(crate) fn confine() -> io::Result<()> {
+/// Allows or forbids `cpuid` in this thread. Fails if the CPU cannot forbid it; see arch_prctl(2).
+fn allow_cpuid(is_allowed: bool) -> io::Result<()> {
+    const ARCH_SET_CPUID: libc::c_int = 0x1012;
+    // SAFETY: this changes only whether `cpuid` raises a signal.
+    check_result(unsafe { libc::syscall(libc::SYS_arch_prctl, ARCH_SET_CPUID, u64::from(is_allowed)) } as i32)
+}
+
+/// Returns whether the host can make `cpuid` fault. Call it before [`confine`].
+pub(crate) fn supports_cpuid_faulting() -> bool {
+    allow_cpuid(true).is_ok()
+}
+
+/// Sandboxes this thread, and turns guest syscalls, faults, `rdtsc` and, if requested, `cpuid` into signals. Call it
+/// after [`enter::create_context`].
+pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
     // SAFETY: the stack is leaked, and the handler has the signature that `SA_SIGINFO` requires.
@@ -114,6 +126,9 @@ pub(crate) fn confine() -> io::Result<()> {
     unsafe { check_result(libc::setitimer(libc::ITIMER_VIRTUAL, &raw const timer, std::ptr::null_mut()))? };
     // SAFETY: this only restricts the thread.
     unsafe { check_result(libc::prctl(libc::PR_SET_TSC, PR_TSC_SIGSEGV, 0, 0, 0))? };
+    if trap_cpuid {
+        allow_cpuid(false)?;
+    }
     install_seccomp_filter()
 }
 
