@@ -347,7 +347,7 @@ fn server_beside_a_busy_loop_survives_two_failovers() {
     check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30);
 }
 
-fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {
+pub fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {
     let (source, program) = (dir.join(format!("{name}.c")), dir.join(name));
     std::fs::write(&source, text).expect("write the program");
     let status = Command::new("cc").arg("-o").arg(&program).arg(source).status().expect("run cc");
@@ -356,7 +356,7 @@ fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {
 }
 
 /// Prints a random number of the host's CPU. The instruction is written after its page has run, so it does not trap.
-const UNTRAPPED_RDRAND: &str = r#"
+pub const UNTRAPPED_RDRAND: &str = r#"
 #include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>

@@ -117,7 +117,7 @@ fn copies_of_a_native_workload_have_their_own_entropy() {
     });
     assert!(a[0] == b[0] && a[0] != first[2][0], "both copies continue from the snapshot: {a:?} {b:?}");
     assert!(a[1] != b[1] && a[1] != first[0][1] && a[2] != b[2], "{a:?} {b:?}");
-    let (_, error) = run_expect_err(dir, &["run", &path_in(dir, "a/spec.toml"), "--name=c", "--memory=99M"]);
+    let (_, error) = run_expect_err(dir, &["run", &path_in(dir, "a/spec.toml"), "--name=c", "--memory=98M"]);
     assert!(error.message.contains("its memory in bytes is"), "{error}");
 }
 

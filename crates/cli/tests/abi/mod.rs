@@ -3,12 +3,13 @@
 //! Every `*.c` file in this directory is one program; `test.h` explains how to write a test. `POLLUX_ABI=NAME` runs only
 //! the files whose names start with NAME.
 
-use crate::common::command;
+use crate::common::{HostConfig, command};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
-/// Compiles each program, runs the command that `runner` builds for it, and fails with the output of those that fail.
-fn run_all(runner: impl Fn(&Path, &Path) -> Command) {
+/// Compiles each program, and fails with the output of those that fail. `run` returns success and the output.
+fn for_each_program(run: impl Fn(&Path, &Path) -> (bool, String)) {
     let prefix = std::env::var("POLLUX_ABI").unwrap_or_default();
     let entries = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/abi")).expect("list the programs");
     let is_selected = |name: &str| name.starts_with(&prefix) && name.ends_with(".c");
@@ -22,13 +23,21 @@ fn run_all(runner: impl Fn(&Path, &Path) -> Command) {
         let mut cc = Command::new("cc");
         let compiled = cc.args(["-O1", "-pthread", "-o"]).arg(&program).arg(&source).output().expect("run cc");
         assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
-        let output = runner(dir.path(), &program).output().expect("run the program");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        if !output.status.success() || !text.contains("all passed") {
-            failures += &format!("{}: {}\n{text}\n", source.display(), output.status);
+        let (has_succeeded, text) = run(dir.path(), &program);
+        if !has_succeeded || !text.contains("all passed") {
+            failures += &format!("{}: {text}\n", source.display());
         }
     }
     assert!(failures.is_empty(), "{failures}");
+}
+
+/// Runs the command that `runner` builds for each program.
+fn run_all(runner: impl Fn(&Path, &Path) -> Command) {
+    for_each_program(|dir, program| {
+        let output = runner(dir, program).output().expect("run the program");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        (output.status.success(), format!("{}\n{text}", output.status))
+    });
 }
 
 #[test]
@@ -37,6 +46,19 @@ fn programs_pass_under_pollux() {
         let mut pollux = command(dir);
         pollux.args(["run", "--memory", "512M", "--"]).arg(program);
         pollux
+    });
+}
+
+/// The backup exits with the program's status only if it has replayed the whole log and produced the same outputs.
+#[test]
+fn programs_pass_with_a_backup() {
+    for_each_program(|dir, program| {
+        let flags = ["--memory=512M", "--", &program.display().to_string()];
+        let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
+        let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
+        let statuses = [&mut primary, &mut backup].map(|process| process.wait(Duration::from_secs(600)));
+        let has_succeeded = statuses.iter().all(|status| status.is_some_and(|status| status.success()));
+        (has_succeeded, format!("{statuses:?}\n{}\n{}", primary.log(), backup.log()))
     });
 }
 

@@ -34,6 +34,24 @@ fn volume_survives_failover_and_restart_on_another_host() {
 }
 
 #[test]
+#[cfg(target_arch = "x86_64")]
+fn diverged_backup_is_replaced() {
+    use crate::programs::{UNTRAPPED_RDRAND, compile_with_libc};
+    let cluster = Cluster::start(2);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
+    compile_with_libc(&dir.join("root"), "random", &UNTRAPPED_RDRAND.replace(" || pause()", ""));
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    let mut service = ServiceClient::connect(MachineKind::Native, address);
+    let [primary, _] = cluster.wait_for_new_pair_after(|| {
+        let output = cluster.command(0).args(["exec", "vm", "/random"]).output().expect("run the command");
+        assert!(output.status.success() && output.stdout.len() == 8, "{output:?}");
+    });
+    service.check();
+    cluster.signal(primary, Signal::KILL);
+    service.check();
+}
+
+#[test]
 fn failed_program_is_diagnosed_on_every_host() {
     let cluster = Cluster::start(2);
     let root = path_in(&cluster.prepare_workload(MachineKind::Native, "workload").0, "root");

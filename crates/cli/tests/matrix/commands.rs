@@ -181,6 +181,12 @@ fn exec(s: &mut TestWorkload<'_>) {
     let mut text = String::new();
     process.child.stdout.take().expect("the stream is piped").read_to_string(&mut text).expect("read standard output");
     assert_eq!((text.as_str(), process.wait(TIMEOUT).and_then(|status| status.code())), ("kept\n", Some(3)));
+    // A process that exceeds the memory limit is killed on both replicas, which remain a pair.
+    let (hosts, pid) = (s.hosts, s.cluster.status(s.hosts[1]).pid);
+    assert!(
+        s.shell("(text=a; while :; do text=$text$text; done) 2> /dev/null; echo status $?").ends_with("status 137")
+    );
+    assert_eq!((s.wait_and_check(), s.cluster.status(hosts[1]).pid), (hosts, pid));
 }
 
 fn pause(s: &mut TestWorkload<'_>) {

@@ -14,7 +14,7 @@ fn start_pair(dir: &Path, argument: &str) -> (Process, Process, bool) {
     let allowed = rustix::thread::sched_getaffinity(None).expect("read the allowed cores");
     let cores: Vec<_> = (0..rustix::thread::CpuSet::MAX_CPU).filter(|&core| allowed.is_set(core)).collect();
     let on_core = |core: usize| HostConfig::with_wrapper(strings(&["taskset", "-c", &core.to_string()]));
-    let flags = strings(&["--failure-timeout=60s", "--", &program.display().to_string(), argument]);
+    let flags = strings(&["--", &program.display().to_string(), argument]);
     let (backup, listen) = on_core(cores[cores.len() - 1]).start_backup(dir, "backup", &flags);
     (on_core(cores[0]).start_primary(dir, &listen, &flags), backup, cores.len() > 1)
 }

@@ -5,7 +5,9 @@
 #[allow(dead_code)]
 mod drive;
 
-use linux_raw_sys::net::{SO_BROADCAST, SOL_SOCKET};
+use linux_raw_sys::net::{
+    SO_BROADCAST, SO_KEEPALIVE, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT,
+};
 use pollux_libos::{AddressSpaceId, Backend, Libos, NicConfig, Regs};
 use pollux_types::{Input, Output, VirtTime};
 
@@ -22,6 +24,7 @@ const SENDTO: u64 = 44;
 const SETSOCKOPT: u64 = 54;
 const EAGAIN: u64 = -11i64 as u64;
 const EINVAL: u64 = -22i64 as u64;
+const ETIMEDOUT: u64 = -110i64 as u64;
 const NONBLOCK: u64 = 0o4000;
 /// 10.0.0.1:80.
 const SERVER: [u8; 16] = [2, 0, 0, 80, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -51,6 +54,21 @@ impl Machine {
         drive::set_syscall(&mut self.regs, number, args);
         self.os.syscall(&mut self.regs, &mut self.backend);
         self.regs.general[drive::RAX]
+    }
+
+    fn set_option(&mut self, fd: u64, level: u32, name: u32, value: u32) {
+        self.backend.write(AddressSpaceId(1), self.scratch - 8, &value.to_le_bytes()).expect("write to the stack");
+        assert_eq!(self.syscall(SETSOCKOPT, &[fd, level.into(), name.into(), self.scratch - 8, 4]), 0);
+    }
+
+    /// Loses all frames for `seconds`. Returns the result of a read afterwards.
+    fn read_after_silence(&mut self, fd: u64, seconds: u64) -> u64 {
+        for _ in 0..seconds * 10 {
+            self.backend.now += 100_000_000;
+            self.os.tick(&mut self.regs, &mut self.backend);
+            while self.os.take_output().is_some() {}
+        }
+        self.syscall(READ, &[fd, self.scratch, 16])
     }
 
     fn deliver_frames_to(&mut self, other: &mut Self) {
@@ -114,6 +132,32 @@ fn many_idle_connections_survive_and_close_cleanly() {
     }
     run_network(100, &mut server, &mut client);
     assert_eq!((server.os.wake_time(), client.os.wake_time()), (None, None), "closed connections must leave no alarms");
+}
+
+#[test]
+fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
+    let [(mut server, [fd]), (mut client, _)] = open_connections();
+    server.set_option(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
+    [(TCP_KEEPIDLE, 10), (TCP_KEEPINTVL, 2), (TCP_KEEPCNT, 3)]
+        .into_iter()
+        .for_each(|(name, value)| server.set_option(fd, SOL_TCP, name, value));
+    // The second pace skips whole keep-alive periods, as the clock does after a long pause.
+    for ms in [10_000, 10_000, 10_000, 1_000_000] {
+        run_network(ms, &mut server, &mut client);
+        assert_eq!(server.syscall(READ, &[fd, server.scratch, 16]), EAGAIN);
+    }
+    assert_eq!([15, 2].map(|seconds| server.read_after_silence(fd, seconds)), [EAGAIN, ETIMEDOUT]);
+}
+
+#[test]
+fn unacknowledged_data_times_out() {
+    for (option_ms, seconds) in [(5000, 5), (0, 925)] {
+        let [(mut server, [fd]), _] = open_connections();
+        server.set_option(fd, SOL_TCP, TCP_USER_TIMEOUT, option_ms);
+        assert_eq!(server.read_after_silence(fd, 10), EAGAIN, "an idle connection has no timeout");
+        assert_eq!(server.syscall(WRITE, &[fd, server.scratch, 5]), 5);
+        assert_eq!([seconds - 1, 2].map(|seconds| server.read_after_silence(fd, seconds)), [EAGAIN, ETIMEDOUT]);
+    }
 }
 
 const LOOPBACK: [u8; 4] = [127, 0, 0, 1];

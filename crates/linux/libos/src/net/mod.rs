@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod connect;
+mod liveness;
 pub(crate) mod netlink;
 pub(crate) mod options;
 pub(crate) mod rights;

@@ -10,6 +10,7 @@ use crate::abi::Errno;
 use crate::ids::SocketId;
 use crate::kernel::Libos;
 use crate::net::address::{Address, Ip};
+use crate::net::liveness::Liveness;
 use crate::net::socket::{Message, SOCK_STREAM, Socket, SocketState, Transport};
 use crate::net::stack::{address_from_endpoint, endpoint, instant, poll_deadline};
 use crate::table::Table;
@@ -55,9 +56,26 @@ struct Connection {
     alarm: Option<AlarmId>,
     /// When to abort the connection. smoltcp's own timeout would also abort idle connections.
     deadline: Option<VirtTime>,
+    liveness: Liveness,
 }
 
 impl Connection {
+    /// Starts or stops keep-alive probes, and aborts the connection if its time is up. Returns whether it did that.
+    fn check_deadlines(&mut self, now: VirtTime, has_segment: bool) -> bool {
+        if has_segment {
+            self.liveness.record_segment(now);
+        }
+        let interval_ns = self.liveness.probe_interval(now, self.tcp().keep_alive().is_some());
+        self.tcp_mut().set_keep_alive(interval_ns.map(|ns| Duration::from_micros(ns / 1000)));
+        // A segment that has just arrived may acknowledge data.
+        let is_silent = !has_segment && self.tcp().is_active() && self.liveness.deadline().is_some_and(|at| at <= now);
+        let timed_out = self.deadline.take_if(|deadline| *deadline <= now).is_some() || is_silent;
+        if timed_out {
+            self.tcp_mut().abort();
+        }
+        timed_out
+    }
+
     fn tcp(&self) -> &tcp::Socket<'static> {
         self.socket_set.get(self.handle)
     }
@@ -78,7 +96,17 @@ impl Connections {
         let mut set = SocketSet::new(Vec::with_capacity(1));
         let (state, deadline) = (socket.state(), Some(VirtTime(deadline)));
         let handle = set.add(socket);
-        let id = self.table.insert(Connection { socket_set: set, handle, key, owner, state, alarm: None, deadline });
+        let liveness = Liveness::default();
+        let id = self.table.insert(Connection {
+            socket_set: set,
+            handle,
+            key,
+            owner,
+            state,
+            alarm: None,
+            deadline,
+            liveness,
+        });
         self.by_key.insert(key, id);
         id
     }
@@ -167,10 +195,7 @@ impl Libos {
             // At the end of TIME-WAIT, smoltcp would drop unread data.
             return;
         }
-        let timed_out = connection.deadline.take_if(|deadline| *deadline <= now).is_some();
-        if timed_out {
-            connection.tcp_mut().abort();
-        }
+        let timed_out = connection.check_deadlines(now, frame.is_some());
         let (unread, unsent) = (connection.tcp().recv_queue(), connection.tcp().send_queue());
         net.poll(now, frame, &mut connection.socket_set, &mut self.outputs);
         if owner == Owner::Orphan && connection.tcp().recv_queue() > 0 {
@@ -188,13 +213,16 @@ impl Libos {
             tcp::State::TimeWait => next.is_none_or(|next| next > instant(now) + ACK_DELAY),
             _ => false,
         };
+        let is_active = tcp.is_active();
+        connection.liveness.record_progress(now, has_sent, tcp.send_queue() > 0);
         if owner == Owner::Orphan && has_sent {
             connection.deadline = Some(VirtTime(now.0.saturating_add(CONNECTION_TIMEOUT_NS)));
         } else if owner != Owner::Orphan && !matches!(state, tcp::State::SynSent | tcp::State::SynReceived) {
             connection.deadline = None;
         }
-        let next =
-            next.map(|at| poll_deadline(at, now)).into_iter().chain(connection.deadline).min().filter(|_| !is_finished);
+        let check = connection.liveness.next_event(now).filter(|_| is_active);
+        let next = [next.map(|at| poll_deadline(at, now)), connection.deadline, check];
+        let next = next.into_iter().flatten().min().filter(|_| !is_finished);
         if next != connection.alarm.map(|alarm| alarm.0) {
             connection.alarm.into_iter().for_each(|alarm| self.alarms.cancel(alarm));
             connection.alarm = next.map(|at| self.alarms.set(at, Alarm::Tcp(id)));
@@ -217,6 +245,7 @@ impl Libos {
                 socket.error = Some(if timed_out { Errno::ETIMEDOUT } else { Errno::ECONNREFUSED });
                 socket.state = SocketState::Idle;
             }
+            tcp::State::Closed if timed_out => (socket.peer_finished, socket.error) = (true, Some(Errno::ETIMEDOUT)),
             tcp::State::Closed if !socket.peer_finished => {
                 // This is a reset, unless the guest had already shut down its side.
                 socket.peer_finished = true;
@@ -248,6 +277,7 @@ impl Libos {
         if let Some(connection) = self.connection(id) {
             connection.owner = Owner::Socket(socket);
         }
+        self.apply_tcp_options(socket);
         if let Some(SocketState::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state) {
             queue.push_back(socket);
         }
@@ -271,8 +301,18 @@ impl Libos {
         (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
         socket.remote = Address::Inet(ip, port);
         socket.local = Address::Inet(Ip::v4(local_ip), local_port);
-        self.poll_connection(id, None);
+        self.apply_tcp_options(owner);
         Ok(())
+    }
+
+    /// Passes a socket's keep-alive and timeout options to its connection, if it has one.
+    pub(crate) fn apply_tcp_options(&mut self, owner: SocketId) {
+        if let Some(Socket { transport: Transport::Tcp(id), options, .. }) = self.sockets.table.get(owner)
+            && let Some(connection) = self.sockets.connections.table.get_mut(*id)
+        {
+            connection.liveness.configure(options, self.now);
+            self.poll_connection(*id, None);
+        }
     }
 
     pub(crate) fn receive_tcp(

@@ -182,10 +182,10 @@ syscall_table! {
         __NR_recvmmsg => sys_recvmmsg, "As `recvmsg`.";
         __NR_shutdown => sys_shutdown;
         __NR_setsockopt => sys_setsockopt,
-            "These are stored and have no effect: buffer sizes, `SO_KEEPALIVE`, `SO_DONTROUTE`, `SO_OOBINLINE`, \
+            "These are stored and have no effect: buffer sizes, `SO_DONTROUTE`, `SO_OOBINLINE`, \
              `SO_PRIORITY`, `SO_MARK`, `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a \
              time in `SO_LINGER`, `IP_BIND_ADDRESS_NO_PORT`, the options for MTU, fragments and sending multicast, \
-             those of netlink, and all of TCP but `TCP_INQ`. Hop limit, traffic class and `IP_RECVERR` affect only \
+             those of netlink, and all of TCP but `TCP_INQ`, keep-alive and the user timeout. Hop limit, traffic class and `IP_RECVERR` affect only \
              local datagrams. Filters, multicast groups, `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, \
              `SO_ZEROCOPY`, IP header options, UDP offloads and other rare options fail with `ENOPROTOOPT`.";
         __NR_getsockopt => sys_getsockopt,

@@ -190,6 +190,9 @@ impl SyscallContext<'_> {
             _ => socket.options.set(level, name, value)?,
         }
         match (level, name) {
+            (SOL_SOCKET, SO_KEEPALIVE) | (SOL_TCP, TCP_KEEPIDLE | TCP_KEEPINTVL | TCP_KEEPCNT | TCP_USER_TIMEOUT) => {
+                self.os.apply_tcp_options(id);
+            }
             (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
             (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
             _ => {}

@@ -232,7 +232,7 @@ impl Platform {
     /// Maps another address space, changing only the mappings that differ.
     pub(super) fn switch_mappings(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
         let stale = std::mem::take(&mut self.stale_mappings);
-        if self.is_partly_mapped() {
+        if self.is_partly_mapped() || self.is_mapped_on_demand(space) {
             self.space = space;
             return self.map_active_space();
         }

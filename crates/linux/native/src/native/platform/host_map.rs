@@ -11,6 +11,8 @@ use std::ops::Range;
 
 /// Linux allows 65,530 mappings by default, and this process needs some for its own memory.
 const MAX_MAPPED_REGIONS: usize = 60_000;
+/// With more regions, mapping all of them at each context switch costs more than the faults for those that are used.
+const MAX_EAGER_REGIONS: usize = 4096;
 /// Mapping a range can also split a mapping on each side of it.
 const MAX_CHANGES_PER_EVICTION: usize = MAX_MAPPED_REGIONS / 3;
 
@@ -18,6 +20,10 @@ impl Platform {
     /// Returns whether a region of the running address space may lack its host mapping.
     pub(super) fn is_partly_mapped(&self) -> bool {
         self.changes_since_eviction.get().is_some()
+    }
+
+    pub(super) fn is_mapped_on_demand(&self, space: AddressSpaceId) -> bool {
+        self.spaces.get(&space).is_some_and(|regions| regions.len() > MAX_EAGER_REGIONS)
     }
 
     fn evict(&self) -> Result<(), OutOfMemory> {
@@ -94,7 +100,7 @@ impl Platform {
     /// Replaces all host mappings with those of the running address space.
     pub(super) fn map_active_space(&self) -> Result<(), OutOfMemory> {
         self.evict()?;
-        match self.spaces.get(&self.space).filter(|regions| regions.len() <= MAX_MAPPED_REGIONS) {
+        match self.spaces.get(&self.space).filter(|_| !self.is_mapped_on_demand(self.space)) {
             Some(regions) => {
                 self.changes_since_eviction.set(None);
                 regions.iter().try_for_each(|(range, region)| self.map_region(self.space, &range, region))
