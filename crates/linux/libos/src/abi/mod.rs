@@ -2,6 +2,7 @@
 
 use core::ops::Range;
 
+pub(crate) mod core_file;
 mod errno;
 pub(crate) mod signal_frame;
 pub(crate) mod stat;

@@ -4,7 +4,7 @@
 
 use super::abi_structs;
 use crate::abi::time::{NS_PER_SECOND, Timespec};
-use linux_raw_sys::general::{self, STATX_BASIC_STATS};
+use linux_raw_sys::general::{self, STATX_BASIC_STATS, STATX_BTIME, STATX_MNT_ID};
 
 /// The preferred size of a transfer.
 pub(crate) const BLOCK_SIZE: u64 = 4096;
@@ -61,7 +61,8 @@ abi_structs! {
         mtime: Timespec,
         rdev: [u32; 2],
         dev: [u32; 2],
-        unused: [u64; 14],
+        mount_id: u64,
+        unused: [u64; 13],
     }
 
     struct Statfs = general::statfs {
@@ -96,11 +97,14 @@ impl From<Stat> for KernelStat {
     }
 }
 
-impl From<Stat> for Statx {
-    fn from(Stat { dev, ino, mode, nlink, uid, gid, rdev, size, blocks, times }: Stat) -> Self {
+impl Statx {
+    pub(crate) fn new(stat: Stat, birth_ns: Option<i64>, mount_id: u32) -> Self {
+        let Stat { dev, ino, mode, nlink, uid, gid, rdev, size, blocks, times } = stat;
         let ([atime, mtime, ctime], [rdev, dev]) = (times.map(timestamp), [rdev, dev].map(split_device));
         Self {
-            mask: STATX_BASIC_STATS,
+            mask: STATX_BASIC_STATS | STATX_MNT_ID | birth_ns.map_or(0, |_| STATX_BTIME),
+            btime: timestamp(birth_ns.unwrap_or(0)),
+            mount_id: mount_id.into(),
             block_size: BLOCK_SIZE as u32,
             nlink,
             uid,

@@ -92,6 +92,16 @@ impl FileContents {
         at.min(range.end)
     }
 
+    /// Returns the number of pages within `range` that are not holes. The range must start at a page.
+    pub(crate) fn data_pages(&self, range: Range<u64>) -> u64 {
+        let (mut at, end, mut pages) = (range.start, range.end.min(self.size), 0);
+        while let Some(start) = self.next_data(at).filter(|&start| start < end) {
+            at = self.next_hole(start..end);
+            pages += (at - start).div_ceil(PAGE);
+        }
+        pages
+    }
+
     /// Returns `st_blocks`.
     pub(crate) fn block_count(&self) -> u64 {
         self.page_count().min(self.size.div_ceil(PAGE)) * (PAGE / BLOCK_BYTES)

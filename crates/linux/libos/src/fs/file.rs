@@ -5,6 +5,7 @@
 
 use crate::abi::Errno;
 use crate::backend::Backend;
+use crate::fs::dnotify::DirectoryWatches;
 use crate::fs::lease::Leases;
 use crate::fs::sigio::SignalOwners;
 use crate::fs::vfs::{Device, Node};
@@ -110,6 +111,7 @@ pub(crate) struct OpenFiles {
     pub(crate) resolved: Vec<ResolvedFd>,
     pub(crate) signal_owners: SignalOwners,
     pub(crate) leases: Leases,
+    pub(super) directory_watches: DirectoryWatches,
     /// Files that have lost their last reference. The first one is being released.
     closing: VecDeque<FileId>,
 }
@@ -186,8 +188,10 @@ impl Libos {
         self.epolls.remove_file(file);
         let Some(OpenFile { kind, node, flags, .. }) = self.files.table.remove(file) else { return };
         self.files.signal_owners.remove(file);
-        if let FileKind::File(ino) = kind {
-            self.drop_lease(ino, file);
+        match kind {
+            FileKind::File(ino) => _ = self.drop_lease(ino, file),
+            FileKind::Directory(Node::File(ino)) => self.files.directory_watches.remove(ino, file),
+            _ => {}
         }
         self.release_object_of(&kind);
         if let (Some(Node::File(ino)), 0) = (node, flags & O_PATH) {

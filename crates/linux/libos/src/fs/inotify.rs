@@ -3,18 +3,21 @@
 //! Event queues are bounded, and overflow is reported as `IN_Q_OVERFLOW`.
 //!
 //! Source: inotify(7). Unlike on Linux, a directory watch reports content changes only under the file's most
-//! recent name, and only while that name exists.
+//! recent name, or its last one.
 
 use crate::abi::Errno;
+use crate::fs::dnotify;
 use crate::ids::{Ino, InotifyId};
 use crate::kernel::Libos;
 use crate::table::Table;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
-    IN_ALL_EVENTS, IN_ATTRIB, IN_DELETE_SELF, IN_IGNORED, IN_ISDIR, IN_MASK_ADD, IN_MASK_CREATE, IN_MOVE_SELF,
-    IN_MOVED_FROM, IN_MOVED_TO, IN_ONESHOT, IN_Q_OVERFLOW,
+    DN_RENAME, IN_ALL_EVENTS, IN_ATTRIB, IN_DELETE_SELF, IN_EXCL_UNLINK, IN_IGNORED, IN_ISDIR, IN_MASK_ADD,
+    IN_MASK_CREATE, IN_MOVE_SELF, IN_MOVED_FROM, IN_MOVED_TO, IN_ONESHOT, IN_Q_OVERFLOW,
 };
 
 /// Limits per machine.
@@ -43,6 +46,8 @@ pub(crate) struct Inotify {
     instances: Table<Instance, InotifyId>,
     /// Keyed by inode and instance.
     watches: BTreeMap<(Ino, InotifyId), Watch>,
+    /// The last directory and name of the files that are removed but still open.
+    removed_names: BTreeMap<Ino, (Ino, Vec<u8>)>,
     last_cookie: u32,
 }
 
@@ -131,11 +136,24 @@ impl Libos {
         Some(())
     }
 
+    /// Returns the lines of an instance's file in `/proc/PID/fdinfo`.
+    pub(crate) fn describe_watches(&self, id: InotifyId) -> String {
+        let watched = self.inotify.instances.get(id).into_iter().flat_map(|instance| instance.watched.values().rev());
+        let describe = |&ino: &Ino| {
+            let (watch, stat) = (self.inotify.watches.get(&(ino, id))?, self.vfs.stat(ino).unwrap_or_default());
+            let (wd, mask) = (watch.wd, watch.mask & (IN_ALL_EVENTS | IN_ONESHOT | IN_EXCL_UNLINK));
+            Some(format!("inotify wd:{wd:x} ino:{:x} sdev:{:x} mask:{mask:x} ignored_mask:0\n", stat.ino, stat.dev))
+        };
+        watched.filter_map(describe).collect()
+    }
+
+    /// `IN_EXCL_UNLINK` in `mask` says that `name` has been removed.
     fn notify_watches(&mut self, ino: Ino, mask: u32, cookie: u32, name: &[u8]) {
-        for (id, watch) in
-            self.inotify.watches_of(ino).into_iter().filter(|(_, watch)| watch.mask & mask & IN_ALL_EVENTS != 0)
-        {
-            self.queue_event(id, encode_event(watch.wd, mask, cookie, name));
+        self.notify_directory(ino, dnotify::from_inotify(mask));
+        let is_wanted =
+            |watch: &Watch| watch.mask & mask & IN_ALL_EVENTS != 0 && watch.mask & mask & IN_EXCL_UNLINK == 0;
+        for (id, watch) in self.inotify.watches_of(ino).into_iter().filter(|(_, watch)| is_wanted(watch)) {
+            self.queue_event(id, encode_event(watch.wd, mask & !IN_EXCL_UNLINK, cookie, name));
             if watch.mask & IN_ONESHOT != 0 {
                 self.remove_watch(id, watch.wd);
             }
@@ -149,12 +167,14 @@ impl Libos {
     /// Reports an event to the watches of a file and of its directory.
     #[inline]
     pub(crate) fn notify_file(&mut self, ino: Ino, event_mask: u32) {
-        if self.inotify.watches.is_empty() {
+        if self.inotify.watches.is_empty() && self.files.directory_watches.is_empty() {
             return;
         }
         let mask = event_mask | self.isdir_flag(ino);
         if let Some((directory, name)) = self.vfs.newest_name(ino) {
             self.notify_watches(directory, mask, 0, &name);
+        } else if let Some((directory, name)) = self.inotify.removed_names.get(&ino).cloned() {
+            self.notify_watches(directory, mask | IN_EXCL_UNLINK, 0, &name);
         }
         self.notify_watches(ino, mask, 0, b"");
     }
@@ -162,6 +182,9 @@ impl Libos {
     /// Reports the creation or removal of a directory entry.
     pub(crate) fn notify_entry(&mut self, (directory, name): (Ino, &[u8]), ino: Ino, event_mask: u32) {
         self.notify_watches(directory, event_mask | self.isdir_flag(ino), 0, name);
+        if self.vfs.get(ino).is_ok_and(|inode| inode.nlink == 0 && inode.refs > 0) {
+            self.inotify.removed_names.insert(ino, (directory, name.to_vec()));
+        }
     }
 
     pub(crate) fn notify_link_count(&mut self, ino: Ino) {
@@ -175,11 +198,15 @@ impl Libos {
         for ((directory, name), event_mask) in [(from, IN_MOVED_FROM), (to, IN_MOVED_TO)] {
             self.notify_watches(directory, event_mask | self.isdir_flag(ino), self.inotify.last_cookie, name);
         }
+        if from.0 == to.0 {
+            self.notify_directory(from.0, DN_RENAME);
+        }
         self.notify_watches(ino, IN_MOVE_SELF, 0, b"");
     }
 
     /// Reports that a file has lost its last link and reference, and removes its watches.
     pub(crate) fn notify_deleted(&mut self, ino: Ino) {
+        self.inotify.removed_names.remove(&ino);
         self.notify_watches(ino, IN_DELETE_SELF, 0, b"");
         for (id, watch) in self.inotify.watches_of(ino) {
             self.remove_watch(id, watch.wd);

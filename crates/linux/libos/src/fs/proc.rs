@@ -71,9 +71,10 @@ pub(crate) enum ProcessFile {
     Stat,
     Statm,
     Status,
+    TimerSlack,
 }
 
-const PROCESS_FILES: [(&str, ProcessFile); 20] = [
+const PROCESS_FILES: [(&str, ProcessFile); 21] = [
     ("auxv", ProcessFile::Auxv),
     ("cgroup", ProcessFile::Cgroup),
     ("children", ProcessFile::Children),
@@ -94,6 +95,7 @@ const PROCESS_FILES: [(&str, ProcessFile); 20] = [
     ("stat", ProcessFile::Stat),
     ("statm", ProcessFile::Statm),
     ("status", ProcessFile::Status),
+    ("timerslack_ns", ProcessFile::TimerSlack),
 ];
 
 /// The content of a file, without its final newline.
@@ -125,7 +127,10 @@ pub(crate) fn mode(at: ProcNode) -> u32 {
         ProcNode::Fds(_) => S_IFDIR | 0o500,
         ProcNode::SelfLink(_) | ProcNode::Fd(..) => S_IFLNK | 0o777,
         ProcNode::ProcessFile(_, ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root) => S_IFLNK | 0o777,
-        ProcNode::ProcessFile(_, ProcessFile::Comm | ProcessFile::OomScoreAdj) => S_IFREG | 0o644,
+        ProcNode::ProcessFile(_, ProcessFile::Comm | ProcessFile::CoredumpFilter | ProcessFile::OomScoreAdj) => {
+            S_IFREG | 0o644
+        }
+        ProcNode::ProcessFile(_, ProcessFile::TimerSlack) => S_IFREG | 0o666,
         ProcNode::ProcessFile(_, ProcessFile::Auxv | ProcessFile::Environment) => S_IFREG | 0o400,
         ProcNode::ProcessFile(..) => S_IFREG | 0o444,
     }

@@ -6,7 +6,7 @@ use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
 use crate::fs::file::FileKind;
 use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, ROOT, S_IFCHR, S_IFIFO, S_IFSOCK};
-use crate::fs::writeback::{device, volume_of};
+use crate::fs::writeback::{device, ino_of, volume_of};
 use crate::ids::FileId;
 use crate::kernel::Libos;
 use crate::table::Key;
@@ -15,6 +15,8 @@ use linux_raw_sys::general::{
     SYSFS_MAGIC, TMPFS_MAGIC,
 };
 
+/// `st_dev` of the files in `/proc/PID`.
+pub(crate) const PROC_DEVICE: u64 = 2;
 /// `st_dev` of the files that have no name.
 const PIPE_DEVICE: u64 = 3;
 const SOCKET_DEVICE: u64 = 4;
@@ -35,6 +37,27 @@ const PSEUDO_FILE_SYSTEMS: [(&[u8], u32); 4] = [
 pub(crate) struct FileSystem {
     magic: u32,
     volume: Option<usize>,
+}
+
+impl FileSystem {
+    /// Returns the number in `/proc/self/mountinfo`. As on Linux, that file omits the file systems of unnamed files.
+    pub(crate) fn mount_id(self) -> u32 {
+        const FIRST_VOLUME: u32 = 6;
+        const UNLISTED: u32 = 1 << 16;
+        match (self.volume, self.magic) {
+            (Some(index), _) => FIRST_VOLUME + index as u32,
+            (_, TMPFS_MAGIC | DEVPTS_SUPER_MAGIC) => 1,
+            (_, PROC_SUPER_MAGIC) => 2,
+            (_, SYSFS_MAGIC) => 3,
+            (_, CGROUP2_SUPER_MAGIC) => 4,
+            _ => UNLISTED,
+        }
+    }
+
+    /// Returns whether the file system stores files, and does not generate them.
+    pub(crate) fn is_stored(self) -> bool {
+        self.magic == TMPFS_MAGIC
+    }
 }
 
 impl Libos {
@@ -90,7 +113,24 @@ impl Libos {
     }
 
     pub(crate) fn statfs(&self, node: Node) -> Statfs {
-        let FileSystem { magic, volume } = self.file_system(node);
+        self.usage_of(self.file_system(node))
+    }
+
+    /// Like [`Self::statfs`], for the file system whose files have the device number `number`.
+    pub(crate) fn statfs_of_device(&self, number: u64) -> Option<Statfs> {
+        let volume = (0..self.vfs.volumes.len()).find(|&volume| device(volume) == number);
+        let magic = match number {
+            _ if volume.is_some() || number == self.vfs.stat(ROOT).ok()?.dev => TMPFS_MAGIC,
+            PROC_DEVICE => PROC_SUPER_MAGIC,
+            PIPE_DEVICE => PIPEFS_MAGIC,
+            SOCKET_DEVICE => SOCKFS_MAGIC,
+            ANONYMOUS_DEVICE => ANON_INODE_FS_MAGIC,
+            _ => return None,
+        };
+        Some(self.usage_of(FileSystem { magic, volume }))
+    }
+
+    fn usage_of(&self, FileSystem { magic, volume }: FileSystem) -> Statfs {
         let empty = Statfs {
             magic: magic.into(),
             block_size: BLOCK_SIZE,
@@ -103,7 +143,7 @@ impl Libos {
         if magic != TMPFS_MAGIC {
             return empty;
         }
-        let free_blocks = self.vfs.free_pages(self.ino_of(node).unwrap_or(ROOT));
+        let free_blocks = self.vfs.free_pages(volume.map_or(ROOT, |volume| ino_of(volume, pollux_volume::ROOT)));
         let blocks =
             volume.and_then(|volume| self.vfs.volumes.get(volume)).map_or(self.vfs.max_pages, |state| state.max_pages);
         let free_files = MAX_FILES.saturating_sub(self.vfs.inodes.len()) as u64;

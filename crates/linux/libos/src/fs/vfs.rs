@@ -143,6 +143,8 @@ pub(crate) struct Inode {
     pub(crate) refs: u32,
     /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub(crate) times: [i64; 3],
+    /// The creation time. A volume does not store it.
+    pub(crate) birth_ns: Option<i64>,
     /// Directory and position of the most recently created link.
     pub(crate) latest_entry: (Ino, u64),
     /// Extended attributes by their full names.
@@ -226,6 +228,7 @@ impl Vfs {
                 nlink,
                 refs: 0,
                 times: [now_ns as i64; 3],
+                birth_ns: Some(now_ns as i64),
                 latest_entry: (0, 0),
                 xattrs: BTreeMap::new(),
                 data,

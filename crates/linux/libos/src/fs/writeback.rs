@@ -37,7 +37,7 @@ pub(crate) fn id_of(ino: Ino) -> u64 {
     ino & ((1 << VOLUME_SHIFT) - 1)
 }
 
-fn ino_of(volume: usize, id: u64) -> Ino {
+pub(super) fn ino_of(volume: usize, id: u64) -> Ino {
     (volume as u64 + 1) << VOLUME_SHIFT | id
 }
 
@@ -265,6 +265,7 @@ impl Vfs {
                     nlink: 0,
                     refs: 0,
                     times: times.map(u64::cast_signed),
+                    birth_ns: None,
                     latest_entry: (0, 0),
                     xattrs: node.xattrs,
                     data: inode_data,

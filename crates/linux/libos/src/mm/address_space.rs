@@ -4,7 +4,7 @@
 //! first write. Programs and libraries are the exception: they are copied when they are mapped, because the backend
 //! patches their code.
 
-use crate::abi::USER_ADDRESSES;
+use crate::abi::{Errno, USER_ADDRESSES};
 use crate::backend::{Protection, SharedMemoryId};
 use crate::ids::Ino;
 use crate::mm::ranges::{RangeMap, Split};
@@ -59,6 +59,10 @@ bitflags::bitflags! {
         const GROWS_DOWN = 2;
         const DONT_COPY = 4;
         const WIPE_ON_FORK = 8;
+        const DONT_DUMP = 16;
+        const SEALED = 32;
+        /// The mapping is readable only because it is writable or executable.
+        const IMPLIED_READ = 64;
     }
 }
 
@@ -118,6 +122,8 @@ pub(crate) struct AddressSpace {
     pub(crate) heap: Range<u64>,
     /// The lowest address of the main thread's stack.
     pub(crate) stack_start: u64,
+    /// `mseal` has been called.
+    pub(crate) has_seals: bool,
     /// `MCL_FUTURE`.
     pub(crate) locks_new_mappings: bool,
     /// The `membarrier` commands that were issued, including registrations.
@@ -178,6 +184,14 @@ impl AddressSpace {
 
     pub(crate) fn is_free(&self, range: Range<u64>) -> bool {
         self.vmas.overlapping(range).next().is_none()
+    }
+
+    /// Fails with `EPERM` if a mapping in `range` is sealed.
+    pub(crate) fn check_unsealed(&self, range: Range<u64>) -> Result<(), Errno> {
+        let is_sealed = self.has_seals
+            && !range.is_empty()
+            && self.vmas.overlapping(range).any(|(_, vma)| vma.flags.contains(VmaFlags::SEALED));
+        if is_sealed { Err(Errno::EPERM) } else { Ok(()) }
     }
 
     pub(crate) fn is_user_range(&self, addr: u64, len: u64) -> bool {

@@ -36,7 +36,8 @@ impl Libos {
         backend: &mut dyn Backend,
     ) -> Result<AddressSpaceId, Errno> {
         let id = self.create_space(Some(parent), backend)?;
-        let special = self.space_mut(id)?.vmas.iter().filter(|(_, vma)| !(vma.flags - VmaFlags::GROWS_DOWN).is_empty());
+        let affected = VmaFlags::LOCKED | VmaFlags::DONT_COPY | VmaFlags::WIPE_ON_FORK;
+        let special = self.space_mut(id)?.vmas.iter().filter(|(_, vma)| vma.flags.intersects(affected));
         for (range, vma) in special.map(|(range, vma)| (range, *vma)).collect::<Vec<_>>() {
             self.space_mut(id)?.update(range.clone(), |vma| vma.flags -= VmaFlags::LOCKED);
             let result = match vma.flags - VmaFlags::LOCKED {

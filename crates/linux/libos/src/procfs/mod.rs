@@ -8,19 +8,17 @@
 mod process;
 mod system;
 
-pub(crate) use system::{SYSTEM_FILES, random_uuid};
+pub(crate) use system::{FILE_SYSTEM_TYPES, SYSTEM_FILES, random_uuid};
 
 use crate::abi::{Errno, Stat};
 use crate::backend::TaskId;
 use crate::fs::proc::{ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
+use crate::fs::stat::PROC_DEVICE;
 use crate::fs::vfs::{Node, ROOT};
 use crate::kernel::Libos;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{DT_DIR, DT_LNK, DT_REG, S_IFLNK};
-
-/// The `st_dev` of `/proc`.
-const DEVICE: u64 = 2;
 
 fn parse_number(name: &[u8]) -> Option<u32> {
     core::str::from_utf8(name).ok()?.parse().ok().filter(|number: &u32| number.to_string().as_bytes() == name)
@@ -144,6 +142,15 @@ impl Libos {
             _ => 1 + u32::from(is_directory(at)),
         };
         let started_ns = self.config.epoch_ns.saturating_add(process.map_or(0, |process| process.started_ns));
-        Stat { dev: DEVICE, ino, uid, gid, mode: mode(at), nlink, times: [started_ns as i64; 3], ..Stat::default() }
+        Stat {
+            dev: PROC_DEVICE,
+            ino,
+            uid,
+            gid,
+            mode: mode(at),
+            nlink,
+            times: [started_ns as i64; 3],
+            ..Stat::default()
+        }
     }
 }

@@ -7,6 +7,7 @@ use crate::abi::Errno;
 use crate::abi::time::NS_PER_TICK;
 use crate::backend::{Backend, TaskId};
 use crate::credentials::Ids;
+use crate::fs::file::FileKind;
 use crate::fs::proc::{ProcessFile, Subject};
 use crate::fs::vfs::Node;
 use crate::fs::writeback::device;
@@ -22,10 +23,12 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Write;
 use core::ops::Range;
-use linux_raw_sys::general::{CAP_SYS_RESOURCE, O_CLOEXEC, RLIMIT_RSS, RLIMIT_SIGPENDING, SCHED_RESET_ON_FORK};
+use linux_raw_sys::general::{
+    CAP_SYS_NICE, CAP_SYS_RESOURCE, O_CLOEXEC, RLIMIT_RSS, RLIMIT_SIGPENDING, SCHED_RESET_ON_FORK,
+};
 use zerocopy::IntoBytes;
 
-/// The mounts other than volumes: device number, mount point, options and type.
+/// The mounts other than volumes, in the order of `FileSystem::mount_id`: device number, mount point, options and type.
 const MOUNTS: [(u64, &str, &str, &str); 5] = [
     (1, "/", "rw,relatime", "tmpfs"),
     (2, "/proc", "rw,relatime", "proc"),
@@ -54,6 +57,7 @@ const LIMIT_NAMES: [(&str, &str); 16] = [
 ];
 /// `PF_RANDOMIZE`, which is the usual value of the flags in `stat`.
 const TASK_FLAGS: u32 = 0x40_0000;
+const CORE_FILTER_BITS: u32 = 0x1ff;
 const DEFAULT_PRIORITY: i32 = 20;
 
 impl ProcessFile {
@@ -247,13 +251,8 @@ impl Libos {
                 self.processes.values().filter(is_child).map(|child| format!("{} ", child.id)).collect()
             }
             ProcessFile::Comm => view.name() + "\n",
-            ProcessFile::CoredumpFilter => "00000033\n".into(),
-            ProcessFile::FdInfo(fd) => {
-                let fd = process.fds.get(fd as usize).copied().flatten().ok_or(Errno::ENOENT)?;
-                let file = self.files.get(fd.file).ok_or(Errno::ENOENT)?;
-                let flags = file.flags | if fd.close_on_exec { O_CLOEXEC } else { 0 };
-                format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t1\n", file.offset)
-            }
+            ProcessFile::CoredumpFilter => format!("{:08x}\n", process.core_filter),
+            ProcessFile::FdInfo(fd) => self.render_fd_info(process, fd).ok_or(Errno::ENOENT)?,
             ProcessFile::Limits => view.limits(),
             ProcessFile::Maps => self.render_maps(space, false),
             ProcessFile::Smaps => self.render_maps(space, true),
@@ -273,9 +272,30 @@ impl Libos {
                 format!("{size} {resident} 0 0 0 {data} 0\n")
             }
             ProcessFile::Status => view.status(),
+            ProcessFile::TimerSlack => {
+                let task = self.tasks.get(&self.timer_slack_owner(subject)?).ok_or(Errno::ESRCH)?;
+                format!("{}\n", task.scheduling.timer_slack_ns)
+            }
             ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root => return Err(Errno::EINVAL),
         }
         .into_bytes())
+    }
+
+    fn render_fd_info(&self, process: &Process, fd: u32) -> Option<String> {
+        let fd = process.fds.get(fd as usize).copied()??;
+        let (file, mount) = (self.files.get(fd.file)?, self.file_system(Node::Open(fd.file)).mount_id());
+        let flags = file.flags | if fd.close_on_exec { O_CLOEXEC } else { 0 };
+        let details = if let FileKind::Inotify(id) = file.kind { self.describe_watches(id) } else { String::new() };
+        Some(format!("pos:\t{}\nflags:\t0{flags:o}\nmnt_id:\t{mount}\n{details}", file.offset))
+    }
+
+    /// Returns the thread whose timer slack the running thread reads or changes.
+    fn timer_slack_owner(&self, subject: Subject) -> Result<TaskId, Errno> {
+        let (id, caller) = (subject.thread.unwrap_or(TaskId(subject.pid)), self.current.ok_or(Errno::ESRCH)?);
+        if id != caller {
+            self.credentials_of(self.process_of(caller.0))?.require(CAP_SYS_NICE)?;
+        }
+        Ok(id)
     }
 
     /// Applies a write by the process `caller`.
@@ -286,6 +306,7 @@ impl Libos {
         file: ProcessFile,
         bytes: &[u8],
     ) -> Result<(), Errno> {
+        let text = core::str::from_utf8(bytes).unwrap_or_default().trim_matches(['\0', '\n', ' ']);
         match file {
             ProcessFile::Comm if caller == subject.pid => {
                 self.tasks.get_mut(&subject.thread.unwrap_or(TaskId(caller))).ok_or(Errno::ESRCH)?.set_name(bytes);
@@ -294,14 +315,25 @@ impl Libos {
                 check_inspectable(self, subject.pid)?;
                 let may_lower = self.credentials_of(caller)?.has(CAP_SYS_RESOURCE);
                 let current = &mut self.processes.get_mut(&subject.pid).ok_or(Errno::ESRCH)?.oom_score_adj;
-                *current = match String::from_utf8_lossy(bytes).trim_matches(['\0', '\n', ' ']).parse() {
+                *current = match text.parse() {
                     Ok(score @ -1000..0) if score < *current && !may_lower => return Err(Errno::EACCES),
                     Ok(score @ -1000..=1000) => score,
                     _ => return Err(Errno::EINVAL),
                 };
             }
-            // There are no core dumps, so the filter has nothing to select from.
-            ProcessFile::CoredumpFilter => {}
+            ProcessFile::CoredumpFilter => {
+                check_inspectable(self, subject.pid)?;
+                let filter = match text.strip_prefix("0x") {
+                    Some(digits) => u32::from_str_radix(digits, 16),
+                    None => u32::from_str_radix(text, if text.starts_with('0') { 8 } else { 10 }),
+                };
+                self.processes.get_mut(&subject.pid).ok_or(Errno::ESRCH)?.core_filter =
+                    filter.map_err(|_| Errno::EINVAL)? & CORE_FILTER_BITS;
+            }
+            ProcessFile::TimerSlack => {
+                let (slack_ns, id) = (text.parse().map_err(|_| Errno::EINVAL)?, self.timer_slack_owner(subject)?);
+                self.tasks.get_mut(&id).ok_or(Errno::ESRCH)?.scheduling.set_timer_slack(slack_ns);
+            }
             _ => return Err(Errno::EINVAL),
         }
         Ok(())
@@ -324,7 +356,8 @@ impl Libos {
     fn render_maps(&self, space: &AddressSpace, with_sizes: bool) -> String {
         let (mut text, readable) = (String::new(), space.bytes_where(|vma| vma.protection.read).max(1));
         for (Range { start, end }, vma) in space.vmas.iter() {
-            let letters = [(vma.protection.read, 'r'), (vma.protection.write, 'w'), (vma.protection.execute, 'x')];
+            let shows_read = vma.protection.read && !vma.flags.contains(VmaFlags::IMPLIED_READ);
+            let letters = [(shows_read, 'r'), (vma.protection.write, 'w'), (vma.protection.execute, 'x')];
             let access: String = letters.iter().map(|&(is_set, letter)| if is_set { letter } else { '-' }).collect();
             let (sharing, (ino, offset)) = (if vma.is_shared() { 's' } else { 'p' }, vma.file.unwrap_or_default());
             let (device, number) = self.vfs.stat(ino).map_or((0, 0), |stat| (stat.dev, stat.ino));
@@ -338,10 +371,12 @@ impl Libos {
                 let is_locked = vma.flags.contains(VmaFlags::LOCKED);
                 let (resident, locked) = if is_locked { (len, len / 1024) } else { (share / PAGE * PAGE, 0) };
                 let flags = [
-                    (vma.protection.read, "rd "),
+                    (shows_read, "rd "),
                     (vma.protection.write, "wr "),
                     (vma.protection.execute, "ex "),
                     (is_locked, "lo "),
+                    (vma.flags.contains(VmaFlags::DONT_DUMP), "dd "),
+                    (vma.flags.contains(VmaFlags::SEALED), "sl "),
                 ];
                 let flags: String = flags.iter().filter(|flag| flag.0).map(|flag| flag.1).collect();
                 let (size, resident) = ((end - start) / 1024, resident_lines(resident, vma.is_shared()));

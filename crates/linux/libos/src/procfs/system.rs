@@ -22,6 +22,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use linux_raw_sys::general::{CAP_LAST_CAP, NGROUPS_MAX};
 
+pub(crate) const FILE_SYSTEM_TYPES: [&str; 4] = ["proc", "tmpfs", "sysfs", "cgroup2"];
+
 pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     (
         "/proc/cgroups",
@@ -38,7 +40,7 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
              flags\t\t: fpu tsc cx8 cmov mmx fxsr sse sse2 syscall nx lm\n",
         ),
     ),
-    ("/proc/filesystems", Text("nodev\tproc\nnodev\ttmpfs\nnodev\tsysfs\nnodev\tcgroup2")),
+    ("/proc/filesystems", Generated(|_| FILE_SYSTEM_TYPES.map(|name| format!("nodev\t{name}")).join("\n"))),
     ("/proc/loadavg", Generated(load_average)),
     ("/proc/meminfo", Measured(memory_info)),
     ("/proc/net/if_inet6", Text("00000000000000000000000000000001 01 80 10 80       lo")),
@@ -57,6 +59,8 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/fs/nr_open", Number(MAX_FDS)),
     ("/proc/sys/fs/pipe-max-size", Number(1 << 20)),
     ("/proc/sys/kernel/cap_last_cap", Number(CAP_LAST_CAP as u64)),
+    ("/proc/sys/kernel/core_pattern", Text("core")),
+    ("/proc/sys/kernel/core_uses_pid", Number(0)),
     ("/proc/sys/kernel/domainname", Generated(|os| String::from_utf8_lossy(&os.domain_name).into())),
     ("/proc/sys/kernel/hostname", Generated(|os| String::from_utf8_lossy(&os.hostname).into())),
     ("/proc/sys/kernel/msgmax", Generated(|_| MSGMAX.to_string())),

@@ -4,7 +4,7 @@
 
 use super::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::abi::time::NS_PER_SECOND;
-use crate::abi::{Errno, KERNEL_RELEASE, KERNEL_VERSION, MACHINE, abi_flags, abi_structs};
+use crate::abi::{Errno, KERNEL_VERSION, abi_flags, abi_structs};
 use crate::mm::PAGE;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SYS_ADMIN, membarrier_cmd};
@@ -40,7 +40,9 @@ abi_flags! {
 
 impl SyscallContext<'_> {
     pub(crate) fn sys_uname(&mut self, to: u64) -> SyscallResult {
-        let [release, version, machine] = [KERNEL_RELEASE, KERNEL_VERSION, MACHINE].map(str::as_bytes);
+        let personality = self.process().personality;
+        let [release, version, machine] =
+            [personality.release(), KERNEL_VERSION, personality.machine()].map(str::as_bytes);
         let fields = [b"Linux", &self.os.hostname[..], release, version, machine, &self.os.domain_name].map(|text| {
             let mut field = [0; __NEW_UTS_LEN as usize + 1];
             field.iter_mut().take(__NEW_UTS_LEN as usize).zip(text).for_each(|(to, from)| *to = *from);

@@ -29,8 +29,9 @@ syscall_table! {
         __NR_dup2 => sys_dup2;
         __NR_dup3 => sys_dup3;
         __NR_fcntl => sys_fcntl,
-            "`F_NOTIFY` and the write hints fail with `EINVAL`. A pipe holds at most 1 MiB, even for root. `SIGURG` \
-             is never sent.";
+            "The write hints fail with `EINVAL`, as do `F_CREATED_QUERY` and `F_DUPFD_QUERY`. A pipe holds at most \
+             1 MiB, even for root. `SIGURG` is never sent. `F_NOTIFY` lasts until the last descriptor of the open \
+             directory is closed.";
         __NR_ioctl => sys_ioctl,
             "Files support `FIONREAD`, `FIONBIO`, `FIOASYNC`, `FIOCLEX`, `FIONCLEX`, `FIOQSIZE` and `FIGETBSZ`, but \
              no inode flags, extent maps or clones. \
@@ -57,7 +58,7 @@ syscall_table! {
         __NR_inotify_init => sys_inotify_init;
         __NR_inotify_init1 => sys_inotify_init1;
         __NR_inotify_add_watch => sys_inotify_add_watch,
-            "A directory's watch reports changes to a file only under its newest name, as with `IN_EXCL_UNLINK`. \
+            "A directory's watch reports changes to a file only under its newest name. \
              Files in `/proc/PID` produce no events.";
         __NR_inotify_rm_watch => sys_inotify_rm_watch;
         __NR_splice => sys_splice,
@@ -74,9 +75,16 @@ syscall_table! {
         __NR_lstat => sys_lstat;
         __NR_fstat => sys_fstat;
         __NR_newfstatat => sys_newfstatat;
-        __NR_statx => sys_statx, "Only the basic fields are filled: there is no creation time or mount ID.";
+        __NR_statx => sys_statx, "Besides the basic fields there are the mount ID and the creation time, \
+            which a volume does not keep.";
         __NR_statfs => sys_statfs, "The root file system and volumes appear as tmpfs.";
         __NR_fstatfs => sys_fstatfs, "As `statfs`.";
+        __NR_ustat => sys_ustat;
+        __NR_sysfs => sys_sysfs;
+        __NR_cachestat => sys_cachestat, "No page is reported as dirty. The holes that `lseek` misses count as cached.";
+        __NR_name_to_handle_at => sys_name_to_handle_at,
+            "A handle only identifies a file, because `open_by_handle_at` is refused. `AT_HANDLE_MNT_ID_UNIQUE` fails \
+             with `EINVAL`.";
         __NR_getdents => sys_getdents;
         __NR_getdents64 => sys_getdents64;
         __NR_access => sys_access;
@@ -227,11 +235,13 @@ syscall_table! {
             written, each write copies 128 KiB. A `MAP_GROWSDOWN` mapping grows only when the program itself \
             accesses it.";
         __NR_mremap => sys_mremap, "The range must lie within one mapping.";
+        __NR_remap_file_pages => sys_remap_file_pages;
+        __NR_mseal => sys_mseal;
         __NR_msync => sys_msync, "A file with a writable shared mapping gets a new modification time here and when \
             it is unmapped, even if nothing was stored.";
-        __NR_madvise => sys_madvise, "`MADV_FREE` frees at once. Advice about huge pages, page merging, paging and \
-            core dumps has no effect. Guard regions and memory poisoning fail with `EINVAL`.";
-        __NR_mincore => sys_mincore, "Every mapped page is reported as resident.";
+        __NR_madvise => sys_madvise, "`MADV_FREE` frees at once. Advice about huge pages and paging has no \
+            effect. Page merging, guard regions and memory poisoning fail with `EINVAL`.";
+        __NR_mincore => sys_mincore, "Every mapped page is reported as resident. There is no `/proc/PID/pagemap`.";
         __NR_mlock => sys_mlock, "Locked memory is counted against `RLIMIT_MEMLOCK`, but is not allocated in advance \
             or locked on the host.";
         __NR_mlock2 => sys_mlock2, "Locked memory is counted against `RLIMIT_MEMLOCK`, but is not allocated in \
@@ -251,7 +261,7 @@ syscall_table! {
         __NR_clone3 => sys_clone3, "A thread must share descriptors, working directory and signal actions with its \
             process, and a new process cannot share them: other combinations fail with `EINVAL`. Namespaces, \
             `set_tid` and `CLONE_INTO_CGROUP` are refused. Only threads share `SEM_UNDO` adjustments.";
-        __NR_fork => sys_fork;
+        __NR_fork => sys_fork, "The time that it takes grows with the size of the mappings, even if they are unused.";
         __NR_vfork => sys_vfork;
         __NR_execve => sys_execve;
         __NR_execveat => sys_execveat;
@@ -260,8 +270,8 @@ syscall_table! {
         __NR_set_tid_address => sys_set_tid_address;
         __NR_set_robust_list => sys_set_robust_list;
         __NR_get_robust_list => sys_get_robust_list;
-        __NR_wait4 => sys_wait4, "There are no core dumps. See `getrusage` for the usage.";
-        __NR_waitid => sys_waitid, "There are no core dumps. See `getrusage` for the usage.";
+        __NR_wait4 => sys_wait4, "See `getrusage` for the usage.";
+        __NR_waitid => sys_waitid, "See `getrusage` for the usage.";
         __NR_pidfd_open => sys_pidfd_open;
         __NR_pidfd_send_signal => sys_pidfd_send_signal;
         __NR_pidfd_getfd => sys_pidfd_getfd;
@@ -276,20 +286,20 @@ syscall_table! {
         __NR_setsid => sys_setsid;
         __NR_getrlimit => sys_getrlimit;
         __NR_setrlimit => sys_setrlimit, "`RLIMIT_SIGPENDING` applies to each thread and process, not to the user. \
-            The main thread's stack is at most 64 GiB, and does not shrink. `RLIMIT_CORE`, `RLIMIT_RTPRIO` and \
+            The main thread's stack is at most 512 MiB, and does not shrink. A core dump lacks the vector registers \
+            and the names of mapped files, and is at most as large as the machine's memory. `RLIMIT_RTPRIO` and \
             `RLIMIT_RTTIME` have nothing to limit.";
-        __NR_prlimit64 => sys_prlimit64, "`RLIMIT_SIGPENDING` applies to each thread and process, not to the user. \
-            The main thread's stack is at most 64 GiB, and does not shrink. `RLIMIT_CORE`, `RLIMIT_RTPRIO` and \
-            `RLIMIT_RTTIME` have nothing to limit.";
+        __NR_prlimit64 => sys_prlimit64, "As `setrlimit`.";
         __NR_getrusage => sys_getrusage, "All CPU time counts as user time. Page faults and block I/O are not \
             counted. `ru_maxrss` is the largest resident size that the process or a reader of `/proc` has asked \
             for.";
         __NR_prctl => sys_prctl, "Only the options for names, the parent-death signal, subreapers, dumpability, \
             capabilities, `no_new_privs`, timer slack and huge pages exist. The parent-death signal is sent when the \
             parent process exits, not its thread.";
-        __NR_arch_prctl => sys_arch_prctl, "`ARCH_SET_GS` is refused. Only the FS and GS bases exist.";
-        __NR_personality => sys_personality, "Only `PER_LINUX` and `ADDR_NO_RANDOMIZE` exist. Addresses are never \
-            random.";
+        __NR_arch_prctl => sys_arch_prctl, "`ARCH_SET_GS` is refused. `ARCH_SET_CPUID` fails with \
+            `ENODEV`. There are no options for shadow stacks or extended register state.";
+        __NR_personality => sys_personality, "`READ_IMPLIES_EXEC` and `ADDR_COMPAT_LAYOUT` fail with `EINVAL`. \
+            Addresses are never random, and page 0 is never mapped. A set-ID program keeps the flags.";
 
         // Credentials
         __NR_getuid => sys_getuid;
@@ -333,7 +343,7 @@ syscall_table! {
         // Scheduling
         __NR_sched_yield => sys_sched_yield;
         __NR_getcpu => sys_getcpu;
-        __NR_sched_getaffinity => sys_sched_getaffinity;
+        __NR_sched_getaffinity => sys_sched_getaffinity, "There is one CPU.";
         __NR_sched_setaffinity => sys_sched_setaffinity;
         __NR_sched_getscheduler => sys_sched_getscheduler;
         __NR_sched_getparam => sys_sched_getparam;
@@ -352,7 +362,7 @@ syscall_table! {
         __NR_ioprio_set => sys_ioprio_set, "The priority is reported back, and has no other effect.";
 
         // The machine
-        __NR_uname => sys_uname;
+        __NR_uname => sys_uname, "The release is 6.1. Few features of later versions exist.";
         __NR_sethostname => sys_sethostname;
         __NR_setdomainname => sys_setdomainname;
         __NR_getrandom => sys_getrandom;
@@ -375,7 +385,8 @@ syscall_table! {
         __NR_setitimer => sys_setitimer;
         __NR_getitimer => sys_getitimer;
         __NR_alarm => sys_alarm;
-        __NR_timer_create => sys_timer_create;
+        __NR_timer_create => sys_timer_create, "The alarm clocks fail with `EOPNOTSUPP`, as on a machine without a \
+            real-time clock.";
         __NR_timer_settime => sys_timer_settime;
         __NR_timer_gettime => sys_timer_gettime;
         __NR_timer_getoverrun => sys_timer_getoverrun;
@@ -391,7 +402,6 @@ syscall_table! {
         ENOSYS, "Programs probe for these, and have a fallback.":
             __NR_rseq __NR_io_uring_setup __NR_io_uring_enter __NR_io_uring_register __NR_mbind __NR_get_mempolicy
             __NR_set_mempolicy __NR_set_mempolicy_home_node __NR_migrate_pages __NR_move_pages __NR_map_shadow_stack
-            __NR_cachestat __NR_mseal
             __NR_pkey_alloc __NR_pkey_free;
     }
 
@@ -411,7 +421,7 @@ syscall_table! {
         ENOSYS, "Linux can be built without these.":
             __NR_fanotify_init __NR_fanotify_mark __NR_add_key __NR_request_key __NR_keyctl __NR_perf_event_open
             __NR_bpf __NR_userfaultfd __NR_seccomp __NR_landlock_create_ruleset __NR_landlock_add_rule
-            __NR_landlock_restrict_self __NR_memfd_secret __NR_modify_ldt __NR_uselib __NR_name_to_handle_at
+            __NR_landlock_restrict_self __NR_memfd_secret __NR_modify_ldt __NR_uselib
             __NR_lsm_get_self_attr __NR_lsm_set_self_attr __NR_lsm_list_modules;
 
         ENOSYS, "Linux has removed these, or never implemented them for x86-64.":
@@ -423,10 +433,7 @@ syscall_table! {
             __NR_statmount __NR_listmount __NR_uretprobe __NR_file_getattr __NR_file_setattr __NR_setxattrat
             __NR_getxattrat __NR_listxattrat __NR_removexattrat __NR_futex_wake __NR_futex_wait __NR_futex_requeue;
 
-        ENOSYS, "These are obsolete. `statfs` and `/proc/filesystems` replace them.":
-            __NR_ustat __NR_sysfs;
-
         ENOSYS, "Not implemented. The C library does not use them.":
-            __NR_remap_file_pages __NR_process_madvise __NR_process_mrelease;
+            __NR_process_madvise __NR_process_mrelease;
     }
 }

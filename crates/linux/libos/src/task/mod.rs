@@ -3,6 +3,7 @@
 pub(crate) mod elf;
 pub(crate) mod exit;
 pub(crate) mod limits;
+pub(crate) mod personality;
 pub(crate) mod pidfd;
 pub(crate) mod process;
 pub(crate) mod thread;

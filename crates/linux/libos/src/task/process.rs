@@ -14,6 +14,7 @@ use crate::ids::{Ino, TimerId};
 use crate::kernel::Libos;
 use crate::signal::{self, MAX_SIGNAL, PendingSignals, SIGCHLD, SIGCONT, SigAction, SigInfo};
 use crate::task::limits::Limits;
+use crate::task::personality::Personality;
 use crate::task::thread::TaskState;
 use crate::time::clock::Usage;
 use crate::wait_queue::WaitKey;
@@ -21,12 +22,16 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
-use linux_raw_sys::general::{CLD_CONTINUED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SA_NOCLDSTOP};
+use linux_raw_sys::general::{CLD_CONTINUED, CLD_DUMPED, CLD_EXITED, CLD_KILLED, CLD_STOPPED, SA_NOCLDSTOP};
 
 /// `kernel.pid_max`.
 pub(crate) const PID_MAX: u32 = 4 << 20;
 /// After a wrap-around, PIDs start here.
 const RESERVED_PIDS: u32 = 300;
+/// Anonymous memory, ELF headers and private huge pages.
+const DEFAULT_CORE_FILTER: u32 = 0x33;
+/// The bit of a wait status that `WCOREDUMP` tests.
+pub(crate) const CORE_DUMPED: i32 = 0x80;
 
 /// The timers that belong to a process.
 #[derive(Default)]
@@ -69,7 +74,7 @@ pub(crate) struct ProgramInfo {
 /// A change of a child's state that `wait` can report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ChildEvent {
-    /// With the wait status: the exit code times 256, or the fatal signal.
+    /// With the wait status: the exit code times 256, or the fatal signal and possibly [`CORE_DUMPED`].
     Exited(i32),
     Stopped(u32),
     Continued,
@@ -89,6 +94,7 @@ impl ChildEvent {
     pub(crate) fn info(self, signal: u32, child: &Process) -> SigInfo {
         let (code, status) = match self {
             Self::Exited(status) if status & 0x7f == 0 => (CLD_EXITED, status as u32 >> 8),
+            Self::Exited(status) if status & CORE_DUMPED != 0 => (CLD_DUMPED, (status & !CORE_DUMPED) as u32),
             Self::Exited(signal) => (CLD_KILLED, signal as u32),
             Self::Stopped(signal) => (CLD_STOPPED, signal),
             Self::Continued => (CLD_CONTINUED, SIGCONT),
@@ -143,7 +149,9 @@ pub(crate) struct Process {
     pub(crate) started_ns: u64,
     pub(crate) parent_death_signal: u32,
     pub(crate) is_subreaper: bool,
-    pub(crate) personality: u32,
+    pub(crate) personality: Personality,
+    /// The kinds of mappings that a core dump contains (`/proc/PID/coredump_filter`).
+    pub(crate) core_filter: u32,
     /// `PR_SET_THP_DISABLE`, which changes nothing because there are no huge pages.
     pub(crate) disables_huge_pages: bool,
 }
@@ -182,7 +190,8 @@ impl Process {
             started_ns: now_ns,
             parent_death_signal: 0,
             is_subreaper: false,
-            personality: 0,
+            personality: Personality::default(),
+            core_filter: DEFAULT_CORE_FILTER,
             disables_huge_pages: false,
         }
     }
@@ -202,6 +211,7 @@ impl Process {
             program: self.program.clone(),
             oom_score_adj: self.oom_score_adj,
             personality: self.personality,
+            core_filter: self.core_filter,
             disables_huge_pages: self.disables_huge_pages,
             ..child
         }

@@ -15,7 +15,7 @@ use pollux_types::VirtTime;
 
 /// The size of a thread's name, including a NUL byte.
 pub(crate) const NAME_BYTES: usize = 16;
-pub(crate) const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
+const DEFAULT_TIMER_SLACK_NS: u64 = 50_000;
 
 /// A thread's scheduling hints, which are reported back and have no other effect.
 #[derive(Clone, Copy, Debug)]
@@ -25,11 +25,19 @@ pub(crate) struct Scheduling {
     pub(crate) nice: i32,
     pub(crate) io_priority: u16,
     pub(crate) timer_slack_ns: u64,
+    /// The slack that the thread had at its creation.
+    default_timer_slack_ns: u64,
 }
 
 impl Default for Scheduling {
     fn default() -> Self {
-        Self { policy: SCHED_NORMAL, nice: 0, io_priority: 0, timer_slack_ns: DEFAULT_TIMER_SLACK_NS }
+        Self {
+            policy: SCHED_NORMAL,
+            nice: 0,
+            io_priority: 0,
+            timer_slack_ns: DEFAULT_TIMER_SLACK_NS,
+            default_timer_slack_ns: DEFAULT_TIMER_SLACK_NS,
+        }
     }
 }
 
@@ -37,7 +45,12 @@ impl Scheduling {
     /// Returns the hints that a new thread inherits.
     pub(crate) fn for_child(self) -> Self {
         let nice = if self.policy & SCHED_RESET_ON_FORK == 0 { self.nice } else { self.nice.max(0) };
-        Self { policy: self.policy & !SCHED_RESET_ON_FORK, nice, ..self }
+        Self { policy: self.policy & !SCHED_RESET_ON_FORK, nice, default_timer_slack_ns: self.timer_slack_ns, ..self }
+    }
+
+    /// 0 restores the default.
+    pub(crate) fn set_timer_slack(&mut self, slack_ns: u64) {
+        self.timer_slack_ns = if slack_ns == 0 { self.default_timer_slack_ns } else { slack_ns };
     }
 }
 

@@ -85,7 +85,7 @@ impl SyscallContext<'_> {
                 let (_, kind) = LEASE_TYPES.into_iter().find(|entry| entry.0 == value).ok_or(Errno::EINVAL)?;
                 self.os.set_lease(self.pid, ino?, (fd, file), kind)?;
             }
-            F_NOTIFY => return Err(self.refuse("F_NOTIFY", Errno::EINVAL).into()),
+            F_NOTIFY => self.os.watch_directory(self.pid, (fd, file), value)?,
             F_GET_RW_HINT | F_SET_RW_HINT => return Err(self.refuse("F_SET_RW_HINT", Errno::EINVAL).into()),
             _ => return Err(Errno::EINVAL.into()),
         }

@@ -86,7 +86,9 @@ impl SyscallContext<'_> {
         encode: fn(u64) -> T,
     ) -> SyscallResult {
         let returns = !matches!(result, Err(SyscallExit::Block(_))) || self.has_signal();
-        if let Some(deadline) = self.task().progress.deadline.filter(|_| returns) {
+        if let Some(deadline) = self.task().progress.deadline.filter(|_| returns)
+            && !self.process().personality.has_sticky_timeouts()
+        {
             // As on Linux, a read-only timeout is not an error.
             let _ = self.write_value(addr, &encode(deadline.0.saturating_sub(self.os.now.0)));
         }

@@ -102,6 +102,7 @@ impl SyscallContext<'_> {
         }
         let protection = Protection { read: true, write: !is_read_only, execute: false };
         let backing = Backing::Shared(segment.object, 0);
+        self.address_space().check_unsealed(start..start + len)?;
         self.install_vma(start, len, Vma { backing, deny_write: is_read_only, ..Vma::private(protection, "") })?;
         self.os.shm_segments.get(id)?.body = Segment { attach_time: now, last_pid: self.pid, ..segment };
         Ok(start)

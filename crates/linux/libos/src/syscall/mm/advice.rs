@@ -2,7 +2,7 @@
 //!
 //! The library OS never evicts a page, so locking only has to be accounted.
 //!
-//! Source: madvise(2), mlock(2), mincore(2), process_vm_readv(2).
+//! Source: madvise(2), mlock(2), mincore(2), mseal(2), process_vm_readv(2).
 
 use super::mapping::page_range;
 use crate::abi::{Errno, USER_ADDRESSES, abi_flags};
@@ -13,27 +13,26 @@ use alloc::collections::VecDeque;
 use alloc::format;
 use core::ops::Range;
 use linux_raw_sys::general::{
-    self as linux, CAP_IPC_LOCK, MADV_DOFORK, MADV_DONTFORK, MADV_DONTNEED, MADV_DONTNEED_LOCKED, MADV_FREE,
-    MADV_KEEPONFORK, MADV_POPULATE_READ, MADV_POPULATE_WRITE, MADV_REMOVE, MADV_WIPEONFORK, MLOCK_ONFAULT,
-    RLIMIT_MEMLOCK,
+    self as linux, CAP_IPC_LOCK, MADV_DODUMP, MADV_DOFORK, MADV_DONTDUMP, MADV_DONTFORK, MADV_DONTNEED,
+    MADV_DONTNEED_LOCKED, MADV_FREE, MADV_KEEPONFORK, MADV_POPULATE_READ, MADV_POPULATE_WRITE, MADV_REMOVE,
+    MADV_WIPEONFORK, MLOCK_ONFAULT, RLIMIT_MEMLOCK,
 };
 
 /// The advice that changes nothing that a program can observe.
-const HINTS: [u32; 13] = [
+const HINTS: [u32; 9] = [
     linux::MADV_NORMAL,
     linux::MADV_RANDOM,
     linux::MADV_SEQUENTIAL,
     linux::MADV_WILLNEED,
-    linux::MADV_MERGEABLE,
-    linux::MADV_UNMERGEABLE,
     linux::MADV_HUGEPAGE,
     linux::MADV_NOHUGEPAGE,
-    linux::MADV_DONTDUMP,
-    linux::MADV_DODUMP,
     linux::MADV_COLD,
     linux::MADV_PAGEOUT,
     linux::MADV_COLLAPSE,
 ];
+/// The advice that would let a program change sealed memory that it cannot write.
+const DESTRUCTIVE: [u32; 6] =
+    [MADV_DONTNEED, MADV_DONTNEED_LOCKED, MADV_FREE, MADV_REMOVE, MADV_DONTFORK, MADV_WIPEONFORK];
 const COPY_BYTES: u64 = 64 << 10;
 
 abi_flags! {
@@ -57,6 +56,9 @@ impl SyscallContext<'_> {
             MADV_DONTNEED | MADV_DONTNEED_LOCKED | MADV_FREE => Self::discard_pages,
             MADV_REMOVE => Self::remove_pages,
             MADV_DONTFORK | MADV_DOFORK | MADV_WIPEONFORK | MADV_KEEPONFORK => Self::set_fork_behaviour,
+            MADV_DONTDUMP | MADV_DODUMP => {
+                |context, range, _, advice| context.set_vma_flag(range, VmaFlags::DONT_DUMP, advice == MADV_DONTDUMP)
+            }
             MADV_POPULATE_READ | MADV_POPULATE_WRITE => Self::check_populatable,
             _ if HINTS.contains(&advice) => |_, _, _, _| Ok(()),
             linux::MADV_HWPOISON | linux::MADV_SOFT_OFFLINE => {
@@ -66,6 +68,9 @@ impl SyscallContext<'_> {
         };
         let range = page_range(addr, len, Errno::EINVAL)?;
         for (part, vma) in self.address_space().clipped(range.clone()) {
+            if DESTRUCTIVE.contains(&advice) && vma.is_private_anonymous() && !vma.protection.write {
+                self.address_space().check_unsealed(part.clone())?;
+            }
             apply(self, part, vma, advice)?;
         }
         self.require_mapped(range)
@@ -125,6 +130,14 @@ impl SyscallContext<'_> {
             true if self.accessible_len(range.start, len, is_write) < len => Err(Errno::EFAULT),
             true => Ok(()),
         }
+    }
+
+    pub(crate) fn sys_mseal(&mut self, addr: u64, len: u64, flags: u64) -> SyscallResult {
+        let range = page_range(addr, len, Errno::EINVAL).ok().filter(|_| flags == 0).ok_or(Errno::EINVAL)?;
+        self.require_mapped(range.clone())?;
+        self.address_space().has_seals = true;
+        self.set_vma_flag(range, VmaFlags::SEALED, true)?;
+        Ok(0)
     }
 
     pub(crate) fn sys_mincore(&mut self, addr: u64, len: u64, to: u64) -> SyscallResult {

@@ -1,6 +1,6 @@
 //! Syscalls that create, move, protect and remove mappings.
 //!
-//! Source: mmap(2), mremap(2), mprotect(2), brk(2), msync(2).
+//! Source: mmap(2), mremap(2), mprotect(2), remap_file_pages(2), brk(2), msync(2).
 
 use crate::abi::{Errno, abi_flags};
 use crate::backend::{MapChange, Protection};
@@ -44,6 +44,13 @@ impl From<ProtFlags> for Protection {
     }
 }
 
+impl ProtFlags {
+    fn apply_to(self, vma: &mut Vma) {
+        vma.protection = self.into();
+        vma.flags.set(VmaFlags::IMPLIED_READ, vma.protection.read && !self.contains(Self::PROT_READ));
+    }
+}
+
 /// Returns the pages of a range that starts at a page. Fails with `EINVAL` if it does not, and with `overflow` if the
 /// range exceeds 64 bits.
 pub(super) fn page_range(addr: u64, len: u64, overflow: Errno) -> Result<Range<u64>, Errno> {
@@ -58,6 +65,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn unmap(&mut self, start: u64, len: u64) -> Result<(), Errno> {
+        self.address_space().check_unsealed(start..start + len)?;
         self.os.unmap(self.space, start..start + len, self.backend)
     }
 
@@ -116,7 +124,8 @@ impl SyscallContext<'_> {
             MAP_PRIVATE => false,
             _ => return Err(Errno::EINVAL.into()),
         };
-        let mut vma = Vma::private(ProtFlags::from_bits_truncate(prot).into(), "");
+        let mut vma = Vma::private(Protection::default(), "");
+        ProtFlags::from_bits_truncate(prot).apply_to(&mut vma);
         vma.flags.set(VmaFlags::GROWS_DOWN, flags.contains(MapFlags::MAP_GROWSDOWN));
         vma.flags
             .set(VmaFlags::LOCKED, flags.contains(MapFlags::MAP_LOCKED) || self.address_space().locks_new_mappings);
@@ -152,8 +161,10 @@ impl SyscallContext<'_> {
             return match space.is_user_range(addr, len) {
                 false if addr < MMAP_ADDRESSES.start && len <= MMAP_ADDRESSES.end => Err(Errno::EPERM),
                 false => Err(Errno::ENOMEM),
-                true if flags.contains(MapFlags::MAP_FIXED_NOREPLACE) && !space.is_free(range) => Err(Errno::EEXIST),
-                true => Ok(addr),
+                true if flags.contains(MapFlags::MAP_FIXED_NOREPLACE) && !space.is_free(range.clone()) => {
+                    Err(Errno::EEXIST)
+                }
+                true => space.check_unsealed(range).map(|()| addr),
             };
         }
         match self.find_free_range(addr / PAGE * PAGE, len)? {
@@ -198,7 +209,12 @@ impl SyscallContext<'_> {
         if len == 0 || range.end >= 1 << 47 {
             return Err(Errno::EINVAL.into());
         }
-        let start = range.start.max(MMAP_ADDRESSES.start);
+        let (start, space) = (range.start.max(MMAP_ADDRESSES.start), self.address_space());
+        let splits_mapping = |(found, _): (Range<u64>, &Vma)| found.start < start && range.end < found.end;
+        if space.vmas.len() >= MAX_MAP_COUNT && space.vmas.get(start).is_some_and(splits_mapping) {
+            return Err(Errno::ENOMEM.into());
+        }
+        space.check_unsealed(range.clone())?;
         self.os.unmap(self.space, start..range.end.min(crate::abi::USER_ADDRESSES.end), self.backend)?;
         Ok(0)
     }
@@ -216,7 +232,9 @@ impl SyscallContext<'_> {
             range.start = vma.flags.contains(VmaFlags::GROWS_DOWN).then_some(found.start).ok_or(Errno::EINVAL)?;
         }
         let vmas = space.clipped(range.start..space.mapped_end(range.clone()));
-        let allowed = vmas.iter().take_while(|(_, vma)| !(protection.write && vma.deny_write)).count();
+        let is_sealed = |vma: &Vma| vma.flags.contains(VmaFlags::SEALED);
+        let allowed =
+            vmas.iter().take_while(|(_, vma)| !(is_sealed(vma) || protection.write && vma.deny_write)).count();
         if let Some((last, _)) = vmas[..allowed].last() {
             let new_data = vmas.iter().filter(|(_, vma)| !vma.is_data() && Vma { protection, ..*vma }.is_data());
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
@@ -224,13 +242,15 @@ impl SyscallContext<'_> {
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
             let files = vmas[..allowed].iter().filter_map(|(_, vma)| Vma { protection, ..*vma }.written_file());
             files.for_each(|ino| self.os.track_mapped_file(ino, self.backend));
-            self.address_space().update(range.start..last.end, |vma| vma.protection = protection);
+            self.address_space().update(range.start..last.end, |vma| flags.apply_to(vma));
             for (range, _) in vmas[..allowed].iter().filter(|_| protection.execute) {
                 self.prepare_code(range.clone())?;
             }
         }
         match vmas.last() {
-            _ if allowed < vmas.len() => Err(Errno::EACCES.into()),
+            _ if allowed < vmas.len() => {
+                Err(if is_sealed(&vmas[allowed].1) { Errno::EPERM } else { Errno::EACCES }.into())
+            }
             Some((last, _)) if last.end == range.end => Ok(0),
             _ => Err(Errno::ENOMEM.into()),
         }
@@ -290,6 +310,7 @@ impl SyscallContext<'_> {
         }
         let space = self.address_space();
         let (found, vma) = space.vmas.get(addr).ok_or(Errno::EFAULT)?;
+        space.check_unsealed(addr..addr + PAGE)?;
         let (vma, moved_len) = (vma.skip_bytes(addr - found.start), old_len.min(new_len));
         if !must_move && new_len <= old_len {
             return if new_len < old_len {
@@ -348,6 +369,28 @@ impl SyscallContext<'_> {
             }
         }
         Ok(())
+    }
+
+    /// As on Linux, this maps the same object again at another offset, and ignores the flags.
+    pub(crate) fn sys_remap_file_pages(&mut self, addr: u64, len: u64, prot: u64, page: u64) -> SyscallResult {
+        let (range, space) = (page_range(addr / PAGE * PAGE, len / PAGE * PAGE, Errno::EINVAL)?, self.address_space());
+        let (vmas, len) = (space.clipped(range.clone()), range.end - range.start);
+        let Some(&(_, vma @ Vma { backing: Backing::Shared(object, _), .. })) = vmas.first() else {
+            return Err(Errno::EINVAL.into());
+        };
+        let is_alike = |other: &Vma| {
+            matches!(other.backing, Backing::Shared(mapped, _) if mapped == object)
+                && (other.protection, other.flags) == (vma.protection, vma.flags)
+        };
+        if prot != 0 || space.mapped_end(range.clone()) < range.end || !vmas.iter().all(|(_, vma)| is_alike(vma)) {
+            return Err(Errno::EINVAL.into());
+        }
+        space.check_unsealed(range.clone())?;
+        let offset = page.checked_mul(PAGE).filter(|&offset| offset <= i64::MAX as u64 - len).ok_or(Errno::EINVAL)?;
+        self.check_data_growth(0)?;
+        let (backing, file) = (Backing::Shared(object, offset), vma.file.map(|(ino, _)| (ino, offset)));
+        self.install_vma(range.start, len, Vma { backing, file, ..vma })?;
+        Ok(0)
     }
 
     pub(crate) fn sys_msync(&mut self, addr: u64, len: u64, flags: u32) -> SyscallResult {

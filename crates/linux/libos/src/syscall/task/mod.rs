@@ -2,6 +2,7 @@
 
 pub(crate) mod agent_exec;
 pub(crate) mod clone;
+mod core_dump;
 pub(crate) mod credentials;
 pub(crate) mod exec;
 pub(crate) mod exit;

@@ -6,7 +6,8 @@ use crate::abi::{Errno, USER_ADDRESSES};
 use crate::credentials::{Credentials, SecureBits};
 use crate::signal::MAX_SIGNAL;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
-use crate::task::thread::{DEFAULT_TIMER_SLACK_NS, NAME_BYTES};
+use crate::task::personality::Personality;
+use crate::task::thread::NAME_BYTES;
 use alloc::format;
 use linux_raw_sys::general::{ARCH_SET_FS, CAP_SETPCAP};
 use linux_raw_sys::prctl as pr;
@@ -15,7 +16,8 @@ use linux_raw_sys::prctl as pr;
 const ARCH_SET_GS: u32 = 0x1001;
 const ARCH_GET_FS: u32 = 0x1003;
 const ARCH_GET_GS: u32 = 0x1004;
-const ADDR_NO_RANDOMIZE: u32 = 0x4_0000;
+const ARCH_GET_CPUID: u32 = 0x1011;
+const ARCH_SET_CPUID: u32 = 0x1012;
 const QUERY_PERSONALITY: u32 = u32::MAX;
 
 impl SyscallContext<'_> {
@@ -48,9 +50,7 @@ impl SyscallContext<'_> {
                 self.write_value(value, &addr)?;
             }
             pr::PR_GET_TIMERSLACK => return Ok(self.task().scheduling.timer_slack_ns),
-            pr::PR_SET_TIMERSLACK => {
-                self.task().scheduling.timer_slack_ns = if value == 0 { DEFAULT_TIMER_SLACK_NS } else { value };
-            }
+            pr::PR_SET_TIMERSLACK => self.task().scheduling.set_timer_slack(value),
             pr::PR_GET_THP_DISABLE if value == 0 && !has_extra => return Ok(self.process().disables_huge_pages.into()),
             pr::PR_SET_THP_DISABLE if !has_extra => self.process().disables_huge_pages = value != 0,
             pr::PR_GET_TIMING | pr::PR_GET_SECCOMP => {}
@@ -135,6 +135,9 @@ impl SyscallContext<'_> {
             ARCH_SET_GS => return Err(self.refuse("ARCH_SET_GS", Errno::EPERM).into()),
             ARCH_GET_FS => self.regs.thread_pointer(),
             ARCH_GET_GS => 0,
+            // As on a CPU without CPUID faulting.
+            ARCH_GET_CPUID => return Ok(1),
+            ARCH_SET_CPUID => return Err(Errno::ENODEV.into()),
             // The C library probes for shadow stacks and extended register state.
             _ => return Err(Errno::EINVAL.into()),
         };
@@ -142,12 +145,11 @@ impl SyscallContext<'_> {
         Ok(0)
     }
 
-    /// Addresses are never random, so `ADDR_NO_RANDOMIZE` always has its effect.
     pub(crate) fn sys_personality(&mut self, persona: u32) -> SyscallResult {
-        match persona {
-            QUERY_PERSONALITY => Ok(self.process().personality.into()),
-            0 | ADDR_NO_RANDOMIZE => Ok(core::mem::replace(&mut self.process().personality, persona).into()),
-            _ => Err(self.refuse(&format!("{persona:#x}"), Errno::EINVAL).into()),
+        let old = self.process().personality.bits();
+        if persona != QUERY_PERSONALITY {
+            self.process().personality = Personality::new(persona).map_err(|name| self.refuse(name, Errno::EINVAL))?;
         }
+        Ok(old.into())
     }
 }

@@ -108,7 +108,7 @@ impl SyscallContext<'_> {
             let Some(info) = self.take_signal(signal) else { continue };
             let action = self.process().action(signal);
             if !action.has_handler() {
-                self.exit_process(signal as i32);
+                self.exit_by_signal(signal);
             } else if self.enter_handler(&info, &action).is_none() {
                 self.fail_signal_frame(signal);
             }
@@ -118,7 +118,7 @@ impl SyscallContext<'_> {
     /// Raises `SIGSEGV` because the frame of `signal` is not accessible. That is fatal if `signal` is `SIGSEGV`.
     fn fail_signal_frame(&mut self, signal: u32) {
         if signal == SIGSEGV {
-            self.exit_process(SIGSEGV as i32);
+            self.exit_by_signal(SIGSEGV);
         } else {
             signal::force_signal(self.os, self.tid, SigInfo::kernel(SIGSEGV));
         }

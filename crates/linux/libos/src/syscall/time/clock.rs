@@ -18,6 +18,8 @@ const COARSE_RESOLUTION_NS: u64 = 4_000_000;
 /// How often a sleep on a CPU clock checks that clock, at most.
 const CPU_SLEEP_POLL_NS: u64 = 1_000_000;
 // From `linux/timex.h`, which `linux-raw-sys` lacks.
+const ADJ_OFFSET: u32 = 1;
+const ADJ_ADJTIME: u32 = 0x8000;
 const ADJ_OFFSET_SS_READ: u32 = 0xa001;
 const STA_UNSYNC: i32 = 0x40;
 const TIME_ERROR: u64 = 5;
@@ -95,6 +97,9 @@ impl SyscallContext<'_> {
         self.read_clock_id(clock)?;
         if clock != CLOCK_REALTIME as i32 {
             return Err(Errno::EOPNOTSUPP.into());
+        }
+        if modes & (ADJ_ADJTIME | ADJ_OFFSET) == ADJ_ADJTIME {
+            return Err(Errno::EINVAL.into());
         }
         if modes != 0 && modes != ADJ_OFFSET_SS_READ {
             return Err(self.refuse("adjustments", Errno::EPERM).into());

@@ -102,11 +102,12 @@ impl SyscallContext<'_> {
         })
     }
 
-    /// Resolves the clock of a new timer.
+    /// Resolves the clock of a new POSIX timer.
     fn timer_clock(&mut self, id: i32) -> Result<Clock, Errno> {
         match id as u32 {
             CLOCK_MONOTONIC_RAW | CLOCK_REALTIME_COARSE | CLOCK_MONOTONIC_COARSE => return Err(Errno::EOPNOTSUPP),
-            CLOCK_REALTIME_ALARM | CLOCK_BOOTTIME_ALARM => self.credentials().require(CAP_WAKE_ALARM)?,
+            // As on a machine without a real-time clock.
+            CLOCK_REALTIME_ALARM | CLOCK_BOOTTIME_ALARM => return Err(self.refuse("alarm clocks", Errno::EOPNOTSUPP)),
             _ => {}
         }
         self.os.find_clock(id, self.tid)
@@ -178,7 +179,10 @@ impl SyscallContext<'_> {
         if !clocks.contains(&(clock as u32)) {
             return Err(Errno::EINVAL.into());
         }
-        let clock = self.timer_clock(clock)?;
+        if matches!(clock as u32, CLOCK_REALTIME_ALARM | CLOCK_BOOTTIME_ALARM) {
+            self.credentials().require(CAP_WAKE_ALARM)?;
+        }
+        let clock = self.os.find_clock(clock, self.tid)?;
         let id = self.os.create_timer(clock, TimerAction::Count).map_err(|_| Errno::ENFILE)?;
         Ok(self.open_anonymous(FileKind::TimerFd(id), flags.bits() | O_RDWR, b"anon_inode:[timerfd]")?)
     }
