@@ -1,7 +1,7 @@
-//! A TCP connection to a service, with minimal HTTP and PostgreSQL clients.
+//! A TCP connection to a service, with minimal HTTP, MariaDB and PostgreSQL clients.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// A response that takes longer counts as lost.
@@ -25,6 +25,17 @@ impl Connection {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
         stream.set_nodelay(true).ok()?;
         Some(Self { stream: BufReader::new(stream) })
+    }
+
+    /// Returns a value that makes all reads fail when it is dropped.
+    pub fn interrupter(&self) -> impl Drop + use<> {
+        struct Interrupter(TcpStream);
+        impl Drop for Interrupter {
+            fn drop(&mut self) {
+                let _ = self.0.shutdown(Shutdown::Both);
+            }
+        }
+        Interrupter(self.stream.get_ref().try_clone().expect("duplicate the socket"))
     }
 
     pub fn send(&mut self, bytes: &[u8]) -> Option<()> {
@@ -84,6 +95,36 @@ impl Connection {
             body.extend(chunk);
         }
         header.is_ok.then_some(body)
+    }
+
+    /// Logs in to MariaDB without a password.
+    pub fn log_in_to_mariadb(&mut self) -> Option<()> {
+        // `CLIENT_MYSQL`, `CLIENT_PROTOCOL_41` and `CLIENT_SECURE_CONNECTION`.
+        const CAPABILITIES: u32 = 0x8201;
+        self.read_mariadb_packet()?;
+        self.call_mariadb(1, &[&CAPABILITIES.to_le_bytes()[..], &[0; 28], b"nobody\0\0"].concat()).map(drop)
+    }
+
+    fn read_mariadb_packet(&mut self) -> Option<Vec<u8>> {
+        let header = u32::from_le_bytes(self.read_bytes(4)?.try_into().ok()?);
+        self.read_bytes(header as usize & 0xff_ffff)
+    }
+
+    /// Sends a packet, and returns the response if that is an OK packet.
+    fn call_mariadb(&mut self, sequence: u32, payload: &[u8]) -> Option<Vec<u8>> {
+        self.send(&[&(sequence << 24 | payload.len() as u32).to_le_bytes()[..], payload].concat())?;
+        self.read_mariadb_packet().filter(|response| response.first() == Some(&0))
+    }
+
+    /// Runs a statement that changes one row, and returns its `last_insert_id`.
+    pub fn update_in_mariadb(&mut self, statement: &str) -> Option<u64> {
+        let response = self.call_mariadb(0, &[b"\x03", statement.as_bytes()].concat())?;
+        let bytes = match response.get(2)? {
+            0xfc => response.get(3..5),
+            0xfd => response.get(3..6),
+            _ => response.get(2..3),
+        };
+        Some(bytes?.iter().rev().fold(0, |number, &byte| number << 8 | u64::from(byte)))
     }
 
     /// Logs in to PostgreSQL.

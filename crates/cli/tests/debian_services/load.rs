@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 
 /// The timeout of every wait. It allows for a busy host.
 pub const TIMEOUT: Duration = Duration::from_secs(600);
-/// The least number of responses before the fault, and after it.
-const MIN_RESPONSES: u64 = 200;
-/// The pause between requests after [`MIN_RESPONSES`], which leaves the CPU to the background clients.
+/// The pause between requests after [`Service::min_responses`], which leaves the CPU to the background clients.
 const IDLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state that the clients of a service share.
@@ -79,14 +77,14 @@ pub fn run_load_test(service: &Service, address: SocketAddr, process: &mut Proce
             assert_eq!((service.increment)(&mut connection), Some(state.last_count() + 1));
             state.last_count.fetch_add(1, SeqCst);
             (responses, longest) = (responses + 1, longest.max(sent_at.elapsed()));
-            if responses > MIN_RESPONSES {
+            if responses > service.min_responses {
                 std::thread::sleep(IDLE_INTERVAL);
             }
         }
         (responses, longest)
     };
     let (before, _) = count_until(&|n| {
-        n >= MIN_RESPONSES && (state.is_ready_for_fault.load(SeqCst) || background_thread.is_finished())
+        n >= service.min_responses && (state.is_ready_for_fault.load(SeqCst) || background_thread.is_finished())
     });
     // The fault comes from another thread, so it can hit any phase of a request.
     let (during, longest_wait) = std::thread::scope(|scope| {
@@ -94,7 +92,7 @@ pub fn run_load_test(service: &Service, address: SocketAddr, process: &mut Proce
         count_until(&|_| fault.is_finished())
     });
     state.fault_happened.store(true, SeqCst);
-    let (after, longest) = count_until(&|n| n >= MIN_RESPONSES && background_thread.is_finished());
+    let (after, longest) = count_until(&|n| n >= service.min_responses && background_thread.is_finished());
     let background = background_thread.join().expect("the background clients succeed");
     LoadResult { responses: [before, during + after], longest_wait: longest_wait.max(longest), background }
 }

@@ -19,12 +19,14 @@ pub struct Service {
     pub handshake: fn(&mut Connection) -> Option<()>,
     /// Increments the counter, and returns its new value.
     pub increment: fn(&mut Connection) -> Option<u64>,
+    /// The least number of responses before the fault, and after it.
+    pub min_responses: u64,
     /// Runs the background clients, and describes what they have checked.
     pub background: fn(&LoadState) -> String,
 }
 
 /// The defaults: an HTTP server that counts its requests.
-const HTTP: Service = Service {
+pub const HTTP: Service = Service {
     name: "",
     title: "",
     packages: "",
@@ -32,6 +34,7 @@ const HTTP: Service = Service {
     script: "",
     handshake: |_| Some(()),
     increment: |connection| String::from_utf8(connection.http("GET /count", "")?).ok()?.trim().parse().ok(),
+    min_responses: 200,
     background: |_| String::new(),
 };
 
@@ -118,9 +121,18 @@ fn jute(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a request whose response is a line with a number.
-fn request_number(connection: &mut Connection, request: &str) -> Option<u64> {
+pub fn request_number(connection: &mut Connection, request: &str) -> Option<u64> {
     connection.send(request.as_bytes())?;
     connection.read_line()?.trim_start_matches(':').parse().ok()
+}
+
+pub fn log_in_to_postgres(connection: &mut Connection) -> Option<()> {
+    connection.log_in()?;
+    connection.query("create table if not exists n as select 0 as n").map(drop)
+}
+
+pub fn increment_in_postgres(connection: &mut Connection) -> Option<u64> {
+    connection.query("update n set n = n + 1 returning n")?.parse().ok()
 }
 
 /// Publishes a NATS request, and returns its reply.
@@ -217,11 +229,8 @@ pub const SERVICES: &[Service] = &[
         title: "PostgreSQL, `initdb` first",
         packages: "postgresql,tzdata",
         script: POSTGRES,
-        handshake: |connection| {
-            connection.log_in()?;
-            connection.query("create table if not exists n as select 0 as n").map(drop)
-        },
-        increment: |connection| connection.query("update n set n = n + 1 returning n")?.parse().ok(),
+        handshake: log_in_to_postgres,
+        increment: increment_in_postgres,
         background: background::pgbench,
         ..HTTP
     },

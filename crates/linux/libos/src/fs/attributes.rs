@@ -116,12 +116,14 @@ impl Libos {
         Ok(())
     }
 
-    /// Records a read through an open file that has these flags.
-    pub(crate) fn record_read(&mut self, ino: Ino, flags: u32) {
+    /// Records a read through an open file that has these flags. A read at the end of the file is no event.
+    pub(crate) fn record_read(&mut self, ino: Ino, flags: u32, has_data: bool) {
         if flags & O_NOATIME == 0 {
             self.vfs.record_access(ino, self.wall_clock());
         }
-        self.notify_file(ino, IN_ACCESS);
+        if has_data {
+            self.notify_file(ino, IN_ACCESS);
+        }
     }
 
     /// Fails with `ETXTBSY` if a process runs the file.

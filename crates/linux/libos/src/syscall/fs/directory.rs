@@ -59,7 +59,7 @@ impl SyscallContext<'_> {
         self.write(addr, &records)?;
         self.file_description(fd)?.offset = offset;
         if let Node::File(ino) = node {
-            self.os.record_read(ino, flags);
+            self.os.record_read(ino, flags, true);
         }
         Ok(records.len() as u64)
     }

@@ -277,8 +277,8 @@ impl SyscallContext<'_> {
         match &mut source.kind {
             &mut FileKind::File(ino) => {
                 let read = self.os.read_file(ino, offset, to, self.backend)?;
-                if read > 0 {
-                    self.os.record_read(ino, source.flags);
+                if !to.is_empty() {
+                    self.os.record_read(ino, source.flags, read > 0);
                 }
                 return Ok(read);
             }

@@ -111,6 +111,7 @@ impl SyscallContext<'_> {
             // Linux can reject these too, and programs probe for them.
             (SOL_SOCKET, SO_TYPE | SO_ERROR | SO_ACCEPTCONN | SO_DOMAIN | SO_PROTOCOL | SO_SNDLOWAT | SO_PEERCRED)
             | (SOL_SOCKET, SO_PEERSEC | SO_PEERPIDFD | SO_PASSPIDFD | SO_PASSRIGHTS)
+            | (SOL_IP, IP_LOCAL_PORT_RANGE)
             | (SOL_NETLINK, NETLINK_GET_STRICT_CHK) => Errno::ENOPROTOOPT,
             _ => self.refuse(&option_name(level, name), Errno::ENOPROTOOPT),
         }
