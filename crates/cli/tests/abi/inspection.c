@@ -160,3 +160,18 @@ TEST(timer_slack_defaults_to_that_of_the_parent) {
     EQUAL(wait_status(CHILD(OK(prctl(PR_SET_TIMERSLACK, 0)); EQUAL(prctl(PR_GET_TIMERSLACK), 7000))), 0);
     EQUAL(read_number("/proc/self/timerslack_ns", ""), 7000);
 }
+
+TEST(a_read_at_the_end_of_a_file_is_an_access) {
+    struct stat status;
+    int fd = create_file("file", "");
+    OK(futimens(fd, (struct timespec[]){{1, 0}, {2, 0}}));
+    EQUAL(read(fd, &status, 1), 0);
+    OK(fstat(fd, &status));
+    ASSERT(status.st_atime > 2);
+}
+
+POLLUX_TEST(features_that_need_hardware_or_the_host_are_refused) {
+    timer_t timer;
+    FAILS(timer_create(CLOCK_BOOTTIME_ALARM, NULL, &timer), EOPNOTSUPP);
+    FAILS(madvise(map_pages(1, PROT_READ), PAGE, MADV_MERGEABLE), EINVAL);
+}

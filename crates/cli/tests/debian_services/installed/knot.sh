@@ -1,4 +1,4 @@
-sed -i 's/^zone:/&\n  - domain: example.test/' /etc/knot/knot.conf
+sed -i -e 's/^server:/&\n    listen: 127.0.0.1@53/' -e 's/^zone:/&\n  - domain: example.test/' /etc/knot/knot.conf
 echo '@ 60 SOA ns admin 1 60 60 60 60' > /var/lib/knot/example.test.zone
 install -d -o knot -g knot /run/knot
 knotd -d

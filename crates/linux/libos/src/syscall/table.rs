@@ -34,7 +34,7 @@ syscall_table! {
              directory is closed.";
         __NR_ioctl => sys_ioctl,
             "Files support `FIONREAD`, `FIONBIO`, `FIOASYNC`, `FIOCLEX`, `FIONCLEX`, `FIOQSIZE` and `FIGETBSZ`, but \
-             no inode flags, extent maps or clones. \
+             no inode flags, extent maps or clones. Process descriptors and files in `/proc` have no requests. \
              Terminals lack packet mode, `SIGTTOU`, flow control by characters, `VLNEXT`, `VREPRINT`, and output \
              processing other than `ONLCR`. `VMIN` above 1 acts as 1. Network interfaces cannot be changed.";
         __NR_flock => sys_flock;
@@ -273,7 +273,7 @@ syscall_table! {
         __NR_wait4 => sys_wait4, "See `getrusage` for the usage.";
         __NR_waitid => sys_waitid, "See `getrusage` for the usage.";
         __NR_pidfd_open => sys_pidfd_open;
-        __NR_pidfd_send_signal => sys_pidfd_send_signal;
+        __NR_pidfd_send_signal => sys_pidfd_send_signal, "As `kill`.";
         __NR_pidfd_getfd => sys_pidfd_getfd;
         __NR_kcmp => sys_kcmp, "`KCMP_EPOLL_TFD` is refused.";
         __NR_getpid => sys_getpid;
@@ -322,8 +322,9 @@ syscall_table! {
         __NR_capset => sys_capset;
 
         // Signals
-        __NR_kill => sys_kill, "The first process has no protection from signals that it does not handle. A blocked \
-            syscall continues after a stop, where Linux lets some fail with `EINTR`.";
+        __NR_kill => sys_kill, "The first process runs as the workload's user, and has no protection from signals \
+            that it does not handle. A blocked syscall continues after a stop, where Linux lets some fail with \
+            `EINTR`.";
         __NR_tkill => sys_tkill;
         __NR_tgkill => sys_tgkill;
         __NR_rt_sigaction => sys_rt_sigaction;
@@ -371,8 +372,10 @@ syscall_table! {
 
         // Time
         __NR_nanosleep => sys_nanosleep;
-        __NR_clock_nanosleep => sys_clock_nanosleep;
-        __NR_clock_gettime => sys_clock_gettime;
+        __NR_clock_nanosleep => sys_clock_nanosleep, "A sleep can end a few milliseconds late, because the clock \
+            advances in steps.";
+        __NR_clock_gettime => sys_clock_gettime, "The clock advances with each syscall, and in steps of some \
+            milliseconds when it is adjusted to the host's.";
         __NR_clock_getres => sys_clock_getres;
         __NR_gettimeofday => sys_gettimeofday;
         __NR_time => sys_time;
