@@ -93,19 +93,3 @@ POLLUX_TEST(largest_process_is_killed_at_the_limit) {
         EQUAL(wait_status(small), SIGTERM);
     }
 }
-
-// Copies of single pages split a backend's mappings, which must not count against any limit.
-TEST(written_pages_do_not_count_as_mappings) {
-    const long pages = 60000, file_pages = 16000;
-    int fd = create_file("file", ""), pipe_ends[2];
-    OK(ftruncate(fd, file_pages * 8192));
-    OK(pipe(pipe_ends));
-    char *many = OK(mmap(0, pages * 4096, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
-    for (long i = 0; i < pages; i += 2) OK(mprotect(many + i * 4096, 4096, PROT_READ));
-    char *copy = OK(mmap(0, file_pages * 8192, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0));
-    for (long i = 0; i < file_pages; i++) copy[i * 8192] = 1;
-    pid_t child = CHILD(OK(read(pipe_ends[0], many + 4096, 1)); EQUAL(many[4096], 1); many[0] = 1);
-    OK(write(pipe_ends[1], copy, 1));
-    EQUAL(wait_status(child) & 0x7f, SIGSEGV);
-    for (long i = 0; i < file_pages; i++) EQUAL(copy[i * 8192] + copy[i * 8192 + 4096], 1);
-}

@@ -53,12 +53,20 @@ fn programs_pass_under_pollux() {
 #[test]
 fn programs_pass_with_a_backup() {
     for_each_program(|dir, program| {
-        let flags = ["--memory=512M", "--", &program.display().to_string()];
+        let console = dir.join("console");
+        let flags = [
+            "--memory=512M",
+            "--console",
+            &format!("file={}", console.display()),
+            "--",
+            &program.display().to_string(),
+        ];
         let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
         let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
         let statuses = [&mut primary, &mut backup].map(|process| process.wait(Duration::from_secs(600)));
         let has_succeeded = statuses.iter().all(|status| status.is_some_and(|status| status.success()));
-        (has_succeeded, format!("{statuses:?}\n{}\n{}", primary.log(), backup.log()))
+        let output = std::fs::read_to_string(console).unwrap_or_default();
+        (has_succeeded, format!("{statuses:?}\n{output}\n{}\n{}", primary.log(), backup.log()))
     });
 }
 

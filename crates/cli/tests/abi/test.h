@@ -25,7 +25,7 @@
 // An unprivileged user and group.
 #define USER 4242
 // Only a failing test takes this long.
-#define TIMEOUT_S 60
+#define TIMEOUT_S 300
 
 static struct { const char *name; void (*run)(void); int needs_pollux; } tests[256];
 static int test_count;

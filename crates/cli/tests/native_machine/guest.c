@@ -257,6 +257,27 @@ static void cpu(void)
     printf("sse4.2 %d, avx %d, xcr0 %x, drawn %lx %lx\n", !!(c & bit_SSE4_2), !!(c & bit_AVX), a, drawn, seed);
 }
 
+/* Copies of single pages split the host's mappings, so that there are more than the host allows. */
+static void large_map_count(void)
+{
+    const long pages = 60000, file_pages = 8000;
+    int fd = memfd_create("file", 0), ends[2], status;
+    must(!ftruncate(fd, file_pages * 2 * PAGE) && !pipe(ends));
+    char *many = map(pages * PAGE, PROT_READ | PROT_WRITE);
+    for (long i = 0; i < pages; i += 2)
+        must(!mprotect(many + i * PAGE, PAGE, PROT_READ));
+    char *copy = mmap(0, file_pages * 2 * PAGE, PROT_READ | PROT_WRITE, MAP_PRIVATE, fd, 0);
+    for (long i = 0; i < file_pages; i++)
+        copy[i * 2 * PAGE] = 1;
+    if (!fork()) {
+        must(read(ends[0], many + PAGE, 1) == 1 && many[PAGE] == 1);
+        _exit(many[0] = 1);
+    }
+    must(write(ends[1], copy, 1) == 1 && wait(&status) > 0 && WTERMSIG(status) == SIGSEGV);
+    for (long i = 0; i < file_pages; i++)
+        must(copy[i * 2 * PAGE] == 1 && !copy[(i * 2 + 1) * PAGE]);
+}
+
 static void sleeper(void)
 {
     for (puts("asleep"), fflush(stdout);; count(7))
@@ -265,9 +286,10 @@ static void sleeper(void)
 
 int main(int, char **words)
 {
-#define DEED(name) if (!strcmp(words[1], #name)) return name(), 0
-    DEED(null_call); DEED(wild_stores); DEED(into_stubs); DEED(odd_places); DEED(escape); DEED(own_seccomp);
-    DEED(signal_storm); DEED(map_bomb); DEED(memory_bomb); DEED(fork_bomb); DEED(forks); DEED(flags); DEED(cpu);
-    DEED(spin); DEED(large_spin); DEED(cut_code); DEED(moved_code); DEED(files); DEED(sleeper);
+#define SCENARIO(name) if (!strcmp(words[1], #name)) return name(), 0
+    SCENARIO(null_call); SCENARIO(wild_stores); SCENARIO(into_stubs); SCENARIO(odd_places); SCENARIO(escape);
+    SCENARIO(signal_storm); SCENARIO(map_bomb); SCENARIO(memory_bomb); SCENARIO(fork_bomb); SCENARIO(forks);
+    SCENARIO(spin); SCENARIO(large_spin); SCENARIO(cut_code); SCENARIO(moved_code); SCENARIO(files);
+    SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
     return 2;
 }

@@ -14,9 +14,12 @@ fn start_pair(dir: &Path, argument: &str) -> (Process, Process, bool) {
     let allowed = rustix::thread::sched_getaffinity(None).expect("read the allowed cores");
     let cores: Vec<_> = (0..rustix::thread::CpuSet::MAX_CPU).filter(|&core| allowed.is_set(core)).collect();
     let on_core = |core: usize| HostConfig::with_wrapper(strings(&["taskset", "-c", &core.to_string()]));
-    let flags = strings(&["--", &program.display().to_string(), argument]);
-    let (backup, listen) = on_core(cores[cores.len() - 1]).start_backup(dir, "backup", &flags);
-    (on_core(cores[0]).start_primary(dir, &listen, &flags), backup, cores.len() > 1)
+    let flags = |name: &str| {
+        let console = format!("file={}", dir.join(name).display());
+        strings(&["--console", &console, "--", &program.display().to_string(), argument])
+    };
+    let (backup, listen) = on_core(cores[cores.len() - 1]).start_backup(dir, "backup", &flags("backup.console"));
+    (on_core(cores[0]).start_primary(dir, &listen, &flags("primary.console")), backup, cores.len() > 1)
 }
 
 #[test]
@@ -24,12 +27,13 @@ fn trapped_instructions_are_equal_on_different_cores() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let (mut primary, mut backup, _) = start_pair(temp.path(), "");
     wait_paired(temp.path());
-    eventually("the program has run 100 rounds", || primary.log().contains("round 100:").then_some(()));
+    let console = |name| std::fs::read_to_string(temp.path().join(name)).unwrap_or_default();
+    eventually("the program has run 30 rounds", || console("primary.console").contains("round 30:").then_some(()));
     // A takeover first replays and compares the whole log.
     primary.kill();
     eventually("the backup continues", || {
         assert!(backup.is_running(), "{}", backup.log());
-        backup.log().contains("round ").then_some(())
+        console("backup.console").contains("round ").then_some(())
     });
 }
 

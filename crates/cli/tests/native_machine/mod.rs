@@ -62,6 +62,11 @@ fn spinning_thread_is_preempted_with_large_memory() {
 }
 
 #[test]
+fn address_space_may_need_more_mappings_than_the_host_allows() {
+    Guest::new().record_and_replay("large_map_count", 0, &[]);
+}
+
+#[test]
 fn forked_processes_have_private_pages() {
     let guest = Guest::new();
     for scenario in ["forks", "cut_code", "moved_code"] {

@@ -193,6 +193,9 @@ impl Platform {
     /// Reapplies the host protection of all writable regions.
     fn refresh_all_protections(&mut self) {
         self.unmap_stale();
+        if self.is_partly_mapped() {
+            return self.evict().expect("unmap guest memory");
+        }
         for (range, region) in self.active_regions().iter().filter(|(_, region)| region.effective_protection().write) {
             self.refresh_protection(self.space, range, region).expect("protect a mapped region");
         }

@@ -198,6 +198,9 @@ impl Platform {
     /// Merges small adjacent regions of an unmapped address space. Copy-on-write and `brk` create many, and
     /// each costs a host syscall per context switch.
     pub(super) fn coalesce(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
+        if self.is_mapped_on_demand(space) {
+            return Ok(());
+        }
         let is_private = |region: &Region| {
             region.object.is_none()
                 && region.effective_protection().write

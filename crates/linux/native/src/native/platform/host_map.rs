@@ -26,7 +26,7 @@ impl Platform {
         self.spaces.get(&space).is_some_and(|regions| regions.len() > MAX_EAGER_REGIONS)
     }
 
-    fn evict(&self) -> Result<(), OutOfMemory> {
+    pub(super) fn evict(&self) -> Result<(), OutOfMemory> {
         self.changes_since_eviction.set(Some(0));
         GuestMemory::unmap(GUEST).map_err(to_oom)
     }
