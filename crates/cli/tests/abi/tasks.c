@@ -116,3 +116,16 @@ TEST(unknown_requests_are_refused) {
     FAILS(waitpid(-1, NULL, 1 << 20), EINVAL);
     FAILS(syscall(SYS_getrandom, NULL, 0, 1 << 8), EINVAL);
 }
+
+TEST(a_broken_pipe_names_the_writer_as_the_sender) {
+    int ends[2];
+    sigset_t all;
+    siginfo_t info;
+    sigfillset(&all);
+    OK(sigprocmask(SIG_BLOCK, &all, NULL));
+    OK(pipe(ends));
+    OK(close(ends[0]));
+    FAILS(write(ends[1], "x", 1), EPIPE);
+    EQUAL(sigwaitinfo(&all, &info), SIGPIPE);
+    ASSERT(info.si_code == SI_USER && info.si_pid == getpid());
+}

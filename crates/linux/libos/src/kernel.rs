@@ -35,7 +35,7 @@ use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::table::Table;
 use crate::task::process::Process;
 use crate::task::thread::{Task, TaskState};
-use crate::time::clock::{LoadAverage, Usage};
+use crate::time::clock::{IoCounts, LoadAverage, Usage};
 use crate::time::timer::Timers;
 use crate::tty::terminal::Terminal;
 use crate::wait_queue::{Alarm, AlarmQueue, WaitKey, WaitQueues};
@@ -93,10 +93,14 @@ pub struct Libos {
     pub(crate) memory: MemoryState,
     /// What all threads have used, excluding the CPU time since `quantum_start`.
     pub(crate) usage: Usage,
+    /// What the running thread has read and written since it was last charged.
+    pub(crate) uncharged_io: IoCounts,
     pub(crate) load: LoadAverage,
     pub(crate) hostname: Vec<u8>,
     pub(crate) domain_name: Vec<u8>,
     pub(crate) boot_id: String,
+    /// The text of `/proc/cpuinfo`.
+    pub(crate) cpu_info: String,
     /// `next_pid` has wrapped around, so it may be in use.
     pub(crate) has_wrapped_pids: bool,
     pub(crate) terminals: Table<Terminal>,
@@ -150,10 +154,12 @@ impl Libos {
             eventfds: Table::default(),
             memory: MemoryState::default(),
             usage: Usage::default(),
+            uncharged_io: IoCounts::default(),
             load: LoadAverage::default(),
             hostname: config.hostname.clone(),
             domain_name: b"(none)".to_vec(),
             boot_id: random_uuid(&mut random),
+            cpu_info: String::new(),
             has_wrapped_pids: false,
             terminals: crate::tty::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),

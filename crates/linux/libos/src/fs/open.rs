@@ -7,6 +7,8 @@ use crate::fs::contents::FileContents;
 use crate::fs::file::{FileKind, O_ACCMODE, O_RDWR, O_WRONLY, is_writable};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::MODE_BITS;
+use crate::fs::permission::Permissions;
+use crate::fs::proc::{ProcNode, ProcessFile};
 use crate::fs::vfs::{InodeData, Node, S_IFREG};
 use crate::fs::writeback::id_of;
 use crate::ids::FileId;
@@ -46,6 +48,14 @@ impl Libos {
     }
 
     fn check_open(&self, pid: u32, node: Node, flags: u32) -> Result<(), Errno> {
+        let read = if flags & O_ACCMODE == O_WRONLY { 0 } else { R_OK };
+        let write = if flags & (O_ACCMODE | O_TRUNC) == 0 { 0 } else { W_OK };
+        // A thread may rename its siblings even if the files of its process belong to root.
+        if let Node::Proc(at @ ProcNode::ProcessFile(subject, file)) = node
+            && (subject.pid, file) != (pid, ProcessFile::Comm)
+        {
+            return Permissions::from(self.proc_stat(at)).check(self.credentials_of(pid)?, read | write);
+        }
         let Some(ino) = self.ino_of(node) else { return Ok(()) };
         // Any user may reopen the workload's console through `/dev/stdout`, regardless of the device's permissions.
         if let Node::Open(file) = node
@@ -53,8 +63,6 @@ impl Libos {
         {
             return Ok(());
         }
-        let read = if flags & O_ACCMODE == O_WRONLY { 0 } else { R_OK };
-        let write = if flags & (O_ACCMODE | O_TRUNC) == 0 { 0 } else { W_OK };
         self.check_permission(pid, ino, read | write)?;
         if flags & O_NOATIME != 0 {
             self.permissions(ino)?.require_owner(self.credentials_of(pid)?)?;

@@ -7,6 +7,7 @@
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::vfs::Device;
+use crate::fs::vfs::Node;
 use crate::ids::FileId;
 use crate::kernel::Libos;
 use crate::wait_queue::{Readiness, WaitKey};
@@ -114,6 +115,7 @@ impl Libos {
             (kind, _) if !kind.has_offset() => return Err(Errno::ESPIPE),
             (_, SEEK_SET) => from(0)?,
             (_, SEEK_CUR) => from(description.offset)?,
+            (FileKind::Directory(Node::Proc(_)), SEEK_END) => from(0)?,
             (FileKind::Synthetic(text), SEEK_END) => from(text.len() as u64)?,
             (&FileKind::File(ino), SEEK_END) => from(self.vfs.stat(ino)?.size)?,
             (&FileKind::File(ino), SEEK_DATA) => self.contents(ino)?.next_data(offset as u64).ok_or(Errno::ENXIO)?,

@@ -100,8 +100,11 @@ impl Libos {
         }
     }
 
-    /// Resolves a `/proc/PID/fd/N` link to its open file.
+    /// Resolves a `/proc/PID/fd/N` link to its open file, and a link in `/proc/PID/ns` to its namespace.
     fn resolve_magic_link(&self, node: Node) -> Option<Node> {
+        if let Node::Proc(ProcNode::NamespaceLink(pid, index)) = node {
+            return Some(Node::Proc(ProcNode::Namespace(pid, index)));
+        }
         let Node::Proc(ProcNode::Fd(pid, fd)) = node else { return None };
         let fd = self.processes.get(&pid)?.fds.get(fd as usize)?.as_ref()?;
         match self.files.get(fd.file)?.kind {

@@ -27,6 +27,11 @@ pub(crate) enum ProcNode {
     Fds(u32),
     Fd(u32, u32),
     FdInfos(u32),
+    Namespaces(u32),
+    /// A link in `ns`, with an index into [`NAMESPACES`].
+    NamespaceLink(u32, usize),
+    /// The file that such a link leads to.
+    Namespace(u32, usize),
     ProcessFile(Subject, ProcessFile),
 }
 
@@ -34,8 +39,8 @@ impl ProcNode {
     pub(crate) fn pid(self) -> u32 {
         match self {
             Self::SelfLink(subject) | Self::ProcessFile(subject, _) => subject.pid,
-            Self::Process(pid) | Self::Tasks(pid) | Self::Fds(pid) | Self::FdInfos(pid) => pid,
-            Self::Task(pid, _) | Self::Fd(pid, _) => pid,
+            Self::Process(pid) | Self::Tasks(pid) | Self::Fds(pid) | Self::FdInfos(pid) | Self::Namespaces(pid) => pid,
+            Self::Task(pid, _) | Self::Fd(pid, _) | Self::NamespaceLink(pid, _) | Self::Namespace(pid, _) => pid,
         }
     }
 }
@@ -60,8 +65,12 @@ pub(crate) enum ProcessFile {
     Environment,
     Exe,
     FdInfo(u32),
+    UserIdMap,
+    GroupIdMap,
+    Io,
     Limits,
     Maps,
+    Memory,
     MountInfo,
     Mounts,
     OomScoreAdj,
@@ -74,7 +83,7 @@ pub(crate) enum ProcessFile {
     TimerSlack,
 }
 
-const PROCESS_FILES: [(&str, ProcessFile); 21] = [
+const PROCESS_FILES: [(&str, ProcessFile); 25] = [
     ("auxv", ProcessFile::Auxv),
     ("cgroup", ProcessFile::Cgroup),
     ("children", ProcessFile::Children),
@@ -84,8 +93,11 @@ const PROCESS_FILES: [(&str, ProcessFile); 21] = [
     ("cwd", ProcessFile::Cwd),
     ("environ", ProcessFile::Environment),
     ("exe", ProcessFile::Exe),
+    ("gid_map", ProcessFile::GroupIdMap),
+    ("io", ProcessFile::Io),
     ("limits", ProcessFile::Limits),
     ("maps", ProcessFile::Maps),
+    ("mem", ProcessFile::Memory),
     ("mountinfo", ProcessFile::MountInfo),
     ("mounts", ProcessFile::Mounts),
     ("oom_score_adj", ProcessFile::OomScoreAdj),
@@ -96,6 +108,19 @@ const PROCESS_FILES: [(&str, ProcessFile); 21] = [
     ("statm", ProcessFile::Statm),
     ("status", ProcessFile::Status),
     ("timerslack_ns", ProcessFile::TimerSlack),
+    ("uid_map", ProcessFile::UserIdMap),
+];
+
+/// The namespaces of every process, with the inode numbers that Linux gives its initial ones.
+pub(crate) const NAMESPACES: [(&str, u64); 8] = [
+    ("cgroup", 0xefff_fffb),
+    ("ipc", 0xefff_ffff),
+    ("mnt", 0xefff_fff8),
+    ("net", 0xefff_fff9),
+    ("pid", 0xefff_fffc),
+    ("time", 0xefff_fffa),
+    ("user", 0xefff_fffd),
+    ("uts", 0xefff_fffe),
 ];
 
 /// The content of a file, without its final newline.
@@ -111,7 +136,8 @@ pub(crate) enum SystemFile {
 /// Returns the entries of a directory of a process or a thread.
 pub(crate) fn named_entries(subject: Subject) -> impl Iterator<Item = (&'static str, ProcNode)> {
     let pid = subject.pid;
-    let directories = [("fd", ProcNode::Fds(pid)), ("fdinfo", ProcNode::FdInfos(pid))];
+    let directories =
+        [("fd", ProcNode::Fds(pid)), ("fdinfo", ProcNode::FdInfos(pid)), ("ns", ProcNode::Namespaces(pid))];
     let tasks = subject.thread.is_none().then_some(("task", ProcNode::Tasks(pid)));
     let files = PROCESS_FILES.into_iter().map(move |(name, file)| (name, ProcNode::ProcessFile(subject, file)));
     files.chain(directories).chain(tasks)
@@ -124,15 +150,17 @@ pub(crate) fn is_directory(at: ProcNode) -> bool {
 pub(crate) fn mode(at: ProcNode) -> u32 {
     match at {
         ProcNode::Process(_) | ProcNode::Tasks(_) | ProcNode::Task(..) | ProcNode::FdInfos(_) => S_IFDIR | 0o555,
+        ProcNode::Namespaces(_) => S_IFDIR | 0o511,
         ProcNode::Fds(_) => S_IFDIR | 0o500,
-        ProcNode::SelfLink(_) | ProcNode::Fd(..) => S_IFLNK | 0o777,
+        ProcNode::SelfLink(_) | ProcNode::Fd(..) | ProcNode::NamespaceLink(..) => S_IFLNK | 0o777,
         ProcNode::ProcessFile(_, ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root) => S_IFLNK | 0o777,
         ProcNode::ProcessFile(_, ProcessFile::Comm | ProcessFile::CoredumpFilter | ProcessFile::OomScoreAdj) => {
             S_IFREG | 0o644
         }
         ProcNode::ProcessFile(_, ProcessFile::TimerSlack) => S_IFREG | 0o666,
-        ProcNode::ProcessFile(_, ProcessFile::Auxv | ProcessFile::Environment) => S_IFREG | 0o400,
-        ProcNode::ProcessFile(..) => S_IFREG | 0o444,
+        ProcNode::ProcessFile(_, ProcessFile::Auxv | ProcessFile::Environment | ProcessFile::Io) => S_IFREG | 0o400,
+        ProcNode::ProcessFile(_, ProcessFile::Memory) => S_IFREG | 0o600,
+        ProcNode::ProcessFile(..) | ProcNode::Namespace(..) => S_IFREG | 0o444,
     }
 }
 
@@ -145,6 +173,10 @@ pub(crate) fn path(at: ProcNode) -> Vec<u8> {
         ProcNode::Fds(pid) => format!("{pid}/fd"),
         ProcNode::Fd(pid, fd) => format!("{pid}/fd/{fd}"),
         ProcNode::FdInfos(pid) => format!("{pid}/fdinfo"),
+        ProcNode::Namespaces(pid) => format!("{pid}/ns"),
+        ProcNode::NamespaceLink(pid, index) | ProcNode::Namespace(pid, index) => {
+            format!("{pid}/ns/{}", NAMESPACES[index].0)
+        }
         ProcNode::ProcessFile(subject, ProcessFile::FdInfo(fd)) => format!("{}/fdinfo/{fd}", subject.pid),
         ProcNode::ProcessFile(subject, _) => {
             format!(

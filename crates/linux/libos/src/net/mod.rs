@@ -5,6 +5,7 @@ pub(crate) mod connect;
 mod liveness;
 pub(crate) mod netlink;
 pub(crate) mod options;
+pub(crate) mod proc;
 pub(crate) mod rights;
 pub(crate) mod shutdown;
 pub(crate) mod socket;

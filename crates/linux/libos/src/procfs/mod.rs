@@ -5,17 +5,19 @@
 //!
 //! Source: proc(5), proc_pid(5).
 
+mod cpu;
 mod process;
 mod system;
 
 pub(crate) use system::{FILE_SYSTEM_TYPES, SYSTEM_FILES, random_uuid};
 
 use crate::abi::{Errno, Stat};
-use crate::backend::TaskId;
-use crate::fs::proc::{ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
+use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::fs::proc::{NAMESPACES, ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
 use crate::fs::stat::PROC_DEVICE;
 use crate::fs::vfs::{Node, ROOT};
 use crate::kernel::Libos;
+use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{DT_DIR, DT_LNK, DT_REG, S_IFLNK};
@@ -77,6 +79,10 @@ impl Libos {
             (ProcNode::Task(pid, _), _, b"..") => Some(ProcNode::Tasks(pid)),
             (_, _, b"..") => Some(ProcNode::Process(at.pid())),
             _ if !self.processes.contains_key(&at.pid()) => None,
+            (ProcNode::Namespaces(pid), ..) => NAMESPACES
+                .iter()
+                .position(|entry| entry.0.as_bytes() == name)
+                .map(|at| ProcNode::NamespaceLink(pid, at)),
             (_, Some(subject), _) => {
                 named_entries(subject).find(|entry| entry.0.as_bytes() == name).map(|entry| entry.1)
             }
@@ -95,6 +101,9 @@ impl Libos {
         match at {
             ProcNode::SelfLink(subject) => Some(subject.directory().into_bytes()),
             ProcNode::Fd(_, fd) => Some(self.files.get(process.fds.get(fd as usize)?.as_ref()?.file)?.path.clone()),
+            ProcNode::NamespaceLink(_, index) => {
+                Some(format!("{}:[{}]", NAMESPACES[index].0, NAMESPACES[index].1).into())
+            }
             ProcNode::ProcessFile(_, ProcessFile::Exe) => Some(process.program.path.clone()),
             ProcNode::ProcessFile(_, ProcessFile::Cwd) => Some(self.path_of(process.cwd)),
             ProcNode::ProcessFile(_, ProcessFile::Root) => Some(b"/".to_vec()),
@@ -117,6 +126,7 @@ impl Libos {
         };
         let numbers: Vec<u32> = match (at, subject_of(at)) {
             (_, Some(subject)) => return named_entries(subject).map(|(name, node)| entry(name, node)).collect(),
+            (ProcNode::Namespaces(_), _) => return NAMESPACES.map(|(name, _)| (name.into(), DT_LNK as u8)).into(),
             (ProcNode::Tasks(pid), _) => {
                 process.tasks.iter().map(|id| id.0).filter(|&id| id != pid).chain([pid]).collect()
             }
@@ -128,9 +138,42 @@ impl Libos {
             .collect()
     }
 
+    /// Returns the address space behind `/proc/PID/mem`, or `None` if the process has exited.
+    fn inspected_space(&self, pid: u32) -> Result<Option<AddressSpaceId>, Errno> {
+        let process = self.processes.get(&pid).filter(|process| process.exit_status.is_none());
+        process.map(|process| check_inspectable(self, pid).map(|()| process.space)).transpose()
+    }
+
+    /// Reads `/proc/PID/mem`. Unlike Linux, it respects the protection of pages.
+    pub(crate) fn read_process_memory(
+        &self,
+        pid: u32,
+        addr: u64,
+        to: &mut [u8],
+        backend: &mut dyn Backend,
+    ) -> Result<usize, Errno> {
+        let Some(space) = self.inspected_space(pid)? else { return Ok(0) };
+        let bytes = self.read_memory(space, addr, to.len() as u64, backend);
+        to[..bytes.len()].copy_from_slice(&bytes);
+        if bytes.is_empty() { Err(Errno::EIO) } else { Ok(bytes.len()) }
+    }
+
+    /// Writes `/proc/PID/mem`, as a kernel with `proc_mem.force_override=never` does.
+    pub(crate) fn write_process_memory(
+        &self,
+        pid: u32,
+        addr: u64,
+        bytes: &[u8],
+        backend: &mut dyn Backend,
+    ) -> Result<u64, Errno> {
+        let Some(space) = self.inspected_space(pid)? else { return Ok(0) };
+        Some(self.write_memory(space, addr, bytes, backend)).filter(|&written| written > 0).ok_or(Errno::EIO)
+    }
+
     pub(crate) fn proc_stat(&self, at: ProcNode) -> Stat {
         // Any inode number that identifies the node will do.
         let ino = path(at).iter().fold(1 << 40, |hash: u64, &byte| hash.wrapping_mul(31).wrapping_add(u64::from(byte)));
+        let ino = if let ProcNode::Namespace(_, index) = at { NAMESPACES[index].1 } else { ino };
         let process = self.processes.get(&at.pid());
         let owner = process
             .filter(|process| process.is_dumpable || subject_of(at).is_some())

@@ -18,6 +18,7 @@ use crate::signal::{SIG_IGN, SigAction};
 use crate::task::limits::UNLIMITED;
 use crate::task::process::Process;
 use crate::task::thread::{Task, TaskState};
+use crate::time::clock::{IoCounts, Usage};
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -96,7 +97,7 @@ impl View<'_> {
         }
     }
 
-    fn usage(&self) -> crate::time::clock::Usage {
+    fn usage(&self) -> Usage {
         self.task.filter(|_| self.subject.thread.is_some()).map_or(self.process.usage, |task| task.usage)
     }
 
@@ -183,6 +184,15 @@ impl View<'_> {
         )
     }
 
+    /// Files are in memory, so no process causes disk I/O itself.
+    fn io(&self) -> String {
+        let IoCounts { calls: [reads, writes], bytes: [read, written] } = self.usage().io;
+        format!(
+            "rchar: {read}\nwchar: {written}\nsyscr: {reads}\nsyscw: {writes}\nread_bytes: 0\nwrite_bytes: 0\n\
+             cancelled_write_bytes: 0\n"
+        )
+    }
+
     fn limits(&self) -> String {
         let mut text = format!("{:<25} {:<20} {:<20} {:<10}\n", "Limit", "Soft Limit", "Hard Limit", "Units");
         for (resource, (name, unit)) in (0..).zip(LIMIT_NAMES) {
@@ -228,7 +238,10 @@ impl Libos {
             let len = if process.exit_status.is_none() { range.end - range.start } else { 0 };
             self.read_memory(process.space, range.start, len, backend)
         };
-        if matches!(file, ProcessFile::Auxv | ProcessFile::Environment | ProcessFile::Maps | ProcessFile::Smaps) {
+        if matches!(
+            file,
+            ProcessFile::Auxv | ProcessFile::Environment | ProcessFile::Io | ProcessFile::Maps | ProcessFile::Smaps
+        ) {
             check_inspectable(self, subject.pid)?;
         }
         Ok(match file {
@@ -253,6 +266,8 @@ impl Libos {
             ProcessFile::Comm => view.name() + "\n",
             ProcessFile::CoredumpFilter => format!("{:08x}\n", process.core_filter),
             ProcessFile::FdInfo(fd) => self.render_fd_info(process, fd).ok_or(Errno::ENOENT)?,
+            ProcessFile::GroupIdMap | ProcessFile::UserIdMap => format!("{0:10} {0:10} {1:10}\n", 0, u32::MAX),
+            ProcessFile::Io => view.io(),
             ProcessFile::Limits => view.limits(),
             ProcessFile::Maps => self.render_maps(space, false),
             ProcessFile::Smaps => self.render_maps(space, true),
@@ -276,7 +291,7 @@ impl Libos {
                 let task = self.tasks.get(&self.timer_slack_owner(subject)?).ok_or(Errno::ESRCH)?;
                 format!("{}\n", task.scheduling.timer_slack_ns)
             }
-            ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Root => return Err(Errno::EINVAL),
+            ProcessFile::Cwd | ProcessFile::Exe | ProcessFile::Memory | ProcessFile::Root => return Err(Errno::EINVAL),
         }
         .into_bytes())
     }

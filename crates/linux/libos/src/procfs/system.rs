@@ -14,6 +14,8 @@ use crate::ipc::sem::{SEMMNI, SEMMNS, SEMMSL, SEMOPM};
 use crate::ipc::shm::SHMMNI;
 use crate::kernel::Libos;
 use crate::mm::address_space::{MAX_MAP_COUNT, PAGE};
+use crate::net::address::{AF_INET, AF_INET6};
+use crate::net::socket::{SOCK_DGRAM, SOCK_STREAM};
 use crate::random::ChaChaRng;
 use crate::task::limits::{MAX_FDS, MAX_TASKS};
 use crate::task::process::PID_MAX;
@@ -32,22 +34,19 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
         ),
     ),
     ("/proc/cmdline", Text("")),
+    ("/proc/cpuinfo", Generated(|os| os.cpu_info.clone())),
     (
-        "/proc/cpuinfo",
-        Text(
-            "processor\t: 0\nvendor_id\t: Pollux\ncpu family\t: 6\nmodel\t\t: 0\nmodel name\t: Pollux\nstepping\t: 0\n\
-             cpu MHz\t\t: 1000.000\ncache size\t: 4096 KB\nphysical id\t: 0\nsiblings\t: 1\ncore id\t\t: 0\ncpu cores\t: 1\n\
-             flags\t\t: fpu tsc cx8 cmov mmx fxsr sse sse2 syscall nx lm\n",
-        ),
+        "/proc/devices",
+        Text("Character devices:\n  1 mem\n  5 /dev/tty\n  5 /dev/console\n  5 /dev/ptmx\n136 pts\n\nBlock devices:"),
     ),
     ("/proc/filesystems", Generated(|_| FILE_SYSTEM_TYPES.map(|name| format!("nodev\t{name}")).join("\n"))),
     ("/proc/loadavg", Generated(load_average)),
     ("/proc/meminfo", Measured(memory_info)),
     ("/proc/net/if_inet6", Text("00000000000000000000000000000001 01 80 10 80       lo")),
-    (
-        "/proc/net/tcp",
-        Text("  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode"),
-    ),
+    ("/proc/net/tcp", Generated(|os| os.list_sockets(AF_INET, SOCK_STREAM))),
+    ("/proc/net/tcp6", Generated(|os| os.list_sockets(AF_INET6, SOCK_STREAM))),
+    ("/proc/net/udp", Generated(|os| os.list_sockets(AF_INET, SOCK_DGRAM))),
+    ("/proc/net/udp6", Generated(|os| os.list_sockets(AF_INET6, SOCK_DGRAM))),
     ("/proc/stat", Generated(statistics)),
     ("/proc/swaps", Text("Filename\t\t\t\tType\t\tSize\t\tUsed\t\tPriority")),
     ("/proc/sys/fs/aio-max-nr", Number(aio::MAX_REQUESTS as u64)),
@@ -69,11 +68,14 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/sys/kernel/ngroups_max", Number(NGROUPS_MAX as u64)),
     ("/proc/sys/kernel/osrelease", Text(KERNEL_RELEASE)),
     ("/proc/sys/kernel/ostype", Text("Linux")),
+    ("/proc/sys/kernel/overflowgid", Number(u16::MAX as u64 - 1)),
+    ("/proc/sys/kernel/overflowuid", Number(u16::MAX as u64 - 1)),
     ("/proc/sys/kernel/pid_max", Number(PID_MAX as u64)),
     ("/proc/sys/kernel/random/boot_id", Generated(|os| os.boot_id.clone())),
     ("/proc/sys/kernel/random/entropy_avail", Number(256)),
     ("/proc/sys/kernel/random/poolsize", Number(256)),
     ("/proc/sys/kernel/random/uuid", Generated(|os| random_uuid(&mut os.random))),
+    ("/proc/sys/kernel/randomize_va_space", Number(0)),
     ("/proc/sys/kernel/sem", Generated(|_| format!("{SEMMSL}\t{SEMMNS}\t{SEMOPM}\t{SEMMNI}"))),
     ("/proc/sys/kernel/shmall", Generated(|os| (os.config.max_memory / PAGE).to_string())),
     ("/proc/sys/kernel/shmmax", Generated(|os| os.config.max_memory.to_string())),
@@ -161,7 +163,7 @@ fn statistics(os: &mut Libos) -> String {
     let (times, switches) =
         (format!("{busy} 0 0 {idle} 0 0 0 0 0 0"), os.usage.voluntary_switches + os.usage.involuntary_switches);
     format!(
-        "cpu  {times}\ncpu0 {times}\nintr 0\nctxt {switches}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0",
+        "cpu  {times}\ncpu0 {times}\nintr 0\nctxt {switches}\nbtime {}\nprocesses {}\nprocs_running {}\nprocs_blocked 0\nsoftirq 0 0 0 0 0 0 0 0 0 0 0",
         os.config.epoch_ns / NS_PER_SECOND,
         os.next_pid - 1,
         os.run_queue.len() + 1,

@@ -48,6 +48,14 @@ pub(crate) struct Usage {
     pub(crate) involuntary_switches: u64,
     /// The largest resident size that was measured.
     pub(crate) peak_resident_bytes: u64,
+    pub(crate) io: IoCounts,
+}
+
+/// The calls of `read` and `write` and their variants, and the bytes that they moved. Reads are at index 0.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct IoCounts {
+    pub(crate) calls: [u64; 2],
+    pub(crate) bytes: [u64; 2],
 }
 
 impl Usage {
@@ -56,6 +64,10 @@ impl Usage {
         self.voluntary_switches += other.voluntary_switches;
         self.involuntary_switches += other.involuntary_switches;
         self.peak_resident_bytes = self.peak_resident_bytes.max(other.peak_resident_bytes);
+        for direction in 0..2 {
+            self.io.calls[direction] += other.io.calls[direction];
+            self.io.bytes[direction] = self.io.bytes[direction].wrapping_add(other.io.bytes[direction]);
+        }
     }
 }
 
@@ -124,9 +136,10 @@ impl Libos {
         Some(charged_ns + if is_running { self.now.0 - self.quantum_start.0 } else { 0 })
     }
 
-    /// Adds `usage`, and the CPU time since the last call, to the running thread, its process and the machine.
+    /// Adds `usage`, and the CPU time and I/O since the last call, to the running thread, its process and the machine.
     pub(crate) fn charge(&mut self, usage: Usage) {
-        let usage = Usage { cpu_ns: self.now.0 - core::mem::replace(&mut self.quantum_start, self.now).0, ..usage };
+        let cpu_ns = self.now.0 - core::mem::replace(&mut self.quantum_start, self.now).0;
+        let usage = Usage { cpu_ns, io: core::mem::take(&mut self.uncharged_io), ..usage };
         let Some(task) = self.current.and_then(|id| self.tasks.get_mut(&id)) else { return };
         task.usage.add(usage);
         self.processes.get_mut(&task.process).into_iter().for_each(|process| process.usage.add(usage));

@@ -90,6 +90,7 @@ impl Core {
         let ContextParts { regs, sse, entry_state } = parts;
         let mut platform = Platform::new(ram, sse, cpu.has_cpuid_faulting()).map_err(|error| error.to_string())?;
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
+        os.describe_cpu(|leaf| cpu.lookup(leaf, 0));
         let next = os.start(regs, &mut platform).map_err(|error| error.to_string())?;
         let mut core = Self {
             os,

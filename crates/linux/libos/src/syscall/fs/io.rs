@@ -17,7 +17,9 @@ use crate::syscall::context::{MAX_RW_COUNT, PATH_MAX, Restart, SyscallContext, S
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{O_APPEND, O_DSYNC, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SIGPIPE};
+use linux_raw_sys::general::{
+    O_APPEND, O_DSYNC, RWF_APPEND, RWF_DSYNC, RWF_HIPRI, RWF_NOWAIT, RWF_SYNC, SI_USER, SIGPIPE,
+};
 
 /// Size of the bounce buffer between a file and guest memory.
 pub(super) const COPY_BUFFER_BYTES: u64 = 64 << 10;
@@ -206,10 +208,13 @@ impl SyscallContext<'_> {
         if transfer.offset.saturating_add(total_len(&iovecs)) > i64::MAX as u64 {
             return Err(Errno::EINVAL.into());
         }
-        match direction {
+        let len = match direction {
             Direction::Read => self.read_to_guest(transfer, iovecs),
             Direction::Write => self.write_from_guest(transfer, iovecs),
-        }
+        }?;
+        let (counts, index) = (&mut self.os.uncharged_io, direction as usize);
+        (counts.calls[index], counts.bytes[index]) = (counts.calls[index] + 1, counts.bytes[index].wrapping_add(len));
+        Ok(len)
     }
 
     /// Moves the offset past `len` transferred bytes.
@@ -283,6 +288,9 @@ impl SyscallContext<'_> {
                 return Ok(read);
             }
             FileKind::Synthetic(text) => {
+                if let Some(pid) = self.memory_file_owner(source.file) {
+                    return Ok(self.os.read_process_memory(pid, offset, to, self.backend)?);
+                }
                 if offset == 0 || text.is_empty() {
                     *text = self.regenerate_file(source.file)?;
                 }
@@ -342,6 +350,11 @@ impl SyscallContext<'_> {
             }),
             FileKind::Synthetic(_) => {
                 let bytes = self.gather(&slice_iovecs(&iovecs, 0, PATH_MAX as u64))?;
+                if let Some(pid) = self.memory_file_owner(target.file) {
+                    let written = self.os.write_process_memory(pid, target.offset, &bytes, self.backend)?;
+                    self.advance(target, written);
+                    return Ok(written);
+                }
                 self.write_generated_file(target.file, &bytes)?;
                 Ok(len)
             }
@@ -365,7 +378,13 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn raise_sigpipe(&mut self) {
-        signal::send_to_task(self.os, self.tid, SigInfo::kernel(SIGPIPE));
+        self.raise(SIGPIPE);
+    }
+
+    /// Signals the calling thread about its own syscall. Linux names the process itself as the sender.
+    pub(crate) fn raise(&mut self, signal: u32) {
+        let sender = (self.pid, self.credentials().uid().real);
+        signal::send_to_task(self.os, self.tid, SigInfo::from_process(signal, SI_USER as i32, sender, 0));
     }
 
     /// Writes up to `len` bytes to a regular file, and advances the offset. `chunk(done, max)` supplies the data.

@@ -5,8 +5,7 @@ use crate::backend::{Backend, SharedMemoryId};
 use crate::ids::Ino;
 use crate::mm::address_space::{Backing, SharedObject, page_align_up};
 use crate::mm::ranges::Split;
-use crate::signal;
-use crate::signal::{SIGXFSZ, SigInfo};
+use crate::signal::SIGXFSZ;
 use crate::syscall::context::SyscallContext;
 use alloc::vec;
 use core::ops::Range;
@@ -25,7 +24,7 @@ impl SyscallContext<'_> {
     pub(crate) fn check_file_size_limit(&mut self, offset: u64) -> Result<u64, Errno> {
         let space_left = self.process().limits.soft(RLIMIT_FSIZE).saturating_sub(offset);
         if space_left == 0 {
-            signal::send_to_task(self.os, self.tid, SigInfo::kernel(SIGXFSZ));
+            self.raise(SIGXFSZ);
             return Err(Errno::EFBIG);
         }
         Ok(space_left)

@@ -26,17 +26,6 @@ const CONGESTION_CONTROL: [u8; 16] = *b"reno\0\0\0\0\0\0\0\0\0\0\0\0";
 const MAX_USER_PRIORITY: i32 = 6;
 const MICROSECONDS_PER_SECOND: i64 = 1_000_000;
 
-/// Values of `tcpi_state`.
-#[derive(Clone, Copy)]
-enum TcpState {
-    Established = 1,
-    SynSent = 2,
-    FinWait2 = 5,
-    Close = 7,
-    CloseWait = 8,
-    Listen = 10,
-}
-
 abi_structs! {
     /// The part of `tcp_info` that glibc declares.
     struct TcpInfo {
@@ -91,17 +80,10 @@ fn has_level(socket: &Socket, level: u32) -> bool {
 fn tcp_info(socket: &Socket) -> TcpInfo {
     let mss = socket.options.get(SOL_TCP, TCP_MAXSEG).unwrap_or(0) as u32;
     let mut info = TcpInfo { send_mss: mss, receive_mss: mss, ..TcpInfo::default() };
-    info.state = match (&socket.state, socket.peer_finished, socket.is_write_shut) {
-        (SocketState::Listening { queue, backlog }, ..) => {
-            (info.unacknowledged, info.selectively_acknowledged) = (queue.len() as u32, *backlog as u32);
-            TcpState::Listen
-        }
-        (SocketState::Idle, ..) | (_, true, true) => TcpState::Close,
-        (SocketState::Connecting, ..) => TcpState::SynSent,
-        (_, true, false) => TcpState::CloseWait,
-        (_, false, true) => TcpState::FinWait2,
-        (_, false, false) => TcpState::Established,
-    } as u8;
+    info.state = socket.tcp_state() as u8;
+    if let SocketState::Listening { queue, backlog } = &socket.state {
+        (info.unacknowledged, info.selectively_acknowledged) = (queue.len() as u32, *backlog as u32);
+    }
     info
 }
 
