@@ -129,3 +129,27 @@ TEST(a_broken_pipe_names_the_writer_as_the_sender) {
     EQUAL(sigwaitinfo(&all, &info), SIGPIPE);
     ASSERT(info.si_code == SI_USER && info.si_pid == getpid());
 }
+
+TEST(processes_can_share_descriptors_and_directories) {
+    int ends[2];
+    char byte;
+    OK(pipe2(ends, O_NONBLOCK));
+    OK(mkdir("below", 0700));
+    pid_t child = OK(syscall(SYS_clone, CLONE_FILES | CLONE_FS | SIGCHLD, 0, 0, 0, 0));
+    if (!child) {
+        OK(close(ends[1]));
+        EQUAL(read(ends[0], &byte, 1), 0);
+        OK(dup2(create_file("file", "text"), 99));
+        umask(0123);
+        _exit(chdir("below"));
+    }
+    EQUAL(wait_status(child), 0);
+    EQUAL(pread(99, &byte, 1, 0), 1);
+    EQUAL(umask(0), 0123);
+    OK(access("../file", F_OK));
+    // `execve` closes descriptors only in its own copy.
+    OK(fcntl(99, F_SETFD, FD_CLOEXEC));
+    if (!(child = OK(syscall(SYS_clone, CLONE_FILES | SIGCHLD, 0, 0, 0, 0)))) _exit(execl("/proc/self/exe", "test", "none", NULL));
+    EQUAL(wait_status(child), 0);
+    OK(close(99));
+}

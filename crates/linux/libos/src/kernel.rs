@@ -34,6 +34,7 @@ use crate::signal::SigInfo;
 use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::table::Table;
 use crate::task::process::Process;
+use crate::task::sharing::Sharing;
 use crate::task::thread::{Task, TaskState};
 use crate::time::clock::{IoCounts, LoadAverage, Usage};
 use crate::time::timer::Timers;
@@ -67,6 +68,7 @@ pub struct Libos {
     pub(crate) now: VirtTime,
     pub(crate) tasks: BTreeMap<TaskId, Task>,
     pub(crate) processes: BTreeMap<u32, Process>,
+    pub(crate) sharing: Sharing,
     pub(crate) spaces: BTreeMap<AddressSpaceId, AddressSpace>,
     /// Runnable tasks in FIFO order.
     pub(crate) run_queue: VecDeque<TaskId>,
@@ -131,6 +133,7 @@ impl Libos {
             now: VirtTime(0),
             tasks: BTreeMap::new(),
             processes: BTreeMap::new(),
+            sharing: Sharing::default(),
             spaces: BTreeMap::new(),
             run_queue: VecDeque::new(),
             current: None,
@@ -185,7 +188,7 @@ impl Libos {
         let Some(mut ctx) = SyscallContext::new(self, regs, backend) else { return self.schedule(regs, backend) };
         let (number, args) = (ctx.regs.syscall_number(), ctx.regs.arguments());
         ctx.task().progress = Default::default();
-        let result = ctx.dispatch(number, args);
+        let result = ctx.execute(number, args);
         if let Ok(value) = result
             && !ctx.has_signal()
         {
@@ -520,7 +523,7 @@ impl Libos {
             backend.switch(id, space);
             let Some((number, args)) = call else { continue };
             let result = match SyscallContext::new(self, regs, backend) {
-                Some(mut ctx) => ctx.dispatch(number, args),
+                Some(mut ctx) => ctx.execute(number, args),
                 None => continue,
             };
             self.finish_syscall(result, (number, args), regs, backend);

@@ -81,6 +81,12 @@ impl<'a> SyscallContext<'a> {
         self.os.tasks.get_mut(&self.tid).expect("the calling task exists")
     }
 
+    pub(crate) fn execute(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
+        let result = self.dispatch(number, args);
+        self.os.propagate_shared(self.pid);
+        result
+    }
+
     pub(crate) fn process(&mut self) -> &mut Process {
         self.os.processes.get_mut(&self.pid).expect("the calling task has a process")
     }

@@ -255,12 +255,10 @@ syscall_table! {
         __NR_membarrier => sys_membarrier;
 
         // Threads and processes
-        __NR_clone => sys_clone, "A thread must share descriptors, working directory and signal actions with its \
-            process, and a new process cannot share them: other combinations fail with `EINVAL`. Namespaces, \
-            `set_tid` and `CLONE_INTO_CGROUP` are refused. Only threads share `SEM_UNDO` adjustments.";
-        __NR_clone3 => sys_clone3, "A thread must share descriptors, working directory and signal actions with its \
-            process, and a new process cannot share them: other combinations fail with `EINVAL`. Namespaces, \
-            `set_tid` and `CLONE_INTO_CGROUP` are refused. Only threads share `SEM_UNDO` adjustments.";
+        __NR_clone => sys_clone, "A thread must share descriptors and working directory with its process, or the call \
+            fails with `EINVAL`. Namespaces, `set_tid` and `CLONE_INTO_CGROUP` are refused. Only threads share \
+            `SEM_UNDO` adjustments, record locks and I/O priorities.";
+        __NR_clone3 => sys_clone3, "As `clone`.";
         __NR_fork => sys_fork, "The time that it takes grows with the size of the mappings, even if they are unused.";
         __NR_vfork => sys_vfork;
         __NR_execve => sys_execve;

@@ -46,6 +46,7 @@ impl Libos {
     pub(crate) fn exit_process(&mut self, pid: u32, status: i32, backend: &mut dyn Backend) {
         let tasks = self.processes.get(&pid).map(|process| process.tasks.clone()).unwrap_or_default();
         tasks.into_iter().for_each(|id| self.remove_task(id, backend));
+        self.sharing.remove_process(pid);
         self.close_all(pid);
         let Some(process) = self.processes.get_mut(&pid) else { return };
         (process.exit_status, process.is_stopped, process.unreported) = (Some(status), false, None);

@@ -6,5 +6,6 @@ pub(crate) mod limits;
 pub(crate) mod personality;
 pub(crate) mod pidfd;
 pub(crate) mod process;
+pub(crate) mod sharing;
 pub(crate) mod thread;
 pub(crate) mod user;

@@ -128,7 +128,7 @@ pub(crate) struct Process {
     pub(crate) credentials: Arc<Credentials>,
     /// Whether its own user may inspect the process (`PR_SET_DUMPABLE`).
     pub(crate) is_dumpable: bool,
-    actions: [SigAction; MAX_SIGNAL as usize],
+    pub(super) actions: [SigAction; MAX_SIGNAL as usize],
     pub(crate) pending: PendingSignals,
     pub(crate) limits: Limits,
     pub(crate) program: ProgramInfo,

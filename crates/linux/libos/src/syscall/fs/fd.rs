@@ -5,6 +5,7 @@
 use crate::abi::Errno;
 use crate::fs::file::{Fd, FileKind, O_CLOEXEC, O_PATH, OpenFile, ResolvedFd};
 use crate::ids::FileId;
+use crate::task::sharing::Resource;
 
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::RLIMIT_NOFILE;
@@ -120,6 +121,9 @@ impl SyscallContext<'_> {
         }
         if flags & CLOSE_RANGE_UNSHARE != 0 && self.process().tasks.len() > 1 {
             return Err(self.refuse("CLOSE_RANGE_UNSHARE", Errno::EINVAL).into());
+        }
+        if flags & CLOSE_RANGE_UNSHARE != 0 {
+            self.os.sharing.unshare(Resource::Descriptors, self.pid);
         }
         for fd in u64::from(first)..(self.process().fds.len() as u64).min(u64::from(last) + 1) {
             if flags & CLOSE_RANGE_CLOEXEC == 0 {

@@ -1,6 +1,6 @@
 //! Syscalls that create threads and processes.
 //!
-//! A thread shares everything with its process, and a process shares at most its memory with its parent.
+//! A thread shares everything with its process.
 //!
 //! Source: clone(2), fork(2), vfork(2).
 
@@ -11,6 +11,7 @@ use crate::signal::{MAX_SIGNAL, SIGCHLD};
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::task::limits::MAX_TASKS;
 use crate::task::process::Process;
+use crate::task::sharing::Resource;
 use crate::task::thread::Task;
 use crate::wait_queue::WaitKey;
 use linux_raw_sys::general::{
@@ -130,11 +131,11 @@ impl SyscallContext<'_> {
         if let Some((name, _)) = (flags & CloneFlags::NAMESPACES).iter_names().next() {
             return Err(self.refuse(name, Errno::EPERM));
         }
-        let is_thread = flags.contains(CloneFlags::CLONE_THREAD);
-        match (if is_thread { !flags } else { flags } & CloneFlags::SHARED_BY_THREADS).iter_names().next() {
-            Some((name, _)) if is_thread => Err(self.refuse(&["CLONE_THREAD without ", name].concat(), Errno::EINVAL)),
-            Some((name, _)) => Err(self.refuse(&[name, " without CLONE_THREAD"].concat(), Errno::EINVAL)),
-            None => Ok(()),
+        match (!flags & CloneFlags::SHARED_BY_THREADS).iter_names().next() {
+            Some((name, _)) if flags.contains(CloneFlags::CLONE_THREAD) => {
+                Err(self.refuse(&["CLONE_THREAD without ", name].concat(), Errno::EINVAL))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -246,6 +247,14 @@ impl SyscallContext<'_> {
         self.os.vfs.acquire(child.cwd);
         self.os.processes.insert(id, child);
         self.os.apply_cpu_limit(id);
+        let resources = [
+            (CloneFlags::CLONE_FILES, Resource::Descriptors),
+            (CloneFlags::CLONE_FS, Resource::Directories),
+            (CloneFlags::CLONE_SIGHAND, Resource::SignalActions),
+        ];
+        for (_, resource) in resources.into_iter().filter(|(flag, _)| args.has(*flag)) {
+            self.os.sharing.share(resource, self.pid, id);
+        }
         Ok(space)
     }
 }

@@ -17,6 +17,7 @@ use crate::signal::{SIGCHLD, SIGKILL};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::elf::{Elf, PROGRAM_HEADER_BYTES};
 use crate::task::process::ProgramInfo;
+use crate::task::sharing::Resource;
 use crate::task::thread::Task;
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
@@ -193,6 +194,8 @@ impl SyscallContext<'_> {
         self.kill_other_threads();
         self.release_futexes(self.tid);
         self.become_leader();
+        self.os.sharing.unshare(Resource::Descriptors, self.pid);
+        self.os.sharing.unshare(Resource::SignalActions, self.pid);
         let process = self.process();
         process.reset_handlers();
         (process.has_execed, process.exit_signal) = (true, SIGCHLD);

@@ -9,13 +9,17 @@ use crate::fs::vfs::Node;
 use crate::ids::ProcessHandle;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::task::process::Process;
+use crate::task::sharing::Resource;
 use core::cmp::Ordering;
 use linux_raw_sys::general::SI_USER;
 
-// From `linux/kcmp.h`, which `linux-raw-sys` lacks. The kinds between `KCMP_FILES` and `KCMP_SYSVSEM` are all per process.
+// From `linux/kcmp.h`, which `linux-raw-sys` lacks.
 const KCMP_FILE: u32 = 0;
 const KCMP_VM: u32 = 1;
 const KCMP_FILES: u32 = 2;
+const KCMP_FS: u32 = 3;
+const KCMP_SIGHAND: u32 = 4;
+const KCMP_IO: u32 = 5;
 const KCMP_SYSVSEM: u32 = 6;
 const KCMP_EPOLL_TFD: u32 = 7;
 
@@ -77,10 +81,15 @@ impl SyscallContext<'_> {
         let [first, second] = [first, second].map(|id| self.os.inspect_process(self.pid, self.os.process_of(id)));
         let (first, second) = (first?, second?);
         let file = |process: &Process, fd: u32| process.fds.get(fd as usize).copied().flatten().ok_or(Errno::EBADF);
+        let sharing = &self.os.sharing;
+        let compare = |resource| sharing.identity(resource, first.id).cmp(&sharing.identity(resource, second.id));
         let order = match kind {
             KCMP_FILE => file(first, first_fd)?.file.cmp(&file(second, second_fd)?.file),
             KCMP_VM => first.space.cmp(&second.space),
-            KCMP_FILES..=KCMP_SYSVSEM => first.id.cmp(&second.id),
+            KCMP_FILES => compare(Resource::Descriptors),
+            KCMP_FS => compare(Resource::Directories),
+            KCMP_SIGHAND => compare(Resource::SignalActions),
+            KCMP_IO | KCMP_SYSVSEM => first.id.cmp(&second.id),
             KCMP_EPOLL_TFD => return Err(self.refuse("KCMP_EPOLL_TFD", Errno::EOPNOTSUPP).into()),
             _ => return Err(Errno::EINVAL.into()),
         };
