@@ -8,9 +8,10 @@
 use pollux_types::DiskOp;
 use pollux_volume::{
     Corruption, FileMetadata, LogPosition, ROOT, Record, Transaction, VolumeInode, VolumeReader, VolumeTree,
-    VolumeWriter, capacity, image_bytes, initial_superblocks,
+    VolumeWriter, Xattrs, capacity, image_bytes, initial_superblocks,
 };
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, lgetxattr, llistxattr, lsetxattr};
+use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::{File, FileTimes, Metadata, Permissions};
 use std::io;
@@ -24,6 +25,8 @@ const TRANSACTION_BYTES: usize = 1 << 20;
 const RECORD_BYTES: usize = 256 << 10;
 /// Number of times a seemingly damaged volume is read, because a workload may be writing to it.
 const READ_ATTEMPTS: usize = 5;
+/// Linux's limit on the value of an extended attribute, and on a list of names.
+const MAX_XATTR_BYTES: usize = 64 << 10;
 
 /// A failure to create, read or export a volume.
 #[derive(Debug, thiserror::Error)]
@@ -158,6 +161,12 @@ impl<'a> Importer<'a> {
             self.transaction.push(&Record::Link { directory, name, id });
         }
         self.bytes += 4096;
+        let xattrs = read_xattrs(path).map_err(file_error(path))?;
+        if !xattrs.is_empty() {
+            let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
+            self.bytes += (bytes as u64).next_multiple_of(4096);
+            self.transaction.push(&Record::Xattrs { id, xattrs });
+        }
         if metadata.is_file() {
             self.bytes += metadata.len();
             self.import_data(path, id).map_err(file_error(path))?;
@@ -231,6 +240,31 @@ impl<'a> Importer<'a> {
     }
 }
 
+/// Access control lists and the labels of security modules are not copied, because they belong to one host.
+fn is_copied_xattr(name: &[u8]) -> bool {
+    name.starts_with(b"user.") || name.starts_with(b"trusted.") || name == b"security.capability"
+}
+
+fn read_xattrs(path: &Path) -> io::Result<Xattrs> {
+    let mut buffer = vec![0; MAX_XATTR_BYTES];
+    let names = match llistxattr(path, &mut buffer[..]) {
+        Err(Errno::NOTSUP) => Vec::new(),
+        len => buffer[..len?].to_vec(),
+    };
+    let read = |name: &[u8]| {
+        let len = lgetxattr(path, name, &mut buffer[..])?;
+        Ok((name.to_vec(), buffer[..len].to_vec()))
+    };
+    names.split(|&byte| byte == 0).filter(|name| is_copied_xattr(name)).map(read).collect()
+}
+
+/// As with `cp -a`, an attribute is skipped if the destination cannot hold it or the user may not set it.
+fn write_xattrs(path: &Path, xattrs: &Xattrs) {
+    for (name, value) in xattrs.iter().filter(|(name, _)| is_copied_xattr(name)) {
+        let _ = lsetxattr(path, &name[..], value, XattrFlags::empty());
+    }
+}
+
 fn to_file_metadata(metadata: &Metadata, target: PathBuf) -> FileMetadata {
     let ns = |seconds: i64, ns: i64| seconds.saturating_mul(1_000_000_000).saturating_add(ns).cast_unsigned();
     let times = [
@@ -270,6 +304,7 @@ fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u6
         symlink(std::ffi::OsStr::from_bytes(target), to).map_err(file_error(to))?;
         // As with `cp`, ownership is preserved only where permitted.
         let _ = lchown(to, Some(*uid), Some(*gid));
+        write_xattrs(to, &node.xattrs);
         return Ok(0);
     } else if node.is_file() {
         export_file(node, to).map_err(file_error(to))?;
@@ -282,6 +317,8 @@ fn export_node(tree: &VolumeTree, id: u64, to: &Path, exported: &mut BTreeMap<u6
         return Ok(skipped);
     }
     let _ = chown(to, Some(node.meta.uid), Some(node.meta.gid));
+    // A change of owner removes capabilities, and the final mode may forbid setting attributes.
+    write_xattrs(to, &node.xattrs);
     let time = |ns: u64| match ns.cast_signed() {
         ns @ ..0 => SystemTime::UNIX_EPOCH - Duration::from_nanos(ns.unsigned_abs()),
         _ => SystemTime::UNIX_EPOCH + Duration::from_nanos(ns),
@@ -337,6 +374,22 @@ mod tests {
             .expect_err("a volume that is too small must be rejected");
         assert!(error.to_string().contains("size=SIZE"), "{error}");
         assert!(!temp.path().join("small").exists() && !temp.path().join("small.part").exists());
+    }
+
+    #[test]
+    fn extended_attributes_round_trip_through_volume() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        std::fs::create_dir(&directory).expect("create the directory");
+        std::fs::write(directory.join("file"), "here").expect("write the test file");
+        let expected = match lsetxattr(directory.join("file"), "user.a", b"\0b", XattrFlags::empty()) {
+            Err(Errno::NOTSUP) => Xattrs::new(),
+            result => result.map(|()| [(b"user.a".to_vec(), b"\0b".to_vec())].into()).expect("set the attribute"),
+        };
+        std::fs::set_permissions(directory.join("file"), Permissions::from_mode(0o444)).expect("set the permissions");
+        create(&image, 1 << 20, Some(&directory)).expect("create the volume");
+        export(&read(&image).expect("read the volume"), ROOT, &out).expect("export the volume");
+        assert_eq!(read_xattrs(&out.join("file")).expect("read the attributes"), expected);
     }
 
     #[test]
