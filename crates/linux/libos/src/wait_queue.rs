@@ -6,7 +6,7 @@ use crate::backend::{AddressSpaceId, SharedMemoryId, TaskId};
 use crate::ids::{EpollId, EventFdId, InotifyId, PipeId, QueueId, SocketId, TimerId};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLRDHUP, POLLRDNORM, POLLWRNORM};
+use linux_raw_sys::general::{POLLERR, POLLHUP, POLLIN, POLLOUT, POLLPRI, POLLRDHUP, POLLRDNORM, POLLWRNORM};
 use pollux_types::VirtTime;
 
 /// `poll` and `epoll` event bits.
@@ -15,6 +15,7 @@ pub(crate) struct Readiness(pub(crate) u32);
 
 impl Readiness {
     pub(crate) const IN: Self = Self(POLLIN);
+    pub(crate) const PRI: Self = Self(POLLPRI);
     pub(crate) const OUT: Self = Self(POLLOUT);
     pub(crate) const ERR: Self = Self(POLLERR);
     pub(crate) const HUP: Self = Self(POLLHUP);

@@ -78,13 +78,15 @@ impl Epolls {
     /// Of the exclusive watches, those after the first whose instance has a waiter miss the event.
     fn propagate(&mut self, key: WaitKey, ready: Readiness, waiters: &WaitQueues, notified: &mut Vec<EpollId>) {
         let mut has_woken_one = false;
+        // On Linux, a nested instance signals only `EPOLLIN`.
+        let ready = if matches!(key, WaitKey::Epoll(_)) { ready } else { ready.with_norm_flags() };
         for &(_, id, watch_key) in
             self.by_key.range((key, EpollId::MIN, (0, FileId::MIN))..).take_while(|(other, ..)| *other == key)
         {
             let Some(epoll) = self.table.get_mut(id) else { continue };
             let events = epoll.watches.get(&watch_key).map_or(0, |watch| watch.events);
             let is_exclusive = events & EPOLLEXCLUSIVE != 0 && ready != Readiness::ALL;
-            if ready.with_norm_flags().0 & events & !MODE_FLAGS == 0 || is_exclusive && has_woken_one {
+            if ready.0 & events & !MODE_FLAGS == 0 || is_exclusive && has_woken_one {
                 continue;
             }
             has_woken_one |= is_exclusive && waiters.has_waiter(WaitKey::Epoll(id));
@@ -185,7 +187,7 @@ impl Libos {
                     if watch.events & Readiness::IN.with_norm_flags().0 != 0 && seen.insert(inner) {
                         pending.push(inner);
                     }
-                } else if self.poll_file(file).0.with_norm_flags().0 & watch.events & !MODE_FLAGS != 0 {
+                } else if self.poll_events(file).0.0 & watch.events & !MODE_FLAGS != 0 {
                     return true;
                 }
             }
@@ -203,7 +205,7 @@ impl Libos {
         is_new: bool,
     ) -> Result<(), Errno> {
         let (fd, file) = watch_key;
-        let (ready, wait_key) = self.poll_file(file);
+        let (ready, wait_key) = self.poll_events(file);
         let inner = if let Some(WaitKey::Epoll(inner)) = wait_key { Some(inner) } else { None };
         if events & EPOLLEXCLUSIVE != 0 && (!is_new || inner.is_some() || events & !ALLOWED_IF_EXCLUSIVE != 0) {
             return Err(Errno::EINVAL);
@@ -230,7 +232,7 @@ impl Libos {
         let epoll = self.epolls.table.get_mut(id).ok_or(Errno::EBADF)?;
         let is_on_ready_list = existing.is_some_and(|watch| watch.is_on_ready_list);
         epoll.watches.insert(watch_key, Watch { events, data, wait_key, is_on_ready_list });
-        if ready.with_norm_flags().0 & events & !MODE_FLAGS != 0 {
+        if ready.0 & events & !MODE_FLAGS != 0 {
             epoll.mark_ready(watch_key);
             self.notify(WaitKey::Epoll(id), Readiness::IN);
         }
@@ -247,7 +249,7 @@ impl Libos {
             let Some(watch_key) = self.epolls.table.get_mut(id).and_then(|epoll| epoll.ready_list.pop_front()) else {
                 break;
             };
-            let ready = self.poll_file(watch_key.1).0.with_norm_flags();
+            let ready = self.poll_events(watch_key.1).0;
             let Some(epoll) = self.epolls.table.get_mut(id) else { break };
             let Some(watch) = epoll.watches.get_mut(&watch_key) else { continue };
             watch.is_on_ready_list = false;

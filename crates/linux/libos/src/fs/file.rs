@@ -97,7 +97,7 @@ pub(crate) struct Fd {
 /// A descriptor number, and the open file that it referred to when a syscall looked it up.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResolvedFd {
-    pub(crate) fd: u32,
+    pub(crate) fd: i32,
     pub(crate) file: FileId,
 }
 

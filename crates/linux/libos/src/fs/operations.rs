@@ -67,15 +67,20 @@ impl Libos {
         }
     }
 
-    /// Returns whether a read would return data rather than end of file.
-    pub(crate) fn has_data(&self, file: FileId) -> bool {
+    /// Like [`Self::poll_file`], with `POLLRDNORM` and `POLLWRNORM` for the files that report them.
+    pub(crate) fn poll_events(&self, file: FileId) -> (Readiness, Option<WaitKey>) {
+        match self.poll_file(file) {
+            plain @ (_, Some(WaitKey::Event(_) | WaitKey::Timer(_) | WaitKey::Signal(_))) => plain,
+            (ready, key) => (ready.with_norm_flags(), key),
+        }
+    }
+
+    /// Returns whether a read at `offset` would return data rather than end of file.
+    pub(crate) fn has_data(&self, file: FileId, offset: u64) -> bool {
         match self.files.get(file).map(|file| &file.kind) {
             Some(FileKind::PipeReader(id) | FileKind::PipeReadWrite(id)) => self.pipe_len(*id) > 0,
             Some(FileKind::Socket(id)) => self.socket_readable_bytes(*id) > 0,
-            Some(FileKind::File(ino)) => {
-                let offset = self.files.get(file).map_or(0, |file| file.offset);
-                self.vfs.stat(*ino).is_ok_and(|stat| stat.size > offset)
-            }
+            Some(FileKind::File(ino)) => self.vfs.stat(*ino).is_ok_and(|stat| stat.size > offset),
             Some(FileKind::Device(Device::Null)) => false,
             _ => self.poll_file(file).0.0 & Readiness::IN.0 != 0,
         }
@@ -89,6 +94,7 @@ impl Libos {
                 self.pipe_len(id) as i32
             }
             FileKind::Terminal(end) => self.terminal_readable_bytes(end) as i32,
+            FileKind::Socket(id) if self.socket(id)?.is_listening() => return Err(Errno::EINVAL),
             FileKind::Socket(id) => self.socket_readable_bytes(id) as i32,
             FileKind::Inotify(id) => self.inotify.queued_bytes(id) as i32,
             FileKind::File(ino) => self.vfs.stat(ino)?.size.wrapping_sub(description.offset) as i32,

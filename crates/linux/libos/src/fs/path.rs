@@ -33,8 +33,21 @@ impl Resolve {
 pub(crate) enum Follow {
     Always,
     IfTrailingSlash,
+    /// For `O_CREAT`, which rejects a trailing slash whatever the entry is.
+    UnlessTrailingSlash,
     /// For syscalls that create, rename or remove the entry itself.
     Never,
+}
+
+impl Follow {
+    fn applies(self, has_trailing_slash: bool) -> bool {
+        match self {
+            Self::Always => true,
+            Self::IfTrailingSlash => has_trailing_slash,
+            Self::UnlessTrailingSlash => !has_trailing_slash,
+            Self::Never => false,
+        }
+    }
 }
 
 /// The result of resolving a path: the parent directory, the last component, and its node if it exists.
@@ -169,7 +182,7 @@ impl Libos {
             }
             let Some(found) = found else { return if is_last { Ok(lookup) } else { Err(Errno::ENOENT) } };
             current = found;
-            if !is_last || follow == Follow::Always || follow == Follow::IfTrailingSlash && !tail.is_empty() {
+            if !is_last || follow.applies(!tail.is_empty()) {
                 if let Some(open) = self.resolve_magic_link(found) {
                     self.check_link(found, resolve)?;
                     current = open;

@@ -30,6 +30,7 @@ impl Socket {
         match self.transport {
             _ if self.kind != kind => Err(Errno::EPROTOTYPE),
             Transport::Peer(peer) if peer != sender => Err(Errno::EPERM),
+            _ if self.has_lost_peer => Err(Errno::EPERM),
             _ => Ok(()),
         }
     }
@@ -45,7 +46,19 @@ impl Libos {
         };
         let name = name.ok_or(Errno::EADDRINUSE)?;
         names.insert(name.clone(), id);
-        self.socket_mut(id)?.local = Address::Unix(name);
+        self.name_unix_socket(id, Address::Unix(name))
+    }
+
+    /// Records a UNIX socket's name. If the socket is already connected, its peer learns the name too.
+    pub(crate) fn name_unix_socket(&mut self, id: SocketId, name: Address) -> Result<(), Errno> {
+        let socket = self.socket_mut(id)?;
+        socket.local = name.clone();
+        if let Transport::Peer(peer) = socket.transport
+            && let Some(peer) = self.sockets.table.get_mut(peer).filter(|peer| peer.transport == Transport::Peer(id))
+        {
+            peer.recv_queue.iter_mut().for_each(|message| message.envelope.from = name.clone());
+            peer.remote = name;
+        }
         Ok(())
     }
 
@@ -157,7 +170,19 @@ impl Libos {
             None => (Transport::None, SocketState::Idle, Address::None),
         };
         let socket = self.socket_mut(id)?;
+        let (old, had_lost_peer) = (socket.transport, socket.has_lost_peer);
         (socket.transport, socket.state, socket.remote, socket.has_lost_peer) = (transport, state, remote, false);
+        // Unread messages of the previous peer are discarded. If that peer is connected to this socket, it sees a reset.
+        if (had_lost_peer || old != Transport::None && old != transport) && !socket.recv_queue.is_empty() {
+            let discarded = socket.take_queue();
+            self.discard_messages(discarded);
+            if let Transport::Peer(peer) = old
+                && let Some(other) = self.sockets.table.get_mut(peer).filter(|it| it.transport == Transport::Peer(id))
+            {
+                other.error = Some(Errno::ECONNRESET);
+                self.notify(WaitKey::Socket(peer), Readiness::ERR);
+            }
+        }
         self.notify(WaitKey::Socket(id), Readiness::OUT);
         self.notify_datagram_senders(id);
         Ok(())
@@ -200,6 +225,11 @@ impl Libos {
         };
         if queue.len() > if may_exceed_backlog { SOMAXCONN } else { *backlog } {
             return Ok(false);
+        }
+        match self.socket(id)?.state {
+            SocketState::Idle => {}
+            SocketState::Connected => return Err(Errno::EISCONN),
+            _ => return Err(Errno::EINVAL),
         }
         let (mut server, listener_identity) = (listener.new_connection(), listener.peer_identity.clone());
         server.remote = self.socket(id)?.local.clone();

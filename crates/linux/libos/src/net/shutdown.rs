@@ -20,6 +20,11 @@ impl Socket {
         self.kind == SOCK_STREAM && self.family != AF_UNIX && !matches!(self.transport, Transport::Tcp(_))
     }
 
+    /// Returns the error that a send fails with whatever its destination is. Clears a pending error.
+    pub(crate) fn take_own_send_error(&mut self) -> Option<Errno> {
+        self.error.take().or(self.is_write_shut.then_some(Errno::EPIPE))
+    }
+
     /// Returns whether both directions are shut down.
     pub(crate) fn is_fully_closed(&self) -> bool {
         self.peer_finished && self.is_write_shut
@@ -37,6 +42,9 @@ impl Libos {
         {
             return Some(error);
         }
+        if family == AF_UNIX && kind != SOCK_DGRAM && socket.state != SocketState::Connected {
+            return Some(Errno::ENOTCONN);
+        }
         if socket.is_write_shut {
             return Some(Errno::EPIPE);
         }
@@ -48,6 +56,7 @@ impl Libos {
             (_, AF_UNIX) if kind != SOCK_DGRAM && socket.peer_finished => Some(Errno::EPIPE),
             (_, AF_UNIX) if core::mem::take(&mut socket.has_lost_peer) => {
                 // Discard unread messages from the closed peer.
+                (socket.state, socket.remote) = (SocketState::Idle, Address::None);
                 let discarded = socket.take_queue();
                 self.discard_messages(discarded);
                 Some(Errno::ECONNREFUSED)
@@ -95,7 +104,9 @@ impl Libos {
             if let Some(socket) = self.sockets.table.get_mut(peer) {
                 (socket.transport, socket.has_lost_peer) = (Transport::None, true);
             }
-            self.notify(WaitKey::Socket(peer), Readiness::OUT.when(has_unread));
+            if has_unread {
+                self.notify(WaitKey::Socket(peer), Readiness::OUT);
+            }
         }
     }
 
@@ -104,7 +115,8 @@ impl Libos {
         let Ok(other) = self.socket_mut(peer) else { return };
         other.transport = Transport::None;
         if other.family == AF_UNIX {
-            (other.is_write_shut, other.error) = (true, (has_unread || abort).then_some(Errno::ECONNRESET));
+            other.is_write_shut = true;
+            other.error = (has_unread || abort).then_some(Errno::ECONNRESET).or(other.error);
         } else if has_unread || abort {
             return self.reset_local_tcp(peer);
         }
@@ -151,7 +163,7 @@ impl Libos {
                 other.is_write_shut |= reads && is_unix;
                 self.notify(WaitKey::Socket(peer), Readiness::ALL);
             }
-            _ if is_unix && reads && socket.kind == SOCK_DGRAM => self.notify_datagram_senders(id),
+            _ if is_unix && reads && socket.kind == SOCK_DGRAM && socket.was_full => self.notify_datagram_senders(id),
             _ => {}
         }
         self.notify(WaitKey::Socket(id), Readiness::ALL);

@@ -179,8 +179,7 @@ impl Libos {
         options: &SendOptions,
     ) -> Result<Option<usize>, Errno> {
         let error = if options.to.is_some() || options.receiver.is_some() {
-            let socket = self.socket_mut(id)?;
-            socket.error.take().or(socket.is_write_shut.then_some(Errno::EPIPE))
+            self.socket_mut(id)?.take_own_send_error()
         } else {
             self.take_send_error(id)
         };
@@ -217,6 +216,8 @@ impl Libos {
         bytes: &[u8],
         options: &SendOptions,
     ) -> Result<Option<usize>, Errno> {
+        // A UNIX stream reports a pending error only now, when it has data to queue.
+        self.socket_mut(id)?.error.take().map_or(Ok(()), Err)?;
         let (sender, time_ns) = (self.socket(id)?, self.wall_clock());
         let (kind, is_unix) = (sender.kind, sender.family == AF_UNIX);
         let own = if is_unix { self.real_credentials() } else { Ucred::default() };

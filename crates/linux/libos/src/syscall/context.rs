@@ -32,8 +32,10 @@ pub(crate) enum SyscallExit {
 /// What happens to a blocked syscall when a handled signal arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Restart {
-    /// Restart if the handler was installed with `SA_RESTART`.
+    /// Restart if the handler was installed with `SA_RESTART`, and the syscall has no deadline.
     IfRequested,
+    /// Like `IfRequested`, even with a deadline, because the syscall's timeout is an absolute time.
+    AbsoluteTimeout,
     /// Always restart.
     Always,
     /// Fail with `EINTR`.

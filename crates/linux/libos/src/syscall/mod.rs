@@ -55,8 +55,7 @@ impl SyscallContext<'_> {
             None => table::call_handler(self, number, args),
         };
         let blocks = matches!(result, Err(SyscallExit::Block(_)));
-        // Linux's `poll` and `select` look their descriptors up again at every wake-up.
-        if blocks && !matches!(number, nr::__NR_poll | nr::__NR_ppoll | nr::__NR_select | nr::__NR_pselect6) {
+        if blocks {
             self.pin_files();
         } else {
             let pinned = core::mem::take(&mut self.os.files.pinned);

@@ -35,9 +35,10 @@ syscall_table! {
         __NR_ioctl => sys_ioctl,
             "Files support `FIONREAD`, `FIONBIO`, `FIOASYNC`, `FIOCLEX`, `FIONCLEX`, `FIOQSIZE` and `FIGETBSZ`, but \
              no inode flags, extent maps or clones. Process descriptors and files in `/proc` have no requests. \
-             Terminals lack packet mode, `SIGTTOU`, flow control by characters, `VLNEXT`, `VREPRINT`, and output \
-             processing other than `ONLCR`. `VMIN` above 1 acts as 1. Network interfaces cannot be changed.";
-        __NR_flock => sys_flock;
+             Terminals lack flow control by characters, `EXTPROC`, and output processing other than `ONLCR`. \
+             Network interfaces cannot be changed.";
+        __NR_flock => sys_flock,
+            "A mapping does not keep its file open, so locks and leases end when the last descriptor is closed.";
         __NR_lseek => sys_lseek, "A file of the root image, or one that has had a shared mapping, has no holes.";
         __NR_sendfile => sys_sendfile,
             "The source must be a regular file or a device such as `/dev/zero`. Data is copied.";
@@ -171,7 +172,8 @@ syscall_table! {
         __NR_accept4 => sys_accept4;
         __NR_connect => sys_connect,
             "A local TCP client that cannot wait is admitted beyond the listener's backlog. A socket keeps its \
-             ephemeral port after a failure or `AF_UNSPEC`.";
+             ephemeral port after a failure or `AF_UNSPEC`. A waiting client fails as soon as a UNIX listener is shut \
+             down.";
         __NR_getsockname => sys_getsockname;
         __NR_getpeername => sys_getpeername;
         __NR_sendto => sys_sendto,
@@ -179,7 +181,8 @@ syscall_table! {
              `MSG_MORE` have no effect. A UDP datagram for another machine must fit in one frame.";
         __NR_recvfrom => sys_recvfrom,
             "There is no urgent data, and the error queue is always empty. `MSG_PEEK` with `MSG_WAITALL` waits for \
-             at most 32 KiB from another machine, or 204 KiB from this one.";
+             at most 32 KiB from another machine, or 204 KiB from this one. A UNIX datagram may lack a name that its \
+             sender took after sending it.";
         __NR_sendmsg => sys_sendmsg,
             "As `sendto`. The control messages are `SCM_RIGHTS`, `SCM_CREDENTIALS`, and for IPv4 and IPv6 the source \
              address, hop limit and traffic class, which affect only local datagrams. Others fail with `EINVAL`.";
@@ -321,8 +324,8 @@ syscall_table! {
 
         // Signals
         __NR_kill => sys_kill, "The first process runs as the workload's user, and has no protection from signals \
-            that it does not handle. A blocked syscall continues after a stop, where Linux lets some fail with \
-            `EINTR`.";
+            that it does not handle. A blocked syscall continues after a stop, where Linux restarts it or lets it \
+            fail with `EINTR`.";
         __NR_tkill => sys_tkill;
         __NR_tgkill => sys_tgkill;
         __NR_rt_sigaction => sys_rt_sigaction;

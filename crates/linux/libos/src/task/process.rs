@@ -329,6 +329,8 @@ impl Libos {
                 self.run_queue.push_back(*id);
             }
         }
+        // A syscall that a terminal's job control has stopped checks its condition again.
+        self.wake_all(WaitKey::Signal(pid));
         if reports {
             self.report_job_control(pid, ChildEvent::Continued);
         }

@@ -1,7 +1,6 @@
 //! Terminal syscalls: read, write, poll and `ioctl`.
 //!
-//! Source: ioctl_tty(2). Packet mode and `SIGTTOU` are not implemented, so background jobs may write and
-//! change settings.
+//! Source: ioctl_tty(2).
 
 use crate::abi::Errno;
 use crate::ids::TerminalEnd;
@@ -34,7 +33,7 @@ impl Libos {
             done += 1;
         }
         if done > 0 {
-            self.notify(WaitKey::Terminal(end.id), Readiness::IN);
+            self.notify(WaitKey::Terminal(end.id), Readiness::IN.union(Readiness::PRI));
         }
         Ok(done)
     }
@@ -42,12 +41,16 @@ impl Libos {
     pub(crate) fn terminal_ready(&self, end: TerminalEnd) -> Readiness {
         let Some(terminal) = self.terminals.get(end.id) else { return Readiness::ERR };
         let is_hung_up = terminal.is_hung_up && end != console::CONSOLE_END;
+        let has_status = end.is_master && terminal.has_packet_status();
         let (reads, writes, peer_closed) = match end.is_master {
-            true => (!terminal.output.is_empty(), terminal.input_space() > 0, terminal.open_count == Some(0)),
-            false => (terminal.has_input(), terminal.can_write() || is_hung_up, is_hung_up),
+            true => {
+                (has_status || !terminal.output.is_empty(), terminal.input_space() > 0, terminal.open_count == Some(0))
+            }
+            false => (terminal.is_readable(), terminal.can_write() || is_hung_up, is_hung_up),
         };
         Readiness::IN
             .when(reads)
+            .union(Readiness::PRI.when(has_status))
             .union(Readiness::OUT.when(writes))
             .union(Readiness::HUP.when(peer_closed))
             .union(Readiness::ERR.when(is_hung_up))

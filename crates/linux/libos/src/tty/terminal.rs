@@ -3,8 +3,8 @@
 //! Both queues are bounded. Writers learn how many bytes were accepted, and echo output that does not fit is
 //! dropped.
 //!
-//! Source: termios(3). Canonical and raw input, echo and signal characters are implemented. Flow control,
-//! `VLNEXT` and `VREPRINT` are not.
+//! Source: termios(3). Canonical and raw input, echo and signal characters are implemented. Flow control by
+//! characters is not. ioctl_tty(2) describes packet mode.
 
 use crate::abi::abi_structs;
 use crate::ids::Ino;
@@ -13,8 +13,9 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
     B38400, CREAD, CS8, ECHO, ECHOCTL, ECHOE, ECHOK, ECHOKE, ECHONL, ICANON, ICRNL, IEXTEN, IGNCR, INLCR, ISIG, IXON,
-    NCCS, NOFLSH, ONLCR, OPOST, VEOF, VEOL, VEOL2, VERASE, VINTR, VKILL, VMIN, VQUIT, VSUSP, VTIME, VWERASE, termios,
-    winsize,
+    NCCS, NOFLSH, ONLCR, OPOST, TIOCPKT_DATA, TIOCPKT_DOSTOP, TIOCPKT_FLUSHREAD, TIOCPKT_FLUSHWRITE, TIOCPKT_NOSTOP,
+    TIOCPKT_START, TIOCPKT_STOP, TOSTOP, VEOF, VEOL, VEOL2, VERASE, VINTR, VKILL, VLNEXT, VMIN, VQUIT, VREPRINT,
+    VSTART, VSTOP, VSUSP, VTIME, VWERASE, termios, winsize,
 };
 
 const MAX_INPUT_BYTES: usize = 4096;
@@ -54,7 +55,11 @@ pub(crate) struct Terminal {
     /// No more input will arrive.
     pub(crate) is_hung_up: bool,
     /// `tcflow` has suspended output.
-    pub(crate) is_stopped: bool,
+    is_stopped: bool,
+    /// `VLNEXT` was the last input, so the next byte has no special meaning.
+    is_next_literal: bool,
+    /// In packet mode, the `TIOCPKT_*` events that the master has not read.
+    packet_status: Option<u32>,
     pub(crate) winsize: WindowSize,
     /// The controlling session, or 0 for none.
     pub(crate) session: u32,
@@ -85,9 +90,15 @@ impl Terminal {
     }
 
     pub(crate) fn set_termios(&mut self, settings: Termios) {
-        let was_canonical = self.has_lflag(ICANON);
+        let (was_canonical, had_standard_flow) = (self.has_lflag(ICANON), self.has_standard_flow_control());
         self.settings = settings;
+        match (had_standard_flow, self.has_standard_flow_control()) {
+            (false, true) => self.report(TIOCPKT_DOSTOP, TIOCPKT_NOSTOP),
+            (true, false) => self.report(TIOCPKT_NOSTOP, TIOCPKT_DOSTOP),
+            _ => {}
+        }
         if self.has_lflag(ICANON) != was_canonical {
+            self.is_next_literal = false;
             // Keep typed-ahead input across a mode change.
             self.input.extend(self.line.drain(..));
             self.line_lengths.clear();
@@ -101,6 +112,59 @@ impl Terminal {
         self.line.clear();
         self.input.clear();
         self.line_lengths.clear();
+        self.is_next_literal = false;
+        self.report(TIOCPKT_FLUSHREAD, 0);
+    }
+
+    /// Output is delivered at once, so there is none to discard. A master in packet mode may hold some.
+    pub(crate) fn flush_output(&mut self) {
+        self.report(TIOCPKT_FLUSHWRITE, 0);
+    }
+
+    /// Suspends or resumes output.
+    pub(crate) fn set_stopped(&mut self, is_stopped: bool) {
+        match (core::mem::replace(&mut self.is_stopped, is_stopped), is_stopped) {
+            (false, true) => self.report(TIOCPKT_STOP, TIOCPKT_START),
+            (true, false) => self.report(TIOCPKT_START, TIOCPKT_STOP),
+            _ => {}
+        }
+    }
+
+    /// Returns whether background jobs may not write (`TOSTOP`).
+    pub(crate) fn stops_background_writers(&self) -> bool {
+        self.has_lflag(TOSTOP)
+    }
+
+    fn has_standard_flow_control(&self) -> bool {
+        let chars = self.settings.control_chars;
+        self.settings.input & IXON != 0 && [chars[VSTOP as usize], chars[VSTART as usize]] == *b"\x13\x11"
+    }
+
+    pub(crate) fn is_in_packet_mode(&self) -> bool {
+        self.packet_status.is_some()
+    }
+
+    pub(crate) fn set_packet_mode(&mut self, is_on: bool) {
+        self.packet_status = is_on.then(|| self.packet_status.unwrap_or(0));
+    }
+
+    /// In packet mode, records an event for the master, and withdraws its opposite.
+    fn report(&mut self, event: u32, opposite: u32) {
+        self.packet_status = self.packet_status.map(|status| status & !opposite | event);
+    }
+
+    pub(crate) fn has_packet_status(&self) -> bool {
+        self.packet_status.is_some_and(|status| status != 0)
+    }
+
+    /// Takes up to `max` bytes for the master, where `max` is not 0. Returns `None` if there are none.
+    pub(crate) fn take_output(&mut self, max: usize) -> Option<Vec<u8>> {
+        let header = self.packet_status.as_mut().map(|status| core::mem::take(status) as u8);
+        if let Some(status) = header.filter(|&status| u32::from(status) != TIOCPKT_DATA) {
+            return Some([status].into());
+        }
+        let len = self.output.len().min(max.saturating_sub(header.iter().len()));
+        (!self.output.is_empty()).then(|| header.into_iter().chain(self.output.drain(..len)).collect())
     }
 
     /// Returns how many input bytes fit. A single line never fills the buffer, so its terminator always fits.
@@ -110,6 +174,10 @@ impl Terminal {
 
     /// Processes one input byte, for which there must be space. Returns the signal that it generates, if any.
     pub(crate) fn receive_byte(&mut self, byte: u8) -> Option<u32> {
+        if core::mem::take(&mut self.is_next_literal) {
+            self.append_to_line(byte);
+            return None;
+        }
         let byte = match byte {
             b'\r' if self.settings.input & IGNCR != 0 => return None,
             b'\r' if self.settings.input & ICRNL != 0 => b'\n',
@@ -122,6 +190,7 @@ impl Terminal {
         if let Some((_, signal)) = signal.filter(|_| self.has_lflag(ISIG)) {
             if !self.has_lflag(NOFLSH) {
                 self.flush_input();
+                self.flush_output();
             }
             self.echo(byte);
             return Some(signal);
@@ -131,22 +200,38 @@ impl Terminal {
             self.echo(byte);
         } else if is_char(VERASE) {
             self.erase(self.line.len().saturating_sub(1));
-        } else if is_char(VWERASE) {
+        } else if is_char(VLNEXT) && self.has_lflag(IEXTEN) {
+            self.is_next_literal = true;
+            if self.has_lflag(ECHO) && self.has_lflag(ECHOCTL) {
+                self.write_output(b"^\x08");
+            }
+        } else if is_char(VREPRINT) && self.has_lflag(IEXTEN) && self.has_lflag(ECHO) {
+            self.echo(byte);
+            self.write_output(b"\n");
+            self.line.clone().into_iter().for_each(|byte| self.echo_literal(byte));
+        } else if is_char(VWERASE) && self.has_lflag(IEXTEN) {
             self.erase(self.line.trim_ascii_end().iter().rposition(|&b| b == b' ').map_or(0, |at| at + 1));
         } else if is_char(VKILL) {
             self.erase(0);
-        } else {
-            let ends_line = byte == b'\n' || is_char(VEOL) || is_char(VEOL2) || is_char(VEOF);
-            if !is_char(VEOF) && (ends_line || self.line.len() < MAX_INPUT_BYTES - 1) {
+        } else if byte == b'\n' || is_char(VEOL) || is_char(VEOL2) || is_char(VEOF) {
+            if !is_char(VEOF) {
                 self.line.push(byte);
                 self.echo(byte);
             }
-            if ends_line {
-                self.line_lengths.push_back(self.line.len());
-                self.input.extend(self.line.drain(..));
-            }
+            self.line_lengths.push_back(self.line.len());
+            self.input.extend(self.line.drain(..));
+        } else {
+            self.append_to_line(byte);
         }
         None
+    }
+
+    /// Drops the byte if only a terminator still fits.
+    fn append_to_line(&mut self, byte: u8) {
+        if self.line.len() < MAX_INPUT_BYTES - 1 {
+            self.line.push(byte);
+            self.echo_literal(byte);
+        }
     }
 
     fn erase(&mut self, keep_len: usize) {
@@ -157,24 +242,41 @@ impl Terminal {
     }
 
     fn echo(&mut self, byte: u8) {
-        if self.has_lflag(ECHO) || byte == b'\n' && self.has_lflag(ECHONL) && self.has_lflag(ICANON) {
-            let use_caret = byte.is_ascii_control() && !b"\n\t".contains(&byte) && self.has_lflag(ECHOCTL);
-            if use_caret {
-                self.write_output(&[b'^', byte ^ 64])
-            } else {
-                self.write_output(&[byte])
-            };
+        if byte != b'\n' {
+            self.echo_literal(byte);
+        } else if self.has_lflag(ECHO) || self.has_lflag(ECHONL) && self.has_lflag(ICANON) {
+            self.write_output(b"\n");
         }
     }
 
-    pub(crate) fn has_input(&self) -> bool {
+    /// Echoes a byte that does not end a line.
+    fn echo_literal(&mut self, byte: u8) {
+        if !self.has_lflag(ECHO) {
+            return;
+        }
+        if byte.is_ascii_control() && byte != b'\t' && self.has_lflag(ECHOCTL) {
+            self.write_output(&[b'^', byte ^ 64]);
+        } else {
+            self.write_output(&[byte]);
+        }
+    }
+
+    fn has_input(&self) -> bool {
         !self.input.is_empty() || !self.line_lengths.is_empty() || self.is_hung_up
     }
 
-    /// Returns the `VTIME` read timeout, or `None` if reads block indefinitely.
-    pub(crate) fn read_timeout_ns(&self) -> Option<u64> {
-        (!self.has_lflag(ICANON) && self.settings.control_chars[VMIN as usize] == 0)
-            .then(|| u64::from(self.settings.control_chars[VTIME as usize]) * VTIME_NS)
+    /// Returns whether the slave polls as readable. Without a timer, that takes `VMIN` bytes.
+    pub(crate) fn is_readable(&self) -> bool {
+        match self.read_limits() {
+            (min, 0) if !self.is_hung_up && min > 1 => self.input.len() >= min,
+            _ => self.has_input(),
+        }
+    }
+
+    /// Returns `VMIN`, and `VTIME` in nanoseconds. A read in canonical mode acts as if they were 1 and 0.
+    pub(crate) fn read_limits(&self) -> (usize, u64) {
+        let [min, time] = [VMIN, VTIME].map(|index| self.settings.control_chars[index as usize]);
+        if self.has_lflag(ICANON) { (1, 0) } else { (min.into(), u64::from(time) * VTIME_NS) }
     }
 
     /// Takes up to `max` input bytes. Returns `None` if the read would block.

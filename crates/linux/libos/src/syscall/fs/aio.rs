@@ -176,6 +176,9 @@ impl SyscallContext<'_> {
         if available < min as usize && (available == 0 || !self.has_signal()) {
             self.block_or_time_out(&[WaitKey::Aio], deadline)?;
         }
+        if available == 0 && self.has_signal() {
+            return Err(SyscallExit::Block(Restart::Eintr));
+        }
         let events = self.os.aio.peek_events(context, max as usize)?;
         self.write_value(addr, &events[..])?;
         self.os.aio.consume_events(context, events.len());

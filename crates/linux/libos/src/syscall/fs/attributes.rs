@@ -105,6 +105,8 @@ impl SyscallContext<'_> {
     pub(crate) fn sys_futimesat(&mut self, fd: i32, path: u64, times: u64) -> SyscallResult {
         let convert = |time: Timeval| exact_time(time.seconds, time.microseconds.saturating_mul(1000));
         let times = self.read_optional::<[Timeval; 2]>(times)?.map(|times| times.map(convert));
+        // Unlike `utimensat`, this syscall checks the times before the path.
+        times.iter().flatten().try_for_each(|time| time.map(drop))?;
         self.set_times(fd, path, times, 0)
     }
 

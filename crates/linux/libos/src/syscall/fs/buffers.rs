@@ -47,15 +47,21 @@ impl SyscallContext<'_> {
         Ok(usable)
     }
 
+    /// Returns the first `len` bytes of the buffers. Fails with `EFAULT` unless all of those are accessible.
+    pub(crate) fn accessible_buffers(&mut self, iovecs: &IoVecs, len: u64, is_write: bool) -> Result<IoVecs, Errno> {
+        let buffers = slice_iovecs(iovecs, 0, len);
+        let is_accessible = buffers.iter().all(|&(addr, len)| self.accessible_len(addr, len, is_write) == len);
+        if is_accessible { Ok(buffers) } else { Err(Errno::EFAULT) }
+    }
+
     /// Copies `bytes` into validated guest buffers.
     pub(crate) fn scatter(&mut self, iovecs: &IoVecs, bytes: &[u8]) -> Result<(), Errno> {
         let mut rest = bytes;
         for &(addr, len) in iovecs {
             let (chunk, remainder) = rest.split_at(rest.len().min(len as usize));
-            if chunk.is_empty() {
-                break;
+            if !chunk.is_empty() {
+                self.backend.write(self.space, addr, chunk).map_err(|_| Errno::EFAULT)?;
             }
-            self.backend.write(self.space, addr, chunk).map_err(|_| Errno::EFAULT)?;
             rest = remainder;
         }
         Ok(())

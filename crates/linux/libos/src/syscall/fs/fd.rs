@@ -13,59 +13,59 @@ use linux_raw_sys::general::RLIMIT_NOFILE;
 const CLOSE_RANGE_UNSHARE: u32 = 2;
 const CLOSE_RANGE_CLOEXEC: u32 = 4;
 
-/// A descriptor number as a syscall received it. Only the low 32 bits count.
-pub(crate) trait FdNumber: Copy {
-    fn number(self) -> u32;
-}
-
-impl FdNumber for i32 {
-    fn number(self) -> u32 {
-        self as u32
-    }
-}
-
-impl FdNumber for u64 {
-    fn number(self) -> u32 {
-        self as u32
-    }
-}
-
 impl SyscallContext<'_> {
     /// Returns the open file of a descriptor. `O_PATH` descriptors fail with `EBADF`.
-    pub(crate) fn file(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
+    pub(crate) fn file(&mut self, fd: i32) -> Result<FileId, Errno> {
         let file = self.file_or_path(fd)?;
+        self.unless_path(file)
+    }
+
+    fn unless_path(&self, file: FileId) -> Result<FileId, Errno> {
         let is_path = self.os.files.get(file).is_none_or(|file| file.flags & O_PATH != 0);
         if is_path { Err(Errno::EBADF) } else { Ok(file) }
     }
 
     /// Returns the open file of any descriptor, including `O_PATH` descriptors.
-    pub(crate) fn file_or_path(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
-        if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd.number()) {
+    pub(crate) fn file_or_path(&mut self, fd: i32) -> Result<FileId, Errno> {
+        if let Some(entry) = self.os.files.pinned.iter().find(|entry| entry.fd == fd) {
             return Ok(entry.file);
         }
         let file = self.installed_file(fd)?;
-        self.os.files.resolved.push(ResolvedFd { fd: fd.number(), file });
+        self.os.files.resolved.push(ResolvedFd { fd, file });
         Ok(file)
     }
 
     /// Returns the open file currently in the descriptor table, ignoring pinned files.
-    pub(crate) fn installed_file(&mut self, fd: impl FdNumber) -> Result<FileId, Errno> {
-        self.process().fds.get(fd.number() as usize).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
+    pub(crate) fn installed_file(&mut self, fd: i32) -> Result<FileId, Errno> {
+        self.process().fds.get(fd as usize).copied().flatten().map(|fd| fd.file).ok_or(Errno::EBADF)
     }
 
     /// Keeps references to all resolved files while the syscall blocks.
     pub(crate) fn pin_files(&mut self) {
         let mut pinned = core::mem::take(&mut self.os.files.pinned);
         while let Some(entry) = self.os.files.resolved.pop() {
-            if pinned.iter().all(|other| other.fd != entry.fd) {
-                self.os.files.add_ref(entry.file);
-                pinned.push(entry);
-            }
+            self.os.files.add_ref(entry.file);
+            pinned.push(entry);
         }
         self.task().pinned_files = pinned;
     }
 
-    pub(crate) fn file_description(&mut self, fd: impl FdNumber) -> Result<&mut OpenFile, Errno> {
+    /// Returns whether the syscall has already blocked on a descriptor.
+    pub(crate) fn is_retry(&self) -> bool {
+        !self.os.files.pinned.is_empty()
+    }
+
+    /// Like [`Self::file`], for `poll` and `select`. They keep their files open while they wait, but look the
+    /// descriptors up again at every wake-up.
+    pub(super) fn polled_file(&mut self, fd: i32) -> Result<FileId, Errno> {
+        if !self.is_retry() {
+            return self.file(fd);
+        }
+        let file = self.installed_file(fd)?;
+        self.unless_path(file)
+    }
+
+    pub(crate) fn file_description(&mut self, fd: i32) -> Result<&mut OpenFile, Errno> {
         let file = self.file(fd)?;
         self.os.files.get_mut(file).ok_or(Errno::EBADF)
     }
@@ -98,9 +98,9 @@ impl SyscallContext<'_> {
         self.install_fd(file, flags & O_CLOEXEC != 0, 0)
     }
 
-    pub(crate) fn close(&mut self, fd: impl FdNumber) -> SyscallResult {
+    pub(crate) fn close(&mut self, fd: i32) -> SyscallResult {
         let file = self.installed_file(fd)?;
-        self.process().fds[fd.number() as usize] = None;
+        self.process().fds[fd as usize] = None;
         if self.os.files.get(file).is_some_and(|file| file.flags & O_PATH == 0) {
             self.os.drop_record_locks(self.pid, file);
         }
@@ -108,9 +108,7 @@ impl SyscallContext<'_> {
         self.os.reap_orphans(self.backend);
         Ok(0)
     }
-}
 
-impl SyscallContext<'_> {
     pub(crate) fn sys_close(&mut self, fd: i32) -> SyscallResult {
         self.close(fd)
     }
@@ -127,16 +125,16 @@ impl SyscallContext<'_> {
         }
         for fd in u64::from(first)..(self.process().fds.len() as u64).min(u64::from(last) + 1) {
             if flags & CLOSE_RANGE_CLOEXEC == 0 {
-                let _ = self.close(fd);
-            } else if let Ok(fd) = self.descriptor(fd) {
+                let _ = self.close(fd as i32);
+            } else if let Ok(fd) = self.descriptor(fd as i32) {
                 fd.close_on_exec = true;
             }
         }
         Ok(0)
     }
 
-    pub(super) fn descriptor(&mut self, fd: impl FdNumber) -> Result<&mut Fd, Errno> {
-        self.process().fds.get_mut(fd.number() as usize).and_then(Option::as_mut).ok_or(Errno::EBADF)
+    pub(super) fn descriptor(&mut self, fd: i32) -> Result<&mut Fd, Errno> {
+        self.process().fds.get_mut(fd as usize).and_then(Option::as_mut).ok_or(Errno::EBADF)
     }
 
     pub(super) fn descriptor_limit(&mut self) -> u64 {
@@ -167,10 +165,10 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let file = self.file_or_path(fd)?;
-        if u64::from(new_fd.number()) >= self.descriptor_limit() {
+        if u64::from(new_fd as u32) >= self.descriptor_limit() {
             return Err(Errno::EBADF.into());
         }
         let _ = self.close(new_fd);
-        self.duplicate(file, new_fd.number(), flags != 0)
+        self.duplicate(file, new_fd as u32, flags != 0)
     }
 }

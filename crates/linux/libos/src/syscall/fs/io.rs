@@ -25,6 +25,8 @@ use linux_raw_sys::general::{
 pub(super) const COPY_BUFFER_BYTES: u64 = 64 << 10;
 /// Maximum bytes per transfer on a pipe, socket or terminal.
 const MAX_STREAM_TRANSFER: u64 = 1 << 20;
+/// The size of `signalfd_siginfo`.
+const SIGNAL_RECORD_BYTES: u64 = 128;
 const RWF_NOAPPEND: u32 = 0x20;
 /// The offset with which `preadv2` and `pwritev2` use the file offset.
 const CURRENT_OFFSET: i64 = -1;
@@ -115,28 +117,19 @@ impl SyscallContext<'_> {
         self.transfer_vector(fd, Direction::Write, (iovecs, count), Some(offset), 0)
     }
 
-    pub(crate) fn sys_preadv2(
-        &mut self,
-        fd: i32,
-        iovecs: u64,
-        count: u32,
-        offset: i64,
-        _: u64,
-        flags: u32,
-    ) -> SyscallResult {
-        self.transfer_vector(fd, Direction::Read, (iovecs, count), (offset != CURRENT_OFFSET).then_some(offset), flags)
+    pub(crate) fn sys_preadv2(&mut self, args: [u64; 6]) -> SyscallResult {
+        self.transfer_vector_with_flags(Direction::Read, args)
     }
 
-    pub(crate) fn sys_pwritev2(
-        &mut self,
-        fd: i32,
-        iovecs: u64,
-        count: u32,
-        offset: i64,
-        _: u64,
-        flags: u32,
-    ) -> SyscallResult {
-        self.transfer_vector(fd, Direction::Write, (iovecs, count), (offset != CURRENT_OFFSET).then_some(offset), flags)
+    pub(crate) fn sys_pwritev2(&mut self, args: [u64; 6]) -> SyscallResult {
+        self.transfer_vector_with_flags(Direction::Write, args)
+    }
+
+    fn transfer_vector_with_flags(&mut self, direction: Direction, args: [u64; 6]) -> SyscallResult {
+        // The fifth argument is the upper half of the offset on 32-bit machines.
+        let [fd, iovecs, count, offset, _, flags] = args;
+        let offset = Some(offset as i64).filter(|&offset| offset != CURRENT_OFFSET);
+        self.transfer_vector(fd as i32, direction, (iovecs, count as u32), offset, flags as u32)
     }
 
     pub(crate) fn sys_lseek(&mut self, fd: i32, offset: i64, whence: u32) -> SyscallResult {
@@ -237,14 +230,20 @@ impl SyscallContext<'_> {
         let is_counter = matches!(source.kind, FileKind::EventFd(_) | FileKind::TimerFd(_));
         match source.kind {
             FileKind::Directory(_) => return Err(Errno::EISDIR.into()),
-            FileKind::SignalFd(_) => {}
+            FileKind::SignalFd(_) | FileKind::Inotify(_) => {}
+            FileKind::Epoll(_) | FileKind::PidFd(_) => return Err(Errno::EINVAL.into()),
             _ if requested == 0 && !is_counter => return Ok(0),
             _ => {}
         }
         let iovecs = match self.accessible_prefix(iovecs, true) {
             Ok(usable) => usable,
             // The buffer is not checked if there is no data to copy.
-            Err(_) if !self.os.has_data(source.file) => Vec::new(),
+            Err(_) if !self.os.has_data(source.file, source.offset) => Vec::new(),
+            Err(errno) if matches!(source.kind, FileKind::SignalFd(_)) => {
+                // One signal is consumed even if the copy faults.
+                self.read_stream(source, requested.min(SIGNAL_RECORD_BYTES) as usize)?;
+                return Err(errno.into());
+            }
             Err(errno) => {
                 // A datagram or counter value is consumed even if the copy faults.
                 let is_empty = (is_counter || self.is_message_socket(&source.kind))
@@ -312,7 +311,7 @@ impl SyscallContext<'_> {
     pub(super) fn read_stream(&mut self, source: &Transfer, max: usize) -> Result<Vec<u8>, SyscallExit> {
         // What terminals and signalfds return depends on the calling thread.
         let (data, key) = match source.kind {
-            FileKind::Terminal(end) => (self.read_terminal(end, max)?, WaitKey::Terminal(end.id)),
+            FileKind::Terminal(end) => (self.read_terminal(end, max, source.is_blocking())?, WaitKey::Terminal(end.id)),
             FileKind::SignalFd(mask) => (self.take_signals(mask, max)?, WaitKey::Signal(self.pid)),
             FileKind::Socket(id) if source.is_blocking() && self.is_below_low_water(id, max) => {
                 (None, WaitKey::Socket(id))
@@ -322,6 +321,7 @@ impl SyscallContext<'_> {
         match data {
             Some(bytes) => Ok(bytes),
             None if !source.is_blocking() || self.task().progress.timed_out => Err(Errno::EAGAIN.into()),
+            None if matches!(key, WaitKey::Socket(id) if self.os.socket(id)?.is_read_shut) => Ok(Vec::new()),
             None => {
                 self.enqueue_waiter(key);
                 Err(SyscallExit::Block(self.set_socket_deadline(key, Direction::Read)))
@@ -337,8 +337,13 @@ impl SyscallContext<'_> {
 
     fn write_from_guest(&mut self, target: &mut Transfer, iovecs: IoVecs) -> SyscallResult {
         let len = total_len(&iovecs);
+        match target.kind {
+            FileKind::Device(device) => device.check_write()?,
+            FileKind::Terminal(end) => self.check_terminal_write(end)?,
+            _ => {}
+        }
         if len == 0 && (target.kind.has_offset() || target.kind.pipe().is_some())
-            || target.kind == FileKind::Device(Device::Null)
+            || matches!(target.kind, FileKind::Device(Device::Null | Device::Zero))
         {
             return Ok(len);
         }
@@ -358,7 +363,7 @@ impl SyscallContext<'_> {
                 self.write_generated_file(target.file, &bytes)?;
                 Ok(len)
             }
-            FileKind::Device(device) => Ok(device.check_write().map(|()| len)?),
+            FileKind::Device(_) => Ok(len),
             _ => self.write_stream(target, &iovecs),
         }
     }
@@ -421,6 +426,11 @@ impl SyscallContext<'_> {
     /// Writes to a file that can block.
     fn write_stream(&mut self, target: &Transfer, iovecs: &IoVecs) -> SyscallResult {
         let mut done = self.task().progress.done;
+        if let FileKind::Socket(id) = target.kind
+            && let Some(errno) = self.take_error_after_wait(id)
+        {
+            return if done > 0 { Ok(done) } else { Err(errno.into()) };
+        }
         let (len, max) = match target.kind {
             FileKind::Socket(id) => (total_len(iovecs), self.os.send_size_limit(id, MAX_STREAM_TRANSFER)),
             // An eventfd takes one value from the first buffer.

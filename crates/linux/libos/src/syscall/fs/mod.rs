@@ -12,7 +12,7 @@ pub(crate) mod io;
 mod locks;
 mod names;
 mod open;
-mod path;
+pub(super) mod path;
 mod pipe;
 mod poll;
 mod proc;

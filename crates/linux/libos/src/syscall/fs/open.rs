@@ -90,8 +90,13 @@ impl SyscallContext<'_> {
         }
         // Nothing is created or truncated if no descriptor is free.
         self.lowest_free_fd(0)?;
-        let follows = flags & O_NOFOLLOW == 0 && flags & (O_CREAT | O_EXCL) != O_CREAT | O_EXCL;
-        let lookup = self.resolve(fd, path, if follows { Follow::Always } else { Follow::IfTrailingSlash }, resolve)?;
+        let follow = match flags & O_CREAT {
+            0 if flags & O_NOFOLLOW == 0 => Follow::Always,
+            0 => Follow::IfTrailingSlash,
+            _ if flags & (O_NOFOLLOW | O_EXCL) == 0 => Follow::UnlessTrailingSlash,
+            _ => Follow::Never,
+        };
+        let lookup = self.resolve(fd, path, follow, resolve)?;
         let implied =
             if flags & O_PATH == 0 { O_LARGEFILE } else { 0 } | if flags & __O_SYNC == 0 { 0 } else { O_DSYNC };
         let status_flags = flags & !CREATION_FLAGS | implied;
@@ -171,7 +176,7 @@ impl SyscallContext<'_> {
     }
 
     /// Returns the inode to map for `fd`, or `None` for `/dev/zero`.
-    pub(crate) fn mapped_file(&mut self, fd: impl super::fd::FdNumber) -> Result<Option<Ino>, Errno> {
+    pub(crate) fn mapped_file(&mut self, fd: i32) -> Result<Option<Ino>, Errno> {
         match self.file_description(fd)?.kind {
             FileKind::File(ino) => Ok(Some(ino)),
             FileKind::Device(Device::Zero) => Ok(None),

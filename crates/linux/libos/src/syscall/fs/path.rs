@@ -2,7 +2,6 @@
 //!
 //! Source: openat(2), path_resolution(7).
 
-use super::fd::FdNumber;
 use crate::abi::{Errno, abi_flags};
 use crate::fs::path::{Follow, PathLookup, Resolve};
 use crate::fs::vfs::{Node, ROOT};
@@ -15,8 +14,8 @@ abi_flags! {
 
 impl SyscallContext<'_> {
     /// Returns the directory that relative paths start from.
-    pub(crate) fn base_directory(&mut self, fd: impl FdNumber) -> Result<Node, Errno> {
-        if fd.number() == AT_FDCWD.number() {
+    pub(crate) fn base_directory(&mut self, fd: i32) -> Result<Node, Errno> {
+        if fd == AT_FDCWD {
             return Ok(self.process().cwd);
         }
         let file = self.file_or_path(fd)?;
@@ -46,7 +45,7 @@ impl SyscallContext<'_> {
     }
 
     /// Resolves a path to an existing node.
-    pub(super) fn lookup_at(&mut self, fd: i32, path: u64, flags: AtFlags) -> Result<Node, Errno> {
+    pub(crate) fn lookup_at(&mut self, fd: i32, path: u64, flags: AtFlags) -> Result<Node, Errno> {
         if flags.contains(AtFlags::AT_EMPTY_PATH) && (path == 0 || self.read_value::<u8>(path)? == 0) {
             return Ok(if fd == AT_FDCWD { self.process().cwd } else { Node::Open(self.file_or_path(fd)?) });
         }
@@ -55,10 +54,5 @@ impl SyscallContext<'_> {
         let lookup = self.resolve(fd, path, follow, Resolve::empty())?;
         let node = lookup.existing_node()?;
         if lookup.must_be_directory && !self.os.is_directory(node) { Err(Errno::ENOTDIR) } else { Ok(node) }
-    }
-
-    /// Like [`Self::lookup_at`], but ignores flags that do not concern resolution.
-    pub(crate) fn resolve_at(&mut self, fd: impl FdNumber, path: u64, flags: u64) -> Result<Node, Errno> {
-        self.lookup_at(fd.number() as i32, path, AtFlags::from_bits_truncate(flags as u32))
     }
 }

@@ -6,7 +6,7 @@ use crate::abi::time::{Timespec, Timeval};
 use crate::abi::{Errno, abi_structs};
 use crate::fs::epoll::ALWAYS_REPORTED;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
-use crate::wait_queue::WaitKey;
+use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{self, __FD_SETSIZE, POLLERR, POLLHUP, POLLIN, POLLNVAL, POLLOUT, POLLPRI};
@@ -138,13 +138,13 @@ impl SyscallContext<'_> {
         }
         let (mut entries, mut keys) = (self.read_array::<PollFd>(addr, count as usize)?, Vec::new());
         for entry in &mut entries {
-            entry.revents = match self.file(entry.fd) {
+            entry.revents = match self.polled_file(entry.fd) {
                 _ if entry.fd < 0 => 0,
                 Err(_) => POLLNVAL,
                 Ok(file) => {
-                    let (ready, key) = self.os.poll_file(file);
+                    let (ready, key) = self.os.poll_events(file);
                     keys.extend(key);
-                    ready.with_norm_flags().0 & (u32::from(entry.events) | ALWAYS_REPORTED)
+                    ready.0 & (u32::from(entry.events) | ALWAYS_REPORTED)
                 }
             } as u16;
         }
@@ -170,8 +170,12 @@ impl SyscallContext<'_> {
             if requested.iter().all(|set| set[word] & bit == 0) {
                 continue;
             }
-            let file = self.file(fd as i32)?;
-            let (ready, key) = self.os.poll_file(file);
+            let (ready, key) = match self.polled_file(fd as i32) {
+                Ok(file) => self.os.poll_file(file),
+                // Another thread has closed the descriptor during the wait.
+                Err(_) if self.is_retry() => (Readiness::ALL, None),
+                Err(errno) => return Err(errno.into()),
+            };
             keys.extend(key);
             for set in (0..3).filter(|&set| requested[set][word] & bit != 0 && ready.0 & SET_EVENTS[set] != 0) {
                 ready_sets[set][word] |= bit;

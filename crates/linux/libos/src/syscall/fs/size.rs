@@ -10,7 +10,8 @@ use crate::fs::file::{FileKind, is_writable};
 use crate::ids::Ino;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
-    AT_FDCWD, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC, POSIX_FADV_NOREUSE, W_OK,
+    AT_FDCWD, F_SEAL_GROW, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC,
+    POSIX_FADV_NOREUSE, W_OK,
 };
 
 impl SyscallContext<'_> {
@@ -59,6 +60,12 @@ impl SyscallContext<'_> {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)? as u64;
         if end > MAX_FILE_SIZE && operation != FALLOC_FL_PUNCH_HOLE {
             return Err(Errno::EFBIG.into());
+        }
+        if operation != FALLOC_FL_PUNCH_HOLE
+            && end > self.os.contents(ino)?.size
+            && self.os.seals(ino) & F_SEAL_GROW != 0
+        {
+            return Err(Errno::EPERM.into());
         }
         self.throttle_writes(ino)?;
         if !keeps_size && end > self.os.contents(ino)?.size {

@@ -115,11 +115,13 @@ impl SyscallContext<'_> {
         if count == 0 {
             return Ok(0);
         }
-        let (mut source, mut target) = self.begin_splice(source_fd, target_fd, flags)?;
-        let (source_pipe, target_pipe) = (source.kind.pipe(), target.kind.pipe());
+        SpliceFlags::parse(flags)?;
+        let source_pipe = self.file_description(source_fd)?.kind.pipe();
+        let target_pipe = self.file_description(target_fd)?.kind.pipe();
         if source_pipe.is_some() && source_offset_addr != 0 || target_pipe.is_some() && target_offset_addr != 0 {
             return Err(Errno::ESPIPE.into());
         }
+        let (mut source, mut target) = self.begin_splice(source_fd, target_fd, flags)?;
         self.load_offset(&mut source, source_offset_addr)?;
         self.load_offset(&mut target, target_offset_addr)?;
         let lacks_offset = [&source, &target].iter().any(|end| end.is_positional && !end.kind.has_offset());

@@ -261,6 +261,6 @@ impl SyscallContext<'_> {
         }
         self.arm_deadline(deadline)?;
         keys.into_iter().for_each(|key| self.enqueue_waiter(key));
-        Err(SyscallExit::Block(Restart::IfRequested))
+        Err(SyscallExit::Block(Restart::AbsoluteTimeout))
     }
 }

@@ -8,7 +8,7 @@ use crate::ids::QueueId;
 use crate::ipc::mqueue::{Notification, PosixQueue};
 use crate::ipc::sysv::{IpcPermissions, MODE_BITS};
 use crate::net::address::AF_NETLINK;
-use crate::syscall::context::{SyscallContext, SyscallResult};
+use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{
@@ -116,7 +116,8 @@ impl SyscallContext<'_> {
             return Err(Errno::EAGAIN.into());
         }
         self.arm_deadline(deadline)?;
-        Err(self.block_on(key))
+        self.enqueue_waiter(key);
+        Err(SyscallExit::Block(Restart::AbsoluteTimeout))
     }
 
     pub(crate) fn sys_mq_timedsend(

@@ -218,7 +218,12 @@ impl SyscallContext<'_> {
 
     fn copy_between_processes(&mut self, args: [u64; 6], is_write: bool) -> SyscallResult {
         let [pid, local, local_count, remote, remote_count, 0] = args else { return Err(Errno::EINVAL.into()) };
-        let (local, remote) = (self.read_iovecs(local, local_count)?, self.read_iovecs(remote, remote_count)?);
+        let is_empty = |buffers: &[(u64, u64)]| buffers.iter().all(|buffer| buffer.1 == 0);
+        let local = self.read_iovecs(local, local_count)?;
+        let remote = self.read_iovecs(remote, if is_empty(&local) { 0 } else { remote_count })?;
+        if is_empty(&remote) {
+            return Ok(0);
+        }
         let target = self.os.inspect_process(self.pid, self.os.process_of(pid as u32))?;
         let space = target.tasks.first().map(|_| target.space).ok_or(Errno::ESRCH)?;
         let mut sides = [(space, remote), (self.space, local)].map(|(space, buffers)| {

@@ -110,7 +110,7 @@ impl SyscallContext<'_> {
         let is_anonymous = flags.contains(MapFlags::MAP_ANONYMOUS);
         let len = match page_range(offset, len, Errno::ENOMEM) {
             Err(Errno::EINVAL) => return Err(Errno::EINVAL.into()),
-            _ if !is_anonymous && self.file(fd as u64).is_err() => return Err(Errno::EBADF.into()),
+            _ if !is_anonymous && self.file(fd).is_err() => return Err(Errno::EBADF.into()),
             _ if len == 0 => return Err(Errno::EINVAL.into()),
             _ => len.checked_next_multiple_of(PAGE).ok_or(Errno::ENOMEM)?,
         };
@@ -175,11 +175,11 @@ impl SyscallContext<'_> {
 
     /// Checks that `fd` permits the mapping, and records its file in `vma`.
     fn attach_file(&mut self, vma: &mut Vma, fd: i32, offset: u64, is_shared: bool) -> Result<(), Errno> {
-        let (flags, writes_file) = (self.file_description(fd as u64)?.flags, is_shared && vma.protection.write);
+        let (flags, writes_file) = (self.file_description(fd)?.flags, is_shared && vma.protection.write);
         if !is_readable(flags) || writes_file && !is_writable(flags) {
             return Err(Errno::EACCES);
         }
-        let ino = self.mapped_file(fd as u64)?;
+        let ino = self.mapped_file(fd)?;
         let is_sealed = ino.is_some_and(|ino| self.os.seals(ino) & SEAL_WRITES != 0);
         (vma.file, vma.deny_write) = (ino.map(|ino| (ino, offset)), is_shared && (is_sealed || !is_writable(flags)));
         if writes_file && is_sealed { Err(Errno::EPERM) } else { Ok(()) }

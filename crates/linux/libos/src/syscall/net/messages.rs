@@ -8,12 +8,13 @@ use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::net::address::{AF_UNIX, Address};
 use crate::net::rights::Rights;
-use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState};
+use crate::net::socket::{Envelope, SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM, Socket, SocketState};
 use crate::net::transfer::SendOptions;
 use crate::syscall::context::{MAX_RW_COUNT, SyscallContext, SyscallExit, SyscallResult};
 use crate::syscall::fs::io::{IoVecs, slice_iovecs, total_len};
 use crate::wait_queue::WaitKey;
 use alloc::vec;
+use alloc::vec::Vec;
 use core::mem::offset_of;
 use linux_raw_sys::general::UIO_MAXIOV;
 use linux_raw_sys::net::{
@@ -103,7 +104,10 @@ impl SyscallContext<'_> {
             (AF_UNIX, SOCK_STREAM) if socket.state == SocketState::Connected => return Err(Errno::EISCONN),
             (AF_UNIX, SOCK_STREAM) => return Err(Errno::EOPNOTSUPP),
             (family, SOCK_DGRAM) => match Address::parse(&bytes, family)? {
-                Address::Unix(name) => options.receiver = Some(self.find_unix_socket(&name)?),
+                Address::Unix(name) => {
+                    self.os.socket_mut(id)?.take_own_send_error().map_or(Ok(()), Err)?;
+                    options.receiver = Some(self.find_unix_socket(&name)?);
+                }
                 Address::None if family != AF_UNIX => {}
                 Address::None | Address::Inet(_, 0) => return Err(Errno::EINVAL),
                 address => options.to = Some(address),
@@ -116,6 +120,13 @@ impl SyscallContext<'_> {
     fn send(&mut self, id: SocketId, header: &MessageHeader, iovecs: IoVecs, flags: u32) -> SyscallResult {
         let &Socket { family, kind, .. } = self.os.socket(id)?;
         match kind {
+            SOCK_SEQPACKET => {
+                self.read_sockaddr(header.name, if header.name == 0 { 0 } else { header.name_len })?;
+                let socket = self.os.socket_mut(id)?;
+                let unconnected = (socket.state != SocketState::Connected).then_some(Errno::ENOTCONN);
+                let urgent = (flags & MSG_OOB != 0).then_some(Errno::EOPNOTSUPP);
+                socket.error.take().or(unconnected).or(urgent).map_or(Ok(()), Err)?;
+            }
             SOCK_STREAM if flags & MSG_OOB != 0 => return Err(self.refuse("MSG_OOB", Errno::EOPNOTSUPP).into()),
             SOCK_STREAM if flags & MSG_FASTOPEN != 0 && family != AF_UNIX => {
                 return Err(self.refuse("MSG_FASTOPEN", Errno::EOPNOTSUPP).into());
@@ -123,14 +134,19 @@ impl SyscallContext<'_> {
             _ if flags & MSG_OOB != 0 => return Err(Errno::EOPNOTSUPP.into()),
             _ => {}
         }
-        // Control messages go with the first byte.
         let done = self.task().progress.done;
+        if let Some(errno) = self.take_error_after_wait(id) {
+            return if done > 0 { Ok(done) } else { Err(errno.into()) };
+        }
+        // Control messages go with the first byte.
         let mut options = self.read_ancillary(id, header.control, if done == 0 { header.control_len } else { 0 })?;
         options.has_more = flags & MSG_MORE != 0;
         self.read_destination(id, header, &mut options)?;
         // A stream sends the bytes before a bad address, and a datagram is sent whole or not at all.
-        let is_partial = kind == SOCK_STREAM && total_len(&iovecs) > 0;
-        let iovecs = if is_partial { self.accessible_prefix(iovecs, false)? } else { iovecs };
+        let iovecs = match kind {
+            SOCK_STREAM => self.accessible_prefix(iovecs, false)?,
+            _ => self.accessible_buffers(&iovecs, MAX_MESSAGE_BYTES, false)?,
+        };
         let bytes = self.gather(&slice_iovecs(&iovecs, done, self.os.send_size_limit(id, MAX_MESSAGE_BYTES)))?;
         let done = match self.os.send_message(id, &bytes, &options) {
             Ok(Some(sent)) if done + sent as u64 >= total_len(&iovecs) => return Ok(done + sent as u64),
@@ -152,6 +168,16 @@ impl SyscallContext<'_> {
             self.enqueue_waiter(WaitKey::Socket(receiver));
         }
         Err(self.block_on_socket(id, false))
+    }
+
+    /// Returns the error that ends a wait for space in a UNIX stream. Unlike a new send, the wait reports a reset, and
+    /// raises no `SIGPIPE`.
+    pub(crate) fn take_error_after_wait(&mut self, id: SocketId) -> Option<Errno> {
+        let socket = self.is_retry().then(|| self.os.socket_mut(id).ok())??;
+        if (socket.family, socket.kind) != (AF_UNIX, SOCK_STREAM) {
+            return None;
+        }
+        socket.take_own_send_error()
     }
 
     /// Returns whether a transfer that has moved `done` bytes must return instead of blocking.
@@ -232,7 +258,8 @@ impl SyscallContext<'_> {
         };
         let full_len = message.bytes.len() as u64;
         let copied = full_len.min(total_len(&iovecs));
-        if let Err(errno) = self.scatter(&iovecs, &message.bytes.make_contiguous()[..copied as usize]) {
+        let buffers = self.accessible_buffers(&iovecs, copied, true);
+        if let Err(errno) = buffers.and_then(|buffers| self.scatter(&buffers, message.bytes.make_contiguous())) {
             self.os.discard_rights(message.rights);
             return Err(errno.into());
         }
@@ -248,7 +275,12 @@ impl SyscallContext<'_> {
         is_tcp: bool,
     ) -> Result<Received, SyscallExit> {
         let (peek, discards) = (flags & MSG_PEEK != 0, is_tcp && flags & MSG_TRUNC != 0);
-        let iovecs = if discards || total_len(&iovecs) == 0 { iovecs } else { self.accessible_prefix(iovecs, true)? };
+        let iovecs = match if discards { Ok(iovecs) } else { self.accessible_prefix(iovecs, true) } {
+            Ok(usable) => usable,
+            // A bad buffer is no error while there is no data to copy.
+            Err(_) if self.os.socket_readable_bytes(id) == 0 => Vec::new(),
+            Err(errno) => return Err(errno.into()),
+        };
         let (total, mut received) =
             (total_len(&iovecs), Received { len: self.task().progress.done, ..Default::default() });
         let waits_for_all = flags & MSG_WAITALL != 0;
@@ -262,16 +294,20 @@ impl SyscallContext<'_> {
             return Err(self.block_on_socket(id, true));
         }
         loop {
-            // After some data, an error stays for the next call.
+            // After some data, TCP keeps an error for the next call, and a UNIX socket discards it.
             if received.len > 0 && self.os.socket(id)?.error.is_some() && self.os.socket_readable_bytes(id) == 0 {
+                self.os.socket_mut(id)?.error.take_if(|_| !is_tcp);
                 return Ok(received);
             }
-            let max = (total - received.len).min(MAX_MESSAGE_BYTES);
+            let max = total.saturating_sub(received.len).min(MAX_MESSAGE_BYTES);
             let Some(mut message) = self.os.receive_message(id, max as usize, peek)? else { break };
             let (len, bytes) = (message.bytes.len() as u64, message.bytes.make_contiguous());
             if !discards && let Err(errno) = self.scatter(&slice_iovecs(&iovecs, received.len, len), bytes) {
                 self.os.discard_rights(message.rights);
                 return Err(errno.into());
+            }
+            if len == 0 && received.len > 0 {
+                return Ok(received);
             }
             (received.len, received.envelope, received.rights) = (received.len + len, message.envelope, message.rights);
             if !waits_for_all || peek || len == 0 || received.len == total || !received.rights.is_empty() {
@@ -298,6 +334,10 @@ impl SyscallContext<'_> {
         let deadline = self.read_timeout(timeout)?;
         let deadline = deadline.map(|deadline| *self.task().progress.batch.1.get_or_insert(deadline));
         let (id, flags) = self.socket_with_flags(fd, flags)?;
+        // An error may remain from the previous batch, and comes before any data.
+        if flags & MSG_ERRQUEUE == 0 && !self.is_retry() {
+            self.os.socket_mut(id)?.error.take().map_or(Ok(()), Err)?;
+        }
         let received = self.transfer_batch(addr, count.min(UIO_MAXIOV), |context, at, index| {
             let flags = if index > 0 && flags & MSG_WAITFORONE != 0 { flags | MSG_DONTWAIT } else { flags };
             match context.receive_with_header(id, at, flags) {

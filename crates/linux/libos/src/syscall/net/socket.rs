@@ -191,9 +191,8 @@ impl SyscallContext<'_> {
         self.os.sockets.by_inode.insert(ino, id);
         // The inode's number must not pass to another file while it leads to this socket.
         self.os.vfs.acquire(Node::File(ino));
-        let socket = self.os.socket_mut(id)?;
-        (socket.ino, socket.local) = (Some(ino), Address::Unix(path));
-        Ok(())
+        self.os.socket_mut(id)?.ino = Some(ino);
+        self.os.name_unix_socket(id, Address::Unix(path))
     }
 
     pub(super) fn find_unix_socket(&mut self, name: &[u8]) -> Result<SocketId, Errno> {
@@ -201,9 +200,12 @@ impl SyscallContext<'_> {
             return self.os.sockets.by_abstract_name.get(name).copied().ok_or(Errno::ECONNREFUSED);
         }
         let directory = self.process().cwd;
-        let Node::File(ino) = self.os.walk(self.pid, directory, name, true)?.existing_node()? else {
-            return Err(Errno::ECONNREFUSED);
-        };
+        let lookup = self.os.walk(self.pid, directory, name, true)?;
+        let node = lookup.existing_node()?;
+        if lookup.must_be_directory && !self.os.is_directory(node) {
+            return Err(Errno::ENOTDIR);
+        }
+        let Node::File(ino) = node else { return Err(Errno::ECONNREFUSED) };
         self.os.check_permission(self.pid, ino, W_OK)?;
         self.os.sockets.by_inode.get(&ino).copied().ok_or(Errno::ECONNREFUSED)
     }
@@ -263,14 +265,10 @@ impl SyscallContext<'_> {
 
     fn connect_unix_stream(&mut self, id: SocketId, name: &[u8], may_wait: bool) -> Result<(), SyscallExit> {
         let (listener, caller) = (self.find_unix_socket(name)?, self.identity());
-        match self.os.socket(id)?.state {
-            SocketState::Idle => match self.os.connect_local(id, (listener, Address::None), caller, false)? {
-                true => Ok(()),
-                false if may_wait => Err(self.wait_for_listener(id, listener)),
-                false => Err(Errno::EAGAIN.into()),
-            },
-            SocketState::Connected => Err(Errno::EISCONN.into()),
-            _ => Err(Errno::EINVAL.into()),
+        match self.os.connect_local(id, (listener, Address::None), caller, false)? {
+            true => Ok(()),
+            false if may_wait => Err(self.wait_for_listener(id, listener)),
+            false => Err(Errno::EAGAIN.into()),
         }
     }
 

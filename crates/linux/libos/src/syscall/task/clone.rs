@@ -223,7 +223,7 @@ impl SyscallContext<'_> {
         let result = self.write_value(args.pidfd_addr, &(fd as u32)).and_then(|()| self.create_process(pid, args));
         self.process().fds[fd as usize] = entry;
         if result.is_err() {
-            let _ = self.close(fd);
+            let _ = self.close(fd as i32);
         }
         result
     }

@@ -6,7 +6,7 @@
 
 use crate::abi::signal_frame::AltStack;
 use crate::abi::time::{NS_PER_SECOND, NS_PER_TICK};
-use crate::abi::{Errno, HWCAP, MACHINE, PIE_BASE, Regs, abi_flags};
+use crate::abi::{Errno, HWCAP, MACHINE, PIE_BASE, Regs};
 use crate::backend::{MapChange, Protection, TaskId};
 use crate::credentials::{Credentials, FileCapabilities, FilePrivileges};
 use crate::fs::file::{FileKind, is_writable};
@@ -15,6 +15,7 @@ use crate::ids::Ino;
 use crate::mm::address_space::{MMAP_ADDRESSES, PAGE, READ_WRITE, STACK_END, Vma, page_align_up};
 use crate::signal::{SIGCHLD, SIGKILL};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::syscall::fs::path::AtFlags;
 use crate::task::elf::{Elf, PROGRAM_HEADER_BYTES};
 use crate::task::process::ProgramInfo;
 use crate::task::sharing::Resource;
@@ -23,7 +24,7 @@ use crate::wait_queue::WaitKey;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use linux_raw_sys::auxvec as at;
-use linux_raw_sys::general::{AT_FDCWD, RLIMIT_STACK, S_IFLNK, S_IFREG, S_ISGID, S_ISUID, S_IXGRP, X_OK};
+use linux_raw_sys::general::{AT_FDCWD, RLIMIT_STACK, S_IFREG, S_ISGID, S_ISUID, S_IXGRP, X_OK};
 use zerocopy::IntoBytes;
 
 /// The bounds on the total size of arguments and environment, which is a quarter of `RLIMIT_STACK`.
@@ -41,10 +42,6 @@ const MAX_SCRIPT_LINE_BYTES: usize = 256;
 const MIN_SIGNAL_STACK_BYTES: u64 = 3632;
 const AT_RANDOM_BYTES: usize = 16;
 const DEFAULT_PATH: &[u8] = b"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-abi_flags! {
-    struct ExecFlags: general { AT_EMPTY_PATH AT_SYMLINK_NOFOLLOW }
-}
 
 /// A validated program that is ready to load.
 pub(crate) struct Program {
@@ -73,11 +70,11 @@ impl SyscallContext<'_> {
     }
 
     fn check_executable(&mut self, node: Node) -> Result<Ino, Errno> {
-        let ino = self.os.ino_of(node).ok_or(Errno::EACCES)?;
+        let errno = if self.os.link_target(node).is_some() { Errno::ELOOP } else { Errno::EACCES };
+        let ino = self.os.ino_of(node).ok_or(errno)?;
         match self.os.vfs.get(ino)?.kind() {
             S_IFREG => self.os.check_permission(self.pid, ino, X_OK)?,
-            S_IFLNK => return Err(Errno::ELOOP),
-            _ => return Err(Errno::EACCES),
+            _ => return Err(errno),
         }
         // A file without a name, such as a memfd, can be executed through the descriptor that has written it.
         let mut writers =
@@ -167,8 +164,8 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_execveat(&mut self, fd: i32, path: u64, args: u64, env: u64, flags: u32) -> SyscallResult {
-        let (name, flags) = (self.read_path(path)?, ExecFlags::parse(flags)?);
-        let node = self.resolve_at(fd as u64, path, flags.bits().into())?;
+        let (name, flags) = (self.read_path(path)?, AtFlags::parse(flags)?);
+        let node = self.lookup_at(fd, path, flags)?;
         let ino = self.check_executable(node)?;
         let mut remaining = (self.process().limits.soft(RLIMIT_STACK) / 4).clamp(MIN_ARG_BYTES, MAX_ARG_BYTES);
         let (mut args, env) = (self.read_strings(args, &mut remaining)?, self.read_strings(env, &mut remaining)?);
@@ -205,7 +202,7 @@ impl SyscallContext<'_> {
             .filter(is_closed)
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|fd| _ = self.close(fd as u64));
+            .for_each(|fd| _ = self.close(fd as i32));
         timers.into_values().for_each(|timer| self.os.delete_timer(timer));
         self.os.set_credentials(self.tid, program.credentials.clone());
         self.process().is_dumpable = !program.is_secure;

@@ -190,6 +190,21 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_waitid(&mut self, kind: u32, id: i32, info: u64, flags: u32, usage: u64) -> SyscallResult {
+        let result = self.wait_for_id(kind, id, flags);
+        let waited = match &result {
+            Ok(waited) => waited.as_ref(),
+            Err(exit @ SyscallExit::Block(_)) if !self.has_signal() => return Err(*exit),
+            // Linux clears the structure even after a failure.
+            Err(_) => None,
+        };
+        if let Some(waited) = waited {
+            self.write_optional(usage, waited.usage.as_bytes())?;
+        }
+        self.write_optional(info, waited.map(|waited| waited.info.encode()).unwrap_or_default().as_bytes())?;
+        result.map(|_| 0)
+    }
+
+    fn wait_for_id(&mut self, kind: u32, id: i32, flags: u32) -> Result<Option<Waited>, SyscallExit> {
         let flags = WaitFlags::parse(flags)?;
         if !flags.intersects(WaitFlags::WEXITED | WaitFlags::WSTOPPED | WaitFlags::WCONTINUED) {
             return Err(Errno::EINVAL.into());
@@ -202,14 +217,8 @@ impl SyscallContext<'_> {
             (P_PIDFD, 0..) => WaitTarget::Process(self.pid_of(id)?.ok_or(Errno::ECHILD)?),
             _ => return Err(Errno::EINVAL.into()),
         };
-        let is_nonblocking = kind == P_PIDFD && self.file_description(id as u64)?.flags & O_NONBLOCK != 0;
+        let is_nonblocking = kind == P_PIDFD && self.file_description(id)?.flags & O_NONBLOCK != 0;
         let waited = self.wait_for_child(target, if is_nonblocking { flags | WaitFlags::WNOHANG } else { flags })?;
-        match &waited {
-            Some(waited) => self.write_optional(usage, waited.usage.as_bytes())?,
-            None if !flags.contains(WaitFlags::WNOHANG) => return Err(Errno::EAGAIN.into()),
-            None => {}
-        }
-        self.write_optional(info, waited.map(|waited| waited.info.encode()).unwrap_or_default().as_bytes())?;
-        Ok(0)
+        if waited.is_none() && !flags.contains(WaitFlags::WNOHANG) { Err(Errno::EAGAIN.into()) } else { Ok(waited) }
     }
 }

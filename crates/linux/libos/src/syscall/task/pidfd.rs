@@ -38,7 +38,7 @@ impl SyscallContext<'_> {
 
     /// Returns the PID behind a pidfd, or `None` if the process has been reaped.
     pub(crate) fn pid_of(&mut self, fd: i32) -> Result<Option<u32>, Errno> {
-        match self.file_description(fd as u64)?.kind {
+        match self.file_description(fd)?.kind {
             FileKind::PidFd(handle) => Ok(self.os.process_for_handle(handle).map(|process| process.id)),
             FileKind::Directory(Node::Proc(ProcNode::Process(pid))) => Ok(Some(pid)),
             _ => Err(Errno::EBADF),

@@ -95,7 +95,7 @@ impl SyscallContext<'_> {
     }
 
     pub(crate) fn sys_sched_setscheduler(&mut self, id: i32, policy: u32, param: u64) -> SyscallResult {
-        if id < 0 || policy & !SCHED_RESET_ON_FORK == SCHED_DEADLINE {
+        if id < 0 || policy > i32::MAX as u32 || policy & !SCHED_RESET_ON_FORK == SCHED_DEADLINE {
             return Err(Errno::EINVAL.into());
         }
         let priority = self.read_optional(param)?.ok_or(Errno::EINVAL)?;
@@ -127,12 +127,17 @@ impl SyscallContext<'_> {
             size if size < size_of::<SchedAttr>() => return Err(Errno::E2BIG.into()),
             size => self.read_extensible(addr, size as u64)?,
         };
+        i32::try_from(attr.policy).map_err(|_| Errno::EINVAL)?;
         self.target_task(id)?;
         if attr.flags & !u64::from(SCHED_FLAG_RESET_ON_FORK) != 0 {
             return Err(self.refuse("flags", Errno::EINVAL).into());
         }
+        let old_policy = self.target_task(id)?.scheduling.policy;
         self.set_policy(id, attr.policy | if attr.flags == 0 { 0 } else { SCHED_RESET_ON_FORK }, attr.priority)?;
-        self.set_nice(id, attr.nice, Errno::EPERM)?;
+        if let Err(errno) = self.set_nice(id, attr.nice, Errno::EPERM) {
+            self.target_task(id)?.scheduling.policy = old_policy;
+            return Err(errno.into());
+        }
         Ok(0)
     }
 

@@ -262,7 +262,7 @@ impl SyscallContext<'_> {
                 b"anon_inode:[signalfd]",
             )?);
         }
-        let FileKind::SignalFd(current) = &mut self.file_description(fd as u64)?.kind else {
+        let FileKind::SignalFd(current) = &mut self.file_description(fd)?.kind else {
             return Err(Errno::EINVAL.into());
         };
         *current = mask;

@@ -77,8 +77,8 @@ impl SyscallContext<'_> {
             self.os.close_file(file);
         }
         self.os.unpin(pinned, self.backend);
-        if restart == Restart::Always || restart == Restart::IfRequested && action.has_flag(SA_RESTART) && !has_deadline
-        {
+        let may_restart = restart == Restart::AbsoluteTimeout || restart == Restart::IfRequested && !has_deadline;
+        if restart == Restart::Always || may_restart && action.has_flag(SA_RESTART) {
             self.regs.pc = self.regs.restart_pc;
         } else {
             self.regs.set_result(u64::from(Errno::EINTR.0).wrapping_neg());

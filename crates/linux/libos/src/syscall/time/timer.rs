@@ -188,7 +188,7 @@ impl SyscallContext<'_> {
     }
 
     fn timer_of(&mut self, fd: i32) -> Result<TimerId, Errno> {
-        if let FileKind::TimerFd(id) = self.file_description(fd as u64)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
+        if let FileKind::TimerFd(id) = self.file_description(fd)?.kind { Ok(id) } else { Err(Errno::EINVAL) }
     }
 
     pub(crate) fn sys_timerfd_settime(&mut self, fd: i32, flags: u32, new: u64, old: u64) -> SyscallResult {

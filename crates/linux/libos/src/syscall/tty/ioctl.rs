@@ -1,4 +1,4 @@
-//! Reading from a terminal, and its `ioctl` requests.
+//! The `ioctl` requests of terminals.
 //!
 //! Source: ioctl_tty(2).
 
@@ -7,16 +7,14 @@ use crate::fs::file::{O_ACCMODE, O_CLOEXEC, O_NONBLOCK};
 use crate::fs::vfs::{Device, Node};
 use crate::ids::TerminalEnd;
 use crate::signal;
-use crate::signal::{SIG_IGN, SIGTTIN, SIGWINCH};
+use crate::signal::{SIGTTOU, SIGWINCH};
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::tty::console;
 use crate::tty::terminal::{Terminal, Termios};
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::format;
-use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SYS_ADMIN, TCIFLUSH, TCIOFLUSH, TCION, TCOFLUSH, TCOOFF, TCOON, termio, termios2};
 use linux_raw_sys::ioctl::*;
-use pollux_types::VirtTime;
 
 const BITS_PER_SECOND: u32 = 38400;
 
@@ -57,40 +55,23 @@ impl Termio {
 }
 
 impl SyscallContext<'_> {
-    /// Returns `None` if the read would block.
-    pub(crate) fn read_terminal(&mut self, end: TerminalEnd, max: usize) -> Result<Option<Vec<u8>>, SyscallExit> {
-        let (session, group) = (self.process().session, self.process().group);
-        let terminal = self.os.terminal(end.id)?;
-        if !end.is_master && terminal.session == session && terminal.foreground_group != group && !terminal.is_hung_up {
-            // A background job stops until it moves to the foreground.
-            if self.process().action(SIGTTIN).handler == SIG_IGN || self.task().signal_mask & signal::bit(SIGTTIN) != 0
-            {
-                return Err(Errno::EIO.into());
-            }
-            signal::send_to_group(self.os, group, SIGTTIN);
-            return Err(self.block_on(WaitKey::Terminal(end.id)));
+    /// Applies job control to the requests that change a terminal.
+    fn check_job_for_request(&mut self, end: TerminalEnd, request: u32) -> Result<(), SyscallExit> {
+        match request {
+            TCSETS..=TCSETSF | TCSETA..=TCFLSH | TCSETS2..=TCSETSF2 | TCSBRKP => self.check_job(end, SIGTTOU),
+            TIOCSPGRP => self.check_job(end, SIGTTOU).map_err(|exit| match exit {
+                SyscallExit::Error(_) => Errno::ENOTTY.into(),
+                other => other,
+            }),
+            _ => Ok(()),
         }
-        let data = match (end.is_master, terminal.output.len()) {
-            (false, _) => terminal.take_input(max),
-            (true, 0) if terminal.open_count == Some(0) => return Err(Errno::EIO.into()),
-            (true, 0) => return Ok(None),
-            (true, len) => Some(terminal.output.drain(..len.min(max)).collect()),
-        };
-        if data.is_some() {
-            self.os.notify(WaitKey::Terminal(end.id), Readiness::OUT);
-        } else if let Some(ns) = terminal.read_timeout_ns() {
-            if ns == 0 || self.task().progress.timed_out {
-                return Ok(Some(Vec::new()));
-            }
-            self.set_wait_deadline(VirtTime(self.os.now.0.saturating_add(ns)));
-        }
-        Ok(data)
     }
 
     pub(crate) fn terminal_ioctl(&mut self, end: TerminalEnd, request: u32, arg: u64) -> SyscallResult {
         if end == console::CONSOLE_END && !self.os.config.is_terminal {
             return Err(Errno::ENOTTY.into());
         }
+        self.check_job_for_request(end, request)?;
         let terminal = self.os.terminal(end.id)?;
         let (settings, size, group) = (terminal.termios(), terminal.winsize, terminal.foreground_group);
         match (request, arg as u32) {
@@ -115,12 +96,27 @@ impl SyscallContext<'_> {
                 }
             }
             (TCFLSH, TCIFLUSH | TCIOFLUSH) if end.is_master => terminal.output.clear(),
-            (TCFLSH, TCIFLUSH | TCIOFLUSH) => terminal.flush_input(),
-            (TCXONC, action @ (TCOOFF | TCOON)) if !end.is_master => terminal.is_stopped = action == TCOOFF,
+            (TCFLSH, queue @ (TCIFLUSH | TCOFLUSH | TCIOFLUSH)) if !end.is_master => {
+                if queue != TCOFLUSH {
+                    terminal.flush_input();
+                }
+                if queue != TCIFLUSH {
+                    terminal.flush_output();
+                }
+            }
+            (TCXONC, action @ (TCOOFF | TCOON)) if !end.is_master => terminal.set_stopped(action == TCOOFF),
             // Output is delivered immediately, so there is nothing to drain.
             (TCSBRK | TCSBRKP, _) | (TCFLSH, TCOFLUSH) | (TCXONC, TCOOFF..=TCION) => {}
             (TCFLSH | TCXONC, _) => return Err(Errno::EINVAL.into()),
             (TIOCOUTQ | TIOCGETD, _) => self.write_value(arg, &0u32)?,
+            (TIOCPKT, _) if end.is_master => {
+                let is_on = self.read_value::<u32>(arg)? != 0;
+                self.os.terminal(end.id)?.set_packet_mode(is_on);
+            }
+            (TIOCGPKT, _) if end.is_master => {
+                let is_on = terminal.is_in_packet_mode();
+                self.write_value(arg, &u32::from(is_on))?;
+            }
             (TIOCGPTN, _) if end.is_master => self.write_value(arg, &(end.id - 1))?,
             (TIOCSPTLCK, _) if end.is_master => self.os.terminal(end.id)?.is_locked = self.read_value::<u32>(arg)? != 0,
             (TIOCGPTPEER, flags) if end.is_master => {
@@ -156,7 +152,7 @@ impl SyscallContext<'_> {
                 }
                 self.os.terminal(end.id)?.foreground_group = group;
             }
-            TIOCGPGRP | TIOCGSID | TIOCNOTTY | TIOCSPGRP | TIOCGPTN | TIOCSPTLCK => {
+            TIOCGPGRP | TIOCGSID | TIOCNOTTY | TIOCSPGRP | TIOCGPTN | TIOCSPTLCK | TIOCPKT | TIOCGPKT => {
                 return Err(Errno::ENOTTY);
             }
             _ => return Err(self.refuse(&format!("{request:#x}"), Errno::ENOTTY)),

@@ -1,4 +1,5 @@
 //! Syscalls of the `tty` subsystem.
 
-pub(crate) mod ioctl;
+pub(crate) mod io;
+mod ioctl;
 pub(crate) mod open;
