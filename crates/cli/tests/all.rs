@@ -30,6 +30,8 @@ mod orbit;
 #[cfg(target_arch = "x86_64")]
 mod programs;
 mod protect;
+#[cfg(target_arch = "x86_64")]
+mod random_syscalls;
 mod reboots;
 mod snapshots;
 mod starts;

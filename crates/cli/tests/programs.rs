@@ -2,7 +2,6 @@
 
 use crate::common::*;
 use pollux_api::spec::{Strategy, StrategyKind};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -154,67 +153,6 @@ fn snapshot_covers_threads_sockets_timers_and_mappings() {
     let output = std::fs::read_to_string(dir.join("vm.console")).expect("open the console");
     assert_eq!(output.trim(), "760 b'783\\n'", "{}", recorded.log());
     check_snapshots(dir);
-}
-
-/// Returns the number in an environment variable, or `default`.
-fn env_number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |number| number.parse().expect("the value is a number"))
-}
-
-#[test]
-fn random_syscalls_match_the_host_kernel() {
-    let temp = tempfile::tempdir_in("/dev/shm").expect("create a temporary directory in /dev/shm");
-    let root = temp.path().join("root");
-    std::fs::create_dir_all(root.join("above/work")).expect("create the working directory");
-    let program = compile_guest_program(&root, "calls");
-    // Permission checks agree only if both runs have the same user, with access to these directories.
-    let user = format!("{}:{}", rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    for path in ["above", "above/work"] {
-        std::fs::set_permissions(root.join(path), PermissionsExt::from_mode(0o777))
-            .expect("set the directory's permissions");
-    }
-    let (expected, kinds) = (env_number("POLLUX_CALLS", 10_000), env_number("POLLUX_CALL_KINDS", 31).to_string());
-    let (mut seed, mut equal, mut mismatches) = (0, 0, Vec::new());
-    while equal < expected && mismatches.len() < 20 {
-        seed += 1;
-        let run_dir = tempfile::tempdir_in(temp.path()).expect("create a temporary directory");
-        // The programs also use paths with `..`.
-        let (dir, work) = (run_dir.path(), run_dir.path().join("above/work"));
-        std::fs::create_dir_all(&work).expect("create the working directory");
-        for path in ["above", "above/work"] {
-            std::fs::set_permissions(dir.join(path), PermissionsExt::from_mode(0o777))
-                .expect("set the directory's permissions");
-        }
-        let args = [&seed.to_string(), "5000", "0", &kinds];
-        let on_host = Command::new(&program).args(args).current_dir(work).output().expect("run the command");
-        let mut extra_flags = name_flags(dir, "here");
-        extra_flags.extend(strings(&[
-            "--rootfs",
-            &root.display().to_string(),
-            "--workdir",
-            "/above/work",
-            "--user",
-            &user,
-        ]));
-        let mut in_pollux = spawn(dir, "here", &[], &command_line(None, &extra_flags, Path::new("/calls"), &args));
-        assert!(in_pollux.wait(TIMEOUT).expect("the process exits").success(), "{}", in_pollux.log());
-        let (on_host, in_pollux) = (on_host.stdout, std::fs::read(dir.join("here.console")).expect("open the console"));
-        let [on_host, in_pollux] =
-            [on_host, in_pollux].map(|output| String::from_utf8(output).expect("the value is text"));
-        let equal_lines = in_pollux
-            .lines()
-            .zip(on_host.lines())
-            .take_while(|(pollux_line, kernel_line)| pollux_line == kernel_line)
-            .count();
-        equal += equal_lines as u64;
-        if in_pollux != on_host {
-            let [pollux_line, kernel_line] =
-                [&in_pollux, &on_host].map(|output| output.lines().nth(equal_lines).unwrap_or_default());
-            mismatches.push(format!("seed {seed}: Pollux: {pollux_line}; kernel: {kernel_line}"));
-        }
-    }
-    println!("{equal} syscalls of {seed} programs have equal results");
-    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 /// `POLLUX_SOAK` sets the number of syscalls.

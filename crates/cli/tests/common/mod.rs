@@ -42,6 +42,11 @@ pub fn rounds(default: u64) -> u64 {
     std::env::var("POLLUX_FAULT_ROUNDS").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
 
+/// Returns the number in an environment variable, or `default`.
+pub fn env_number(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |number| number.parse().expect("the value is a number"))
+}
+
 pub fn strings(args: &[impl AsRef<str>]) -> Vec<String> {
     args.iter().map(|arg| arg.as_ref().to_owned()).collect()
 }
