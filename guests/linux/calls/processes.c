@@ -137,6 +137,13 @@ STEP(2)
     RAW(close, pidfd);
 }
 
+/* A valid flag would separate this thread from a waiter. */
+STEP(1)
+{
+    NEEDS(NO_SECCOMP);
+    CHECK(unshare, PICK(0, 0, CLONE_PARENT, CLONE_VFORK));
+}
+
 /* The order of different objects depends on their addresses. */
 STEP(2)
 {

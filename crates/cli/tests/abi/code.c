@@ -54,3 +54,35 @@ POLLUX_TEST(code_that_becomes_executable_again_is_examined_again) {
         }
     }
 }
+
+POLLUX_TEST(short_code_is_examined_where_it_is_entered) {
+    static char data[4096] __attribute__((aligned(4096))) = "data";
+    char *pages[] = {data, OK(mmap(0, 4096, PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0))};
+    for (int i = 0; i < 2; i++) {
+        volatile long *constant = (long *)(pages[i] + 1024);
+        memset(pages[i], 0xb8, 7);
+        memcpy(pages[i] + 7, get_features, sizeof get_features);
+        *constant = 0xc3a20f;
+        OK(mprotect(pages[i], 4096, PROT_EXEC));
+        EQUAL(((int (*)(void))(pages[i] + 7))() & HAS_RDRAND, 0);
+        EQUAL(*constant, 0xc3a20f);
+    }
+}
+
+// The operand of the `mov` starts a page, and looks like `cpuid`.
+asm(".pushsection .text\n.balign 4096\n.skip 4095, 0xcc\nload_constant: .cfi_startproc\nmov $0x9090a20f, %eax\n"
+    ".rept 30\nmov %eax, %eax\n.endr\nret\n.cfi_endproc\n.popsection");
+unsigned load_constant(void);
+
+TEST(part_of_a_function_is_decoded_from_its_start) {
+    OK(mprotect((char *)load_constant + 1, 4096, PROT_READ | PROT_WRITE | PROT_EXEC));
+    EQUAL(load_constant(), 0x9090a20f);
+}
+
+TEST(an_elf_header_may_point_anywhere) {
+    unsigned long header[512] = {0x010102464c457f, [4] = -1, [5] = -1, [7] = -1};
+    int fd = OK(memfd_create("elf", 0));
+    OK(write(fd, header, sizeof header));
+    OK(mmap(0, 4096, PROT_READ, MAP_SHARED, fd, 0));
+    OK(mmap(0, 4096, PROT_READ | PROT_EXEC, MAP_PRIVATE, fd, 0));
+}

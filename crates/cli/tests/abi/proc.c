@@ -67,3 +67,14 @@ TEST(cpuinfo_agrees_with_cpuid) {
     EQUAL(!strstr(flags, " sha_ni"), !(b & bit_SHA));
     ASSERT(strstr(flags, " sse2 ") && strstr(flags, " lm ") && strstr(flags, " nx "));
 }
+
+TEST(mem_does_not_follow_an_exec) {
+    OK(dup2(OK(open("/proc/self/mem", O_RDWR)), 99));
+    OK(execl("/proc/self/exe", "test", "--run", "after_exec_old_mem_is_empty", NULL));
+}
+
+TEST(after_exec_old_mem_is_empty) {
+    char byte = 0;
+    EQUAL(pwrite(99, "x", 1, (off_t)&byte), 0);
+    EQUAL(pread(99, &byte, 1, (off_t)&byte), 0);
+}

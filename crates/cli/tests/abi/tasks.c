@@ -153,3 +153,23 @@ TEST(processes_can_share_descriptors_and_directories) {
     EQUAL(wait_status(child), 0);
     OK(close(99));
 }
+
+TEST(sharing_directories_prevents_set_id) {
+    struct stat file;
+    int from = OK(open("/proc/self/exe", O_RDONLY)), to = create_file("set-id", "");
+    OK(fstat(from, &file));
+    EQUAL(write(to, OK(mmap(0, file.st_size, PROT_READ, MAP_PRIVATE, from, 0)), file.st_size), file.st_size);
+    OK(fchmod(to, 04755));
+    OK(close(to));
+    become_user();
+    for (int unshares = 0; unshares < 2; unshares++) {
+        pid_t child = OK(syscall(SYS_clone, CLONE_FS | SIGCHLD, 0, 0, 0, 0));
+        if (!child) {
+            if (unshares) OK(syscall(SYS_unshare, CLONE_FS));
+            OK(execl("set-id", "test", "--run", "after_exec_exit_if_root", NULL));
+        }
+        EQUAL(wait_status(child) >> 8, unshares * 7);
+    }
+}
+
+TEST(after_exec_exit_if_root) { _exit(geteuid() ? 0 : 7); }

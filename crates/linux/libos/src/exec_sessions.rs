@@ -10,9 +10,10 @@ use crate::ids::PipeId;
 use crate::kernel::Libos;
 use crate::signal;
 use crate::signal::{MAX_SIGNAL, SIGHUP, SigInfo};
-use crate::start::StartError;
+use crate::syscall::EXEC_PSEUDO_SYSCALL;
 use crate::table::Key;
 use crate::task::process::Process;
+use crate::task::start_error::StartError;
 use crate::task::thread::Task;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
@@ -26,9 +27,6 @@ const MAX_SESSIONS: usize = 64;
 const MAX_LOG_BYTES: usize = 256 << 10;
 /// Maximum output bytes per response.
 const OUTPUT_CHUNK_BYTES: u64 = 16 << 10;
-
-/// Pseudo-syscall that loads the program of an exec session. Guest code cannot invoke it.
-pub(crate) const EXEC_PSEUDO_SYSCALL: u64 = u64::MAX;
 
 #[derive(Default)]
 struct Session {

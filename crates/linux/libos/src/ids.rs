@@ -55,3 +55,10 @@ pub(crate) struct ProcessHandle {
     pub(crate) pid: u32,
     pub(crate) started_ns: u64,
 }
+
+/// Identifies the program that a process runs. `execve` ends it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ProgramHandle {
+    pub(crate) process: ProcessHandle,
+    pub(crate) exec_count: u64,
+}

@@ -119,6 +119,6 @@ pub use mm::ranges::{RangeMap, Split};
 #[cfg(target_arch = "x86_64")]
 pub use mm::usage::{MemoryRequest, OomVictim};
 #[cfg(target_arch = "x86_64")]
-pub use start::StartError;
-#[cfg(target_arch = "x86_64")]
 pub use syscall::{FastPathState, SYSCALLS, Support, SyscallInfo};
+#[cfg(target_arch = "x86_64")]
+pub use task::start_error::StartError;

@@ -8,43 +8,17 @@ use crate::fs::vfs::{Node, ROOT};
 use crate::kernel::{Libos, NextAction};
 use crate::syscall::context::SyscallContext;
 use crate::task::process::Process;
+use crate::task::start_error::StartError;
 use crate::task::thread::{Task, TaskState};
 use crate::wait_queue::{Alarm, WaitKey};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
-use core::fmt;
 use pollux_types::VirtTime;
 
 /// How long the initial process waits for a network address.
 const DHCP_TIMEOUT_NS: u64 = 5_000_000_000;
-
-/// The error returned when a program cannot be started.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct StartError {
-    /// The program name as given.
-    pub program: String,
-    /// The underlying error.
-    pub errno: Errno,
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let reason = match self.errno {
-            Errno::ENOENT => "program or its interpreter not found in the root image",
-            Errno::ENOEXEC | Errno::ELIBBAD => "not an x86-64 Linux executable",
-            Errno::EACCES => "permission denied",
-            Errno::ENOMEM => "out of memory",
-            Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
-            Errno::ENOTDIR => "working directory is not a directory",
-            _ => "loading failed",
-        };
-        write!(f, "cannot start {}: {reason} ({})", self.program, self.errno.name())
-    }
-}
-
-impl core::error::Error for StartError {}
 
 impl Libos {
     /// Creates the initial process and loads its program. Call it once, before any other entry point.

@@ -70,7 +70,7 @@ pub fn fuzz_decoders(bytes: &[u8]) {
 pub fn patched_positions(file: &[u8]) -> Vec<u64> {
     let reader = native::code::slice_reader(file);
     let sites = native::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64);
-    sites.iter().map(|site| site.position).collect()
+    sites.iter().flatten().map(|site| site.position).collect()
 }
 
 /// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a running workload.

@@ -55,8 +55,8 @@ pub(crate) struct PreemptionChunk {
     pub(crate) registers: Vec<u64>,
     #[serde(with = "serde_bytes")]
     pub(crate) vectors: Vec<u8>,
-    /// Start addresses of the scanned code regions. See `Platform::scan_code`.
-    pub(crate) scanned_regions: Vec<u64>,
+    /// See `Platform::recent_scans`.
+    pub(crate) scans: Vec<(u64, u64)>,
     /// See `Platform::copied_file_bytes`. The pages of a killed process are not sent, but have counted.
     pub(crate) copied_file_bytes: u64,
     pub(crate) dirty_ranges: Vec<DirtyRange>,

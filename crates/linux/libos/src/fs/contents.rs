@@ -200,6 +200,7 @@ impl Libos {
         let len = contents.size.saturating_sub(offset).min(to.len() as u64) as usize;
         let to = &mut to[..len];
         match contents.object {
+            _ if len == 0 => {}
             Some(object) => backend.read_object(object, offset, to).map_err(|_| Errno::EIO)?,
             None => {
                 let image = (*image).as_ref();

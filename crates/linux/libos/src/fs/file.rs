@@ -10,7 +10,8 @@ use crate::fs::lease::Leases;
 use crate::fs::sigio::SignalOwners;
 use crate::fs::vfs::{Device, Node};
 use crate::ids::{
-    EpollId, EventFdId, FileId, Ino, InotifyId, PipeId, ProcessHandle, QueueId, SocketId, TerminalEnd, TimerId,
+    EpollId, EventFdId, FileId, Ino, InotifyId, PipeId, ProcessHandle, ProgramHandle, QueueId, SocketId, TerminalEnd,
+    TimerId,
 };
 use crate::kernel::Libos;
 use crate::table::Table;
@@ -40,6 +41,8 @@ pub(crate) enum FileKind {
     Directory(Node),
     /// Generated content, such as a `/proc` file.
     Synthetic(Vec<u8>),
+    /// `/proc/PID/mem`.
+    Memory(ProgramHandle),
     Device(Device),
     Terminal(TerminalEnd),
     PidFd(ProcessHandle),
@@ -69,7 +72,10 @@ impl FileKind {
 
     /// Returns whether the file has an offset. Such a file is always ready, and `epoll` rejects it.
     pub(crate) fn has_offset(&self) -> bool {
-        matches!(self, Self::File(_) | Self::Synthetic(_) | Self::Device(_) | Self::Directory(_) | Self::Path)
+        matches!(
+            self,
+            Self::File(_) | Self::Synthetic(_) | Self::Memory(_) | Self::Device(_) | Self::Directory(_) | Self::Path
+        )
     }
 }
 

@@ -131,7 +131,7 @@ pub(crate) struct AddressSpace {
     /// The resident size at the last measurement.
     pub(crate) resident_bytes: u64,
     /// How many processes share this address space with the first.
-    pub(super) extra_users: u32,
+    pub(crate) extra_users: u32,
 }
 
 impl AddressSpace {

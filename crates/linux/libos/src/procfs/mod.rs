@@ -16,7 +16,9 @@ use crate::backend::{AddressSpaceId, Backend, TaskId};
 use crate::fs::proc::{NAMESPACES, ProcNode, ProcessFile, Subject, is_directory, mode, named_entries, path};
 use crate::fs::stat::PROC_DEVICE;
 use crate::fs::vfs::{Node, ROOT};
+use crate::ids::{ProcessHandle, ProgramHandle};
 use crate::kernel::Libos;
+use crate::task::process::Process;
 use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -46,6 +48,11 @@ fn subject_of(at: ProcNode) -> Option<Subject> {
         ProcNode::Task(pid, id) => Some(Subject { pid, thread: Some(TaskId(id)) }),
         _ => None,
     }
+}
+
+fn program_handle(process: &Process) -> ProgramHandle {
+    let Process { id: pid, started_ns, exec_count, .. } = *process;
+    ProgramHandle { process: ProcessHandle { pid, started_ns }, exec_count }
 }
 
 /// Fails with `EACCES` unless the running process may inspect the process `pid`.
@@ -138,21 +145,28 @@ impl Libos {
             .collect()
     }
 
-    /// Returns the address space behind `/proc/PID/mem`, or `None` if the process has exited.
-    fn inspected_space(&self, pid: u32) -> Result<Option<AddressSpaceId>, Errno> {
-        let process = self.processes.get(&pid).filter(|process| process.exit_status.is_none());
-        process.map(|process| check_inspectable(self, pid).map(|()| process.space)).transpose()
+    /// Opens `/proc/PID/mem`. The file stays bound to the current program, or its opener could write to a later one that
+    /// has more privileges.
+    pub(crate) fn open_process_memory(&self, pid: u32) -> Result<ProgramHandle, Errno> {
+        check_inspectable(self, pid)?;
+        self.processes.get(&pid).map(program_handle).ok_or(Errno::ESRCH)
+    }
+
+    /// Returns `None` if the program has ended.
+    fn space_of(&self, program: ProgramHandle) -> Option<AddressSpaceId> {
+        let process = self.processes.get(&program.process.pid)?;
+        (program_handle(process) == program && process.exit_status.is_none()).then_some(process.space)
     }
 
     /// Reads `/proc/PID/mem`. Unlike Linux, it respects the protection of pages.
     pub(crate) fn read_process_memory(
         &self,
-        pid: u32,
+        program: ProgramHandle,
         addr: u64,
         to: &mut [u8],
         backend: &mut dyn Backend,
     ) -> Result<usize, Errno> {
-        let Some(space) = self.inspected_space(pid)? else { return Ok(0) };
+        let Some(space) = self.space_of(program) else { return Ok(0) };
         let bytes = self.read_memory(space, addr, to.len() as u64, backend);
         to[..bytes.len()].copy_from_slice(&bytes);
         if bytes.is_empty() { Err(Errno::EIO) } else { Ok(bytes.len()) }
@@ -161,12 +175,12 @@ impl Libos {
     /// Writes `/proc/PID/mem`, as a kernel with `proc_mem.force_override=never` does.
     pub(crate) fn write_process_memory(
         &self,
-        pid: u32,
+        program: ProgramHandle,
         addr: u64,
         bytes: &[u8],
         backend: &mut dyn Backend,
     ) -> Result<u64, Errno> {
-        let Some(space) = self.inspected_space(pid)? else { return Ok(0) };
+        let Some(space) = self.space_of(program) else { return Ok(0) };
         Some(self.write_memory(space, addr, bytes, backend)).filter(|&written| written > 0).ok_or(Errno::EIO)
     }
 

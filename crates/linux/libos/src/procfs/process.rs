@@ -127,6 +127,12 @@ impl View<'_> {
         )
     }
 
+    fn statm(&self) -> String {
+        let sizes = [self.space.bytes_where(|_| true), self.space.resident_bytes, self.space.bytes_where(Vma::is_data)];
+        let [size, resident, data] = sizes.map(|bytes| bytes / PAGE);
+        format!("{size} {resident} 0 0 0 {data} 0\n")
+    }
+
     fn status(&self) -> String {
         let (process, (letter, state)) = (self.process, self.state());
         let credentials = self.task.map_or(&process.credentials, |task| &task.credentials);
@@ -281,11 +287,7 @@ impl Libos {
             ProcessFile::MountInfo | ProcessFile::Mounts => self.render_mounts(file == ProcessFile::MountInfo),
             ProcessFile::OomScoreAdj => format!("{}\n", process.oom_score_adj),
             ProcessFile::Stat => view.stat(),
-            ProcessFile::Statm => {
-                let sizes = [space.bytes_where(|_| true), space.resident_bytes, space.bytes_where(Vma::is_data)];
-                let [size, resident, data] = sizes.map(|bytes| bytes / PAGE);
-                format!("{size} {resident} 0 0 0 {data} 0\n")
-            }
+            ProcessFile::Statm => view.statm(),
             ProcessFile::Status => view.status(),
             ProcessFile::TimerSlack => {
                 let task = self.tasks.get(&self.timer_slack_owner(subject)?).ok_or(Errno::ESRCH)?;

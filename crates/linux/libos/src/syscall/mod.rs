@@ -21,7 +21,6 @@ pub use handler::{Support, SyscallInfo};
 pub use table::SYSCALLS;
 
 use crate::abi::Errno;
-use crate::exec_sessions::EXEC_PSEUDO_SYSCALL;
 use crate::task::thread::Task;
 use alloc::format;
 use alloc::string::String;
@@ -34,6 +33,9 @@ fn name_of(number: u32) -> String {
     let info = SYSCALLS.iter().find(|info| info.number == number);
     info.map_or_else(|| format!("syscall {number}"), |info| info.name().into())
 }
+
+/// Pseudo-syscall that loads the program of an exec session. Guest code cannot invoke it.
+pub(crate) const EXEC_PSEUDO_SYSCALL: u64 = u64::MAX;
 
 impl SyscallContext<'_> {
     /// Executes one syscall.

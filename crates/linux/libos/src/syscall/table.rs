@@ -262,6 +262,7 @@ syscall_table! {
             fails with `EINVAL`. Namespaces, `set_tid` and `CLONE_INTO_CGROUP` are refused. Only threads share \
             `SEM_UNDO` adjustments, record locks and I/O priorities.";
         __NR_clone3 => sys_clone3, "As `clone`.";
+        __NR_unshare => sys_unshare, "Namespaces fail with `EPERM`. A thread cannot stop sharing with its process.";
         __NR_fork => sys_fork, "The time that it takes grows with the size of the mappings, even if they are unused.";
         __NR_vfork => sys_vfork;
         __NR_execve => sys_execve;
@@ -417,7 +418,7 @@ syscall_table! {
             __NR_quotactl __NR_quotactl_fd __NR_iopl __NR_ioperm __NR_vhangup __NR_syslog __NR_open_by_handle_at;
 
         EPERM, "There are no namespaces.":
-            __NR_unshare __NR_setns;
+            __NR_setns;
 
         EPERM, "A program cannot trace another.":
             __NR_ptrace;

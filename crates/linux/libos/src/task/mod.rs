@@ -7,5 +7,6 @@ pub(crate) mod personality;
 pub(crate) mod pidfd;
 pub(crate) mod process;
 pub(crate) mod sharing;
+pub(crate) mod start_error;
 pub(crate) mod thread;
 pub(crate) mod user;

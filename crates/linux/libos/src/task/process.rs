@@ -139,8 +139,8 @@ pub(crate) struct Process {
     pub(crate) is_stopped: bool,
     /// The stop or continuation that the parent has not waited for yet.
     pub(crate) unreported: Option<ChildEvent>,
-    /// The process has called `execve`, which releases a `vfork` parent.
-    pub(crate) has_execed: bool,
+    /// How often the process has called `execve`. The first call releases a `vfork` parent.
+    pub(crate) exec_count: u64,
     pub(crate) timers: ProcessTimers,
     pub(crate) oom_score_adj: i16,
     pub(crate) usage: Usage,
@@ -182,7 +182,7 @@ impl Process {
             exit_signal: SIGCHLD,
             is_stopped: false,
             unreported: None,
-            has_execed: false,
+            exec_count: 0,
             timers: ProcessTimers::default(),
             oom_score_adj: 0,
             usage: Usage::default(),

@@ -39,6 +39,11 @@ impl Sharing {
         self.groups.retain(|key, _| key.0 != pid);
     }
 
+    pub(crate) fn is_shared(&self, resource: Resource, pid: u32) -> bool {
+        self.identity(resource, pid)
+            .is_ok_and(|own| self.groups.iter().any(|(key, &group)| group == own && key.0 != pid))
+    }
+
     /// Returns a value that is equal for exactly those processes that share the resource.
     pub(crate) fn identity(&self, resource: Resource, pid: u32) -> Result<u64, u32> {
         self.groups.get(&(pid, resource)).copied().ok_or(pid)

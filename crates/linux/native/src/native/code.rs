@@ -2,7 +2,8 @@
 //!
 //! Bytes that only resemble such an instruction must not be patched. Each match is therefore confirmed by decoding:
 //!
-//! - In a function that has unwind information (`elf`), decoding from the function's start must reach the match.
+//! - In a function that has unwind information (`elf`), decoding from the function's start must reach the match. The
+//!   same holds for the straight-line code at which execution enters a region.
 //! - Elsewhere in an executable section, and in generated code, no instruction boundary is known. Decoding from most
 //!   earlier offsets must reach the match, and the instructions around it must be those that programs contain.
 //!
@@ -31,6 +32,8 @@ const PADDING_BYTES: usize = MAX_INSTRUCTION_BYTES + 1;
 /// How many consecutive ordinary instructions identify code, and how many of them must be of the most frequent kinds.
 const MIN_ORDINARY_RUN: usize = 20;
 const MIN_FREQUENT: usize = 2;
+/// How many matches in `CHUNK_BYTES` are judged by their context, which is slow. Real code has far fewer.
+const MAX_JUDGED_PER_CHUNK: usize = 256;
 
 /// Fills a buffer with the bytes at a position, and with zeros where there are none.
 pub(crate) type Reader<'a> = &'a dyn Fn(u64, &mut [u8]);
@@ -147,18 +150,9 @@ fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> bool {
     let ordinary = |(_, instruction): &(usize, Instruction)| Some(*instruction).filter(is_ordinary);
     let run_before: Vec<_> = before.iter().rev().map_while(ordinary).collect();
     let run_after: Vec<_> = after.iter().map_while(ordinary).collect();
-    let ends_function = |instruction: &Instruction| {
-        matches!(
-            instruction.flow_control(),
-            FlowControl::Return | FlowControl::UnconditionalBranch | FlowControl::IndirectBranch
-        )
-    };
-    let is_whole_function =
-        padding.is_some() && run_before.len() == before.len() && run_after.iter().any(ends_function);
     // A table of similar entries can decode to a long run, but not to one with the most frequent instructions.
     let run = [run_before, run_after].concat();
-    is_whole_function
-        || run.len() >= MIN_ORDINARY_RUN && run.iter().filter(|it| is_frequent(it)).count() >= MIN_FREQUENT
+    run.len() >= MIN_ORDINARY_RUN && run.iter().filter(|it| is_frequent(it)).count() >= MIN_FREQUENT
 }
 
 /// Decodes from the instruction at `*cursor` to the one that contains `opcode`, and leaves the cursor there. Returns
@@ -207,28 +201,59 @@ fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8
     }
 }
 
-/// Returns the sites in `range`, in ascending order. `function_at` returns the start of the function that contains a
-/// position, if that is known.
-pub(crate) fn find_sites(code: Reader, range: Range<u64>, function_at: impl Fn(u64) -> Option<u64>) -> Vec<Site> {
-    let code = &|position: u64, to: &mut [u8]| {
-        let inside = range.end.saturating_sub(position).min(to.len() as u64) as usize;
-        code(position, &mut to[..inside]);
-        to[inside..].fill(0);
+/// Returns the instructions from `entry` on that execute in sequence, up to the first unconditional jump or return.
+pub(crate) fn straight_line(code: Reader, entry: u64) -> Range<u64> {
+    const MAX_BYTES: usize = 4096;
+    let mut bytes = vec![0; MAX_BYTES];
+    code(entry, &mut bytes);
+    let continues = |instruction: &Instruction| {
+        matches!(instruction.flow_control(), FlowControl::Next | FlowControl::ConditionalBranch)
+            || instruction.mnemonic() == Mnemonic::Syscall
     };
-    let (mut sites, mut cursor) = (Vec::new(), range.start);
-    for_each_match(code, range.clone(), |opcode, trap| {
-        let exact = function_at(opcode).filter(|start| (range.start..=opcode).contains(start)).and_then(|start| {
+    let end = instructions(&bytes, 0).find(|(_, instruction)| !continues(instruction)).map_or(MAX_BYTES, |(at, _)| at);
+    entry..entry + end as u64
+}
+
+/// Returns the sites whose opcode starts in `range`, in ascending order. `code` may also be read around that range.
+/// `boundary_before` returns the position of an instruction from which only instructions lead to a position, if one is
+/// known.
+pub(crate) fn find_sites(code: Reader, range: Range<u64>, boundary_before: impl Fn(u64) -> Option<u64>) -> Vec<Site> {
+    let (mut sites, mut cursor, mut judged) = (Vec::new(), 0, (0, 0));
+    for_each_match(code, range, |opcode, trap| {
+        let exact = boundary_before(opcode).and_then(|start| {
             cursor = cursor.max(start);
             is_site_after(code, &mut cursor, opcode)
         });
         let is_site = exact.unwrap_or_else(|| {
-            let (mut context, before) = ([0; 2 * CONTEXT_BYTES], (opcode - range.start).min(CONTEXT_BYTES as u64));
-            code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
-            is_site_in_context(&context)
+            let chunk = opcode / CHUNK_BYTES;
+            judged = (chunk, if judged.0 == chunk { judged.1 + 1 } else { 1 });
+            judged.1 <= MAX_JUDGED_PER_CHUNK && {
+                let (mut context, before) = ([0; 2 * CONTEXT_BYTES], opcode.min(CONTEXT_BYTES as u64));
+                code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
+                is_site_in_context(&context)
+            }
         });
         sites.extend(is_site.then_some(Site { position: opcode + 1, trap }));
     });
     sites
+}
+
+/// Returns a reader that takes the bytes in `range` from `inside`, and the others from `outside`.
+pub(crate) fn overlay(inside: Reader, range: Range<u64>, outside: Reader) -> impl Fn(u64, &mut [u8]) {
+    move |position, to| {
+        let [start, end] = [range.start, range.end].map(|at| at.saturating_sub(position).min(to.len() as u64) as usize);
+        if end - start < to.len() {
+            outside(position, to);
+        }
+        if start < end {
+            inside(position + start as u64, &mut to[start..end]);
+        }
+    }
+}
+
+/// A reader of zeros.
+pub(crate) fn zeros(_: u64, to: &mut [u8]) {
+    to.fill(0);
 }
 
 /// Returns a reader of `bytes`.
@@ -255,19 +280,25 @@ mod tests {
         // `mov $0xa20f, %eax; cpuid; rdrand %rax; ret`
         let code = [0xb8, 0x0f, 0xa2, 0, 0, 0x0f, 0xa2, 0x48, 0x0f, 0xc7, 0xf0, 0xc3];
         assert_eq!(positions(&code, Some(0)), [6, 9]);
-        assert_eq!(positions(&code, None), [6, 9]);
+        assert_eq!(straight_line(&slice_reader(&code), 0), 0..11);
     }
 
     #[test]
     fn new_site_is_found_beside_a_patched_one() {
-        assert_eq!(positions(&[0x0f, CPUID, 0x48, 0x0f, RANDOM, 0xf0, 0x0f, 0x01, 0xd0, 0xc3], None), [7]);
+        assert_eq!(positions(&[0x0f, CPUID, 0x48, 0x0f, RANDOM, 0xf0, 0x0f, 0x01, 0xd0, 0xc3], Some(0)), [7]);
     }
 
     #[test]
     fn tables_are_not_patched() {
         let table = |entry: fn(u64) -> u64| (0..1 << 20).flat_map(|i| entry(i).to_le_bytes()).collect::<Vec<u8>>();
         let random = |i: u64| xxhash_rust::xxh3::xxh3_64(&i.to_le_bytes());
-        for table in [table(random), table(|i| i * i), table(|i| i), table(|i| i << 40 | i << 8)] {
+        for table in [
+            table(random),
+            table(|i| i * i),
+            table(|i| i),
+            table(|i| i << 40 | i << 8),
+            table(|i| if i % 4096 == 9 { 0xc3a20f } else { 0 }),
+        ] {
             assert!(table.windows(2).filter(|pair| pair == &[0x0f, 0xa2]).count() > 10);
             assert_eq!(positions(&table, None), []);
         }

@@ -272,7 +272,7 @@ impl Core {
         let state = PreemptionChunk {
             registers,
             vectors: self.platform.fpstate(),
-            scanned_regions: self.platform.scanned_regions(),
+            scans: self.platform.recent_scans.clone(),
             copied_file_bytes: *self.platform.copied_file_bytes(),
             dirty_ranges,
         };
@@ -308,8 +308,7 @@ impl Core {
             let vectors = self.platform.fpstate();
             self.platform.set_fpstate(&vectors);
         } else {
-            let Some(PreemptionChunk { registers, vectors, scanned_regions, copied_file_bytes, .. }) = chunks.last()
-            else {
+            let Some(PreemptionChunk { registers, vectors, scans, copied_file_bytes, .. }) = chunks.last() else {
                 return;
             };
             let Some((pc, general)) = registers.split_last() else { return };
@@ -319,7 +318,7 @@ impl Core {
                 let _ = self.platform.write(space, pages.addr, &pages.bytes);
             }
             *self.platform.copied_file_bytes() = *copied_file_bytes;
-            scanned_regions.iter().for_each(|&addr| self.platform.mark_scanned(addr));
+            scans.iter().for_each(|&(addr, pc)| self.platform.repeat_scan(addr, pc));
             self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
             self.regs.pc = *pc;
             self.platform.set_fpstate(vectors);

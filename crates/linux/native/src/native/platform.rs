@@ -82,6 +82,8 @@ pub(crate) struct Platform {
     has_cpuid_faulting: bool,
     /// `Some` while regions are mapped on demand (`host_map`).
     changes_since_eviction: Cell<Option<usize>>,
+    /// The arguments of each `scan_code` since the running address space was last changed or switched.
+    pub(crate) recent_scans: Vec<(u64, u64)>,
     /// Host mappings left over from a destroyed address space.
     stale_mappings: RangeMap<Region>,
     /// Address spaces whose last quantum ended by preemption.
@@ -122,6 +124,7 @@ impl Platform {
             cow: cow::CowState::default(),
             has_shared_pages: false,
             has_cpuid_faulting,
+            recent_scans: Vec::new(),
             changes_since_eviction: Cell::new(None),
             stale_mappings: RangeMap::default(),
             preempted_spaces: BTreeSet::new(),

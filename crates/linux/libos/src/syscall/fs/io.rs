@@ -286,10 +286,10 @@ impl SyscallContext<'_> {
                 }
                 return Ok(read);
             }
+            &mut FileKind::Memory(program) => {
+                return Ok(self.os.read_process_memory(program, offset, to, self.backend)?);
+            }
             FileKind::Synthetic(text) => {
-                if let Some(pid) = self.memory_file_owner(source.file) {
-                    return Ok(self.os.read_process_memory(pid, offset, to, self.backend)?);
-                }
                 if offset == 0 || text.is_empty() {
                     *text = self.regenerate_file(source.file)?;
                 }
@@ -353,13 +353,14 @@ impl SyscallContext<'_> {
             FileKind::File(ino) => self.write_regular(target, ino, len, |context, done, max| {
                 context.gather(&slice_iovecs(&iovecs, done, max))
             }),
+            FileKind::Memory(program) => {
+                let bytes = self.gather(&slice_iovecs(&iovecs, 0, MAX_STREAM_TRANSFER))?;
+                let written = self.os.write_process_memory(program, target.offset, &bytes, self.backend)?;
+                self.advance(target, written);
+                Ok(written)
+            }
             FileKind::Synthetic(_) => {
                 let bytes = self.gather(&slice_iovecs(&iovecs, 0, PATH_MAX as u64))?;
-                if let Some(pid) = self.memory_file_owner(target.file) {
-                    let written = self.os.write_process_memory(pid, target.offset, &bytes, self.backend)?;
-                    self.advance(target, written);
-                    return Ok(written);
-                }
                 self.write_generated_file(target.file, &bytes)?;
                 Ok(len)
             }

@@ -8,6 +8,7 @@ use crate::abi::{Errno, abi_structs};
 use crate::fs::file::FileKind;
 use crate::fs::path::{Follow, Resolve};
 use crate::fs::permission::MODE_BITS;
+use crate::fs::proc::{ProcNode, ProcessFile};
 use crate::fs::vfs::{Device, InodeData, Node, S_IFLNK, S_IFMT};
 use crate::ids::{FileId, Ino};
 use crate::syscall::context::{SyscallContext, SyscallResult};
@@ -127,6 +128,9 @@ impl SyscallContext<'_> {
             node if self.os.is_directory(node) => Ok(FileKind::Directory(node)),
             _ if flags & O_PATH != 0 => Ok(FileKind::Path),
             node @ Node::Proc(_) if self.os.stat(node)?.mode & S_IFMT == S_IFLNK => Err(Errno::ELOOP),
+            Node::Proc(ProcNode::ProcessFile(subject, ProcessFile::Memory)) => {
+                self.os.open_process_memory(subject.pid).map(FileKind::Memory)
+            }
             Node::Proc(_) => Ok(FileKind::Synthetic(Vec::new())),
             Node::Open(file) => match self.os.files.get(file).ok_or(Errno::ENOENT)?.kind.clone() {
                 kind @ FileKind::Device(_) => Ok(kind),

@@ -2,7 +2,7 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::fs::proc::{ProcNode, ProcessFile, SystemFile};
+use crate::fs::proc::{ProcNode, SystemFile};
 use crate::fs::vfs::{InodeData, Node};
 use crate::ids::FileId;
 use crate::syscall::context::{SyscallContext, SyscallExit};
@@ -34,14 +34,6 @@ impl SyscallContext<'_> {
         };
         self.os.files.get_mut(file).ok_or(Errno::EBADF)?.kind = FileKind::Synthetic(text.clone());
         Ok(text)
-    }
-
-    /// Returns the PID if `file` is `/proc/PID/mem`.
-    pub(super) fn memory_file_owner(&self, file: FileId) -> Option<u32> {
-        match self.os.files.get(file)?.node? {
-            Node::Proc(ProcNode::ProcessFile(subject, ProcessFile::Memory)) => Some(subject.pid),
-            _ => None,
-        }
     }
 
     /// Applies a write to a generated file.

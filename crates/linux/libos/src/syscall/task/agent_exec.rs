@@ -2,8 +2,8 @@
 
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
-use crate::start::StartError;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
+use crate::task::start_error::StartError;
 use alloc::format;
 use alloc::string::String;
 

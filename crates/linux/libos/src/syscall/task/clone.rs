@@ -2,7 +2,7 @@
 //!
 //! A thread shares everything with its process.
 //!
-//! Source: clone(2), fork(2), vfork(2).
+//! Source: clone(2), unshare(2), fork(2), vfork(2).
 
 use crate::abi::{Errno, abi_flags, abi_structs};
 use crate::backend::{AddressSpaceId, TaskId};
@@ -39,6 +39,15 @@ impl CloneFlags {
         .union(Self::CLONE_NEWPID)
         .union(Self::CLONE_NEWNET)
         .union(Self::CLONE_NEWTIME);
+
+    fn resources(self) -> impl Iterator<Item = Resource> {
+        let all = [
+            (Self::CLONE_FILES, Resource::Descriptors),
+            (Self::CLONE_FS, Resource::Directories),
+            (Self::CLONE_SIGHAND, Resource::SignalActions),
+        ];
+        all.into_iter().filter(move |(flag, _)| self.contains(*flag)).map(|(_, resource)| resource)
+    }
 
     fn is_consistent(self) -> bool {
         let needs = |flag, other| !self.contains(flag) || self.contains(other);
@@ -116,6 +125,32 @@ impl SyscallContext<'_> {
         }
     }
 
+    pub(crate) fn sys_unshare(&mut self, flags: u64) -> SyscallResult {
+        let own = CloneFlags::SHARED_BY_THREADS | CloneFlags::CLONE_THREAD | CloneFlags::CLONE_VM;
+        let flags = u32::try_from(flags).ok().and_then(CloneFlags::from_bits);
+        let flags = flags.filter(|flags| (own | CloneFlags::NAMESPACES | CloneFlags::CLONE_SYSVSEM).contains(*flags));
+        let flags = flags.ok_or(Errno::EINVAL)?;
+        self.refuse_namespaces(flags)?;
+        if flags.intersects(own) && self.process().tasks.len() > 1 {
+            return Err(self.refuse("in a process with threads", Errno::EINVAL).into());
+        }
+        let shares_memory = flags.contains(CloneFlags::CLONE_VM) && self.address_space().extra_users > 0;
+        if shares_memory
+            || flags.contains(CloneFlags::CLONE_SIGHAND) && self.os.sharing.is_shared(Resource::SignalActions, self.pid)
+        {
+            return Err(Errno::EINVAL.into());
+        }
+        flags.resources().for_each(|resource| self.os.sharing.unshare(resource, self.pid));
+        Ok(0)
+    }
+
+    fn refuse_namespaces(&mut self, flags: CloneFlags) -> Result<(), Errno> {
+        (flags & CloneFlags::NAMESPACES)
+            .iter_names()
+            .next()
+            .map_or(Ok(()), |(name, _)| Err(self.refuse(name, Errno::EPERM)))
+    }
+
     pub(crate) fn sys_fork(&mut self) -> SyscallResult {
         self.sys_clone(SIGCHLD, 0, 0, 0, 0)
     }
@@ -128,9 +163,7 @@ impl SyscallContext<'_> {
         if !flags.is_consistent() || flags.contains(CloneFlags::CLONE_PARENT) && self.process().parent == 0 {
             return Err(Errno::EINVAL);
         }
-        if let Some((name, _)) = (flags & CloneFlags::NAMESPACES).iter_names().next() {
-            return Err(self.refuse(name, Errno::EPERM));
-        }
+        self.refuse_namespaces(flags)?;
         match (!flags & CloneFlags::SHARED_BY_THREADS).iter_names().next() {
             Some((name, _)) if flags.contains(CloneFlags::CLONE_THREAD) => {
                 Err(self.refuse(&["CLONE_THREAD without ", name].concat(), Errno::EINVAL))
@@ -172,7 +205,7 @@ impl SyscallContext<'_> {
 
     fn wait_for_vfork_child(&mut self) -> SyscallResult {
         let child = self.task().progress.done as u32;
-        if self.os.processes.get(&child).is_none_or(|child| child.has_execed || child.exit_status.is_some()) {
+        if self.os.processes.get(&child).is_none_or(|child| child.exec_count > 0 || child.exit_status.is_some()) {
             return Ok(child.into());
         }
         self.enqueue_waiter(WaitKey::VforkDone(child));
@@ -247,12 +280,7 @@ impl SyscallContext<'_> {
         self.os.vfs.acquire(child.cwd);
         self.os.processes.insert(id, child);
         self.os.apply_cpu_limit(id);
-        let resources = [
-            (CloneFlags::CLONE_FILES, Resource::Descriptors),
-            (CloneFlags::CLONE_FS, Resource::Directories),
-            (CloneFlags::CLONE_SIGHAND, Resource::SignalActions),
-        ];
-        for (_, resource) in resources.into_iter().filter(|(flag, _)| args.has(*flag)) {
+        for resource in CloneFlags::from_bits_truncate(args.flags as u32).resources() {
             self.os.sharing.share(resource, self.pid, id);
         }
         Ok(space)

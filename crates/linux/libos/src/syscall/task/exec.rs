@@ -143,7 +143,10 @@ impl SyscallContext<'_> {
                 .get(&b"security.capability"[..])
                 .and_then(|value| FileCapabilities::parse(value)),
         };
-        let (credentials, is_secure) = self.credentials().after_exec(privileges)?;
+        // Another process could change the directories under a privileged program.
+        let is_exposed = self.os.sharing.is_shared(Resource::Directories, self.pid);
+        let (credentials, is_secure) =
+            self.credentials().after_exec(if is_exposed { FilePrivileges::default() } else { privileges })?;
         Ok(Program { elf, interpreter, path, args, env, credentials, is_secure })
     }
 
@@ -195,7 +198,7 @@ impl SyscallContext<'_> {
         self.os.sharing.unshare(Resource::SignalActions, self.pid);
         let process = self.process();
         process.reset_handlers();
-        (process.has_execed, process.exit_signal) = (true, SIGCHLD);
+        (process.exec_count, process.exit_signal) = (process.exec_count + 1, SIGCHLD);
         let timers = core::mem::take(&mut process.timers.posix);
         let is_closed = |fd: &usize| process.fds[*fd].is_some_and(|fd| fd.close_on_exec);
         (0..process.fds.len())

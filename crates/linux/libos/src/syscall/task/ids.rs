@@ -46,7 +46,7 @@ impl SyscallContext<'_> {
             _ if target.id != pid => Errno::EINVAL,
             false if pid != self.pid => Errno::ESRCH,
             true if target.session != session => Errno::EPERM,
-            true if target.has_execed => Errno::EACCES,
+            true if target.exec_count > 0 => Errno::EACCES,
             _ if target.session == pid || group != pid && !self.os.processes.values().any(is_in_session) => {
                 Errno::EPERM
             }

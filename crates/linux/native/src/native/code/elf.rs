@@ -4,7 +4,7 @@
 //!
 //! Source: elf(5); Linux Standard Base Core Specification 5.0, section 10.6, "Exception Frames".
 
-use super::{Reader, Site, find_sites};
+use super::{Reader, Site, find_sites, overlay};
 use object::elf::{FileHeader64, PT_GNU_EH_FRAME, PT_LOAD, ProgramHeader64, SHF_EXECINSTR, SectionHeader64};
 use object::pod::Pod;
 use object::read::elf::{FileHeader, ProgramHeader, SectionHeader};
@@ -14,6 +14,7 @@ use std::ops::Range;
 /// Version 1 of `.eh_frame_hdr`, with the encodings that all linkers use: a 32-bit pointer and count, and 32-bit
 /// entries relative to the header.
 const TABLE_FORMAT: [u8; 4] = [1, 0x1b, 0x03, 0x3b];
+const MAX_PROGRAM_HEADERS: u16 = 128;
 const TABLE_HEADER_BYTES: u64 = 12;
 /// An entry holds the addresses of a function and of its frame description entry (FDE).
 type TableEntry = [I32<LE>; 2];
@@ -71,12 +72,14 @@ impl Functions<'_> {
     }
 }
 
-/// Returns the sites in the part `mapped` of an ELF file, which `code` reads. All positions are file offsets.
+/// Returns the sites in the part `mapped` of an ELF file, which `memory` reads. All positions are file offsets.
+/// Returns `None` if that part holds no code.
 ///
 /// All of `mapped` counts as one executable section if the file has no section headers.
-pub(crate) fn find_sites_in_file(file: Reader, code: Reader, mapped: Range<u64>) -> Vec<Site> {
-    let Some(header) = read::<FileHeader64<LE>>(file, 0) else { return Vec::new() };
-    let functions = Functions { file, segments: read_table(file, header.e_phoff(LE), header.e_phnum(LE)) };
+pub(crate) fn find_sites_in_file(file: Reader, memory: Reader, mapped: Range<u64>) -> Option<Vec<Site>> {
+    let header = read::<FileHeader64<LE>>(file, 0)?;
+    let functions =
+        Functions { file, segments: read_table(file, header.e_phoff(LE), header.e_phnum(LE).min(MAX_PROGRAM_HEADERS)) };
     let headers: Vec<SectionHeader64<LE>> = read_table(file, header.e_shoff(LE), header.e_shnum(LE));
     let is_code = |section: &&SectionHeader64<LE>| section.sh_flags(LE).contains(SHF_EXECINSTR);
     let mut sections: Vec<_> = headers.iter().filter(is_code).filter_map(|section| section.file_range(LE)).collect();
@@ -84,11 +87,14 @@ pub(crate) fn find_sites_in_file(file: Reader, code: Reader, mapped: Range<u64>)
         sections.push((0, u64::MAX));
     }
     sections.sort_unstable();
-    let (mut sites, mut searched) = (Vec::new(), mapped.start);
+    let (code, mut sites, mut searched) = (overlay(memory, mapped.clone(), file), None, mapped.start);
     for (offset, len) in sections {
         let range = offset.max(searched)..offset.saturating_add(len).min(mapped.end);
-        searched = searched.max(range.end);
-        sites.extend(find_sites(code, range, |offset| functions.start_of(offset)));
+        if !range.is_empty() {
+            searched = range.end;
+            let found = find_sites(&code, range, |offset| functions.start_of(offset));
+            sites.get_or_insert_with(Vec::new).extend(found.into_iter().filter(|site| site.position < mapped.end));
+        }
     }
     sites
 }

@@ -38,7 +38,7 @@ impl Core {
         let access = page_access(trap);
         let is_fetch = access == Some(Access::Fetch);
         let is_resolved = match access {
-            Some(Access::Fetch) => self.platform.scan_code(trap.addr),
+            Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
             Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
             _ => false,
         } || access.is_some_and(|access| self.platform.map_evicted(trap.addr, access));

@@ -100,6 +100,7 @@ impl Backend for Platform {
     }
 
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
+        self.recent_scans.clear();
         let (is_scanned, is_cow) = (false, false);
         match change {
             MapChange::Anonymous { start, len, protection } => {
@@ -232,6 +233,7 @@ impl Backend for Platform {
             // Dirty tracking costs one fault per page per time slice, so enable it only for address spaces that were
             // preempted.
             self.stop_dirty_tracking();
+            self.recent_scans.clear();
             self.coalesce(space).and_then(|()| self.switch_mappings(space)).expect("remap the address space");
             if self.preempted_spaces.remove(&space) {
                 self.start_dirty_tracking();

@@ -44,6 +44,8 @@ impl Platform {
             &|offset, to| platform.borrow_mut().read(space, to_addr(offset), to).unwrap_or_else(|_| to.fill(0)),
             file_offset..file_offset + (range.end - range.start),
         );
+        // Anything that the program has put there is scanned when it runs.
+        let Some(sites) = sites else { return Ok(()) };
         for site in sites.iter().filter(|site| self.needs_patch(site)) {
             let addr = to_addr(site.position);
             let (found, region) = self.spaces.get(&space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
@@ -54,26 +56,20 @@ impl Platform {
         scanned.into_iter().try_for_each(|(range, region)| self.refresh_protection(space, &range, region))
     }
 
-    /// Returns the start addresses of the scanned regions.
-    pub(crate) fn scanned_regions(&self) -> Vec<u64> {
-        let scanned_start = |(range, region): (Range<u64>, Region)| region.is_scanned.then_some(range.start);
-        self.active_regions().into_iter().filter_map(scanned_start).collect()
-    }
-
-    /// Marks a region as scanned because the primary has scanned it.
-    pub(crate) fn mark_scanned(&mut self, addr: u64) {
+    /// Repeats a scan that the primary made between two steps, with these arguments of [`Platform::scan_code`].
+    pub(crate) fn repeat_scan(&mut self, addr: u64, pc: u64) {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
         let Some((range, &region)) = found.filter(|(_, region)| !region.is_scanned) else { return };
         if region.protection.write {
             // The content came from the primary and already contains the traps.
             self.allow_execution(range, region);
         } else {
-            self.scan_code(addr);
+            self.scan_code(addr, pc);
         }
     }
 
-    /// Scans the region of an instruction fetch that has faulted. Returns `false` for a real fault.
-    pub(crate) fn scan_code(&mut self, addr: u64) -> bool {
+    /// Scans the region in which a fetch from `addr` has faulted, for the instruction at `pc`. Returns `false` for a real fault.
+    pub(crate) fn scan_code(&mut self, addr: u64, pc: u64) -> bool {
         let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
         let Some((range, &region)) = found else { return false };
         // A private mapping still shows its file only where the file has grown since the mapping became executable.
@@ -81,12 +77,25 @@ impl Platform {
         if !region.protection.execute || region.is_scanned || shows_file || self.is_beyond_eof(addr) {
             return false;
         }
-        let read = |offset, to: &mut [u8]| self.ram.read(offset, to).unwrap_or_else(|_| to.fill(0));
+        let read = |addr, to: &mut [u8]| {
+            self.ram.read(region.offset + (addr - range.start), to).unwrap_or_else(|_| to.fill(0));
+        };
+        let code = code::overlay(&read, range.clone(), &code::zeros);
+        // The fetch may be of the rest of an instruction that began in the previous region.
+        let known = if addr == pc { code::straight_line(&code, pc) } else { 0..0 };
         let extents =
             if region.object.is_none() { self.ram.data_ranges(region.file_range(&range)) } else { Vec::new() };
-        let sites = extents.into_iter().flat_map(|extent| code::find_sites(&read, extent, |_| None));
-        sites.filter(|site| self.needs_patch(site)).all(|site| self.ram.write(site.position, &[site.trap]).is_ok())
-            && self.allow_execution(range, region)
+        let to_addr = |offset| range.start + (offset - region.offset);
+        let sites = extents.into_iter().flat_map(|extent| {
+            code::find_sites(&code, to_addr(extent.start)..to_addr(extent.end), |at| {
+                known.contains(&at).then_some(known.start)
+            })
+        });
+        let patch = |site: Site| self.ram.write(region.offset + (site.position - range.start), &[site.trap]).is_ok();
+        let is_patched = sites.filter(|site| self.needs_patch(site)).all(patch);
+        drop(code);
+        self.recent_scans.push((addr, pc));
+        is_patched && self.allow_execution(range, region)
     }
 
     fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {

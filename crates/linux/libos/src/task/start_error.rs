@@ -1,0 +1,31 @@
+//! Why the first program, or one that the host has requested, cannot start.
+
+use crate::abi::Errno;
+use alloc::string::String;
+use core::fmt;
+
+/// The error returned when a program cannot be started.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StartError {
+    /// The program name as given.
+    pub program: String,
+    /// The underlying error.
+    pub errno: Errno,
+}
+
+impl fmt::Display for StartError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = match self.errno {
+            Errno::ENOENT => "program or its interpreter not found in the root image",
+            Errno::ENOEXEC | Errno::ELIBBAD => "not an x86-64 Linux executable",
+            Errno::EACCES => "permission denied",
+            Errno::ENOMEM => "out of memory",
+            Errno::ESRCH => "user or group not found in /etc/passwd or /etc/group",
+            Errno::ENOTDIR => "working directory is not a directory",
+            _ => "loading failed",
+        };
+        write!(f, "cannot start {}: {reason} ({})", self.program, self.errno.name())
+    }
+}
+
+impl core::error::Error for StartError {}
