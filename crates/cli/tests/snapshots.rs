@@ -108,8 +108,10 @@ fn copies_of_a_native_workload_have_their_own_entropy() {
     let original = spawn(dir, "vm", &[], &strings(&["run", "--name=vm", "-v", &volume, "--", "/bin/sh", "-c", SCRIPT]));
     let first = turns(&original);
     run_ok(dir, &["snapshot", "create", "vm", &path_in(dir, "a")]);
-    let copy = std::process::Command::new("cp").args(["-a", "a", "b"]).current_dir(dir).status();
-    assert!(copy.expect("run cp").success());
+    for name in ["b", "c"] {
+        let copy = std::process::Command::new("cp").args(["-a", "a", name]).current_dir(dir).status();
+        assert!(copy.expect("run cp").success());
+    }
     let [a, b] = ["a", "b"].map(|name| {
         let spec = path_in(dir, &format!("{name}/{SPEC_FILE}"));
         // The first turn may have begun before the snapshot.
@@ -117,8 +119,17 @@ fn copies_of_a_native_workload_have_their_own_entropy() {
     });
     assert!(a[0] == b[0] && a[0] != first[2][0], "both copies continue from the snapshot: {a:?} {b:?}");
     assert!(a[1] != b[1] && a[1] != first[0][1] && a[2] != b[2], "{a:?} {b:?}");
-    let (_, error) = run_expect_err(dir, &["run", &path_in(dir, "a/spec.toml"), "--name=c", "--memory=98M"]);
-    assert!(error.message.contains("its memory in bytes is"), "{error}");
+    let assert_rejected = |flag: &str, cause: &str| {
+        let (_, error) = run_expect_err(dir, &["run", &path_in(dir, "c/spec.toml"), "--name=c", flag]);
+        assert!(error.message.contains(cause), "{flag}: {error}");
+    };
+    assert_rejected("--memory=98M", "its memory in bytes is");
+    assert_rejected("--user=1", "continues the program that it holds");
+    let disk = fs::File::options().write(true).open(dir.join("c/disk0.img")).expect("open the volume");
+    std::os::unix::fs::FileExt::write_all_at(&disk, b"changed", 1 << 20).expect("write to the volume");
+    assert_rejected("--console=none", "has changed since the snapshot");
+    fs::remove_file(dir.join("c/disk0.img")).expect("remove the volume");
+    assert_rejected("--console=none", "is missing");
 }
 
 /// The primary's status at an instant well after the last response, and well before the next request.

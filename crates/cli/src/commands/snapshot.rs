@@ -64,6 +64,6 @@ pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
         }
     };
     let spec = directory.join(snapshot::SPEC_FILE);
-    let text = format!("saved the VM at icount {icount}; continue it with `pollux run {}`", spec.display());
+    let text = format!("saved the state at icount {icount}; continue it with `pollux run {}`", spec.display());
     global.print(&serde_json::json!({ "icount": icount.0, "spec": spec }), text)
 }

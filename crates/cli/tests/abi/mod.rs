@@ -3,7 +3,7 @@
 //! Every `*.c` file in this directory is one program; `test.h` explains how to write a test. `POLLUX_ABI=NAME` runs only
 //! the files whose names start with NAME.
 
-use crate::common::{HostConfig, command};
+use crate::common::{HostConfig, command, strings};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -53,19 +53,15 @@ fn programs_pass_under_pollux() {
 #[test]
 fn programs_pass_with_a_backup() {
     for_each_program(|dir, program| {
-        let console = dir.join("console");
-        let flags = [
-            "--memory=512M",
-            "--console",
-            &format!("file={}", console.display()),
-            "--",
-            &program.display().to_string(),
-        ];
-        let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
-        let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
+        let flags = |console: &str| {
+            let console = format!("file={}", dir.join(console).display());
+            strings(&["--memory=512M", "--console", &console, "--", &program.display().to_string()])
+        };
+        let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("backup.console"));
+        let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("console"));
         let statuses = [&mut primary, &mut backup].map(|process| process.wait(Duration::from_secs(600)));
         let has_succeeded = statuses.iter().all(|status| status.is_some_and(|status| status.success()));
-        let output = std::fs::read_to_string(console).unwrap_or_default();
+        let output = std::fs::read_to_string(dir.join("console")).unwrap_or_default();
         (has_succeeded, format!("{statuses:?}\n{output}\n{}\n{}", primary.log(), backup.log()))
     });
 }

@@ -181,6 +181,8 @@ fn exec(s: &mut TestWorkload<'_>) {
     let mut text = String::new();
     process.child.stdout.take().expect("the stream is piped").read_to_string(&mut text).expect("read standard output");
     assert_eq!((text.as_str(), process.wait(TIMEOUT).and_then(|status| status.code())), ("kept\n", Some(3)));
+    // One write is larger than the pipe to the exec agent.
+    assert_eq!(s.shell("text=$(printf %0300000d 0); echo $text").len(), 300_000);
     // A process that exceeds the memory limit is killed on both replicas, which remain a pair.
     let (hosts, pid) = (s.hosts, s.cluster.status(s.hosts[1]).pid);
     assert!(

@@ -73,6 +73,7 @@ pub(crate) fn record(
 fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionState>)> {
     let mut spec = context.spec.clone();
     let factory = machine::factory(&context.spec);
+    crate::snapshot::check_disks(&spec)?;
     factory.create_disks()?;
     let images: Images = devices::open_disks(&spec)?;
     let host = &context.host;

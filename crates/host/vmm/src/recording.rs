@@ -178,6 +178,14 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
 
 /// Restores a RISC-V machine from a snapshot file.
 pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
+    let mut prefix = Vec::new();
+    // Read errors are reported below.
+    let _ = File::open(path).and_then(|file| file.take(PROBE_BYTES as u64).read_to_end(&mut prefix));
+    ensure!(
+        !pollux_native::is_native(&prefix),
+        "cannot use {} as a VM: it holds a native workload\nhint: continue it with `pollux run` and the spec.toml beside it",
+        path.display()
+    );
     load_machine(path)
 }
 

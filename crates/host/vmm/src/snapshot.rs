@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 pub const MACHINE_FILE: &str = "machine.snapshot";
 /// The file with the specification that starts a workload from the snapshot.
 pub const SPEC_FILE: &str = "spec.toml";
-/// The checksums of the disks, by which a restore detects that a workload has written to them since.
+/// The checksums of the disks, by which a start or a restore detects that a workload has written to them since.
 pub(crate) const CHECKSUMS_FILE: &str = "disks.sums";
 
 /// How long the primary may take to connect, and how often that is checked.
@@ -52,6 +52,30 @@ pub fn disk_name(slot: SlotId) -> String {
 pub(crate) fn checksum(disk: &Path) -> Result<String> {
     let name = disk.file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(format!("{:016x}  {name}", DiskImage::open(disk, true, true)?.content_hash()?))
+}
+
+/// Fails if `spec` resumes a snapshot with other disks than those that were saved with it. Its memory would then
+/// contradict the disks, and damage them.
+pub(crate) fn check_disks(spec: &Spec) -> Result<()> {
+    let Some(path) = spec.machine.snapshot().filter(|path| path.ends_with(MACHINE_FILE)) else { return Ok(()) };
+    let Ok(checksums) = fs::read_to_string(path.with_file_name(CHECKSUMS_FILE)) else { return Ok(()) };
+    let hash = |line: &str| line.split(' ').next().map(str::to_owned);
+    for (disk, expected) in spec.machine.disks().iter().zip(checksums.lines()) {
+        let (path, disk) = (path.display(), &disk.path);
+        ensure!(
+            disk.exists(),
+            "cannot start from {path}: {} is missing\nhint: copy the snapshot's whole directory",
+            disk.display()
+        );
+        let found = checksum(disk).with_context(|| format!("cannot start from {path}"))?;
+        ensure!(
+            hash(&found) == hash(expected),
+            "cannot start from {path}: {} has changed since the snapshot\n\
+             hint: a snapshot starts only once; to keep one, run a copy of its directory",
+            disk.display()
+        );
+    }
+    Ok(())
 }
 
 /// Options for receiving a snapshot.

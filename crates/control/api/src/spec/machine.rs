@@ -68,6 +68,15 @@ impl Machine {
         files.into_iter().filter_map(Option::as_deref).collect()
     }
 
+    /// The machine snapshot to resume.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<&Path> {
+        match self {
+            Self::Native(native) => native.snapshot.as_deref(),
+            Self::Riscv(riscv) => riscv.snapshot.as_deref(),
+        }
+    }
+
     /// Drops the snapshot. Once the workload has run, its disks no longer match that memory image.
     pub fn clear_snapshot(&mut self) {
         match self {
@@ -116,8 +125,8 @@ pub struct Native {
     pub user: Option<String>,
     /// The working directory in the guest. The default is `/`.
     pub workdir: Option<String>,
-    /// A machine snapshot to resume, from the same build of Pollux. Under a daemon only the first start uses it; later
-    /// starts run `command`.
+    /// A machine snapshot to resume, from the same build of Pollux. It excludes the keys that describe the program.
+    /// Under a daemon, such a workload cannot be started a second time.
     pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,

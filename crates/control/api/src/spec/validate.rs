@@ -144,6 +144,13 @@ impl Spec {
             "there is nothing to run",
             "name a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
         )?;
+        let Native { snapshot, trace, volumes, .. } = native.clone();
+        ensure(
+            snapshot.is_none() || *native == Native { snapshot, trace, volumes, ..Native::default() },
+            "machine.native.snapshot",
+            "a snapshot continues the program that it holds",
+            "remove the root file system, command, environment, user, working directory and CPU model",
+        )?;
         if let Err(cause) = check_env(&native.env) {
             ensure(false, "machine.native.env", cause, "write NAME=VALUE")?;
         }

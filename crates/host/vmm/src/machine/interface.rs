@@ -138,7 +138,7 @@ pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<Pat
 /// Returns the message for a snapshot whose `description` has the value `found`, and not that of the specification.
 pub(super) fn snapshot_mismatch(path: &Path, description: &str, found: &dyn std::fmt::Debug) -> String {
     format!(
-        "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot",
+        "cannot start from {}: its {description} {found:?}\nhint: use the spec.toml next to the snapshot, without flags that change this",
         path.display()
     )
 }

@@ -30,5 +30,6 @@ pub fn factory(spec: &Spec) -> &dyn MachineFactory {
 ///
 /// Returns a specification that names the copies relative to `directory`. Shared disks keep their absolute paths.
 pub fn export_files(spec: &Spec, directory: &Path) -> Result<Spec> {
+    crate::snapshot::check_disks(spec)?;
     Ok(Spec { machine: factory(spec).export_files(directory)?, ..spec.clone() })
 }

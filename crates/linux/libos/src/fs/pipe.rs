@@ -200,14 +200,15 @@ impl Libos {
         if pipe.readers == 0 {
             return Err(Errno::EPIPE);
         }
-        let (len, exec_session) = (pipe.put(bytes, is_packet), pipe.exec_session);
-        if len > 0 {
+        let (mut done, exec_session) = (0, pipe.exec_session);
+        while let Some(len @ 1..) = self.pipes.get_mut(id).map(|pipe| pipe.put(&bytes[done..], is_packet)) {
+            done += len;
             self.notify(WaitKey::Pipe(id), Readiness::IN);
-        }
-        if let Some((session, false)) = exec_session {
+            // The exec agent reads at once. A writer that waited for the space that this frees would never wake.
+            let Some((session, false)) = exec_session else { break };
             self.forward_output(session);
         }
-        Ok(len)
+        Ok(done)
     }
 
     pub(crate) fn pipe_ready(&self, id: PipeId, reads: bool, writes: bool) -> Readiness {
