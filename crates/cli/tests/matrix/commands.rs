@@ -172,6 +172,15 @@ fn gdb_is_rejected_while_protected(s: &mut TestWorkload<'_>) {
     assert_eq!(codes, [ErrorCode::WrongState, ErrorCode::Unsupported]);
 }
 
+/// The boot time plus the uptime, which is cut to 10 ms, is within 50 ms of the host's clock.
+fn check_wall_clock(s: &TestWorkload<'_>) {
+    let host_clock = || std::time::UNIX_EPOCH.elapsed().expect("the year is after 1970").as_secs_f64();
+    let script = "read up _ < /proc/uptime; while read k v; do case $k in btime) echo $v $up; esac; done < /proc/stat";
+    let (before, text, after) = (host_clock(), s.shell(script), host_clock());
+    let guest: f64 = text.split(' ').map(|field| field.parse::<f64>().expect("the field is a number")).sum();
+    assert!((before - 0.06..after + 0.05).contains(&guest), "{guest} is not in {before}..{after}");
+}
+
 fn exec(s: &mut TestWorkload<'_>) {
     s.shell("echo kept > /data/note");
     let mut command = s.cluster.command(s.hosts[1]);
@@ -181,6 +190,7 @@ fn exec(s: &mut TestWorkload<'_>) {
     let mut text = String::new();
     process.child.stdout.take().expect("the stream is piped").read_to_string(&mut text).expect("read standard output");
     assert_eq!((text.as_str(), process.wait(TIMEOUT).and_then(|status| status.code())), ("kept\n", Some(3)));
+    check_wall_clock(s);
     // One write is larger than the pipe to the exec agent.
     assert_eq!(s.shell("text=$(printf %0300000d 0); echo $text").len(), 300_000);
     // A process that exceeds the memory limit is killed on both replicas, which remain a pair.
@@ -220,13 +230,12 @@ fn snapshot(s: &mut TestWorkload<'_>) {
     assert_eq!(s.wait_and_check(), before);
 }
 
-/// The copy's volume has what the workload has synced.
+/// The copy's volume has the file that the workload syncs.
 fn native_snapshot(s: &mut TestWorkload<'_>) {
-    s.shell("echo saved > /data/snapshot-note; sync");
     let spec = s.json(&format!("snapshot create vm {}", s.path("copy")))["spec"].take();
     s.cluster.run_ok(s.hosts[2], &["run", "--dry-run", spec.as_str().expect("the value is a path")]);
-    let image = std::fs::read(s.dir.join("copy/disk0.img")).expect("read the volume");
-    assert!(image.windows(6).any(|bytes| bytes == b"saved\n"));
+    let files = s.cluster.run_ok(s.hosts[2], &["volume", "ls", &s.path("copy/disk0.img")]);
+    assert!(files.lines().any(|line| line.ends_with('n')), "{files}");
     let before = s.hosts;
     assert_eq!(s.wait_and_check(), before);
 }

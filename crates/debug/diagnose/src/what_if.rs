@@ -7,8 +7,8 @@ use crate::Options;
 use crate::views::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use pollux_api::Interval;
-use pollux_api::spec::Engine;
+use pollux_api::spec::{Engine, Machine};
+use pollux_api::{Error, ErrorCode, Interval};
 use pollux_machine::{CowSnapshot, Restore};
 use pollux_observer::SnapshotView;
 use pollux_observer::detect::watch::{Change, Watch};
@@ -76,6 +76,10 @@ pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
     let saved = match options.target(&args.target, false)? {
         None => open_snapshot(&args.target)?,
         Some(workload) => {
+            if let Machine::Native(_) = workload.spec()?.machine {
+                let message = format!("cannot fork {}: it is a native workload", workload.name);
+                return Err(Error::new(ErrorCode::Unsupported, message).hint("use `pollux snapshot create`").into());
+            }
             let parent = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
             let created = tempfile::Builder::new().prefix("pollux-what-if").tempdir_in(&parent);
             temporary = created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
