@@ -49,12 +49,12 @@ fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
         // No APIC id; no RDRAND, no performance capabilities, no TSC deadline, no hypervisor.
         (1, _) => [a, b & 0xffff | 1 << 16, c & !(1 << 30 | 1 << 15 | 1 << 24 | 1 << 31), d & !(1 << 28)],
         (4, _) => [a & !(CACHE_SHARERS | 0xfc00_0000), b, c, d],
-        // No FSGSBASE (GS is reserved), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID or shadow stacks.
+        // No FSGSBASE (GS is reserved), HLE, RTM, RDSEED, PT, PKU, WAITPKG, RDPID, shadow stacks or AMX.
         (7, 0) => [
             a,
             b & !(1 | 1 << 4 | 1 << 11 | 1 << 12 | 1 << 18 | 1 << 25),
             c & !(1 << 3 | 1 << 4 | 1 << 5 | 1 << 7 | 1 << 22),
-            d & !(1 << 11 | 1 << 13 | 1 << 20),
+            d & !(1 << 11 | 1 << 13 | 1 << 20 | 1 << 22 | 1 << 24 | 1 << 25),
         ],
         (0xd, 0) => {
             let bytes = if components() >> 5 == 0 { 832 } else { 2688 };
@@ -67,7 +67,8 @@ fn sanitize(leaf: u32, subleaf: u32, [a, b, c, d]: [u32; 4]) -> [u32; 4] {
         (5 | 6 | 0xa | 0xb | 0xd | 0xf | 0x10 | 0x12..=0x1f, _) => [0; 4],
         // No topology extensions, SVM or monitoring.
         (0x8000_0001, _) => [a, b, c & !(1 << 2 | 1 << 3 | 1 << 10 | 1 << 22 | 1 << 29), d],
-        (0x8000_0008, _) => [a, b, 0, 0],
+        // No RDPRU.
+        (0x8000_0008, _) => [a, b & !(1 << 4), 0, 0],
         (0x8000_000a | 0x8000_001b | 0x8000_001c | 0x8000_001e..=0x8000_0020, _) => [0; 4],
         (0x8000_001d, _) => [a & !CACHE_SHARERS, b, c, d],
         _ => [a, b, c, d],
@@ -186,6 +187,8 @@ mod tests {
         let [_, b, c, _] = cpu.lookup(1, 0);
         assert_eq!((b >> 24, c >> 30 & 1), (0, 0));
         assert_eq!(cpu.lookup(7, 0)[1] >> 18 & 1, 0);
+        assert_eq!(sanitize(0x8000_0008, 0, [u32::MAX; 4])[1] >> 4 & 1, 0, "RDPRU");
+        assert_eq!(sanitize(7, 0, [u32::MAX; 4])[3] >> 24 & 1, 0, "AMX");
         assert_eq!(cpu.lookup(0x7777_7777, 0), [0; 4]);
         assert!(cpu.is_supported_by(&cpu.clone()));
         let mut reduced = cpu.clone();
