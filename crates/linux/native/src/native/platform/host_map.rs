@@ -67,6 +67,12 @@ impl Platform {
         GuestMemory::unmap(range).or_else(|_| self.evict())
     }
 
+    /// Returns the part of a region that needs a host mapping, if there is one.
+    fn host_range(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> Option<Range<u64>> {
+        let len = self.backed_len(range, region);
+        (space == self.space && len > 0).then(|| range.start..range.start + len)
+    }
+
     /// Maps a region in the host, if its address space is running.
     pub(super) fn map_region(
         &self,
@@ -74,12 +80,8 @@ impl Platform {
         range: &Range<u64>,
         region: &Region,
     ) -> Result<(), OutOfMemory> {
-        match self.backed_len(range, region) {
-            len @ 1.. if space == self.space => {
-                self.map_on_host(range.start..range.start + len, region.offset, self.effective_protection(region))
-            }
-            _ => Ok(()),
-        }
+        let pages = self.host_range(space, range, region);
+        pages.map_or(Ok(()), |pages| self.map_on_host(pages, region.offset, self.effective_protection(region)))
     }
 
     /// Reapplies a region's host protection, if its address space is running.
@@ -89,12 +91,8 @@ impl Platform {
         range: &Range<u64>,
         region: &Region,
     ) -> Result<(), OutOfMemory> {
-        match self.backed_len(range, region) {
-            len @ 1.. if space == self.space => {
-                self.protect_on_host(range.start..range.start + len, region.offset, self.effective_protection(region))
-            }
-            _ => Ok(()),
-        }
+        let pages = self.host_range(space, range, region);
+        pages.map_or(Ok(()), |pages| self.protect_on_host(pages, region.offset, self.effective_protection(region)))
     }
 
     /// Replaces all host mappings with those of the running address space.
