@@ -233,7 +233,8 @@ syscall_table! {
         __NR_munmap => sys_munmap;
         __NR_mprotect => sys_mprotect;
         __NR_pkey_mprotect => sys_pkey_mprotect;
-        __NR_mmap => sys_mmap, "`MAP_HUGETLB` fails with `ENOMEM`. Programs and libraries are copied when they are \
+        __NR_mmap => sys_mmap, "`MAP_HUGETLB` fails with `ENOMEM`. `MAP_POPULATE` allocates nothing. \
+            Programs and libraries are copied when they are \
             mapped, and do not show later changes to the file. After 16,384 pages of private file mappings have been \
             written, each write copies 128 KiB. A `MAP_GROWSDOWN` mapping grows only when the program itself \
             accesses it.";
