@@ -52,6 +52,26 @@ fn diverged_backup_is_replaced() {
 }
 
 #[test]
+fn workload_from_a_snapshot_survives_a_failover() {
+    let cluster = Cluster::start(2);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Native, "workload");
+    cluster.run_ok(0, &["run", "-d", &path_in(&dir, "vm.toml")]);
+    let mut service = ServiceClient::connect(MachineKind::Native, address);
+    service.check();
+    cluster.run_ok(0, &["snapshot", "create", "vm", &path_in(&dir, "copy")]);
+    cluster.run_ok(0, &["rm", "--force", "--volumes", "vm"]);
+    let original = pollux_api::spec::SpecFile::read(&dir.join("vm.toml")).and_then(|file| file.parse());
+    let switch = original.expect("load the specification").nets[0].switch.clone().expect("the workload has a switch");
+    let flags = ["--net", &format!("switch={switch}"), "--failure-timeout", "10s"];
+    cluster.run_ok(0, &[&["run", "-d", &path_in(&dir, "copy/spec.toml")][..], &flags].concat());
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    cluster.signal(primary, Signal::KILL);
+    eventually("the backup has taken over", || cluster.status(backup).role.is_primary().then_some(()));
+    // The connection and the counter date from before the snapshot.
+    service.check();
+}
+
+#[test]
 fn failed_program_is_diagnosed_on_every_host() {
     let cluster = Cluster::start(2);
     let root = path_in(&cluster.prepare_workload(MachineKind::Native, "workload").0, "root");
