@@ -34,9 +34,13 @@ mod protect;
 mod random_syscalls;
 mod reboots;
 mod snapshots;
+#[cfg(target_arch = "x86_64")]
+mod stalls;
 mod starts;
 mod systemd;
 mod trust;
+#[cfg(target_arch = "x86_64")]
+mod two_backups;
 mod vm_services;
 #[cfg(target_arch = "x86_64")]
 mod volumes;

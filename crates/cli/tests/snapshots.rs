@@ -87,7 +87,10 @@ fn foreground_vm_allows_snapshots_but_no_backup() {
         Role::Unprotected
     );
     let address = "127.0.0.1:1".into();
-    assert_eq!(request_error(dir, "vm", ReplicaRequest::AddBackup { address }), ErrorCode::NotInCluster);
+    assert_eq!(
+        request_error(dir, "vm", ReplicaRequest::AddBackup { address, replaces: None }),
+        ErrorCode::NotInCluster
+    );
 }
 
 #[test]

@@ -5,8 +5,9 @@
 //! switches for them. A mutant must compile, and the checker must then exit with its status for a violation.
 //! Without a mutant, the checker must pass.
 //!
-//! `table`, `start`, `disks` and `strategies` list the mutants. The checkers are mostly in `crates/dev/sim`.
+//! `table`, `backups`, `start`, `disks` and `strategies` list the mutants. The checkers are mostly in `crates/dev/sim`.
 
+mod backups;
 mod disks;
 mod start;
 mod strategies;
@@ -40,9 +41,11 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 5] = [
+const GROUPS: [Group; 7] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
+    (&backups::MUTANTS, &[CHECKERS[0]]),
+    (&backups::TESTED_MUTANTS, &[backups::TESTS]),
     (&start::MUTANTS, &start::CHECKERS),
     (&disks::MUTANTS, &disks::CHECKERS),
     (&strategies::MUTANTS, &strategies::CHECKERS),

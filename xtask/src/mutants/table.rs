@@ -53,16 +53,17 @@ pub(crate) const SIM: Checker = Checker {
     violation_status: 10,
 };
 
-const PRIMARY: &str = "crates/core/protocol/src/primary.rs";
-const BACKUP: &str = "crates/core/protocol/src/backup.rs";
+pub(super) const PRIMARY: &str = "crates/core/protocol/src/primary.rs";
+pub(super) const BACKUP: &str = "crates/core/protocol/src/backup.rs";
+pub(super) const BACKUPS: &str = "crates/core/protocol/src/primary/backups.rs";
 const PEER: &str = "crates/core/protocol/src/peer.rs";
 const STALL: &str = "crates/core/protocol/src/stall.rs";
 const NETWORK: &str = "crates/core/protocol/src/primary/network.rs";
 const CHECKPOINTS: &str = "crates/core/protocol/src/primary/checkpoints.rs";
 const BACKUP_CHECKPOINTS: &str = "crates/core/protocol/src/backup/checkpoints.rs";
-const JOINING: &str = "crates/core/protocol/src/primary/joining.rs";
+pub(super) const JOINING: &str = "crates/core/protocol/src/primary/joining.rs";
 const BACKUP_JOINING: &str = "crates/core/protocol/src/backup/joining.rs";
-const HANDOVER: &str = "crates/core/protocol/src/primary/handover.rs";
+pub(super) const HANDOVER: &str = "crates/core/protocol/src/primary/handover.rs";
 const GATE: &str = "crates/core/protocol/src/output_gate.rs";
 const ARBITER: &str = "crates/core/arbiter/src/lib.rs";
 
@@ -87,7 +88,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "an output is covered by an output barrier that follows it in the log",
         file: PRIMARY,
         old: "let barrier = self.append_record(icount, body);\n            self.gate.assign_barrier(barrier.lsn);\n            if must_wait {",
-        new: "self.gate.barrier_record(self.lsn);\n            if must_wait {\n                let barrier = self.append_record(icount, body);",
+        new: "self.gate.assign_barrier(self.lsn);\n            if must_wait {\n                let barrier = self.append_record(icount, body);",
     },
     Mutant {
         name: "release-unacked",
@@ -108,7 +109,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "output rule: a sent record does not count as received",
         file: PRIMARY,
         old: "let acked = self.peers.iter().map(|peer| peer.acked_lsn).min();",
-        new: "let acked = self.peers.iter().map(|peer| peer.sent).min();",
+        new: "let acked = self.peers.iter().map(|peer| peer.sent_lsn).min();",
     },
     Mutant {
         name: "gap-accepted",
@@ -129,7 +130,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "a primary claims the next generation before it continues without a backup",
         file: PRIMARY,
         old: "(State::Primary, Trigger::BackupGone(now)) => self.handle_backup_lost(now),",
-        new: "(State::Primary, Trigger::BackupGone(now)) => {\n                self.handle_backup_lost(now);\n                self.commands.clear();\n                self.become_unprotected();\n            }",
+        new: "(State::Primary, Trigger::BackupGone(now)) => {\n                self.handle_backup_lost(now);\n                self.commands.clear();\n                self.enter_next_generation(now);\n            }",
     },
     Mutant {
         name: "release-while-claiming",
@@ -143,7 +144,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "the loser halts (primary)",
         file: PRIMARY,
         old: "(State::Claiming(_), Trigger::Lost) => self.halt(HaltReason::LostClaim(self.generation.next())),",
-        new: "(State::Claiming(_), Trigger::Lost) => self.become_unprotected(),",
+        new: "(State::Claiming(_), Trigger::Lost) => self.enter_next_generation(HostTime(0)),",
     },
     Mutant {
         name: "loser-takes-over",
@@ -290,7 +291,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "an output that may not have been released is sent again",
         file: BACKUP,
         old: "self.released_lsn = self.released_lsn.max(released.min(self.received_lsn));",
-        new: "self.released = self.released.max(released).max(self.received_lsn);",
+        new: "self.released_lsn = self.released_lsn.max(released).max(self.received_lsn);",
     },
     Mutant {
         name: "winner-leaves",
@@ -311,7 +312,7 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         rule: "after a handover a primary continues only if it wins a claim",
         file: PRIMARY,
         old: "(State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.start_claim(now),",
-        new: "(State::HandingOver(_), Trigger::HandoverWaitEnded(_)) => self.become_unprotected(),",
+        new: "(State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.enter_next_generation(now),",
     },
     Mutant {
         name: "handover-without-claim",
@@ -387,8 +388,8 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "join-completes-late",
         rule: "both replicas complete the join at the same message",
         file: JOINING,
-        old: "} else if matches!(self.state, State::Unprotected) {\n            self.complete_join(now, icount);",
-        new: "} else if joining.throttle.last_check.is_none() {\n            (joining.throttle.last_check, joining.backlog_end) = (Some((now, 0)), Lsn(self.lsn.0 + 8));\n            let (id, generation, last) = (peer.id, self.generation, self.lsn);\n            self.messages.push_back((id, Message::Joined { generation, last }));\n        } else if matches!(self.state, State::Unprotected) {\n            self.complete_join(now, icount);",
+        old: "} else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
+        new: "} else if joining.throttle.last_check.is_none() {\n            (joining.throttle.last_check, joining.backlog_end) = (Some((now, 0)), Lsn(self.lsn.0 + 8));\n            let (id, generation, last) = (peer.id, self.generation, self.lsn);\n            self.messages.push_back((id, Message::Joined { generation, last }));\n        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {",
     },
     Mutant {
         name: "joined-keeps-long-timeout",
@@ -433,9 +434,9 @@ pub(crate) const MODEL_ONLY: [Mutant; 5] = [
     Mutant {
         name: "release-without-claim",
         rule: "a primary that releases its backup claims the next generation",
-        file: JOINING,
-        old: "self.queue_for_all(now, goodbye);\n            self.transition(Trigger::BackupGone(now));",
-        new: "self.queue_for_all(now, goodbye);\n            self.unsent.clear();\n            self.peers.clear();\n            self.open_gate();\n            self.state = State::Unprotected;",
+        file: BACKUPS,
+        old: "self.drop_backups(now, is_selected);",
+        new: "let _ = now;\n        if self.remove_peers(is_selected) && self.peers.is_empty() && matches!(self.state, State::Primary) {\n            self.dropped.clear();\n            self.open_gate();\n            self.state = State::Unprotected;\n        }",
     },
     Mutant {
         name: "forgets-network-state",

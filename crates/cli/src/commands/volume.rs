@@ -136,9 +136,13 @@ fn verify(name: &str, global: &GlobalArgs) -> Result<u8> {
         Response::Disks(disks) => disks,
         other => return Err(other.into_unexpected_error().into()),
     };
-    let describe = |DiskReport { slot, image, bytes, differs_at }: &DiskReport| match differs_at {
+    let describe = |DiskReport { slot, image, bytes, differs_at, differs_on }: &DiskReport| match differs_at
+        .zip(differs_on.as_ref())
+    {
         None => format!("disk {slot} ({}): equal on both sides, {bytes} bytes", image.display()),
-        Some(at) => format!("disk {slot} ({}): DIFFERS, first in the 4096 bytes at {at}", image.display()),
+        Some((at, backup)) => {
+            format!("disk {slot} ({}): DIFFERS on {backup}, first in the 4096 bytes at {at}", image.display())
+        }
     };
     let lines: Vec<_> = disks.iter().map(describe).collect();
     let text = if disks.is_empty() { format!("{name} has no replicated disk") } else { lines.join("\n") };

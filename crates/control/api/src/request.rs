@@ -98,9 +98,16 @@ pub enum ReplicaRequest {
     Pause {
         paused: bool,
     },
-    /// Starts the initial sync to the backup that waits at `address`. An existing backup stays until the new one has
-    /// caught up.
+    /// Starts the initial sync to the backup that waits at `address`. Fails if the workload would have more than
+    /// two backups.
     AddBackup {
+        address: String,
+        /// The address of a backup that stays until the new one has caught up, and is then released. If that backup is gone,
+        /// or with `None`, the new one is added beside the others.
+        replaces: Option<String>,
+    },
+    /// Releases the backup that was added with this address.
+    RemoveBackup {
         address: String,
     },
     /// Starts to copy the workload to `pollux snapshot create`, which waits at `address` and authenticates the primary
@@ -112,10 +119,13 @@ pub enum ReplicaRequest {
     },
     /// Cancels the copy to a new backup or snapshot that is in progress.
     CancelJoin,
-    /// Dismisses the backup, or stops waiting for the first backup.
+    /// Releases all backups, or stops waiting for the first backup.
     Unprotect,
-    /// Starts a handover to the backup.
-    Switchover,
+    /// Starts a handover to a backup. The other backup exits.
+    Switchover {
+        /// The backup's address. The default is a backup that clients can reach and that has the least log to replay.
+        to: Option<String>,
+    },
     SetStrategy {
         strategy: Strategy,
     },
@@ -123,7 +133,7 @@ pub enum ReplicaRequest {
     Findings {
         findings: Vec<String>,
     },
-    /// Returns [`Response::Disks`] once both replicas have read their disks.
+    /// Returns [`Response::Disks`] once all replicas have read their disks.
     VerifyDisks,
     /// Lists the syscalls that the workload used and the library OS lacks. Returns [`Response::Unsupported`].
     Unsupported,

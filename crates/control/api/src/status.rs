@@ -158,8 +158,11 @@ pub struct ReplicaStatus {
     pub protection: ProtectionState,
     /// Increases with each start, takeover and loss of a backup. 0 without a store.
     pub generation: u64,
-    /// The address of the current or last peer.
+    /// The address of the primary that this replica joined as a backup.
     pub peer: Option<String>,
+    /// On a primary, the addresses of the backups that count, as given to `AddBackup`, oldest first. A lost backup counts
+    /// until the primary has won its claim.
+    pub backups: Vec<String>,
     /// The address at which this replica waited for its primary.
     pub listen: Option<String>,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
@@ -196,6 +199,8 @@ pub struct MachineStats {
     /// The speed while the guest is not idle.
     pub steps_per_s: u64,
     pub reboots: u64,
+    /// Whether the guest process of a native workload has been stopped, frozen or blocked for over a second.
+    pub stalled: bool,
 }
 
 /// The replication log.
@@ -205,7 +210,7 @@ pub struct LogStats {
     pub lsn: u64,
     /// Sequence number of the newest record that the backup has received.
     pub acked: u64,
-    /// Bytes sent to the current peer.
+    /// Bytes sent to the current peers.
     pub sent_bytes: u64,
     /// How far the backup's execution is behind, in guest time.
     pub lag_ns: u64,
@@ -332,6 +337,8 @@ pub struct DiskReport {
     pub bytes: u64,
     /// The offset of the first 4096-byte block that differs.
     pub differs_at: Option<u64>,
+    /// The address of the backup whose block differs.
+    pub differs_on: Option<String>,
 }
 
 /// A syscall, or an option of one, that a native workload used and the library OS lacks.

@@ -236,7 +236,7 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
         Role::Backup => ReplicaState::Backup { generation },
         Role::Claiming | Role::Draining => ReplicaState::TakingOver { generation },
         Role::Unprotected | Role::Primary | Role::HandingOver => {
-            let backup = status.peer.clone().filter(|_| status.role == Role::Primary);
+            let backup = status.backups.first().cloned().filter(|_| status.role == Role::Primary);
             let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| CloneProgress {
                 stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,

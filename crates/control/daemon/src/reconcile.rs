@@ -308,13 +308,15 @@ impl<S: Store> Daemon<S> {
                 self.spawn(record.spec.clone(), &process, number, &["backup", "--listen", &format!("{ip}:0")])?;
             }
             Step::Protect(_, address) => {
-                if let (Err(error), Some(backup)) = (process.call(ReplicaRequest::AddBackup { address }), &state.backup)
+                let replaces = process.status().ok().and_then(|status| status.backups.into_iter().next());
+                if let (Err(error), Some(backup)) =
+                    (process.call(ReplicaRequest::AddBackup { address, replaces }), &state.backup)
                 {
                     self.reconciler.record_failure(&state.name, &backup.host, error.message);
                 }
             }
             Step::Unprotect(_) => process.call(ReplicaRequest::Unprotect)?,
-            Step::SwitchOver(_) => process.call(ReplicaRequest::Switchover)?,
+            Step::SwitchOver(_) => process.call(ReplicaRequest::Switchover { to: None })?,
             // Ignore errors: either the replica has already exited, or the step is repeated.
             Step::Stop(_) => {
                 _ = process.call(ReplicaRequest::Stop { timeout: Interval::millis(state.stop_timeout_ms) })

@@ -8,6 +8,8 @@
 //!
 //! See `docs/internals/wire.md` for the layout. `pollux-protocol` decides when each message is sent.
 
+pub mod kind;
+
 use crate::checkpoint;
 use crate::chunk::{self, MAX_CHUNK_BYTES};
 use crate::frame::{self, Compression, Frame, FrameError, HEADER_BYTES};
@@ -217,6 +219,11 @@ pub enum WireMessage {
         /// LSN of the final record.
         last: Lsn,
     },
+    /// From the primary: the backup also counts in the next generation. The backup confirms with the same message.
+    Retain {
+        /// The current generation.
+        generation: Generation,
+    },
     /// From the backup: reports whether it can reach the network on which the workload serves clients.
     Network {
         /// The generation that the backup replicates.
@@ -260,60 +267,6 @@ pub enum WireMessage {
         /// Number of records in the file.
         records: u64,
     },
-}
-
-/// Frame kinds, one per message.
-pub mod kind {
-    /// [`super::WireMessage::Hello`]
-    pub const HELLO: u8 = 1;
-    /// [`super::WireMessage::Welcome`]
-    pub const WELCOME: u8 = 2;
-    /// [`super::WireMessage::Refuse`]
-    pub const REFUSE: u8 = 3;
-    /// [`super::WireMessage::State`]
-    pub const STATE: u8 = 4;
-    /// [`super::WireMessage::StateEnd`]
-    pub const STATE_END: u8 = 5;
-    /// [`super::WireMessage::Ready`]
-    pub const READY: u8 = 6;
-    /// [`super::WireMessage::Records`]; also used in log files.
-    pub const RECORDS: u8 = 7;
-    /// [`super::WireMessage::Ack`]
-    pub const ACK: u8 = 8;
-    /// [`super::WireMessage::Heartbeat`]
-    pub const HEARTBEAT: u8 = 9;
-    /// [`super::WireMessage::Goodbye`]
-    pub const GOODBYE: u8 = 10;
-    /// [`super::WireMessage::End`]
-    pub const END: u8 = 11;
-    /// [`super::WireMessage::Greet`]
-    pub const GREET: u8 = 13;
-    /// [`super::WireMessage::Challenge`]
-    pub const CHALLENGE: u8 = 14;
-    /// [`super::WireMessage::Proof`]
-    pub const PROOF: u8 = 15;
-    /// [`super::WireMessage::Handover`]
-    pub const HANDOVER: u8 = 12;
-    /// [`super::WireMessage::Network`]
-    pub const NETWORK: u8 = 16;
-    /// [`super::WireMessage::Running`]
-    pub const RUNNING: u8 = 18;
-    /// [`super::WireMessage::SnapshotLsn`]
-    pub const SNAPSHOT_LSN: u8 = 19;
-    /// [`super::WireMessage::Disks`]
-    pub const DISKS: u8 = 20;
-    /// [`super::WireMessage::Joined`]
-    pub const JOINED: u8 = 21;
-    /// A chunk of a long frame ([`crate::chunk`]), not a message.
-    pub const CHUNK: u8 = 17;
-    /// [`super::WireMessage::DiskChecksums`]
-    pub const DISK_CHECKSUMS: u8 = 24;
-    /// [`super::WireMessage::Checkpoint`]
-    pub const CHECKPOINT: u8 = 25;
-    /// [`super::WireMessage::CheckpointAck`]
-    pub const CHECKPOINT_ACK: u8 = 26;
-    /// [`super::WireMessage::Orbit`]
-    pub const ORBIT: u8 = 27;
 }
 
 /// First frame version in which Hello contains the machine name.
@@ -381,6 +334,7 @@ impl WireMessage {
             Self::Orbit { lines } => put(out, kind::ORBIT, no_generation, lines),
             Self::Disks { frame } => frame::encode(out, kind::DISKS, no_generation, frame, Compression::Lz4),
             Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &encode_varint(last.0)),
+            Self::Retain { generation } => put(out, kind::RETAIN, *generation, &[]),
             Self::Network { generation, reachable } => {
                 put(out, kind::NETWORK, *generation, &[u8::from(*reachable)]);
             }
@@ -424,6 +378,7 @@ impl WireMessage {
             Self::Disks { .. } => "Disks",
             Self::Joined { .. } => "Joined",
             Self::Handover { .. } => "Handover",
+            Self::Retain { .. } => "Retain",
             Self::Network { .. } => "Network",
             Self::DiskChecksums { .. } => "DiskChecksums",
             Self::Orbit { .. } => "Orbit",
@@ -466,6 +421,7 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::SNAPSHOT_LSN => "SnapshotLsn",
         kind::DISKS => "Disks",
         kind::JOINED => "Joined",
+        kind::RETAIN => "Retain",
         kind::NETWORK => "Network",
         kind::DISK_CHECKSUMS => "DiskChecksums",
         kind::CHECKPOINT => "Checkpoint",
@@ -565,6 +521,7 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
         }),
         kind::HEARTBEAT => WireMessage::Heartbeat { generation },
         kind::GOODBYE => WireMessage::Goodbye { generation, reason: cursor.u8()? },
+        kind::RETAIN => WireMessage::Retain { generation },
         kind::NETWORK => match cursor.u8()? {
             0 => WireMessage::Network { generation, reachable: false },
             1 => WireMessage::Network { generation, reachable: true },

@@ -19,11 +19,12 @@
 //! so its state is consistent with every output that clients have seen. Once it starts to claim, it accepts and
 //! acknowledges nothing more, and the records that it holds become the final log.
 //!
-//! See `joining` for the initial sync with a running primary, `claim` for arbiter requests and `failure_detector` for
-//! timeouts. `pollux-replica` applies the records.
+//! See `joining` for the initial sync with a running primary, `retention` for following it into a new generation, `claim`
+//! for arbiter requests and `failure_detector` for timeouts. `pollux-replica` applies the records.
 
 mod checkpoints;
 mod joining;
+mod retention;
 mod status;
 
 pub use self::checkpoints::Checkpoint;
@@ -46,8 +47,8 @@ const PROGRESS_ACK_INTERVAL_NS: u64 = 5_000_000;
 /// Limit on buffered log, as a multiple of the send window. The primary can exceed the window by the inputs
 /// of one time slice.
 const MAX_BUFFERED_WINDOWS: u64 = 2;
-/// Upper bound on queued commands: no state is entered twice, and a queued claim is not duplicated.
-const MAX_COMMANDS: usize = 4;
+/// Upper bound on queued commands: no state is entered twice, and no other command is queued twice.
+const MAX_COMMANDS: usize = 6;
 
 /// An action for the replication loop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -56,6 +57,8 @@ pub enum BackupCommand {
     Claim(Generation),
     /// The initial sync is complete. This replica's disks are now a valid copy for this generation.
     Joined(Generation),
+    /// The primary has kept this backup in a new generation, for which its disks are now a valid copy.
+    Retained(Generation),
     /// Become the primary: the claim is won and the log is fully replayed.
     TakeOver {
         /// The generation that was won.
@@ -135,6 +138,8 @@ pub struct Backup {
     ack_queued_at: HostTime,
     /// Whether the primary has sent a message in this generation, which proves that it holds the generation.
     has_heard_from_primary: bool,
+    /// Whether the primary has announced that this backup also counts in the next generation.
+    is_retained: bool,
     detector: FailureDetector,
     stall_detector: StallDetector<(Lsn, Icount)>,
     /// Earliest time at which this replica may take over.
@@ -172,6 +177,7 @@ impl Backup {
             has_unreported_progress: false,
             ack_queued_at: now,
             has_heard_from_primary: false,
+            is_retained: false,
             stall_detector,
             takeover_not_before: HostTime(0),
             has_network: true,
@@ -183,11 +189,16 @@ impl Backup {
     /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
         self.adopt_generation(from, message.generation());
+        if from == self.primary && message.generation().0.checked_sub(1) == Some(self.generation.0) {
+            self.follow_primary(now);
+        }
+        // Checkpoint parts are compressed in the background, so messages of the next generation can overtake them.
+        let is_current = message.generation() == self.generation || matches!(message, Message::Checkpoint { .. });
         if message.generation() > self.generation {
             // A newer generation counts only once the arbiter confirms it. In either case, expect no more
             // messages from the current primary.
             self.transition(Trigger::PrimaryGone(now));
-        } else if message.generation() == self.generation && from == self.primary {
+        } else if is_current && from == self.primary {
             self.has_heard_from_primary = true;
             self.detector.handle_received(now);
             match message {
@@ -195,6 +206,7 @@ impl Backup {
                 Message::Goodbye { reason: GoodbyeReason::Leaving, .. } => self.transition(Trigger::Dismissed),
                 Message::Goodbye { .. } => self.transition(Trigger::WorkloadExited),
                 Message::Joined { last, .. } => self.handle_joined(now, last),
+                Message::Retain { .. } => self.handle_retain(),
                 Message::Checkpoint { lsn, number, part, .. } => self.handle_checkpoint_part(lsn, number, part),
                 // Act on a handover only when the log is complete. Missing records may still arrive; if they
                 // do not, the failure timeout triggers the takeover.
@@ -280,6 +292,10 @@ impl Backup {
 
     /// Handles the arbiter's response to a claim.
     pub fn handle_claim_result(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
+        if result == ClaimResult::LostToPrimary && generation == self.generation.next() {
+            self.follow_primary(now);
+            self.claim_if_due(now);
+        }
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
             Some(ClaimOutcome::Won) => self.transition(Trigger::Won),
@@ -520,6 +536,13 @@ impl Backup {
         self.check_invariants();
     }
 
+    /// Leaves the pair because the machine makes no progress. Has no effect once the primary is suspected, because this
+    /// replica may then be the last one.
+    pub fn handle_stall(&mut self) {
+        self.transition(Trigger::Stalled);
+        self.check_invariants();
+    }
+
     /// Leaves the pair because this replica has diverged from the primary.
     pub fn handle_divergence(&mut self) {
         self.transition(Trigger::Diverged);
@@ -553,23 +576,5 @@ impl Backup {
             claim.handle_sent();
         }
         Some(command)
-    }
-
-    /// Returns the LSN up to which the primary has sent all outputs. Later outputs may or may not have been sent. This
-    /// is an LSN because one icount can have several output barriers with events between them.
-    #[must_use]
-    pub fn released_lsn(&self) -> Lsn {
-        self.released_lsn
-    }
-
-    /// Returns the ID of the primary.
-    #[must_use]
-    pub fn primary(&self) -> PeerId {
-        self.primary
-    }
-
-    /// Returns the last reported reachability of the service network from this host.
-    pub(crate) fn has_network(&self) -> bool {
-        self.has_network
     }
 }

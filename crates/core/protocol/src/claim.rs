@@ -70,13 +70,21 @@ impl PendingClaim {
         match result {
             _ if generation != self.requested => None,
             ClaimResult::Won => Some(ClaimOutcome::Won),
-            ClaimResult::Lost => Some(ClaimOutcome::Lost),
+            ClaimResult::Lost | ClaimResult::LostToPrimary => Some(ClaimOutcome::Lost),
             // Neither replica may proceed while the arbiter is unreachable. Retry with backoff.
             ClaimResult::Unreachable => {
                 self.next_attempt_at = now.after(self.retry_ns);
                 self.retry_ns = self.retry_ns.saturating_mul(2).min(self.max_retry_ns);
                 None
             }
+        }
+    }
+
+    /// Moves on to the following generation. A claim that was already sent is due again at once.
+    pub(crate) fn advance(&mut self, now: HostTime) {
+        self.requested = self.requested.next();
+        if self.is_sent {
+            self.next_attempt_at = now;
         }
     }
 

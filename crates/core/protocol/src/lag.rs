@@ -98,10 +98,6 @@ impl UnexecutedRecords {
     pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
-
-    pub(crate) fn clear(&mut self) {
-        self.batches.clear();
-    }
 }
 
 /// Computes the primary's CPU share from the measured lag.

@@ -9,8 +9,7 @@
 //!
 //! An LSN is a log sequence number, and an icount is the machine's logical clock in steps (instructions or syscalls).
 //!
-//! A [`PeerId`] is local: the host assigns one to each connection and never sends it. `docs/internals/protocol.md`
-//! describes which parts support more than one backup.
+//! A [`PeerId`] is local: the host assigns one to each connection and never sends it.
 
 use crate::failure_detector::FailureDetector;
 use crate::lag::UnexecutedRecords;
@@ -35,6 +34,16 @@ impl fmt::Display for PeerId {
     }
 }
 
+/// Whether a backup has been told that it also counts in the next generation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Retention {
+    None,
+    /// `Retain` was queued at this time.
+    Announced(HostTime),
+    /// The backup has confirmed `Retain`.
+    Confirmed,
+}
+
 /// The primary's state for one backup.
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct Peer {
@@ -57,6 +66,9 @@ pub(crate) struct Peer {
     unacked_part_sizes: VecDeque<u64>,
     /// Whether the backup last reported that it can reach the clients' network.
     pub(crate) has_network: bool,
+    pub(crate) retention: Retention,
+    /// Whether the backup was kept across a claim, so that its messages may name an older generation.
+    pub(crate) was_retained: bool,
     detector: FailureDetector,
     /// When the last message to the backup was queued.
     last_queued_at: HostTime,
@@ -92,6 +104,8 @@ impl Peer {
             parts_acked: 0,
             unacked_part_sizes: VecDeque::new(),
             has_network: true,
+            retention: Retention::None,
+            was_retained: false,
             detector: FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now),
             last_queued_at: now,
             unacked_queue_times: VecDeque::new(),
@@ -176,15 +190,6 @@ impl Peer {
         (self.last_queued_at, self.lease_start) = (now, now);
     }
 
-    /// Discards the in-flight accounting of a backup that receives nothing more.
-    pub(crate) fn clear_pending(&mut self) {
-        self.in_flight.clear();
-        self.in_flight_bytes = 0;
-        self.buffered_bytes = 0;
-        self.unexecuted.clear();
-        self.unacked_queue_times.clear();
-    }
-
     /// Returns the time before which this backup cannot have taken over because of a failure timeout.
     pub(crate) fn lease_expiry(&self) -> HostTime {
         self.lease_start.after(self.detector.failure_timeout_ns())
@@ -200,6 +205,11 @@ impl Peer {
         let position = has_work.then_some((self.executed_lsn, self.icount, self.parts_acked));
         let full_window_position = self.is_window_full(window_bytes).then_some(self.parts_acked);
         self.execution_stall.check(now, position) | self.window_stall.check(now, full_window_position)
+    }
+
+    /// Returns whether the backup has left `Retain` unconfirmed for `timeout_ns`.
+    pub(crate) fn is_confirmation_overdue(&self, now: HostTime, timeout_ns: u64) -> bool {
+        matches!(self.retention, Retention::Announced(at) if now.since(at) >= timeout_ns)
     }
 
     /// Returns whether the backup's backlog exceeds the send window.

@@ -11,7 +11,9 @@
 //!     └── workload exited (also in Unprotected and Claiming) ───────────────►
 //! ```
 //!
-//! To continue without its backup, the primary must *claim* the next generation (failover number) from the arbiter, the
+//! If another backup remains, `Won` leads back to `Primary`.
+//!
+//! To continue without a backup, the primary must *claim* the next generation (failover number) from the arbiter, the
 //! shared store's election interface. An LSN is a log sequence number, and an icount is the number of steps
 //! (instructions or syscalls) that the machine has executed. An *output barrier* is the record that the backup must
 //! acknowledge before earlier outputs are released. The *lease* is the period in which the backup cannot have taken
@@ -20,9 +22,10 @@
 //! Invariants: every input enters through [`Primary::append_record`] and gets the next LSN. Every output leaves through
 //! the [`OutputGate`]. While the primary claims or hands over, no output is released until the arbiter has decided.
 //!
-//! See `joining` for adding a backup, `peer` for per-backup state, `claim` for arbiter requests, `failure_detector` for
-//! timeouts and `lag` for throttling.
+//! See `joining` for adding a backup, `backups` for dropping one, `peer` for per-backup state, `claim` for arbiter
+//! requests, `failure_detector` for timeouts and `lag` for throttling.
 
+mod backups;
 mod checkpoints;
 mod command;
 mod handover;
@@ -30,16 +33,19 @@ mod joining;
 mod network;
 mod status;
 
+use self::backups::DroppedBackup;
+pub use self::backups::MAX_BACKUPS;
 use self::checkpoints::CheckpointState;
 use self::command::MAX_COMMANDS;
 pub use self::command::PrimaryCommand;
+use self::handover::PendingHandover;
 use self::joining::JoiningBackup;
 use self::network::NetworkState;
 use crate::claim::{ClaimOutcome, PendingClaim};
 use crate::hold_stats::HoldStats;
 use crate::lag::LagController;
 use crate::output_gate::OutputGate;
-use crate::peer::{Peer, PeerId};
+use crate::peer::{Peer, PeerId, Retention};
 use crate::timer::Timer;
 use crate::types::{
     ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, output_buffer_bytes,
@@ -59,22 +65,22 @@ pub const MAX_HELD_BYTES: u64 = 256 << 20;
 enum State {
     Unprotected,
     Primary,
-    /// Waiting for the backup to take over. At this deadline the primary claims the next generation itself.
-    HandingOver(HostTime),
+    /// Waiting for a backup to take over.
+    HandingOver(PendingHandover),
     Claiming(PendingClaim),
     Halted,
 }
 
 /// An event that can trigger a state transition.
 enum Trigger {
-    /// The backup timed out, left or violated the protocol, or a newer generation was seen.
+    /// A backup has been dropped.
     BackupGone(HostTime),
-    /// The caller requested a handover.
-    HandoverRequested(HostTime),
+    /// The caller requested a handover to this backup.
+    HandoverRequested(HostTime, PeerId),
     /// The wait for the backup is over, and the arbiter must tell whether it took over.
     HandoverWaitEnded(HostTime),
     /// The arbiter granted the next generation to this replica.
-    Won,
+    Won(HostTime),
     /// The arbiter granted the next generation to another replica.
     Lost,
     /// The workload exited cleanly.
@@ -114,8 +120,10 @@ pub struct Primary {
     gate: OutputGate<HeldOutput>,
     held_bytes: u64,
     unsent: Vec<Record>,
-    /// The backups; empty for an unprotected primary.
+    /// The backups that receive the log, oldest first.
     peers: Vec<Peer>,
+    /// The backups that no longer receive the log, but may still win the next generation.
+    dropped: Vec<DroppedBackup>,
     joining: Option<JoiningBackup>,
     /// Peers that need a Heartbeat message: a joining backup, or a stale replica that must learn the current
     /// generation.
@@ -163,6 +171,7 @@ impl Primary {
             held_bytes: 0,
             unsent: Vec::new(),
             peers: Vec::new(),
+            dropped: Vec::new(),
             joining: None,
             heartbeats_due: BTreeSet::new(),
             progress_at: now,
@@ -180,49 +189,57 @@ impl Primary {
 
     /// Handles a message from another replica.
     pub fn handle_message(&mut self, now: HostTime, from: PeerId, message: Message) {
-        if matches!(self.state, State::HandingOver(_)) {
-            self.handle_while_handing_over(now, &message);
-        } else if message.generation() > self.generation {
-            // A newer generation counts only once the arbiter confirms it, and no output is released until
-            // then. An unprotected primary ignores it, because only a backup could have won the next
-            // generation.
-            self.transition(Trigger::BackupGone(now));
-        } else if message.generation() < self.generation {
+        let is_from_retained = self.peers.iter().any(|peer| peer.id == from && peer.was_retained);
+        if message.generation() > self.generation {
+            self.handle_newer_generation(now, from);
+        } else if message.generation() < self.generation && !is_from_retained {
             self.handle_stale_message(from, &message);
         } else if self.is_joining_peer(from) {
             self.handle_joining_message(now, &message);
-        } else if let (State::Primary, Some(peer)) = (&self.state, find_peer(&mut self.peers, from)) {
-            peer.handle_received(now);
-            match message {
-                Message::Ack { received, executed, icount, time, buffered_bytes, .. } => {
-                    peer.handle_position(icount, time, buffered_bytes);
-                    if peer.handle_ack(now, received, executed) {
-                        self.update_acked();
-                        self.finish_checkpoint_if_installed();
-                    } else {
-                        self.transition(Trigger::BackupGone(now));
-                    }
-                }
-                Message::Goodbye { .. } => self.transition(Trigger::BackupGone(now)),
-                Message::Network { reachable, .. } => peer.has_network = reachable,
-                // Stop trusting a backup that acknowledges parts that were never sent.
-                Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
-                    self.transition(Trigger::BackupGone(now));
-                }
-                Message::CheckpointAck { .. } => {}
-                Message::Heartbeat { .. }
-                | Message::Checkpoint { .. }
-                | Message::Records { .. }
-                | Message::Joined { .. }
-                | Message::Handover { .. } => {}
-            }
+        } else if matches!(message, Message::Goodbye { .. }) {
+            self.handle_backup_gone(now, from);
+        } else {
+            self.handle_backup_message(now, from, &message);
         }
         self.check_invariants();
     }
 
+    fn handle_backup_message(&mut self, now: HostTime, from: PeerId, message: &Message) {
+        let Some(peer) = find_peer(&mut self.peers, from) else { return };
+        peer.handle_received(now);
+        match *message {
+            Message::Ack { received, executed, icount, time, buffered_bytes, .. } => {
+                peer.handle_position(icount, time, buffered_bytes);
+                if peer.handle_ack(now, received, executed) {
+                    self.update_acked();
+                    self.finish_checkpoint_if_installed();
+                } else {
+                    self.handle_backup_gone(now, from);
+                }
+            }
+            Message::Network { reachable, .. } => peer.has_network = reachable,
+            Message::Retain { generation } if generation == self.generation && peer.retention != Retention::None => {
+                peer.retention = Retention::Confirmed;
+                self.claim_if_due(now);
+            }
+            // Stop trusting a backup that acknowledges parts that were never sent.
+            Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
+                self.handle_backup_gone(now, from);
+            }
+            Message::CheckpointAck { .. }
+            | Message::Retain { .. }
+            | Message::Goodbye { .. }
+            | Message::Heartbeat { .. }
+            | Message::Checkpoint { .. }
+            | Message::Records { .. }
+            | Message::Joined { .. }
+            | Message::Handover { .. } => {}
+        }
+    }
+
     /// Handles bytes of an incomplete message from a backup.
     pub fn handle_bytes(&mut self, now: HostTime, from: PeerId) {
-        if let (State::Primary, Some(peer)) = (&self.state, find_peer(&mut self.peers, from)) {
+        if let Some(peer) = find_peer(&mut self.peers, from) {
             peer.handle_bytes(now);
         }
         self.check_invariants();
@@ -247,10 +264,7 @@ impl Primary {
         if self.is_joining_peer(from) {
             self.drop_joining_backup(JoinFailure::LinkLost);
         }
-        if find_peer(&mut self.peers, from).is_some() {
-            self.transition(Trigger::BackupGone(now));
-            self.transition(Trigger::HandoverWaitEnded(now));
-        }
+        self.handle_backup_gone(now, from);
         self.check_invariants();
     }
 
@@ -258,7 +272,7 @@ impl Primary {
     pub fn handle_claim_result(&mut self, now: HostTime, generation: Generation, result: ClaimResult) {
         let State::Claiming(claim) = &mut self.state else { return };
         match claim.handle_result(now, generation, result) {
-            Some(ClaimOutcome::Won) => self.transition(Trigger::Won),
+            Some(ClaimOutcome::Won) => self.transition(Trigger::Won(now)),
             Some(ClaimOutcome::Lost) => self.transition(Trigger::Lost),
             None => {}
         }
@@ -270,35 +284,20 @@ impl Primary {
     pub fn handle_tick(&mut self, now: HostTime) {
         self.peers.iter_mut().for_each(|peer| peer.handle_tick(now));
         self.tick_joining_backup(now);
+        self.drop_failed_backups(now);
         let timers = self.timers();
+        if timers.is_expired(Timer::Heartbeat, now) {
+            self.write_heartbeat(now);
+        }
         match &self.state {
-            State::Primary => {
-                if timers.is_expired(Timer::Failure, now) {
-                    self.transition(Trigger::BackupGone(now));
-                } else if self.check_stalled(now) {
-                    self.commands.push_back(PrimaryCommand::BackupStalled);
-                    self.transition(Trigger::BackupGone(now));
-                } else if timers.is_expired(Timer::Heartbeat, now) {
-                    self.write_heartbeat(now);
-                }
-            }
             // If the backup does not take over in time, try to win the primary role back.
             State::HandingOver(_) if timers.is_expired(Timer::Handover, now) => {
                 self.transition(Trigger::HandoverWaitEnded(now));
             }
             State::Claiming(_) => self.claim_if_due(now),
-            State::HandingOver(_) | State::Unprotected | State::Halted => {}
+            State::Primary | State::HandingOver(_) | State::Unprotected | State::Halted => {}
         }
         self.check_invariants();
-    }
-
-    fn check_stalled(&mut self, now: HostTime) -> bool {
-        let (window_bytes, backup_executes) = (self.config.send_window_bytes, self.config.strategy.backup_executes());
-        let mut stalled = false;
-        for peer in &mut self.peers {
-            stalled |= peer.check_stalled(now, window_bytes, backup_executes);
-        }
-        stalled
     }
 
     /// Sends a Progress record as the heartbeat, so that its acknowledgement renews the lease.
@@ -311,15 +310,13 @@ impl Primary {
     fn transition(&mut self, trigger: Trigger) {
         match (&self.state, trigger) {
             (State::Primary, Trigger::BackupGone(now)) => self.handle_backup_lost(now),
-            (State::Primary, Trigger::HandoverRequested(now)) => {
-                let (generation, last) = (self.generation, self.lsn);
-                self.drop_joining_backup(JoinFailure::NoLongerPrimary);
-                self.queue_for_all(now, Message::Handover { generation, last });
-                self.handed_over = true;
-                self.state = State::HandingOver(now.after(self.config.handover_timeout_ns));
+            (State::Claiming(_), Trigger::BackupGone(now)) => {
+                self.commands.push_back(PrimaryCommand::BackupLost);
+                self.claim_if_due(now);
             }
+            (State::Primary, Trigger::HandoverRequested(now, to)) => self.begin_handover(now, to),
             (State::HandingOver(_), Trigger::HandoverWaitEnded(now)) => self.start_claim(now),
-            (State::Claiming(_), Trigger::Won) => self.become_unprotected(),
+            (State::Claiming(_), Trigger::Won(now)) => self.enter_next_generation(now),
             // The loser of a claim must halt.
             (State::Claiming(_), Trigger::Lost) if self.handed_over => {
                 self.halt(HaltReason::HandedOver(self.generation.next()));
@@ -328,8 +325,9 @@ impl Primary {
             (State::Primary | State::Claiming(_), Trigger::WorkloadExited) => {
                 self.drop_joining_backup(JoinFailure::Ended);
                 let (generation, reason) = (self.generation, GoodbyeReason::Ended);
-                let goodbye = |peer: &Peer| (peer.id, Message::Goodbye { generation, reason });
-                self.messages.extend(self.peers.iter().map(goodbye));
+                self.remove_peers(|_| true);
+                let goodbye = |backup: &DroppedBackup| (backup.id, Message::Goodbye { generation, reason });
+                self.messages.extend(self.dropped.iter().map(goodbye));
                 self.state = State::Halted;
             }
             (State::Unprotected, Trigger::WorkloadExited) => {
@@ -338,12 +336,13 @@ impl Primary {
             }
             (
                 State::Unprotected | State::Primary | State::HandingOver(_) | State::Halted,
-                Trigger::Won | Trigger::Lost,
+                Trigger::Won(_) | Trigger::Lost,
             )
             | (
                 State::Unprotected | State::HandingOver(_) | State::Claiming(_) | State::Halted,
-                Trigger::BackupGone(_) | Trigger::HandoverRequested(_),
+                Trigger::HandoverRequested(..),
             )
+            | (State::Unprotected | State::HandingOver(_) | State::Halted, Trigger::BackupGone(_))
             | (
                 State::Unprotected | State::Primary | State::Claiming(_) | State::Halted,
                 Trigger::HandoverWaitEnded(_),
@@ -361,31 +360,21 @@ impl Primary {
     fn start_claim(&mut self, now: HostTime) {
         let next = self.generation.next();
         self.state = State::Claiming(PendingClaim::new(&self.config, now, next, self.network.reachable));
-        self.unsent.clear();
-        self.peers.iter_mut().for_each(Peer::clear_pending);
-        self.checkpoints = CheckpointState::default();
-        self.lag.reset();
-        self.lag_steps = 0;
         self.heartbeats_due.clear();
+        self.retain_backups(now);
         self.claim_if_due(now);
     }
 
     fn claim_if_due(&mut self, now: HostTime) {
+        if !self.is_retention_confirmed() {
+            return;
+        }
         let State::Claiming(claim) = &mut self.state else { return };
         if let Some(claim) = claim.poll_request(now).map(PrimaryCommand::Claim)
             && !self.commands.contains(&claim)
         {
             self.commands.push_back(claim);
         }
-    }
-
-    fn become_unprotected(&mut self) {
-        self.generation = self.generation.next();
-        self.state = State::Unprotected;
-        self.peers.clear();
-        self.handed_over = false;
-        self.open_gate();
-        self.commands.push_back(PrimaryCommand::BecameUnprotected { generation: self.generation });
     }
 
     /// Makes all currently held outputs releasable, because there is no backup to wait for. Later outputs need another
@@ -398,7 +387,12 @@ impl Primary {
     fn halt(&mut self, reason: HaltReason) {
         self.state = State::Halted;
         self.messages.clear();
-        self.unsent.clear();
+        // The remaining backups cannot win either.
+        self.queue_for_all(
+            HostTime(0),
+            Message::Goodbye { generation: self.generation, reason: GoodbyeReason::Leaving },
+        );
+        self.remove_peers(|_| true);
         self.heartbeats_due.clear();
         self.drop_joining_backup(JoinFailure::NoLongerPrimary);
         self.commands.push_back(PrimaryCommand::Halt(reason));
@@ -416,7 +410,7 @@ impl Primary {
         if let Some(joining) = &mut self.joining {
             joining.push_record(&record);
         }
-        if matches!(self.state, State::Primary) {
+        if !self.peers.is_empty() {
             let bytes = record_buffer_bytes(&record);
             self.peers.iter_mut().for_each(|peer| peer.handle_record_logged(record.lsn, bytes));
             self.unsent.push(record.clone());
@@ -456,6 +450,11 @@ impl Primary {
                 self.measure_lag(now, icount, time);
                 self.send_records(now, icount);
                 self.send_log_to_joining_backup(now, icount, time);
+            }
+            // A remaining backup keeps receiving the log, or it would suspect the primary.
+            State::HandingOver(_) | State::Claiming(_) if !self.peers.is_empty() => {
+                self.log_barrier_or_progress(now, icount);
+                self.send_records(now, icount);
             }
             State::HandingOver(_) | State::Claiming(_) | State::Halted => {}
         }

@@ -138,6 +138,12 @@ pub enum Message {
         /// LSN of the final record.
         last: Lsn,
     },
+    /// From the primary, before it claims the next generation: the recipient also counts in that generation. From the
+    /// backup: its confirmation.
+    Retain {
+        /// The current generation.
+        generation: Generation,
+    },
     /// From the backup: reports whether it can reach the service network.
     Network {
         /// The generation that the backup replicates.
@@ -178,6 +184,7 @@ impl Message {
             Self::Records { generation, .. }
             | Self::Ack { generation, .. }
             | Self::Heartbeat { generation }
+            | Self::Retain { generation }
             | Self::Joined { generation, .. }
             | Self::Handover { generation, .. }
             | Self::Network { generation, .. }
@@ -206,8 +213,18 @@ pub enum ClaimResult {
     Won,
     /// Another replica holds the generation.
     Lost,
+    /// Another replica holds the generation, and it is the one that held the previous generation.
+    LostToPrimary,
     /// The outcome is unknown; retry the claim.
     Unreachable,
+}
+
+impl ClaimResult {
+    /// Returns the result of a claim that named `predecessor` as the previous holder, and that `holder` has won.
+    #[must_use]
+    pub fn lost_to(holder: &str, predecessor: Option<&str>) -> Self {
+        if predecessor == Some(holder) { Self::LostToPrimary } else { Self::Lost }
+    }
 }
 
 /// Why a replica must stop.
@@ -238,7 +255,7 @@ pub enum HaltReason {
     /// This replica made no progress on its log.
     #[error(
         "this replica left the pair because its replay stalled; the VM continues without it\n\
-         hint: check this host for a hung disk"
+         hint: check this host for a hung disk or a stopped guest process"
     )]
     Stalled,
     /// This replica was asked to leave the pair.
@@ -282,6 +299,8 @@ pub enum JoinFailure {
     Ended,
     /// The workload has moved to another host.
     NoLongerPrimary,
+    /// The workload has the maximum number of backups, and the new one replaces none of them.
+    TooManyBackups,
 }
 
 impl fmt::Display for JoinFailure {
@@ -298,6 +317,7 @@ impl fmt::Display for JoinFailure {
             Self::TooSlow => "the backup did not catch up, although the VM was throttled to 40%",
             Self::NoMemory => "the primary's host has too little memory for a snapshot",
             Self::Ended => "the VM has exited",
+            Self::TooManyBackups => "the workload has the maximum number of backups",
             Self::NoLongerPrimary => "the workload has moved to another host",
         })
     }

@@ -8,3 +8,4 @@ mod pairing;
 mod peers;
 mod progress;
 mod rules;
+mod two_backups;

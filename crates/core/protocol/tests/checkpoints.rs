@@ -118,7 +118,7 @@ fn only_clock_records_are_deferred_to_heartbeat() {
     assert_eq!(next_record_count(&mut p), 2);
     // A handover must flush deferred records, even if the icount has not advanced.
     p.append_record(Icount(60), clock(61));
-    assert!(p.hand_over(at(61), Icount(60), VirtTime(61 * MS)));
+    assert!(p.hand_over(at(61), Icount(60), VirtTime(61 * MS), None));
     assert_eq!(next_record_count(&mut p), 2);
 }
 

@@ -39,7 +39,7 @@ fn drain<T>(poll: impl FnMut() -> Option<T>) -> Vec<T> {
 fn primary_after_handover() -> (Primary, Vec<Message>) {
     let mut p = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     p.hold_output(at(1), Icount(100), console_output());
-    assert!(p.hand_over(at(1), Icount(120), VirtTime(0)), "the primary has a backup");
+    assert!(p.hand_over(at(1), Icount(120), VirtTime(0), None), "the primary has a backup");
     let sent = drain(|| expect_to_peer(p.poll_message()));
     (p, sent)
 }
@@ -147,6 +147,6 @@ fn new_primary_notifies_old_primary_once() {
 #[test]
 fn unprotected_primary_cannot_hand_over() {
     let mut p = Primary::new_unprotected(ProtocolConfig::default(), GENERATION_1, at(0), Lsn(1));
-    assert!(!p.hand_over(at(1), Icount(5), VirtTime(0)));
+    assert!(!p.hand_over(at(1), Icount(5), VirtTime(0), None));
     assert_eq!(drain(|| p.poll_command()), []);
 }

@@ -77,7 +77,7 @@ fn outputs_do_not_wait_for_joining_backup() {
         );
         p.handle_tick(at(ms * 1000));
     }
-    p.handle_joining_backup_ready(at(9_001), NEW_BACKUP);
+    p.handle_joining_backup_ready(at(9_001), NEW_BACKUP, None);
     let (released, sent) = iterate(&mut p, at(9_001), 10_000, Some(99));
     assert_eq!(released, [console_output(99)]);
     assert!(matches!(&sent[..], [Message::Records { records, .. }, ..] if records[0].lsn == Lsn(8)), "{sent:?}");
@@ -87,7 +87,7 @@ fn outputs_do_not_wait_for_joining_backup() {
 fn joining_backup_receives_full_log_then_joins() {
     let (mut p, mut b) = (primary_after_snapshot(), joining_backup());
     iterate(&mut p, at(1), 200, Some(1));
-    p.handle_joining_backup_ready(at(2), NEW_BACKUP);
+    p.handle_joining_backup_ready(at(2), NEW_BACKUP, None);
     let mut joined = false;
     for ms in 2..100 {
         let (_, sent) = iterate(&mut p, at(ms), 200 + ms, Some(2));
@@ -111,7 +111,7 @@ fn has_joined() -> (Primary, Vec<Message>) {
     let mut p = primary_after_snapshot();
     // Give the backup a record to catch up on.
     iterate(&mut p, at(1), 150, Some(1));
-    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
     let (released, mut sent) = iterate(&mut p, at(1), 190, Some(1));
     assert_eq!((released, p.status().role), (vec![console_output(1)], Role::Unprotected));
     let newest = p.status().lsn.0;
@@ -221,7 +221,7 @@ fn failed_join_needs_no_claim_and_can_be_retried() {
     ];
     for (failure, fault) in faults {
         let mut p = primary_after_snapshot();
-        p.handle_joining_backup_ready(at(1), NEW_BACKUP);
+        p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
         fault(&mut p);
         assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::JoinFailed(failure)]);
         assert_eq!(
@@ -297,7 +297,7 @@ fn log_overflow_aborts_only_the_join() {
 fn simulate_lagging_join(lag_ms: impl Fn(u64) -> u64, max_ms: u64) -> (u64, u16, Vec<PrimaryCommand>) {
     let mut p = primary_after_snapshot();
     p.append_record(Icount(150), RecordBody::Progress);
-    p.handle_joining_backup_ready(at(1), NEW_BACKUP);
+    p.handle_joining_backup_ready(at(1), NEW_BACKUP, None);
     let (mut min_share, mut commands) = (1000, Vec::new());
     for ms in 1..max_ms {
         p.handle_tick(at(ms));
@@ -344,7 +344,7 @@ fn dismissed_backup_never_claims() {
     let mut b = joining_backup();
     deliver(&mut b, at(2), sent);
     while p.poll_command().is_some() || b.poll_command().is_some() {}
-    p.dismiss_backup(at(3));
+    p.dismiss_all_backups(at(3));
     assert_eq!(drain(|| p.poll_command()), [PrimaryCommand::BackupLost, PrimaryCommand::Claim(GENERATION_2)]);
     deliver(&mut b, at(4), drain(|| p.poll_message()).into_iter().map(|(_, message)| message).collect());
     b.handle_link_lost(at(5), PRIMARY);
@@ -397,7 +397,7 @@ impl ReplacementFixture {
             Some(Lsn(1)),
             "the join begins although an output still waits for its acknowledgement"
         );
-        primary.handle_joining_backup_ready(at(0), NEW_BACKUP);
+        primary.handle_joining_backup_ready(at(0), NEW_BACKUP, Some(OLD_BACKUP));
         let new = Backup::new_joining(ProtocolConfig::default(), GENERATION_1, at(0), PRIMARY, Lsn(1));
         Self { primary, new_backup: new }
     }
@@ -485,7 +485,7 @@ fn join_continues_when_old_backup_fails() {
 #[test]
 fn join_is_aborted_when_workload_moves() {
     let mut fixture = ReplacementFixture::start();
-    fixture.primary.hand_over(at(1), Icount(60), VirtTime(60));
+    fixture.primary.hand_over(at(1), Icount(60), VirtTime(60), None);
     assert!(
         drain(|| fixture.primary.poll_command()).contains(&PrimaryCommand::JoinFailed(JoinFailure::NoLongerPrimary))
     );

@@ -24,8 +24,8 @@ use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use pollux_machine::{Replayable, StopReason};
-use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, Role, RunMode, Strategy};
-use pollux_types::{DiskAction, DiskStatus, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
+use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
+use pollux_types::{DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
 
 /// Host nanoseconds of execution between polls for events.
 const SLICE_NS: u64 = 200_000;
@@ -209,8 +209,12 @@ impl<M: Replayable> Active<M> {
                 self.inbox.press_power_button();
             }
             Event::Unprotect => {
-                self.is_releasing_backup |= self.protocol.status().role == Role::Primary;
-                self.protocol.dismiss_backup(now);
+                self.is_releasing_backup |= self.protocol.backups().next().is_some();
+                self.protocol.dismiss_all_backups(now);
+            }
+            Event::RemoveBackup(id) => {
+                self.is_releasing_backup |= self.protocol.backups().any(|backup| backup == id);
+                self.protocol.dismiss_backup(now, id);
             }
             Event::ReplaceBackup => {
                 self.is_releasing_backup |= self.protocol.is_replacement_ready();
@@ -250,13 +254,16 @@ impl<M: Replayable> Active<M> {
                     if self.protocol.strategy().must_be_logged() {
                         self.inbox.resend_strategy(self.protocol.strategy());
                     }
+                    io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
                     io.finish_join(Ok(()));
                 }
                 PrimaryCommand::JoinFailed(reason) => io.finish_join(Err(reason)),
                 PrimaryCommand::BackupStalled => io.report_event(ReplicaEvent::BackupStalled),
                 // Hold the fences before claiming, because the backup may already have claimed.
                 PrimaryCommand::BackupLost => {
-                    self.stop_checkpointing();
+                    if !self.protocol.is_checkpointing() {
+                        self.stop_checkpointing();
+                    }
                     io.hold_fences();
                     let was_released = core::mem::take(&mut self.is_releasing_backup);
                     io.report_event(if was_released {
@@ -266,9 +273,12 @@ impl<M: Replayable> Active<M> {
                     });
                 }
                 PrimaryCommand::BecameUnprotected { generation } => {
-                    self.handover.handle_became_unprotected();
-                    io.open_fences(generation);
+                    self.continue_after_claim(io, generation);
                     io.report_event(ReplicaEvent::BecameUnprotected(generation));
+                }
+                PrimaryCommand::KeptBackups { generation } => {
+                    self.continue_after_claim(io, generation);
+                    io.report_event(ReplicaEvent::KeptBackups(generation));
                 }
                 PrimaryCommand::Halt(reason) => return Some(Outcome::Halted(HaltCause::Protocol(reason))),
             }
@@ -278,6 +288,12 @@ impl<M: Replayable> Active<M> {
             self.send_messages(io);
         }
         outcome
+    }
+
+    fn continue_after_claim(&mut self, io: &mut impl HostIo, generation: Generation) {
+        self.handover.handle_claim_won();
+        io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
+        io.open_fences(generation);
     }
 
     pub(crate) fn send_messages(&mut self, io: &mut impl HostIo) {

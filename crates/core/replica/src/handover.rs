@@ -49,8 +49,8 @@ impl HandoverState {
         }
     }
 
-    /// Re-enables automatic handover, for a backup that joins later.
-    pub(crate) fn handle_became_unprotected(&mut self) {
+    /// Re-enables automatic handover, because the backups have changed.
+    pub(crate) fn handle_claim_won(&mut self) {
         self.has_failed = false;
     }
 
@@ -80,7 +80,13 @@ impl<M: Replayable> Active<M> {
             self.handover.request(now, HandoverCause::Network);
         }
         let HandoverRequest { cause, deadline } = self.handover.pending?;
+        let to = if let HandoverCause::Operator(to) = cause { to } else { None };
         match self.protocol.status().role {
+            Role::Primary if to.is_some_and(|to| self.protocol.backups().all(|backup| backup != to)) => {
+                (self.handover.pending, self.handover.is_paused) = (None, false);
+                io.report_event(ReplicaEvent::HandoverFailed(cause));
+                None
+            }
             // After a disk failure, hand over without waiting for a checkpoint.
             Role::Primary
                 if now < deadline
@@ -94,7 +100,7 @@ impl<M: Replayable> Active<M> {
                 Some(self.finish_step(io, now, Some(deadline)))
             }
             Role::Primary if self.handover.shared_in_flight.is_empty() => {
-                if self.protocol.hand_over(now, self.machine.icount(), self.machine.time()) {
+                if self.protocol.hand_over(now, self.machine.icount(), self.machine.time(), to) {
                     // Block queued I/O before the message is sent, because the backup may take over as soon as it
                     // arrives.
                     io.hold_fences();

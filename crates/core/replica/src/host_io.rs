@@ -61,9 +61,11 @@ pub enum Event {
     AwaitBackup(bool),
     /// An operator pressed the power button.
     PowerButton,
-    /// An operator wants the workload to continue without its backup.
+    /// An operator wants the workload to continue without any backup.
     Unprotect,
-    /// Dismiss the current backup if a replacement is ready ([`crate::Replicator::is_replacement_ready`]).
+    /// An operator wants the workload to continue without this backup.
+    RemoveBackup(PeerId),
+    /// Dismiss a backup if its replacement is ready ([`crate::Replicator::is_replacement_ready`]).
     ReplaceBackup,
     /// Wakes the loop so that the host can do its own work between two iterations.
     Wakeup,
@@ -80,8 +82,10 @@ pub enum Event {
 pub enum HandoverCause {
     /// This process must exit. If the handover fails, the workload stops.
     Terminate,
-    /// An operator requested it. If the handover fails, the workload keeps running here.
-    Operator,
+    /// An operator requested it, possibly to a given backup. If the handover fails, the workload keeps running here.
+    Operator(Option<PeerId>),
+    /// The machine makes no progress, although it has work. If the handover fails, the workload stays here. A backup leaves.
+    Stalled,
     /// This host has lost the service network. If the handover fails, the workload keeps running here.
     Network,
     /// A local disk has failed or hung. If the handover fails, the workload keeps running here.
@@ -92,7 +96,8 @@ impl fmt::Display for HandoverCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Terminate => f.write_str("this process is terminating"),
-            Self::Operator => f.write_str("an operator requested a switchover"),
+            Self::Operator(_) => f.write_str("an operator requested a switchover"),
+            Self::Stalled => f.write_str("the guest process makes no progress"),
             Self::Network => f.write_str("this host has lost its service network"),
             Self::Disk(slot) => write!(f, "disk {slot} of this host has failed or hung"),
         }
@@ -120,7 +125,7 @@ pub struct DiskCompletion {
 /// An informational event. The host uses it only for logs and status reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ReplicaEvent {
-    /// The backup timed out or the link broke. The primary claims the right to continue unprotected.
+    /// A backup timed out or its link broke. The primary claims the right to continue without it.
     BackupSuspected,
     /// The primary has dismissed its backup on request, and claims the right to continue without it.
     BackupReleased,
@@ -128,6 +133,8 @@ pub enum ReplicaEvent {
     BackupStalled,
     /// The primary continues without a backup in this generation.
     BecameUnprotected(Generation),
+    /// The primary continues with its remaining backup in this generation.
+    KeptBackups(Generation),
     /// The primary has stopped executing and releasing outputs, and has asked its backup to take over.
     HandingOver(HandoverCause),
     /// No backup took over. The workload keeps running or stops on this host.
@@ -191,12 +198,15 @@ pub trait HostIo {
     /// Unblocks that I/O, because this replica exclusively owns the workload, its disks and its addresses in
     /// `generation`.
     fn open_fences(&mut self, generation: Generation);
-    /// Records that the local replicated disks are a valid copy for `generation`, after this replica has become the
-    /// backup.
+    /// Records that the local replicated disks are a valid copy for `generation`, after this replica has become a
+    /// backup in it.
     fn label_disks(&mut self, generation: Generation);
     /// Sets the lease expiry: the host time until which queued outputs may still leave. Called at the end of every
     /// iteration, and before a new backup learns that it may take over.
     fn set_lease(&mut self, until: HostTime);
+    /// Reports the backups that count, oldest first. Called before [`HostIo::finish_join`] reports success, and before
+    /// [`HostIo::open_fences`] on a primary.
+    fn set_backups(&mut self, _backups: &[PeerId]) {}
     /// Reports that a join has completed or failed. The host's search for a backup waits for this call.
     fn finish_join(&mut self, result: Result<(), JoinFailure>);
     /// Announces on the network that the guest's addresses are now reachable through this host.

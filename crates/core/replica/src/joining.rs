@@ -73,10 +73,11 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
-    /// Records that the joining backup, connected as `id`, has restored its machine.
-    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
+    /// Records that the joining backup, connected as `id`, has restored its machine. It joins beside the other
+    /// backups, unless it `replaces` one of them.
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
         if let Self::Active(active) = self {
-            active.protocol.handle_joining_backup_ready(now, id);
+            active.protocol.handle_joining_backup_ready(now, id, replaces);
         }
     }
 
@@ -94,7 +95,7 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
-    /// Returns whether a joining backup has caught up and is waiting to replace the current backup
+    /// Returns whether a joining backup has caught up and is waiting to replace a backup
     /// ([`crate::Event::ReplaceBackup`]).
     #[must_use]
     pub fn is_replacement_ready(&self) -> bool {

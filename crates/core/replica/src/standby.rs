@@ -208,6 +208,7 @@ impl<M: Replayable> Standby<M> {
                 self.stop_requested = true;
                 self.protocol.leave();
             }
+            Event::HandOver(HandoverCause::Stalled) => self.protocol.handle_stall(),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
             // A backup ignores external input and requests that are meant for the primary.
             Event::Packet { .. }
@@ -217,6 +218,7 @@ impl<M: Replayable> Standby<M> {
             | Event::Pause(_)
             | Event::AwaitBackup(_)
             | Event::Unprotect
+            | Event::RemoveBackup(_)
             | Event::ReplaceBackup
             | Event::Wakeup
             | Event::ChecksumDisk(_)
@@ -245,6 +247,7 @@ impl<M: Replayable> Standby<M> {
                     io.label_disks(generation);
                     io.report_event(ReplicaEvent::Joined);
                 }
+                BackupCommand::Retained(generation) => io.label_disks(generation),
                 BackupCommand::TakeOver { generation, next_lsn } => {
                     return Err(TakeoverGrant { generation, next_lsn });
                 }

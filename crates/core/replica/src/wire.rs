@@ -14,6 +14,7 @@ pub fn to_wire(message: Message) -> WireMessage {
         Message::Heartbeat { generation } => WireMessage::Heartbeat { generation },
         Message::Joined { generation, last } => WireMessage::Joined { generation, last },
         Message::Handover { generation, last } => WireMessage::Handover { generation, last },
+        Message::Retain { generation } => WireMessage::Retain { generation },
         Message::Network { generation, reachable } => WireMessage::Network { generation, reachable },
         Message::Checkpoint { generation, lsn, number, part } => {
             WireMessage::Checkpoint { generation, lsn, number, part }
@@ -42,6 +43,7 @@ pub fn from_wire(wire: WireMessage) -> Option<Message> {
         WireMessage::Heartbeat { generation } => Message::Heartbeat { generation },
         WireMessage::Joined { generation, last } => Message::Joined { generation, last },
         WireMessage::Handover { generation, last } => Message::Handover { generation, last },
+        WireMessage::Retain { generation } => Message::Retain { generation },
         WireMessage::Network { generation, reachable } => Message::Network { generation, reachable },
         WireMessage::Checkpoint { generation, lsn, number, part } => {
             Message::Checkpoint { generation, lsn, number, part }
@@ -82,6 +84,7 @@ mod tests {
             },
             Message::Heartbeat { generation },
             Message::Joined { generation, last: Lsn(6) },
+            Message::Retain { generation },
             Message::Handover { generation, last: Lsn(7) },
             Message::Checkpoint { generation, lsn: Lsn(8), number: 7, part: pollux_types::CheckpointPart::End },
             Message::CheckpointAck { generation, parts: 9 },
@@ -92,7 +95,9 @@ mod tests {
             goodbye(GoodbyeReason::Diverged),
         ];
         for message in messages {
-            assert_eq!(from_wire(to_wire(message.clone())), Some(message));
+            let mut decoder = pollux_codec::frame::FrameDecoder::default();
+            decoder.push(&to_wire(message.clone()).encode());
+            assert_eq!(decoder.poll().expect("decode the frame").and_then(from_wire), Some(message));
         }
         assert_eq!(from_wire(WireMessage::Goodbye { generation, reason: 9 }), None);
         assert_eq!(from_wire(WireMessage::Welcome), None);

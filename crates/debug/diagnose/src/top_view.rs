@@ -161,7 +161,10 @@ impl Screen {
 fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<'static>> {
     let ms = |ns: u64| ns as f64 / 1e6;
     let ReplicaStatus { name: workload, role, protection, generation, strategy, outputs, .. } = status;
-    let peer = status.peer.as_deref().unwrap_or("none");
+    let peer = match &status.backups[..] {
+        [] => status.peer.clone().filter(|_| !role.is_primary()).unwrap_or_else(|| "none".into()),
+        backups => backups.join(", "),
+    };
     let colour = if role.is_paired() { Color::Green } else { Color::Yellow };
     let speed = status.machine.steps_per_s as f64 / 1e6;
     let (held, median, p99) = (outputs.held, ms(outputs.hold.p50_ns), ms(outputs.hold.p99_ns));

@@ -124,7 +124,8 @@ impl Simulation {
         let mut active = Active::new(machine, primary, self.process_config.replica_config.clone(), now, Vec::new());
         self.hosts[host_id].set_trace(trace);
         active.reissue(&mut SimIo::new(self, host_id), &BTreeMap::new());
-        let lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
+        let mut lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
+        lease_checker.add_backup(peer_of(backup), generation);
         self.hosts[host_id].start_replica(Replicator::Active(Box::new(active)), backup, lease_checker);
         self.timeline.log(self.now, HOST_NAMES[host_id], format_args!("runs the VM in generation {generation}"));
         (self.vm_running, self.last_primary) = (true, host_id);

@@ -94,6 +94,8 @@ pub enum OperatorCommand {
     HandOver,
     /// `pollux unprotect`.
     Unprotect,
+    /// Releases the oldest backup.
+    RemoveBackup,
 }
 
 /// A disk failure mode.
@@ -111,6 +113,19 @@ pub enum DiskFault {
     Torn,
 }
 
+/// The crash of two hosts: first a backup, and then the primary or the other backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DoubleCrash {
+    /// Index of the backup that crashes first.
+    pub first_backup: usize,
+    /// Whether the second crash is the primary's.
+    pub includes_primary: bool,
+    /// Delay before the second crash.
+    pub gap_ns: u64,
+    /// For each crash, whether the host loses power.
+    pub power_loss: [bool; 2],
+}
+
 /// A kind of fault. Fields named `*_ns` are durations in virtual nanoseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FaultKind {
@@ -125,6 +140,8 @@ pub enum FaultKind {
         /// Delay before an attempt to restart the VM on this host.
         restart_ns: Option<u64>,
     },
+    /// Two of the three hosts of a VM with two backups crash. Has no effect while the VM has fewer backups.
+    DoubleCrash(DoubleCrash),
     /// The process pauses between loop iterations.
     Pause { host: HostId, for_ns: u64 },
     /// The process stalls during a loop iteration, after `clock_reads` clock reads.
@@ -214,7 +231,11 @@ impl FaultKind {
             | K::Duplicate { direction, .. } => {
                 *direction = Direction { from: resolve(direction.from), to: resolve(direction.to) }
             }
-            K::Partition { .. } | K::LargeFrame { .. } | K::ClientNetworkLossy { .. } | K::ArbiterDown { .. } => {}
+            K::DoubleCrash(_)
+            | K::Partition { .. }
+            | K::LargeFrame { .. }
+            | K::ClientNetworkLossy { .. }
+            | K::ArbiterDown { .. } => {}
         }
         self
     }
@@ -278,6 +299,7 @@ impl fmt::Display for OperatorCommand {
             Self::PowerButton => "presses the power button at",
             Self::HandOver => "requests a handover from",
             Self::Unprotect => "unprotects",
+            Self::RemoveBackup => "removes a backup of",
         })
     }
 }
@@ -297,6 +319,7 @@ impl fmt::Display for FaultKind {
                 let verb = if power_loss { "loses power" } else { "is killed" };
                 write!(f, "{} {verb} after {effects} more side effects{}", HOST_NAMES[host], RestartSuffix(restart_ns))
             }
+            K::DoubleCrash(crash) => write!(f, "two hosts crash: {crash:?}"),
             K::Pause { host, for_ns } => write!(f, "{} pauses for {}", HOST_NAMES[host], Millis(for_ns)),
             K::Stall { host, clock_reads, for_ns } => {
                 let (name, ms) = (HOST_NAMES[host], Millis(for_ns));
@@ -324,8 +347,7 @@ impl fmt::Display for FaultKind {
                 write!(f, "the link is reset at {name}; the peer notices {delay} later")
             }
             K::LoseHeartbeats { direction, for_ns } => {
-                let from = LinkName(direction);
-                write!(f, "heartbeats and acknowledgements from {from} are lost for {}", Millis(for_ns))
+                write!(f, "heartbeats and acks from {} are lost for {}", LinkName(direction), Millis(for_ns))
             }
             K::LoseRecords { direction } => write!(f, "the next records from {} are lost", LinkName(direction)),
             K::Duplicate { direction, for_ns } => {

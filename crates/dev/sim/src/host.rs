@@ -6,13 +6,13 @@ use crate::check::lease::LeaseChecker;
 use crate::check::termination::ProcessState;
 use crate::clock::HostClock;
 use crate::disk::Disk;
-use crate::fault::HostId;
+use crate::fault::{HostId, host_of};
 use crate::machines::{MachineTrace, TracedMachine};
 use crate::pairing::{Listener, PrimarySession};
 use crate::random::Rng;
 use crate::store::ProcessId;
 use pollux_protocol::Role;
-use pollux_replica::{Event, Replicator};
+use pollux_replica::{Event, PeerId, Replicator};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -44,6 +44,8 @@ pub(crate) struct Host {
     pub(crate) listener: Option<Listener>,
     /// Current or most recent peer.
     pub(crate) peer: Option<HostId>,
+    /// The backup that the join in progress replaces.
+    pub(crate) replaces: Option<PeerId>,
     /// Number of processes started on this host.
     pub(crate) incarnation: u64,
     pub(crate) state: ProcessState,
@@ -88,6 +90,7 @@ impl Host {
             primary_session: None,
             listener: None,
             peer: None,
+            replaces: None,
             incarnation: 0,
             state: ProcessState::Idle,
             history: ProcessHistory::default(),
@@ -173,6 +176,11 @@ impl Host {
     /// Returns whether the process is a primary with a backup.
     pub(crate) fn is_protected(&self) -> bool {
         self.state == ProcessState::Running(Role::Primary) && matches!(self.replicator, Some(Replicator::Active(_)))
+    }
+
+    /// Returns the hosts of this primary's backups.
+    pub(crate) fn backups(&self) -> Vec<HostId> {
+        self.replicator.iter().flat_map(Replicator::backups).map(host_of).collect()
     }
 
     /// Returns the total number of machine steps executed on this host.

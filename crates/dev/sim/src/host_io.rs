@@ -142,12 +142,10 @@ impl HostIo for SimIo<'_> {
         let host = &mut self.sim.hosts[self.host_id];
         let event = host.inbox.pop_front();
         match event {
-            Some(Event::ClaimResult(_, ClaimResult::Won)) => host.lease_checker.handle_won(),
+            Some(Event::ClaimResult(generation, ClaimResult::Won)) => host.lease_checker.handle_won(generation),
             Some(Event::Message(from, ref message)) => {
                 host.history.first_message_at.get_or_insert(self.sim.stats.iterations);
-                if host.peer == Some(host_of(from)) {
-                    host.lease_checker.handle_received(message);
-                }
+                host.lease_checker.handle_received(from, message);
                 if matches!(message, Message::Joined { .. }) {
                     host.history.joined_at.get_or_insert(self.sim.stats.iterations);
                 }
@@ -171,12 +169,8 @@ impl HostIo for SimIo<'_> {
         if !matches!(message, Message::Heartbeat { .. } | Message::Ack { .. }) || copies != 1 {
             self.log(format_args!("sends {} (x{copies})", describe_message(&message)));
         }
-        let is_joined_message = matches!(message, Message::Joined { .. });
-        // Messages to a backup that is still in its initial sync do not affect the lease.
-        if is_joined_message || self.sim.hosts[self.host_id].peer == Some(direction.to) {
-            self.sim.hosts[self.host_id].lease_checker.handle_sent(&message);
-        }
-        if is_joined_message {
+        self.sim.hosts[self.host_id].lease_checker.handle_sent(to, &message);
+        if matches!(message, Message::Joined { .. }) {
             self.sim.hosts[self.host_id].peer = Some(direction.to);
             self.sim.joins += 1;
             if self.sim.joins == 1 {
@@ -231,7 +225,7 @@ impl HostIo for SimIo<'_> {
 
     fn claim(&mut self, generation: Generation) {
         let host = &mut self.sim.hosts[self.host_id];
-        host.lease_checker.handle_claim();
+        host.lease_checker.handle_claim(generation);
         if let Err(failure) = ExclusionChecker::handle_claim(self.host_id, host.is_backup, &host.history) {
             self.failure.get_or_insert(failure);
         }
@@ -281,6 +275,7 @@ impl HostIo for SimIo<'_> {
     fn append_to_recording(&mut self, _record: &Record, _read: Option<&[u8]>) {}
 
     fn report_event(&mut self, event: ReplicaEvent) {
+        self.sim.stats.kept_backups += u64::from(matches!(event, ReplicaEvent::KeptBackups(_)));
         if !matches!(event, ReplicaEvent::DigestMatched(_)) {
             self.log(format_args!("{event:?}"));
         }
@@ -320,6 +315,7 @@ pub(crate) fn describe_message(message: &Message) -> String {
             format!("client network reachable: {reachable}, generation {generation}")
         }
         Message::Joined { generation, last } => format!("joined in generation {generation} at {last}"),
+        Message::Retain { generation } => format!("retain after generation {generation}"),
         Message::Handover { generation, last } => format!("handover of generation {generation} at {last}"),
         Message::Goodbye { generation, reason } => format!("goodbye of generation {generation}: {reason:?}"),
     }

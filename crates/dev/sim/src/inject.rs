@@ -3,7 +3,8 @@
 use crate::check::Failure;
 use crate::check::termination::ProcessState;
 use crate::fault::{
-    BACKUP_HOST, Direction, Fault, FaultKind, HOST_NAMES, HostId, INTRUDER, OperatorCommand, PRIMARY_HOST,
+    BACKUP_HOST, Direction, DoubleCrash, Fault, FaultKind, HOST_NAMES, HostId, INTRUDER, OperatorCommand, PRIMARY_HOST,
+    peer_of,
 };
 use crate::plan::MS;
 use crate::simulation::{SimEvent, Simulation};
@@ -40,6 +41,7 @@ impl Simulation {
                     self.schedule(now + MAX_CRASH_DELAY_NS + ns, SimEvent::Restart(host));
                 }
             }
+            K::DoubleCrash(crash) => self.crash_two_hosts(crash),
             K::Pause { host, for_ns } => {
                 let host = &mut self.hosts[host];
                 host.paused_until_ns = host.paused_until_ns.max(now + for_ns);
@@ -79,9 +81,7 @@ impl Simulation {
                 self.net.lossy_until_ns = now + for_ns;
                 self.net.fault_permille = permille;
             }
-            K::ArbiterCut { host, for_ns, silent } => {
-                self.store.cut_until_ns[host] = (now + for_ns, silent);
-            }
+            K::ArbiterCut { host, for_ns, silent } => self.store.cut_until_ns[host] = (now + for_ns, silent),
             K::ArbiterDown { for_ns } => self.store.down_until_ns = now + for_ns,
             K::Disk { host, for_ns, fault } => self.hosts[host].disk.fault = Some((now + for_ns, fault)),
             K::ClockJump { host, jump_ns } => {
@@ -113,6 +113,9 @@ impl Simulation {
         };
         if target == PRIMARY_HOST {
             return primary;
+        }
+        if let backups @ [_, _] = &self.hosts[primary].backups()[..] {
+            return backups[self.stats.faults as usize % 2];
         }
         let pairing_peer = self.hosts[primary].primary_session.as_ref().map(|session| session.backup);
         (0..self.hosts.len()).find(is_backup).or(pairing_peer).unwrap_or((primary + 1) % self.hosts.len())
@@ -169,6 +172,9 @@ impl Simulation {
             OperatorCommand::PowerButton => Event::PowerButton,
             OperatorCommand::HandOver => Event::HandOver(HandoverCause::Network),
             OperatorCommand::Unprotect => Event::Unprotect,
+            OperatorCommand::RemoveBackup => {
+                Event::RemoveBackup(peer_of(self.hosts[host].backups().first().copied().unwrap_or(host)))
+            }
         };
         if command == OperatorCommand::Stop && self.hosts[host].replicator.is_none() {
             self.hosts[host].history.stop_requested = true;
@@ -176,6 +182,20 @@ impl Simulation {
             self.close_listener(host);
         }
         self.deliver_event(host, event);
+    }
+
+    fn crash_two_hosts(&mut self, DoubleCrash { first_backup, includes_primary, gap_ns, power_loss }: DoubleCrash) {
+        let backups = self.hosts[self.last_primary].backups();
+        if !self.is_protected() || backups.len() < 2 {
+            return;
+        }
+        self.stats.double_crashes += 1;
+        let second = if includes_primary { self.last_primary } else { backups[1 - first_backup] };
+        for (host, after_ns, power_loss) in [(backups[first_backup], 0, power_loss[0]), (second, gap_ns, power_loss[1])]
+        {
+            self.hosts[host].power_loss = power_loss;
+            self.schedule(self.now + after_ns, SimEvent::Crash(host));
+        }
     }
 
     /// Crashes the host's process.

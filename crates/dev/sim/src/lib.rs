@@ -58,7 +58,7 @@ pub use machines::MachineKind;
 pub use machines::guest::BootedGuest;
 pub use plan::{GUEST_SEED_INTERVAL, Plan, SPARE_SEED_INTERVAL, StrategyKind};
 pub use random::Rng;
+pub use run::Stats;
 pub use run::{Report, run};
 pub use seeds::{Totals, run_seeds};
 pub use shrink::shrink;
-pub use simulation::Stats;

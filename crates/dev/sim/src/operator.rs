@@ -1,18 +1,19 @@
 //! The simulated operator. It starts the VM on two hosts and retries after a failure or timeout.
 //!
-//! With spare hosts it also adds a backup to the running VM (a *join*) whenever the VM has none, turns idle hosts into
+//! With spare hosts it also adds a backup to the running VM (a *join*) whenever it has too few, turns idle hosts into
 //! waiting backups, and restarts the VM from its disk after a shutdown or the loss of all replicas.
 //!
 //! The cluster daemon has its own simulation in `pollux-cluster`.
 
 use crate::check::Failure;
+use crate::check::rules::SURVIVES_TWO_CRASHES;
 use crate::fault::{HOST_NAMES, HostId};
 use crate::host::Host;
 use crate::image::Image;
 use crate::pairing::{Listener, PrimarySession};
 use crate::plan::{MS, Pair};
 use crate::simulation::{SimEvent, Simulation};
-use pollux_replica::Event;
+use pollux_replica::{Event, Replicator};
 
 const RECONCILE_INTERVAL_NS: u64 = 20 * MS;
 /// Time allowed for the transfer to a joining backup. Catching up may take the same time again.
@@ -49,27 +50,34 @@ impl Simulation {
         }
         let is_active = |host: &Host| host.replicator.is_some() || host.primary_session.is_some();
         if !self.hosts.iter().any(is_active) {
+            if self.started_ns.is_some() && self.plan.has_only_double_crashes() {
+                return Err(Failure(SURVIVES_TWO_CRASHES, "no replica is left".into()));
+            }
             self.start_vm();
         }
         Ok(())
     }
 
-    /// Starts a waiting backup on an idle host, or tries the next host as the backup of an unprotected VM.
+    /// Starts a waiting backup on an idle host, or tries the next host as the backup of a VM that has too few.
     fn reconcile_host(&mut self, host: HostId) {
         let host_state = &self.hosts[host];
         let is_stuck = |listener: &Listener| listener.is_busy_since(self.now.saturating_sub(2 * JOIN_TIMEOUT_NS));
         let is_free = !host_state.has_process() || host_state.listener.as_ref().is_some_and(is_stuck);
         if is_free && self.now >= host_state.down_until_ns {
             self.start_waiting_backup(host);
-        } else if host_state.is_protected() && host_state.primary_session.is_none() {
+        } else if host_state.primary_session.is_some() {
+            // One handshake at a time.
+        } else if host_state.replicator.as_ref().is_some_and(Replicator::is_replacement_ready) {
+            self.deliver_event(host, Event::ReplaceBackup);
+        } else if host_state.is_protected() && host_state.backups().len() >= self.plan.backups {
             self.maybe_replace_backup(host);
-        } else if host_state.is_unprotected() && host_state.primary_session.is_none() {
+        } else if host_state.is_unprotected() || host_state.is_protected() {
             match host_state.replicator.as_ref().and_then(|replicator| replicator.join_backlog_bytes()) {
                 None => {
                     self.last_candidate = (self.last_candidate + 1) % self.hosts.len();
-                    if self.last_candidate != host {
+                    if self.last_candidate != host && !host_state.backups().contains(&self.last_candidate) {
                         self.join_started_ns = self.now;
-                        self.begin_join(host, self.last_candidate);
+                        self.begin_join(host, self.last_candidate, None);
                     }
                 }
                 // The joining backup has its machine but is not catching up.
@@ -83,18 +91,21 @@ impl Simulation {
     fn maybe_replace_backup(&mut self, host: HostId) {
         let hosts = self.hosts.len() as u64;
         let host_state = &mut self.hosts[host];
-        if host_state.replicator.as_ref().is_some_and(|replicator| replicator.is_replacement_ready()) {
-            return self.deliver_event(host, Event::ReplaceBackup);
-        }
+        let backups = host_state.backups();
         let is_joining =
             host_state.replicator.as_ref().is_some_and(|replicator| replicator.join_backlog_bytes().is_some());
         if is_joining && self.now - self.join_started_ns > 2 * JOIN_TIMEOUT_NS {
             return self.cancel_join(host);
         }
         let to = host_state.random.below(hosts) as HostId;
-        if !is_joining && host_state.random.chance(REPLACE_PERMILLE) && to != host && host_state.peer != Some(to) {
+        if !is_joining
+            && host_state.random.chance(REPLACE_PERMILLE)
+            && to != host
+            && !backups.contains(&to)
+            && !self.plan.has_only_double_crashes()
+        {
             self.join_started_ns = self.now;
-            self.begin_join(host, to);
+            self.begin_join(host, to, backups.get(to % self.plan.backups).copied());
         }
     }
 

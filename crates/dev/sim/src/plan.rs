@@ -8,6 +8,7 @@ mod strategy;
 pub use strategy::StrategyKind;
 mod spares;
 mod startup;
+mod two_backups;
 
 use crate::fault::{Direction, DiskFault, Fault, FaultKind, HostId, MAX_HOSTS, OperatorCommand, TimeBase};
 use crate::machines::MachineKind;
@@ -47,7 +48,7 @@ const FOREVER_NS: u64 = 100_000 * MS;
 const PAIR_HOSTS: usize = 2;
 /// Every nth seed uses the RISC-V emulator instead of the model machine.
 pub const GUEST_SEED_INTERVAL: u64 = 8;
-/// Every nth seed has spare hosts.
+/// Every nth seed has spare hosts. The even ones among them have two backups.
 pub const SPARE_SEED_INTERVAL: u64 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +79,8 @@ pub struct Plan {
     pub machine: MachineKind,
     /// The initial pair. All other hosts are spares.
     pub(crate) pair: Pair,
+    /// Number of backups that the operator maintains, if there are spares.
+    pub backups: usize,
     /// Replication strategy.
     pub strategy: Strategy,
     /// Whether all hosts share one disk image instead of having their own.
@@ -117,13 +120,17 @@ impl Plan {
     /// Derives the plan for `seed`. `machine` and `hosts` override the seed's choices.
     #[must_use]
     pub fn from_seed(seed: u64, machine: Option<MachineKind>, hosts: Option<usize>) -> Self {
-        let default = if seed.is_multiple_of(SPARE_SEED_INTERVAL) { PAIR_HOSTS + 1 } else { PAIR_HOSTS };
+        let wants_two_backups = seed.is_multiple_of(2);
+        let spares = if seed.is_multiple_of(SPARE_SEED_INTERVAL) { 1 + usize::from(wants_two_backups) } else { 0 };
         let mut plan = Self::generate_pair(seed, machine);
-        let hosts = hosts.unwrap_or(default).min(MAX_HOSTS);
+        let hosts = hosts.unwrap_or(PAIR_HOSTS + spares).min(MAX_HOSTS);
         if hosts > PAIR_HOSTS {
             plan.add_spares(hosts);
         }
         plan.add_startup_faults();
+        if wants_two_backups && hosts > PAIR_HOSTS + 1 {
+            plan.add_second_backup();
+        }
         plan.faults.sort_by_key(|fault| (fault.time_base, fault.at_ns));
         plan
     }
@@ -145,6 +152,7 @@ impl Plan {
             seed,
             machine: machine.unwrap_or(default),
             pair,
+            backups: 1,
             strategy: strategy::for_seed(seed),
             shared_disk: random.chance(250),
             failure_timeout_ns,
@@ -418,10 +426,11 @@ impl fmt::Display for Plan {
         let disk = if self.shared_disk { "shared disk" } else { "replicated disk" };
         writeln!(
             f,
-            "seed {}: {} hosts, {machine}, {disk}, {} clients, {} blocks, failure timeout {} ms, send window \
-             {} KiB, digest every {} ms",
+            "seed {}: {} hosts, {} backups, {machine}, {disk}, {} clients, {} blocks, failure timeout {} ms, send \
+             window {} KiB, digest every {} ms",
             self.seed,
             self.hosts(),
+            self.backups,
             self.clients,
             self.keys,
             self.failure_timeout_ns / MS,

@@ -4,9 +4,40 @@ use crate::check::{Failure, Violation};
 use crate::deploy::ProcessConfig;
 use crate::machines::guest::BootedGuest;
 use crate::plan::Plan;
-use crate::simulation::{Simulation, Stats};
+use crate::simulation::Simulation;
 use crate::timeline::Timeline;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Counters of a run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// For each host, how often it took over or continued unprotected.
+    pub takeovers: Vec<u64>,
+    /// Iterations of all replication loops.
+    pub iterations: u64,
+    /// Machine steps, all hosts together.
+    pub steps: u64,
+    /// Outputs released.
+    pub outputs: u64,
+    /// Outputs of an older generation that left after the first of a newer one. The new primary repeats them all.
+    pub late_outputs: u64,
+    /// Operations checked for linearizability.
+    pub operations: u64,
+    /// Registers whose linearizability search exceeded its limit.
+    pub undecided: u64,
+    /// Digests compared.
+    pub digests: u64,
+    /// Faults injected.
+    pub faults: u64,
+    /// Disk copies that sent only changed blocks.
+    pub incremental_resyncs: u64,
+    /// Claims after which a primary still had a backup.
+    pub kept_backups: u64,
+    /// Crashes of two hosts of a VM with two backups.
+    pub double_crashes: u64,
+    /// Maximum client latency in nanoseconds.
+    pub max_latency_ns: u64,
+}
 
 /// Result of a run.
 #[derive(Clone, Debug)]

@@ -26,6 +26,7 @@ use crate::net::ClientNetwork;
 use crate::pairing::{ArbiterRequest, PairingStep};
 use crate::plan::{MS, Plan};
 use crate::random::Rng;
+use crate::run::Stats;
 use crate::store::{ProcessId, SimStore};
 use crate::timeline::Timeline;
 use pollux_protocol::shutdown::{ExitKind, ReplicaRole, generation_to_retire};
@@ -102,33 +103,6 @@ pub(crate) struct Checkers {
     pub(crate) digests: DigestChecker,
     pub(crate) history: History,
     pub(crate) shared_disk: SharedDiskChecker,
-}
-
-/// Counters of a run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// For each host, how often it took over or continued unprotected.
-    pub takeovers: Vec<u64>,
-    /// Iterations of all replication loops.
-    pub iterations: u64,
-    /// Machine steps, all hosts together.
-    pub steps: u64,
-    /// Outputs released.
-    pub outputs: u64,
-    /// Outputs of an older generation that left after the first of a newer one. The new primary repeats them all.
-    pub late_outputs: u64,
-    /// Operations checked for linearizability.
-    pub operations: u64,
-    /// Registers whose linearizability search exceeded its limit.
-    pub undecided: u64,
-    /// Digests compared.
-    pub digests: u64,
-    /// Faults injected.
-    pub faults: u64,
-    /// Disk copies that sent only changed blocks.
-    pub incremental_resyncs: u64,
-    /// Maximum client latency in nanoseconds.
-    pub max_latency_ns: u64,
 }
 
 /// Complete state of a simulation.
@@ -276,11 +250,11 @@ impl Simulation {
         any_has_role(Role::Claiming) || any_has_role(Role::Unprotected) && any_has_role(Role::Backup)
     }
 
-    /// Returns whether the VM has a backup.
-    fn is_protected(&self) -> bool {
-        let is_primary = |host: &&Host| host.state == ProcessState::Running(Role::Primary);
-        let peer = self.hosts.iter().find(is_primary).and_then(|host| host.peer);
-        peer.is_some_and(|peer| self.hosts[peer].state == ProcessState::Running(Role::Backup))
+    /// Returns whether the VM has all its backups.
+    pub(crate) fn is_protected(&self) -> bool {
+        let is_backup = |host: &HostId| self.hosts[*host].state == ProcessState::Running(Role::Backup);
+        let has_all_backups = |host: &Host| host.backups().into_iter().filter(is_backup).count() == self.plan.backups;
+        self.hosts.iter().any(|host| host.is_protected() && has_all_backups(host))
     }
 
     /// Returns whether a primary is running.
@@ -391,7 +365,9 @@ impl Simulation {
         if !self.hosts[host].accepts_events() {
             return;
         }
-        if let Event::ClaimResult(generation, claim_result @ (ClaimResult::Won | ClaimResult::Lost)) = &event {
+        if let Event::ClaimResult(generation, claim_result) = &event
+            && *claim_result != ClaimResult::Unreachable
+        {
             let line = format_args!("receives the claim result for generation {generation}: {claim_result:?}");
             self.timeline.log(self.now, HOST_NAMES[host], line);
             let stop_delay = self.hosts[host].stop_after_win_ns.filter(|_| *claim_result == ClaimResult::Won);

@@ -202,7 +202,7 @@ impl SimStore {
         let arbiter = if misrouted { &mut self.wrong_stores[claimant.host] } else { &mut self.arbiter };
         match arbiter.claim(&decoded) {
             Ok(Decision::Won) => {}
-            Ok(Decision::Lost { .. }) => return Ok(ClaimResult::Lost),
+            Ok(Decision::Lost { holder }) => return Ok(ClaimResult::lost_to(&holder, claim.predecessor.as_deref())),
             Ok(Decision::WrongStore) => return Ok(ClaimResult::Unreachable),
         }
         let first = *self.granted.entry(generation.0).or_insert(claimant);

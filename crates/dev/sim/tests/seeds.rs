@@ -85,6 +85,20 @@ fn vm_is_reprotected_without_data_loss() {
 }
 
 #[test]
+fn vm_with_two_backups_survives_double_crashes() {
+    let booted_guest = BootedGuest::boot();
+    let (mut double_crashes, mut kept_backups) = (0, 0);
+    for seed in (1002..=1120).step_by(2) {
+        let plan = Plan::from_seed(seed, Some(MachineKind::Model), Some(4));
+        let report = run(&plan, &booted_guest, false);
+        assert_eq!(report.violation, None, "seed {seed}: {plan}");
+        double_crashes += report.stats.double_crashes;
+        kept_backups += report.stats.kept_backups;
+    }
+    assert!(double_crashes > 90 && kept_backups > 30, "{double_crashes} double crashes, {kept_backups} kept backups");
+}
+
+#[test]
 fn run_waits_for_late_failover() {
     let plan = Plan::from_seed(5731, None, None).with_strategy(pollux_sim::StrategyKind::Checkpoint);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);

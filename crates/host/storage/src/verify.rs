@@ -1,7 +1,7 @@
-//! Online comparison of the primary's and the backup's disks (`pollux volume verify`).
+//! Online comparison of the primary's and the backups' disks (`pollux volume verify`).
 //!
 //! A record in the replication log names a disk range, and each replica checksums the range when it reaches that record
-//! ([`crate::resync::checksum`]). The backup sends its checksums to the primary. The first differing chunk becomes the
+//! ([`crate::resync::checksum`]). Each backup sends its checksums to the primary. The first differing chunk becomes the
 //! next range, until the difference is narrowed down to one block.
 //!
 //! Invariant: replication does not depend on a comparison, and the workload never waits for one.
@@ -10,16 +10,17 @@ use crate::resync::checksum::chunk_bytes;
 use pollux_api::DiskReport;
 use pollux_codec::resync::BLOCK_BYTES;
 use pollux_io::events::EventSender;
-use pollux_replica::Event;
+use pollux_replica::{Event, PeerId};
 use pollux_types::{DiskRange, SlotId};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How often a wait for checksums checks that this replica is still the primary.
+/// How often a wait for checksums checks that the backups are still there.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Collects and compares the checksums of both replicas. Cheap to clone.
+/// Collects and compares the checksums of all replicas. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Verifier(Arc<(Mutex<VerifierState>, Condvar)>);
 
@@ -29,25 +30,24 @@ struct VerifierState {
     disks: Vec<(SlotId, PathBuf, u64)>,
     /// The ID of the latest request, while a comparison is running.
     request_id: Option<u64>,
-    local: Option<Vec<u64>>,
-    remote: Option<Vec<u64>>,
+    checksums: BTreeMap<ChecksumOrigin, Vec<u64>>,
 }
 
 /// The replica that computed a set of checksums.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ChecksumOrigin {
     /// This replica.
     Local,
-    /// The peer.
-    Remote,
+    /// A peer.
+    Remote(PeerId),
 }
 
 /// A failure to compare the disks.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// This replica is not a primary with a backup.
-    #[error("this replica is not a primary with a backup")]
-    NotPrimary,
+    /// This replica has lost a backup or the primary role.
+    #[error("a replica has left during the comparison")]
+    ReplicaLeft,
     /// Another comparison is running.
     #[error("verification of the backup's disk is already running")]
     Busy,
@@ -74,13 +74,19 @@ impl Verifier {
     pub fn submit_checksums(&self, origin: ChecksumOrigin, id: u64, checksums: Vec<u64>) {
         let mut state = self.lock();
         if state.request_id == Some(id) {
-            *(if origin == ChecksumOrigin::Local { &mut state.local } else { &mut state.remote }) = Some(checksums);
+            state.checksums.insert(origin, checksums);
             self.0.1.notify_all();
         }
     }
 
-    /// Compares all replicated disks. Fails once `is_primary` returns false.
-    pub fn verify(&self, events: &EventSender, is_primary: impl Fn() -> bool) -> Result<Vec<DiskReport>, VerifyError> {
+    /// Compares all replicated disks with those of `backups`, which are given with their addresses. Fails once
+    /// `has_backups` returns false.
+    pub fn verify(
+        &self,
+        events: &EventSender,
+        backups: &[(PeerId, String)],
+        has_backups: impl Fn() -> bool,
+    ) -> Result<Vec<DiskReport>, VerifyError> {
         let disks = {
             let mut state = self.lock();
             if state.request_id.is_some() {
@@ -90,63 +96,72 @@ impl Verifier {
             state.disks.clone()
         };
         let compare = |(slot, image, bytes)| {
-            let differs_at = self.first_difference(events, &is_primary, slot, bytes)?;
-            Ok(DiskReport { slot, image, bytes, differs_at })
+            let fetch = |range| self.fetch_checksums(events, backups, &has_backups, range);
+            let difference = first_difference(fetch, slot, bytes)?;
+            let (differs_at, differs_on) = difference.map(|(at, index)| (at, backups[index].1.clone())).unzip();
+            Ok(DiskReport { slot, image, bytes, differs_at, differs_on })
         };
         let reports = disks.into_iter().map(compare).collect();
         self.lock().request_id = None;
         reports
     }
 
-    fn first_difference(
-        &self,
-        events: &EventSender,
-        is_primary: &impl Fn() -> bool,
-        slot: SlotId,
-        bytes: u64,
-    ) -> Result<Option<u64>, VerifyError> {
-        let (mut offset, mut len) = (0, bytes);
-        loop {
-            let id = pollux_store::random::random_bytes().map_or(1, u64::from_le_bytes).max(1);
-            let (local, remote) = self.fetch_checksums(events, is_primary, DiskRange { id, slot, offset, len })?;
-            let differing = local.iter().zip(&remote).position(|(local, remote)| local != remote);
-            // If a difference disappears while it is narrowed down, the guest has overwritten it.
-            let Some(index) = differing else { return Ok(None) };
-            let chunk = chunk_bytes(len);
-            let start = index as u64 * chunk;
-            (offset, len) = (offset + start, chunk.min(len - start));
-            if len <= BLOCK_BYTES {
-                return Ok(Some(offset));
-            }
-        }
-    }
-
-    /// Requests the checksums of `range` and waits for both replicas. Returns (local, remote).
+    /// Requests the checksums of `range` and waits for all replicas.
     fn fetch_checksums(
         &self,
         events: &EventSender,
-        is_primary: &impl Fn() -> bool,
+        backups: &[(PeerId, String)],
+        has_backups: &impl Fn() -> bool,
         range: DiskRange,
-    ) -> Result<(Vec<u64>, Vec<u64>), VerifyError> {
+    ) -> Result<RangeChecksums, VerifyError> {
         let mut state = self.lock();
-        (state.request_id, state.local, state.remote) = (Some(range.id), None, None);
+        (state.request_id, state.checksums) = (Some(range.id), BTreeMap::new());
         if events.send(Event::ChecksumDisk(range)).is_err() {
-            return Err(VerifyError::NotPrimary);
+            return Err(VerifyError::ReplicaLeft);
         }
         loop {
-            if let (Some(local), Some(remote)) = (&state.local, &state.remote) {
-                let read_failed = |is_local| Err(VerifyError::ReadFailed { slot: range.slot, is_local });
-                return match (local.is_empty(), remote.is_empty()) {
-                    (true, _) => read_failed(true),
-                    (_, true) => read_failed(false),
-                    _ => Ok((local.clone(), remote.clone())),
-                };
+            let get = |origin| state.checksums.get(&origin).cloned();
+            let remote: Option<Vec<_>> = backups.iter().map(|(id, _)| get(ChecksumOrigin::Remote(*id))).collect();
+            if let Some((local, remote)) = get(ChecksumOrigin::Local).zip(remote) {
+                if local.is_empty() || remote.iter().any(Vec::is_empty) {
+                    return Err(VerifyError::ReadFailed { slot: range.slot, is_local: local.is_empty() });
+                }
+                return Ok(RangeChecksums { local, remote });
             }
-            if !is_primary() {
-                return Err(VerifyError::NotPrimary);
+            if !has_backups() {
+                return Err(VerifyError::ReplicaLeft);
             }
             let result = self.0.1.wait_timeout(state, POLL_INTERVAL);
             state = result.unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+}
+
+/// The checksums of a range's chunks, on this host and on each backup.
+struct RangeChecksums {
+    local: Vec<u64>,
+    remote: Vec<Vec<u64>>,
+}
+
+/// Returns the offset of the first block that differs, and the index of a backup on which it does.
+fn first_difference(
+    fetch: impl Fn(DiskRange) -> Result<RangeChecksums, VerifyError>,
+    slot: SlotId,
+    bytes: u64,
+) -> Result<Option<(u64, usize)>, VerifyError> {
+    let (mut offset, mut len) = (0, bytes);
+    loop {
+        let id = pollux_store::random::random_bytes().map_or(1, u64::from_le_bytes).max(1);
+        let RangeChecksums { local, remote } = fetch(DiskRange { id, slot, offset, len })?;
+        let first_chunk = |remote: &Vec<u64>| local.iter().zip(remote).position(|(local, remote)| local != remote);
+        let differing = remote.iter().enumerate().filter_map(|(backup, remote)| Some((first_chunk(remote)?, backup)));
+        // If a difference disappears while it is narrowed down, the guest has overwritten it.
+        let Some((index, backup)) = differing.min() else { return Ok(None) };
+        let chunk = chunk_bytes(len);
+        let start = index as u64 * chunk;
+        (offset, len) = (offset + start, chunk.min(len - start));
+        if len <= BLOCK_BYTES {
+            return Ok(Some((offset, backup)));
         }
     }
 }

@@ -66,7 +66,7 @@ impl Claimant {
         };
         match arbiter.claim(&claim) {
             Ok(Decision::Won) => ClaimResult::Won,
-            Ok(Decision::Lost { .. }) => ClaimResult::Lost,
+            Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref()),
             Ok(Decision::WrongStore) => ClaimResult::Unreachable,
             Err(error) => {
                 tracing::warn!(%error, "the store is unreachable; waiting");

@@ -129,7 +129,8 @@ fn start_replay(
     let attach_result = attach();
     let link = session.ready(&mut machine, attach_result.as_ref().copied().map_err(describe), &context.io.sender());
     attach_result?;
-    context.io.set_link(PRIMARY_PEER_ID, link?, &[]);
+    let address = context.io.status.lock().peer.clone().unwrap_or_default();
+    context.io.set_link(PRIMARY_PEER_ID, address, link?, &[]);
     let mut settings = settings(&context.spec);
     // A backup learns the strategy from the log, at the point where it takes effect.
     settings.protocol.strategy = Strategy::default();

@@ -108,6 +108,12 @@ impl ElectionState {
         }
     }
 
+    /// Returns whether the store shows another process as the holder of a generation after `generation`.
+    pub(crate) fn is_superseded(&mut self, generation: Generation) -> bool {
+        let newest = self.arbiter.latest_claim(&self.name).ok().flatten();
+        newest.is_some_and(|claim| claim.generation > generation && claim.holder != self.holder)
+    }
+
     /// Refuses images that were not written in the workload's last generation.
     pub(crate) fn check_labels(&self, spec: &Spec, allowed: &[LabelId]) -> Result<()> {
         let arbiter = &self.arbiter.id().to_string();

@@ -159,7 +159,8 @@ impl ReplicaContext {
         let orbit_runner = replicator.machine().orbit_runner(&self.spec);
         self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
-        if matches!(replicator, Replicator::Active(_)) {
+        // A stalled guest process would not respond.
+        if matches!(replicator, Replicator::Active(_)) && !self.io.status.lock().machine.stalled {
             // The output is stored inside the machine, and would be lost on exit.
             let with_output = match self.spec.console {
                 None | Some(Console::Stdio) => false,

@@ -17,7 +17,8 @@ use pollux_api::{
 use pollux_arbiter::Secret;
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::events::EventSender;
-use pollux_replica::{Event, HandoverCause};
+use pollux_protocol::MAX_BACKUPS;
+use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
 use pollux_types::ConsoleId;
 use std::io::BufReader;
@@ -77,19 +78,18 @@ impl RequestHandler {
             ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
             ReplicaRequest::Leave => self.leave(),
             ReplicaRequest::Pause { paused } => self.pause(paused),
-            ReplicaRequest::AddBackup { address } => self.add_backup(address),
+            ReplicaRequest::AddBackup { address, replaces } => self.add_backup(address, replaces.as_deref()),
+            ReplicaRequest::RemoveBackup { address } => self.remove_backup(&address),
             ReplicaRequest::Snapshot { address, secret, bandwidth } => {
                 let (bytes_per_s, snapshot_secret) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
-                self.start_join("snapshot", JoinRequest { address, bytes_per_s, snapshot_secret })
+                self.start_join("snapshot", JoinRequest { address, replaces: None, bytes_per_s, snapshot_secret })
             }
             ReplicaRequest::CancelJoin => {
                 self.join.cancelled.store(true, Ordering::Release);
                 Ok(())
             }
             ReplicaRequest::Unprotect => self.unprotect(),
-            ReplicaRequest::Switchover => {
-                self.require_backup("switch over").and_then(|()| self.send(Event::HandOver(HandoverCause::Operator)))
-            }
+            ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
             ReplicaRequest::Findings { mut findings } => {
                 findings.truncate(MAX_FINDINGS);
@@ -218,14 +218,52 @@ impl RequestHandler {
         Ok(())
     }
 
-    fn add_backup(&self, address: String) -> Result<(), Error> {
+    fn find_backup(&self, verb: &str, address: &str) -> Result<PeerId, Error> {
+        let unknown = || self.error(ErrorCode::WrongState, verb, &format!("it has no backup at {address}"));
+        self.status.find_backup(address).ok_or_else(unknown)
+    }
+
+    fn switch_over(&self, to: Option<&str>) -> Result<(), Error> {
+        let verb = "switch over";
+        self.require_backup(verb)?;
+        let to = to.map(|address| self.find_backup(verb, address)).transpose()?;
+        self.send(Event::HandOver(HandoverCause::Operator(to)))
+    }
+
+    fn remove_backup(&self, address: &str) -> Result<(), Error> {
+        let verb = "remove a backup of";
+        self.require_backup(verb)?;
+        let backup = self.find_backup(verb, address)?;
+        self.require_store(verb)?;
+        self.send(Event::RemoveBackup(backup))
+    }
+
+    /// Checks that the store responds, before a request that releases a backup.
+    fn require_store(&self, verb: &str) -> Result<(), Error> {
+        self.join.probe_arbiter(server::TIMEOUT).map_err(|cause| {
+            self.error(ErrorCode::StoreUnavailable, verb, &format!("the store does not respond: {cause}")).hint(
+                "retry when the store responds; the backup is kept, because a primary that releases one \
+                 holds all output until then",
+            )
+        })
+    }
+
+    fn add_backup(&self, address: String, replaces: Option<&str>) -> Result<(), Error> {
         if !self.has_store {
             return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
         }
         if !self.status.lock().ports.is_empty() {
             return Err(self.error(ErrorCode::Unsupported, "protect", "its own process publishes its ports"));
         }
-        self.start_join("protect", JoinRequest { address, bytes_per_s: None, snapshot_secret: None })
+        if self.status.find_backup(&address).is_some() {
+            return Err(self.error(ErrorCode::WrongState, "protect", &format!("it already has a backup at {address}")));
+        }
+        let replaces = replaces.and_then(|address| self.status.find_backup(address));
+        if replaces.is_none() && self.status.backups().len() >= MAX_BACKUPS {
+            let cause = format!("it has the maximum of {MAX_BACKUPS} backups");
+            return Err(self.error(ErrorCode::WrongState, "protect", &cause).hint("remove or replace one of them"));
+        }
+        self.start_join("protect", JoinRequest { address, replaces, bytes_per_s: None, snapshot_secret: None })
     }
 
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {
@@ -261,12 +299,7 @@ impl RequestHandler {
         if role != Role::Primary {
             return Ok(());
         }
-        self.join.probe_arbiter(server::TIMEOUT).map_err(|cause| {
-            self.error(ErrorCode::StoreUnavailable, "unprotect", &format!("the store does not respond: {cause}")).hint(
-                "retry when the store responds; the backup is kept, because a primary without one \
-                 holds all output until then",
-            )
-        })?;
+        self.require_store("unprotect")?;
         self.send(Event::Unprotect)
     }
 
@@ -281,7 +314,9 @@ impl RequestHandler {
         let verb = "compare the disks of";
         self.require_backup(verb)?;
         self.require_executing(verb)?;
-        let reports = self.verifier.verify(&self.events, || self.role() == Role::Primary);
+        let backups = self.status.backups();
+        let has_backups = || self.role() == Role::Primary && self.status.backups().starts_with(&backups);
+        let reports = self.verifier.verify(&self.events, &backups, has_backups);
         reports.map(Response::Disks).map_err(|error| self.error(ErrorCode::Failed, verb, &error.to_string()))
     }
 

@@ -38,6 +38,7 @@ use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
 use pollux_switch::MacRegistration;
 use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Lsn, Output, Record, SlotId};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -57,6 +58,8 @@ pub struct SystemIo {
     sender: EventSender,
     pending_event: Option<Event>,
     links: Vec<(PeerId, LinkSender)>,
+    /// The address of each peer that has a link.
+    addresses: BTreeMap<PeerId, String>,
     /// Compresses checkpoints. Started when the first checkpoint is sent.
     compressor: Option<Compressor>,
     nets: Vec<(SlotId, [u8; 6], NetPort)>,
@@ -105,6 +108,7 @@ impl Default for SystemIo {
             sender,
             pending_event: None,
             links: Vec::new(),
+            addresses: BTreeMap::new(),
             compressor: None,
             nets: Vec::new(),
             instance: RandomState::new().hash_one(std::process::id()).to_le_bytes(),
@@ -192,7 +196,9 @@ impl SystemIo {
     }
 
     /// Attaches the link to `peer`, and closes all links to peers that are not in `needed`.
-    pub fn set_link(&mut self, peer: PeerId, mut link: LinkSender, needed: &[PeerId]) {
+    pub fn set_link(&mut self, peer: PeerId, address: String, mut link: LinkSender, needed: &[PeerId]) {
+        self.addresses.retain(|id, _| needed.contains(id));
+        self.addresses.insert(peer, address);
         link.reset_sent_bytes();
         if needed.is_empty() {
             // Discard chunks that were compressed for the closed links.
@@ -208,11 +214,14 @@ impl SystemIo {
     /// Starts the thread that receives the messages of `peer`.
     pub(crate) fn spawn_link_reader(&self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
         let (verifier, replies, events) = (self.verifier.clone(), self.orbit_replies.clone(), self.sender());
+        let status = self.status.clone();
+        // Every backup runs the tasks, and the guest must get each result once.
+        let is_oldest_backup = move || status.backups().first().is_some_and(|(id, _)| *id == peer);
         reader.spawn(peer, self.sender(), move |message| match message {
             WireMessage::DiskChecksums { id, checksums, .. } => {
-                verifier.submit_checksums(ChecksumOrigin::Remote, id, checksums)
+                verifier.submit_checksums(ChecksumOrigin::Remote(peer), id, checksums)
             }
-            WireMessage::Orbit { lines } => replies.push(&lines, &events),
+            WireMessage::Orbit { lines } if is_oldest_backup() => replies.push(&lines, &events),
             _ => {}
         })
     }
@@ -490,14 +499,14 @@ impl HostIo for SystemIo {
         // Set the generation before the role: the role change triggers adding a new backup, whose handshake uses the
         // generation.
         self.with_status(|s| s.generation = generation.0);
-        self.set_role(Role::Unprotected);
+        self.set_role(if self.status.backups().is_empty() { Role::Unprotected } else { Role::Primary });
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation);
         }
     }
 
     fn label_disks(&mut self, generation: Generation) {
-        self.set_role(Role::Backup);
+        self.with_status(|s| (s.role, s.generation) = (Role::Backup, generation.0));
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation);
         }
@@ -505,6 +514,11 @@ impl HostIo for SystemIo {
 
     fn set_lease(&mut self, until: HostTime) {
         self.fences().for_each(|fence| fence.set_lease(until));
+    }
+
+    fn set_backups(&mut self, backups: &[PeerId]) {
+        let with_address = |id: &PeerId| (*id, self.addresses.get(id).cloned().unwrap_or_default());
+        self.status.set_backups(backups.iter().map(with_address).collect());
     }
 
     fn finish_join(&mut self, outcome: Result<(), JoinFailure>) {

@@ -3,7 +3,7 @@
 
 use crate::arbiter::ArbiterProbe;
 use pollux_arbiter::Secret;
-use pollux_protocol::JoinFailure;
+use pollux_protocol::{JoinFailure, PeerId};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,10 +13,20 @@ use std::time::Duration;
 pub(crate) struct JoinRequest {
     /// The receiver's listening address, as `HOST:PORT`.
     pub(crate) address: String,
+    /// The backup to release once the new one has caught up.
+    pub(crate) replaces: Option<PeerId>,
     /// Overrides `clone-bandwidth`.
     pub(crate) bytes_per_s: Option<u64>,
     /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.
     pub(crate) snapshot_secret: Option<Secret>,
+}
+
+/// A replica that has restored its copy, and joins as a backup.
+#[derive(Clone, Debug)]
+pub(crate) struct NewBackup {
+    pub(crate) id: PeerId,
+    pub(crate) address: String,
+    pub(crate) replaces: Option<PeerId>,
 }
 
 /// The shared state of the current join. Clones refer to the same state.

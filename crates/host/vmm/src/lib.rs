@@ -43,6 +43,7 @@ mod run_loop;
 pub mod sandbox;
 mod settings;
 pub mod snapshot;
+mod stall_monitor;
 mod status;
 mod sys;
 pub mod termination;

@@ -14,6 +14,7 @@
 //! [`crate::reprotect`] transmits the copy, and the machine implements the copy-on-write snapshot.
 
 use crate::host_io::SystemIo;
+use crate::join::NewBackup;
 use crate::memory;
 use pollux_api::{CopyStats, Latency};
 use pollux_io::clock;
@@ -21,7 +22,7 @@ use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_machine::CowSnapshot;
 use pollux_protocol::{HoldStats, JoinFailure};
-use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, PeerId, Replicator};
+use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, Replicator};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, channel, sync_channel};
 
@@ -59,7 +60,7 @@ pub(crate) enum CopyMessage {
 #[derive(Debug)]
 pub(crate) enum CopyRequest {
     Start(SyncSender<CopyMessage>),
-    AttachPeer(PeerId, LinkSender, Box<LinkReader>),
+    AttachPeer(NewBackup, LinkSender, Box<LinkReader>),
     Cancel,
 }
 
@@ -87,8 +88,8 @@ impl CopyHandle {
     }
 
     /// Hands over the link to a new replica that has restored the copy.
-    pub(crate) fn attach_peer(&self, peer: PeerId, link: LinkSender, reader: LinkReader) {
-        self.send(CopyRequest::AttachPeer(peer, link, Box::new(reader)));
+    pub(crate) fn attach_peer(&self, backup: NewBackup, link: LinkSender, reader: LinkReader) {
+        self.send(CopyRequest::AttachPeer(backup, link, Box::new(reader)));
     }
 
     /// Cancels the copy and drops the joining replica.
@@ -177,9 +178,9 @@ impl MachineCopier {
                     self.finish(replicator);
                     self.stage = Stage::Requested(clock::thread_cpu_time_ns(), messages);
                 }
-                CopyRequest::AttachPeer(peer, link, reader) => {
-                    io.set_link(peer, link, &replicator.backups());
-                    replicator.handle_joining_backup_ready(clock::now(), peer);
+                CopyRequest::AttachPeer(NewBackup { id: peer, address, replaces }, link, reader) => {
+                    io.set_link(peer, address, link, &replicator.backups());
+                    replicator.handle_joining_backup_ready(clock::now(), peer, replaces);
                     // Start reading only now, because the protocol must know the peer before its first
                     // message.
                     if let Err(error) = io.spawn_link_reader(peer, *reader) {

@@ -14,7 +14,7 @@
 //! resources.
 
 use crate::context::{HostSettings, ReplicaContext};
-use crate::{backup, exit, primary};
+use crate::{backup, exit, primary, stall_monitor};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
 use std::path::PathBuf;
@@ -60,6 +60,9 @@ impl Replica {
                 None => return Ok(0),
             },
         };
+        if let Some(probe) = replicator.machine().progress_probe() {
+            stall_monitor::spawn(probe, &context, claim.clone()).context("cannot spawn the stall monitor")?;
+        }
         let outcome = context.run(&mut replicator);
         if let Some(claim) = &mut claim {
             claim.retire_after(replicator.role(), &outcome, replicator.status().generation);

@@ -13,7 +13,7 @@ mod handshake;
 
 use crate::claim::ElectionState;
 use crate::host_io::SystemIo;
-use crate::join::{JoinRequest, JoinState};
+use crate::join::{JoinRequest, JoinState, NewBackup};
 use crate::machine_copy::{CopyHandle, CopyMessage};
 use crate::memory::max_snapshot_bytes;
 use crate::pairing::{self, Offer, StateSource};
@@ -133,8 +133,15 @@ impl Worker {
         })
     }
 
+    /// Chooses the next peer ID. IDs wrap around, so it skips those of the current backups.
+    fn advance_peer_id(&mut self) {
+        let backups = self.status.backups();
+        let is_free = |id: &u16| backups.iter().all(|(backup, _)| backup.0 != *id);
+        self.last_peer = (self.last_peer..=u16::MAX).skip(1).chain(1..=u16::MAX).find(is_free).unwrap_or(1);
+    }
+
     fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
-        let JoinRequest { address, bytes_per_s, snapshot_secret } = request;
+        let JoinRequest { address, replaces, bytes_per_s, snapshot_secret } = request;
         let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
         let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
         let (backup, total_bytes, for_snapshot) =
@@ -149,10 +156,14 @@ impl Worker {
         *self.join.outcome() = None;
         let greet = Greet { generation, ..self.identity.greet.clone() };
         let hello = self.hello(&spec, generation)?;
-        self.last_peer = self.last_peer.checked_add(1).unwrap_or(1);
+        self.advance_peer_id();
         let (copy_handle, status, disks) = (&self.copy_handle, self.status.clone(), self.disks.clone());
-        let mut host =
-            Handshake { policy: &self.policy, address, copy_handle, peer: PeerId(self.last_peer), connect_error: None };
+        let backup = (!for_snapshot).then(|| NewBackup {
+            id: PeerId(self.last_peer),
+            address: address.clone(),
+            replaces: *replaces,
+        });
+        let mut host = Handshake { policy: &self.policy, address, copy_handle, backup, connect_error: None };
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
         let throttle =
             Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
@@ -169,11 +180,6 @@ impl Worker {
                 (_, _, Some(cause)) => cause.to_string(),
                 _ => cause.to_string(),
             });
-        }
-        // The receiver of a snapshot has not proven that it uses the same store, so it must never become the backup.
-        if for_snapshot {
-            copy_handle.cancel();
-            return Err("the receiver of a snapshot tried to join as a backup".into());
         }
         self.wait_for_catch_up(stop)
     }

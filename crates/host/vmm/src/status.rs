@@ -2,7 +2,7 @@
 
 use pollux_api::{ReplicaStatus, Spec};
 use pollux_io::clock;
-use pollux_replica::HostTime;
+use pollux_replica::{HostTime, PeerId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ const FINDINGS_MAX_AGE: Duration = Duration::from_secs(30);
 pub(crate) struct SharedStatus {
     status: Arc<Mutex<ReplicaStatus>>,
     spec: Arc<Mutex<Spec>>,
+    /// The backups that count, with their addresses, oldest first.
+    backups: Arc<Mutex<Vec<(PeerId, String)>>>,
     findings_at: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -34,6 +36,22 @@ impl SharedStatus {
         status.findings = status.findings.filter(|_| is_fresh);
         status.clock_origin_ms = clock::wall_ms(HostTime(0));
         status
+    }
+
+    pub(crate) fn backups(&self) -> Vec<(PeerId, String)> {
+        lock(&self.backups).clone()
+    }
+
+    /// Returns the backup that was added with `address`, if it still counts.
+    pub(crate) fn find_backup(&self, address: &str) -> Option<PeerId> {
+        lock(&self.backups).iter().find(|(_, other)| other == address).map(|(id, _)| *id)
+    }
+
+    /// Sets the backups that count.
+    pub(crate) fn set_backups(&self, backups: Vec<(PeerId, String)>) {
+        let addresses = backups.iter().map(|(_, address)| address.clone()).collect();
+        *lock(&self.backups) = backups;
+        self.lock().backups = addresses;
     }
 
     pub(crate) fn set_findings(&self, findings: Vec<String>) {

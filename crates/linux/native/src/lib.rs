@@ -29,6 +29,7 @@ mod model;
 mod output_hash;
 mod preemption;
 mod process;
+mod progress;
 mod snapshot;
 mod watchdog;
 
@@ -50,6 +51,7 @@ pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
 use native::{serve::serve, sys::program::reexec_without_aslr};
 pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
+pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, SnapshotError, is_native};
 
 /// Fuzzing entry point: decodes `bytes` as guest process responses and as an ELF file.

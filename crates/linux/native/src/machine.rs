@@ -21,6 +21,7 @@ use crate::preemption::{
     max_state_bytes,
 };
 use crate::process::GuestProcess;
+use crate::progress::ProgressProbe;
 use crate::snapshot::{NativeBuilder, RootImageInfo, SnapshotMetadata, SnapshotStream};
 use crate::watchdog::Watchdog;
 use pollux_libos::LibosConfig;
@@ -38,6 +39,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Consecutive 10 ms timeouts after which the library OS is considered hung.
@@ -244,10 +246,18 @@ impl NativeMachine {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// Returns a probe with which another thread can detect that the guest process is stalled.
+    #[must_use]
+    pub fn progress_probe(&self) -> ProgressProbe {
+        self.process.progress_probe()
+    }
+
     fn send(&mut self, request: &GuestRequest) {
+        self.process.activity.is_sending.store(true, Ordering::Relaxed);
         if let Err(error) = self.channel.send(request) {
             self.process.abort(&error.to_string());
         }
+        self.process.activity.is_sending.store(false, Ordering::Relaxed);
     }
 
     /// Waits briefly for a response. Returns `None` on timeout.
@@ -257,6 +267,11 @@ impl NativeMachine {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             Err(error) => self.process.abort(&error.to_string()),
         };
+        if response.is_some() {
+            self.process.activity.responses.fetch_add(1, Ordering::Relaxed);
+        } else if self.response_timeouts.is_some() {
+            self.process.activity.timeouts.fetch_add(1, Ordering::Relaxed);
+        }
         let timed_out = response.is_none() && !self.process.is_stopped();
         self.response_timeouts = self.response_timeouts.map(|timeouts| if timed_out { timeouts + 1 } else { 0 });
         if self.response_timeouts > Some(MAX_RESPONSE_TIMEOUTS) {

@@ -6,12 +6,14 @@
 
 use crate::ipc::{GUEST_PROCESS_ARG, GuestRequest, GuestResponse, IpcChannel};
 use crate::machine::BuildError;
+use crate::progress::{Activity, ProgressProbe};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -40,6 +42,7 @@ pub fn find_guest_process(host_pid: u64) -> Option<u32> {
 /// A guest process, which is killed on drop.
 pub(crate) struct GuestProcess {
     child: Child,
+    pub(crate) activity: Arc<Activity>,
     /// Forwards the process's standard error.
     stderr_relay: Option<JoinHandle<()>>,
 }
@@ -68,7 +71,7 @@ impl GuestProcess {
             // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
             .process_group(0)
             .spawn()?;
-        let process = Self { child, stderr_relay: Some(relay) };
+        let process = Self { child, activity: Arc::default(), stderr_relay: Some(relay) };
         let mut channel = IpcChannel::new(host_end);
         channel.send(request)?;
         match channel.receive()? {
@@ -84,6 +87,10 @@ impl GuestProcess {
     pub(crate) fn is_stopped(&self) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
         status.to_lowercase().contains("state:\tt")
+    }
+
+    pub(crate) fn progress_probe(&self) -> ProgressProbe {
+        ProgressProbe::new(rustix::process::Pid::from_child(&self.child), self.activity.clone())
     }
 
     /// Kills and reaps the process, and drains its standard error.

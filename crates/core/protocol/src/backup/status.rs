@@ -1,8 +1,10 @@
 //! The backup's timers, status report and invariant checks.
 
 use super::{Backup, MAX_COMMANDS, State};
+use crate::peer::PeerId;
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolStatus, Role};
+use pollux_types::Lsn;
 
 impl Backup {
     /// Returns when [`Backup::handle_tick`] must be called next if no other event occurs.
@@ -24,6 +26,24 @@ impl Backup {
             }
             State::Draining(_) | State::Ending | State::Active | State::Halted => table,
         }
+    }
+
+    /// Returns the LSN up to which the primary has sent all outputs. Later outputs may or may not have been sent. This
+    /// is an LSN because one icount can have several output barriers with events between them.
+    #[must_use]
+    pub fn released_lsn(&self) -> Lsn {
+        self.released_lsn
+    }
+
+    /// Returns the ID of the primary.
+    #[must_use]
+    pub fn primary(&self) -> PeerId {
+        self.primary
+    }
+
+    /// Returns the last reported reachability of the service network from this host.
+    pub(crate) fn has_network(&self) -> bool {
+        self.has_network
     }
 
     /// Returns this replica's status.

@@ -13,7 +13,7 @@
 //!
 //! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica` reads them.
 
-use super::{Primary, State};
+use super::Primary;
 use crate::peer::Peer;
 use crate::strategy::Strategy;
 use crate::types::{HostTime, Message, part_buffer_bytes};
@@ -63,7 +63,7 @@ impl Primary {
     /// Resets the checkpoint state if `control` changes the strategy.
     pub(super) fn handle_control(&mut self, control: &Control) {
         if let Some(strategy) = Strategy::from_control(control) {
-            let is_enabled = matches!(self.state, State::Primary) && !strategy.backup_executes();
+            let is_enabled = !self.peers.is_empty() && !strategy.backup_executes();
             self.checkpoints = CheckpointState { is_enabled, ..CheckpointState::default() };
         }
     }
@@ -72,7 +72,7 @@ impl Primary {
     /// requests.
     #[must_use]
     pub fn is_checkpointing(&self) -> bool {
-        self.checkpoints.is_enabled && matches!(self.state, State::Primary)
+        self.checkpoints.is_enabled
     }
 
     /// Adds `ns` nanoseconds of the workload's execution time.

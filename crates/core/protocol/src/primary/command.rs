@@ -4,8 +4,9 @@ use crate::peer::PeerId;
 use crate::types::{HaltReason, JoinFailure};
 use pollux_types::Generation;
 
-/// Upper bound on queued commands. Between two polls, each variant of [`PrimaryCommand`] is queued at most once.
-pub(super) const MAX_COMMANDS: usize = 7;
+/// Upper bound on queued commands. Between two polls, each variant of [`PrimaryCommand`] is queued at most once
+/// for each backup.
+pub(super) const MAX_COMMANDS: usize = 8 * super::MAX_BACKUPS;
 
 /// An action or notification for the replication loop.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -14,7 +15,7 @@ pub enum PrimaryCommand {
     Claim(Generation),
     /// The backup is alive, but has made no progress or kept the window full for too long.
     BackupStalled,
-    /// The backup is lost.
+    /// A backup is lost or dismissed.
     BackupLost,
     /// This peer is the workload's new backup.
     Joined(PeerId),
@@ -22,6 +23,11 @@ pub enum PrimaryCommand {
     JoinFailed(JoinFailure),
     /// The workload continues without a backup.
     BecameUnprotected {
+        /// The generation that was won.
+        generation: Generation,
+    },
+    /// The workload continues with the backups that [`super::Primary::backups`] lists.
+    KeptBackups {
         /// The generation that was won.
         generation: Generation,
     },

@@ -1,18 +1,18 @@
-//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, either as its first
-//! backup or as a replacement.
+//! The primary's side of a *join*: the initial sync that adds a backup to a running workload, either beside its
+//! other backups or as a replacement for one.
 //!
 //! ```text
 //!  none ── snapshot at record S ──► buffering ── restored ──► sending log ── caught up ──► backup
-//!   ▲                           (log since S)  │                 │       (once the primary is Unprotected)
+//!   ▲                           (log since S)  │                 │       (once the replaced backup is gone)
 //!   └── dropped: timeout, link lost, left, too slow, too far behind, handover, lost claim, workload exit
 //! ```
 //!
 //! A *claim* is a replica's attempt to become primary for the next generation (failover number), decided by the shared
 //! store.
 //!
-//! An existing backup stays until the new one has caught up and the caller, after checking that the store responds,
+//! A replaced backup stays until the new one has caught up and the caller, after checking that the store responds,
 //! calls [`Primary::replace_backup`]. The primary then dismisses the old backup and claims the next generation, in
-//! which the new backup joins. The workload is unprotected only for the duration of that claim. A joining backup
+//! which the new backup joins. The workload has one backup less only during that claim. A joining backup
 //! survives any claim that the primary wins, so the join also continues if the old backup fails.
 //!
 //! Invariants: no output waits for a joining backup, and a joining backup may not claim. It becomes a full backup when
@@ -21,7 +21,8 @@
 //!
 //! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new backup.
 
-use super::{Primary, PrimaryCommand, State, Trigger};
+use super::checkpoints::CheckpointState;
+use super::{MAX_BACKUPS, Primary, PrimaryCommand, State};
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
 use crate::types::{GoodbyeReason, HostTime, JoinFailure, Message, ProtocolConfig, record_buffer_bytes};
@@ -54,7 +55,9 @@ pub(super) struct JoiningBackup {
     /// Records up to this LSN were buffered instead of being sent when they were written.
     backlog_end: Lsn,
     throttle: JoinThrottle,
-    /// Whether the backup has caught up and is waiting to replace the current one.
+    /// The backup that must be gone before this one joins.
+    replaces: Option<PeerId>,
+    /// Whether the backup has caught up.
     is_ready: bool,
 }
 
@@ -149,18 +152,30 @@ impl Primary {
         }
         let (snapshot_lsn, throttle) = (self.lsn, JoinThrottle::full_speed(now));
         let (log, backlog_end) = (VecDeque::new(), snapshot_lsn);
-        self.joining =
-            Some(JoiningBackup { snapshot_lsn, peer: None, log, log_bytes: 0, backlog_end, throttle, is_ready: false });
+        self.joining = Some(JoiningBackup {
+            snapshot_lsn,
+            peer: None,
+            log,
+            log_bytes: 0,
+            backlog_end,
+            throttle,
+            replaces: None,
+            is_ready: false,
+        });
         Some(snapshot_lsn)
     }
 
-    /// Records that the joining backup has restored its machine and can receive the log.
-    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId) {
+    /// Records that the joining backup has restored its machine and can receive the log. It joins beside the other
+    /// backups, unless it `replaces` one of them. The join fails if it would exceed [`MAX_BACKUPS`].
+    pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
         // Nothing depends on a joining backup, so use the longer stall timeout for failure detection.
         let config = ProtocolConfig { failure_timeout_ns: self.config.stall_timeout_ns, ..self.config.clone() };
         if let Some(joining) = &mut self.joining {
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
-            joining.backlog_end = self.lsn;
+            (joining.backlog_end, joining.replaces) = (self.lsn, replaces);
+        }
+        if self.backups().filter(|backup| Some(*backup) != replaces).count() >= MAX_BACKUPS {
+            self.drop_joining_backup(JoinFailure::TooManyBackups);
         }
         self.check_invariants();
     }
@@ -176,28 +191,23 @@ impl Primary {
         self.check_invariants();
     }
 
-    /// Tells the backup to leave without claiming. The primary still claims the next generation, so that the labels of
-    /// the old backup's disks identify them as stale.
-    pub fn dismiss_backup(&mut self, now: HostTime) {
-        if matches!(self.state, State::Primary) {
-            let goodbye = Message::Goodbye { generation: self.generation, reason: GoodbyeReason::Leaving };
-            self.queue_for_all(now, goodbye);
-            self.transition(Trigger::BackupGone(now));
-        }
-        self.check_invariants();
-    }
-
-    /// Returns whether a joining backup has caught up and is waiting to replace the current backup.
+    /// Returns whether a joining backup has caught up and is waiting to replace a backup.
     #[must_use]
     pub fn is_replacement_ready(&self) -> bool {
-        matches!(self.state, State::Primary) && self.joining.as_ref().is_some_and(|joining| joining.is_ready)
+        self.backup_to_replace().is_some()
     }
 
-    /// Dismisses the current backup if a replacement is ready. No output is released until the store responds, so check
-    /// first that the store is reachable.
+    fn backup_to_replace(&self) -> Option<PeerId> {
+        let joining =
+            self.joining.as_ref().filter(|joining| joining.is_ready && matches!(self.state, State::Primary))?;
+        self.backups().find(|backup| Some(*backup) == joining.replaces)
+    }
+
+    /// Dismisses a backup if its replacement is ready. No output is released until the store responds, so check first
+    /// that the store is reachable.
     pub fn replace_backup(&mut self, now: HostTime) {
-        if self.is_replacement_ready() {
-            self.dismiss_backup(now);
+        if let Some(backup) = self.backup_to_replace() {
+            self.dismiss_backup(now, backup);
         }
     }
 
@@ -234,6 +244,7 @@ impl Primary {
             Message::Records { .. }
             | Message::Heartbeat { .. }
             | Message::Handover { .. }
+            | Message::Retain { .. }
             | Message::Checkpoint { .. }
             | Message::CheckpointAck { .. }
             | Message::Joined { .. } => {}
@@ -313,7 +324,7 @@ impl Primary {
             if joining.throttle.check_not_converging(now) {
                 self.drop_joining_backup(JoinFailure::TooSlow);
             }
-        } else if matches!(self.state, State::Unprotected) {
+        } else if !self.peers.iter().any(|peer| Some(peer.id) == joining.replaces) {
             self.complete_join(now, icount);
         } else {
             // Do not throttle the workload for a backup that is only waiting.
@@ -325,7 +336,12 @@ impl Primary {
     /// backup can reproduce every released output.
     fn complete_join(&mut self, now: HostTime, icount: Icount) {
         self.append_record(icount, RecordBody::Progress);
-        self.open_gate();
+        if self.peers.is_empty() {
+            self.open_gate();
+        }
+        self.send_records(now, icount);
+        // The new backup lacks the base of the next checkpoint. The caller logs the strategy again, which sets a new base.
+        self.checkpoints = CheckpointState::default();
         let Some(mut joining) = self.joining.take() else { return };
         let records: Vec<_> = joining.log.drain(..).collect();
         let Some(mut peer) = joining.peer else { return };

@@ -1,6 +1,6 @@
 //! The primary's run mode, timers, status report and invariant checks.
 
-use super::{MAX_COMMANDS, MAX_HELD_BYTES, MAX_HELD_OUTPUTS, Primary, State};
+use super::{MAX_BACKUPS, MAX_COMMANDS, MAX_HELD_BYTES, MAX_HELD_OUTPUTS, Primary, State};
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
 use crate::types::{HostTime, ProtocolStatus, Role, RunMode};
@@ -37,15 +37,17 @@ impl Primary {
     /// Returns the deadlines of the current state.
     pub(super) fn timers(&self) -> TimerTable {
         let table = self.join_timers(TimerTable::default());
+        let table = self.peers.iter().fold(table, |table, peer| peer.timers(table, &self.config));
         match &self.state {
-            State::Primary => self.peers.iter().fold(table, |table, peer| peer.timers(table, &self.config)),
-            State::HandingOver(until) => table.with(Timer::Handover, *until),
-            State::Claiming(claim) => table.with(Timer::Claim, claim.next_attempt_at()),
-            State::Unprotected | State::Halted => table,
+            State::HandingOver(handover) => table.with(Timer::Handover, handover.deadline),
+            State::Claiming(claim) if self.is_retention_confirmed() => {
+                table.with(Timer::Claim, claim.next_attempt_at())
+            }
+            State::Primary | State::Claiming(_) | State::Unprotected | State::Halted => table,
         }
     }
 
-    /// Returns the backups, excluding one whose initial sync is still in progress.
+    /// Returns the backups that receive the log, oldest first, excluding one whose initial sync is still in progress.
     pub fn backups(&self) -> impl Iterator<Item = PeerId> {
         self.peers.iter().map(|peer| peer.id)
     }
@@ -79,16 +81,20 @@ impl Primary {
         self.peers.iter().for_each(|peer| peer.check_invariants(self.lsn));
         assert!(self.acked_lsn <= self.lsn, "only written records are acknowledged");
         assert!(self.gate.released_lsn() <= self.lsn, "outputs are released only for written records");
-        assert!(
-            matches!(self.state, State::Halted) || matches!(self.state, State::Unprotected) == self.peers.is_empty(),
-            "only an unprotected primary has no backup"
-        );
+        let has_expected_backups = match self.state {
+            State::Unprotected => self.peers.is_empty() && self.dropped.is_empty(),
+            State::Primary => !self.peers.is_empty() && self.dropped.is_empty(),
+            State::HandingOver(_) | State::Claiming(_) => !self.dropped.is_empty(),
+            State::Halted => self.peers.is_empty(),
+        };
+        assert!(has_expected_backups, "the backups match the state");
+        assert!(self.peers.len() <= MAX_BACKUPS, "the number of backups is bounded");
         assert!(!self.gate.is_empty() || self.held_bytes == 0, "an empty gate holds no bytes");
         assert!(
             self.joining.is_none() || !matches!(self.state, State::HandingOver(_) | State::Halted),
             "only a replica that runs the workload has a joining backup"
         );
-        assert!(matches!(self.state, State::Primary) || self.unsent.is_empty(), "only a primary has records to send");
+        assert!(!self.peers.is_empty() || self.unsent.is_empty(), "records are sent only to backups");
         assert!(self.commands.len() <= MAX_COMMANDS, "the command queue is bounded");
     }
 }

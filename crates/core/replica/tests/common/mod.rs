@@ -321,7 +321,7 @@ pub(crate) fn add_backup(replicator: &mut Replicator<FakeMachine>, host: &mut Fa
     while replicator.begin_join(host, requested_at) == JoinStart::Retry {
         replicator.step(host);
     }
-    replicator.handle_joining_backup_ready(HostTime(host.now), PEER);
+    replicator.handle_joining_backup_ready(HostTime(host.now), PEER, None);
     for _ in 0..1000 {
         host.now += 100_000;
         let lsn = host.sent_records().last().map_or(Lsn(0), |record| record.lsn);

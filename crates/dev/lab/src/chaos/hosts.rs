@@ -235,7 +235,7 @@ impl<'a> Hosts<'a> {
 
     /// Asks the primary to hand the VM over to its backup.
     pub fn request_switchover(&self) -> Result<()> {
-        self.request(self.role_hosts[PRIMARY], ReplicaRequest::Switchover)
+        self.request(self.role_hosts[PRIMARY], ReplicaRequest::Switchover { to: None })
     }
 
     /// Asks the primary to change the replication strategy.
@@ -329,14 +329,17 @@ impl<'a> Hosts<'a> {
     pub fn start_join(&self) -> Option<usize> {
         let (primary_host, _) = self.find(0, |status| status.role == Role::Unprotected && status.join.is_none())?;
         let (new_backup, status) = self.find(primary_host, |status| status.role == Role::Waiting)?;
-        self.request(primary_host, ReplicaRequest::AddBackup { address: status.listen? }).ok().map(|()| new_backup)
+        self.request(primary_host, ReplicaRequest::AddBackup { address: status.listen?, replaces: None })
+            .ok()
+            .map(|()| new_backup)
     }
 
     /// Looks for a primary whose backup finished its initial sync at `since_ns` or later. If there is one, records
     /// which hosts have the two roles and returns the primary's status.
     pub fn find_pair(&mut self, since_ns: u64) -> Option<ReplicaStatus> {
         let (primary_host, primary) = self.find(0, |s| s.role == Role::Primary && s.timeline.joined_ns >= since_ns)?;
-        let is_its_backup = |s: &ReplicaStatus| s.listen == primary.peer && s.generation == primary.generation;
+        let is_its_backup =
+            |s: &ReplicaStatus| s.listen.as_ref() == primary.backups.first() && s.generation == primary.generation;
         self.role_hosts = [primary_host, self.find(0, |s| s.role == Role::Backup && is_its_backup(s))?.0];
         Some(primary)
     }

@@ -1,8 +1,8 @@
 //! Checks that a primary releases outputs only when it is safe to do so.
 //!
-//! - *Output rule:* the backup has acknowledged the log up to each output before the output is released. The primary
+//! - *Output rule:* every backup has acknowledged the log up to each output before the output is released. The primary
 //!   logs an output barrier record after each output for this purpose.
-//! - *Lease:* the primary releases outputs only while the backup cannot have taken over. This lease lasts for the
+//! - *Lease:* the primary releases outputs only while no backup can have taken over. This lease lasts for the
 //!   failure timeout, measured from the send time of the newest acknowledged record.
 //! - After a primary has handed over, or has submitted a claim (a request to the store to continue as the only
 //!   primary), it releases nothing until it learns that it has won.
@@ -16,17 +16,15 @@
 use super::Failure;
 use crate::fault::{HOST_NAMES, HostId};
 use pollux_protocol::Message;
-use pollux_replica::HostTime;
-use pollux_types::{Icount, RecordBody};
-use std::collections::VecDeque;
+use pollux_replica::{HostTime, PeerId};
+use pollux_types::{Generation, Icount, RecordBody};
+use std::collections::{BTreeMap, VecDeque};
 
 const PROPERTY: &str = "output requires a lease or a won claim";
 
-/// Tracks the lease of one host from the calls to its host interfaces.
-#[derive(Clone, Debug)]
-pub(crate) struct LeaseChecker {
-    failure_timeout_ns: u64,
-    last_clock_read: HostTime,
+/// What one backup has acknowledged.
+#[derive(Clone, Debug, Default)]
+struct BackupLease {
     /// For each unacknowledged message, its last log sequence number (LSN) and the last clock reading before it was
     /// sent.
     unacked_messages: VecDeque<(u64, HostTime)>,
@@ -34,94 +32,106 @@ pub(crate) struct LeaseChecker {
     unacked_barriers: VecDeque<(u64, Icount)>,
     /// Icount of the newest acknowledged output barrier.
     acked_icount: Icount,
-    /// Index in the machine's outputs at which the search for the next released output starts.
-    next_output: usize,
     /// Last clock reading before the newest acknowledged message was sent.
     acked_send_time: HostTime,
-    awaiting_claim_result: bool,
-    has_won: bool,
+    /// The last generation in which the backup was told that it counts.
+    last_generation: u64,
+}
+
+/// Tracks the lease of one host from the calls to its host interfaces.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LeaseChecker {
+    failure_timeout_ns: u64,
+    last_clock_read: HostTime,
+    /// The backups that could take over.
+    backups: BTreeMap<PeerId, BackupLease>,
+    /// Icount of the last record sent.
+    sent_icount: Icount,
+    /// Index in the machine's outputs at which the search for the next released output starts.
+    next_output: usize,
+    /// The newest generation that the host has claimed or handed over, and the newest that it has won.
+    claimed_generation: u64,
+    won_generation: u64,
 }
 
 impl LeaseChecker {
     pub(crate) fn new(failure_timeout_ns: u64, now: HostTime) -> Self {
-        Self {
-            failure_timeout_ns,
-            last_clock_read: now,
-            unacked_messages: VecDeque::new(),
-            unacked_barriers: VecDeque::new(),
-            acked_icount: Icount(0),
-            next_output: 0,
-            acked_send_time: now,
-            awaiting_claim_result: false,
-            has_won: false,
-        }
+        Self { failure_timeout_ns, last_clock_read: now, ..Self::default() }
     }
 
     pub(crate) fn handle_clock_read(&mut self, now: HostTime) {
         self.last_clock_read = now;
     }
 
-    pub(crate) fn handle_sent(&mut self, message: &Message) {
-        match message {
-            Message::Records { records, .. } => {
-                self.unacked_messages.extend(records.last().map(|newest| (newest.lsn.0, self.last_clock_read)));
+    /// Records a backup that can take over from now on. It must have received the log so far to do so.
+    pub(crate) fn add_backup(&mut self, backup: PeerId, generation: Generation) {
+        let (acked_icount, acked_send_time, last_generation) = (self.sent_icount, self.last_clock_read, generation.0);
+        self.backups
+            .insert(backup, BackupLease { acked_icount, acked_send_time, last_generation, ..BackupLease::default() });
+    }
+
+    pub(crate) fn handle_sent(&mut self, to: PeerId, message: &Message) {
+        match (message, self.backups.get_mut(&to)) {
+            (Message::Records { records, .. }, backup) => {
+                let Some(newest) = records.last() else { return };
+                self.sent_icount = self.sent_icount.max(newest.icount);
+                let Some(backup) = backup else { return };
+                backup.unacked_messages.push_back((newest.lsn.0, self.last_clock_read));
                 let barriers = records.iter().filter(|record| record.body == RecordBody::OutputBarrier);
-                self.unacked_barriers.extend(barriers.map(|barrier| (barrier.lsn.0, barrier.icount)));
+                backup.unacked_barriers.extend(barriers.map(|barrier| (barrier.lsn.0, barrier.icount)));
             }
-            Message::Handover { .. } => self.awaiting_claim_result = true,
-            // The host has a new backup, which can take over, so leases apply again.
-            Message::Joined { .. } => {
-                *self =
-                    Self { next_output: self.next_output, ..Self::new(self.failure_timeout_ns, self.last_clock_read) };
-            }
+            (Message::Handover { generation, .. }, _) => self.handle_claim(generation.next()),
+            (Message::Joined { generation, .. }, _) => self.add_backup(to, *generation),
+            (Message::Retain { generation }, Some(backup)) => backup.last_generation = generation.next().0,
             _ => {}
         }
     }
 
-    /// Processes a message received from the peer.
-    pub(crate) fn handle_received(&mut self, message: &Message) {
-        let Message::Ack { received, .. } = message else { return };
-        while let Some((lsn, sent_at)) = self.unacked_messages.front().copied()
+    pub(crate) fn handle_received(&mut self, from: PeerId, message: &Message) {
+        let (Message::Ack { received, .. }, Some(backup)) = (message, self.backups.get_mut(&from)) else { return };
+        while let Some((lsn, sent_at)) = backup.unacked_messages.front().copied()
             && lsn <= received.0
         {
-            self.acked_send_time = sent_at;
-            self.unacked_messages.pop_front();
+            backup.acked_send_time = sent_at;
+            backup.unacked_messages.pop_front();
         }
-        while let Some((lsn, icount)) = self.unacked_barriers.front().copied()
+        while let Some((lsn, icount)) = backup.unacked_barriers.front().copied()
             && lsn <= received.0
         {
-            self.acked_icount = icount;
-            self.unacked_barriers.pop_front();
+            backup.acked_icount = icount;
+            backup.unacked_barriers.pop_front();
         }
     }
 
-    pub(crate) fn handle_claim(&mut self) {
-        self.awaiting_claim_result = true;
+    pub(crate) fn handle_claim(&mut self, generation: Generation) {
+        self.claimed_generation = self.claimed_generation.max(generation.0);
     }
 
-    /// Records that the host won its claim and no longer has a peer.
-    pub(crate) fn handle_won(&mut self) {
-        self.has_won = true;
+    /// Records that the host won `generation`, which excludes the backups that were not told that they count in it.
+    pub(crate) fn handle_won(&mut self, generation: Generation) {
+        self.won_generation = self.won_generation.max(generation.0);
+        self.backups.retain(|_, backup| backup.last_generation >= generation.0);
     }
 
-    /// Returns whether the host has submitted a claim or handed over.
+    /// Returns whether the host has submitted a claim or handed over, and has not won since.
     pub(crate) fn has_claimed(&self) -> bool {
-        self.awaiting_claim_result
+        self.claimed_generation > self.won_generation
     }
 
-    /// Returns whether the host has learned that it won.
+    /// Returns whether the host has learned that it won, and has no backup.
     pub(crate) fn has_won(&self) -> bool {
-        self.has_won
+        self.won_generation > 0 && self.backups.is_empty()
     }
 
-    /// Returns the host time before which the peer's failure timeout cannot expire.
+    /// Returns the host time before which no backup's failure timeout can expire.
     fn lease_expiry(&self) -> u64 {
-        if self.awaiting_claim_result { 0 } else { self.acked_send_time.0.saturating_add(self.failure_timeout_ns) }
+        let expiries = self.backups.values().map(|backup| backup.acked_send_time.after(self.failure_timeout_ns).0);
+        expiries.min().filter(|_| !self.has_claimed()).unwrap_or(0)
     }
 
     /// Checks the lease expiry that a loop iteration set. Released outputs may leave until then.
     pub(crate) fn handle_lease(&self, host: HostId, until: HostTime) -> Result<(), Failure> {
-        if self.has_won || until.0 <= self.lease_expiry() {
+        if self.has_won() || until.0 <= self.lease_expiry() {
             return Ok(());
         }
         let description = format!("{} set a lease that extends beyond its acknowledgements", HOST_NAMES[host]);
@@ -130,7 +140,7 @@ impl LeaseChecker {
 
     /// Checks the start of a queued request on the shared disk at host time `now`.
     pub(crate) fn handle_disk_request(&self, host: HostId, now: HostTime) -> Result<(), Failure> {
-        if self.has_won || now.0 < self.lease_expiry() {
+        if self.has_won() || now.0 < self.lease_expiry() {
             return Ok(());
         }
         let description = format!("{} started a queued disk request without a lease", HOST_NAMES[host]);
@@ -143,7 +153,7 @@ impl LeaseChecker {
         let Some(index) = rest.iter().position(|(_, produced)| *produced == hash) else { return Ok(()) };
         let (icount, _) = rest[index];
         self.next_output += index + 1;
-        if self.has_won || icount <= self.acked_icount {
+        if self.backups.values().all(|backup| icount <= backup.acked_icount) {
             return Ok(());
         }
         let description = format!(
@@ -155,7 +165,7 @@ impl LeaseChecker {
 
     /// Checks that the host may release an output now.
     pub(crate) fn handle_release(&self, host: HostId) -> Result<(), Failure> {
-        if self.has_won || self.last_clock_read.0 < self.lease_expiry() {
+        if self.has_won() || self.last_clock_read.0 < self.lease_expiry() {
             return Ok(());
         }
         let description = format!("{} released an output after a lease expiry, claim or handover", HOST_NAMES[host]);
@@ -188,7 +198,7 @@ impl SharedDiskChecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_types::{Generation, Lsn, Record, VirtTime};
+    use pollux_types::{Lsn, Record, VirtTime};
 
     fn records(lsn: u64) -> Message {
         let record = Record { lsn: Lsn(lsn), icount: Icount(0), body: RecordBody::OutputBarrier };
@@ -204,21 +214,22 @@ mod tests {
     #[test]
     fn release_requires_lease_or_won_claim() {
         let mut checker = LeaseChecker::new(100, HostTime(1_000));
+        checker.add_backup(PeerId(1), Generation(1));
         checker.handle_clock_read(HostTime(1_050));
-        checker.handle_sent(&records(7));
+        checker.handle_sent(PeerId(1), &records(7));
         checker.handle_clock_read(HostTime(1_099));
         assert!(checker.handle_release(0).is_ok());
         checker.handle_clock_read(HostTime(1_100));
         assert!(checker.handle_release(0).is_err(), "record 7 is not acknowledged");
-        checker.handle_received(&ack(6));
+        checker.handle_received(PeerId(1), &ack(6));
         assert!(checker.handle_release(0).is_err());
-        checker.handle_received(&ack(7));
+        checker.handle_received(PeerId(1), &ack(7));
         assert!(checker.handle_release(0).is_ok() && checker.handle_disk_request(0, HostTime(1_149)).is_ok());
         assert!(checker.handle_disk_request(0, HostTime(1_150)).is_err());
         assert!(checker.handle_lease(0, HostTime(1_150)).is_ok() && checker.handle_lease(0, HostTime(1_151)).is_err());
-        checker.handle_claim();
+        checker.handle_claim(Generation(2));
         assert!(checker.handle_release(0).is_err());
-        checker.handle_won();
+        checker.handle_won(Generation(2));
         assert!(checker.handle_release(0).is_ok());
     }
 

@@ -22,3 +22,5 @@ pub(crate) const NO_CLAIM_AFTER_RELEASE: &str = "a dismissed backup does not try
 pub(crate) const CONSISTENT_DISK_COPY: &str = "a disk copy is a point-in-time image";
 /// Applies to deployments with spare hosts.
 pub(crate) const EVENTUALLY_PROTECTED: &str = "the VM is protected again after the faults stop";
+/// Applies to deployments with two backups.
+pub(crate) const SURVIVES_TWO_CRASHES: &str = "a VM with two backups survives the crash of any two hosts";

@@ -86,8 +86,8 @@ pub enum Action {
     ReplaceBackup { host: usize },
     /// The primary takes a checkpoint for its backup.
     Checkpoint { host: usize },
-    /// An operator tells the primary to continue without its backup.
-    DismissBackup { host: usize },
+    /// An operator tells the primary to continue without a backup.
+    DismissBackup { host: usize, backup: usize },
     /// One time unit passes on all hosts.
     TickAll,
 }
@@ -184,8 +184,8 @@ impl ModelState {
         if matches!(&host_state.process, ProcessState::Active(primary) if primary.is_replacement_ready()) {
             actions.push(Action::ReplaceBackup { host });
         }
-        if budget.dismissals > 0 && host_state.has_role(Role::Primary) {
-            actions.push(Action::DismissBackup { host });
+        if budget.dismissals > 0 {
+            actions.extend(host_state.backup_hosts().into_iter().map(|backup| Action::DismissBackup { host, backup }));
         }
     }
 

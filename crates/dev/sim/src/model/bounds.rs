@@ -17,7 +17,7 @@ pub const ISOLATED_CLAIM_DELAY_UNITS: u64 = 1;
 /// A primary hands over after this long without the client network.
 pub const NETWORK_LOSS_TIMEOUT_UNITS: u64 = 1;
 
-pub const MAX_HOSTS: usize = 3;
+pub const MAX_HOSTS: usize = 4;
 
 /// Remaining budget for each kind of event, and model options. Counters decrease to 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -62,7 +62,9 @@ pub struct Bounds {
     pub joins: u8,
     /// A new backup may replace an existing one.
     pub allow_replacement: bool,
-    /// Requests to continue without the backup.
+    /// A new backup may join beside an existing one.
+    pub allow_second_backup: bool,
+    /// Requests to continue without one backup.
     pub dismissals: u8,
     /// Use the checkpoint strategy, with at most `checkpoints` checkpoints.
     pub use_checkpoints: bool,

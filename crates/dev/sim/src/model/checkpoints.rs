@@ -24,6 +24,7 @@ impl ModelState {
             let primary = Arc::make_mut(primary);
             primary.append_record(icount(host_state.machine.icount), RecordBody::Control(STRATEGY.control_record()));
             primary.set_strategy(STRATEGY);
+            host_state.checkpoint_parts.clear();
         }
     }
 

@@ -7,11 +7,12 @@
 //!
 //! `pollux-protocol` decides when a join completes, and `pollux-host` transfers the machine.
 
-use super::state::{DownReason, Failure, Holder, Host, ModelState, ProcessState, Wire};
+use super::bounds::Bounds;
+use super::state::{DownReason, Failure, Host, InitialRoles, ModelState, ProcessState, Wire};
 use super::step::{NO_TIME, icount};
 use super::stub_machine::StubMachine;
 use crate::fault::peer_of;
-use pollux_protocol::{Backup, HostTime, Primary, Role};
+use pollux_protocol::{Backup, HostTime, PeerId, Primary, Role};
 use pollux_types::{Generation, Lsn};
 use std::sync::Arc;
 
@@ -24,9 +25,31 @@ pub struct MachineCopy {
     /// Sequence number of the last log record that the machine has seen.
     last_lsn: Lsn,
     generation: Generation,
+    replaces: Option<PeerId>,
 }
 
 impl ModelState {
+    /// Creates a pair, and joins a second backup to it without faults.
+    pub(super) fn with_two_backups(bounds: Bounds) -> Self {
+        let setup = Bounds {
+            joins: bounds.joins + 1,
+            allow_second_backup: true,
+            allow_replacement: false,
+            use_checkpoints: false,
+            ..bounds
+        };
+        let mut state = Self::new(InitialRoles::Pair, setup);
+        state.copy_machine(0, 2);
+        state.build_joining_backup(0);
+        state.flush_log(0);
+        state.exchange_messages();
+        while state.replay(1) | state.replay(2) {}
+        state.exchange_messages();
+        assert_eq!(state.hosts[0].backup_hosts(), [1, 2], "the second backup has joined");
+        state.budget = bounds;
+        state.log_strategy(0);
+        state
+    }
     /// Returns the hosts without a process. Unused hosts are symmetric, so only the first is included.
     pub(super) fn free_hosts(&self) -> impl Iterator<Item = usize> {
         let is_unused = |host_state: &Host| matches!(host_state.process, ProcessState::Down(DownReason::NotStarted));
@@ -49,9 +72,10 @@ impl ModelState {
         let now = host_state.now();
         let ProcessState::Active(primary) = &mut host_state.process else { return false };
         let generation = primary.status().generation;
+        let replaces = primary.backups().next().filter(|_| self.budget.allow_replacement);
         let Some(last_lsn) = Arc::make_mut(primary).begin_join(now) else { return false };
         host_state.machine_copy =
-            Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation }));
+            Some(Arc::new(MachineCopy { to, machine: host_state.machine.clone(), last_lsn, generation, replaces }));
         self.budget.joins -= 1;
         if join_in_progress {
             self.failure.get_or_insert(Failure::ConcurrentJoins);
@@ -62,7 +86,8 @@ impl ModelState {
     /// Returns whether a backup may join on `to`. Processes on one host share a peer ID here, so a
     /// replacement needs a different host.
     pub(super) fn can_join_on(&self, host: usize, to: usize) -> bool {
-        self.hosts[host].runs_unprotected() || self.budget.allow_replacement && self.hosts[host].peer != Some(to)
+        let may_have_backup = self.budget.allow_replacement || self.budget.allow_second_backup;
+        self.hosts[host].runs_unprotected() || may_have_backup && !self.hosts[host].backup_hosts().contains(&to)
     }
 
     /// Returns whether `host` runs the VM and has no join in progress.
@@ -87,7 +112,7 @@ impl ModelState {
     pub(super) fn build_joining_backup(&mut self, host: usize) {
         let primary_id = self.holder(host);
         let Some(machine_copy) = self.hosts[host].machine_copy.take() else { return };
-        let MachineCopy { to, machine, last_lsn, generation } = Arc::unwrap_or_clone(machine_copy);
+        let MachineCopy { to, machine, last_lsn, generation, replaces } = Arc::unwrap_or_clone(machine_copy);
         if self.hosts[to].is_up() {
             return self.abort_join(host);
         }
@@ -116,7 +141,7 @@ impl ModelState {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         if let ProcessState::Active(primary) = &mut host_state.process {
-            Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to));
+            Arc::make_mut(primary).handle_joining_backup_ready(now, peer_of(to), replaces);
         }
         self.run_commands(host);
     }
@@ -147,26 +172,17 @@ impl ModelState {
         self.backups.push(self.holder(to));
         let host_state = &mut self.hosts[host];
         host_state.peer = Some(to);
-        host_state.unacked_messages.clear();
-        host_state.acked_send_time = host_state.clock;
+        host_state.start_lease(to);
     }
 
     /// Applies `change` to the primary on `host` and executes the resulting commands.
-    pub(super) fn update_primary(&mut self, host: usize, change: fn(&mut Primary, HostTime)) {
+    pub(super) fn update_primary(&mut self, host: usize, change: impl FnOnce(&mut Primary, HostTime)) {
         let host_state = &mut self.hosts[host];
         let now = host_state.now();
         if let ProcessState::Active(primary) = &mut host_state.process {
             change(Arc::make_mut(primary), now);
         }
         self.run_commands(host);
-    }
-
-    /// Checks that the winner of a new generation (failover number) was the previous primary or its backup.
-    pub(super) fn check_winner(&mut self, winner: Holder, was_previous_primary: bool) {
-        if !was_previous_primary && !self.backups.contains(&winner) {
-            self.failure.get_or_insert(Failure::IneligibleWinner(winner));
-        }
-        self.backups.clear();
     }
 
     /// Checks that a primary without a backup holds back no outputs, even during a join, and does not start an election

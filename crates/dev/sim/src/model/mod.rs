@@ -25,6 +25,7 @@
 //! real timing are not modeled.
 
 pub mod actions;
+pub mod backups;
 pub mod bounds;
 mod checkpoints;
 pub mod configs;
@@ -43,6 +44,7 @@ pub use run::{Counterexample, Outcome, SearchOptions, check};
 pub use state::{Failure, InitialRoles, ModelState};
 
 use pollux_protocol::{HaltReason, Role};
+use pollux_types::Generation;
 use state::{DownReason, Host, ProcessState};
 use stateright::{Model, Property};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -55,7 +57,7 @@ pub struct ProtocolModel {
 }
 
 /// Situations that at least one configuration must reach, to show that the faults have an effect.
-pub const COVERAGE_GOALS: [&str; 9] = [
+pub const COVERAGE_GOALS: [&str; 11] = [
     "the backup has taken over",
     "the primary has continued unprotected",
     "a replica has lost its claim",
@@ -65,6 +67,8 @@ pub const COVERAGE_GOALS: [&str; 9] = [
     "the VM has survived two host crashes",
     "a former backup has lost its claim",
     "a backup has taken over from a checkpoint",
+    "a primary has kept one of two backups across a claim",
+    "a backup has taken over from a primary that crashed just after winning",
 ];
 
 impl Failure {
@@ -87,6 +91,8 @@ impl Failure {
             Self::ConcurrentJoins => "only one backup syncs at a time",
             Self::ClaimedAfterDismissal => "a dismissed backup does not try to become primary",
             Self::ReleasedAfterTakeover => "with a shared disk, no output leaves after a takeover",
+            Self::MissingFromBackup(_) => "every backup has the log of every released output",
+            Self::WrongSuccessor => "a handover goes to one backup, which clients can reach if possible",
             Self::FalsePeerFault => "a correct peer is never reported as faulty",
         }
     }
@@ -100,6 +106,18 @@ impl ProtocolModel {
     /// Returns whether a host has halted for a reason that matches `predicate`.
     fn any_halted(state: &ModelState, predicate: impl Fn(&HaltReason) -> bool) -> bool {
         state.hosts.iter().any(|host_state| matches!(&host_state.process, ProcessState::Down(DownReason::Halted(reason)) if predicate(reason)))
+    }
+
+    /// Returns whether one of the initial two backups is still a backup in a later generation.
+    fn has_kept_backup(state: &ModelState) -> bool {
+        let is_kept = |backup: &Host| !backup.joined && backup.role() == Some((Role::Backup, Generation(2)));
+        state.hosts.iter().any(is_kept)
+    }
+
+    /// Returns whether a backup runs the VM in the third generation, after its primary crashed during a claim.
+    fn has_skipped_generation(state: &ModelState) -> bool {
+        let is_successor = |backup: &Host| !backup.joined && backup.is_active_after(Generation(2));
+        state.hosts[0].kept.is_some() && !state.hosts[0].is_up() && state.hosts.iter().any(is_successor)
     }
 
     /// Returns whether the VM has a new backup and a former backup has lost its claim.
@@ -147,6 +165,8 @@ impl Model for ProtocolModel {
             two_crashes,
             former_backup,
             checkpoint,
+            kept_backup,
+            skipped_generation,
         ] = COVERAGE_GOALS;
         vec![
             Property::always("all safety properties hold", |_, state: &ModelState| state.failure.is_none()),
@@ -186,6 +206,8 @@ impl Model for ProtocolModel {
             Property::sometimes(checkpoint, |_, state| {
                 Self::any_unprotected(state, |host_state| host_state.from_checkpoint)
             }),
+            Property::sometimes(kept_backup, |_, state| Self::has_kept_backup(state)),
+            Property::sometimes(skipped_generation, |_, state| Self::has_skipped_generation(state)),
         ]
     }
 }

@@ -133,7 +133,7 @@ impl ModelState {
     }
 
     /// Sends and delivers all pending messages.
-    fn exchange_messages(&mut self) {
+    pub(super) fn exchange_messages(&mut self) {
         for host in 0..self.hosts.len() {
             self.emit_effects(host, true);
             self.run_commands(host);
@@ -157,7 +157,7 @@ impl ModelState {
             (Some((newest, _)), None) => {
                 let can_claim = |host: &usize| {
                     let host_state = &self.hosts[*host];
-                    matches!(host_state.role(), Some((Role::Backup | Role::Claiming, generation)) if generation == newest)
+                    matches!(host_state.role(), Some((Role::Backup | Role::Claiming, generation)) if generation == newest || self.was_kept(*host))
                 };
                 (0..self.hosts.len()).filter(can_claim).collect()
             }

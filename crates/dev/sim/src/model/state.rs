@@ -7,7 +7,8 @@
 //! The protocol and the arbiter are the unmodified production types. The other fields model the bookkeeping of
 //! `pollux-replica` (unconfirmed outputs, holder names) and the environment (links, faults).
 
-use super::bounds::{Bounds, FAILURE_TIMEOUT_UNITS, protocol_config};
+use super::backups::{KeptBackups, Lease};
+use super::bounds::{Bounds, protocol_config};
 use super::joining::MachineCopy;
 use super::stub_machine::{StubMachine, StubOutput};
 use crate::fault::host_of;
@@ -150,10 +151,12 @@ pub struct Host {
     pub must_delay_claim: bool,
     /// The process has handed over and has not won a generation since.
     pub handed_over: bool,
-    /// Last log sequence number and local send time of each unacknowledged message.
-    pub unacked_messages: Vec<(u64, u64)>,
-    /// Local send time of the newest acknowledged message.
-    pub acked_send_time: u64,
+    /// The lease from each backup.
+    pub leases: Vec<Lease>,
+    /// The backups that remain during this primary's claim.
+    pub kept: Option<KeptBackups>,
+    /// The primary has received this backup's report that it lost the client network.
+    pub is_reported_isolated: bool,
     /// Checkpoint parts that are not queued yet, in reverse order.
     pub checkpoint_parts: Vec<CheckpointPart>,
     /// The machine was restored from a checkpoint.
@@ -178,6 +181,8 @@ pub enum InitialRoles {
     Unclaimed,
     /// An unprotected primary.
     Unprotected,
+    /// A pair that a second backup has joined.
+    TwoBackups,
 }
 
 /// Global state of the model.
@@ -238,6 +243,10 @@ pub enum Failure {
     ReleasedAfterTakeover,
     /// A replica reported a peer fault although no message was lost or reordered.
     FalsePeerFault,
+    /// A primary handed over to two backups, or to one that clients cannot reach although another can be reached.
+    WrongSuccessor,
+    /// A primary released an output that one of its backups cannot reproduce.
+    MissingFromBackup(StubOutput),
     /// An assertion in the production code failed.
     Panicked(String),
     /// The system did not recover after the faults stopped.
@@ -276,8 +285,9 @@ impl Host {
             claiming_since: None,
             must_delay_claim: false,
             handed_over: false,
-            unacked_messages: Vec::new(),
-            acked_send_time: 0,
+            leases: Vec::new(),
+            kept: None,
+            is_reported_isolated: false,
             checkpoint_parts: Vec::new(),
             from_checkpoint: false,
             machine: StubMachine::default(),
@@ -293,35 +303,10 @@ impl Host {
         HostTime(self.clock)
     }
 
-    /// Clears the lease state when no backup can take over. The lease is the time during which the backup's failure
-    /// timeout cannot have expired.
-    pub(super) fn reset_lease(&mut self) {
-        self.unacked_messages.clear();
-        self.acked_send_time = 0;
-    }
-
-    /// Returns whether the backup may have taken over, as far as this host knows.
-    #[must_use]
-    pub fn lease_expired(&self) -> bool {
-        self.handed_over || self.clock - self.acked_send_time >= FAILURE_TIMEOUT_UNITS
-    }
-
     /// Returns whether the primary wants to hand over because it lost the client network.
     #[must_use]
     pub fn wants_handover(&self) -> bool {
         matches!(&self.process, ProcessState::Active(primary) if !self.paused && primary.wants_handover(self.now()))
-    }
-
-    /// Returns whether the protocol's lease extends past the time at which the backup may take over.
-    #[must_use]
-    pub fn overestimates_lease(&self) -> bool {
-        match &self.process {
-            ProcessState::Active(primary) if !self.runs_unprotected() => {
-                let until = HostTime(self.acked_send_time + FAILURE_TIMEOUT_UNITS);
-                primary.lease_expiry() > if self.handed_over { HostTime(0) } else { until }
-            }
-            _ => false,
-        }
     }
 
     /// Returns the role and generation, if the host has a replica.
@@ -363,6 +348,9 @@ impl ModelState {
     /// Creates the initial state.
     #[must_use]
     pub fn new(roles: InitialRoles, bounds: Bounds) -> Self {
+        if roles == InitialRoles::TwoBackups {
+            return Self::with_two_backups(bounds);
+        }
         let backup = Backup::new(protocol_config(&bounds), FIRST_GENERATION, HostTime(0), PeerId(0));
         let spare = || Host { incarnation: 0, ..Host::new(ProcessState::Down(DownReason::NotStarted)) };
         let mut hosts = vec![
@@ -378,6 +366,7 @@ impl ModelState {
             hosts[1].primary_holder = Some(Holder { host: 0, incarnation: hosts[0].incarnation });
         }
         hosts.extend((bounds.starts + bounds.joins > 0 && roles != InitialRoles::Unprotected).then(spare));
+        hosts.extend((bounds.allow_second_backup && bounds.joins > 1).then(spare));
         let mut wires = vec![Wire::new(1, 0), Wire::new(0, 1)];
         if bounds.joins > 0 {
             let others = (2..hosts.len()).flat_map(|spare| (0..spare).map(move |other| (spare, other)));
@@ -461,13 +450,13 @@ impl ModelState {
         self.newest.is_some_and(|(_, holder)| holder == self.holder(host))
     }
 
-    /// Returns the primary and its backup, if there is such a pair.
+    /// Returns the primary and a backup, if there is such a pair. Prefers a backup that has the client network.
     #[must_use]
     pub fn protected_pair(&self) -> Option<(&Host, &Host)> {
-        self.hosts.iter().find_map(|primary| {
-            let backup = &self.hosts[primary.peer?];
-            (primary.has_role(Role::Primary) && backup.has_role(Role::Backup)).then_some((primary, backup))
-        })
+        let primaries = self.hosts.iter().filter(|primary| primary.has_role(Role::Primary));
+        let pairs = primaries
+            .flat_map(|primary| primary.backup_hosts().into_iter().map(move |backup| (primary, &self.hosts[backup])));
+        pairs.filter(|(_, backup)| backup.has_role(Role::Backup)).max_by_key(|(_, backup)| backup.has_network)
     }
 
     /// Sends a message if a link exists.
@@ -531,7 +520,7 @@ fn to_claim(request: &ClaimRequest) -> Claim {
 fn decide(arbiter: &mut MemoryArbiter, claim: &Claim) -> ClaimResult {
     match arbiter.claim(claim) {
         Ok(Decision::Won) => ClaimResult::Won,
-        Ok(Decision::Lost { .. }) => ClaimResult::Lost,
+        Ok(Decision::Lost { holder }) => ClaimResult::lost_to(&holder, claim.predecessor.as_deref()),
         Ok(Decision::WrongStore) => ClaimResult::Unreachable,
         Err(never) => match never {},
     }

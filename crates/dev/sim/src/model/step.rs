@@ -62,9 +62,9 @@ impl ModelState {
             Action::FlushToJoiningBackup { host } => self.flush_log(host),
             Action::Checkpoint { host } => return self.take_checkpoint(host),
             Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
-            Action::DismissBackup { host } => {
+            Action::DismissBackup { host, backup } => {
                 self.budget.dismissals -= 1;
-                self.update_primary(host, Primary::dismiss_backup);
+                self.update_primary(host, |primary, now| primary.dismiss_backup(now, peer_of(backup)));
             }
             Action::HangDisk { host } => {
                 self.budget.disk_hangs -= 1;
@@ -204,9 +204,7 @@ impl ModelState {
                     host_state.handed_over |=
                         host_state.role().is_some_and(|(_, own_generation)| own_generation == *generation);
                 }
-                if let Message::Records { records, .. } = &message {
-                    host_state.unacked_messages.extend(records.last().map(|newest| (newest.lsn.0, host_state.clock)));
-                }
+                host_state.update_lease(host_of(peer), &message);
                 self.send(host, host_of(peer), message);
                 acted = true;
             }
@@ -233,6 +231,7 @@ impl ModelState {
         {
             self.failure.get_or_insert(Failure::ReleasedWithoutLease);
         }
+        self.check_backups_have_log(host, &stub_output);
         if self.budget.shared_disk && self.hosts.iter().any(|other| other.is_active_after(generation)) {
             self.failure.get_or_insert(Failure::ReleasedAfterTakeover);
         }
@@ -255,9 +254,11 @@ impl ModelState {
     pub(super) fn hand_over(&mut self, host: usize) {
         let host_state = &mut self.hosts[host];
         let (now, position) = (host_state.now(), icount(host_state.machine.icount));
+        let (backups, is_isolated) = (host_state.backup_hosts(), host_state.wants_handover());
         if let ProcessState::Active(primary) = &mut host_state.process {
-            Arc::make_mut(primary).hand_over(now, position, NO_TIME);
+            Arc::make_mut(primary).hand_over(now, position, NO_TIME, None);
         }
+        self.check_successor(host, &backups, is_isolated);
         self.run_commands(host);
     }
 
@@ -299,6 +300,9 @@ impl ModelState {
     }
 
     pub(super) fn deliver(&mut self, from: usize, to: usize, message: Message) {
+        self.hosts[to].update_lease(from, &message);
+        self.hosts[from].is_reported_isolated |= matches!(message, Message::Network { reachable: false, .. })
+            && self.hosts[to].backup_hosts().contains(&from);
         let from = peer_of(from);
         let host_state = &mut self.hosts[to];
         host_state.handover_received |= matches!(message, Message::Handover { .. });
@@ -313,16 +317,6 @@ impl ModelState {
             };
         }
         let now = host_state.now();
-        if let Message::Ack { generation, received, .. } = &message
-            && host_state.role() == Some((Role::Primary, *generation))
-        {
-            let acked_count = host_state.unacked_messages.iter().take_while(|(lsn, _)| *lsn <= received.0).count();
-            host_state.acked_send_time = host_state
-                .unacked_messages
-                .drain(..acked_count)
-                .next_back()
-                .map_or(host_state.acked_send_time, |(_, sent_at)| sent_at);
-        }
         match &mut host_state.process {
             ProcessState::Active(primary) => Arc::make_mut(primary).handle_message(now, from, message),
             ProcessState::Standby(backup) => Arc::make_mut(backup).handle_message(now, from, message),
@@ -423,10 +417,9 @@ impl ModelState {
             .iter()
             .any(|(_, owner)| usize::from(owner.host) != host || owner.incarnation != self.hosts[host].incarnation);
         if let (ClaimResult::Won, true, Some(backup)) = (claim_result, has_backup, self.hosts[host].peer) {
-            self.backups.push(self.holder(backup));
+            self.admit_backup(host, backup);
         }
         let host_state = &mut self.hosts[host];
-        host_state.acked_send_time = host_state.clock;
         host_state.process = match claim_result {
             ClaimResult::Won if has_backup => {
                 let backup = peer_of(host_state.peer.expect("a protected start has a backup"));
@@ -435,7 +428,7 @@ impl ModelState {
             ClaimResult::Won => {
                 ProcessState::Active(Arc::new(Primary::new_unprotected(config, generation, host_state.now(), Lsn(1))))
             }
-            ClaimResult::Lost | ClaimResult::Unreachable => ProcessState::Down(DownReason::AlreadyRunning),
+            _ => ProcessState::Down(DownReason::AlreadyRunning),
         };
         if has_backup {
             self.log_strategy(host);
@@ -453,7 +446,7 @@ impl ModelState {
         (host_state.paused, host_state.handed_over, host_state.machine_copy) = (false, false, None);
         host_state.unconfirmed.clear();
         host_state.pending_claim_result = None;
-        host_state.reset_lease();
+        host_state.leases.clear();
         self.close_links(host);
     }
 
@@ -508,9 +501,7 @@ impl ModelState {
     /// Executes the protocol's pending commands.
     pub(super) fn run_commands(&mut self, host: usize) {
         self.update_claim_delay(host);
-        if !matches!(self.hosts[host].role(), Some((Role::Primary, _))) {
-            self.hosts[host].reset_lease();
-        }
+        self.track_backups(host);
         loop {
             let host_state = &mut self.hosts[host];
             let halt = match &mut host_state.process {
@@ -520,7 +511,7 @@ impl ModelState {
                         self.submit_claim(host, generation);
                         continue;
                     }
-                    Some(PrimaryCommand::BecameUnprotected { .. }) => {
+                    Some(PrimaryCommand::BecameUnprotected { .. } | PrimaryCommand::KeptBackups { .. }) => {
                         host_state.handed_over = false;
                         continue;
                     }
@@ -542,7 +533,7 @@ impl ModelState {
                         self.submit_claim(host, generation);
                         continue;
                     }
-                    Some(BackupCommand::Joined(_)) => continue,
+                    Some(BackupCommand::Joined(_) | BackupCommand::Retained(_)) => continue,
                     Some(BackupCommand::TakeOver { generation, next_lsn }) => {
                         self.take_over(host, generation, next_lsn);
                         continue;
@@ -564,6 +555,7 @@ impl ModelState {
     /// Submits a claim and checks that it is allowed.
     fn submit_claim(&mut self, host: usize, generation: Generation) {
         self.hosts[host].pending_claim = Some(self.claim_request(host, generation));
+        self.track_submitted_claim(host);
         if self.hosts[host].must_delay_claim {
             self.failure.get_or_insert(Failure::ClaimedWithoutNetwork);
         }

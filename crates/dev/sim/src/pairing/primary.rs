@@ -9,6 +9,7 @@ use crate::check::rules::{
 };
 use crate::deploy::InitialMachine;
 use crate::fault::{Direction, HOST_NAMES, HostId, peer_of};
+use crate::host::Host;
 use crate::machines::DISK_SLOT;
 use crate::simulation::Simulation;
 use crate::store::{ProcessId, VM_NAME};
@@ -105,8 +106,9 @@ impl Simulation {
         self.open_primary_session((host_id, backup), hello, predecessor, MachineSource::Initial(Box::new(initial)));
     }
 
-    /// Starts adding `backup` to the VM that runs on `host_id`.
-    pub(crate) fn begin_join(&mut self, host_id: HostId, backup: HostId) {
+    /// Starts adding `backup` to the VM that runs on `host_id`, beside its backups or in place of one.
+    pub(crate) fn begin_join(&mut self, host_id: HostId, backup: HostId, replaces: Option<HostId>) {
+        self.hosts[host_id].replaces = replaces.map(peer_of);
         let generation = Generation(self.hosts[host_id].generation);
         // Upper bound on the snapshot size.
         let hello = self.hello(host_id, generation, 2 * self.plan.machine.ram_bytes(), true);
@@ -257,8 +259,8 @@ impl Simulation {
             }
             Do::Attach => {
                 let now = self.hosts[host_id].clock.read(self.now);
-                if let Some(replicator) = &mut self.hosts[host_id].replicator {
-                    replicator.handle_joining_backup_ready(now, peer_of(backup));
+                if let Host { replicator: Some(replicator), replaces, .. } = &mut self.hosts[host_id] {
+                    replicator.handle_joining_backup_ready(now, peer_of(backup), *replaces);
                     self.wake(host_id, self.now);
                 }
                 Some(PrimaryInput::Attached)

@@ -6,13 +6,21 @@ use pollux_api::Role;
 use pollux_io::clock;
 use pollux_replica::HandoverCause;
 use pollux_replica::{Event, ReplicaEvent};
+use pollux_types::Generation;
 
 /// Minimum interval between log lines about reboots, in case the guest is in a reboot loop.
 const REBOOT_LOG_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl SystemIo {
-    /// Logs a guest reboot, subject to [`REBOOT_LOG_INTERVAL_NS`].
-    fn log_reboot(&mut self, now_ns: u64, reboots: u64) {
+    fn report_kept_backups(&self, now_ns: u64, generation: Generation) {
+        let backups = self.status.lock().backups.join(", ");
+        tracing::info!(%generation, backups, "continuing with the remaining backup");
+        self.with_status(|s| s.timeline.won_ns = now_ns);
+    }
+
+    /// Counts a guest reboot, and logs it subject to [`REBOOT_LOG_INTERVAL_NS`].
+    fn report_reboot(&mut self, now_ns: u64, reboots: u64) {
+        self.with_status(|s| s.machine.reboots = reboots);
         if self.reboot_logged_ns == 0 || now_ns.saturating_sub(self.reboot_logged_ns) >= REBOOT_LOG_INTERVAL_NS {
             self.reboot_logged_ns = now_ns;
             tracing::info!(reboots, "the guest has rebooted");
@@ -26,7 +34,7 @@ impl SystemIo {
                 let _ = self.sender.send(Event::AwaitBackup(false));
             }
             s.timeline.joined_ns = now_ns;
-            s.peer = s.join.take().map(|join| join.backup).or(s.peer.take());
+            s.join = None;
         });
     }
 
@@ -34,17 +42,17 @@ impl SystemIo {
     pub(super) fn report(&mut self, event: &ReplicaEvent) {
         let now = clock::now().0;
         match event {
-            ReplicaEvent::BackupStalled => tracing::error!("the backup makes no progress; treating it as failed"),
+            ReplicaEvent::BackupStalled => tracing::error!("a backup makes no progress; treating it as failed"),
             ReplicaEvent::BackupSuspected => {
-                tracing::warn!("lost the backup; claiming the next generation to continue unprotected");
+                tracing::warn!("lost a backup; claiming the next generation to continue without it");
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::BackupReleased => {
-                tracing::info!("released the backup; claiming the next generation to continue without it");
+                tracing::info!("released a backup; claiming the next generation to continue without it");
                 self.with_status(|s| s.timeline.suspected_ns = now);
             }
             ReplicaEvent::HandingOver(cause) => {
-                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator) {
+                if matches!(cause, HandoverCause::Terminate | HandoverCause::Operator(_)) {
                     tracing::info!("{cause}: handing the workload over to the backup");
                 } else {
                     tracing::warn!("{cause}: handing the workload over to the backup");
@@ -85,10 +93,8 @@ impl SystemIo {
                     s.protection = ProtectionState::BackupLost;
                 });
             }
-            ReplicaEvent::Rebooted(reboots) => {
-                self.with_status(|s| s.machine.reboots = *reboots);
-                self.log_reboot(now, *reboots);
-            }
+            ReplicaEvent::KeptBackups(generation) => self.report_kept_backups(now, *generation),
+            ReplicaEvent::Rebooted(reboots) => self.report_reboot(now, *reboots),
             ReplicaEvent::StrategyUnsupported(strategy) => tracing::error!(
                 "native workloads do not track dirty pages and cannot use the strategy {strategy}; \
                  using lockstep"

@@ -6,6 +6,7 @@ use pollux_api::Spec;
 use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
+use pollux_native::ProgressProbe;
 use pollux_storage::image::DiskImage;
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
@@ -30,6 +31,8 @@ pub trait HostedMachine: CowSnapshot + Any {
     /// Returns the orbit port, through which the guest calls functions that run in a forked VM, and the closure that
     /// runs such a call. `None` if the machine has no such port.
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
+    /// Returns a probe for stalls, if the guest runs in a process of its own.
+    fn progress_probe(&self) -> Option<ProgressProbe>;
     /// Logs diagnostics after the machine has exited. `with_output` adds its last output.
     fn log_exit(&mut self, with_output: bool);
 }

@@ -12,7 +12,7 @@ use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Volume
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig};
 use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
-use pollux_native::NativeMachine;
+use pollux_native::{NativeMachine, ProgressProbe};
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, Input, SlotId};
 use std::io::IsTerminal;
@@ -230,6 +230,10 @@ impl HostedMachine for NativeMachine {
 
     fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
         None
+    }
+
+    fn progress_probe(&self) -> Option<ProgressProbe> {
+        Some(Self::progress_probe(self))
     }
 
     fn log_exit(&mut self, with_output: bool) {

@@ -156,6 +156,10 @@ impl HostedMachine for RiscvMachine {
         Some((port, super::orbit::runner(port, riscv.clone())))
     }
 
+    fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {
+        None
+    }
+
     fn log_exit(&mut self, _: bool) {
         tracing::debug!(reboots = pollux_machine::Machine::reboot_count(self), "the VM has stopped");
     }

@@ -1,11 +1,12 @@
 //! The primary's side of the handshake with a new backup. This replica is already the primary, so the election and disk
 //! label operations of [`PrimaryHost`] do nothing here. (A label records which primary last wrote a disk.)
 
+use crate::join::NewBackup;
 use crate::machine_copy::CopyHandle;
 use crate::pairing::PrimaryHost;
 use pollux_io::link::{self, LinkReader, LinkSender};
 use pollux_protocol::ClaimResult;
-use pollux_replica::PeerId;
+
 use pollux_trust::{HANDSHAKE_TIMEOUT, Policy, Service};
 use pollux_types::Generation;
 use std::io;
@@ -16,7 +17,8 @@ pub(super) struct Handshake<'a> {
     /// `HOST:PORT` of the backup.
     pub(super) address: &'a str,
     pub(super) copy_handle: &'a CopyHandle,
-    pub(super) peer: PeerId,
+    /// `None` if the receiver takes a snapshot.
+    pub(super) backup: Option<NewBackup>,
     /// The error of the last connection attempt.
     pub(super) connect_error: Option<io::Error>,
 }
@@ -51,7 +53,12 @@ impl PrimaryHost for Handshake<'_> {
     }
 
     fn attach_link(&mut self, link: LinkSender, reader: LinkReader) -> io::Result<()> {
-        self.copy_handle.attach_peer(self.peer, link, reader);
+        // The receiver of a snapshot has not proven that it uses the same store, so it must never become a backup.
+        let backup = self
+            .backup
+            .take()
+            .ok_or_else(|| io::Error::other("the receiver of a snapshot tried to join as a backup"))?;
+        self.copy_handle.attach_peer(backup, link, reader);
         Ok(())
     }
 

@@ -400,7 +400,7 @@ impl StartupState {
                 ProcessState::BackingUp(backup, _) => match drain_records(backup).poll_command() {
                     Some(BackupCommand::Claim(generation)) => process_state.pending_claim = Some(generation),
                     Some(BackupCommand::Halt(reason)) => self.terminate(process, ExitReason::Halted(reason)),
-                    Some(BackupCommand::Joined(_)) => {}
+                    Some(BackupCommand::Joined(_) | BackupCommand::Retained(_)) => {}
                     Some(BackupCommand::TakeOver { generation, .. }) => {
                         let (settings, now) = (Self::protocol_config(), process_state.now);
                         let primary = Primary::from_backup(backup, settings, generation, now, Lsn(1));

@@ -1,0 +1,54 @@
+//! Frame kinds, one per message.
+
+/// [`super::WireMessage::Hello`]
+pub const HELLO: u8 = 1;
+/// [`super::WireMessage::Welcome`]
+pub const WELCOME: u8 = 2;
+/// [`super::WireMessage::Refuse`]
+pub const REFUSE: u8 = 3;
+/// [`super::WireMessage::State`]
+pub const STATE: u8 = 4;
+/// [`super::WireMessage::StateEnd`]
+pub const STATE_END: u8 = 5;
+/// [`super::WireMessage::Ready`]
+pub const READY: u8 = 6;
+/// [`super::WireMessage::Records`]; also used in log files.
+pub const RECORDS: u8 = 7;
+/// [`super::WireMessage::Ack`]
+pub const ACK: u8 = 8;
+/// [`super::WireMessage::Heartbeat`]
+pub const HEARTBEAT: u8 = 9;
+/// [`super::WireMessage::Goodbye`]
+pub const GOODBYE: u8 = 10;
+/// [`super::WireMessage::End`]
+pub const END: u8 = 11;
+/// [`super::WireMessage::Greet`]
+pub const GREET: u8 = 13;
+/// [`super::WireMessage::Challenge`]
+pub const CHALLENGE: u8 = 14;
+/// [`super::WireMessage::Proof`]
+pub const PROOF: u8 = 15;
+/// [`super::WireMessage::Handover`]
+pub const HANDOVER: u8 = 12;
+/// [`super::WireMessage::Network`]
+pub const NETWORK: u8 = 16;
+/// [`super::WireMessage::Running`]
+pub const RUNNING: u8 = 18;
+/// [`super::WireMessage::SnapshotLsn`]
+pub const SNAPSHOT_LSN: u8 = 19;
+/// [`super::WireMessage::Disks`]
+pub const DISKS: u8 = 20;
+/// [`super::WireMessage::Joined`]
+pub const JOINED: u8 = 21;
+/// A chunk of a long frame ([`crate::chunk`]), not a message.
+pub const CHUNK: u8 = 17;
+/// [`super::WireMessage::DiskChecksums`]
+pub const DISK_CHECKSUMS: u8 = 24;
+/// [`super::WireMessage::Checkpoint`]
+pub const CHECKPOINT: u8 = 25;
+/// [`super::WireMessage::CheckpointAck`]
+pub const CHECKPOINT_ACK: u8 = 26;
+/// [`super::WireMessage::Orbit`]
+pub const ORBIT: u8 = 27;
+/// [`super::WireMessage::Retain`]
+pub const RETAIN: u8 = 28;
