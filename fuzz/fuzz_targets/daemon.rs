@@ -1,7 +1,7 @@
 //! Fuzzes the daemon's handling of the records in the cluster's shared store, all of which any host can write.
 //!
 //! The input is a sequence of records, each after a 16-bit length: first an event, then repeatedly a host, its
-//! heartbeat report and a workload. Invariants: no panic; the daemon reads and writes no file outside a workload's
+//! report and a workload. Invariants: no panic; the daemon reads and writes no file outside a workload's
 //! directory.
 #![no_main]
 
@@ -34,8 +34,8 @@ fuzz_target!(|bytes: &[u8]| {
         match number {
             1 => drop(store.create("events/000000000001", part).unwrap()),
             _ if number % 3 == 2 => drop(store.create(&format!("hosts/{name}"), part).unwrap()),
-            _ if number % 3 == 0 => store.heartbeat(name, part).unwrap(),
-            _ => drop(store.create(&format!("vms/{name}"), part).unwrap()),
+            _ if number % 3 == 0 => drop(store.create(&format!("reports/{name}"), part).unwrap()),
+            _ => drop(store.create(&format!("vms/{name}"), &fuzz::encrypt_record(part))),
         }
         (rest, number) = (remainder, number + 1);
     }

@@ -4,10 +4,10 @@ use clap::{ArgMatches, Command};
 
 /// The headings of `pollux --help`, and the commands under each.
 const GROUPS: [(&str, &str); 6] = [
-    ("Workloads", "run ls status inspect start stop restart rm logs exec console cp top"),
+    ("Workloads", "run apply ls status inspect start stop restart rm logs exec console cp top"),
     ("Protection", "protect unprotect switchover migrate test-failover"),
     ("Resources", "image volume snapshot vm"),
-    ("Cluster", "cluster"),
+    ("Cluster", "cluster doctor"),
     ("Diagnosis", "observe debug"),
     ("Services", "serve demo"),
 ];
@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 6] = [
 const FOOTER: &str = "Example:
   pollux run -- /bin/echo hello
 
-Exit status: 0 success; 1 failure; 2 invalid usage; 70 another replica holds the workload; 71 divergence; \
+Exit status: 0 success; 1 failure; 2 invalid usage; 3 `status` or `doctor` has found a problem; 70 another replica holds the workload; 71 divergence; \
 72 disk failure; 73 guest reset. A foreground workload exits with its guest's status.";
 
 /// For each command: its path, the `VERB OBJECT` of its errors, and its examples without the leading `pollux`.
@@ -26,14 +26,15 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
         "run -d --name db --net switch=tcp:10.0.0.9:7880 --rootfs root.tar -- redis-server",
         "run --kernel Image --disk root.img --append root=/dev/vda",
     ]),
+    ("apply", "change the workload", &["apply db.toml --dry-run", "apply --name db --memory 4G --rootfs root-2.tar"]),
     ("ls", "list the workloads", &["ls --json"]),
     ("status", "get the status", &["status db", "status --prometheus"]),
     ("inspect", "inspect the workload", &["inspect db"]),
     ("start", "start the workload", &["start db"]),
     ("stop", "stop the workload", &["stop db --timeout 10s"]),
     ("restart", "restart the workload", &["restart db"]),
-    ("rm", "remove the workload", &["rm --force --volumes db"]),
-    ("logs", "read the output", &["logs -f db"]),
+    ("rm", "remove the workload", &["rm db", "rm --force --volumes db"]),
+    ("logs", "read the output", &["logs -f db", "logs --previous db"]),
     ("exec", "run the program", &["exec db redis-cli ping"]),
     ("console", "attach to the console", &["console web"]),
     ("cp", "copy the files", &["cp site.conf web:/etc/nginx/conf.d/"]),
@@ -71,6 +72,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster drain", "drain the host", &["cluster drain host2", "cluster drain host2 --undo"]),
     ("cluster remove", "remove the host", &["cluster remove host2"]),
     ("cluster events", "read the events", &["cluster events --follow"]),
+    ("cluster recover", "recover the workload", &["cluster recover db", "cluster recover db --from host2"]),
     ("cluster trust show", "read the trust directory", &["cluster trust show"]),
     ("cluster trust token", "create a token", &["cluster trust token --of switch 10.0.0.9:7880"]),
     ("cluster trust join", "use the token", &["cluster trust join TOKEN"]),
@@ -80,6 +82,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("cluster store init", "initialise the store", &["cluster store init /var/lib/pollux/witness"]),
     ("cluster store show", "read the claim", &["cluster store show db"]),
     ("cluster store forget", "release the claim", &["cluster store forget db"]),
+    ("doctor", "check the host", &["doctor"]),
     ("observe ps", "list the processes", &["observe web ps", "observe boot.rec --at 1500000000 ps"]),
     ("observe top", "show the load", &["observe web --backup top"]),
     ("observe dmesg", "read the kernel log", &["observe web dmesg"]),

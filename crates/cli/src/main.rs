@@ -18,7 +18,9 @@ mod wait;
 use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use commands::{cluster, image, protection, run, serve, session, snapshot, ssh, status, volume, workload};
+use commands::{
+    apply, cluster, doctor, image, protection, run, serve, session, snapshot, ssh, status, volume, workload,
+};
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
 use pollux_vmm::exit;
@@ -45,6 +47,8 @@ struct Cli {
 enum Command {
     /// Run a workload in the foreground, or with -d in the cluster
     Run(Box<run::RunArgs>),
+    /// Change a workload in the cluster, and restart it only if needed
+    Apply(Box<apply::ApplyArgs>),
     /// List the workloads
     Ls,
     /// Show the state of a workload and its cause, or the replicas on this host
@@ -57,7 +61,7 @@ enum Command {
     Stop(workload::StopArgs),
     /// Stop a workload and start it again
     Restart(workload::StopArgs),
-    /// Remove a workload with its disks and volumes on all hosts
+    /// Remove a workload, and keep its volumes and disks unless told otherwise
     Rm(workload::RmArgs),
     /// Show a workload's output
     Logs(session::LogsArgs),
@@ -94,6 +98,8 @@ enum Command {
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Check this host and its cluster, and show what one failure would stop
+    Doctor,
     /// Examine or watch the Linux kernel in a VM from outside
     Observe(pollux_diagnose::ObserveArgs),
     /// Record a workload, and replay or debug the recording
@@ -149,6 +155,8 @@ fn dispatch(command: Command, global: &GlobalArgs) -> Result<u8> {
         }
         Command::Observe(args) => return pollux_diagnose::observe(args, &global.diagnose_options()?),
         Command::Top(args) => return pollux_diagnose::top(args, &global.diagnose_options()?),
+        Command::Status(args) => return status::run(&args, global),
+        Command::Doctor => return doctor::run(global),
         Command::Exec(args) => return session::exec(args, global),
         Command::Cp(args) => return ssh::cp(args, global),
         Command::Vm(VmCommand::Ssh(args)) => return ssh::ssh(args, global),
@@ -156,7 +164,7 @@ fn dispatch(command: Command, global: &GlobalArgs) -> Result<u8> {
         Command::Volume(command) => return volume::run(&command, global),
         Command::Demo(args) => return pollux_demo::run(&args, global.json).map(|passed| u8::from(!passed)),
         Command::Ls => workload::list(global),
-        Command::Status(args) => status::run(&args, global),
+        Command::Apply(args) => apply::run(*args, global),
         Command::Inspect(args) => workload::inspect(&args, global),
         Command::Start(args) => workload::start(&args, global),
         Command::Stop(args) => workload::stop(&args, global),

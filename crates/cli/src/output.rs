@@ -1,6 +1,9 @@
-//! Helpers for terminal output: tables and sanitised text.
+//! Helpers for terminal output: tables, times, sanitised text and confirmations.
 
+use pollux_api::{Error, ErrorCode};
 use std::fmt::Display;
+use std::io::{IsTerminal, stdin};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Prints rows in columns that are as wide as their widest cell.
 pub fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
@@ -26,4 +29,32 @@ pub fn sanitize(text: &str) -> String {
 pub fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let io_error = error.downcast_ref::<std::io::Error>().filter(|_| error.chain().count() == 1);
     io_error.is_some_and(|error| error.kind() == std::io::ErrorKind::BrokenPipe)
+}
+
+/// Formats milliseconds since 1970 as in RFC 3339.
+pub fn format_time(ms: u64) -> String {
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms.min(1 << 47))).to_string()
+}
+
+/// Formats the time since `ms` milliseconds after 1970 in its largest unit, such as `5m`.
+pub fn format_age(ms: u64) -> String {
+    let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(ms / 1000);
+    let (length, unit) =
+        [(86_400, 'd'), (3600, 'h'), (60, 'm')].into_iter().find(|(length, _)| seconds >= *length).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / length)
+}
+
+/// Asks on the terminal whether to do `action`, which loses data as `loss` says. Without a terminal, fails with a hint.
+pub fn confirm(action: &str, loss: &str) -> Result<(), Error> {
+    let mut answer = String::new();
+    if stdin().is_terminal() {
+        eprint!("warning: {}\nDo you want to {action}? [y/N] ", sanitize(loss));
+        let _ = stdin().read_line(&mut answer);
+    }
+    let refused = || Error::new(ErrorCode::WrongState, format!("cannot {action} without confirmation: {loss}"));
+    if ["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
+        Ok(())
+    } else {
+        Err(refused().hint("add --yes to accept this loss"))
+    }
 }

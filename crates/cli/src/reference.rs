@@ -76,14 +76,16 @@ fn commands_page_is_up_to_date() {
 }
 
 /// Each TOML table, and the struct that holds it.
-const TABLES: [(&str, &str); 9] = [
+const TABLES: [(&str, &str); 11] = [
     ("Top level", "Spec"),
     ("`[[net]]`", "Net"),
     ("`[machine.native]`", "Native"),
     ("`[[machine.native.volume]]`", "Volume"),
+    ("`[[machine.native.secret]]`", "Secret"),
     ("`[machine.riscv]`", "Riscv"),
     ("`[[machine.riscv.disk]]`", "Disk"),
     ("`[protection]`", "Protection"),
+    ("`[health]`", "HealthCheck"),
     ("`[history]`", "History"),
     ("`[watch]`", "Watch"),
 ];
@@ -97,6 +99,7 @@ fn defaults(name: &str) -> serde_json::Value {
         ("Riscv", _) => serde_json::json!(Riscv::default()),
         ("Disk", _) => serde_json::json!(pollux_api::spec::Disk::default()),
         ("Protection", _) => serde_json::json!(spec.protection),
+        ("HealthCheck", _) => serde_json::json!(pollux_api::spec::HealthCheck::default()),
         ("History", _) => serde_json::json!(History::new("".into())),
         _ => serde_json::Value::Null,
     }
@@ -126,7 +129,7 @@ fn key_row(items: &[Item], field: &syn::Field, defaults: &serde_json::Value) -> 
 
 #[test]
 fn specification_page_is_up_to_date() {
-    let items = api_items(&["spec/mod", "spec/devices", "spec/machine", "spec/protection"]);
+    let items = api_items(&["spec/mod", "spec/devices", "spec/lifecycle", "spec/machine", "spec/protection"]);
     let mut page = "A specification is a TOML file that describes a workload. Paths are relative to the file. Sizes and\n\
         durations are strings with a unit, such as `\"512M\"` and `\"300ms\"`. The flags of `pollux run` override the keys.\n\
         The [support table](support.md) shows which keys apply to which kind of workload.\n"
@@ -163,6 +166,11 @@ fn metrics_page_is_up_to_date() {
         workload's name.\n\n| Metric | Type | Meaning |\n|---|---|---|\n"
             .to_owned();
     for (name, help, _) in crate::commands::metrics::METRICS {
+        page += &format!("| `pollux_{name}` | {} | {help} |\n", crate::commands::metrics::metric_type(name));
+    }
+    page += "\nIn a cluster, every host also prints these for each workload, whether or not it runs.\n\n\
+        | Metric | Type | Meaning |\n|---|---|---|\n";
+    for (name, help, _) in crate::commands::metrics::WORKLOAD_METRICS {
         page += &format!("| `pollux_{name}` | {} | {help} |\n", crate::commands::metrics::metric_type(name));
     }
     check_page("metrics.md", "Metrics", &page);

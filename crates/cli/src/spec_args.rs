@@ -5,8 +5,9 @@ use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
-    Clock, Console, CpuModel, Disk, Engine, History, Machine, Native, Net, OnExit, OnNetLoss, OnTerm, Port, Protection,
-    Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
+    Clock, Console, CpuModel, Disk, Engine, HealthCheck, History, HttpTarget, Machine, Native, Net, OnExit, OnNetLoss,
+    OnTerm, Port, Protection, Restart, Riscv, Secret, Seed, Signal, SpecError, SpecFile, Strategy, StrategyKind,
+    Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -46,6 +47,8 @@ pub struct SpecArgs {
     #[arg(long, value_name = "HEX")]
     rng_seed: Option<Seed>,
     #[command(flatten)]
+    lifecycle: LifecycleArgs,
+    #[command(flatten)]
     native: NativeArgs,
     #[command(flatten)]
     riscv: RiscvArgs,
@@ -53,6 +56,44 @@ pub struct SpecArgs {
     history: HistoryArgs,
     #[command(flatten)]
     protection: ProtectionArgs,
+}
+
+#[derive(Args, Clone, PartialEq, Debug, Default)]
+#[command(next_help_heading = "Restarts and health checks")]
+struct LifecycleArgs {
+    /// When a daemon starts the workload again [default: on-failure]
+    #[arg(long, value_name = "POLICY")]
+    restart: Option<Restart>,
+    /// The signal that asks a native workload to exit [default: SIGTERM]
+    #[arg(long, value_name = "SIGNAL")]
+    stop_signal: Option<Signal>,
+    /// How long the guest may take to shut down [default: 1m]
+    #[arg(long, value_name = "DURATION")]
+    stop_timeout: Option<Interval>,
+    /// Check the workload by running this with its /bin/sh
+    #[arg(long, value_name = "COMMAND", group = "health")]
+    health_cmd: Option<String>,
+    /// Check the workload by connecting to this port
+    #[arg(long, value_name = "PORT", group = "health")]
+    health_tcp: Option<u16>,
+    /// Check the workload with a GET request
+    #[arg(long, value_name = "PORT[/PATH]", group = "health")]
+    health_http: Option<HttpTarget>,
+    /// Remove the health check
+    #[arg(long, group = "health")]
+    no_healthcheck: bool,
+    /// The time between checks [default: 30s]
+    #[arg(long, value_name = "DURATION")]
+    health_interval: Option<Interval>,
+    /// How long a check may take [default: 30s]
+    #[arg(long, value_name = "DURATION")]
+    health_timeout: Option<Interval>,
+    /// How many consecutive failures restart the workload [default: 3]
+    #[arg(long, value_name = "N")]
+    health_retries: Option<u32>,
+    /// How long after a start failures are not counted [default: 0s]
+    #[arg(long, value_name = "DURATION")]
+    health_start_period: Option<Interval>,
 }
 
 #[derive(Args, Clone, PartialEq, Debug, Default)]
@@ -70,6 +111,9 @@ struct NativeArgs {
     /// Read environment variables from a file, one per line
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+    /// Provide a file as /run/secrets/NAME
+    #[arg(long, value_name = "[NAME=]FILE")]
+    secret: Vec<Secret>,
     /// The user, by name or number [default: the image's, or root]
     #[arg(short, long, value_name = "USER[:GROUP]")]
     user: Option<String>,
@@ -166,6 +210,9 @@ struct ProtectionArgs {
     /// Run without a backup
     #[arg(long, conflicts_with = "protect")]
     no_protect: bool,
+    /// The number of backups; with 2, two hosts may fail at once [default: 1]
+    #[arg(long, value_name = "N", conflicts_with = "no_protect")]
+    backups: Option<u8>,
     /// Hosts for the backup, best first
     #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
     prefer: Vec<String>,
@@ -218,10 +265,24 @@ fn conflict_error(key: &str, cause: &str, hint: &str) -> SpecError {
 impl SpecArgs {
     /// Loads the specification, applies the flags and makes paths absolute. `validate` is one of the validation methods
     /// of [`Spec`].
-    pub fn load(mut self, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
+    pub fn load(self, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
+        self.load_over(Spec::default(), validate)
+    }
+
+    /// The workload's name, if it is given by a flag and there is no file.
+    pub fn name_without_file(&self) -> Option<&str> {
+        self.name.as_deref().filter(|_| self.file.is_none())
+    }
+
+    pub fn has_file(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Like [`SpecArgs::load`]. Without a file, the flags change `base`.
+    pub fn load_over(mut self, base: Spec, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
         let path = self.file.clone();
         let file = path.as_deref().map(SpecFile::read).transpose()?;
-        let mut spec = file.as_ref().map_or_else(|| Ok(Spec::default()), SpecFile::parse)?;
+        let mut spec = file.as_ref().map_or(Ok(base), SpecFile::parse)?;
         self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
         let validation = self.apply(&mut spec).and_then(|()| validate(&spec));
         validation
@@ -246,6 +307,7 @@ impl SpecArgs {
         override_key(&mut spec.clock, self.clock);
         override_key(&mut spec.boot_time, self.boot_time);
         override_key(&mut spec.rng_seed, self.rng_seed);
+        self.lifecycle.apply(spec);
         self.protection.apply(&mut spec.protection);
         self.history.apply(&mut spec.history)?;
         let (has_native, has_riscv) = (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
@@ -297,13 +359,38 @@ impl NativeArgs {
     fn apply(self, native: &mut Native) {
         override_key(&mut native.rootfs, self.rootfs);
         override_list(&mut native.volumes, self.volume);
+        native.env.retain(|old| self.env.iter().all(|new| new.split('=').next() != old.split('=').next()));
         native.env.extend(self.env);
+        override_list(&mut native.secrets, self.secret);
         override_key(&mut native.user, self.user);
         override_key(&mut native.workdir, self.workdir);
         override_key(&mut native.entrypoint, self.entrypoint.map(|program| vec![program]));
         override_key(&mut native.cpu, self.cpu);
         native.trace |= self.trace;
         override_list(&mut native.command, self.command);
+    }
+}
+
+impl LifecycleArgs {
+    fn apply(self, spec: &mut Spec) {
+        override_key(&mut spec.restart, self.restart);
+        override_key(&mut spec.stop_signal, self.stop_signal);
+        override_key(&mut spec.stop_timeout, self.stop_timeout);
+        spec.health.take_if(|_| self.no_healthcheck);
+        let other_flags = Self { restart: None, stop_signal: None, stop_timeout: None, no_healthcheck: false, ..self };
+        if other_flags == Self::default() {
+            return;
+        }
+        let Self { health_cmd, health_tcp, health_http, .. } = other_flags.clone();
+        let health: &mut HealthCheck = spec.health.get_or_insert_default();
+        if health_cmd.is_some() || health_tcp.is_some() || health_http.is_some() {
+            health.command = health_cmd.map_or_else(Vec::new, |script| vec!["/bin/sh".into(), "-c".into(), script]);
+            (health.tcp, health.http) = (health_tcp, health_http);
+        }
+        override_key(&mut health.interval, other_flags.health_interval);
+        override_key(&mut health.timeout, other_flags.health_timeout);
+        override_key(&mut health.retries, other_flags.health_retries);
+        override_key(&mut health.start_period, other_flags.health_start_period);
     }
 }
 
@@ -358,6 +445,7 @@ impl StrategyArgs {
 impl ProtectionArgs {
     fn apply(self, protection: &mut Protection) {
         override_key(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
+        override_key(&mut protection.backups, self.backups);
         override_list(&mut protection.prefer, self.prefer);
         self.strategy
             .applied_to(protection.strategy())

@@ -4,6 +4,7 @@ use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{DesiredState, Diagnosis, Error, ErrorCode, State, WorkloadClient, WorkloadInfo};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The pause between requests. A daemon responds only after it has next read the store, so this just keeps a failing
@@ -26,24 +27,23 @@ pub struct WaitArgs {
     pub no_wait: bool,
 }
 
-/// Whether a workload runs, with a backup if and only if its specification asks for one.
-pub fn has_requested_protection(info: &WorkloadInfo) -> bool {
-    match info.spec.protection.enabled {
-        Some(true) => info.diagnosis.state == State::Protected && info.primary.is_some() && info.backup.is_some(),
-        _ => info.diagnosis.state == State::Unprotected && info.primary.is_some() && info.backup.is_none(),
-    }
-}
-
 /// Detects that a wait will not end without an operator.
 pub struct Watchdog {
     checked_at: Instant,
     blocked_for: Duration,
     last_diagnosis: Option<(Diagnosis, Instant)>,
+    /// The restart count of each workload when it was first seen restarting.
+    first_restarts: BTreeMap<String, u64>,
 }
 
 impl Watchdog {
     pub fn new() -> Self {
-        Self { checked_at: Instant::now(), blocked_for: Duration::ZERO, last_diagnosis: None }
+        Self {
+            checked_at: Instant::now(),
+            blocked_for: Duration::ZERO,
+            last_diagnosis: None,
+            first_restarts: BTreeMap::new(),
+        }
     }
 
     /// Checks the latest state of a workload that has not reached the requested state. Fails with the cause if further
@@ -60,8 +60,11 @@ impl Watchdog {
         };
         let Diagnosis { state, cause, hint } = diagnosis;
         // An unprotected workload has a hint even while it is being moved.
-        let is_moving = task.is_some() && info.is_ok_and(|info| info.backup.is_some());
-        if matches!(state, State::Down | State::Blocked | State::Unprotected) && hint.is_some() && !is_moving {
+        let is_moving = task.is_some() && info.is_ok_and(|info| info.processes.len() > 1);
+        if matches!(state, State::Down | State::Blocked | State::Unprotected | State::Degraded | State::Stopping)
+            && hint.is_some()
+            && !is_moving
+        {
             self.blocked_for += elapsed;
         }
         let since = self
@@ -70,7 +73,11 @@ impl Watchdog {
             .filter(|(last, _)| last == diagnosis)
             .map_or_else(Instant::now, |(_, since)| since);
         self.last_diagnosis = Some((diagnosis.clone(), since));
-        let is_stopped = *state == State::Stopped && *desired != DesiredState::Running;
+        // A workload that has failed after the command began would only fail again.
+        let restarts = info.map_or(0, |info| info.restarts);
+        let has_failed =
+            *state == State::Restarting && restarts > *self.first_restarts.entry(name.clone()).or_insert(restarts);
+        let is_stopped = has_failed || *state == State::Stopped && *desired != DesiredState::Running;
         if is_stopped || self.blocked_for > BLOCKED_TIMEOUT || since.elapsed() > STALLED_TIMEOUT {
             let message = format!("cannot {verb} {name}: it is {state}: {cause}");
             return Err(Error { hint: hint.clone(), ..Error::new(ErrorCode::StateNotReached, message) });
@@ -114,5 +121,6 @@ impl WaitArgs {
 
 /// Prints the state of a workload on one line.
 pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
-    global.print(info, format_args!("{}: {} ({})", info.name, info.diagnosis.state, info.diagnosis.cause))
+    let Diagnosis { state, cause, .. } = &info.diagnosis;
+    global.print(info, format_args!("{}: {state} ({})", info.name, crate::output::sanitize(cause)))
 }

@@ -1,10 +1,10 @@
 //! `pollux cluster`: membership, hosts and events.
 
-use super::{daemon, store, trust};
+use super::{daemon, recover, store, trust};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::or_dash;
-use crate::wait::{self, POLL_INTERVAL, Watchdog};
+use crate::wait::{ POLL_INTERVAL, Watchdog};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use pollux_api::{ByteSize, DesiredState, Error, ErrorCode, HostName, Request, Response, WorkloadInfo};
@@ -76,6 +76,8 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         after: u64,
     },
+    /// List the copies of a workload's disks and what each lacks, or continue from one
+    Recover(recover::RecoverArgs),
     /// Show and change this host's key, known peers and tokens
     Trust(trust::TrustCommand),
     /// Initialise a store, and show or release the claims in it
@@ -118,7 +120,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
                 Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
                 _ => {}
             }
-            daemon::stop(global)?;
+            daemon::stop(false, global)?;
             dir.trust().set_cluster(None)?;
             dir.set_config(None)?;
             global.print_message(format_args!("{host} has left the cluster"))
@@ -138,6 +140,7 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
             global.print_message(format_args!("{host} has been removed"))
         }
         ClusterCommand::Events { follow, after } => events(follow, after, global),
+        ClusterCommand::Recover(args) => recover::run(&args, global),
         ClusterCommand::Trust(command) => trust::run(&command, global),
         ClusterCommand::Store(command) => store::run(command, global),
     }
@@ -251,13 +254,26 @@ fn wait_drained(host: &HostName, global: &GlobalArgs) -> Result<()> {
         let workloads = daemon.list()?;
         moved_workloads.extend(workloads.iter().filter(|info| info.uses_host(host)).map(|info| info.name.clone()));
         let is_converging =
-            |info: &WorkloadInfo| info.desired == DesiredState::Running && !wait::has_requested_protection(info);
+            |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();
         match workloads
             .iter()
             .find(|info| info.uses_host(host) || moved_workloads.contains(&info.name) && is_converging(info))
         {
             Some(info) => watchdog.check(&format!("drain {host} of"), Ok(info))?,
-            None => return global.print_message(format_args!("{host} has no replicas")),
+            None => {
+                for info in workloads.iter().filter(|info| info.primary.is_none()) {
+                    let newest = recover::copies(&info.name, global)?.into_iter().next();
+                    if newest.is_some_and(|newest| {
+                        newest.host == *host && newest.copy.is_some() && newest.set_aside.is_none()
+                    }) {
+                        tracing::warn!(
+                            "{host} still has the newest disks of {0}, which does not run; `pollux start {0}` moves them",
+                            info.name
+                        );
+                    }
+                }
+                return global.print_message(format_args!("{host} has no replicas"));
+            }
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -269,9 +285,7 @@ fn events(follow: bool, start: u64, global: &GlobalArgs) -> Result<()> {
     let mut events = daemon.events(after)?;
     loop {
         for event in events {
-            let time = humantime::format_rfc3339_seconds(
-                std::time::UNIX_EPOCH + Duration::from_millis(event.at_ms.min(1 << 47)),
-            );
+            let time = crate::output::format_time(event.at_ms);
             global.print(
                 &event,
                 format_args!("{} {time} {}", event.number, crate::output::sanitize(&event.event.text)),

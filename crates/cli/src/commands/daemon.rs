@@ -9,6 +9,7 @@ use pollux_daemon::{Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
 use std::fs::File;
 use std::net::TcpListener;
+use std::os::unix::fs::OpenOptionsExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -34,6 +35,7 @@ pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
     trust.set_name(&config.name.0)?;
     let store = tokens::resolve_store(&config.store, &policy)?;
     trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
+    pollux_daemon::create_record_key(dir, &config.name, store.open(&policy)?)?;
     config.store = store.absolute().to_string();
     register(dir, &config).map(|()| config)
 }
@@ -64,7 +66,7 @@ pub fn start(global: &GlobalArgs) -> Result<()> {
         return Ok(());
     }
     let log = dir.path().join("log");
-    let file = File::options().create(true).append(true).open(&log);
+    let file = File::options().create(true).append(true).mode(0o600).open(&log);
     let file = file.with_context(|| format!("cannot write {}", log.display()))?;
     let mut command = Command::new(std::env::current_exe().context("cannot find this executable")?);
     command.args(["serve", "daemon", "--new-session", "--host-dir"]).arg(dir.path()).current_dir("/");
@@ -83,10 +85,11 @@ pub fn start(global: &GlobalArgs) -> Result<()> {
     Ok(())
 }
 
-/// Makes the daemon exit, and waits for that. Its workloads keep running.
-pub fn stop(global: &GlobalArgs) -> Result<()> {
-    let (daemon, started) = (global.client().daemon(), Instant::now());
-    daemon.call(&Request::Shutdown)?;
+/// Makes the daemon exit, and waits for that. Its replicas keep running, unless `stop_replicas` is true.
+pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
+    let daemon = global.client().daemon().with_timeout((!stop_replicas).then_some(TIMEOUT));
+    daemon.call(&Request::Shutdown { stop_replicas })?;
+    let started = Instant::now();
     while daemon.is_listening() {
         ensure!(started.elapsed() < TIMEOUT, "cannot stop the daemon: it has not exited within {TIMEOUT:?}");
         std::thread::sleep(POLL_INTERVAL);

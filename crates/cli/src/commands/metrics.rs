@@ -3,10 +3,10 @@
 //! Source: Prometheus, *Exposition formats*, version 0.0.4. No label contains text from a guest, which could
 //! otherwise create unlimited series.
 
-use pollux_api::ReplicaStatus;
+use pollux_api::{DesiredState, ReplicaStatus, State, WorkloadInfo};
 
 /// The name without the prefix `pollux_`, the help text, and a function that returns the value, if any.
-pub type Metric = (&'static str, &'static str, fn(&ReplicaStatus) -> Option<f64>);
+pub type Metric<T = ReplicaStatus> = (&'static str, &'static str, fn(&T) -> Option<f64>);
 
 const UP: &str = "up";
 pub const METRICS: [Metric; 14] = [
@@ -28,6 +28,18 @@ pub const METRICS: [Metric; 14] = [
     ("guest_reboots_total", "Reboots of the guest", |s| Some(s.machine.reboots as f64)),
 ];
 
+/// The metrics that every host of a cluster has for each workload, whether or not it runs.
+pub const WORKLOAD_METRICS: [Metric<WorkloadInfo>; 6] = [
+    ("workload_desired", "1 if the workload should run", |w| Some((w.desired == DesiredState::Running).into())),
+    ("workload_running", "1 if the workload has a primary", |w| Some(w.primary.is_some().into())),
+    ("workload_protected", "1 if the workload serves, and would survive the loss of any one host", |w| {
+        Some((w.diagnosis.state == State::Protected).into())
+    }),
+    ("workload_backups", "The backups that could take over", |w| Some(w.backups.len() as f64)),
+    ("workload_restarts_total", "Automatic restarts", |w| Some(w.restarts as f64)),
+    ("workload_failovers_total", "Takeovers that no operator has requested", |w| Some(w.failovers as f64)),
+];
+
 /// The Prometheus type of a metric.
 pub fn metric_type(metric: &str) -> &'static str {
     if metric.ends_with("_total") { "counter" } else { "gauge" }
@@ -35,8 +47,18 @@ pub fn metric_type(metric: &str) -> &'static str {
 
 /// Renders the metrics of named replicas. A replica without a status is reported as down.
 pub fn render(replicas: &[(&str, Option<&ReplicaStatus>)]) -> String {
+    render_metrics(&METRICS, replicas)
+}
+
+/// Renders the metrics of the workloads that are in a cluster.
+pub fn render_workloads(workloads: &[WorkloadInfo]) -> String {
+    let managed = workloads.iter().filter(|info| info.created_ms.is_some());
+    render_metrics(&WORKLOAD_METRICS, &managed.map(|info| (&*info.name, Some(info))).collect::<Vec<_>>())
+}
+
+fn render_metrics<T>(metrics: &[Metric<T>], replicas: &[(&str, Option<&T>)]) -> String {
     let mut text = String::new();
-    for (metric, help, value_of) in METRICS {
+    for &(metric, help, value_of) in metrics {
         let kind = metric_type(metric);
         text += &format!("# HELP pollux_{metric} {help}.\n# TYPE pollux_{metric} {kind}\n");
         for (name, status) in replicas {

@@ -1,13 +1,16 @@
 //! One module for each command, or group of commands. Documentation comments on their arguments are the `--help` text.
 
+pub mod apply;
 pub mod cluster;
 mod daemon;
+pub mod doctor;
 pub mod image;
 mod image_cache;
 mod image_import;
 pub mod image_installer;
 pub mod metrics;
 pub mod protection;
+pub mod recover;
 pub mod run;
 pub mod serve;
 pub mod session;

@@ -43,7 +43,7 @@ pub fn replica_side(backup: bool) -> Side {
 
 /// Whether a protection change has taken effect. For a stopped workload, storing the setting is enough.
 fn is_applied(info: &WorkloadInfo) -> bool {
-    info.desired != DesiredState::Running || wait::has_requested_protection(info)
+    info.desired != DesiredState::Running || info.has_requested_backups()
 }
 
 pub fn protect(args: &ProtectArgs, global: &GlobalArgs) -> Result<()> {
@@ -93,9 +93,8 @@ fn run_task(args: &WaitArgs, verb: &str, task: Task, global: &GlobalArgs) -> Res
         other => return Err(other.into_unexpected_error().into()),
     };
     let failure = |info: &WorkloadInfo| info.done.clone().filter(|done| done.task == number)?.failure;
-    let is_finished = |info: &WorkloadInfo| {
-        failure(info).is_some() || info.has_finished_task(number) && wait::has_requested_protection(info)
-    };
+    let is_finished =
+        |info: &WorkloadInfo| failure(info).is_some() || info.has_finished_task(number) && info.has_requested_backups();
     let info = wait::until(&workload, verb, |info| args.no_wait || is_finished(info))?;
     match failure(&info) {
         Some(cause) => {

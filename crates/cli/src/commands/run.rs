@@ -76,7 +76,7 @@ pub struct ReplicaArgs {
     /// The prefix of this process's name in claims [default: the host name]
     #[arg(long)]
     id: Option<String>,
-    /// Where a backup keeps the guest's memory under the journal strategy
+    /// The workload's directory: for the record of the exit, and for a backup's memory under the journal strategy
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -112,7 +112,7 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         let has_trust_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
         let message = "cannot use --trust with -d: the daemon has its own keys";
         ensure!(!has_trust_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
-        return create_and_start(args.spec.load(Spec::validate_managed)?, global).map(|()| 0);
+        return create_and_start(args.spec.load(Spec::validate_managed)?, false, global).map(|()| 0);
     }
     let mut spec = args.spec.load(Spec::validate_foreground)?;
     let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
@@ -125,7 +125,7 @@ fn name_taken_error(message: String) -> Error {
     Error::new(ErrorCode::AlreadyExists, message).hint("choose another name with --name")
 }
 
-fn create_and_start(spec: Spec, global: &GlobalArgs) -> Result<()> {
+pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Result<()> {
     let name = spec.name.clone();
     // Reject a duplicate name, because other commands would find the foreground workload first.
     let is_taken = global.client().foreground_workloads()?.iter().any(|other| other.name == name);
@@ -133,7 +133,7 @@ fn create_and_start(spec: Spec, global: &GlobalArgs) -> Result<()> {
     daemon::ensure_running(global)?;
     // Copying large disks can take arbitrarily long.
     global.client().daemon().with_timeout(None).call(&Request::Create { spec: Box::new(spec) })?;
-    workload::start(&WaitArgs { name, no_wait: false }, global)
+    workload::start(&WaitArgs { name, no_wait }, global)
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {

@@ -15,6 +15,9 @@ pub enum ServeCommand {
         /// Stop the running daemon
         #[arg(long, conflicts_with = "detach")]
         stop: bool,
+        /// Before the host is switched off: hand its workloads over, shut down those without a backup until it returns, and stop the daemon
+        #[arg(long, conflicts_with_all = ["detach", "stop"])]
+        shutdown: bool,
         /// Leave the terminal's session; --detach passes this to the new process
         #[arg(long, hide = true)]
         new_session: bool,
@@ -30,7 +33,10 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
         ServeCommand::Daemon { detach: true, .. } => {
             daemon::start(global).and_then(|()| global.print_message("the daemon is running"))
         }
-        ServeCommand::Daemon { stop: true, .. } => daemon::stop(global)
+        ServeCommand::Daemon { shutdown: true, .. } => {
+            daemon::stop(true, global).and_then(|()| global.print_message("the daemon and its replicas have exited"))
+        }
+        ServeCommand::Daemon { stop: true, .. } => daemon::stop(false, global)
             .and_then(|()| global.print_message("the daemon has exited; its workloads keep running")),
         ServeCommand::Daemon { new_session, .. } => {
             if new_session {

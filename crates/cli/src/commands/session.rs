@@ -5,7 +5,7 @@ use crate::spec_args::expand_env;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{
-    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, wire,
+    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Request, Response, STDIN_WINDOW, StreamRequest, wire,
 };
 use pollux_io::console::RawTerminal;
 use serde_json::json;
@@ -47,6 +47,9 @@ pub struct LogsArgs {
     /// Keep printing until the workload exits or moves to another host
     #[arg(short, long)]
     follow: bool,
+    /// Show the output of the last run that has ended, or of the N-th last
+    #[arg(short, long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "1", conflicts_with = "follow")]
+    previous: Option<std::num::NonZeroUsize>,
 }
 
 /// The sending half of a session. The lock keeps the messages of several threads from interleaving.
@@ -150,7 +153,16 @@ fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
 }
 
 pub fn logs(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
-    let mut connection = open_session(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?;
+    let mut connection = match args.previous {
+        Some(back) => {
+            global
+                .workload(&args.name)?
+                .endpoint
+                .open(&Request::RunLog { name: args.name.clone(), back: back.get() })?
+                .1
+        }
+        None => open_session(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?,
+    };
     let is_complete = print_output(&mut connection, global.json, drop)?.is_some();
     let message = format!("cannot read all output: {} has exited or moved to another host", args.name);
     anyhow::ensure!(is_complete || args.follow, Error::new(ErrorCode::Unreachable, message).hint("try again"));

@@ -3,15 +3,18 @@
 use super::{metrics, protection};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::output::{or_dash, print_table, sanitize};
+use crate::output::{format_time, or_dash, print_table, sanitize};
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{
-    ReplicaRequest, ReplicaStatus, Response, SwitchStatus, UnsupportedSyscall, WorkloadClient, WorkloadInfo,
+    ExitReason, Health, ReplicaRequest, ReplicaStatus, Response, Run, State, SwitchStatus, UnsupportedSyscall,
+    WorkloadClient, WorkloadInfo,
 };
 use serde::Serialize;
 use std::time::Duration;
 
+/// The exit status if the command has worked, but has found a problem. `systemctl status` uses the same.
+pub const EXIT_PROBLEM: u8 = 3;
 /// How long a local process may take to respond. All replicas are queried in parallel.
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
 
@@ -48,15 +51,26 @@ struct LocalSwitch {
     switch: Option<SwitchStatus>,
 }
 
-pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<()> {
+/// Whether a workload is in the state that its specification and the operator ask for.
+fn is_as_requested(info: &WorkloadInfo) -> bool {
+    let has_failed = |run: &Run| run.exit.is_none_or(|exit| exit.status != 0 && exit.reason == ExitReason::Guest);
+    match info.diagnosis.state {
+        State::Protected => true,
+        State::Unprotected => info.spec.protection.enabled != Some(true),
+        State::Stopped => !info.runs.last().is_some_and(|run| has_failed(run) && run.cause == info.diagnosis.cause),
+        _ => false,
+    }
+}
+
+pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
     let conflict = invalid_argument("--json conflicts with --prometheus", "use only one of them");
     anyhow::ensure!(!(args.prometheus && global.json), conflict);
-    let Some(name) = &args.name else { return show_host(args.prometheus, global) };
+    let Some(name) = &args.name else { return show_host(args.prometheus, global).map(|()| 0) };
     let workload = WorkloadClient { side: protection::replica_side(args.backup), ..global.workload(name)? };
     let (info, replica) = (workload.info()?, workload.status().ok());
     if args.prometheus {
-        print!("{}", metrics::render(&[(name, replica.as_ref())]));
-        return Ok(());
+        print!("{}{}", metrics::render(&[(name, replica.as_ref())]), metrics::render_workloads(&[info]));
+        return Ok(0);
     }
     // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
     let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
@@ -64,7 +78,8 @@ pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<()> {
         _ => Vec::new(),
     };
     let detail = WorkloadDetail { info, replica, unsupported };
-    global.print(&detail, describe(&detail).join("\n"))
+    global.print(&detail, describe(&detail).join("\n"))?;
+    Ok(if is_as_requested(&detail.info) { 0 } else { EXIT_PROBLEM })
 }
 
 fn format_ms(ns: u64) -> String {
@@ -72,9 +87,22 @@ fn format_ms(ns: u64) -> String {
 }
 
 fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> Vec<String> {
-    let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, info.diagnosis.cause)];
+    let mut lines = vec![format!("{}: {} ({})", info.name, info.diagnosis.state, sanitize(&info.diagnosis.cause))];
     let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
     add_line("kind", info.kind.to_string());
+    if info.created_ms.is_some() {
+        add_line("restarts", format!("{}, and {} failovers", info.restarts, info.failovers));
+    }
+    match &info.health {
+        Some(Health::Starting) => add_line("health", "not checked yet".into()),
+        Some(Health::Healthy) => add_line("health", "healthy".into()),
+        Some(Health::Unhealthy(cause)) => add_line("health", format!("unhealthy: {cause}")),
+        None => {}
+    }
+    for Run { host, exit, cause, .. } in info.runs.iter().rev() {
+        let end = exit.map(|exit| format!(" at {} with status {}", format_time(exit.at_ms), exit.status));
+        add_line("earlier run", format!("ended on {host}{}: {cause}", end.unwrap_or_default()));
+    }
     if let Some(status) = replica {
         let paused = if status.paused { ", paused" } else { "" };
         add_line("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
@@ -122,7 +150,8 @@ fn show_host(prometheus: bool, global: &GlobalArgs) -> Result<()> {
     });
     if prometheus {
         let replicas: Vec<_> = replicas.iter().map(|local| (&*local.instance, local.replica.as_ref())).collect();
-        print!("{}", metrics::render(&replicas));
+        let workloads = if client.is_in_cluster() { client.daemon().list().unwrap_or_default() } else { Vec::new() };
+        print!("{}{}", metrics::render(&replicas), metrics::render_workloads(&workloads));
         return Ok(());
     }
     let header = ["INSTANCE", "ROLE", "PROTECTION", "GENERATION", "ICOUNT", "LAG", "HELD"];

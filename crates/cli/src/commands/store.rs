@@ -74,9 +74,7 @@ pub fn run(command: StoreCommand, global: &GlobalArgs) -> Result<()> {
             None => global.print_message(format_args!("{}: no replica holds it", args.name)),
         },
         StoreCommand::Forget { claim: args, all: true } => {
-            let mut store = args.open(global)?;
-            let removed = store.forget(&args.name)?;
-            store.sweep()?;
+            let removed = args.open(global)?.forget(&args.name)?;
             global.print_message(format_args!("{}: removed {removed} generations", args.name))
         }
     }

@@ -123,7 +123,7 @@ fn single_host_runs_workloads_and_rejects_protect() {
     assert_eq!(cluster.run_expect_err(0, &["rm", "vm"]).code, ErrorCode::WrongState);
     // The embedded guest ignores its power button, so `stop` waits.
     std::thread::scope(|scope| {
-        let stop = scope.spawn(|| cluster.run_expect_err(0, &["stop", "vm"]));
+        let stop = scope.spawn(|| cluster.run_expect_err(0, &["stop", "--timeout", "1m", "vm"]));
         eventually("the stop is requested", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
         cluster.run_ok(0, &["start", "--no-wait", "vm"]);
         assert!(stop.join().expect("join the thread").message.contains("started it again"));

@@ -27,9 +27,9 @@ fn volume_survives_failover_and_restart_on_another_host() {
     cluster.run_ok(backup, &["start", "vm"]);
     service.check_restarted();
     assert_eq!(
-        cluster.run_expect_err(backup, &["rm", "--force", "vm"]).code,
+        cluster.run_expect_err(backup, &["rm", "--force", "--volumes", "vm"]).code,
         ErrorCode::WrongState,
-        "a workload with a volume needs --volumes"
+        "deleting the last copy needs a confirmation"
     );
 }
 
@@ -59,7 +59,7 @@ fn workload_from_a_snapshot_survives_a_failover() {
     let mut service = ServiceClient::connect(MachineKind::Native, address);
     service.check();
     cluster.run_ok(0, &["snapshot", "create", "vm", &path_in(&dir, "copy")]);
-    cluster.run_ok(0, &["rm", "--force", "--volumes", "vm"]);
+    cluster.run_ok(0, &["rm", "--force", "--volumes", "--yes", "vm"]);
     let original = pollux_api::spec::SpecFile::read(&dir.join("vm.toml")).and_then(|file| file.parse());
     let switch = original.expect("load the specification").nets[0].switch.clone().expect("the workload has a switch");
     let flags = ["--net", &format!("switch={switch}"), "--failure-timeout", "10s"];
@@ -78,12 +78,14 @@ fn failed_program_is_diagnosed_on_every_host() {
     let error = cluster.run_expect_err(0, &["run", "-d", "--name", "typo", "--rootfs", &root, "--", "/nope"]);
     assert!(error.message.contains("cannot start /nope"), "{error:?}");
     // Whether this succeeds depends on how soon the program exits.
-    let _ =
-        cluster.run(0, &["run", "-d", "--name", "vm", "--rootfs", &root, "--", "/bin/sh", "-c", "echo bad; exit 3"]);
+    let _ = cluster.run(
+        0,
+        &["run", "-d", "--restart", "no", "--name", "vm", "--rootfs", &root, "--", "/bin/sh", "-c", "echo bad; exit 3"],
+    );
     eventually("the other host reports the cause", || {
-        cluster.info(1).diagnosis.cause.ends_with("status 3: bad").then_some(())
+        cluster.info(1).diagnosis.cause.ends_with("status 3").then_some(())
     });
-    assert!(cluster.run_ok(1, &["logs", "vm"]).contains("\nbad\n"));
+    assert_eq!(cluster.run_ok(1, &["logs", "vm"]), "bad\n");
 }
 
 #[test]
@@ -101,12 +103,6 @@ fn leftover_files_are_neither_reused_nor_deleted() {
     cluster.run_ok(0, &["switchover", "vm"]);
     cluster.run_ok(0, &["restart", "--force", "vm"]);
     service.check_restarted();
-    assert_eq!(
-        directories.map(|directory| directory
-            .with_file_name("")
-            .read_dir()
-            .expect("list the workload directories")
-            .count()),
-        [2, 2]
-    );
+    let count = |host| cluster.host_dir(host).join("set-aside").read_dir().expect("list the directories").count();
+    assert_eq!([0, 1].map(count), [1, 1]);
 }

@@ -59,7 +59,8 @@ impl Cluster {
     #[track_caller]
     pub fn wait_for_primary_and_backup(&self) -> [usize; 2] {
         let info = self.wait_protected("vm").expect("the workload becomes protected");
-        [info.primary, info.backup].map(|host| self.host_index(host.as_ref()).expect("the host is a cluster member"))
+        [info.primary.as_ref(), info.backups.first()]
+            .map(|host| self.host_index(host).expect("the host is a cluster member"))
     }
 
     /// The workload as the daemon of `host` sees it.
@@ -124,7 +125,7 @@ impl Cluster {
         let (net, published) = self.start_switch(&[port]).expect("start the switch");
         let switch = net.trim_start_matches("switch=");
         let spec = format!("memory = '32M'\nnet = [{{ switch = '{switch}' }}]\nmachine.{machine}\n");
-        let spec = spec + "protection.failure-timeout = '10s'\n";
+        let spec = spec + "stop-timeout = '1s'\nprotection.failure-timeout = '10s'\n";
         std::fs::write(dir.join("vm.toml"), spec).unwrap();
         (dir, published[0])
     }

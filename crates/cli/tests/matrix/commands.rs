@@ -300,7 +300,7 @@ fn restarts(s: &mut TestWorkload<'_>, args: &str) {
 }
 
 pub fn remove(s: &mut TestWorkload<'_>) {
-    s.json("rm --force --volumes vm");
+    s.json("rm --force --volumes --yes vm");
     assert!((0..3).all(|host| !s.cluster.host_dir(host).join("vms/vm").exists()));
 }
 

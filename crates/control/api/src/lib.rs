@@ -16,7 +16,9 @@ pub mod wire;
 
 pub use client::{Client, Connection, Endpoint, WorkloadClient};
 pub use error::{Error, ErrorCode, describe};
-pub use pollux_cluster::{DesiredState, Diagnosis, Event, EventKind, HostName, State, TaskResult};
+pub use pollux_cluster::{
+    DesiredState, Diagnosis, DiskCopy, Event, EventKind, Exit, ExitReason, Health, HostName, Run, State, TaskResult,
+};
 pub use request::{
     ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,
     Task,

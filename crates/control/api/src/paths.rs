@@ -11,6 +11,11 @@ pub const REPLICA_EXTENSION: &str = "sock";
 /// The extension of a switch's status socket.
 pub const SWITCH_EXTENSION: &str = "switch";
 
+/// The files in which a primary records the end of a run, in its state directory: an [`crate::Exit`] as JSON, and the
+/// guest's last output.
+pub const EXIT_FILE: &str = "exit.json";
+pub const OUTPUT_FILE: &str = "output";
+
 fn path_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

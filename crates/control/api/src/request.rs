@@ -5,8 +5,11 @@
 //! the connection.
 
 use crate::error::Error;
-use crate::spec::{Spec, Strategy};
-use crate::status::{DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo};
+use crate::spec::{Signal, Spec, Strategy};
+use crate::status::{
+    Change, Check, CopyInfo, DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall,
+    WorkloadInfo,
+};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
@@ -30,10 +33,23 @@ pub enum Request {
     Create { spec: Box<Spec> },
     /// Starts a workload on the host that has its newest disks.
     Start { name: String },
-    /// Asks the guest to shut down, and stops it after `timeout`.
-    Stop { name: String, timeout: Interval },
-    /// Removes a stopped workload and its disks on all hosts.
-    Remove { name: String },
+    /// Changes a workload's specification, and restarts it if a change requires that. Absolute paths in `spec` are copied
+    /// as for `Create`. Returns [`Response::Changes`].
+    Apply { spec: Box<Spec>, dry_run: bool },
+    /// Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
+    Stop { name: String, timeout: Option<Interval> },
+    /// Like `Stop` and then `Start`, as one change.
+    Restart { name: String, timeout: Option<Interval> },
+    /// Removes a stopped workload from all hosts, which set its disks aside unless `delete_data` is true.
+    Remove { name: String, delete_data: bool },
+    /// Returns [`Response::Copies`], also for a workload that was removed.
+    Copies { name: String },
+    /// Starts a workload from the copy on the host `from`. Fails unless `accepted_losses` are the copy's losses.
+    Recover { name: String, from: HostName, accepted_losses: Vec<String> },
+    /// Returns the output of the `back`-th last run that has ended, counted from 1, like [`ReplicaRequest::Logs`].
+    RunLog { name: String, back: usize },
+    /// Checks the cluster. Returns [`Response::Checks`].
+    Doctor,
     /// Sets `protection.enabled`, and the strategy if one is given.
     Protect { name: String, enabled: bool, strategy: Option<Strategy> },
     /// Queues a switchover, migration or kill. Returns [`Response::Task`].
@@ -48,11 +64,12 @@ pub enum Request {
     RemoveHost { host: HostName, force: bool },
     /// Returns [`Response::Events`] with sequence numbers greater than `after`.
     Events { after: u64 },
-    /// Makes the daemon exit. Its workloads keep running.
-    Shutdown,
+    /// Makes the daemon exit. With `stop_replicas`, it first hands this host's workloads over, and shuts down those
+    /// without a backup until the host returns.
+    Shutdown { stop_replicas: bool },
     /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
     Membership,
-    /// Between hosts only. Returns [`Response::File`] for a boot file of a workload.
+    /// Between hosts only. Returns [`Response::File`] for a boot file, or for the output of a run.
     File { name: String, file: String },
     /// Returns [`Response::Switch`].
     SwitchStatus,
@@ -86,10 +103,18 @@ pub enum Task {
 pub enum ReplicaRequest {
     /// Returns [`Response::Status`].
     Status,
+    /// Returns [`Response::Changed`] at once and after each change of [`ReplicaStatus::summary`], and otherwise
+    /// [`Response::Ok`] every second.
+    Watch,
     /// Returns [`Response::Spec`], with the paths of the replica's host.
     Spec,
     /// On the primary: asks the guest to shut down, and stops both replicas after `timeout`. A backup exits at once.
     Stop {
+        timeout: Interval,
+    },
+    /// Replaces `stop-signal` and `stop-timeout`.
+    SetStopPolicy {
+        signal: Option<Signal>,
         timeout: Interval,
     },
     /// Makes the replica exit, unless it is the primary or could take over.
@@ -204,6 +229,11 @@ pub enum Response {
         stale: Option<String>,
     },
     Events(Vec<LoggedEvent>),
+    Changes(Vec<Change>),
+    Copies(Vec<CopyInfo>),
+    Checks(Vec<Check>),
+    /// The replica's status has changed.
+    Changed,
     Membership(Membership),
     /// `bytes` raw bytes follow this message.
     File {
@@ -251,6 +281,8 @@ pub struct Membership {
     pub name: HostName,
     /// The URL of the cluster's shared store.
     pub store: String,
+    /// The key with which the workloads' specifications are encrypted in the store.
+    pub record_key: [u8; 32],
     /// The witnesses (tie-breaker servers) that the cluster trusts, each as a line of the known-peers file.
     pub witnesses: Vec<String>,
     /// The contents of the certificate and key files for etcd, keyed by their parameter name in the URL.

@@ -5,7 +5,7 @@
 //! *join* is the initial sync of a new backup. The *store* is the cluster's shared storage.
 
 use crate::spec::{MachineKind, Spec, Strategy};
-use pollux_cluster::{DesiredState, Diagnosis, Event, HostName, TaskResult};
+use pollux_cluster::{DesiredState, Diagnosis, DiskCopy, Event, Health, HostName, Run, State, TaskResult};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::SocketAddr;
@@ -22,14 +22,28 @@ pub struct WorkloadInfo {
     pub diagnosis: Diagnosis,
     /// The primary's host. `None` if the workload does not run, or runs in the foreground.
     pub primary: Option<HostName>,
-    /// The host that has the backup, or that was chosen for it.
-    pub backup: Option<HostName>,
-    /// The hosts that have a replica process in any state.
+    /// The hosts of the backups that could take over now, oldest first.
+    pub backups: Vec<HostName>,
+    /// Whether a start is pending, or the backups are about to change.
+    pub is_changing: bool,
+    /// Whether the store does not work, so that this information may be out of date.
+    pub is_stale: bool,
+    /// The hosts that have a replica process in any state, or were chosen for one.
     pub processes: Vec<HostName>,
     /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
+    /// The result of the health check, if the workload has one and runs.
+    pub health: Option<Health>,
+    /// The number of automatic restarts.
+    pub restarts: u64,
+    /// The number of takeovers that no operator has requested.
+    pub failovers: u64,
+    /// The last runs that have ended, oldest first.
+    pub runs: Vec<Run>,
+    /// Milliseconds since 1970. `None` in the foreground.
+    pub created_ms: Option<u64>,
     /// Under a daemon, relative paths name files in the workload's directory on each host.
     pub spec: Spec,
 }
@@ -44,8 +58,65 @@ impl WorkloadInfo {
     /// Whether `host` has a replica, or was chosen for one.
     #[must_use]
     pub fn uses_host(&self, host: &HostName) -> bool {
-        self.primary.iter().chain(&self.backup).chain(&self.processes).any(|other| other == host)
+        self.primary.iter().chain(&self.processes).any(|other| other == host)
     }
+
+    /// Whether the workload runs with as many backups as its specification asks for. It may still be degraded.
+    #[must_use]
+    pub fn has_requested_backups(&self) -> bool {
+        let protection = &self.spec.protection;
+        let wanted = if protection.enabled == Some(true) { protection.backups.into() } else { 0 };
+        let is_running = matches!(self.diagnosis.state, State::Protected | State::Degraded | State::Unprotected);
+        is_running && self.primary.is_some() && self.backups.len() == wanted && !self.is_changing && !self.is_stale
+    }
+}
+
+/// A key whose value differs between two specifications.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Change {
+    /// The dotted path of the key.
+    pub key: String,
+    /// The values as text; `None` if the key is not set. Values of environment variables are not shown.
+    pub old: Option<String>,
+    pub new: Option<String>,
+    pub needs_restart: bool,
+}
+
+/// A copy of a workload's disks on one host.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CopyInfo {
+    pub host: HostName,
+    /// Whether the host is up. Otherwise this is what it has reported last.
+    pub is_up: bool,
+    /// `None` for a workload without replicated disks, which can continue on any host.
+    pub copy: Option<DiskCopy>,
+    /// The directory on that host, if the copy was set aside.
+    pub set_aside: Option<String>,
+    /// What would be lost if the workload continued from this copy.
+    pub losses: Vec<String>,
+    /// Why the workload cannot continue from this copy now.
+    pub unusable: Option<String>,
+}
+
+/// One result of `pollux doctor`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Check {
+    /// What was checked, such as `kernel`.
+    pub name: String,
+    pub result: CheckResult,
+    pub detail: String,
+    pub hint: Option<String>,
+}
+
+/// The severity of a [`Check`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum CheckResult {
+    Ok,
+    /// Workloads run, but one failure could stop some.
+    Warning,
+    /// Something does not work now.
+    Error,
 }
 
 /// A member of a cluster.
@@ -187,6 +258,18 @@ pub struct ReplicaStatus {
     pub timeline: Timeline,
     /// Milliseconds since 1970 at which the host's monotonic clock was 0. Converts `timeline` to wall-clock time.
     pub clock_origin_ms: u64,
+}
+
+impl ReplicaStatus {
+    /// Returns the status without the counters that change while the workload runs normally.
+    #[must_use]
+    pub fn summary(mut self) -> Self {
+        self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
+        (self.log, self.outputs, self.checkpoints, self.copy) = Default::default();
+        (self.devices.packets_dropped, self.clock_origin_ms, self.checkpointing) = (0, 0, false);
+        self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
+        self
+    }
 }
 
 /// Progress of the guest.
@@ -401,4 +484,4 @@ macro_rules! display_as_json {
     )*};
 }
 
-display_as_json!(HostState, Role, ProtectionState, JoinStage);
+display_as_json!(CheckResult, HostState, Role, ProtectionState, JoinStage);

@@ -2,14 +2,18 @@
 //!
 //! Each start, backup process and task of a workload is identified by a *number* from one counter per workload.
 
+use crate::report::Exit;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
+use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The newest format of a workload's record that this version reads. A host never writes a record of a newer
 /// format, because it would drop the fields that it does not know.
-pub const RECORD_FORMAT: u32 = 2;
+pub const RECORD_FORMAT: u32 = 3;
+/// How many ended runs a workload's record lists. The hosts keep the output of these runs.
+pub const MAX_RUNS: usize = 5;
 
 /// A host's name in its cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -63,11 +67,11 @@ pub enum DesiredState {
     Running,
     #[default]
     Stopped,
-    /// The workload and its disks are to be removed.
+    /// The workload is to be removed. [`WorkloadState::keeps_data`] decides about its disks.
     Deleted,
 }
 
-/// The host that was chosen for the backup.
+/// A host that was chosen for a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupAssignment {
     pub host: HostName,
@@ -127,19 +131,48 @@ pub struct TaskResult {
     pub failure: Option<String>,
 }
 
-/// The parts of a workload's specification that decide its placement.
+/// When a workload is started again after its run has ended without an operator's request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum RestartPolicy {
+    No,
+    /// After an exit status other than 0, a failed health check, or the loss of all replicas.
+    #[default]
+    OnFailure,
+    Always,
+}
+
+/// An execution of a workload from its start to its exit. A failover does not end a run.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Run {
+    /// The number of the last primary's process.
+    pub number: u64,
+    /// The host of the last primary.
+    pub host: HostName,
+    /// `None` if all replicas were lost.
+    pub exit: Option<Exit>,
+    /// Why the run has ended, as a phrase.
+    pub cause: String,
+}
+
+/// The parts of a workload's specification that the reconciler needs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Requirements {
     /// The memory of each replica.
     pub memory_bytes: u64,
-    /// Whether the workload needs a backup.
-    pub needs_backup: bool,
+    /// The number of backups; 0 if protection is disabled.
+    pub backups: usize,
+    /// Whether the workload has a replicated disk that it can write to.
+    pub has_data: bool,
+    pub restart: RestartPolicy,
+    /// How long the guest may take to shut down.
+    pub stop_timeout: Duration,
     /// Hosts for backups, best first.
     pub preferred_hosts: Vec<HostName>,
 }
 
 /// A workload's record: the desired state, and the decisions of the reconcilers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct WorkloadState {
     /// See [`RECORD_FORMAT`].
     pub format: u32,
@@ -147,49 +180,97 @@ pub struct WorkloadState {
     /// Derived from the specification in the same record, and not stored.
     #[serde(skip)]
     pub requirements: Requirements,
+    /// When an operator has last changed the record, in milliseconds since 1970. Each change increases it.
+    pub changed_ms: u64,
     /// The state that the operator has requested.
     pub desired: DesiredState,
-    /// How long the guest may take to shut down, in milliseconds.
-    #[serde(default)]
-    pub stop_timeout_ms: u64,
+    /// The operator's timeout for the current shutdown in milliseconds, which overrides the specification's.
+    pub stop_timeout_ms: Option<u64>,
+    /// Whether the hosts set the disks aside, instead of deleting them, when the workload is removed.
+    pub keeps_data: bool,
     /// Set from an operator's start until the first backup exists. A workload that requires a backup does not run while
     /// this is set.
-    #[serde(default)]
     pub awaits_backup: bool,
     /// The host on which the workload was created or last ran. That host has the newest disks.
     pub home: HostName,
     /// Whether the workload had a backup when the record was written.
-    #[serde(default)]
     pub is_protected: bool,
     /// The last number used by a removed workload with the same name. Primary elections won by processes with numbers
     /// up to this one are ignored.
-    #[serde(default)]
     pub base_number: u64,
     /// The last number that was assigned to a start, a backup or a task.
-    #[serde(default)]
     pub last_number: u64,
     /// The number of the pending start, which the host `home` must execute.
-    #[serde(default)]
     pub start: Option<u64>,
-    /// The host that was chosen for the backup.
-    #[serde(default)]
-    pub backup: Option<BackupAssignment>,
+    /// Whether a primary that is older than the pending start must shut down.
+    pub needs_restart: bool,
+    /// The hosts that were chosen for backups. At most one of them has not protected the workload yet.
+    pub backups: Vec<BackupAssignment>,
+    /// Whether an operator has chosen the primary's host, which excludes the workload from balancing.
+    pub is_pinned: bool,
+    /// The last [`MAX_RUNS`] runs that have ended, oldest first.
+    pub runs: Vec<Run>,
+    /// The end of every run whose last primary had a number up to this one has been processed.
+    pub ended_number: u64,
+    /// The number of automatic restarts since the workload was created.
+    pub restarts: u64,
+    /// The number of consecutive short runs and failed starts, which determines the back-off.
+    pub recent_failures: u32,
+    /// The number of takeovers that no task or drain has requested.
+    pub failovers: u64,
+    /// The generation of the last recovery. Copies up to this generation are set aside before they are replaced.
+    pub recovered_generation: u64,
     /// The task in progress.
-    #[serde(default)]
     pub task: Option<Task>,
     /// The result of the last task.
-    #[serde(default)]
     pub done: Option<TaskResult>,
-    /// Why the workload has stopped.
-    #[serde(default)]
+    /// Why the workload has stopped, or is being restarted.
     pub note: Option<String>,
 }
 
 impl WorkloadState {
     /// Allocates an unused number for a start, a backup or a task.
     pub fn allocate_number(&mut self) -> u64 {
-        self.last_number += 1;
+        self.last_number = self.last_number.saturating_add(1);
         self.last_number
+    }
+
+    /// Requests a start without delay. A running primary shuts down first.
+    pub fn request_start(&mut self) {
+        (self.desired, self.note, self.recent_failures) = (DesiredState::Running, None, 0);
+        (self.needs_restart, self.awaits_backup) = (true, true);
+        self.start = Some(self.allocate_number());
+    }
+
+    /// Requests a shutdown. The workload then stays stopped, regardless of its restart policy.
+    pub fn request_stop(&mut self) {
+        if self.desired == DesiredState::Running {
+            (self.desired, self.note) = (DesiredState::Stopped, Some("an operator has stopped it".into()));
+        }
+    }
+
+    /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.
+    pub fn restore_requests(&mut self, newer: &Self) {
+        (self.changed_ms, self.desired, self.keeps_data) = (newer.changed_ms, newer.desired, newer.keeps_data);
+        self.recovered_generation = self.recovered_generation.max(newer.recovered_generation);
+    }
+
+    /// Returns how long the guest may take for the current shutdown.
+    #[must_use]
+    pub fn stop_timeout(&self) -> Duration {
+        self.stop_timeout_ms.map_or(self.requirements.stop_timeout, Duration::from_millis)
+    }
+
+    /// Returns the assignment of a backup to `host`.
+    #[must_use]
+    pub fn backup_on(&self, host: &HostName) -> Option<&BackupAssignment> {
+        self.backups.iter().find(|backup| backup.host == *host)
+    }
+
+    /// Returns the assigned backup that has not protected the workload yet.
+    #[must_use]
+    pub fn pending_backup(&self) -> Option<&BackupAssignment> {
+        self.backups.iter().find(|backup| backup.address.is_none())
     }
 }
 
@@ -216,8 +297,16 @@ pub enum EventKind {
     Created,
     Started,
     StartFailed,
-    /// The workload was started again because all its replicas were lost.
+    /// The workload is started again, after an exit, a failed health check or the loss of all replicas.
     Restarted,
+    /// An operator has changed the specification.
+    Applied,
+    /// The workload continues from the copy of another host, or in a generation that the store had lost.
+    Recovered,
+    /// A host has renamed its copy of the disks instead of overwriting or deleting it.
+    SetAside,
+    /// A host has found that the store is older than what the host has written to it.
+    StoreRestored,
     /// The primary is on another host, after a failover or a switchover.
     Moved,
     /// A host was chosen for the backup.

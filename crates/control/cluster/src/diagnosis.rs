@@ -1,9 +1,14 @@
 //! Explains the state of a workload to an operator: the state, its cause and the suggested action.
+//!
+//! Invariants:
+//! - [`State::Protected`] means that the workload serves, and would survive the loss of any one host.
+//! - A hint whose action may lose data says so.
 
-use crate::desired::{DesiredState, HostName, RECORD_FORMAT, WorkloadState};
-use crate::placement::{RejectReason, choose_host};
-use crate::reconciler::HOST_TIMEOUT;
-use crate::report::{CloneProgress, ReplicaReport, ReplicaState};
+use crate::copies::StartBlock;
+use crate::desired::{DesiredState, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
+use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, choose_host};
+use crate::report::{CloneProgress, Health, ReplicaFault, ReplicaReport, ReplicaState};
+use crate::start::restart_delay;
 use crate::view::{ClaimState, ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
@@ -14,8 +19,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// A backup can take over.
+    /// The workload serves, and a backup would take over.
     Protected,
+    /// The workload runs, but does not serve or might not survive a failure.
+    Degraded,
     /// The workload runs, and a backup is being created.
     Protecting,
     /// The workload runs without a backup.
@@ -24,6 +31,10 @@ pub enum State {
     Blocked,
     /// The workload is about to run.
     Starting,
+    /// The workload has exited or failed, and its restart policy starts it again.
+    Restarting,
+    /// The workload is shutting down.
+    Stopping,
     /// The workload should run, but does not.
     Down,
     /// The workload is stopped, as requested.
@@ -49,8 +60,24 @@ pub struct Diagnosis {
 /// No hint: the state is the desired one, or changes without an operator.
 const NO_HINT: &str = "";
 
-fn new_diagnosis(state: State, cause: String, hint: impl Into<String>) -> Diagnosis {
-    Diagnosis { state, cause, hint: Some(hint.into()).filter(|hint| !hint.is_empty()) }
+fn new_diagnosis(state: State, cause: impl Into<String>, hint: impl Into<String>) -> Diagnosis {
+    Diagnosis { state, cause: cause.into(), hint: Some(hint.into()).filter(|hint| !hint.is_empty()) }
+}
+
+fn degraded(cause: String, hint: impl Into<String>) -> Option<Diagnosis> {
+    Some(new_diagnosis(State::Degraded, cause, hint))
+}
+
+fn join<'a>(hosts: impl IntoIterator<Item = &'a HostName>) -> String {
+    hosts.into_iter().map(|host| &*host.0).collect::<Vec<_>>().join(" and ")
+}
+
+fn recover_hint(workload: &WorkloadState) -> String {
+    format!("`pollux cluster recover {}` lists the copies, and the data that each one would lose", workload.name)
+}
+
+fn daemon_hint(host: &HostName) -> String {
+    format!("bring {host} back; if only its daemon has exited, run `pollux serve daemon --detach` there")
 }
 
 impl ClusterView {
@@ -62,6 +89,13 @@ impl ClusterView {
                 format!("its record has format {}, but this host supports only {RECORD_FORMAT}", workload.format);
             return new_diagnosis(State::Down, cause, "upgrade Pollux on this host");
         }
+        if let Some(fault) = &self.store.fault {
+            let has_stopped = workload.desired != DesiredState::Running && workload.start.is_none();
+            let state =
+                if has_stopped && self.primary(&workload.name).is_none() { State::Stopped } else { State::Degraded };
+            let cause = format!("the store cannot decide a failover, and this state may be out of date: {fault}");
+            return new_diagnosis(state, cause, "repair the store; `pollux doctor` has the details");
+        }
         match self.primary(&workload.name) {
             Some(primary) => self.diagnose_running(workload, primary),
             None if workload.desired != DesiredState::Running => self.diagnose_stopped(workload),
@@ -72,168 +106,266 @@ impl ClusterView {
     /// Diagnoses a workload that should not run and has no primary.
     fn diagnose_stopped(&self, workload: &WorkloadState) -> Diagnosis {
         if let Some((host, _)) = self.replicas(&workload.name).find(|(_, replica)| replica.state.has_process()) {
-            let cause = format!("it is stopping, and its process on {host} has not exited yet");
-            return new_diagnosis(State::Unprotected, cause, "if this persists, inspect that process");
+            return new_diagnosis(State::Stopping, format!("its process on {host} has not exited yet"), NO_HINT);
         }
-        if let Some(ClaimState::Held { by: Some(host), is_dead: false }) = self.claims.get(&workload.name)
-            && self.hosts.contains_key(host)
-            && !self.is_alive(host)
-        {
-            let cause = format!("it is stopping, but may still run on {host}, which is down");
-            let hint = format!(
-                "if only the daemon has exited, run `pollux serve daemon --detach` on {host}; the \
-                 workload then shuts down"
+        let (host, claim) = (self.disk_host(workload), self.claims.get(&workload.name));
+        if claim.is_some_and(|claim| claim.is_held) && self.hosts.contains_key(host) && !self.is_alive(host) {
+            return new_diagnosis(
+                State::Stopping,
+                format!("it may still run on {host}, which is down"),
+                daemon_hint(host),
             );
-            return new_diagnosis(State::Unprotected, cause, hint);
         }
         if workload.desired == DesiredState::Deleted {
             let hint = "if this persists, a host with its files is down: see `pollux cluster hosts`";
-            return new_diagnosis(State::Stopped, "it is being removed".into(), hint);
+            return new_diagnosis(State::Stopped, "it is being removed", hint);
         }
-        let cause = workload.note.clone().unwrap_or_else(|| "it was stopped, or never started".into());
+        let is_unrecorded = |claim: &ClaimState| {
+            claim.number > workload.ended_number && !claim.is_held && self.check_start(workload, claim).is_ok()
+        };
+        if claim.is_some_and(is_unrecorded) && self.is_alive(host) {
+            return new_diagnosis(State::Stopping, format!("its process on {host} has just exited"), NO_HINT);
+        }
+        let cause = workload.note.clone().unwrap_or_else(|| "it was never started".into());
         new_diagnosis(State::Stopped, cause, format!("pollux logs {0}; pollux start {0}", workload.name))
     }
 
     fn diagnose_running(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
-        let (name, primary_host) = (&workload.name, primary.host);
+        let (name, host) = (&workload.name, primary.host);
         if workload.desired != DesiredState::Running {
-            return new_diagnosis(State::Unprotected, "it is shutting down".into(), NO_HINT);
+            return new_diagnosis(State::Stopping, format!("it is shutting down on {host}"), NO_HINT);
         }
-        if primary.backup.is_some() {
-            let backup_host = workload.backup.as_ref().filter(|backup| backup.address.as_deref() == primary.backup);
-            let backup_host =
-                backup_host.map_or_else(String::new, |backup| format!(" and its backup on {}", backup.host));
-            return new_diagnosis(State::Protected, format!("it runs on {primary_host}{backup_host}"), NO_HINT);
+        if workload.needs_restart && workload.start.is_some_and(|start| start > primary.replica.number) {
+            return match &workload.note {
+                _ if primary.replica.lacks_boot_files => new_diagnosis(
+                    State::Restarting,
+                    format!("its restart waits until {host} has fetched the new files"),
+                    "if this persists, bring back the host on which `pollux apply` ran, or apply the change again",
+                ),
+                Some(note) => new_diagnosis(State::Restarting, note, format!("pollux logs {name}")),
+                None => new_diagnosis(State::Stopping, format!("it is shutting down on {host} for a restart"), NO_HINT),
+            };
         }
+        if let Some(fault) =
+            self.diagnose_replica(workload, host, "primary").or_else(|| self.diagnose_service(workload))
+        {
+            return fault;
+        }
+        let (backups, wanted) = (self.backup_hosts(workload), workload.requirements.backups);
+        if wanted == 0 && primary.backups.is_empty() && workload.backups.is_empty() {
+            return new_diagnosis(State::Unprotected, "protection is disabled", format!("pollux protect {name}"));
+        }
+        if backups.is_empty() {
+            return self.diagnose_missing_backup(workload, primary);
+        }
+        if backups.len() < wanted {
+            let missing = self.diagnose_missing_backup(workload, primary);
+            let cause = format!("it has {} of {wanted} backups: {}", backups.len(), missing.cause);
+            return Diagnosis { state: State::Degraded, cause, ..missing };
+        }
+        let mut faults = backups.iter().filter_map(|backup| self.diagnose_backup(workload, backup));
+        faults.next().or_else(|| self.diagnose_store(host, &backups)).unwrap_or_else(|| {
+            let plural = if backups.len() > 1 { "s" } else { "" };
+            let cause = format!("it runs on {host} and its backup{plural} on {}", join(backups));
+            new_diagnosis(State::Protected, cause, NO_HINT)
+        })
+    }
+
+    /// Reports a fault of the replica on `host`, or of that host.
+    fn diagnose_replica(&self, workload: &WorkloadState, host: &HostName, role: &str) -> Option<Diagnosis> {
+        let (name, replica) = (&workload.name, self.replica(host, &workload.name)?);
+        let doctor = format!("run `pollux doctor` on {host}");
+        match (replica.faults.first(), &replica.health) {
+            (Some(ReplicaFault::NetworkDown), _) => {
+                degraded(format!("the network of its {role} on {host} is down"), doctor)
+            }
+            (Some(ReplicaFault::DiskHung), _) => {
+                degraded(format!("the disk of its {role} on {host} does not respond"), doctor)
+            }
+            (Some(ReplicaFault::Stalled), _) => degraded(
+                format!("its {role} on {host} makes no progress"),
+                format!("check whether its processes on {host} are stopped or frozen"),
+            ),
+            (Some(ReplicaFault::ClaimMissing | ReplicaFault::ClaimSuperseded), _) => degraded(
+                "the store does not list its primary, and would decide no failover; it was restored or replaced".into(),
+                format!("run `pollux restart {name}`, which closes its connections and keeps its disks"),
+            ),
+            (None, Some(Health::Unhealthy(cause))) => {
+                let restarts = workload.requirements.restart != RestartPolicy::No;
+                let hint = if restarts { String::new() } else { format!("pollux logs {name}; pollux restart {name}") };
+                degraded(format!("its health check has failed: {cause}"), hint)
+            }
+            _ if self.reports.get(host)?.is_disk_full => degraded(
+                format!("the disk of {host}, which runs its {role}, is full"),
+                format!("free some space on {host}"),
+            ),
+            _ => None,
+        }
+    }
+
+    /// Reports a problem that keeps clients of some host from reaching the workload.
+    fn diagnose_service(&self, workload: &WorkloadState) -> Option<Diagnosis> {
+        let reports = self.reports.iter().filter(|(host, _)| self.is_alive(host));
+        let mut faults = reports.flat_map(|(host, report)| report.faults.iter().map(move |fault| (host, fault)));
+        let (host, fault) = faults.find(|(_, fault)| fault.workload.as_ref() == Some(&workload.name))?;
+        degraded(format!("on {host}, {}", fault.cause), &fault.hint)
+    }
+
+    fn diagnose_backup(&self, workload: &WorkloadState, host: &HostName) -> Option<Diagnosis> {
+        match self.replica(host, &workload.name).map(|replica| &replica.state) {
+            None => {
+                degraded(format!("the daemon on {host}, which runs its backup, sends no heartbeats"), daemon_hint(host))
+            }
+            Some(ReplicaState::Backup { .. }) => self.diagnose_replica(workload, host, "backup"),
+            Some(ReplicaState::Waiting | ReplicaState::Joining) => {
+                Some(new_diagnosis(State::Protecting, format!("its backup on {host} is about to be ready"), NO_HINT))
+            }
+            Some(ReplicaState::TakingOver { .. }) => {
+                Some(new_diagnosis(State::Starting, format!("its backup on {host} takes over"), NO_HINT))
+            }
+            Some(_) => {
+                Some(new_diagnosis(State::Protecting, format!("its backup on {host} is being replaced"), NO_HINT))
+            }
+        }
+    }
+
+    /// Reports a store that would fail together with a replica's host, and so could not decide that failover.
+    fn diagnose_store(&self, primary: &HostName, backups: &[&HostName]) -> Option<Diagnosis> {
+        let mut hosts = core::iter::once(primary).chain(backups.iter().copied());
+        let host = hosts.find(|host| !self.store.survives_loss_of(&[host]))?;
+        let down: Vec<_> =
+            self.store.members.iter().filter(|member| !member.is_up).map(|member| &*member.address).collect();
+        let hint = match down.is_empty() {
+            true => "run the store on other hosts, or as three members of etcd".into(),
+            false => format!("bring back the store's member {}", down.join(" and ")),
+        };
+        degraded(format!("the store would fail together with {host}, and could not decide that failover"), hint)
+    }
+
+    fn diagnose_missing_backup(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
+        let protecting = |cause: String| new_diagnosis(State::Protecting, cause, NO_HINT);
         if let ReplicaState::Primary { clone: Some(CloneProgress { stage, sent_mib, left_s }), .. } =
             &primary.replica.state
         {
             let eta_text = left_s.map_or_else(String::new, |left_s| format!(", about {left_s} s left"));
-            let cause = format!("it is being cloned to its new backup: {stage}, {sent_mib} MiB sent{eta_text}");
-            return new_diagnosis(State::Protecting, cause, NO_HINT);
+            return protecting(format!("it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}"));
         }
-        if !workload.requirements.needs_backup {
-            return new_diagnosis(
-                State::Unprotected,
-                "protection is disabled".into(),
-                format!("pollux protect {name}"),
-            );
+        if let Some(backup) = workload.pending_backup() {
+            return protecting(format!("the backup on {} is starting", backup.host));
         }
-        if let Some(backup) = &workload.backup {
-            let cause = format!("the backup on {} is starting", backup.host);
-            return new_diagnosis(State::Protecting, cause, NO_HINT);
+        if workload.backups.len() != primary.backups.len() {
+            return protecting("its backup is being replaced".into());
         }
-        match choose_host(self, workload, primary_host, HOST_TIMEOUT) {
-            Ok(host) => new_diagnosis(State::Protecting, format!("its backup is about to start on {host}"), NO_HINT),
-            Err(reasons) => {
-                let cause = format!(
-                    "it runs on {primary_host}, and no host is eligible for its backup: {}",
-                    format_reasons(&reasons)
-                );
-                if workload.awaits_backup {
-                    let hint =
-                        format!("{}; or run it without a backup: pollux unprotect {name}", placement_hint(&reasons));
-                    let cause =
-                        format!("it waits for its first backup, and no host is eligible: {}", format_reasons(&reasons));
-                    return new_diagnosis(State::Blocked, cause, hint);
-                }
-                new_diagnosis(State::Unprotected, cause, placement_hint(&reasons))
-            }
+        let is_queued = self.load(primary.host).outgoing_clones >= MAX_CLONES_PER_HOST;
+        let reasons = match choose_host(self, workload, (primary.host, None)) {
+            Ok(host) if !is_queued => return protecting(format!("a backup is about to start on {host}")),
+            Err(reasons) if reasons.iter().all(|(_, reason)| *reason != RejectReason::Busy) => reasons,
+            _ => return protecting("its clone is queued behind others".into()),
+        };
+        let (reasons_text, hint) = (format_reasons(&reasons), placement_hint(&reasons));
+        if workload.awaits_backup {
+            let hint = format!("{hint}; or run it without a backup: pollux unprotect {}", workload.name);
+            let cause = format!("it waits for its first backup, and no host is eligible: {reasons_text}");
+            return new_diagnosis(State::Blocked, cause, hint);
         }
+        let cause = format!("it runs on {}, and no host is eligible for a backup: {reasons_text}", primary.host);
+        new_diagnosis(State::Unprotected, cause, hint)
     }
 
-    /// Diagnoses a workload that has no primary but has a process on `host`.
-    fn diagnose_process_without_primary(
-        &self,
-        workload: &WorkloadState,
-        host: &HostName,
-        replica: &ReplicaReport,
-    ) -> Diagnosis {
+    /// Diagnoses a workload that has no primary but has a process on `host` that could become one.
+    fn diagnose_takeover(&self, workload: &WorkloadState, host: &HostName, replica: &ReplicaReport) -> Diagnosis {
+        let home = &workload.home;
         match replica.state {
-            ReplicaState::Unresponsive => {
-                let cause = format!("its process on {host} does not respond");
-                new_diagnosis(
-                    State::Down,
-                    cause,
-                    "inspect that process: it may be stopped by a signal, or blocked on its disk",
-                )
+            ReplicaState::Unresponsive => new_diagnosis(
+                State::Down,
+                format!("its process on {host} does not respond"),
+                "inspect that process: it may be stopped by a signal, or blocked on its disk",
+            ),
+            // The primary must be alive, or the backup would have taken over.
+            ReplicaState::Backup { .. } if !self.is_alive(home) => {
+                let cause =
+                    format!("the backup on {host} follows the primary, but the daemon on {home} sends no heartbeats");
+                new_diagnosis(State::Degraded, cause, daemon_hint(home))
             }
-            ReplicaState::Backup { .. } if self.is_alive(&workload.home) => {
-                let home = &workload.home;
+            ReplicaState::Backup { .. } => {
                 let cause = format!("its process on {home} has exited, and the backup on {host} takes over");
                 new_diagnosis(State::Starting, cause, NO_HINT)
             }
-            // The primary must be alive, or the backup would have taken over.
-            ReplicaState::Backup { .. } => {
-                let home = &workload.home;
-                let cause =
-                    format!("the backup on {host} follows the primary, but the daemon on {home} sends no heartbeats");
-                new_diagnosis(State::Protected, cause, format!("run `pollux serve daemon --detach` on {home}"))
-            }
-            ReplicaState::TakingOver { .. } => {
-                let cause = format!("its host is down, and the backup on {host} takes over");
-                new_diagnosis(
-                    State::Starting,
-                    cause,
-                    "if this persists, check that the backup's host can reach the store",
-                )
-            }
-            _ => new_diagnosis(State::Starting, format!("its process on {host} is starting"), NO_HINT),
+            _ => new_diagnosis(
+                State::Starting,
+                format!("its replica on {host} has lost its peer, and asks the store to continue"),
+                format!(
+                    "if this persists, check that {host} can reach the store; if that was restored, `pollux restart` it"
+                ),
+            ),
         }
     }
 
     fn diagnose_down(&self, workload: &WorkloadState) -> Diagnosis {
-        let claim_state = self.claims.get(&workload.name);
-        let disk_host = claim_state.and_then(ClaimState::last_primary_host).unwrap_or(&workload.home);
-        let mut running = self.replicas(&workload.name).filter(|(_, replica)| replica.state.has_process());
-        if let Some((host, replica)) = running.next() {
-            return self.diagnose_process_without_primary(workload, host, replica);
+        let (name, host) = (&workload.name, self.disk_host(workload));
+        if let Some((other, replica)) = self.replicas(name).find(|(_, replica)| replica.state.may_become_primary()) {
+            return self.diagnose_takeover(workload, other, replica);
         }
-        if claim_state.is_none() {
+        let down = |cause: String, hint: String| new_diagnosis(State::Down, cause, hint);
+        let Some(claim) = self.claims.get(name) else {
             let cause = "the store has not reported which host ran it last".into();
-            return new_diagnosis(State::Down, cause, "check that this host can reach the cluster's store");
+            return down(cause, "check that this host can reach the cluster's store".into());
+        };
+        let (local, recover) = (self.replica(host, name).map(|replica| &replica.state), recover_hint(workload));
+        if claim.is_held && claim.host.is_none() {
+            let hint = format!("stop that process; if there is none, run `pollux cluster store forget {name}`");
+            return down("according to the store, a process outside this cluster runs it".into(), hint);
         }
-        if !self.hosts.contains_key(disk_host) {
-            let cause = format!("its newest disks are on {disk_host}, which was removed from the cluster");
-            let hint = format!(
-                "no other host has all its writes; if you have a copy of the disks, run `pollux rm \
-                 {0}` and then `pollux run -d` with that copy",
-                workload.name
-            );
-            return new_diagnosis(State::Down, cause, hint);
+        match self.check_start(workload, claim) {
+            _ if local.is_some_and(ReplicaState::has_process) => {}
+            Err(StartBlock::StoreBehind { .. }) if self.automatic_recovery(workload, claim).is_some() => {
+                return new_diagnosis(State::Starting, "it is being recovered after a restore of the store", NO_HINT);
+            }
+            Err(StartBlock::StoreBehind { host, generation }) => {
+                let known = claim.generation;
+                let cause = format!("the store was restored: it knows generation {known}, but {host} has {generation}");
+                return down(cause, format!("bring all hosts back; {recover}"));
+            }
+            _ if !self.hosts.contains_key(host) => {
+                return down(format!("its newest disks are on {host}, which was removed from the cluster"), recover);
+            }
+            _ if !self.is_alive(host) => {
+                let hint = format!("{}. Otherwise {recover}", daemon_hint(host));
+                return down(format!("its newest disks are on {host}, which is down"), hint);
+            }
+            Err(StartBlock::CopyLost) => {
+                return down(format!("its newest disks were on {host}, and are gone"), recover);
+            }
+            Err(StartBlock::HostsDown(hosts)) => {
+                let cause = format!("it waits for {}, which may have newer disks than {host}", join(&hosts));
+                return down(cause, format!("bring {} back. Otherwise {recover}", join(&hosts)));
+            }
+            Ok(()) => {}
         }
-        if !self.is_alive(disk_host) {
-            let cause = format!("its newest disks are on {disk_host}, which is down");
-            let hint = format!(
-                "bring {disk_host} back, because no other host has all its writes; if only the \
-                 daemon has exited, run `pollux serve daemon --detach` there"
-            );
-            return new_diagnosis(State::Down, cause, hint);
+        match (local, &workload.note) {
+            _ if self.reports.get(host).is_some_and(|report| report.is_shutting_down) => {
+                down(format!("its host {host} is shutting down"), format!("it starts again when {host} returns"))
+            }
+            (Some(ReplicaState::Failed { cause }), _)
+                if self.replica(host, name).is_some_and(|own| own.number > claim.number) =>
+            {
+                down(format!("it cannot start on {host}: {cause}"), "fix the cause; the start is retried".into())
+            }
+            (_, Some(note)) if workload.recent_failures > 0 => {
+                let cause = format!("{note}; it starts again after {:?}", restart_delay(workload));
+                new_diagnosis(State::Restarting, cause, format!("pollux logs {name}"))
+            }
+            _ => new_diagnosis(State::Starting, format!("{host} is starting it"), NO_HINT),
         }
-        if let Some(ReplicaState::Failed { cause: failure }) =
-            self.replica(disk_host, &workload.name).map(|replica| &replica.state)
-        {
-            let cause = format!("it cannot start on {disk_host}: {failure}");
-            return new_diagnosis(State::Down, cause, "fix the cause; the start is retried every few seconds");
-        }
-        if matches!(claim_state, Some(ClaimState::Held { by: None, .. })) {
-            let cause = "according to the store, a process outside this cluster runs it".into();
-            return new_diagnosis(
-                State::Down,
-                cause,
-                format!("stop that process; if there is none, run `pollux cluster store forget {}`", workload.name),
-            );
-        }
-        new_diagnosis(State::Starting, format!("{disk_host} is about to start it"), NO_HINT)
     }
 }
 
 fn format_reasons(reasons: &[(HostName, RejectReason)]) -> String {
-    if reasons.is_empty() {
-        return "the cluster has no other host".into();
-    }
-    let parts: Vec<_> = reasons.iter().map(|(host, reason)| format!("{host}: {reason}")).collect();
-    parts.join("; ")
+    let others = reasons
+        .iter()
+        .filter(|(_, reason)| !matches!(reason, RejectReason::HostOfPrimary | RejectReason::HostOfBackup));
+    let parts: Vec<_> = others.map(|(host, reason)| format!("{host}: {reason}")).collect();
+    if parts.is_empty() { "the cluster has no other host".into() } else { parts.join("; ") }
 }
 
 /// Suggests an action: fix a failure, restore a host that is down, or else add a host.

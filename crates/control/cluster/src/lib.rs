@@ -16,22 +16,29 @@
 
 extern crate alloc;
 
+mod backups;
+mod copies;
 mod desired;
 mod diagnosis;
 mod placement;
 mod reconciler;
 mod report;
+mod start;
 mod task;
 mod view;
 
+pub use backups::BALANCE_DIFFERENCE;
+pub use copies::Recovery;
 pub use desired::{
-    BackupAssignment, DesiredState, Event, EventKind, Host, HostName, RECORD_FORMAT, Requirements, Task, TaskKind,
-    TaskResult, WorkloadName, WorkloadState,
+    BackupAssignment, DesiredState, Event, EventKind, Host, HostName, MAX_RUNS, RECORD_FORMAT, Requirements,
+    RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, State};
-pub use placement::{MAX_REPLICAS_PER_CPU, RejectReason, check_eligible, choose_host, free_memory_bytes};
-pub use reconciler::{HOST_TIMEOUT, PARTITION_TIMEOUT, Reconciler, Step};
+pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, check_eligible, choose_host};
+pub use reconciler::{Reconciler, Step};
 pub use report::{
-    CloneProgress, FailedAttempt, HostReport, ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, VersionRange,
+    CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,
+    ReplicaReport, ReplicaState, SUPPORTED_VERSIONS, SetAsideCopy, VersionRange,
 };
-pub use view::{ClaimState, ClusterView};
+pub use start::{MAX_RESTART_DELAY, PARTITION_TIMEOUT, REPORT_DELAY};
+pub use view::{ClaimState, ClusterView, StoreMember, StoreStatus};

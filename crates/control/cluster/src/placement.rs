@@ -1,25 +1,40 @@
-//! Chooses the host for a backup.
+//! Chooses the host for a backup, and the host to which a primary moves so that primaries are spread evenly.
 //!
-//! The two replicas never share a host or a rack. Every host that is rejected has a [`RejectReason`].
+//! The replicas of a workload never share a host or a rack. Every host that is rejected has a [`RejectReason`].
 
-use crate::desired::{Host, HostName, WorkloadState};
+use crate::desired::{HostName, WorkloadState};
 use crate::report::{HostReport, VersionRange};
 use crate::view::ClusterView;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
-use core::time::Duration;
 
 /// The limit of replicas per CPU. An idle workload uses almost no CPU time, and a busy one uses a whole CPU.
-pub const MAX_REPLICAS_PER_CPU: u32 = 8;
+pub const MAX_REPLICAS_PER_CPU: u32 = 64;
+/// How many clones a host sends at a time, and how many it is chosen for. Further clones wait.
+pub const MAX_CLONES_PER_HOST: u64 = 3;
+/// How many of the equally suitable hosts are compared by load. If all were, every primary that loses its backup would
+/// choose the same host (Mitzenmacher, *The Power of Two Choices in Randomized Load Balancing*, 2001).
+const SAMPLE_SIZE: usize = 3;
 
 /// Why a host is not eligible for a backup.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RejectReason {
     #[error("the primary is there")]
     HostOfPrimary,
-    #[error("it is in rack {0}, like the primary")]
+    #[error("it has a backup already")]
+    HostOfBackup,
+    #[error("it is in rack {0}, like another replica")]
     SameRack(String),
+    #[error("it is shutting down")]
+    ShuttingDown,
+    #[error("its disk is full")]
+    DiskFull,
+    /// The host has not reported the exit of an earlier replica, so it may have failed.
+    #[error("its earlier replica has not exited")]
+    HasProcess,
+    #[error("it is receiving {MAX_CLONES_PER_HOST} other clones")]
+    Busy,
     /// The host's daemon has sent no recent heartbeat.
     #[error("it is down: its daemon sends no heartbeats")]
     Down,
@@ -41,56 +56,47 @@ pub enum RejectReason {
     #[error("it has {free_mib} MiB of free memory, and the workload needs {needed_mib} MiB")]
     InsufficientMemory { free_mib: u64, needed_mib: u64 },
     #[error("it already has {replicas} replicas on {cpus} CPUs")]
-    TooManyReplicas { replicas: u32, cpus: u32 },
+    TooManyReplicas { replicas: u64, cpus: u32 },
     /// A recent attempt to start a backup there has failed.
     #[error("a backup there has just failed, and will be retried: {0}")]
     Failed(String),
 }
 
-/// Checks whether `host` may run the backup of `workload`, whose primary is on `primary_host`. The host's last
-/// heartbeat must be younger than `max_age`.
+/// Checks whether `host` may run a new backup of `workload`, whose primary is on `primary_host`. `replaced` is the
+/// backup that the new one would replace.
 pub fn check_eligible(
     view: &ClusterView,
     workload: &WorkloadState,
-    primary_host: &HostName,
+    (primary_host, replaced): (&HostName, Option<&HostName>),
     host: &HostName,
-    max_age: Duration,
 ) -> Result<(), RejectReason> {
-    if host == primary_host {
-        return Err(RejectReason::HostOfPrimary);
+    let require = |condition: bool, reason| if condition { Ok(()) } else { Err(reason) };
+    require(host != primary_host, RejectReason::HostOfPrimary)?;
+    let member = view.hosts.get(host).ok_or(RejectReason::Unknown)?;
+    require(workload.backup_on(host).is_none(), RejectReason::HostOfBackup)?;
+    let remaining = workload.backups.iter().map(|backup| &backup.host).filter(|other| Some(*other) != replaced);
+    let mut racks = remaining.chain([primary_host]).filter_map(|other| view.hosts.get(other)?.rack.as_ref());
+    if let Some(rack) = racks.find(|rack| member.rack.as_ref() == Some(rack)) {
+        return Err(RejectReason::SameRack(rack.clone()));
     }
-    let Some(member) = view.hosts.get(host) else { return Err(RejectReason::Unknown) };
-    let rack = |member: &Host| member.rack.clone();
-    if let Some(shared_rack) =
-        rack(member).filter(|own| view.hosts.get(primary_host).and_then(rack).as_ref() == Some(own))
-    {
-        return Err(RejectReason::SameRack(shared_rack));
-    }
-    if member.draining {
-        return Err(RejectReason::Draining(host.clone()));
-    }
-    let is_recent = view.is_alive(host) && view.heartbeat_age.get(host).is_some_and(|age| *age < max_age);
-    let Some(report) = view.reports.get(host).filter(|_| is_recent) else { return Err(RejectReason::Down) };
+    require(!member.draining, RejectReason::Draining(host.clone()))?;
+    let report = view.reports.get(host).filter(|_| view.is_alive(host)).ok_or(RejectReason::Down)?;
+    require(!report.is_shutting_down, RejectReason::ShuttingDown)?;
+    require(!report.is_disk_full, RejectReason::DiskFull)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
-    if let Some(reason) = version_mismatch(report, versions) {
-        return Err(reason);
-    }
-    let free = free_memory_bytes(view, host, workload);
-    if free < workload.requirements.memory_bytes {
-        return Err(RejectReason::InsufficientMemory {
-            free_mib: free >> 20,
-            needed_mib: workload.requirements.memory_bytes >> 20,
-        });
-    }
-    let replicas = other_workloads(view, host, workload).count() as u32;
-    if replicas >= report.cpus.saturating_mul(MAX_REPLICAS_PER_CPU) {
-        return Err(RejectReason::TooManyReplicas { replicas, cpus: report.cpus });
-    }
+    version_mismatch(report, versions).map_or(Ok(()), Err)?;
     let failures = view.replica(primary_host, &workload.name).map(|primary| &primary.failures);
-    match failures.into_iter().flatten().find(|failure| failure.host == *host) {
-        Some(failure) => Err(RejectReason::Failed(failure.cause.clone())),
-        None => Ok(()),
+    if let Some(failure) = failures.into_iter().flatten().find(|failure| failure.host == *host) {
+        return Err(RejectReason::Failed(failure.cause.clone()));
     }
+    let has_process = report.replicas.get(&workload.name).is_some_and(|replica| replica.state.has_process());
+    require(!has_process, RejectReason::HasProcess)?;
+    let (load, needed) = (view.load(host), workload.requirements.memory_bytes);
+    let free = report.memory_bytes.saturating_sub(load.memory_bytes);
+    require(free >= needed, RejectReason::InsufficientMemory { free_mib: free >> 20, needed_mib: needed >> 20 })?;
+    let has_cpu = load.replicas < u64::from(report.cpus) * u64::from(MAX_REPLICAS_PER_CPU);
+    require(has_cpu, RejectReason::TooManyReplicas { replicas: load.replicas, cpus: report.cpus })?;
+    require(load.incoming_clones < MAX_CLONES_PER_HOST, RejectReason::Busy)
 }
 
 fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Option<RejectReason> {
@@ -102,53 +108,51 @@ fn version_mismatch(report: &HostReport, primary_versions: VersionRange) -> Opti
     Some(RejectReason::IncompatibleVersion { software: report.software.to_string(), age, hint })
 }
 
-/// Returns the other workloads that have, or are about to have, a replica on `host`.
-fn other_workloads<'a>(
-    view: &'a ClusterView,
-    host: &'a HostName,
-    workload: &'a WorkloadState,
-) -> impl Iterator<Item = &'a WorkloadState> {
-    view.workloads.values().filter(move |other| {
-        let is_assigned = other.backup.as_ref().is_some_and(|backup| backup.host == *host);
-        let is_starting = other.start.is_some() && other.home == *host;
-        let has_process = || view.replica(host, &other.name).is_some_and(|replica| replica.state.has_process());
-        other.name != workload.name && (is_assigned || is_starting || has_process())
-    })
+/// Orders hosts by suitability, best first: preferred hosts, then hosts that already have the disks.
+pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &HostName) -> (usize, bool) {
+    let preferred = workload.requirements.preferred_hosts.iter().position(|other| other == host);
+    let has_run = view.last_report(host, &workload.name).is_some_and(|replica| replica.number > 0);
+    (preferred.unwrap_or(usize::MAX), !has_run)
 }
 
-/// Returns the memory on `host` that other workloads have not reserved.
-#[must_use]
-pub fn free_memory_bytes(view: &ClusterView, host: &HostName, workload: &WorkloadState) -> u64 {
-    let reserved_bytes = other_workloads(view, host, workload).map(|other| other.requirements.memory_bytes).sum();
-    view.reports.get(host).map_or(0, |report| report.memory_bytes.saturating_sub(reserved_bytes))
-}
-
-/// Returns the best host for the backup of `workload`, or the reason why each host was rejected. Preferred hosts come
-/// first, then hosts that already have the disks, then the least loaded.
+/// Returns the best host for a new backup of `workload`, or the reason why each host was rejected. The arguments are
+/// those of [`check_eligible`].
 pub fn choose_host(
     view: &ClusterView,
     workload: &WorkloadState,
-    primary_host: &HostName,
-    max_age: Duration,
+    replicas: (&HostName, Option<&HostName>),
 ) -> Result<HostName, Vec<(HostName, RejectReason)>> {
     let mut reasons = Vec::new();
     let mut eligible = Vec::new();
     for host in view.hosts.keys() {
-        match check_eligible(view, workload, primary_host, host, max_age) {
+        match check_eligible(view, workload, replicas, host) {
             Ok(()) => eligible.push(host),
             Err(reason) => reasons.push((host.clone(), reason)),
         }
     }
-    let rank = |host: &&&HostName| {
-        let preferred =
-            workload.requirements.preferred_hosts.iter().position(|other| other == **host).unwrap_or(usize::MAX);
-        let lacks_disks = view.replica(host, &workload.name).is_none();
-        (
-            preferred,
-            lacks_disks,
-            other_workloads(view, host, workload).count(),
-            Reverse(free_memory_bytes(view, host, workload)),
-        )
+    // FNV-1a.
+    let hash = |host: &HostName| {
+        let bytes = host.0.bytes().chain(workload.name.0.bytes());
+        bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
     };
-    eligible.iter().min_by_key(rank).map(|host| (*host).clone()).ok_or(reasons)
+    eligible.sort_by_cached_key(|host| (suitability(view, workload, host), hash(host)));
+    let rank = |host: &&HostName| {
+        let (load, total) = (view.load(host), view.reports.get(host).map_or(0, |report| report.memory_bytes));
+        // The first backup may become the primary.
+        let primaries = if workload.awaits_backup { load.primaries } else { 0 };
+        let free = Reverse(total.saturating_sub(load.memory_bytes));
+        (suitability(view, workload, host), primaries, load.replicas, free, (*host).clone())
+    };
+    eligible.into_iter().take(SAMPLE_SIZE).min_by_key(rank).cloned().ok_or(reasons)
+}
+
+/// Returns the one of `candidates` with the fewest primaries, if `primary_host` has at least `difference` more.
+pub(crate) fn less_loaded_host<'a>(
+    view: &ClusterView,
+    primary_host: &HostName,
+    candidates: impl Iterator<Item = &'a HostName>,
+    difference: u64,
+) -> Option<&'a HostName> {
+    let own = view.load(primary_host).primaries;
+    candidates.min_by_key(|host| view.load(host).primaries).filter(|host| view.load(host).primaries + difference <= own)
 }

@@ -1,9 +1,10 @@
-//! The report that each host writes to the shared store periodically. A host is alive while its report changes, so
-//! clocks are never compared between hosts.
+//! The report that each host keeps in the shared store. A host writes it only when it changes, and the last report of
+//! a host that is down stays readable.
 //!
 //! A *clone* is the initial sync of a new backup. A *generation* is the workload's failover number.
 
 use crate::desired::{HostName, WorkloadName};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -29,12 +30,10 @@ impl VersionRange {
 
 /// A host's report.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct HostReport {
-    pub host: HostName,
-    /// Changes with every report. The values need not increase.
-    pub heartbeat: u64,
-    /// The host's boot ID.
-    pub boot: String,
+    /// Increases with every report. The host also keeps it locally, and so recognises a store that was restored.
+    pub sequence: u64,
     /// The host's version of Pollux.
     pub software: String,
     /// The versions that the host's replicas support.
@@ -43,24 +42,125 @@ pub struct HostReport {
     pub memory_bytes: u64,
     /// The number of CPUs.
     pub cpus: u32,
+    /// The CPU's vendor and instruction set extensions, which native workloads depend on.
+    pub cpu_features: Vec<String>,
+    /// Whether the file system of the state directory is almost full.
+    pub is_disk_full: bool,
+    /// Whether the host is stopping its replicas, and starts no others.
+    pub is_shutting_down: bool,
+    /// The problems of the host's network attachment.
+    pub faults: Vec<HostFault>,
     /// One entry per workload that has files on the host. A host runs at most one process per workload.
-    pub replicas: Vec<ReplicaReport>,
+    pub replicas: BTreeMap<WorkloadName, ReplicaReport>,
+    /// The newest copies that the host has set aside.
+    pub set_aside: Vec<SetAsideCopy>,
+}
+
+/// A problem of a host that an operator must fix.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostFault {
+    /// The affected workload, if the problem is specific to one.
+    pub workload: Option<WorkloadName>,
+    pub cause: String,
+    pub hint: String,
 }
 
 /// The state of one workload on one host.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ReplicaReport {
-    pub vm: WorkloadName,
     /// The sequence number of the workload's last process that was started on this host.
     pub number: u64,
     /// The state of that process.
     pub state: ReplicaState,
     /// The address on which that process listens, or listened, for the primary.
-    #[serde(default)]
     pub address: Option<String>,
+    /// How that process has exited, if it ran the workload to its end.
+    pub exit: Option<Exit>,
+    /// The replicated disks, if all of them exist.
+    pub copy: Option<DiskCopy>,
+    /// Whether the host lacks a file that a start with the current specification needs.
+    pub lacks_boot_files: bool,
+    pub faults: Vec<ReplicaFault>,
+    /// The result of the health check, on the primary's host.
+    pub health: Option<Health>,
     /// This primary's recent failed attempts to start a backup, at most one per host.
-    #[serde(default)]
     pub failures: Vec<FailedAttempt>,
+}
+
+/// The end of a run, as its last primary has recorded it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Exit {
+    /// The guest's exit status, or 128 plus the number of the signal that has killed it.
+    pub status: u8,
+    pub reason: ExitReason,
+    /// Milliseconds since 1970.
+    pub at_ms: u64,
+    /// The size of the saved output.
+    pub log_bytes: u64,
+}
+
+/// What has made a guest exit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ExitReason {
+    /// It has exited on its own.
+    #[default]
+    Guest,
+    /// Its primary has received a request or a signal to stop it.
+    Requested,
+    /// Its host was shutting down, and no backup could take over.
+    HostShutdown,
+}
+
+/// One host's copy of a workload's replicated disks, according to their labels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DiskCopy {
+    /// The generation in which the disks were last written; 0 before the first start.
+    pub generation: u64,
+    /// Whether the primary of that generation wrote them. A backup's disks may lack the last writes.
+    pub is_from_primary: bool,
+    /// Whether a clone into the disks was interrupted, which leaves them inconsistent.
+    pub is_incomplete: bool,
+    /// Whether the store was restored after the disks were written, so that it may not know their generation.
+    pub predates_restore: bool,
+    /// The time of the last write by the host's clock, in milliseconds since 1970. `None` while a process runs.
+    pub written_ms: Option<u64>,
+}
+
+/// Disks that a host has moved to a directory of their own, where Pollux never changes them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SetAsideCopy {
+    pub workload: WorkloadName,
+    pub directory: String,
+    pub copy: DiskCopy,
+}
+
+/// A reason why a running replica does not serve, or could not take over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReplicaFault {
+    /// A network interface does not reach the clients.
+    NetworkDown,
+    /// A disk request is older than the disk timeout.
+    DiskHung,
+    /// The machine makes no progress although it is not idle.
+    Stalled,
+    /// The store lacks this primary's claim, and so would decide no failover.
+    ClaimMissing,
+    /// The store has granted a later generation to another process.
+    ClaimSuperseded,
+}
+
+/// The result of a workload's health check.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Health {
+    /// No check has succeeded yet.
+    Starting,
+    Healthy,
+    /// Too many consecutive checks have failed; the last one for this reason.
+    Unhealthy(String),
 }
 
 /// The state of a replica's process.
@@ -95,8 +195,8 @@ pub enum ReplicaState {
     Primary {
         /// The current generation.
         generation: u64,
-        /// The address of the backup that can take over, if there is one.
-        backup: Option<String>,
+        /// The addresses of the backups that can take over.
+        backups: Vec<String>,
         /// The progress of a clone to a new backup.
         clone: Option<CloneProgress>,
         /// Why the last clone failed.
@@ -140,10 +240,22 @@ impl ReplicaState {
     }
 }
 
-impl HostReport {
-    /// Returns this host's entry for `vm`.
+impl ReplicaReport {
+    /// Returns the newest generation that this host is known to have taken part in.
     #[must_use]
-    pub fn replica(&self, workload: &WorkloadName) -> Option<&ReplicaReport> {
-        self.replicas.iter().find(|replica| replica.vm == *workload)
+    pub fn generation(&self) -> u64 {
+        let labeled = self.copy.map_or(0, |copy| copy.generation);
+        match self.state {
+            ReplicaState::Backup { generation }
+            | ReplicaState::TakingOver { generation }
+            | ReplicaState::Primary { generation, .. } => generation.max(labeled),
+            _ => labeled,
+        }
+    }
+
+    /// Returns whether this is a primary that the store does not list as the current one.
+    #[must_use]
+    pub fn lacks_claim(&self) -> bool {
+        self.faults.iter().any(|fault| matches!(fault, ReplicaFault::ClaimMissing | ReplicaFault::ClaimSuperseded))
     }
 }

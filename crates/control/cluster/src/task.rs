@@ -2,10 +2,26 @@
 //! complete.
 
 use crate::desired::{Event, EventKind, HostName, Task, TaskKind, TaskResult, WorkloadState};
-use crate::reconciler::{PlacementTarget, Reconciler, Step, update_step};
+use crate::reconciler::{Reconciler, Step, update_step};
 use crate::view::{ClusterView, PrimaryInfo};
 use alloc::format;
 use alloc::string::String;
+
+/// Where a task or a drain requires a workload's replicas to be.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PlacementTarget {
+    /// The host that must run a backup.
+    pub(crate) backup_host: Option<HostName>,
+    /// Whether the primary must hand over to a backup.
+    pub(crate) switch_over: bool,
+}
+
+impl TaskKind {
+    /// Returns whether the task moves the primary without a failure.
+    pub(crate) fn is_handover(&self) -> bool {
+        matches!(self, Self::SwitchOver { .. } | Self::MovePrimary { .. })
+    }
+}
 
 impl Reconciler {
     /// Returns the hosts on which the replicas must run, for a workload whose primary is on this host. `Err` is a step
@@ -16,39 +32,36 @@ impl Reconciler {
         workload: &WorkloadState,
         primary: PrimaryInfo<'_>,
     ) -> Result<PlacementTarget, Step> {
-        let is_draining = view.hosts.get(self.local_host()).is_some_and(|host| host.draining);
-        let Some(task) = &workload.task else {
-            return Ok(PlacementTarget { switch_over: is_draining, ..PlacementTarget::default() });
-        };
-        let is_protected = primary.backup.is_some();
-        // The assigned backup, if it is the one that protects the workload.
-        let current_backup =
-            workload.backup.as_ref().filter(|backup| is_protected && backup.address.as_deref() == primary.backup);
-        let current_placement = PlacementTarget { switch_over: is_draining, ..PlacementTarget::default() };
+        let local_host = &self.local_host;
+        let is_draining = view.hosts.get(local_host).is_some_and(|host| host.draining);
+        let current_placement = PlacementTarget { switch_over: is_draining, backup_host: None };
+        let Some(task) = &workload.task else { return Ok(current_placement) };
+        let is_protected = !primary.backups.is_empty();
         let switch_to = |host: Option<&HostName>| PlacementTarget { backup_host: host.cloned(), switch_over: true };
         match &task.kind {
-            TaskKind::SwitchOver { from } if from == self.local_host() => Ok(switch_to(None)),
-            TaskKind::MovePrimary { to } if to != self.local_host() => Ok(switch_to(Some(to))),
-            TaskKind::MoveBackup { to } if to == self.local_host() => {
+            TaskKind::SwitchOver { from } if from == local_host => Ok(switch_to(None)),
+            TaskKind::MovePrimary { to } if to != local_host => Ok(switch_to(Some(to))),
+            TaskKind::MoveBackup { to } if to == local_host => {
                 Err(self.fail_task_step(workload, format!("the primary runs on {to}")))
             }
-            TaskKind::MoveBackup { to } => {
-                if current_backup.is_some_and(|backup| backup.host == *to) {
-                    return Err(finish_task_step(workload, task, None));
-                }
+            TaskKind::MoveBackup { .. } | TaskKind::TestFailover { .. } | TaskKind::TestBackupLoss { .. }
+                if workload.requirements.backups == 0 =>
+            {
+                Err(self.fail_task_step(workload, "protection was disabled".into()))
+            }
+            TaskKind::MoveBackup { to } if !view.backup_hosts(workload).contains(&to) => {
                 Ok(PlacementTarget { backup_host: Some(to.clone()), switch_over: false })
             }
-            TaskKind::TestFailover { from } if from == self.local_host() && is_protected => {
-                Err(Step::Kill(workload.name.clone(), primary.replica.number))
+            TaskKind::TestFailover { from } if from == local_host && is_protected => {
+                Err(Step::Kill(primary.replica.number))
             }
-            TaskKind::TestFailover { from } if from == self.local_host() || !is_protected => Ok(current_placement),
-            TaskKind::TestBackupLoss { number } if current_backup.is_none_or(|backup| backup.number <= *number) => {
+            TaskKind::TestFailover { from } if from == local_host || !is_protected => Ok(current_placement),
+            TaskKind::TestBackupLoss { number }
+                if !is_protected || workload.backups.iter().any(|backup| backup.number == *number) =>
+            {
                 Ok(current_placement)
             }
-            TaskKind::SwitchOver { .. }
-            | TaskKind::MovePrimary { .. }
-            | TaskKind::TestFailover { .. }
-            | TaskKind::TestBackupLoss { .. } => Err(finish_task_step(workload, task, None)),
+            _ => Err(finish_task_step(workload, task, None)),
         }
     }
 

@@ -2,58 +2,80 @@
 //!
 //! A *claim* is the record in the shared store that makes a process the primary of a workload.
 
-use crate::desired::{Host, HostName, WorkloadName, WorkloadState};
-use crate::reconciler::HOST_TIMEOUT;
+use crate::desired::{DesiredState, Host, HostName, Task, TaskKind, WorkloadName, WorkloadState};
 use crate::report::{HostReport, ReplicaReport, ReplicaState};
-use alloc::collections::BTreeMap;
-use core::time::Duration;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
 
-/// The state of the newest claim, for a workload that has no known primary.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ClaimState {
-    /// The workload has never run.
-    Unclaimed,
-    /// The workload has shut down cleanly.
-    Released {
-        /// The host that ran it last.
-        by: Option<HostName>,
-        /// The number of the process that ran it last.
-        number: u64,
-    },
-    /// A process holds the claim.
-    Held {
-        /// The host of the process that holds the claim.
-        by: Option<HostName>,
-        /// The process ran on this host, and has exited or was lost in a reboot.
-        is_dead: bool,
-    },
+/// The newest claim of a workload that has no known primary.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ClaimState {
+    /// The last generation in which the workload ran; 0 if it has never run.
+    pub generation: u64,
+    /// The host of the last primary. `None` if there was none, or if no daemon has started it.
+    pub host: Option<HostName>,
+    /// The number of the last primary's process.
+    pub number: u64,
+    /// Whether the claim is not released, so that a backup could still take over.
+    pub is_held: bool,
 }
 
-impl ClaimState {
-    /// Returns the host that ran the workload last, and therefore has the newest disks.
+/// Whether the store could decide a failover.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StoreStatus {
+    /// Why the store accepts no writes now.
+    pub fault: Option<String>,
+    /// The servers of the store, of which a majority must be up. Empty for a shared directory.
+    pub members: Vec<StoreMember>,
+}
+
+/// A server of the store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoreMember {
+    pub address: String,
+    /// The cluster host with the same IP address.
+    pub host: Option<HostName>,
+    pub is_up: bool,
+}
+
+impl StoreStatus {
+    /// Returns whether the store keeps its majority if `hosts` fail.
     #[must_use]
-    pub fn last_primary_host(&self) -> Option<&HostName> {
-        match self {
-            Self::Unclaimed => None,
-            Self::Released { by, .. } | Self::Held { by, .. } => by.as_ref(),
-        }
+    pub fn survives_loss_of(&self, hosts: &[&HostName]) -> bool {
+        let is_lost = |member: &StoreMember| member.host.as_ref().is_some_and(|host| hosts.contains(&host));
+        let remaining = self.members.iter().filter(|member| member.is_up && !is_lost(member)).count();
+        self.members.is_empty() || 2 * remaining > self.members.len()
     }
 }
 
-/// The records of a cluster, as one host has read them.
+/// The records of a cluster, as one host has read them. Call [`ClusterView::index`] after changing a field.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
     /// The members.
     pub hosts: BTreeMap<HostName, Host>,
-    /// The latest report of each host.
+    /// The latest report of each member.
     pub reports: BTreeMap<HostName, HostReport>,
+    /// The hosts whose heartbeats have not expired.
+    pub alive: BTreeSet<HostName>,
     /// The workloads.
     pub workloads: BTreeMap<WorkloadName, WorkloadState>,
     /// The state of the newest claim, for the workloads for which it was read.
     pub claims: BTreeMap<WorkloadName, ClaimState>,
-    /// The time since each host's last heartbeat. [`crate::Reconciler::observe`] fills it in. A host without
-    /// an entry has sent none since this daemon started.
-    pub heartbeat_age: BTreeMap<HostName, Duration>,
+    pub store: StoreStatus,
+    /// The hosts that report each workload.
+    reporters: BTreeMap<WorkloadName, Vec<HostName>>,
+    loads: BTreeMap<HostName, HostLoad>,
+}
+
+/// What a host runs, or is about to run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct HostLoad {
+    pub(crate) memory_bytes: u64,
+    pub(crate) replicas: u64,
+    pub(crate) primaries: u64,
+    pub(crate) outgoing_clones: u64,
+    pub(crate) incoming_clones: u64,
 }
 
 /// A workload's primary, as its host reports it.
@@ -62,8 +84,8 @@ pub(crate) struct PrimaryInfo<'a> {
     pub(crate) host: &'a HostName,
     pub(crate) replica: &'a ReplicaReport,
     pub(crate) generation: u64,
-    /// The address of the primary's backup.
-    pub(crate) backup: Option<&'a str>,
+    /// The addresses of the primary's backups.
+    pub(crate) backups: &'a [String],
     /// Whether the initial sync of a new backup is in progress.
     pub(crate) is_cloning: bool,
     /// Why the last initial sync failed.
@@ -71,46 +93,143 @@ pub(crate) struct PrimaryInfo<'a> {
 }
 
 impl ClusterView {
-    /// Returns whether `host` has sent a heartbeat within [`HOST_TIMEOUT`].
+    /// Rebuilds the indexes, with which a query about one workload does not depend on the size of the cluster.
+    pub fn index(&mut self) {
+        self.reporters.clear();
+        for (host, report) in self.reports.iter().filter(|(host, _)| self.hosts.contains_key(host)) {
+            for workload in report.replicas.keys() {
+                self.reporters.entry(workload.clone()).or_default().push(host.clone());
+            }
+        }
+        let mut loads = BTreeMap::new();
+        self.workloads.values().for_each(|workload| self.add_load(&mut loads, workload, u64::wrapping_add));
+        self.loads = loads;
+    }
+
+    /// Replaces a workload's record, so that the next decision takes this one into account.
+    pub fn set_workload(&mut self, workload: WorkloadState) {
+        let mut loads = core::mem::take(&mut self.loads);
+        self.add_load(&mut loads, &workload, u64::wrapping_add);
+        if let Some(old) = self.workloads.insert(workload.name.clone(), workload) {
+            self.add_load(&mut loads, &old, u64::wrapping_sub);
+        }
+        self.loads = loads;
+    }
+
+    fn add_load(&self, loads: &mut BTreeMap<HostName, HostLoad>, workload: &WorkloadState, add: fn(u64, u64) -> u64) {
+        let mut update = |host: &HostName, field: fn(&mut HostLoad) -> &mut u64, amount| {
+            let value = field(loads.entry(host.clone()).or_default());
+            *value = add(*value, amount);
+        };
+        for host in self.hosts_in_use(workload) {
+            update(host, |load| &mut load.memory_bytes, workload.requirements.memory_bytes);
+            update(host, |load| &mut load.replicas, 1);
+        }
+        let primary_host = self.primary_host(&workload.name).unwrap_or(&workload.home);
+        if workload.desired == DesiredState::Running {
+            let destination = match &workload.task {
+                Some(Task { kind: TaskKind::MovePrimary { to }, .. }) => to,
+                _ => primary_host,
+            };
+            update(destination, |load| &mut load.primaries, 1);
+        }
+        // The clone of a primary that is lost occupies no place in the queue.
+        if let Some(backup) = workload.pending_backup().filter(|_| self.primary_host(&workload.name).is_some()) {
+            update(primary_host, |load| &mut load.outgoing_clones, 1);
+            update(&backup.host, |load| &mut load.incoming_clones, 1);
+        }
+    }
+
+    /// Returns the hosts that have, or are about to have, a replica of `workload`.
+    #[must_use]
+    pub fn hosts_in_use<'a>(&'a self, workload: &'a WorkloadState) -> BTreeSet<&'a HostName> {
+        let running = self.replicas(&workload.name).filter(|(_, replica)| replica.state.has_process());
+        let assigned = workload.backups.iter().map(|backup| &backup.host);
+        running.map(|(host, _)| host).chain(assigned).chain(workload.start.map(|_| &workload.home)).collect()
+    }
+
+    pub(crate) fn load(&self, host: &HostName) -> HostLoad {
+        self.loads.get(host).copied().unwrap_or_default()
+    }
+
+    /// Returns whether the heartbeat of `host` has not expired.
     #[must_use]
     pub fn is_alive(&self, host: &HostName) -> bool {
-        self.heartbeat_age.get(host).is_some_and(|heartbeat_age| *heartbeat_age < HOST_TIMEOUT)
+        self.alive.contains(host)
+    }
+
+    /// Returns what `host` has reported last about `workload`, even if the host is down.
+    #[must_use]
+    pub fn last_report(&self, host: &HostName, workload: &WorkloadName) -> Option<&ReplicaReport> {
+        self.reports.get(host)?.replicas.get(workload)
+    }
+
+    /// Returns what all members have reported last about `workload`, including those that are down.
+    pub fn last_reports<'a>(
+        &'a self,
+        workload: &'a WorkloadName,
+    ) -> impl Iterator<Item = (&'a HostName, &'a ReplicaReport)> + 'a {
+        let hosts = self.reporters.get(workload).into_iter().flatten();
+        hosts.filter_map(move |host| Some((host, self.last_report(host, workload)?)))
     }
 
     /// Returns what `host` reports about `workload`, if the host is alive.
     #[must_use]
     pub fn replica(&self, host: &HostName, workload: &WorkloadName) -> Option<&ReplicaReport> {
-        self.reports.get(host).filter(|_| self.is_alive(host)).and_then(|report| report.replica(workload))
+        self.last_report(host, workload).filter(|_| self.is_alive(host))
     }
 
     /// Returns what all hosts that are alive report about `workload`.
-    pub(crate) fn replicas<'a>(
+    pub fn replicas<'a>(
         &'a self,
         workload: &'a WorkloadName,
     ) -> impl Iterator<Item = (&'a HostName, &'a ReplicaReport)> + 'a {
-        self.reports.keys().filter_map(move |host| Some((host, self.replica(host, workload)?)))
+        self.last_reports(workload).filter(|(host, _)| self.is_alive(host))
     }
 
-    /// Returns the primary of `workload`. If two hosts report one, the report with the older generation (failover
-    /// number) is stale.
+    /// Returns the primary of `workload`. If two hosts report one, the one without a claim or with the older generation
+    /// (failover number) has been replaced.
     pub(crate) fn primary<'a>(&'a self, workload: &'a WorkloadName) -> Option<PrimaryInfo<'a>> {
         let primary = self.replicas(workload).filter_map(|(host, replica)| match &replica.state {
-            ReplicaState::Primary { generation, backup, clone, failure } => Some(PrimaryInfo {
+            ReplicaState::Primary { generation, backups, clone, failure } => Some(PrimaryInfo {
                 host,
                 replica,
                 generation: *generation,
-                backup: backup.as_deref(),
+                backups,
                 is_cloning: clone.is_some(),
                 failure: failure.as_deref(),
             }),
             _ => None,
         });
-        primary.max_by_key(|primary| primary.generation)
+        primary.max_by_key(|primary| (!primary.replica.lacks_claim(), primary.generation))
     }
 
     /// Returns the host of the primary of `workload`.
     #[must_use]
     pub fn primary_host<'a>(&'a self, workload: &'a WorkloadName) -> Option<&'a HostName> {
         self.primary(workload).map(|primary| primary.host)
+    }
+
+    /// Returns the hosts of the backups that the primary of `workload` counts now.
+    #[must_use]
+    pub fn backup_hosts<'a>(&'a self, workload: &'a WorkloadState) -> Vec<&'a HostName> {
+        let addresses = self.primary(&workload.name).map_or(&[][..], |primary| primary.backups);
+        let counted = workload.backups.iter().filter(|backup| backup.address.iter().any(|own| addresses.contains(own)));
+        counted.map(|backup| &backup.host).collect()
+    }
+
+    /// Returns the host that ran `workload` last according to the store, and therefore has its newest disks.
+    #[must_use]
+    pub fn disk_host<'a>(&'a self, workload: &'a WorkloadState) -> &'a HostName {
+        let claim_host = || self.claims.get(&workload.name)?.host.as_ref();
+        self.primary_host(&workload.name).or_else(claim_host).unwrap_or(&workload.home)
+    }
+
+    /// Returns a copy of the record whose counter has passed every number that a host has used, even if the store has
+    /// lost that number.
+    #[must_use]
+    pub fn with_current_number(&self, workload: &WorkloadState) -> WorkloadState {
+        let reported = self.last_reports(&workload.name).map(|(_, replica)| replica.number);
+        WorkloadState { last_number: reported.fold(workload.last_number, u64::max), ..workload.clone() }
     }
 }

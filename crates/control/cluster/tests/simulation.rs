@@ -1,14 +1,14 @@
-//! Simulates clusters under random faults (crashes of hosts, daemons and replicas, partitions, store outages,
-//! stale reads) and random operator requests. At most one primary runs at any time, and two replicas never
-//! share a host. After the faults end, every workload becomes protected and the reconcilers become idle.
+//! Simulates clusters under random faults and operator commands, and checks the invariants of `world::checks`. After the
+//! faults end, every workload becomes protected and the reconcilers become idle. Only a lost disk or a restored store
+//! may require an operator for that.
 //!
-//! `POLLUX_CLUSTER_SEEDS=N` sets the number of seeds. `POLLUX_CLUSTER_SEED=N` repeats one seed.
+//! `POLLUX_CLUSTER_SEEDS=N` sets the number of seeds. `POLLUX_CLUSTER_SEED=N` repeats one seed, and prints its events.
 
 mod world;
 
 use pollux_cluster::*;
 use std::time::Duration;
-use world::{SimCluster, host, workload_name};
+use world::{HEARTBEAT_TICKS, Role, SimCluster, Store, StoreLoad, TICK, host, workload_name};
 
 const HOSTS: [&str; 4] = ["a", "b", "c", "d"];
 const WORKLOADS: [&str; 2] = ["castor", "redis"];
@@ -19,97 +19,212 @@ fn env_number(name: &str) -> Option<u64> {
 
 #[test]
 fn random_faults_end_in_a_protected_cluster() {
-    let (first, count) = match env_number("POLLUX_CLUSTER_SEED") {
-        Some(seed) => (seed, 1),
-        None => (1, env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40)),
+    let seeds = match env_number("POLLUX_CLUSTER_SEED") {
+        Some(seed) => seed..=seed,
+        None => 1..=env_number("POLLUX_CLUSTER_SEEDS").unwrap_or(40),
     };
-    for seed in first..first + count {
-        let result = std::panic::catch_unwind(|| run_seed(seed));
-        assert!(result.is_ok(), "seed {seed}; repeat with POLLUX_CLUSTER_SEED={seed}");
-    }
+    let fails = |seed: &u64| std::panic::catch_unwind(|| Simulation::new(*seed).run()).is_err();
+    let failed: Vec<_> = seeds.filter(fails).take(20).collect();
+    assert!(failed.is_empty(), "seeds {failed:?} have failed; repeat one with POLLUX_CLUSTER_SEED");
 }
 
-fn run_seed(seed: u64) {
-    // Every third cluster has racks.
-    let racks = if seed.is_multiple_of(3) { [Some("x"), Some("x"), Some("y"), None] } else { [None; 4] };
-    let hosts: Vec<_> = HOSTS.into_iter().zip(racks).collect();
-    let mut cluster = SimCluster::new(seed.wrapping_mul(0x9e37_79b9) | 1, &hosts);
-    WORKLOADS.iter().enumerate().for_each(|(n, workload)| cluster.create_workload(workload, HOSTS[n]));
-    cluster.stale_read_percent = if seed.is_multiple_of(2) { 10 } else { 0 };
-    for _ in 0..40 {
-        inject_event(&mut cluster);
-        let idle_ticks = cluster.random.below(40);
-        (0..idle_ticks).for_each(|_| cluster.step());
-    }
-    clear_faults(&mut cluster);
-    let all_protected = |cluster: &SimCluster| WORKLOADS.iter().all(|workload| cluster.backup_host(workload).is_some());
-    let converged = cluster.run_until(Duration::from_secs(120), all_protected);
-    assert!(converged, "not protected: {}", cluster.describe());
-    // Let the last records be written.
-    cluster.run_until(Duration::from_secs(5), |_| false);
-    cluster.steps.clear();
-    cluster.run_until(Duration::from_secs(15), |_| false);
-    assert_eq!(cluster.steps, [], "the reconcilers do not become idle");
+struct Simulation {
+    cluster: SimCluster,
+    saved_store: Store,
+    /// Whether faults may destroy disks and restore the store.
+    is_destructive: bool,
 }
 
-/// Injects one random fault or operator request.
-fn inject_event(cluster: &mut SimCluster) {
-    let name = HOSTS[cluster.random.below(4) as usize];
-    let workload = WORKLOADS[cluster.random.below(2) as usize];
-    match cluster.random.below(15) {
-        0 | 1 => cluster.kill_host(name),
-        2 | 3 => cluster.start_host(name),
-        4 => cluster.host_mut(name).reconciler = None,
-        5 if cluster.host_mut(name).is_up => cluster.host_mut(name).reconciler = Some(Reconciler::new(host(name))),
-        6 => drop(cluster.host_mut(name).processes.remove(&workload_name(workload))),
-        7 => cluster.host_mut(name).is_partitioned ^= true,
-        8 => cluster.is_store_up ^= true,
-        9 => cluster.member_mut(name).draining ^= true,
-        10 => {
-            cluster.workload_mut(workload).requirements.needs_backup = cluster.random.below(3) == 0;
+impl Simulation {
+    fn new(seed: u64) -> Self {
+        let racks = if seed.is_multiple_of(3) { [Some("x"), Some("x"), Some("y"), None] } else { [None; 4] };
+        let hosts: Vec<_> = HOSTS.into_iter().zip(racks).collect();
+        let mut cluster = SimCluster::new(seed.wrapping_mul(0x9e37_79b9) | 1, &hosts);
+        WORKLOADS.iter().enumerate().for_each(|(n, workload)| cluster.create_workload(workload, HOSTS[n]));
+        cluster.stale_read_percent = if seed.is_multiple_of(2) { 10 } else { 0 };
+        if seed.is_multiple_of(7) {
+            cluster.store_hosts = HOSTS[..3].iter().map(|name| host(name)).collect();
         }
-        11 => {
-            let primary = cluster.primary_host(workload);
-            primary.into_iter().for_each(|primary| cluster.shut_down_guest(&primary, &workload_name(workload)));
+        Self { saved_store: cluster.save_store(), cluster, is_destructive: !seed.is_multiple_of(5) }
+    }
+
+    fn run(mut self) {
+        for _ in 0..40 {
+            let name = HOSTS[self.cluster.random.below(4) as usize];
+            let workload = WORKLOADS[self.cluster.random.below(2) as usize];
+            let kind = self.cluster.random.below(32);
+            if env_number("POLLUX_CLUSTER_SEED").is_some() {
+                self.cluster.events.drain(..).for_each(|event| println!("  {}", event.text));
+                println!("tick {}: event {kind}, {name}, {workload}", self.cluster.tick);
+            }
+            match kind {
+                0..=6 => self.repair(name),
+                7..=22 => self.inject_fault(kind - 7, name, workload),
+                _ if self.cluster.accepts_writes() => self.command(kind - 23, name, workload),
+                _ => {}
+            }
+            let idle_ticks = self.cluster.random.below(80);
+            (0..idle_ticks).for_each(|_| self.cluster.step());
+            if idle_ticks > HEARTBEAT_TICKS + 10 {
+                self.cluster.assert_diagnoses();
+            }
         }
-        12 => request_start(cluster, workload),
-        13 => HOSTS.into_iter().for_each(|name| cluster.kill_host(name)),
-        _ => {
-            let primary = cluster.primary_host(workload).unwrap_or_default();
-            let last_number = cluster.workload_mut(workload).last_number;
-            let kind = match cluster.random.below(5) {
-                0 => TaskKind::SwitchOver { from: primary },
-                1 => TaskKind::MovePrimary { to: host(name) },
-                2 => TaskKind::MoveBackup { to: host(name) },
-                3 => TaskKind::TestFailover { from: primary },
-                _ => TaskKind::TestBackupLoss { number: last_number },
-            };
-            cluster.add_task(workload, kind);
+        self.converge();
+    }
+
+    fn repair(&mut self, name: &str) {
+        self.cluster.start_host(name);
+        let sim_host = self.cluster.host_mut(name);
+        (sim_host.is_partitioned, sim_host.is_network_down, sim_host.is_disk_full) = (false, false, false);
+        (self.cluster.is_store_up, self.cluster.is_store_full) = (true, false);
+    }
+
+    fn inject_fault(&mut self, kind: u64, name: &str, workload: &str) {
+        let (cluster, workload) = (&mut self.cluster, workload_name(workload));
+        let primary = cluster.primary_host(&workload.0);
+        match kind {
+            0 => cluster.kill_host(name),
+            1 => cluster.shut_down_host(name),
+            2 => cluster.host_mut(name).reconciler = None,
+            3 => cluster.kill_process(&host(name), &workload),
+            4 => cluster.host_mut(name).is_partitioned = true,
+            5 => cluster.host_mut(name).is_network_down = true,
+            6 => cluster.host_mut(name).is_disk_full = true,
+            7 if name < "c" => cluster.is_store_up = false,
+            7 => cluster.is_store_full = true,
+            8 => primary
+                .iter()
+                .for_each(|primary| cluster.exit_guest(primary, &workload, u8::from(name > "a"), ExitReason::Guest)),
+            9 => primary.iter().for_each(|primary| cluster.process_mut(primary, &workload).is_unhealthy = true),
+            10 => {
+                HOSTS
+                    .into_iter()
+                    .for_each(|host| if name < "c" { cluster.kill_host(host) } else { cluster.shut_down_host(host) });
+                self.start_some_hosts();
+            }
+            11 => self.saved_store = cluster.save_store(),
+            _ if !self.is_destructive => cluster.kill_host(primary.as_ref().map_or(name, |primary| &primary.0)),
+            12 if cluster.random.below(2) == 0 => cluster.lose_disk(name),
+            13 => {
+                HOSTS.into_iter().for_each(|host| cluster.kill_host(host));
+                cluster.restore_store(&self.saved_store);
+                self.start_some_hosts();
+            }
+            // A rollback under a replica that has lost its peer could grant a generation twice, as the documents say.
+            14 if HOSTS.iter().all(|name| cluster.is_daemon_connected(&host(name)))
+                && cluster
+                    .hosts
+                    .values()
+                    .flat_map(|host| host.processes.values())
+                    .all(|own| own.role != Role::Claiming) =>
+            {
+                cluster.restore_store(&self.saved_store);
+            }
+            _ => primary.iter().for_each(|primary| cluster.kill_host(&primary.0)),
         }
+    }
+
+    fn start_some_hosts(&mut self) {
+        (0..5).for_each(|_| self.cluster.step());
+        for name in HOSTS {
+            if self.cluster.random.below(4) > 0 {
+                self.cluster.start_host(name);
+            }
+        }
+    }
+
+    fn command(&mut self, kind: u64, name: &str, workload: &str) {
+        let cluster = &mut self.cluster;
+        let (primary, choice) = (cluster.primary_host(workload).unwrap_or_default(), cluster.random.below(60));
+        match kind {
+            0 => cluster.member_mut(name).draining ^= true,
+            1 => cluster.change(workload, |record| record.requirements.backups = choice as usize % 3),
+            2 => {
+                let policies = [RestartPolicy::No, RestartPolicy::OnFailure, RestartPolicy::Always];
+                cluster.change(workload, |record| record.requirements.restart = policies[choice as usize % 3]);
+            }
+            3 => cluster.change(workload, WorkloadState::request_stop),
+            4 | 5 => cluster.change(workload, WorkloadState::request_start),
+            6 => _ = cluster.recover(workload, name, choice % 2 == 0),
+            _ => {
+                let kind = match choice % 5 {
+                    0 => TaskKind::SwitchOver { from: primary },
+                    1 => TaskKind::MovePrimary { to: host(name) },
+                    2 => TaskKind::MoveBackup { to: host(name) },
+                    3 => TaskKind::TestFailover { from: primary },
+                    _ => TaskKind::TestBackupLoss { number: cluster.workload(workload).last_number },
+                };
+                cluster.add_task(workload, kind);
+            }
+        }
+    }
+
+    /// Ends all faults, and checks that the cluster recovers.
+    fn converge(mut self) {
+        self.cluster.stale_read_percent = 0;
+        for _ in 0..2 {
+            HOSTS.into_iter().for_each(|name| self.repair(name));
+            self.cluster.run_for(2);
+        }
+        let cluster = &mut self.cluster;
+        HOSTS.into_iter().for_each(|name| cluster.member_mut(name).draining = false);
+        let is_protected = |cluster: &SimCluster, name: &str| cluster.diagnose(name).state == State::Protected;
+        for name in WORKLOADS {
+            cluster.change(name, |record| {
+                (record.requirements.backups, record.requirements.restart) = (1, RestartPolicy::Always)
+            });
+            cluster.run_for(8);
+            if cluster.workload(name).desired != DesiredState::Running {
+                cluster.change(name, WorkloadState::request_start);
+            }
+            if cluster.run_until(Duration::from_secs(80), |cluster| is_protected(cluster, name)) {
+                continue;
+            }
+            assert!(self.is_destructive, "{name} needs an operator: {}", cluster.describe());
+            // Follow the hints: restart it, and otherwise continue from the newest copy.
+            cluster.change(name, WorkloadState::request_start);
+            cluster.run_until(Duration::from_secs(40), |cluster| is_protected(cluster, name));
+            let newest = cluster.store.view.newest_copy(cluster.workload(name)).map(|(host, _)| host.clone());
+            let Some(newest) = newest else { return };
+            cluster.recover(name, &newest.0, true);
+            let has_recovered = cluster.run_until(Duration::from_secs(80), |cluster| is_protected(cluster, name));
+            assert!(has_recovered, "{name} does not recover: {}", cluster.describe());
+        }
+        // Let tasks finish, and failed attempts expire.
+        cluster.run_for(25);
+        cluster.steps.clear();
+        cluster.run_for(10);
+        assert_eq!(cluster.steps, [], "the reconcilers do not become idle: {}", cluster.describe());
+        cluster.assert_diagnoses();
     }
 }
 
-/// Has the effect of `pollux start`.
-fn request_start(cluster: &mut SimCluster, workload: &str) {
-    let workload = cluster.workload_mut(workload);
-    if workload.desired != DesiredState::Running {
-        workload.desired = DesiredState::Running;
-        workload.start = Some(workload.allocate_number());
-    }
-}
-
-fn clear_faults(cluster: &mut SimCluster) {
-    (cluster.is_store_up, cluster.stale_read_percent) = (true, 0);
-    for name in HOSTS {
-        cluster.start_host(name);
-        cluster.host_mut(name).is_partitioned = false;
-        cluster.host_mut(name).reconciler.get_or_insert(Reconciler::new(host(name)));
-        cluster.member_mut(name).draining = false;
-    }
-    for workload in WORKLOADS {
-        cluster.workload_mut(workload).requirements.needs_backup = true;
-    }
-    // Let the reconcilers record the workloads that have shut down.
-    cluster.run_until(Duration::from_secs(30), |_| false);
-    WORKLOADS.iter().for_each(|workload| request_start(cluster, workload));
+/// Prints the store's load and the time to protect all workloads again, after the loss of one host.
+#[test]
+#[ignore = "needs a release build"]
+fn soak_large_cluster_is_protected_again() {
+    let names: Vec<_> = (0..100).map(|host| format!("host{host}")).collect();
+    let mut cluster = SimCluster::new(1, &names.iter().map(|name| (name.as_str(), None)).collect::<Vec<_>>());
+    // A daemon of such a cluster reads the store twice a second at most.
+    cluster.daemon_period = 5;
+    (0..5000).for_each(|workload| cluster.create_workload(&format!("workload{workload}"), &names[workload % 100]));
+    let is_protected = |cluster: &SimCluster| {
+        let primaries = cluster.hosts.values().flat_map(|host| host.processes.values());
+        primaries.filter(|process| process.role == Role::Primary && !process.backups.is_empty()).count() == 5000
+    };
+    assert!(cluster.run_until(Duration::from_secs(600), is_protected));
+    cluster.run_for(15);
+    cluster.load = Some(StoreLoad::default());
+    cluster.run_for(10);
+    assert_eq!(cluster.load.map(|load| load.writes), Some(0), "an idle cluster writes nothing");
+    let (replicas, lost_at) = (cluster.hosts[&host("host7")].processes.len(), cluster.tick);
+    cluster.kill_host("host7");
+    cluster.run_for(1);
+    assert!(cluster.run_until(Duration::from_secs(600), is_protected));
+    let (seconds, load) = ((TICK * (cluster.tick - lost_at) as u32).as_secs_f64(), cluster.load.expect("set above"));
+    let StoreLoad { writes, written_bytes, readings, .. } = load;
+    println!(
+        "{}",
+        serde_json::json!({ "lost_replicas": replicas, "seconds": seconds, "writes": writes, "written_bytes": written_bytes, "readings": readings })
+    );
 }

@@ -2,20 +2,24 @@
 //!
 //! ```text
 //!  host.json     the host's name, address and store
+//!  record.key    the key with which specifications are encrypted in the store
+//!  store.json    what this host has last written to the store
 //!  trust/        the host's key and its known peers
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
+//!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
 //!  run/          the sockets of the replicas
 //!  daemon.sock   the socket of the daemon
 //! ```
 
 use crate::process::ReplicaProcess;
+use crate::record_key::RecordKey;
 use pollux_api::paths;
 use pollux_cluster::{HostName, WorkloadName};
 use pollux_trust::{Policy, Trust};
 use serde::{Deserialize, Serialize};
 use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// Maximum length of the state directory's path. A socket path has at most 107 bytes, and must also fit a workload's
@@ -75,6 +79,28 @@ impl HostDir {
         }
     }
 
+    /// The cluster's key for the workloads' records.
+    pub fn record_key(&self) -> io::Result<RecordKey> {
+        let path = self.0.join("record.key");
+        let key =
+            std::fs::read(&path).and_then(|bytes| bytes.try_into().map_err(|_| io::ErrorKind::InvalidData.into()));
+        key.map(RecordKey).map_err(|error| {
+            let hint = "copy the file from another host of the cluster";
+            io::Error::new(error.kind(), format!("cannot read {}: {error}\nhint: {hint}", path.display()))
+        })
+    }
+
+    /// Replaces the cluster's key for the workloads' records.
+    pub fn set_record_key(&self, key: RecordKey) -> io::Result<()> {
+        pollux_fs::replace(&self.0.join("record.key"), 0o600, &key.0)
+    }
+
+    /// The free and the total space of the directory's file system, in bytes.
+    pub(crate) fn space(&self) -> io::Result<(u64, u64)> {
+        let stat = rustix::fs::statvfs(&self.0)?;
+        Ok((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
+    }
+
     /// The host's key and known peers.
     #[must_use]
     pub fn trust(&self) -> Trust {
@@ -87,15 +113,21 @@ impl HostDir {
         Policy::new(Some(self.trust().directory().into()), false)
     }
 
+    /// The directory of a workload's files.
+    #[must_use]
+    pub fn workload_dir(&self, name: &str) -> PathBuf {
+        self.0.join("vms").join(name)
+    }
+
     pub(crate) fn replica(&self, name: &WorkloadName) -> ReplicaProcess {
         let socket = paths::socket(&paths::host_run_dir(&self.0), &name.0, paths::REPLICA_EXTENSION);
-        ReplicaProcess::new(name.clone(), self.0.join("vms").join(&name.0), socket)
+        ReplicaProcess::new(name.clone(), self.workload_dir(&name.0), socket)
     }
 
     /// Creates a temporary directory for the files of a new workload. The daemon's next start removes leftovers.
     pub(crate) fn create_staging_dir(&self) -> io::Result<tempfile::TempDir> {
-        std::fs::create_dir_all(self.0.join("staging"))?;
-        tempfile::tempdir_in(self.0.join("staging"))
+        DirBuilder::new().recursive(true).mode(0o700).create(self.0.join("staging"))?;
+        tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir_in(self.0.join("staging"))
     }
 
     /// The workloads that have a directory on this host.

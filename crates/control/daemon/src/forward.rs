@@ -58,6 +58,15 @@ impl Duplex for Stream {
     }
 }
 
+/// Sends a whole session that consists of `output`.
+pub(crate) fn send_output(client: &dyn Duplex, output: &[u8]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    for (response, payload) in [(Response::Attached, &[][..]), (Response::Stdout, output), (Response::Exited(0), &[])] {
+        wire::send(&mut bytes, &response, payload)?;
+    }
+    client.transmit(&bytes)
+}
+
 /// Relays `client` to the replica of `name` on this host.
 pub(crate) fn to_local(
     dir: &HostDir,
@@ -66,17 +75,11 @@ pub(crate) fn to_local(
     client: &dyn Duplex,
 ) -> Result<(), Error> {
     let forward = || {
-        // The log of an exited replica ends with the guest's last output.
+        // A workload that has never run has no output, and the log of its replica says why.
         if matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. })
             && dir.replica(name).is_dead()
         {
-            let (mut bytes, log) = (Vec::new(), dir.replica(name).log_tail(LOG_TAIL_BYTES));
-            for (response, payload) in
-                [(Response::Attached, &[][..]), (Response::Stdout, &log), (Response::Exited(0), &[])]
-            {
-                wire::send(&mut bytes, &response, payload)?;
-            }
-            return client.transmit(&bytes);
+            return send_output(client, &dir.replica(name).log_tail(LOG_TAIL_BYTES));
         }
         let replica = pollux_fs::socket::connect_within(dir.replica(name).socket(), server::TIMEOUT)?;
         wire::send(&replica, request, &[])?;

@@ -1,34 +1,44 @@
 //! Entry point for fuzzing: interprets the contents of a store as a daemon would, without acting on them.
 
 use crate::config::HostDir;
-use crate::info;
-use crate::records::{self, ClusterRecords, Store};
+use crate::records::{self, ClusterRecords, Store, WorkloadRecord};
+use crate::{RecordKey, events, info};
 use pollux_api::Error;
-use pollux_cluster::{ClusterView, HostName, Reconciler};
+use pollux_cluster::{ClaimState, HostName, Reconciler};
 use std::path::PathBuf;
 use std::time::Duration;
 
+const KEY: RecordKey = RecordKey([0; 32]);
+
+/// Encrypts a workload's record that is given as plain JSON. Returns other input unchanged.
+#[must_use]
+pub fn encrypt_record(bytes: &[u8]) -> Vec<u8> {
+    let record = serde_json::from_slice::<WorkloadRecord>(bytes).ok();
+    record.and_then(|record| record.encode(&KEY).ok()).unwrap_or_else(|| bytes.into())
+}
+
 /// Returns the files that the daemon of `local_host` would read or write for the records in `store`.
 pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> Result<Vec<PathBuf>, Error> {
-    let ClusterRecords { hosts, workloads, reports, .. } = records::read(store)?;
-    let hosts = hosts.into_iter().map(|host| (host.name.clone(), host)).collect();
-    let states = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
-    let (mut view, mut reconciler) = (
-        ClusterView { hosts, workloads: states, reports, ..ClusterView::default() },
-        Reconciler::new(local_host.clone()),
-    );
-    reconciler.observe(Duration::ZERO, &mut view);
+    let mut records = ClusterRecords::default();
+    records.refresh(store, &KEY)?;
+    let (mut view, mut reconciler) = (records.to_view(), Reconciler::new(local_host.clone()));
+    view.alive = view.hosts.keys().cloned().collect();
+    view.claims = view.workloads.keys().map(|name| (name.clone(), ClaimState::default())).collect();
+    view.index();
+    reconciler.observe(Duration::ZERO, &view);
     let mut files = Vec::new();
-    for (name, record) in &workloads {
+    for (name, (_, record)) in &records.workloads {
         let _ = (
             reconciler.next_step(&view, &record.state),
+            view.plan_recovery(&record.state, &ClaimState::default(), local_host),
             info::workload_info(&view, record),
             record.spec.validate_managed(),
         );
-        let process = dir.replica(name);
-        files.push(process.directory().join("log"));
-        files.extend(records::local_files(&record.spec).iter().map(|file| process.directory().join(file)));
+        let shared_files = record.shared_files().into_iter().map(|(file, _)| file);
+        files.extend(
+            shared_files.chain(records::local_files(&record.spec)).map(|file| dir.replica(name).directory().join(file)),
+        );
     }
     view.hosts.values().for_each(|host| drop(info::host(&view, host)));
-    records::events(store, 0).map(|_| files)
+    events::list(store, 0).map(|_| files)
 }

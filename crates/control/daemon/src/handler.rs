@@ -5,40 +5,48 @@
 
 use crate::config::{Config, HostDir};
 use crate::forward::{self, Duplex};
-use crate::info;
+use crate::record_key::RecordKey;
 use crate::records::{self, Store, WorkloadRecord};
 use crate::replica_id::ReplicaId;
-use crate::state::{ClusterSnapshot, ClusterStateCache};
+use crate::state::{ClusterSnapshot, SharedState};
+use crate::{events, files, info};
 use pollux_api::server::HandlerResult;
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Request, Response, Side, Spec, Task};
 use pollux_cluster::{
-    ClusterView, DesiredState, Event, EventKind, Host, HostName, RECORD_FORMAT, State, TaskKind, WorkloadState,
+    ClusterView, DesiredState, Event, EventKind, Host, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
 };
+use std::io::Read;
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 /// The longest path of a Unix socket, in bytes (unix(7)).
 const SOCKET_PATH_MAX: usize = 107;
+/// How long the condition of the store's servers is cached. Asking a server that is down takes most of a second.
+const STORE_STATUS_MAX_AGE: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug)]
 pub(crate) struct Handler<S> {
     pub(crate) config: Config,
     pub(crate) dir: HostDir,
     pub(crate) store: S,
-    pub(crate) state_cache: ClusterStateCache,
+    pub(crate) key: RecordKey,
+    pub(crate) shared: SharedState,
+    /// The last known condition of the store's servers, and when it was requested.
+    pub(crate) store_status: Arc<Mutex<Option<(Instant, StoreStatus)>>>,
 }
 
 fn wrong_state(message: String) -> Error {
     Error::new(ErrorCode::WrongState, message)
 }
 
-fn find_record<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Result<&'a WorkloadRecord, Error> {
-    snapshot.records.get(&records::name(name)?).ok_or_else(|| records::not_found(name))
+pub(crate) fn find_record<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Result<&'a WorkloadRecord, Error> {
+    snapshot.records.workload(&records::name(name)?).map(|record| &**record).ok_or_else(|| records::not_found(name))
 }
 
-fn require_known_host(view: &ClusterView, host: &HostName) -> Result<(), Error> {
+pub(crate) fn require_known_host(view: &ClusterView, host: &HostName) -> Result<(), Error> {
     let unknown = || {
         Error::new(ErrorCode::NotFound, format!("cannot find host {:?}", host.0))
             .hint("`pollux cluster hosts` lists the hosts")
@@ -52,50 +60,103 @@ impl<S: Store> Handler<S> {
             Request::Replica { ref name, side, .. } => {
                 return self.forward(name, side, &request, client).map(|()| None);
             }
+            Request::RunLog { name, back } => {
+                return self.send_run_log(&self.shared.wait_fresh()?, &name, back, client).map(|()| None);
+            }
             Request::List => {
-                let ClusterSnapshot { view, records, .. } = self.state_cache.wait_fresh()?;
-                Response::Workloads(records.values().map(|record| info::workload_info(&view, record)).collect())
+                let (view, ClusterSnapshot { records, .. }) = self.current_view()?;
+                Response::Workloads(
+                    records.workloads.values().map(|(_, record)| info::workload_info(&view, record)).collect(),
+                )
             }
             Request::Get { name } => {
-                let snapshot = self.state_cache.wait_fresh()?;
-                Response::Workload(Box::new(info::workload_info(&snapshot.view, find_record(&snapshot, &name)?)))
+                let (view, snapshot) = self.current_view()?;
+                let record = find_record(&snapshot, &name).map_err(|error| snapshot.error.clone().unwrap_or(error))?;
+                Response::Workload(Box::new(info::workload_info(&view, record)))
             }
             Request::Hosts => {
-                let ClusterSnapshot { view, error, .. } = self.state_cache.wait_fresh_or_stale();
+                let ClusterSnapshot { view, error, .. } = self.shared.wait_fresh_or_stale();
                 let hosts = view.hosts.values().map(|host| info::host(&view, host)).collect();
                 Response::Hosts { hosts, stale: error.map(|error| error.message) }
             }
-            Request::Events { after } => Response::Events(records::events(&mut self.store, after)?),
+            Request::Events { after } => Response::Events(events::list(&mut self.store, after)?),
             Request::Task { name, task } => Response::Task(self.queue_task(&name, &task)?),
+            Request::Apply { spec, dry_run } => Response::Changes(self.apply(*spec, dry_run)?),
+            Request::Copies { name } => Response::Copies(self.copies(&name)?),
+            Request::Doctor => Response::Checks(self.check_cluster()),
             other => self.handle_mutation(other).map(|()| Response::Ok)?,
         }))
     }
 
     fn handle_mutation(&mut self, request: Request) -> Result<(), Error> {
-        match request {
+        let result = match request {
             Request::Create { spec } => self.create(*spec),
-            Request::Start { name } => self.start(&name),
-            Request::Stop { name, timeout } => self.stop(&name, timeout),
-            Request::Remove { name } => self.remove(&name),
+            Request::Start { name } => self.start(&name, None),
+            Request::Restart { name, timeout } => self.start(&name, Some(timeout)),
+            Request::Stop { name, timeout } => records::modify_workload(&mut self.store, &self.key, &name, |record| {
+                record.state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
+                record.state.request_stop();
+                Ok(())
+            }),
+            Request::Remove { name, delete_data } => self.remove(&name, delete_data),
+            Request::Recover { name, from, accepted_losses } => self.recover(&name, &from, &accepted_losses),
             Request::Protect { name, enabled, strategy } => self.protect(&name, enabled, strategy),
             Request::Drain { host, enabled } => {
-                require_known_host(&self.state_cache.wait_fresh()?.view, &host)?;
+                require_known_host(&self.shared.wait_fresh()?.view, &host)?;
                 records::modify_host(&mut self.store, &host, |host| host.draining = enabled)
             }
             Request::RemoveHost { host, force } => {
-                check_removable(&self.state_cache.wait_fresh()?.view, &host, force)?;
+                check_removable(&self.shared.wait_fresh()?.view, &host, force)?;
                 records::modify_host(&mut self.store, &host, |host| host.is_removed = true)
             }
-            Request::Shutdown => {
-                // Delay the exit so that the response can be sent first. Correctness does not depend on the delay.
-                std::thread::spawn(|| {
-                    std::thread::sleep(Duration::from_millis(50));
-                    std::process::exit(0);
-                });
+            Request::Shutdown { stop_replicas } => {
+                self.shut_down(stop_replicas);
                 Ok(())
             }
             _ => Err(Error::new(ErrorCode::InvalidRequest, "a daemon does not serve this request on its socket")),
+        };
+        self.shared.notify_store_changed();
+        result
+    }
+
+    /// Returns the current view, with the condition of the store. If the store fails, the view is the last one that was
+    /// read, and says so.
+    pub(crate) fn current_view(&mut self) -> Result<(ClusterView, ClusterSnapshot), Error> {
+        let snapshot = self.shared.wait_fresh_or_stale();
+        if let Some(error) = snapshot.error.clone().filter(|_| snapshot.records.hosts.is_empty()) {
+            return Err(error);
         }
+        let mut view = ClusterView::clone(&snapshot.view);
+        let mut cached = self.store_status.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(at, _)| at.elapsed() > STORE_STATUS_MAX_AGE);
+        view.store = match &snapshot.error {
+            Some(error) => StoreStatus { fault: Some(error.message.replace("\nhint: ", "; ")), members: Vec::new() },
+            None => {
+                cached.get_or_insert_with(|| (Instant::now(), info::store_status(&view, self.store.health()))).1.clone()
+            }
+        };
+        Ok((view, snapshot))
+    }
+
+    /// Makes this process exit, after its replicas if `stop_replicas` is true.
+    fn shut_down(&self, stop_replicas: bool) {
+        if stop_replicas {
+            self.shared.update(|state| state.is_shutting_down = true);
+            // The loop starts no replica after it has seen the flag, and the other hosts learn of it.
+            self.shared.wait_fresh_or_stale();
+            let replicas: Vec<_> =
+                self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
+            replicas.iter().for_each(|replica| replica.signal(None, rustix::process::Signal::TERM));
+            // Each replica exits after its stop timeout at the latest.
+            while !replicas.iter().all(crate::process::ReplicaProcess::is_dead) {
+                std::thread::sleep(EXIT_POLL_INTERVAL);
+            }
+        }
+        // Delay the exit so that the response can be sent first. Correctness does not depend on the delay.
+        std::thread::spawn(|| {
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+            std::process::exit(0);
+        });
     }
 
     fn forward(&self, name: &str, side: Side, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
@@ -108,20 +169,24 @@ impl<S: Store> Handler<S> {
         if is_local {
             return forward::to_local(&self.dir, &workload, request, client);
         }
-        let snapshot = self.state_cache.wait_fresh_or_stale();
+        let snapshot = self.shared.wait_fresh_or_stale();
         let state = &find_record(&snapshot, name).map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
+        let (view, primary) = (&snapshot.view, snapshot.view.primary_host(&workload));
         let is_logs = matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. });
+        if is_logs && primary.is_none() && !state.runs.is_empty() {
+            return self.send_run_log(&snapshot, name, 1, client);
+        }
         let (host, role) = match side {
-            Side::Primary => (snapshot.view.primary_host(&workload).or(is_logs.then_some(&state.home)), "primary"),
-            Side::Backup => (state.backup.as_ref().map(|backup| &backup.host), "backup"),
+            Side::Primary => (primary.or(is_logs.then_some(&state.home)), "primary"),
+            Side::Backup => (state.backups.first().map(|backup| &backup.host), "backup"),
         };
-        match host.and_then(|host| snapshot.view.hosts.get(host)) {
+        match host.and_then(|host| view.hosts.get(host)) {
             Some(Host { name, .. }) if *name == self.config.name => {
                 forward::to_local(&self.dir, &workload, request, client)
             }
             Some(host) => forward::to_host(&self.dir, host, request, client),
             None => {
-                let diagnosis = snapshot.view.diagnose(state);
+                let diagnosis = view.diagnose(state);
                 let error = wrong_state(format!(
                     "cannot reach the {role} of {name}: it is {}: {}",
                     diagnosis.state, diagnosis.cause
@@ -131,64 +196,114 @@ impl<S: Store> Handler<S> {
         }
     }
 
-    fn start(&mut self, name: &str) -> Result<(), Error> {
-        records::modify_workload(&mut self.store, name, |WorkloadRecord { state, .. }| {
-            match state.desired {
-                DesiredState::Deleted => {
-                    return Err(wrong_state(format!("cannot start {name}: it is being removed")));
-                }
-                DesiredState::Running => {}
-                DesiredState::Stopped => {
-                    (state.desired, state.note, state.awaits_backup) = (DesiredState::Running, None, true);
-                    state.start = Some(state.allocate_number());
-                }
+    /// Sends the output of the `back`-th last run, from this host or from any other that has it.
+    fn send_run_log(
+        &self,
+        snapshot: &ClusterSnapshot,
+        name: &str,
+        back: usize,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
+        let (view, state) = (&snapshot.view, &find_record(snapshot, name)?.state);
+        let error =
+            |cause: String| Error::new(ErrorCode::NotFound, format!("cannot read the output of {name}: {cause}"));
+        let run = back.checked_sub(1).and_then(|index| state.runs.iter().rev().nth(index));
+        let run = run.ok_or_else(|| error(format!("the cluster keeps {} of its earlier runs", state.runs.len())))?;
+        let bytes = run.exit.ok_or_else(|| error(format!("it was not saved, because {}", run.cause)))?.log_bytes;
+        let file = std::path::PathBuf::from(files::run_log_name(run.number));
+        let from_peer = |host: &Host| {
+            let mut output = Vec::new();
+            files::request(&self.dir, &host.address, &state.name, (&file, bytes))
+                .ok()?
+                .read_to_end(&mut output)
+                .ok()?;
+            Some(output)
+        };
+        let mut peers = view
+            .replicas(&state.name)
+            .filter_map(|(host, _)| view.hosts.get(host))
+            .filter(|host| host.name != self.config.name);
+        let local = if bytes == 0 {
+            Some(Vec::new())
+        } else {
+            std::fs::read(self.dir.replica(&state.name).directory().join(&file)).ok()
+        };
+        let output = local
+            .or_else(|| peers.find_map(from_peer))
+            .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
+        forward::send_output(client, &output).map_err(|error| Error::from_chain(&error))
+    }
+
+    /// Applies an operator's change to the state of a workload that is not being removed.
+    pub(crate) fn change_state<O>(
+        &mut self,
+        name: &str,
+        snapshot: &ClusterSnapshot,
+        mut change: impl FnMut(&mut WorkloadState) -> Result<O, Error>,
+    ) -> Result<O, Error> {
+        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
+            if state.desired == DesiredState::Deleted {
+                return Err(wrong_state(format!("cannot change {name}: it is being removed")));
             }
+            *state = snapshot.view.with_current_number(state);
+            change(state)
+        })
+    }
+
+    /// Starts a workload that does not run. With `restart`, which is the stop timeout, it stops a running one first.
+    fn start(&mut self, name: &str, restart: Option<Option<Interval>>) -> Result<(), Error> {
+        let snapshot = self.shared.wait_fresh()?;
+        let is_running = snapshot.view.primary_host(&records::name(name)?).is_some();
+        self.change_state(name, &snapshot, |state| {
+            // A start also ends the back-off of a pending restart.
+            let is_delayed = !is_running && state.start.is_some() && state.recent_failures > 0;
+            if restart.is_some() || state.desired == DesiredState::Stopped || is_delayed {
+                state.request_start();
+            }
+            restart
+                .iter()
+                .for_each(|timeout| state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64));
             Ok(())
         })
     }
 
-    fn stop(&mut self, name: &str, timeout: Interval) -> Result<(), Error> {
-        records::modify_workload(&mut self.store, name, |WorkloadRecord { state, .. }| {
-            if state.desired == DesiredState::Running {
-                (state.desired, state.note) = (DesiredState::Stopped, Some("an operator has stopped it".into()));
-            }
-            state.stop_timeout_ms = timeout.0.as_millis() as u64;
-            Ok(())
-        })
-    }
-
-    fn remove(&mut self, name: &str) -> Result<(), Error> {
-        let is_running = self.state_cache.wait_fresh()?.view.primary_host(&records::name(name)?).is_some();
-        records::modify_workload(&mut self.store, name, |WorkloadRecord { state, .. }| {
+    fn remove(&mut self, name: &str, delete_data: bool) -> Result<(), Error> {
+        let is_running = self.shared.wait_fresh()?.view.primary_host(&records::name(name)?).is_some();
+        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
             if is_running || state.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
                 return Err(error.hint(format!("run `pollux stop {name}` first, or add --force")));
             }
-            state.desired = DesiredState::Deleted;
+            (state.desired, state.keeps_data) = (DesiredState::Deleted, !delete_data);
             Ok(())
         })
     }
 
     fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<(), Error> {
-        records::modify_workload(&mut self.store, name, |WorkloadRecord { spec, .. }| {
+        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
             spec.protection.enabled = Some(enabled);
             strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
             Ok(spec.validate_managed()?)
         })
     }
 
-    fn create(&mut self, mut spec: Spec) -> Result<(), Error> {
-        let ClusterSnapshot { view, records, .. } = self.state_cache.wait_fresh()?;
-        spec.protection.enabled.get_or_insert(view.hosts.len() > 1);
+    /// Fills in the cluster's defaults, and checks the specification against the cluster.
+    pub(crate) fn complete_spec(&mut self, snapshot: &ClusterSnapshot, spec: &mut Spec) -> Result<(), Error> {
+        spec.protection.enabled.get_or_insert(snapshot.view.hosts.len() > 1 || spec.protection.backups > 1);
         spec.console.get_or_insert(Console::Attach);
         spec.validate_managed()?;
-        spec.protection.prefer.iter().try_for_each(|host| require_known_host(&view, &HostName(host.clone())))?;
+        spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))
+    }
+
+    fn create(&mut self, mut spec: Spec) -> Result<(), Error> {
+        let snapshot = self.shared.wait_fresh()?;
         let name = records::name(&spec.name)?;
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
-        if records.contains_key(&name) {
+        if snapshot.records.workloads.contains_key(&name) {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
-            return Err(error.hint(format!("choose another --name, or remove the workload with `pollux rm {name}`")));
+            return Err(error.hint("choose another --name, or change the workload with `pollux apply`"));
         }
+        self.complete_spec(&snapshot, &mut spec)?;
         let replica = self.dir.replica(&name);
         if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {
             let cause = format!("the path {} is too long for a socket", replica.socket().display());
@@ -196,7 +311,7 @@ impl<S: Store> Handler<S> {
         }
         self.import_workload(&spec)?;
         let text = format!("{name} was created on {}", self.config.name);
-        records::log_event(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
+        events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
     }
 
     fn import_workload(&mut self, spec: &Spec) -> Result<(), Error> {
@@ -212,6 +327,8 @@ impl<S: Store> Handler<S> {
             home: self.config.name.clone(),
             base_number,
             last_number: base_number,
+            ended_number: base_number,
+            changed_ms: records::now_ms(),
             ..WorkloadState::default()
         };
         let (replica, io_error) =
@@ -226,22 +343,22 @@ impl<S: Store> Handler<S> {
         // earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());
         let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
-        if records::get(&mut self.store, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
-            replica.prepare_directory(record.id, Some(staged.path())).map_err(io_error)?;
+        if records::get(&mut self.store, &self.key, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+            replica.prepare_directory(&self.dir, &record, Some(staged.path())).map_err(io_error)?;
             // On a store error the record may still have been created, so the files must stay.
-            if records::create_workload(&mut self.store, &record)? {
+            if records::create_workload(&mut self.store, &self.key, &record)? {
                 return Ok(());
             }
             if replica.belongs_to(record.id) {
                 let _ = std::fs::remove_dir_all(replica.directory());
             }
         }
-        records::get(&mut self.store, name)?;
+        records::get(&mut self.store, &self.key, name)?;
         Err(Error::new(ErrorCode::AlreadyExists, format!("cannot create {name}: another command has just created it")))
     }
 
     fn queue_task(&mut self, name: &str, task: &Task) -> Result<u64, Error> {
-        let snapshot = self.state_cache.wait_fresh()?;
+        let snapshot = self.shared.wait_fresh()?;
         let (view, workload) = (&snapshot.view, &find_record(&snapshot, name)?.state);
         let diagnosis = view.diagnose(workload);
         let wrong_state_error = || Error {
@@ -250,7 +367,7 @@ impl<S: Store> Handler<S> {
         };
         let from = view.primary_host(&workload.name).cloned().ok_or_else(wrong_state_error)?;
         match task {
-            Task::Migrate { side: Side::Backup, .. } if !workload.requirements.needs_backup => {
+            Task::Migrate { side: Side::Backup, .. } if workload.requirements.backups == 0 => {
                 return Err(wrong_state_error());
             }
             Task::Migrate { to, .. } => {
@@ -260,15 +377,14 @@ impl<S: Store> Handler<S> {
                 spec.protection.enabled = Some(true);
                 spec.validate_managed()?;
             }
-            _ if diagnosis.state != State::Protected => return Err(wrong_state_error()),
+            _ if view.backup_hosts(workload).is_empty() => return Err(wrong_state_error()),
             _ => {}
         }
-        records::modify_workload(&mut self.store, name, |WorkloadRecord { state, .. }| {
+        self.change_state(name, &snapshot, |state| {
             if let Some(other) = &state.task {
                 return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
             }
-            let (from, backup_number) =
-                (from.clone(), state.backup.as_ref().map_or(0, |backup_number| backup_number.number));
+            let (from, backup_number) = (from.clone(), state.backups.first().map_or(0, |backup| backup.number));
             let kind = match task.clone() {
                 Task::Switchover => TaskKind::SwitchOver { from },
                 Task::Migrate { side: Side::Primary, to } => TaskKind::MovePrimary { to },
@@ -276,6 +392,7 @@ impl<S: Store> Handler<S> {
                 Task::Kill { side: Side::Primary } => TaskKind::TestFailover { from },
                 Task::Kill { side: Side::Backup } => TaskKind::TestBackupLoss { number: backup_number },
             };
+            state.is_pinned |= matches!(task, Task::Switchover | Task::Migrate { side: Side::Primary, .. });
             let number = state.allocate_number();
             state.task = Some(pollux_cluster::Task { number, kind });
             Ok(number)
@@ -292,17 +409,16 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
         return if view.is_alive(host) { refuse("it is up".into(), drain_hint) } else { Ok(()) };
     }
     let has_replica = |workload: &&WorkloadState| {
-        workload.backup.as_ref().is_some_and(|backup| backup.host == *host)
-            || view.primary_host(&workload.name) == Some(host)
+        workload.backup_on(host).is_some() || view.primary_host(&workload.name) == Some(host)
     };
     if let Some(workload) = view.workloads.values().find(has_replica) {
         return refuse(format!("{} has a replica there", workload.name), drain_hint);
     }
-    match view.workloads.values().find(|workload| workload.home == *host) {
+    match view.workloads.values().find(|workload| view.disk_host(workload) == host) {
         Some(WorkloadState { name, .. }) => refuse(
             format!("it has the newest disks of {name}"),
             format!(
-                "start {name} and drain {host}; if {host} never returns, --force removes it and these disks are lost"
+                "start {name} and drain {host}; if {host} never returns, --force removes it, and the writes that only these disks have are lost"
             ),
         ),
         None => Ok(()),
@@ -321,25 +437,26 @@ mod tests {
     /// Returns a cluster in which the workload runs on `a` and is still protected by `b`, while `c` has been chosen for
     /// its next backup.
     fn sample_cluster() -> (ClusterView, WorkloadRecord) {
-        let backup = Some(BackupAssignment { host: host("c"), number: 3, address: None });
+        let backups = vec![BackupAssignment { host: host("c"), number: 3, address: None }];
         let workload = WorkloadState {
             name: WorkloadName("vm".into()),
             desired: DesiredState::Running,
             home: host("a"),
-            backup,
+            backups,
             ..WorkloadState::default()
         };
         let mut view = ClusterView::default();
-        let primary = ReplicaState::Primary { generation: 1, backup: Some("b:1".into()), clone: None, failure: None };
+        let primary = ReplicaState::Primary { generation: 1, backups: vec!["b:1".into()], clone: None, failure: None };
         for (name, state) in
             [("a", primary), ("b", ReplicaState::Backup { generation: 1 }), ("c", ReplicaState::Absent)]
         {
-            let replica = ReplicaReport { vm: workload.name.clone(), state, ..ReplicaReport::default() };
+            let replica = (workload.name.clone(), ReplicaReport { state, ..ReplicaReport::default() });
             view.hosts.insert(host(name), Host { name: host(name), ..Host::default() });
-            view.reports.insert(host(name), HostReport { replicas: vec![replica], ..HostReport::default() });
-            view.heartbeat_age.insert(host(name), Duration::ZERO);
+            view.reports.insert(host(name), HostReport { replicas: [replica].into(), ..HostReport::default() });
+            view.alive.insert(host(name));
         }
         view.workloads.insert(workload.name.clone(), workload.clone());
+        view.index();
         (view, WorkloadRecord { state: workload, ..WorkloadRecord::default() })
     }
 
@@ -356,7 +473,7 @@ mod tests {
         let is_removable =
             |view: &ClusterView| [false, true].map(|force| check_removable(view, &host("a"), force).is_ok());
         assert_eq!(is_removable(&view), [false, false]);
-        view.heartbeat_age.remove(&host("a"));
+        view.alive.remove(&host("a"));
         assert_eq!(is_removable(&view), [false, true]);
     }
 }

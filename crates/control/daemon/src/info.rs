@@ -2,24 +2,55 @@
 
 use crate::records::WorkloadRecord;
 use pollux_api::{HostInfo, HostState, WorkloadInfo};
-use pollux_cluster::{ClusterView, Host, HostName};
+use pollux_arbiter::kv::StoreHealth;
+use pollux_cluster::{ClusterView, Host, StoreMember, StoreStatus};
+use std::net::{SocketAddr, ToSocketAddrs};
 
 pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
     let state = &record.state;
-    let has_process =
-        |host: &&HostName| view.replica(host, &state.name).is_some_and(|replica| replica.state.has_process());
+    let (primary, backups) = (view.primary_host(&state.name), view.backup_hosts(state));
     WorkloadInfo {
         name: state.name.0.clone(),
         kind: record.spec.machine.kind(),
         desired: state.desired,
         diagnosis: view.diagnose(state),
-        primary: view.primary_host(&state.name).cloned(),
-        backup: state.backup.as_ref().map(|backup| backup.host.clone()),
-        processes: view.reports.keys().filter(has_process).cloned().collect(),
+        primary: primary.cloned(),
+        is_changing: state.start.is_some()
+            || state.task.is_some()
+            || state.backups.len() != backups.len()
+            || state.awaits_backup,
+        is_stale: view.store.fault.is_some(),
+        backups: backups.into_iter().cloned().collect(),
+        processes: view.hosts_in_use(state).into_iter().cloned().collect(),
         task: state.task.as_ref().map(|task| task.number),
         done: state.done.clone(),
+        health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
+        restarts: state.restarts,
+        failovers: state.failovers,
+        runs: state.runs.clone(),
+        created_ms: Some(record.created_ms),
         spec: record.spec.clone(),
     }
+}
+
+/// Converts the condition of the store's servers, and finds the cluster hosts that run them.
+pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStatus {
+    let member = |(address, is_up): (String, bool)| {
+        // Hosts that share the loopback interface are not separate machines.
+        let ips: Vec<_> = address
+            .to_socket_addrs()
+            .into_iter()
+            .flatten()
+            .map(|own| own.ip())
+            .filter(|ip| !ip.is_loopback())
+            .collect();
+        let host = view
+            .hosts
+            .values()
+            .find(|host| host.address.parse::<SocketAddr>().is_ok_and(|own| ips.contains(&own.ip())));
+        StoreMember { host: host.map(|host| host.name.clone()), address, is_up }
+    };
+    StoreStatus { fault: health.fault, members: health.members.into_iter().map(member).collect() }
 }
 
 pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
@@ -40,6 +71,9 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
-        workloads: replicas.filter(|replica| replica.state.has_process()).map(|replica| replica.vm.0.clone()).collect(),
+        workloads: replicas
+            .filter(|(_, replica)| replica.state.has_process())
+            .map(|(name, _)| name.0.clone())
+            .collect(),
     }
 }

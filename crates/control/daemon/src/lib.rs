@@ -2,7 +2,7 @@
 //! carries out the steps of the reconciler, and serves the API for the whole cluster.
 //!
 //! ```text
-//!  pollux … ── daemon.sock ──► Handler ── records ──► store ◄── records, heartbeats ── reconcile loop of every host
+//!  pollux … ── daemon.sock ──► Handler ── records ──► store ◄── records, reports ─── ── reconcile loop of every host
 //!                                 │                                                        │
 //!                                 └── forwards, also through other daemons ──► replica ◄───┘ starts, instructs
 //! ```
@@ -13,34 +13,58 @@
 //! `pollux-cluster` decides what to do next, `pollux-vmm` runs a replica, and `pollux-store` keeps the records.
 #![forbid(unsafe_code)]
 
+mod apply;
 mod config;
+pub mod doctor;
+mod events;
+mod files;
 mod findings;
 mod forward;
 #[doc(hidden)]
 pub mod fuzz;
 mod handler;
+mod health;
 mod info;
+mod local;
 mod members;
 mod peers;
 mod process;
 mod reconcile;
+mod record_key;
 mod records;
+mod recover;
 mod remote;
 mod replica_id;
+mod report;
 mod state;
+mod steps;
+mod watch;
 
 pub use config::{Config, HostDir};
 pub use members::{announce_switch, fetch_membership, trust_members};
+pub use record_key::RecordKey;
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
 
 use handler::Handler;
-use pollux_api::{Error, paths, server};
-use pollux_cluster::Host;
+use pollux_api::{Error, ErrorCode, paths, server};
+use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
-use state::ClusterStateCache;
+use state::SharedState;
 use std::io;
 use std::net::TcpListener;
+
+/// Creates the key of a new cluster. Fails if `store` already has other members, because they have another key.
+pub fn create_record_key(dir: &HostDir, local_host: &HostName, mut store: impl Store) -> Result<(), Error> {
+    if let Some(other) = records::hosts(&mut store)?.iter().find(|host| !host.is_removed && host.name != *local_host) {
+        let message = format!("cannot create a cluster in this store: it belongs to the cluster of {}", other.name);
+        let hint = "use another store, or run `pollux cluster token` on that host and `pollux cluster join` here";
+        return Err(Error::new(ErrorCode::AlreadyExists, message).hint(hint));
+    }
+    // A host that has left its cluster keeps the key, and so can still read the records.
+    let key = dir.record_key().or_else(|_| RecordKey::generate());
+    key.and_then(|key| dir.set_record_key(key)).map_err(|error| Error::from_chain(&error))
+}
 
 /// Adds this host to the cluster's records. `key` is its public key.
 pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Result<(), Error> {
@@ -57,13 +81,20 @@ pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpLis
     if !pollux_api::Endpoint::new(&paths::daemon_socket(dir.path())).is_listening() {
         let _ = std::fs::remove_dir_all(dir.path().join("staging"));
     }
-    let state_cache = ClusterStateCache::default();
-    let handler =
-        Handler { config: config.clone(), dir: dir.clone(), store: store.clone(), state_cache: state_cache.clone() };
+    let (key, shared, store_status) = (dir.record_key()?, SharedState::default(), Default::default());
+    let handler = Handler {
+        config: config.clone(),
+        dir: dir.clone(),
+        store: store.clone(),
+        key,
+        shared: shared.clone(),
+        store_status,
+    };
     let local_handler = handler.clone();
     let _server = server::serve(&paths::daemon_socket(dir.path()), move |request, connection| {
         local_handler.clone().handle(request, connection.get_ref())
     })?;
     peers::serve(peers, handler)?;
-    Daemon::new(config, dir, store, state_cache).run()
+    watch::watch_store(&store, &config.name, &shared)?;
+    Daemon::new(config, dir, (store, key), shared).run()
 }

@@ -29,7 +29,7 @@ pub(crate) fn membership_for(
     let witnesses =
         known.peers().iter().filter(|peer| peer.has_any_role(&[Role::Witness])).map(Peer::to_string).collect();
     let (name, files) = (HostName(peer.name.clone()), read_store_files(&config.store)?);
-    Ok(Membership { name, store: config.store.clone(), witnesses, files })
+    Ok(Membership { name, store: config.store.clone(), record_key: dir.record_key()?.0, witnesses, files })
 }
 
 fn etcd_location(store: &str) -> Option<EtcdUrl> {
@@ -97,6 +97,7 @@ pub fn fetch_membership(dir: &HostDir, addresses: &[String]) -> io::Result<Membe
                 Response::Membership(membership) => membership,
                 other => return Err(io::Error::other(other.into_unexpected_error())),
             };
+            dir.set_record_key(crate::RecordKey(membership.record_key))?;
             membership.store = save_store_files(dir, &membership.store, &membership.files)?;
             trust_witnesses(&dir.trust(), &membership.witnesses).map_err(io::Error::other)?;
             Ok(membership)

@@ -1,4 +1,4 @@
-//! The requests that a daemon serves to other hosts: the cluster configuration for a new host, boot files, and requests
+//! The requests that a daemon serves to other hosts: the cluster configuration for a new host, boot files and logs, and requests
 //! to this host's replicas.
 //!
 //! Invariant: only a peer that authenticates as a host gets a response.
@@ -57,18 +57,20 @@ fn respond(socket: TcpStream, handler: &mut Handler<impl Store>) -> io::Result<(
 }
 
 fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>) -> HandlerResult {
-    let Handler { config, dir, store, .. } = handler;
+    let Handler { config, dir, store, key, .. } = handler;
     let to_api_error = |error: io::Error| Error::from_chain(&error);
     match request {
         Request::Membership => Ok(Some(Response::Membership(
             members::membership_for(config, dir, store, stream.peer()).map_err(to_api_error)?,
         ))),
         Request::File { name, file } => {
-            let record = records::get(store, name)?;
-            // Serve only boot files. Disks change, and only a backup's initial sync copies them consistently.
+            let record = records::get(store, key, name)?;
+            // Disks are not served. They change, and only a backup's initial sync copies them consistently.
             let replica = dir.replica(&record.state.name);
-            if !record.spec.machine.boot_files().contains(&file.as_ref()) || !replica.belongs_to(record.id) {
-                return Err(Error::new(ErrorCode::NotFound, format!("{name} has no boot file {file:?}")));
+            if record.shared_files().iter().all(|(shared, _)| shared.as_os_str() != &**file)
+                || !replica.belongs_to(record.id)
+            {
+                return Err(Error::new(ErrorCode::NotFound, format!("{name} has no shared file {file:?}")));
             }
             let mut file = File::open(replica.directory().join(file)).map_err(to_api_error)?;
             let bytes = file.metadata().map_err(to_api_error)?.len();

@@ -8,8 +8,9 @@
 //!
 //! Invariant: a host has at most one replica process of a workload.
 
-use pollux_api::{Error, ErrorCode, ReplicaRequest, ReplicaStatus, Role, WorkloadClient};
-use pollux_cluster::{CloneProgress, ReplicaReport, ReplicaState, WorkloadName};
+use crate::files::run_log_name;
+use pollux_api::{Error, ErrorCode, Exit, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths};
+use pollux_cluster::{CloneProgress, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -34,6 +36,7 @@ const CAUSE_SEARCH_BYTES: usize = 1000;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct StartRecord {
     number: u64,
+    is_backup: bool,
     /// Valid only while the lock is held.
     pid: u32,
     /// Start time on the host's monotonic clock.
@@ -61,6 +64,10 @@ impl ReplicaProcess {
         Self { name, directory, socket }
     }
 
+    pub(crate) fn name(&self) -> &WorkloadName {
+        &self.name
+    }
+
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -69,36 +76,12 @@ impl ReplicaProcess {
         &self.socket
     }
 
-    fn read_json<T: DeserializeOwned + Default>(&self, file: &str) -> T {
+    pub(crate) fn read_json<T: DeserializeOwned + Default>(&self, file: &str) -> T {
         serde_json::from_slice(&fs::read(self.directory.join(file)).unwrap_or_default()).unwrap_or_default()
     }
 
-    fn write_json(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
+    pub(crate) fn write_json(&self, file: &str, value: &impl Serialize) -> io::Result<()> {
         pollux_fs::replace(&self.directory.join(file), 0o600, &serde_json::to_vec(value)?)
-    }
-
-    /// Whether the directory belongs to the record with this `id`.
-    pub(crate) fn belongs_to(&self, id: u64) -> bool {
-        self.read_json::<u64>("id") == id
-    }
-
-    /// Makes the directory belong to the workload record `id`. A new directory gets the files in `staged`.
-    ///
-    /// A directory of an earlier workload is renamed to `NAME~TIME`, because it may hold the only copy of a disk.
-    pub(crate) fn prepare_directory(&self, id: u64, staged: Option<&Path>) -> io::Result<()> {
-        if self.belongs_to(id) {
-            return Ok(());
-        }
-        if !self.is_dead() {
-            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
-        }
-        if self.directory.exists() {
-            let renamed = self.directory.with_file_name(format!("{}~{}", self.name, clock::now().0));
-            tracing::warn!(directory = %renamed.display(), "keeping the files of an earlier workload; remove them if not needed");
-            fs::rename(&self.directory, renamed)?;
-        }
-        staged.map_or_else(|| fs::create_dir(&self.directory), |staged| fs::rename(staged, &self.directory))?;
-        self.write_json("id", &id).and_then(|()| pollux_fs::sync_parent(&self.directory))
     }
 
     /// The last `bytes` bytes of the newest process's log.
@@ -108,9 +91,9 @@ impl ReplicaProcess {
     }
 
     /// Takes the lock, unless a process holds it.
-    fn try_lock(&self) -> io::Result<Option<File>> {
-        let file = File::options().create(true).append(true).open(self.directory.join("lock"))?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    fn try_lock(&self, operation: FlockOperation) -> io::Result<Option<File>> {
+        let file = File::options().create(true).append(true).mode(0o600).open(self.directory.join("lock"))?;
+        match flock(&file, operation) {
             Ok(()) => Ok(Some(file)),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(error) => Err(error.into()),
@@ -119,17 +102,22 @@ impl ReplicaProcess {
 
     /// Whether it is proven that no process of this workload runs here.
     pub(crate) fn is_dead(&self) -> bool {
-        !self.directory.exists() || self.try_lock().is_ok_and(|lock| lock.is_some())
+        // A shared lock, so that concurrent callers do not mistake each other for the process.
+        let is_free = || self.try_lock(FlockOperation::NonBlockingLockShared).is_ok_and(|lock| lock.is_some());
+        !self.directory.join("lock").try_exists().unwrap_or(true) || is_free()
     }
 
     /// Starts `command` as process `number`. Returns false if a process is running.
-    pub(crate) fn start(&self, number: u64, mut command: Command) -> io::Result<bool> {
-        let Some(lock) = self.try_lock()? else { return Ok(false) };
+    pub(crate) fn start(&self, number: u64, is_backup: bool, mut command: Command) -> io::Result<bool> {
+        let Some(lock) = self.try_lock(FlockOperation::NonBlockingLockExclusive)? else { return Ok(false) };
         // The daemon keeps the lock until it has recorded the exit, so a free lock implies a current `end` file.
         let daemon_lock = lock.try_clone()?;
-        let mut started = StartRecord { number, pid: 0, since_ns: clock::now().0 };
+        let _ = fs::remove_file(self.directory.join(paths::EXIT_FILE));
+        let mut started = StartRecord { number, is_backup, pid: 0, since_ns: clock::now().0 };
         self.write_json("last", &started)?;
-        command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(File::create(self.directory.join("log"))?);
+        let _ = fs::rename(self.directory.join("log"), self.directory.join("log.1"));
+        let log = File::options().create(true).append(true).mode(0o600).open(self.directory.join("log"))?;
+        command.stdin(Stdio::from(lock)).stdout(Stdio::null()).stderr(log);
         // Signals from the daemon's terminal must not reach the replica.
         let child = command.process_group(0).spawn()?;
         started.pid = child.id();
@@ -159,12 +147,6 @@ impl ReplicaProcess {
         }
     }
 
-    /// Records that process `number` could not be started.
-    pub(crate) fn record_start_failure(&self, number: u64, cause: String) -> io::Result<()> {
-        self.write_json("last", &StartRecord { number, ..StartRecord::default() })?;
-        self.write_json("end", &ExitRecord { number, failure: Some(cause) })
-    }
-
     pub(crate) fn status(&self) -> Result<ReplicaStatus, Error> {
         WorkloadClient::for_socket(&self.socket).with_timeout(Some(STATUS_TIMEOUT)).status()
     }
@@ -178,35 +160,36 @@ impl ReplicaProcess {
         WorkloadClient::for_socket(&self.socket).endpoint.is_listening()
     }
 
-    /// The entry for this host's report, and the status if the process responds. `None` if there is no directory.
-    pub(crate) fn observe(&self) -> Option<(ReplicaReport, Option<ReplicaStatus>)> {
-        if !self.directory.exists() {
-            return None;
-        }
-        let started: StartRecord = self.read_json("last");
-        let replica = |state, address| ReplicaReport {
-            vm: self.name.clone(),
-            number: started.number,
-            state,
-            address,
-            ..ReplicaReport::default()
-        };
+    /// Returns the state of the newest process, and its status if it responds.
+    pub(crate) fn observe(&self) -> (ReplicaReport, Option<ReplicaStatus>) {
+        let StartRecord { number, since_ns, .. } = self.read_json("last");
+        let replica = |state| ReplicaReport { number, state, ..ReplicaReport::default() };
         if self.is_dead() {
-            let exited: ExitRecord = self.read_json("end");
-            let failure = exited.failure.filter(|_| exited.number == started.number);
-            return Some((
-                replica(failure.map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }), None),
-                None,
-            ));
+            let (exited, exit): (ExitRecord, Option<Exit>) = (self.read_json("end"), self.read_json(paths::EXIT_FILE));
+            let _ = fs::rename(self.directory.join(paths::OUTPUT_FILE), self.directory.join(run_log_name(number)));
+            let failure = exited.failure.filter(|_| exited.number == number && exit.is_none());
+            let state = failure.map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause });
+            return (ReplicaReport { exit, ..replica(state) }, None);
         }
-        let is_within_start_timeout =
-            Duration::from_nanos(clock::now().0.saturating_sub(started.since_ns)) < START_TIMEOUT;
-        Some(match self.status() {
-            Ok(status) => (replica(state_of(&status), status.listen.clone()), Some(status)),
+        let is_within_start_timeout = Duration::from_nanos(clock::now().0.saturating_sub(since_ns)) < START_TIMEOUT;
+        match self.status() {
+            Ok(status) => {
+                let report = ReplicaReport {
+                    address: status.listen.clone(),
+                    faults: faults_of(&status),
+                    ..replica(state_of(&status))
+                };
+                (report, Some(status))
+            }
             // A process that listens may run the workload, however slowly it responds.
-            Err(_) if is_within_start_timeout && !self.is_listening() => (replica(ReplicaState::Starting, None), None),
-            Err(_) => (replica(ReplicaState::Unresponsive, None), None),
-        })
+            Err(_) if is_within_start_timeout && !self.is_listening() => (replica(ReplicaState::Starting), None),
+            Err(_) => (replica(ReplicaState::Unresponsive), None),
+        }
+    }
+
+    /// Whether the newest process was started as a backup.
+    pub(crate) fn was_backup(&self) -> bool {
+        self.read_json::<StartRecord>("last").is_backup
     }
 
     /// Asks process `number` to exit. The process refuses if the workload depends on it.
@@ -219,12 +202,26 @@ impl ReplicaProcess {
 
     /// Sends SIGKILL to process `number`, if that is the running one.
     pub(crate) fn kill(&self, number: u64) {
+        self.signal(Some(number), Signal::KILL);
+    }
+
+    /// Sends a signal to the running process, if it has this `number` or none is given.
+    pub(crate) fn signal(&self, number: Option<u64>, signal: Signal) {
         let started: StartRecord = self.read_json("last");
         let pid = i32::try_from(started.pid).ok().and_then(Pid::from_raw);
-        if let Some(pid) = pid.filter(|_| started.number == number && !self.is_dead()) {
-            let _ = kill_process(pid, Signal::KILL);
+        if let Some(pid) = pid.filter(|_| number.is_none_or(|number| started.number == number) && !self.is_dead()) {
+            let _ = kill_process(pid, signal);
         }
     }
+}
+
+fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
+    let faults = [
+        (!status.devices.nets_down.is_empty(), ReplicaFault::NetworkDown),
+        (!status.devices.disks_hung.is_empty(), ReplicaFault::DiskHung),
+        (status.machine.stalled, ReplicaFault::Stalled),
+    ];
+    faults.into_iter().filter_map(|(is_present, fault)| is_present.then_some(fault)).collect()
 }
 
 fn state_of(status: &ReplicaStatus) -> ReplicaState {
@@ -236,13 +233,17 @@ fn state_of(status: &ReplicaStatus) -> ReplicaState {
         Role::Backup => ReplicaState::Backup { generation },
         Role::Claiming | Role::Draining => ReplicaState::TakingOver { generation },
         Role::Unprotected | Role::Primary | Role::HandingOver => {
-            let backup = status.backups.first().cloned().filter(|_| status.role == Role::Primary);
             let clone = status.join.as_ref().filter(|join| !join.for_snapshot).map(|join| CloneProgress {
                 stage: join.stage.to_string(),
                 sent_mib: (join.sent_bytes + join.disk_sent_bytes) >> 20,
                 left_s: join.left_s,
             });
-            ReplicaState::Primary { generation, backup, clone, failure: status.join_error.clone() }
+            ReplicaState::Primary {
+                generation,
+                backups: status.backups.clone(),
+                clone,
+                failure: status.join_error.clone(),
+            }
         }
     }
 }
@@ -264,7 +265,7 @@ mod tests {
 
     fn wait_for(process: &ReplicaProcess, state: &ReplicaState) {
         let started = Instant::now();
-        while process.observe().unwrap().0.state != *state {
+        while process.observe().0.state != *state {
             assert!(started.elapsed() < Duration::from_secs(20), "not {state:?}");
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -274,9 +275,9 @@ mod tests {
     fn lock_allows_one_process_and_survives_the_daemon() {
         let directory = tempfile::tempdir().unwrap();
         let (first, second) = (process(directory.path()), process(directory.path()));
-        assert!(first.start(3, shell("exec sleep 1000")).unwrap());
-        assert!(!second.start(4, shell("true")).unwrap());
-        let (report, _) = second.observe().unwrap();
+        assert!(first.start(3, false, shell("exec sleep 1000")).unwrap());
+        assert!(!second.start(4, false, shell("true")).unwrap());
+        let (report, _) = second.observe();
         assert_eq!((report.number, report.state), (3, ReplicaState::Starting));
         second.kill(4);
         assert!(!second.is_dead());
@@ -288,9 +289,9 @@ mod tests {
     fn listening_process_without_response_is_unresponsive() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, shell("exec sleep 1000")).unwrap());
+        assert!(process.start(1, false, shell("exec sleep 1000")).unwrap());
         let socket = std::os::unix::net::UnixListener::bind(process.socket()).unwrap();
-        assert_eq!(process.observe().unwrap().0.state, ReplicaState::Unresponsive);
+        assert_eq!(process.observe().0.state, ReplicaState::Unresponsive);
         drop(socket);
         wait_for(&process, &ReplicaState::Starting);
         process.request_exit(1);
@@ -301,7 +302,7 @@ mod tests {
     fn failed_process_reports_the_cause_from_its_log() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
+        assert!(process.start(1, false, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
         wait_for(&process, &ReplicaState::Failed { cause: "status 1: no kernel".into() });
     }
 }

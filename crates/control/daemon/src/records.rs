@@ -1,28 +1,28 @@
-//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `vms/NAME` and `events/NUMBER`. Host reports are
-//! stored as the payload of the store's heartbeats.
+//! The cluster's records in its shared store, as JSON: `hosts/NAME`, `reports/NAME` and `vms/NAME`. A workload's record
+//! is encrypted, except for its state.
 //!
 //! Invariant: a record is written only by compare-and-swap on the revision that it was derived from. A request without
 //! a response may have been applied, so the caller reads again.
 
-use pollux_api::spec::DiskMode;
-use pollux_api::{Error, ErrorCode, LoggedEvent, Spec};
+use crate::record_key::RecordKey;
+use pollux_api::spec::{DiskMode, Restart};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::Arbiter;
-use pollux_arbiter::kv::{Entry, KvStore, StoreRevision as Revision, WriteOutcome};
-use pollux_cluster::{Event, Host, HostName, HostReport, RECORD_FORMAT, Requirements, WorkloadName, WorkloadState};
+use pollux_arbiter::kv::{Entry, KvStore, WriteOutcome};
+use pollux_cluster::{
+    ClusterView, Host, HostName, HostReport, RECORD_FORMAT, Requirements, RestartPolicy, WorkloadName, WorkloadState,
+};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// Maximum number of attempts of a compare-and-swap.
-const MAX_ATTEMPTS: u32 = 20;
-/// Minimum number of events that are retained.
-const MIN_EVENTS_RETAINED: u64 = 1000;
-/// Old events are removed each time this many new ones have been logged.
-const PRUNE_INTERVAL_EVENTS: u64 = 50;
+pub(crate) const MAX_ATTEMPTS: u32 = 20;
 
 /// The shared store: a key-value store that also provides primary election.
 pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
@@ -42,17 +42,36 @@ pub(crate) fn name(name: &str) -> Result<WorkloadName, Error> {
     pollux_arbiter::validate_name(name).map(|()| WorkloadName(name.into())).map_err(|_| not_found(name))
 }
 
+/// Milliseconds since 1970.
+pub(crate) fn now_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
 /// The record of a workload.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct WorkloadRecord {
     /// A random number that distinguishes this workload's directories from those of an earlier one with its name.
     pub(crate) id: u64,
+    /// Milliseconds since 1970.
+    pub(crate) created_ms: u64,
     /// The desired state and the reconciler's decisions.
+    #[serde(default)]
     pub(crate) state: WorkloadState,
     /// Relative paths name files in the workload's directory, which are the same on every host.
     pub(crate) spec: Spec,
     /// The size in bytes of each of those files.
     pub(crate) files: BTreeMap<PathBuf, u64>,
+    /// The SHA-256 digest of each boot file, in hexadecimal.
+    pub(crate) digests: BTreeMap<PathBuf, String>,
+}
+
+/// A workload's record as the store has it.
+#[derive(Serialize, Deserialize)]
+struct StoredRecord<State> {
+    state: State,
+    /// All other fields of [`WorkloadRecord`].
+    #[serde(default)]
+    encrypted: String,
 }
 
 impl WorkloadRecord {
@@ -60,8 +79,10 @@ impl WorkloadRecord {
     pub(crate) fn new(state: WorkloadState, spec: Spec, directory: &Path) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
+        let digest = |file: &Path| Ok((file.into(), crate::files::digest(&directory.join(file))?));
+        let digests = spec.machine.boot_files().into_iter().map(digest).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
-        Ok(Self { id, state, spec, files })
+        Ok(Self { id, created_ms: now_ms(), state, spec, files, digests })
     }
 
     /// Whether `file` is in `directory` with the recorded size.
@@ -69,24 +90,28 @@ impl WorkloadRecord {
         directory.join(file).metadata().is_ok_and(|metadata| Some(&metadata.len()) == self.files.get(file))
     }
 
+    pub(crate) fn encode(&self, key: &RecordKey) -> Result<Vec<u8>, Error> {
+        let mut fields = serde_json::to_value(self).map_err(encode_error)?;
+        fields.as_object_mut().map(|fields| fields.remove("state"));
+        let encrypted = key.encrypt(&self.state.name.0, encode(&fields)?).map_err(encode_error)?;
+        encode(&StoredRecord { state: &self.state, encrypted })
+    }
+
     /// Parses an entry. A record of a newer format keeps only its format and name.
-    fn decode(entry: &Entry) -> Result<Self, String> {
+    fn decode(entry: &Entry, key: &RecordKey) -> Result<Self, String> {
         #[derive(Deserialize)]
         struct Header {
             format: u32,
             name: WorkloadName,
         }
-        #[derive(Deserialize)]
-        struct AnyFormat {
-            state: Header,
-        }
-        let parse_error = |error: serde_json::Error| error.to_string();
-        let Header { format, name } = serde_json::from_slice::<AnyFormat>(&entry.value).map_err(parse_error)?.state;
+        let Header { format, name } = decode::<StoredRecord<Header>>(entry)?.state;
         check_key(entry, &name.0)?;
         if format > RECORD_FORMAT {
             return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
         }
-        let mut record: Self = serde_json::from_slice(&entry.value).map_err(parse_error)?;
+        let StoredRecord { state, encrypted } = decode(entry)?;
+        let fields = key.decrypt(&name.0, &encrypted).ok_or("it is damaged, or this host has another record.key")?;
+        let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
         let Self { state, spec, .. } = &mut record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
         let is_simple_file_name =
@@ -94,13 +119,30 @@ impl WorkloadRecord {
         if spec.name != name.0 || !local_files(spec).iter().all(is_simple_file_name) {
             return Err("its specification names another workload, or a file outside its directory".into());
         }
-        state.requirements = Requirements {
-            memory_bytes: spec.memory_bytes(),
-            needs_backup: spec.protection.enabled == Some(true),
-            preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
-        };
+        state.requirements = requirements(spec);
         Ok(record)
     }
+}
+
+fn requirements(spec: &Spec) -> Requirements {
+    Requirements {
+        memory_bytes: spec.memory_bytes(),
+        backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
+        has_data: !data_files(spec).is_empty(),
+        restart: match spec.restart.unwrap_or_default() {
+            Restart::No => RestartPolicy::No,
+            Restart::OnFailure => RestartPolicy::OnFailure,
+            Restart::Always => RestartPolicy::Always,
+        },
+        stop_timeout: spec.stop_timeout.0,
+        preferred_hosts: spec.protection.prefer.iter().cloned().map(HostName).collect(),
+    }
+}
+
+/// Returns the replicated disks that the workload can write to.
+pub(crate) fn data_files(spec: &Spec) -> Vec<PathBuf> {
+    let disks = spec.machine.disks().into_iter();
+    disks.filter(|disk| disk.mode == DiskMode::Replicated && !disk.readonly).map(|disk| disk.path).collect()
 }
 
 /// Returns the files that each host keeps in the workload's directory: the boot files and the replicated disks.
@@ -121,44 +163,78 @@ fn decode_host(entry: &Entry) -> Result<Host, String> {
     check_key(entry, &host.name.0).map(|()| host)
 }
 
-fn decode<T: DeserializeOwned>(entry: &Entry) -> Result<T, String> {
+pub(crate) fn decode<T: DeserializeOwned>(entry: &Entry) -> Result<T, String> {
     serde_json::from_slice(&entry.value).map_err(|error| error.to_string())
 }
 
+fn encode_error(error: impl Display) -> Error {
+    Error::new(ErrorCode::InvalidSpec, format!("cannot store the record: {error}"))
+}
+
 fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
-    serde_json::to_vec(value)
-        .map_err(|error| Error::new(ErrorCode::InvalidSpec, format!("cannot store the record: {error}")))
+    serde_json::to_vec(value).map_err(encode_error)
 }
 
 /// Logs and skips an invalid record, so that it does not hide the others.
-fn ok_or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
+pub(crate) fn ok_or_warn<T>(entry: &Entry, decoded: Result<T, String>) -> Option<T> {
     decoded.inspect_err(|error| tracing::warn!(key = entry.key, error, "cannot use a record of the cluster")).ok()
 }
 
+/// The records of one kind by name, each with the entry that it was read from.
+pub(crate) type Decoded<K, T> = BTreeMap<K, (Entry, Arc<T>)>;
+
 /// All records except the events.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterRecords {
     /// Includes removed hosts.
     pub(crate) hosts: Vec<Host>,
-    pub(crate) workloads: BTreeMap<WorkloadName, WorkloadRecord>,
-    /// The entries that `workloads` were read from.
-    pub(crate) entries: BTreeMap<WorkloadName, Entry>,
-    pub(crate) reports: BTreeMap<HostName, HostReport>,
-    pub(crate) revision: Revision,
+    pub(crate) workloads: Decoded<WorkloadName, WorkloadRecord>,
+    pub(crate) reports: Decoded<HostName, HostReport>,
 }
 
-pub(crate) fn read(store: &mut impl Store) -> Result<ClusterRecords, Error> {
-    let (entries, revision) = store.list("vms/").map_err(store_unavailable)?;
-    let mut records = ClusterRecords { revision, hosts: hosts(store)?, ..ClusterRecords::default() };
+impl ClusterRecords {
+    /// Reads the store, and decodes the entries that have changed.
+    pub(crate) fn refresh(&mut self, store: &mut impl Store, key: &RecordKey) -> Result<(), Error> {
+        // A report must not be older than the record that was derived from it.
+        refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| WorkloadRecord::decode(entry, key))?;
+        refresh(store, "reports/", &mut self.reports, HostName, decode)?;
+        self.hosts = hosts(store)?;
+        Ok(())
+    }
+
+    pub(crate) fn workload(&self, name: &WorkloadName) -> Option<&Arc<WorkloadRecord>> {
+        self.workloads.get(name).map(|(_, record)| record)
+    }
+
+    /// Returns a view of the members, their reports and the workloads.
+    pub(crate) fn to_view(&self) -> ClusterView {
+        let mut view = ClusterView::default();
+        view.hosts =
+            self.hosts.iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host.clone())).collect();
+        let reports = self.reports.iter().filter(|(host, _)| view.hosts.contains_key(host));
+        view.reports = reports.map(|(host, (_, report))| (host.clone(), HostReport::clone(report))).collect();
+        view.workloads =
+            self.workloads.iter().map(|(name, (_, record))| (name.clone(), record.state.clone())).collect();
+        view
+    }
+}
+
+fn refresh<K: Ord, T>(
+    store: &mut impl Store,
+    prefix: &str,
+    records: &mut Decoded<K, T>,
+    to_name: fn(String) -> K,
+    decode: impl Fn(&Entry) -> Result<T, String>,
+) -> Result<(), Error> {
+    let entries = store.list(prefix).map_err(store_unavailable)?.0;
+    let mut previous = std::mem::take(records);
     for entry in entries {
-        let Some(record) = ok_or_warn(&entry, WorkloadRecord::decode(&entry)) else { continue };
-        records.entries.insert(record.state.name.clone(), entry);
-        records.workloads.insert(record.state.name.clone(), record);
+        let name = to_name(entry.key.strip_prefix(prefix).unwrap_or_default().into());
+        let unchanged = previous.remove(&name).filter(|(old, _)| *old == entry).map(|(_, record)| record);
+        let record = unchanged.or_else(|| ok_or_warn(&entry, decode(&entry)).map(Arc::new));
+        records.extend(record.map(|record| (name, (entry, record))));
     }
-    for (host, report) in store.heartbeats().map_err(store_unavailable)? {
-        records.reports.extend(serde_json::from_slice(&report).ok().map(|report| (HostName(host), report)));
-    }
-    Ok(records)
+    Ok(())
 }
 
 /// The members, and removed hosts.
@@ -168,9 +244,9 @@ pub(crate) fn hosts(store: &mut impl Store) -> Result<Vec<Host>, Error> {
 }
 
 /// The record of one workload.
-pub(crate) fn get(store: &mut impl Store, workload: &str) -> Result<WorkloadRecord, Error> {
+pub(crate) fn get(store: &mut impl Store, key: &RecordKey, workload: &str) -> Result<WorkloadRecord, Error> {
     let entry = store.get(&format!("vms/{}", name(workload)?)).map_err(store_unavailable)?;
-    entry.and_then(|entry| ok_or_warn(&entry, WorkloadRecord::decode(&entry))).ok_or_else(|| not_found(workload))
+    entry.and_then(|entry| ok_or_warn(&entry, WorkloadRecord::decode(&entry, key))).ok_or_else(|| not_found(workload))
 }
 
 /// Adds `host`, or updates its record.
@@ -179,7 +255,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
     if create(store, &key, host)? {
         return Ok(());
     }
-    modify_record(store, &key, decode_host, |old| {
+    modify_record(store, &key, (decode_host, encode), |old| {
         if !old.is_removed && old.key != host.key {
             return Err(Error::new(
                 ErrorCode::AlreadyExists,
@@ -195,31 +271,35 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
 }
 
 /// Replaces `expected`. Returns false if the entry has changed since it was read.
-pub(crate) fn replace(store: &mut impl Store, expected: &Entry, value: &impl Serialize) -> Result<bool, Error> {
-    Ok(matches!(store.replace(expected, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+pub(crate) fn replace(store: &mut impl Store, expected: &Entry, value: &[u8]) -> Result<bool, Error> {
+    Ok(matches!(store.replace(expected, value).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
 /// Creates an entry. Returns false if the key exists.
-fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
+pub(crate) fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
     Ok(matches!(store.create(key, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
 /// Creates a workload's record. Returns false if the name is taken.
-pub(crate) fn create_workload(store: &mut impl Store, record: &WorkloadRecord) -> Result<bool, Error> {
-    create(store, &format!("vms/{}", record.state.name), record)
+pub(crate) fn create_workload(store: &mut impl Store, key: &RecordKey, record: &WorkloadRecord) -> Result<bool, Error> {
+    let outcome = store.create(&format!("vms/{}", record.state.name), &record.encode(key)?);
+    Ok(matches!(outcome.map_err(store_unavailable)?, WriteOutcome::Committed(_)))
 }
 
-/// Applies `modify` to the current record until the compare-and-swap succeeds.
+/// Applies an operator's change to the current record until the compare-and-swap succeeds.
 pub(crate) fn modify_workload<O>(
     store: &mut impl Store,
+    key: &RecordKey,
     workload: &str,
     mut modify: impl FnMut(&mut WorkloadRecord) -> Result<O, Error>,
 ) -> Result<O, Error> {
-    let changed = modify_record(store, &format!("vms/{}", name(workload)?), WorkloadRecord::decode, |record| {
+    let codec = (|entry: &Entry| WorkloadRecord::decode(entry, key), |record: &WorkloadRecord| record.encode(key));
+    let changed = modify_record(store, &format!("vms/{}", name(workload)?), codec, |record| {
         if record.state.format > RECORD_FORMAT {
             let message = format!("cannot change {workload}: its record has a newer format");
             return Err(Error::new(ErrorCode::Unsupported, message).hint("upgrade Pollux on this host"));
         }
+        record.state.changed_ms = now_ms().max(record.state.changed_ms.saturating_add(1));
         modify(record)
     });
     changed.map_err(|error| if error.code == ErrorCode::NotFound { not_found(workload) } else { error })
@@ -227,16 +307,16 @@ pub(crate) fn modify_workload<O>(
 
 /// Like [`modify_workload`], for a host.
 pub(crate) fn modify_host(store: &mut impl Store, host: &HostName, modify: impl Fn(&mut Host)) -> Result<(), Error> {
-    modify_record(store, &format!("hosts/{host}"), decode_host, |host| {
+    modify_record(store, &format!("hosts/{host}"), (decode_host, encode), |host| {
         modify(host);
         Ok(())
     })
 }
 
-fn modify_record<T: Serialize, O>(
+fn modify_record<T, O>(
     store: &mut impl Store,
     key: &str,
-    decode: fn(&Entry) -> Result<T, String>,
+    (decode, encode): (impl Fn(&Entry) -> Result<T, String>, impl Fn(&T) -> Result<Vec<u8>, Error>),
     mut modify: impl FnMut(&mut T) -> Result<O, Error>,
 ) -> Result<O, Error> {
     let change_error = |code, cause: &str| Error::new(code, format!("cannot change the record {key}: {cause}"));
@@ -247,51 +327,11 @@ fn modify_record<T: Serialize, O>(
             .ok_or_else(|| change_error(ErrorCode::NotFound, "it does not exist"))?;
         let mut record = decode(&entry).map_err(|cause| change_error(ErrorCode::Failed, &cause))?;
         let outcome = modify(&mut record)?;
-        if replace(store, &entry, &record)? {
+        if replace(store, &entry, &encode(&record)?)? {
             return Ok(outcome);
         }
     }
     Err(change_error(ErrorCode::Failed, "other hosts keep changing it").hint("try again"))
-}
-
-fn event_key(number: u64) -> String {
-    format!("events/{number:012}")
-}
-
-/// The retained events with numbers above `after`, oldest first.
-pub(crate) fn events(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEvent>, Error> {
-    // A client that follows the log usually has the newest event, which two reads can confirm.
-    let mut exists = |number| store.get(&event_key(number)).map(|entry| entry.is_some()).map_err(store_unavailable);
-    if after > 0 && exists(after)? && !exists(after.saturating_add(1))? {
-        return Ok(Vec::new());
-    }
-    let entries = store.list("events/").map_err(store_unavailable)?.0;
-    let newer = entries.iter().filter(|entry| *entry.key > *event_key(after));
-    Ok(newer.filter_map(|entry| ok_or_warn(entry, decode(entry))).collect())
-}
-
-/// Appends an event about the workload or host `subject`.
-pub(crate) fn log_event(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
-    let entries = store.list("events/").map_err(store_unavailable)?.0;
-    let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
-    let at_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    for number in (1..=MAX_ATTEMPTS).map(|step| newest.saturating_add(step.into())) {
-        if !create(
-            store,
-            &event_key(number),
-            &LoggedEvent { number, at_ms, subject: subject.into(), event: event.clone() },
-        )? {
-            continue;
-        }
-        if number.is_multiple_of(PRUNE_INTERVAL_EVENTS) {
-            let oldest_kept = event_key(number.saturating_sub(MIN_EVENTS_RETAINED));
-            for entry in entries.iter().filter(|entry| entry.key < oldest_kept) {
-                store.remove(entry).map_err(store_unavailable)?;
-            }
-        }
-        return Ok(());
-    }
-    Err(Error::new(ErrorCode::Failed, "cannot log an event: other hosts keep taking the next number"))
 }
 
 #[cfg(test)]
@@ -320,13 +360,14 @@ mod tests {
                 spec,
                 ..WorkloadRecord::default()
             };
-            assert!(create(&mut store, &format!("vms/{key}"), &record).unwrap());
+            store.create(&format!("vms/{key}"), &record.encode(&RecordKey([0; 32])).unwrap()).unwrap();
             assert!(
                 create(&mut store, &format!("hosts/{key}"), &Host { name: HostName(name.into()), ..Host::default() })
                     .unwrap()
             );
         }
-        let records = read(&mut store).unwrap();
+        let mut records = ClusterRecords::default();
+        records.refresh(&mut store, &RecordKey([0; 32])).unwrap();
         assert_eq!(records.workloads.into_keys().collect::<Vec<_>>(), [WorkloadName("a".into())]);
         assert_eq!(records.hosts.into_iter().map(|host| host.name.0).collect::<Vec<_>>(), ["a", "d", "e"]);
     }

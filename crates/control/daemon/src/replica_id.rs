@@ -72,24 +72,15 @@ impl ReplicaId {
     }
 }
 
-/// Interprets the newest claim for `workload`. `is_dead` tells whether the workload has no process on `local_host`.
-pub(crate) fn claim_state(
-    latest_claim: Option<&Claim>,
-    workload: &WorkloadState,
-    local_host: &HostName,
-    is_dead: impl FnOnce() -> bool,
-) -> ClaimState {
-    let Some(claim) = latest_claim else { return ClaimState::Unclaimed };
-    let id = ReplicaId::from_claim(claim);
-    if id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)) {
-        return ClaimState::Unclaimed;
-    }
-    let (by, number) = id.map_or((None, 0), |id| (Some(id.host), id.number));
-    if claim.is_tombstone() {
-        return ClaimState::Released { by, number };
-    }
-    let is_dead = by.as_ref() == Some(local_host) && is_dead();
-    ClaimState::Held { by, is_dead }
+/// Interprets the newest claim for `workload`.
+pub(crate) fn claim_state(latest_claim: Option<&Claim>, workload: &WorkloadState) -> ClaimState {
+    let id = latest_claim.and_then(ReplicaId::from_claim);
+    let Some(claim) = latest_claim.filter(|_| !id.as_ref().is_some_and(|id| id.belongs_to_removed_workload(workload)))
+    else {
+        return ClaimState::default();
+    };
+    let ((host, number), is_held) = (id.map_or((None, 0), |id| (Some(id.host), id.number)), !claim.is_tombstone());
+    ClaimState { generation: claim.generation.0.saturating_sub(u64::from(!is_held)), host, number, is_held }
 }
 
 #[cfg(test)]
@@ -138,14 +129,13 @@ mod tests {
             secret: Secret::default(),
         };
         let tombstone = Claim::tombstone("castor", held.generation, &holder);
-        let state_of = |base_number, claim| {
-            claim_state(Some(claim), &WorkloadState { base_number, ..WorkloadState::default() }, &local_host, || true)
-        };
-        let by = Some(local_host.clone());
-        assert_eq!(state_of(6, &held), ClaimState::Held { by: by.clone(), is_dead: true });
-        assert_eq!(state_of(6, &tombstone), ClaimState::Released { by, number: 7 });
+        let state_of =
+            |base_number, claim| claim_state(Some(claim), &WorkloadState { base_number, ..WorkloadState::default() });
+        let released = ClaimState { generation: 0, host: Some(local_host), number: 7, is_held: false };
+        assert_eq!(state_of(6, &held), ClaimState { is_held: true, ..released.clone() });
+        assert_eq!(state_of(6, &tombstone), released);
         for claim in [&held, &tombstone] {
-            assert_eq!(state_of(7, claim), ClaimState::Unclaimed);
+            assert_eq!(state_of(7, claim), ClaimState::default());
         }
     }
 }

@@ -1,51 +1,91 @@
-//! The latest cluster state that the reconcile loop has read, shared with the threads that serve requests.
+//! What the daemon's threads share: the latest cluster state that the reconcile loop has read, and the reasons to wake
+//! that loop.
 
-use crate::records::WorkloadRecord;
+use crate::records::{ClusterRecords, store_unavailable};
 use pollux_api::Error;
-use pollux_cluster::{ClusterView, WorkloadName};
-use std::collections::BTreeMap;
+use pollux_cluster::{ClusterView, HostName, WorkloadName};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a request waits for the reconcile loop to read the store again.
-pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterSnapshot {
-    pub(crate) view: ClusterView,
-    pub(crate) records: BTreeMap<WorkloadName, WorkloadRecord>,
-    /// Why the last read of the store failed. The other fields are then out of date.
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) records: Arc<ClusterRecords>,
+    /// Why the store has last failed. The other fields are then out of date.
     pub(crate) error: Option<Error>,
     /// When the last read of the store started.
     pub(crate) started_at: Option<Instant>,
 }
 
-/// A handle to the latest cluster state. All clones refer to the same state.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ClusterStateCache(Arc<(Mutex<ClusterSnapshot>, Condvar)>);
+/// What has happened since the reconcile loop has last woken up.
+#[derive(Debug, Default)]
+pub(crate) struct Wakeup {
+    /// The store has changed, or a client waits for a fresh state.
+    pub(crate) must_read_store: bool,
+    /// The local replicas whose state may have changed.
+    pub(crate) replicas: BTreeSet<WorkloadName>,
+    /// The hosts that are up, if that set has changed.
+    pub(crate) alive: Option<BTreeSet<HostName>>,
+}
 
-impl ClusterStateCache {
-    fn lock(&self) -> MutexGuard<'_, ClusterSnapshot> {
+#[derive(Debug, Default)]
+pub(crate) struct Inner {
+    pub(crate) snapshot: ClusterSnapshot,
+    pub(crate) wakeup: Wakeup,
+    /// When the store last had this host's current report.
+    pub(crate) reported_at: Option<Instant>,
+    pub(crate) is_shutting_down: bool,
+}
+
+/// A handle to the shared state. All clones refer to the same state.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedState(Arc<(Mutex<Inner>, Condvar)>);
+
+impl SharedState {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn update(&self, change: impl FnOnce(&mut ClusterSnapshot)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Inner)) {
         change(&mut self.lock());
         self.0.1.notify_all();
+    }
+
+    pub(crate) fn notify_store_changed(&self) {
+        self.update(|state| state.wakeup.must_read_store = true);
+    }
+
+    pub(crate) fn notify_replica_changed(&self, name: &WorkloadName) {
+        self.update(|state| _ = state.wakeup.replicas.insert(name.clone()));
+    }
+
+    /// Waits up to `timeout` for a reason to reconcile.
+    pub(crate) fn wait_for_wakeup(&self, timeout: Duration) -> Wakeup {
+        let is_idle = |Inner { wakeup, .. }: &mut Inner| {
+            !wakeup.must_read_store && wakeup.replicas.is_empty() && wakeup.alive.is_none()
+        };
+        let (mut state, _) =
+            self.0.1.wait_timeout_while(self.lock(), timeout, is_idle).unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut state.wakeup)
     }
 
     /// Waits for a read of the store that started after this call, so that the result includes every earlier change on
     /// any host. After [`READ_TIMEOUT`], returns the previous state with `error` set.
     pub(crate) fn wait_fresh_or_stale(&self) -> ClusterSnapshot {
         let called_at = Instant::now();
-        let is_stale = |snapshot: &mut ClusterSnapshot| snapshot.started_at.is_none_or(|at| at < called_at);
+        self.notify_store_changed();
+        let is_stale = |state: &mut Inner| state.snapshot.started_at.is_none_or(|at| at < called_at);
         let wait_result = self.0.1.wait_timeout_while(self.lock(), READ_TIMEOUT, is_stale);
-        let (snapshot, wait) = wait_result.unwrap_or_else(PoisonError::into_inner);
-        let timeout_error = wait.timed_out().then(|| crate::records::store_unavailable("timed out"));
-        ClusterSnapshot { error: snapshot.error.clone().or(timeout_error), ..snapshot.clone() }
+        let (state, wait) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let timeout_error = wait.timed_out().then(|| store_unavailable("timed out"));
+        ClusterSnapshot { error: state.snapshot.error.clone().or(timeout_error), ..state.snapshot.clone() }
     }
 
-    /// Like [`ClusterStateCache::wait_fresh_or_stale`], but fails instead of returning stale state.
+    /// Like [`SharedState::wait_fresh_or_stale`], but fails instead of returning stale state.
     pub(crate) fn wait_fresh(&self) -> Result<ClusterSnapshot, Error> {
         let snapshot = self.wait_fresh_or_stale();
         snapshot.error.clone().map_or(Ok(snapshot), Err)

@@ -235,7 +235,7 @@ impl LocalCluster {
         pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent))).collect()
     }
 
-    /// Waits up to 300 s until a daemon reports `name` as protected, and both of the replicas that it names confirm that.
+    /// Waits up to 300 s until a daemon reports `name` as protected, and all replicas that it names confirm that.
     pub fn wait_protected(&self, name: &str) -> Result<WorkloadInfo> {
         let mut cause = "no daemon responds".to_owned();
         let protected = wait_until(PROTECT_TIMEOUT, || {
@@ -244,13 +244,15 @@ impl LocalCluster {
             let info = list.into_iter().find(|info| info.name == name).context("no such workload")?;
             cause.clone_from(&info.diagnosis.cause);
             // Ask the replicas too, because the store may not reflect a recent failure.
-            let generation = |host: &Option<HostName>, role| {
-                let status = self.replica(self.host_index(host.as_ref()).ok()?, name).status().ok()?;
+            let generation = |host: Option<&HostName>, role| {
+                let status = self.replica(self.host_index(host).ok()?, name).status().ok()?;
                 (status.role == role).then_some(status.generation)
             };
             let is_protected = info.diagnosis.state == State::Protected
-                && generation(&info.primary, Role::Primary)
-                    .is_some_and(|primary| generation(&info.backup, Role::Backup) == Some(primary));
+                && info.has_requested_backups()
+                && generation(info.primary.as_ref(), Role::Primary).is_some_and(|primary| {
+                    info.backups.iter().all(|backup| generation(Some(backup), Role::Backup) == Some(primary))
+                });
             Ok(is_protected.then_some(info))
         });
         protected.with_context(|| format!("cannot wait for {name} to be protected ({cause})"))

@@ -8,8 +8,8 @@
 //! read to [`KvStore::compare_and_swap`].
 //!
 //! This interface provides no mutual exclusion: primary election ([`crate::Arbiter`]) decides which host may run a
-//! workload. Heartbeats only indicate which hosts are up. They contain no timestamp; each reader uses its own clock to
-//! measure the time since a heartbeat last changed.
+//! workload. Heartbeats only indicate which hosts are up. They are leases: renewing one does not grow the store, and no
+//! clocks are compared between hosts.
 //!
 //! `pollux-cluster` defines the content of the entries.
 
@@ -20,15 +20,17 @@ mod version;
 pub use version::EntryVersion;
 
 use crate::{NameError, validate_name};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
 /// Maximum key length in bytes.
 pub const MAX_KEY_BYTES: usize = 200;
-/// Maximum length of an entry value or heartbeat payload in bytes.
+/// Maximum length of an entry value in bytes.
 pub const MAX_VALUE_BYTES: usize = 256 * 1024;
+/// How long a heartbeat lasts unless it is renewed.
+pub const HEARTBEAT_TTL: Duration = Duration::from_secs(3);
 
 /// Revision of an entry, assigned by the store. A store restored from an old copy may reuse revisions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -58,6 +60,17 @@ pub enum WriteOutcome {
     Conflict,
 }
 
+/// The condition of a store's servers.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StoreHealth {
+    /// `HOST:PORT` of each server, and whether it responds. A majority is needed. Empty for a directory.
+    pub members: Vec<(String, bool)>,
+    /// Why the store refuses writes.
+    pub fault: Option<String>,
+    /// The space that the store uses and its limit in bytes, if known.
+    pub usage: Option<(u64, u64)>,
+}
+
 /// A store of entries and heartbeats. Implemented for a directory, a witness and etcd.
 pub trait KvStore {
     /// A failure that leaves the outcome unknown.
@@ -79,17 +92,26 @@ pub trait KvStore {
         new_value: Option<&[u8]>,
     ) -> Result<WriteOutcome, Self::Error>;
 
-    /// Waits up to `timeout` for a change under `prefix` since the listing that returned `listed_revision`. May return
-    /// spuriously, so the caller must list again after every return.
-    fn wait(&mut self, prefix: &str, listed_revision: StoreRevision, timeout: Duration) -> Result<(), Self::Error>;
+    /// Waits up to `timeout` for a change under `prefix` since `revision`, which a listing or an earlier wait has
+    /// returned. Returns `revision` if nothing has changed, and otherwise the revision for the next wait.
+    fn wait(&mut self, prefix: &str, revision: StoreRevision, timeout: Duration) -> Result<StoreRevision, Self::Error>;
 
-    /// Replaces the heartbeat of `sender` with `payload`. The store may drop a heartbeat at any time, and
-    /// drops it eventually if it is not renewed.
-    fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), Self::Error>;
+    /// Marks `sender` as up for [`HEARTBEAT_TTL`].
+    fn heartbeat(&mut self, sender: &str) -> Result<(), Self::Error>;
 
-    /// Returns the latest heartbeat of each sender, sorted by name. A missing heartbeat does not imply that
-    /// the sender is down.
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, Self::Error>;
+    /// Returns the senders that are up, sorted by name. A client that has just opened the store may have to call this
+    /// before and after a sender's next heartbeat.
+    fn live_senders(&mut self) -> Result<Vec<String>, Self::Error>;
+
+    /// Discards history that is no longer needed. Call it every few minutes on the same client.
+    fn compact(&mut self) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
+    /// Asks the store's servers about their condition.
+    fn health(&mut self) -> StoreHealth {
+        StoreHealth::default()
+    }
 
     /// Creates an entry if it does not exist.
     fn create(&mut self, key: &str, value: &[u8]) -> Result<WriteOutcome, Self::Error> {
@@ -135,13 +157,14 @@ pub fn validate_entry(key: &str, value: &[u8]) -> Result<(), EntryError> {
     if value.len() > MAX_VALUE_BYTES { Err(EntryError::ValueLength(value.len())) } else { Ok(()) }
 }
 
-/// An in-memory key-value store, used by the witness and the simulator. Its `wait` returns immediately.
+/// An in-memory key-value store, used by the witness and the simulator. Its `wait` returns immediately, and its
+/// heartbeats never expire.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct MemoryKvStore {
     /// Number of committed writes, over all entries.
     last_revision: Revision,
     entries: BTreeMap<String, Entry>,
-    heartbeats: BTreeMap<String, Vec<u8>>,
+    heartbeats: BTreeSet<String>,
 }
 
 impl MemoryKvStore {
@@ -150,7 +173,7 @@ impl MemoryKvStore {
     pub fn restore(newest: Revision, entries: Vec<Entry>) -> Self {
         let newest = entries.iter().map(|entry| entry.revision).fold(newest, Ord::max);
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-        Self { last_revision: newest, entries, heartbeats: BTreeMap::new() }
+        Self { last_revision: newest, entries, heartbeats: BTreeSet::new() }
     }
 
     /// Returns the revision of the last write.
@@ -206,19 +229,18 @@ impl KvStore for MemoryKvStore {
         Ok(WriteOutcome::Committed(revision))
     }
 
-    fn wait(&mut self, _: &str, _: StoreRevision, _: Duration) -> Result<(), EntryError> {
-        Ok(())
+    fn wait(&mut self, _: &str, _: StoreRevision, _: Duration) -> Result<StoreRevision, EntryError> {
+        Ok(StoreRevision(self.last_revision.0))
     }
 
-    fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), EntryError> {
+    fn heartbeat(&mut self, sender: &str) -> Result<(), EntryError> {
         validate_name(sender)?;
-        validate_entry(sender, payload)?;
-        self.heartbeats.insert(sender.into(), payload.into());
+        self.heartbeats.insert(sender.into());
         Ok(())
     }
 
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EntryError> {
-        Ok(self.heartbeats.iter().map(|(sender, payload)| (sender.clone(), payload.clone())).collect())
+    fn live_senders(&mut self) -> Result<Vec<String>, EntryError> {
+        Ok(self.heartbeats.iter().cloned().collect())
     }
 }
 

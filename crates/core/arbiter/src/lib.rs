@@ -187,6 +187,31 @@ pub trait Arbiter {
             }
         }
     }
+
+    /// Makes `holder` the last primary of `vm`: claims each generation after `latest` up to `generation`, and retires
+    /// that one. A start then uses a generation that no disk of an abandoned or forgotten run has.
+    ///
+    /// Does not return `Won` if `latest` is no longer the newest claim. The holder of `latest` is not asked, so it must
+    /// not be running.
+    fn reassign(
+        &mut self,
+        (vm, latest): (&str, Option<&Claim>),
+        generation: Generation,
+        holder: &str,
+    ) -> Result<Decision, Self::Error> {
+        let first = latest.map_or(1, |claim| claim.generation.0 + 1);
+        let mut predecessor = latest.map(|claim| claim.holder.clone());
+        for generation in (first..=generation.0).map(Generation) {
+            let predecessor = predecessor.replace(holder.into());
+            let claim =
+                Claim { vm: vm.into(), generation, holder: holder.into(), predecessor, secret: Secret::default() };
+            match self.claim(&claim)? {
+                Decision::Won => {}
+                decision => return Ok(decision),
+            }
+        }
+        self.retire(vm, generation, holder)
+    }
 }
 
 /// An in-memory arbiter, used by the witness and the simulator.

@@ -220,7 +220,7 @@ impl<M: Replayable> Active<M> {
                 self.is_releasing_backup |= self.protocol.is_replacement_ready();
                 self.protocol.replace_backup(now);
             }
-            Event::Wakeup => {}
+            Event::Wakeup | Event::Leave => {}
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
             Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
             Event::AutoSelect(selection) => self.inbox.push_auto_selection(self.protocol.strategy(), selection),

@@ -59,6 +59,8 @@ pub enum Event {
     /// Keeps the guest from executing until its first backup has joined (`true`), or lets it start (`false`).
     /// Independent of [`Self::Pause`].
     AwaitBackup(bool),
+    /// A backup leaves, unless it has started to take over. A primary ignores this.
+    Leave,
     /// An operator pressed the power button.
     PowerButton,
     /// An operator wants the workload to continue without any backup.

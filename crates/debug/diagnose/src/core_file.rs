@@ -10,6 +10,7 @@ use pollux_observer::{Kernel, MemoryView, Registers};
 use rustix::fs::{AtFlags, CWD, unlinkat};
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 const CHUNK_BYTES: usize = 256 << 10;
@@ -24,7 +25,7 @@ const REGISTERS: [&str; 32] = [
 
 /// Creates a file, and fails if it exists.
 fn create_new_file(path: &Path) -> Result<File> {
-    let file = OpenOptions::new().write(true).create_new(true).open(path);
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     file.with_context(|| format!("cannot write {}", path.display()))
 }
 

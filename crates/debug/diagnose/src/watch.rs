@@ -314,7 +314,7 @@ fn run_action(
             let role = primary.status()?.role;
             ensure!(role.is_primary(), "cannot stop {name}: this replica is {role}, not the primary");
             // Use a zero timeout, because a crashed or hung guest would not react to the power button.
-            primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Interval::millis(0) })?;
+            primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Some(Interval::millis(0)) })?;
             Ok(())
         }
     }

@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 pub fn copy_disk_image(from: &Path, to: &Path) -> io::Result<()> {
     let source = File::open(from)?;
     check_replaceable(&source, to)?;
-    pollux_fs::replace_with(to, 0o666, |target| {
+    pollux_fs::replace_with(to, 0o600, |target| {
         copy(&source, target)?;
         // A process may have opened the old file meanwhile. Sync first, so that the rename follows this check at once.
         target.sync_all()?;

@@ -53,6 +53,30 @@ pub fn pack_program(program: &Path) -> io::Result<Vec<u8>> {
     archive.finish()
 }
 
+/// Appends read-only `files`, given as absolute path and content, to a tar archive.
+///
+/// # Errors
+///
+/// Fails if `archive` is not a valid tar archive.
+pub fn append_files(archive: &mut Vec<u8>, files: &[(PathBuf, Vec<u8>)]) -> io::Result<()> {
+    let mut end = 0;
+    for entry in tar::Archive::new(io::Cursor::new(&archive[..])).entries_with_seek()? {
+        let entry = entry?;
+        end = entry.raw_file_position().saturating_add(entry.size().div_ceil(512).saturating_mul(512));
+    }
+    archive.truncate(usize::try_from(end).unwrap_or(usize::MAX));
+    let mut builder = tar::Builder::new(archive);
+    for (path, content) in files {
+        let mut header = Header::new_gnu();
+        header.set_mode(0o444);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_size(content.len() as u64);
+        builder.append_data(&mut header, path.strip_prefix("/").unwrap_or(path), &content[..])?;
+    }
+    builder.finish()
+}
+
 /// Writes a tar archive of `names`, which are relative to `root`, with all files owned by the superuser.
 pub(crate) fn pack_as_root(root: &Path, names: &BTreeSet<PathBuf>, to: impl Write) -> io::Result<()> {
     let mut archive = Archive { keeps_owners: false, ..Archive::new(to) };

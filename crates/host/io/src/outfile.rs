@@ -7,7 +7,7 @@ use crate::lock::lock_with_retry;
 use rustix::fs::FlockOperation;
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// Number of leading bytes that are examined to identify an existing file.
@@ -119,7 +119,7 @@ pub fn open(path: &Path, content: Content) -> Result<File, OutFileError> {
         Ok(metadata) if !metadata.is_file() => return OpenOptions::new().write(true).open(path).map_err(io_error),
         _ => {}
     }
-    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
+    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
     let file = opened.map_err(io_error)?;
     if !file.metadata().map_err(io_error)?.is_file() {
         return Err(wrong_type("not a regular file"));

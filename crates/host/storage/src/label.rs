@@ -46,6 +46,9 @@ pub struct DiskLabel {
     /// The store's URL, used only in messages.
     #[serde(rename = "folder")]
     pub store: String,
+    /// The primary of that generation has written the image. A backup's image may lack the last writes.
+    #[serde(default)]
+    pub primary: bool,
     /// A resync ([`crate::resync`]) into the image is incomplete, so its content is inconsistent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
@@ -85,8 +88,8 @@ pub enum ImageUse<'a> {
     Standalone,
     /// Used by a primary that starts in `generation`, which the store with ID `arbiter` has not granted yet.
     Primary { vm: &'a str, generation: Generation, arbiter: &'a str },
-    /// Used by a new backup, which overwrites the image with the primary's disk.
-    ResyncTarget { vm: &'a str, arbiter: &'a str },
+    /// Used by a new backup, which overwrites the image with the disk of the primary of `generation`.
+    ResyncTarget { vm: &'a str, generation: Generation, arbiter: &'a str },
 }
 
 /// A failure to access a label, or a label that forbids the use of its image.
@@ -109,7 +112,7 @@ pub enum LabelError {
     /// The label forbids the intended use.
     #[error(
         "cannot use disk image {image} of VM {} (generation {}, store {}): {reason}\n\
-         hint: {hint}; if the VM is not running anywhere and this is the right image, pass \
+         hint: {hint}; if the VM is not running anywhere and you accept the loss of newer data, pass \
          --allow-stale-disk {}@{}",
         label.vm, label.generation, label.store, label.vm, label.generation
     )]
@@ -121,7 +124,7 @@ impl DiskLabel {
     pub fn new(vm: &str, generation: Generation, arbiter: &str, url: &StoreUrl) -> Self {
         let store = url.absolute().to_string();
         let (vm, arbiter, generation) = (vm.into(), arbiter.into(), generation.0);
-        Self { version: VERSION, vm, generation, arbiter, store, unfinished: false }
+        Self { version: VERSION, vm, generation, arbiter, store, primary: false, unfinished: false }
     }
 
     /// Returns a copy that marks a resync as in progress.
@@ -146,8 +149,9 @@ impl DiskLabel {
                     format!("start the VM with `pollux start` in the cluster whose store is {store}"),
                 ));
             }
-            ImageUse::Primary { vm, generation, arbiter } => (vm, Some(generation.0), arbiter),
-            ImageUse::ResyncTarget { vm, arbiter } => (vm, None, arbiter),
+            ImageUse::Primary { vm, generation, arbiter } | ImageUse::ResyncTarget { vm, generation, arbiter } => {
+                (vm, generation.0, arbiter)
+            }
         };
         if vm != self.vm {
             return Some((format!("the image does not belong to {vm}"), "give each VM its own image".into()));
@@ -156,7 +160,11 @@ impl DiskLabel {
             let reason = "the image was labeled with a different store".into();
             return Some((reason, format!("start the VM with `pollux start` in the cluster whose store is {store}")));
         }
-        let generation = generation?;
+        if matches!(usage, ImageUse::ResyncTarget { .. }) {
+            let reason = format!("the image is newer than the primary's disk, which has generation {generation}");
+            let hint = "compare the copies with `pollux cluster recover`; a resync would destroy this one".into();
+            return (self.generation > generation && !self.unfinished).then_some((reason, hint));
+        }
         match generation.checked_sub(self.generation) {
             // The image is from the last run. An orderly exit uses up one more generation.
             Some(1..=2) => None,
@@ -245,18 +253,18 @@ pub fn check(image: &Path, usage: ImageUse<'_>, allowed: &[LabelId]) -> Result<(
 /// A thread that updates the labels of a workload's images, so that a hung disk does not block the caller.
 #[derive(Debug)]
 pub struct Labeler {
-    requests: Sender<Generation>,
+    requests: Sender<(Generation, bool)>,
     completions: Receiver<Generation>,
 }
 
 impl Labeler {
     /// Starts the thread. `label` is the template in which each update replaces the generation.
     pub fn spawn(images: Vec<PathBuf>, label: DiskLabel) -> io::Result<Self> {
-        let (requests, inbox) = channel::<Generation>();
+        let (requests, inbox) = channel::<(Generation, bool)>();
         let (outbox, completions) = channel();
         std::thread::Builder::new().name("labeler".into()).spawn(move || {
-            for generation in inbox {
-                let label = DiskLabel { generation: generation.0, ..label.clone() };
+            for (generation, primary) in inbox {
+                let label = DiskLabel { generation: generation.0, primary, ..label.clone() };
                 images.iter().for_each(|image| update_label(image, &label));
                 if outbox.send(generation).is_err() {
                     return;
@@ -266,9 +274,9 @@ impl Labeler {
         Ok(Self { requests, completions })
     }
 
-    /// Requests that the images be labeled with `generation`. Does not block.
-    pub fn set_generation(&self, generation: Generation) {
-        let _ = self.requests.send(generation);
+    /// Requests that the images be labeled with `generation`, and with the role of this replica. Does not block.
+    pub fn set_generation(&self, generation: Generation, is_primary: bool) {
+        let _ = self.requests.send((generation, is_primary));
     }
 
     /// Waits until the update for `generation` has been processed. Returns false on timeout.
@@ -372,13 +380,15 @@ mod tests {
             assert!(error.contains("interrupted"), "{error}");
         }
         assert!(write(&image, &label(3)).expect("write the label"));
-        let resync_target = |vm, arbiter| ImageUse::ResyncTarget { vm, arbiter };
+        let older_source = ImageUse::ResyncTarget { vm: "vm", generation: Generation(2), arbiter: ARBITER_ID };
+        assert!(rejection(older_source, &[]).is_some_and(|error| error.contains("is newer")));
+        let resync_target = |vm, arbiter| ImageUse::ResyncTarget { vm, generation: Generation(3), arbiter };
         for old in [label(3), label(3).unfinished()] {
             assert!(write(&image, &old).expect("write the label"));
             assert_eq!(
                 rejection(resync_target("vm", ARBITER_ID), &[]),
                 None,
-                "a resync may overwrite any generation of the same VM"
+                "a resync may overwrite a copy that is not newer"
             );
             for (usage, expected) in [
                 (resync_target("other", ARBITER_ID), "does not belong to other"),
@@ -428,14 +438,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let image = image(directory.path());
         let labeler = Labeler::spawn(vec![image.clone()], label(0)).expect("start the labeler");
-        labeler.set_generation(Generation(2));
+        labeler.set_generation(Generation(2), false);
         assert!(labeler.wait(Generation(2), Duration::from_secs(20)));
-        labeler.set_generation(Generation(1));
+        labeler.set_generation(Generation(1), false);
         assert!(!labeler.wait(Generation(3), Duration::from_millis(200)), "generation 3 was never requested");
         assert_eq!(read(&image).expect("read the label"), Some(label(2)), "the newer label must be kept");
         // With the directory removed, the update only logs a warning.
         drop(directory);
-        labeler.set_generation(Generation(5));
+        labeler.set_generation(Generation(5), false);
         labeler.finish(Duration::from_secs(20));
     }
 

@@ -105,7 +105,7 @@ pub fn salvage(image: &Path) -> Result<VolumeTree> {
 /// Creates a volume image with the given capacity, optionally filled from the host directory `from`.
 pub fn create(image: &Path, capacity_bytes: u64, from: Option<&Path>) -> Result<()> {
     let mut fill_result = Ok(());
-    let replace_result = pollux_fs::replace_with(image, 0o666, |file| {
+    let replace_result = pollux_fs::replace_with(image, 0o600, |file| {
         fill_result = fill(file, image, image_bytes(capacity_bytes), from);
         fill_result.as_ref().map_err(|_| io::ErrorKind::Other.into()).copied()
     });

@@ -3,7 +3,7 @@
 use crate::directory::{DirectoryError, DirectoryStore};
 use crate::etcd::{EtcdError, EtcdStore};
 use crate::witness::{WitnessClient, WitnessError};
-use pollux_arbiter::kv::{Entry, KvStore, StoreRevision, WriteOutcome};
+use pollux_arbiter::kv::{Entry, KvStore, StoreHealth, StoreRevision, WriteOutcome};
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, Decision};
 use pollux_types::Generation;
 use std::time::Duration;
@@ -45,15 +45,6 @@ impl AnyStore {
     /// not be running anywhere; the caller must get the operator's confirmation.
     pub fn forget(&mut self, vm: &str) -> Result<usize, StoreError> {
         dispatch!(self, one => one.forget(vm))
-    }
-
-    /// Removes files left by crashed writers and returns their number. Safe to call at any time.
-    pub fn sweep(&mut self) -> Result<usize, StoreError> {
-        match self {
-            Self::Directory(directory) => Ok(directory.sweep()?),
-            // A witness sweeps its own directory, and etcd has no leftovers.
-            Self::Witness(_) | Self::Etcd(_) => Ok(0),
-        }
     }
 }
 
@@ -101,15 +92,27 @@ impl KvStore for AnyStore {
         dispatch!(self, one => one.compare_and_swap(key, before, after))
     }
 
-    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), StoreError> {
-        dispatch!(self, one => one.wait(prefix, last_revision, timeout))
+    fn wait(&mut self, prefix: &str, revision: StoreRevision, timeout: Duration) -> Result<StoreRevision, StoreError> {
+        dispatch!(self, one => one.wait(prefix, revision, timeout))
     }
 
-    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), StoreError> {
-        dispatch!(self, one => one.heartbeat(host, payload))
+    fn heartbeat(&mut self, host: &str) -> Result<(), StoreError> {
+        dispatch!(self, one => one.heartbeat(host))
     }
 
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, StoreError> {
-        dispatch!(self, one => one.heartbeats())
+    fn live_senders(&mut self) -> Result<Vec<String>, StoreError> {
+        dispatch!(self, one => one.live_senders())
+    }
+
+    fn compact(&mut self) -> Result<(), StoreError> {
+        dispatch!(self, one => one.compact())
+    }
+
+    fn health(&mut self) -> StoreHealth {
+        match self {
+            Self::Directory(directory) => directory.health(),
+            Self::Witness(witness) => witness.health(),
+            Self::Etcd(etcd) => etcd.health(),
+        }
     }
 }

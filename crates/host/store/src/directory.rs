@@ -34,7 +34,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The name of the file that identifies a directory as a store.
@@ -59,6 +59,8 @@ pub struct DirectoryStore {
     id: ArbiterId,
     /// Entry versions from the last listing.
     version_cache: kv::VersionCache,
+    /// Shared between clones, so that a witness gives all its clients the same answer.
+    heartbeats: Arc<Mutex<kv::HeartbeatTracker>>,
 }
 
 /// An error of the directory back end.
@@ -145,7 +147,8 @@ impl DirectoryStore {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::openat(CWD, path, flags, Mode::empty())
             .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
-        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache: kv::VersionCache::new() })
+        let (version_cache, heartbeats) = Default::default();
+        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache, heartbeats })
     }
 
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {

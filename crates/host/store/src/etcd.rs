@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Mutual exclusion never relies on etcd leases, which depend on clocks and can all expire at once after a leader
-//!   stalls. Leases only delete old heartbeats.
+//!   stalls. Leases are used only for heartbeats.
 //! - A request without a response has an *unknown* outcome. The key is read again, and the stored claim decides the
 //!   winner.
 //! - A cluster that was restored from a backup may have lost claims, so responses with an unexpected cluster ID are
@@ -16,9 +16,10 @@
 //! `claims/WORKLOAD/GENERATION`, `entries/KEY` and `beats/HOST` (heartbeats). Claims and entries have the same encoding
 //! as in the directory back end.
 //!
-//! [`gateway`] handles member selection, timeouts and TLS.
+//! [`gateway`] handles member selection, timeouts and TLS, and [`kv`] the entries and heartbeats.
 
 mod gateway;
+mod kv;
 mod url;
 mod versions;
 
@@ -27,20 +28,13 @@ pub use url::{EtcdUrl, ParseEtcdUrlError};
 
 use crate::random::random_bytes;
 use gateway::{Gateway, Header, KeyValue, Reply, Txn, encode_bytes};
-use pollux_arbiter::kv::{
-    Entry, EntryError, EntryVersion, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry,
-};
+use pollux_arbiter::kv::EntryError;
 use pollux_arbiter::{
     Arbiter, ArbiterId, Claim, ClaimError, Decision, MAX_GENERATION, decide, decode, decode_marker, encode,
-    encode_marker, has_predecessor, validate_name,
+    encode_marker, has_predecessor,
 };
 use pollux_types::Generation;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
-
-/// How long etcd keeps a heartbeat.
-const HEARTBEAT_TTL: Duration = Duration::from_secs(600);
 
 /// A store in etcd. It implements primary election (`Arbiter`) and `KvStore`.
 #[derive(Clone, Debug)]
@@ -50,8 +44,7 @@ pub struct EtcdStore {
     id: ArbiterId,
     /// The ID of the etcd cluster in which the store was last initialized.
     cluster_id: u64,
-    /// The ID of the lease that expires heartbeats, and when it was granted.
-    lease: Option<(u64, Instant)>,
+    kv: kv::ClientState,
 }
 
 /// An error of the etcd back end.
@@ -155,7 +148,7 @@ impl EtcdStore {
     /// lost.
     pub fn init(url: &EtcdUrl) -> Result<ArbiterId, EtcdError> {
         let id = ArbiterId(random_bytes()?);
-        let mut store = Self::with_gateway(url, id)?;
+        let store = Self::with_gateway(url, id)?;
         let (id_key, cluster_key) = (store.key("arbiter"), store.key("cluster"));
         let absent = unchanged_conditions(&id_key, None);
         let reply = store.gateway.txn(&absent, &[put(&id_key, &encode_marker(id))], &[]);
@@ -198,7 +191,7 @@ impl EtcdStore {
 
     fn with_gateway(url: &EtcdUrl, id: ArbiterId) -> Result<Self, EtcdError> {
         let gateway = Gateway::new(url).map_err(|source| EtcdError::Unreachable { url: url.clone(), source })?;
-        Ok(Self { url: url.clone(), gateway, id, cluster_id: 0, lease: None })
+        Ok(Self { url: url.clone(), gateway, id, cluster_id: 0, kv: kv::ClientState::default() })
     }
 
     fn unreachable_error(&self, source: GatewayError) -> EtcdError {
@@ -254,7 +247,7 @@ impl EtcdStore {
 
     /// Runs `operations` atomically and returns their results.
     fn read(&mut self, operations: Vec<Value>) -> Result<(Header, Vec<Vec<KeyValue>>), EtcdError> {
-        let Txn { header, succeeded, results } = self.transact(Vec::new(), operations, Vec::new())?.response;
+        let Txn { header, succeeded, results, .. } = self.transact(Vec::new(), operations, Vec::new())?.response;
         // The only condition was the store ID, so a failure means that the ID changed and changed back.
         if succeeded { Ok((header, results)) } else { Err(self.conflict_error("arbiter")) }
     }
@@ -279,34 +272,6 @@ impl EtcdStore {
         let claims_prefix = self.key(&format!("claims/{vm}/"));
         let (_, found) = self.read(vec![get_all(&claims_prefix), delete_all(&claims_prefix)])?;
         Ok(found.first().map_or(0, Vec::len))
-    }
-
-    fn parse_entry(&self, found: &KeyValue) -> Result<(Entry, EntryVersion), EtcdError> {
-        let key = String::from_utf8_lossy(&found.key).into_owned();
-        let version = EntryVersion::decode(&found.value).map_err(|reason| self.damaged_error(&key, reason))?;
-        let entry = version.entry().filter(|entry| self.key(&format!("entries/{}", entry.key)) == key);
-        let entry =
-            entry.ok_or_else(|| self.damaged_error(&key, ClaimError::Malformed("entry does not match its key")))?;
-        Ok((Entry { revision: Revision(found.mod_revision), ..entry }, version))
-    }
-
-    fn heartbeat_lease(&mut self) -> Result<u64, EtcdError> {
-        #[derive(Deserialize)]
-        struct Lease {
-            #[serde(rename = "ID")]
-            id: String,
-        }
-        let fresh_lease = self.lease.filter(|(_, since)| since.elapsed() < HEARTBEAT_TTL / 2);
-        if let Some((lease, _)) = fresh_lease {
-            return Ok(lease);
-        }
-        let request = json!({ "TTL": HEARTBEAT_TTL.as_secs().to_string() });
-        let reply = self.gateway.call::<Lease>("lease/grant", &request);
-        let lease = reply.map_err(|source| self.unreachable_error(source))?.response;
-        let invalid_lease = |_| self.unreachable_error(GatewayError::NoResponse("invalid lease ID".into()));
-        let lease = lease.id.parse().map_err(invalid_lease)?;
-        self.lease = Some((lease, Instant::now()));
-        Ok(lease)
     }
 }
 
@@ -373,90 +338,6 @@ impl Arbiter for EtcdStore {
     fn get_claim(&mut self, vm: &str, generation: Generation) -> Result<Option<Claim>, EtcdError> {
         let (_, found) = self.read(vec![get(&self.claim_key(vm, generation))])?;
         self.parse_claim(found.first().and_then(|found| found.first()))
-    }
-}
-
-impl KvStore for EtcdStore {
-    type Error = EtcdError;
-
-    fn get(&mut self, key: &str) -> Result<Option<Entry>, EtcdError> {
-        let (_, found) = self.read(vec![get(&self.key(&format!("entries/{key}")))])?;
-        let found = found.first().and_then(|found| found.first());
-        found.map(|found| Ok(self.parse_entry(found)?.0)).transpose()
-    }
-
-    fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), EtcdError> {
-        let (header, found) = self.read(vec![get_all(&self.key(&format!("entries/{prefix}")))])?;
-        let entries = found.iter().flatten().filter_map(|found| match self.parse_entry(found) {
-            Ok((entry, _)) => Some(entry),
-            // One damaged entry must not hide the others.
-            Err(error) => {
-                tracing::warn!(%error, "skipping a damaged entry");
-                None
-            }
-        });
-        Ok((entries.collect(), StoreRevision(header.revision)))
-    }
-
-    fn compare_and_swap(
-        &mut self,
-        key: &str,
-        expected: Option<&Entry>,
-        new_value: Option<&[u8]>,
-    ) -> Result<WriteOutcome, EtcdError> {
-        validate_entry(key, new_value.unwrap_or_default())?;
-        let writer = random_bytes()?;
-        let full_key = self.key(&format!("entries/{key}"));
-        let (_, found) = self.read(vec![get(&full_key)])?;
-        let found = found.first().and_then(|found| found.first());
-        if found.map(|found| Ok::<_, EtcdError>(self.parse_entry(found)?.0)).transpose()?.as_ref() != expected {
-            return Ok(WriteOutcome::Conflict);
-        }
-        let value = new_value.map(Into::into);
-        let version = EntryVersion { key: key.into(), revision: Revision::default(), writer, value };
-        let write = match new_value {
-            Some(_) => put(&full_key, &version.encode()),
-            None => json!({ "request_delete_range": { "key": encode_bytes(&full_key) } }),
-        };
-        let Reply { response, maybe_applied } =
-            self.transact(unchanged_conditions(&full_key, found), vec![write], vec![get(&full_key)])?;
-        if response.succeeded {
-            return Ok(WriteOutcome::Committed(Revision(response.header.revision)));
-        }
-        let current = response.results.first().and_then(|found| found.first());
-        match current.map(|current| self.parse_entry(current)).transpose()? {
-            // A member applied this write, and its response was lost.
-            Some((entry, current)) if current == version => Ok(WriteOutcome::Committed(entry.revision)),
-            _ if maybe_applied => Err(self.conflict_error(key)),
-            _ => Ok(WriteOutcome::Conflict),
-        }
-    }
-
-    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), EtcdError> {
-        crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
-        let prefix = self.key(&format!("entries/{prefix}"));
-        let range = (prefix.as_bytes(), &range_end(&prefix)[..]);
-        self.gateway.wait(range, last_revision.0, timeout).map_err(|source| self.unreachable_error(source))
-    }
-
-    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), EtcdError> {
-        validate_name(host).map_err(EntryError::from)?;
-        validate_entry(host, payload)?;
-        let lease = self.heartbeat_lease()?;
-        let key = self.key(&format!("beats/{host}"));
-        let put_request = json!({ "request_put": {
-            "key": encode_bytes(key), "value": encode_bytes(payload), "lease": lease.to_string(),
-        } });
-        // A lost lease does not mean that a host has failed. The next heartbeat requests a new one.
-        let reply = self.transact(Vec::new(), vec![put_request], Vec::new()).inspect_err(|_| self.lease = None)?;
-        if reply.response.succeeded { Ok(()) } else { Err(self.conflict_error(host)) }
-    }
-
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, EtcdError> {
-        let prefix = self.key("beats/");
-        let (_, found) = self.read(vec![get_all(&prefix)])?;
-        let name = |key: &[u8]| String::from_utf8_lossy(key.get(prefix.len()..).unwrap_or_default()).into_owned();
-        Ok(found.into_iter().flatten().map(|heartbeat| (name(&heartbeat.key), heartbeat.value)).collect())
     }
 }
 

@@ -41,9 +41,6 @@ impl ElectionState {
     /// Finds the generation in which workload `name` may start, without claiming it. Fails with `HeldElsewhere`.
     pub(crate) fn find(store: &StoreUrl, policy: &Policy, name: &str, holder: String) -> Result<Self> {
         let mut arbiter = store.open(policy)?;
-        if let Err(error) = arbiter.sweep() {
-            tracing::warn!(%error, "cannot remove the temporary files of earlier claims");
-        }
         let newest = arbiter.latest_claim(name)?;
         let generation = pollux_arbiter::first_generation(newest.as_ref()).map_err(|held_error| {
             Error::new(ErrorCode::HeldElsewhere, format!("cannot start {name}: {held_error}")).hint(format!(

@@ -14,10 +14,11 @@ use crate::orbit::Orbits;
 use crate::publish::EmbeddedSwitch;
 use crate::reprotect::{self, Identity};
 use crate::run_loop::RunLoop;
+use crate::shutdown::Shutdown;
 use crate::{auto, devices, termination};
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
-use pollux_api::spec::{Console, OnTerm};
+use pollux_api::spec::Console;
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::clock;
 use pollux_io::console_clients::ConsoleClients;
@@ -28,6 +29,9 @@ use pollux_trust::Policy;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, channel};
+
+/// How much of the guest's last output is logged if it has no other destination.
+const LOGGED_OUTPUT_BYTES: usize = 2000;
 
 /// The settings of a replica that belong to its host and not to the workload.
 #[derive(Clone, Debug)]
@@ -40,7 +44,8 @@ pub struct HostSettings {
     pub policy: Policy,
     /// The prefix of this process's name in the store's election records. The default is the host name.
     pub id: Option<String>,
-    /// A directory on disk in which a backup keeps the guest's memory under the `journal` strategy.
+    /// The workload's directory under a daemon. A primary records its exit there, and a backup keeps the guest's memory
+    /// there under the `journal` strategy.
     pub state_dir: Option<PathBuf>,
     /// Labels of disk images that are used although they are stale or belong to another workload.
     pub allow_stale: Vec<LabelId>,
@@ -75,6 +80,7 @@ pub(crate) struct ReplicaContext {
     join_requests: Option<Receiver<JoinRequest>>,
     console_clients: ConsoleClients,
     exec: Option<ExecSessions>,
+    shutdown: Shutdown,
     _server: Server,
 }
 
@@ -92,6 +98,7 @@ impl ReplicaContext {
         let (requests, join_requests) = channel();
         let console_clients = ConsoleClients::default();
         let exec = machine::factory(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
+        let shutdown = Shutdown::new(status.clone(), events.clone(), exec.clone(), host.state_dir.clone());
         let control = RequestHandler {
             status: status.clone(),
             events: events.clone(),
@@ -102,14 +109,11 @@ impl ReplicaContext {
             console_clients: console_clients.clone(),
             inspect,
             exec: exec.clone(),
-            stop_deadline: Default::default(),
+            shutdown: shutdown.clone(),
         };
         // Install the handler before the socket exists, because a client that sees the socket may send a
         // signal.
-        let signal_status = status.clone();
-        termination::handle_signals(events.clone(), move || {
-            signal_status.spec().protection.on_term == OnTerm::Handover
-        })?;
+        termination::handle_signals(events.clone(), Some(shutdown.clone()))?;
         let server = server::serve(&host.socket, move |request, connection| control.handle(request, connection));
         let server = server.map_err(|error| {
             let message = format!("cannot serve {}: {error}", host.socket.display());
@@ -132,6 +136,7 @@ impl ReplicaContext {
             join_requests,
             console_clients,
             exec,
+            shutdown,
             _server: server,
         })
     }
@@ -153,22 +158,36 @@ impl ReplicaContext {
         Ok(reprotect::spawn(&self.io, identity, machine.layout(), requests, copy_handle, policy)?)
     }
 
-    /// Runs the replication loop until it finishes.
-    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> Outcome {
+    /// Runs the replication loop until it finishes. Returns its outcome, and the exit status for the process.
+    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> (Outcome, u8) {
         self.io.status.lock().timeline.started_ns = clock::now().0;
         let orbit_runner = replicator.machine().orbit_runner(&self.spec);
         self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
-        // A stalled guest process would not respond.
-        if matches!(replicator, Replicator::Active(_)) && !self.io.status.lock().machine.stalled {
-            // The output is stored inside the machine, and would be lost on exit.
-            let with_output = match self.spec.console {
-                None | Some(Console::Stdio) => false,
-                Some(Console::Attach) => true,
-                Some(_) => matches!(outcome, Outcome::PoweredOff { status: 1.. }),
-            };
-            replicator.machine().log_exit(with_output);
+        let status = crate::exit::report(&outcome);
+        if matches!(replicator, Replicator::Active(_)) && !matches!(outcome, Outcome::Halted(_)) {
+            self.save_output(replicator.machine(), status);
         }
-        outcome
+        (outcome, status)
+    }
+
+    /// Saves or logs the guest's last output, which would be lost on exit.
+    fn save_output(&self, machine: &mut AnyMachine, status: u8) {
+        // A stalled guest process would not respond.
+        let is_stalled = self.io.status.lock().machine.stalled;
+        let kept = if is_stalled { None } else { machine.log_exit() };
+        if self.shutdown.record_exit(status, kept.as_ref().unwrap_or(&self.console_clients.backlog())) {
+            return;
+        }
+        let is_unseen = match self.spec.console {
+            None | Some(Console::Stdio) => false,
+            Some(Console::Attach) => true,
+            Some(_) => status != 0,
+        };
+        let output = kept.filter(|_| is_unseen).unwrap_or_default();
+        let text = String::from_utf8_lossy(&output[output.len().saturating_sub(LOGGED_OUTPUT_BYTES)..]);
+        if !text.trim().is_empty() {
+            tracing::warn!("the program's last output:\n{}", text.trim_end());
+        }
     }
 }

@@ -7,12 +7,13 @@ use crate::exec::ExecSessions;
 use crate::inspect::InspectSessions;
 use crate::join::{JoinRequest, JoinState};
 use crate::settings::to_protocol;
+use crate::shutdown::Shutdown;
 use crate::status::SharedStatus;
 use pollux_api::server::{self, HandlerResult};
 use pollux_api::spec::{Console, Strategy};
 use pollux_api::{
-    DesiredState, Diagnosis, Error, ErrorCode, JoinProgress, ProtectionState, ReplicaRequest, Request, Response, Role,
-    State, StreamRequest, WorkloadInfo, wire,
+    DesiredState, Diagnosis, Error, ErrorCode, ExitReason, JoinProgress, ProtectionState, ReplicaRequest, Request,
+    Response, Role, Spec, State, StreamRequest, WorkloadInfo, wire,
 };
 use pollux_arbiter::Secret;
 use pollux_io::console_clients::ConsoleClients;
@@ -22,11 +23,9 @@ use pollux_replica::{Event, HandoverCause, PeerId};
 use pollux_storage::verify::Verifier;
 use pollux_types::ConsoleId;
 use std::io::BufReader;
-use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Maximum number of guest problems, as reported by an observer process, in the status.
@@ -34,6 +33,9 @@ const MAX_FINDINGS: usize = 32;
 /// How long the guest's thread may take to carry out a pause, and how often that is checked.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a watch compares the status, and how often it shows that this process still responds.
+const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The replica state that the request handlers use.
 pub(crate) struct RequestHandler {
@@ -47,15 +49,16 @@ pub(crate) struct RequestHandler {
     pub(crate) inspect: InspectSessions,
     /// `None` if the machine has no exec agent.
     pub(crate) exec: Option<ExecSessions>,
-    /// The deadline for the guest's graceful shutdown, once a stop was requested.
-    pub(crate) stop_deadline: Mutex<Option<Instant>>,
+    pub(crate) shutdown: Shutdown,
 }
 
 impl RequestHandler {
     pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
             Request::Get { .. } => Ok(Some(Response::Workload(Box::new(self.info())))),
-            Request::Stop { timeout, .. } => self.stop(timeout.0).map(|()| Some(Response::Ok)),
+            Request::Stop { timeout, .. } => {
+                self.stop(timeout.unwrap_or(self.status.spec().stop_timeout).0).map(|()| Some(Response::Ok))
+            }
             Request::Replica { request, .. } => self.serve(request, connection),
             _ => Err(self
                 .error(ErrorCode::NotInCluster, "manage", "the request needs a daemon")
@@ -67,6 +70,7 @@ impl RequestHandler {
         match request {
             ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.status.report())))),
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
+            ReplicaRequest::Watch => return self.watch(connection.get_ref()),
             ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
             ReplicaRequest::Inspect => return self.inspect.serve(connection),
             ReplicaRequest::Console => return self.attach(connection, true),
@@ -76,6 +80,10 @@ impl RequestHandler {
                 return self.require_exec_agent("list the syscalls of")?.list_unsupported(connection);
             }
             ReplicaRequest::Stop { timeout } => self.stop(timeout.0),
+            ReplicaRequest::SetStopPolicy { signal, timeout } => {
+                self.status.set_spec(&Spec { stop_signal: signal, stop_timeout: timeout, ..self.status.spec() });
+                Ok(())
+            }
             ReplicaRequest::Leave => self.leave(),
             ReplicaRequest::Pause { paused } => self.pause(paused),
             ReplicaRequest::AddBackup { address, replaces } => self.add_backup(address, replaces.as_deref()),
@@ -146,7 +154,8 @@ impl RequestHandler {
     fn info(&self) -> WorkloadInfo {
         let (status, spec) = (self.status.report(), self.status.spec());
         let state = match status.role {
-            role if role.is_paired() => State::Protected,
+            // Only a daemon can tell whether the network, the disks and the store would allow a failover.
+            role if role.is_paired() => State::Degraded,
             Role::Unprotected if status.join.is_some_and(|join| !join.for_snapshot) => State::Protecting,
             Role::Unprotected => State::Unprotected,
             _ => State::Starting,
@@ -161,33 +170,41 @@ impl RequestHandler {
             desired: DesiredState::Running,
             diagnosis: Diagnosis { state, cause, hint: None },
             primary: None,
-            backup: None,
+            backups: Vec::new(),
+            is_changing: false,
+            is_stale: false,
             processes: Vec::new(),
             task: None,
             done: None,
+            health: None,
+            restarts: 0,
+            failovers: 0,
+            runs: Vec::new(),
+            created_ms: None,
             spec,
         }
     }
 
-    /// Presses the power button, and forces a stop after `timeout`. A repeated request can only make the
-    /// deadline earlier.
     fn stop(&self, timeout: Duration) -> Result<(), Error> {
-        if timeout.is_zero() || !self.role().is_primary() || self.awaits_backup() {
-            return self.send(Event::Stop);
+        let result = self.shutdown.request(ExitReason::Requested, timeout);
+        result.map_err(|error| self.error(ErrorCode::WrongState, "stop", &error.to_string()))
+    }
+
+    /// Notifies the client of each change of the status, until it disconnects.
+    fn watch(&self, stream: &UnixStream) -> HandlerResult {
+        let (mut sent, mut sent_at) = (None, Instant::now());
+        loop {
+            let summary = self.status.report().summary();
+            let is_due = sent_at.elapsed() >= WATCH_KEEPALIVE_INTERVAL;
+            let has_changed = sent.as_ref() != Some(&summary) || is_due && summary.join.is_some();
+            if has_changed || is_due {
+                if wire::send(stream, if has_changed { &Response::Changed } else { &Response::Ok }, &[]).is_err() {
+                    return Ok(None);
+                }
+                (sent, sent_at) = (Some(summary), Instant::now());
+            }
+            std::thread::sleep(WATCH_POLL_INTERVAL);
         }
-        let mut deadline = self.stop_deadline.lock().unwrap_or_else(PoisonError::into_inner);
-        let new_deadline = Instant::now() + timeout;
-        if deadline.is_some_and(|deadline| deadline <= new_deadline) {
-            return Ok(());
-        }
-        let events = self.events.clone();
-        let timer = std::thread::Builder::new().name("stop".into()).spawn(move || {
-            std::thread::sleep(timeout);
-            tracing::warn!("the guest has not shut down within {timeout:?}; stopping it");
-            let _ = events.send(Event::Stop);
-        });
-        timer.map_err(|error| self.error(ErrorCode::Failed, "stop", &error.to_string()))?;
-        if deadline.replace(new_deadline).is_none() { self.send(Event::PowerButton) } else { Ok(()) }
     }
 
     fn leave(&self) -> Result<(), Error> {
@@ -363,7 +380,7 @@ impl RequestHandler {
             }
         }
         // Interrupts a write that the subscription's thread may be blocked in.
-        let _ = stream.shutdown(Shutdown::Both);
+        let _ = stream.shutdown(std::net::Shutdown::Both);
         Ok(None)
     }
 }
@@ -377,8 +394,10 @@ mod tests {
 
     fn control(role: Role) -> (RequestHandler, Inbox) {
         let (events, inbox) = inbox();
+        let status = SharedStatus::default();
         let control = RequestHandler {
-            status: SharedStatus::default(),
+            shutdown: Shutdown::new(status.clone(), events.clone(), None, None),
+            status,
             inspect: Inspector::new(events.clone()).1,
             events,
             join: JoinState::default(),
@@ -387,7 +406,6 @@ mod tests {
             verifier: Verifier::default(),
             console_clients: ConsoleClients::default(),
             exec: None,
-            stop_deadline: Mutex::default(),
         };
         control.status.lock().role = role;
         (control, inbox)

@@ -70,6 +70,11 @@ impl ExecSessions {
         self.events.send(Event::Console { console: AGENT, bytes: encode_message(id, request) }).is_ok()
     }
 
+    /// Sends a signal to the workload's first process. Returns false if the replica is exiting.
+    pub(crate) fn signal_first_process(&self, signal: u32) -> bool {
+        self.send(0, &AgentRequest::Signal(signal))
+    }
+
     pub(crate) fn exec(&self, exec: ExecRequest, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let invalid = |cause| Error::new(ErrorCode::InvalidRequest, format!("cannot run the program: {cause}"));
         check_env(&exec.env).map_err(invalid)?;

@@ -501,14 +501,14 @@ impl HostIo for SystemIo {
         self.with_status(|s| s.generation = generation.0);
         self.set_role(if self.status.backups().is_empty() { Role::Unprotected } else { Role::Primary });
         if let Some(labeler) = &self.labeler {
-            labeler.set_generation(generation);
+            labeler.set_generation(generation, true);
         }
     }
 
     fn label_disks(&mut self, generation: Generation) {
         self.with_status(|s| (s.role, s.generation) = (Role::Backup, generation.0));
         if let Some(labeler) = &self.labeler {
-            labeler.set_generation(generation);
+            labeler.set_generation(generation, false);
         }
     }
 

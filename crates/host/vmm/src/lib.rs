@@ -42,6 +42,7 @@ pub mod restore;
 mod run_loop;
 pub mod sandbox;
 mod settings;
+mod shutdown;
 pub mod snapshot;
 mod stall_monitor;
 mod status;

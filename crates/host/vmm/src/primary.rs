@@ -150,7 +150,7 @@ impl PrimaryHost for InitialStart<'_> {
 
     fn write_labels(&mut self) -> Result<()> {
         let (labeler, generation) = (self.claim.spawn_labeler(self.spec)?, self.claim.generation);
-        labeler.set_generation(generation);
+        labeler.set_generation(generation, true);
         if !labeler.wait(generation, LABEL_TIMEOUT) {
             tracing::warn!(
                 "the disks are still unlabeled after {LABEL_TIMEOUT:?}; nothing prevents a start \

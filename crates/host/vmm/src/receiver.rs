@@ -15,6 +15,7 @@ use pollux_storage::label::{DiskLabel, ImageUse, LabelId};
 use pollux_storage::resync::ResyncTarget;
 use pollux_store::StoreUrl;
 use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
@@ -97,7 +98,7 @@ fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
     for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
         let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
         if disk.mode == DiskMode::Replicated && is_empty {
-            let file = File::options().create(true).append(true).open(&disk.path);
+            let file = File::options().create(true).append(true).mode(0o600).open(&disk.path);
             file.and_then(|file| file.set_len(*bytes))
                 .and_then(|()| pollux_fs::sync_parent(&disk.path))
                 .with_context(|| format!("cannot create {}", disk.path.display()))?;
@@ -124,7 +125,8 @@ impl BackupHost for Transfer<'_> {
         let Receiver { spec, store, allow_stale, .. } = self.receiver;
         let (vm, arbiter) = (&greet.vm, &ArbiterId(greet.arbiter).to_string());
         self.label = Some(DiskLabel::new(vm, greet.generation, arbiter, store));
-        check_labels(spec, ImageUse::ResyncTarget { vm, arbiter }, allow_stale).map_err(|error| refusal_message(&error))
+        let usage = ImageUse::ResyncTarget { vm, generation: greet.generation, arbiter };
+        check_labels(spec, usage, allow_stale).map_err(|error| refusal_message(&error))
     }
 
     fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {

@@ -14,7 +14,7 @@
 //! resources.
 
 use crate::context::{HostSettings, ReplicaContext};
-use crate::{backup, exit, primary, stall_monitor};
+use crate::{backup, primary, stall_monitor};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub struct Replica;
 impl Replica {
     /// Runs a replica until the workload exits, the replica is stopped, or another replica has become the primary.
     ///
-    /// Returns the exit status for the process ([`exit`]). The call serves the API on `host.socket` and handles SIGINT,
+    /// Returns the exit status for the process ([`crate::exit`]). The call serves the API on `host.socket` and handles SIGINT,
     /// SIGTERM and SIGHUP, and its threads live until the process exits: call it once per process.
     pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
         spec.validate().map_err(pollux_api::Error::from)?;
@@ -63,7 +63,7 @@ impl Replica {
         if let Some(probe) = replicator.machine().progress_probe() {
             stall_monitor::spawn(probe, &context, claim.clone()).context("cannot spawn the stall monitor")?;
         }
-        let outcome = context.run(&mut replicator);
+        let (outcome, status) = context.run(&mut replicator);
         if let Some(claim) = &mut claim {
             claim.retire_after(replicator.role(), &outcome, replicator.status().generation);
         }
@@ -71,6 +71,6 @@ impl Replica {
             let finished = context.io.finish_recording();
             finished.with_context(|| format!("cannot finish the recording {}", file.display()))?;
         }
-        Ok(exit::report(&outcome))
+        Ok(status)
     }
 }

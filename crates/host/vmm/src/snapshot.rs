@@ -148,9 +148,9 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
         }
     };
     let nets = vec![Net::default(); spec.nets.len() + usize::from(!spec.ports.is_empty())];
-    let protection = Protection { enabled: None, prefer: Vec::new(), ..spec.protection };
-    let Spec { name, memory, clock, boot_time, .. } = spec;
-    Ok(Spec { name, memory, clock, boot_time, nets, machine, protection, ..Spec::default() })
+    let protection = Protection { enabled: None, backups: 1, prefer: Vec::new(), ..spec.protection };
+    let Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, .. } = spec;
+    Ok(Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, nets, machine, protection, ..Spec::default() })
 }
 
 fn receive(

@@ -1,26 +1,25 @@
 //! Handling of SIGINT, SIGTERM and SIGHUP in a replica, and in the snapshot and restore commands.
 
 use crate::exit;
+use crate::shutdown::Shutdown;
 use anyhow::Result;
 use pollux_io::events::{EventSender, Inbox, inbox};
-use pollux_replica::{Event, HandoverCause};
+use pollux_replica::Event;
 use signal_hook::consts::SIGINT;
 use std::sync::Mutex;
 
-/// Spawns the signal thread. The first SIGTERM or SIGHUP starts a handover if `hands_over` returns true. Any
-/// other signal stops the workload, and the signal after that exits the process.
-///
-/// `hands_over` is called when the signal arrives, because a backup learns the setting from its primary.
-pub(crate) fn handle_signals(events: EventSender, hands_over: impl Fn() -> bool + Send + 'static) -> Result<()> {
+/// Spawns the signal thread. A replica passes the first signal to its `shutdown`, which may start a handover. Otherwise
+/// that signal, or else the second, stops the workload, and the signal after that exits the process.
+pub(crate) fn handle_signals(events: EventSender, shutdown: Option<Shutdown>) -> Result<()> {
     let mut signals = pollux_io::signals::termination_signals()?;
     std::thread::Builder::new().name("signals".into()).spawn(move || {
         let mut signals = signals.forever();
         let Some(first) = signals.next() else { return };
-        if first != SIGINT && hands_over() {
-            let _ = events.send(Event::HandOver(HandoverCause::Terminate));
+        if shutdown.as_ref().is_some_and(|shutdown| shutdown.handle_signal(first == SIGINT)) {
             signals.next();
         }
         tracing::info!("stopping; another signal exits at once");
+        shutdown.iter().for_each(Shutdown::handle_forced_stop);
         let _ = events.send(Event::Stop);
         signals.next();
         pollux_io::console::restore_terminal();
@@ -41,7 +40,7 @@ impl Cancellation {
     /// Handles the signals for the rest of the process. A second signal exits at once.
     pub fn on_signals() -> Result<Self> {
         let (events, inbox) = inbox();
-        handle_signals(events.clone(), || false)?;
+        handle_signals(events.clone(), None)?;
         Ok(Self { events, _inbox: Mutex::new(inbox) })
     }
 

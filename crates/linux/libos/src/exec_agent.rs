@@ -47,7 +47,7 @@ pub enum AgentRequest {
     CloseStdin,
     /// Acknowledges this many output bytes.
     Ack(u64),
-    /// Sends a signal to the program.
+    /// Sends a signal to the session's program or, with session ID 0, to the workload's first process.
     Signal(u32),
     /// The client has disconnected.
     Detach,

@@ -105,7 +105,7 @@ impl Libos {
             AgentRequest::Detach => self.detach_session(id),
             AgentRequest::CloseConsoleInput => self.close_console_input(),
             AgentRequest::Signal(number) if (1..=MAX_SIGNAL).contains(&number) => {
-                let pid = self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid);
+                let pid = if id == 0 { 1 } else { self.exec_agent.sessions.get(&id).map_or(0, |session| session.pid) };
                 signal::send_to_process(self, pid, SigInfo::kernel(number));
             }
             AgentRequest::Signal(_) => {}

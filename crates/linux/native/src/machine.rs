@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 
 /// Consecutive 10 ms timeouts after which the library OS is considered hung.
 const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
-const CONSOLE_TAIL_BYTES: usize = 2000;
+const CONSOLE_TAIL_BYTES: usize = 256 << 10;
 
 /// Limits on the size and number of disk requests. The library OS stays well below them.
 const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
@@ -241,9 +241,8 @@ impl NativeMachine {
 
     /// Returns the most recent console output.
     #[must_use]
-    pub fn recent_output(&self) -> String {
-        let bytes: Vec<u8> = self.console_tail.iter().copied().collect();
-        String::from_utf8_lossy(&bytes).into_owned()
+    pub fn recent_output(&self) -> Vec<u8> {
+        self.console_tail.iter().copied().collect()
     }
 
     /// Returns a probe with which another thread can detect that the guest process is stalled.

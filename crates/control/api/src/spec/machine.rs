@@ -61,11 +61,26 @@ impl Machine {
     /// The files that are read only when the workload starts. A backup does not need them.
     #[must_use]
     pub fn boot_files(&self) -> Vec<&Path> {
-        let files = match self {
-            Self::Native(native) => vec![&native.rootfs, &native.snapshot],
-            Self::Riscv(riscv) => vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot],
+        let (files, secrets) = match self {
+            Self::Native(native) => (vec![&native.rootfs, &native.snapshot], &native.secrets[..]),
+            Self::Riscv(riscv) => (vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot], &[][..]),
         };
-        files.into_iter().filter_map(Option::as_deref).collect()
+        files.into_iter().filter_map(Option::as_deref).chain(secrets.iter().map(|secret| &*secret.source)).collect()
+    }
+
+    /// The paths of the boot files, and those of the disks or volumes.
+    pub fn paths_mut(&mut self) -> (Vec<&mut PathBuf>, Vec<&mut PathBuf>) {
+        match self {
+            Self::Native(native) => {
+                let files = [&mut native.rootfs, &mut native.snapshot].into_iter().flatten();
+                let secrets = native.secrets.iter_mut().map(|secret| &mut secret.source);
+                (files.chain(secrets).collect(), native.volumes.iter_mut().map(|volume| &mut volume.source).collect())
+            }
+            Self::Riscv(riscv) => {
+                let files = [&mut riscv.kernel, &mut riscv.initrd, &mut riscv.bios, &mut riscv.snapshot];
+                (files.into_iter().flatten().collect(), riscv.disks.iter_mut().map(|disk| &mut disk.path).collect())
+            }
+        }
     }
 
     /// The machine snapshot to resume.
@@ -86,24 +101,15 @@ impl Machine {
     }
 
     pub(super) fn resolve_paths(&mut self, base: &Path) {
-        let paths: Vec<&mut PathBuf> = match self {
-            Self::Native(native) => {
-                // Without a root file system, the program's path refers to the host.
-                if native.rootfs.is_none()
-                    && let Some(program) = native.entrypoint.iter_mut().chain(&mut native.command).next()
-                    && program.contains('/')
-                {
-                    *program = base.join(&*program).to_string_lossy().into_owned();
-                }
-                let files = [&mut native.rootfs, &mut native.snapshot];
-                native.volumes.iter_mut().map(|volume| &mut volume.source).chain(files.into_iter().flatten()).collect()
-            }
-            Self::Riscv(riscv) => {
-                let files = [&mut riscv.kernel, &mut riscv.initrd, &mut riscv.bios, &mut riscv.snapshot];
-                riscv.disks.iter_mut().map(|disk| &mut disk.path).chain(files.into_iter().flatten()).collect()
-            }
-        };
-        paths.into_iter().for_each(|path| *path = base.join(&*path));
+        // Without a root file system, the program's path refers to the host.
+        if let Self::Native(native @ Native { rootfs: None, .. }) = self
+            && let Some(program) = native.entrypoint.iter_mut().chain(&mut native.command).next()
+            && program.contains('/')
+        {
+            *program = base.join(&*program).to_string_lossy().into_owned();
+        }
+        let (boot_files, disks) = self.paths_mut();
+        boot_files.into_iter().chain(disks).for_each(|path| *path = base.join(&*path));
     }
 }
 
@@ -135,6 +141,34 @@ pub struct Native {
     /// Persistent directories.
     #[serde(rename = "volume")]
     pub volumes: Vec<Volume>,
+    /// Files that the workload reads in `/run/secrets`. Hosts copy them from each other, and not through the store.
+    #[serde(rename = "secret")]
+    pub secrets: Vec<Secret>,
+}
+
+/// A secret file. Flag: `[NAME=]FILE`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+pub struct Secret {
+    /// The file's name in `/run/secrets`.
+    pub name: String,
+    /// The file on the host, of at most 1 MiB.
+    pub source: PathBuf,
+}
+
+impl Secret {
+    /// Where a workload finds its secrets, as under Docker Compose.
+    pub const DIRECTORY: &str = "/run/secrets";
+}
+
+impl std::str::FromStr for Secret {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parts = text.split_once('=').or_else(|| Some((Path::new(text).file_name()?.to_str()?, text)));
+        let (name, source) = parts.filter(|(_, source)| !source.is_empty()).ok_or("expected [NAME=]FILE")?;
+        Ok(Self { name: name.into(), source: source.into() })
+    }
 }
 
 /// The CPU features that a native workload sees. Every backup's host needs all of them.

@@ -5,6 +5,7 @@
 
 mod devices;
 mod file;
+mod lifecycle;
 mod machine;
 mod protection;
 #[cfg(test)]
@@ -13,7 +14,8 @@ mod validate;
 
 pub use devices::{Console, Disk, DiskMode, Mac, Net, Port, Protocol, Volume};
 pub use file::SpecFile;
-pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Riscv};
+pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal};
+pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Riscv, Secret};
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use validate::{SpecError, check_env};
 
@@ -48,6 +50,13 @@ pub struct Spec {
     pub boot_time: Option<u64>,
     /// The seed of the guest's random number generator: 64 hexadecimal digits. The default is random at each start.
     pub rng_seed: Option<Seed>,
+    /// When a daemon starts the workload again. The default is `on-failure`. The delay starts at 250ms, and doubles up to
+    /// 1m while runs last less than 10s.
+    pub restart: Option<Restart>,
+    /// The signal that asks a native workload's first process to exit, such as `SIGINT`. The default is `SIGTERM`.
+    pub stop_signal: Option<Signal>,
+    /// How long the guest may take to shut down before it is stopped.
+    pub stop_timeout: Interval,
     /// Network interfaces, in slot order.
     #[serde(rename = "net")]
     pub nets: Vec<Net>,
@@ -55,6 +64,8 @@ pub struct Spec {
     pub machine: Machine,
     /// Replication settings.
     pub protection: Protection,
+    /// A check whose failure restarts the workload. Only under a daemon.
+    pub health: Option<HealthCheck>,
     /// Keeps the recent execution as recordings. RISC-V VMs only.
     pub history: Option<History>,
     /// Defaults for `pollux observe watch`. RISC-V VMs only.
@@ -72,9 +83,13 @@ impl Default for Spec {
             clock: Clock::default(),
             boot_time: None,
             rng_seed: None,
+            restart: None,
+            stop_signal: None,
+            stop_timeout: Interval::millis(60_000),
             nets: Vec::new(),
             machine: Machine::default(),
             protection: Protection::default(),
+            health: None,
             history: None,
             watch: None,
         }

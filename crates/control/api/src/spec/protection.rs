@@ -11,6 +11,8 @@ use std::fmt;
 pub struct Protection {
     /// Whether the cluster keeps a backup. The default is true if the cluster has several hosts at creation.
     pub enabled: Option<bool>,
+    /// The number of backups, 1 or 2. With two, any two hosts may fail at the same moment.
+    pub backups: u8,
     /// Hosts for backups, best first.
     pub prefer: Vec<String>,
     /// How the backup is kept identical. Native workloads support only lockstep and epochs.
@@ -43,6 +45,7 @@ impl Default for Protection {
     fn default() -> Self {
         Self {
             enabled: None,
+            backups: 1,
             prefer: Vec::new(),
             strategy: StrategyKind::default(),
             epoch_length: None,

@@ -2,7 +2,8 @@
 //! file.
 
 use super::{
-    Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind, VERSION,
+    Clock, Console, Machine, MachineKind, Native, Port, Protection, Restart, Riscv, Secret, Spec, Strategy,
+    StrategyKind, VERSION,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
@@ -40,9 +41,14 @@ impl From<SpecError> for Error {
     }
 }
 
-type ValidationResult = Result<(), SpecError>;
+pub(super) type ValidationResult = Result<(), SpecError>;
 
-fn ensure(condition: bool, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> ValidationResult {
+pub(super) fn ensure(
+    condition: bool,
+    key: &str,
+    cause: impl Into<String>,
+    hint: impl Into<String>,
+) -> ValidationResult {
     if condition { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
 }
 
@@ -60,6 +66,7 @@ impl Spec {
         let is_representable = self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
         ensure(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
         self.validate_network()?;
+        self.validate_lifecycle()?;
         self.protection.validate(self.machine.kind())?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
@@ -81,7 +88,11 @@ impl Spec {
         self.validate()?;
         let (cause, hint) = ("only a daemon can keep a backup", "add -d to run the workload in the cluster");
         ensure(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
-        ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)
+        ensure(self.protection.backups == 1, "protection.backups", cause, hint)?;
+        ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)?;
+        let cause = "only a daemon can check and restart a workload";
+        ensure(self.restart.is_none_or(|restart| restart == Restart::No), "restart", cause, hint)?;
+        ensure(self.health.is_none(), "health", cause, hint)
     }
 
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
@@ -154,11 +165,22 @@ impl Spec {
         if let Err(cause) = check_env(&native.env) {
             ensure(false, "machine.native.env", cause, "write NAME=VALUE")?;
         }
+        for (index, Secret { name, .. }) in native.secrets.iter().enumerate() {
+            let is_unique = native.secrets[..index].iter().all(|other| other.name != *name);
+            let (key, cause) = ("machine.native.secret.name", format!("{name:?} is not a unique file name"));
+            ensure(
+                is_unique && pollux_arbiter::validate_name(name).is_ok(),
+                key,
+                cause,
+                "use letters, digits, '-', '_' and '.'",
+            )?;
+        }
         let is_within = |path: &str, parent: &str| {
             path.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         let key = "machine.native.volume.target";
         let mut mount_points: Vec<String> = RESERVED_MOUNTS.map(Into::into).into();
+        mount_points.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
         for volume in &native.volumes {
             let path = volume.mount_point();
             let is_normalized = !path.is_empty() && !path.split('/').any(|part| part == "..");
@@ -201,6 +223,8 @@ impl Protection {
     /// Checks this table for a workload on `machine`.
     pub fn validate(&self, machine: MachineKind) -> ValidationResult {
         self.strategy().validate(machine)?;
+        let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
+        ensure((1..=2).contains(&self.backups), "protection.backups", "not 1 or 2", hint)?;
         let cause = "only for the strategies auto, checkpoint and journal";
         ensure(!self.warm || self.strategy.uses_checkpoints(), "protection.warm", cause, "remove it")?;
         let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);

@@ -6,45 +6,53 @@ impl SimCluster {
     /// Returns the host of the workload's primary.
     pub fn primary_host(&self, name: &str) -> Option<HostName> {
         let name = workload_name(name);
-        let runs_primary =
-            |sim_host: &SimHost| sim_host.processes.get(&name).is_some_and(|p| matches!(p.role, Role::Primary { .. }));
-        self.hosts.iter().find(|(_, sim_host)| runs_primary(sim_host)).map(|(host, _)| host.clone())
+        let runs_primary = |host: &&HostName| self.process(host, &name).is_some_and(|own| own.role == Role::Primary);
+        self.hosts.keys().find(runs_primary).cloned()
     }
 
-    /// Returns the host of the workload's backup.
+    /// Returns the hosts of the workload's backups.
+    pub fn backup_hosts(&self, name: &str) -> Vec<HostName> {
+        let backups = |host| Some(self.process(&host, &workload_name(name))?.backups.clone());
+        self.primary_host(name).and_then(backups).unwrap_or_default()
+    }
+
     pub fn backup_host(&self, name: &str) -> Option<HostName> {
-        let host_name = self.primary_host(name)?;
-        match &self.hosts[&host_name].processes[&workload_name(name)].role {
-            Role::Primary { backup, .. } => backup.clone(),
-            _ => None,
-        }
+        self.backup_hosts(name).pop()
     }
 
-    /// Returns the diagnosis that `pollux status` would show on the host `host_name`.
-    pub fn diagnose(&self, host_name: &str, workload: &str) -> Diagnosis {
-        let view = self.views[&host(host_name)].clone();
-        view.diagnose(&self.store.workloads[&workload_name(workload)])
+    pub fn workload(&self, name: &str) -> &WorkloadState {
+        &self.store.view.workloads[&workload_name(name)]
+    }
+
+    pub fn has_workload_record(&self, name: &str) -> bool {
+        self.store.view.workloads.contains_key(&workload_name(name))
+    }
+
+    /// Returns the diagnosis that `pollux status` would show.
+    pub fn diagnose(&self, name: &str) -> Diagnosis {
+        self.store.view.diagnose(self.workload(name))
     }
 
     pub fn is_task_done(&self, workload: &str, task: u64) -> bool {
-        self.store.workloads[&workload_name(workload)].done.as_ref().is_some_and(|done| done.task == task)
+        self.workload(workload).done.as_ref().is_some_and(|done| done.task == task)
     }
 
     /// Describes the whole cluster, for a failure message.
     pub fn describe(&self) -> String {
-        let mut text = format!("at {:?}\n", TICK * self.tick as u32);
-        for workload in self.store.workloads.values() {
-            text += &format!("{workload:?}\n  latest claim: {:?}\n", self.arbiter.latest_claim(&workload.name.0));
+        let mut text = format!("at tick {}\n", self.tick);
+        for (name, workload) in &self.store.view.workloads {
+            let (claim, diagnosis) = (self.claim_state(name), self.store.view.diagnose(workload));
+            text += &format!("{workload:?}\n  {claim:?}\n  {diagnosis:?}\n  {:?}\n", self.histories[name].acknowledged);
+            for (host, sim_host) in &self.hosts {
+                let directory = sim_host.directories.get(name).map(|directory| (directory.number, directory.disk));
+                text += &format!("  {host}: {directory:?} {:?}\n", sim_host.processes.get(name));
+            }
         }
-        for (name, sim_host) in &self.hosts {
-            let (up, partitioned) = (sim_host.is_up, sim_host.is_partitioned);
-            text += &format!(
-                "{name}: up {up}, partitioned {partitioned}, {:?}, {:?}\n",
-                sim_host.processes, sim_host.disks
-            );
+        for (name, SimHost { is_up, is_partitioned, reconciler, .. }) in &self.hosts {
+            text += &format!("{name}: up {is_up}, partitioned {is_partitioned}, daemon {}\n", reconciler.is_some());
         }
-        let last = self.steps.len().saturating_sub(12);
-        self.steps[last..].iter().for_each(|(host, step)| text += &format!("{host}: {step:?}\n"));
+        let last = self.events.len().saturating_sub(12);
+        self.events[last..].iter().for_each(|event| text += &format!("{}\n", event.text));
         text
     }
 }

@@ -131,7 +131,7 @@ fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<
 fn wait_protected(cluster: &LocalCluster) -> Result<(usize, usize, ReplicaStatus)> {
     let info = cluster.wait_protected(WORKLOAD_NAME)?;
     let primary = cluster.host_index(info.primary.as_ref())?;
-    Ok((primary, cluster.host_index(info.backup.as_ref())?, cluster.replica(primary, WORKLOAD_NAME).status()?))
+    Ok((primary, cluster.host_index(info.backups.first())?, cluster.replica(primary, WORKLOAD_NAME).status()?))
 }
 
 fn run_failovers(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<DemoReport> {

@@ -5,7 +5,7 @@
 
 use super::{Entry, KvStore, MAX_VALUE_BYTES, WriteOutcome};
 use crate::conformance::TestStore;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt::Debug;
@@ -22,7 +22,7 @@ pub fn check<P: KvTestStore>(mut new_store: impl FnMut() -> P) {
     list_filters_by_prefix(&mut new_store());
     removed_entry_can_be_recreated(&mut new_store());
     wait_returns_on_change_or_timeout(&mut new_store());
-    heartbeat_replaces_previous(&mut new_store());
+    heartbeats_show_live_senders(&mut new_store());
     invalid_entry_is_rejected(&mut new_store());
     unacknowledged_write_commits_at_most_once(&mut new_store());
 }
@@ -106,25 +106,27 @@ fn wait_returns_on_change_or_timeout<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
     assert_committed(a.create("vms/a", b"1"));
     let (_, first_revision) = b.list("vms/").expect("list the entries");
-    b.wait("vms/", first_revision, Duration::from_millis(20)).expect("wait for a change");
+    assert_eq!(b.wait("vms/", first_revision, Duration::from_millis(20)).expect("wait for a change"), first_revision);
     assert_committed(a.create("vms/b", b"2"));
     // An earlier change must end the wait immediately. A store that misses it hangs here.
-    b.wait("vms/", first_revision, Duration::from_secs(3600)).expect("wait for a change");
-    let (entries, second_revision) = b.list("vms/").expect("list the entries");
+    let second_revision = b.wait("vms/", first_revision, Duration::from_secs(3600)).expect("wait for a change");
+    assert_ne!(second_revision, first_revision);
+    let (entries, _) = b.list("vms/").expect("list the entries");
     assert_eq!(entries.len(), 2);
     assert_committed(a.remove(&entries[0]));
-    b.wait("vms/", second_revision, Duration::from_secs(3600)).expect("wait for a change");
+    let third_revision = b.wait("vms/", second_revision, Duration::from_secs(3600)).expect("wait for a change");
+    assert_ne!(third_revision, second_revision);
+    assert_eq!(b.list("vms/").expect("list the entries").0, entries[1..]);
 }
 
-fn heartbeat_replaces_previous<P: KvTestStore>(store: &mut P) {
+fn heartbeats_show_live_senders<P: KvTestStore>(store: &mut P) {
     let [mut a, mut b] = [store.connect(), store.connect()];
-    assert_eq!(a.heartbeats().expect("read the heartbeats"), []);
-    for n in 0..3_u8 {
-        a.heartbeat("a", &[n]).expect("send a heartbeat");
-        b.heartbeat("b", &[n, n]).expect("send a heartbeat");
-        let expected = [("a".to_string(), vec![n]), ("b".to_string(), vec![n, n])];
-        assert_eq!(b.heartbeats().expect("read the heartbeats"), expected);
-    }
+    assert_eq!(b.live_senders().expect("read the heartbeats"), [""; 0]);
+    let (_, before) = a.list("").expect("list the entries");
+    a.heartbeat("a").expect("send a heartbeat");
+    b.heartbeat("b").expect("send a heartbeat");
+    assert_eq!(b.live_senders().expect("read the heartbeats"), ["a", "b"]);
+    assert_eq!(a.wait("", before, Duration::from_millis(20)).expect("wait for a change"), before);
     assert_eq!(list_keys(&mut a, ""), [""; 0], "heartbeats are not listed as entries");
 }
 
@@ -134,7 +136,7 @@ fn invalid_entry_is_rejected<P: KvTestStore>(store: &mut P) {
         assert!(a.create(key, b"1").is_err(), "{key:?}");
     }
     assert!(a.create("a", &vec![0; MAX_VALUE_BYTES + 1]).is_err());
-    assert!(a.heartbeat("a/b", b"1").is_err());
+    assert!(a.heartbeat("a/b").is_err());
     assert_eq!(list_keys(&mut a, ""), [""; 0]);
     let max_value: Vec<u8> = (0..MAX_VALUE_BYTES).map(|n| n as u8).collect();
     assert_committed(a.create("a", &max_value));
@@ -148,7 +150,7 @@ fn unacknowledged_write_commits_at_most_once<P: KvTestStore>(store: &mut P) {
     store.set_reachable(false);
     let outcomes = [a.replace(&first, b"2"), a.create("y", b"2"), a.replace(&first, b"2")];
     assert!(outcomes.iter().all(Result::is_err), "unreachable store returned an outcome: {outcomes:?}");
-    assert!(a.heartbeat("a", b"1").is_err(), "unreachable store acknowledged a heartbeat");
+    assert!(a.heartbeat("a").is_err(), "unreachable store acknowledged a heartbeat");
     store.set_reachable(true);
     let current = read(&mut b, "x");
     assert!(current == first || current.value == b"2", "{current:?}");
@@ -182,16 +184,21 @@ mod tests {
             self.request(|entries| entries.compare_and_swap(key, expected, new_value))
         }
 
-        fn wait(&mut self, prefix: &str, first_revision: StoreRevision, timeout: Duration) -> Result<(), Self::Error> {
+        fn wait(
+            &mut self,
+            prefix: &str,
+            first_revision: StoreRevision,
+            timeout: Duration,
+        ) -> Result<StoreRevision, Self::Error> {
             self.request(|entries| entries.wait(prefix, first_revision, timeout))
         }
 
-        fn heartbeat(&mut self, sender: &str, payload: &[u8]) -> Result<(), Self::Error> {
-            self.request(|entries| entries.heartbeat(sender, payload))
+        fn heartbeat(&mut self, sender: &str) -> Result<(), Self::Error> {
+            self.request(|entries| entries.heartbeat(sender))
         }
 
-        fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, Self::Error> {
-            self.request(MemoryKvStore::heartbeats)
+        fn live_senders(&mut self) -> Result<Vec<String>, Self::Error> {
+            self.request(MemoryKvStore::live_senders)
         }
     }
 

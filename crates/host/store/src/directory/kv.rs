@@ -7,18 +7,22 @@
 //! [`KEPT_VERSIONS`] newer ones exist. A writer that stalled between reading and linking may reuse a pruned name. It
 //! fails this check, removes its file, and reports an unknown outcome.
 //!
-//! Heartbeat files are replaced without syncing. Writing to a directory invalidates the host's cache of that mount, so
+//! A heartbeat file has random content, and its sender is up while a reader sees that content change. The files are
+//! replaced without syncing. Writing to a directory invalidates the host's cache of that mount, so
 //! a host that writes heartbeats reads current heartbeats of the others.
 
 use super::{DirectoryError, DirectoryStore, TEMP_PREFIX};
 use crate::random::random_bytes;
 use pollux_arbiter::kv::{
-    Entry, EntryVersion, KvStore, MAX_VALUE_BYTES, Revision, StoreRevision, WriteOutcome, validate_entry, validate_key,
+    Entry, EntryVersion, HEARTBEAT_TTL, KvStore, MAX_VALUE_BYTES, Revision, StoreHealth, StoreRevision, WriteOutcome,
+    validate_entry, validate_key,
 };
 use pollux_arbiter::validate_name;
+use rustix::fs::{Mode, OFlags, RawDir};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, ErrorKind};
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 /// Number of versions kept per entry. A listing may miss an entry that is updated this many times while it
@@ -27,7 +31,7 @@ const KEPT_VERSIONS: u64 = 8;
 /// Takes the place of the version number in the name of a heartbeat file.
 const HEARTBEAT_SUFFIX: &str = "beat";
 /// How often `wait` lists the directory.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(125);
 /// Maximum size of a version file.
 const MAX_FILE_BYTES: u64 = MAX_VALUE_BYTES as u64 + 1024;
 /// A listing is retried when a listed file disappears, up to this many attempts.
@@ -36,6 +40,9 @@ const MAX_LIST_ATTEMPTS: usize = 10;
 /// Decoded versions with their inode numbers, by key and revision. Versions are immutable, so they can be
 /// cached.
 pub(super) type VersionCache = BTreeMap<(String, Revision), (u64, EntryVersion)>;
+
+/// The content of each heartbeat file, and when this process last saw it change. `None` before the first reading.
+pub(super) type HeartbeatTracker = Option<BTreeMap<String, (Vec<u8>, Option<Instant>)>>;
 
 /// Returns the file name for a version of `key`. It is unambiguous, because keys contain neither `~` nor `@`.
 fn version_file_name(key: &str, version: impl std::fmt::Display) -> String {
@@ -63,6 +70,30 @@ impl DirectoryStore {
             }
         }
         Ok(versions)
+    }
+
+    /// Returns a hash of the names and inode numbers of the version files under `prefix`. Every daemon polls this, so it
+    /// neither parses nor allocates.
+    fn revision(&self, prefix: &str) -> Result<StoreRevision, DirectoryError> {
+        self.check_store_id()?;
+        let io_error = |errno: rustix::io::Errno| DirectoryError::Io { path: self.path.clone(), source: errno.into() };
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = rustix::fs::openat(&*self.directory, ".", flags, Mode::empty()).map_err(io_error)?;
+        let (prefix, mut buffer, mut sum) = (prefix.replace('/', "~"), Vec::with_capacity(64 << 10), 0_u64);
+        let mut files = RawDir::new(directory, buffer.spare_capacity_mut());
+        while let Some(file) = files.next() {
+            let file = file.map_err(io_error)?;
+            let name = file.file_name().to_bytes();
+            if name.starts_with(prefix.as_bytes())
+                && name.last().is_some_and(u8::is_ascii_digit)
+                && name.contains(&b'@')
+            {
+                let mut hasher = DefaultHasher::new();
+                (name, file.ino()).hash(&mut hasher);
+                sum = sum.wrapping_add(hasher.finish());
+            }
+        }
+        Ok(StoreRevision(sum))
     }
 
     fn read_version(&self, key: &str, revision: Revision) -> Result<Option<EntryVersion>, DirectoryError> {
@@ -218,14 +249,6 @@ impl DirectoryStore {
     }
 }
 
-fn listing_revision(versions: &Versions) -> StoreRevision {
-    let mut hasher = DefaultHasher::new();
-    for (key, versions) in versions {
-        (key, versions.iter().next_back()).hash(&mut hasher);
-    }
-    StoreRevision(hasher.finish())
-}
-
 impl KvStore for DirectoryStore {
     type Error = DirectoryError;
 
@@ -235,6 +258,8 @@ impl KvStore for DirectoryStore {
 
     fn list(&mut self, prefix: &str) -> Result<(Vec<Entry>, StoreRevision), DirectoryError> {
         'listing: for _ in 0..MAX_LIST_ATTEMPTS {
+            // Read first, so that a change during the listing ends the next wait.
+            let store_revision = self.revision(prefix)?;
             let versions = self.versions(prefix)?;
             let mut listed = VersionCache::new();
             for (key, versions) in &versions {
@@ -260,7 +285,7 @@ impl KvStore for DirectoryStore {
             // Keep the cached versions of other prefixes, because callers list several prefixes in turn.
             self.version_cache.retain(|(key, _), _| !key.starts_with(prefix));
             self.version_cache.append(&mut listed);
-            return Ok((entries, listing_revision(&versions)));
+            return Ok((entries, store_revision));
         }
         Err(self.contention_error())
     }
@@ -275,44 +300,54 @@ impl KvStore for DirectoryStore {
         self.compare_and_swap_as(writer_id, key, expected, new_value)
     }
 
-    fn wait(&mut self, prefix: &str, last_revision: StoreRevision, timeout: Duration) -> Result<(), DirectoryError> {
+    fn wait(&mut self, prefix: &str, last: StoreRevision, timeout: Duration) -> Result<StoreRevision, DirectoryError> {
         let started = Instant::now();
-        while listing_revision(&self.versions(prefix)?) == last_revision {
-            let Some(remaining) = timeout.checked_sub(started.elapsed()).filter(|remaining| !remaining.is_zero())
-            else {
-                break;
-            };
+        loop {
+            let (revision, remaining) = (self.revision(prefix)?, timeout.saturating_sub(started.elapsed()));
+            if revision != last || remaining.is_zero() {
+                return Ok(revision);
+            }
             std::thread::sleep(remaining.min(POLL_INTERVAL));
         }
-        Ok(())
     }
 
-    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), DirectoryError> {
+    fn heartbeat(&mut self, host: &str) -> Result<(), DirectoryError> {
         validate_name(host).map_err(pollux_arbiter::kv::EntryError::from)?;
-        validate_entry(host, payload)?;
         self.check_store_id()?;
-        let (revision, value) = (Revision::default(), Some(payload.to_vec()));
-        let version = EntryVersion { key: host.into(), revision, writer: [0; 8], value };
-        self.replace_file(&version_file_name(host, HEARTBEAT_SUFFIX), &version.encode())
+        let nonce: [u8; 8] = random_bytes().map_err(|source| DirectoryError::Io { path: self.path.clone(), source })?;
+        self.replace_file(&version_file_name(host, HEARTBEAT_SUFFIX), &nonce)
     }
 
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, DirectoryError> {
+    fn live_senders(&mut self) -> Result<Vec<String>, DirectoryError> {
         self.check_store_id()?;
-        let mut names: Vec<_> = self.list_files()?.into_iter().map(|(name, _)| name).collect();
-        names.retain(|name| !name.starts_with(TEMP_PREFIX) && name.ends_with(&format!("@{HEARTBEAT_SUFFIX}")));
-        names.sort();
-        let mut heartbeats = Vec::new();
-        for name in names {
-            match self.read_version_file(&name) {
-                Ok(heartbeat) => {
-                    heartbeats.extend(heartbeat.and_then(|heartbeat| Some((heartbeat.key, heartbeat.value?))))
-                }
-                // Heartbeats are not synced, so a power loss can corrupt one. The next heartbeat replaces it.
-                Err(DirectoryError::Damaged { .. }) => {}
-                Err(error) => return Err(error),
-            }
+        let (suffix, now) = (format!("@{HEARTBEAT_SUFFIX}"), Instant::now());
+        let mut tracker = self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = BTreeMap::new();
+        for (name, _) in self.list_files()?.iter().filter(|(name, _)| !name.starts_with(TEMP_PREFIX)) {
+            let Some(sender) = name.strip_suffix(&suffix) else { continue };
+            let Ok(content) = self.read_file(name, 64) else { continue };
+            // The first reading cannot tell how old a heartbeat is.
+            let changed_at = tracker.as_ref().and_then(|previous| match previous.get(sender) {
+                Some((old, changed_at)) if *old == content => *changed_at,
+                _ => Some(now),
+            });
+            current.insert(sender.to_owned(), (content, changed_at));
         }
-        Ok(heartbeats)
+        let live =
+            tracker.insert(current).iter().filter(|(_, (_, at))| at.is_some_and(|at| at.elapsed() < HEARTBEAT_TTL));
+        Ok(live.map(|(sender, _)| sender.clone()).collect())
+    }
+
+    fn compact(&mut self) -> Result<(), DirectoryError> {
+        self.sweep().map(drop)
+    }
+
+    fn health(&mut self) -> StoreHealth {
+        let usage = rustix::fs::fstatvfs(&*self.directory).ok().map(|stat| {
+            let used = stat.f_blocks.saturating_sub(stat.f_bfree);
+            (used.saturating_mul(stat.f_frsize), used.saturating_add(stat.f_bavail).saturating_mul(stat.f_frsize))
+        });
+        StoreHealth { usage, ..StoreHealth::default() }
     }
 }
 

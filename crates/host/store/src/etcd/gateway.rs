@@ -1,8 +1,8 @@
 //! An etcd client that uses the HTTP/JSON gateway, which every member serves next to gRPC.
 //!
-//! Invariant: every request has a timeout. If a member does not respond, the next one is tried; the member
-//! that responded last is tried first. The client keeps no stream or keep-alive lease open between requests,
-//! so neither can fail unnoticed.
+//! Invariant: every request has a timeout, and a dead member delays it only briefly. The member that responded last is
+//! asked first. While no response has arrived, the request is also sent to the next member, and the first response wins
+//! (Dean and Barroso, *The Tail at Scale*, 2013: hedged requests).
 //!
 //! After an error the outcome is unknown, because a member may have applied a request without responding. See
 //! [`Reply::maybe_applied`].
@@ -19,14 +19,22 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take to respond before the next one is tried. A leader election takes about one
-/// second.
+/// How long the cluster may take to respond. A leader election takes one to two seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a read waits for a member before it is also sent to the next one.
+const READ_HEDGE_DELAY: Duration = Duration::from_millis(40);
+/// The same for a write, which includes a sync and follows a read that has found a live member. Also the interval at
+/// which a request is repeated once all members have it, because they drop requests during a leader election.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a member may take to report its status.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 /// Maximum duration of one watch, because its member may fail unnoticed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: u64 = 256 << 20;
@@ -47,7 +55,7 @@ pub enum GatewayError {
 /// A response, and whether the request was retried.
 pub(super) struct Reply<T> {
     pub(super) response: T,
-    /// The request was first sent to another member, which may have applied it.
+    /// The request was sent more than once, so another attempt may have applied it.
     pub(super) maybe_applied: bool,
 }
 
@@ -82,6 +90,21 @@ struct ResponseOp {
 struct Range {
     #[serde(default)]
     kvs: Vec<KeyValue>,
+    #[serde(default, deserialize_with = "number")]
+    count: u64,
+}
+
+/// The response to a status request.
+#[derive(Deserialize, Debug)]
+pub(super) struct MemberStatus {
+    #[serde(default, rename = "dbSize", deserialize_with = "number")]
+    pub(super) db_bytes: u64,
+    /// Reported since etcd 3.6.
+    #[serde(default, rename = "dbSizeQuota", deserialize_with = "number")]
+    pub(super) quota_bytes: u64,
+    /// Alarms, and the lack of a leader.
+    #[serde(default)]
+    pub(super) errors: Vec<String>,
 }
 
 /// A transaction response in the gateway's format.
@@ -100,9 +123,11 @@ pub(super) struct Txn {
     pub(super) succeeded: bool,
     /// The key-value pairs that each operation returned.
     pub(super) results: Vec<Vec<KeyValue>>,
+    /// The number of keys in the range of each operation.
+    pub(super) counts: Vec<u64>,
 }
 
-fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+pub(super) fn number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
 }
 
@@ -115,23 +140,27 @@ pub(super) fn encode_bytes(bytes: impl AsRef<[u8]>) -> String {
     STANDARD.encode(bytes)
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Member {
     endpoint: String,
     /// The member's etcd version has been checked and is acceptable.
-    version_checked: bool,
+    is_version_checked: AtomicBool,
 }
 
-/// A client for all members of one etcd cluster.
+/// A client for all members of one etcd cluster. Clones share their connections, and the choice of member.
 #[derive(Clone, Debug)]
-pub(super) struct Gateway {
+pub(super) struct Gateway(Arc<Members>);
+
+#[derive(Debug)]
+struct Members {
     scheme: &'static str,
-    /// The member that responded last comes first.
     members: Vec<Member>,
+    /// The index of the member that responded last.
+    preferred: AtomicUsize,
     agent: ureq::Agent,
     user: Option<(String, PathBuf)>,
     /// The cached authentication token.
-    token: Option<String>,
+    token: Mutex<Option<String>>,
 }
 
 impl Gateway {
@@ -144,87 +173,199 @@ impl Gateway {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .tls_config(tls_config(url)?)
             .build();
-        let members = url.endpoints.iter();
-        let members = members.map(|endpoint| Member { endpoint: endpoint.clone(), version_checked: false }).collect();
-        let scheme = if url.ca.is_some() { "https" } else { "http" };
-        let user = url.user.clone();
-        Ok(Self { scheme, members, agent: agent.into(), user, token: None })
+        let member = |endpoint: &String| Member { endpoint: endpoint.clone(), is_version_checked: false.into() };
+        Ok(Self(Arc::new(Members {
+            scheme: if url.ca.is_some() { "https" } else { "http" },
+            members: url.endpoints.iter().map(member).collect(),
+            preferred: 0.into(),
+            agent: agent.into(),
+            user: url.user.clone(),
+            token: Mutex::default(),
+        })))
     }
 
     /// Runs a transaction: `then` if all conditions in `compare` hold, and `otherwise` if not.
     pub(super) fn txn(
-        &mut self,
+        &self,
         compare: &[Value],
         then: &[Value],
         otherwise: &[Value],
     ) -> Result<Reply<Txn>, GatewayError> {
         let body_json = json!({ "compare": compare, "success": then, "failure": otherwise });
-        let Reply { response, maybe_applied } = self.call::<TxnResponse>("kv/txn", &body_json)?;
+        let is_read = then.iter().chain(otherwise).all(|operation| operation.get("request_range").is_some());
+        let Reply { response, maybe_applied } = self.call::<TxnResponse>("kv/txn", &body_json, is_read)?;
         let TxnResponse { header, succeeded, responses } = response;
-        let results = responses.into_iter().map(|op| op.response_range.kvs).collect();
-        Ok(Reply { response: Txn { header, succeeded, results }, maybe_applied })
+        let (results, counts) =
+            responses.into_iter().map(|op| (op.response_range.kvs, op.response_range.count)).unzip();
+        Ok(Reply { response: Txn { header, succeeded, results, counts }, maybe_applied })
     }
 
-    /// Sends a request to each member in turn until one responds.
+    /// Sends a request to one member after another, and returns the first response. A request that `is_repeatable`
+    /// does no harm if several members apply it.
     pub(super) fn call<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
+        &self,
+        path: &'static str,
         body_json: &Value,
+        is_repeatable: bool,
     ) -> Result<Reply<T>, GatewayError> {
-        let mut failures = Vec::new();
-        for index in 0..self.members.len() {
-            match self.call_member(index, path, body_json) {
-                Ok(response) => {
-                    self.members[..=index].rotate_right(1);
-                    return Ok(Reply { response, maybe_applied: !failures.is_empty() });
+        let (body, (sender, responses)) = (Arc::<str>::from(body_json.to_string()), channel());
+        let (count, first) = (self.0.members.len(), self.0.preferred.load(Ordering::Relaxed));
+        let (deadline, mut failures) = (Instant::now() + RESPONSE_TIMEOUT, vec![None; count]);
+        let mut attempts = 0;
+        while Instant::now() < deadline && failures.iter().any(Option::is_none) {
+            let index = (first + attempts) % count;
+            let (members, body, sender) = (self.0.clone(), body.clone(), sender.clone());
+            let attempt = move || sender.send((index, members.call(index, path, &body, RESPONSE_TIMEOUT)));
+            let spawned = std::thread::Builder::new().name("etcd".into()).spawn(attempt);
+            spawned.map_err(|error| GatewayError::NoResponse(error.to_string()))?;
+            attempts += 1;
+            let delay = match attempts < count {
+                true if is_repeatable => READ_HEDGE_DELAY,
+                false if count == 1 => RESPONSE_TIMEOUT,
+                _ => RETRY_INTERVAL,
+            };
+            let next_at = deadline.min(Instant::now() + delay);
+            while let Ok((index, result)) = responses.recv_timeout(next_at.saturating_duration_since(Instant::now())) {
+                let parse =
+                    |body: Vec<u8>| serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"));
+                match result.and_then(parse) {
+                    Ok(response) => {
+                        self.0.preferred.store(index, Ordering::Relaxed);
+                        return Ok(Reply { response, maybe_applied: attempts > 1 });
+                    }
+                    Err(reason) => failures[index] = Some(reason),
                 }
-                Err(reason) => failures.push(format!("{}: {reason}", self.members[index].endpoint)),
+                if attempts < count || failures.iter().all(Option::is_some) {
+                    break;
+                }
             }
         }
-        Err(GatewayError::NoResponse(failures.join("; ")))
+        let describe = |(member, failure): (&Member, Option<String>)| {
+            format!("{}: {}", member.endpoint, failure.as_deref().unwrap_or("timed out"))
+        };
+        Err(GatewayError::NoResponse(self.0.members.iter().zip(failures).map(describe).collect::<Vec<_>>().join("; ")))
     }
 
-    fn call_member<T: DeserializeOwned>(&mut self, index: usize, path: &str, body_json: &Value) -> Result<T, String> {
-        self.check_version(index)?;
+    /// Asks all members for their status in parallel. Returns each endpoint, and its status if it responds.
+    pub(super) fn statuses(&self) -> Vec<(String, Option<MemberStatus>)> {
+        let status =
+            |index| serde_json::from_slice(&self.0.call(index, "maintenance/status", "{}", STATUS_TIMEOUT).ok()?).ok();
+        std::thread::scope(|scope| {
+            let spawn = |index| std::thread::Builder::new().spawn_scoped(scope, move || status(index)).ok();
+            let threads: Vec<_> = (0..self.0.members.len()).map(spawn).collect();
+            let statuses = threads.into_iter().map(|thread| thread?.join().ok()?);
+            self.0.members.iter().map(|member| member.endpoint.clone()).zip(statuses).collect()
+        })
+    }
+
+    /// Reads the quota of the preferred member from its metrics, which every version of etcd serves.
+    pub(super) fn quota_bytes(&self) -> Option<u64> {
+        let metrics = self.0.get(self.0.preferred.load(Ordering::Relaxed), "metrics", STATUS_TIMEOUT).ok()?;
+        let metrics = String::from_utf8(metrics).ok()?;
+        let value = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_quota_backend_bytes "))?;
+        value.parse::<f64>().ok().map(|bytes| bytes as u64)
+    }
+
+    /// Waits until a key in `key..end` changes after `last_revision`, or until `timeout`. Watches the member that
+    /// responded last. Returns the revision for the next wait.
+    pub(super) fn wait(
+        &self,
+        (key, end): (&[u8], &[u8]),
+        last_revision: u64,
+        timeout: Duration,
+    ) -> Result<u64, GatewayError> {
+        #[derive(Deserialize)]
+        struct WatchMessage {
+            result: WatchResponse,
+        }
+        #[derive(Deserialize)]
+        struct WatchResponse {
+            header: Header,
+            #[serde(default)]
+            events: Vec<serde::de::IgnoredAny>,
+            #[serde(default)]
+            canceled: bool,
+        }
+        let (index, timeout) =
+            (self.0.preferred.load(Ordering::Relaxed), timeout.clamp(Duration::from_millis(1), WATCH_TIMEOUT));
+        let failed = |reason: &str| GatewayError::NoResponse(format!("{}: {reason}", self.0.members[index].endpoint));
+        let create = json!({ "key": encode_bytes(key), "range_end": encode_bytes(end), "start_revision": (last_revision + 1).to_string() });
+        let deadline = Instant::now() + timeout;
+        let response =
+            match self.0.request(index, "watch", timeout).send(json!({ "create_request": create }).to_string()) {
+                Ok(response) => response,
+                Err(ureq::Error::Timeout(_)) if Instant::now() >= deadline => return Ok(last_revision),
+                Err(error) => return Err(failed(&error.to_string())),
+            };
+        let mut revision = last_revision;
+        for line in BufReader::new(response.into_body().into_reader()).lines().map_while(Result::ok) {
+            if line.is_empty() {
+                continue;
+            }
+            let message =
+                serde_json::from_str::<WatchMessage>(&line).map_err(|_| failed("the watch has failed"))?.result;
+            if message.canceled {
+                // The history was compacted. The first message has named the current revision.
+                return if revision == last_revision { Err(failed("the watch was canceled")) } else { Ok(revision) };
+            }
+            revision = message.header.revision;
+            // A revision below `last_revision` means that the cluster was restored. The watch would report nothing
+            // until that revision is reached again.
+            if !message.events.is_empty() || revision < last_revision {
+                return Ok(revision);
+            }
+        }
+        if Instant::now() < deadline { Err(failed("the watch has ended")) } else { Ok(last_revision) }
+    }
+}
+
+impl Members {
+    fn token(&self) -> std::sync::MutexGuard<'_, Option<String>> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sends a request to one member, and returns the body of a successful response.
+    fn call(&self, index: usize, path: &str, body: &str, timeout: Duration) -> Result<Vec<u8>, String> {
+        self.check_version(index, timeout)?;
         for _ in 0..2 {
-            if self.user.is_some() && self.token.is_none() {
-                self.token = Some(self.authenticate(index)?);
+            if self.user.is_some() && self.token().is_none() {
+                let token = self.authenticate(index, timeout)?;
+                *self.token() = Some(token);
             }
-            let (status, body) = self.post(index, path, body_json)?;
+            let (status, response) = self.post(index, path, body, timeout)?;
             if status == 200 {
-                return serde_json::from_slice(&body).map_err(|error| format!("invalid response: {error}"));
+                return Ok(response);
             }
-            let reason = error_message(status, &body);
             // A token expires after some minutes, or when the member restarts.
-            if self.token.take().is_none() || !reason.contains("auth token") {
+            let reason = error_message(status, &response);
+            if self.user.is_none() || !(reason.contains("auth token") || reason.contains("user name is empty")) {
                 return Err(reason);
             }
+            *self.token() = None;
         }
         Err("the member rejected a token that it just issued".into())
     }
 
     /// Checks a member's etcd version before its first request.
-    fn check_version(&mut self, index: usize) -> Result<(), String> {
+    fn check_version(&self, index: usize, timeout: Duration) -> Result<(), String> {
         #[derive(Deserialize)]
         struct Version {
             etcdserver: String,
         }
-        if self.members[index].version_checked {
+        let member = &self.members[index];
+        if member.is_version_checked.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let request = self.agent.get(self.url(index, "version")).config();
-        let mut response =
-            request.timeout_global(Some(RESPONSE_TIMEOUT)).build().call().map_err(|error| error.to_string())?;
-        let body = response.body_mut().read_to_vec().map_err(|error| error.to_string())?;
+        let body = self.get(index, "version", timeout)?;
         let version: Version = serde_json::from_slice(&body).map_err(|_| "not an etcd server".to_owned())?;
         match classify_version(&version.etcdserver) {
             VersionSupport::Supported => {}
             VersionSupport::Warning(reason) => {
-                tracing::warn!(member = self.members[index].endpoint, "etcd {}: {reason}", version.etcdserver);
+                tracing::warn!(member = member.endpoint, "etcd {}: {reason}", version.etcdserver);
             }
             VersionSupport::Unsupported(reason) => return Err(format!("etcd {}: {reason}", version.etcdserver)),
         }
-        self.members[index].version_checked = true;
+        member.is_version_checked.store(true, Ordering::Relaxed);
         Ok(())
     }
 
@@ -232,18 +373,26 @@ impl Gateway {
         format!("{}://{}/{path}", self.scheme, self.members[index].endpoint)
     }
 
-    fn post(&self, index: usize, path: &str, body_json: &Value) -> Result<(u16, Vec<u8>), String> {
+    fn get(&self, index: usize, path: &str, timeout: Duration) -> Result<Vec<u8>, String> {
+        let request = self.agent.get(self.url(index, path)).config().timeout_global(Some(timeout)).build();
+        request.call().and_then(|mut response| response.body_mut().read_to_vec()).map_err(|error| error.to_string())
+    }
+
+    fn request(&self, index: usize, path: &str, timeout: Duration) -> ureq::RequestBuilder<ureq::typestate::WithBody> {
         let mut request = self.agent.post(self.url(index, &format!("v3/{path}")));
-        if let Some(token) = &self.token {
+        if let Some(token) = &*self.token() {
             request = request.header("Authorization", token);
         }
-        let request = request.config().timeout_global(Some(RESPONSE_TIMEOUT)).build();
-        let mut response = request.send(body_json.to_string()).map_err(|error| error.to_string())?;
+        request.config().timeout_global(Some(timeout)).build()
+    }
+
+    fn post(&self, index: usize, path: &str, body: &str, timeout: Duration) -> Result<(u16, Vec<u8>), String> {
+        let mut response = self.request(index, path, timeout).send(body).map_err(|error| error.to_string())?;
         let body = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
         Ok((response.status().as_u16(), body.map_err(|error| error.to_string())?))
     }
 
-    fn authenticate(&self, index: usize) -> Result<String, String> {
+    fn authenticate(&self, index: usize, timeout: Duration) -> Result<String, String> {
         #[derive(Deserialize)]
         struct AuthResponse {
             token: String,
@@ -251,57 +400,9 @@ impl Gateway {
         let Some((name, file)) = &self.user else { return Err("no user is configured".into()) };
         let password = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
         let body_json = json!({ "name": name, "password": password.trim_end_matches('\n') });
-        let (status, body) = self.post(index, "auth/authenticate", &body_json)?;
+        let (status, body) = self.post(index, "auth/authenticate", &body_json.to_string(), timeout)?;
         let response = serde_json::from_slice::<AuthResponse>(&body);
         response.map(|response| response.token).map_err(|_| error_message(status, &body))
-    }
-
-    /// Waits until a key in `key..end` changes after `last_revision`, or until `timeout`. Watches the member that
-    /// responded last.
-    pub(super) fn wait(
-        &self,
-        (key, end): (&[u8], &[u8]),
-        last_revision: u64,
-        timeout: Duration,
-    ) -> Result<(), GatewayError> {
-        #[derive(Deserialize)]
-        struct WatchMessage {
-            result: Option<Reply>,
-        }
-        #[derive(Deserialize)]
-        struct Reply {
-            header: Header,
-            #[serde(default)]
-            events: Vec<Value>,
-            #[serde(default)]
-            canceled: bool,
-        }
-        let deadline = Instant::now() + timeout.min(WATCH_TIMEOUT);
-        let create = json!({ "key": encode_bytes(key), "range_end": encode_bytes(end), "start_revision": (last_revision + 1).to_string() });
-        let mut request = self.agent.post(self.url(0, "v3/watch"));
-        if let Some(token) = &self.token {
-            request = request.header("Authorization", token);
-        }
-        let timeout = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-        let request = request.config().timeout_global(Some(timeout)).build();
-        let response = match request.send(json!({ "create_request": create }).to_string()) {
-            Ok(response) => response,
-            Err(ureq::Error::Timeout(_)) if Instant::now() >= deadline => return Ok(()),
-            Err(error) => {
-                return Err(GatewayError::NoResponse(format!("{}: {error}", self.members[0].endpoint)));
-            }
-        };
-        let lines = BufReader::new(response.into_body().into_reader()).lines();
-        // Any message other than an empty progress message ends the wait. The caller then reads again.
-        for line in lines.map_while(Result::ok).filter(|line| !line.is_empty()) {
-            let message = serde_json::from_str::<WatchMessage>(&line).ok().and_then(|message| message.result);
-            // A revision below `last_revision` means that the cluster was restored. The watch would report nothing
-            // until that revision is reached again.
-            if message.is_none_or(|n| !n.events.is_empty() || n.canceled || n.header.revision < last_revision) {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 

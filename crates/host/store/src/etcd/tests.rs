@@ -8,10 +8,12 @@ mod secured;
 use super::*;
 use crate::test_cluster::{EtcdCluster, MemberHost};
 use net::TestNetwork;
+use pollux_arbiter::kv::{KvStore, WriteOutcome};
 use pollux_arbiter::{Secret, conformance, kv};
 use relay::{DropMode, Relay};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
 /// Starts an etcd cluster of `members` members on the loopback interface.
 fn etcd(directory: &std::path::Path, members: usize) -> EtcdCluster {
@@ -206,6 +208,7 @@ fn rolled_back_etcd_rejects_claims_without_predecessor() {
     // Revisions restart below `last_revision`. That must end a wait, and invalidate entries that were read before the
     // rollback.
     store.wait("", last_revision, Duration::from_secs(3600)).expect("wait for a change");
+    assert_eq!(store.list("").expect("list the entries").0, [entry]);
     assert_eq!(store.replace(&newer, b"3").expect("replace the entry"), WriteOutcome::Conflict);
 }
 
@@ -267,16 +270,63 @@ fn lease_expiry_does_not_affect_claims() {
     let etcd = etcd(directory.path(), 1);
     let mut store = init_and_open(&etcd.url("pollux"));
     assert_eq!(store.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
-    store.heartbeat("a", b"1").expect("write the heartbeat");
+    store.heartbeat("a").expect("write the heartbeat");
     // Revoke the lease, as a leader does that has stalled for longer than an election (etcd-io/etcd 15247).
-    let (lease, _) = store.lease.expect("a lease was granted");
+    let lease = store.kv.leases["a"];
     let request = json!({ "ID": lease.to_string() });
-    store.gateway.call::<Value>("lease/revoke", &request).expect("send the request");
-    assert_eq!(store.heartbeats().expect("read the heartbeats"), []);
+    store.gateway.call::<Value>("lease/revoke", &request, false).expect("send the request");
+    assert_eq!(store.clone().live_senders().expect("read the heartbeats"), [""; 0]);
     assert_eq!(store.latest_claim("castor").expect("read the newest claim"), Some(claim(1, "a", None)));
-    assert!(store.heartbeat("a", b"2").is_err(), "a heartbeat with a revoked lease must fail");
-    store.heartbeat("a", b"3").expect("write the heartbeat with a new lease");
-    assert_eq!(store.heartbeats().expect("read the heartbeats"), [("a".to_owned(), b"3".to_vec())]);
+    store.heartbeat("a").expect("write the heartbeat with a new lease");
+    assert_eq!(store.live_senders().expect("read the heartbeats"), ["a"]);
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn heartbeats_create_no_revisions_and_history_is_compacted() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = etcd(directory.path(), 1);
+    let mut store = init_and_open(&etcd.url("pollux"));
+    let revision = |store: &mut EtcdStore| store.list("").expect("list the entries").1;
+    store.heartbeat("a").expect("write the heartbeat");
+    let before = revision(&mut store);
+    (0..20).for_each(|_| store.heartbeat("a").expect("renew the heartbeat"));
+    assert_eq!(revision(&mut store), before);
+    for key in ["x", "y", "z"] {
+        store.create(key, b"1").expect("create the entry");
+        (0..3).for_each(|_| store.compact().expect("compact the history"));
+    }
+    let old_read = json!({ "key": encode_bytes("pollux/arbiter"), "revision": before.0.to_string() });
+    let error = store.gateway.call::<Value>("kv/range", &old_read, true).err().expect("the revision is gone");
+    assert!(error.to_string().contains("compacted"), "{error}");
+    assert_ne!(store.wait("", before, Duration::from_secs(3600)).expect("wait for a change"), before);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !store.live_senders().expect("read the heartbeats").is_empty() {
+        assert!(Instant::now() < deadline, "the heartbeat does not expire");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn health_shows_members_quota_and_alarms() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = etcd(directory.path(), 3);
+    let mut store = init_and_open(&etcd.url("pollux"));
+    let follower = (etcd.leader().expect("a leader is elected") + 1) % 3;
+    etcd.set_stopped(follower, true);
+    let health = store.health();
+    assert_eq!((&health.members[follower], &health.fault), (&(etcd.endpoint(follower), false), &None));
+    assert!(health.usage.is_some_and(|(used, quota)| used > 0 && quota == 2 << 30), "{health:?}");
+    // The stopped member accepts connections, and never responds.
+    let mut url = etcd.url("pollux");
+    url.endpoints.rotate_left(follower);
+    let mut client = EtcdStore::open(&url).expect("another member responds within the timeout");
+    assert_eq!(client.claim(&claim(1, "a", None)).expect("claim the generation"), Decision::Won);
+    let alarm = json!({ "action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "1" });
+    store.gateway.call::<Value>("maintenance/alarm", &alarm, false).expect("raise the alarm");
+    assert!(client.claim(&claim(2, "a", Some("a"))).is_err());
+    assert!(store.health().fault.is_some_and(|fault| fault.contains("quota")));
 }
 
 #[test]
@@ -289,7 +339,7 @@ fn missing_or_replaced_store_id_is_reported() {
     assert!(error.contains("pollux cluster store init etcd:"), "{error}");
     let mut store = init_and_open(&url);
     let request = json!({ "key": encode_bytes("empty/arbiter") });
-    store.gateway.call::<Value>("kv/deleterange", &request).expect("send the request");
+    store.gateway.call::<Value>("kv/deleterange", &request, false).expect("send the request");
     assert!(
         matches!(store.claim(&claim(1, "a", None)), Err(EtcdError::NotInitialized(_))),
         "a deleted store ID record must be detected"

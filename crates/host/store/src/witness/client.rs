@@ -9,7 +9,7 @@ use super::message::{MAX_RESPONSE_BYTES, PREAMBLE, Request, Response, receive, s
 use super::server::{MAX_WAIT, ReadWrite};
 use crate::random::random_bytes;
 use pollux_arbiter::kv::{
-    Entry, EntryError, KvStore, Revision, StoreRevision, WriteOutcome, validate_entry, validate_key,
+    Entry, EntryError, KvStore, Revision, StoreHealth, StoreRevision, WriteOutcome, validate_entry, validate_key,
 };
 use pollux_arbiter::{Arbiter, ArbiterId, Claim, ClaimError, Decision, decode, encode, validate_name};
 use pollux_types::Generation;
@@ -284,29 +284,33 @@ impl KvStore for WitnessClient {
         prefix: &str,
         StoreRevision(last_revision): StoreRevision,
         timeout: Duration,
-    ) -> Result<(), WitnessError> {
+    ) -> Result<StoreRevision, WitnessError> {
         let timeout = timeout.min(MAX_WAIT);
         let timeout_ms = timeout.as_millis() as u32;
         let request = Request::Wait { prefix: prefix.into(), seen: last_revision, timeout_ms };
         match self.call_with_timeout(&request, timeout + RESPONSE_TIMEOUT)? {
-            Response::Done => Ok(()),
+            Response::Changed { revision } => Ok(StoreRevision(revision)),
             _ => Err(self.unexpected_response()),
         }
     }
 
-    fn heartbeat(&mut self, host: &str, payload: &[u8]) -> Result<(), WitnessError> {
+    fn heartbeat(&mut self, host: &str) -> Result<(), WitnessError> {
         validate_name(host).map_err(EntryError::from)?;
-        validate_entry(host, payload)?;
-        match self.call(&Request::Heartbeat { host: host.into(), payload: payload.into() })? {
+        match self.call(&Request::Heartbeat { host: host.into() })? {
             Response::Done => Ok(()),
             _ => Err(self.unexpected_response()),
         }
     }
 
-    fn heartbeats(&mut self) -> Result<Vec<(String, Vec<u8>)>, WitnessError> {
-        match self.call(&Request::Heartbeats)? {
-            Response::Heartbeats(heartbeats) => Ok(heartbeats),
+    fn live_senders(&mut self) -> Result<Vec<String>, WitnessError> {
+        match self.call(&Request::LiveSenders)? {
+            Response::Senders(senders) => Ok(senders),
             _ => Err(self.unexpected_response()),
         }
+    }
+
+    fn health(&mut self) -> StoreHealth {
+        let fault = self.live_senders().err().map(|error| error.to_string());
+        StoreHealth { members: vec![(self.address.clone(), fault.is_none())], fault, usage: None }
     }
 }

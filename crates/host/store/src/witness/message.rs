@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read, Write};
 
 /// The first bytes in each direction. The last byte is the protocol version.
-pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x01";
+pub(super) const PREAMBLE: [u8; 8] = *b"PLXWITN\x02";
 /// Large enough for the old and new value of an entry, and their keys.
 pub const MAX_REQUEST_BYTES: usize = 2 * MAX_VALUE_BYTES + 4096;
 /// Large enough for a thousand entries of maximum size.
@@ -41,7 +41,7 @@ impl From<WireEntry> for Entry {
 /// A request to the witness. Every request may be retried.
 ///
 /// `Newest` reads a workload's latest claim, `Forget` deletes all its claims, and `Change` is a compare-and-swap.
-/// `Wait` returns once the entries differ from revision `seen`.
+/// `Wait` returns `Changed` with the current revision, once the entries differ from revision `seen`.
 #[derive(Clone, PartialEq, Serialize, Deserialize, Debug)]
 pub(super) enum Request {
     /// A claim in its storage encoding.
@@ -76,9 +76,8 @@ pub(super) enum Request {
     },
     Heartbeat {
         host: String,
-        payload: Vec<u8>,
     },
-    Heartbeats,
+    LiveSenders,
 }
 
 /// A response from the witness.
@@ -107,7 +106,7 @@ pub(super) enum Response {
         revision: u64,
     },
     Refused,
-    Heartbeats(Vec<(String, Vec<u8>)>),
+    Senders(Vec<String>),
 }
 
 /// Writes a frame.
@@ -142,7 +141,7 @@ mod tests {
 
     #[test]
     fn message_round_trips_and_length_is_limited() {
-        let request = Request::Heartbeat { host: "a".into(), payload: vec![7; 300] };
+        let request = Request::Claim(vec![7; 300]);
         let mut bytes = Vec::new();
         send(&mut bytes, &request).expect("send the message");
         assert_eq!(receive::<Request>(&mut &bytes[..], 400).expect("receive the message"), request);

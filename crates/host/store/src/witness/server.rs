@@ -174,14 +174,13 @@ fn response(store: &mut DirectoryStore, request: Request) -> Result<Response, Di
         }
         Request::Wait { prefix, seen: last_revision, timeout_ms } => {
             let timeout = Duration::from_millis(timeout_ms.into()).min(MAX_WAIT);
-            store.wait(&prefix, StoreRevision(last_revision), timeout)?;
+            Response::Changed { revision: store.wait(&prefix, StoreRevision(last_revision), timeout)?.0 }
+        }
+        Request::Heartbeat { host } => {
+            store.heartbeat(&host)?;
             Response::Done
         }
-        Request::Heartbeat { host, payload } => {
-            store.heartbeat(&host, &payload)?;
-            Response::Done
-        }
-        Request::Heartbeats => Response::Heartbeats(store.heartbeats()?),
+        Request::LiveSenders => Response::Senders(store.live_senders()?),
     })
 }
 

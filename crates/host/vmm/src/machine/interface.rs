@@ -33,8 +33,8 @@ pub trait HostedMachine: CowSnapshot + Any {
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
     /// Returns a probe for stalls, if the guest runs in a process of its own.
     fn progress_probe(&self) -> Option<ProgressProbe>;
-    /// Logs diagnostics after the machine has exited. `with_output` adds its last output.
-    fn log_exit(&mut self, with_output: bool);
+    /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.
+    fn log_exit(&mut self) -> Option<Vec<u8>>;
 }
 
 /// Creates machines; implemented by each machine type's config.
@@ -46,6 +46,7 @@ pub trait MachineFactory {
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder;
     /// Copies the boot files and replicated disks into `directory`, and returns a config that refers to the copies.
+    /// A relative path names an earlier copy, and is kept.
     fn export_files(&self, directory: &Path) -> Result<MachineSpec>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;
@@ -116,6 +117,9 @@ pub(super) fn write_boot_file(directory: &Path, name: &str, bytes: &[u8]) -> Res
 
 /// Copies a boot file into the export `directory`, and returns its relative path.
 pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
+    if from.is_relative() {
+        return Ok(from.into());
+    }
     let copy = || -> Result<()> {
         anyhow::ensure!(from.metadata()?.is_file(), "not a regular file");
         let mut source = File::open(from)?;
@@ -128,6 +132,9 @@ pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Resul
 /// Copies a disk image into the export `directory`, and returns its relative path. Fails if a workload is writing to
 /// the image.
 pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
+    if from.is_relative() {
+        return Ok(from.into());
+    }
     let _lock = DiskImage::open(from, true, true)?;
     let to = directory.join(name);
     let copied = pollux_image::copy_disk_image(from, &to);

@@ -8,7 +8,7 @@ use crate::orbit::Runner;
 use crate::recording::load_machine;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
-use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Volume};
+use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Secret, Volume};
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig};
 use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
@@ -26,6 +26,7 @@ const DEFAULT_ENV: [&str; 3] =
 /// The library that identifies a Java virtual machine, and the variable from which it reads options.
 const JVM_LIBRARY: &str = "libjvm.so";
 const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
+const MAX_SECRET_BYTES: u64 = 1 << 20;
 /// A computation of at least this length without a syscall is reported at exit.
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
 
@@ -79,11 +80,16 @@ impl MachineFactory for Native {
         let mut copy = self.clone();
         copy.snapshot = self.snapshot.as_deref().map(|from| copy_boot_file(from, directory, "snapshot")).transpose()?;
         copy.rootfs = match &self.rootfs {
-            Some(archive) if !archive.is_dir() => Some(copy_boot_file(archive, directory, "rootfs.tar")?),
+            Some(archive) if archive.is_relative() || !archive.is_dir() => {
+                Some(copy_boot_file(archive, directory, "rootfs.tar")?)
+            }
             None if self.entrypoint.is_empty() && self.command.is_empty() => None,
             _ => Some(write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?),
         };
-        for (slot, volume) in copy.volumes.iter_mut().enumerate() {
+        for (index, secret) in copy.secrets.iter_mut().enumerate().filter(|(_, secret)| secret.source.is_absolute()) {
+            secret.source = write_boot_file(directory, &format!("secret{index}"), &read_secret(secret)?)?;
+        }
+        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| volume.source.is_absolute()) {
             let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
                 volume::read(&image)?;
@@ -112,6 +118,10 @@ fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine
     ensure!(nics == spec.nets.len(), snapshot_mismatch(path, "number of interfaces is", &nics));
     machine.apply(&Input::Entropy { slot: 0, request: 0, bytes: rng_seed(spec)?.into() });
     Ok(machine)
+}
+
+fn read_secret(secret: &Secret) -> Result<Vec<u8>> {
+    pollux_io::files::read_file(&secret.source, "secret", MAX_SECRET_BYTES)
 }
 
 fn warn_if_directory(volume: &Volume) {
@@ -163,7 +173,12 @@ const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `c
 /// Builds the configuration of the library OS. The specification overrides the image configuration.
 pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
     let mut native = native.clone();
-    let root = read_rootfs(&mut native)?;
+    let mut root = read_rootfs(&mut native)?;
+    if !native.secrets.is_empty() {
+        let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
+        let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
+        rootfs::append_files(&mut root, &files).context("cannot add the secrets to the root file system")?;
+    }
     let image = ImageConfig::from_archive(&root);
     let args = argv(&native, &image);
     ensure!(!args.is_empty(), NO_PROGRAM);
@@ -236,17 +251,14 @@ impl HostedMachine for NativeMachine {
         Some(Self::progress_probe(self))
     }
 
-    fn log_exit(&mut self, with_output: bool) {
+    fn log_exit(&mut self) -> Option<Vec<u8>> {
         let longest_computation = self.max_compute_time();
         if longest_computation >= LONG_COMPUTATION {
             let ms = longest_computation.as_millis() as u64;
             tracing::warn!(ms, "a thread ran without a syscall and blocked all other threads");
         }
         self.unsupported_features().iter().for_each(|feature| tracing::warn!("{feature}"));
-        let output = self.recent_output();
-        if with_output && !output.trim().is_empty() {
-            tracing::warn!("the program's last output:\n{}", output.trim_end());
-        }
+        Some(self.recent_output())
     }
 }
 

@@ -160,7 +160,8 @@ impl HostedMachine for RiscvMachine {
         None
     }
 
-    fn log_exit(&mut self, _: bool) {
+    fn log_exit(&mut self) -> Option<Vec<u8>> {
         tracing::debug!(reboots = pollux_machine::Machine::reboot_count(self), "the VM has stopped");
+        None
     }
 }

@@ -1,0 +1,45 @@
+//! `pollux doctor`: prints the checks of this host and its cluster.
+
+use super::status::EXIT_PROBLEM;
+use crate::global::GlobalArgs;
+use crate::output::sanitize;
+use anyhow::Result;
+use pollux_api::{Check, CheckResult, Request, Response};
+use pollux_daemon::doctor::{check_host, failed, passed};
+use std::process::{Command, Stdio};
+
+/// Runs a native workload, which needs seccomp, `personality(2)` and an x86-64 CPU.
+fn check_sandbox() -> Check {
+    let name = format!("doctor-{}", std::process::id());
+    let args = ["run", "--name", &name, "--memory", "64M", "--", "true"];
+    let output =
+        std::env::current_exe().and_then(|pollux| Command::new(pollux).args(args).stdin(Stdio::null()).output());
+    let cause = match output {
+        Ok(output) if output.status.success() => return passed("sandbox", "seccomp works, and a native workload runs"),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("it has failed").to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let hint = "native workloads need an x86-64 CPU, seccomp and personality(2), which a container may forbid";
+    failed("sandbox", CheckResult::Error, format!("a native workload does not run: {cause}"), hint)
+}
+
+pub fn run(global: &GlobalArgs) -> Result<u8> {
+    let mut checks = check_host(&global.host_state_dir());
+    checks.push(check_sandbox());
+    match global.find_config()?.map(|_| global.client().daemon().call(&Request::Doctor)) {
+        None => checks.push(passed("cluster", "this host is in no cluster")),
+        Some(Ok(Response::Checks(cluster))) => checks.extend(cluster),
+        Some(Ok(other)) => return Err(other.into_unexpected_error().into()),
+        Some(Err(error)) => checks.push(Check {
+            name: "daemon".into(),
+            result: CheckResult::Error,
+            detail: error.message,
+            hint: error.hint,
+        }),
+    }
+    for check in &checks {
+        let hint = check.hint.as_ref().map(|hint| format!("\n{:24}hint: {}", "", sanitize(hint))).unwrap_or_default();
+        global.print(check, format_args!("{:8}{:16}{}{hint}", check.result, check.name, sanitize(&check.detail)))?;
+    }
+    Ok(if checks.iter().any(|check| check.result == CheckResult::Error) { EXIT_PROBLEM } else { 0 })
+}

@@ -1,0 +1,149 @@
+//! How a workload is stopped, checked and restarted. The keys and their defaults follow Docker's.
+
+use super::validate::{ValidationResult, ensure};
+use super::{Machine, Spec};
+use crate::units::{Interval, serde_as_text};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+
+/// The names of the signals 1 to 31 on x86-64 Linux (signal(7)).
+const SIGNAL_NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP \
+    TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+const MAX_SIGNAL: u32 = 64;
+
+/// When a daemon starts a workload again that has ended without an operator's request.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Restart {
+    /// Only after an orderly shutdown of its host
+    No,
+    /// Also after an exit status other than 0, a failed health check, or the loss of all replicas
+    #[default]
+    OnFailure,
+    /// Also after exit status 0
+    Always,
+}
+
+/// A signal of x86-64 Linux, written as `SIGINT`, `INT` or a number from 1 to 64.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Signal(pub u32);
+
+impl FromStr for Signal {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let upper = text.to_ascii_uppercase();
+        let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+        let by_name = (1..).zip(SIGNAL_NAMES.split(' ')).find(|(_, other)| *other == name).map(|(number, _)| number);
+        let number = by_name.or_else(|| text.parse().ok()).filter(|number| (1..=MAX_SIGNAL).contains(number));
+        number.map(Self).ok_or_else(|| format!("invalid signal {text:?}: expected a name such as SIGINT, or 1 to 64"))
+    }
+}
+
+impl fmt::Display for Signal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (1..).zip(SIGNAL_NAMES.split(' ')).find(|(number, _)| *number == self.0) {
+            Some((_, name)) => write!(f, "SIG{name}"),
+            None => self.0.fmt(f),
+        }
+    }
+}
+
+/// The target of an HTTP health check, written `PORT[/PATH]`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct HttpTarget {
+    pub port: u16,
+    /// Starts with `/`.
+    pub path: String,
+}
+
+impl FromStr for HttpTarget {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (port, path) = text.split_once('/').unwrap_or((text, ""));
+        let port = port.parse().ok().filter(|port| *port != 0 && path.bytes().all(|byte| byte.is_ascii_graphic()));
+        let port =
+            port.ok_or_else(|| format!("invalid target {text:?}: expected PORT[/PATH], such as 8080/healthz"))?;
+        Ok(Self { port, path: format!("/{path}") })
+    }
+}
+
+impl fmt::Display for HttpTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", self.port, self.path)
+    }
+}
+
+serde_as_text!(Signal, HttpTarget);
+
+/// A check that the daemon of the primary's host repeats. Exactly one of `command`, `tcp` and `http` is set.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct HealthCheck {
+    /// A program in the workload, which must exit with status 0. Native workloads only.
+    pub command: Vec<String>,
+    /// A TCP port of the workload, which must accept a connection.
+    pub tcp: Option<u16>,
+    /// `PORT[/PATH]` of the workload, where a GET request must return a status from 200 to 399.
+    pub http: Option<HttpTarget>,
+    /// The time between two checks.
+    pub interval: Interval,
+    /// How long one check may take.
+    pub timeout: Interval,
+    /// How many consecutive failures make the workload unhealthy.
+    pub retries: u32,
+    /// How long after a start failures are not counted, unless a check has succeeded.
+    pub start_period: Interval,
+}
+
+impl Default for HealthCheck {
+    fn default() -> Self {
+        let (interval, timeout, start_period) =
+            (Interval::millis(30_000), Interval::millis(30_000), Interval::millis(0));
+        Self { command: Vec::new(), tcp: None, http: None, interval, timeout, retries: 3, start_period }
+    }
+}
+
+impl Spec {
+    pub(super) fn validate_lifecycle(&self) -> ValidationResult {
+        let is_native = matches!(self.machine, Machine::Native(_));
+        let cause = "a VM is shut down with its power button";
+        ensure(is_native || self.stop_signal.is_none(), "stop-signal", cause, "remove it")?;
+        let Some(health) = &self.health else { return Ok(()) };
+        let kinds = [!health.command.is_empty(), health.tcp.is_some(), health.http.is_some()];
+        let cause = "it needs exactly one of `command`, `tcp` and `http`";
+        ensure(kinds.iter().filter(|is_set| **is_set).count() == 1, "health", cause, "choose one kind of check")?;
+        let cause = "Pollux cannot run a program inside a VM";
+        ensure(is_native || health.command.is_empty(), "health.command", cause, "use `tcp` or `http`")?;
+        ensure(health.tcp != Some(0), "health.tcp", "zero", "write a port of the workload")?;
+        let hint = "write a duration such as 10s";
+        ensure(health.interval >= Interval::millis(100), "health.interval", "less than 100ms", hint)?;
+        ensure(health.timeout >= Interval::millis(1), "health.timeout", "less than 1ms", hint)?;
+        ensure(health.retries > 0, "health.retries", "zero", "write 1 or more")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_have_the_numbers_of_linux() {
+        for (text, number) in [("SIGINT", 2), ("term", 15), ("SIGWINCH", 28), ("SYS", 31), ("37", 37)] {
+            assert_eq!(text.parse(), Ok(Signal(number)));
+            assert_eq!(Signal(number).to_string().parse(), Ok(Signal(number)));
+        }
+        assert!(["", "SIG", "0", "65", "SIG2"].iter().all(|text| text.parse::<Signal>().is_err()));
+    }
+
+    #[test]
+    fn http_path_cannot_add_headers() {
+        assert_eq!("80".parse::<HttpTarget>().map(|target| target.to_string()), Ok("80/".into()));
+        assert!(["", "0/", "/x", "80/a b", "80/a\r\nX:y"].iter().all(|text| text.parse::<HttpTarget>().is_err()));
+    }
+}

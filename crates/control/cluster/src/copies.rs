@@ -1,0 +1,191 @@
+//! Decides which host's copy of a workload's disks may be used or overwritten, and what a recovery from another loses.
+//!
+//! The store's newest claim names the host with the newest disks, but a store that was restored from a backup names an
+//! older one. The disks' labels are therefore compared too.
+//!
+//! Invariants:
+//! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
+//! - No clone overwrites a copy that may have data which its source lacks. The host sets that copy aside.
+
+use crate::desired::{HostName, WorkloadState};
+use crate::report::DiskCopy;
+use crate::view::{ClaimState, ClusterView};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// Why the host that ran a workload last must not start it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum StartBlock {
+    /// `host` has a generation that the store has not granted, so the store was restored.
+    StoreBehind { host: HostName, generation: u64 },
+    /// Its disks are missing, or are not those that the last primary has used.
+    CopyLost,
+    /// These hosts are down, and may have newer disks.
+    HostsDown(Vec<HostName>),
+}
+
+/// The decision to continue a workload from the copy on `host`.
+///
+/// To execute it, write [`Recovery::apply`] to the record, and then make the process `number` of `host` the last holder
+/// of all generations up to `generation`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Recovery {
+    pub host: HostName,
+    pub number: u64,
+    /// Greater than every generation that the store or a host knows.
+    pub generation: u64,
+    /// What may be lost, as phrases. Empty if the copy is known to be the newest.
+    pub losses: Vec<String>,
+}
+
+impl Recovery {
+    /// Records the decision, which makes the other hosts set their copies aside.
+    pub fn apply(&self, workload: &mut WorkloadState) {
+        workload.recovered_generation = workload.recovered_generation.max(self.generation);
+        workload.last_number = workload.last_number.max(self.number);
+        // The claim of the recovery is not the end of a run.
+        workload.ended_number = workload.ended_number.max(self.number);
+        workload.start = workload.start.filter(|start| *start > self.number);
+    }
+}
+
+impl DiskCopy {
+    /// Returns whether the copy may have data that the primary of `generation` lacks.
+    pub(crate) fn may_have_unique_data(&self, workload: &WorkloadState, generation: u64) -> bool {
+        let is_abandoned = self.generation <= workload.recovered_generation;
+        let is_usable = self.generation > 0 && !self.is_incomplete;
+        is_usable && (self.predates_restore || is_abandoned || self.generation > generation)
+    }
+}
+
+impl ClusterView {
+    /// Returns the other hosts that may have taken over after the newest claim that the store knows.
+    ///
+    /// Those are the backups of a primary that has not exited cleanly. If a restore is known, or if one of the backups
+    /// has lost the disks that would show a takeover, any host may have run the workload since.
+    pub(crate) fn hosts_with_possible_copies<'a>(
+        &'a self,
+        workload: &'a WorkloadState,
+        claim: &ClaimState,
+    ) -> Vec<&'a HostName> {
+        let is_decided = claim.generation > 0 && claim.generation == workload.recovered_generation;
+        if !workload.requirements.has_data || is_decided {
+            return Vec::new();
+        }
+        let disk_host = self.disk_host(workload);
+        let copy_of = |host| self.last_report(host, &workload.name)?.copy;
+        let backups = || workload.backups.iter().filter(|_| claim.is_held);
+        let is_unknown = copy_of(disk_host).is_some_and(|copy| copy.predates_restore)
+            || backups()
+                .any(|backup| copy_of(&backup.host).map_or(backup.address.is_some(), |copy| copy.predates_restore));
+        let may_have_copy = |host: &&HostName| is_unknown || backups().any(|backup| backup.host == **host);
+        self.hosts.keys().filter(|host| *host != disk_host).filter(may_have_copy).collect()
+    }
+
+    /// Checks that the host which ran `workload` last according to `claim` has its newest disks.
+    pub(crate) fn check_start(&self, workload: &WorkloadState, claim: &ClaimState) -> Result<(), StartBlock> {
+        if !workload.requirements.has_data {
+            return Ok(());
+        }
+        let newest = self.last_reports(&workload.name).map(|(host, replica)| (replica.generation(), host)).max();
+        if let Some((generation, host)) = newest.filter(|(generation, _)| *generation > claim.generation) {
+            return Err(StartBlock::StoreBehind { host: host.clone(), generation });
+        }
+        // The label may be older than the claim, because it is written afterwards.
+        let is_decided = claim.generation == workload.recovered_generation;
+        let own = self.last_report(self.disk_host(workload), &workload.name);
+        let own = own.filter(|own| is_decided || own.number >= claim.number);
+        let generation = own.and_then(|own| own.copy).ok_or(StartBlock::CopyLost)?.generation;
+        if newest.is_some_and(|(newest, _)| newest > generation.max(workload.recovered_generation)) {
+            return Err(StartBlock::CopyLost);
+        }
+        let possible = self.hosts_with_possible_copies(workload, claim).into_iter();
+        let down: Vec<_> = possible.filter(|host| !self.is_alive(host)).cloned().collect();
+        if down.is_empty() { Ok(()) } else { Err(StartBlock::HostsDown(down)) }
+    }
+
+    /// Returns the recovery that a restored store needs, if it is certain to lose nothing.
+    pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
+        // If the store's last primary has run since the restore, generations do not show which copy is newer.
+        let known = self.last_report(self.disk_host(workload), &workload.name)?.copy?;
+        let (host, _) = self.newest_copy(workload).filter(|_| known.predates_restore)?;
+        self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())
+    }
+
+    /// Returns the complete copy with the highest generation, preferring the primary's.
+    #[must_use]
+    pub fn newest_copy<'a>(&'a self, workload: &'a WorkloadState) -> Option<(&'a HostName, DiskCopy)> {
+        let copies = self.last_reports(&workload.name).filter_map(|(host, replica)| Some((host, replica.copy?)));
+        copies.filter(|(_, copy)| !copy.is_incomplete).max_by_key(|(_, copy)| (copy.generation, copy.is_from_primary))
+    }
+
+    /// Plans to continue `workload` from the copy on `host`. `claim` is its newest claim. Fails with the reason if that
+    /// copy cannot be used.
+    pub fn plan_recovery(
+        &self,
+        workload: &WorkloadState,
+        claim: &ClaimState,
+        host: &HostName,
+    ) -> Result<Recovery, String> {
+        let name = &workload.name;
+        if let Some((running, _)) = self.replicas(name).find(|(_, replica)| replica.state.has_process()) {
+            return Err(format!("it has a process on {running}"));
+        }
+        if !self.is_alive(host) {
+            return Err(format!("{host} is down"));
+        }
+        let own = self.replica(host, name);
+        let newest = self.last_reports(name).map(|(_, replica)| replica.generation()).fold(claim.generation, u64::max);
+        let last_host = self.disk_host(workload);
+        let mut losses = Vec::new();
+        if claim.is_held && !self.is_alive(last_host) {
+            losses.push(format!("it may still run on {last_host}, which is unreachable: switch that host off first"));
+        }
+        if workload.requirements.has_data {
+            let copy = own.and_then(|own| own.copy).ok_or_else(|| format!("{host} has no copy of its disks"))?;
+            if copy.is_incomplete {
+                return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
+            }
+            losses.extend(self.data_losses(workload, claim, (host, copy), newest));
+        }
+        let number = own.map_or(0, |own| own.number).max(workload.base_number.saturating_add(1));
+        // A released claim uses up one more generation.
+        Ok(Recovery { host: host.clone(), number, generation: newest.saturating_add(2), losses })
+    }
+
+    /// Describes the writes that `copy` on `host` may lack. `newest` is the highest known generation.
+    fn data_losses(
+        &self,
+        workload: &WorkloadState,
+        claim: &ClaimState,
+        (host, copy): (&HostName, DiskCopy),
+        newest: u64,
+    ) -> Vec<String> {
+        let mut losses = Vec::new();
+        let is_restored = newest > claim.generation;
+        let is_last_primary = !is_restored && self.disk_host(workload) == host;
+        let is_current = is_last_primary && self.check_start(workload, claim) != Err(StartBlock::CopyLost);
+        if !is_current && copy.generation < newest {
+            losses.push(format!("all writes after generation {} are lost; the newest is {newest}", copy.generation));
+        } else if !is_current && !copy.is_from_primary {
+            losses.push("the copy is a backup's, and may lack the last writes that clients have seen".into());
+        }
+        let is_other_branch = |(other, own): &(&HostName, DiskCopy)| {
+            let has_run_after_recovery = (1..own.generation).contains(&workload.recovered_generation);
+            let has_run_after_restore = has_run_after_recovery && copy.predates_restore && !own.predates_restore;
+            *other != host && own.is_from_primary && (own.generation == copy.generation || has_run_after_restore)
+        };
+        let copies = self.last_reports(&workload.name).filter_map(|(other, replica)| Some((other, replica.copy?)));
+        if let Some((other, _)) = copies.filter(|_| copy.is_from_primary).find(is_other_branch) {
+            losses.push(format!("the workload has run independently on {other}, and those writes are lost"));
+        }
+        let possible = match is_restored {
+            true => self.hosts.keys().collect(),
+            false => self.hosts_with_possible_copies(workload, claim),
+        };
+        let down = possible.into_iter().filter(|other| !self.is_alive(other));
+        losses.extend(down.map(|other| format!("{other} is down, and may have newer data")));
+        losses
+    }
+}

@@ -1,0 +1,151 @@
+//! The rules that keep the newest data. The simulation fails if a start or a clone loses an acknowledged write.
+
+use super::*;
+
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+fn is_protected(cluster: &SimCluster) -> bool {
+    cluster.diagnose("vm").state == State::Protected && cluster.backup_host("vm").is_some()
+}
+
+fn assert_down(cluster: &mut SimCluster, text: &str) {
+    cluster.run_for(30);
+    let diagnosis = cluster.diagnose("vm");
+    assert!(diagnosis.state == State::Down && diagnosis.cause.contains(text), "{}", cluster.describe());
+    assert!(diagnosis.hint.is_some_and(|hint| hint.contains("recover vm") && hint.contains("lose")));
+}
+
+/// Returns a cluster that is switched off, and whose store says that `a` runs the workload with `b` as its backup. In
+/// fact it has since run on `b`, and then on `c`.
+fn cluster_with_restored_store(has_reported_again: bool) -> SimCluster {
+    let mut cluster = protected_cluster();
+    let saved = cluster.save_store();
+    cluster.member_mut("a").draining = true;
+    if !has_reported_again {
+        cluster.kill_host("a");
+    }
+    assert!(converges_to(&mut cluster, "b", "c"));
+    cluster.kill_host("b");
+    cluster.run_for(2);
+    ALL.iter().for_each(|name| cluster.kill_host(name));
+    cluster.restore_store(&saved);
+    cluster
+}
+
+#[test]
+fn restored_store_is_repaired_once_all_hosts_have_reported() {
+    let mut cluster = cluster_with_restored_store(true);
+    cluster.start_host("a");
+    assert_down(&mut cluster, "waits for b and c");
+    cluster.start_host("b");
+    assert_down(&mut cluster, "was restored");
+    cluster.start_host("c");
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.primary_host("vm"), Some(host("c")));
+}
+
+#[test]
+fn host_that_cannot_notice_a_restore_waits_for_its_backup() {
+    let mut cluster = cluster_with_restored_store(false);
+    cluster.start_host("a");
+    assert_down(&mut cluster, "waits for b");
+    ALL.iter().for_each(|name| cluster.start_host(name));
+    assert_down(&mut cluster, "was restored");
+    assert!(!cluster.recover("vm", "a", false) && !cluster.recover("vm", "b", false));
+    assert!(cluster.recover("vm", "c", false));
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+}
+
+#[test]
+fn heartbeats_in_a_restored_store_are_not_believed() {
+    let mut cluster = protected_cluster();
+    cluster.kill_process(&host("b"), &workload_name("vm"));
+    cluster.member_mut("c").draining = true;
+    // The saved report of `b` shows no backup, although `b` is about to become one.
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.workload("vm").pending_backup().is_some()));
+    let saved = cluster.save_store();
+    assert!(converges_to(&mut cluster, "a", "b"));
+    cluster.kill_host("a");
+    cluster.run_for(2);
+    ALL.iter().for_each(|name| cluster.kill_host(name));
+    cluster.restore_store(&saved);
+    cluster.start_host("a");
+    assert_down(&mut cluster, "waits for");
+}
+
+#[test]
+fn abandoned_copy_is_set_aside() {
+    let mut cluster = protected_cluster();
+    cluster.member_mut("c").draining = true;
+    cluster.kill_host("b");
+    cluster.run_for(5);
+    cluster.kill_host("a");
+    cluster.start_host("b");
+    assert_down(&mut cluster, "on a, which is down");
+    let newest = cluster.histories[&workload_name("vm")].acknowledged;
+    assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));
+    cluster.start_host("a");
+    assert!(converges_to(&mut cluster, "b", "a"), "{}", cluster.describe());
+    assert_eq!(cluster.hosts[&host("a")].set_aside, [(workload_name("vm"), newest)]);
+}
+
+#[test]
+fn replaced_primary_is_killed_when_its_host_returns() {
+    let mut cluster = protected_cluster();
+    cluster.workload_mut("vm").requirements.backups = 0;
+    cluster.run_for(5);
+    cluster.host_mut("a").is_partitioned = true;
+    cluster.run_for(5);
+    // The operator confirms the loss, but does not switch the host off.
+    let old = cluster.host_mut("a").processes.remove(&workload_name("vm")).expect("find the primary");
+    assert!(cluster.recover("vm", "b", true));
+    cluster.change("vm", WorkloadState::request_stop);
+    cluster.start_host("a");
+    let sim_host = cluster.host_mut("a");
+    (sim_host.is_partitioned, sim_host.is_network_down) = (false, true);
+    sim_host.processes.insert(workload_name("vm"), old);
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
+    assert!(matches!(cluster.steps.iter().rfind(|(name, _)| *name == host("a")), Some((_, Step::Kill(_)))));
+}
+
+#[test]
+fn lost_or_older_disk_is_not_replaced_silently() {
+    for is_lost in [true, false] {
+        let mut cluster = protected_cluster();
+        let old_disk = cluster.directory_mut("a", "vm").disk;
+        cluster.change("vm", WorkloadState::request_start);
+        cluster.run_for(10);
+        cluster.change("vm", WorkloadState::request_stop);
+        cluster.run_for(5);
+        cluster.directory_mut("a", "vm").disk = old_disk.filter(|_| !is_lost);
+        cluster.change("vm", WorkloadState::request_start);
+        assert_down(&mut cluster, "are gone");
+        assert!(!cluster.recover("vm", "b", false) && cluster.recover("vm", "b", true));
+        assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    }
+}
+
+#[test]
+fn removal_keeps_the_disks_unless_told_otherwise() {
+    let mut cluster = protected_cluster();
+    cluster.change("vm", WorkloadState::request_stop);
+    cluster.run_for(5);
+    cluster.change("vm", |workload| (workload.desired, workload.keeps_data) = (DesiredState::Deleted, true));
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| !cluster.has_workload_record("vm")));
+    assert_eq!(ALL.map(|name| cluster.hosts[&host(name)].set_aside.len()), [1, 1, 0]);
+}
+
+#[test]
+fn cold_start_waits_only_for_backups_of_the_last_generation() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("c");
+    cluster.kill_host("b");
+    cluster.run_for(8);
+    cluster.kill_host("a");
+    cluster.start_host("a");
+    assert!(
+        cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm").is_some()),
+        "{}",
+        cluster.describe()
+    );
+}

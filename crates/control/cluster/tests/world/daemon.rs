@@ -1,0 +1,321 @@
+//! A model of the daemon: reports its host's state, and executes the steps of the real reconciler.
+
+use super::replicas::holder;
+use super::*;
+
+/// The requests that the store has served.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StoreLoad {
+    pub writes: u64,
+    pub written_bytes: u64,
+    /// How often a daemon has listed the changes.
+    pub readings: u64,
+    /// The number of writes that each daemon's last reading has included.
+    seen_writes: u64,
+}
+
+impl StoreLoad {
+    pub(super) fn add_write(&mut self, bytes: usize) {
+        (self.writes, self.written_bytes) = (self.writes + 1, self.written_bytes + bytes as u64);
+    }
+}
+
+impl SimCluster {
+    pub(super) fn step_daemons(&mut self) {
+        let mut active = Vec::new();
+        for name in self.hosts.keys().cloned().collect::<Vec<_>>() {
+            if !self.is_daemon_connected(&name) {
+                let sim_host = self.host_mut(&name.0);
+                sim_host.reconciler = sim_host.reconciler.as_ref().map(|_| Reconciler::new(name.clone()));
+            } else if self.random.below(self.daemon_period) == 0 {
+                active.push(name);
+            }
+        }
+        self.update_reports(&active);
+        if self.stale_read_percent > 0 && self.random.below(20) == 0 {
+            self.stale_view = Some(self.store.view.clone());
+        }
+        if let Some(load) = &mut self.load
+            && std::mem::replace(&mut load.seen_writes, load.writes) != load.writes
+        {
+            load.readings += active.len() as u64;
+        }
+        if self.accepts_writes() {
+            active.iter().for_each(|name| self.reconcile(name));
+        }
+    }
+
+    /// Writes the reports and heartbeats of `hosts`, and derives the rest of the view.
+    pub(super) fn update_reports(&mut self, hosts: &[HostName]) {
+        for name in hosts.iter().filter(|name| self.is_daemon_connected(name)).collect::<Vec<_>>() {
+            self.write_report(name, false);
+        }
+        for name in self.hosts.keys().filter(|name| self.is_daemon_connected(name)).cloned().collect::<Vec<_>>() {
+            // A daemon sends its first heartbeat after its first report.
+            if hosts.contains(&name) || self.store.view.is_alive(&name) {
+                self.store.heartbeats.insert(name, self.tick + HEARTBEAT_TICKS);
+            }
+        }
+        let alive = self.store.heartbeats.iter().filter(|(_, until)| **until > self.tick);
+        self.store.view.alive = alive.map(|(name, _)| name.clone()).collect();
+        let member = |name: &HostName| StoreMember {
+            address: name.0.clone(),
+            host: Some(name.clone()),
+            is_up: self.is_connected(name),
+        };
+        let fault = (!self.accepts_writes()).then(|| "it refuses writes".into());
+        self.store.view.store = StoreStatus { fault, members: self.store_hosts.iter().map(member).collect() };
+        self.store.view.index();
+        let view = &self.store.view;
+        let without_primary = view.workloads.keys().filter(|name| view.primary_host(name).is_none());
+        self.store.view.claims = without_primary.map(|name| (name.clone(), self.claim_state(name))).collect();
+    }
+
+    fn write_report(&mut self, name: &HostName, is_forced: bool) {
+        if !self.accepts_writes() {
+            return;
+        }
+        let stored_sequence = self.store.view.reports.get(name).map_or(0, |report| report.sequence);
+        let is_restored = stored_sequence < self.hosts[name].sequence;
+        let sim_host = self.hosts.get_mut(name).expect("find the host");
+        for (workload, directory) in &mut sim_host.directories {
+            let Some(record) = self.store.view.workloads.get_mut(workload) else { continue };
+            let saved_ms = directory.record.as_ref().map(|saved| saved.changed_ms);
+            if saved_ms < Some(record.changed_ms) {
+                directory.record = Some(record.clone());
+            } else if let Some(saved) =
+                directory.record.as_ref().filter(|saved| saved.changed_ms > record.changed_ms && is_restored)
+            {
+                record.restore_requests(saved);
+            }
+            directory.disk.iter_mut().for_each(|(copy, _)| copy.predates_restore |= is_restored);
+        }
+        let mut report = self.report(name);
+        report.sequence = stored_sequence;
+        if is_forced || is_restored || self.store.view.reports.get(name) != Some(&report) {
+            report.sequence = stored_sequence.max(self.hosts[name].sequence) + 1;
+            self.host_mut(&name.0).sequence = report.sequence;
+            self.load.iter_mut().for_each(|load| load.add_write(serde_json::to_vec(&report).expect("encode").len()));
+            self.store.view.reports.insert(name.clone(), report);
+        }
+    }
+
+    fn report(&mut self, name: &HostName) -> HostReport {
+        let workloads: Vec<_> = self.hosts[name].directories.keys().cloned().collect();
+        let replicas =
+            workloads.into_iter().map(|workload| (workload.clone(), self.replica_report(name, &workload))).collect();
+        let SimHost { is_disk_full, is_shutting_down, .. } = self.hosts[name];
+        let (versions, memory_bytes) = (SUPPORTED_VERSIONS, 64 << 30);
+        HostReport {
+            versions,
+            memory_bytes,
+            cpus: 4,
+            is_disk_full,
+            is_shutting_down,
+            replicas,
+            ..HostReport::default()
+        }
+    }
+
+    fn replica_report(&mut self, name: &HostName, workload: &WorkloadName) -> ReplicaReport {
+        let claim_fault = self.claim_fault(name, workload);
+        let is_primary = self.process(name, workload).is_some_and(|process| process.role == Role::Primary);
+        if is_primary && claim_fault.is_none() {
+            self.disk_mut(name, workload).0.predates_restore = false;
+        }
+        let sim_host = &self.hosts[name];
+        let (process, directory) = (sim_host.processes.get(workload), &sim_host.directories[workload]);
+        let address = |host: &HostName| Some(holder(host, self.hosts[host].directories.get(workload)?.number));
+        let state = match process.map(|process| (process, &process.role, process.generation)) {
+            None => directory.failure.clone().map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }),
+            Some((_, Role::Starting { .. }, _)) => ReplicaState::Starting,
+            Some((_, Role::Waiting, _)) => ReplicaState::Waiting,
+            Some((_, Role::Joining { .. }, _)) => ReplicaState::Joining,
+            Some((_, Role::Claiming, generation)) => ReplicaState::TakingOver { generation },
+            Some((_, Role::Backup { .. }, generation)) => ReplicaState::Backup { generation },
+            Some((process, Role::Primary, generation)) => ReplicaState::Primary {
+                generation,
+                backups: process.backups.iter().filter_map(address).collect(),
+                clone: process.clone.as_ref().map(|_| CloneProgress::default()),
+                failure: process.clone_failure.clone(),
+            },
+        };
+        let network_fault =
+            (sim_host.is_network_down && state.may_become_primary()).then_some(ReplicaFault::NetworkDown);
+        ReplicaReport {
+            number: directory.number,
+            address: process.and_then(|_| address(name)),
+            exit: directory.exit,
+            copy: directory.disk.map(|(copy, _)| copy),
+            lacks_boot_files: directory.lacks_boot_files,
+            faults: network_fault.into_iter().chain(claim_fault).collect(),
+            health: process.filter(|process| process.is_unhealthy).map(|_| Health::Unhealthy("timed out".into())),
+            failures: sim_host.reconciler.as_ref().map(|own| own.failed_attempts(workload)).unwrap_or_default(),
+            state,
+        }
+    }
+
+    fn claim_fault(&mut self, name: &HostName, workload: &WorkloadName) -> Option<ReplicaFault> {
+        let process = self.hosts[name].processes.get(workload).filter(|process| process.role == Role::Primary)?;
+        let own = self.store.arbiter.get_claim(&workload.0, Generation(process.generation)).ok()?;
+        match own.filter(|own| own.holder == process.primary_holder) {
+            None => Some(ReplicaFault::ClaimMissing),
+            Some(own) => {
+                (self.store.arbiter.latest_claim(&workload.0) != Some(&own)).then_some(ReplicaFault::ClaimSuperseded)
+            }
+        }
+    }
+
+    pub(super) fn claim_state(&self, workload: &WorkloadName) -> ClaimState {
+        let Some(claim) = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0) else {
+            return ClaimState::default();
+        };
+        let is_held = !claim.is_tombstone();
+        let last_holder =
+            if is_held { &claim.holder } else { claim.predecessor.as_ref().expect("a tombstone has one") };
+        let (name, number) = last_holder.rsplit_once('-').expect("the holder is a replica");
+        let generation = claim.generation.0 - u64::from(!is_held);
+        ClaimState { generation, host: Some(host(name)), number: number.parse().expect("parse the number"), is_held }
+    }
+
+    /// Runs one iteration of a host's daemon.
+    fn reconcile(&mut self, name: &HostName) {
+        let is_stale = self.random.below(100) < self.stale_read_percent;
+        let stale_view = self.stale_view.clone().filter(|_| is_stale).map(|mut view| {
+            view.reports.insert(name.clone(), self.store.view.reports[name].clone());
+            view.alive.insert(name.clone());
+            view.index();
+            view.claims = view.workloads.keys().map(|name| (name.clone(), self.claim_state(name))).collect();
+            view
+        });
+        if !self.store.view.hosts.contains_key(name) {
+            return;
+        }
+        let mut reconciler = self.host_mut(&name.0).reconciler.take().expect("the daemon is running");
+        let view = stale_view.as_ref().unwrap_or(&self.store.view);
+        reconciler.observe(TICK * self.tick as u32, view);
+        let is_relevant = |workload: &&WorkloadState| {
+            workload.desired == DesiredState::Deleted
+                || workload.backup_on(name).is_some()
+                || self.hosts[name].directories.contains_key(&workload.name)
+        };
+        for workload in view.workloads.values().filter(is_relevant).map(|own| own.name.clone()).collect::<Vec<_>>() {
+            let view = stale_view.as_ref().unwrap_or(&self.store.view);
+            let Some(step) = reconciler.next_step(view, &view.workloads[&workload]) else { continue };
+            let (record, claim) = (view.workloads[&workload].clone(), view.claims.get(&workload).cloned());
+            self.steps.push((name.clone(), step.clone()));
+            let is_current = self.store.view.workloads.get(&workload) == Some(&record);
+            if is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload))
+                || !needs_current_view(&step)
+            {
+                self.host_mut(&name.0).reconciler = Some(reconciler);
+                self.execute(name, &workload, step);
+                reconciler = self.host_mut(&name.0).reconciler.take().expect("the daemon is running");
+            }
+        }
+        self.host_mut(&name.0).reconciler = Some(reconciler);
+    }
+
+    fn execute(&mut self, name: &HostName, workload: &WorkloadName, step: Step) {
+        let host_of = |address: &str| host(address.rsplit_once('-').expect("parse the address").0);
+        let primary = self.process(name, workload).filter(|process| process.role == Role::Primary).cloned();
+        match step {
+            Step::Update(record, event) => {
+                // The specification and its encryption add about 1,200 bytes to a record, and an event is a write too.
+                let bytes = || serde_json::to_vec(&record).expect("encode the record").len() + 1200;
+                self.load.iter_mut().for_each(|load| {
+                    [bytes()].iter().chain(event.as_ref().map(|_| &200)).for_each(|bytes| load.add_write(*bytes))
+                });
+                self.store.view.set_workload(*record);
+                self.events.extend(event);
+            }
+            Step::DeleteRecord => drop(self.store.view.workloads.remove(workload)),
+            Step::ReleaseClaim => {
+                let ClaimState { generation, number, .. } = self.claim_state(workload);
+                let _ = self.store.arbiter.retire(&workload.0, Generation(generation), &holder(name, number));
+            }
+            Step::Recover(recovery) => self.execute_recovery(workload, &recovery),
+            Step::Start(number) => self.start(name, workload, number),
+            Step::StartBackup { number, sets_aside } => {
+                if sets_aside {
+                    self.set_aside(name, workload);
+                }
+                let until = self.tick + self.random.below(MAX_DELAY_TICKS);
+                self.spawn(name, workload, Process::new(number, Role::Starting { until }));
+            }
+            Step::StopReplica(number) | Step::Kill(number) => {
+                if self.process(name, workload).is_some_and(|process| process.number == number) {
+                    self.kill_process(name, workload);
+                }
+            }
+            Step::RemoveFiles { sets_aside } => {
+                if sets_aside {
+                    self.set_aside(name, workload);
+                }
+                self.assert_may_overwrite(name, workload, Data::default());
+                self.host_mut(&name.0).directories.remove(workload);
+            }
+            _ if primary.is_none() => {}
+            Step::AddBackup { address, replaces } => {
+                self.write_report(name, true);
+                self.start_clone(name, workload, host_of(&address), replaces.as_deref().map(host_of));
+            }
+            Step::CancelClone => self.process_mut(name, workload).clone = None,
+            Step::RemoveBackup(address) => self.release_backups(name, workload, &[host_of(&address)]),
+            Step::Unprotect => {
+                self.process_mut(name, workload).clone = None;
+                self.release_backups(name, workload, &primary.expect("checked above").backups);
+            }
+            Step::SwitchOver(address)
+                if primary.as_ref().is_some_and(|own| own.backups.contains(&host_of(&address))) =>
+            {
+                self.hand_over(name, workload, &host_of(&address));
+            }
+            Step::SwitchOver(_) => {}
+            Step::Stop => self.exit_guest(name, workload, 0, ExitReason::Requested),
+        }
+    }
+
+    pub(super) fn execute_recovery(&mut self, workload: &WorkloadName, recovery: &Recovery) {
+        self.change(&workload.0, |record| recovery.apply(record));
+        let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned();
+        let (generation, holder) = (Generation(recovery.generation), holder(&recovery.host, recovery.number));
+        assert_eq!(self.store.arbiter.reassign((&workload.0, latest.as_ref()), generation, &holder), Ok(Decision::Won));
+    }
+
+    fn set_aside(&mut self, name: &HostName, workload: &WorkloadName) {
+        let disk = self.directory_mut(&name.0, &workload.0).disk.take();
+        self.host_mut(&name.0).set_aside.extend(disk.map(|(_, data)| (workload.clone(), data)));
+    }
+
+    /// Returns whether the process has started.
+    fn spawn(&mut self, name: &HostName, workload: &WorkloadName, process: Process) -> bool {
+        assert!(self.process(name, workload).is_none(), "{workload} has a process on {name} already");
+        let failure = self.hosts[name].is_disk_full.then(|| "No space left on device".to_owned());
+        let directory = self.directory_mut(&name.0, &workload.0);
+        assert!(directory.number < process.number, "number {} of {workload} is used twice on {name}", process.number);
+        (directory.number, directory.exit, directory.failure) = (process.number, None, failure.clone());
+        failure.is_none() && self.host_mut(&name.0).processes.insert(workload.clone(), process).is_none()
+    }
+
+    fn start(&mut self, name: &HostName, workload: &WorkloadName, number: u64) {
+        let (_, data) = self.hosts[name].directories[workload].disk.expect("a start needs a disk");
+        let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0);
+        assert!(latest.is_none_or(Claim::is_tombstone), "{workload} starts although its claim is held");
+        let (generation, primary_holder) =
+            latest.map(|claim| (claim.generation.0, claim.holder.clone())).unwrap_or_default();
+        if self.spawn(
+            name,
+            workload,
+            Process { generation, primary_holder, data, ..Process::new(number, Role::Claiming) },
+        ) {
+            self.assert_may_start(name, workload, data);
+            self.claim(name, workload);
+        }
+    }
+}
+
+/// Returns whether the daemon compares the record and the claim with the store when it executes `step`.
+fn needs_current_view(step: &Step) -> bool {
+    matches!(step, Step::Update(..) | Step::DeleteRecord | Step::ReleaseClaim | Step::Recover(_) | Step::Start(_))
+}

@@ -1,0 +1,283 @@
+//! A small model of the replica processes and their protocol.
+//!
+//! A *clone* or *join* is the initial sync of a new backup. A *claim* is a replica's attempt to become primary for the
+//! next generation (failover number).
+
+use super::*;
+
+/// The failure detection timeout, in ticks.
+const FAILURE_TIMEOUT_TICKS: u64 = 3;
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Role {
+    Starting {
+        until: u64,
+    },
+    Waiting,
+    Joining {
+        primary: HostName,
+        until: u64,
+    },
+    Backup {
+        primary: HostName,
+        silent_ticks: u64,
+    },
+    Primary,
+    /// Must claim the next generation, but the store has not decided.
+    Claiming,
+}
+
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// The number of the start or assignment that created this process; unique within the workload.
+    pub number: u64,
+    pub role: Role,
+    pub generation: u64,
+    /// The holder of `generation`.
+    pub primary_holder: String,
+    /// The writes that this process has received or made.
+    pub data: Data,
+    pub backups: Vec<HostName>,
+    /// The target of the clone, and the backup that it replaces.
+    pub clone: Option<(HostName, Option<HostName>)>,
+    pub clone_failure: Option<String>,
+    pub is_unhealthy: bool,
+}
+
+impl Process {
+    pub fn new(number: u64, role: Role) -> Self {
+        let (primary_holder, data, backups, clone, clone_failure) = Default::default();
+        Self { number, role, generation: 0, primary_holder, data, backups, clone, clone_failure, is_unhealthy: false }
+    }
+}
+
+pub fn holder(host: &HostName, number: u64) -> String {
+    format!("{host}-{number}")
+}
+
+impl SimCluster {
+    pub fn process(&self, host: &HostName, workload: &WorkloadName) -> Option<&Process> {
+        self.hosts.get(host)?.processes.get(workload)
+    }
+
+    pub fn process_mut(&mut self, host: &HostName, workload: &WorkloadName) -> &mut Process {
+        self.host_mut(&host.0).processes.get_mut(workload).expect("find the process")
+    }
+
+    pub fn kill_process(&mut self, host: &HostName, workload: &WorkloadName) {
+        self.host_mut(&host.0).processes.remove(workload);
+    }
+
+    pub(super) fn step_processes(&mut self) {
+        for name in self.hosts.keys().cloned().collect::<Vec<_>>() {
+            for workload in self.hosts[&name].processes.keys().cloned().collect::<Vec<_>>() {
+                self.step_process(&name, &workload);
+            }
+            if self.hosts[&name].is_shutting_down && self.hosts[&name].processes.is_empty() {
+                self.kill_host(&name.0);
+            }
+        }
+    }
+
+    /// Returns the process of `peer`, if the process on `host` can reach it.
+    fn peer(&self, host: &HostName, peer: &HostName, workload: &WorkloadName) -> Option<&Process> {
+        self.process(peer, workload).filter(|_| self.is_connected(host) && self.is_connected(peer))
+    }
+
+    fn step_process(&mut self, host: &HostName, workload: &WorkloadName) {
+        let Some(role) = self.process(host, workload).map(|process| process.role.clone()) else { return };
+        let SimHost { is_shutting_down, is_disk_full, .. } = self.hosts[host];
+        match role {
+            Role::Primary => self.step_primary(host, workload),
+            Role::Claiming if self.claim(host, workload) || !is_shutting_down => {}
+            _ if is_shutting_down => self.kill_process(host, workload),
+            Role::Starting { until } if until <= self.tick => self.process_mut(host, workload).role = Role::Waiting,
+            Role::Starting { .. } | Role::Waiting | Role::Claiming => {}
+            Role::Joining { primary, until } => {
+                let is_target = |peer: &Process| peer.clone.as_ref().is_some_and(|(target, _)| target == host);
+                if !self.peer(host, &primary, workload).is_some_and(is_target) || is_disk_full && until <= self.tick {
+                    self.kill_process(host, workload);
+                } else if until <= self.tick {
+                    self.complete_join(&primary, host, workload);
+                }
+            }
+            Role::Backup { primary, silent_ticks } => {
+                let is_counted = self.peer(host, &primary, workload).is_some_and(|peer| peer.backups.contains(host));
+                self.process_mut(host, workload).role = match is_counted {
+                    true => Role::Backup { primary, silent_ticks: 0 },
+                    false if silent_ticks < FAILURE_TIMEOUT_TICKS => {
+                        Role::Backup { primary, silent_ticks: silent_ticks + 1 }
+                    }
+                    false => Role::Claiming,
+                };
+            }
+        }
+    }
+
+    fn step_primary(&mut self, host: &HostName, workload: &WorkloadName) {
+        let process = &self.hosts[host].processes[workload];
+        let role_of = |peer: &HostName| self.peer(host, peer, workload).map(|peer| &peer.role);
+        let follows = |peer: &&HostName| matches!(role_of(peer), Some(Role::Backup { primary, .. }) if primary == host);
+        let survivors: Vec<_> = process.backups.iter().filter(follows).cloned().collect();
+        let has_lost_target =
+            process.clone.iter().any(|(target, _)| !matches!(role_of(target), Some(Role::Joining { .. })));
+        let has_lost_backup = survivors.len() < process.backups.len();
+        if has_lost_target {
+            let process = self.process_mut(host, workload);
+            (process.clone, process.clone_failure) = (None, Some("the connection was lost".into()));
+        }
+        if has_lost_backup {
+            let process = self.process_mut(host, workload);
+            (process.role, process.backups) = (Role::Claiming, survivors);
+            self.claim(host, workload);
+            return;
+        }
+        let SimHost { is_shutting_down, is_network_down, is_disk_full, .. } = self.hosts[host];
+        let is_usable = |peer: &&HostName| !self.hosts[*peer].is_network_down && !self.hosts[*peer].is_disk_full;
+        let successor = survivors.iter().find(is_usable).or(survivors.first().filter(|_| is_shutting_down));
+        match successor.cloned() {
+            Some(to) if is_shutting_down => {
+                self.hand_over(host, workload, &to);
+                self.exit_guest(host, workload, 0, ExitReason::HostShutdown);
+            }
+            Some(to) if is_network_down || is_disk_full => self.hand_over(host, workload, &to),
+            None if is_shutting_down => self.exit_guest(host, workload, 0, ExitReason::HostShutdown),
+            None if is_disk_full => self.exit_guest(host, workload, 1, ExitReason::Guest),
+            _ if is_network_down => {}
+            _ => self.write(host, workload, &survivors),
+        }
+    }
+
+    /// Acknowledges one write to a client. The backups have it in their log, and their disks lag behind.
+    fn write(&mut self, host: &HostName, workload: &WorkloadName, backups: &[HostName]) {
+        let data = self.process(host, workload).expect("find the process").data;
+        let data = self.histories.get_mut(workload).expect("find the history").append(data);
+        for replica in backups.iter().chain([host]) {
+            let previous = std::mem::replace(&mut self.process_mut(replica, workload).data, data);
+            let written = if replica == host || self.random.below(2) == 0 { data } else { previous };
+            self.disk_mut(replica, workload).1 = written;
+        }
+    }
+
+    pub(super) fn disk_mut(&mut self, host: &HostName, workload: &WorkloadName) -> &mut (DiskCopy, Data) {
+        let directory = self.host_mut(&host.0).directories.get_mut(workload).expect("find the directory");
+        directory.disk.get_or_insert_default()
+    }
+
+    /// Labels the disk of a process with its generation, and writes its whole log to the disk.
+    pub(super) fn label(&mut self, host: &HostName, workload: &WorkloadName) {
+        let Process { generation, data, ref role, .. } = self.hosts[host].processes[workload];
+        let is_from_primary = *role == Role::Primary;
+        let (copy, disk_data) = self.disk_mut(host, workload);
+        (copy.generation, copy.is_from_primary, copy.is_incomplete, *disk_data) =
+            (generation, is_from_primary, false, data);
+    }
+
+    /// Claims the next generation for a process. The winner is the primary, and the loser exits. Returns false if the
+    /// store has not decided.
+    pub(super) fn claim(&mut self, host: &HostName, workload: &WorkloadName) -> bool {
+        let process = &self.hosts[host].processes[workload];
+        let (generation, own) = (process.generation + 1, holder(host, process.number));
+        let predecessor = Some(process.primary_holder.clone()).filter(|holder| !holder.is_empty());
+        let (vm, secret) = (workload.0.clone(), Secret::default());
+        let claim = Claim { vm, generation: Generation(generation), holder: own.clone(), predecessor, secret };
+        if !self.is_connected(host) || !self.accepts_writes() {
+            return false;
+        }
+        self.load.iter_mut().for_each(|load| load.add_write(200));
+        match self.store.arbiter.claim(&claim) {
+            Ok(Decision::Won) => self.process_mut(host, workload).role = Role::Primary,
+            Ok(Decision::Lost { .. }) => self.kill_process(host, workload),
+            _ => return false,
+        }
+        let Some(backups) = self.process(host, workload).map(|process| process.backups.clone()) else { return true };
+        let follows = |peer: &&HostName| {
+            matches!(self.peer(host, peer, workload), Some(Process { role: Role::Backup { .. }, .. }))
+        };
+        for replica in backups.iter().filter(follows).chain([host]).cloned().collect::<Vec<_>>() {
+            let process = self.process_mut(&replica, workload);
+            (process.generation, process.primary_holder) = (generation, own.clone());
+            self.label(&replica, workload);
+        }
+        true
+    }
+
+    /// Modelled as an immediate failover. If the store does not decide, the old primary continues.
+    pub(super) fn hand_over(&mut self, host: &HostName, workload: &WorkloadName, to: &HostName) {
+        if matches!(self.peer(host, to, workload), Some(Process { role: Role::Backup { .. }, .. }))
+            && self.claim(to, workload)
+        {
+            self.kill_process(host, workload);
+        }
+    }
+
+    /// Makes the primary on `host` release the backups in `released`.
+    pub(super) fn release_backups(&mut self, host: &HostName, workload: &WorkloadName, released: &[HostName]) {
+        let reachable: Vec<_> = released.iter().filter(|peer| self.peer(host, peer, workload).is_some()).collect();
+        reachable.into_iter().for_each(|peer| self.kill_process(peer, workload));
+        let process = self.process_mut(host, workload);
+        process.backups.retain(|backup| !released.contains(backup));
+        process.role = Role::Claiming;
+        self.claim(host, workload);
+    }
+
+    pub(super) fn start_clone(
+        &mut self,
+        host: &HostName,
+        workload: &WorkloadName,
+        to: HostName,
+        replaces: Option<HostName>,
+    ) {
+        let until = self.tick + 1 + self.random.below(MAX_DELAY_TICKS);
+        let is_waiting = self.peer(host, &to, workload).is_some_and(|peer| peer.role == Role::Waiting);
+        let process = self.process_mut(host, workload);
+        process.clone_failure = (!is_waiting).then(|| "the connection was refused".into());
+        if !is_waiting || process.clone.is_some() {
+            return;
+        }
+        process.clone = Some((to.clone(), replaces));
+        let (generation, data) = (process.generation, process.data);
+        self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
+        self.assert_may_overwrite(&to, workload, data);
+        let (copy, disk_data) = self.disk_mut(&to, workload);
+        (copy.generation, copy.is_from_primary, copy.is_incomplete, *disk_data) =
+            (generation, false, true, Data::default());
+    }
+
+    fn complete_join(&mut self, primary_host: &HostName, host: &HostName, workload: &WorkloadName) {
+        let primary = &self.hosts[primary_host].processes[workload];
+        if let Some(old) = primary.clone.clone().and_then(|(_, old)| old).filter(|old| primary.backups.contains(old)) {
+            self.release_backups(primary_host, workload, &[old]);
+        }
+        if self.process(primary_host, workload).is_none_or(|primary| primary.role != Role::Primary) {
+            return;
+        }
+        let primary = self.process_mut(primary_host, workload);
+        primary.clone = None;
+        primary.backups.push(host.clone());
+        assert!(primary.backups.len() <= 2, "{workload} has more backups than a primary supports");
+        let Process { generation, primary_holder, data, .. } = primary.clone();
+        let backup = self.process_mut(host, workload);
+        (backup.generation, backup.primary_holder, backup.data) = (generation, primary_holder, data);
+        backup.role = Role::Backup { primary: primary_host.clone(), silent_ticks: 0 };
+        self.label(host, workload);
+    }
+
+    /// Ends the guest on all replicas, if its primary is on `host`.
+    pub fn exit_guest(&mut self, host: &HostName, workload: &WorkloadName, status: u8, reason: ExitReason) {
+        let Some(process) = self.process(host, workload).filter(|process| process.role == Role::Primary).cloned()
+        else {
+            return;
+        };
+        for backup in
+            process.backups.iter().filter(|peer| self.peer(host, peer, workload).is_some()).collect::<Vec<_>>()
+        {
+            self.kill_process(backup, workload);
+        }
+        self.kill_process(host, workload);
+        self.directory_mut(&host.0, &workload.0).exit = Some(Exit { status, reason, ..Exit::default() });
+        if self.is_connected(host) && self.accepts_writes() {
+            let _ = self.store.arbiter.retire(&workload.0, Generation(process.generation), &process.primary_holder);
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The files in a workload's directory: its disks and their labels, its boot files, and the output of earlier runs.
+//!
+//! Invariant: disks are deleted only at an operator's request. In every other case they are *set aside*: moved to a
+//! directory of their own, which Pollux never changes.
+
+use crate::config::HostDir;
+use crate::process::ReplicaProcess;
+use crate::records::{self, WorkloadRecord};
+use crate::remote;
+use pollux_api::{Request, Response};
+use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
+use pollux_storage::label;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// The host's own copy of the workload's record, from which a restored store is repaired.
+const RECORD_FILE: &str = "record.json";
+/// Exists while the disks may have a generation that a restored store does not know.
+const RESTORE_MARKER: &str = "predates-restore";
+/// Describes the disks in a directory that was set aside.
+const COPY_FILE: &str = "copy.json";
+/// How many copies that were set aside a host reports.
+const MAX_REPORTED_COPIES: usize = 200;
+/// A log file is rotated at this size. One old file is kept.
+const MAX_LOG_BYTES: u64 = 8 << 20;
+
+/// The file with the output of the run whose last primary had this number.
+pub(crate) fn run_log_name(number: u64) -> String {
+    format!("run-{number}.log")
+}
+
+/// Returns the SHA-256 digest of a file, in hexadecimal.
+pub(crate) fn digest(path: &Path) -> io::Result<String> {
+    let (mut file, mut context, mut buffer) =
+        (File::open(path)?, ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
+    while let read @ 1.. = file.read(&mut buffer)? {
+        context.update(&buffer[..read]);
+    }
+    Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Copies a large log to `NAME.1`, and empties it. Its writer must have opened it for appending.
+pub(crate) fn rotate_log(path: &Path) {
+    if path.metadata().is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
+        let _ = fs::copy(path, path.with_extension("1"));
+        let _ = File::options().write(true).truncate(true).open(path);
+    }
+}
+
+impl WorkloadRecord {
+    /// The files that every host with the workload's directory keeps, apart from the disks, with their sizes.
+    pub(crate) fn shared_files(&self) -> Vec<(PathBuf, u64)> {
+        let boot_files = self.spec.machine.boot_files().into_iter();
+        let logs =
+            self.state.runs.iter().filter_map(|run| Some((run_log_name(run.number).into(), run.exit?.log_bytes)));
+        let boot_files = boot_files.filter_map(|file| Some((file.into(), *self.files.get(file)?)));
+        boot_files.chain(logs.filter(|(_, bytes)| *bytes > 0)).collect()
+    }
+}
+
+impl ReplicaProcess {
+    /// The host's own copy of the record that the directory belongs to.
+    pub(crate) fn saved_record(&self) -> Option<WorkloadRecord> {
+        self.read_json(RECORD_FILE)
+    }
+
+    /// Whether the directory belongs to the record with this `id`.
+    pub(crate) fn belongs_to(&self, id: u64) -> bool {
+        self.saved_record().is_some_and(|record| record.id == id)
+    }
+
+    /// Replaces the host's copy of the record, and removes the boot files that only the old one names.
+    pub(crate) fn save_record(&self, record: &WorkloadRecord) -> io::Result<()> {
+        let old = self.saved_record().unwrap_or_default();
+        self.write_json(RECORD_FILE, record)?;
+        let unused = old.digests.keys().filter(|file| !record.files.contains_key(*file));
+        unused.filter_map(|file| file.file_name()).for_each(|file| _ = fs::remove_file(self.directory().join(file)));
+        Ok(())
+    }
+
+    /// Removes the output of the runs that the record no longer lists.
+    pub(crate) fn remove_old_run_logs(&self, record: &WorkloadRecord) {
+        let oldest = record.state.runs.first().map_or(0, |run| run.number);
+        for entry in fs::read_dir(self.directory()).into_iter().flatten().flatten() {
+            let number = |name: &str| name.strip_prefix("run-")?.strip_suffix(".log")?.parse::<u64>().ok();
+            if entry.file_name().to_str().and_then(number).is_some_and(|number| number < oldest) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+
+    /// Makes the directory belong to `record`. A new directory gets the files in `staged`. The directory of an earlier
+    /// workload is set aside, because it may hold the only copy of a disk.
+    pub(crate) fn prepare_directory(
+        &self,
+        dir: &HostDir,
+        record: &WorkloadRecord,
+        staged: Option<&Path>,
+    ) -> io::Result<()> {
+        if self.belongs_to(record.id) {
+            return Ok(());
+        }
+        if !self.is_dead() {
+            return Err(io::Error::other("a replica of an earlier workload with this name is still running"));
+        }
+        let empty = dir.create_staging_dir()?;
+        let staged = staged.unwrap_or(empty.path());
+        pollux_fs::replace(&staged.join(RECORD_FILE), 0o600, &serde_json::to_vec(record)?)?;
+        if self.directory().exists() {
+            let copy = self.saved_record().and_then(|old| self.read_copy(&old, true)).unwrap_or_default();
+            self.write_json(COPY_FILE, &copy)?;
+            let target = dir.new_set_aside_path(self.name())?;
+            tracing::warn!(directory = %target.display(), "keeping the files of an earlier workload");
+            fs::rename(self.directory(), &target).and_then(|()| pollux_fs::sync_parent(&target))?;
+        }
+        fs::rename(staged, self.directory()).and_then(|()| pollux_fs::sync_parent(self.directory()))
+    }
+
+    /// Reads the labels of the disks. Returns `None` if the workload has no data, or if a disk is missing.
+    pub(crate) fn read_copy(&self, record: &WorkloadRecord, is_dead: bool) -> Option<DiskCopy> {
+        let predates_restore = self.directory().join(RESTORE_MARKER).exists();
+        let read = |file: PathBuf| {
+            let path = self.directory().join(&file);
+            let modified =
+                path.metadata().ok().filter(|_| record.has_file(self.directory(), &file))?.modified().ok()?;
+            let written_ms = modified.duration_since(SystemTime::UNIX_EPOCH).ok().map(|since| since.as_millis() as u64);
+            let (generation, is_from_primary, is_incomplete) = match label::read(&path) {
+                Ok(Some(label)) => (label.generation, label.primary, label.unfinished),
+                // A backup creates an empty image before it labels it.
+                _ => (0, false, self.was_backup()),
+            };
+            Some(DiskCopy {
+                generation,
+                is_from_primary,
+                is_incomplete,
+                predates_restore,
+                written_ms: written_ms.filter(|_| is_dead),
+            })
+        };
+        let copies = records::data_files(&record.spec).into_iter().map(read).collect::<Option<Vec<_>>>()?;
+        copies.into_iter().reduce(|a, b| DiskCopy {
+            generation: a.generation.min(b.generation),
+            is_from_primary: a.is_from_primary && b.is_from_primary,
+            is_incomplete: a.is_incomplete || b.is_incomplete,
+            written_ms: a.written_ms.max(b.written_ms),
+            ..a
+        })
+    }
+
+    /// Records whether the disks may have a generation that the store does not know.
+    pub(crate) fn set_predates_restore(&self, predates_restore: bool) -> io::Result<()> {
+        let path = self.directory().join(RESTORE_MARKER);
+        match predates_restore {
+            true => pollux_fs::replace(&path, 0o600, b""),
+            false if path.exists() => fs::remove_file(&path).and_then(|()| pollux_fs::sync_parent(&path)),
+            false => Ok(()),
+        }
+    }
+
+    /// Sets the disks aside with their labels, unless they are an incomplete clone. Returns their new directory.
+    pub(crate) fn set_aside(&self, dir: &HostDir, record: &WorkloadRecord) -> io::Result<Option<PathBuf>> {
+        let (files, copy) = (records::data_files(&record.spec), self.read_copy(record, true));
+        let images: Vec<_> = files.iter().filter(|file| self.directory().join(file).exists()).collect();
+        if images.is_empty() || copy.is_some_and(|copy| copy.is_incomplete && !copy.is_from_primary) {
+            return Ok(None);
+        }
+        let target = dir.new_set_aside_path(self.name())?;
+        DirBuilder::new().mode(0o700).create(&target)?;
+        pollux_fs::sync_parent(&target)?;
+        pollux_fs::replace(&target.join(COPY_FILE), 0o600, &serde_json::to_vec(&copy.unwrap_or_default())?)?;
+        for entry in fs::read_dir(self.directory())? {
+            let name = entry?.file_name();
+            // The label and the dirty map have the image's name with a suffix.
+            if images.iter().any(|image| name.as_encoded_bytes().starts_with(image.as_os_str().as_encoded_bytes())) {
+                fs::rename(self.directory().join(&name), target.join(&name))?;
+            }
+        }
+        pollux_fs::sync_parent(&target.join(COPY_FILE))?;
+        self.set_predates_restore(false).map(|()| Some(target))
+    }
+}
+
+impl HostDir {
+    /// Returns the unused path `set-aside/NAME@TIME`.
+    fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.path().join("set-aside"))?;
+        Ok(self.path().join(format!("set-aside/{name}@{}", records::now_ms())))
+    }
+
+    /// The newest copies that were set aside.
+    pub(crate) fn list_set_aside(&self) -> Vec<SetAsideCopy> {
+        let read = |path: PathBuf| {
+            let (workload, time) = path.file_name()?.to_str()?.split_once('@')?;
+            let copy = serde_json::from_slice(&fs::read(path.join(COPY_FILE)).ok()?).ok()?;
+            let (workload, directory) = (WorkloadName(workload.into()), path.display().to_string());
+            Some((time.parse::<u64>().ok()?, SetAsideCopy { workload, directory, copy }))
+        };
+        let entries = fs::read_dir(self.path().join("set-aside")).into_iter().flatten().flatten();
+        let mut copies: Vec<_> = entries.filter_map(|entry| read(entry.path())).collect();
+        copies.sort_by(|(a, a_copy), (b, b_copy)| (b, &b_copy.directory).cmp(&(a, &a_copy.directory)));
+        copies.into_iter().take(MAX_REPORTED_COPIES).map(|(_, copy)| copy).collect()
+    }
+}
+
+/// Requests a shared file of `bytes` bytes from the daemon at `from`, and returns a reader for it.
+pub(crate) fn request(
+    dir: &HostDir,
+    from: &str,
+    name: &WorkloadName,
+    (file, bytes): (&Path, u64),
+) -> io::Result<impl Read + use<>> {
+    let request = Request::File { name: name.0.clone(), file: file.to_string_lossy().into_owned() };
+    let mut reader = BufReader::new(remote::send(dir, from, &request)?);
+    if remote::receive(&mut reader)? != (Response::File { bytes }) {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("the file on {from} has another size")));
+    }
+    Ok(reader.take(bytes))
+}
+
+/// Copies a shared file from the first of the daemons at `sources` that has it. A partial file is never visible.
+pub(crate) fn fetch(
+    dir: &HostDir,
+    sources: &[String],
+    name: &WorkloadName,
+    (file, bytes): (&Path, u64),
+) -> io::Result<()> {
+    let mut result = Err(io::Error::other("no other host is up"));
+    for from in sources {
+        result = request(dir, from, name, (file, bytes)).and_then(|mut reader| {
+            pollux_fs::replace_with(&dir.replica(name).directory().join(file), 0o600, |copy| {
+                if io::copy(&mut reader, copy)? == bytes { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+            })
+        });
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}

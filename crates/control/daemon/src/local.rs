@@ -1,0 +1,232 @@
+//! What the daemon knows about each workload that has a directory on this host. It is refreshed when a watch reports a
+//! change, when the workload's record changes, and every few seconds.
+
+use crate::files;
+use crate::health::HealthMonitor;
+use crate::process::ReplicaProcess;
+use crate::reconcile::Daemon;
+use crate::records::{Store, WorkloadRecord, store_unavailable};
+use crate::replica_id::ReplicaId;
+use crate::watch::ReplicaWatch;
+use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus};
+use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
+use pollux_types::Generation;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// How long to wait after no host could supply a file.
+const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// One workload on this host.
+#[derive(Debug, Default)]
+pub(crate) struct LocalReplica {
+    /// The host's own copy of the record that the directory belongs to.
+    pub(crate) saved: Option<WorkloadRecord>,
+    pub(crate) report: ReplicaReport,
+    pub(crate) status: Option<ReplicaStatus>,
+    /// The last process that could not be started, and the cause. It is not on disk, because the disk may be full.
+    pub(crate) start_failure: Option<(u64, String)>,
+    /// The process and generation whose claim was last compared with the store, and the result.
+    pub(crate) claim_check: Option<((u64, u64), Option<ReplicaFault>)>,
+    /// The process that has received the settings of the record with this change time.
+    applied: Option<(u64, u64)>,
+    missing_files: Vec<(PathBuf, u64)>,
+    fetch: Option<(JoinHandle<()>, Instant)>,
+    watch: Option<ReplicaWatch>,
+    health: Option<HealthMonitor>,
+}
+
+impl LocalReplica {
+    /// Whether the last observation may be out of date although no watch will say so.
+    pub(crate) fn needs_observation(&self) -> bool {
+        let is_watched = self.watch.as_ref().is_some_and(|watch| !watch.is_finished());
+        let has_responded = self.watch.as_ref().is_some_and(ReplicaWatch::is_connected);
+        self.report.state.has_process() && (!is_watched || has_responded && self.status.is_none())
+    }
+
+    /// Reads the directory and asks the process. `record` is the store's.
+    fn observe(&mut self, process: &ReplicaProcess, record: Option<&WorkloadRecord>) {
+        (self.saved, (self.report, self.status)) = (process.saved_record(), process.observe());
+        let is_dead = !self.report.state.has_process();
+        if let Some((number, cause)) =
+            self.start_failure.clone().filter(|(number, _)| is_dead && *number >= self.report.number)
+        {
+            (self.report.number, self.report.state, self.report.exit) = (number, ReplicaState::Failed { cause }, None);
+        }
+        files::rotate_log(&process.directory().join("log"));
+        self.report.copy = self.saved.as_ref().and_then(|saved| process.read_copy(saved, is_dead));
+        let Some((record, saved)) = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id)
+        else {
+            return self.missing_files.clear();
+        };
+        if record.state.changed_ms > saved.state.changed_ms {
+            match process.save_record(record) {
+                Ok(()) => self.saved = Some(record.clone()),
+                Err(error) => tracing::warn!(workload = %process.name(), %error, "cannot save a copy of the record"),
+            }
+        }
+        process.remove_old_run_logs(record);
+        self.missing_files = record.shared_files();
+        self.missing_files
+            .retain(|(file, bytes)| !process.directory().join(file).metadata().is_ok_and(|own| own.len() == *bytes));
+        // Only the first start, on the host that has created the workload, uses a snapshot.
+        self.missing_files.retain(|(file, _)| record.spec.machine.snapshot() != Some(file));
+        self.report.lacks_boot_files = self.missing_files.iter().any(|(file, _)| record.files.contains_key(file));
+    }
+}
+
+impl<S: Store> Daemon<S> {
+    /// Observes the given workloads in parallel, so that a replica that hangs delays no other.
+    pub(crate) fn observe_replicas(&mut self, names: &BTreeSet<WorkloadName>) {
+        names.iter().for_each(|name| _ = self.replicas.entry(name.clone()).or_default());
+        let (dir, records) = (&self.dir, &self.records);
+        std::thread::scope(|scope| {
+            for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
+                let record = records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
+                let observe = move || local.observe(&dir.replica(name), record.map(|record| &**record));
+                if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
+                    tracing::warn!(workload = %name, %error, "cannot observe a replica");
+                }
+            }
+        });
+        for name in names {
+            let is_assigned = |record: &WorkloadRecord| {
+                record.state.backup_on(&self.config.name).is_some() || record.state.start.is_some()
+            };
+            let is_needed = self.records.workload(name).is_some_and(|record| is_assigned(record));
+            if !is_needed && !self.dir.replica(name).directory().exists() {
+                self.replicas.remove(name);
+            } else if let Err(error) = self.update_threads(name) {
+                tracing::warn!(workload = %name, %error, "cannot start a thread");
+            }
+        }
+    }
+
+    /// Starts and ends the watch and the health check of a replica.
+    fn update_threads(&mut self, name: &WorkloadName) -> std::io::Result<()> {
+        let Some(local) = self.replicas.get_mut(name) else { return Ok(()) };
+        let (process, ReplicaReport { number, state, .. }) = (self.dir.replica(name), &local.report);
+        if state.has_process() && local.watch.as_ref().is_none_or(ReplicaWatch::is_finished) {
+            local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
+        }
+        let record = self.records.workload(name).filter(|_| state.has_process());
+        let subject = record.and_then(|record| Some((*number, record.spec.health.clone()?)));
+        local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
+        let is_primary = matches!(state, ReplicaState::Primary { .. });
+        if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
+            let dial = crate::health::dialer(&self.dir, record);
+            local.health = Some(HealthMonitor::spawn(subject, process, dial, self.shared.clone())?);
+        }
+        local.report.health = local.health.as_ref().filter(|_| is_primary).map(HealthMonitor::health);
+        Ok(())
+    }
+
+    /// Checks that the store has the claim of each local primary, once per generation. Without that claim, the store
+    /// would decide no failover.
+    pub(crate) fn check_claims(&mut self) -> Result<(), Error> {
+        for (name, local) in &mut self.replicas {
+            let ReplicaState::Primary { generation, .. } = local.report.state else { continue };
+            let (subject, own) = (
+                (local.report.number, generation),
+                ReplicaId { host: self.config.name.clone(), number: local.report.number },
+            );
+            let has_rival = self
+                .view
+                .replicas(name)
+                .any(|(host, other)| *host != own.host && matches!(other.state, ReplicaState::Primary { .. }));
+            let is_handing_over = local.status.as_ref().is_some_and(|status| !status.role.is_primary());
+            if !is_handing_over && (has_rival || local.claim_check.is_none_or(|(checked, _)| checked != subject)) {
+                let latest = self.store.latest_claim(&name.0).map_err(store_unavailable)?;
+                let is_own = |claim: &pollux_arbiter::Claim| ReplicaId::from_claim(claim).as_ref() == Some(&own);
+                let fault = match latest.filter(|latest| latest.generation.0 >= generation) {
+                    Some(latest) if is_own(&latest) => None,
+                    Some(_)
+                        if self
+                            .store
+                            .get_claim(&name.0, Generation(generation))
+                            .map_err(store_unavailable)?
+                            .is_some_and(|claim| is_own(&claim)) =>
+                    {
+                        Some(ReplicaFault::ClaimSuperseded)
+                    }
+                    _ => Some(ReplicaFault::ClaimMissing),
+                };
+                local.claim_check = Some((subject, fault));
+                if let Some(copy) = local.report.copy.as_mut().filter(|_| fault.is_none()) {
+                    copy.predates_restore &= self.dir.replica(name).set_predates_restore(false).is_err();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches missing files in the background, because any host with a workload's disks may have to start it later.
+    pub(crate) fn fetch_files(&mut self) {
+        for (name, local) in self.replicas.iter_mut().filter(|(_, local)| !local.missing_files.is_empty()) {
+            let is_due = local
+                .fetch
+                .as_ref()
+                .is_none_or(|(thread, at)| thread.is_finished() && at.elapsed() > FETCH_RETRY_INTERVAL);
+            if !is_due || self.view.workloads.get(name).is_none_or(|state| state.desired == DesiredState::Deleted) {
+                continue;
+            }
+            let mut sources: Vec<_> = self
+                .view
+                .hosts
+                .values()
+                .filter(|host| host.name != self.config.name && self.view.is_alive(&host.name))
+                .collect();
+            sources.retain(|host| local.report.lacks_boot_files || self.view.replica(&host.name, name).is_some());
+            sources.sort_by_key(|host| self.view.replica(&host.name, name).is_none());
+            let sources: Vec<_> = sources.into_iter().map(|host| host.address.clone()).collect();
+            let (dir, shared, workload, missing) =
+                (self.dir.clone(), self.shared.clone(), name.clone(), local.missing_files.clone());
+            let fetch = move || {
+                for (file, bytes) in missing {
+                    if let Err(error) = files::fetch(&dir, &sources, &workload, (&file, bytes)) {
+                        tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
+                    }
+                }
+                shared.notify_replica_changed(&workload);
+            };
+            local.fetch = std::thread::Builder::new()
+                .name("fetch".into())
+                .spawn(fetch)
+                .ok()
+                .map(|thread| (thread, Instant::now()));
+        }
+        for local in self.replicas.values_mut().filter(|local| local.missing_files.is_empty()) {
+            local.fetch.take_if(|(thread, _)| thread.is_finished());
+        }
+    }
+
+    /// Sends the replicas the settings that can change at run time. A refused request is repeated later.
+    pub(crate) fn apply_settings(&mut self) {
+        for (name, local) in &mut self.replicas {
+            let record = self.records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
+            let Some((WorkloadRecord { spec, state, .. }, status)) =
+                record.map(|record| &**record).zip(local.status.as_ref())
+            else {
+                continue;
+            };
+            let (strategy, current) =
+                (spec.protection.strategy().with_defaults(), (local.report.number, state.changed_ms));
+            let request = match status.protection {
+                _ if !status.role.is_primary() => continue,
+                ProtectionState::AwaitingBackup if state.requirements.backups == 0 => ReplicaRequest::Unprotect,
+                _ if local.applied != Some(current) => {
+                    ReplicaRequest::SetStopPolicy { signal: spec.stop_signal, timeout: spec.stop_timeout }
+                }
+                _ if status.strategy != strategy => ReplicaRequest::SetStrategy { strategy },
+                _ => continue,
+            };
+            match self.dir.replica(name).call(request.clone()) {
+                Ok(()) if matches!(request, ReplicaRequest::SetStopPolicy { .. }) => local.applied = Some(current),
+                Ok(()) => {}
+                Err(error) => tracing::debug!(workload = status.name, "{}", error.message),
+            }
+        }
+    }
+}

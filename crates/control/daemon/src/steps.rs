@@ -1,0 +1,202 @@
+//! Executes the steps of the reconciler. A step that fails is returned again, so none needs to be retried here.
+
+use crate::process::ReplicaProcess;
+use crate::reconcile::Daemon;
+use crate::records::{self, Store, WorkloadRecord, store_unavailable};
+use crate::replica_id::{self, ReplicaId};
+use crate::{events, recover};
+use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Spec};
+use pollux_arbiter::Claim;
+use pollux_cluster::{Event, EventKind, Step, WorkloadName, WorkloadState};
+use pollux_storage::label;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::{fs, io};
+
+fn to_api_error(error: io::Error) -> Error {
+    Error::from_chain(&error)
+}
+
+impl<S: Store> Daemon<S> {
+    pub(crate) fn execute(&mut self, name: &WorkloadName, step: Step) -> Result<(), Error> {
+        let Some((entry, record)) = self.records.workloads.get(name).cloned() else { return Ok(()) };
+        let (state, process) = (&record.state, self.dir.replica(name));
+        match step {
+            Step::Update(new_state, event) => {
+                self.shared.notify_store_changed();
+                let updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
+                if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
+                    self.view.set_workload(updated.state);
+                    event.map(|event| events::log(&mut self.store, &name.0, &event)).transpose()?;
+                }
+                return Ok(());
+            }
+            Step::DeleteRecord => {
+                self.shared.notify_store_changed();
+                return self.store.remove(&entry).map(drop).map_err(store_unavailable);
+            }
+            Step::ReleaseClaim => _ = self.release_claim(state, &process)?,
+            Step::Recover(recovery) => {
+                let claim = self.view.claims.get(name).cloned().unwrap_or_default();
+                self.forget_claim(name);
+                recover::execute(&mut self.store, &self.key, state, (&claim, &recovery))?;
+            }
+            Step::Start(number) if self.release_claim(state, &process)? => {
+                let result = self.start_primary(&record, &process, number);
+                self.record_start(name, number, result);
+            }
+            Step::Start(_) => {}
+            Step::StartBackup { number, sets_aside } => {
+                let result = self.start_backup(&record, &process, (number, sets_aside));
+                self.record_start(name, number, result);
+            }
+            Step::AddBackup { address, replaces } => {
+                self.write_report(true)?;
+                if let (Err(error), Some(backup)) =
+                    (process.call(ReplicaRequest::AddBackup { address, replaces }), state.pending_backup())
+                {
+                    self.reconciler.record_failure(name, &backup.host, error.message);
+                }
+            }
+            Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
+            Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
+            Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
+            Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
+            // Ignore errors: either the replica has already exited, or the step is repeated.
+            Step::Stop => {
+                let _ = process.call(ReplicaRequest::Stop { timeout: Interval(state.stop_timeout()) });
+                return Ok(());
+            }
+            Step::StopReplica(number) => process.request_exit(number),
+            Step::Kill(number) => process.kill(number),
+            Step::RemoveFiles { sets_aside } => {
+                if process.is_dead() && process.belongs_to(record.id) {
+                    if sets_aside {
+                        self.set_aside(&record, &process)?;
+                    }
+                    // One rename, so that a crash leaves no directory with only some of the files.
+                    let trash = self.dir.create_staging_dir().ok();
+                    let moved =
+                        trash.as_ref().is_some_and(|trash| fs::rename(process.directory(), trash.path()).is_ok());
+                    if !moved {
+                        fs::remove_dir_all(process.directory()).map_err(to_api_error)?;
+                    }
+                }
+                self.replicas.remove(name);
+            }
+        }
+        self.shared.notify_replica_changed(name);
+        Ok(())
+    }
+
+    /// Releases the newest claim if a dead process of this host, or a removed workload, holds it. Returns whether the
+    /// claim is released, and is the one that the reconciler has seen.
+    fn release_claim(&mut self, state: &WorkloadState, process: &ReplicaProcess) -> Result<bool, Error> {
+        let (name, seen) = (&state.name, self.view.claims.get(&state.name).cloned());
+        self.forget_claim(name);
+        let latest = self.store.latest_claim(&name.0).map_err(store_unavailable)?;
+        if seen != Some(replica_id::claim_state(latest.as_ref(), state)) {
+            return Ok(false);
+        }
+        let Some(claim @ Claim { generation, holder, .. }) = latest.as_ref().filter(|claim| !claim.is_tombstone())
+        else {
+            return Ok(true);
+        };
+        let is_dead =
+            |id: ReplicaId| id.belongs_to_removed_workload(state) || id.host == self.config.name && process.is_dead();
+        Ok(ReplicaId::from_claim(claim).is_some_and(is_dead)
+            && self.store.retire(&name.0, *generation, holder).map_err(store_unavailable)?
+                == pollux_arbiter::Decision::Won)
+    }
+
+    fn record_start(&mut self, name: &WorkloadName, number: u64, result: Result<(), Error>) {
+        let failure = result.err().map(|error| (number, error.message));
+        failure.iter().for_each(|(_, cause)| tracing::warn!(workload = %name, "{cause}"));
+        self.replicas.entry(name.clone()).or_default().start_failure = failure;
+    }
+
+    fn set_aside(&mut self, record: &WorkloadRecord, process: &ReplicaProcess) -> Result<(), Error> {
+        let Some(directory) = process.set_aside(&self.dir, record).map_err(to_api_error)? else { return Ok(()) };
+        self.facts.set_aside = self.dir.list_set_aside();
+        let (name, host) = (&record.state.name, &self.config.name);
+        let text = format!("{host} has set its copy of {name} aside in {}", directory.display());
+        events::log(&mut self.store, &name.0, &Event::new(EventKind::SetAside, text))
+    }
+
+    fn start_backup(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        (number, sets_aside): (u64, bool),
+    ) -> Result<(), Error> {
+        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        // The reconciler cannot judge disks of which some are missing, or have another size.
+        if process.is_dead() && (sets_aside || process.read_copy(record, true).is_none()) {
+            self.set_aside(record, process)?;
+        }
+        process.set_predates_restore(false).map_err(to_api_error)?;
+        let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
+        self.spawn(record.spec.clone(), process, number, &["backup", "--listen", &format!("{ip}:0")])
+    }
+
+    fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
+        let (state, mut spec) = (&record.state, record.spec.clone());
+        let generation = self.view.claims.get(&state.name).map_or(0, |claim| claim.generation);
+        if generation > 0 {
+            spec.machine.clear_snapshot();
+        }
+        process.prepare_directory(&self.dir, record, None).map_err(to_api_error)?;
+        // Refuse to start if a file is missing, because the replica would create an empty volume in its place.
+        if let Some(file) = records::local_files(&spec).iter().find(|file| !record.has_file(process.directory(), file))
+        {
+            let message = format!("{} is missing or has the wrong size", process.directory().join(file).display());
+            return Err(Error::new(ErrorCode::DiskError, message));
+        }
+        // The reconciler has compared this copy with all others, so its labels may be older than the claim. The label of
+        // a shared disk is accepted only after a recovery.
+        let reported = self.view.replica(&self.config.name, &state.name).and_then(|replica| replica.copy);
+        let is_compared =
+            process.read_copy(record, true).map(|copy| copy.generation) == reported.map(|copy| copy.generation);
+        let is_recovered = generation > 0 && generation == state.recovered_generation;
+        let disks =
+            spec.machine.disks().into_iter().filter(|disk| is_recovered || is_compared && disk.path.is_relative());
+        let labels = disks.filter_map(|disk| label::read(&process.directory().join(disk.path)).ok()?);
+        let is_unusual = |label: &label::DiskLabel| label.generation != generation || label.unfinished;
+        let allowed: Vec<_> = labels
+            .filter(is_unusual)
+            .map(|label| format!("--allow-stale-disk={}@{}", state.name, label.generation))
+            .collect();
+        let awaits_backup = (state.awaits_backup && state.requirements.backups > 0).then_some("--await-backup");
+        let role: Vec<_> =
+            ["primary"].into_iter().chain(awaits_backup).chain(allowed.iter().map(String::as_str)).collect();
+        self.spawn(spec, process, number, &role)
+    }
+
+    /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
+    fn spawn(&self, mut spec: Spec, process: &ReplicaProcess, number: u64, role: &[&str]) -> Result<(), Error> {
+        // Add the host's name, because several hosts may share the history directory.
+        spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
+        let (directory, text) = (process.directory(), spec.to_toml()?);
+        let file = directory.join("spec.toml");
+        // The binary may have been replaced by an upgrade; this path still names the running build.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("pollux").args(["replica", "--role"]).args(role).arg("--spec").arg(&file);
+        command.args([
+            "--store",
+            &self.config.store,
+            "--id",
+            &ReplicaId { host: self.config.name.clone(), number }.to_string(),
+        ]);
+        command.arg("--socket").arg(process.socket()).arg("--state-dir").arg(directory);
+        command.arg("--trust").arg(self.dir.trust().directory());
+        pollux_fs::replace(&file, 0o600, text.as_bytes())
+            .and_then(|()| process.start(number, role[0] == "backup", command))
+            .map(drop)
+            .map_err(|error| Error::new(ErrorCode::Failed, format!("cannot start a replica: {error}")))
+    }
+}
+
+/// Sends a request to a replica. Its own failure to reach the store is not a failure of this daemon's store client.
+fn call(process: &ReplicaProcess, request: ReplicaRequest) -> Result<(), Error> {
+    process.call(request).map_err(|error| Error { code: ErrorCode::Failed, ..error })
+}
