@@ -11,7 +11,7 @@
 mod switch_config;
 
 use libfuzzer_sys::fuzz_target;
-use pollux_api::spec::{Console, Disk, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
+use pollux_api::spec::{Console, Disk, InterfaceAddress, Mac, Machine, Net, Port, Seed, SpecFile, Volume};
 use pollux_api::{ByteSize, Interval};
 use pollux_codec::crc32c;
 use pollux_riscv::config::{MAX_HARTS, VIRTIO_SLOTS};
@@ -51,6 +51,7 @@ fn flag(text: &str) {
     let _ = (text.parse::<Disk>(), text.parse::<Net>(), pollux_arbiter::validate_name(text));
     let _ = text.parse::<Volume>().map(|volume| volume.mount_point());
     let _ = (round_trip::<ByteSize>(text), round_trip::<Interval>(text), round_trip::<Seed>(text));
+    let _ = round_trip::<InterfaceAddress>(text);
     let _ = (round_trip::<Mac>(text), round_trip::<Port>(text), round_trip::<Console>(text));
 }
 

@@ -11,6 +11,14 @@
 mod auth;
 #[path = "../../crates/host/switch/src/config.rs"]
 mod config;
+#[path = "../../crates/host/switch/src/cluster.rs"]
+mod cluster;
+#[path = "../../crates/host/switch/src/control.rs"]
+mod control;
+#[path = "../../crates/host/switch/src/forwards.rs"]
+mod forwards;
+#[path = "../../crates/host/switch/src/mesh.rs"]
+mod mesh;
 #[path = "../../crates/host/switch/src/fabric.rs"]
 mod fabric;
 #[path = "../../crates/host/switch/src/gateway/mod.rs"]
@@ -107,8 +115,14 @@ impl<'a> Scenario<'a> {
         config.nat = selector & 1 == 0;
         config.forwards = vec![config::Forward::loopback(config::Proto::Tcp, GUEST_PORT)];
         (config.max_tcp_flows, config.max_udp_flows, config.tcp_buffer_bytes) = (4, 4, 4096);
+        config.cluster_address = (selector & 4 != 0).then_some(Ipv4Addr::new(10, 0, 2, 254));
         config.port_queue_bytes = if selector & 2 == 0 { 1 << 20 } else { 3000 };
+        let forwards = vec![config::Forward { guest: config.dhcp_first, ..config.forwards[0] }];
         let switch = Switch::bind(config).expect("start the switch");
+        // Only a cluster's gateway uses the directory.
+        let members = [("v".to_owned(), Ipv4Addr::new(10, 0, 2, 15)), (String::new(), Ipv4Addr::new(10, 0, 2, 16))];
+        let (members, names) = (members.clone().into(), members.into());
+        switch.control().update(control::Directory { members, names, forwards, ..Default::default() });
         let connect = |_| {
             let mut stream = UnixStream::connect(&path).expect("connect to the switch");
             stream.set_nonblocking(true).expect("make the stream non-blocking");
@@ -215,6 +229,9 @@ impl<'a> Scenario<'a> {
 
     fn send_frame(&mut self, guest_index: usize) {
         let Some(frame) = self.frame(guest_index) else { return };
+        let (router, dns) = (Some(GATEWAY), vec![GATEWAY]);
+        let lease = gateway::static_lease::StaticLease { address: GATEWAY, prefix: 24, router, dns, in_cluster: true };
+        lease.intercept(&frame, |response| assert!(response.len() <= 1514));
         let mut bytes = Vec::new();
         wire::push_frame(&mut bytes, &frame);
         self.write(guest_index, &bytes);

@@ -23,7 +23,7 @@ Exit status: 0 success; 1 failure; 2 invalid usage; 70 another replica holds the
 const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("run", "run the workload", &[
         "run -p 127.0.0.1:6379:6379 --rootfs root.tar -- redis-server --protected-mode no",
-        "run -d --name db --net switch=tcp:10.0.0.9:7880 --rootfs root.tar -- redis-server",
+        "run -d --name db -p 6379:6379 --rootfs root.tar -- redis-server",
         "run --kernel Image --disk root.img --append root=/dev/vda",
     ]),
     ("ls", "list the workloads", &["ls --json"]),
@@ -105,7 +105,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("debug profile", "profile the recording", &["debug profile boot.rec --lines 5"]),
     ("debug what-if", "try the command", &["debug what-if web --type sync --for 30s"]),
     ("serve daemon", "run the daemon", &["serve daemon --detach"]),
-    ("serve switch", "run the switch", &["serve switch --cluster --listen tcp:10.0.0.9:7880 -p 6379:6379"]),
+    ("serve switch", "run the switch", &["serve switch --listen unix:/tmp/switch -p 6379:6379"]),
     ("serve witness", "run the witness", &["serve witness --listen 0.0.0.0:7879 --dir /var/lib/pollux/witness"]),
     ("demo", "run the demo", &["demo", "demo --vm --failovers 2"]),
     ("replica", "run the replica", &["replica --spec db.toml --role primary --store /mnt/shared/pollux"]),

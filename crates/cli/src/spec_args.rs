@@ -5,11 +5,12 @@ use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
-    Clock, Console, CpuModel, Disk, Engine, History, Machine, Native, Net, OnExit, OnNetLoss, OnTerm, Port, Protection,
-    Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
+    Clock, Console, CpuModel, Disk, Engine, History, InterfaceAddress, Machine, Native, Net, OnExit, OnNetLoss, OnTerm,
+    Port, Protection, Riscv, Seed, SpecError, SpecFile, Strategy, StrategyKind, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 /// The largest `--env-file`, in bytes.
@@ -27,12 +28,21 @@ pub struct SpecArgs {
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<ByteSize>,
-    /// Publish a port of an unprotected workload; without IP, on all addresses
+    /// Publish a port, with -d on every host; /proxy-v1 or /proxy-v2 sends the client's address first
     #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
     publish: Vec<Port>,
-    /// Add a network interface: switch=ADDRESS, tap=NAME or none, then [,mac=MAC]
+    /// Add a network interface: cluster, switch=ADDRESS, tap=NAME or none, then [,mac=MAC] [default with -d: cluster]
     #[arg(long, value_name = "NET")]
     net: Vec<Net>,
+    /// An address in your network that follows the primary; needs -d, or --net tap=NAME
+    #[arg(long, value_name = "IP/PREFIX")]
+    ip: Option<InterfaceAddress>,
+    /// With --ip: the default route
+    #[arg(long, value_name = "IP")]
+    gateway: Option<Ipv4Addr>,
+    /// With --ip: a DNS server
+    #[arg(long, value_name = "IP")]
+    dns: Vec<Ipv4Addr>,
     /// Connect the console: stdio, attach, none, socket=PATH or file=PATH [default: stdio; attach with -d]
     #[arg(long)]
     console: Option<Console>,
@@ -242,6 +252,14 @@ impl SpecArgs {
         override_key(&mut spec.memory, self.memory);
         override_list(&mut spec.ports, self.publish);
         override_list(&mut spec.nets, self.net);
+        if self.ip.is_some() || self.gateway.is_some() || !self.dns.is_empty() {
+            // These flags describe the first interface outside the cluster network.
+            let index = spec.nets.iter().position(|net| !net.cluster).unwrap_or(spec.nets.len());
+            spec.nets.resize(spec.nets.len().max(index + 1), Net::default());
+            override_key(&mut spec.nets[index].ip, self.ip);
+            override_key(&mut spec.nets[index].gateway, self.gateway);
+            override_list(&mut spec.nets[index].dns, self.dns);
+        }
         override_key(&mut spec.console, self.console);
         override_key(&mut spec.clock, self.clock);
         override_key(&mut spec.boot_time, self.boot_time);

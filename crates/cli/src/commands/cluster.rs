@@ -1,5 +1,6 @@
 //! `pollux cluster`: membership, hosts and events.
 
+use super::network::NetworkArgs;
 use super::{daemon, store, trust};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
@@ -8,6 +9,7 @@ use crate::wait::{self, POLL_INTERVAL, Watchdog};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use pollux_api::{ByteSize, DesiredState, Error, ErrorCode, HostName, Request, Response, WorkloadInfo};
+use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
 use pollux_trust::{Invitation, Policy, Role, Token};
 use std::collections::BTreeSet;
@@ -29,6 +31,9 @@ pub enum ClusterCommand {
         /// This host's name in the cluster [default: the host name]
         #[arg(long)]
         name: Option<String>,
+        /// The addresses of the cluster network, which must be unused in yours [default: 10.0.2.0/23]
+        #[arg(long, value_name = "ADDRESS/PREFIX")]
+        subnet: Option<Subnet>,
         #[command(flatten)]
         host: HostArgs,
     },
@@ -97,6 +102,8 @@ pub struct HostArgs {
     /// Do not start the daemon, because an init system does
     #[arg(long)]
     no_start: bool,
+    #[command(flatten)]
+    network: NetworkArgs,
 }
 
 pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
@@ -105,9 +112,9 @@ pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
         Ok(global.client().daemon().call(&request)?)
     };
     match command {
-        ClusterCommand::Init { store, name, host } => {
+        ClusterCommand::Init { store, name, subnet, host } => {
             let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.new_config(global)? };
-            host.start_daemon_and_report(&daemon::create_cluster(&global.host_state_dir(), config)?, global)
+            host.start_daemon_and_report(&daemon::create_cluster(&global.host_state_dir(), config, subnet)?, global)
         }
         ClusterCommand::Token { name } => token(name, global),
         ClusterCommand::Join { token, host } => join(&token.parse()?, &host, global),
@@ -172,7 +179,14 @@ impl HostArgs {
             return Err(invalid_argument(message, "choose another port with --address").into());
         }
         let (rack, memory_bytes) = (self.rack.clone(), self.memory.map(|size| size.0));
-        Ok(Config { name: HostName::default(), address, store: String::new(), rack, memory_bytes })
+        Ok(Config {
+            name: HostName::default(),
+            address,
+            store: String::new(),
+            rack,
+            memory_bytes,
+            network: self.network.to_config()?,
+        })
     }
 
     fn start_daemon_and_report(&self, config: &Config, global: &GlobalArgs) -> Result<()> {
@@ -219,8 +233,8 @@ fn join(token: &Token, host: &HostArgs, global: &GlobalArgs) -> Result<()> {
     check_host_name(&membership.name.0)
         .context("cannot use this host's name\nhint: choose one with `pollux cluster token NAME`")?;
     dir.trust().set_name(&membership.name.0)?;
-    let config = Config { name: membership.name, store: membership.store, ..config };
-    daemon::register(&dir, &config)?;
+    let mut config = Config { name: membership.name, store: membership.store, ..config };
+    daemon::register(&dir, &mut config, None)?;
     host.start_daemon_and_report(&config, global)
 }
 

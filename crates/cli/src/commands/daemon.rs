@@ -5,6 +5,7 @@ use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
 use pollux_api::{HostName, Request};
+use pollux_daemon::network::{Subnet, allocate_gateway};
 use pollux_daemon::{Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
 use std::fs::File;
@@ -23,7 +24,7 @@ pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
 
 /// Creates a cluster with this host in it. `config.store` is the URL of the shared store, or the join token of a
 /// witness (tie-breaker server). `config.name` may be empty.
-pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
+pub fn create_cluster(dir: &HostDir, mut config: Config, subnet: Option<Subnet>) -> Result<Config> {
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let (trust, policy) = (dir.trust(), dir.auth_policy());
     if config.name.0.is_empty() {
@@ -35,12 +36,14 @@ pub fn create_cluster(dir: &HostDir, mut config: Config) -> Result<Config> {
     let store = tokens::resolve_store(&config.store, &policy)?;
     trust.set_cluster(Some(&store.init(&policy)?.to_string()))?;
     config.store = store.absolute().to_string();
-    register(dir, &config).map(|()| config)
+    register(dir, &mut config, subnet).map(|()| config)
 }
 
 /// Records the membership in the store, and then on this host.
-pub fn register(dir: &HostDir, config: &Config) -> Result<()> {
-    pollux_daemon::register_host(config, &dir.trust().key()?.to_string(), open_store(dir, config)?)?;
+pub fn register(dir: &HostDir, config: &mut Config, subnet: Option<Subnet>) -> Result<()> {
+    let mut store = open_store(dir, config)?;
+    config.network.gateway = Some(allocate_gateway(&mut store, &config.name, subnet)?);
+    pollux_daemon::register_host(config, &dir.trust().key()?.to_string(), store)?;
     Ok(dir.set_config(Some(config))?)
 }
 
@@ -50,7 +53,18 @@ pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
         let dir = global.host_state_dir();
         let store = dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
         let name = HostName("local".into());
-        create_cluster(&dir, Config { name, address: PRIVATE_ADDRESS.into(), store, rack: None, memory_bytes: None })?;
+        create_cluster(
+            &dir,
+            Config {
+                name,
+                address: PRIVATE_ADDRESS.into(),
+                store,
+                rack: None,
+                memory_bytes: None,
+                network: Default::default(),
+            },
+            None,
+        )?;
         tracing::info!("created a cluster of one host in {}", dir.path().display());
     }
     start(global)

@@ -7,6 +7,7 @@ mod image_cache;
 mod image_import;
 pub mod image_installer;
 pub mod metrics;
+mod network;
 pub mod protection;
 pub mod run;
 pub mod serve;

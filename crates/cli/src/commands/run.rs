@@ -1,5 +1,6 @@
 //! `pollux run`, `pollux debug record`, and the hidden `pollux replica`.
 
+use super::network::FloatingArgs;
 use super::{daemon, workload};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
@@ -80,6 +81,8 @@ pub struct ReplicaArgs {
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     #[command(flatten)]
+    floating: FloatingArgs,
+    #[command(flatten)]
     local: LocalArgs,
 }
 
@@ -152,5 +155,6 @@ pub fn replica(args: ReplicaArgs) -> Result<u8> {
             StartAs::Primary { await_backup: args.await_backup }
         }
     };
+    let host = HostSettings { floating: args.floating.into_config(), ..host };
     Replica::run(spec, role, HostSettings { store: Some(args.store), id: args.id, state_dir: args.state_dir, ..host })
 }

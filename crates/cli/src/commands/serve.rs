@@ -2,7 +2,7 @@
 
 use super::{daemon, switch, witness};
 use crate::global::GlobalArgs;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
@@ -19,7 +19,10 @@ pub enum ServeCommand {
         #[arg(long, hide = true)]
         new_session: bool,
     },
-    /// Run a user-space network switch with DHCP, NAT and published ports
+    /// Run this host's gateway of the cluster network; the daemon starts this command
+    #[command(hide = true)]
+    Gateway,
+    /// Run a stand-alone network switch with DHCP, NAT and published ports
     Switch(switch::SwitchArgs),
     /// Run a witness (tie-breaker) as the store of hosts that share no storage
     Witness(witness::WitnessArgs),
@@ -37,6 +40,10 @@ pub fn run(command: ServeCommand, global: &GlobalArgs) -> Result<()> {
                 rustix::process::setsid()?;
             }
             daemon::serve(global)
+        }
+        ServeCommand::Gateway => {
+            pollux_daemon::network::run_gateway(&global.require_config()?, global.host_state_dir())
+                .context("cannot run the gateway")
         }
         ServeCommand::Switch(args) => switch::run(args, global),
         ServeCommand::Witness(args) => witness::run(&args, global),

@@ -87,16 +87,12 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
             "output hold",
             format!("{} median, {} p99", format_ms(status.outputs.hold.p50_ns), format_ms(status.outputs.hold.p99_ns)),
         );
-        status
-            .ports
-            .iter()
-            .zip(&info.spec.ports)
-            .for_each(|(host, port)| add_line("port", format!("{host} -> {}", port.guest_port)));
-        status
-            .devices
-            .nets_down
-            .iter()
-            .for_each(|slot| add_line("fault", format!("the interface in slot {slot} is down")));
+        info.address.iter().for_each(|address| add_line("address", address.to_string()));
+        for (index, port) in info.spec.ports.iter().enumerate() {
+            add_line("port", format!("{} -> {}", status.ports.get(index).unwrap_or(&port.host), port.guest_port));
+        }
+        let faults = status.devices.net_faults.iter().chain(&status.devices.hook_error);
+        faults.for_each(|cause| add_line("fault", cause.clone()));
         status.devices.disks_hung.iter().for_each(|slot| add_line("fault", format!("disk {slot} does not respond")));
         status.findings.iter().flatten().for_each(|finding| add_line("finding", finding.clone()));
     }

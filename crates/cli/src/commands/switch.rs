@@ -1,29 +1,22 @@
-//! `pollux serve switch`: runs a user-space network switch. It runs separately from the replicas, so that client
-//! connections survive a failover.
+//! `pollux serve switch`: runs a user-space network switch for workloads outside the cluster network.
 
-use super::daemon;
-use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::tokens::{TokenArgs, TrustArgs};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::Port;
 use pollux_api::{Error, ErrorCode, Request, Response, SwitchPort, SwitchStatus, describe, paths, server};
 use pollux_switch::{Snapshot, StopHandle, Subnet, Switch, SwitchAddr};
-use pollux_trust::{Policy, Role};
-use std::net::SocketAddr;
-use std::time::Duration;
-
-/// Delay between attempts to register the switch in an unreachable store.
-const ANNOUNCE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+use pollux_trust::Role;
+use std::net::{Ipv4Addr, SocketAddr};
 
 #[derive(Args, Debug)]
 pub struct SwitchArgs {
     /// Where workloads attach: unix:PATH from this host, or tcp:HOST:PORT from known hosts
     #[arg(long, value_name = "ADDRESS")]
     listen: SwitchAddr,
-    /// Publish a port of the first guest, or of the guest at GUEST_IP; without IP, on all addresses
-    #[arg(short, long, value_name = "[IP:]HOST_PORT:[GUEST_IP:]PORT[/udp]")]
+    /// Publish a port of the first guest; without IP, on all addresses
+    #[arg(short, long, value_name = "[IP:]HOST_PORT:PORT[/udp]")]
     publish: Vec<Port>,
     /// The network of the guests and the gateway [default: 10.0.2.0/24]
     #[arg(long, value_name = "ADDRESS/PREFIX")]
@@ -34,9 +27,9 @@ pub struct SwitchArgs {
     /// Let guests reach this host's loopback interface at the gateway's address
     #[arg(long)]
     host_loopback: bool,
-    /// Admit all hosts of this host's cluster without tokens
-    #[arg(long, conflicts_with_all = ["insecure", "tokens", "token_file"])]
-    cluster: bool,
+    /// The first address that DHCP leases, and the target of --publish [default: 10.0.2.15]
+    #[arg(long, value_name = "IP")]
+    guest: Option<Ipv4Addr>,
     #[command(flatten)]
     trust: TrustArgs,
     #[command(flatten)]
@@ -44,10 +37,11 @@ pub struct SwitchArgs {
 }
 
 pub fn run(args: SwitchArgs, global: &GlobalArgs) -> Result<()> {
-    let policy = if args.cluster { announce(&args.listen, global)? } else { args.trust.policy() };
+    let policy = args.trust.policy();
     let mut config = pollux_vmm::publish::switch_config(args.listen, &args.publish);
     (config.policy, config.nat, config.host_loopback) = (policy.clone(), !args.no_nat, args.host_loopback);
     args.subnet.into_iter().for_each(|subnet| config.set_subnet(subnet));
+    config.dhcp_first = args.guest.or(config.dhcp_first);
     let switch = Switch::bind(config)?;
     let bound = switch.bound().clone();
     bound.forwards.iter().for_each(|address| tracing::info!(%address, "published"));
@@ -62,9 +56,7 @@ pub fn run(args: SwitchArgs, global: &GlobalArgs) -> Result<()> {
     let name = match &bound.listen {
         SwitchAddr::Unix(path) => path.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
         SwitchAddr::Tcp(address) => {
-            if !args.cluster {
-                args.tokens.issue(&policy, Role::Switch, address.parse()?, global)?;
-            }
+            args.tokens.issue(&policy, Role::Switch, address.parse()?, global)?;
             format!("switch-{}", address.rsplit(':').next().unwrap_or_default())
         }
     };
@@ -83,26 +75,6 @@ pub fn run(args: SwitchArgs, global: &GlobalArgs) -> Result<()> {
         serve().inspect_err(|error| tracing::warn!("`pollux status` will not show this switch: {}", describe(error)));
     tracing::info!(listen = %bound.listen, "the switch is running");
     Ok(switch.run(&stop_handle)?)
-}
-
-/// Records in the store that this host has a switch, so that the members connect to it. Returns the host's
-/// authentication policy.
-fn announce(listen: &SwitchAddr, global: &GlobalArgs) -> Result<Policy> {
-    ensure!(
-        matches!(listen, SwitchAddr::Tcp(_)),
-        invalid_argument("--cluster needs a TCP address", "use --listen tcp:HOST:PORT")
-    );
-    let (dir, config) = (global.host_state_dir(), global.require_config()?);
-    // Use a background thread, so that the switch serves the hosts that already know it while the store is down.
-    std::thread::Builder::new().name("announce".into()).spawn(move || {
-        let attempt =
-            || -> Result<()> { Ok(pollux_daemon::announce_switch(&config, &mut daemon::open_store(&dir, &config)?)?) };
-        while let Err(error) = attempt() {
-            tracing::warn!("cannot announce the switch to the cluster, retrying: {}", describe(&error));
-            std::thread::sleep(ANNOUNCE_RETRY_INTERVAL);
-        }
-    })?;
-    Ok(global.host_state_dir().auth_policy())
 }
 
 fn to_api_status(Snapshot { ports, gateway, .. }: Snapshot, published: &[SocketAddr]) -> SwitchStatus {

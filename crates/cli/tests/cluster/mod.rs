@@ -1,8 +1,14 @@
 //! Clusters of real daemons on one machine. A host failure is simulated by killing all of the host's processes.
 //!
-//! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, and `postgres` hosts
-//! in network namespaces.
+//! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
+//! cluster network, and `floating` and `postgres` hosts in network namespaces.
 
+#[cfg(target_arch = "x86_64")]
+mod floating;
+#[cfg(target_arch = "x86_64")]
+mod gateway;
+#[cfg(target_arch = "x86_64")]
+mod namespaces;
 #[cfg(target_arch = "x86_64")]
 mod native;
 #[cfg(target_arch = "x86_64")]
@@ -11,9 +17,9 @@ mod security;
 mod stores;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
-use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in, rounds, spawn, strings};
+use crate::common::{ErrorCode, Signal, eventually, path_in, rounds};
 use pollux_api::spec::MachineKind;
-use pollux_api::{DesiredState, Endpoint, State, paths};
+use pollux_api::{DesiredState, State};
 
 /// Kills the primary's host `rounds` times, and checks that the workload fails over and gets a new backup. Calls
 /// `before_kill` before each kill.
@@ -64,25 +70,6 @@ fn restarted_daemon_adopts_running_replicas() {
     cluster.run_ok(1, &["protect", "vm", "--strategy", "epoch"]);
     assert_eq!(cluster.wait_for_primary_and_backup(), before);
     assert_eq!([0, 1].map(|host| cluster.status(host).pid), replicas);
-    service.check();
-}
-
-#[test]
-fn cluster_switch_admits_members_without_a_token() {
-    let cluster = Cluster::start(2);
-    let dir = tempfile::tempdir().expect("create a temporary directory");
-    let (address, host_dir) = (pollux_demo::free_address().expect("find a free port"), cluster.host_dir(0));
-    let (listen, host_dir) = (format!("tcp:{address}"), host_dir.display().to_string());
-    let args = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen];
-    let _switch = spawn(dir.path(), "switch", &[], &strings(&[&args[..], &["-p", "0:7000/udp"]].concat()));
-    let name = format!("switch-{}", address.rsplit(':').next().expect("find a free port"));
-    let endpoint = Endpoint::new(&paths::socket(dir.path(), &name, paths::SWITCH_EXTENSION));
-    let published = eventually("the switch listens", || endpoint.switch_status().ok()).published[0];
-    let (net, disk) = (format!("switch={listen}"), crate::common::blank_disk(dir.path(), "d.img", 1 << 20));
-    cluster.run_ok(0, &[&["run", "-d", "--name", "vm", "--net", &net, "--disk", &disk], &TINY_VM[..]].concat());
-    let mut service = ServiceClient::connect(MachineKind::Riscv, published);
-    service.check();
-    cluster.run_ok(0, &["switchover", "vm"]);
     service.check();
 }
 

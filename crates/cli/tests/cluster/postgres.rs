@@ -1,11 +1,11 @@
 //! Debian's PostgreSQL on a volume, on three hosts in network namespaces, through every kind of host failure.
 //!
-//! A fourth namespace has the bridge, the witness, the switch and `psql`.
+//! A fourth namespace has the bridges, the witness and `psql`, which connects to a floating address.
 
+use super::namespaces::{HUB, Network};
 use super::stores::start_witness;
 use crate::common::cluster::Cluster;
-use crate::common::{POLLUX, Process, Signal, eventually, path_in, spawn, strings};
-use pollux_demo::cluster::{HostOptions, LocalCluster};
+use crate::common::{Process, Signal, eventually, path_in, strings};
 use pollux_image::BuildOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -13,54 +13,9 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The index and the address of the fourth namespace.
-const HUB: usize = 3;
-const HUB_IP: &str = "10.78.0.4";
-
 const SCRIPT: &str = "export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
 [ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
 exec postgres -D /data/pg -h 0.0.0.0 -k /tmp";
-
-/// The network namespaces of the test, identified by their common name prefix. Dropping the value deletes them.
-struct Network(String);
-
-impl Network {
-    fn create() -> Self {
-        let network = Self(format!("pxpg{}-", std::process::id()));
-        let ip = |host, args: &str| network.ip(host, args);
-        for host in (0..=HUB).rev() {
-            let name = format!("{}{host}", network.0);
-            assert!(Command::new("ip").args(["netns", "add", &name]).status().expect("run ip").success());
-            if host == HUB {
-                ip(HUB, "link add eth0 type bridge");
-            } else {
-                ip(HUB, &format!("link add port{host} type veth peer name eth0 netns {name}"));
-                ip(HUB, &format!("link set port{host} master eth0 up"));
-            }
-            ip(host, &format!("address add 10.78.0.{}/24 dev eth0", host + 1));
-            ip(host, "link set eth0 up");
-            ip(host, "link set lo up");
-        }
-        network
-    }
-
-    fn ip(&self, host: usize, args: &str) {
-        let status = Command::new("ip").args(["-n", &format!("{}{host}", self.0)]).args(args.split(' ')).status();
-        assert!(status.expect("run ip").success(), "ip {args}");
-    }
-
-    fn exec_prefix(&self, host: usize) -> Vec<String> {
-        strings(&["ip", "netns", "exec", &format!("{}{host}", self.0)])
-    }
-}
-
-impl Drop for Network {
-    fn drop(&mut self) {
-        for host in 0..=HUB {
-            let _ = Command::new("ip").args(["netns", "del", &format!("{}{host}", self.0)]).status();
-        }
-    }
-}
 
 /// One session of `psql`, which exits if its connection breaks.
 struct Session(Process, BufReader<ChildStdout>);
@@ -70,7 +25,7 @@ impl Session {
         eventually("PostgreSQL accepts connections", || {
             let (log, mut command) = (dir.join("psql.log"), Command::new("ip"));
             command.args(&network.exec_prefix(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
-            command.args(["-h", "127.0.0.1", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
+            command.args(["-h", "10.79.0.50", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
             let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run psql");
             let output = BufReader::new(child.stdout.take().expect("the stream is piped"));
             let mut session = Self(Process { child, log }, output);
@@ -106,13 +61,13 @@ fn inject_host_failures(cluster: &Cluster, network: &Network, acknowledged: &Ato
                 cluster.run_ok(primary, &["migrate", "vm", "--to", &format!("host{}", host + 1)]);
             }
             if let Failure::PowerOff = failure {
-                network.ip(HUB, &format!("link set port{host} down"));
+                network.set_connected(host, false);
             }
             cluster.signal(host, if let Failure::Terminate = failure { Signal::TERM } else { Signal::KILL });
             assert!(!cluster.wait_for_primary_and_backup().contains(&host), "{failure:?}");
             let rows = acknowledged.load(Ordering::Relaxed);
             eventually("the session continues", || (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(()));
-            network.ip(HUB, &format!("link set port{host} up"));
+            network.set_connected(host, true);
             // As under systemd, the daemon is started again until its network is up.
             eventually("the daemon starts", || cluster.restart_host(host).ok());
         }
@@ -126,18 +81,14 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     let packages = strings(&["postgresql", "tzdata"]);
     let root = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
     let root = root.expect("build the root file system").display().to_string();
-    let (network, temp) = (Network::create(), tempfile::tempdir().expect("create a temporary directory"));
+    let (network, temp) = (Network::create("pg"), tempfile::tempdir().expect("create a temporary directory"));
     let dir = temp.path();
-    let (_witness, token) = start_witness(dir, &network.exec_prefix(HUB), &format!("{HUB_IP}:7879"));
-    let host = |host| HostOptions { prefix: network.exec_prefix(host), address: format!("10.78.0.{}:7878", host + 1) };
-    let cluster = LocalCluster::start_with(Path::new(POLLUX), (0..3).map(host).collect(), Some(&token));
-    let cluster = Cluster(cluster.expect("start the cluster"));
-    let (listen, host_dir) = (format!("tcp:{HUB_IP}:7880"), cluster.host_dir(0).display().to_string());
-    let switch = ["serve", "switch", "--cluster", "--host-dir", &host_dir, "--listen", &listen, "-p", "5432:5432"];
-    let _switch = spawn(dir, "switch", &network.exec_prefix(HUB), &strings(&switch));
+    (0..HUB).for_each(|host| network.add_bridge(host));
+    let (_witness, token) = start_witness(dir, &network.exec_prefix(HUB), "10.78.0.4:7879");
+    let cluster = network.start_cluster(&["--bridge", "br0"], Some(&token));
 
-    let (net, volume) = (format!("switch={listen}"), format!("{}:/data,size=256M", path_in(dir, "data.img")));
-    let flags = ["--name", "vm", "--net", &net, "--rootfs", &root, "-u", "65534:65534", "-v", &volume];
+    let volume = format!("{}:/data,size=256M", path_in(dir, "data.img"));
+    let flags = ["--name", "vm", "--ip", "10.79.0.50/24", "--rootfs", &root, "-u", "65534:65534", "-v", &volume];
     cluster.run_ok(0, &[&["run", "-d"], &flags[..], &["--", "bash", "-ec", SCRIPT]].concat());
 
     let mut session = Session::open(&network, dir);

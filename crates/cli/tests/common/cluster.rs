@@ -27,8 +27,11 @@ impl Cluster {
 
     /// Starts three hosts that keep their records in `store`.
     pub fn with_store(store: &str) -> Self {
-        let host =
-            |_| HostOptions { prefix: Vec::new(), address: pollux_demo::free_address().expect("find a free port") };
+        let host = |_| HostOptions {
+            prefix: Vec::new(),
+            address: pollux_demo::free_address().expect("find a free port"),
+            flags: Vec::new(),
+        };
         let hosts = (0..3).map(host).collect();
         Self(LocalCluster::start_with(Path::new(POLLUX), hosts, Some(store)).expect("start the cluster"))
     }

@@ -6,11 +6,14 @@
 
 use crate::error::Error;
 use crate::spec::{Spec, Strategy};
-use crate::status::{DiskReport, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo};
+use crate::status::{
+    DiskReport, GatewayStatus, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo,
+};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::net::SocketAddrV4;
 
 /// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
 /// [`Response::StdinConsumed`] reopens the window.
@@ -56,6 +59,11 @@ pub enum Request {
     File { name: String, file: String },
     /// Returns [`Response::Switch`].
     SwitchStatus,
+    /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
+    GatewayStatus,
+    /// To a host's gateway. Returns [`Response::Attached`] once the guest has accepted, and then carries the bytes of
+    /// the TCP connection.
+    Dial { guest: SocketAddrV4 },
 }
 
 /// One of a workload's two replicas.
@@ -200,6 +208,7 @@ pub enum Response {
         bytes: u64,
     },
     Switch(SwitchStatus),
+    Gateway(GatewayStatus),
     Status(Box<ReplicaStatus>),
     Spec(Box<Spec>),
     Disks(Vec<DiskReport>),

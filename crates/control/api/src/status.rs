@@ -8,7 +8,7 @@ use crate::spec::{MachineKind, Spec, Strategy};
 use pollux_cluster::{DesiredState, Diagnosis, Event, HostName, TaskResult};
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 /// A workload as its cluster sees it.
@@ -28,6 +28,8 @@ pub struct WorkloadInfo {
     pub processes: Vec<HostName>,
     /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
+    /// The floating address, or else the address on the cluster network.
+    pub address: Option<Ipv4Addr>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
     /// Under a daemon, relative paths name files in the workload's directory on each host.
@@ -258,8 +260,12 @@ pub struct CopyStats {
 pub struct DeviceStats {
     /// Packets that a full queue dropped on this host.
     pub packets_dropped: u64,
-    /// Slots of interfaces whose switch or TAP device is gone.
+    /// Slots of interfaces that cannot reach clients.
     pub nets_down: Vec<u8>,
+    /// Why those interfaces are down.
+    pub net_faults: Vec<String>,
+    /// Why the last run of the host's address hook failed.
+    pub hook_error: Option<String>,
     /// Slots of disks with a request older than `disk-timeout`.
     pub disks_hung: Vec<u8>,
 }
@@ -344,6 +350,23 @@ pub struct UnsupportedSyscall {
     /// The arguments of the first use.
     pub args: [u64; 6],
     pub count: u64,
+}
+
+/// The state of a host's gateway.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct GatewayStatus {
+    pub pid: u32,
+    /// The TCP port at which it accepts the links of other gateways.
+    pub link_port: u16,
+    /// The hosts to whose gateways it has a link.
+    pub links: Vec<String>,
+    /// The hosts whose gateways run but cannot be reached, with the causes.
+    pub unreachable: Vec<(String, String)>,
+    /// The workloads with a port that cannot be published, with the causes.
+    pub unpublished: Vec<(String, String)>,
+    /// The number of TCP connections, and its limit.
+    pub connections: usize,
+    pub max_connections: usize,
 }
 
 /// The counters of a switch since its start.

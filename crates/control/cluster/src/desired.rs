@@ -48,9 +48,6 @@ pub struct Host {
     /// Whether all replicas must move to other hosts.
     #[serde(default)]
     pub draining: bool,
-    /// Whether the host serves a virtual network switch to which the other hosts can connect.
-    #[serde(default)]
-    pub has_switch: bool,
     /// Whether the host was removed from the cluster. The record remains, so that every host learns of the removal.
     #[serde(default)]
     pub is_removed: bool,

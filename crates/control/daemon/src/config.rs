@@ -4,6 +4,7 @@
 //!  host.json     the host's name, address and store
 //!  trust/        the host's key and its known peers
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
+//!  network/      the gateway's plan, sockets and log
 //!  run/          the sockets of the replicas
 //!  daemon.sock   the socket of the daemon
 //! ```
@@ -35,6 +36,8 @@ pub struct Config {
     pub rack: Option<String>,
     /// Memory for workloads. The default is 90 % of the host's.
     pub memory_bytes: Option<u64>,
+    #[serde(default)]
+    pub network: crate::network::NetworkConfig,
 }
 
 /// The state directory of a host.

@@ -181,6 +181,7 @@ impl<S: Store> Handler<S> {
         let ClusterSnapshot { view, records, .. } = self.state_cache.wait_fresh()?;
         spec.protection.enabled.get_or_insert(view.hosts.len() > 1);
         spec.console.get_or_insert(Console::Attach);
+        spec.add_default_net();
         spec.validate_managed()?;
         spec.protection.prefer.iter().try_for_each(|host| require_known_host(&view, &HostName(host.clone())))?;
         let name = records::name(&spec.name)?;
@@ -221,12 +222,14 @@ impl<S: Store> Handler<S> {
             let error = Error::from_chain(error.as_ref());
             Error { message: create_error(error.message).message, ..error }
         })?;
-        let record = WorkloadRecord::new(state, spec, staged.path()).map_err(io_error)?;
+        let mut record = WorkloadRecord::new(state, spec, staged.path()).map_err(io_error)?;
         // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
         // earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());
         let _creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
         if records::get(&mut self.store, name).err().map(|error| error.code) == Some(ErrorCode::NotFound) {
+            let reservation = crate::network::reserve(&self.store, &mut record.spec)?;
+            record.address = reservation.address;
             replica.prepare_directory(record.id, Some(staged.path())).map_err(io_error)?;
             // On a store error the record may still have been created, so the files must stay.
             if records::create_workload(&mut self.store, &record)? {

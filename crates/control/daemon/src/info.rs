@@ -17,6 +17,7 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         backup: state.backup.as_ref().map(|backup| backup.host.clone()),
         processes: view.reports.keys().filter(has_process).cloned().collect(),
         task: state.task.as_ref().map(|task| task.number),
+        address: crate::network::address_of(record),
         done: state.done.clone(),
         spec: record.spec.clone(),
     }

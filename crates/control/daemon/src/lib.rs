@@ -21,6 +21,7 @@ pub mod fuzz;
 mod handler;
 mod info;
 mod members;
+pub mod network;
 mod peers;
 mod process;
 mod reconcile;
@@ -30,7 +31,7 @@ mod replica_id;
 mod state;
 
 pub use config::{Config, HostDir};
-pub use members::{announce_switch, fetch_membership, trust_members};
+pub use members::{fetch_membership, trust_members};
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
 
@@ -65,5 +66,6 @@ pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpLis
         local_handler.clone().handle(request, connection.get_ref())
     })?;
     peers::serve(peers, handler)?;
-    Daemon::new(config, dir, store, state_cache).run()
+    let network = network::Network::start(config.clone(), dir.clone())?;
+    Daemon::new(config, dir, store, state_cache, network).run()
 }

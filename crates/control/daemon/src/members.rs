@@ -142,7 +142,7 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
     for stale in old.into_iter().chain(peer.filter(|_| member.is_removed)) {
         trust.forget(&stale.name)?;
     }
-    let roles = if member.has_switch { vec![Role::Host, Role::Switch] } else { vec![Role::Host] };
+    let roles = vec![Role::Host];
     let is_up_to_date =
         |peer: &Peer| peer.addresses.contains(&member.address) && roles.iter().all(|role| peer.roles.contains(role));
     if member.is_removed || peer.is_some_and(is_up_to_date) {
@@ -152,11 +152,6 @@ fn trust_host(trust: &Trust, member: &Host, key: PublicKey) -> Result<(), TrustE
         let (name, addresses) = (known.unique_name(name, &key), vec![member.address.clone()]);
         known.add(Peer { name, roles, key, addresses })
     })
-}
-
-/// Records in the store that this host serves a virtual network switch, so that all members trust it in that role.
-pub fn announce_switch(config: &Config, store: &mut impl Store) -> Result<(), Error> {
-    records::modify_host(store, &config.name, |host| host.has_switch = true)
 }
 
 /// Writes this host's key to its record, if the key was rotated.
@@ -203,9 +198,6 @@ mod tests {
         assert_eq!(keys(), [peer_trust.key().unwrap()]);
         trust_hosts(&local_trust, &[member("b", &reinstalled)]).expect("accept the reinstalled host");
         assert_eq!((keys(), &*known()[0].name), (vec![reinstalled.key().unwrap()], "b"));
-        trust_hosts(&local_trust, &[Host { has_switch: true, ..member("b", &reinstalled) }])
-            .expect("add the switch role");
-        assert_eq!(known()[0].roles, [Role::Host, Role::Switch], "the host now also serves a switch");
         trust_hosts(&local_trust, &[Host { is_removed: true, ..member("b", &reinstalled) }]).expect("remove the host");
         assert_eq!(known(), []);
         // A host and an unrelated switch may have the same name.

@@ -78,6 +78,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
                 .and_then(|_| (&mut &*stream).flush());
             Ok(None)
         }
+        Request::GatewayStatus => Ok(Some(Response::Gateway(crate::network::gateway_status(dir)?))),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),
     }

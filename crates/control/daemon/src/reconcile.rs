@@ -7,6 +7,7 @@
 
 use crate::config::{Config, HostDir};
 use crate::findings::FindingEvents;
+use crate::network::{Attachment, Network};
 use crate::process::ReplicaProcess;
 use crate::records::{self, ClusterRecords, Store, WorkloadRecord, store_unavailable};
 use crate::replica_id::{self, ReplicaId};
@@ -56,6 +57,7 @@ pub(crate) struct Daemon<S> {
     /// The hosts that were up in the last iteration.
     alive_hosts: Option<BTreeSet<HostName>>,
     findings: FindingEvents,
+    network: Network,
 }
 
 fn to_api_error(error: io::Error) -> Error {
@@ -63,7 +65,13 @@ fn to_api_error(error: io::Error) -> Error {
 }
 
 impl<S: Store> Daemon<S> {
-    pub(crate) fn new(config: Config, dir: HostDir, store: S, state_cache: ClusterStateCache) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        dir: HostDir,
+        store: S,
+        state_cache: ClusterStateCache,
+        network: Network,
+    ) -> Self {
         let (reconciler, started) = (Reconciler::new(config.name.clone()), Instant::now());
         let (sent, fetches, trusted, trust_error, alive, findings) = Default::default();
         Self {
@@ -79,6 +87,7 @@ impl<S: Store> Daemon<S> {
             trust_error,
             alive_hosts: alive,
             findings,
+            network,
         }
     }
 
@@ -110,6 +119,7 @@ impl<S: Store> Daemon<S> {
             self.observe_replicas().into_iter().unzip();
         let ClusterRecords { hosts, workloads, entries, reports, revision } = records::read(&mut self.store)?;
         self.update_trust(&hosts);
+        self.network.reconcile(&hosts, workloads.values());
         let hosts = hosts.into_iter().filter(|host| !host.is_removed).map(|host| (host.name.clone(), host)).collect();
         let states = workloads.iter().map(|(name, record)| (name.clone(), record.state.clone())).collect();
         let mut view = ClusterView { hosts, workloads: states, reports, ..ClusterView::default() };
@@ -305,7 +315,7 @@ impl<S: Store> Daemon<S> {
             Step::StartBackup(_, number) => {
                 process.prepare_directory(record.id, None).map_err(to_api_error)?;
                 let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
-                self.spawn(record.spec.clone(), &process, number, &["backup", "--listen", &format!("{ip}:0")])?;
+                self.spawn(record, record.spec.clone(), &process, number, &["backup", "--listen", &format!("{ip}:0")])?;
             }
             Step::Protect(_, address) => {
                 if let (Err(error), Some(backup)) = (process.call(ReplicaRequest::AddBackup { address }), &state.backup)
@@ -360,18 +370,29 @@ impl<S: Store> Daemon<S> {
         } else {
             &["primary"]
         };
-        self.spawn(spec, process, number, role)
+        self.spawn(record, spec, process, number, role)
     }
 
     /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
-    fn spawn(&self, mut spec: Spec, process: &ReplicaProcess, number: u64, role: &[&str]) -> Result<(), Error> {
+    fn spawn(
+        &self,
+        record: &WorkloadRecord,
+        spec: Spec,
+        process: &ReplicaProcess,
+        number: u64,
+        role: &[&str],
+    ) -> Result<(), Error> {
+        let Attachment { mut spec, args } = match self.network.attach(record, spec) {
+            Ok(attachment) => attachment,
+            Err(error) => return process.record_start_failure(number, error.message).map_err(to_api_error),
+        };
         // Add the host's name, because several hosts may share the history directory.
         spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
         let (directory, text) = (process.directory(), spec.to_toml()?);
         let file = directory.join("spec.toml");
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").args(["replica", "--role"]).args(role).arg("--spec").arg(&file);
+        command.arg0("pollux").args(["replica", "--role"]).args(role).args(args).arg("--spec").arg(&file);
         command.args([
             "--store",
             &self.config.store,

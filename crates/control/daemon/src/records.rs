@@ -53,6 +53,9 @@ pub(crate) struct WorkloadRecord {
     pub(crate) spec: Spec,
     /// The size in bytes of each of those files.
     pub(crate) files: BTreeMap<PathBuf, u64>,
+    /// The address on the cluster network.
+    #[serde(default)]
+    pub(crate) address: Option<std::net::Ipv4Addr>,
 }
 
 impl WorkloadRecord {
@@ -61,7 +64,7 @@ impl WorkloadRecord {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
-        Ok(Self { id, state, spec, files })
+        Ok(Self { id, state, spec, files, address: None })
     }
 
     /// Whether `file` is in `directory` with the recorded size.
@@ -187,9 +190,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             )
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        // Keep the flag, because a virtual network switch announces itself only when it starts.
-        let has_switch = host.has_switch || (old.has_switch && old.key == host.key);
-        *old = Host { has_switch, ..host.clone() };
+        *old = host.clone();
         Ok(())
     })
 }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, kill_process};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -45,6 +45,8 @@ pub struct HostOptions {
     pub prefix: Vec<String>,
     /// `IP:PORT` of the daemon.
     pub address: String,
+    /// Further flags of `cluster init` or `cluster join`.
+    pub flags: Vec<String>,
 }
 
 /// A set of hosts named `host1`, `host2` and so on; the methods index them from 0. Dropping the cluster kills all their
@@ -62,7 +64,10 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
     pub fn start(pollux: &Path, hosts: usize) -> Result<Self> {
-        let host = |_| Ok(HostOptions { prefix: Vec::new(), address: free_address()? });
+        let host = |host| {
+            let flags = vec!["--publish-address".into(), Self::publish_address(host).to_string()];
+            Ok(HostOptions { prefix: Vec::new(), address: free_address()?, flags })
+        };
         Self::start_with(pollux, (0..hosts).map(host).collect::<Result<_>>()?, None)
     }
 
@@ -81,8 +86,9 @@ impl LocalCluster {
         let (pollux, directory) = (pollux.into(), directory.keep());
         let cluster = Self { pollux, directory, hosts, children: Mutex::default(), watchdog };
         let store = store.map_or_else(|| cluster.directory.join("store").display().to_string(), Into::into);
-        for (host, HostOptions { address, .. }) in cluster.hosts.iter().enumerate() {
-            let (name, host_flags) = (Self::host_name(host).0, ["--no-start", "--address", address]);
+        for (host, HostOptions { address, flags, .. }) in cluster.hosts.iter().enumerate() {
+            let (name, mut host_flags) = (Self::host_name(host).0, vec!["--no-start", "--address", address]);
+            host_flags.extend(flags.iter().map(String::as_str));
             if host == 0 {
                 cluster
                     .run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &host_flags[..]].concat())?;
@@ -99,6 +105,12 @@ impl LocalCluster {
     #[must_use]
     pub fn host_name(host: usize) -> HostName {
         HostName(format!("host{}", host + 1))
+    }
+
+    /// Where a host of [`LocalCluster::start`] publishes ports: 127.0.0.1 for `host1`, and so on.
+    #[must_use]
+    pub fn publish_address(host: usize) -> Ipv4Addr {
+        (Ipv4Addr::LOCALHOST.to_bits() + host as u32).into()
     }
 
     /// The index of the host `name`. Fails if it is `None` or not a member.
@@ -294,7 +306,7 @@ mod tests {
         fs::write(&script, "#!/bin/sh\n(env -i sleep 20; :) >/dev/null 2>&1 &\n").unwrap();
         fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
         let mut cluster = LocalCluster::start(&script, 0).unwrap();
-        cluster.hosts = vec![HostOptions { prefix: vec!["sh".into()], address: String::new() }; 2];
+        cluster.hosts = vec![HostOptions { prefix: vec!["sh".into()], ..HostOptions::default() }; 2];
         for host in 0..2 {
             cluster.run(host, &[]).unwrap();
             wait_until(START_TIMEOUT, || Ok((cluster.processes(host).len() == 2).then_some(()))).unwrap();

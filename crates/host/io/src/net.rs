@@ -3,16 +3,25 @@
 //! Sending never blocks: frames are dropped instead of stalling the workload. If the switch disappears, the port
 //! reconnects, and the caller announces the guest's MAC address again.
 
+mod hook;
+mod netlink;
+mod tap;
+mod uplink;
+
+pub use netlink::Link;
+pub use tap::TapConfig;
+pub use uplink::{Uplink, UplinkMode};
+
 use crate::events::EventSender;
 use crate::fence::Fence;
 use crate::queue::{ItemKind, OutputQueue};
-use crate::sys::tap;
 use pollux_replica::Event;
-use pollux_switch::{MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, SwitchAddr};
+use pollux_switch::{
+    MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, StaticLease, SwitchAddr,
+};
 use pollux_trust::Policy;
 use pollux_types::SlotId;
-use std::fs::File;
-use std::io::{Read, Write};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -22,16 +31,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one reconnection attempt, and the delay between attempts.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum size of a frame read from a TAP device.
-const MAX_FRAME_BYTES: usize = 65_536;
 
 /// The host endpoint of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NetTarget {
-    /// A port of `pollux serve switch`, with the authentication policy for a remote switch.
+    /// A port of a switch or of the host's gateway, with the authentication policy for a remote switch.
     Switch(SwitchAddr, Policy),
-    /// The TAP device with this name.
-    Tap(String),
+    /// A TAP or macvtap device.
+    Tap(TapConfig),
     /// Unconnected: frames from the guest are dropped.
     None,
 }
@@ -45,8 +52,7 @@ pub enum NetError {
     /// The TAP device cannot be opened.
     #[error(
         "cannot open the TAP device {name}: {source}\n\
-         hint: run with CAP_NET_ADMIN, or create the device with `ip tuntap add {name} mode tap user \
-         USER`"
+         hint: create it with `ip tuntap add {name} mode tap user USER`, or use --ip under a daemon"
     )]
     Tap { name: String, source: std::io::Error },
     /// A thread cannot be spawned.
@@ -64,6 +70,8 @@ pub enum NetError {
 pub struct NetPort {
     queue: Option<OutputQueue>,
     connection: Arc<Connection>,
+    /// The guest's fixed address.
+    address: Option<Ipv4Addr>,
 }
 
 /// State shared between a port's threads and the replication loop.
@@ -75,7 +83,11 @@ struct Connection {
     /// Closes the most recent stream.
     closer: Mutex<Option<PortCloser>>,
     closed: AtomicBool,
-    connected: AtomicBool,
+    /// Whether `fault` is set. The replication loop reads this in every iteration.
+    is_down: AtomicBool,
+    /// Why the guest cannot reach its clients.
+    fault: Mutex<Option<String>>,
+    hook_error: Mutex<Option<String>>,
     /// The MAC address registration, and whether it has been sent on the current stream. It is sent before the next
     /// frame.
     registration: Mutex<(Option<MacRegistration>, bool)>,
@@ -86,40 +98,54 @@ struct Connection {
 }
 
 impl NetPort {
-    /// Connects the NIC in `slot` to `target`. Received frames go to `events`.
-    pub fn open(target: &NetTarget, slot: SlotId, events: &EventSender) -> Result<Self, NetError> {
+    /// Connects the NIC in `slot` to `target`. Received frames go to `events`. With a `lease`, the port answers the
+    /// guest's DHCP requests itself.
+    pub fn open(
+        target: &NetTarget,
+        lease: Option<StaticLease>,
+        slot: SlotId,
+        events: &EventSender,
+    ) -> Result<Self, NetError> {
         let thread = std::thread::Builder::new().name(format!("net{slot}"));
-        let connection = Arc::<Connection>::default();
-        let (shared, events) = (connection.clone(), events.clone());
-        let queue_name = format!("net{slot}-out");
-        let queue = match target {
+        let (connection, address) = (Arc::<Connection>::default(), lease.as_ref().map(|lease| lease.address));
+        let (shared, received) = (connection.clone(), events.clone());
+        let tap = match target {
             NetTarget::Switch(addr, policy) => {
                 let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)?;
                 let receiver = connection.attach(client);
                 let endpoint = (addr.clone(), policy.clone());
                 thread
-                    .spawn(move || receive_from_switch(&endpoint, slot, receiver, &shared, &events))
+                    .spawn(move || receive_from_switch(&endpoint, slot, receiver, &shared, &received))
                     .map_err(NetError::Thread)?;
-                let connection = connection.clone();
-                Some(
-                    OutputQueue::spawn(queue_name, ItemKind::Frames, move |frames| connection.send(&frames))
-                        .map_err(NetError::Thread)?,
-                )
+                None
             }
-            NetTarget::Tap(name) => {
-                let tap_error = |source| NetError::Tap { name: name.clone(), source };
-                let sender = tap::open(name).map_err(tap_error)?;
-                let receiver = sender.try_clone().map_err(tap_error)?;
-                let name = name.clone();
-                connection.connected.store(true, Ordering::Relaxed);
-                thread.spawn(move || receive_tap(receiver, &name, slot, &shared, &events)).map_err(NetError::Thread)?;
-                let connection = connection.clone();
-                let write = move |frames: Vec<Vec<u8>>| connection.send_tap(&sender, &frames);
-                Some(OutputQueue::spawn(queue_name, ItemKind::Frames, write).map_err(NetError::Thread)?)
+            NetTarget::Tap(config) => {
+                let tap = tap::Tap::open(config.clone(), address);
+                let tap = Arc::new(tap.map_err(|source| NetError::Tap { name: config.name.clone(), source })?);
+                let (receiver, mut history) = (tap.clone(), tap::History::default());
+                connection.set_fault(tap.check(&mut history).err());
+                let deliver = move |frame| received.send(Event::Packet { slot, frame }).is_ok();
+                thread.spawn(move || receiver.receive(history, &shared, deliver)).map_err(NetError::Thread)?;
+                Some(tap)
             }
-            NetTarget::None => None,
+            NetTarget::None => return Ok(Self { queue: None, connection, address }),
         };
-        Ok(Self { queue, connection })
+        let (shared, events) = (connection.clone(), events.clone());
+        let write = move |mut frames: Vec<Vec<u8>>| {
+            if !shared.fence.wait_until_open() {
+                return false;
+            }
+            if let Some(lease) = &lease {
+                frames.retain(|frame| !lease.intercept(frame, |frame| _ = events.send(Event::Packet { slot, frame })));
+            }
+            match &tap {
+                Some(tap) => tap.send(&frames, &shared),
+                None => shared.send(&frames),
+            }
+            true
+        };
+        let queue = OutputQueue::spawn(format!("net{slot}-out"), ItemKind::Frames, write).map_err(NetError::Thread)?;
+        Ok(Self { queue: Some(queue), connection, address })
     }
 
     /// Queues a frame without blocking. Returns false if the queue is full and the frame was dropped.
@@ -146,10 +172,28 @@ impl NetPort {
         self.connection.dropped.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the connection to the switch or TAP device is lost.
+    /// Returns whether the guest cannot reach its clients, or could not after a takeover.
     #[must_use]
     pub fn is_down(&self) -> bool {
-        self.queue.is_some() && !self.connection.connected.load(Ordering::Relaxed)
+        self.connection.is_down.load(Ordering::Relaxed)
+    }
+
+    /// Returns why the port is down.
+    #[must_use]
+    pub fn fault(&self) -> Option<String> {
+        lock(&self.connection.fault).clone()
+    }
+
+    /// Returns why the last run of the address hook failed.
+    #[must_use]
+    pub fn hook_error(&self) -> Option<String> {
+        lock(&self.connection.hook_error).clone()
+    }
+
+    /// Tells the network that the guest with `mac` is now at this port.
+    pub fn announce(&self, mac: [u8; 6]) {
+        self.send(rarp_announcement(mac));
+        self.address.into_iter().for_each(|address| _ = self.send(gratuitous_arp(mac, address)));
     }
 
     /// Returns true once after each reconnection. The caller must then announce the guest to the switch
@@ -189,7 +233,7 @@ impl Connection {
         lock(&self.registration).1 = false;
         *stream = Some(sender);
         drop(stream);
-        self.connected.store(true, Ordering::Relaxed);
+        self.set_fault(None);
         // If the port was closed concurrently, no other thread will close this stream.
         if self.closed.load(Ordering::SeqCst) {
             self.close();
@@ -197,8 +241,17 @@ impl Connection {
         receiver
     }
 
-    fn disconnect(&self) {
-        self.connected.store(false, Ordering::Relaxed);
+    /// Records the port's state. Recovery counts as a reconnection.
+    fn set_fault(&self, fault: Option<String>) {
+        let mut current = lock(&self.fault);
+        if self.is_down.swap(fault.is_some(), Ordering::Relaxed) && fault.is_none() {
+            self.reconnected.store(true, Ordering::Release);
+        }
+        *current = fault;
+    }
+
+    fn disconnect(&self, cause: String) {
+        self.set_fault(Some(cause));
         *lock(&self.sender) = None;
     }
 
@@ -210,16 +263,11 @@ impl Connection {
         }
     }
 
-    /// Sends a batch of frames, or drops it while disconnected. Returns false if the fence is closed
-    /// permanently.
-    fn send(&self, frames: &[Vec<u8>]) -> bool {
-        if !self.fence.wait_until_open() {
-            return false;
-        }
+    /// Sends a batch of frames to the switch, or drops it while disconnected.
+    fn send(&self, frames: &[Vec<u8>]) {
         let mut stream = lock(&self.sender);
         let Some(sender) = stream.as_mut() else {
-            self.count_dropped(frames.len());
-            return true;
+            return self.count_dropped(frames.len());
         };
         let mut registration = lock(&self.registration);
         if let (Some(pending), false) = &*registration {
@@ -239,19 +287,6 @@ impl Connection {
             self.count_dropped(frames.len());
             *stream = None;
         }
-        true
-    }
-
-    fn send_tap(&self, mut device: &File, frames: &[Vec<u8>]) -> bool {
-        if !self.fence.wait_until_open() {
-            return false;
-        }
-        for frame in frames {
-            if device.write_all(frame).is_err() {
-                self.count_dropped(1);
-            }
-        }
-        true
     }
 
     fn count_dropped(&self, frames: usize) {
@@ -283,7 +318,7 @@ fn receive_from_switch(
                 Err(error) => break error,
             }
         };
-        connection.disconnect();
+        connection.disconnect(format!("lost the connection to {addr}: {error}"));
         if connection.closed.load(Ordering::SeqCst) {
             return;
         }
@@ -304,27 +339,15 @@ fn receive_from_switch(
             }
         };
         receiver = connection.attach(client);
-        connection.reconnected.store(true, Ordering::Release);
         tracing::warn!(slot, %addr, "reconnected to the switch");
     }
 }
 
-fn receive_tap(mut device: File, name: &str, slot: SlotId, connection: &Connection, events: &EventSender) {
-    let mut buffer = vec![0; MAX_FRAME_BYTES];
-    loop {
-        let error = match device.read(&mut buffer) {
-            Ok(n @ 1..) => match events.send(Event::Packet { slot, frame: buffer[..n].to_vec() }) {
-                Ok(()) => continue,
-                Err(_) => return,
-            },
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
-            Ok(_) => std::io::ErrorKind::UnexpectedEof.into(),
-            Err(error) => error,
-        };
-        connection.connected.store(false, Ordering::Relaxed);
-        tracing::error!(slot, name, %error, "cannot read from the TAP device; the guest has no network until the workload is restarted");
-        return;
-    }
+/// Builds an ARP announcement (RFC 5227, 3), which updates the neighbor caches of hosts and routers.
+fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
+    // EtherType ARP; Ethernet, IPv4, lengths 6 and 4, "request"
+    let (header, ip) = ([8, 6, 0, 1, 8, 0, 6, 4, 0, 1], address.octets());
+    [&[0xff; 6][..], &mac, &header, &mac, &ip, &[0; 6], &ip, &[0; 18]].concat()
 }
 
 /// Builds a reverse ARP request (RFC 903) from `mac`, which makes switches learn the guest's new location. It

@@ -11,7 +11,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Upper bound for [`Config::max_tcp_flows`]. It is below the number of the gateway's source ports.
-const MAX_TCP_FLOWS: usize = 32_768;
+const MAX_TCP_FLOWS: usize = 55_000;
+/// The DNS domain of a cluster's workloads.
+pub(crate) const CLUSTER_DOMAIN: &str = "pollux.internal";
 
 /// An Ethernet address.
 pub type MacAddr = [u8; 6];
@@ -27,6 +29,8 @@ pub struct Config {
     pub subnet: Subnet,
     /// The gateway's address. With `host_loopback`, it maps to the host's loopback.
     pub gateway: Ipv4Addr,
+    /// Makes this switch one of a cluster's gateways, with this address of its own. See [`crate::Control`].
+    pub cluster_address: Option<Ipv4Addr>,
     /// The resolver address offered to guests, if any.
     pub dns: Option<Ipv4Addr>,
     /// The upstream resolver. `None` selects the first `nameserver` in `/etc/resolv.conf`.
@@ -73,6 +77,7 @@ impl Config {
             gateway: Ipv4Addr::new(10, 0, 2, 2),
             dns: Some(Ipv4Addr::new(10, 0, 2, 3)),
             dns_upstream: None,
+            cluster_address: None,
             dhcp_first: Some(Ipv4Addr::new(10, 0, 2, 15)),
             reservations: Vec::new(),
             forwards: Vec::new(),
@@ -81,8 +86,8 @@ impl Config {
             connect_timeout: Duration::from_secs(5),
             max_ports: 256,
             max_ports_per_peer: 64,
-            max_tcp_flows: 4096,
-            max_tcp_flows_per_guest: 1024,
+            max_tcp_flows: 55_000,
+            max_tcp_flows_per_guest: 16_384,
             max_udp_flows: 1024,
             port_queue_bytes: 4 * 1024 * 1024,
             tcp_buffer_bytes: 128 * 1024,
@@ -105,6 +110,11 @@ impl Config {
             self.dhcp_first.map(|_| if subnet.has_host(nth_host(15)) { nth_host(15) } else { nth_host(4) });
     }
 
+    /// Returns the address from which forwarded connections reach a guest.
+    pub(crate) fn source(&self) -> Ipv4Addr {
+        self.cluster_address.unwrap_or(self.gateway)
+    }
+
     /// Returns the target of forwards that have no guest address.
     pub(crate) fn default_guest(&self) -> Option<Ipv4Addr> {
         self.dhcp_first
@@ -116,7 +126,7 @@ impl Config {
             return Err(format!("the subnet {} must have a prefix of 8 to 30 bits", self.subnet));
         }
         let gateway_addresses = [Some(self.gateway), self.dns];
-        let configured = gateway_addresses.into_iter().chain([self.dhcp_first]).flatten();
+        let configured = gateway_addresses.into_iter().chain([self.dhcp_first, self.cluster_address]).flatten();
         for address in configured.chain(self.reservations.iter().map(|&(_, address)| address)) {
             if !self.subnet.has_host(address) {
                 return Err(format!("{address} is not a host address in subnet {}", self.subnet));
@@ -257,6 +267,15 @@ pub enum Proto {
     Udp,
 }
 
+/// A version of the PROXY protocol.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ProxyVersion {
+    /// A line of text.
+    V1,
+    /// Binary.
+    V2,
+}
+
 /// A host port forwarded to a guest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Forward {
@@ -268,13 +287,15 @@ pub struct Forward {
     pub guest: Option<Ipv4Addr>,
     /// The port on the guest.
     pub guest_port: u16,
+    /// Starts each TCP connection with a header that has the client's address.
+    pub proxy: Option<ProxyVersion>,
 }
 
 impl Forward {
     /// Publishes `guest_port` of the first guest on a port of 127.0.0.1 that the kernel chooses.
     #[must_use]
     pub fn loopback(proto: Proto, guest_port: u16) -> Self {
-        Self { proto, host: (Ipv4Addr::LOCALHOST, 0).into(), guest: None, guest_port }
+        Self { proto, host: (Ipv4Addr::LOCALHOST, 0).into(), guest: None, guest_port, proxy: None }
     }
 }
 

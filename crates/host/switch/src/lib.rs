@@ -1,4 +1,5 @@
-//! `pollux serve switch`: a user-space Ethernet switch with a NAT gateway, in its own process.
+//! A user-space Ethernet switch with a NAT gateway. It serves `pollux run -p` and `pollux serve switch`, and is the
+//! gateway process on each host of a cluster.
 //!
 //! Unprivileged hosts have no bridge for a workload, and the endpoint of a client's TCP connection must outlive the
 //! workload's process. The primary and the backup both connect to the switch. A failover only moves a MAC address
@@ -18,7 +19,8 @@
 //!
 //! - [`Config`], [`SwitchAddr`], [`Forward`]: configuration.
 //! - [`Switch`], [`StopHandle`], [`run`]: running the switch.
-//! - [`PortClient`]: the workload's end of a port.
+//! - [`Control`], [`Directory`]: a cluster's gateway, which routes to the gateways of the other hosts.
+//! - [`PortClient`], [`StaticLease`]: the workload's end of a port.
 //!
 //! The gateway supports only IPv4, but frames of any protocol are switched. `pollux_trust` authenticates ports that
 //! connect over TCP; file permissions protect the Unix socket.
@@ -26,9 +28,13 @@
 
 mod auth;
 mod client;
+mod cluster;
 mod config;
+mod control;
 mod fabric;
+mod forwards;
 mod gateway;
+mod mesh;
 mod owners;
 mod poller;
 mod port;
@@ -38,7 +44,9 @@ mod switch;
 mod wire;
 
 pub use client::{PortClient, PortCloser, PortError, PortReceiver, PortSender};
-pub use config::{Config, Forward, MacAddr, ParseError, Proto, Subnet, SwitchAddr};
+pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, SwitchAddr};
+pub use control::{Control, ControlStatus, Directory};
+pub use gateway::static_lease::StaticLease;
 pub use stats::{GatewaySnapshot, PortSnapshot, Snapshot, Stats};
 pub use switch::{BoundAddresses, StopHandle, Switch, SwitchError, run};
 pub use wire::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, MAX_FRAME_BYTES, MacRegistration, WireError};

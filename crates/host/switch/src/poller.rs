@@ -30,6 +30,8 @@ pub(crate) enum Token {
     UdpFlow(u64),
     /// A client has completed authentication.
     Authenticated,
+    /// A [`crate::Control`] has sent a command.
+    Control,
 }
 
 impl Token {
@@ -45,6 +47,7 @@ impl Token {
             Self::TcpFlow(id) => (5, id),
             Self::UdpFlow(id) => (6, id),
             Self::Authenticated => (7, 0),
+            Self::Control => (8, 0),
         };
         (kind << Self::ID_BITS) | id
     }
@@ -59,7 +62,8 @@ impl Token {
             4 => Self::UdpForward(id as usize),
             5 => Self::TcpFlow(id),
             6 => Self::UdpFlow(id),
-            _ => Self::Authenticated,
+            7 => Self::Authenticated,
+            _ => Self::Control,
         }
     }
 }
@@ -168,6 +172,7 @@ mod tests {
             Token::TcpFlow((1 << 56) - 1),
             Token::UdpFlow(5),
             Token::Authenticated,
+            Token::Control,
         ] {
             assert_eq!(Token::decode(token.encode()), token);
         }

@@ -7,7 +7,8 @@ use crate::poller::{Interest, Poller, Token};
 use crate::stats::{PortCounters, increment};
 use crate::stream::Stream;
 use crate::wire::{
-    self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, PREFIX_BYTES, PortMessage, WireError,
+    self, FrameBuffer, HEARTBEAT, HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT, HELLO, MacRegistration, PREFIX_BYTES,
+    PortMessage, WireError,
 };
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -190,6 +191,11 @@ impl Port {
         wire::push_frame(&mut self.output, frame);
         increment(&self.counters.frames_out, 1);
         increment(&self.counters.bytes_out, frame.len() as u64);
+    }
+
+    /// Queues a registration. It is never dropped; a peer that does not read times out.
+    pub(crate) fn queue_registration(&mut self, registration: &MacRegistration) {
+        registration.encode(&mut self.output);
     }
 
     /// Stops waiting for the socket to become writable.

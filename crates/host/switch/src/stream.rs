@@ -145,7 +145,7 @@ impl AsFd for Stream {
 }
 
 /// Disables Nagle's algorithm and enables dead-peer detection.
-fn configure_tcp(stream: &impl AsFd) -> io::Result<()> {
+pub(crate) fn configure_tcp(stream: &impl AsFd) -> io::Result<()> {
     sockopt::set_tcp_nodelay(stream, true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;

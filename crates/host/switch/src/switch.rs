@@ -6,19 +6,21 @@
 //! Only the poller blocks, and each iteration does a bounded amount of work.
 
 use crate::auth::Authenticator;
-use crate::config::{Config, Proto, SwitchAddr};
+use crate::config::{Config, Forward, SwitchAddr};
+use crate::control::{CommandQueue, Control};
 use crate::fabric::{Fabric, LearnResult, PortId, Verdict, frame_addresses};
+use crate::forwards::Forwards;
 use crate::gateway::{self, Gateway};
+use crate::mesh::Mesh;
 use crate::poller::{Event, Interest, Poller, Token};
 use crate::port::Port;
 use crate::stats::Stats;
 use crate::stream::{Listener, Stream};
 use crate::wire::PortMessage;
 use rustix::event::{EventfdFlags, eventfd};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -89,36 +91,24 @@ pub struct BoundAddresses {
 #[derive(Debug)]
 pub struct Switch {
     bound: BoundAddresses,
+    pub(crate) config: Config,
     stats: Stats,
-    poller: Poller,
+    pub(crate) poller: Poller,
     listener: Listener,
     authenticator: Authenticator,
-    forwards: Vec<TcpForward>,
+    commands: CommandQueue,
+    pub(crate) forwards: Forwards,
     fabric: Fabric,
-    gateway: Gateway,
-    ports: BTreeMap<u64, Port>,
+    /// Replaces the fabric in a cluster.
+    pub(crate) mesh: Option<Mesh>,
+    pub(crate) gateway: Gateway,
+    pub(crate) ports: BTreeMap<u64, Port>,
     next_port: u64,
-    max_ports: usize,
-    port_queue_bytes: usize,
-    max_ports_per_peer: usize,
     last_iteration: Instant,
-    /// Whether forwards are paused because the connection limit is reached.
-    at_flow_limit: bool,
     /// Set while accepting is paused for lack of descriptors.
     accept_resume_at: Option<Instant>,
     /// Reusable buffer for the frames read from one port.
     batch: FrameBatch,
-}
-
-/// A TCP forward. One socket reserves the address without listening, so that the kernel refuses clients. A
-/// second socket listens while the guest is reachable.
-#[derive(Debug)]
-struct TcpForward {
-    index: usize,
-    _reservation: OwnedFd,
-    host: SocketAddr,
-    listener: Option<TcpListener>,
-    guest: SocketAddrV4,
 }
 
 /// Frames stored contiguously in one buffer.
@@ -142,28 +132,13 @@ impl Switch {
         poller.add(&authenticator, Token::Authenticated, Interest::Read)?;
         let mut gateway = Gateway::new(config.clone(), stats.clone(), now);
         let mut bound = BoundAddresses { listen: listener.local_addr()?, forwards: Vec::new() };
-        let mut forwards = Vec::new();
-        for (index, forward) in config.forwards.iter().enumerate() {
-            let address = forward.guest.or(config.default_guest()).unwrap_or(Ipv4Addr::UNSPECIFIED);
-            let guest = SocketAddrV4::new(address, forward.guest_port);
-            let bind_error = |source| SwitchError::Bind { addr: forward.to_string(), source };
-            let host = match forward.proto {
-                Proto::Tcp => {
-                    let (reservation, host) = reserve_address(forward.host).map_err(bind_error)?;
-                    gateway.prober.add(index, guest, now);
-                    forwards.push(TcpForward { index, _reservation: reservation, host, listener: None, guest });
-                    host
-                }
-                Proto::Udp => {
-                    let socket = UdpSocket::bind(forward.host).map_err(bind_error)?;
-                    socket.set_nonblocking(true)?;
-                    let host = socket.local_addr()?;
-                    gateway.add_udp_forward(&poller, index, socket, guest)?;
-                    host
-                }
-            };
-            info!(%host, %guest, "forwarding");
-            bound.forwards.push(host);
+        let commands = CommandQueue::new()?;
+        poller.add(&commands, Token::Control, Interest::Read)?;
+        let mut forwards = Forwards::default();
+        for forward in &config.forwards {
+            let with_guest = Forward { guest: forward.guest.or(config.default_guest()), ..*forward };
+            let host = forwards.bind(with_guest, &mut gateway, &poller, now);
+            bound.forwards.push(host.map_err(|source| SwitchError::Bind { addr: forward.to_string(), source })?);
         }
         info!(listen = %bound.listen, gateway = %config.gateway, "switch is ready");
         Ok(Self {
@@ -177,11 +152,10 @@ impl Switch {
             gateway,
             ports: BTreeMap::new(),
             next_port: PortId::GATEWAY.0 + 1,
-            max_ports: config.max_ports,
-            max_ports_per_peer: config.max_ports_per_peer,
+            commands,
+            mesh: config.cluster_address.map(|address| Mesh::new(address, config.subnet)),
+            config,
             last_iteration: now,
-            at_flow_limit: false,
-            port_queue_bytes: config.port_queue_bytes,
             accept_resume_at: None,
             batch: FrameBatch::default(),
         })
@@ -191,6 +165,12 @@ impl Switch {
     #[must_use]
     pub fn bound(&self) -> &BoundAddresses {
         &self.bound
+    }
+
+    /// Returns the handle through which a cluster's gateway is configured.
+    #[must_use]
+    pub fn control(&self) -> Control {
+        self.commands.control.clone()
     }
 
     /// Returns a handle to the counters.
@@ -229,18 +209,22 @@ impl Switch {
         }
         self.run_timers(now);
         self.gateway.poll(now);
-        self.gateway.probe_guests(&self.fabric, !self.ports.is_empty(), now);
-        self.open_and_close_forwards(now);
-        self.resume_accepting_clients();
+        let is_present = |guest, mac: Option<_>| match &self.mesh {
+            Some(mesh) => mesh.route(guest).is_some(),
+            None => mac.is_some_and(|mac| self.fabric.port_of(mac).is_some()),
+        };
+        self.gateway.probe_guests(is_present, !self.ports.is_empty(), now);
+        self.forwards.poll(&mut self.gateway, &self.poller, now);
+        self.forwards.set_paused(!self.gateway.has_capacity() || self.accept_resume_at.is_some(), &self.poller);
         self.switch_gateway_frames(now);
         self.flush_ports();
         true
     }
 
     /// Returns the time until the next timer.
-    fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
+    fn next_timeout(&self, now: Instant) -> Option<Duration> {
         let port = self.ports.values().map(Port::next_deadline).min();
-        let due = [port, self.accept_resume_at].into_iter().flatten().min();
+        let due = [port, self.accept_resume_at, self.forwards.retry_at].into_iter().flatten().min();
         let due = due.map(|due| due.saturating_duration_since(now));
         [due, self.gateway.next_timeout(now)].into_iter().flatten().min()
     }
@@ -248,6 +232,7 @@ impl Switch {
     fn handle_event(&mut self, event: Event, now: Instant) {
         match event.token {
             Token::Stop => {}
+            Token::Control => self.commands.take().into_iter().for_each(|command| self.execute(command, now)),
             Token::Listener => self.accept_ports(now),
             Token::Authenticated => {
                 for (stream, peer) in self.authenticator.take_authenticated() {
@@ -281,43 +266,39 @@ impl Switch {
 
     /// Checks the total and per-host port limits.
     fn can_add_port(&self, peer: &str) -> bool {
-        if self.ports.len() >= self.max_ports {
-            warn!(%peer, max_ports = self.max_ports, "rejected port: port limit reached");
+        if self.ports.len() >= self.config.max_ports {
+            warn!(%peer, max_ports = self.config.max_ports, "rejected port: port limit reached");
             return false;
         }
         let host = host_of(peer);
         let ports_from_host = self.ports.values().filter(|port| host_of(port.peer()) == host).count();
-        if ports_from_host >= self.max_ports_per_peer {
-            warn!(%peer, max = self.max_ports_per_peer, "rejected port: per-host port limit reached");
+        if ports_from_host >= self.config.max_ports_per_peer {
+            warn!(%peer, max = self.config.max_ports_per_peer, "rejected port: per-host port limit reached");
             return false;
         }
         true
     }
 
-    fn add_port(&mut self, stream: Stream, peer: String, now: Instant) {
+    pub(crate) fn add_port(&mut self, stream: Stream, peer: String, now: Instant) -> u64 {
         let id = self.next_port;
         self.next_port += 1;
         let counters = self.stats.add_port(id, peer);
-        let port = Port::new(stream, Token::Port(id), counters, self.port_queue_bytes, now);
+        let port = Port::new(stream, Token::Port(id), counters, self.config.port_queue_bytes, now);
         let registered = port.register(&self.poller);
         self.ports.insert(id, port);
         if let Err(error) = registered {
             self.close_port(id, &error);
         }
+        id
     }
 
     fn accept_clients(&mut self, index: usize, now: Instant) {
         for _ in 0..MAX_ACCEPT_BATCH {
             if !self.gateway.has_capacity() {
-                // Clients wait in the backlog until a connection closes.
-                self.at_flow_limit = true;
-                return self.set_forward_interest(Interest::Disabled);
+                return;
             }
-            let Some(forward) = self.forwards.iter().find(|forward| forward.index == index) else { return };
-            let Some(listener) = &forward.listener else { return };
-            match listener.accept() {
-                Ok((client, _)) => self.gateway.accept_client(&self.poller, client, forward.guest, now),
-                Err(error) => return self.accept_failed(error, now),
+            if let Err(error) = self.forwards.accept(index, &mut self.gateway, &self.poller, now) {
+                return self.accept_failed(error, now);
             }
         }
     }
@@ -337,61 +318,10 @@ impl Switch {
         if let Err(error) = self.poller.modify(&self.listener, Token::Listener, interest) {
             warn!(%error, "cannot update the listener's epoll interest");
         }
-        self.set_forward_interest(if self.at_flow_limit { Interest::Disabled } else { interest });
-    }
-
-    fn set_forward_interest(&self, interest: Interest) {
-        for TcpForward { index, listener, .. } in &self.forwards {
-            let Some(listener) = listener else { continue };
-            if let Err(error) = self.poller.modify(listener, Token::TcpForward(*index), interest) {
-                warn!(%error, "cannot update a forward's epoll interest");
-            }
-        }
-    }
-
-    /// Opens or closes the listeners of forwards whose guests' reachability changed.
-    fn open_and_close_forwards(&mut self, now: Instant) {
-        for (index, open) in self.gateway.prober.take_changes() {
-            let is_paused = self.at_flow_limit || self.accept_resume_at.is_some();
-            let Some(forward) = self.forwards.iter_mut().find(|forward| forward.index == index) else {
-                continue;
-            };
-            if !open {
-                info!(host = %forward.host, guest = %forward.guest, "guest is unreachable; refusing clients");
-                forward.listener = None;
-                continue;
-            }
-            let interest = if is_paused { Interest::Disabled } else { Interest::Read };
-            let listener = TcpListener::bind(forward.host).and_then(|listener| {
-                listener.set_nonblocking(true)?;
-                self.poller.add(&listener, Token::TcpForward(index), interest)?;
-                Ok(listener)
-            });
-            match listener {
-                Ok(listener) => {
-                    info!(host = %forward.host, guest = %forward.guest, "guest is reachable; accepting clients");
-                    forward.listener = Some(listener);
-                }
-                Err(error) => {
-                    warn!(host = %forward.host, %error, "cannot listen on a forwarded port; will retry");
-                    self.gateway.prober.listen_failed(index, now);
-                }
-            }
-        }
-    }
-
-    /// Resumes the forwards once connections are below the limit.
-    fn resume_accepting_clients(&mut self) {
-        if self.at_flow_limit && self.gateway.has_capacity() {
-            self.at_flow_limit = false;
-            if self.accept_resume_at.is_none() {
-                self.set_forward_interest(Interest::Read);
-            }
-        }
     }
 
     /// Reads a port and switches its frames.
-    fn handle_port_event(&mut self, id: u64, event: Event, now: Instant) {
+    pub(crate) fn handle_port_event(&mut self, id: u64, event: Event, now: Instant) {
         let Some(port) = self.ports.get_mut(&id) else { return };
         if event.writable {
             port.unblock(&self.poller);
@@ -401,20 +331,23 @@ impl Switch {
         }
         let had_hello = port.hello_received();
         let mut batch = std::mem::take(&mut self.batch);
-        let mut new_registration = None;
+        let mut registrations = Vec::new();
         let read = port.read(now, |message| match message {
             PortMessage::Frame(frame) => batch.push(frame),
-            PortMessage::Registration(registration) => new_registration = Some(registration),
+            PortMessage::Registration(registration) => registrations.push(registration),
         });
         if !had_hello && port.hello_received() {
             info!(port = id, peer = port.peer(), "port connected");
         }
-        if let Some(registration) = new_registration {
+        if let Some(mesh) = self.mesh.as_mut().filter(|_| !registrations.is_empty()) {
+            registrations.into_iter().for_each(|registration| mesh.register(PortId(id), registration));
+            self.update_routes(now);
+        } else if let Some(registration) = registrations.pop() {
             self.fabric.register_mac(PortId(id), registration);
         }
         let mut start = 0;
         for &end in &batch.ends {
-            self.switch_frame(PortId(id), &batch.bytes[start..end], now);
+            self.switch_frame(PortId(id), &mut batch.bytes[start..end], now);
             start = end;
         }
         batch.clear();
@@ -424,7 +357,10 @@ impl Switch {
         }
     }
 
-    fn switch_frame(&mut self, from: PortId, frame: &[u8], now: Instant) {
+    fn switch_frame(&mut self, from: PortId, frame: &mut [u8], now: Instant) {
+        if self.mesh.is_some() {
+            return self.route_frame(from, frame, now);
+        }
         let (verdict, learned) = self.fabric.forward(from, frame, now);
         if learned == LearnResult::Moved
             && let Some((_, source)) = frame_addresses(frame)
@@ -458,7 +394,7 @@ impl Switch {
     }
 
     /// Counts a spoofed frame and logs it, with rate limiting.
-    fn drop_forged(&mut self, from: PortId, impersonated: &'static str, frame: &[u8], now: Instant) {
+    pub(crate) fn drop_forged(&mut self, from: PortId, impersonated: &'static str, frame: &[u8], now: Instant) {
         let Some(port) = self.ports.get_mut(&from.0) else { return };
         if let Some(suppressed) = port.record_forged(now) {
             let source = frame_addresses(frame).map(|(_, source)| gateway::MacHex(source));
@@ -495,8 +431,8 @@ impl Switch {
 
     /// Switches the gateway's outgoing frames.
     fn switch_gateway_frames(&mut self, now: Instant) {
-        while let Some(frame) = self.gateway.next_frame() {
-            self.switch_frame(PortId::GATEWAY, &frame, now);
+        while let Some(mut frame) = self.gateway.next_frame() {
+            self.switch_frame(PortId::GATEWAY, &mut frame, now);
             self.gateway.recycle(frame);
         }
     }
@@ -513,12 +449,14 @@ impl Switch {
         }
     }
 
-    fn close_port(&mut self, id: u64, reason: &dyn std::fmt::Display) {
+    pub(crate) fn close_port(&mut self, id: u64, reason: &dyn std::fmt::Display) {
         if let Some(port) = self.ports.remove(&id) {
             let now = Instant::now();
             self.fabric.remove_port(PortId(id), now);
             self.gateway.owners.prune(&self.fabric, now);
             self.stats.remove_port(id);
+            self.mesh.iter_mut().for_each(|mesh| mesh.remove_port(PortId(id)));
+            self.update_routes(now);
             if port.hello_received() {
                 info!(port = id, peer = port.peer(), %reason, "port disconnected");
             } else {
@@ -526,19 +464,6 @@ impl Switch {
             }
         }
     }
-}
-
-/// Binds a socket without listening and returns it with its address. `SO_REUSEADDR` lets a second socket
-/// listen there.
-fn reserve_address(wanted: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
-    let family = if wanted.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    net::sockopt::set_socket_reuseaddr(&socket, true)?;
-    net::bind(&socket, &wanted)?;
-    let bound = SocketAddr::try_from(net::getsockname(&socket)?)?;
-    // Only listening detects a conflict with another listener.
-    drop(TcpListener::bind(bound)?);
-    Ok((socket, bound))
 }
 
 /// Strips the port from a peer name.

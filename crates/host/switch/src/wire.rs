@@ -6,7 +6,8 @@
 //! - Length 0 is a heartbeat, sent after [`HEARTBEAT_INTERVAL`] without other output. A side closes the port after
 //!   [`HEARTBEAT_TIMEOUT`] without input; TCP alone would take minutes.
 //! - A length with the top bit set introduces a [`MacRegistration`]. The workload's side sends one before its first
-//!   frame and whenever its generation (failover number) changes.
+//!   frame and whenever its generation (failover number) changes. Between a cluster's gateways, both sides send them
+//!   (see `mesh`).
 //!
 //! A reader buffers at most one incomplete frame. An invalid length closes the connection, because the framing is lost.
 

@@ -40,6 +40,8 @@ pub enum Service {
     Replication,
     /// A NIC's port on a switch.
     SwitchPort,
+    /// The link between the gateways of two hosts.
+    GatewayLink,
     /// Requests to a host's daemon.
     Daemon,
     /// Requests to a witness, the tie-breaker service that elects a workload's primary.
@@ -51,6 +53,7 @@ impl Service {
         match self {
             Self::Replication => b"pollux-link/1",
             Self::SwitchPort => b"pollux-port/1",
+            Self::GatewayLink => b"pollux-gateway/1",
             Self::Daemon => b"pollux-orders/1",
             Self::Witness => b"pollux-claims/1",
         }
@@ -60,7 +63,7 @@ impl Service {
     #[must_use]
     pub fn client_roles(self) -> &'static [Role] {
         match self {
-            Self::Replication | Self::SwitchPort | Self::Daemon => &[Role::Host],
+            Self::Replication | Self::SwitchPort | Self::GatewayLink | Self::Daemon => &[Role::Host],
             Self::Witness => &[Role::Host, Role::Operator],
         }
     }
@@ -69,7 +72,7 @@ impl Service {
     #[must_use]
     pub fn server_roles(self) -> &'static [Role] {
         match self {
-            Self::Replication | Self::Daemon => &[Role::Host],
+            Self::Replication | Self::GatewayLink | Self::Daemon => &[Role::Host],
             Self::SwitchPort => &[Role::Switch],
             Self::Witness => &[Role::Witness],
         }
@@ -81,6 +84,7 @@ impl std::fmt::Display for Service {
         f.write_str(match self {
             Self::Replication => "replication",
             Self::SwitchPort => "a switch port",
+            Self::GatewayLink => "a gateway link",
             Self::Daemon => "the daemon API",
             Self::Witness => "witness claims",
         })

@@ -121,7 +121,7 @@ fn start_replay(
         io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;
         io.track_disk_changes();
-        devices::attach_nets(machine.nics(), &spec.nets, &host.policy, io)?;
+        devices::attach_nets(machine.nics(), spec, host, io)?;
         io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
         io.spawn_link_reader(PRIMARY_PEER_ID, reader)?;
         context.accept_joins(&machine, Some(claim))

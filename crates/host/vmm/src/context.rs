@@ -21,6 +21,7 @@ use pollux_api::spec::{Console, OnTerm};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_io::clock;
 use pollux_io::console_clients::ConsoleClients;
+use pollux_io::net::TapConfig;
 use pollux_replica::{Outcome, Replicator};
 use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
@@ -44,13 +45,15 @@ pub struct HostSettings {
     pub state_dir: Option<PathBuf>,
     /// Labels of disk images that are used although they are stale or belong to another workload.
     pub allow_stale: Vec<LabelId>,
+    /// The device that the daemon has created for the workload's floating address.
+    pub floating: Option<TapConfig>,
 }
 
 impl HostSettings {
     /// Settings for a workload without a store.
     #[must_use]
     pub fn standalone(socket: PathBuf, policy: Policy) -> Self {
-        Self { socket, store: None, policy, id: None, state_dir: None, allow_stale: Vec::new() }
+        Self { socket, store: None, policy, id: None, state_dir: None, allow_stale: Vec::new(), floating: None }
     }
 
     /// Returns a name for primary elections that no other process on any host has: `ID-PID-NANOSECONDS`.

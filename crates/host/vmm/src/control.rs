@@ -164,6 +164,7 @@ impl RequestHandler {
             backup: None,
             processes: Vec::new(),
             task: None,
+            address: spec.nets.iter().find_map(|net| Some(net.ip?.ip)),
             done: None,
             spec,
         }

@@ -2,17 +2,18 @@
 //!
 //! Disks take the first slots, in order, and NICs the following ones.
 
+use crate::context::HostSettings;
 use crate::host_io::SystemIo;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Net};
+use pollux_api::spec::{Console as ConsoleSpec, DiskMode};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
-use pollux_io::net::{NetPort, NetTarget};
+use pollux_io::net::{NetPort, NetTarget, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
-use pollux_trust::Policy;
+use pollux_switch::StaticLease;
 use pollux_types::{ConsoleId, SlotId};
 
 /// Open images by slot.
@@ -35,25 +36,39 @@ pub(crate) fn attach_disks(spec: &Spec, images: Images, io: &mut SystemIo) -> Re
     Ok(())
 }
 
-/// Connects the machine's interfaces, given as slot and MAC address, to `nets` in order.
+/// Connects the machine's interfaces, given as slot and MAC address, to those of `spec` in order.
 pub(crate) fn attach_nets(
     nics: Vec<(SlotId, [u8; 6])>,
-    nets: &[Net],
-    policy: &Policy,
+    spec: &Spec,
+    host: &HostSettings,
     io: &mut SystemIo,
 ) -> Result<()> {
-    let (expected, given) = (nics.len(), nets.len());
+    let (expected, given) = (nics.len(), spec.nets.len());
     anyhow::ensure!(
         expected == given,
         "the machine has {expected} network interfaces, but the specification has {given}"
     );
-    for ((slot, mac), net) in nics.into_iter().zip(nets) {
+    for ((slot, mac), net) in nics.into_iter().zip(&spec.nets) {
         let target = match (&net.switch, &net.tap) {
-            (Some(address), _) => NetTarget::Switch(address.parse()?, policy.clone()),
-            (None, Some(name)) => NetTarget::Tap(name.clone()),
+            (Some(address), _) => NetTarget::Switch(address.parse()?, host.policy.clone()),
+            (None, Some(name)) => {
+                // The host's settings describe the device that the daemon has created, and no other.
+                let floating = host.floating.clone().filter(|floating| floating.name == *name);
+                NetTarget::Tap(floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }))
+            }
+            (None, None) if net.cluster || net.is_floating() => {
+                anyhow::bail!("cannot attach slot {slot} without a daemon")
+            }
             (None, None) => NetTarget::None,
         };
-        io.add_net(slot, mac, NetPort::open(&target, slot, &io.sender())?);
+        let lease = net.ip.map(|address| StaticLease {
+            address: address.ip,
+            prefix: address.prefix,
+            router: net.gateway,
+            dns: net.dns.clone(),
+            in_cluster: net.cluster,
+        });
+        io.add_net(slot, mac, NetPort::open(&target, lease, slot, &io.sender())?);
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ use pollux_io::console::Console;
 use pollux_io::events::{EventSender, Inbox, inbox};
 use pollux_io::fence::Fence;
 use pollux_io::link::{LinkReader, LinkSender};
-use pollux_io::net::{NetPort, rarp_announcement};
+use pollux_io::net::NetPort;
 use pollux_io::queue::DRAIN_TIMEOUT;
 use pollux_io::rate::RateLimiter;
 use pollux_protocol::{JoinFailure, Message};
@@ -312,10 +312,14 @@ impl SystemIo {
         self.packets_dropped + unsent + self.events.packets_dropped()
     }
 
-    /// Returns the slots of NICs that have lost their switch or TAP device.
+    /// Returns the slots of NICs that cannot reach clients.
     #[must_use]
     pub fn nets_down(&self) -> Vec<SlotId> {
         self.nets.iter().filter(|(.., port)| port.is_down()).map(|(slot, ..)| *slot).collect()
+    }
+
+    pub(crate) fn net_ports(&self) -> impl Iterator<Item = &NetPort> {
+        self.nets.iter().map(|(.., port)| port)
     }
 
     /// Returns the number of log bytes sent.
@@ -352,7 +356,8 @@ impl SystemIo {
         if is_reachable != self.net_up {
             self.net_up = is_reachable;
             self.net_event = Some(Event::Network { reachable: is_reachable });
-            tracing::warn!(slots = ?self.nets_down(), "the guest's network is {}", if is_reachable { "up again" } else { "down" });
+            let faults = Vec::from_iter(self.net_ports().filter_map(NetPort::fault));
+            tracing::warn!(?faults, "the guest's network is {}", if is_reachable { "up again" } else { "down" });
         }
         for (slot, disk) in &self.disks {
             if disk.take_hang(now).is_some() {
@@ -381,7 +386,7 @@ impl SystemIo {
 
     fn announce_once(&mut self) {
         for (_, mac, port) in &self.nets {
-            port.send(rarp_announcement(*mac));
+            port.announce(*mac);
         }
         self.announcements_left = self.announcements_left.saturating_sub(1);
         self.announce_at = HostTime(clock::now().0 + ANNOUNCE_INTERVAL_NS);

@@ -17,7 +17,7 @@ use pollux_io::clock;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_machine::SnapshotChunks;
 use pollux_protocol::{ClaimResult, Primary};
-use pollux_replica::{Active, Event, ReplicaConfig, Replicator};
+use pollux_replica::{Active, Event, HostIo, ReplicaConfig, Replicator};
 use pollux_types::{Generation, Lsn};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -43,6 +43,10 @@ pub(crate) fn start(
         // Claim the generation last, so that a local failure cannot leave this process recorded as primary.
         acquire(claim, &context.spec, &mut context.io)?;
         context.io.track_disk_changes();
+    }
+    if claim.is_some() {
+        // The guest may have run on another host before, and may send nothing by itself.
+        context.io.announce_addresses();
     }
     let generation = claim.as_ref().map_or(Generation(0), |claim| claim.generation);
     Ok((start_active(machine, settings(&context.spec), generation, &mut context.io), claim))
@@ -93,7 +97,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     let disk_bytes: Vec<u64> = images.iter().map(|(_, image)| image.bytes()).collect();
     let machine = factory.boot(&spec, &disk_bytes)?;
     devices::attach_disks(&spec, images, &mut context.io)?;
-    devices::attach_nets(machine.nics(), &spec.nets, &host.policy, &mut context.io)?;
+    devices::attach_nets(machine.nics(), &spec, host, &mut context.io)?;
     context.io.register_macs(claim.as_ref().map_or(Generation(0), |claim| claim.generation));
     context.open_console()?;
     Ok((machine, claim))

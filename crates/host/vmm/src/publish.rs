@@ -1,8 +1,8 @@
-//! Published ports: the configuration of a switch, and the switch that an unprotected workload runs in its own process.
+//! Published ports: the configuration of a switch, and the switch that a foreground workload runs in its own process.
 
 use anyhow::{Context, Result};
 use pollux_api::spec::{Net, Port, Protocol};
-use pollux_switch::{Config, Forward, Proto, StopHandle, Switch, SwitchAddr};
+use pollux_switch::{Config, Forward, Proto, ProxyVersion, StopHandle, Switch, SwitchAddr};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::JoinHandle;
@@ -20,12 +20,16 @@ pub fn switch_config(listen: SwitchAddr, ports: &[Port]) -> Config {
     config
 }
 
-fn forward(port: &Port) -> Forward {
-    let proto = match port.protocol {
-        Protocol::Tcp => Proto::Tcp,
-        Protocol::Udp => Proto::Udp,
+/// Returns the forward of `port` to the switch's first guest.
+#[must_use]
+pub fn forward(port: &Port) -> Forward {
+    let (proto, proxy) = match port.protocol {
+        Protocol::Tcp => (Proto::Tcp, None),
+        Protocol::Udp => (Proto::Udp, None),
+        Protocol::ProxyV1 => (Proto::Tcp, Some(ProxyVersion::V1)),
+        Protocol::ProxyV2 => (Proto::Tcp, Some(ProxyVersion::V2)),
     };
-    Forward { proto, host: port.host, guest: port.guest_ip, guest_port: port.guest_port }
+    Forward { proto, host: port.host, guest: None, guest_port: port.guest_port, proxy }
 }
 
 /// A switch on a thread of the replica's process. Dropping it stops the switch.
@@ -76,14 +80,14 @@ impl Drop for EmbeddedSwitch {
 const RESERVED_DESCRIPTORS: usize = 64;
 
 /// Raises `RLIMIT_NOFILE` to its hard limit, and reduces the switch's limits to fit.
-fn fit_to_descriptor_limit(config: &mut Config) {
+pub fn fit_to_descriptor_limit(config: &mut Config) {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     let effective = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
     let Some(effective) = effective else { return };
     if scale_limits(config, usize::try_from(effective).unwrap_or(usize::MAX)) {
-        tracing::warn!(
+        tracing::info!(
             limit = effective,
             ports = config.max_ports,
             connections = config.max_tcp_flows,
@@ -123,7 +127,7 @@ mod tests {
             (scale_limits(&mut config, descriptors), config)
         };
         let (is_reduced, config) = scaled_config(1 << 20);
-        assert!(!is_reduced && config.max_tcp_flows == 4096 && config.max_tcp_flows_per_guest == 1024);
+        assert!(!is_reduced && config.max_tcp_flows >= 50_000);
         for descriptors in [256, 1024, 4096] {
             let (is_reduced, config) = scaled_config(descriptors);
             let used = config.max_ports + 2 * config.max_udp_flows + config.max_tcp_flows;

@@ -10,6 +10,7 @@ use crate::orbit::Orbits;
 use crate::settings;
 use pollux_api::{CheckpointStats, DeviceStats, Latency, OutputStats, ProtectionState};
 use pollux_io::clock;
+use pollux_io::net::NetPort;
 use pollux_io::rate::RateLimiter;
 use pollux_protocol::{HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
@@ -87,7 +88,9 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     }
     let (icount, time) = (replicator.machine().icount(), replicator.machine().time());
     let (nets_down, disks_hung) = (io.nets_down(), io.hung_disks());
-    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, disks_hung };
+    let net_faults = io.net_ports().filter_map(NetPort::fault).collect();
+    let hook_error = io.net_ports().find_map(NetPort::hook_error);
+    let devices = DeviceStats { packets_dropped: io.packets_dropped(), nets_down, net_faults, hook_error, disks_hung };
     let mut status = io.status.lock();
     (status.role, status.generation) = (settings::role(report.role), report.generation.0);
     if status.role.is_paired() {

@@ -147,7 +147,7 @@ fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
             })
         }
     };
-    let nets = vec![Net::default(); spec.nets.len() + usize::from(!spec.ports.is_empty())];
+    let nets = vec![Net::default(); spec.interface_count()];
     let protection = Protection { enabled: None, prefer: Vec::new(), ..spec.protection };
     let Spec { name, memory, clock, boot_time, .. } = spec;
     Ok(Spec { name, memory, clock, boot_time, nets, machine, protection, ..Spec::default() })

@@ -104,6 +104,26 @@ fn open_connections<const N: usize>() -> [(Machine, [u64; N]); 2] {
 }
 
 #[test]
+fn connection_of_a_restarted_peer_is_reset() {
+    const ECONNRESET: u64 = -104i64 as u64;
+    for peer_announces_itself in [false, true] {
+        let [(mut server, [stale]), _] = open_connections();
+        let mut client = Machine::new(2);
+        if peer_announces_itself {
+            let (mac, ip) = ([2, 0, 0, 0, 0, 2], [10, 0, 0, 2]);
+            let frame = [&[0xff; 6][..], &mac, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1], &mac, &ip, &[0; 6], &ip].concat();
+            server.os.apply(&Input::Packet { slot: 0, frame }, VirtTime(server.backend.now));
+        } else {
+            // The new connection has the same ports as the old one.
+            let fd = client.syscall(SOCKET, &[2, 1 | NONBLOCK, 0]);
+            client.syscall(CONNECT, &[fd, client.scratch, 16]);
+        }
+        run_network(3000, &mut server, &mut client);
+        assert_eq!(server.syscall(READ, &[stale, server.scratch, 16]), ECONNRESET, "{peer_announces_itself}");
+    }
+}
+
+#[test]
 fn data_is_readable_after_time_wait() {
     let [(mut server, [server_fd]), (mut client, [client_fd])] = open_connections();
     client.syscall(SHUTDOWN, &[client_fd, 1]);

@@ -110,19 +110,34 @@ impl FromStr for Volume {
     }
 }
 
-/// A network interface. Flag: `switch=ADDRESS`, `tap=NAME` or `none`, then `[,mac=MAC]`.
+/// A network interface. Flag: `cluster`, `switch=ADDRESS`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Net {
+    /// Attaches to the cluster network. Under a daemon, a workload without `net` gets such an interface.
+    pub cluster: bool,
     /// A switch (`pollux serve switch`): `unix:PATH`, `tcp:HOST:PORT`, or in the foreground its token.
     pub switch: Option<String>,
-    /// The name of a TAP device, which each host must have.
+    /// The name of a TAP or macvtap device, which each host must have.
     pub tap: Option<String>,
     /// The MAC address. The default is derived from the workload's name.
     pub mac: Option<Mac>,
+    /// `IP/PREFIX`, which the guest gets by DHCP from its replica. Without `cluster`, `switch` or `tap` it is a floating
+    /// address, for which the daemon creates a device on each host.
+    pub ip: Option<InterfaceAddress>,
+    /// With `ip`: the default route.
+    pub gateway: Option<Ipv4Addr>,
+    /// With `ip`: at most three DNS servers.
+    pub dns: Vec<Ipv4Addr>,
 }
 
 impl Net {
+    /// Whether the daemon provides the device for this interface's address.
+    #[must_use]
+    pub fn is_floating(&self) -> bool {
+        self.ip.is_some() && !self.cluster && self.switch.is_none() && self.tap.is_none()
+    }
+
     /// Returns the MAC address of interface `index` of `workload`. The default is a locally administered address
     /// derived from these two arguments.
     #[must_use]
@@ -144,15 +159,65 @@ impl FromStr for Net {
                 ("switch", address) if !address.is_empty() => net.switch = Some(address.into()),
                 ("tap", name) if !name.is_empty() => net.tap = Some(name.into()),
                 ("mac", mac) => net.mac = Some(mac.parse()?),
+                ("ip", address) => net.ip = Some(address.parse()?),
+                ("cluster", "") => net.cluster = true,
                 ("none", "") => {}
                 _ => {
                     return Err(format!(
-                        "unknown network option {part:?}: expected switch=ADDRESS, tap=NAME, none or mac=MAC"
+                        "unknown network option {part:?}: expected cluster, switch=ADDRESS, tap=NAME, none, mac=MAC \
+                         or ip=IP/PREFIX"
                     ));
                 }
             }
         }
         Ok(net)
+    }
+}
+
+/// A host's IPv4 address with the length of its network part, 8 to 30 bits, written as `10.1.0.50/24`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct InterfaceAddress {
+    pub ip: Ipv4Addr,
+    pub prefix: u8,
+}
+
+impl InterfaceAddress {
+    fn host_mask(self) -> u32 {
+        u32::MAX.checked_shr(self.prefix.into()).unwrap_or(0)
+    }
+
+    /// Whether `ip` is in the same network, and is neither its first nor its broadcast address.
+    #[must_use]
+    pub fn has_host(self, ip: Ipv4Addr) -> bool {
+        let (bits, mask) = (ip.to_bits(), self.host_mask());
+        bits | mask == self.ip.to_bits() | mask && ![0, mask].contains(&(bits & mask))
+    }
+}
+
+impl FromStr for InterfaceAddress {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parsed = text
+            .split_once('/')
+            .and_then(|(ip, prefix)| Some(Self { ip: ip.parse().ok()?, prefix: prefix.parse().ok()? }));
+        let is_valid = |address: &Self| {
+            (8..=30).contains(&address.prefix)
+                && address.has_host(address.ip)
+                && matches!(address.ip.octets()[0], 1..=126 | 128..=223)
+        };
+        parsed.filter(is_valid).ok_or_else(|| {
+            format!(
+                "invalid address {text:?}: expected a host's IP/PREFIX, with a prefix of 8 to 30, such as 10.1.0.50/24"
+            )
+        })
+    }
+}
+
+impl fmt::Display for InterfaceAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.ip, self.prefix)
     }
 }
 
@@ -184,16 +249,12 @@ impl fmt::Display for Mac {
     }
 }
 
-/// A published port, written as in Docker: `[[HOST_IP:]HOST_PORT:][GUEST_IP:]GUEST_PORT[/tcp|/udp]`.
-///
-/// `GUEST_IP` selects one of several guests on a switch.
+/// A published port, written as in Docker: `[[HOST_IP:]HOST_PORT:]GUEST_PORT[/tcp|/udp|/proxy-v1|/proxy-v2]`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Port {
-    /// Where the host listens. The default is all IPv4 addresses; port 0 lets the kernel choose.
+    /// Where the host listens. The default is all IPv4 addresses; with port 0, a free port is chosen.
     pub host: SocketAddr,
-    /// The default is the first address that the switch's DHCP server leases.
-    pub guest_ip: Option<Ipv4Addr>,
     pub guest_port: u16,
     pub protocol: Protocol,
 }
@@ -203,22 +264,35 @@ pub struct Port {
 pub enum Protocol {
     Tcp,
     Udp,
+    /// TCP; each connection starts with a PROXY protocol header that has the client's address.
+    ProxyV1,
+    ProxyV2,
 }
 
 impl Port {
+    /// Whether both need the same port of a host.
+    #[must_use]
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        let (a, b) = (self.host, other.host);
+        (self.protocol == Protocol::Udp) == (other.protocol == Protocol::Udp)
+            && a.port() == b.port()
+            && a.port() != 0
+            && (a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified())
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let (text, protocol) = match text.rsplit_once('/').unwrap_or((text, "tcp")) {
             (text, "tcp") => (text, Protocol::Tcp),
             (text, "udp") => (text, Protocol::Udp),
+            (text, "proxy-v1") => (text, Protocol::ProxyV1),
+            (text, "proxy-v2") => (text, Protocol::ProxyV2),
             _ => return None,
         };
-        let (rest, guest_port) = text.rsplit_once(':').unwrap_or(("0", text));
-        let with_ip = rest.rsplit_once(':').and_then(|(host, ip)| Some((host, Some(ip.parse().ok()?))));
-        let (host, guest_ip) = with_ip.unwrap_or((rest, None));
+        let (host, guest_port) = text.rsplit_once(':').unwrap_or(("0", text));
         let (ip, port) = host.rsplit_once(':').unwrap_or(("0.0.0.0", host));
         let ip: IpAddr = ip.trim_start_matches('[').trim_end_matches(']').parse().ok()?;
         let guest_port = guest_port.parse().ok().filter(|port| *port != 0)?;
-        Some(Self { host: SocketAddr::new(ip, port.parse().ok()?), guest_ip, guest_port, protocol })
+        Some(Self { host: SocketAddr::new(ip, port.parse().ok()?), guest_port, protocol })
     }
 }
 
@@ -234,9 +308,13 @@ impl FromStr for Port {
 
 impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let guest_ip = self.guest_ip.map(|ip| format!("{ip}:")).unwrap_or_default();
-        let protocol = if self.protocol == Protocol::Udp { "/udp" } else { "" };
-        write!(f, "{}:{guest_ip}{}{protocol}", self.host, self.guest_port)
+        let protocol = match self.protocol {
+            Protocol::Tcp => "",
+            Protocol::Udp => "/udp",
+            Protocol::ProxyV1 => "/proxy-v1",
+            Protocol::ProxyV2 => "/proxy-v2",
+        };
+        write!(f, "{}:{}{protocol}", self.host, self.guest_port)
     }
 }
 
@@ -287,4 +365,4 @@ impl fmt::Display for Console {
     }
 }
 
-serde_as_text!(Mac, Port, Console);
+serde_as_text!(InterfaceAddress, Mac, Port, Console);

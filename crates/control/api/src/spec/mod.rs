@@ -6,12 +6,13 @@
 mod devices;
 mod file;
 mod machine;
+mod network;
 mod protection;
 #[cfg(test)]
 mod tests;
 mod validate;
 
-pub use devices::{Console, Disk, DiskMode, Mac, Net, Port, Protocol, Volume};
+pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol, Volume};
 pub use file::SpecFile;
 pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Riscv};
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
@@ -37,7 +38,7 @@ pub struct Spec {
     pub name: String,
     /// Guest memory: a multiple of 2M from 16M to 64G. The default is 2G for a native workload and 512M for a VM.
     pub memory: Option<ByteSize>,
-    /// Published ports, each `[IP:]HOST_PORT:PORT[/udp]`. Only without `net` and without protection.
+    /// Published ports, each `[IP:]HOST_PORT:PORT[/udp|/proxy-v1|/proxy-v2]`. Under a daemon, on every host.
     pub ports: Vec<Port>,
     /// `stdio`, `attach`, `none`, `socket=PATH` or `file=PATH`. The default is `stdio`, or `attach` under a daemon.
     pub console: Option<Console>,

@@ -59,7 +59,11 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{NATIVE_TABLE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),
         (format!("{NATIVE_TABLE}{}", volume("/a/../b")), ":5: machine.native.volume.target:"),
         (format!("{NATIVE_TABLE}{}{}", volume("/a/b"), volume("/a")), "/a overlaps /a/b"),
-        (format!("ports = ['1:2']\n{NATIVE_TABLE}[protection]\nenabled = true"), ":1: ports:"),
+        (format!("ports = ['1:2', '127.0.0.1:1:3/proxy-v2']\n{NATIVE_TABLE}"), ":1: ports:"),
+        (format!("ports = ['1:2']\n[[net]]\nip = '10.1.0.5/24'\n{NATIVE_TABLE}"), ":1: ports:"),
+        (format!("[[net]]\nip = '10.1.0.0/24'\n{NATIVE_TABLE}"), ":2: net.ip:"),
+        (format!("[[net]]\nip = '10.1.0.5/24'\ngateway = '10.1.1.1'\n{NATIVE_TABLE}"), ":3: net.gateway:"),
+        (format!("[[net]]\ndns = ['10.1.1.1']\n{NATIVE_TABLE}"), ":2: net.dns:"),
         (format!("ports = ['1:2']\n[[net]]\n{NATIVE_TABLE}"), ":1: ports:"),
         (format!("{NATIVE_TABLE}{RISCV_TABLE}"), "machine"),
         ("name = \n".into(), "db.toml:1:"),
@@ -79,13 +83,12 @@ fn ports_use_the_syntax_of_docker() {
         ("127.0.0.1:53:5353/udp", "127.0.0.1:53:5353/udp"),
         ("[::1]:1:2", "[::1]:1:2"),
         ("80", "0.0.0.0:0:80"),
-        ("8080:10.0.2.16:80", "0.0.0.0:8080:10.0.2.16:80"),
-        ("127.0.0.1:0:10.0.2.16:80", "127.0.0.1:0:10.0.2.16:80"),
+        ("8080:80/proxy-v2", "0.0.0.0:8080:80/proxy-v2"),
     ] {
         let port: Port = text.parse().unwrap();
         assert_eq!((port.to_string().as_str(), canonical.parse()), (canonical, Ok(port)));
     }
-    for text in ["", "x", "1:0", "1:2/sctp", "host:1:2", "1:2:3:4", "70000:1", "1:", "tcp::1-:2"] {
+    for text in ["", "x", "1:0", "1:2/sctp", "host:1:2", "1:2:3:4", "1:10.0.2.16:2", "70000:1", "1:", "tcp::1-:2"] {
         assert!(text.parse::<Port>().is_err(), "{text}");
     }
 }

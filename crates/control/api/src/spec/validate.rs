@@ -1,9 +1,7 @@
 //! Validates the values and combinations in a workload specification that its types cannot enforce. No check reads a
 //! file.
 
-use super::{
-    Clock, Console, Machine, MachineKind, Native, Port, Protection, Riscv, Spec, Strategy, StrategyKind, VERSION,
-};
+use super::{Clock, Console, Machine, MachineKind, Native, Protection, Riscv, Spec, Strategy, StrategyKind, VERSION};
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
 use pollux_trust::Token;
@@ -40,9 +38,14 @@ impl From<SpecError> for Error {
     }
 }
 
-type ValidationResult = Result<(), SpecError>;
+pub(super) type ValidationResult = Result<(), SpecError>;
 
-fn ensure(condition: bool, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> ValidationResult {
+pub(super) fn ensure(
+    condition: bool,
+    key: &str,
+    cause: impl Into<String>,
+    hint: impl Into<String>,
+) -> ValidationResult {
     if condition { Ok(()) } else { Err(SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }) }
 }
 
@@ -79,6 +82,7 @@ impl Spec {
     /// Checks the specification of a workload that runs in the foreground, without a daemon.
     pub fn validate_foreground(&self) -> ValidationResult {
         self.validate()?;
+        self.validate_foreground_network()?;
         let (cause, hint) = ("only a daemon can keep a backup", "add -d to run the workload in the cluster");
         ensure(self.protection.enabled != Some(true), "protection.enabled", cause, hint)?;
         ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)
@@ -87,6 +91,7 @@ impl Spec {
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
     pub fn validate_managed(&self) -> ValidationResult {
         self.validate()?;
+        self.validate_managed_network()?;
         ensure(
             matches!(self.console, None | Some(Console::Attach | Console::None)),
             "console",
@@ -94,7 +99,7 @@ impl Spec {
             "leave it out, and use `pollux console` and `pollux logs`",
         )?;
         ensure(
-            self.clock == Clock::Real || self.nets.is_empty(),
+            self.clock == Clock::Real || self.interface_count() == 0,
             "clock",
             "a virtual clock skips idle time, so the guest's connections would time out while its outputs are held",
             "leave it out",
@@ -105,29 +110,6 @@ impl Spec {
             "a token admits one host, and the workload may run on any",
             "run `pollux cluster trust join TOKEN` on each host, and write the switch's address here",
         )
-    }
-
-    fn validate_network(&self) -> ValidationResult {
-        let is_attached_once = self.nets.iter().all(|net| net.switch.is_none() || net.tap.is_none());
-        ensure(is_attached_once, "net.tap", "an interface has both `switch` and `tap`", "keep one of them")?;
-        if self.ports.is_empty() {
-            return Ok(());
-        }
-        let conflicts = |a: &Port, b: &Port| (a.host, a.protocol) == (b.host, b.protocol) && a.host.port() != 0;
-        let is_unique = self.ports.iter().all(|a| self.ports.iter().filter(|b| conflicts(a, b)).count() < 2);
-        ensure(is_unique, "ports", "a host port is published twice", "remove one of the two")?;
-        let flags: String = self.ports.iter().map(|port| format!(" -p {port}")).collect();
-        let switch = format!("`pollux serve switch --listen ADDRESS{flags}`");
-        let cause = "with `net`, the switch publishes the ports";
-        ensure(self.nets.is_empty(), "ports", cause, format!("remove `ports`, and run {switch}"))?;
-        ensure(
-            self.protection.enabled != Some(true),
-            "ports",
-            "the primary's process would hold these ports, and a failover would close them",
-            format!("run {switch} outside the replicas' hosts and use --net switch=ADDRESS, or add --no-protect"),
-        )?;
-        let has_guest_ip = self.ports.iter().any(|port| port.guest_ip.is_some());
-        ensure(!has_guest_ip, "ports", "a guest address is for a switch with several guests", "remove the address")
     }
 
     fn validate_native(&self, native: &Native) -> ValidationResult {
@@ -184,8 +166,7 @@ impl Spec {
             let cause = format!("{serial:?} is not at most 20 ASCII characters");
             ensure(serial.is_ascii() && serial.len() <= 20, "machine.riscv.disk.serial", cause, "shorten it")?;
         }
-        let nets = self.nets.len() + usize::from(!self.ports.is_empty());
-        let devices = riscv.disks.len() + nets + usize::from(riscv.rng) + usize::from(riscv.orbit);
+        let devices = riscv.disks.len() + self.interface_count() + usize::from(riscv.rng) + usize::from(riscv.orbit);
         let cause = format!("{devices} devices do not fit the board's {RISCV_SLOTS} slots");
         ensure(devices <= RISCV_SLOTS, "machine.riscv.disk", cause, "use fewer disks or interfaces")
     }

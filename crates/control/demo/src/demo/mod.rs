@@ -11,7 +11,7 @@ mod tiny;
 
 use crate::cluster::{LocalCluster, Signal};
 use crate::guest_files::{GuestFiles, GuestSource, VOLUME_BYTES, VOLUME_MOUNT_POINT};
-use crate::processes::{binary, wait_until};
+use crate::processes::{binary, free_address, wait_until};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use clients::Clients;
@@ -19,11 +19,14 @@ use history::{DemoReport, Failover};
 use pollux_api::{ByteSize, Interval, ReplicaStatus, describe};
 use pollux_image::ImageError;
 use std::io::Write;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The workload's name.
 const WORKLOAD_NAME: &str = "demo";
+/// The host that the clients connect to. It has no replica and is never killed, because that would end their connections.
+const CLIENT_HOST: usize = 3;
 /// The built-in guest.
 const TINY_ELF: &[u8] = include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../guests/tiny/tiny.elf"));
 const TINY_DISK_BYTES: u64 = 8 << 20;
@@ -56,8 +59,9 @@ pub struct DemoArgs {
 /// Runs the demo and prints its result, as one JSON object if `json` is set. Returns whether all checks have passed.
 pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     let guest = choose_guest(args)?;
-    let cluster = LocalCluster::start(&binary()?, 3)?;
-    print_step("started a cluster of host1, host2 and host3 on this machine");
+    let cluster = LocalCluster::start(&binary()?, CLIENT_HOST + 1)?;
+    cluster.run(0, &["cluster", "drain", &LocalCluster::host_name(CLIENT_HOST).0])?;
+    print_step("started a cluster on this machine: host1 to host3 run replicas, and the clients connect to host4");
     let result = run_failovers(args, &guest, &cluster);
     if args.keep || !result.as_ref().is_ok_and(|report| report.faults.is_empty()) {
         cluster.keep_directory();
@@ -109,10 +113,11 @@ fn machine_flags(guest: &GuestFiles, directory: &Path) -> Result<Vec<String>> {
 
 /// Starts the workload with one command, and starts the clients once it responds. Also returns how long the start took.
 fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<(Clients, Duration)> {
-    let (net, published) = cluster.start_switch(&[guest.port])?;
-    let service = *published.first().context("cannot find the switch's published port")?;
+    let host_port = free_address()?.parse::<SocketAddr>()?.port();
+    let service = SocketAddr::from((LocalCluster::publish_address(CLIENT_HOST), host_port));
+    let port = format!("{host_port}:{}", guest.port.rsplit(':').next().unwrap_or_default());
     let (memory, machine) = (args.source.memory.to_string(), machine_flags(guest, cluster.directory())?);
-    let mut command = vec!["run", "-d", "--name", WORKLOAD_NAME, "--memory", &memory, "--net", &net];
+    let mut command = vec!["run", "-d", "--name", WORKLOAD_NAME, "--memory", &memory, "-p", &port];
     command.extend(machine.iter().map(String::as_str));
     let quote = |arg: &&str| if arg.is_empty() || arg.contains(' ') { format!("'{arg}'") } else { (*arg).into() };
     print_step(&format!("host1$ pollux {}", command.iter().map(quote).collect::<Vec<_>>().join(" ")));

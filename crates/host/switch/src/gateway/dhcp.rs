@@ -15,7 +15,7 @@
 
 use crate::config::{Config, MacAddr, Subnet};
 use crate::fabric::PortId;
-use smoltcp::wire::{DhcpMessageType as Message, DhcpPacket, DhcpRepr, EthernetAddress};
+use smoltcp::wire::{DhcpMessageType as Message, DhcpOption, DhcpPacket, DhcpRepr, EthernetAddress};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -35,6 +35,9 @@ const MAX_LEASES: usize = 1024;
 const MAX_LEASES_PER_PORT: usize = 16;
 /// The BOOTP message length. Some clients reject shorter messages (RFC 1542, 2.1).
 const MIN_MESSAGE_BYTES: usize = 300;
+/// The capacity of smoltcp's list.
+const MAX_DNS_SERVERS: usize = 3;
+const OPTION_DOMAIN_NAME: u8 = 15;
 
 /// A reply's UDP payload and destination.
 #[derive(Debug)]
@@ -52,6 +55,7 @@ pub(crate) struct DhcpServer {
     subnet: Subnet,
     gateway: Ipv4Addr,
     dns: Option<Ipv4Addr>,
+    options: Options,
     pool_start: Ipv4Addr,
     reserved: BTreeMap<MacAddr, Ipv4Addr>,
     leases: BTreeMap<Ipv4Addr, Lease>,
@@ -80,6 +84,14 @@ impl DhcpServer {
             subnet: config.subnet,
             gateway: config.gateway,
             dns,
+            options: Options {
+                server: config.gateway,
+                router: Some(config.gateway),
+                mask: config.subnet.mask(),
+                dns: Vec::from_iter(dns),
+                domain: None,
+                lease_seconds: LEASE_TIME.as_secs() as u32,
+            },
             pool_start: config.dhcp_first?,
             reserved: config.reservations.iter().copied().collect(),
             leases: BTreeMap::new(),
@@ -104,10 +116,10 @@ impl DhcpServer {
         match request.message_type {
             Message::Discover => {
                 let address = self.address_for(&context, request.requested_ip, OFFER_TIME)?;
-                Some(self.reply(&request, Message::Offer, Some(address)))
+                Some(self.options.reply(&request, Message::Offer, Some(address)))
             }
             Message::Request => self.handle_request(&request, &context),
-            Message::Inform => Some(self.reply(&request, Message::Ack, None)),
+            Message::Inform => Some(self.options.reply(&request, Message::Ack, None)),
             Message::Decline => {
                 self.decline(&context, request.requested_ip);
                 None
@@ -130,8 +142,8 @@ impl DhcpServer {
         }
         let wanted = request.requested_ip.unwrap_or(request.client_ip);
         match self.address_for(context, Some(wanted), LEASE_TIME) {
-            Some(address) if address == wanted => Some(self.reply(request, Message::Ack, Some(address))),
-            _ => Some(self.reply(request, Message::Nak, None)),
+            Some(address) if address == wanted => Some(self.options.reply(request, Message::Ack, Some(address))),
+            _ => Some(self.options.reply(request, Message::Nak, None)),
         }
     }
 
@@ -209,10 +221,24 @@ impl DhcpServer {
             (lease.mac, lease.expires_at) = (None, context.now + DECLINE_HOLD_TIME);
         }
     }
+}
 
+/// What a reply tells a client besides its address.
+#[derive(Debug)]
+pub(super) struct Options {
+    pub(super) server: Ipv4Addr,
+    pub(super) router: Option<Ipv4Addr>,
+    pub(super) mask: Ipv4Addr,
+    pub(super) dns: Vec<Ipv4Addr>,
+    pub(super) domain: Option<&'static str>,
+    pub(super) lease_seconds: u32,
+}
+
+impl Options {
     /// Builds a reply and chooses its destination (RFC 2131, table 3 and 4.1).
-    fn reply(&self, request: &DhcpRepr<'_>, message: Message, address: Option<Ipv4Addr>) -> Reply {
+    pub(super) fn reply(&self, request: &DhcpRepr<'_>, message: Message, address: Option<Ipv4Addr>) -> Reply {
         let is_nak = message == Message::Nak;
+        let domain = self.domain.map(|name| DhcpOption { kind: OPTION_DOMAIN_NAME, data: name.as_bytes() });
         let repr = DhcpRepr {
             message_type: message,
             transaction_id: request.transaction_id,
@@ -221,20 +247,21 @@ impl DhcpServer {
             client_ip: if is_nak { Ipv4Addr::UNSPECIFIED } else { request.client_ip },
             your_ip: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
             server_ip: Ipv4Addr::UNSPECIFIED,
-            router: (!is_nak).then_some(self.gateway),
-            subnet_mask: (!is_nak).then(|| self.subnet.mask()),
+            router: self.router.filter(|_| !is_nak),
+            subnet_mask: (!is_nak).then_some(self.mask),
             relay_agent_ip: Ipv4Addr::UNSPECIFIED,
             broadcast: request.broadcast,
             requested_ip: None,
             client_identifier: request.client_identifier,
-            server_identifier: Some(self.gateway),
+            server_identifier: Some(self.server),
             parameter_request_list: None,
-            dns_servers: self.dns.filter(|_| !is_nak).map(|dns| std::iter::once(dns).collect()),
+            dns_servers: (!is_nak && !self.dns.is_empty())
+                .then(|| self.dns.iter().copied().take(MAX_DNS_SERVERS).collect()),
             max_size: None,
-            lease_duration: address.map(|_| LEASE_TIME.as_secs() as u32),
+            lease_duration: address.map(|_| self.lease_seconds),
             renew_duration: None,
             rebind_duration: None,
-            additional_options: &[],
+            additional_options: domain.as_slice(),
         };
         let mut payload = vec![0; repr.buffer_len().max(MIN_MESSAGE_BYTES)];
         // Cannot fail: the buffer was sized for this message.

@@ -18,7 +18,7 @@ use std::collections::VecDeque;
 use std::net::TcpListener;
 use xorshift::Xorshift;
 
-const GUEST: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
+pub(super) const GUEST: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
 const GUEST_MAC: MacAddr = [0x52, 0x54, 0, 0, 0, 1];
 const GUEST_PORT: u16 = 80;
 
@@ -46,7 +46,7 @@ fn gateway(nat: bool) -> (Gateway, Poller, Instant) {
 }
 
 /// Builds a well-formed TCP frame from the guest.
-fn tcp_frame<'a>(
+pub(super) fn tcp_frame<'a>(
     to: (Ipv4Addr, u16),
     from: u16,
     control: TcpControl,
@@ -170,8 +170,13 @@ fn malformed_frame(rng: &mut Rng) -> Vec<u8> {
 fn gateway_survives_malformed_frames() {
     let (mut gateway, poller, mut now) = gateway(false);
     let mut rng = Rng(Xorshift(0x9e37_79b9_7f4a_7c15));
+    let lease =
+        static_lease::StaticLease { address: GUEST, prefix: 24, router: None, dns: Vec::new(), in_cluster: true };
     for round in 0..100_000u32 {
-        gateway.handle_frame(&poller, PortId(1), &malformed_frame(&mut rng), now);
+        let frame = malformed_frame(&mut rng);
+        gateway.handle_frame(&poller, PortId(1), &frame, now);
+        lease.intercept(&frame, |response| assert!(response.len() <= stack::FRAME_BYTES));
+        dns::respond(frame.get(2..).unwrap_or_default(), &BTreeMap::new(), false);
         if round % 16 == 0 {
             now += Duration::from_millis(rng.below(100) as u64);
             gateway.poll(now);
@@ -255,7 +260,7 @@ fn gateway_survives_forged_tcp_segments() {
                 clients.pop_front();
             }
             let accepted = listener.accept().unwrap().0;
-            gateway.accept_client(&poller, accepted, SocketAddrV4::new(GUEST, GUEST_PORT), now);
+            gateway.accept_client(&poller, accepted, (SocketAddrV4::new(GUEST, GUEST_PORT), None), now);
         }
         gateway.handle_frame(&poller, PortId(1), &forged_segment(&mut rng, &observed_flows, address.port()), now);
         if round % 4 != 0 {

@@ -1,7 +1,7 @@
 //! The gateway that guests see at 10.0.2.2, built from host sockets and a user-space TCP/IP stack.
 //!
-//! [`Gateway::handle_frame`] dispatches each frame to smoltcp (`stack`: ARP, ping, TCP), the DHCP server
-//! (`dhcp`) or the UDP mappings (`udp`, after reassembly in `fragments`). `tcp` connects smoltcp sockets to
+//! [`Gateway::handle_frame`] dispatches each frame to smoltcp (`stack`: ping, TCP), the DHCP server
+//! (`dhcp`), `dns` or the UDP mappings (`udp`, after reassembly in `fragments`). `tcp` connects smoltcp sockets to
 //! host sockets.
 //!
 //! Invariants: apart from DHCP, a packet is accepted only if its source is a guest address in the subnet. A
@@ -9,45 +9,49 @@
 //! blocks.
 
 mod dhcp;
+mod dns;
+mod flow;
 mod fragments;
 #[cfg(test)]
 mod fuzz_tests;
-mod packet;
+mod host_socket;
+pub(crate) mod packet;
 mod probe;
+mod proxy_protocol;
+#[cfg(test)]
+mod scale_tests;
 mod stack;
+pub(crate) mod static_lease;
 mod tcp;
 mod udp;
 
-use crate::config::{Config, MacAddr};
-use crate::fabric::{Fabric, PortId, frame_addresses, is_group};
+use crate::config::{Config, MacAddr, ProxyVersion};
+use crate::fabric::{PortId, frame_addresses, is_group};
 use crate::owners::AddressOwners;
-use crate::poller::{Event, Poller};
+use crate::poller::{Event, Interest, Poller};
 use crate::stats::{Stats, increment};
 use dhcp::DhcpServer;
+use flow::Preamble;
 use fragments::{DatagramKey, IdentGenerator, Reassembly};
 use packet::{Arp, Fragment, Packet, ParsedFrame};
 use probe::ForwardProber;
 use smoltcp::wire::IpProtocol;
-use stack::Stack;
+use stack::{Stack, UNRESOLVED_MAC};
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 use tcp::TcpFlows;
 use tracing::{debug, info};
 use udp::{GuestDatagram, UdpFlows, VirtualAddresses};
 
-/// Matches the size of smoltcp's neighbor cache (a feature in `Cargo.toml`).
-const MAX_NEIGHBORS: usize = 64;
-/// Minimum time between forced retransmissions.
+const MAX_NEIGHBORS: usize = 1024;
+/// Minimum time between the retransmissions that a guest's announcements force.
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between ARP requests for an unresponsive guest.
-const ARP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between scans for idle UDP mappings.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Rounds of copying data and polling smoltcp before returning to the event loop.
-const MAX_PUMP_ROUNDS: usize = 4;
 const DNS_PORT: u16 = 53;
 
 /// The gateway and all connections through it.
@@ -55,10 +59,15 @@ const DNS_PORT: u16 = 53;
 pub(crate) struct Gateway {
     config: Config,
     mac: MacAddr,
-    /// The resolver's address as guests see it, and the upstream server.
-    dns: Option<(Ipv4Addr, SocketAddr)>,
+    /// The resolver's address as guests see it.
+    dns: Option<Ipv4Addr>,
+    dns_upstream: Option<SocketAddr>,
+    /// The names that the resolver answers itself, in lower case.
+    pub(crate) names: BTreeMap<String, Ipv4Addr>,
     stack: Stack,
-    neighbors: BTreeMap<Ipv4Addr, MacAddr>,
+    /// Each guest's MAC, and when its last announcement forced a retransmission. Empty in a cluster, where the mesh
+    /// knows the MACs.
+    neighbors: BTreeMap<Ipv4Addr, (MacAddr, Option<Instant>)>,
     dhcp: Option<DhcpServer>,
     /// IP address ownership, for anti-spoofing.
     pub(crate) owners: AddressOwners,
@@ -71,9 +80,6 @@ pub(crate) struct Gateway {
     ip_ids: IdentGenerator,
     stats: Stats,
     expire_at: Instant,
-    next_arp_at: Instant,
-    /// Whether the last poll left data to copy.
-    has_pending_data: bool,
 }
 
 /// Derives a locally administered MAC from the gateway's IPv4 address, as QEMU's user network does.
@@ -93,31 +99,45 @@ impl Gateway {
         let mac = mac_of(config.gateway);
         let upstream =
             config.dns_upstream.or_else(|| first_nameserver(&std::fs::read_to_string("/etc/resolv.conf").ok()?));
-        let dns = config.dns.zip(upstream).filter(|_| config.nat);
-        let virtual_addresses = VirtualAddresses { gateway: config.gateway, dns: dns.map(|(address, _)| address) };
+        let dns_upstream = upstream.filter(|_| config.nat);
+        let dns = config.dns.filter(|_| dns_upstream.is_some() || config.cluster_address.is_some());
+        let virtual_addresses = VirtualAddresses { gateway: config.gateway, source: config.source(), dns };
         Self {
             mac,
             dns,
-            stack: Stack::new(mac, config.gateway, config.subnet.prefix, seed, now),
+            dns_upstream,
+            names: BTreeMap::new(),
+            stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
             dhcp: DhcpServer::new(&config, virtual_addresses.dns),
             owners: AddressOwners::new(&config),
-            tcp: TcpFlows::new(&config),
+            tcp: TcpFlows::new(&config, seed),
             prober: ForwardProber::new(config.connect_timeout, seed, now),
             udp: UdpFlows::new(virtual_addresses, config.max_udp_flows),
             reassembly: Reassembly::default(),
             ip_ids: IdentGenerator::new(),
             stats,
             expire_at: now + EXPIRY_INTERVAL,
-            next_arp_at: now,
-            has_pending_data: false,
+
             config,
         }
     }
 
-    /// Returns the next outgoing frame. Pass the buffer to [`Gateway::recycle`] afterwards.
+    /// Returns the next outgoing frame. If a guest's MAC is unknown, an ARP request replaces the frame. Pass
+    /// the buffer to [`Gateway::recycle`] afterwards.
     pub(crate) fn next_frame(&mut self) -> Option<Vec<u8>> {
-        let frame = self.stack.queues.next_outbound()?;
+        let mut frame = self.stack.queues.next_outbound()?;
+        while self.config.cluster_address.is_none()
+            && frame.starts_with(&UNRESOLVED_MAC)
+            && let Some((_, guest)) = packet::ipv4_addresses(&frame)
+        {
+            if let Some(mac) = self.mac_of_guest(guest) {
+                frame[..6].copy_from_slice(&mac);
+                break;
+            }
+            self.request_mac(guest);
+            frame = self.stack.queues.next_outbound()?;
+        }
         increment(&self.stats.gateway().frames_out, 1);
         Some(frame)
     }
@@ -127,38 +147,31 @@ impl Gateway {
     }
 
     /// Returns the time until the gateway next needs polling.
-    pub(crate) fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
-        if self.has_pending_data {
-            return Some(Duration::ZERO);
-        }
-        let until = |deadline: Instant| deadline.saturating_duration_since(now);
-        let udp = (!self.udp.is_empty()).then(|| until(self.expire_at));
-        let arp = self.tcp.is_connecting().then(|| until(self.next_arp_at));
-        let prober = self.prober.next_deadline().map(until);
-        let reassembly = self.reassembly.next_deadline().map(until);
-        let timeouts = [self.stack.next_timeout(now), self.tcp.deadline().map(until), udp, arp, prober, reassembly];
-        timeouts.into_iter().flatten().min()
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Duration> {
+        let udp = (!self.udp.is_empty()).then_some(self.expire_at);
+        let deadlines = [self.tcp.deadline(now), udp, self.prober.next_deadline(), self.reassembly.next_deadline()];
+        deadlines.into_iter().flatten().min().map(|deadline| deadline.saturating_duration_since(now))
     }
 
-    /// Probes the target guests of forwards. `has_ports` is whether any port is connected.
-    pub(crate) fn probe_guests(&mut self, fabric: &Fabric, has_ports: bool, now: Instant) {
+    /// Probes the target guests of forwards. `is_present` gets a guest's address and its MAC, if known, and returns
+    /// whether it has a port. `has_ports` is whether any port is connected.
+    pub(crate) fn probe_guests(
+        &mut self,
+        is_present: impl Fn(Ipv4Addr, Option<MacAddr>) -> bool,
+        has_ports: bool,
+        now: Instant,
+    ) {
         for guest in self.tcp.take_failed_connects() {
             self.prober.connect_failed(guest, now);
         }
-        let (gateway_endpoint, is_connected) = ((self.mac, self.config.gateway), |mac| fabric.port_of(mac).is_some());
-        self.prober.poll(&mut self.stack, gateway_endpoint, &self.neighbors, is_connected, has_ports, now);
+        let is_present = |guest| is_present(guest, self.neighbors.get(&guest).map(|(mac, _)| *mac));
+        self.prober.poll(&mut self.stack.queues, (self.mac, self.config.source()), is_present, has_ports, now);
     }
 
     /// Copies data between host sockets and the stack, and runs timers.
     pub(crate) fn poll(&mut self, now: Instant) {
-        for round in 0..MAX_PUMP_ROUNDS {
-            self.has_pending_data = self.tcp.pump(&mut self.stack, self.stats.gateway(), now);
-            if round > 0 && !self.has_pending_data {
-                break;
-            }
-            self.stack.poll(now);
-        }
-        self.retry_arp(now);
+        self.tcp.poll(&mut self.stack, self.stats.gateway(), now);
+        self.tcp.take_unresponsive_guests().into_iter().for_each(|guest| self.request_mac(guest));
         increment(&self.stats.gateway().refused, self.reassembly.expire(now));
         if now >= self.expire_at {
             self.expire_at = now + EXPIRY_INTERVAL;
@@ -170,16 +183,15 @@ impl Gateway {
     pub(crate) fn handle_frame(&mut self, poller: &Poller, from: PortId, frame: &[u8], now: Instant) {
         increment(&self.stats.gateway().frames_in, 1);
         let handled = match (packet::parse(frame), frame_addresses(frame)) {
-            (Some(ParsedFrame::Arp(arp)), _) => self.handle_arp(arp, frame, now),
+            (Some(ParsedFrame::Arp(arp)), _) => self.handle_arp(arp, now),
             (Some(ParsedFrame::Ipv4(packet)), Some((_, source))) => {
                 self.handle_ipv4(poller, packet, (from, source), frame, now)
             }
             (Some(ParsedFrame::Fragment(fragment)), Some((_, source))) => {
                 self.handle_fragment(poller, fragment, (from, source), frame, now)
             }
-            (Some(ParsedFrame::Rarp), _) => {
-                self.prober.probe_now(now);
-                self.force_retransmit(now);
+            (Some(ParsedFrame::Rarp), Some((_, source))) => {
+                self.guest_announced(source, now);
                 true
             }
             (Some(ParsedFrame::Other), _) => true, // Ignore IPv6 and other flooded traffic.
@@ -196,10 +208,10 @@ impl Gateway {
     }
 
     fn is_gateway_address(&self, address: Ipv4Addr) -> bool {
-        address == self.config.gateway || self.dns.is_some_and(|(dns, _)| dns == address)
+        address == self.config.gateway || address == self.config.source() || self.dns == Some(address)
     }
 
-    fn handle_arp(&mut self, arp: Arp, frame: &[u8], now: Instant) -> bool {
+    fn handle_arp(&mut self, arp: Arp, now: Instant) -> bool {
         if !self.is_guest(arp.sender) {
             // An address probe (RFC 5227, 2.1.1) has no sender. It needs no reply, because DHCP never assigns
             // the gateway's address.
@@ -208,9 +220,16 @@ impl Gateway {
         self.learn_neighbor(arp.sender, arp.sender_mac, now);
         if arp.sender == arp.target {
             // A gratuitous ARP (RFC 5227, 3), for example after a failover.
-            self.force_retransmit(now);
-        } else if self.is_gateway_address(arp.target) {
-            self.stack.push(frame);
+            self.guest_announced(arp.sender_mac, now);
+        } else if arp.is_request && (self.is_gateway_address(arp.target) || self.config.cluster_address.is_some()) {
+            // In a cluster the gateway answers for every address (RFC 1027), and the mesh routes the reply.
+            let destination = if self.config.cluster_address.is_some() { mac_of(arp.sender) } else { arp.sender_mac };
+            packet::emit_arp_reply(
+                &mut self.stack.queues,
+                destination,
+                (self.mac, arp.target),
+                (arp.sender_mac, arp.sender),
+            );
         }
         true
     }
@@ -240,7 +259,7 @@ impl Gateway {
             }
             IpProtocol::Udp if is_unicast(packet.destination) => self.handle_udp(poller, packet, now),
             IpProtocol::Icmp if self.is_gateway_address(packet.destination) => {
-                self.stack.push(frame);
+                self.stack.respond(frame);
                 true
             }
             // Ignore broadcasts and multicasts (mDNS, IGMP) between guests.
@@ -283,26 +302,30 @@ impl Gateway {
     }
 
     fn handle_tcp(&mut self, poller: &Poller, packet: Packet<'_>, frame: &[u8], now: Instant) {
-        match packet::parse_syn(&packet) {
-            Some((from, to)) => {
-                let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
-                let server = self.host_destination(tuple.1);
-                self.tcp.handle_syn(&mut self.stack, poller, tuple, frame, server, now);
-            }
-            None => {
-                if let Some((from, probe::PROBE_PORT, response)) = packet::parse_syn_response(&packet)
-                    && packet.destination == self.config.gateway
-                {
-                    self.prober.handle_response(SocketAddrV4::new(packet.source, from), response, now);
-                }
-                self.stack.push(frame);
-            }
+        let Some((from, to, syn)) = packet::parse_tcp(&packet) else { return };
+        let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
+        if let Some(sequence) = syn
+            && let Some(server) = self.host_destination(tuple.1)
+        {
+            return self.tcp.handle_syn(&mut self.stack, poller, (tuple, sequence), frame, server, now);
         }
+        if tuple.1 == SocketAddrV4::new(self.config.source(), probe::PROBE_PORT)
+            && let Some((_, _, response)) = packet::parse_syn_response(&packet)
+        {
+            self.prober.handle_response(tuple.0, response, now);
+        }
+        self.tcp.handle_segment(&mut self.stack, tuple, frame, now);
     }
 
     fn handle_udp(&mut self, poller: &Poller, packet: Packet<'_>, now: Instant) -> bool {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
         let (guest, to) = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
+        if self.dns.is_some_and(|dns| to == SocketAddrV4::new(dns, DNS_PORT))
+            && let Some(response) = dns::respond(payload, &self.names, self.dns_upstream.is_some())
+        {
+            packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
+            return true;
+        }
         let server = self.host_destination(to);
         match self.udp.send_from_guest(poller, (guest, to), server, payload, now) {
             Ok(()) => {
@@ -336,10 +359,8 @@ impl Gateway {
         if !self.config.nat || to.port() == 0 {
             return None;
         }
-        if let Some((dns, upstream)) = self.dns
-            && dns == address
-        {
-            return (to.port() == DNS_PORT).then_some(upstream);
+        if self.dns == Some(address) {
+            return self.dns_upstream.filter(|_| to.port() == DNS_PORT);
         }
         if address == self.config.gateway {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, to.port()));
@@ -349,55 +370,62 @@ impl Gateway {
         reachable.then_some(SocketAddr::V4(to))
     }
 
-    /// Records a guest's MAC and passes it to smoltcp, which otherwise learns changes only from replies to
-    /// its own ARP requests.
+    fn mac_of_guest(&self, guest: Ipv4Addr) -> Option<MacAddr> {
+        self.neighbors.get(&guest).map(|(mac, _)| *mac)
+    }
+
+    fn request_mac(&mut self, guest: Ipv4Addr) {
+        packet::emit_arp_request(&mut self.stack.queues, ([0xff; 6], self.mac), self.config.gateway, guest);
+    }
+
     fn learn_neighbor(&mut self, guest: Ipv4Addr, mac: MacAddr, now: Instant) {
-        if is_group(mac) || mac == self.mac || self.neighbors.get(&guest) == Some(&mac) {
+        if self.config.cluster_address.is_some()
+            || is_group(mac)
+            || mac == self.mac
+            || self.mac_of_guest(guest) == Some(mac)
+        {
             return;
         }
         if self.neighbors.len() >= MAX_NEIGHBORS && !self.neighbors.contains_key(&guest) {
             self.neighbors.pop_first();
         }
-        let known = self.neighbors.insert(guest, mac).is_some();
+        self.neighbors.insert(guest, (mac, None));
+        self.guest_reachable(guest, now);
+    }
+
+    /// Probes `guest`, and retransmits the data that it has not acknowledged.
+    pub(crate) fn guest_reachable(&mut self, guest: Ipv4Addr, now: Instant) {
         self.prober.guest_seen(guest, now);
-        self.inject_arp_reply(guest, mac);
-        if known {
-            // The address moved to another MAC, so retransmit pending data immediately.
-            self.stack.force_retransmit(now, Duration::ZERO);
-        }
+        self.tcp.force_retransmit(guest);
     }
 
-    /// Repeats ARP for guests that have not answered a SYN. smoltcp would otherwise keep a stale MAC for a
-    /// minute.
-    fn retry_arp(&mut self, now: Instant) {
-        if now < self.next_arp_at {
-            return;
-        }
-        self.next_arp_at = now + ARP_RETRY_INTERVAL;
-        for guest in self.tcp.unresponsive_guests(now) {
-            packet::emit_arp_request(&mut self.stack.queues, self.mac, self.config.gateway, guest);
-        }
-    }
-
-    fn inject_arp_reply(&mut self, guest: Ipv4Addr, mac: MacAddr) {
-        self.stack.push(&packet::arp_reply((mac, guest), (self.mac, self.config.gateway)));
-    }
-
-    /// Retransmits unacknowledged data after a guest moves to another port.
+    /// Handles a guest that has moved to another port.
     pub(crate) fn guest_moved(&mut self, mac: MacAddr, now: Instant) {
         increment(&self.stats.gateway().moves, 1);
-        let guest = self.neighbors.iter().find(|&(_, &known)| known == mac).map(|(guest, _)| guest);
-        info!(mac = ?MacHex(mac), guest = ?guest, "guest moved to another port");
-        self.prober.probe_now(now);
-        self.force_retransmit(now);
+        info!(mac = ?MacHex(mac), "guest moved to another port");
+        self.guest_announced(mac, now);
     }
 
-    fn force_retransmit(&mut self, now: Instant) {
-        if self.stack.force_retransmit(now, MIN_RETRANSMIT_INTERVAL) {
-            for (guest, mac) in self.neighbors.clone() {
-                self.inject_arp_reply(guest, mac);
+    /// Like [`Gateway::guest_reachable`], but rate-limited, because a guest can send announcements at will.
+    fn guest_announced(&mut self, mac: MacAddr, now: Instant) {
+        self.prober.probe_now(now);
+        for (guest, (_, announced_at)) in self.neighbors.iter_mut().filter(|(_, (known, _))| *known == mac) {
+            if announced_at.is_none_or(|at| now >= at + MIN_RETRANSMIT_INTERVAL) {
+                *announced_at = Some(now);
+                self.tcp.force_retransmit(*guest);
             }
         }
+    }
+
+    /// Resets the connections that `guest` has opened, and unless `only_outbound`, those of its clients.
+    pub(crate) fn reset_guest(&mut self, guest: Ipv4Addr, only_outbound: bool, now: Instant) {
+        self.tcp.reset_guest(&mut self.stack, guest, only_outbound, now);
+    }
+
+    /// Sends `guest` a gratuitous ARP for `address`, through the mesh. A native workload then probes its connections
+    /// through that address, and the gateway resets those that it does not have.
+    pub(crate) fn announce(&mut self, address: Ipv4Addr, guest: Ipv4Addr) {
+        packet::emit_arp_request(&mut self.stack.queues, (mac_of(guest), self.mac), address, address);
     }
 
     /// Returns whether another TCP connection is allowed.
@@ -405,13 +433,50 @@ impl Gateway {
         self.tcp.has_capacity()
     }
 
+    pub(crate) fn connections(&self) -> usize {
+        self.tcp.count()
+    }
+
     /// Opens a flow to `guest` for a client accepted on a TCP forward.
-    pub(crate) fn accept_client(&mut self, poller: &Poller, client: TcpStream, guest: SocketAddrV4, now: Instant) {
-        let endpoints = (self.config.gateway, guest);
-        if let Err(error) = self.tcp.open_forward(&mut self.stack, poller, client, endpoints, now) {
+    pub(crate) fn accept_client(
+        &mut self,
+        poller: &Poller,
+        client: TcpStream,
+        (guest, proxy): (SocketAddrV4, Option<ProxyVersion>),
+        now: Instant,
+    ) {
+        let open = || {
+            host_socket::configure(&client)?;
+            let mut preamble = Preamble::default();
+            if let Some(version) = proxy {
+                preamble.to_guest = proxy_protocol::header(version, client.peer_addr()?, client.local_addr()?);
+            }
+            poller.add(&client, self.tcp.next_token(), Interest::EdgeTriggered)?;
+            self.tcp.open_forward(&mut self.stack, Box::new(client), guest, preamble, now)
+        };
+        if let Err(error) = open() {
             debug!(%guest, %error, "rejected forwarded connection");
             increment(&self.stats.gateway().tcp_failed, 1);
         }
+    }
+
+    /// Opens a flow to `guest` for a local process, which receives `on_accept` once the guest has accepted.
+    pub(crate) fn accept_local(
+        &mut self,
+        poller: &Poller,
+        client: UnixStream,
+        (guest, on_accept): (SocketAddrV4, Vec<u8>),
+        now: Instant,
+    ) -> io::Result<()> {
+        client.set_nonblocking(true)?;
+        poller.add(&client, self.tcp.next_token(), Interest::EdgeTriggered)?;
+        let preamble = Preamble { to_host: on_accept, ..Preamble::default() };
+        self.tcp.open_forward(&mut self.stack, Box::new(client), guest, preamble, now)
+    }
+
+    pub(crate) fn remove_forward(&mut self, index: usize) {
+        self.udp.remove_forward(index);
+        self.prober.remove(index);
     }
 
     pub(crate) fn add_udp_forward(
@@ -429,44 +494,29 @@ impl Gateway {
     }
 
     pub(crate) fn handle_udp_event(&mut self, id: u64, now: Instant) {
-        let Self { udp, stack, neighbors, ip_ids, stats, mac, config, .. } = self;
-        let too_long = udp.receive_outbound(id, now, |datagram| {
-            deliver((stack, ip_ids), neighbors, stats, (*mac, config.gateway), datagram);
-        });
+        let Self { udp, stack, ip_ids, stats, mac, .. } = self;
+        let too_long = udp.receive_outbound(id, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
         increment(&stats.gateway().refused, too_long);
     }
 
     pub(crate) fn handle_udp_forward_event(&mut self, index: usize, now: Instant) {
-        let Self { udp, stack, neighbors, ip_ids, stats, mac, config, .. } = self;
-        let too_long = udp.receive_forward(index, now, |datagram| {
-            deliver((stack, ip_ids), neighbors, stats, (*mac, config.gateway), datagram);
-        });
+        let Self { udp, stack, ip_ids, stats, mac, .. } = self;
+        let too_long = udp.receive_forward(index, now, |datagram| deliver(stack, ip_ids, stats, *mac, datagram));
         increment(&stats.gateway().refused, too_long);
     }
 }
 
-/// Sends a datagram to a guest. If its MAC is unknown, drops the datagram and sends an ARP request.
-fn deliver(
-    (stack, ip_ids): (&mut Stack, &mut IdentGenerator),
-    neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
-    stats: &Stats,
-    gateway_endpoint: (MacAddr, Ipv4Addr),
-    datagram: GuestDatagram<'_>,
-) {
-    match neighbors.get(datagram.to.ip()) {
-        Some(&guest) => {
-            let (queues, macs) = (&mut stack.queues, (guest, gateway_endpoint.0));
-            let GuestDatagram { from, to, payload } = datagram;
-            if payload.len() <= packet::MAX_UNFRAGMENTED_UDP_PAYLOAD {
-                packet::emit_udp(queues, macs, from, to, payload);
-            } else {
-                let ident = ip_ids.next(*from.ip(), *to.ip());
-                packet::emit_udp_fragmented(queues, macs, from, to, payload, ident);
-            }
-            increment(&stats.gateway().udp_datagrams, 1);
-        }
-        None => packet::emit_arp_request(&mut stack.queues, gateway_endpoint.0, gateway_endpoint.1, *datagram.to.ip()),
+/// Sends a datagram to a guest, from the gateway's `mac`.
+fn deliver(stack: &mut Stack, ip_ids: &mut IdentGenerator, stats: &Stats, mac: MacAddr, datagram: GuestDatagram<'_>) {
+    let (queues, macs) = (&mut stack.queues, (UNRESOLVED_MAC, mac));
+    let GuestDatagram { from, to, payload } = datagram;
+    if payload.len() <= packet::MAX_UNFRAGMENTED_UDP_PAYLOAD {
+        packet::emit_udp(queues, macs, from, to, payload);
+    } else {
+        let ident = ip_ids.next(*from.ip(), *to.ip());
+        packet::emit_udp_fragmented(queues, macs, from, to, payload, ident);
     }
+    increment(&stats.gateway().udp_datagrams, 1);
 }
 
 fn is_unicast(address: Ipv4Addr) -> bool {

@@ -119,12 +119,18 @@ pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])>
     Some((repr.src_port, repr.dst_port, datagram.payload()))
 }
 
-/// Returns the ports of an initial SYN. smoltcp verifies the checksum later.
-pub(crate) fn parse_syn(packet: &Packet<'_>) -> Option<(u16, u16)> {
+/// Returns a segment's ports, and its sequence number if it is an initial SYN. smoltcp verifies the checksum later.
+pub(crate) fn parse_tcp(packet: &Packet<'_>) -> Option<(u16, u16, Option<i32>)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
     let is_initial_syn = segment.syn() && !segment.ack() && !segment.rst() && !segment.fin();
-    (is_initial_syn && segment.src_port() != 0 && segment.dst_port() != 0)
-        .then(|| (segment.src_port(), segment.dst_port()))
+    (segment.src_port() != 0 && segment.dst_port() != 0)
+        .then(|| (segment.src_port(), segment.dst_port(), is_initial_syn.then(|| segment.seq_number().0)))
+}
+
+/// Returns the source and the destination of an IPv4 frame, without validating it.
+pub(crate) fn ipv4_addresses(frame: &[u8]) -> Option<(Ipv4Addr, Ipv4Addr)> {
+    let address = |at: usize| Some(Ipv4Addr::from(*frame.get(at..)?.first_chunk::<4>()?));
+    (frame.get(12..14)? == [8, 0]).then_some((address(26)?, address(30)?))
 }
 
 /// A guest's response to a SYN.
@@ -246,10 +252,21 @@ fn write_udp(buffer: &mut [u8], from: SocketAddrV4, to: SocketAddrV4, payload: &
     );
 }
 
-/// Queues an ARP request from the gateway for `target`.
-pub(crate) fn emit_arp_request(queues: &mut Queues, mac: MacAddr, sender: Ipv4Addr, target: Ipv4Addr) {
-    let repr = arp(ArpOperation::Request, (mac, sender), ([0; 6], target));
-    queues.emit(14 + repr.buffer_len(), |bytes| write_arp(bytes, ([0xff; 6], mac), &repr));
+/// Queues an ARP request for `target`; `macs` are destination and source.
+pub(crate) fn emit_arp_request(queues: &mut Queues, macs: (MacAddr, MacAddr), sender: Ipv4Addr, target: Ipv4Addr) {
+    let repr = arp(ArpOperation::Request, (macs.1, sender), ([0; 6], target));
+    queues.emit(14 + repr.buffer_len(), |bytes| write_arp(bytes, macs, &repr));
+}
+
+/// Queues an ARP reply from `source` to `to`, in a frame for `destination`.
+pub(crate) fn emit_arp_reply(
+    queues: &mut Queues,
+    destination: MacAddr,
+    source: (MacAddr, Ipv4Addr),
+    to: (MacAddr, Ipv4Addr),
+) {
+    let repr = arp(ArpOperation::Reply, source, to);
+    queues.emit(14 + repr.buffer_len(), |bytes| write_arp(bytes, (destination, source.0), &repr));
 }
 
 /// Builds an ARP reply from `source` to `to`.

@@ -15,9 +15,8 @@
 //! `switch` opens and closes the host listeners according to [`ForwardProber::take_changes`].
 
 use super::packet::{self, SynResponse};
-use super::stack::Stack;
+use super::stack::{Queues, UNRESOLVED_MAC};
 use crate::config::MacAddr;
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
@@ -27,15 +26,13 @@ pub(crate) const PROBE_PORT: u16 = 9_999;
 const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Initial probe interval. A sandboxed process (native workload) listens within milliseconds of starting.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(5);
-/// Interval between ARP requests for an absent guest.
-const ARP_INTERVAL: Duration = Duration::from_millis(500);
 /// After this time without success, probing slows to [`SLOW_PROBE_INTERVAL`].
 const FAST_PROBE_PERIOD: Duration = Duration::from_secs(60);
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a suspect guest has to answer a probe.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between checks that the guests of open forwards still have a port.
-const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks that the guests have a port, and between ARP requests for an absent guest.
+const PRESENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The probe state of one TCP forward.
 #[derive(Debug)]
@@ -62,6 +59,8 @@ pub(crate) struct ForwardProber {
     next_check_at: Instant,
     /// Whether any port is connected.
     has_ports: bool,
+    /// When [`ForwardProber::poll`] next has work. Until then it does not visit the forwards.
+    due_at: Option<Instant>,
     /// The initial sequence number, incremented for each probe.
     sequence: u32,
 }
@@ -69,11 +68,20 @@ pub(crate) struct ForwardProber {
 impl ForwardProber {
     pub(crate) fn new(max_absence: Duration, seed: u64, now: Instant) -> Self {
         let sequence = (seed >> 32) as u32;
-        Self { forwards: Vec::new(), changes: Vec::new(), max_absence, next_check_at: now, has_ports: false, sequence }
+        Self {
+            forwards: Vec::new(),
+            changes: Vec::new(),
+            max_absence,
+            next_check_at: now,
+            has_ports: false,
+            due_at: None,
+            sequence,
+        }
     }
 
     /// Adds forward `index` in the closed state.
     pub(crate) fn add(&mut self, index: usize, guest: SocketAddrV4, now: Instant) {
+        self.due_at = Some(now);
         let (open, absent_since, suspect_since) = (false, None, None);
         self.forwards.push(ForwardState {
             index,
@@ -86,6 +94,10 @@ impl ForwardProber {
         });
     }
 
+    pub(crate) fn remove(&mut self, index: usize) {
+        self.forwards.retain(|forward| forward.index != index);
+    }
+
     /// Returns the forwards that opened (`true`) or closed since the last call.
     pub(crate) fn take_changes(&mut self) -> Vec<(usize, bool)> {
         std::mem::take(&mut self.changes)
@@ -93,26 +105,28 @@ impl ForwardProber {
 
     /// Returns when the next probe or check is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        if !self.has_ports {
-            return None;
-        }
+        self.due_at
+    }
+
+    fn earliest_deadline(&self) -> Option<Instant> {
         let next_deadline = |forward: &ForwardState| match (forward.open, forward.suspect_since) {
             (true, None) => self.next_check_at,
             (true, Some(_)) => self.next_check_at.min(forward.next_probe_at),
             (false, _) => forward.next_probe_at,
         };
-        self.forwards.iter().map(next_deadline).min()
+        self.forwards.iter().filter(|forward| forward.open || self.has_ports).map(next_deadline).min()
     }
 
     /// Restarts fast probing after `guest` appears or changes its MAC.
     pub(crate) fn guest_seen(&mut self, guest: Ipv4Addr, now: Instant) {
         for forward in self.forwards.iter_mut().filter(|forward| !forward.open && *forward.guest.ip() == guest) {
-            (forward.state_changed_at, forward.next_probe_at) = (now, now);
+            (forward.state_changed_at, forward.next_probe_at, self.due_at) = (now, now, Some(now));
         }
     }
 
     /// Schedules all probes immediately, for example after a MAC announcement.
     pub(crate) fn probe_now(&mut self, now: Instant) {
+        self.due_at = Some(now);
         self.forwards.iter_mut().for_each(|forward| forward.next_probe_at = now);
     }
 
@@ -136,6 +150,7 @@ impl ForwardProber {
 
     /// Schedules a retry after the host failed to listen for forward `index`.
     pub(crate) fn listen_failed(&mut self, index: usize, now: Instant) {
+        self.due_at = Some(now);
         for forward in self.forwards.iter_mut().filter(|forward| forward.index == index) {
             (forward.open, forward.next_probe_at) = (false, now + SLOW_PROBE_INTERVAL);
         }
@@ -146,17 +161,17 @@ impl ForwardProber {
         for forward in self.forwards.iter_mut().filter(|forward| forward.open && forward.guest == guest) {
             if forward.suspect_since.is_none() {
                 (forward.suspect_since, forward.next_probe_at) = (Some(now), now);
+                self.due_at = Some(now);
             }
         }
     }
 
-    /// Sends the probes that are due. `is_connected` returns whether a MAC has a port.
+    /// Sends the probes that are due. `is_present` returns whether a guest has a port.
     pub(crate) fn poll(
         &mut self,
-        stack: &mut Stack,
+        queues: &mut Queues,
         gateway: (MacAddr, Ipv4Addr),
-        neighbors: &BTreeMap<Ipv4Addr, MacAddr>,
-        is_connected: impl Fn(MacAddr) -> bool,
+        is_present: impl Fn(Ipv4Addr) -> bool,
         has_ports: bool,
         now: Instant,
     ) {
@@ -164,13 +179,15 @@ impl ForwardProber {
             self.probe_now(now);
         }
         self.has_ports = has_ports;
+        if self.due_at.is_none_or(|due_at| now < due_at) {
+            return;
+        }
         let check_due = now >= self.next_check_at;
         if check_due {
             self.next_check_at = now + PRESENCE_CHECK_INTERVAL;
         }
         for forward in &mut self.forwards {
-            let mac = neighbors.get(forward.guest.ip()).copied();
-            let is_present = mac.is_some_and(&is_connected);
+            let is_present = is_present(*forward.guest.ip());
             if forward.open {
                 if check_due {
                     forward.absent_since = (!is_present).then(|| forward.absent_since.unwrap_or(now));
@@ -185,29 +202,24 @@ impl ForwardProber {
                     continue;
                 }
             }
-            if now < forward.next_probe_at || !has_ports || forward.guest.ip().is_unspecified() {
+            if now < forward.next_probe_at {
                 continue;
             }
             let waited = now.saturating_duration_since(forward.state_changed_at);
-            let is_fast = waited < FAST_PROBE_PERIOD;
-            match mac.filter(|_| is_present) {
-                Some(mac) => {
-                    self.sequence = self.sequence.wrapping_add(1);
-                    let from = SocketAddrV4::new(gateway.1, PROBE_PORT);
-                    packet::emit_syn(&mut stack.queues, (mac, gateway.0), from, forward.guest, self.sequence);
-                    forward.next_probe_at = now
-                        + if is_fast {
-                            (waited / 8).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
-                        } else {
-                            SLOW_PROBE_INTERVAL
-                        };
+            forward.next_probe_at = if !is_present {
+                packet::emit_arp_request(queues, ([0xff; 6], gateway.0), gateway.1, *forward.guest.ip());
+                self.next_check_at
+            } else {
+                self.sequence = self.sequence.wrapping_add(1);
+                let from = SocketAddrV4::new(gateway.1, PROBE_PORT);
+                packet::emit_syn(queues, (UNRESOLVED_MAC, gateway.0), from, forward.guest, self.sequence);
+                match waited < FAST_PROBE_PERIOD {
+                    true => now + (waited / 8).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL),
+                    false => now + SLOW_PROBE_INTERVAL,
                 }
-                None => {
-                    packet::emit_arp_request(&mut stack.queues, gateway.0, gateway.1, *forward.guest.ip());
-                    forward.next_probe_at = now + if is_fast { ARP_INTERVAL } else { SLOW_PROBE_INTERVAL };
-                }
-            }
+            };
         }
+        self.due_at = self.earliest_deadline();
     }
 }
 

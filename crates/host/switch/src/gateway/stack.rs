@@ -1,19 +1,23 @@
-//! The gateway's TCP/IP stack: smoltcp on frame queues, with an adjusted clock.
+//! The gateway's TCP/IP stack: smoltcp on a frame queue, with an adjusted clock.
 //!
-//! smoltcp handles ARP, ping and TCP. Two clock adjustments keep its timers from prolonging a failover:
+//! smoltcp scans a whole socket set for each frame, so each [`Connection`] has its own set. Its neighbor cache is small
+//! and slow to refill, so it routes everything to one placeholder, [`UNRESOLVED_MAC`], which the caller replaces.
+//!
+//! Two clock adjustments keep its timers from prolonging a failover:
 //!
 //! - smoltcp follows RFC 6298 (2.4): the retransmission timeout starts at one second and doubles up to a
 //!   minute. Its clock runs [`CLOCK_SPEEDUP`] times faster than real time. The minimum timeout (as in Linux)
-//!   and the ARP retry become 200 ms, TIME-WAIT 2 s and the maximum timeout 12 s. Round-trip estimates use
-//!   the same clock and stay consistent.
-//! - After an outage, smoltcp would wait for the backed-off timeout. [`Stack::force_retransmit`] advances the
-//!   clock past every retransmission timer.
+//!   becomes 200 ms, TIME-WAIT 2 s and the maximum timeout 12 s. Round-trip estimates use the same clock and
+//!   stay consistent.
+//! - After an outage, smoltcp would wait for the backed-off timeout. [`Connection::force_retransmit`] advances
+//!   one connection's clock past its retransmission timer.
 //!
 //! smoltcp receives only frames that `gateway::handle_frame` accepted: valid addresses, no fragments, no UDP.
 //! Fully open connections have no smoltcp timeout, because a clock skip would trigger it.
 
-use smoltcp::iface::{Config as IfaceConfig, Interface, SocketSet};
+use smoltcp::iface::{Config as IfaceConfig, Context, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{self, Device, DeviceCapabilities, Medium};
+use smoltcp::socket::tcp::Socket;
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpCidr, Ipv4Cidr};
 use std::collections::VecDeque;
@@ -21,23 +25,28 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use crate::config::MacAddr;
+use crate::gateway::packet;
 
 pub(crate) const CLOCK_SPEEDUP: u32 = 5;
-/// How far [`Stack::force_retransmit`] advances the clock: smoltcp's maximum retransmission timeout.
+/// How far [`Connection::force_retransmit`] advances the clock: smoltcp's maximum retransmission timeout.
 const CLOCK_SKIP: Duration = Duration::from_secs(60);
 /// The guest side's MTU with the Ethernet header, in bytes.
 pub(crate) const FRAME_BYTES: usize = 1514;
-/// Limits the frames that smoltcp emits before the switch delivers them.
+/// The destination of the gateway's IPv4 frames until the guest's address is filled in.
+pub(crate) const UNRESOLVED_MAC: MacAddr = [2, 0, 0, 0, 0, 0];
+/// smoltcp's own address and its next hop (RFC 6890, protocol assignments). No frame carries them.
+const INTERNAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 1);
+const INTERNAL_NEXT_HOP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 2);
+/// No further connection transmits while this many frames wait for the switch.
 const MAX_OUTBOUND_FRAMES: usize = 1024;
 /// Buffers kept for reuse.
 const MAX_SPARE_BUFFERS: usize = 256;
 /// Delay that prevents spinning when smoltcp requests an immediate poll after making no progress.
 const STALL_PAUSE: Duration = Duration::from_millis(1);
 
-/// Frame queues into smoltcp and out of the gateway.
+/// The frames that the gateway sends.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    inbound: VecDeque<Vec<u8>>,
     outbound: VecDeque<Vec<u8>>,
     spare: Vec<Vec<u8>>,
 }
@@ -64,21 +73,51 @@ impl Queues {
         result
     }
 
+    pub(crate) fn is_full(&self) -> bool {
+        self.outbound.len() >= MAX_OUTBOUND_FRAMES
+    }
+
     pub(crate) fn next_outbound(&mut self) -> Option<Vec<u8>> {
         self.outbound.pop_front()
     }
 }
 
-/// smoltcp with its sockets, its clock and its frames.
+/// One TCP socket with its clock.
+pub(crate) struct Connection {
+    sockets: SocketSet<'static>,
+    handle: SocketHandle,
+    /// How far this connection's clock is ahead of the stack's.
+    skipped: Duration,
+}
+
+impl Connection {
+    pub(crate) fn new(socket: Socket<'static>) -> Self {
+        let mut sockets = SocketSet::new(Vec::with_capacity(1));
+        let handle = sockets.add(socket);
+        Self { sockets, handle, skipped: Duration::ZERO }
+    }
+
+    pub(crate) fn socket(&mut self) -> &mut Socket<'static> {
+        self.sockets.get_mut(self.handle)
+    }
+
+    /// Makes the next [`Stack::transmit`] repeat all unacknowledged data.
+    pub(crate) fn force_retransmit(&mut self) {
+        self.skipped += CLOCK_SKIP;
+    }
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connection").finish_non_exhaustive()
+    }
+}
+
+/// smoltcp with its clock and its frames.
 pub(crate) struct Stack {
     iface: Interface,
-    pub(crate) sockets: SocketSet<'static>,
     pub(crate) queues: Queues,
     started: Instant,
-    skipped: Duration,
-    last_skip: Option<Instant>,
-    /// Whether the last poll received and sent nothing.
-    stalled: bool,
 }
 
 impl std::fmt::Debug for Stack {
@@ -90,75 +129,61 @@ impl std::fmt::Debug for Stack {
 impl Stack {
     /// Creates a stack that accepts TCP for any destination, so that guests' outbound connections terminate
     /// here. `seed` randomises initial sequence numbers.
-    pub(crate) fn new(mac: MacAddr, address: Ipv4Addr, prefix: u8, seed: u64, now: Instant) -> Self {
+    pub(crate) fn new(mac: MacAddr, seed: u64, now: Instant) -> Self {
         let mut config = IfaceConfig::new(HardwareAddress::Ethernet(EthernetAddress(mac)));
         config.random_seed = seed;
         let mut queues = Queues::default();
-        let mut iface = Interface::new(config, &mut QueueDevice(&mut queues), StackInstant::ZERO);
-        iface.update_ip_addrs(|addresses| {
-            // Cannot fail: the list is empty and has capacity.
-            let _ = addresses.push(IpCidr::Ipv4(Ipv4Cidr::new(address, prefix)));
-        });
+        let next_hop = packet::arp_reply((UNRESOLVED_MAC, INTERNAL_NEXT_HOP), (mac, INTERNAL_ADDRESS));
+        let mut device = QueueDevice(&mut queues, Some(&next_hop));
+        let mut iface = Interface::new(config, &mut device, StackInstant::ZERO);
+        // Neither can fail: the lists are empty and have capacity.
+        iface.update_ip_addrs(|addresses| _ = addresses.push(IpCidr::Ipv4(Ipv4Cidr::new(INTERNAL_ADDRESS, 30))));
+        let _ = iface.routes_mut().add_default_ipv4_route(INTERNAL_NEXT_HOP);
         iface.set_any_ip(true);
-        let sockets = SocketSet::new(Vec::new());
-        Self { iface, sockets, queues, started: now, skipped: Duration::ZERO, last_skip: None, stalled: false }
+        // An entry that is learned at the end of time never expires.
+        let end_of_time = StackInstant::from_micros(i64::MAX / 2);
+        iface.poll_ingress_single(end_of_time, &mut device, &mut SocketSet::new(Vec::new()));
+        Self { iface, queues, started: now }
     }
 
     /// Converts real time to smoltcp's time.
-    fn time(&self, now: Instant) -> StackInstant {
-        let time = now.saturating_duration_since(self.started) * CLOCK_SPEEDUP + self.skipped;
+    fn time(&self, now: Instant, skipped: Duration) -> StackInstant {
+        let time = now.saturating_duration_since(self.started) * CLOCK_SPEEDUP + skipped;
         StackInstant::from_micros(i64::try_from(time.as_micros()).unwrap_or(i64::MAX / 2))
     }
 
-    /// Returns the sockets and the context needed to open a connection.
-    pub(crate) fn sockets_and_context(&mut self) -> (&mut SocketSet<'static>, &mut smoltcp::iface::Context) {
-        (&mut self.sockets, self.iface.context())
+    /// Returns the context needed to open a connection.
+    pub(crate) fn context(&mut self) -> &mut Context {
+        self.iface.context()
     }
 
-    /// Queues a frame for smoltcp.
-    pub(crate) fn push(&mut self, frame: &[u8]) {
-        let mut buffer = self.queues.take_buffer();
-        buffer.extend_from_slice(frame);
-        self.queues.inbound.push_back(buffer);
+    /// Processes a frame of `connection`.
+    pub(crate) fn receive(&mut self, frame: &[u8], connection: &mut Connection, now: Instant) {
+        let time = self.time(now, connection.skipped);
+        self.iface.poll_ingress_single(time, &mut QueueDevice(&mut self.queues, Some(frame)), &mut connection.sockets);
     }
 
-    /// Processes queued frames and timers. Returns whether any state may have changed.
-    pub(crate) fn poll(&mut self, now: Instant) -> bool {
-        let time = self.time(now);
-        let (had_input, before) = (!self.queues.inbound.is_empty(), self.queues.outbound.len());
-        let result = self.iface.poll(time, &mut QueueDevice(&mut self.queues), &mut self.sockets);
-        let progressed = had_input || self.queues.outbound.len() != before;
-        self.stalled = !progressed;
-        progressed || result == smoltcp::iface::PollResult::SocketStateChanged
+    /// Processes a frame that belongs to no connection: answers a ping, and resets a TCP segment.
+    pub(crate) fn respond(&mut self, frame: &[u8]) {
+        let mut device = QueueDevice(&mut self.queues, Some(frame));
+        self.iface.poll_ingress_single(StackInstant::ZERO, &mut device, &mut SocketSet::new(Vec::new()));
     }
 
-    /// Returns the time until the next poll, or `None` if no timer is pending.
-    pub(crate) fn next_timeout(&mut self, now: Instant) -> Option<Duration> {
-        let time = self.time(now);
-        let delay = self.iface.poll_delay(time, &self.sockets)?;
-        let delay = Duration::from_micros(delay.total_micros()) / CLOCK_SPEEDUP;
-        Some(if self.stalled { delay.max(STALL_PAUSE) } else { delay })
-    }
-
-    /// Makes the next poll retransmit all unacknowledged data, at most once per `min_interval` so that a
-    /// guest cannot abuse it. If it returns `true`, smoltcp's neighbor cache has expired and the caller must
-    /// refill it.
-    pub(crate) fn force_retransmit(&mut self, now: Instant, min_interval: Duration) -> bool {
-        if self.last_skip.is_some_and(|last| now.duration_since(last) < min_interval) {
-            return false;
-        }
-        self.last_skip = Some(now);
-        self.skipped += CLOCK_SKIP;
-        true
+    /// Sends the segments of `connection` that are due. Returns when its next timer expires.
+    pub(crate) fn transmit(&mut self, connection: &mut Connection, now: Instant) -> Option<Instant> {
+        let time = self.time(now, connection.skipped);
+        self.iface.poll(time, &mut QueueDevice(&mut self.queues, None), &mut connection.sockets);
+        let delay = self.iface.poll_delay(time, &connection.sockets)?;
+        Some(now + (Duration::from_micros(delay.total_micros()) / CLOCK_SPEEDUP).max(STALL_PAUSE))
     }
 }
 
-/// Adapts the queues to smoltcp's `Device` trait.
-struct QueueDevice<'a>(&'a mut Queues);
+/// Adapts the queue and at most one incoming frame to smoltcp's `Device` trait.
+struct QueueDevice<'a>(&'a mut Queues, Option<&'a [u8]>);
 
 impl Device for QueueDevice<'_> {
     type RxToken<'t>
-        = RxFrame
+        = RxFrame<'t>
     where
         Self: 't;
     type TxToken<'t>
@@ -166,16 +191,12 @@ impl Device for QueueDevice<'_> {
     where
         Self: 't;
 
-    fn receive(&mut self, _: StackInstant) -> Option<(RxFrame, TxSlot<'_>)> {
-        if self.0.outbound.len() >= MAX_OUTBOUND_FRAMES {
-            return None;
-        }
-        let frame = self.0.inbound.pop_front()?;
-        Some((RxFrame(frame), TxSlot(self.0)))
+    fn receive(&mut self, _: StackInstant) -> Option<(RxFrame<'_>, TxSlot<'_>)> {
+        Some((RxFrame(self.1.take()?), TxSlot(self.0)))
     }
 
     fn transmit(&mut self, _: StackInstant) -> Option<TxSlot<'_>> {
-        if self.0.outbound.len() >= MAX_OUTBOUND_FRAMES { None } else { Some(TxSlot(self.0)) }
+        Some(TxSlot(self.0))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -186,11 +207,11 @@ impl Device for QueueDevice<'_> {
     }
 }
 
-struct RxFrame(Vec<u8>);
+struct RxFrame<'a>(&'a [u8]);
 
-impl phy::RxToken for RxFrame {
+impl phy::RxToken for RxFrame<'_> {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, read: F) -> R {
-        read(&self.0)
+        read(self.0)
     }
 }
 

@@ -57,6 +57,8 @@ pub(crate) struct GuestDatagram<'a> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VirtualAddresses {
     pub(crate) gateway: Ipv4Addr,
+    /// The source address of forwarded datagrams.
+    pub(crate) source: Ipv4Addr,
     pub(crate) dns: Option<Ipv4Addr>,
 }
 
@@ -106,6 +108,10 @@ impl UdpFlows {
         Ok(())
     }
 
+    pub(crate) fn remove_forward(&mut self, index: usize) {
+        self.forwards.retain(|(other, _)| *other != index);
+    }
+
     /// Sends a guest's datagram to a client of a forward, or else to the translated address `server`.
     pub(crate) fn send_from_guest(
         &mut self,
@@ -116,7 +122,7 @@ impl UdpFlows {
         now: Instant,
     ) -> io::Result<()> {
         let (guest, to) = endpoints;
-        if *to.ip() == self.addresses.gateway
+        if *to.ip() == self.addresses.source
             && let Some(inbound) = self.inbound.get_mut(&to.port())
             && let Some((_, forward)) = self.forwards.iter().find(|(index, _)| *index == inbound.forward)
             && forward.guest == guest
@@ -205,7 +211,7 @@ impl UdpFlows {
         let mut buffer = std::mem::take(&mut self.buffer);
         let too_long = receive(&forward.socket, &mut buffer, |client, payload| {
             let port = self.port_for(index, client, now);
-            let from = SocketAddrV4::new(self.addresses.gateway, port);
+            let from = SocketAddrV4::new(self.addresses.source, port);
             deliver(GuestDatagram { from, to: forward.guest, payload });
         });
         self.buffer = buffer;

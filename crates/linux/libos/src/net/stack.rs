@@ -120,7 +120,21 @@ fn is_arp_reply(frame: &[u8]) -> bool {
     frame.is_some_and(|f| ArpPacket::new_checked(f.payload()).is_ok_and(|arp| arp.operation() == ArpOperation::Reply))
 }
 
+/// Returns the address in an ARP announcement (RFC 5227, 3).
+fn announced_address(frame: &[u8]) -> Option<Ipv4Address> {
+    let frame = EthernetFrame::new_checked(frame).ok().filter(|f| f.ethertype() == EthernetProtocol::Arp)?;
+    let arp = ArpPacket::new_checked(frame.payload()).ok()?;
+    let address = <[u8; 4]>::try_from(arp.source_protocol_addr()).ok()?;
+    (address == arp.target_protocol_addr()).then(|| address.into())
+}
+
 impl NetStack {
+    /// Returns the neighbor through which `remote` is reached.
+    pub(super) fn next_hop(&self, remote: IpAddress) -> Option<IpAddress> {
+        let is_on_link = self.interface.ip_addrs().iter().any(|network| network.contains_addr(&remote));
+        if is_on_link { Some(remote) } else { Some(self.interface.routes().get_default_ipv4_route()?.via_router) }
+    }
+
     pub(crate) fn new(nic: &NicConfig, seed: &[u8; 32]) -> Self {
         let mut device = NicDevice { incoming: None, slot: nic.slot, outputs: &mut VecDeque::new() };
         let mut config = Config::new(EthernetAddress(nic.mac).into());
@@ -220,6 +234,9 @@ impl Libos {
             return;
         }
         self.poll_net(Some(frame));
+        if let Some(neighbor) = announced_address(frame) {
+            self.probe_connections_via(neighbor.into());
+        }
         if is_arp_reply(frame) {
             // Connections may be waiting for address resolution.
             self.sockets.connections.with_pending_alarm().into_iter().for_each(|id| self.poll_connection(id, None));

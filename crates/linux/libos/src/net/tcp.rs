@@ -22,7 +22,7 @@ use pollux_types::VirtTime;
 use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::tcp;
 use smoltcp::time::Duration;
-use smoltcp::wire::{EthernetFrame, EthernetProtocol, IpEndpoint, IpProtocol, Ipv4Packet, TcpPacket};
+use smoltcp::wire::{EthernetFrame, EthernetProtocol, IpAddress, IpEndpoint, IpProtocol, Ipv4Packet, TcpPacket};
 
 /// Buffer size per direction.
 pub(super) const TCP_BUFFER_BYTES: usize = 64 << 10;
@@ -33,6 +33,8 @@ const HANDSHAKE_TIMEOUT_NS: u64 = 30_000_000_000;
 const CONNECTION_TIMEOUT_NS: u64 = 120_000_000_000;
 /// How long an ACK waits for data to piggyback on.
 const ACK_DELAY: Duration = Duration::from_millis(5);
+/// smoltcp repeats an unanswered probe once, after this time.
+const PROBE_REPEAT_DELAY: Duration = Duration::from_secs(1);
 
 /// Local port and remote endpoint.
 type ConnectionKey = (u16, IpEndpoint);
@@ -160,6 +162,10 @@ impl Libos {
         let is_replaced = |id| is_syn && connections.table.get(id).is_some_and(|old| !old.tcp().is_open());
         if let Some(&id) = connections.by_key.get(&key).filter(|&&id| !is_replaced(id)) {
             self.poll_connection(id, Some(frame));
+            if is_syn {
+                // The peer may have restarted. smoltcp ignores the SYN, instead of a challenge ACK (RFC 5961, 4.2).
+                self.probe_connection(id);
+            }
             return true;
         }
         let owner =
@@ -183,6 +189,28 @@ impl Libos {
         }
         self.poll_connection(id, Some(frame));
         true
+    }
+
+    /// Sends one keep-alive probe on an idle connection. A peer that has lost the connection responds with a reset.
+    fn probe_connection(&mut self, id: u32) {
+        let (Some(net), Some(connection)) = (&mut self.sockets.net, self.sockets.connections.table.get_mut(id)) else {
+            return;
+        };
+        if connection.tcp().is_active() && connection.tcp().keep_alive().is_none() {
+            connection.tcp_mut().set_keep_alive(Some(PROBE_REPEAT_DELAY));
+            net.poll(self.now, None, &mut connection.socket_set, &mut self.outputs);
+            connection.tcp_mut().set_keep_alive(None);
+            self.poll_connection(id, None);
+        }
+    }
+
+    /// Probes the connections through a neighbor that has announced its address. It may be a restarted peer, or another
+    /// NAT gateway than before.
+    pub(super) fn probe_connections_via(&mut self, neighbor: IpAddress) {
+        let Some(net) = &self.sockets.net else { return };
+        let connections = self.sockets.connections.by_key.iter();
+        let affected = connections.filter(|((_, remote), _)| net.next_hop(remote.addr) == Some(neighbor));
+        affected.map(|(_, id)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.probe_connection(id));
     }
 
     /// Delivers an optional frame, transmits pending segments and notifies the owner.

@@ -1,0 +1,164 @@
+//! Floating addresses on hosts in network namespaces. The clients are in the hub.
+
+use super::gateway::{Session, primary_of, run_service, service_args};
+use super::namespaces::{HUB, Network};
+use crate::common::cluster::Cluster;
+use crate::common::{ErrorCode, Process, TINY_VM, eventually, path_in};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
+
+const FLOATING: &str = "--ip 10.79.0.50/24 --gateway 10.79.0.4";
+
+/// Connects from the hub to `target`, which is `PROTOCOL/IP/PORT`, once `probe` gets a response.
+fn connect(network: &Network, target: &str, probe: &str) -> (Session, Process) {
+    // The reader ends with the shell, and the first attempts may come before the guest is up.
+    let script = r#"until exec 3<> "/dev/$0" && echo "$1" >&3 && timeout 1 dd bs=512 count=1 <&3 > /dev/null; do sleep 0.1; done
+        echo connected; setpriv --pdeathsig KILL cat <&3 & exec cat >&3"#;
+    let mut command = Command::new("ip");
+    command.args(&network.exec_prefix(HUB)[1..]).args(["bash", "-c", script, target, probe]);
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("run bash");
+    let session = Session::new(child.stdout.take().unwrap(), child.stdin.take().unwrap());
+    let process = Process { child, log: Default::default() };
+    assert_eq!(session.receive().as_deref(), Some("connected"), "{target}");
+    (session, process)
+}
+
+fn device_count(network: &Network, host: usize) -> usize {
+    network.ip(host, "-brief link").lines().filter(|line| line.starts_with("px")).count()
+}
+
+/// Takes a native workload and a VM through a switchover, a killed replica and a power loss.
+fn check_failovers(network: &Network, cluster: &Cluster) -> (Session, Process) {
+    run_service(cluster, 0, "db", FLOATING);
+    // The embedded guest has no DHCP client.
+    let flags =
+        ["run", "-d", "--name", "vm", "--ip", "10.79.0.51/24", "--append", "ip=10.79.0.51", "--failure-timeout", "3s"];
+    cluster.run_ok(0, &[&flags[..], &TINY_VM].concat());
+    let (mut db, process) = connect(network, "tcp/10.79.0.50/7000", "name");
+    let (mut vm, _process) = connect(network, "udp/10.79.0.51/7000", "GET 1 1");
+    for step in 1..=3 {
+        let [primary, _] = [primary_of(cluster, "db"), primary_of(cluster, "vm")];
+        match step {
+            1 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["switchover", name])),
+            2 => ["db", "vm"].into_iter().for_each(|name| _ = cluster.run_ok(0, &["test-failover", name])),
+            _ => network.power_off(cluster, primary),
+        }
+        db.check();
+        assert_ne!(primary_of(cluster, "db"), primary);
+        primary_of(cluster, "vm");
+        assert_eq!(vm.request(&format!("INC 2 {step}")), Some(format!("2 {step} {step}")));
+    }
+    (db, process)
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn address_floats_on_a_bridge() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let network = Network::create("bridge");
+    (0..HUB).for_each(|host| network.add_bridge(host));
+    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    let (mut db, _process) = check_failovers(&network, &cluster);
+    let primary = primary_of(&cluster, "db");
+    let args = service_args(&cluster, "copy", FLOATING);
+    assert_eq!(
+        cluster.run_expect_err(primary, &Vec::from_iter(args.iter().map(String::as_str))).code,
+        ErrorCode::AlreadyExists
+    );
+
+    cluster.run_ok(primary, &["rm", "--force", "vm"]);
+    eventually("the VM's device is removed", || (device_count(&network, primary) == 1).then_some(()));
+    for damage in ["set dev NAME nomaster", "set dev NAME down", "del dev NAME"] {
+        let primary = primary_of(&cluster, "db");
+        let spec = cluster.replica(primary, "db").spec().expect("query the replica");
+        network.ip(primary, &format!("link {}", damage.replace("NAME", spec.nets[0].tap.as_ref().unwrap())));
+        db.check();
+    }
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn address_floats_on_macvtap_devices() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let network = Network::create("macvtap");
+    check_failovers(&network, &network.start_cluster(&["--interface", "eth1"], None));
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let (network, dir) = (Network::create("routed"), tempfile::tempdir().expect("create a temporary directory"));
+    let [hook, log, broken] = ["hook", "hook.log", "hook.broken"].map(|name| path_in(dir.path(), name));
+    let script = r#"[ ! -e "$0.broken" ] && echo $POLLUX_WORKLOAD $POLLUX_ADDRESS $POLLUX_GENERATION >> "$0.log""#;
+    std::fs::write(&hook, format!("#!/bin/sh\n{script}\n")).unwrap();
+    std::fs::set_permissions(&hook, PermissionsExt::from_mode(0o755)).unwrap();
+    let cluster = network.start_cluster(&["--routed", "eth1", "--address-hook", &hook], None);
+    let (mut db, _process) = check_failovers(&network, &cluster);
+    let runs = || std::fs::read_to_string(&log).expect("the hook has run").matches("db 10.79.0.50 ").count();
+    assert_eq!(runs(), 4);
+
+    std::fs::write(&broken, "").unwrap();
+    cluster.run_ok(primary_of(&cluster, "db"), &["switchover", "--no-wait", "db"]);
+    let has_error =
+        |host: &usize| cluster.replica(*host, "db").status().is_ok_and(|status| status.devices.hook_error.is_some());
+    let primary = eventually("the failure is reported", || (0..HUB).find(has_error));
+    std::fs::remove_file(&broken).unwrap();
+    eventually("the hook is run again", || (runs() == 5 && !has_error(&primary)).then_some(()));
+    // The client must find the address again, although the backup's host has a device for it too.
+    network.ip(HUB, "neigh flush dev eth1");
+    db.check();
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn unplugged_tap_is_reported_and_the_primary_hands_over() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let network = Network::create("tap");
+    (0..HUB).for_each(|host| network.add_bridge(host));
+    for host in [0, 2] {
+        network.ip(host, "tuntap add dev tap0 mode tap");
+        network.ip(host, "link set tap0 master br0 up");
+    }
+    let cluster = network.start_cluster(&[], None);
+    run_service(&cluster, 0, "vm", &format!("--net tap=tap0 {FLOATING} --prefer host2,host3"));
+    assert_eq!(cluster.wait_for_primary_and_backup(), [0, 2], "host2 has no TAP device");
+    assert!(!network.ip(1, "link").contains("tap0"));
+    let (mut session, _process) = connect(&network, "tcp/10.79.0.50/7000", "name");
+    for (host, link, [fault, repair]) in [
+        (2, "tap0", ["down", "up"]),
+        (2, "tap0", ["nomaster", "master br0"]),
+        (2, "br0", ["down", "up"]),
+        (2, "eth1", ["nomaster", "master br0"]),
+        (HUB, "eth1-2", ["down", "up"]),
+    ] {
+        for (change, down) in [(fault, &[0][..]), (repair, &[])] {
+            network.ip(host, &format!("link set {link} {change}"));
+            eventually(&format!("the backup sees {link} {change}"), || {
+                (cluster.status(2).devices.nets_down == down).then_some(())
+            });
+        }
+    }
+    network.ip(0, "link set tap0 down");
+    session.check();
+    assert!(cluster.status(2).role.is_primary());
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn outbound_connection_is_reset_when_its_host_loses_power() {
+    pollux_testing::require!(root, "ip", "setpriv");
+    let network = Network::create("nat");
+    (0..HUB).for_each(|host| network.add_bridge(host));
+    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    run_service(&cluster, 2, "db", &format!("--no-protect {FLOATING}"));
+    run_service(&cluster, 0, "web", "-p 80:7000");
+    let primary = primary_of(&cluster, "web");
+    let (mut web, _process) = connect(&network, &format!("tcp/10.78.0.{}/80", (primary + 1) % HUB + 1), "name");
+    web.check_call("db");
+    assert_eq!(web.request("wait").as_deref(), Some("waiting"));
+    network.power_off(&cluster, primary);
+    assert_eq!(web.receive().as_deref(), Some("lost"));
+    web.check();
+}

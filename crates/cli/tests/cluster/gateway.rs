@@ -1,0 +1,256 @@
+//! The cluster network: ports that every host publishes, and connections between workloads.
+
+use crate::common::cluster::{Cluster, ServiceClient, signal_process};
+use crate::common::{ErrorCode, Signal, TIMEOUT, TINY_VM, blank_disk, eventually, path_in};
+use pollux_api::spec::MachineKind;
+use pollux_api::{Endpoint, GatewayStatus, Request, Response};
+use pollux_daemon::HostDir;
+use pollux_demo::cluster::LocalCluster;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
+
+/// One connection to `service.c`.
+pub struct Session {
+    writer: Box<dyn Write>,
+    lines: Receiver<String>,
+    counts: [u64; 2],
+}
+
+impl Session {
+    pub fn new(reader: impl Read + Send + 'static, writer: impl Write + 'static) -> Self {
+        let (sender, lines) = channel();
+        std::thread::spawn(move || {
+            BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Self { writer: Box::new(writer), lines, counts: [0; 2] }
+    }
+
+    /// Waits until `host` accepts connections on the published `port`.
+    pub fn open(host: usize, port: u16) -> Self {
+        let stream = connect(host, port);
+        Self::new(stream.try_clone().expect("duplicate the socket"), stream)
+    }
+
+    /// Returns the next line, or `None` if the connection has ended.
+    pub fn receive(&self) -> Option<String> {
+        self.lines.recv_timeout(TIMEOUT).ok()
+    }
+
+    pub fn request(&mut self, line: &str) -> Option<String> {
+        self.writer.write_all(format!("{line}\n").as_bytes()).ok()?;
+        self.receive()
+    }
+
+    /// Checks that this is still the same connection to the same process.
+    #[track_caller]
+    pub fn check(&mut self) {
+        self.counts[0] += 1;
+        assert_eq!(self.request("count"), Some(self.counts[0].to_string()));
+    }
+
+    /// Like [`Session::check`], for the workload's own connection to `peer`.
+    #[track_caller]
+    pub fn check_call(&mut self, peer: &str) {
+        self.counts[1] += 1;
+        assert_eq!(self.request(&format!("call {peer}")), Some(self.counts[1].to_string()));
+    }
+}
+
+fn connect(host: usize, port: u16) -> TcpStream {
+    eventually("the port is open", || TcpStream::connect((LocalCluster::publish_address(host), port)).ok())
+}
+
+/// Compiles `service.c` unless that was done before, and returns the arguments of `pollux` that run it.
+pub fn service_args(cluster: &Cluster, name: &str, flags: &str) -> Vec<String> {
+    let program = path_in(cluster.directory(), "service");
+    if !std::path::Path::new(&program).exists() {
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/service.c");
+        assert!(Command::new("cc").args(["-o", &program, source]).status().expect("run cc").success());
+    }
+    let args = format!("run -d --name {name} --failure-timeout 3s {flags} -- {program}");
+    args.split_whitespace().map(String::from).collect()
+}
+
+#[track_caller]
+pub fn run_service(cluster: &Cluster, host: usize, name: &str, flags: &str) {
+    cluster.run_ok(host, &Vec::from_iter(service_args(cluster, name, flags).iter().map(String::as_str)));
+}
+
+/// Waits until `name` is protected, and returns the host of its primary.
+pub fn primary_of(cluster: &Cluster, name: &str) -> usize {
+    let info = cluster.wait_protected(name).expect("the workload becomes protected");
+    cluster.host_index(info.primary.as_ref()).expect("the host is a cluster member")
+}
+
+fn free_port() -> u16 {
+    pollux_demo::free_address().expect("find a free port").parse::<SocketAddr>().expect("parse the address").port()
+}
+
+fn gateway(cluster: &Cluster, host: usize) -> Option<GatewayStatus> {
+    match Endpoint::new(&cluster.host_dir(host).join("network/gateway.sock")).call(&Request::GatewayStatus) {
+        Ok(Response::Gateway(status)) => Some(status),
+        _ => None,
+    }
+}
+
+#[test]
+fn connections_survive_the_loss_of_every_host_but_their_own() {
+    let (cluster, [vm_port, web_port]) = (Cluster::start(3), [(); 2].map(|()| free_port()));
+    // The embedded guest has no DHCP client, and uses the cluster network's first address.
+    let (port, disk) = (format!("{vm_port}:7000/udp"), blank_disk(cluster.directory(), "disk.img", 1 << 20));
+    let flags = ["run", "-d", "--name", "vm", "--failure-timeout", "3s", "-p", &port, "--disk", &disk];
+    cluster.run_ok(0, &[&flags[..], &TINY_VM].concat());
+    run_service(&cluster, 1, "db", "");
+    run_service(&cluster, 0, "web", &format!("-p {web_port}:7000"));
+    let mut vm = ServiceClient::connect(MachineKind::Riscv, (LocalCluster::publish_address(2), vm_port).into());
+    let mut sessions = [0, 1, 2].map(|host| Session::open(host, web_port));
+    for lost in [0, 1] {
+        for session in &mut sessions {
+            session.check();
+            session.check_call("db");
+        }
+        cluster.signal(lost, Signal::KILL);
+        assert_eq!(sessions[lost].request("count"), None);
+        for survivor in [1 - lost, 2] {
+            sessions[survivor].check();
+            sessions[survivor].check_call("db");
+        }
+        vm.check();
+        assert!(["vm", "db", "web"].iter().all(|name| primary_of(&cluster, name) != lost));
+        cluster.restart(lost);
+        sessions[lost] = Session::open(lost, web_port);
+    }
+    sessions.iter_mut().for_each(|session| session.check_call("db.pollux.internal"));
+    assert_eq!(Session::open(0, web_port).request("call nothing.pollux.internal").as_deref(), Some("lost"));
+}
+
+#[test]
+fn ports_belong_to_their_workloads_after_a_power_loss() {
+    let (cluster, ports) = (Cluster::start(2), [("apples", free_port()), ("pears", free_port())]);
+    for (host, (name, port)) in ports.into_iter().enumerate() {
+        run_service(&cluster, host, name, &format!("--no-protect -p {port}:7000"));
+    }
+    for order in [[0, 1], [1, 0]] {
+        order.into_iter().for_each(|host| cluster.signal(host, Signal::KILL));
+        order.into_iter().for_each(|host| cluster.restart(host));
+        for (host, (name, port)) in order.into_iter().flat_map(|host| ports.map(|port| (host, port))) {
+            assert_eq!(Session::open(host, port).request("name").as_deref(), Some(name));
+        }
+    }
+}
+
+#[test]
+fn gateway_outlives_its_daemon_and_is_restarted() {
+    let (cluster, port) = (Cluster::start(2), free_port());
+    // This guest serves one connection at a time, so a connection of the old gateway would block it for good.
+    let program = crate::common::compile_guest_program(cluster.directory(), "counter").display().to_string();
+    let publish = format!("{port}:7000");
+    cluster
+        .run_ok(0, &["run", "-d", "--name", "vm", "--failure-timeout", "3s", "-p", &publish, "--", &program, "7000"]);
+    let mut count = 0;
+    for host in 0..2 {
+        let mut session = Session::open(host, port);
+        let mut check = |session: &mut Session| {
+            count += 1;
+            assert_eq!(session.request("more"), Some(count.to_string()));
+        };
+        check(&mut session);
+        let pid = gateway(&cluster, host).expect("the gateway responds").pid;
+        cluster.run_ok(host, &["serve", "daemon", "--stop"]);
+        check(&mut session);
+        eventually("the daemon starts", || cluster.restart_host(host).ok());
+        check(&mut session);
+        signal_process(pid, Signal::KILL);
+        assert_eq!(session.receive(), None);
+        eventually("a new gateway runs", || gateway(&cluster, host).filter(|status| status.pid != pid));
+        let stream = connect(host, port);
+        check(&mut Session::new(stream.try_clone().unwrap(), stream.try_clone().unwrap()));
+        stream.shutdown(std::net::Shutdown::Both).unwrap();
+    }
+    // Without a daemon, the gateway stays down.
+    let [_, backup] = cluster.wait_for_primary_and_backup();
+    cluster.run_ok(backup, &["serve", "daemon", "--stop"]);
+    signal_process(gateway(&cluster, backup).expect("the gateway responds").pid, Signal::KILL);
+    eventually("the backup reports its network", || (cluster.status(backup).devices.nets_down == [0]).then_some(()));
+    eventually("the daemon starts", || cluster.restart_host(backup).ok());
+    eventually("the network is up", || cluster.status(backup).devices.nets_down.is_empty().then_some(()));
+}
+
+#[test]
+fn ports_come_and_go_without_disturbing_others() {
+    let (cluster, [port, other]) = (Cluster::start(1), [(); 2].map(|()| free_port()));
+    run_service(&cluster, 0, "vm", &format!("-p {port}:7000"));
+    let mut session = Session::open(0, port);
+    session.check();
+    for flags in [format!("-p 127.0.0.1:{port}:1"), "--net cluster,ip=10.0.2.15/23".into()] {
+        let args = service_args(&cluster, "second", &flags);
+        assert_eq!(
+            cluster.run_expect_err(0, &Vec::from_iter(args.iter().map(String::as_str))).code,
+            ErrorCode::AlreadyExists
+        );
+    }
+
+    let occupant = TcpListener::bind(("127.0.0.1", other)).expect("bind the port");
+    run_service(&cluster, 0, "second", &format!("-p {other}:7000/proxy-v1 -p 7000"));
+    eventually("the gateway reports the port", || {
+        gateway(&cluster, 0)?.unpublished.pop().filter(|(name, _)| name == "second")
+    });
+    drop(occupant);
+    let stream = connect(0, other);
+    let header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} {other}", stream.local_addr().unwrap().port());
+    let proxied = Session::new(stream.try_clone().unwrap(), stream);
+    assert_eq!(proxied.receive(), Some(header));
+    let second = cluster.client(0).workload("second").and_then(|workload| workload.info()).expect("query the workload");
+    assert_eq!(Session::open(0, second.spec.ports[1].host.port()).request("name").as_deref(), Some("second"));
+
+    let (dir, address) = (HostDir(cluster.host_dir(0)), second.address.expect("the workload has an address"));
+    let dial = |port| pollux_daemon::network::dial_gateway(&dir, SocketAddrV4::new(address, port), TIMEOUT);
+    assert_eq!(dial(1).err().map(|error| error.kind()), Some(ErrorKind::ConnectionRefused));
+    let (mut local, mut name) = (dial(7000).expect("connect through the gateway"), [0; 7]);
+    local.write_all(b"name\n").and_then(|()| local.read_exact(&mut name)).expect("exchange a line");
+    assert_eq!(&name, b"second\n");
+
+    cluster.run_ok(0, &["rm", "--force", "second"]);
+    assert_eq!(proxied.receive(), None);
+    eventually("the port is free", || std::net::TcpListener::bind(("127.0.0.1", other)).ok());
+    session.check();
+    cluster.run_ok(0, &["rm", "--force", "vm"]);
+    eventually("only the daemon is left", || (cluster.processes(0).len() == 1).then_some(()));
+}
+
+/// Returns the CPU time of a process's main thread.
+fn cpu_time(pid: u32) -> Duration {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/schedstat")).expect("read the scheduler's statistics");
+    Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).expect("parse the CPU time"))
+}
+
+/// Prints the gateway's cost for a request, up to as many idle connections as the limit of open files allows.
+#[test]
+#[ignore = "a measurement"]
+fn soak_gateway_serves_requests_next_to_idle_connections() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    const REQUESTS: u32 = 5000;
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit of open files");
+    let (cluster, [port, idle_port]) = (Cluster::start(1), [(); 2].map(|()| free_port()));
+    run_service(&cluster, 0, "vm", &format!("-m 8G -p {port}:7000 -p {idle_port}:7001"));
+    let (mut session, mut idle) = (Session::open(0, port), Vec::new());
+    let GatewayStatus { pid, max_connections, .. } = gateway(&cluster, 0).expect("the gateway responds");
+    let most = (max_connections - 2).min(25_000);
+    for count in [0, 4000.min(most), most] {
+        while idle.len() < count {
+            idle.extend((idle.len()..count).take(200).map(|_| connect(0, idle_port)));
+            session.check();
+        }
+        eventually("all are connected", || gateway(&cluster, 0).filter(|status| status.connections == count + 1));
+        let (started, before) = (Instant::now(), cpu_time(pid));
+        (0..REQUESTS).for_each(|_| session.check());
+        let (cpu, latency) = ((cpu_time(pid) - before) / REQUESTS, started.elapsed() / REQUESTS);
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("read the gateway's status");
+        let memory = status.lines().find(|line| line.starts_with("VmRSS")).unwrap_or_default();
+        println!("{count} idle connections: {cpu:.1?} of gateway CPU and {latency:.1?} for a request; {memory}");
+    }
+}

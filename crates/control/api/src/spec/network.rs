@@ -1,0 +1,81 @@
+//! The rules for a workload's network interfaces and published ports.
+
+use super::validate::{ValidationResult, ensure};
+use super::{Clock, Net, Port, Spec};
+
+const MAX_DNS_SERVERS: usize = 3;
+
+impl Spec {
+    /// The number of the machine's interfaces. `ports` without `net` implies one.
+    #[must_use]
+    pub fn interface_count(&self) -> usize {
+        self.nets.len().max(usize::from(!self.ports.is_empty()))
+    }
+
+    /// Attaches a workload that a daemon runs to the cluster network, unless it has `net`. A snapshot's machine cannot
+    /// gain an interface, and a virtual clock cannot keep connections.
+    pub fn add_default_net(&mut self) {
+        if self.nets.is_empty() && self.machine.snapshot().is_none() && self.clock == Clock::Real {
+            self.nets.push(Net { cluster: true, ..Net::default() });
+        }
+    }
+
+    /// The interface on the cluster network.
+    #[must_use]
+    pub fn cluster_net(&self) -> Option<&Net> {
+        self.nets.iter().find(|net| net.cluster)
+    }
+
+    /// The interface with a floating address.
+    #[must_use]
+    pub fn floating_net(&self) -> Option<&Net> {
+        self.nets.iter().find(|net| net.is_floating())
+    }
+
+    pub(super) fn validate_network(&self) -> ValidationResult {
+        for net in &self.nets {
+            let is_attached_once = net.tap.is_none() || net.switch.is_none() && !net.cluster;
+            ensure(is_attached_once, "net.tap", "the interface also has `switch` or `cluster`", "keep one of them")?;
+            ensure(net.ip.is_some() || net.gateway.is_none(), "net.gateway", "it needs `ip`", "add --ip")?;
+            ensure(net.ip.is_some() || net.dns.is_empty(), "net.dns", "it needs `ip`", "add --ip")?;
+            ensure(net.dns.len() <= MAX_DNS_SERVERS, "net.dns", "more than three servers", "remove some")?;
+            if let (Some(address), Some(gateway)) = (net.ip, net.gateway) {
+                let cause = format!("{gateway} is not another host in the network of {address}");
+                ensure(address.has_host(gateway) && gateway != address.ip, "net.gateway", cause, "check the prefix")?;
+            }
+        }
+        let is_unique = |a: &Port| self.ports.iter().filter(|b| a.conflicts_with(b)).count() < 2;
+        ensure(self.ports.iter().all(is_unique), "ports", "a host port is published twice", "remove one of the two")?;
+        ensure(
+            self.ports.is_empty() || self.nets.is_empty() || self.cluster_net().is_some(),
+            "ports",
+            "with `net` or --ip, ports are published only from the cluster network",
+            "remove -p: clients reach an address directly, and a switch has its own -p; a VM can add --net cluster",
+        )
+    }
+
+    pub(super) fn validate_foreground_network(&self) -> ValidationResult {
+        ensure(self.cluster_net().is_none(), "net.cluster", "only a daemon has a cluster network", "add -d")?;
+        let hint = "add -d, or name a device with --net tap=NAME";
+        ensure(self.floating_net().is_none(), "net.ip", "only a daemon creates the device for an address", hint)
+    }
+
+    pub(super) fn validate_managed_network(&self) -> ValidationResult {
+        let count = |filter: fn(&&Net) -> bool| self.nets.iter().filter(filter).count();
+        ensure(count(|net| net.cluster) < 2, "net.cluster", "on more than one interface", "keep one")?;
+        ensure(count(|net| net.is_floating()) < 2, "net.ip", "more than one floating address", "keep one")?;
+        let cluster = self.cluster_net();
+        ensure(
+            cluster.is_none_or(|net| net.switch.is_none() && net.gateway.is_none() && net.dns.is_empty()),
+            "net.cluster",
+            "the interface also has `switch`, `gateway` or `dns`",
+            "remove them; the cluster network has its own",
+        )?;
+        ensure(
+            self.machine.snapshot().is_none() || cluster.map_or(self.ports.is_empty(), |net| net.ip.is_some()),
+            "net",
+            "the guest in a snapshot keeps the address that it had",
+            "name that address, as in --net cluster,ip=10.0.2.15/23",
+        )
+    }
+}

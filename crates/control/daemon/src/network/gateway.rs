@@ -1,0 +1,197 @@
+//! The gateway process of a host: publishes the workloads' ports, and keeps a link to the gateway of every other host.
+//!
+//! It listens for links on an ephemeral port, which another gateway learns from this host's daemon. Either side connects
+//! when there is no link, so a restarted gateway does not wait for the retries of the others.
+
+use super::lock;
+use super::plan::{self, API_SOCKET, PLAN_FILE, PORT_SOCKET, Peer, Plan};
+use super::settings::Subnet;
+use crate::config::{Config, HostDir};
+use crate::remote;
+use pollux_api::server::{self, HandlerResult};
+use pollux_api::{Error, ErrorCode, GatewayStatus, Request, Response, wire};
+use pollux_switch::{Control, StopHandle, Switch, SwitchAddr};
+use pollux_trust::{Accepted, ConnectionLimit, HANDSHAKE_TIMEOUT, Service, Stream};
+use std::collections::BTreeMap;
+use std::io::{self, BufReader};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+/// Interval between checks of the plan and of the links.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the event loop may take to report its state.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const LINK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum time between two attempts to connect to one host.
+const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(900);
+const MAX_HANDSHAKES: usize = 128;
+/// Replicas on this host, and links.
+const MAX_PORTS: usize = 2048;
+
+#[derive(Debug)]
+struct Gateway {
+    dir: HostDir,
+    control: Control,
+    link_port: u16,
+    max_connections: usize,
+    /// The plan, and the inode and modification time of its file.
+    plan: Mutex<(Plan, (u64, i64, i64))>,
+    /// Why the last attempt failed, for each host whose gateway runs.
+    link_errors: Mutex<BTreeMap<String, String>>,
+}
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.into()).spawn(run)
+}
+
+/// Runs this host's gateway until the daemon removes its plan, or the host leaves its cluster.
+pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
+    let address = config.network.gateway.ok_or_else(|| io::Error::other("this host has no gateway address"))?;
+    let mut switch = pollux_switch::Config::new(SwitchAddr::Unix(plan::path(&dir, PORT_SOCKET)));
+    let subnet = Subnet::of(address);
+    switch.subnet = pollux_switch::Subnet { network: address.ip, prefix: address.prefix };
+    (switch.gateway, switch.dns) = (subnet.router().ip, Some(subnet.resolver()));
+    (switch.cluster_address, switch.dhcp_first) = (Some(address.ip), None);
+    (switch.max_ports, switch.max_ports_per_peer) = (MAX_PORTS, MAX_PORTS);
+    pollux_vmm::publish::fit_to_descriptor_limit(&mut switch);
+    let (max_connections, switch) = (switch.max_tcp_flows, Switch::bind(switch).map_err(io::Error::other)?);
+    let listener = TcpListener::bind((config.address.parse::<SocketAddr>().map_err(io::Error::other)?.ip(), 0))?;
+    let (link_port, (plan, link_errors)) = (listener.local_addr()?.port(), Default::default());
+    let gateway = Arc::new(Gateway { dir, control: switch.control(), link_port, max_connections, plan, link_errors });
+    gateway.reload()?;
+    let (api, acceptor, stop_handle) = (gateway.clone(), gateway.clone(), StopHandle::new()?);
+    let _server = server::serve(&plan::path(&gateway.dir, API_SOCKET), move |request, client| {
+        api.handle(&request, client.get_ref())
+    })?;
+    spawn("accept", move || acceptor.accept_links(&listener))?;
+    let stop = stop_handle.clone();
+    spawn("links", move || {
+        gateway.maintain_links();
+        stop.stop();
+    })?;
+    switch.run(&stop_handle).map_err(io::Error::other)
+}
+
+impl Gateway {
+    /// Applies the plan if its file has changed.
+    fn reload(&self) -> io::Result<()> {
+        let mut plan = lock(&self.plan);
+        let file = plan::path(&self.dir, PLAN_FILE).metadata()?;
+        let version = (file.ino(), file.mtime(), file.mtime_nsec());
+        if plan.1 != version {
+            *plan = (Plan::read(&self.dir)?, version);
+            self.control.update(plan.0.to_directory());
+        }
+        Ok(())
+    }
+
+    fn handle(&self, request: &Request, client: &UnixStream) -> HandlerResult {
+        let to_api_error = |error: io::Error| Error::from_chain(&error);
+        match request {
+            // The daemon sends this request after it has changed the plan.
+            Request::GatewayStatus => {
+                Ok(Some(Response::Gateway(self.reload().and_then(|()| self.status()).map_err(to_api_error)?)))
+            }
+            Request::Dial { guest } => {
+                let on_accept = wire::encode(&Response::Attached, &[]).map_err(to_api_error)?;
+                self.control.connect(client.try_clone().map_err(to_api_error)?, *guest, on_accept);
+                Ok(None)
+            }
+            _ => Err(Error::new(ErrorCode::InvalidRequest, "a gateway does not serve this request")),
+        }
+    }
+
+    fn status(&self) -> io::Result<GatewayStatus> {
+        let status = self.control.status(STATUS_TIMEOUT).ok_or(io::ErrorKind::TimedOut)?;
+        let (plan, mut unreachable) = (&lock(&self.plan).0, lock(&self.link_errors));
+        unreachable.retain(|host, _| plan.peers.contains_key(host) && !status.links.contains(host));
+        let unpublished = status.unbound.into_iter().filter_map(|(forward, cause)| {
+            let (name, _) = plan.workloads.iter().find(|(_, workload)| workload.address == forward.guest)?;
+            Some((name.clone(), format!("cannot listen on {}: {cause}", forward.host)))
+        });
+        Ok(GatewayStatus {
+            pid: std::process::id(),
+            link_port: self.link_port,
+            links: status.links.into_iter().collect(),
+            unreachable: unreachable.clone().into_iter().collect(),
+            unpublished: unpublished.collect(),
+            connections: status.connections,
+            max_connections: self.max_connections,
+        })
+    }
+
+    fn accept_links(self: Arc<Self>, listener: &TcpListener) {
+        let limit = ConnectionLimit::new(MAX_HANDSHAKES);
+        loop {
+            let Ok((socket, peer_address)) = listener.accept() else {
+                // Errors such as `EMFILE` are temporary.
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            };
+            let (Some(permit), gateway) = (limit.try_acquire(), self.clone()) else { continue };
+            // If no thread can be spawned, the peer is disconnected and retries.
+            let _ = spawn("handshake", move || {
+                let _permit = permit;
+                if let Err(error) = gateway.accept_link(socket) {
+                    tracing::info!(%peer_address, %error, "cannot accept a link");
+                }
+            });
+        }
+    }
+
+    fn accept_link(&self, socket: TcpStream) -> io::Result<()> {
+        match self.dir.trust().accept(socket, Service::GatewayLink, HANDSHAKE_TIMEOUT).map_err(io::Error::other)? {
+            Accepted::Stream(link) => self.add_link(link),
+            Accepted::Joined(_) => Ok(()),
+        }
+    }
+
+    fn add_link(&self, link: Stream) -> io::Result<()> {
+        // The lock orders this call with the update that removes the host.
+        let (plan, key) = (&lock(&self.plan).0, link.peer().key.to_string());
+        let member = plan.peers.iter().find(|(_, peer)| peer.key == key);
+        self.control.add_link(link, member.ok_or_else(|| io::Error::other("the peer is not a member"))?.0.clone())
+    }
+
+    /// Connects to the hosts without a link. Returns when the gateway must exit.
+    fn maintain_links(self: Arc<Self>) {
+        let mut attempts = BTreeMap::<String, (JoinHandle<()>, Instant)>::new();
+        loop {
+            let is_plan_gone = self.reload().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+            if is_plan_gone || matches!(self.dir.read_config(), Ok(None)) {
+                return;
+            }
+            attempts.retain(|_, (thread, started)| !thread.is_finished() || started.elapsed() < LINK_RETRY_INTERVAL);
+            let Some(status) = self.control.status(STATUS_TIMEOUT) else { continue };
+            let mut missing = lock(&self.plan).0.peers.clone();
+            missing.retain(|host, _| !status.links.contains(host) && !attempts.contains_key(host));
+            for (host, peer) in missing {
+                let (gateway, name) = (self.clone(), host.clone());
+                let thread = spawn("connect", move || gateway.connect(name, &peer));
+                attempts.extend(thread.map(|thread| (host, (thread, Instant::now()))));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn connect(&self, host: String, peer: &Peer) {
+        let find = || -> io::Result<SocketAddr> {
+            let daemon = remote::send(&self.dir, &peer.address, &Request::GatewayStatus)?;
+            let ip = daemon.peer_addr()?.ip();
+            match remote::receive(&mut BufReader::new(daemon))? {
+                Response::Gateway(status) => Ok((ip, status.link_port).into()),
+                other => Err(io::Error::other(other.into_unexpected_error())),
+            }
+        };
+        // A host whose daemon or gateway is down is not a fault of this host.
+        let Ok(address) = find() else { return drop(lock(&self.link_errors).remove(&host)) };
+        let link = self.dir.trust().connect(address, Service::GatewayLink, LINK_TIMEOUT).map_err(io::Error::other);
+        if let Err(error) = link.and_then(|link| self.add_link(link)) {
+            lock(&self.link_errors).insert(host, error.to_string());
+        }
+    }
+}

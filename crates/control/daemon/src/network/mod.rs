@@ -1,0 +1,278 @@
+//! This host's part of the workloads' networks: the gateway of the cluster network, and the devices of floating
+//! addresses. Its files are in `network/` of the state directory.
+//!
+//! A thread does all the work, from the last records that it was given. It needs no store, and the reconcile loop does
+//! not wait for it.
+
+mod allocation;
+mod checks;
+mod devices;
+mod gateway;
+mod plan;
+mod settings;
+mod supervisor;
+
+pub use allocation::allocate_gateway;
+pub(crate) use allocation::reserve;
+pub use checks::{CheckResult, checks};
+pub use gateway::run_gateway;
+pub use settings::{NetworkConfig, Subnet};
+pub(crate) use supervisor::gateway_status;
+
+use crate::config::{Config, HostDir};
+use crate::records::WorkloadRecord;
+use devices::Device;
+use plan::{API_SOCKET, PORT_SOCKET, Plan};
+use pollux_api::spec::InterfaceAddress;
+use pollux_api::{Error, ErrorCode, Request, Response, Spec, wire};
+use pollux_cluster::{Host, WorkloadName};
+use pollux_io::net::{Link, Uplink, UplinkMode};
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::DirBuilder;
+use std::io::{self, BufReader, Read, Write};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
+use std::os::unix::fs::DirBuilderExt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use supervisor::Supervisor;
+
+/// A killed gateway is restarted within this time, well before a primary hands over for the loss of its network.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const DEVICE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a new device waits for its replica's process.
+const DEVICE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+const DEVICES_FILE: &str = "devices.json";
+
+/// The affected workload (`None`: all on the cluster network), the cause and a hint.
+pub type Fault = (Option<WorkloadName>, String, String);
+
+/// A TCP connection to a workload.
+pub trait GuestStream: Read + Write + Send {}
+
+impl<T: Read + Write + Send> GuestStream for T {}
+
+/// What a replica on this host needs.
+#[derive(Debug)]
+pub(crate) struct Attachment {
+    /// The specification with this host's sockets and devices.
+    pub(crate) spec: Spec,
+    /// Further arguments of `pollux replica`.
+    pub(crate) args: Vec<OsString>,
+}
+
+/// A handle to this host's network. All clones refer to the same state.
+#[derive(Clone, Debug)]
+pub struct Network(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    config: Config,
+    dir: HostDir,
+    /// The newest plan, until the supervisor has it.
+    pending_plan: Mutex<Option<Option<Plan>>>,
+    supervisor: Mutex<Supervisor>,
+    /// Each workload's device, and when it was created.
+    devices: Mutex<BTreeMap<WorkloadName, (Device, Instant)>>,
+    faults: Mutex<Vec<Fault>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the floating address and its interface's MAC address.
+fn floating_interface(spec: &Spec) -> Option<(InterfaceAddress, [u8; 6])> {
+    let (index, net) = spec.nets.iter().enumerate().find(|(_, net)| net.is_floating())?;
+    Some((net.ip?, net.mac(&spec.name, index)))
+}
+
+/// Returns the address that the workload's name resolves to.
+pub(crate) fn address_of(record: &WorkloadRecord) -> Option<Ipv4Addr> {
+    let fixed = record.spec.nets.iter().filter(|net| !net.cluster).find_map(|net| net.ip);
+    fixed.map(|address| address.ip).or(record.address)
+}
+
+impl Network {
+    /// Starts the thread that supervises the gateway and the devices.
+    pub(crate) fn start(config: Config, dir: HostDir) -> io::Result<Self> {
+        let known = std::fs::read(plan::path(&dir, DEVICES_FILE)).unwrap_or_default();
+        let known: BTreeMap<WorkloadName, Device> = serde_json::from_slice(&known).unwrap_or_default();
+        let devices = Mutex::new(known.into_iter().map(|(name, device)| (name, (device, Instant::now()))).collect());
+        let (supervisor, (pending_plan, faults)) = (Mutex::new(Supervisor::new(dir.clone())), Default::default());
+        let shared = Arc::new(Shared { config, dir, pending_plan, supervisor, devices, faults });
+        let network = Self(shared.clone());
+        std::thread::Builder::new().name("network".into()).spawn(move || shared.run()).map(|_| network)
+    }
+
+    /// Passes on the cluster's records. Performs no I/O.
+    pub(crate) fn reconcile<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a Host>,
+        records: impl IntoIterator<Item = &'a WorkloadRecord>,
+    ) {
+        *lock(&self.0.pending_plan) = Some(Plan::new(&self.0.config, hosts.into_iter(), records.into_iter()));
+    }
+
+    /// Prepares this host for a replica of `record`, whose specification is `spec`. [`Network::reconcile`] must have seen
+    /// the record.
+    pub(crate) fn attach(&self, record: &WorkloadRecord, mut spec: Spec) -> Result<Attachment, Error> {
+        let Shared { config, dir, .. } = &*self.0;
+        let failed = |cause: String| {
+            Error::new(ErrorCode::NetworkError, format!("cannot set up the network on {}: {cause}", config.name))
+        };
+        let mut args = Vec::new();
+        if let Some(net) = spec.nets.iter_mut().find(|net| net.cluster) {
+            let addresses = config.network.gateway.zip(record.address);
+            let (gateway, ip) = addresses.ok_or_else(|| failed("the host or the workload has no address".into()))?;
+            self.0.poll_gateway().map_err(|error| failed(format!("cannot start the gateway: {error}")))?;
+            let subnet = Subnet::of(gateway);
+            net.switch = Some(format!("unix:{}", plan::path(dir, PORT_SOCKET).display()));
+            (net.ip, net.gateway) = (Some(InterfaceAddress { ip, ..gateway }), Some(subnet.router().ip));
+            (net.dns, spec.ports) = (vec![subnet.resolver()], Vec::new());
+        }
+        if let Some((address, mac)) = floating_interface(&spec) {
+            let uplink = config.network.uplink().map_err(failed)?.ok_or_else(|| {
+                failed("--ip needs a host that has joined with --bridge, --interface or --routed".into())
+            })?;
+            let device = Device::new(address.ip, mac, config.network.gateway.map(|gateway| gateway.ip));
+            self.0.create_device(&record.state.name, &device, &uplink).map_err(failed)?;
+            spec.nets.iter_mut().filter(|net| net.is_floating()).for_each(|net| net.tap = Some(device.name.clone()));
+            args.extend(["--floating-device".into(), device.name.into(), "--uplink".into(), uplink.to_string().into()]);
+            args.extend(config.network.address_hook.iter().flat_map(|hook| ["--address-hook".into(), hook.into()]));
+        }
+        Ok(Attachment { spec, args })
+    }
+
+    /// Returns this host's current problems. Performs no I/O.
+    #[must_use]
+    pub fn faults(&self) -> Vec<Fault> {
+        lock(&self.0.faults).clone()
+    }
+
+    /// Opens a TCP connection to `port` of a workload. `timeout` also applies to each read and write.
+    ///
+    /// Fails with `Unsupported` if this host has no path to the workload.
+    #[expect(dead_code, reason = "for health checks")]
+    pub(crate) fn dial(
+        &self,
+        record: &WorkloadRecord,
+        port: u16,
+        timeout: Duration,
+    ) -> io::Result<Box<dyn GuestStream>> {
+        if let Some(ip) = record.address {
+            return Ok(Box::new(dial_gateway(&self.0.dir, SocketAddrV4::new(ip, port), timeout)?));
+        }
+        let unsupported = |cause| io::Error::new(io::ErrorKind::Unsupported, cause);
+        let ip = address_of(record).ok_or_else(|| unsupported("the workload has no known address"))?;
+        let mode = self.0.config.network.uplink().ok().flatten().map(|uplink| uplink.mode);
+        if record.spec.floating_net().is_some() && mode == Some(UplinkMode::Interface) {
+            return Err(unsupported("a host cannot reach its own macvtap devices"));
+        }
+        let stream = TcpStream::connect_timeout(&(ip, port).into(), timeout)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.set_write_timeout(Some(timeout))?;
+        Ok(Box::new(stream))
+    }
+}
+
+/// Connects to a guest on the cluster network, through the gateway of the host with the state directory `dir`.
+pub fn dial_gateway(dir: &HostDir, guest: SocketAddrV4, timeout: Duration) -> io::Result<impl GuestStream + use<>> {
+    let stream = pollux_fs::socket::connect_within(&plan::path(dir, API_SOCKET), timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    wire::send(&stream, &Request::Dial { guest }, &[])?;
+    // The guest's bytes follow the response, and must stay in the socket.
+    match wire::receive(&mut BufReader::with_capacity(1, &stream)) {
+        Ok((Response::Attached, _)) => Ok(stream),
+        Ok((other, _)) => Err(io::Error::other(other.into_unexpected_error())),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::ErrorKind::TimedOut.into()),
+        Err(_) => Err(io::ErrorKind::ConnectionRefused.into()),
+    }
+}
+
+impl Shared {
+    fn run(&self) {
+        let (mut device_faults, mut check_at, mut had_carrier) = (Vec::new(), Instant::now(), false);
+        loop {
+            let hint = || format!("check {}", plan::path(&self.dir, "").display());
+            let gateway_faults = self
+                .poll_gateway()
+                .unwrap_or_else(|error| vec![(None, format!("cannot start the gateway: {error}"), hint())]);
+            if Instant::now() >= check_at
+                && let Ok(Some(uplink)) = self.config.network.uplink()
+            {
+                device_faults = self.check_devices(&uplink, &mut had_carrier);
+                check_at = Instant::now() + DEVICE_CHECK_INTERVAL;
+            }
+            let faults = [gateway_faults, device_faults.clone()].concat();
+            let known = std::mem::replace(&mut *lock(&self.faults), faults.clone());
+            for (workload, cause, _) in faults.iter().filter(|fault| !known.contains(fault)) {
+                tracing::warn!(workload = workload.as_ref().map(|name| &name.0), "{cause}");
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn poll_gateway(&self) -> io::Result<Vec<Fault>> {
+        let mut supervisor = lock(&self.supervisor);
+        let plan = lock(&self.pending_plan).take();
+        // A full disk must not keep the gateway from being restarted with the old plan.
+        let written = plan.map_or(Ok(()), |plan| supervisor.set_plan(plan));
+        supervisor.poll().and(written).map(|()| supervisor.faults.clone())
+    }
+
+    fn save_devices(&self, devices: &BTreeMap<WorkloadName, (Device, Instant)>) -> Result<(), String> {
+        let devices: BTreeMap<_, _> = devices.iter().map(|(name, (device, _))| (name, device)).collect();
+        let path = plan::path(&self.dir, DEVICES_FILE);
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(plan::path(&self.dir, ""))
+            .and_then(|()| pollux_fs::replace(&path, 0o600, &serde_json::to_vec(&devices)?))
+            .map_err(|error| format!("cannot write {}: {error}", path.display()))
+    }
+
+    /// Replaces any device that an earlier replica has activated. A running replica keeps its device.
+    fn create_device(&self, name: &WorkloadName, device: &Device, uplink: &Uplink) -> Result<(), String> {
+        uplink.check(&mut None)?;
+        let mut devices = lock(&self.devices);
+        if !self.dir.replica(name).is_dead() {
+            return Ok(());
+        }
+        // A removed workload may have had this address.
+        for (_, (old, _)) in devices.extract_if(.., |other, (old, _)| other == name || old.name == device.name) {
+            old.remove(uplink)?;
+        }
+        devices.insert(name.clone(), (device.clone(), Instant::now()));
+        self.save_devices(&devices)?;
+        device.ensure(uplink)
+    }
+
+    /// Repairs the devices of running replicas, and removes the others.
+    fn check_devices(&self, uplink: &Uplink, had_carrier: &mut bool) -> Vec<Fault> {
+        let has_carrier = Link::by_name(&uplink.device).is_ok_and(|link| link.has_carrier);
+        let has_returned = !std::mem::replace(had_carrier, has_carrier) && has_carrier;
+        let (mut devices, mut faults) = (lock(&self.devices), Vec::new());
+        let count = devices.len();
+        devices.retain(|name, (device, created_at)| {
+            let is_needed = created_at.elapsed() < DEVICE_GRACE_PERIOD || !self.dir.replica(name).is_dead();
+            let result = match is_needed {
+                true if has_returned && uplink.mode == UplinkMode::Routed => {
+                    device.ensure(uplink).and_then(|()| device.answer_arp(uplink))
+                }
+                true => device.ensure(uplink),
+                false => device.remove(uplink),
+            };
+            let hint = format!("check {} with `ip link`", uplink.device);
+            faults.extend(result.clone().err().map(|cause| (Some(name.clone()), cause, hint)));
+            is_needed || result.is_err()
+        });
+        if devices.len() != count
+            && let Err(cause) = self.save_devices(&devices)
+        {
+            tracing::warn!("{cause}");
+        }
+        faults
+    }
+}

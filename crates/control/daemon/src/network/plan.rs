@@ -1,0 +1,86 @@
+//! The file through which the daemon configures its host's gateway. The gateway needs no store, and exits when the file
+//! is gone.
+
+use crate::config::{Config, HostDir};
+use crate::records::WorkloadRecord;
+use pollux_api::spec::Port;
+use pollux_cluster::{DesiredState, Host};
+use pollux_switch::{Directory, Forward};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+/// Returns the path of one of the gateway's files.
+pub(super) fn path(dir: &HostDir, file: &str) -> PathBuf {
+    dir.path().join("network").join(file)
+}
+
+pub(super) const PLAN_FILE: &str = "plan.json";
+pub(super) const API_SOCKET: &str = "gateway.sock";
+/// Where replicas attach.
+pub(super) const PORT_SOCKET: &str = "ports.sock";
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Plan {
+    /// The other hosts, by name.
+    pub(super) peers: BTreeMap<String, Peer>,
+    pub(super) workloads: BTreeMap<String, Workload>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Peer {
+    /// `IP:PORT` of its daemon.
+    pub(super) address: String,
+    pub(super) key: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Workload {
+    /// On the cluster network.
+    pub(super) address: Option<Ipv4Addr>,
+    floating: Option<Ipv4Addr>,
+    ports: Vec<Port>,
+}
+
+impl Plan {
+    /// Returns `None` if this host needs no gateway.
+    pub(super) fn new<'a>(
+        config: &Config,
+        hosts: impl Iterator<Item = &'a Host>,
+        records: impl Iterator<Item = &'a WorkloadRecord>,
+    ) -> Option<Self> {
+        let mut plan = Self::default();
+        for Host { name, address, key, .. } in hosts.filter(|host| !host.is_removed) {
+            plan.peers.insert(name.0.clone(), Peer { address: address.clone(), key: key.clone() });
+        }
+        plan.peers.remove(&config.name.0)?;
+        for WorkloadRecord { spec, address, .. } in
+            records.filter(|record| record.state.desired != DesiredState::Deleted)
+        {
+            let mut ports = spec.ports.clone();
+            for port in ports.iter_mut().filter(|port| port.host.ip().is_unspecified()) {
+                port.host.set_ip(config.network.publish_address.unwrap_or(port.host.ip()));
+            }
+            let floating = super::floating_interface(spec).map(|(address, _)| address.ip);
+            plan.workloads.insert(spec.name.clone(), Workload { address: *address, floating, ports });
+        }
+        plan.workloads.values().any(|workload| workload.address.is_some()).then_some(plan)
+    }
+
+    pub(super) fn read(dir: &HostDir) -> io::Result<Self> {
+        Ok(serde_json::from_slice(&std::fs::read(path(dir, PLAN_FILE))?)?)
+    }
+
+    pub(super) fn to_directory(&self) -> Directory {
+        let mut directory = Directory { peers: self.peers.keys().cloned().collect(), ..Directory::default() };
+        for (name, Workload { address, floating, ports }) in &self.workloads {
+            directory.members.extend(address.map(|address| (name.clone(), address)));
+            directory.names.extend(floating.or(*address).map(|address| (name.to_ascii_lowercase(), address)));
+            let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };
+            directory.forwards.extend(ports.iter().map(forward));
+        }
+        directory
+    }
+}

@@ -1,0 +1,146 @@
+//! Starts and restarts this host's gateway process.
+//!
+//! Like a replica, the gateway outlives the daemon and holds a lock while it runs.
+
+use super::Fault;
+use super::plan::{self, API_SOCKET, PLAN_FILE, Plan};
+use crate::config::HostDir;
+use pollux_api::{Endpoint, Error, GatewayStatus, Request, Response};
+use pollux_cluster::WorkloadName;
+use rustix::fs::{FlockOperation, flock};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Minimum time between two starts, in case the gateway cannot start.
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+/// After this many consecutive status requests without a response, the gateway is reported as down; and then killed.
+const MISSES_UNTIL_FAULT: u32 = 2;
+const MISSES_UNTIL_KILL: u32 = 5;
+/// A larger log is renamed when the gateway starts.
+const MAX_LOG_BYTES: u64 = 4 << 20;
+
+/// Requests the state of this host's gateway, which first applies a changed plan.
+pub(crate) fn gateway_status(dir: &HostDir) -> Result<GatewayStatus, Error> {
+    let endpoint = Endpoint::new(&plan::path(dir, API_SOCKET)).with_timeout(Some(STATUS_TIMEOUT));
+    match endpoint.call(&Request::GatewayStatus)? {
+        Response::Gateway(status) => Ok(status),
+        other => Err(other.into_unexpected_error()),
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Supervisor {
+    dir: HostDir,
+    /// The content of the plan's file.
+    plan: Option<Plan>,
+    child: Option<Child>,
+    started_at: Option<Instant>,
+    status_at: Instant,
+    misses: u32,
+    pub(super) faults: Vec<Fault>,
+}
+
+impl Supervisor {
+    /// Continues with the last daemon's plan, so that the gateway also runs while the store is unreachable.
+    pub(super) fn new(dir: HostDir) -> Self {
+        let plan = Plan::read(&dir).ok();
+        Self { dir, plan, child: None, started_at: None, status_at: Instant::now(), misses: 0, faults: Vec::new() }
+    }
+
+    /// Writes or removes the plan's file.
+    pub(super) fn set_plan(&mut self, plan: Option<Plan>) -> io::Result<()> {
+        let path = plan::path(&self.dir, PLAN_FILE);
+        match &plan {
+            _ if plan == self.plan => return Ok(()),
+            Some(plan) => {
+                DirBuilder::new().recursive(true).mode(0o700).create(plan::path(&self.dir, ""))?;
+                pollux_fs::replace(&path, 0o600, &serde_json::to_vec(plan)?)?;
+            }
+            None => fs::remove_file(path)?,
+        }
+        (self.plan, self.status_at) = (plan, Instant::now());
+        Ok(())
+    }
+
+    /// Starts the gateway if it is needed and does not run, and updates the faults.
+    pub(super) fn poll(&mut self) -> io::Result<()> {
+        self.child.take_if(|child| !matches!(child.try_wait(), Ok(None)));
+        if self.plan.is_none() {
+            self.faults.clear();
+            return Ok(());
+        }
+        let file = File::options().create(true).append(true).mode(0o600).open(plan::path(&self.dir, "lock"))?;
+        let is_running = flock(&file, FlockOperation::NonBlockingLockExclusive).is_err();
+        if is_running && Instant::now() >= self.status_at {
+            self.check_status();
+        } else if !is_running && self.started_at.is_none_or(|at| at.elapsed() >= RESTART_INTERVAL) {
+            self.record_miss("it has exited");
+            self.start(file)?;
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, lock: File) -> io::Result<()> {
+        let log = plan::path(&self.dir, "log");
+        if log.metadata().is_ok_and(|metadata| metadata.len() > MAX_LOG_BYTES) {
+            fs::rename(&log, log.with_extension("1"))?;
+        }
+        (self.started_at, self.status_at) = (Some(Instant::now()), Instant::now() + STATUS_INTERVAL);
+        // The binary may have been replaced by an upgrade; this path still names the running build.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("pollux").args(["serve", "gateway", "--host-dir"]).arg(self.dir.path()).process_group(0);
+        let log = File::options().create(true).append(true).mode(0o600).open(log)?;
+        let child = self.child.insert(command.stdin(lock).stdout(Stdio::null()).stderr(log).spawn()?);
+        tracing::info!(pid = child.id(), "started the gateway");
+        fs::write(plan::path(&self.dir, "pid"), child.id().to_string())
+    }
+
+    fn record_miss(&mut self, cause: &str) {
+        self.misses += 1;
+        if self.misses > MISSES_UNTIL_FAULT {
+            let hint = format!("see {}", plan::path(&self.dir, "log").display());
+            self.faults = vec![(None, format!("the gateway is down: {cause}"), hint)];
+        }
+    }
+
+    fn check_status(&mut self) {
+        let status = gateway_status(&self.dir);
+        self.status_at = Instant::now() + STATUS_INTERVAL;
+        match status {
+            Ok(status) => (self.misses, self.faults) = (0, faults_of(status)),
+            Err(error) => self.record_miss(&error.message),
+        }
+        if self.misses >= MISSES_UNTIL_KILL {
+            tracing::warn!("the gateway does not respond; killing it");
+            let pid =
+                fs::read_to_string(plan::path(&self.dir, "pid")).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
+            pid.into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+            self.misses = 0;
+        }
+    }
+}
+
+pub(super) fn faults_of(status: GatewayStatus) -> Vec<Fault> {
+    let port_hint =
+        "stop the program that has the port, or publish another; hosts on one machine need --publish-address";
+    let ports = status.unpublished.into_iter().map(|(name, cause)| (Some(WorkloadName(name)), cause, port_hint.into()));
+    let links = status.unreachable.into_iter().map(|(host, cause)| {
+        (
+            None,
+            format!("cannot connect to the gateway of {host}: {cause}"),
+            "allow all TCP traffic between the hosts".into(),
+        )
+    });
+    let full = (status.connections >= status.max_connections).then(|| {
+        let cause = format!("the gateway has reached its limit of {} connections", status.max_connections);
+        (None, cause, "spread the clients over the hosts, or raise the daemon's limit of open files".into())
+    });
+    ports.chain(links).chain(full).collect()
+}

@@ -1,0 +1,120 @@
+//! The part of the event loop that makes a switch one of a cluster's gateways: it executes commands, and routes frames
+//! by their IPv4 destination (`mesh`) instead of switching them.
+//!
+//! The gateway answers every ARP request with its own MAC, which is the same on all hosts, so a guest's neighbor cache
+//! stays valid when any workload moves.
+
+use crate::control::{Command, ControlStatus, Directory};
+use crate::fabric::{PortId, frame_addresses};
+use crate::gateway::mac_of;
+use crate::gateway::packet::{self, ParsedFrame};
+use crate::mesh::{self, Changes, Route};
+use crate::poller::{Event, Token};
+use crate::stream::Stream;
+use crate::switch::Switch;
+use std::time::Instant;
+use tracing::{debug, info};
+
+impl Switch {
+    pub(crate) fn execute(&mut self, command: Command, now: Instant) {
+        match command {
+            Command::Update(directory) => self.set_directory(directory, now),
+            Command::AddLink(stream, peer) => self.add_link(stream, peer, now),
+            Command::Connect(client, guest, on_accept) => {
+                if let Err(error) = self.gateway.accept_local(&self.poller, client, (guest, on_accept), now) {
+                    debug!(%guest, %error, "rejected local connection");
+                }
+            }
+            Command::Status(sender) => {
+                let links = self.mesh.iter().flat_map(|mesh| mesh.links.values().cloned()).collect();
+                let (unbound, connections) = (self.forwards.errors(), self.gateway.connections());
+                let _ = sender.send(ControlStatus { unbound, links, connections });
+            }
+        }
+    }
+
+    fn set_directory(&mut self, Directory { members, names, forwards, peers }: Directory, now: Instant) {
+        let Some(mesh) = &mut self.mesh else { return };
+        mesh.set_members(members).into_iter().for_each(|guest| self.gateway.reset_guest(guest, false, now));
+        let removed: Vec<_> =
+            mesh.links.iter().filter(|(_, peer)| !peers.contains(*peer)).map(|(id, _)| id.0).collect();
+        removed.into_iter().for_each(|id| self.close_port(id, &"the host has left the cluster"));
+        self.gateway.names = names;
+        self.forwards.replace(&forwards, &mut self.gateway, &self.poller, now);
+        self.update_routes(now);
+    }
+
+    fn add_link(&mut self, stream: Stream, peer: String, now: Instant) {
+        let id = self.add_port(stream, peer.clone(), now);
+        let (Some(mesh), Some(port)) = (&mut self.mesh, self.ports.get_mut(&id)) else { return };
+        mesh.links.insert(PortId(id), peer);
+        mesh.advertisements().for_each(|advertisement| port.queue_registration(&advertisement));
+        // The handshake may have buffered the peer's first bytes, which the poller does not report.
+        let event = Event { token: Token::Port(id), readable: true, writable: false, read_closed: false, error: false };
+        self.handle_port_event(id, event, now);
+    }
+
+    /// Applies a change of the directory, the ports or their registrations.
+    pub(crate) fn update_routes(&mut self, now: Instant) {
+        let Some(mesh) = &mut self.mesh else { return };
+        let Changes { moved, advertisements } = mesh.update();
+        for link in mesh.links.keys() {
+            let Some(port) = self.ports.get_mut(&link.0) else { continue };
+            advertisements.iter().for_each(|advertisement| port.queue_registration(advertisement));
+        }
+        for (guest, route) in moved {
+            info!(%guest, ?route, "workload has a new route");
+            match route {
+                // The guest's outbound connections through another host's gateway have ended.
+                Route::Local(..) => self.gateway.announce(self.config.gateway, guest),
+                Route::Link(_) => self.gateway.reset_guest(guest, true, now),
+            }
+            // The guest may still have connections from an earlier process with this gateway's address.
+            if mesh.is_first_contact(guest) {
+                self.gateway.announce(self.config.source(), guest);
+            }
+            self.gateway.guest_reachable(guest, now);
+        }
+    }
+
+    pub(crate) fn route_frame(&mut self, from: PortId, frame: &mut [u8], now: Instant) {
+        let (Some(mesh), Some((destination_mac, _))) = (&self.mesh, frame_addresses(frame)) else { return };
+        let (addresses, is_from_link) = (packet::ipv4_addresses(frame), mesh.links.contains_key(&from));
+        if from != PortId::GATEWAY && !is_from_link {
+            let source = match addresses {
+                Some((source, _)) => source,
+                None => match packet::parse(frame) {
+                    Some(ParsedFrame::Arp(arp)) => arp.sender,
+                    _ => return,
+                },
+            };
+            if source.is_unspecified() {
+                return;
+            }
+            if !matches!(mesh.route(source), Some(Route::Local(port, _)) if port == from) {
+                return self.drop_forged(from, "an address that its workload does not have", frame, now);
+            }
+            if addresses.is_none_or(|(_, destination)| mesh.route(destination).is_none()) {
+                return self.gateway.handle_frame(&self.poller, from, frame, now);
+            }
+        }
+        // A gateway addresses its ARP packets to the MAC that encodes the guest's address.
+        let Some(destination) = addresses.map(|(_, to)| to).or(mesh::address_of(destination_mac)) else { return };
+        let gateway_mac = mac_of(self.config.gateway);
+        let port = match mesh.route(destination) {
+            Some(Route::Local(port, mac)) => {
+                frame[..6].copy_from_slice(&mac);
+                frame[6..12].copy_from_slice(&gateway_mac);
+                port
+            }
+            Some(Route::Link(port)) if !is_from_link => port,
+            None if is_from_link && destination == self.config.source() => {
+                return self.gateway.handle_frame(&self.poller, from, frame, now);
+            }
+            _ => return,
+        };
+        if let Some(port) = self.ports.get_mut(&port.0) {
+            port.queue(frame);
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Changes a running gateway of a cluster from other threads.
+
+use crate::config::Forward;
+use crate::stream::{self, Stream};
+use rustix::event::{EventfdFlags, eventfd};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
+
+/// What a gateway knows about its cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Directory {
+    /// The address of each workload on the cluster network, by name.
+    pub members: BTreeMap<String, Ipv4Addr>,
+    /// The addresses that the resolver returns, by name in lower case.
+    pub names: BTreeMap<String, Ipv4Addr>,
+    /// The published ports. Each has a guest address.
+    pub forwards: Vec<Forward>,
+    /// The names of the other hosts. Links to all others are closed.
+    pub peers: BTreeSet<String>,
+}
+
+/// The state of a gateway.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ControlStatus {
+    /// The forwards whose address cannot be bound, with the causes.
+    pub unbound: Vec<(Forward, String)>,
+    /// The hosts to which a link is open.
+    pub links: BTreeSet<String>,
+    /// The number of TCP connections.
+    pub connections: usize,
+}
+
+#[derive(Debug)]
+pub(crate) enum Command {
+    Update(Directory),
+    AddLink(Stream, String),
+    Connect(UnixStream, SocketAddrV4, Vec<u8>),
+    Status(Sender<ControlStatus>),
+}
+
+/// A handle to a switch with a [`crate::Config::cluster_address`]. Commands take effect in order. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Control {
+    commands: Sender<Command>,
+    wakeup_fd: Arc<OwnedFd>,
+}
+
+impl Control {
+    fn send(&self, command: Command) {
+        // These fail only if the switch has stopped, or a wakeup is already pending.
+        let _ = self.commands.send(command);
+        let _ = rustix::io::write(&*self.wakeup_fd, &1u64.to_ne_bytes());
+    }
+
+    /// Replaces the directory. Only the connections of workloads that it no longer lists are reset.
+    pub fn update(&self, directory: Directory) {
+        self.send(Command::Update(directory));
+    }
+
+    /// Adds a link to the gateway of the host `peer`. Both ends make this call.
+    pub fn add_link(&self, link: pollux_trust::Stream, peer: String) -> io::Result<()> {
+        stream::configure_tcp(&link)?;
+        link.set_nonblocking(true)?;
+        self.send(Command::AddLink(Stream::Trusted(link), peer));
+        Ok(())
+    }
+
+    /// Connects `client` to a TCP port of a guest. `client` receives `on_accept` before the guest's data, or is closed
+    /// if the guest refuses or does not respond.
+    pub fn connect(&self, client: UnixStream, guest: SocketAddrV4, on_accept: Vec<u8>) {
+        self.send(Command::Connect(client, guest, on_accept));
+    }
+
+    /// Returns the state, or `None` if the event loop does not respond within `timeout`.
+    #[must_use]
+    pub fn status(&self, timeout: Duration) -> Option<ControlStatus> {
+        let (sender, status) = channel();
+        self.send(Command::Status(sender));
+        status.recv_timeout(timeout).ok()
+    }
+}
+
+/// The event loop's end of a [`Control`].
+#[derive(Debug)]
+pub(crate) struct CommandQueue {
+    pub(crate) control: Control,
+    commands: Receiver<Command>,
+}
+
+impl CommandQueue {
+    pub(crate) fn new() -> io::Result<Self> {
+        let wakeup_fd = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let (sender, commands) = channel();
+        Ok(Self { control: Control { commands: sender, wakeup_fd }, commands })
+    }
+
+    pub(crate) fn take(&self) -> Vec<Command> {
+        let _ = rustix::io::read(self, &mut [0; 8]);
+        self.commands.try_iter().collect()
+    }
+}
+
+impl AsFd for CommandQueue {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.control.wakeup_fd.as_fd()
+    }
+}
