@@ -284,7 +284,7 @@ impl<'a> Scenario<'a> {
         let mac = [0x52, 0x54, 0, 0, 0, 1 + (selector >> 7)];
         let workload = vec![b'v'; usize::from(selector >> 6 & 1)];
         let registration =
-            wire::MacRegistration { generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, workload };
+            wire::MacRegistration { has_booted: false, generation: u64::from(selector & 15), instance: [guest_index as u8; 8], mac, workload };
         let mut bytes = Vec::new();
         registration.encode(&mut bytes);
         self.write(guest_index, &bytes);

@@ -67,7 +67,7 @@ fn address_floats_on_a_bridge() {
         ErrorCode::AlreadyExists
     );
 
-    cluster.run_ok(primary, &["rm", "--force", "vm"]);
+    cluster.run_ok(primary, &["stop", "--force", "vm"]);
     eventually("the VM's device is removed", || (device_count(&network, primary) == 1).then_some(()));
     for damage in ["set dev NAME nomaster", "set dev NAME down", "del dev NAME"] {
         let primary = primary_of(&cluster, "db");

@@ -9,7 +9,7 @@ use pollux_demo::cluster::LocalCluster;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::process::Command;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 /// One connection to `service.c`.
@@ -36,7 +36,9 @@ impl Session {
 
     /// Returns the next line, or `None` if the connection has ended.
     pub fn receive(&self) -> Option<String> {
-        self.lines.recv_timeout(TIMEOUT).ok()
+        let line = self.lines.recv_timeout(TIMEOUT);
+        assert_ne!(line, Err(RecvTimeoutError::Timeout), "the connection hangs");
+        line.ok()
     }
 
     pub fn request(&mut self, line: &str) -> Option<String> {
@@ -219,6 +221,26 @@ fn ports_come_and_go_without_disturbing_others() {
     session.check();
     cluster.run_ok(0, &["rm", "--force", "vm"]);
     eventually("only the daemon is left", || (cluster.processes(0).len() == 1).then_some(()));
+}
+
+#[test]
+fn idle_client_is_reset_when_its_guest_restarts_or_stops() {
+    let (cluster, port) = (Cluster::start(2), free_port());
+    run_service(&cluster, 0, "vm", &format!("--no-protect -p {port}:7000"));
+    for is_killed in [true, false] {
+        let mut sessions = [0, 1].map(|host| {
+            eventually("the guest responds", || {
+                let mut session = Session::open(host, port);
+                session.request("name").map(|_| session)
+            })
+        });
+        sessions.iter_mut().for_each(Session::check);
+        match is_killed {
+            true => cluster.signal_replica(cluster.host_index(cluster.info(0).primary.as_ref()).unwrap(), Signal::KILL),
+            false => _ = cluster.run_ok(0, &["stop", "--force", "vm"]),
+        }
+        assert_eq!(sessions.map(|session| session.receive()), [None, None]);
+    }
 }
 
 /// Returns the CPU time of a process's main thread.

@@ -33,8 +33,9 @@ impl Switch {
         }
     }
 
-    fn set_directory(&mut self, Directory { members, names, forwards, peers }: Directory, now: Instant) {
+    fn set_directory(&mut self, Directory { members, stopped, names, forwards, peers }: Directory, now: Instant) {
         let Some(mesh) = &mut self.mesh else { return };
+        mesh.stopped = stopped;
         mesh.set_members(members).into_iter().for_each(|guest| self.gateway.reset_guest(guest, false, now));
         let removed: Vec<_> =
             mesh.links.iter().filter(|(_, peer)| !peers.contains(*peer)).map(|(id, _)| id.0).collect();
@@ -57,7 +58,10 @@ impl Switch {
     /// Applies a change of the directory, the ports or their registrations.
     pub(crate) fn update_routes(&mut self, now: Instant) {
         let Some(mesh) = &mut self.mesh else { return };
-        let Changes { moved, advertisements } = mesh.update();
+        let Changes { moved, booted, advertisements } = mesh.update();
+        for guest in booted.iter().chain(mesh.stopped.iter().filter(|guest| mesh.route(**guest).is_none())) {
+            self.gateway.reset_guest(*guest, false, now);
+        }
         for link in mesh.links.keys() {
             let Some(port) = self.ports.get_mut(&link.0) else { continue };
             advertisements.iter().for_each(|advertisement| port.queue_registration(advertisement));

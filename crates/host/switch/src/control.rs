@@ -17,6 +17,8 @@ use std::time::Duration;
 pub struct Directory {
     /// The address of each workload on the cluster network, by name.
     pub members: BTreeMap<String, Ipv4Addr>,
+    /// The members that are to be stopped. Once one has no replica, its connections are reset.
+    pub stopped: BTreeSet<Ipv4Addr>,
     /// The addresses that the resolver returns, by name in lower case.
     pub names: BTreeMap<String, Ipv4Addr>,
     /// The published ports. Each has a guest address.
@@ -58,7 +60,7 @@ impl Control {
         let _ = rustix::io::write(&*self.wakeup_fd, &1u64.to_ne_bytes());
     }
 
-    /// Replaces the directory. Only the connections of workloads that it no longer lists are reset.
+    /// Replaces the directory. Only the connections of workloads that are removed or stopped are reset.
     pub fn update(&self, directory: Directory) {
         self.send(Command::Update(directory));
     }

@@ -249,7 +249,7 @@ mod tests {
     }
 
     fn registration(generation: u64, instance: u8, vm: &str) -> MacRegistration {
-        MacRegistration { generation, instance: [instance; 8], mac: mac(1), workload: vm.into() }
+        MacRegistration { has_booted: false, generation, instance: [instance; 8], mac: mac(1), workload: vm.into() }
     }
 
     fn send_broadcast(fabric: &mut Fabric, port: PortId, now: Instant) -> LearnResult {

@@ -22,14 +22,13 @@ pub(crate) enum Route {
     Link(PortId),
 }
 
-/// A workload's name, which is empty for a gateway, and its generation.
-type Advertisement = (Vec<u8>, u64);
-
 /// The result of [`Mesh::update`].
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The workloads that have a new route.
     pub(crate) moved: Vec<(Ipv4Addr, Route)>,
+    /// The workloads whose guest has started anew, and so has none of its earlier connections.
+    pub(crate) booted: Vec<Ipv4Addr>,
     /// What to send on every link.
     pub(crate) advertisements: Vec<MacRegistration>,
 }
@@ -42,11 +41,15 @@ pub(crate) struct Mesh {
     /// The host at the other end of each link. Two gateways that connect at the same time have two links.
     pub(crate) links: BTreeMap<PortId, String>,
     local: BTreeMap<PortId, MacRegistration>,
-    remote: BTreeMap<(Ipv4Addr, PortId), Advertisement>,
-    advertised: BTreeMap<Ipv4Addr, Advertisement>,
+    remote: BTreeMap<(Ipv4Addr, PortId), MacRegistration>,
+    advertised: BTreeMap<Ipv4Addr, MacRegistration>,
     routes: BTreeMap<Ipv4Addr, Route>,
     /// The workloads that have had a route since this process started.
     reached: BTreeSet<Ipv4Addr>,
+    /// The process that last started each address's guest.
+    boots: BTreeMap<Ipv4Addr, [u8; 8]>,
+    /// See [`crate::Directory::stopped`].
+    pub(crate) stopped: BTreeSet<Ipv4Addr>,
 }
 
 /// The inverse of [`mac_of`].
@@ -55,15 +58,16 @@ pub(crate) fn address_of(mac: MacAddr) -> Option<Ipv4Addr> {
     Some(octets.into()).filter(|address| mac_of(*address) == mac)
 }
 
-fn to_registration(address: Ipv4Addr, (workload, generation): Advertisement) -> MacRegistration {
-    MacRegistration { generation, instance: [0; 8], mac: mac_of(address), workload }
+/// Returns the advertisement of a gateway (generation 1), or a withdrawal (generation 0).
+fn nameless(address: Ipv4Addr, generation: u64) -> MacRegistration {
+    MacRegistration { generation, instance: [0; 8], mac: mac_of(address), has_booted: false, workload: Vec::new() }
 }
 
 impl Mesh {
     /// `address` is this gateway's own.
     pub(crate) fn new(address: Ipv4Addr, subnet: Subnet) -> Self {
-        let (members, links, local, remote, advertised, routes, reached) = Default::default();
-        Self { address, subnet, members, links, local, remote, advertised, routes, reached }
+        let (members, links, local, remote, advertised, routes, reached, boots, stopped) = Default::default();
+        Self { address, subnet, members, links, local, remote, advertised, routes, reached, boots, stopped }
     }
 
     pub(crate) fn route(&self, address: Ipv4Addr) -> Option<Route> {
@@ -85,7 +89,7 @@ impl Mesh {
         } else if let Some(address) = address_of(registration.mac).filter(|address| self.subnet.has_host(*address)) {
             match registration.generation {
                 0 => self.remote.remove(&(address, port)),
-                generation => self.remote.insert((address, port), (registration.workload, generation)),
+                _ => self.remote.insert((address, port), registration),
             };
         }
     }
@@ -98,8 +102,7 @@ impl Mesh {
 
     /// Returns what to send on a new link.
     pub(crate) fn advertisements(&self) -> impl Iterator<Item = MacRegistration> {
-        let all = [(self.address, (Vec::new(), 1))].into_iter().chain(self.advertised.clone());
-        all.map(|(address, advertisement)| to_registration(address, advertisement))
+        [nameless(self.address, 1)].into_iter().chain(self.advertised.values().cloned())
     }
 
     /// Returns true the first time that it is called for a workload.
@@ -110,33 +113,41 @@ impl Mesh {
     /// Recomputes the routes. Among equal generations the newest port wins, because an older one may be dead.
     pub(crate) fn update(&mut self) -> Changes {
         let addresses: BTreeMap<_, _> = self.members.iter().map(|(address, name)| (name, *address)).collect();
-        let (mut candidates, mut advertised) = (Vec::new(), BTreeMap::<_, Advertisement>::new());
-        for (port, MacRegistration { workload, generation, mac, .. }) in &self.local {
-            let Some(&address) = addresses.get(workload) else { continue };
-            candidates.push(((*generation, *port), address, Route::Local(*port, *mac)));
-            let (_, newest) = advertised.entry(address).or_insert_with(|| (workload.clone(), 1));
-            *newest = (*newest).max(*generation);
+        let mut candidates = Vec::new();
+        for (port, local) in &self.local {
+            let route = Route::Local(*port, local.mac);
+            candidates.extend(addresses.get(&local.workload).map(|address| (*address, *port, route, local)));
         }
-        for ((address, port), (name, generation)) in &self.remote {
-            if self.members.get(address).map_or(name.is_empty() && *address != self.address, |member| member == name) {
-                candidates.push(((*generation, *port), *address, Route::Link(*port)));
+        for ((address, port), remote) in &self.remote {
+            let is_gateway = remote.workload.is_empty() && *address != self.address;
+            if self.members.get(address).map_or(is_gateway, |member| *member == remote.workload) {
+                candidates.push((*address, *port, Route::Link(*port), remote));
             }
         }
-        candidates.sort_by_key(|(rank, ..)| *rank);
-        let mut routes = BTreeMap::new();
-        routes.extend(candidates.into_iter().map(|(_, address, route)| (address, route)));
+        candidates.sort_by_key(|(_, port, _, registration)| (registration.generation, *port));
+        let (mut routes, mut newest, mut advertised) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        for (address, _, route, registration) in candidates {
+            routes.insert(address, route);
+            newest.insert(address, registration);
+            if let Route::Local(..) = route {
+                let (mac, generation) = (mac_of(address), registration.generation.max(1));
+                advertised.insert(address, MacRegistration { mac, generation, ..registration.clone() });
+            }
+        }
+        newest.retain(|address, newest| {
+            newest.has_booted && self.boots.insert(*address, newest.instance) != Some(newest.instance)
+        });
+        let booted = newest.into_keys().collect();
         let is_moved = |(address, route): &(Ipv4Addr, Route)| {
             self.members.contains_key(address) && self.route(*address) != Some(*route)
         };
         let moved = routes.clone().into_iter().filter(is_moved).collect();
         let withdrawn = self.advertised.keys().filter(|address| !advertised.contains_key(*address));
         let changed = advertised.iter().filter(|(address, new)| self.advertised.get(*address) != Some(*new));
-        let advertisements = withdrawn
-            .map(|address| to_registration(*address, (Vec::new(), 0)))
-            .chain(changed.map(|(address, new)| to_registration(*address, new.clone())))
-            .collect();
+        let advertisements =
+            withdrawn.map(|address| nameless(*address, 0)).chain(changed.map(|(_, new)| new.clone())).collect();
         (self.routes, self.advertised) = (routes, advertised);
-        Changes { moved, advertisements }
+        Changes { moved, booted, advertisements }
     }
 }
 
@@ -156,7 +167,10 @@ mod tests {
     }
 
     fn attach(mesh: &mut Mesh, generation: u64) {
-        mesh.register(REPLICA, MacRegistration { generation, instance: [0; 8], mac: [2; 6], workload: b"db".into() });
+        mesh.register(
+            REPLICA,
+            MacRegistration { has_booted: false, generation, instance: [0; 8], mac: [2; 6], workload: b"db".into() },
+        );
     }
 
     fn advertise(from: &mut Mesh, to: &mut Mesh) {

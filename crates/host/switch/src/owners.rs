@@ -236,7 +236,13 @@ mod tests {
         net.fabric.remove_port(A, net.now);
         assert_eq!(net.send(B, &arp(1, mac(2), mac(2), ip(15))), Ok(()));
 
-        let claim = MacRegistration { generation: 1, instance: [0; 8], mac: mac(3), workload: b"vm".to_vec() };
+        let claim = MacRegistration {
+            has_booted: false,
+            generation: 1,
+            instance: [0; 8],
+            mac: mac(3),
+            workload: b"vm".to_vec(),
+        };
         net.fabric.register_mac(PortId(3), claim);
         net.send(PortId(3), &arp(1, mac(3), mac(3), ip(17))).unwrap();
         net.fabric.remove_port(PortId(3), net.now);

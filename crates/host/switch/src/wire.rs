@@ -21,13 +21,13 @@ pub(crate) const MIN_FRAME_BYTES: usize = 14;
 /// Bytes of the length that precedes each frame.
 pub(crate) const PREFIX_BYTES: usize = 4;
 /// The first bytes from each side: magic, version (u16 LE) and two reserved zero bytes.
-pub(crate) const HELLO: [u8; 8] = *b"PLXP\x03\x00\x00\x00";
+pub(crate) const HELLO: [u8; 8] = *b"PLXP\x04\x00\x00\x00";
 /// The protocol version in [`HELLO`].
-const VERSION: u16 = 3;
+const VERSION: u16 = 4;
 /// Set in a length prefix that introduces a MAC registration.
 const REGISTRATION_FLAG: u32 = 1 << 31;
 /// Bytes of a MAC registration before the workload's name.
-const REGISTRATION_HEADER_BYTES: usize = 8 + 8 + 6;
+const REGISTRATION_HEADER_BYTES: usize = 8 + 8 + 6 + 1;
 /// Longer names are truncated.
 const MAX_WORKLOAD_NAME_BYTES: usize = 255;
 /// A zero length prefix.
@@ -39,7 +39,7 @@ pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A request by a workload's process to bind a MAC address to its port. The guest cannot send one.
 ///
-/// Wire format: generation (u64 LE), instance, MAC, then the name.
+/// Wire format: generation (u64 LE), instance, MAC, `has_booted` (0 or 1), then the name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MacRegistration {
     /// The workload's generation. A newer generation takes the MAC from an older one.
@@ -48,6 +48,8 @@ pub struct MacRegistration {
     pub instance: [u8; 8],
     /// The NIC's address.
     pub mac: MacAddr,
+    /// Whether this process has started the guest, rather than taken it over with its connections.
+    pub has_booted: bool,
     /// The workload's name.
     pub workload: Vec<u8>,
 }
@@ -59,15 +61,23 @@ impl MacRegistration {
         out.extend_from_slice(&self.generation.to_le_bytes());
         out.extend_from_slice(&self.instance);
         out.extend_from_slice(&self.mac);
+        out.push(self.has_booted.into());
         out.extend_from_slice(name);
     }
 
     fn parse(body: &[u8]) -> Option<Self> {
         let (generation, rest) = body.split_first_chunk()?;
         let (instance, rest) = rest.split_first_chunk()?;
-        let (mac, workload) = rest.split_first_chunk()?;
+        let (mac, rest) = rest.split_first_chunk()?;
+        let (has_booted, workload) = rest.split_first()?;
         let generation = u64::from_le_bytes(*generation);
-        Some(Self { generation, instance: *instance, mac: *mac, workload: workload.to_vec() })
+        Some(Self {
+            generation,
+            instance: *instance,
+            mac: *mac,
+            has_booted: *has_booted != 0,
+            workload: workload.to_vec(),
+        })
     }
 
     /// Returns whether this registration may take the MAC from the port that registered `old`.
@@ -246,7 +256,13 @@ mod tests {
 
     #[test]
     fn registration_and_frame_round_trip() {
-        let registration = MacRegistration { generation: 7, instance: [3; 8], mac: [2; 6], workload: b"web".to_vec() };
+        let registration = MacRegistration {
+            has_booted: false,
+            generation: 7,
+            instance: [3; 8],
+            mac: [2; 6],
+            workload: b"web".to_vec(),
+        };
         let mut stream = Vec::new();
         registration.encode(&mut stream);
         push_frame(&mut stream, &[7; 14]);

@@ -60,6 +60,7 @@ fn frames_follow_mac_moves() {
     assert!(c.frames.recv_timeout(QUIET_PERIOD).is_err(), "a known address is not flooded");
     // Port C takes over A's MAC, but only once it registers the MAC with a newer generation (failover number).
     let registration = |generation| MacRegistration {
+        has_booted: false,
         generation,
         instance: [generation as u8; 8],
         mac: MAC_A,

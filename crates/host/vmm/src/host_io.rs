@@ -62,6 +62,8 @@ pub struct SystemIo {
     nets: Vec<(SlotId, [u8; 6], NetPort)>,
     /// Identifies this process to switches.
     instance: [u8; 8],
+    /// Whether this process has started the guest.
+    pub(crate) has_booted: bool,
     disks: Vec<(SlotId, DiskServer)>,
     consoles: Vec<(ConsoleId, Console)>,
     arbiter: Option<Sender<Generation>>,
@@ -108,6 +110,7 @@ impl Default for SystemIo {
             compressor: None,
             nets: Vec::new(),
             instance: RandomState::new().hash_one(std::process::id()).to_le_bytes(),
+            has_booted: false,
             disks: Vec::new(),
             consoles: Vec::new(),
             arbiter: None,
@@ -156,7 +159,13 @@ impl SystemIo {
         let vm = self.status.lock().name.clone().into_bytes();
         for (_, mac, port) in &self.nets {
             let (generation, instance, vm) = (generation.0, self.instance, vm.clone());
-            port.register_mac(MacRegistration { generation, instance, mac: *mac, workload: vm });
+            port.register_mac(MacRegistration {
+                has_booted: self.has_booted,
+                generation,
+                instance,
+                mac: *mac,
+                workload: vm,
+            });
         }
     }
 

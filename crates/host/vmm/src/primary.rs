@@ -98,6 +98,7 @@ fn boot(context: &mut ReplicaContext) -> Result<(AnyMachine, Option<ElectionStat
     let machine = factory.boot(&spec, &disk_bytes)?;
     devices::attach_disks(&spec, images, &mut context.io)?;
     devices::attach_nets(machine.nics(), &spec, host, &mut context.io)?;
+    context.io.has_booted = true;
     context.io.register_macs(claim.as_ref().map_or(Generation(0), |claim| claim.generation));
     context.open_console()?;
     Ok((machine, claim))

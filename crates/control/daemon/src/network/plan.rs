@@ -42,6 +42,7 @@ pub(super) struct Workload {
     pub(super) address: Option<Ipv4Addr>,
     floating: Option<Ipv4Addr>,
     ports: Vec<Port>,
+    is_stopped: bool,
 }
 
 impl Plan {
@@ -56,7 +57,7 @@ impl Plan {
             plan.peers.insert(name.0.clone(), Peer { address: address.clone(), key: key.clone() });
         }
         plan.peers.remove(&config.name.0)?;
-        for WorkloadRecord { spec, address, .. } in
+        for WorkloadRecord { spec, address, state, .. } in
             records.filter(|record| record.state.desired != DesiredState::Deleted)
         {
             let mut ports = spec.ports.clone();
@@ -64,7 +65,10 @@ impl Plan {
                 port.host.set_ip(config.network.publish_address.unwrap_or(port.host.ip()));
             }
             let floating = super::floating_interface(spec).map(|(address, _)| address.ip);
-            plan.workloads.insert(spec.name.clone(), Workload { address: *address, floating, ports });
+            plan.workloads.insert(
+                spec.name.clone(),
+                Workload { address: *address, floating, ports, is_stopped: state.desired == DesiredState::Stopped },
+            );
         }
         plan.workloads.values().any(|workload| workload.address.is_some()).then_some(plan)
     }
@@ -75,8 +79,9 @@ impl Plan {
 
     pub(super) fn to_directory(&self) -> Directory {
         let mut directory = Directory { peers: self.peers.keys().cloned().collect(), ..Directory::default() };
-        for (name, Workload { address, floating, ports }) in &self.workloads {
+        for (name, Workload { address, floating, ports, is_stopped }) in &self.workloads {
             directory.members.extend(address.map(|address| (name.clone(), address)));
+            directory.stopped.extend(address.filter(|_| *is_stopped));
             directory.names.extend(floating.or(*address).map(|address| (name.to_ascii_lowercase(), address)));
             let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };
             directory.forwards.extend(ports.iter().map(forward));

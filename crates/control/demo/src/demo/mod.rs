@@ -1,4 +1,4 @@
-//! `pollux demo`: runs a service on a cluster of three hosts, which are killed and shut down in turn.
+//! `pollux demo`: runs a service on three hosts of a cluster, which are killed and shut down in turn.
 //!
 //! One client increments a counter over a single TCP connection, and another writes to the disk. At the end the demo
 //! checks every reply and reads every acknowledged write back.

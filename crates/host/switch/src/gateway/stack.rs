@@ -17,7 +17,7 @@
 
 use smoltcp::iface::{Config as IfaceConfig, Context, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{self, Device, DeviceCapabilities, Medium};
-use smoltcp::socket::tcp::Socket;
+use smoltcp::socket::tcp::{Socket, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpCidr, Ipv4Cidr};
 use std::collections::VecDeque;
@@ -99,6 +99,10 @@ impl Connection {
 
     pub(crate) fn socket(&mut self) -> &mut Socket<'static> {
         self.sockets.get_mut(self.handle)
+    }
+
+    pub(crate) fn state(&self) -> State {
+        self.sockets.get::<Socket<'_>>(self.handle).state()
     }
 
     /// Makes the next [`Stack::transmit`] repeat all unacknowledged data.

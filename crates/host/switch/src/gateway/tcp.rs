@@ -18,6 +18,7 @@ use crate::gateway::host_socket::{self, HostSocket};
 use crate::gateway::stack::Stack;
 use crate::poller::{Event, Interest, Poller, Token};
 use crate::stats::{GatewayCounters, increment};
+use smoltcp::socket::tcp::State;
 use smoltcp::wire::IpEndpoint;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -267,9 +268,12 @@ impl TcpFlows {
         }
     }
 
-    /// Resets the flows that `guest` has opened, and unless `only_outbound`, those of its clients.
+    /// Resets the flows that `guest` has opened, and unless `only_outbound`, those of its clients. A client
+    /// keeps its flow if the guest has yet to accept it, or has closed it: the client may still be reading.
     pub(crate) fn reset_guest(&mut self, stack: &mut Stack, guest: Ipv4Addr, only_outbound: bool, now: Instant) {
-        for id in self.flows_of(guest, |flow| !only_outbound || flow.outbound_syn.is_some()) {
+        let is_open =
+            |flow: &Flow| matches!(flow.connection.state(), State::Established | State::FinWait1 | State::FinWait2);
+        for id in self.flows_of(guest, |flow| flow.outbound_syn.is_some() || !only_outbound && is_open(flow)) {
             self.reset(stack, id, "the guest has left", now);
         }
     }

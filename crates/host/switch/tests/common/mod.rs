@@ -211,7 +211,13 @@ impl Guest {
 
     /// Returns the MAC registration of the primary in `generation` (the failover number).
     pub fn registration(&self, generation: u64) -> MacRegistration {
-        MacRegistration { generation, instance: generation.to_le_bytes(), mac: self.mac, workload: b"vm".to_vec() }
+        MacRegistration {
+            has_booted: false,
+            generation,
+            instance: generation.to_le_bytes(),
+            mac: self.mac,
+            workload: b"vm".to_vec(),
+        }
     }
 
     /// Resumes the guest on another port and announces it, as after a failover.
