@@ -9,6 +9,7 @@ mod image_cache;
 mod image_import;
 pub mod image_installer;
 pub mod metrics;
+mod network;
 pub mod protection;
 pub mod recover;
 pub mod run;

@@ -53,7 +53,7 @@ pub fn list(global: &GlobalArgs) -> Result<()> {
     // Omit a workload that exits meanwhile or hangs; `pollux status` shows hung ones.
     let info = |workload: WorkloadClient| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
-    let header = ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "RESTARTS", "FAILOVERS", "AGE"];
+    let header = ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "ADDRESS", "RESTARTS", "FAILOVERS", "AGE"];
     global.print_table(&workloads, header, |info| {
         let backups = info.backups.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));
         [
@@ -62,6 +62,7 @@ pub fn list(global: &GlobalArgs) -> Result<()> {
             info.diagnosis.state.to_string(),
             or_dash(info.primary.as_ref()),
             or_dash(backups),
+            or_dash(info.address),
             info.restarts.to_string(),
             info.failovers.to_string(),
             or_dash(info.created_ms.map(format_age)),

@@ -155,6 +155,8 @@ impl<S: Store> Handler<S> {
         let (process, staged) = (self.dir.replica(&old.state.name), self.dir.create_staging_dir().map_err(io_error)?);
         let mut new = WorkloadRecord { spec, ..old.clone() };
         import_boot_files(old, &mut new, (process.directory(), staged.path()))?;
+        let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
+        new.address = reservation.address;
         let changes = changes(&old.spec, &new.spec);
         let needs_restart = changes.iter().any(|change| change.needs_restart);
         let mut bootable = new.spec.clone();

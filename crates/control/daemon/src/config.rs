@@ -7,6 +7,7 @@
 //!  trust/        the host's key and its known peers
 //!  vms/NAME/     a workload's files and log, and the lock that its replica holds
 //!  set-aside/    copies of disks that were replaced by a recovery, or kept by `pollux rm`
+//!  network/      the gateway's plan, sockets and log
 //!  run/          the sockets of the replicas
 //!  daemon.sock   the socket of the daemon
 //! ```
@@ -39,6 +40,8 @@ pub struct Config {
     pub rack: Option<String>,
     /// Memory for workloads. The default is 90 % of the host's.
     pub memory_bytes: Option<u64>,
+    #[serde(default)]
+    pub network: crate::network::NetworkConfig,
 }
 
 /// The state directory of a host.

@@ -73,7 +73,12 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
 
 impl<S: Store> Handler<S> {
     pub(crate) fn check_cluster(&mut self) -> Vec<Check> {
-        let mut checks = self.check_store();
+        let network_checks =
+            crate::network::checks(&self.config, &self.dir).into_iter().map(|(name, result)| match result {
+                Ok(detail) => passed(name, detail),
+                Err((cause, hint)) => failed(name, CheckResult::Error, cause, hint),
+            });
+        let mut checks: Vec<_> = network_checks.chain(self.check_store()).collect();
         let Ok((view, snapshot)) = self.current_view() else { return checks };
         checks.extend(self.check_hosts(&view));
         let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);

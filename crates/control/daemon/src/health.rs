@@ -3,28 +3,20 @@
 //! A failure does not count while the guest is paused, or while its outputs cannot reach any client, because a restart
 //! would not help.
 
+use crate::network::GuestStream;
 use crate::process::ReplicaProcess;
 use crate::state::SharedState;
 use pollux_api::spec::{HealthCheck, HttpTarget};
 use pollux_api::{ExecRequest, Health, ProtectionState, ReplicaRequest, Response, StreamRequest, WorkloadClient};
-use std::io::{self, Read, Write};
+use std::io;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const SIGKILL: u32 = 9;
 
-/// A TCP connection to a workload, whose reads and writes time out.
-pub(crate) trait Connection: Read + Write {}
-
-impl<T: Read + Write> Connection for T {}
-
-/// Connects to a port of the workload within a timeout.
-pub(crate) type Dial = Box<dyn Fn(u16, Duration) -> io::Result<Box<dyn Connection>> + Send>;
-
-pub(crate) fn dialer(_: &crate::HostDir, _: &crate::records::WorkloadRecord) -> Dial {
-    Box::new(|_, _| Err(io::ErrorKind::Unsupported.into()))
-}
+/// Connects to a port of the workload. The timeout also applies to each read and write.
+pub(crate) type Dial = Box<dyn Fn(u16, Duration) -> io::Result<Box<dyn GuestStream>> + Send>;
 
 /// The thread that checks one run of a workload. Dropping the value ends it.
 #[derive(Debug)]
@@ -98,7 +90,7 @@ fn run(check: &HealthCheck, process: &ReplicaProcess, dial: &Dial) -> Result<(),
 }
 
 /// Sends a GET request (RFC 9112), and checks the status code of the response.
-fn get(connection: &mut dyn Connection, target: &HttpTarget, host: &str) -> Result<(), String> {
+fn get(connection: &mut dyn GuestStream, target: &HttpTarget, host: &str) -> Result<(), String> {
     let request =
         format!("GET {} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: pollux\r\nConnection: close\r\n\r\n", target.path);
     let mut start = [0; b"HTTP/1.1 200".len()];
@@ -135,6 +127,7 @@ fn exec(check: &HealthCheck, process: &ReplicaProcess) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
     use std::os::unix::net::UnixStream;
 
     #[test]

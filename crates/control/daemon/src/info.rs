@@ -23,6 +23,7 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         backups: backups.into_iter().cloned().collect(),
         processes: view.hosts_in_use(state).into_iter().cloned().collect(),
         task: state.task.as_ref().map(|task| task.number),
+        address: crate::network::address_of(record),
         done: state.done.clone(),
         health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
         restarts: state.restarts,

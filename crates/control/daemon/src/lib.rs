@@ -27,6 +27,7 @@ mod health;
 mod info;
 mod local;
 mod members;
+pub mod network;
 mod peers;
 mod process;
 mod reconcile;
@@ -41,7 +42,7 @@ mod steps;
 mod watch;
 
 pub use config::{Config, HostDir};
-pub use members::{announce_switch, fetch_membership, trust_members};
+pub use members::{fetch_membership, trust_members};
 pub use record_key::RecordKey;
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
@@ -96,5 +97,6 @@ pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpLis
     })?;
     peers::serve(peers, handler)?;
     watch::watch_store(&store, &config.name, &shared)?;
-    Daemon::new(config, dir, (store, key), shared).run()
+    let network = network::Network::start(config.clone(), dir.clone())?;
+    Daemon::new(config, dir, (store, key), shared, network).run()
 }

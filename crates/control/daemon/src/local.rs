@@ -116,7 +116,8 @@ impl<S: Store> Daemon<S> {
         local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
         let is_primary = matches!(state, ReplicaState::Primary { .. });
         if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
-            let dial = crate::health::dialer(&self.dir, record);
+            let (network, record) = (self.network.clone(), record.clone());
+            let dial = Box::new(move |port, timeout| network.dial(&record, port, timeout));
             local.health = Some(HealthMonitor::spawn(subject, process, dial, self.shared.clone())?);
         }
         local.report.health = local.health.as_ref().filter(|_| is_primary).map(HealthMonitor::health);

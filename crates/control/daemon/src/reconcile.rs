@@ -8,6 +8,7 @@
 use crate::config::{Config, HostDir};
 use crate::findings::FindingEvents;
 use crate::local::LocalReplica;
+use crate::network::Network;
 use crate::record_key::RecordKey;
 use crate::records::{ClusterRecords, Store, store_unavailable};
 use crate::report::{self, Written};
@@ -51,6 +52,7 @@ pub(crate) struct Daemon<S> {
     pub(crate) store: S,
     pub(crate) key: RecordKey,
     pub(crate) shared: SharedState,
+    pub(crate) network: Network,
     pub(crate) reconciler: Reconciler,
     pub(crate) records: ClusterRecords,
     pub(crate) view: ClusterView,
@@ -69,7 +71,13 @@ pub(crate) struct Daemon<S> {
 }
 
 impl<S: Store> Daemon<S> {
-    pub(crate) fn new(config: Config, dir: HostDir, (store, key): (S, RecordKey), shared: SharedState) -> Self {
+    pub(crate) fn new(
+        config: Config,
+        dir: HostDir,
+        (store, key): (S, RecordKey),
+        shared: SharedState,
+        network: Network,
+    ) -> Self {
         let (records, view, replicas, claims, trusted_hosts, trust_error, findings) = Default::default();
         Self {
             reconciler: Reconciler::new(config.name.clone()),
@@ -82,6 +90,7 @@ impl<S: Store> Daemon<S> {
             store,
             key,
             shared,
+            network,
             records,
             view,
             replicas,
@@ -180,6 +189,7 @@ impl<S: Store> Daemon<S> {
             self.claims.clear();
         }
         self.update_trust(&self.records.hosts.clone());
+        self.network.reconcile(&self.records.hosts, self.records.workloads.values().map(|(_, record)| &**record));
         let names = self.dir.list_workloads().unwrap_or_default().into_iter().chain(self.replicas.keys().cloned());
         Ok(names.filter(|name| is_restored || before.get(name) != Some(&version(self, name))).collect())
     }

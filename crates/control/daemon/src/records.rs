@@ -61,6 +61,9 @@ pub(crate) struct WorkloadRecord {
     pub(crate) spec: Spec,
     /// The size in bytes of each of those files.
     pub(crate) files: BTreeMap<PathBuf, u64>,
+    /// The address on the cluster network.
+    #[serde(default)]
+    pub(crate) address: Option<std::net::Ipv4Addr>,
     /// The SHA-256 digest of each boot file, in hexadecimal.
     pub(crate) digests: BTreeMap<PathBuf, String>,
 }
@@ -82,7 +85,7 @@ impl WorkloadRecord {
         let digest = |file: &Path| Ok((file.into(), crate::files::digest(&directory.join(file))?));
         let digests = spec.machine.boot_files().into_iter().map(digest).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
-        Ok(Self { id, created_ms: now_ms(), state, spec, files, digests })
+        Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests })
     }
 
     /// Whether `file` is in `directory` with the recorded size.
@@ -263,9 +266,7 @@ pub(crate) fn register_host(store: &mut impl Store, host: &Host) -> Result<(), E
             )
             .hint(format!("choose another name, or run `pollux cluster remove {name}`")));
         }
-        // Keep the flag, because a virtual network switch announces itself only when it starts.
-        let has_switch = host.has_switch || (old.has_switch && old.key == host.key);
-        *old = Host { has_switch, ..host.clone() };
+        *old = host.clone();
         Ok(())
     })
 }

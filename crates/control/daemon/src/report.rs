@@ -9,7 +9,7 @@ use crate::reconcile::Daemon;
 use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::WriteOutcome;
-use pollux_cluster::{Event, EventKind, Host, HostReport, ReplicaReport, SUPPORTED_VERSIONS};
+use pollux_cluster::{Event, EventKind, Host, HostFault, HostReport, ReplicaReport, SUPPORTED_VERSIONS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -90,6 +90,12 @@ impl<S: Store> Daemon<S> {
             sequence: self.stored_sequence(),
             is_disk_full: self.dir.space().is_ok_and(|(free, _)| free < MIN_FREE_BYTES),
             is_shutting_down: self.shared.lock().is_shutting_down,
+            faults: self
+                .network
+                .faults()
+                .into_iter()
+                .map(|(workload, cause, hint)| HostFault { workload, cause, hint })
+                .collect(),
             replicas: replicas.collect(),
             ..self.facts.clone()
         }

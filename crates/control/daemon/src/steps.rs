@@ -1,5 +1,6 @@
 //! Executes the steps of the reconciler. A step that fails is returned again, so none needs to be retried here.
 
+use crate::network::Attachment;
 use crate::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::records::{self, Store, WorkloadRecord, store_unavailable};
@@ -136,7 +137,7 @@ impl<S: Store> Daemon<S> {
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
         let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
-        self.spawn(record.spec.clone(), process, number, &["backup", "--listen", &format!("{ip}:0")])
+        self.spawn((record, record.spec.clone()), process, number, &["backup", "--listen", &format!("{ip}:0")])
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
@@ -169,18 +170,25 @@ impl<S: Store> Daemon<S> {
         let awaits_backup = (state.awaits_backup && state.requirements.backups > 0).then_some("--await-backup");
         let role: Vec<_> =
             ["primary"].into_iter().chain(awaits_backup).chain(allowed.iter().map(String::as_str)).collect();
-        self.spawn(spec, process, number, &role)
+        self.spawn((record, spec), process, number, &role)
     }
 
     /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
-    fn spawn(&self, mut spec: Spec, process: &ReplicaProcess, number: u64, role: &[&str]) -> Result<(), Error> {
+    fn spawn(
+        &self,
+        (record, spec): (&WorkloadRecord, Spec),
+        process: &ReplicaProcess,
+        number: u64,
+        role: &[&str],
+    ) -> Result<(), Error> {
+        let Attachment { mut spec, args } = self.network.attach(record, spec)?;
         // Add the host's name, because several hosts may share the history directory.
         spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
         let (directory, text) = (process.directory(), spec.to_toml()?);
         let file = directory.join("spec.toml");
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").args(["replica", "--role"]).args(role).arg("--spec").arg(&file);
+        command.arg0("pollux").args(["replica", "--role"]).args(role).args(args).arg("--spec").arg(&file);
         command.args([
             "--store",
             &self.config.store,

@@ -175,6 +175,7 @@ impl RequestHandler {
             is_stale: false,
             processes: Vec::new(),
             task: None,
+            address: spec.nets.iter().find_map(|net| Some(net.ip?.ip)),
             done: None,
             health: None,
             restarts: 0,
