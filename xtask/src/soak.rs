@@ -23,6 +23,10 @@ const STEPS: &[Step] = &[
     ),
     ("debian", "POLLUX_FAULT_ROUNDS=10 cargo test -p pollux --test all debian:: -- --ignored"),
     ("seeds", ".ci/lab simulate --seeds 2000 --from $SEED"),
+    (
+        "reconciler",
+        "POLLUX_CLUSTER_SEEDS=10000 cargo test --release -p pollux-cluster --test simulation -- --include-ignored",
+    ),
     ("model", "cargo run --release -p pollux-sim --example model"),
     ("model-start", "cargo run --release -p pollux-sim --example start"),
     ("mutants", "cargo xtask mutants"),

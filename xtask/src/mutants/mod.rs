@@ -5,9 +5,11 @@
 //! switches for them. A mutant must compile, and the checker must then exit with its status for a violation.
 //! Without a mutant, the checker must pass.
 //!
-//! `table`, `backups`, `start`, `disks` and `strategies` list the mutants. The checkers are mostly in `crates/dev/sim`.
+//! `table`, `backups`, `start`, `disks`, `strategies` and `cluster` list the mutants. The checkers are mostly in
+//! `crates/dev/sim`.
 
 mod backups;
+mod cluster;
 mod disks;
 mod start;
 mod strategies;
@@ -41,7 +43,7 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 7] = [
+const GROUPS: [Group; 8] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
     (&backups::MUTANTS, &[CHECKERS[0]]),
@@ -49,6 +51,7 @@ const GROUPS: [Group; 7] = [
     (&start::MUTANTS, &start::CHECKERS),
     (&disks::MUTANTS, &disks::CHECKERS),
     (&strategies::MUTANTS, &strategies::CHECKERS),
+    (&cluster::MUTANTS, &[cluster::CHECKER]),
 ];
 
 fn is_named((mutants, checkers): &Group, names: &[&str]) -> bool {

@@ -87,7 +87,7 @@ pub fn primary_of(cluster: &Cluster, name: &str) -> usize {
     cluster.host_index(info.primary.as_ref()).expect("the host is a cluster member")
 }
 
-fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     pollux_demo::free_address().expect("find a free port").parse::<SocketAddr>().expect("parse the address").port()
 }
 

@@ -1,18 +1,23 @@
 //! Clusters of real daemons on one machine. A host failure is simulated by killing all of the host's processes.
 //!
 //! Modules: `stores` covers the store backends, `security` attacks on a daemon, `native` volumes, `gateway` the
-//! cluster network, and `floating` and `postgres` hosts in network namespaces.
+//! cluster network, `floating` and `postgres` hosts in network namespaces, `recovery` the copies of a workload's data,
+//! and `lifecycle` restarts, shutdowns and changes.
 
 #[cfg(target_arch = "x86_64")]
 mod floating;
 #[cfg(target_arch = "x86_64")]
 mod gateway;
 #[cfg(target_arch = "x86_64")]
+mod lifecycle;
+#[cfg(target_arch = "x86_64")]
 mod namespaces;
 #[cfg(target_arch = "x86_64")]
 mod native;
 #[cfg(target_arch = "x86_64")]
 mod postgres;
+#[cfg(target_arch = "x86_64")]
+mod recovery;
 mod security;
 mod stores;
 

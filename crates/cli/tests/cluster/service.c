@@ -1,18 +1,48 @@
-/* The guest of the network tests. It serves port 7000 with a process for each connection, and responds to lines:
+/* The guest of the cluster tests. It serves port 7000 with a process for each connection, and responds to lines:
  *
  *   count        the number of these requests on this connection
  *   name         the host name
  *   call HOST    the response of HOST to `count`, over one connection that the first call opens; or "lost"
  *   wait         "waiting"; and then "lost", when that connection ends
+ *   add          the number of these requests ever, which is on the volume /data before the response
+ *   env NAME     an environment variable
+ *   cat FILE     the first line of a file, or "none"
+ *   exit, crash  nothing; the workload ends with status 0, or by SIGSEGV
+ *   fail         "failing"; from now on all three kinds of health check fail
+ *   GET ...      an HTTP response
  *   other        the same line
  *
- * It also accepts connections on port 7001, and leaves them idle. */
+ * It also accepts connections on port 7001, and leaves them idle. SIGTERM and SIGINT write their number to /data/stop
+ * and end it. With an argument, the program is a health check. */
+#include <fcntl.h>
 #include <netdb.h>
 #include <signal.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
 #include <unistd.h>
+
+static pid_t main_pid, idle_pid;
+
+static int append(const char *path, const char *text)
+{
+    int fd = open(path, O_WRONLY | O_CREAT | O_APPEND, 0600);
+    int size = dprintf(fd, "%s", text) < 0 || fsync(fd) ? -1 : lseek(fd, 0, SEEK_CUR);
+    close(fd);
+    return size;
+}
+
+static void on_signal(int number)
+{
+    if (number == SIGUSR2) {
+        dprintf(1, "crashing\n");
+        *(volatile int *)0 = 0;
+    }
+    if (number != SIGUSR1)
+        append("/data/stop", number == SIGINT ? "2 " : "15 ");
+    _exit(0);
+}
 
 static int listen_on(int port)
 {
@@ -47,6 +77,19 @@ static void serve(int client)
         } else if (!strcmp(line, "wait\n")) {
             dprintf(client, "waiting\n");
             dprintf(client, read(peer, text, sizeof text) > 0 ? "data\n" : "lost\n");
+        } else if (!strcmp(line, "add\n")) {
+            dprintf(client, "%d\n", append("/data/n", "."));
+        } else if (sscanf(line, "env %63s", text) == 1) {
+            dprintf(client, "%s\n", getenv(text) ?: "none");
+        } else if (sscanf(line, "cat %63s", text) == 1) {
+            FILE *file = fopen(text, "r");
+            dprintf(client, "%s\n", file && fscanf(file, "%63[^\n]", text) == 1 ? text : "none");
+        } else if (!strcmp(line, "exit\n") || !strcmp(line, "crash\n")) {
+            kill(main_pid, line[0] == 'e' ? SIGUSR1 : SIGUSR2);
+        } else if (!strcmp(line, "fail\n")) {
+            dprintf(client, append("/failing", ".") > 0 && !kill(idle_pid, SIGKILL) ? "failing\n" : "error\n");
+        } else if (!strncmp(line, "GET ", 4)) {
+            dprintf(client, "HTTP/1.0 %d\r\n\r\n", access("/failing", F_OK) ? 200 : 503);
         } else {
             dprintf(client, "%s", line);
         }
@@ -54,15 +97,21 @@ static void serve(int client)
     _exit(0);
 }
 
-int main(void)
+int main(int argc, char **argv)
 {
+    if (argc > 1)
+        return !access("/failing", F_OK);
+    main_pid = getpid();
     signal(SIGCHLD, SIG_IGN);
     signal(SIGPIPE, SIG_IGN);
-    if (!fork()) {
+    if (!(idle_pid = fork())) {
         setrlimit(RLIMIT_NOFILE, &(struct rlimit){ 65536, 65536 });
         for (int idle = listen_on(7001);;)
             accept(idle, 0, 0);
     }
+    for (const int *number = (int[]){ SIGTERM, SIGINT, SIGUSR1, SIGUSR2, 0 }; *number; number++)
+        signal(*number, on_signal);
+    dprintf(1, "started\n");
     for (int listener = listen_on(7000);;) {
         int client = accept(listener, 0, 0);
         if (client >= 0 && !fork())

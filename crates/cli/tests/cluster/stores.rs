@@ -3,9 +3,11 @@
 use super::check_host_failures;
 use crate::common::cluster::Cluster;
 use crate::common::{Process, Signal, eventually, path_in, rounds, spawn, store, strings};
+use pollux_arbiter::kv::KvStore;
 use pollux_store::StoreUrl;
 use pollux_store::test_cluster::{EtcdCluster, MemberHost};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// Starts a witness with its files in `dir`, and returns it with the token for `cluster init --store`.
 pub fn start_witness(dir: &Path, wrapper: &[String], listen: &str) -> (Process, String) {
@@ -52,4 +54,55 @@ fn failover_works_while_the_etcd_leader_fails() {
         killed = etcd.leader();
         killed.into_iter().for_each(|leader| etcd.kill(leader));
     });
+}
+
+/// Returns the CPU time of all threads that a process has had: fields 14 and 15 of proc_pid_stat(5), in units of 10 ms.
+fn cpu_time(pid: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read the process's statistics");
+    let ticks = stat.split(' ').skip(13).take(2).map(|ticks| ticks.parse::<u64>().expect("parse the CPU time"));
+    Duration::from_millis(10 * ticks.sum::<u64>())
+}
+
+/// Runs for `POLLUX_IDLE_MINUTES`, and prints the daemons' CPU time and the size of etcd for each minute.
+#[test]
+#[ignore = "a measurement; needs etcd and x86-64"]
+fn soak_idle_cluster_keeps_its_store_flat() {
+    pollux_testing::require!("etcd");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let etcd = EtcdCluster::start(dir.path(), vec![MemberHost::local(); 3]).expect("start etcd");
+    let cluster = Cluster::with_store(&StoreUrl::Etcd(etcd.url("pollux")).to_string());
+    // All 200 replicas share this machine's cores, so their timers are slow. The daemons have their defaults.
+    let flags =
+        "-m 32M --net none --failure-timeout 2m --stall-timeout 2m --heartbeat-interval 10s --digest-interval 1m";
+    for number in 0..100 {
+        let args = format!("run -d --name w{number} {flags} -- sleep 1d");
+        cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
+    }
+    let is_settled = |info: &pollux_api::WorkloadInfo| info.has_requested_backups();
+    let list = || cluster.client(0).daemon().list().ok().filter(|all| all.iter().all(is_settled));
+    let daemons = [0, 1, 2].map(|host| {
+        let is_daemon = |pid: &i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|args| args.contains("daemon"))
+        };
+        cluster.processes(host).into_iter().find(is_daemon).expect("the daemon runs") as u32
+    });
+    let mut store = pollux_store::EtcdStore::open(&etcd.url("pollux")).expect("open the store");
+    let mut sample = || (store.list("-").expect("read the revision").1, store.health().usage.map(|usage| usage.0));
+    // Wait until the primaries are spread over the hosts.
+    let mut previous = None;
+    while previous.replace(sample()) != previous {
+        std::thread::sleep(Duration::from_secs(60));
+    }
+    let (started, before, first) = (Instant::now(), daemons.map(cpu_time), sample());
+    for minute in 1..=crate::common::env_number("POLLUX_IDLE_MINUTES", 60) {
+        std::thread::sleep(Duration::from_secs(60));
+        let percent =
+            |host: usize| 100.0 * (cpu_time(daemons[host]) - before[host]).div_duration_f64(started.elapsed());
+        println!("minute {minute}: {:.2?} % of a core; revision and bytes {:?}", [0, 1, 2].map(percent), sample());
+    }
+    let (last, all) = (sample(), eventually("all workloads are protected", list));
+    let primaries =
+        |host| all.iter().filter(|info| cluster.host_index(info.primary.as_ref()).ok() == Some(host)).count();
+    println!("primaries per host: {:?}", [0, 1, 2].map(primaries));
+    assert!(last.0 == first.0 && last.1 <= first.1.map(|bytes| bytes + bytes / 10), "{first:?} has become {last:?}");
 }

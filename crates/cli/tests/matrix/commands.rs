@@ -84,6 +84,9 @@ const ROWS: &[(&str, [Cell; 2])] = &[
         [ChangesPair(|s| moves_primary(s, &format!("migrate vm --to {}", host_name(s.hosts[2])), s.hosts[2])); 2],
     ),
     ("cluster drain", [ChangesPair(drain); 2]),
+    ("doctor", [KeepsPair(doctor); 2]),
+    ("apply", [ChangesPair(|s| restarts(s, "apply --name vm --memory 40M")); 2]),
+    ("cluster recover", [ChangesPair(recover); 2]),
     ("stop", [KeepsPair(stop); 2]),
     ("start", [ChangesPair(|s| restarts(s, "start vm")); 2]),
     ("restart", [ChangesPair(|s| restarts(s, "restart --timeout 1s vm")); 2]),
@@ -292,6 +295,17 @@ fn stop(s: &mut TestWorkload<'_>) {
     s.json("stop --timeout 1s vm");
     assert_eq!(s.cluster.info(s.hosts[2]).diagnosis.state, State::Stopped);
     assert!((0..3).all(|host| s.cluster.replica(host, "vm").status().is_err()));
+}
+
+fn doctor(s: &mut TestWorkload<'_>) {
+    let report = s.cluster.run_ok(s.hosts[2], &["doctor"]);
+    assert_eq!(report.matches("stops nothing").count(), 3, "{report}");
+}
+
+/// Continues from the copy of the last primary, which loses nothing and so needs no confirmation.
+fn recover(s: &mut TestWorkload<'_>) {
+    stop(s);
+    restarts(s, &format!("cluster recover vm --from {}", host_name(s.hosts[0])));
 }
 
 fn restarts(s: &mut TestWorkload<'_>, args: &str) {

@@ -6,8 +6,8 @@
 use super::{Check, KINDS, Scenario, TestWorkload, commands, host_name};
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, TIMEOUT, eventually, ms};
-use pollux_api::State;
 use pollux_api::spec::{MachineKind, Spec, StrategyKind};
+use pollux_api::{Health, State};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -46,6 +46,20 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("clock", 0, [Refused(r#""virtual""#, "`virtual` with `net` under a daemon"); 2]),
     ("boot-time", 0, [Accepted("1000000000"), Effect("1000000000", boot_time)]),
     ("rng-seed", 0, [Accepted(SEED), Effect(SEED, same_random_bytes)]),
+    ("restart", 0, [Accepted(r#""always""#); 2]),
+    ("stop-signal", 0, [Refused(r#""SIGINT""#, "a VM has a power button"), Accepted(r#""SIGINT""#)]),
+    ("stop-timeout", 0, [InBaseSpec; 2]),
+    (
+        "health.command",
+        0,
+        [Refused(r#"["true"]"#, "native workloads only"), Effect(r#"["/bin/sh", "-c", ":"]"#, is_healthy)],
+    ),
+    ("health.tcp", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
+    ("health.http", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
+    ("health.interval", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1s""#)]),
+    ("health.timeout", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
+    ("health.retries", 0, [TestedIn("cluster/lifecycle.rs"), Accepted("5")]),
+    ("health.start-period", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
     ("net.cluster", 0, [TestedIn("cluster/gateway.rs"); 2]),
     ("net.ip", 0, [TestedIn("cluster/floating.rs"); 2]),
     ("net.gateway", 0, [Refused(r#""10.0.2.2""#, "without `net.ip`"); 2]),
@@ -65,6 +79,8 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         0,
         [NotApplicable, Effect(r#"["KEY=a b"]"#, |s| assert_eq!(s.shell("echo \"$KEY\""), "a b"))],
     ),
+    ("machine.native.secret.name", 0, [NotApplicable, TestedIn("cluster/lifecycle.rs")]),
+    ("machine.native.secret.source", 0, [NotApplicable, TestedIn("cluster/lifecycle.rs")]),
     ("machine.native.user", 0, [NotApplicable, Effect(r#""1234:99""#, user)]),
     ("machine.native.workdir", 0, [NotApplicable, Effect(r#""/data""#, |s| assert_eq!(s.shell("pwd"), "/data"))]),
     ("machine.native.snapshot", 0, [NotApplicable, TestedIn("snapshots.rs")]),
@@ -96,6 +112,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("watch.pressure", 0, [Accepted("50"), Refused("50", VM_ONLY)]),
     ("watch.on", 0, [Accepted(r#"["any=stop"]"#), Refused(r#"["any=stop"]"#, VM_ONLY)]),
     ("protection.enabled", 0, [Accepted("true"); 2]),
+    ("protection.backups", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
     (
         "protection.strategy",
         0,
@@ -186,6 +203,10 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
 /// Checks the first line of a file in a native workload.
 fn assert_first_line(s: &TestWorkload<'_>, path: &str, expected: &str) {
     assert_eq!(s.shell(&format!("read line < {path}; echo $line")), expected);
+}
+
+fn is_healthy(s: &mut TestWorkload<'_>) {
+    eventually("the check passes", || (s.cluster.info(s.hosts[2]).health == Some(Health::Healthy)).then_some(()));
 }
 
 fn entrypoint(s: &mut TestWorkload<'_>) {
@@ -308,10 +329,10 @@ fn keys_of(prefix: &str, value: &Value) -> Vec<String> {
 fn every_key_has_a_row() {
     let machines = [
         json!({ "riscv": { "disk": [{ "path": "" }] } }),
-        json!({ "native": { "volume": [{ "source": "", "target": "" }] } }),
+        json!({ "native": { "volume": [{ "source": "", "target": "" }], "secret": [{ "name": "", "source": "" }] } }),
     ];
     let keys = machines.into_iter().flat_map(|machine| {
-        let spec = json!({ "machine": machine, "net": [{}], "history": { "dir": "" }, "watch": {} });
+        let spec = json!({ "machine": machine, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {} });
         keys_of("", &json!(serde_json::from_value::<Spec>(spec).expect("load the specification")))
     });
     assert_eq!(keys.collect::<BTreeSet<_>>(), ROWS.iter().map(|row| row.0.to_owned()).collect());

@@ -62,6 +62,8 @@ impl<S: Store> Daemon<S> {
             Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
+            // The view may be older than a switchover that this step has started.
+            Step::SwitchOver(_) if process.status().is_ok_and(|status| !status.role.is_primary()) => {}
             Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
             // Ignore errors: either the replica has already exited, or the step is repeated.
             Step::Stop => {

@@ -536,6 +536,13 @@ impl Backup {
         self.check_invariants();
     }
 
+    /// Like [`Self::leave`], but has no effect once the primary is suspected or has handed over.
+    pub fn leave_unless_claiming(&mut self) {
+        if !matches!(self.state, State::Claiming(_)) {
+            self.leave();
+        }
+    }
+
     /// Leaves the pair because the machine makes no progress. Has no effect once the primary is suspected, because this
     /// replica may then be the last one.
     pub fn handle_stall(&mut self) {

@@ -209,7 +209,7 @@ impl<M: Replayable> Standby<M> {
                 self.protocol.leave();
             }
             Event::HandOver(HandoverCause::Stalled) => self.protocol.handle_stall(),
-            Event::Leave => self.protocol.leave(),
+            Event::Leave => self.protocol.leave_unless_claiming(),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
             // A backup ignores external input and requests that are meant for the primary.
             Event::Packet { .. }

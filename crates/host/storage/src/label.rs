@@ -226,7 +226,7 @@ pub fn write(image: &Path, label: &DiskLabel) -> Result<bool, LabelError> {
     let Some(path) = sidecar_path(image, SUFFIX).map_err(io_error("locate", image))? else { return Ok(false) };
     let mut bytes = serde_json::to_vec(label).unwrap_or_default();
     bytes.push(b'\n');
-    pollux_fs::replace(&path, 0o666, &bytes).map_err(io_error("write", &path))?;
+    pollux_fs::replace(&path, 0o600, &bytes).map_err(io_error("write", &path))?;
     Ok(true)
 }
 

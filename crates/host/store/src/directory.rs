@@ -85,6 +85,12 @@ pub enum DirectoryError {
          {path}` once, on one host"
     )]
     NotInitialized { path: PathBuf },
+    /// The path no longer leads to the directory that was opened. Another process would use another directory.
+    #[error(
+        "store {path} was moved, replaced or unmounted while this process was using it\n\
+         hint: put it back; if it was restored from a backup, restart the daemon on each host"
+    )]
+    Moved { path: PathBuf },
     /// The store's ID has changed since it was opened.
     #[error("store {path} was replaced: its ID is {found}, expected {expected}")]
     IdMismatch {
@@ -164,8 +170,16 @@ impl DirectoryStore {
         }
     }
 
-    /// Fails if the store's ID has changed since it was opened.
+    /// Fails if the store's directory or its ID has changed since it was opened.
     fn check_store_id(&self) -> Result<(), DirectoryError> {
+        let identity = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino);
+        let is_moved = match rustix::fs::stat(&self.path) {
+            Ok(stat) => rustix::fs::fstat(&*self.directory).is_ok_and(|own| identity(own) != identity(stat)),
+            Err(errno) => errno == rustix::io::Errno::NOENT,
+        };
+        if is_moved {
+            return Err(DirectoryError::Moved { path: self.path.clone() });
+        }
         let found = self.read_store_id()?;
         if found == self.id {
             return Ok(());

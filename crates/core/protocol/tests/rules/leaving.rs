@@ -48,3 +48,11 @@ fn leaving_during_claim_reports_unknown_outcome() {
     b.handle_claim_result(at(11), GENERATION_2, ClaimResult::Won);
     assert_eq!(backup_commands(&mut b), []);
 }
+
+#[test]
+fn host_shutdown_does_not_abandon_a_claim() {
+    let mut b = backup();
+    b.handle_link_lost(at(10), PEER);
+    b.leave_unless_claiming();
+    assert_eq!(backup_commands(&mut b), [BackupCommand::Claim(GENERATION_2)]);
+}

@@ -243,3 +243,13 @@ fn directory_passes_kv_conformance() {
         Fixture(directory)
     });
 }
+
+#[test]
+fn replaced_directory_fails_claims() {
+    let parent = tempfile::tempdir().expect("create a temporary directory");
+    let [path, old] = ["store", "old"].map(|name| parent.path().join(name));
+    let store = init_and_open(&path);
+    std::fs::rename(&path, &old).and_then(|()| std::fs::create_dir(&path)).expect("replace the directory");
+    std::fs::copy(old.join(ID_FILE_NAME), path.join(ID_FILE_NAME)).expect("copy the ID");
+    assert!(matches!(store.claim(&claim("a", 1)), Err(DirectoryError::Moved { .. })));
+}

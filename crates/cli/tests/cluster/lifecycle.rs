@@ -1,0 +1,210 @@
+//! Restarts, health checks, shutdowns, changes of the specification, secrets, and the reports of problems.
+
+use super::gateway::{Session, free_port, run_service};
+use super::recovery::{Counter, power_off};
+use crate::common::cluster::Cluster;
+use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
+use pollux_api::{Health, State};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+fn exit_status(cluster: &Cluster, host: usize, args: &[&str]) -> (Option<i32>, String) {
+    let output = cluster.command(host).args(args).output().expect("run the command");
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn wait_for_restarts(cluster: &Cluster, restarts: u64) {
+    eventually("the workload has been restarted", || (cluster.info(0).restarts == restarts).then_some(()));
+    cluster.wait_for_primary_and_backup();
+}
+
+#[test]
+fn restart_policy_decides_after_a_crash_and_an_exit() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    cluster.run_ok(0, &["switchover", "vm"]);
+    counter.check(0);
+    assert_eq!(counter.session(0).request("crash"), None);
+    wait_for_restarts(&cluster, 1);
+    counter.check(0);
+    for host in 0..3 {
+        assert!(cluster.run_ok(host, &["logs", "--previous", "vm"]).contains("crashing"));
+        assert_eq!(cluster.info(host).runs[0].exit.map(|exit| exit.status), Some(139));
+    }
+
+    assert_eq!(counter.session(0).request("exit"), None);
+    counter.wait_for(0, State::Stopped, "");
+    assert_eq!(exit_status(&cluster, 0, &["status", "vm"]).0, Some(0));
+    cluster.run_ok(0, &["apply", "--name", "vm", "--restart", "always"]);
+    cluster.run_ok(0, &["start", "vm"]);
+    assert_eq!(counter.session(0).request("exit"), None);
+    wait_for_restarts(&cluster, 2);
+
+    cluster.run_ok(0, &["apply", "--name", "vm", "--restart", "no"]);
+    counter.check(0);
+    assert_eq!(counter.session(0).request("crash"), None);
+    counter.wait_for(2, State::Stopped, "139");
+    assert_eq!(exit_status(&cluster, 2, &["status", "vm"]).0, Some(3));
+    assert!(cluster.run_ok(2, &["status", "--prometheus"]).contains("vm"));
+}
+
+#[test]
+fn each_kind_of_health_check_restarts_the_workload() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "");
+    let (base, path) = (cluster.run_ok(0, &["inspect", "vm"]), path_in(cluster.directory(), "vm.toml"));
+    let command = format!("command = ['{}', 'check']", path_in(cluster.directory(), "service"));
+    for (restarts, check) in (1..).zip([&command, "tcp = 7001", "http = '7000/up'"]) {
+        std::fs::write(&path, format!("{base}\n[health]\n{check}\ninterval = '200ms'\nstart-period = '1m'\n")).unwrap();
+        cluster.run_ok(1, &["apply", &path]);
+        // The check must follow the primary.
+        cluster.run_ok(0, &["switchover", "vm"]);
+        eventually("the check passes", || (cluster.info(0).health == Some(Health::Healthy)).then_some(()));
+        assert_eq!(counter.session(0).request("fail").as_deref(), Some("failing"));
+        wait_for_restarts(&cluster, restarts);
+        assert!(cluster.info(0).runs.last().is_some_and(|run| run.cause.contains("health check")), "{check}");
+        counter.check(0);
+    }
+}
+
+#[test]
+fn host_shutdown_hands_over_and_cluster_shutdown_stops_cleanly() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "--stop-signal INT --restart no");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let mut session = counter.session(backup);
+    session.check();
+    cluster.run_ok(primary, &["serve", "daemon", "--shutdown"]);
+    assert!(cluster.replica(primary, "vm").status().is_err());
+    session.check();
+    cluster.restart(primary);
+
+    let by_command = |host| _ = cluster.run_ok(host, &["serve", "daemon", "--shutdown"]);
+    let by_signal = |host| cluster.signal(host, Signal::TERM);
+    let mut signals = String::new();
+    for shut_down in [&by_command as &(dyn Fn(usize) + Sync), &by_signal] {
+        cluster.wait_for_primary_and_backup();
+        counter.check(0);
+        std::thread::scope(|scope| (0..3).for_each(|host| _ = scope.spawn(move || shut_down(host))));
+        (0..3).for_each(|host| cluster.restart(host));
+        counter.check(0);
+        signals += "2 ";
+        assert_eq!(counter.session(0).request("cat /data/stop").as_ref(), Some(&signals));
+    }
+}
+
+#[test]
+fn apply_restarts_only_if_it_must_and_keeps_the_data() {
+    let cluster = Cluster::start(3);
+    let (mut counter, port) = (Counter::start(&cluster, "-e COLOR=red"), free_port());
+    let apply = |flags: &str| cluster.run_ok(2, &Vec::from_iter(format!("apply --name vm {flags}").split_whitespace()));
+    let mut session = counter.session(0);
+    counter.check(0);
+    assert_eq!(apply(""), "vm: unchanged\n");
+    assert!(apply("--dry-run -m 1G").contains("memory: \"2G\" -> \"1G\" (restart)"));
+    assert!(!apply(&format!("-p {}:7000 -p {port}:7000 --backups 2", counter.port)).contains("restart"));
+    assert_eq!(cluster.info(0).backups.len(), 2);
+    Session::open(1, port).check();
+    session.check();
+
+    let difference = apply("-m 1G -e COLOR=green");
+    assert!(difference.contains("env.COLOR") && !difference.contains("green"), "{difference}");
+    assert_eq!(counter.session(0).request("env COLOR").as_deref(), Some("green"));
+    assert!(counter.session(0).request("cat /proc/meminfo").is_some_and(|line| line.ends_with(" 1048576 kB")));
+    counter.check(0);
+
+    let (root, program) = (cluster.directory().join("root"), path_in(cluster.directory(), "service"));
+    let script = r#"mkdir "$0" && cp --parents -L "$1" $(ldd "$1" | grep -o '/[^ ]*') "$0" && echo 2 > "$0/version""#;
+    assert!(std::process::Command::new("sh").args(["-c", script]).arg(&root).arg(program).status().unwrap().success());
+    apply(&format!("--backups 1 --rootfs {}", root.display()));
+    std::fs::remove_dir_all(root).unwrap();
+    cluster.signal(2, Signal::KILL);
+    cluster.wait_for_primary_and_backup();
+    cluster.run_ok(0, &["switchover", "vm"]);
+    cluster.run_ok(0, &["restart", "vm"]);
+    assert_eq!(counter.session(0).request("cat /version").as_deref(), Some("2"));
+    counter.check(0);
+    let error = cluster.run_expect_err(0, &["apply", "--name", "vm", "-v", "/tmp/other.img:/other"]);
+    assert_eq!(error.code, ErrorCode::InvalidSpec);
+}
+
+/// All regular files below `directory`.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.flat_map(|path| if path.is_file() { vec![path] } else { files(&path) }).collect()
+}
+
+#[test]
+fn secrets_reach_every_replica_and_no_other_reader() {
+    let cluster = Cluster::start(3);
+    let [env, token] = ["env", "token"].map(|name| path_in(cluster.directory(), name));
+    std::fs::write(&env, "PASSWORD=first-secret\n").and_then(|()| std::fs::write(&token, "second-secret\n")).unwrap();
+    let mut counter = Counter::start(&cluster, &format!("--env-file {env} --secret {token}"));
+    [env, token].iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    cluster.run_ok(0, &["migrate", "vm", "--to", "host3"]);
+    cluster.run_ok(0, &["restart", "vm"]);
+    counter.check(0);
+    assert_eq!(counter.session(0).request("env PASSWORD").as_deref(), Some("first-secret"));
+    assert_eq!(counter.session(0).request("cat /run/secrets/token").as_deref(), Some("second-secret"));
+    for file in files(&cluster.directory().join("store")) {
+        assert!(!String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).contains("-secret"), "{file:?}");
+    }
+    let is_readable = |file: &PathBuf| file.metadata().is_ok_and(|own| own.permissions().mode() & 0o077 != 0);
+    let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
+    let all = workload_files.chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
+    assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);
+}
+
+#[test]
+fn status_and_doctor_report_a_store_that_could_decide_no_failover() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "");
+    run_service(&cluster, 1, "alone", "--no-protect");
+    let (status, report) = exit_status(&cluster, 0, &["doctor"]);
+    assert!(status == Some(0) && report.contains("the loss of host2 stops alone"), "{report}");
+    assert_eq!(exit_status(&cluster, 0, &["status", "alone"]).0, Some(0));
+
+    let [store, away] = ["store", "away"].map(|name| cluster.directory().join(name));
+    std::fs::rename(&store, &away).unwrap();
+    counter.wait_for(0, State::Degraded, "store");
+    assert_eq!(exit_status(&cluster, 0, &["status", "vm"]).0, Some(3));
+    let (status, report) = exit_status(&cluster, 0, &["doctor"]);
+    assert!(status == Some(3) && report.contains("no failover can be decided"), "{report}");
+    counter.check(0);
+    std::fs::rename(&away, &store).unwrap();
+    cluster.wait_for_primary_and_backup();
+}
+
+#[test]
+fn two_backups_survive_the_loss_of_two_hosts_at_once() {
+    let cluster = Cluster::start(4);
+    let mut counter = Counter::start(&cluster, "--backups 2");
+    let info = cluster.wait_protected("vm").expect("the workload becomes protected");
+    let index = |host| cluster.host_index(host).expect("the host is a cluster member");
+    let [primary, first, second] = [info.primary.as_ref(), info.backups.first(), info.backups.get(1)].map(index);
+    let mut session = counter.session(second);
+    session.check();
+    counter.check(second);
+    power_off(&cluster, &[primary, first]);
+    session.check();
+    counter.check(second);
+    counter.wait_for(second, State::Degraded, "1 of 2 backups");
+    cluster.restart(primary);
+    assert_eq!(cluster.wait_for_primary_and_backup()[0], second);
+    session.check();
+}
+
+#[test]
+fn vm_with_two_backups_is_restarted_when_its_health_check_fails() {
+    let cluster = Cluster::start(3);
+    // The embedded guest has no TCP, so both checks fail.
+    let flags = "--backups 2 --stop-timeout 0s --failure-timeout 10s --health-tcp 80 --health-interval 100ms \
+        --health-timeout 100ms --health-retries 2 --health-start-period 1h";
+    let run = ["run", "-d", "--name", "vm"].into_iter().chain(flags.split_whitespace()).chain(TINY_VM);
+    cluster.run_ok(0, &Vec::from_iter(run));
+    let info = cluster.info(0);
+    assert_eq!((info.backups.len(), info.health, info.restarts), (2, Some(Health::Starting), 0));
+    cluster.run_ok(1, &["apply", "--no-wait", "--name", "vm", "--health-http", "80", "--health-start-period", "0s"]);
+    let run = eventually("the workload has been restarted", || cluster.info(2).runs.pop());
+    assert!(run.cause.contains("port 80"), "{run:?}");
+}

@@ -1,0 +1,206 @@
+//! No procedure destroys the newest copy of a workload's data.
+
+use super::gateway::{Session, free_port, run_service};
+use crate::common::cluster::Cluster;
+use crate::common::{ErrorCode, Signal, eventually, path_in};
+use pollux_api::{CopyInfo, State, WorkloadInfo};
+use pollux_demo::cluster::LocalCluster;
+use std::path::Path;
+use std::process::Command;
+
+/// `service.c` as the workload `vm`, with a counter on its volume.
+pub struct Counter<'a> {
+    cluster: &'a Cluster,
+    pub port: u16,
+    pub count: u64,
+}
+
+impl<'a> Counter<'a> {
+    pub fn start(cluster: &'a Cluster, flags: &str) -> Self {
+        let (port, volume) = (free_port(), path_in(cluster.directory(), "data.img"));
+        run_service(cluster, 0, "vm", &format!("-p {port}:7000 -v {volume}:/data,size=16M {flags}"));
+        Self { cluster, port, count: 0 }
+    }
+
+    /// Waits until the service responds through `host`.
+    pub fn session(&self, host: usize) -> Session {
+        eventually("the service responds", || {
+            let mut session = Session::open(host, self.port);
+            session.request("hello").map(|_| session)
+        })
+    }
+
+    /// Checks through `host` that the volume has every acknowledged write, and adds some.
+    #[track_caller]
+    pub fn check(&mut self, host: usize) {
+        let mut session = self.session(host);
+        for _ in 0..3 {
+            self.count += 1;
+            assert_eq!(session.request("add"), Some(self.count.to_string()));
+        }
+    }
+
+    /// Waits until `host` reports this state, with `cause` in its cause.
+    #[track_caller]
+    pub fn wait_for(&self, host: usize, state: State, cause: &str) -> WorkloadInfo {
+        eventually(&format!("the workload is {state}: {cause}"), || {
+            let info = self.cluster.client(host).workload("vm").and_then(|workload| workload.info()).ok()?;
+            (info.diagnosis.state == state && info.diagnosis.cause.contains(cause)).then_some(info)
+        })
+    }
+}
+
+/// Cuts the power of `hosts` at the same instant.
+pub fn power_off(cluster: &Cluster, hosts: &[usize]) {
+    for signal in [Signal::STOP, Signal::KILL] {
+        hosts.iter().for_each(|host| cluster.signal(*host, signal));
+    }
+}
+
+fn name(host: usize) -> String {
+    LocalCluster::host_name(host).0
+}
+
+fn copies(cluster: &Cluster, host: usize) -> Vec<CopyInfo> {
+    let lines = cluster.run_ok(host, &["--json", "cluster", "recover", "vm"]);
+    lines.lines().map(|line| serde_json::from_str(line).expect("parse the copy")).collect()
+}
+
+/// Replaces the directory `to` with a copy of `from`. Both are in the cluster's directory.
+fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
+    let script = r#"rm -rf "$1" && cp -a "$0" "$1""#;
+    let status = Command::new("sh").args(["-c", script, from, to]).current_dir(cluster.directory()).status();
+    assert!(status.expect("run sh").success());
+}
+
+/// Saves the store while all hosts are paused, so that the copy is of one instant.
+fn save_store(cluster: &Cluster) {
+    (0..3).for_each(|host| cluster.signal(host, Signal::STOP));
+    copy_directory(cluster, "store", "saved");
+    (0..3).for_each(|host| cluster.signal(host, Signal::CONT));
+}
+
+#[test]
+fn restored_store_costs_no_write() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let [old, _] = cluster.wait_for_primary_and_backup();
+    save_store(&cluster);
+    cluster.run_ok(old, &["cluster", "drain", &name(old)]);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    counter.check(old);
+    cluster.run_ok(old, &["stop", "vm"]);
+    power_off(&cluster, &[0, 1, 2]);
+    copy_directory(&cluster, "saved", "store");
+
+    // The restored store names the old host, which has an old disk.
+    cluster.restart(old);
+    cluster.run_ok(old, &["start", "--no-wait", "vm"]);
+    counter.wait_for(old, State::Down, "");
+    cluster.restart(backup);
+    counter.wait_for(old, State::Down, "the store was restored");
+    cluster.restart(primary);
+    counter.check(old);
+    assert_eq!(cluster.wait_for_primary_and_backup()[0], primary);
+    assert!(cluster.run_ok(old, &["cluster", "events"]).contains("nothing is lost"));
+    cluster.signal(primary, Signal::KILL);
+    counter.check(old);
+}
+
+#[test]
+fn workload_that_a_restored_store_lacks_is_registered_again() {
+    let cluster = Cluster::start(3);
+    save_store(&cluster);
+    let mut counter = Counter::start(&cluster, "");
+    counter.check(0);
+    power_off(&cluster, &[0, 1, 2]);
+    copy_directory(&cluster, "saved", "store");
+    (0..3).for_each(|host| cluster.restart(host));
+    counter.check(0);
+    cluster.wait_for_primary_and_backup();
+}
+
+#[test]
+fn store_restored_under_a_running_pair_is_reported() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    save_store(&cluster);
+    cluster.run_ok(0, &["switchover", "vm"]);
+    counter.check(0);
+    (0..3).for_each(|host| cluster.signal(host, Signal::STOP));
+    copy_directory(&cluster, "saved", "store");
+    (0..3).for_each(|host| cluster.signal(host, Signal::CONT));
+    counter.wait_for(0, State::Degraded, "restart the daemon on each host");
+    for host in 0..3 {
+        cluster.run_ok(host, &["serve", "daemon", "--stop"]);
+        cluster.restart(host);
+    }
+    let hint = counter.wait_for(0, State::Degraded, "does not list its primary").diagnosis.hint;
+    assert!(hint.is_some_and(|hint| hint.contains("pollux restart vm")));
+    counter.check(0);
+    cluster.run_ok(0, &["restart", "vm"]);
+    counter.check(0);
+}
+
+#[test]
+fn recover_continues_from_the_backup_and_sets_the_other_copy_aside() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    counter.check(primary);
+    // A backup acknowledges the log before it executes it, so its disk may lack the last writes.
+    let icount = cluster.status(primary).machine.icount;
+    eventually("the backup has caught up", || (cluster.status(backup).machine.icount > icount).then_some(()));
+    assert_eq!(
+        cluster.run_expect_err(0, &["cluster", "recover", "vm", "--from", &name(backup), "-y"]).code,
+        ErrorCode::WrongState
+    );
+    power_off(&cluster, &[primary, backup]);
+    cluster.restart(backup);
+    let hint = counter.wait_for(backup, State::Down, "which is down").diagnosis.hint.expect("a hint");
+    assert!(hint.contains("pollux cluster recover vm") && !hint.contains("pollux rm"), "{hint}");
+    let listed = copies(&cluster, backup);
+    assert_eq!(Vec::from_iter(listed.iter().map(|copy| copy.host.0.clone())), [name(primary), name(backup)]);
+    assert!(listed[0].unusable.is_some() && !listed[1].losses.is_empty(), "{listed:?}");
+
+    let recover = ["cluster", "recover", "vm", "--from", &name(backup)];
+    assert!(cluster.run_expect_err(backup, &recover).message.contains(&listed[1].losses[0]));
+    cluster.run_ok(backup, &[&recover[..], &["--yes"]].concat());
+    counter.check(backup);
+    cluster.restart(primary);
+    cluster.run_ok(backup, &["migrate", "vm", "--to", &name(primary)]);
+    counter.check(backup);
+    let kept =
+        eventually("the old copy is listed", || copies(&cluster, backup).into_iter().find_map(|copy| copy.set_aside));
+    assert!(Path::new(&kept).starts_with(cluster.host_dir(primary)), "{kept}");
+}
+
+#[test]
+fn lost_disk_is_not_replaced_by_an_empty_one() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    counter.check(0);
+    cluster.run_ok(0, &["stop", "vm"]);
+    std::fs::remove_dir_all(cluster.host_dir(primary).join("vms/vm")).expect("delete the workload's directory");
+    cluster.run_expect_err(0, &["start", "vm"]);
+    counter.wait_for(0, State::Down, "are gone");
+    cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
+    counter.check(0);
+}
+
+#[test]
+fn rm_keeps_the_data_unless_its_deletion_is_confirmed() {
+    let cluster = Cluster::start(2);
+    let mut counter = Counter::start(&cluster, "");
+    counter.check(0);
+    assert!(cluster.run_ok(1, &["rm", "--force", "vm"]).contains("its data is kept on"));
+    let kept = copies(&cluster, 1).into_iter().find_map(|copy| copy.set_aside).expect("a copy is kept");
+    run_service(&cluster, 0, "vm", &format!("-p {}:7000 -v {kept}/volume0.img:/data", counter.port));
+    counter.check(0);
+    cluster.run_expect_err(0, &["rm", "--force", "--volumes", "vm"]);
+    counter.check(0);
+    let before = copies(&cluster, 0).iter().filter(|copy| copy.set_aside.is_some()).count();
+    cluster.run_ok(0, &["rm", "--force", "--volumes", "--yes", "vm"]);
+    assert_eq!(copies(&cluster, 0).len(), before);
+}
