@@ -104,7 +104,8 @@ impl Port {
         }
     }
 
-    /// Queues a heartbeat if one is due. Fails if the peer has timed out.
+    /// Queues a heartbeat if one is due soon, so that the heartbeats of all ports share one wakeup. Fails if the peer has
+    /// timed out.
     pub(crate) fn keep_alive(&mut self, now: Instant) -> Result<(), CloseReason> {
         if !self.hello_received {
             return if now < self.hello_deadline { Ok(()) } else { Err(CloseReason::NoHello) };
@@ -112,7 +113,7 @@ impl Port {
         if now >= self.last_received + HEARTBEAT_TIMEOUT {
             return Err(CloseReason::HeartbeatTimeout);
         }
-        if now >= self.last_sent + HEARTBEAT_INTERVAL {
+        if now >= self.last_sent + HEARTBEAT_INTERVAL / 2 {
             self.last_sent = now;
             // Queued output serves as a heartbeat.
             if self.output.is_empty() {

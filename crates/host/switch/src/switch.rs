@@ -415,6 +415,9 @@ impl Switch {
         }
         let stalled = now.saturating_duration_since(self.last_iteration) >= STALL_THRESHOLD;
         self.last_iteration = now;
+        if self.ports.values().all(|port| now < port.next_deadline()) {
+            return;
+        }
         let mut timed_out = Vec::new();
         for (&id, port) in &mut self.ports {
             if stalled {

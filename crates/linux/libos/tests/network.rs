@@ -107,7 +107,11 @@ fn open_connections<const N: usize>() -> [(Machine, [u64; N]); 2] {
 fn connection_of_a_restarted_peer_is_reset() {
     const ECONNRESET: u64 = -104i64 as u64;
     for peer_announces_itself in [false, true] {
-        let [(mut server, [stale]), _] = open_connections();
+        let [(mut server, [stale]), (mut old, [fd])] = open_connections();
+        // Advance the sequence number, because both clients have the same seed.
+        assert_eq!(old.syscall(WRITE, &[fd, old.scratch, 1]), 1);
+        run_network(1, &mut server, &mut old);
+        assert_eq!(server.syscall(READ, &[stale, server.scratch + 16, 1]), 1);
         let mut client = Machine::new(2);
         if peer_announces_itself {
             let (mac, ip) = ([2, 0, 0, 0, 0, 2], [10, 0, 0, 2]);

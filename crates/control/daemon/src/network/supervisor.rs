@@ -96,6 +96,9 @@ impl Supervisor {
         // The binary may have been replaced by an upgrade; this path still names the running build.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("pollux").args(["serve", "gateway", "--host-dir"]).arg(self.dir.path()).process_group(0);
+        // With fixed settings, glibc maps each TCP buffer anew instead of clearing heap memory, so that an idle
+        // connection's buffers are not resident (mallopt(3)).
+        command.env("MALLOC_MMAP_THRESHOLD_", "131072").env("MALLOC_MMAP_MAX_", "131072");
         let log = File::options().create(true).append(true).mode(0o600).open(log)?;
         let child = self.child.insert(command.stdin(lock).stdout(Stdio::null()).stderr(log).spawn()?);
         tracing::info!(pid = child.id(), "started the gateway");

@@ -215,7 +215,8 @@ impl ForwardProber {
                 packet::emit_syn(queues, (UNRESOLVED_MAC, gateway.0), from, forward.guest, self.sequence);
                 match waited < FAST_PROBE_PERIOD {
                     true => now + (waited / 8).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL),
-                    false => now + SLOW_PROBE_INTERVAL,
+                    // All slow probes share the wakeups of the presence check.
+                    false => self.next_check_at + (SLOW_PROBE_INTERVAL - PRESENCE_CHECK_INTERVAL),
                 }
             };
         }
