@@ -100,7 +100,7 @@ fn slow_port_drops_frames_without_delaying_others() {
         SwitchAddr::Tcp(_) => unreachable!(),
     })
     .unwrap();
-    non_reader.write_all(b"PLXP\x03\0\0\0").unwrap();
+    non_reader.write_all(b"PLXP\x04\0\0\0").unwrap();
     std::thread::sleep(QUIET_PERIOD);
     for _ in 0..2000 {
         send(&mut a, &frame([0xff; 6], MAC_A, 1514));
@@ -131,7 +131,7 @@ fn slow_port_drops_frames_without_delaying_others() {
 fn protocol_violation_closes_only_that_port() {
     let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
     let SwitchAddr::Tcp(address) = &switch.bound.listen else { unreachable!() };
-    let hello = b"PLXP\x03\0\0\0";
+    let hello = b"PLXP\x04\0\0\0";
     let oversize = [&hello[..], &(MAX_FRAME_BYTES as u32 + 1).to_le_bytes()].concat();
     let giant = [&hello[..], &u32::MAX.to_le_bytes(), &[0; 1000]].concat();
     let runt = [&hello[..], &13u32.to_le_bytes(), &[0; 13]].concat();

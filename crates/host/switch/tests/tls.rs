@@ -85,7 +85,7 @@ fn unauthenticated_and_stalled_clients_get_no_port() {
     // Try the port protocol without TLS.
     let mut plain = TcpStream::connect(&address).unwrap();
     plain.set_read_timeout(Some(TIMEOUT)).unwrap();
-    plain.write_all(b"PLXP\x03\0\0\0").unwrap();
+    plain.write_all(b"PLXP\x04\0\0\0").unwrap();
     let mut received = Vec::new();
     let _ = plain.read_to_end(&mut received);
     assert!(!received.windows(4).any(|part| part == b"PLXP") && received.len() < 32, "{received:?}");

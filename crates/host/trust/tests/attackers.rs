@@ -44,7 +44,7 @@ fn is_tls_only(mut bytes: &[u8]) -> bool {
 fn client_without_key_learns_nothing() {
     let b = host("b");
     let (listener, _) = listener();
-    for bytes in [&b""[..], b"GET / HTTP/1.1\r\n\r\n", b"PLXP\x03\0\0\0", &[0xff; 4096], &[0x16, 3, 1, 0xff, 0xff]] {
+    for bytes in [&b""[..], b"GET / HTTP/1.1\r\n\r\n", b"PLXP\x04\0\0\0", &[0xff; 4096], &[0x16, 3, 1, 0xff, 0xff]] {
         let (error, received) = send_raw(&b, &listener, bytes);
         assert!(matches!(error, AcceptError::Handshake(_)), "{error}");
         assert!(is_tls_only(&received) && received.len() < 64, "at most an alert: {received:?}");
