@@ -136,7 +136,7 @@ fn protocol_violation_closes_only_that_port() {
     let giant = [&hello[..], &u32::MAX.to_le_bytes(), &[0; 1000]].concat();
     let runt = [&hello[..], &13u32.to_le_bytes(), &[0; 13]].concat();
     let garbage: Vec<u8> = (0..100_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-    let next_version = b"PLXP\x04\0\0\0";
+    let next_version = b"PLXP\x05\0\0\0";
     for bytes in [&oversize[..], &giant, &runt, &garbage, b"GET / HTTP/1.1\r\n\r\n", next_version] {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
