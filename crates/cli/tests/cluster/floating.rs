@@ -104,6 +104,8 @@ fn routed_address_floats_and_the_hook_runs_on_each_new_primary() {
     let has_error =
         |host: &usize| cluster.replica(*host, "db").status().is_ok_and(|status| status.devices.hook_error.is_some());
     let primary = eventually("the failure is reported", || (0..HUB).find(has_error));
+    let cause = || cluster.client(primary).workload("db").and_then(|db| db.info()).map(|info| info.diagnosis.cause);
+    eventually("the workload is degraded", || cause().ok().filter(|cause| cause.contains("address hook")));
     std::fs::remove_file(&broken).unwrap();
     eventually("the hook is run again", || (runs() == 5 && !has_error(&primary)).then_some(()));
     // The client must find the address again, although the backup's host has a device for it too.

@@ -110,7 +110,7 @@ pub enum ReplicaRequest {
     /// Returns [`Response::Status`].
     Status,
     /// Returns [`Response::Changed`] at once and after each change of [`ReplicaStatus::summary`], and otherwise
-    /// [`Response::Ok`] every second.
+    /// [`Response::Ok`] every two seconds.
     Watch,
     /// Returns [`Response::Spec`], with the paths of the replica's host.
     Spec,

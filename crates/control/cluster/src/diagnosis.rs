@@ -179,6 +179,10 @@ impl ClusterView {
             (Some(ReplicaFault::NetworkDown), _) => {
                 degraded(format!("the network of its {role} on {host} is down"), doctor)
             }
+            (Some(ReplicaFault::HookFailed), _) => degraded(
+                format!("the address hook on {host} has failed, so its address may lead to another host"),
+                "correct the hook; it is run again",
+            ),
             (Some(ReplicaFault::DiskHung), _) => {
                 degraded(format!("the disk of its {role} on {host} does not respond"), doctor)
             }

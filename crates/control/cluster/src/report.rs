@@ -142,6 +142,8 @@ pub struct SetAsideCopy {
 pub enum ReplicaFault {
     /// A network interface does not reach the clients.
     NetworkDown,
+    /// The hook that routes the floating address to this primary has failed.
+    HookFailed,
     /// A disk request is older than the disk timeout.
     DiskHung,
     /// The machine makes no progress although it is not idle.

@@ -1,5 +1,5 @@
 //! What the daemon knows about each workload that has a directory on this host. It is refreshed when a watch reports a
-//! change, when the workload's record changes, and every few seconds.
+//! change, when the workload's record changes, and twice a minute.
 
 use crate::files;
 use crate::health::HealthMonitor;

@@ -32,7 +32,7 @@ const BUSY_PERIOD: Duration = Duration::from_secs(3);
 const PAUSE_PER_HOST: Duration = Duration::from_millis(5);
 const ERROR_PAUSE: Duration = Duration::from_millis(200);
 /// How often the store and all directories are read even if no change was reported.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(15);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the claim of a workload that should run is cached. No record or report shows that an operator has released
 /// it.
 const CLAIM_MAX_AGE: Duration = Duration::from_secs(2);

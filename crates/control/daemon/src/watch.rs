@@ -23,8 +23,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_WAIT: Duration = Duration::from_secs(1);
 /// How often one host compacts the store.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(300);
-/// How long a replica may be silent. It sends a message every second.
-const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a replica may be silent. It sends a message every two seconds.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a replica that is starting or exiting is checked.
 const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 

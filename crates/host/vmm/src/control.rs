@@ -35,7 +35,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a watch compares the status, and how often it shows that this process still responds.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The replica state that the request handlers use.
 pub(crate) struct RequestHandler {
