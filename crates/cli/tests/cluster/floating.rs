@@ -25,7 +25,7 @@ fn connect(network: &Network, target: &str, probe: &str) -> (Session, Process) {
 }
 
 fn device_count(network: &Network, host: usize) -> usize {
-    network.ip(host, "-brief link").lines().filter(|line| line.starts_with("px")).count()
+    network.ip(host, "link").lines().filter(|line| line.starts_with("px")).count()
 }
 
 /// Takes a native workload and a VM through a switchover, a killed replica and a power loss.

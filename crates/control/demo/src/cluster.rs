@@ -73,6 +73,12 @@ impl LocalCluster {
 
     /// Starts one daemon for each of `hosts`. `store` is the value of `cluster init --store`; the default is a directory.
     pub fn start_with(pollux: &Path, hosts: Vec<HostOptions>, store: Option<&str>) -> Result<Self> {
+        let cluster = Self::create(pollux, hosts)?;
+        cluster.initialize(store).map(|()| cluster)
+    }
+
+    /// Creates the cluster's directory, and starts no daemon.
+    pub fn create(pollux: &Path, hosts: Vec<HostOptions>) -> Result<Self> {
         // Not $TMPDIR: the path of a socket has at most 107 bytes.
         let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in("/tmp");
         let directory = directory.context("cannot create the cluster's directory")?;
@@ -84,21 +90,24 @@ impl LocalCluster {
         watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let watchdog = watchdog.spawn().context("cannot start the watchdog")?;
         let (pollux, directory) = (pollux.into(), directory.keep());
-        let cluster = Self { pollux, directory, hosts, children: Mutex::default(), watchdog };
-        let store = store.map_or_else(|| cluster.directory.join("store").display().to_string(), Into::into);
-        for (host, HostOptions { address, flags, .. }) in cluster.hosts.iter().enumerate() {
+        Ok(Self { pollux, directory, hosts, children: Mutex::default(), watchdog })
+    }
+
+    /// Makes the hosts join, and starts their daemons. `store` is as in [`Self::start_with`].
+    pub fn initialize(&self, store: Option<&str>) -> Result<()> {
+        let store = store.map_or_else(|| self.directory.join("store").display().to_string(), Into::into);
+        for (host, HostOptions { address, flags, .. }) in self.hosts.iter().enumerate() {
             let (name, mut host_flags) = (Self::host_name(host).0, vec!["--no-start", "--address", address]);
             host_flags.extend(flags.iter().map(String::as_str));
             if host == 0 {
-                cluster
-                    .run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &host_flags[..]].concat())?;
+                self.run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &host_flags[..]].concat())?;
             } else {
-                let token = cluster.run(0, &["cluster", "token", &name])?;
-                cluster.run(host, &[&["cluster", "join", token.trim()], &host_flags[..]].concat())?;
+                let token = self.run(0, &["cluster", "token", &name])?;
+                self.run(host, &[&["cluster", "join", token.trim()], &host_flags[..]].concat())?;
             }
-            cluster.restart_host(host)?;
+            self.restart_host(host)?;
         }
-        Ok(cluster)
+        Ok(())
     }
 
     /// The name of a host in the cluster.
@@ -142,6 +151,13 @@ impl LocalCluster {
     #[must_use]
     pub fn command(&self, host: usize) -> Command {
         self.command_in(&self.host_dir(host), &self.hosts[host].prefix)
+    }
+
+    /// A command that executes its further arguments as a process of `host`.
+    #[must_use]
+    pub fn exec_prefix(&self, host: usize) -> Vec<String> {
+        let marker = format!("{HOST_MARKER_ENV}={}", self.host_dir(host).display());
+        [&["env".into(), marker], &self.hosts[host].prefix[..]].concat()
     }
 
     fn command_in(&self, host_dir: &Path, prefix: &[String]) -> Command {
@@ -247,27 +263,32 @@ impl LocalCluster {
         pids.filter(|pid| parent_if_alive(*pid).is_some_and(|parent| is_marked(*pid) || is_marked(parent))).collect()
     }
 
-    /// Waits up to 300 s until a daemon reports `name` as protected, and all replicas that it names confirm that.
+    /// Waits up to 300 s until [`Self::check_protected`] succeeds.
     pub fn wait_protected(&self, name: &str) -> Result<WorkloadInfo> {
-        let mut cause = "no daemon responds".to_owned();
-        let protected = wait_until(PROTECT_TIMEOUT, || {
-            let mut lists = (0..self.hosts.len()).filter_map(|host| self.client(host).daemon().list().ok());
-            let Some(list) = lists.next() else { return Ok(None) };
-            let info = list.into_iter().find(|info| info.name == name).context("no such workload")?;
-            cause.clone_from(&info.diagnosis.cause);
-            // Ask the replicas too, because the store may not reflect a recent failure.
-            let generation = |host: Option<&HostName>, role| {
-                let status = self.replica(self.host_index(host).ok()?, name).status().ok()?;
-                (status.role == role).then_some(status.generation)
-            };
-            let is_protected = info.diagnosis.state == State::Protected
-                && info.has_requested_backups()
-                && generation(info.primary.as_ref(), Role::Primary).is_some_and(|primary| {
-                    info.backups.iter().all(|backup| generation(Some(backup), Role::Backup) == Some(primary))
-                });
-            Ok(is_protected.then_some(info))
-        });
+        let mut cause = String::new();
+        let check = || Ok(self.check_protected(name).map_err(|error| cause = error.to_string()).ok());
+        let protected = wait_until(PROTECT_TIMEOUT, check);
         protected.with_context(|| format!("cannot wait for {name} to be protected ({cause})"))
+    }
+
+    /// Checks that a daemon reports `name` as protected, and that all replicas that it names confirm that.
+    pub fn check_protected(&self, name: &str) -> Result<WorkloadInfo> {
+        let list = (0..self.hosts.len()).find_map(|host| self.client(host).daemon().list().ok());
+        let info = list.context("no daemon responds")?.into_iter().find(|info| info.name == name);
+        let info = info.context("no such workload")?;
+        // Ask the replicas too, because the store may not reflect a recent failure.
+        let generation = |host: Option<&HostName>, role| {
+            let status = self.replica(self.host_index(host).ok()?, name).status().ok()?;
+            (status.role == role).then_some(status.generation)
+        };
+        let is_protected = info.diagnosis.state == State::Protected
+            && info.has_requested_backups()
+            && generation(info.primary.as_ref(), Role::Primary).is_some_and(|primary| {
+                info.backups.iter().all(|backup| generation(Some(backup), Role::Backup) == Some(primary))
+            });
+        let hint = info.diagnosis.hint.as_ref().map_or_else(String::new, |hint| format!("; hint: {hint}"));
+        ensure!(is_protected, "{name} is {}: {}{hint}", info.diagnosis.state, info.diagnosis.cause);
+        Ok(info)
     }
 }
 

@@ -1,7 +1,7 @@
 //! `pollux demo`: runs a real service on a cluster, kills and shuts down its hosts, and checks what the clients saw.
 //!
-//! The tests and `pollux-lab` share the [`cluster`], the guest images ([`guest_files`]), the process helpers
-//! ([`processes`]) and the [`redis`] client.
+//! The tests and `pollux-lab` share the [`cluster`], its [`network`], the guest images ([`guest_files`]), the process
+//! helpers ([`processes`]) and the [`redis`] client.
 
 // The private module `demo` uses `pub` between its files.
 #![allow(unreachable_pub)]
@@ -9,6 +9,7 @@
 pub mod cluster;
 mod demo;
 pub mod guest_files;
+pub mod network;
 pub mod processes;
 mod progress;
 pub mod redis;

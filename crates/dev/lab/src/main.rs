@@ -8,6 +8,7 @@
 
 mod bench;
 mod chaos;
+mod cluster;
 mod pair;
 mod papers;
 mod score;
@@ -38,6 +39,8 @@ enum Command {
     Papers(papers::PapersArgs),
     /// Inject random faults into real replicas that run redis, and check what the clients see
     Chaos(chaos::ChaosArgs),
+    /// Inject faults into a cluster of hosts in network namespaces, and check what the clients see
+    Cluster(cluster::ClusterArgs),
     /// Inject faults into copies of a Debian guest, and count those that `pollux observe` detects
     Score(score::ScoreArgs),
     /// Run deployments with faults in virtual time, each from a seed, and check what the clients see
@@ -68,6 +71,7 @@ fn run(cli: Cli) -> Result<bool> {
         Command::Bench(args) => bench::run(&args),
         Command::Papers(args) => papers::run(&args),
         Command::Chaos(args) => chaos::run(&args),
+        Command::Cluster(args) => cluster::run(&args),
         Command::Score(args) => score::run(&args),
         Command::Simulate(args) => Ok(simulate::run(&args)),
     }

@@ -23,7 +23,7 @@ mod clients;
 mod hosts;
 mod log;
 mod long_lived;
-mod network;
+pub mod network;
 mod plan;
 mod round;
 mod scoreboard;

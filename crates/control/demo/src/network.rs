@@ -1,0 +1,99 @@
+//! Hosts and a hub as network namespaces, with two Ethernet segments between them. It needs root and iproute2.
+//!
+//! `eth0` (10.78.0.0/24) carries the cluster's own traffic, and `eth1` (10.79.0.0/24) that of clients. In the hub both
+//! are bridges, whose ports are named `eth0-HOST` and `eth1-HOST`. The hub's index follows the last host's, and each
+//! namespace has the addresses that end in its index plus one.
+
+use crate::cluster::HostOptions;
+use anyhow::{Context, Result, ensure};
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+/// The namespaces. Dropping the value deletes them.
+#[derive(Debug)]
+pub struct HostNetwork {
+    prefix: String,
+    hub: usize,
+}
+
+/// Runs `ip` with `flags`, and one command for each line of `commands`. Returns its output.
+fn ip(flags: &[&str], commands: &str) -> Result<String> {
+    let mut command = Command::new("ip");
+    command.args(flags).args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().context("cannot start `ip`")?;
+    writeln!(child.stdin.take().context("cannot write to `ip`")?, "{commands}")?;
+    let output = child.wait_with_output()?;
+    ensure!(output.status.success(), "cannot run `ip {commands}`: {}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+impl HostNetwork {
+    /// Creates `hosts` hosts and the hub. `name` must be unique in this process.
+    pub fn create(name: &str, hosts: usize) -> Result<Self> {
+        let network = Self { prefix: format!("px-{name}-{}-", std::process::id()), hub: hosts };
+        for host in (0..=hosts).rev() {
+            let namespace = network.namespace(host);
+            ip(&[], &format!("netns add {namespace}"))?;
+            for segment in 0..2 {
+                let (device, port) = (format!("eth{segment}"), format!("eth{segment}-{host}"));
+                let add = match host == hosts {
+                    true => format!("link add {device} address 02:00:00:00:0{segment}:04 type bridge"),
+                    false => {
+                        format!("link add {port} up master {device} type veth peer name {device} netns {namespace}")
+                    }
+                };
+                network.ip(hosts, &add)?;
+                let address = format!("address add 10.{}.0.{}/24 dev {device}", 78 + segment, host + 1);
+                network.ip(host, &format!("{address}\nlink set {device} up\nlink set lo up"))?;
+            }
+        }
+        Ok(network)
+    }
+
+    /// The name of a host's namespace, or the hub's.
+    #[must_use]
+    pub fn namespace(&self, host: usize) -> String {
+        format!("{}{host}", self.prefix)
+    }
+
+    /// Runs each line of `commands` as a command of `ip -brief` in a namespace, and returns the output.
+    pub fn ip(&self, host: usize, commands: &str) -> Result<String> {
+        ip(&["-brief", "-n", &self.namespace(host)], commands)
+    }
+
+    /// A command that executes its further arguments in a namespace.
+    #[must_use]
+    pub fn exec_prefix(&self, host: usize) -> Vec<String> {
+        vec!["ip".into(), "netns".into(), "exec".into(), self.namespace(host)]
+    }
+
+    /// Makes a host's `eth1` the uplink of a new bridge `br0`, which takes over its address.
+    pub fn add_bridge(&self, host: usize) -> Result<()> {
+        let bridge = "address flush dev eth1\nlink add br0 type bridge\nlink set eth1 master br0";
+        self.ip(host, &format!("{bridge}\naddress add 10.79.0.{}/24 dev br0\nlink set br0 up", host + 1)).map(drop)
+    }
+
+    /// Places a daemon on each host. `flags` are further flags of `cluster init` and `join`.
+    #[must_use]
+    pub fn host_options(&self, flags: &[&str]) -> Vec<HostOptions> {
+        let host = |host| HostOptions {
+            prefix: self.exec_prefix(host),
+            address: format!("10.78.0.{}:7878", host + 1),
+            flags: flags.iter().map(ToString::to_string).collect(),
+        };
+        (0..self.hub).map(host).collect()
+    }
+
+    /// Connects `hosts` to `segments` (0 and 1), or disconnects them, with one process and so almost at once.
+    pub fn set_links(&self, hosts: &[usize], segments: &[usize], is_up: bool) -> Result<()> {
+        let state = if is_up { "up" } else { "down" };
+        let commands = |segment| hosts.iter().map(move |host| format!("link set eth{segment}-{host} {state}\n"));
+        self.ip(self.hub, &segments.iter().flat_map(commands).collect::<String>()).map(drop)
+    }
+}
+
+impl Drop for HostNetwork {
+    fn drop(&mut self) {
+        (0..=self.hub).for_each(|host| _ = ip(&[], &format!("netns del {}", self.namespace(host))));
+    }
+}
