@@ -226,7 +226,7 @@ impl Chaos<'_> {
                 _ = connect(service.address()).map(|mut stream| call_redis(&mut stream, "DEBUG SEGFAULT"));
             }
             Fault::CrashGuest => {
-                let script = "kill -KILL $(head -n 1 /data/pg/postmaster.pid)";
+                let script = "read pid < /data/pg/postmaster.pid; kill -KILL $pid";
                 _ = testbed.cluster.run(host, &["exec", service.name(), "--", "bash", "-c", script]);
             }
             Fault::Partition => testbed.network.set_links(&[host], &[0, 1][..=coin], false)?,

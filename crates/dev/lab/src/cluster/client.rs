@@ -17,9 +17,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(5);
 
 const REDIS_COMMAND: &str = "/usr/bin/redis-server --dir /data --protected-mode no --appendonly yes --appendfsync always --enable-debug-command yes";
-const POSTGRES_SCRIPT: &str = "export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
+/// Every clone sends the root file system, so it has only the files that are used.
+const POSTGRES_FILES: &str = "/usr/bin/bash /usr/bin/sh /usr/bin/locale /usr/share/postgresql /usr/share/zoneinfo \
+    /usr/lib/postgresql/17/bin/initdb /usr/lib/postgresql/17/bin/postgres /usr/lib/postgresql/17/lib/plpgsql.so \
+    /usr/lib/postgresql/17/lib/dict_snowball.so";
+const POSTGRES_SCRIPT: &str = "export TZ=UTC PATH=$PATH:/usr/lib/postgresql/17/bin
 [ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
-exec postgres -D /data/pg -h 0.0.0.0 -k /tmp -c max_wal_size=64MB -c min_wal_size=32MB";
+exec postgres -D /data/pg -h 0.0.0.0 -k /tmp -c jit=off -c max_wal_size=64MB -c min_wal_size=32MB";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Service {
@@ -55,7 +59,8 @@ impl Service {
             Self::Postgres => {
                 options.packages = vec!["postgresql".into(), "tzdata".into()];
                 let rest = vec!["-u", "65534:65534", "--stop-signal", "SIGINT", "--", "bash", "-ec", POSTGRES_SCRIPT];
-                (pollux_image::build_root(&options, &mut ())?, rest)
+                let files: Vec<_> = POSTGRES_FILES.split(' ').map(String::from).collect();
+                (pollux_image::build_root_subset(&options, &files, &mut ())?, rest)
             }
         };
         let volume = format!("--volume={}/{name}.img:/data,size=256M", directory.display());

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 /// How long the cluster may take to protect all workloads once every fault is repaired.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The size of a state directory that is a file system of its own.
 const DISK_SIZE: &str = "size=4G";
 
@@ -205,10 +206,14 @@ impl Testbed {
 
     /// Waits until [`Self::check_recovered`] succeeds. `on_error` receives each of its errors.
     pub fn recover_with(&mut self, mut on_error: impl FnMut(&Self, &str)) -> Result<Vec<WorkloadInfo>> {
-        let started = Instant::now();
+        let (started, mut logged_at) = (Instant::now(), Instant::now());
         loop {
             let result = self.check_recovered();
             self.disconnects()?;
+            if let Some(error) = result.as_ref().err().filter(|_| logged_at.elapsed() > LOG_INTERVAL) {
+                tracing::info!("  waiting: {}", error.to_string().lines().last().unwrap_or_default());
+                logged_at = Instant::now();
+            }
             match result {
                 Err(error) if started.elapsed() < RECOVERY_TIMEOUT => on_error(self, &error.to_string()),
                 result => return result.context("the cluster has not recovered"),
