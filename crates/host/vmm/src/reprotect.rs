@@ -274,7 +274,10 @@ impl LiveSource<'_> {
                 (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, remaining_bytes);
             }
             let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
-            let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);
+            // The first sample of a stage may cover only a header.
+            let is_known = bytes_per_s > 0
+                && join.sent_bytes + join.disk_sent_bytes >= 1 << 20
+                && disks.is_none_or(|disks| disks.is_compared);
             join.left_s = is_known.then(|| remaining_bytes.div_ceil(bytes_per_s));
         }
     }
