@@ -16,7 +16,14 @@ const PLACEMENT: &str = "crates/control/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/control/cluster/src/reconciler.rs";
 const START: &str = "crates/control/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 30] = [
+pub(super) const MUTANTS: [Mutant; 31] = [
+    Mutant {
+        name: "start-after-interrupted-takeover",
+        rule: "no cold start from the copy of a backup that has not replayed its whole log",
+        file: COPIES,
+        old: "!is_from_primary && generation > workload.recovered_generation",
+        new: "!is_from_primary && generation > u64::MAX - 1",
+    },
     Mutant {
         name: "start-despite-restored-store",
         rule: "no cold start while a host has a generation that the store has not granted",

@@ -21,6 +21,9 @@ pub(crate) enum StartBlock {
     StoreBehind { host: HostName, generation: u64 },
     /// Its disks are missing, or are not those that the last primary has used.
     CopyLost,
+    /// Its backup has won the claim, but has exited before it had written its whole log to its disks. The previous
+    /// primary's host has all acknowledged writes.
+    TakeoverInterrupted { previous: HostName },
     /// These hosts are down, and may have newer disks.
     HostsDown(Vec<HostName>),
 }
@@ -96,17 +99,27 @@ impl ClusterView {
         let is_decided = claim.generation == workload.recovered_generation;
         let own = self.last_report(self.disk_host(workload), &workload.name);
         let own = own.filter(|own| is_decided || own.number >= claim.number);
-        let generation = own.and_then(|own| own.copy).ok_or(StartBlock::CopyLost)?.generation;
+        let DiskCopy { generation, is_from_primary, .. } = own.and_then(|own| own.copy).ok_or(StartBlock::CopyLost)?;
         if newest.is_some_and(|(newest, _)| newest > generation.max(workload.recovered_generation)) {
             return Err(StartBlock::CopyLost);
+        }
+        // A backup labels its disks as a primary's after it has replayed its log, and before it releases an output.
+        if !is_from_primary && generation > workload.recovered_generation {
+            let previous =
+                self.newest_copy(workload).filter(|(_, copy)| copy.is_from_primary && copy.generation >= generation);
+            return Err(previous
+                .map_or(StartBlock::CopyLost, |(host, _)| StartBlock::TakeoverInterrupted { previous: host.clone() }));
         }
         let possible = self.hosts_with_possible_copies(workload, claim).into_iter();
         let down: Vec<_> = possible.filter(|host| !self.is_alive(host)).cloned().collect();
         if down.is_empty() { Ok(()) } else { Err(StartBlock::HostsDown(down)) }
     }
 
-    /// Returns the recovery that a restored store needs, if it is certain to lose nothing.
+    /// Returns the recovery that a restored store or an interrupted takeover needs, if it is certain to lose nothing.
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
+        if let Err(StartBlock::TakeoverInterrupted { previous }) = self.check_start(workload, claim) {
+            return self.plan_recovery(workload, claim, &previous).ok().filter(|recovery| recovery.losses.is_empty());
+        }
         // If the store's last primary has run since the restore, generations do not show which copy is newer.
         let known = self.last_report(self.disk_host(workload), &workload.name)?.copy?;
         let (host, _) = self.newest_copy(workload).filter(|_| known.predates_restore)?;
@@ -165,7 +178,14 @@ impl ClusterView {
         let mut losses = Vec::new();
         let is_restored = newest > claim.generation;
         let is_last_primary = !is_restored && self.disk_host(workload) == host;
-        let is_current = is_last_primary && self.check_start(workload, claim) != Err(StartBlock::CopyLost);
+        let is_current = match self.check_start(workload, claim) {
+            Err(StartBlock::CopyLost) => false,
+            // The last report of a host that is down may predate the end of its takeover.
+            Err(StartBlock::TakeoverInterrupted { previous }) => {
+                previous == *host && self.is_alive(self.disk_host(workload))
+            }
+            _ => is_last_primary,
+        };
         if !is_current && copy.generation < newest {
             losses.push(format!("all writes after generation {} are lost; the newest is {newest}", copy.generation));
         } else if !is_current && !copy.is_from_primary {

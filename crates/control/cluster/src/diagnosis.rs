@@ -333,6 +333,13 @@ impl ClusterView {
                 let hint = format!("{}. Otherwise {recover}", daemon_hint(host));
                 return down(format!("its newest disks are on {host}, which is down"), hint);
             }
+            Err(StartBlock::TakeoverInterrupted { previous }) => {
+                let cause = format!("its takeover on {host} was interrupted, so its newest disks are on {previous}");
+                return match self.automatic_recovery(workload, claim) {
+                    Some(_) => new_diagnosis(State::Starting, cause, NO_HINT),
+                    None => down(cause, format!("bring all hosts back. Otherwise {recover}")),
+                };
+            }
             Err(StartBlock::CopyLost) => {
                 return down(format!("its newest disks were on {host}, and are gone"), recover);
             }

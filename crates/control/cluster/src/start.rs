@@ -57,7 +57,7 @@ impl Reconciler {
             return None;
         }
         let block = view.check_start(workload, claim).err();
-        if let Some(StartBlock::StoreBehind { .. }) = block {
+        if let Some(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. }) = block {
             let recovery = view.automatic_recovery(workload, claim).filter(|_| self.connected_for() > REPORT_DELAY);
             return recovery.filter(|recovery| recovery.host == self.local_host).map(Step::Recover);
         }

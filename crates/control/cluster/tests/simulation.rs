@@ -86,6 +86,7 @@ impl Simulation {
             0 => cluster.kill_host(name),
             1 => cluster.shut_down_host(name),
             2 => cluster.host_mut(name).reconciler = None,
+            3 if name == "d" => cluster.interrupts_takeover = true,
             3 => cluster.kill_process(&host(name), &workload),
             4 => cluster.host_mut(name).is_partitioned = true,
             5 => cluster.host_mut(name).is_network_down = true,

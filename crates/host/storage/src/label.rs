@@ -10,17 +10,17 @@
 //! FAT lack user attributes), operators can read and remove it, and a copy of an image starts out unlabeled. Symbolic
 //! links to an image resolve to the same label. Block devices have no label.
 //!
-//! Invariant: a label never names a later generation than the one in which its image was written. It is written
-//! atomically before the workload runs, and by a background thread ([`Labeler`]) after each change of generation, so a
-//! hung disk does not delay a takeover. A late update only makes the image look older, which causes a rejection that
-//! the operator can override.
+//! Invariant: a label never names a later generation than the one in which its image was written. A background
+//! thread ([`Labeler`]) writes it atomically after each change of generation. A replica that becomes the primary waits for
+//! that before it releases an output, so a backup's label proves that the previous primary has all acknowledged writes.
+//! Any other late update only makes the image look older, which causes a rejection that the operator can override.
 
 use pollux_store::StoreUrl;
 use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
@@ -31,6 +31,9 @@ const SUFFIX: &str = ".pollux";
 const VERSION: u32 = 1;
 /// Maximum size of a label file, which holds a name, an ID and a path.
 const MAX_LABEL_BYTES: u64 = 16 << 10;
+
+/// How long a new primary waits for its labels. Labels are small, so a longer wait means that the disk hangs.
+pub const LABEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The content of a label file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -226,8 +229,19 @@ pub fn write(image: &Path, label: &DiskLabel) -> Result<bool, LabelError> {
     let Some(path) = sidecar_path(image, SUFFIX).map_err(io_error("locate", image))? else { return Ok(false) };
     let mut bytes = serde_json::to_vec(label).unwrap_or_default();
     bytes.push(b'\n');
-    pollux_fs::replace(&path, 0o600, &bytes).map_err(io_error("write", &path))?;
-    Ok(true)
+    match pollux_fs::replace(&path, 0o600, &bytes) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => overwrite(&path, bytes).map_err(|_| error),
+        result => result,
+    }
+    .map(|()| true)
+    .map_err(io_error("write", &path))
+}
+
+/// Replaces a label without allocating space. A label normally fits into one sector, which a disk writes atomically.
+fn overwrite(path: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    bytes.resize(bytes.len().max(file.metadata()?.len().min(MAX_LABEL_BYTES) as usize), b' ');
+    file.write_all(&bytes).and_then(|()| file.sync_all())
 }
 
 /// Removes the label of `image`, if it has one.
@@ -447,6 +461,15 @@ mod tests {
         drop(directory);
         labeler.set_generation(Generation(5), false);
         labeler.finish(Duration::from_secs(20));
+    }
+
+    #[test]
+    fn label_is_overwritten_in_place_by_a_shorter_one() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let image = image(directory.path());
+        write(&image, &label(1).unfinished()).unwrap();
+        overwrite(&sidecar_path(&image, SUFFIX).unwrap().unwrap(), serde_json::to_vec(&label(2)).unwrap()).unwrap();
+        assert_eq!(read(&image).unwrap(), Some(label(2)));
     }
 
     #[test]

@@ -33,7 +33,7 @@ use pollux_protocol::{JoinFailure, Message};
 use pollux_replica::wire::to_wire;
 use pollux_replica::{DiskFault, Event, HostIo, HostTime, PeerId, ReplicaEvent};
 use pollux_storage::disk::DiskServer;
-use pollux_storage::label::Labeler;
+use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
 use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
 use pollux_switch::MacRegistration;
@@ -71,6 +71,7 @@ pub struct SystemIo {
     consoles: Vec<(ConsoleId, Console)>,
     arbiter: Option<Sender<Generation>>,
     labeler: Option<Labeler>,
+    has_backup_label: bool,
     pub(crate) recorders: Recorders,
     pub(crate) orbit_requests: RequestBuffer,
     pub(crate) orbit_replies: Replies,
@@ -119,6 +120,7 @@ impl Default for SystemIo {
             consoles: Vec::new(),
             arbiter: None,
             labeler: None,
+            has_backup_label: false,
             recorders: Recorders::default(),
             orbit_requests: RequestBuffer::default(),
             orbit_replies: Replies::default(),
@@ -508,21 +510,26 @@ impl HostIo for SystemIo {
     }
 
     fn open_fences(&mut self, generation: Generation) {
+        if let Some(labeler) = &self.labeler {
+            labeler.set_generation(generation, true);
+            // While the label is a backup's, a cold start uses the previous primary's disks, which lack new writes.
+            if std::mem::take(&mut self.has_backup_label) && !labeler.wait(generation, LABEL_TIMEOUT) {
+                tracing::warn!("the disks still have a backup's label after {LABEL_TIMEOUT:?}");
+            }
+        }
         self.register_macs(generation);
         self.fences().for_each(Fence::open);
         // Set the generation before the role: the role change triggers adding a new backup, whose handshake uses the
         // generation.
         self.with_status(|s| s.generation = generation.0);
         self.set_role(if self.status.backups().is_empty() { Role::Unprotected } else { Role::Primary });
-        if let Some(labeler) = &self.labeler {
-            labeler.set_generation(generation, true);
-        }
     }
 
     fn label_disks(&mut self, generation: Generation) {
         self.with_status(|s| (s.role, s.generation) = (Role::Backup, generation.0));
         if let Some(labeler) = &self.labeler {
             labeler.set_generation(generation, false);
+            self.has_backup_label = true;
         }
     }
 

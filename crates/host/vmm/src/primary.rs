@@ -18,13 +18,10 @@ use pollux_io::link::{LinkReader, LinkSender};
 use pollux_machine::SnapshotChunks;
 use pollux_protocol::{ClaimResult, Primary};
 use pollux_replica::{Active, Event, HostIo, ReplicaConfig, Replicator};
+use pollux_storage::label::LABEL_TIMEOUT;
 use pollux_types::{Generation, Lsn};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
-
-/// How long a start waits for its disk labels. Labels are small, so a longer wait means that the disk hangs.
-const LABEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Boots the machine and, with a store, claims the next generation.
 pub(crate) fn start(

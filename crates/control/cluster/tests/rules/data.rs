@@ -149,3 +149,18 @@ fn cold_start_waits_only_for_backups_of_the_last_generation() {
         cluster.describe()
     );
 }
+
+#[test]
+fn interrupted_takeover_continues_from_the_previous_primary() {
+    let mut cluster = protected_cluster();
+    let disk = |cluster: &SimCluster, name| cluster.hosts[&host(name)].directories[&workload_name("vm")].disk;
+    let lags = |cluster: &SimCluster| disk(cluster, "a").map(|own| own.1) != disk(cluster, "b").map(|own| own.1);
+    assert!(cluster.run_until(SHORT_TIMEOUT, lags));
+    cluster.interrupts_takeover = true;
+    cluster.kill_host("a");
+    assert_down(&mut cluster, "newest disks are on a");
+    assert!(!cluster.recover("vm", "b", false));
+    cluster.start_host("a");
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.primary_host("vm"), Some(host("a")));
+}

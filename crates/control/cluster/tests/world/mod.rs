@@ -82,6 +82,8 @@ pub struct SimCluster {
     pub is_store_full: bool,
     /// The hosts that run the store's members; empty if it runs elsewhere.
     pub store_hosts: Vec<HostName>,
+    /// Whether the next backup that wins a claim exits before it has replayed its log.
+    pub interrupts_takeover: bool,
     /// The percentage of reads that are stale.
     pub stale_read_percent: u64,
     /// A daemon runs once in this many ticks on average.
@@ -111,6 +113,7 @@ impl SimCluster {
             is_store_up: true,
             is_store_full: false,
             store_hosts: Vec::new(),
+            interrupts_takeover: false,
             stale_read_percent: 0,
             daemon_period: 2,
             histories: BTreeMap::new(),

@@ -185,7 +185,13 @@ impl SimCluster {
             return false;
         }
         self.load.iter_mut().for_each(|load| load.add_write(200));
+        let disk = self.hosts[host].directories[workload].disk;
+        let is_backup =
+            disk.is_some_and(|(copy, _)| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
         match self.store.arbiter.claim(&claim) {
+            Ok(Decision::Won) if is_backup && std::mem::take(&mut self.interrupts_takeover) => {
+                self.kill_process(host, workload)
+            }
             Ok(Decision::Won) => self.process_mut(host, workload).role = Role::Primary,
             Ok(Decision::Lost { .. }) => self.kill_process(host, workload),
             _ => return false,
