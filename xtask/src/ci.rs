@@ -38,7 +38,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 18] = [
+const STEPS: [Step; 19] = [
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
     before_commit("lints", "lints", Action::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
@@ -72,6 +72,7 @@ const STEPS: [Step; 18] = [
     ),
     full("seeds", "300 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults from a fresh seed: native, VM, three hosts", Action::Shell(CHAOS)),
+    full("cluster", "random faults in a cluster, and the loss of two hosts at once", Action::Shell(CLUSTER_CHAOS)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
@@ -89,6 +90,10 @@ const CHAOS: &str = "
     .ci/lab chaos --native --failovers 3
     .ci/lab chaos --failovers 3
     for store in directory witness etcd; do .ci/lab chaos --hosts 3 --store $store --failovers 2; done";
+
+const CLUSTER_CHAOS: &str = "
+    .ci/lab cluster chaos --minutes 0.8 --allow-interruptions
+    .ci/lab cluster double --rounds 2 --allow-interruptions";
 
 const BOOK: &str = "
     .ci/tool mdbook build docs

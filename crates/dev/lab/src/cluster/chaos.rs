@@ -85,8 +85,14 @@ struct Chaos<'a> {
 
 /// Returns the results, and the interruptions that no fault justifies.
 pub fn run(args: &ChaosArgs, random: Rng) -> Result<(Value, Vec<String>)> {
-    let layout =
-        Layout { hosts: 3, has_tmpfs: true, services: &SERVICES, flags: &[], pause: Duration::from_millis(20) };
+    // Without a store, a primary that is handing over cannot stop its guest, and waits for the whole stop timeout.
+    let layout = Layout {
+        hosts: 3,
+        has_tmpfs: true,
+        services: &SERVICES,
+        flags: &["--stop-timeout=10s"],
+        pause: Duration::from_millis(20),
+    };
     Testbed::run(layout, |testbed| {
         let (recoveries, commands, interruptions) = Default::default();
         let mut chaos = Chaos { testbed, random, round: 0, recoveries, commands, manual_recoveries: 0, interruptions };
@@ -185,7 +191,7 @@ impl Chaos<'_> {
             4 => (format!("restart {name}"), true, None),
             5 => (format!("stop {name}"), true, Some(format!("start {name} --no-wait"))),
             6 => (format!("apply --name {name} --env ROUND={}", self.round), true, None),
-            _ => (format!("apply --name {name} --stop-timeout {}s", 20 + self.round % 10), false, None),
+            _ => (format!("apply --name {name} --stop-timeout {}s", 10 + self.round % 3), false, None),
         };
         let (args, via): (Vec<_>, _) = (command.split(' ').chain(["--no-wait"]).collect(), self.choose(3));
         match self.testbed.cluster.run(via, &args) {
