@@ -123,6 +123,7 @@ impl SimCluster {
     /// Checks that `workload` keeps serving without any daemon if `lost` loses power.
     fn assert_survives(&self, workload: &WorkloadName, lost: &HostName) {
         let mut cluster = self.clone();
+        cluster.interrupts_takeover = false;
         cluster.kill_host(&lost.0);
         (0..8).for_each(|_| cluster.step_processes());
         let before = cluster.histories[workload].acknowledged;
