@@ -122,5 +122,8 @@ impl WaitArgs {
 /// Prints the state of a workload on one line.
 pub fn print(global: &GlobalArgs, info: &WorkloadInfo) -> Result<()> {
     let Diagnosis { state, cause, .. } = &info.diagnosis;
-    global.print(info, format_args!("{}: {state} ({})", info.name, crate::output::sanitize(cause)))
+    global.print(
+        &info.clone().with_hidden_env(),
+        format_args!("{}: {state} ({})", info.name, crate::output::sanitize(cause)),
+    )
 }

@@ -33,7 +33,7 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
         None if args.spec.has_file() => Spec::default(),
         None => return Err(invalid_argument("no workload is named", "name a file, or a workload with --name").into()),
     };
-    let spec = args.spec.load_over(base, Spec::validate_managed)?;
+    let mut spec = args.spec.load_over(base, Spec::validate_managed)?;
     let name = spec.name.clone();
     if global.workload(&name).and_then(|workload| workload.info()).is_err_and(|error| error.code == ErrorCode::NotFound)
     {
@@ -44,6 +44,10 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     }
     // Copying a large image can take arbitrarily long.
     let workload = super::workload::require_managed(&name, global)?;
+    let directory = global.host_state_dir().workload_dir(&name);
+    for path in spec.machine.paths_mut().1.into_iter().filter(|path| !path.starts_with(&directory)) {
+        tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
+    }
     let request = Request::Apply { spec: Box::new(spec), dry_run: args.dry_run };
     let changes = match workload.endpoint.clone().with_timeout(None).call(&request)? {
         Response::Changes(changes) => changes,

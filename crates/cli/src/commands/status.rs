@@ -77,7 +77,7 @@ pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
         _ => Vec::new(),
     };
-    let detail = WorkloadDetail { info, replica, unsupported };
+    let detail = WorkloadDetail { info: info.with_hidden_env(), replica, unsupported };
     global.print(&detail, describe(&detail).join("\n"))?;
     Ok(if is_as_requested(&detail.info) { 0 } else { EXIT_PROBLEM })
 }
@@ -95,6 +95,7 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     }
     match &info.health {
         Some(Health::Starting) => add_line("health", "not checked yet".into()),
+        Some(Health::NotReady(cause)) => add_line("health", format!("not ready: {cause}")),
         Some(Health::Healthy) => add_line("health", "healthy".into()),
         Some(Health::Unhealthy(cause)) => add_line("health", format!("unhealthy: {cause}")),
         None => {}

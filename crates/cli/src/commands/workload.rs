@@ -53,6 +53,7 @@ pub fn list(global: &GlobalArgs) -> Result<()> {
     // Omit a workload that exits meanwhile or hangs; `pollux status` shows hung ones.
     let info = |workload: WorkloadClient| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
+    let workloads = Vec::from_iter(workloads.into_iter().map(WorkloadInfo::with_hidden_env));
     let header = ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "ADDRESS", "RESTARTS", "FAILOVERS", "AGE"];
     global.print_table(&workloads, header, |info| {
         let backups = info.backups.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));

@@ -4,7 +4,7 @@ use super::gateway::{Session, free_port, run_service};
 use super::recovery::{Counter, power_off};
 use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
-use pollux_api::{Health, State};
+use pollux_api::{Health, State, WorkloadInfo};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -22,13 +22,13 @@ fn wait_for_restarts(cluster: &Cluster, restarts: u64) {
 fn restart_policy_decides_after_a_crash_and_an_exit() {
     let cluster = Cluster::start(3);
     let mut counter = Counter::start(&cluster, "");
-    cluster.run_ok(0, &["switchover", "vm"]);
+    cluster.run_ok(0, &["migrate", "vm", "--to", "host3"]);
     counter.check(0);
     assert_eq!(counter.session(0).request("crash"), None);
     wait_for_restarts(&cluster, 1);
     counter.check(0);
     for host in 0..3 {
-        assert!(cluster.run_ok(host, &["logs", "--previous", "vm"]).contains("crashing"));
+        assert!(cluster.run_ok(host, &["logs", "--previous", "vm"]).starts_with("started\ncrashing\n"));
         assert_eq!(cluster.info(host).runs[0].exit.map(|exit| exit.status), Some(139));
     }
 
@@ -146,6 +146,9 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     counter.check(0);
     assert_eq!(counter.session(0).request("env PASSWORD").as_deref(), Some("first-secret"));
     assert_eq!(counter.session(0).request("cat /run/secrets/token").as_deref(), Some("second-secret"));
+    assert!(
+        !(cluster.run_ok(0, &["--json", "ls"]) + &cluster.run_ok(0, &["--json", "start", "vm"])).contains("-secret")
+    );
     for file in files(&cluster.directory().join("store")) {
         assert!(!String::from_utf8_lossy(&std::fs::read(&file).unwrap_or_default()).contains("-secret"), "{file:?}");
     }
@@ -202,9 +205,29 @@ fn vm_with_two_backups_is_restarted_when_its_health_check_fails() {
         --health-timeout 100ms --health-retries 2 --health-start-period 1h";
     let run = ["run", "-d", "--name", "vm"].into_iter().chain(flags.split_whitespace()).chain(TINY_VM);
     cluster.run_ok(0, &Vec::from_iter(run));
-    let info = cluster.info(0);
-    assert_eq!((info.backups.len(), info.health, info.restarts), (2, Some(Health::Starting), 0));
+    let is_not_ready = |info: &WorkloadInfo| info.diagnosis.cause.contains("has not passed yet");
+    let info = eventually("the failure is reported", || Some(cluster.info(0)).filter(is_not_ready));
+    assert_eq!((info.backups.len(), info.diagnosis.state, info.restarts), (2, State::Degraded, 0));
     cluster.run_ok(1, &["apply", "--no-wait", "--name", "vm", "--health-http", "80", "--health-start-period", "0s"]);
     let run = eventually("the workload has been restarted", || cluster.info(2).runs.pop());
     assert!(run.cause.contains("port 80"), "{run:?}");
+}
+
+#[test]
+fn workload_without_data_starts_and_restarts_while_its_last_host_is_down() {
+    let (cluster, port) = (Cluster::start(3), free_port());
+    run_service(&cluster, 0, "vm", &format!("-p {port}:7000"));
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    cluster.run_ok(0, &["vm", "pause", "vm"]);
+    eventually("the pause is reported", || (cluster.info(0).diagnosis.state == State::Degraded).then_some(()));
+    cluster.run_ok(0, &["stop", "vm"]);
+    cluster.signal(primary, Signal::KILL);
+    cluster.run_ok(backup, &["start", "--no-wait", "vm"]);
+    let [survivor, last] = cluster.wait_for_primary_and_backup();
+    cluster.signal(last, Signal::KILL);
+    eventually("it has no backup", || (cluster.info(survivor).diagnosis.state == State::Unprotected).then_some(()));
+    cluster.run_ok(survivor, &["restart", "--no-wait", "vm"]);
+    eventually("it runs again", || {
+        Some(cluster.info(survivor)).filter(|info| info.runs.len() == 2 && info.diagnosis.state == State::Unprotected)
+    });
 }

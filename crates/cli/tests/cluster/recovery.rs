@@ -109,15 +109,47 @@ fn restored_store_costs_no_write() {
 
 #[test]
 fn workload_that_a_restored_store_lacks_is_registered_again() {
-    let cluster = Cluster::start(3);
-    save_store(&cluster);
+    for has_predecessor in [false, true] {
+        let cluster = Cluster::start(3);
+        if has_predecessor {
+            Counter::start(&cluster, "");
+        }
+        save_store(&cluster);
+        if has_predecessor {
+            cluster.run_ok(0, &["rm", "--force", "vm"]);
+        }
+        let mut counter = Counter::start(&cluster, "");
+        counter.check(0);
+        power_off(&cluster, &[0, 1, 2]);
+        copy_directory(&cluster, "saved", "store");
+        (0..3).for_each(|host| cluster.restart(host));
+        counter.check(0);
+        cluster.wait_for_primary_and_backup();
+    }
+}
+
+#[test]
+fn restored_host_does_not_overwrite_the_newer_copy() {
+    let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let files = ["vms", "store.json"].map(|file| (format!("{}/{file}", name(primary)), file));
+    cluster.signal(primary, Signal::STOP);
+    files.iter().for_each(|(own, saved)| copy_directory(&cluster, own, saved));
+    cluster.signal(primary, Signal::CONT);
     counter.check(0);
-    power_off(&cluster, &[0, 1, 2]);
-    copy_directory(&cluster, "saved", "store");
-    (0..3).for_each(|host| cluster.restart(host));
+    // Two reports must follow the copy.
+    cluster.run_ok(0, &["vm", "pause", "vm"]);
+    counter.wait_for(0, State::Degraded, "paused");
+    cluster.run_ok(0, &["stop", "vm"]);
+    cluster.signal(primary, Signal::KILL);
+    files.iter().for_each(|(own, saved)| copy_directory(&cluster, saved, own));
+    cluster.restart(primary);
+    cluster.run_ok(0, &["start", "--no-wait", "vm"]);
+    counter.wait_for(0, State::Down, "are gone");
+    assert!(copies(&cluster, 0).iter().all(|copy| !copy.losses.is_empty()));
+    cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);
-    cluster.wait_for_primary_and_backup();
 }
 
 #[test]
@@ -181,10 +213,15 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
     let mut counter = Counter::start(&cluster, "");
     let [primary, backup] = cluster.wait_for_primary_and_backup();
     counter.check(0);
+    std::fs::remove_file(cluster.host_dir(primary).join("vms/vm/volume0.img")).expect("delete the image");
+    // A change of the record makes the daemon read the directory at once.
+    cluster.run_ok(0, &["apply", "--name", "vm", "--restart", "always"]);
+    counter.wait_for(0, State::Degraded, "was deleted");
     cluster.run_ok(0, &["stop", "vm"]);
     std::fs::remove_dir_all(cluster.host_dir(primary).join("vms/vm")).expect("delete the workload's directory");
-    cluster.run_expect_err(0, &["start", "vm"]);
+    cluster.run_ok(0, &["start", "--no-wait", "vm"]);
     counter.wait_for(0, State::Down, "are gone");
+    assert!(cluster.run_expect_err(backup, &["cluster", "leave"]).message.contains("newest disks"));
     cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);
 }

@@ -51,6 +51,15 @@ pub struct WorkloadInfo {
 }
 
 impl WorkloadInfo {
+    /// Removes the values of the environment variables, for output that monitoring systems may collect.
+    #[must_use]
+    pub fn with_hidden_env(mut self) -> Self {
+        if let crate::spec::Machine::Native(native) = &mut self.spec.machine {
+            native.env.iter_mut().for_each(|entry| entry.truncate(entry.find('=').unwrap_or(entry.len())));
+        }
+        self
+    }
+
     /// Whether task `number` has succeeded or failed. A workload runs its tasks in order.
     #[must_use]
     pub fn has_finished_task(&self, number: u64) -> bool {

@@ -7,7 +7,7 @@
 //! - No cold start uses a copy while a newer one is known, or while a host that may have one is down.
 //! - No clone overwrites a copy that may have data which its source lacks. The host sets that copy aside.
 
-use crate::desired::{HostName, WorkloadState};
+use crate::desired::{DesiredState, HostName, WorkloadState};
 use crate::report::DiskCopy;
 use crate::view::{ClaimState, ClusterView};
 use alloc::format;
@@ -115,8 +115,15 @@ impl ClusterView {
         if down.is_empty() { Ok(()) } else { Err(StartBlock::HostsDown(down)) }
     }
 
-    /// Returns the recovery that a restored store or an interrupted takeover needs, if it is certain to lose nothing.
+    /// Returns the recovery that is needed after a restore of the store, after an interrupted takeover, or to start a
+    /// workload without data whose host is down, if it is certain to lose nothing.
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
+        if !workload.requirements.has_data {
+            let is_requested = workload.start > Some(claim.number) && workload.desired == DesiredState::Running;
+            let mut hosts = self.replicas(&workload.name).filter(|(_, replica)| !replica.lacks_boot_files);
+            let (host, _) = hosts.next().filter(|_| is_requested && !self.is_alive(self.disk_host(workload)))?;
+            return self.plan_recovery(workload, claim, host).ok().filter(|_| !claim.is_held);
+        }
         if let Err(StartBlock::TakeoverInterrupted { previous }) = self.check_start(workload, claim) {
             return self.plan_recovery(workload, claim, &previous).ok().filter(|recovery| recovery.losses.is_empty());
         }
@@ -189,7 +196,9 @@ impl ClusterView {
         if !is_current && copy.generation < newest {
             losses.push(format!("all writes after generation {} are lost; the newest is {newest}", copy.generation));
         } else if !is_current && !copy.is_from_primary {
-            losses.push("the copy is a backup's, and may lack the last writes that clients have seen".into());
+            losses.push(
+                "the copy is a backup's or was restored, and may lack the last writes that clients have seen".into(),
+            );
         }
         let is_other_branch = |(other, own): &(&HostName, DiskCopy)| {
             let has_run_after_recovery = (1..own.generation).contains(&workload.recovered_generation);

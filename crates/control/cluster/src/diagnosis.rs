@@ -186,6 +186,14 @@ impl ClusterView {
             (Some(ReplicaFault::DiskHung), _) => {
                 degraded(format!("the disk of its {role} on {host} does not respond"), doctor)
             }
+            (Some(ReplicaFault::DiskMissing), _) => degraded(
+                format!("a disk image of its {role} on {host} was deleted"),
+                format!("do not stop it, which may lose its data; first move the {role} with `pollux migrate {name}`"),
+            ),
+            (Some(ReplicaFault::Paused), _) => degraded("it is paused".into(), format!("pollux vm resume {name}")),
+            (None, Some(Health::NotReady(cause))) => {
+                degraded(format!("its health check has not passed yet: {cause}"), NO_HINT)
+            }
             (Some(ReplicaFault::Stalled), _) => degraded(
                 format!("its {role} on {host} makes no progress"),
                 format!("check whether its processes on {host} are stopped or frozen"),
@@ -330,6 +338,17 @@ impl ClusterView {
                 let cause = format!("the store was restored: it knows generation {known}, but {host} has {generation}");
                 return down(cause, format!("bring all hosts back; {recover}"));
             }
+            _ if !workload.requirements.has_data && !self.is_alive(host) => {
+                if self.automatic_recovery(workload, claim).is_some() {
+                    return new_diagnosis(
+                        State::Starting,
+                        format!("it moves away from {host}, which is down"),
+                        NO_HINT,
+                    );
+                }
+                let hint = format!("{}. Otherwise {recover}", daemon_hint(host));
+                return down(format!("it ran last on {host}, which is down"), hint);
+            }
             _ if !self.hosts.contains_key(host) => {
                 return down(format!("its newest disks are on {host}, which was removed from the cluster"), recover);
             }
@@ -360,7 +379,11 @@ impl ClusterView {
             (Some(ReplicaState::Failed { cause }), _)
                 if self.replica(host, name).is_some_and(|own| own.number > claim.number) =>
             {
-                down(format!("it cannot start on {host}: {cause}"), "fix the cause; the start is retried".into())
+                let hint = match self.replica(host, name).is_some_and(|own| own.lacks_boot_files) {
+                    true => "bring back the host on which `pollux apply` ran, or apply the files again",
+                    false => "fix the cause, for example with `pollux apply`; the start is retried",
+                };
+                down(format!("it cannot start on {host}: {cause}"), hint.into())
             }
             (_, Some(note)) if workload.recent_failures > 0 => {
                 let cause = format!("{note}; it starts again after {:?}", restart_delay(workload));

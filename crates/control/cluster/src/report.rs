@@ -34,6 +34,8 @@ impl VersionRange {
 pub struct HostReport {
     /// Increases with every report. The host also keeps it locally, and so recognises a store that was restored.
     pub sequence: u64,
+    /// The last sequence number that the host is known to have kept. With a lower one, the host itself was restored.
+    pub saved_sequence: u64,
     /// The host's version of Pollux.
     pub software: String,
     /// The versions that the host's replicas support.
@@ -146,6 +148,10 @@ pub enum ReplicaFault {
     HookFailed,
     /// A disk request is older than the disk timeout.
     DiskHung,
+    /// A disk image was deleted or truncated under the process.
+    DiskMissing,
+    /// An operator has paused the guest.
+    Paused,
     /// The machine makes no progress although it is not idle.
     Stalled,
     /// The store lacks this primary's claim, and so would decide no failover.
@@ -158,8 +164,10 @@ pub enum ReplicaFault {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
-    /// No check has succeeded yet.
+    /// No check has ended yet.
     Starting,
+    /// No check has succeeded yet, and the last one has failed with this cause. That does not cause a restart yet.
+    NotReady(String),
     Healthy,
     /// Too many consecutive checks have failed; the last one for this reason.
     Unhealthy(String),

@@ -57,7 +57,8 @@ impl Reconciler {
             return None;
         }
         let block = view.check_start(workload, claim).err();
-        if let Some(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. }) = block {
+        let can_move = !workload.requirements.has_data && !view.is_alive(view.disk_host(workload));
+        if can_move || matches!(block, Some(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. })) {
             let recovery = view.automatic_recovery(workload, claim).filter(|_| self.connected_for() > REPORT_DELAY);
             return recovery.filter(|recovery| recovery.host == self.local_host).map(Step::Recover);
         }

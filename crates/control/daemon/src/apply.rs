@@ -62,7 +62,9 @@ fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
     let change = |key: &String| {
         let is_within =
             |table: &&str| key.strip_prefix(table).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-        let show = |value: &String| if is_within(&ENV_KEY) { "(hidden)".into() } else { value.clone() };
+        // The name of a changed secret's file has a part of its digest.
+        let is_secret = [ENV_KEY, "machine.native.secret"].iter().any(is_within);
+        let show = |value: &String| if is_secret { "(hidden)".into() } else { value.clone() };
         Change {
             key: key.clone(),
             old: old.get(key).map(show),
@@ -147,6 +149,10 @@ impl<S: Store> Handler<S> {
         let snapshot = self.shared.wait_fresh()?;
         let (old, name) = (find_record(&snapshot, &spec.name)?, spec.name.clone());
         spec.protection.enabled = spec.protection.enabled.or(old.spec.protection.enabled);
+        if spec.protection.enabled == Some(false) && spec.protection.backups > old.spec.protection.backups {
+            let error = apply_error(&name, ErrorCode::InvalidSpec, "it is unprotected, and so gets no backups");
+            return Err(error.hint("add --protect"));
+        }
         keep_disks(&old.spec, &mut spec).map_err(|cause| {
             apply_error(&name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
         })?;

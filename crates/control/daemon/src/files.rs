@@ -7,7 +7,7 @@ use crate::config::HostDir;
 use crate::process::ReplicaProcess;
 use crate::records::{self, WorkloadRecord};
 use crate::remote;
-use pollux_api::{Request, Response};
+use pollux_api::{Error, Request, Response};
 use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
 use pollux_storage::label;
 use std::fs::{self, DirBuilder, File};
@@ -148,6 +148,18 @@ impl ReplicaProcess {
             written_ms: a.written_ms.max(b.written_ms),
             ..a
         })
+    }
+
+    /// Records that the disks may lack the last writes of their generation, so that no cold start uses them.
+    pub(crate) fn label_as_backup(&self) -> Result<(), Error> {
+        for file in self.saved_record().iter().flat_map(|record| records::data_files(&record.spec)) {
+            let image = self.directory().join(file);
+            if let Ok(Some(mut label)) = label::read(&image) {
+                label.primary = false;
+                label::write(&image, &label).map_err(|error| Error::from_chain(&error))?;
+            }
+        }
+        Ok(())
     }
 
     /// Records whether the disks may have a generation that the store does not know.

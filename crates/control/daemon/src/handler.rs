@@ -259,6 +259,8 @@ impl<S: Store> Handler<S> {
             let is_delayed = !is_running && state.start.is_some() && state.recent_failures > 0;
             if restart.is_some() || state.desired == DesiredState::Stopped || is_delayed {
                 state.request_start();
+                // A restart must not wait for a host that the running workload did not need.
+                state.awaits_backup = !is_running || state.is_protected;
             }
             restart
                 .iter()
@@ -418,11 +420,14 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
     if let Some(workload) = view.workloads.values().find(has_replica) {
         return refuse(format!("{} has a replica there", workload.name), drain_hint);
     }
-    match view.workloads.values().find(|workload| view.disk_host(workload) == host) {
+    let has_newest_disks = |workload: &&WorkloadState| {
+        view.disk_host(workload) == host || view.newest_copy(workload).is_some_and(|(newest, _)| newest == host)
+    };
+    match view.workloads.values().find(has_newest_disks) {
         Some(WorkloadState { name, .. }) => refuse(
             format!("it has the newest disks of {name}"),
             format!(
-                "start {name} and drain {host}; if {host} never returns, --force removes it, and the writes that only these disks have are lost"
+                "start or recover {name}, and drain {host}; if {host} never returns, --force removes it, and the writes that only these disks have are lost"
             ),
         ),
         None => Ok(()),

@@ -48,13 +48,16 @@ impl HealthMonitor {
                         started = started.map(|_| Instant::now());
                         continue;
                     }
-                    Err(_) if started.is_some_and(|at| at.elapsed() < check.start_period.0) => continue,
+                    Err(cause) if started.is_some_and(|at| at.elapsed() < check.start_period.0) => {
+                        Health::NotReady(cause)
+                    }
                     Err(cause) => {
                         failures = check.retries.min(failures + 1);
-                        if failures < check.retries {
-                            continue;
+                        match started {
+                            _ if failures == check.retries => Health::Unhealthy(cause),
+                            Some(_) => Health::NotReady(cause),
+                            None => continue,
                         }
-                        Health::Unhealthy(cause)
                     }
                 };
                 if std::mem::replace(&mut *shared.lock().unwrap_or_else(PoisonError::into_inner), result.clone())

@@ -5,7 +5,7 @@ use crate::files;
 use crate::health::HealthMonitor;
 use crate::process::ReplicaProcess;
 use crate::reconcile::Daemon;
-use crate::records::{Store, WorkloadRecord, store_unavailable};
+use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::replica_id::ReplicaId;
 use crate::watch::ReplicaWatch;
 use pollux_api::{Error, ProtectionState, ReplicaRequest, ReplicaStatus};
@@ -57,6 +57,11 @@ impl LocalReplica {
         }
         files::rotate_log(&process.directory().join("log"));
         self.report.copy = self.saved.as_ref().and_then(|saved| process.read_copy(saved, is_dead));
+        let has_data = self.saved.as_ref().is_some_and(|saved| !records::data_files(&saved.spec).is_empty());
+        let uses_disks = matches!(self.report.state, ReplicaState::Primary { .. } | ReplicaState::Backup { .. });
+        if has_data && uses_disks && self.report.copy.is_none() {
+            self.report.faults.push(ReplicaFault::DiskMissing);
+        }
         let Some((record, saved)) = record.zip(self.saved.as_ref()).filter(|(record, saved)| record.id == saved.id)
         else {
             return self.missing_files.clear();

@@ -220,6 +220,7 @@ fn faults_of(status: &ReplicaStatus) -> Vec<ReplicaFault> {
         (!status.devices.nets_down.is_empty(), ReplicaFault::NetworkDown),
         (!status.devices.disks_hung.is_empty(), ReplicaFault::DiskHung),
         (status.devices.hook_error.is_some(), ReplicaFault::HookFailed),
+        (status.paused, ReplicaFault::Paused),
         (status.machine.stalled, ReplicaFault::Stalled),
     ];
     faults.into_iter().filter_map(|(is_present, fault)| is_present.then_some(fault)).collect()

@@ -2,13 +2,15 @@
 //!
 //! Each report has a sequence number, which the host also keeps in `store.json`. A store with a lower number is older
 //! than what this host has seen. The host then marks its disks, so that no clone overwrites them, and writes back what
-//! it knows about hosts and workloads.
+//! it knows about hosts and workloads. A host with a lower number than it has once kept was restored itself, and its
+//! disks may lack writes.
 
 use crate::events;
+use crate::process::ReplicaProcess;
 use crate::reconcile::Daemon;
 use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use pollux_api::{Error, ErrorCode};
-use pollux_arbiter::kv::WriteOutcome;
+use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{Event, EventKind, Host, HostFault, HostReport, ReplicaReport, SUPPORTED_VERSIONS};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -26,6 +28,9 @@ pub(crate) struct Written {
     store_id: String,
     sequence: u64,
     hosts: Vec<Host>,
+    /// The sequence number in the file, which is behind while the disk is full.
+    #[serde(skip)]
+    saved_sequence: u64,
 }
 
 impl Written {
@@ -34,7 +39,8 @@ impl Written {
         let written = std::fs::read(dir.path().join(WRITTEN_FILE))
             .ok()
             .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        written.filter(|written| written.store_id == store_id).unwrap_or(Self { store_id, ..Self::default() })
+        let own = written.filter(|written| written.store_id == store_id);
+        own.map_or(Self { store_id, ..Self::default() }, |own| Self { saved_sequence: own.sequence, ..own })
     }
 }
 
@@ -59,6 +65,20 @@ impl<S: Store> Daemon<S> {
 
     fn stored_sequence(&self) -> u64 {
         self.records.reports.get(&self.config.name).map_or(0, |(_, report)| report.sequence)
+    }
+
+    fn stored_saved_sequence(&self) -> u64 {
+        self.records.reports.get(&self.config.name).map_or(0, |(_, report)| report.saved_sequence)
+    }
+
+    /// Labels the disks as a backup's if this host's state directory is older than its last report.
+    pub(crate) fn check_rollback(&self) -> Result<(), Error> {
+        if !(1..self.stored_saved_sequence()).contains(&self.written.sequence) {
+            return Ok(());
+        }
+        tracing::warn!("this host's state directory was restored from an older copy");
+        let processes = self.dir.list_workloads().unwrap_or_default().into_iter().map(|name| self.dir.replica(&name));
+        processes.filter(ReplicaProcess::is_dead).try_for_each(|process| process.label_as_backup())
     }
 
     fn build_report(&self) -> HostReport {
@@ -88,6 +108,7 @@ impl<S: Store> Daemon<S> {
         });
         HostReport {
             sequence: self.stored_sequence(),
+            saved_sequence: self.stored_saved_sequence(),
             is_disk_full: self.dir.space().is_ok_and(|(free, _)| free < MIN_FREE_BYTES),
             is_shutting_down: self.shared.lock().is_shutting_down,
             faults: self
@@ -109,6 +130,7 @@ impl<S: Store> Daemon<S> {
         let must_write = is_forced || !is_current || stored.is_none_or(|(_, stored)| **stored != report);
         if must_write {
             report.sequence = report.sequence.max(self.written.sequence).saturating_add(1);
+            report.saved_sequence = self.written.saved_sequence;
             let value = serde_json::to_vec(&report).unwrap_or_default();
             // A stored report that cannot be decoded is replaced.
             let expected = match stored {
@@ -122,10 +144,11 @@ impl<S: Store> Daemon<S> {
             };
             (self.written.sequence, self.written.hosts) = (report.sequence, self.records.hosts.clone());
             let bytes = serde_json::to_vec(&self.written).unwrap_or_default();
-            if let Err(error) = pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
-                tracing::debug!(%error, "cannot record the report's sequence number");
+            match pollux_fs::replace(&self.dir.path().join(WRITTEN_FILE), 0o600, &bytes) {
+                Ok(()) => self.written.saved_sequence = report.sequence,
+                Err(error) => tracing::debug!(%error, "cannot record the report's sequence number"),
             }
-            let entry = pollux_arbiter::kv::Entry { key, value, revision };
+            let entry = Entry { key, value, revision };
             self.records.reports.insert(self.config.name.clone(), (entry, Arc::new(report)));
         }
         self.shared.lock().reported_at = Some(Instant::now());
@@ -174,16 +197,25 @@ impl<S: Store> Daemon<S> {
             |stored: &WorkloadRecord| stored.id == saved.id && stored.state.changed_ms < saved.state.changed_ms;
         match self.records.workload(name) {
             None => records::create_workload(&mut self.store, &self.key, saved).map(drop),
+            // The stored workload was removed, and its name was used again.
+            Some(stored) if stored.id != saved.id && stored.created_ms < saved.created_ms => {
+                let entry = self.records.workloads[name].0.clone();
+                self.replace_record(&entry, saved)
+            }
             Some(stored) if is_outdated(stored) => {
                 let (entry, stored) = self.records.workloads[name].clone();
                 let mut repaired = WorkloadRecord { state: stored.state.clone(), ..saved.clone() };
                 repaired.state.restore_requests(&saved.state);
-                match records::replace(&mut self.store, &entry, &repaired.encode(&self.key)?)? {
-                    true => Ok(()),
-                    false => Err(store_unavailable("another host is repairing it")),
-                }
+                self.replace_record(&entry, &repaired)
             }
             Some(_) => Ok(()),
+        }
+    }
+
+    fn replace_record(&mut self, entry: &Entry, record: &WorkloadRecord) -> Result<(), Error> {
+        match records::replace(&mut self.store, entry, &record.encode(&self.key)?)? {
+            true => Ok(()),
+            false => Err(store_unavailable("another host is repairing it")),
         }
     }
 }

@@ -72,23 +72,29 @@ impl<S: Store> Daemon<S> {
             }
             Step::StopReplica(number) => process.request_exit(number),
             Step::Kill(number) => process.kill(number),
-            Step::RemoveFiles { sets_aside } => {
-                if process.is_dead() && process.belongs_to(record.id) {
-                    if sets_aside {
-                        self.set_aside(&record, &process)?;
-                    }
-                    // One rename, so that a crash leaves no directory with only some of the files.
-                    let trash = self.dir.create_staging_dir().ok();
-                    let moved =
-                        trash.as_ref().is_some_and(|trash| fs::rename(process.directory(), trash.path()).is_ok());
-                    if !moved {
-                        fs::remove_dir_all(process.directory()).map_err(to_api_error)?;
-                    }
-                }
-                self.replicas.remove(name);
-            }
+            Step::RemoveFiles { sets_aside } => self.remove_files(&record, &process, sets_aside)?,
         }
         self.shared.notify_replica_changed(name);
+        Ok(())
+    }
+
+    fn remove_files(
+        &mut self,
+        record: &WorkloadRecord,
+        process: &ReplicaProcess,
+        sets_aside: bool,
+    ) -> Result<(), Error> {
+        if process.is_dead() && process.belongs_to(record.id) {
+            if sets_aside {
+                self.set_aside(record, process)?;
+            }
+            // One rename, so that a crash leaves no directory with only some of the files.
+            let trash = self.dir.create_staging_dir().ok();
+            if trash.as_ref().is_none_or(|trash| fs::rename(process.directory(), trash.path()).is_err()) {
+                fs::remove_dir_all(process.directory()).map_err(to_api_error)?;
+            }
+        }
+        self.replicas.remove(process.name());
         Ok(())
     }
 

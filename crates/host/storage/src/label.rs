@@ -11,8 +11,8 @@
 //! links to an image resolve to the same label. Block devices have no label.
 //!
 //! Invariant: a label never names a later generation than the one in which its image was written. A background
-//! thread ([`Labeler`]) writes it atomically after each change of generation. A replica that becomes the primary waits for
-//! that before it releases an output, so a backup's label proves that the previous primary has all acknowledged writes.
+//! thread ([`Labeler`]) writes it atomically after each change of generation. A replica that becomes the primary waits
+//! for that before it releases an output, so a backup's label proves that the previous primary has all acknowledged writes.
 //! Any other late update only makes the image look older, which causes a rejection that the operator can override.
 
 use pollux_store::StoreUrl;
@@ -22,7 +22,7 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// Appended to the image's file name.
@@ -34,6 +34,9 @@ const MAX_LABEL_BYTES: u64 = 16 << 10;
 
 /// How long a new primary waits for its labels. Labels are small, so a longer wait means that the disk hangs.
 pub const LABEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often a label that could not be written is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The content of a label file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -277,11 +280,23 @@ impl Labeler {
         let (requests, inbox) = channel::<(Generation, bool)>();
         let (outbox, completions) = channel();
         std::thread::Builder::new().name("labeler".into()).spawn(move || {
-            for (generation, primary) in inbox {
-                let label = DiskLabel { generation: generation.0, primary, ..label.clone() };
-                images.iter().for_each(|image| update_label(image, &label));
-                if outbox.send(generation).is_err() {
-                    return;
+            let (mut label, mut failed) = (label, Vec::new());
+            loop {
+                let request = inbox.recv_timeout(if failed.is_empty() { Duration::MAX } else { RETRY_INTERVAL });
+                if let Ok((generation, primary)) = request {
+                    (label.generation, label.primary, failed) = (generation.0, primary, images.clone());
+                }
+                failed.retain(|image| {
+                    let result = update_label(image, &label);
+                    if let (Err(error), Ok(_)) = (&result, request) {
+                        tracing::warn!(%error, "cannot label the disk image; retrying");
+                    }
+                    result.is_err()
+                });
+                match request {
+                    Ok((generation, _)) => _ = outbox.send(generation),
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return,
                 }
             }
         })?;
@@ -314,26 +329,18 @@ impl Labeler {
     }
 }
 
-/// Writes one label. A failure is only logged, because it must not stop the workload or leave it unprotected.
-fn update_label(image: &Path, label: &DiskLabel) {
-    // The peer may already have labeled a shared image with a later generation.
+/// Writes one label, unless the peer has labeled a shared image with a later generation.
+fn update_label(image: &Path, label: &DiskLabel) -> Result<(), LabelError> {
     let is_later = |old: &DiskLabel| {
         (&old.vm, &old.arbiter) == (&label.vm, &label.arbiter) && old.generation > label.generation && !old.unfinished
     };
-    if matches!(read(image), Ok(Some(old)) if is_later(&old)) {
-        return;
-    }
-    match write(image, label) {
-        Ok(true) => {}
-        Ok(false) => tracing::info!(
+    if !matches!(read(image), Ok(Some(old)) if is_later(&old)) && !write(image, label)? {
+        tracing::info!(
             image = %image.display(),
             "a block device cannot be labeled, so a stale copy of it will not be detected at startup"
-        ),
-        Err(error) => tracing::warn!(
-            %error,
-            "cannot label the disk image, so it will not be recognized as stale at startup"
-        ),
+        );
     }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -461,6 +468,20 @@ mod tests {
         drop(directory);
         labeler.set_generation(Generation(5), false);
         labeler.finish(Duration::from_secs(20));
+    }
+
+    #[test]
+    fn failed_update_is_retried() {
+        let directory = tempfile::tempdir().expect("create a temporary directory");
+        let image = image(directory.path());
+        let obstacle = sidecar_path(&image, SUFFIX).unwrap().unwrap();
+        fs::create_dir(&obstacle).unwrap();
+        let labeler = Labeler::spawn(vec![image.clone()], label(1)).unwrap();
+        labeler.set_generation(Generation(2), true);
+        assert!(labeler.wait(Generation(2), Duration::from_secs(60)));
+        fs::remove_dir(obstacle).unwrap();
+        labeler.finish(Duration::from_secs(60));
+        assert_eq!(read(&image).unwrap().map(|label| label.generation), Some(2));
     }
 
     #[test]

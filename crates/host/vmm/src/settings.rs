@@ -16,6 +16,7 @@ pub(crate) fn settings(spec: &Spec) -> ReplicaConfig {
         heartbeat_interval_ns: protection.heartbeat_interval.nanos(),
         failure_timeout_ns: failure_ns,
         stall_timeout_ns: protection.stall_timeout.map_or(default.stall_timeout_ns.max(failure_ns), Interval::nanos),
+        handover_timeout_ns: default.handover_timeout_ns.max(failure_ns),
         // Longer than the peer needs to detect the failure and to request the primary role.
         isolated_claim_delay_ns: default.isolated_claim_delay_ns.max(failure_ns.saturating_mul(3)),
         network_loss_timeout_ns: default

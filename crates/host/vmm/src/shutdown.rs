@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The exit status of a guest that was stopped without its cooperation: 128 plus SIGKILL, as in Docker.
 const KILLED: u8 = 137;
-/// How long a terminating primary waits for a handover or an election, before it shuts the guest down.
+/// How long a terminating primary waits for a handover or an election, in addition to the failure timeout.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -113,7 +113,8 @@ impl Shutdown {
         self.state().reason = reason;
         let _ = self.events.send(Event::Leave);
         let (started, mut has_tried) = (Instant::now(), !hands_over);
-        while started.elapsed() < HANDOVER_TIMEOUT {
+        let limit = HANDOVER_TIMEOUT + self.status.spec().protection.failure_timeout.0;
+        while started.elapsed() < limit {
             let role = self.status.lock().role;
             match role {
                 Role::Primary if !has_tried => {

@@ -204,6 +204,12 @@ impl Libos {
         self.forward_output(id);
     }
 
+    /// Returns the last 256 KiB of the workload's output.
+    #[must_use]
+    pub fn recent_output(&self) -> Vec<u8> {
+        self.exec_agent.log.iter().copied().collect()
+    }
+
     pub(crate) fn append_log(&mut self, bytes: &[u8]) {
         let agent = &mut self.exec_agent;
         agent.log.extend(&bytes[bytes.len().saturating_sub(MAX_LOG_BYTES)..]);

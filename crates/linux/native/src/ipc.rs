@@ -112,6 +112,8 @@ pub(crate) enum GuestRequest {
     },
     /// Requests the unsupported features that the guest has used.
     Unsupported,
+    /// Requests the workload's last output.
+    RecentOutput,
     /// Enables or disables syscall tracing to standard error.
     Trace(bool),
 }
@@ -170,6 +172,7 @@ pub(crate) enum GuestResponse {
     PreemptionChunk(Option<serde_bytes::ByteBuf>),
     Done,
     Unsupported(Vec<pollux_libos::UnsupportedFeature>),
+    RecentOutput(serde_bytes::ByteBuf),
 }
 
 /// One end of the socket, with message framing.

@@ -44,7 +44,6 @@ use std::time::{Duration, Instant};
 
 /// Consecutive 10 ms timeouts after which the library OS is considered hung.
 const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
-const CONSOLE_TAIL_BYTES: usize = 256 << 10;
 
 /// Limits on the size and number of disk requests. The library OS stays well below them.
 const MAX_DISK_REQUEST_BYTES: u64 = 4 << 20;
@@ -96,8 +95,7 @@ pub struct NativeMachine {
     preemption_policy: PreemptionPolicy,
     preemption_transfer: Option<PreemptionTransfer>,
     watchdog: Watchdog,
-    /// Recent console output.
-    console_tail: VecDeque<u8>,
+
     /// Consecutive response timeouts. `None` while tracing, because a slow trace reader can stall the guest
     /// process.
     response_timeouts: Option<u32>,
@@ -200,7 +198,7 @@ impl NativeMachine {
             preemption_policy: PreemptionPolicy::default(),
             preemption_transfer: None,
             watchdog: Watchdog::default(),
-            console_tail: VecDeque::new(),
+
             response_timeouts: Some(0),
             system_bytes: u64::MAX,
             next_memory_check: Instant::now(),
@@ -240,9 +238,11 @@ impl NativeMachine {
     }
 
     /// Returns the most recent console output.
-    #[must_use]
-    pub fn recent_output(&self) -> Vec<u8> {
-        self.console_tail.iter().copied().collect()
+    pub fn recent_output(&mut self) -> Vec<u8> {
+        match self.round_trip(&GuestRequest::RecentOutput) {
+            GuestResponse::RecentOutput(bytes) => bytes.into_vec(),
+            _ => self.process.abort("unexpected response"),
+        }
     }
 
     /// Returns a probe with which another thread can detect that the guest process is stalled.
@@ -484,14 +484,8 @@ impl Machine for NativeMachine {
 
     fn take_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
-        match &output {
-            Some(Output::Disk(request)) => self.pending_requests.push(request.clone()),
-            Some(Output::Console { console: ConsoleId::Uart, bytes }) => {
-                self.console_tail.extend(bytes);
-                let excess = self.console_tail.len().saturating_sub(CONSOLE_TAIL_BYTES);
-                self.console_tail.drain(..excess);
-            }
-            _ => {}
+        if let Some(Output::Disk(request)) = &output {
+            self.pending_requests.push(request.clone());
         }
         output
     }

@@ -100,6 +100,7 @@ fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result
                 core.os_mut().trace(enabled);
                 GuestResponse::Done
             }
+            GuestRequest::RecentOutput => GuestResponse::RecentOutput(core.os().recent_output().into()),
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
         };
         channel.send(&response)?;

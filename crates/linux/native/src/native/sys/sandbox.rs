@@ -118,6 +118,11 @@ pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
         {
             check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
         }
+        // An init system sends these to every process. The host process then needs this one to hand over or shut down.
+        action.sa_sigaction = libc::SIG_IGN;
+        for signal in [libc::SIGTERM, libc::SIGHUP] {
+            check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
+        }
     }
     exit_with_host_process()?;
     let interval = libc::timeval { tv_sec: 0, tv_usec: TIMER_INTERVAL_US };
