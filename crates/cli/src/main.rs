@@ -48,6 +48,8 @@ enum Command {
     /// Run a workload in the foreground, or with -d in the cluster
     Run(Box<run::RunArgs>),
     /// Change a workload in the cluster, and restart it only if needed
+    ///
+    /// With --name and no file, omitted flags keep their values; the defaults below apply only to a file.
     Apply(Box<apply::ApplyArgs>),
     /// List the workloads
     Ls,

@@ -91,7 +91,8 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     let mut add_line = |label: &str, value: String| lines.push(format!("  {label:<12} {}", sanitize(&value)));
     add_line("kind", info.kind.to_string());
     if info.created_ms.is_some() {
-        add_line("restarts", format!("{}, and {} failovers", info.restarts, info.failovers));
+        add_line("restarts", info.restarts.to_string());
+        add_line("failovers", info.failovers.to_string());
     }
     match &info.health {
         Some(Health::Starting) => add_line("health", "not checked yet".into()),
@@ -101,7 +102,7 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         None => {}
     }
     for Run { host, exit, cause, .. } in info.runs.iter().rev() {
-        let end = exit.map(|exit| format!(" at {} with status {}", format_time(exit.at_ms), exit.status));
+        let end = exit.map(|exit| format!(" at {} (status {})", format_time(exit.at_ms), exit.status));
         add_line("earlier run", format!("ended on {host}{}: {cause}", end.unwrap_or_default()));
     }
     if let Some(status) = replica {

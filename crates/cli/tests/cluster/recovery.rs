@@ -1,7 +1,7 @@
 //! No procedure destroys the newest copy of a workload's data.
 
 use super::gateway::{Session, free_port, run_service};
-use crate::common::cluster::Cluster;
+use crate::common::cluster::{Cluster, signal_process};
 use crate::common::{ErrorCode, Signal, eventually, path_in};
 use pollux_api::{CopyInfo, State, WorkloadInfo};
 use pollux_demo::cluster::LocalCluster;
@@ -52,9 +52,14 @@ impl<'a> Counter<'a> {
 
 /// Cuts the power of `hosts` at the same instant.
 pub fn power_off(cluster: &Cluster, hosts: &[usize]) {
-    for signal in [Signal::STOP, Signal::KILL] {
-        hosts.iter().for_each(|host| cluster.signal(*host, signal));
+    hosts.iter().for_each(|host| cluster.signal(*host, Signal::STOP));
+    // If a daemon died first, the kernel would continue its stopped replica with SIGHUP; see _exit(2).
+    let arguments = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let processes = hosts.iter().flat_map(|host| cluster.processes(*host));
+    for pid in Vec::from_iter(processes.filter(|pid| arguments(pid).contains("\0replica\0"))) {
+        signal_process(pid as u32, Signal::KILL);
     }
+    hosts.iter().for_each(|host| cluster.signal(*host, Signal::KILL));
 }
 
 fn name(host: usize) -> String {

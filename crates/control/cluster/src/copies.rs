@@ -150,7 +150,7 @@ impl ClusterView {
     ) -> Result<Recovery, String> {
         let name = &workload.name;
         if let Some((running, _)) = self.replicas(name).find(|(_, replica)| replica.state.has_process()) {
-            return Err(format!("it has a process on {running}"));
+            return Err(format!("it still runs on {running}"));
         }
         if !self.is_alive(host) {
             return Err(format!("{host} is down"));

@@ -249,6 +249,7 @@ impl WorkloadState {
     /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.
     pub fn restore_requests(&mut self, newer: &Self) {
         (self.changed_ms, self.desired, self.keeps_data) = (newer.changed_ms, newer.desired, newer.keeps_data);
+        self.note.clone_from(&newer.note);
         self.recovered_generation = self.recovered_generation.max(newer.recovered_generation);
     }
 

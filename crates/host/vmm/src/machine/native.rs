@@ -95,6 +95,11 @@ impl MachineFactory for Native {
                 volume::read(&image)?;
                 copy_disk(&image, directory, &name)?;
             } else {
+                let has_parent = image.parent().is_some_and(Path::is_dir);
+                ensure!(
+                    has_parent,
+                    "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory"
+                );
                 create_volume(volume, &directory.join(&name))?;
             }
             volume.source = name.into();
