@@ -41,6 +41,8 @@ use std::time::{Duration, Instant};
 
 /// How often a wait checks for completion or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A longer estimate of the remaining time only means that the transfer has paused.
+const MAX_ESTIMATE_S: u64 = 24 * 3600;
 /// Timeout of the store check that must succeed before the old backup is dropped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -274,11 +276,9 @@ impl LiveSource<'_> {
                 (join.disk_sent_bytes, join.disk_left_bytes) = (sent_bytes, remaining_bytes);
             }
             let remaining_bytes = join.total_bytes.saturating_sub(join.sent_bytes) + join.disk_left_bytes;
-            // The first sample of a stage may cover only a header.
-            let is_known = bytes_per_s > 0
-                && join.sent_bytes + join.disk_sent_bytes >= 1 << 20
-                && disks.is_none_or(|disks| disks.is_compared);
-            join.left_s = is_known.then(|| remaining_bytes.div_ceil(bytes_per_s));
+            let is_known = bytes_per_s > 0 && disks.is_none_or(|disks| disks.is_compared);
+            join.left_s =
+                is_known.then(|| remaining_bytes.div_ceil(bytes_per_s)).filter(|left_s| *left_s < MAX_ESTIMATE_S);
         }
     }
 }
