@@ -37,7 +37,10 @@ const STEPS: &[Step] = &[
     ("chaos-witness", ".ci/lab chaos --hosts 3 --store witness --minutes 10 --seed $SEED"),
     ("chaos-etcd", ".ci/lab chaos --hosts 3 --store etcd --minutes 10 --seed $SEED"),
     ("cluster-chaos", ".ci/lab cluster chaos --minutes 60 --seed $SEED"),
-    ("cluster-gap", "for case in follower leader clone-target; do .ci/lab cluster gap $case --seed $SEED || exit; done"),
+    (
+        "cluster-gap",
+        "for case in follower leader clone-target; do .ci/lab cluster gap $case --seed $SEED || exit; done",
+    ),
     ("cluster-double", ".ci/lab cluster double --seed $SEED"),
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),

@@ -21,7 +21,9 @@ const SERVICES: [Service; 2] = [Service::Redis, Service::Postgres];
 const ALL_HOSTS: [usize; 3] = [0, 1, 2];
 /// A longer time without responses during the fault of one host counts as an outage.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an operator repeats a command that fails, and how long a clone may take to start.
+/// A clone that was not seen within this time has finished between two queries.
+const CLONE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an operator repeats a command that fails.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the cluster must ask for `pollux cluster recover` after a restore before the operator runs it.
 const RECOVER_DELAY: Duration = Duration::from_secs(30);
@@ -257,8 +259,8 @@ impl Chaos<'_> {
             }
             Fault::CloneTarget => {
                 kill_replica(testbed, placement[1]);
-                let target = || Ok(testbed.replicas(service).find(|(_, status)| status.role == Role::Joining));
-                if let Ok((target, _)) = wait_until(Duration::from_secs(5), target) {
+                if let Ok(target) = testbed.wait_for_clone(service, self.random.pick(&[0, 1, 30 << 20]), CLONE_TIMEOUT)
+                {
                     tracing::info!("  the target is host{}", target + 1);
                     testbed.power_off(&[target])?;
                 }

@@ -31,7 +31,7 @@ enum Case {
     Follower,
     /// The leader of etcd
     Leader,
-    /// The first target of the clone, which is limited to 16 MiB/s. There are four hosts, and etcd runs on none
+    /// The first target of the clone, which is limited to 32 MiB/s. There are four hosts, and etcd runs on none
     CloneTarget,
 }
 
@@ -106,7 +106,7 @@ fn move_leader(testbed: &Testbed, to: usize) -> Result<()> {
 /// Returns the results, and the rounds in which the client was interrupted.
 pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<(Value, Vec<String>)> {
     let layout = match args.case {
-        Case::CloneTarget => Layout { hosts: 4, flags: &["--clone-bandwidth", "16M"], ..REDIS },
+        Case::CloneTarget => Layout { hosts: 4, flags: &["--clone-bandwidth", "32M"], ..REDIS },
         Case::Follower | Case::Leader => REDIS,
     };
     Testbed::run(layout, |testbed| {
@@ -125,9 +125,7 @@ pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<(Value, Vec<String
             samples.measure(testbed, |testbed| {
                 testbed.power_off(&[primary])?;
                 if args.case == Case::CloneTarget {
-                    let target =
-                        || Ok(testbed.replicas(Service::Redis).find(|(_, status)| status.role == Role::Joining));
-                    let (target, _) = wait_until(OUTAGE_TIMEOUT, target).context("no clone has started")?;
+                    let target = testbed.wait_for_clone(Service::Redis, 1, OUTAGE_TIMEOUT)?;
                     testbed.power_off(&[target])?;
                 }
                 Ok(())

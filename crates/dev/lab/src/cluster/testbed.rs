@@ -172,6 +172,16 @@ impl Testbed {
         self.hosts().filter(|host| self.is_on[*host]).filter_map(status)
     }
 
+    /// Waits until a clone of `service` has sent `bytes` of the machine, and returns the target's host.
+    pub fn wait_for_clone(&self, service: Service, bytes: u64, timeout: Duration) -> Result<usize> {
+        let target = || {
+            let join =
+                self.replicas(service).find_map(|(_, status)| status.join).filter(|join| join.sent_bytes >= bytes)?;
+            self.hosts().find(|host| join.backup.starts_with(&format!("10.78.0.{}:", host + 1)))
+        };
+        wait_until(timeout, || Ok(target())).context("no clone has started")
+    }
+
     /// The hosts of a workload's primary and of its backups, in this order.
     pub fn placement(&self, info: &WorkloadInfo) -> Result<Vec<usize>> {
         info.primary.iter().chain(&info.backups).map(|host| self.cluster.host_index(Some(host))).collect()
