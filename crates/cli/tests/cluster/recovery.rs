@@ -150,10 +150,12 @@ fn restored_host_does_not_overwrite_the_newer_copy() {
     cluster.signal(primary, Signal::KILL);
     files.iter().for_each(|(own, saved)| copy_directory(&cluster, saved, own));
     cluster.restart(primary);
-    cluster.run_ok(0, &["start", "--no-wait", "vm"]);
-    counter.wait_for(0, State::Down, "are gone");
-    assert!(copies(&cluster, 0).iter().all(|copy| !copy.losses.is_empty()));
-    cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
+    cluster.run_ok(backup, &["start", "--no-wait", "vm"]);
+    counter.wait_for(backup, State::Down, "are gone");
+    let listed = copies(&cluster, backup);
+    assert!(listed.iter().all(|copy| !copy.losses.is_empty()), "{listed:?}");
+    assert!(cluster.run_expect_err(backup, &["cluster", "leave"]).message.contains("newest disks"));
+    cluster.run_ok(backup, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);
 }
 
@@ -226,7 +228,7 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
     std::fs::remove_dir_all(cluster.host_dir(primary).join("vms/vm")).expect("delete the workload's directory");
     cluster.run_ok(0, &["start", "--no-wait", "vm"]);
     counter.wait_for(0, State::Down, "are gone");
-    assert!(cluster.run_expect_err(backup, &["cluster", "leave"]).message.contains("newest disks"));
+    
     cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);
 }
