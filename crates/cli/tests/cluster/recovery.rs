@@ -228,7 +228,7 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
     std::fs::remove_dir_all(cluster.host_dir(primary).join("vms/vm")).expect("delete the workload's directory");
     cluster.run_ok(0, &["start", "--no-wait", "vm"]);
     counter.wait_for(0, State::Down, "are gone");
-    
+
     cluster.run_ok(0, &["cluster", "recover", "vm", "--from", &name(backup), "--yes"]);
     counter.check(0);
 }

@@ -10,8 +10,8 @@
 //! by *reading* the file. A running workload never removes a claim, so no generation is won twice.
 //!
 //! Invariants:
-//! - The directory is opened once and its path is never resolved again, so later mounts and unmounts cannot redirect
-//!   the store.
+//! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It decides nothing while its
+//!   path leads elsewhere, because a process that starts then would use the other directory.
 //! - Only [`DirectoryStore::init`] creates the ID file. A directory without one is not a store.
 //! - A claim is decided only if the store ID is unchanged and the previous generation has the holder that the claimant
 //!   expects (`has_predecessor`). Otherwise the store counts as unreachable.
