@@ -63,8 +63,8 @@ pub(super) const MUTANTS: [Mutant; 31] = [
         name: "automatic-recovery-loses-data",
         rule: "a recovery without an operator loses nothing",
         file: COPIES,
-        old: ".filter(|recovery| recovery.losses.is_empty())",
-        new: "",
+        old: "host).ok().filter(|recovery| recovery.losses.is_empty())",
+        new: "host).ok()",
     },
     Mutant {
         name: "recovery-from-incomplete-copy",

@@ -313,6 +313,47 @@ impl ClusterView {
         }
     }
 
+    /// Reports why the host that has run the workload last cannot or must not start it.
+    fn diagnose_start_block(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Diagnosis> {
+        let (host, recover) = (self.disk_host(workload), recover_hint(workload));
+        let bring_back = format!("{}. Otherwise {recover}", daemon_hint(host));
+        let block = self.check_start(workload, claim);
+        let (cause, hint) = match block.clone() {
+            Err(StartBlock::StoreBehind { host, generation }) => (
+                format!(
+                    "the store was restored: it knows generation {}, but {host} has {generation}",
+                    claim.generation
+                ),
+                format!("bring all hosts back; {recover}"),
+            ),
+            _ if !workload.requirements.has_data && !self.is_alive(host) => {
+                (format!("it ran last on {host}, which is down"), bring_back)
+            }
+            _ if !self.hosts.contains_key(host) => {
+                (format!("its newest disks are on {host}, which was removed from the cluster"), recover)
+            }
+            _ if !self.is_alive(host) => (format!("its newest disks are on {host}, which is down"), bring_back),
+            Err(StartBlock::TakeoverInterrupted { previous }) => (
+                format!("its takeover on {host} was interrupted, so its newest disks are on {previous}"),
+                format!("bring all hosts back. Otherwise {recover}"),
+            ),
+            Err(StartBlock::CopyLost) => (format!("its newest disks were on {host}, and are gone"), recover),
+            Err(StartBlock::HostsDown(hosts)) => (
+                format!("it waits for {}, which may have newer disks than {host}", join(&hosts)),
+                format!("bring {} back. Otherwise {recover}", join(&hosts)),
+            ),
+            Ok(()) => return None,
+        };
+        let is_automatic = !workload.requirements.has_data
+            || matches!(block, Err(StartBlock::StoreBehind { .. } | StartBlock::TakeoverInterrupted { .. }));
+        Some(match self.automatic_recovery(workload, claim).filter(|_| is_automatic) {
+            Some(recovery) => {
+                new_diagnosis(State::Starting, format!("{cause}; it continues on {}", recovery.host), NO_HINT)
+            }
+            None => new_diagnosis(State::Down, cause, hint),
+        })
+    }
+
     fn diagnose_down(&self, workload: &WorkloadState) -> Diagnosis {
         let (name, host) = (&workload.name, self.disk_host(workload));
         if let Some((other, replica)) = self.replicas(name).find(|(_, replica)| replica.state.may_become_primary()) {
@@ -323,54 +364,15 @@ impl ClusterView {
             let cause = "the store has not reported which host ran it last".into();
             return down(cause, "check that this host can reach the cluster's store".into());
         };
-        let (local, recover) = (self.replica(host, name).map(|replica| &replica.state), recover_hint(workload));
+        let local = self.replica(host, name).map(|replica| &replica.state);
         if claim.is_held && claim.host.is_none() {
             let hint = format!("stop that process; if there is none, run `pollux cluster store forget {name}`");
             return down("according to the store, a process outside this cluster runs it".into(), hint);
         }
-        match self.check_start(workload, claim) {
-            _ if local.is_some_and(ReplicaState::has_process) => {}
-            Err(StartBlock::StoreBehind { .. }) if self.automatic_recovery(workload, claim).is_some() => {
-                return new_diagnosis(State::Starting, "it is being recovered after a restore of the store", NO_HINT);
-            }
-            Err(StartBlock::StoreBehind { host, generation }) => {
-                let known = claim.generation;
-                let cause = format!("the store was restored: it knows generation {known}, but {host} has {generation}");
-                return down(cause, format!("bring all hosts back; {recover}"));
-            }
-            _ if !workload.requirements.has_data && !self.is_alive(host) => {
-                if self.automatic_recovery(workload, claim).is_some() {
-                    return new_diagnosis(
-                        State::Starting,
-                        format!("it moves away from {host}, which is down"),
-                        NO_HINT,
-                    );
-                }
-                let hint = format!("{}. Otherwise {recover}", daemon_hint(host));
-                return down(format!("it ran last on {host}, which is down"), hint);
-            }
-            _ if !self.hosts.contains_key(host) => {
-                return down(format!("its newest disks are on {host}, which was removed from the cluster"), recover);
-            }
-            _ if !self.is_alive(host) => {
-                let hint = format!("{}. Otherwise {recover}", daemon_hint(host));
-                return down(format!("its newest disks are on {host}, which is down"), hint);
-            }
-            Err(StartBlock::TakeoverInterrupted { previous }) => {
-                let cause = format!("its takeover on {host} was interrupted, so its newest disks are on {previous}");
-                return match self.automatic_recovery(workload, claim) {
-                    Some(_) => new_diagnosis(State::Starting, cause, NO_HINT),
-                    None => down(cause, format!("bring all hosts back. Otherwise {recover}")),
-                };
-            }
-            Err(StartBlock::CopyLost) => {
-                return down(format!("its newest disks were on {host}, and are gone"), recover);
-            }
-            Err(StartBlock::HostsDown(hosts)) => {
-                let cause = format!("it waits for {}, which may have newer disks than {host}", join(&hosts));
-                return down(cause, format!("bring {} back. Otherwise {recover}", join(&hosts)));
-            }
-            Ok(()) => {}
+        if let Some(blocked) = self.diagnose_start_block(workload, claim)
+            && !local.is_some_and(ReplicaState::has_process)
+        {
+            return blocked;
         }
         match (local, &workload.note) {
             _ if self.reports.get(host).is_some_and(|report| report.is_shutting_down) => {
