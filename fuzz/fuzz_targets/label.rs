@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
     let starts = [
         ImageUse::Standalone,
         ImageUse::Primary { vm, generation: Generation(3), arbiter },
-        ImageUse::ResyncTarget { vm, arbiter },
+        ImageUse::ResyncTarget { vm, arbiter, generation: Generation(1) },
     ];
     let found = label::read(&image);
     for start in starts {
