@@ -1,7 +1,7 @@
 //! Restarts, health checks, shutdowns, changes of the specification, secrets, and the reports of problems.
 
 use super::gateway::{Session, free_port, run_service};
-use super::recovery::{Counter, power_off};
+use super::recovery::{Counter, power_off, save_store};
 use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
 use pollux_api::{Health, State, WorkloadInfo};
@@ -160,21 +160,23 @@ fn secrets_reach_every_replica_and_no_other_reader() {
 
 #[test]
 fn status_and_doctor_report_a_store_that_could_decide_no_failover() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start(3);
     let mut counter = Counter::start(&cluster, "");
     run_service(&cluster, 1, "alone", "--no-protect");
     let (status, report) = exit_status(&cluster, 0, &["doctor"]);
     assert!(status == Some(0) && report.contains("the loss of host2 stops alone"), "{report}");
     assert_eq!(exit_status(&cluster, 0, &["status", "alone"]).0, Some(0));
 
+    // The daemons refuse to use a copy of the store.
     let [store, away] = ["store", "away"].map(|name| cluster.directory().join(name));
-    std::fs::rename(&store, &away).unwrap();
+    save_store(&cluster);
+    std::fs::rename(&store, &away).and_then(|()| std::fs::rename(store.with_file_name("saved"), &store)).unwrap();
     counter.wait_for(0, State::Degraded, "store");
     assert_eq!(exit_status(&cluster, 0, &["status", "vm"]).0, Some(3));
     let (status, report) = exit_status(&cluster, 0, &["doctor"]);
     assert!(status == Some(3) && report.contains("no failover can be decided"), "{report}");
     counter.check(0);
-    std::fs::rename(&away, &store).unwrap();
+    std::fs::rename(&store, store.with_extension("copy")).and_then(|()| std::fs::rename(&away, &store)).unwrap();
     cluster.wait_for_primary_and_backup();
 }
 

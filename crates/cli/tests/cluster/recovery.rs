@@ -79,7 +79,7 @@ fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
 }
 
 /// Saves the store while all hosts are paused, so that the copy is of one instant.
-fn save_store(cluster: &Cluster) {
+pub fn save_store(cluster: &Cluster) {
     (0..3).for_each(|host| cluster.signal(host, Signal::STOP));
     copy_directory(cluster, "store", "saved");
     (0..3).for_each(|host| cluster.signal(host, Signal::CONT));

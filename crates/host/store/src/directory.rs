@@ -10,8 +10,8 @@
 //! by *reading* the file. A running workload never removes a claim, so no generation is won twice.
 //!
 //! Invariants:
-//! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It decides nothing while its
-//!   path leads elsewhere, because a process that starts then would use the other directory.
+//! - The directory is opened once, so later mounts and unmounts cannot redirect the store. It decides nothing while
+//!   its path leads to a copy of it, because a process that starts then would use the copy.
 //! - Only [`DirectoryStore::init`] creates the ID file. A directory without one is not a store.
 //! - A claim is decided only if the store ID is unchanged and the previous generation has the holder that the claimant
 //!   expects (`has_predecessor`). Otherwise the store counts as unreachable.
@@ -85,10 +85,10 @@ pub enum DirectoryError {
          {path}` once, on one host"
     )]
     NotInitialized { path: PathBuf },
-    /// The path no longer leads to the directory that was opened. Another process would use another directory.
+    /// The path leads to a copy of the directory that was opened.
     #[error(
-        "store {path} was moved, replaced or unmounted while this process was using it\n\
-         hint: put it back; if it was restored from a backup, restart the daemon on each host"
+        "store {path} was replaced by a copy while this process was using it\n\
+         hint: put the original back; if it was restored from a backup, restart the daemon on each host"
     )]
     Moved { path: PathBuf },
     /// The store's ID has changed since it was opened.
@@ -172,11 +172,11 @@ impl DirectoryStore {
 
     /// Fails if the store's directory or its ID has changed since it was opened.
     fn check_store_id(&self) -> Result<(), DirectoryError> {
-        let identity = |stat: rustix::fs::Stat| (stat.st_dev, stat.st_ino);
-        let is_moved = match rustix::fs::stat(&self.path) {
-            Ok(stat) => rustix::fs::fstat(&*self.directory).is_ok_and(|own| identity(own) != identity(stat)),
-            Err(errno) => errno == rustix::io::Errno::NOENT,
-        };
+        // A file system that is mounted again may have another device number.
+        let is_moved = Self::open_directory(&self.path, self.id).is_ok_and(|other| {
+            let inode = |store: &Self| rustix::fs::fstat(&*store.directory).map(|stat| stat.st_ino).ok();
+            inode(&other) != inode(self) && other.read_store_id().is_ok_and(|id| id == self.id)
+        });
         if is_moved {
             return Err(DirectoryError::Moved { path: self.path.clone() });
         }

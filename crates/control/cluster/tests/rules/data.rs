@@ -164,3 +164,28 @@ fn interrupted_takeover_continues_from_the_previous_primary() {
     assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
     assert_eq!(cluster.primary_host("vm"), Some(host("a")));
 }
+
+#[test]
+fn only_copy_from_an_earlier_run_is_not_used() {
+    let mut cluster = protected_cluster();
+    cluster.workload_mut("vm").requirements.backups = 0;
+    cluster.run_for(5);
+    let earlier = cluster.directory_mut("a", "vm").clone();
+    cluster.change("vm", WorkloadState::request_start);
+    cluster.run_for(10);
+    cluster.change("vm", WorkloadState::request_stop);
+    cluster.run_for(5);
+    *cluster.directory_mut("a", "vm") = earlier;
+    cluster.change("vm", WorkloadState::request_start);
+    assert_down(&mut cluster, "are gone");
+}
+
+#[test]
+fn incomplete_copy_cannot_be_chosen() {
+    let mut cluster = protected_cluster();
+    cluster.change("vm", WorkloadState::request_stop);
+    cluster.run_for(5);
+    cluster.directory_mut("b", "vm").disk.iter_mut().for_each(|(copy, _)| copy.is_incomplete = true);
+    cluster.run_for(2);
+    assert!(!cluster.recover("vm", "b", true));
+}

@@ -135,7 +135,7 @@ fn only_init_creates_store_and_id_is_stable() {
 }
 
 #[test]
-fn store_decides_nothing_while_its_path_leads_elsewhere() {
+fn open_store_follows_directory_not_path() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let [path, moved] = ["arbiter", "aside"].map(|name| directory.path().join(name));
     let store = init_and_open(&path);
@@ -143,15 +143,14 @@ fn store_decides_nothing_while_its_path_leads_elsewhere() {
     // Simulate an unmount followed by another mount at the same path.
     std::fs::rename(&path, &moved).expect("rename the path");
     let other = init_and_open(&path);
-    assert!(matches!(store.claim(&claim_after("b", 2, "a")), Err(DirectoryError::Moved { .. })));
+    assert_eq!(store.claim(&claim_after("b", 2, "a")).expect("claim the generation"), Decision::Won);
     assert_eq!(
         other.newest("vm").expect("read the newest claim"),
         None,
         "the new directory at the old path must be untouched"
     );
-    std::fs::remove_dir_all(&path).and_then(|()| std::fs::rename(&moved, &path)).expect("put the directory back");
-    assert_eq!(store.claim(&claim_after("b", 2, "a")).expect("claim the generation"), Decision::Won);
-    std::fs::remove_dir_all(&path).expect("remove the directory");
+    assert!(moved.join("vm.generation-2").exists());
+    std::fs::remove_dir_all(&moved).expect("remove the directory");
     assert!(store.claim(&claim_after("a", 3, "b")).is_err(), "a claim in a deleted directory must fail");
     assert!(!moved.exists());
 }
@@ -243,4 +242,14 @@ fn directory_passes_kv_conformance() {
         DirectoryStore::init(directory.path()).expect("initialize the store");
         Fixture(directory)
     });
+}
+
+#[test]
+fn copy_at_the_same_path_fails_claims() {
+    let parent = tempfile::tempdir().expect("create a temporary directory");
+    let [path, old] = ["store", "old"].map(|name| parent.path().join(name));
+    let store = init_and_open(&path);
+    std::fs::rename(&path, &old).and_then(|()| std::fs::create_dir(&path)).expect("replace the directory");
+    std::fs::copy(old.join(ID_FILE_NAME), path.join(ID_FILE_NAME)).expect("copy the ID");
+    assert!(matches!(store.claim(&claim("a", 1)), Err(DirectoryError::Moved { .. })));
 }
