@@ -191,8 +191,10 @@ impl Reconciler {
         let assignment = workload.backup_on(&self.local_host).filter(|_| should_run);
         // A record that is older than the process cannot say whether the process is assigned.
         let is_record_current = *number <= workload.last_number;
-        let is_wanted =
-            should_run && workload.start == Some(*number) || assignment.is_some_and(|backup| backup.number == *number);
+        // A backup that waits for a lost primary would block a recovery.
+        let is_orphaned = *state == ReplicaState::Waiting && view.primary(&workload.name).is_none();
+        let is_wanted = should_run && workload.start == Some(*number)
+            || !is_orphaned && assignment.is_some_and(|backup| backup.number == *number);
         if is_record_current
             && !is_wanted
             && matches!(state, ReplicaState::Starting | ReplicaState::Waiting | ReplicaState::Joining)

@@ -189,3 +189,29 @@ fn incomplete_copy_cannot_be_chosen() {
     cluster.run_for(2);
     assert!(!cluster.recover("vm", "b", true));
 }
+
+#[test]
+fn waiting_backup_does_not_block_a_recovery() {
+    let mut cluster = protected_cluster();
+    cluster.kill_host("b");
+    let is_waiting = |cluster: &SimCluster| {
+        cluster.process(&host("c"), &workload_name("vm")).is_some_and(|process| process.role == world::Role::Waiting)
+    };
+    assert!(cluster.run_until(SHORT_TIMEOUT, is_waiting));
+    cluster.kill_host("a");
+    cluster.start_host("b");
+    cluster.run_for(10);
+    assert!(cluster.recover("vm", "b", true), "{}", cluster.describe());
+}
+
+#[test]
+fn copy_from_before_a_restore_is_set_aside() {
+    let mut cluster = protected_cluster();
+    cluster.member_mut("c").draining = true;
+    cluster.kill_host("b");
+    cluster.run_for(5);
+    cluster.directory_mut("b", "vm").disk.iter_mut().for_each(|(copy, _)| copy.predates_restore = true);
+    cluster.start_host("b");
+    assert!(converges_to(&mut cluster, "a", "b"), "{}", cluster.describe());
+    assert_eq!(cluster.hosts[&host("b")].set_aside.len(), 1);
+}
