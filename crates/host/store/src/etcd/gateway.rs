@@ -258,9 +258,9 @@ impl Gateway {
         })
     }
 
-    /// Reads the quota of the preferred member from its metrics, which every version of etcd serves.
-    pub(super) fn quota_bytes(&self) -> Option<u64> {
-        let metrics = self.0.get(self.0.preferred.load(Ordering::Relaxed), "metrics", STATUS_TIMEOUT).ok()?;
+    /// Reads the quota of the member at `index` from its metrics, which every version of etcd serves.
+    pub(super) fn quota_bytes(&self, index: usize) -> Option<u64> {
+        let metrics = self.0.get(index, "metrics", STATUS_TIMEOUT).ok()?;
         let metrics = String::from_utf8(metrics).ok()?;
         let value = metrics.lines().find_map(|line| line.strip_prefix("etcd_server_quota_backend_bytes "))?;
         value.parse::<f64>().ok().map(|bytes| bytes as u64)

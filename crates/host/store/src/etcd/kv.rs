@@ -218,7 +218,8 @@ impl KvStore for EtcdStore {
             None => None,
         };
         let reported_quota = responding().map(|status| status.quota_bytes).find(|bytes| *bytes > 0);
-        self.kv.quota_bytes = reported_quota.or(self.kv.quota_bytes).or_else(|| self.gateway.quota_bytes());
+        let from_metrics = || self.gateway.quota_bytes(statuses.iter().position(|(_, status)| status.is_some())?);
+        self.kv.quota_bytes = reported_quota.or(self.kv.quota_bytes).or_else(from_metrics);
         let usage = responding().map(|status| status.db_bytes).max().zip(self.kv.quota_bytes);
         // A member without a leader is cut off from the majority.
         let has_leader = |errors: &[String]| errors.iter().all(|error| !error.contains("no leader"));
