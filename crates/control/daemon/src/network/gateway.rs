@@ -28,6 +28,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between two attempts to connect to one host.
 const LINK_RETRY_INTERVAL: Duration = Duration::from_millis(900);
+/// How long the gateway keeps forwarding after a termination signal. The host's primaries hand over meanwhile, and a
+/// frame that is lost then costs a retransmission timeout.
+const EXIT_DELAY: Duration = Duration::from_secs(1);
 const MAX_HANDSHAKES: usize = 128;
 /// Replicas on this host, and links.
 const MAX_PORTS: usize = 2048;
@@ -68,6 +71,13 @@ pub fn run_gateway(config: &Config, dir: HostDir) -> io::Result<()> {
         api.handle(&request, client.get_ref())
     })?;
     spawn("accept", move || acceptor.accept_links(&listener))?;
+    let (mut signals, stop) =
+        (pollux_io::signals::termination_signals().map_err(io::Error::other)?, stop_handle.clone());
+    spawn("signals", move || {
+        signals.forever().next();
+        std::thread::sleep(EXIT_DELAY);
+        stop.stop();
+    })?;
     let stop = stop_handle.clone();
     spawn("links", move || {
         gateway.maintain_links();
