@@ -195,6 +195,13 @@ pub fn connect(address: SocketAddr) -> io::Result<Stream> {
     Ok(BufReader::new(stream))
 }
 
+/// Returns whether an error reply says that the server is starting, is shutting down, or cannot write. A primary without
+/// a backup reports its host's full disk to the guest. Such a reply acknowledges nothing, and counts as a disconnect.
+fn is_unavailable(reply: &str) -> bool {
+    // The replies of redis, and the SQLSTATE codes of PostgreSQL: operator intervention, disk full, and I/O error.
+    ["-LOADING", "-MISCONF", " C57", " C53100", " C58030"].iter().any(|code| reply.contains(code))
+}
+
 /// Sends an inline command, and returns its integer reply.
 pub fn call_redis(stream: &mut Stream, command: &str) -> Result<String> {
     stream.get_mut().write_all(format!("{command}\r\n").as_bytes())?;
@@ -202,7 +209,7 @@ pub fn call_redis(stream: &mut Stream, command: &str) -> Result<String> {
     stream.read_line(&mut line)?;
     match line.strip_suffix("\r\n") {
         None => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-        Some(line) if line.starts_with("-LOADING") => Err(io::Error::other(line.to_owned()).into()),
+        Some(line) if is_unavailable(line) => Err(io::Error::other(line.to_owned()).into()),
         Some(line) => line.strip_prefix(':').map(Into::into).ok_or_else(|| anyhow::anyhow!("the reply is {line:?}")),
     }
 }
@@ -225,8 +232,7 @@ fn call_postgres(stream: &mut Stream, kind: Option<u8>, body: &[u8]) -> Result<S
         let text = |from| String::from_utf8_lossy(body.get(from..).unwrap_or_default()).replace('\0', " ");
         match kind {
             b'D' => value = text(6),
-            // Class 57: the server is starting or shutting down.
-            b'E' if text(0).contains(" C57") => return Err(io::Error::other(text(0)).into()),
+            b'E' if is_unavailable(&text(0)) => return Err(io::Error::other(text(0)).into()),
             b'E' => bail!("the reply is {}", text(0)),
             b'Z' => return Ok(value),
             _ => {}
@@ -237,6 +243,13 @@ fn call_postgres(stream: &mut Stream, kind: Option<u8>, body: &[u8]) -> Result<S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failed_write_is_no_wrong_response_but_damaged_data_is() {
+        assert!(is_unavailable("SPANIC VPANIC C58030 Mcould not fdatasync file"));
+        assert!(!is_unavailable("SERROR VERROR CXX001 Minvalid page in block 0"));
+        assert!(!is_unavailable("SERROR VERROR C58P01 Mcould not open file"));
+    }
 
     #[test]
     fn only_a_request_without_response_may_be_skipped() {
