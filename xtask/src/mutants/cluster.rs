@@ -16,7 +16,7 @@ const PLACEMENT: &str = "crates/control/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/control/cluster/src/reconciler.rs";
 const START: &str = "crates/control/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 31] = [
+pub(super) const MUTANTS: [Mutant; 32] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -184,6 +184,13 @@ pub(super) const MUTANTS: [Mutant; 31] = [
         file: BACKUPS,
         old: "backup.number) > FAULT_TIMEOUT {",
         new: "backup.number) > FAULT_TIMEOUT * 1_000_000 {",
+    },
+    Mutant {
+        name: "backup-in-rack-of-new-primary",
+        rule: "a pending backup is abandoned if the primary moves into its rack",
+        file: BACKUPS,
+        old: "_ if share_rack(view, host, &self.local_host) =>",
+        new: "_ if false =>",
     },
     Mutant {
         name: "primaries-are-not-spread",

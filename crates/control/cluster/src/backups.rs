@@ -38,6 +38,11 @@ fn is_draining(view: &ClusterView, host: &HostName) -> bool {
     view.hosts.get(host).is_none_or(|host| host.draining)
 }
 
+fn share_rack(view: &ClusterView, first: &HostName, second: &HostName) -> bool {
+    let rack = |host| view.hosts.get(host)?.rack.as_ref();
+    rack(first).is_some() && rack(first) == rack(second)
+}
+
 /// Returns the working backup that is the first to be replaced or released.
 fn least_wanted<'a>(
     view: &ClusterView,
@@ -108,12 +113,9 @@ impl Reconciler {
         }
         let worst = least_wanted(view, workload, target);
         // A new backup may share the rack of the one that it was chosen to replace.
-        let rack = |backup: &BackupAssignment| view.hosts.get(&backup.host)?.rack.as_ref();
-        let pending_rack = workload.pending_backup().and_then(rack);
-        let in_same_rack = workload
-            .backups
-            .iter()
-            .find(|own| own.address.is_some() && pending_rack.is_some() && rack(own) == pending_rack);
+        let in_same_rack = workload.pending_backup().and_then(|pending| {
+            workload.backups.iter().find(|own| own.address.is_some() && share_rack(view, &own.host, &pending.host))
+        });
         let replaced = in_same_rack.or(worst.filter(|_| primary.backups.len() >= wanted));
         if let Some(pending) = workload.pending_backup() {
             return match wanted {
@@ -236,6 +238,8 @@ impl Reconciler {
             _ if !view.is_alive(host) => "its host is down".into(),
             _ if report.is_some_and(|report| report.is_shutting_down) => "its host is shutting down".into(),
             _ if report.is_some_and(|report| report.is_disk_full) => "its host's disk is full".into(),
+            // The backup that it was chosen to replace has taken over.
+            _ if share_rack(view, host, &self.local_host) => "the primary has moved into its rack".into(),
             _ if primary.is_cloning => {
                 self.stop_timer(workload, Timer::CloneRequested);
                 self.elapsed(workload, Timer::CloneRequested, *number);

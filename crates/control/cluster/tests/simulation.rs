@@ -162,7 +162,7 @@ impl Simulation {
 
     /// Ends all faults, and checks that the cluster recovers.
     fn converge(mut self) {
-        self.cluster.stale_read_percent = 0;
+        (self.cluster.stale_read_percent, self.cluster.interrupts_takeover) = (0, false);
         for _ in 0..2 {
             HOSTS.into_iter().for_each(|name| self.repair(name));
             self.cluster.run_for(2);

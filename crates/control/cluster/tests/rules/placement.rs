@@ -57,6 +57,19 @@ fn clone_moves_on_when_its_target_dies_or_is_full() {
 }
 
 #[test]
+fn pending_backup_is_abandoned_when_the_primary_moves_into_its_rack() {
+    let mut cluster = SimCluster::new(9, &[("a", None), ("b", Some("x")), ("c", Some("x"))]);
+    cluster.create_workload("vm", "a");
+    assert!(cluster.run_until(SHORT_TIMEOUT, all_protected));
+    let old = cluster.backup_host("vm").expect("find the backup");
+    cluster.add_task("vm", TaskKind::MoveBackup { to: host(if old.0 == "b" { "c" } else { "b" }) });
+    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.workload("vm").pending_backup().is_some()));
+    cluster.kill_host("a");
+    cluster.run_for(30);
+    assert_eq!((cluster.primary_host("vm"), cluster.backup_host("vm")), (Some(old), None));
+}
+
+#[test]
 fn backup_without_a_network_is_replaced() {
     let mut cluster = protected_cluster();
     cluster.host_mut("b").is_network_down = true;
