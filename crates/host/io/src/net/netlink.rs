@@ -1,5 +1,9 @@
 //! The few rtnetlink requests that a replica needs. Unlike sysfs, they always see the caller's network namespace.
 //!
+//! `netlink-packet-route` decodes every attribute of a link, and rejects the message if a kernel or a driver sends one in
+//! an unexpected form (rust-netlink/netlink-packet-route #147, #151, #332). These requests run during a takeover, so they
+//! read only the attributes that they need.
+//!
 //! Source: netlink(7), rtnetlink(7).
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
