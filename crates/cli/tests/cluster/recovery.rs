@@ -234,6 +234,28 @@ fn lost_disk_is_not_replaced_by_an_empty_one() {
 }
 
 #[test]
+fn replica_whose_directory_is_deleted_leaves_the_workload_to_the_other() {
+    let cluster = Cluster::start(3);
+    let mut counter = Counter::start(&cluster, "");
+    let mut session = counter.session(0);
+    for deleted in 0..2 {
+        let hosts = cluster.wait_for_primary_and_backup();
+        let (pid, directory) = (cluster.status(hosts[deleted]).pid, cluster.host_dir(hosts[deleted]).join("vms/vm"));
+        counter.check(0);
+        // The daemon may create a file in the meantime.
+        eventually("the directory is deleted", || std::fs::remove_dir_all(&directory).ok());
+        eventually("the replica has exited", || {
+            (!cluster.processes(hosts[deleted]).contains(&(pid as i32))).then_some(())
+        });
+        eventually("the other one runs it", || {
+            (cluster.wait_for_primary_and_backup()[0] == hosts[1 - deleted]).then_some(())
+        });
+        session.check();
+    }
+    counter.check(0);
+}
+
+#[test]
 fn rm_keeps_the_data_unless_its_deletion_is_confirmed() {
     let cluster = Cluster::start(2);
     let mut counter = Counter::start(&cluster, "");

@@ -102,6 +102,7 @@ impl ReplicaContext {
         let console_clients = ConsoleClients::default();
         let exec = machine::factory(&spec).has_exec_agent().then(|| ExecSessions::new(events.clone()));
         let shutdown = Shutdown::new(status.clone(), events.clone(), exec.clone(), host.state_dir.clone());
+        shutdown.watch_directory().context("cannot open the workload's directory")?;
         let control = RequestHandler {
             status: status.clone(),
             events: events.clone(),

@@ -8,6 +8,7 @@ use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_replica::{Event, HandoverCause};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ const KILLED: u8 = 137;
 /// How long a terminating primary waits for a handover or an election, in addition to the failure timeout.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shutdown of one replica. Clones share the state.
 #[derive(Clone)]
@@ -94,6 +96,26 @@ impl Shutdown {
         }
         let shutdown = self.clone();
         std::thread::Builder::new().name("terminate".into()).spawn(move || shutdown.terminate(hands_over)).is_ok()
+    }
+
+    /// Starts a thread that makes this process exit if the workload's directory is deleted or moved. The daemon then
+    /// neither sees nor reaches the process, and the disks would not keep what the guest writes.
+    pub(crate) fn watch_directory(&self) -> io::Result<()> {
+        let Some(path) = self.state_dir.clone() else { return Ok(()) };
+        // While the directory is open, a new one cannot get its inode number.
+        let (directory, shutdown) = (std::fs::File::open(&path)?, self.clone());
+        let is_gone = move || match path.metadata() {
+            Ok(found) => directory.metadata().is_ok_and(|own| (own.dev(), own.ino()) != (found.dev(), found.ino())),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        let watch = move || {
+            while !is_gone() {
+                std::thread::sleep(DIRECTORY_CHECK_INTERVAL);
+            }
+            tracing::error!("the workload's directory is gone; exiting as at a shutdown of the host");
+            shutdown.terminate(true);
+        };
+        std::thread::Builder::new().name("directory".into()).spawn(watch).map(drop)
     }
 
     /// Records that a signal stops the guest at once.
