@@ -127,9 +127,12 @@ impl ClusterView {
         if let Err(StartBlock::TakeoverInterrupted { previous }) = self.check_start(workload, claim) {
             return self.plan_recovery(workload, claim, &previous).ok().filter(|recovery| recovery.losses.is_empty());
         }
-        // If the store's last primary has run since the restore, generations do not show which copy is newer.
-        let known = self.last_report(self.disk_host(workload), &workload.name)?.copy?;
-        let (host, _) = self.newest_copy(workload).filter(|_| known.predates_restore)?;
+        // If the store's last primary has run since the restore, generations do not show which copy is newer. If it has
+        // lost its disks, only a backup's copy can still have the writes of such a run.
+        let known = self.last_report(self.disk_host(workload), &workload.name).and_then(|replica| replica.copy);
+        let mut copies = self.last_reports(&workload.name).filter_map(|(_, replica)| replica.copy);
+        let has_one_branch = known.map_or_else(|| copies.all(|copy| copy.predates_restore), |own| own.predates_restore);
+        let (host, _) = self.newest_copy(workload).filter(|_| has_one_branch)?;
         self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())
     }
 

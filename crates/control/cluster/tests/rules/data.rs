@@ -45,6 +45,15 @@ fn restored_store_is_repaired_once_all_hosts_have_reported() {
 }
 
 #[test]
+fn restored_store_is_repaired_although_its_last_primary_has_lost_its_disk() {
+    let mut cluster = cluster_with_restored_store(true);
+    cluster.lose_disk("a");
+    ALL.iter().for_each(|name| cluster.start_host(name));
+    assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
+    assert_eq!(cluster.primary_host("vm"), Some(host("c")));
+}
+
+#[test]
 fn host_that_cannot_notice_a_restore_waits_for_its_backup() {
     let mut cluster = cluster_with_restored_store(false);
     cluster.start_host("a");
