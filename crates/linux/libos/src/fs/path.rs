@@ -14,7 +14,7 @@ use crate::kernel::Libos;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{PATH_MAX, X_OK};
 
-const MAX_SYMLINKS: u32 = 40;
+pub(super) const MAX_SYMLINKS: u32 = 40;
 
 abi_flags! {
     /// The restrictions of `openat2`.

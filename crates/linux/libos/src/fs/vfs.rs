@@ -189,14 +189,58 @@ impl Vfs {
         vfs.add(S_IFDIR | 0o755, InodeData::Directory(root), config.epoch_ns);
         super::image::load(&mut vfs, config.epoch_ns)?;
         super::populate::add_builtin_files(&mut vfs, config, system_files);
+        vfs.create_configured_directories(config)?;
+        Ok(vfs)
+    }
+
+    /// Creates the mount points of the volumes and the working directory, as Docker does: through the image's symbolic
+    /// links, and with any missing parents.
+    fn create_configured_directories(&mut self, config: &LibosConfig) -> Result<(), RootImageError> {
+        let mut mounts = Vec::from([b"dev".as_slice(), b"proc", b"sys"].map(|name| Vec::from([name.to_vec()])));
         for volume in &config.volumes {
-            vfs.create_mount_point(volume, config.epoch_ns).ok_or_else(|| RootImageError {
+            let is_free =
+                |path: &Vec<_>| mounts.iter().all(|other| !path.starts_with(other) && !other.starts_with(path));
+            let path = self.real_path(&volume.mount_path).filter(is_free);
+            let path = path.filter(|path| self.create_mount_point(volume, path, config.epoch_ns).is_some());
+            mounts.push(path.ok_or_else(|| RootImageError {
                 offset: 0,
                 reason: "volume mount point is a file or overlaps another volume",
                 name: String::from_utf8_lossy(&volume.mount_path).into_owned(),
-            })?;
+            })?);
         }
-        Ok(vfs)
+        if let Some(path) =
+            self.real_path(&config.working_dir).filter(|path| !mounts.iter().any(|own| path.starts_with(own)))
+        {
+            // The start of the program reports a failure.
+            let _ = super::image::create_directories(
+                self,
+                &Vec::from_iter(path.iter().map(Vec::as_slice)),
+                config.epoch_ns,
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the components of `path` without symbolic links, like `realpath -m`, or `None` if the links form a loop.
+    fn real_path(&self, path: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let reversed = |path: &[u8]| Vec::from_iter(path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec));
+        let (mut rest, mut resolved, mut links) = (reversed(path), Vec::<(Vec<u8>, Option<Ino>)>::new(), 0);
+        while let Some(name) = rest.pop() {
+            let parent = resolved.last().map_or(Some(ROOT), |(_, ino)| *ino);
+            let ino = parent.and_then(|parent| Some(self.directory(parent).ok()?.entries.get(&name[..])?.ino));
+            match (&name[..], ino.and_then(|ino| self.inodes.get(&ino)).map(|inode| &inode.data)) {
+                (b"" | b".", _) => {}
+                (b"..", _) => _ = resolved.pop(),
+                (_, Some(InodeData::Symlink(_))) if links == super::path::MAX_SYMLINKS => return None,
+                (_, Some(InodeData::Symlink(target))) => {
+                    links += 1;
+                    resolved.retain(|_| !target.starts_with(b"/"));
+                    rest.extend(reversed(target));
+                }
+                _ => resolved.push((name, ino)),
+            }
+        }
+        Some(resolved.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Creates an unlinked inode.

@@ -143,9 +143,9 @@ pub(crate) struct CheckpointCursor {
 }
 
 impl Vfs {
-    pub(crate) fn create_mount_point(&mut self, volume: &VolumeConfig, now_ns: u64) -> Option<()> {
-        let index = self.volumes.len();
-        let parts: Vec<&[u8]> = volume.mount_path.split(|&byte| byte == b'/').filter(|part| !part.is_empty()).collect();
+    /// Mounts `volume` at `path`, which has no symbolic links.
+    pub(crate) fn create_mount_point(&mut self, volume: &VolumeConfig, path: &[Vec<u8>], now_ns: u64) -> Option<()> {
+        let (index, parts) = (self.volumes.len(), Vec::from_iter(path.iter().map(Vec::as_slice)));
         let covered_dir = crate::fs::image::create_directories(self, &parts, now_ns).ok()?;
         let ino = ino_of(index, pollux_volume::ROOT);
         let (name, parent) = parts.split_last()?;
