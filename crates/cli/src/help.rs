@@ -22,11 +22,12 @@ Exit status: 0 success; 1 failure; 2 invalid usage; 3 `status` or `doctor` has f
 #[rustfmt::skip]
 const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("run", "run the workload", &[
-        "run -p 127.0.0.1:6379:6379 --rootfs root.tar -- redis-server --protected-mode no",
-        "run -d --name db -p 6379:6379 --rootfs root.tar -- redis-server",
+        "run -p 127.0.0.1:6379:6379 redis:7",
+        "run -d --name db -p 5432:5432 --env-file db.env postgres:17",
+        "run --rootfs root.tar -- redis-server --protected-mode no",
         "run --kernel Image --disk root.img --append root=/dev/vda",
     ]),
-    ("apply", "change the workload", &["apply db.toml --dry-run", "apply --name db --memory 4G --rootfs root-2.tar"]),
+    ("apply", "change the workload", &["apply db.toml --dry-run", "apply --name db --memory 4G postgres:17.2"]),
     ("ls", "list the workloads", &["ls --json"]),
     ("status", "get the status", &["status db", "status --prometheus"]),
     ("inspect", "inspect the workload", &["inspect db"]),
@@ -44,14 +45,15 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("switchover", "switch over the workload", &["switchover db"]),
     ("migrate", "migrate the workload", &["migrate db --to host3"]),
     ("test-failover", "test a failover", &["test-failover db"]),
+    ("image pull", "pull the image", &["image pull redis:7"]),
     ("image build", "build the image", &[
         "image build --native --packages redis-server",
         "image build --packages nginx --ssh --copy web.img",
     ]),
-    ("image import", "import the image", &["image import debian.qcow2 --size 8G"]),
+    ("image import", "import the image", &["image import app.tar --tag app:1", "image import debian.qcow2 --size 8G"]),
     ("image resize", "resize the image", &["image resize web.img 8G"]),
     ("image ls", "list the images", &["image ls"]),
-    ("image rm", "remove the images", &["image rm --older-than 30days --dry-run"]),
+    ("image rm", "remove the images", &["image rm redis:7", "image rm --older-than 30days --dry-run"]),
     ("image check", "check the program", &["image check --rootfs root.tar -- redis-server"]),
     ("volume create", "create the volume", &["volume create data.img --size 4G --from /srv/data"]),
     ("volume ls", "list the volume", &["volume ls data.img:/pg"]),

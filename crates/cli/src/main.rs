@@ -4,6 +4,7 @@
 #![allow(unreachable_pub)]
 
 mod commands;
+mod container;
 mod errors;
 mod global;
 mod help;
@@ -46,6 +47,8 @@ struct Cli {
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Run a workload in the foreground, or with -d in the cluster
+    ///
+    /// As with Docker, all arguments after an image are its command, so flags go before the image.
     Run(Box<run::RunArgs>),
     /// Change a workload in the cluster, and restart it only if needed
     ///
@@ -85,7 +88,7 @@ enum Command {
     Migrate(protection::MigrateArgs),
     /// Kill a replica and wait until the workload is protected again
     TestFailover(protection::TestFailoverArgs),
-    /// Build, import, check and list guest images
+    /// Pull, build, import, check and list images
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// Create and read volumes, and compare the replicas' disks
@@ -213,7 +216,10 @@ fn main() -> ExitCode {
             default_hook(panic);
         }
     }));
-    let matches = match command().try_get_matches() {
+    let mut parser = command();
+    parser.build();
+    let args = container::end_flags_after_image(&parser, std::env::args_os().collect());
+    let matches = match parser.try_get_matches_from(args) {
         Ok(matches) => matches,
         Err(error) if !error.use_stderr() || error.kind() == DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         Err(error) => return usage_error(&errors::from_usage(&error)),

@@ -1,6 +1,7 @@
 //! The command-line flags that set keys of a workload specification. A flag overrides the file, except that `--env`
 //! adds to it.
 
+use crate::container::{self, ContainerArgs};
 use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
@@ -20,10 +21,10 @@ const MAX_ENV_FILE_BYTES: u64 = 1 << 20;
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Workload")]
 pub struct SpecArgs {
-    /// The specification as a TOML file; flags override its keys
-    #[arg(value_name = "FILE.toml")]
-    file: Option<PathBuf>,
-    /// The workload's name [default: the name of the file or the program]
+    /// A container image, or the specification as a TOML file whose keys the flags override
+    #[arg(value_name = "IMAGE|FILE.toml")]
+    source: Option<PathBuf>,
+    /// The workload's name [default: the name of the file, the image or the program]
     #[arg(long)]
     name: Option<String>,
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
@@ -59,6 +60,8 @@ pub struct SpecArgs {
     #[command(flatten)]
     lifecycle: LifecycleArgs,
     #[command(flatten)]
+    container: ContainerArgs,
+    #[command(flatten)]
     native: NativeArgs,
     #[command(flatten)]
     riscv: RiscvArgs,
@@ -74,7 +77,7 @@ struct LifecycleArgs {
     /// When a daemon starts the workload again [default: on-failure]
     #[arg(long, value_name = "POLICY")]
     restart: Option<Restart>,
-    /// The signal that asks a native workload to exit [default: SIGTERM]
+    /// The signal that asks a native workload to exit [default: the image's, or SIGTERM]
     #[arg(long, value_name = "SIGNAL")]
     stop_signal: Option<Signal>,
     /// How long the guest may take to shut down [default: 1m]
@@ -89,7 +92,7 @@ struct LifecycleArgs {
     /// Check the workload with a GET request
     #[arg(long, value_name = "PORT[/PATH]", group = "health")]
     health_http: Option<HttpTarget>,
-    /// Remove the health check
+    /// Run no health check, not even the image's
     #[arg(long, group = "health")]
     no_healthcheck: bool,
     /// The time between checks [default: 30s]
@@ -113,7 +116,7 @@ struct NativeArgs {
     #[arg(long, value_name = "PATH")]
     rootfs: Option<PathBuf>,
     /// Keep a directory in a disk image, which is created if needed; a host directory is copied into one
-    #[arg(short, long, value_name = "SOURCE:/TARGET[,size=SIZE]")]
+    #[arg(short, long, value_name = "[SOURCE:]/TARGET[,size=SIZE]")]
     volume: Vec<Volume>,
     /// Set an environment variable; without a value, copy it from the current environment
     #[arg(short, long, value_name = "NAME[=VALUE]")]
@@ -272,31 +275,53 @@ fn conflict_error(key: &str, cause: &str, hint: &str) -> SpecError {
     SpecError { key: key.into(), cause: cause.into(), hint: hint.into() }
 }
 
+/// Where a workload is going to run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Target {
+    /// The specification is only shown or checked.
+    Undecided,
+    Foreground,
+    Daemon,
+}
+
 impl SpecArgs {
-    /// Loads the specification, applies the flags and makes paths absolute. `validate` is one of the validation methods
-    /// of [`Spec`].
-    pub fn load(self, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
-        self.load_over(Spec::default(), validate)
+    /// Loads the specification, finds or pulls its image, applies the flags and makes paths absolute.
+    pub fn load(self, target: Target) -> Result<Spec> {
+        self.load_over(Spec::default(), target)
     }
 
     /// The workload's name, if it is given by a flag and there is no file.
     pub fn name_without_file(&self) -> Option<&str> {
-        self.name.as_deref().filter(|_| self.file.is_none())
+        self.name.as_deref().filter(|_| !self.has_file())
     }
 
     pub fn has_file(&self) -> bool {
-        self.file.is_some()
+        self.source.as_deref().is_some_and(container::is_file_argument)
     }
 
     /// Like [`SpecArgs::load`]. Without a file, the flags change `base`.
-    pub fn load_over(mut self, base: Spec, validate: fn(&Spec) -> Result<(), SpecError>) -> Result<Spec> {
-        let path = self.file.clone();
+    pub fn load_over(mut self, base: Spec, target: Target) -> Result<Spec> {
+        let path = self.source.take_if(|source| container::is_file_argument(source));
         let file = path.as_deref().map(SpecFile::read).transpose()?;
+        // The volumes of an existing workload cannot change.
+        let is_new = file.is_some() || base == Spec::default();
         let mut spec = file.as_ref().map_or(Ok(base), SpecFile::parse)?;
         self.native.env = expand_env(&self.native.env_file, &self.native.env)?;
-        let validation = self.apply(&mut spec).and_then(|()| validate(&spec));
-        validation
-            .map_err(|error| file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone())))?;
+        let locate =
+            |error: SpecError| file.as_ref().map_or_else(|| error.clone().into(), |file| file.locate(error.clone()));
+        self.choose_root(&mut spec.machine, file.is_some()).map_err(locate)?;
+        // The image's settings are defaults, so they go before the flags. Its volumes and ports are additions.
+        let (container, has_daemon) = (self.container, target == Target::Daemon);
+        override_key(&mut spec.stop_signal, self.lifecycle.stop_signal.take());
+        let image = container.resolve(&mut spec, has_daemon)?;
+        self.apply(&mut spec).map_err(locate)?;
+        image.map(|image| container.add_volumes_and_ports(&mut spec, &image, has_daemon && is_new)).transpose()?;
+        match target {
+            Target::Undecided => spec.validate(),
+            Target::Foreground => spec.validate_foreground(),
+            Target::Daemon => spec.validate_managed(),
+        }
+        .map_err(locate)?;
         spec.resolve_paths(&std::env::current_dir().context("cannot find the working directory")?);
         // Refuse a console file that would overwrite the specification file. The replica checks the other input files,
         // but does not know this one.
@@ -306,6 +331,26 @@ impl SpecArgs {
             inputs.check_output(console).context("cannot open the console")?;
         }
         Ok(spec)
+    }
+
+    /// Makes an image or a root file system on the command line replace both of those keys.
+    fn choose_root(&self, machine: &mut Machine, is_from_file: bool) -> Result<(), SpecError> {
+        let conflict = |cause| Err(conflict_error("machine.native.image", cause, "leave one of them out"));
+        let is_vm = self.riscv != RiscvArgs::default();
+        match (machine, &self.source, &self.native.rootfs) {
+            (Machine::Riscv(_), Some(_), _) => return conflict("a VM cannot run a container image"),
+            (_, Some(_), _) if is_vm => return conflict("it excludes the flags of VMs, such as --cpus and --kernel"),
+            (_, Some(_), Some(_)) => return conflict("it excludes `rootfs`"),
+            (Machine::Native(native), Some(image), None) => {
+                (native.image, native.rootfs) = (Some(image.to_string_lossy().into_owned()), None);
+            }
+            (Machine::Native(native), None, Some(_)) => native.image = None,
+            (Machine::Native(Native { image: Some(_), rootfs: Some(_), .. }), None, None) if is_from_file => {
+                return conflict("it excludes `rootfs`");
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     fn apply(self, spec: &mut Spec) -> Result<(), SpecError> {
@@ -349,7 +394,9 @@ impl SpecArgs {
 
 fn default_name(machine: &Machine) -> String {
     let Machine::Native(native) = machine else { return "vm".into() };
-    let program = native.entrypoint.iter().chain(&native.command).next().map(Path::new);
+    let repository = native.image.as_deref().and_then(|image| image.split('@').next());
+    let program =
+        repository.or(native.entrypoint.iter().chain(&native.command).next().map(String::as_str)).map(Path::new);
     let name = program.and_then(|program| program.file_name()?.to_str());
     name.filter(|name| pollux_arbiter::validate_name(name).is_ok()).unwrap_or("workload").into()
 }
@@ -392,10 +439,13 @@ impl NativeArgs {
 impl LifecycleArgs {
     fn apply(self, spec: &mut Spec) {
         override_key(&mut spec.restart, self.restart);
-        override_key(&mut spec.stop_signal, self.stop_signal);
         override_key(&mut spec.stop_timeout, self.stop_timeout);
-        spec.health.take_if(|_| self.no_healthcheck);
-        let other_flags = Self { restart: None, stop_signal: None, stop_timeout: None, no_healthcheck: false, ..self };
+        if self.no_healthcheck {
+            // Without the table, an image's check would return when the specification is applied again.
+            let has_image = matches!(spec.machine, Machine::Native(Native { image: Some(_), .. }));
+            spec.health = has_image.then(HealthCheck::disabled);
+        }
+        let other_flags = Self { restart: None, stop_timeout: None, no_healthcheck: false, ..self };
         if other_flags == Self::default() {
             return;
         }
@@ -403,7 +453,7 @@ impl LifecycleArgs {
         let health: &mut HealthCheck = spec.health.get_or_insert_default();
         if health_cmd.is_some() || health_tcp.is_some() || health_http.is_some() {
             health.command = health_cmd.map_or_else(Vec::new, |script| vec!["/bin/sh".into(), "-c".into(), script]);
-            (health.tcp, health.http) = (health_tcp, health_http);
+            (health.tcp, health.http, health.disable) = (health_tcp, health_http, false);
         }
         override_key(&mut health.interval, other_flags.health_interval);
         override_key(&mut health.timeout, other_flags.health_timeout);
@@ -497,7 +547,7 @@ mod tests {
         let path = directory.path().join("db.toml");
         std::fs::write(&path, file)?;
         let args = ["run", path.to_str().unwrap()].into_iter().chain(flags.split_whitespace());
-        TestCli::try_parse_from(args)?.spec.load(Spec::validate)
+        TestCli::try_parse_from(args)?.spec.load(Target::Undecided)
     }
 
     #[test]

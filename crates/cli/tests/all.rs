@@ -20,6 +20,8 @@ mod faults;
 mod history;
 mod hostile;
 mod image_build;
+#[cfg(target_arch = "x86_64")]
+mod images;
 mod logging;
 #[cfg(target_arch = "x86_64")]
 mod matrix;

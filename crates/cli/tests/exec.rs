@@ -1,9 +1,6 @@
-//! `exec`, `logs`, `status`, container images and `image check` for native workloads.
+//! `exec`, `logs`, `status` and `image check` for native workloads.
 
 use crate::common::*;
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use sha2::{Digest, Sha256};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -46,7 +43,7 @@ int main(int count, char **words)
 "#;
 
 /// Creates a root file system that contains the test program.
-fn root(dir: &Path) -> PathBuf {
+pub fn root(dir: &Path) -> PathBuf {
     let (source, root) = (dir.join("tool.c"), dir.join("root"));
     std::fs::create_dir_all(root.join("work")).unwrap();
     std::fs::write(&source, TOOL).unwrap();
@@ -159,117 +156,6 @@ fn failed_program_without_console_shows_its_last_output() {
     let output = pollux(temp.path(), &args, "");
     assert!(output.status.code() == Some(5) && output.stdout.is_empty(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("last output:\nthat was all\n"), "{output:?}");
-}
-
-fn digest(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Builds a tar archive from names and contents. Content that starts with `->` makes a symbolic link.
-fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
-    let mut builder = tar::Builder::new(Vec::new());
-    for (name, bytes) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(0o755);
-        header.set_size(0);
-        if let Some(target) = bytes.strip_prefix(b"->") {
-            header.set_entry_type(tar::EntryType::Symlink);
-            builder
-                .append_link(&mut header, name, std::str::from_utf8(target).expect("the link target is UTF-8"))
-                .unwrap();
-            continue;
-        }
-        header.set_size(bytes.len() as u64);
-        builder.append_data(&mut header, name, *bytes).unwrap();
-    }
-    builder.into_inner().unwrap()
-}
-
-/// Returns the layers and the configuration of an image that runs the test program as user 7.
-fn image(tool: &[u8]) -> (Vec<Vec<u8>>, Vec<u8>) {
-    let lower = archive(&[("opt/tool", tool), ("opt/old/x", b"x"), ("opt/gone", b"y"), ("bin", b"->opt")]);
-    let upper = archive(&[("opt/old/new", b"n"), ("opt/old/.wh..wh..opq", b""), ("opt/.wh.gone", b"")]);
-    let ids = [&lower, &upper].map(|layer| format!("\"sha256:{}\"", digest(layer))).join(",");
-    let run = r#"{"User":"7:8","Env":["SAID=image"],"Entrypoint":["tool"],"Cmd":["cmd"],"WorkingDir":"/opt","ExposedPorts":{"80/tcp":{}}}"#;
-    let text = format!(
-        r#"{{"architecture":"amd64","os":"linux","config":{run},"rootfs":{{"type":"layers","diff_ids":[{ids}]}}}}"#
-    );
-    let run = text.replace("[\"SAID=image\"]", "[\"SAID=image\",\"PATH=/bin\"]");
-    (vec![lower, upper], run.into_bytes())
-}
-
-/// Builds the image in the format of `docker save`.
-fn docker_archive(tool: &[u8]) -> Vec<u8> {
-    let (layers, config) = image(tool);
-    let manifest = br#"[{"Config":"c.json","RepoTags":["t:1"],"Layers":["a/layer.tar","b/layer.tar"]}]"#;
-    archive(&[
-        ("a/layer.tar", &layers[0]),
-        ("b/layer.tar", &layers[1]),
-        ("c.json", &config),
-        ("manifest.json", manifest),
-    ])
-}
-
-/// Builds the image in the format of `skopeo copy … oci-archive:`.
-fn oci_archive(tool: &[u8]) -> Vec<u8> {
-    let (layers, config) = image(tool);
-    let compressed = layers.iter().map(|layer| {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(layer).expect("compress the layer");
-        encoder.finish().expect("compress the layer")
-    });
-    let mut blobs: Vec<Vec<u8>> = compressed.collect();
-    let entry = |blob: &[u8]| format!(r#"{{"digest":"sha256:{}","size":{}}}"#, digest(blob), blob.len());
-    let all: Vec<String> = blobs.iter().map(|blob| entry(blob)).collect();
-    let manifest = format!(r#"{{"config":{},"layers":[{}]}}"#, entry(&config), all.join(","));
-    let index = format!(r#"{{"manifests":[{}]}}"#, entry(manifest.as_bytes()));
-    blobs.extend([config, manifest.into_bytes()]);
-    let names: Vec<String> = blobs.iter().map(|blob| format!("blobs/sha256/{}", digest(blob))).collect();
-    let mut files: Vec<(&str, &[u8])> = names.iter().zip(&blobs).map(|(name, blob)| (&name[..], &blob[..])).collect();
-    files.push(("index.json", index.as_bytes()));
-    archive(&files)
-}
-
-#[test]
-fn container_image_settings_apply_unless_overridden() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    let dir = temp.path();
-    let root = root(dir);
-    let tool = std::fs::read(root.join("tool")).expect("read the test program");
-    for (name, archive) in [("docker.tar", docker_archive(&tool)), ("oci.tar", oci_archive(&tool))] {
-        let path = dir.join(name);
-        std::fs::write(&path, archive).unwrap();
-        let args = ["image", "build", "--native", "--json", "--from-oci", &path.display().to_string()];
-        let built = pollux(dir, &args, "");
-        let (text, status) = stdout_and_status(&built);
-        assert_eq!(status, Some(0), "{name}: {built:?}");
-        let description: serde_json::Value = serde_json::from_str(&text).expect("parse the JSON");
-        assert_eq!(description["image"]["ports"][0], "80/tcp");
-        let root = description["root"].as_str().expect("the value is a path");
-        let run = |args: &[&str]| {
-            let all = [&["run", "--name", "image", "--rootfs", root][..], args].concat();
-            let output = pollux(dir, &all, "");
-            let (text, status) = stdout_and_status(&output);
-            assert_eq!(status, Some(5), "{output:?}");
-            // The console has both streams, and the program's standard output is flushed last.
-            text.lines().last().unwrap_or_default().to_owned()
-        };
-        assert_eq!(run(&[]), "cmd 7:8 image");
-        assert_eq!(run(&["--user", "root", "--env", "SAID=flag", "--", "x", "y"]), "x y 0:0 flag");
-        let files = Command::new("tar").args(["-tf", root]).output().expect("run tar");
-        let files = String::from_utf8_lossy(&files.stdout).into_owned();
-        let has = |name: &str| files.lines().any(|line| line == name);
-        assert!(has("opt/old/new") && has("opt/tool") && !has("opt/old/x") && !has("opt/gone"), "{files}");
-    }
-    let mut corrupt = docker_archive(&tool);
-    let at = corrupt.len() / 2;
-    corrupt[at] ^= 1;
-    std::fs::write(dir.join("bad.tar"), corrupt).unwrap();
-    let path = dir.join("bad.tar").display().to_string();
-    // An imported image is cached, so this import needs a new cache.
-    let other = tempfile::tempdir().expect("create a temporary directory");
-    let refused = pollux(other.path(), &["image", "build", "--native", "--from-oci", &path], "");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("digest mismatch"), "{refused:?}");
 }
 
 /// A program that makes unsupported syscalls.

@@ -89,6 +89,7 @@ impl Group {
         self.request(ReplicaRequest::AddBackup {
             address: address.clone(),
             replaces: old.as_ref().map(|old| old.address.clone()),
+            has_boot_files: false,
         });
         self.backups.push(Member { name, process, address });
         self.wait_until_settled();
@@ -265,8 +266,8 @@ fn requests_apply_to_both_backups() {
     under_load(&mut service, || group.protect());
     let unknown = || "127.0.0.1:1".to_owned();
     for refused in [
-        ReplicaRequest::AddBackup { address: unknown(), replaces: None },
-        ReplicaRequest::AddBackup { address: unknown(), replaces: Some(unknown()) },
+        ReplicaRequest::AddBackup { address: unknown(), replaces: None, has_boot_files: false },
+        ReplicaRequest::AddBackup { address: unknown(), replaces: Some(unknown()), has_boot_files: false },
         ReplicaRequest::RemoveBackup { address: unknown() },
         ReplicaRequest::Switchover { to: Some(unknown()) },
     ] {

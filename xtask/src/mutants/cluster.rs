@@ -16,7 +16,7 @@ const PLACEMENT: &str = "crates/control/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/control/cluster/src/reconciler.rs";
 const START: &str = "crates/control/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 32] = [
+pub(super) const MUTANTS: [Mutant; 33] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -191,6 +191,13 @@ pub(super) const MUTANTS: [Mutant; 32] = [
         file: BACKUPS,
         old: "_ if share_rack(view, host, &self.local_host) =>",
         new: "_ if false =>",
+    },
+    Mutant {
+        name: "clone-before-image",
+        rule: "a clone waits while its target fetches the image",
+        file: BACKUPS,
+        old: "if replica?.is_fetching &&",
+        new: "if false &&",
     },
     Mutant {
         name: "primaries-are-not-spread",

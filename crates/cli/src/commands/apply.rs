@@ -4,7 +4,7 @@ use super::run;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::sanitize;
-use crate::spec_args::SpecArgs;
+use crate::spec_args::{SpecArgs, Target};
 use crate::wait;
 use anyhow::Result;
 use clap::Args;
@@ -33,7 +33,7 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
         None if args.spec.has_file() => Spec::default(),
         None => return Err(invalid_argument("no workload is named", "name a file, or a workload with --name").into()),
     };
-    let mut spec = args.spec.load_over(base, Spec::validate_managed)?;
+    let mut spec = args.spec.load_over(base, Target::Daemon)?;
     let name = spec.name.clone();
     if global.workload(&name).and_then(|workload| workload.info()).is_err_and(|error| error.code == ErrorCode::NotFound)
     {
@@ -45,7 +45,9 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     // Copying a large image can take arbitrarily long.
     let workload = super::workload::require_managed(&name, global)?;
     let directory = global.host_state_dir().workload_dir(&name);
-    for path in spec.machine.paths_mut().1.into_iter().filter(|path| !path.starts_with(&directory)) {
+    for path in
+        spec.machine.paths_mut().1.into_iter().filter(|path| path.is_absolute() && !path.starts_with(&directory))
+    {
         tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
     }
     let request = Request::Apply { spec: Box::new(spec), dry_run: args.dry_run };

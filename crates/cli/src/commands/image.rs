@@ -1,28 +1,30 @@
-//! `pollux image`: builds Debian guests with the host's apt, without root.
+//! `pollux image`: pulls container images, and builds Debian guests with the host's apt, without root.
 
 use super::image_installer::InstallerVm;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::spec_args::SpecArgs;
+use crate::spec_args::{SpecArgs, Target};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
-use pollux_api::spec::{Disk, Machine, Port, Riscv};
-use pollux_api::{ByteSize, Spec};
+use pollux_api::ByteSize;
+use pollux_api::spec::{Disk, Machine, Riscv};
 use pollux_demo::ProgressDisplay;
 use pollux_image::{AccessOptions, BuildOptions, Image, InitSystem, SystemdOptions};
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum ImageCommand {
+    /// Download a container image from a registry, or update it
+    Pull(super::image_cache::PullArgs),
     /// Build a Debian 13 VM image, or with --native a root file system
     Build(Box<BuildArgs>),
-    /// Import a bootable disk image, and extract its kernel and initial RAM disk
+    /// Import a container image from an archive, or a bootable disk image
     Import(super::image_import::ImportArgs),
     /// Enlarge a raw disk image, and its ext4 file system if it has no partitions
     Resize(super::image_import::ResizeArgs),
     /// List the cached images
     Ls(super::image_cache::ListArgs),
-    /// Remove cached images that have not been used recently
+    /// Remove container images by name, or all images that have not been used recently
     Rm(super::image_cache::PruneArgs),
     /// Check whether a program can start as a native workload, and what it needs
     Check(Box<SpecArgs>),
@@ -39,11 +41,8 @@ pub struct BuildArgs {
     /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
     #[arg(long, conflicts_with_all = ["init", "size", "overlay", "copy"])]
     native: bool,
-    /// Import the root file system from the output of `docker save` or `skopeo copy`
-    #[arg(long, value_name = "IMAGE.tar", requires = "native", conflicts_with_all = ["packages", "mirror", "keyring"])]
-    from_oci: Option<PathBuf>,
     /// With --native: keep only these paths, the libraries of the programs among them, /etc and /var
-    #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native", conflicts_with = "from_oci")]
+    #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native")]
     only: Vec<String>,
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
     #[arg(long)]
@@ -153,11 +152,14 @@ fn read_text(path: &Path) -> Result<String> {
 }
 
 pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
-    cancel_on_signals()?;
     match command {
-        ImageCommand::Build(args) => build(*args, global),
-        ImageCommand::Import(args) => print_image(&super::image_import::import(args)?, global),
-        ImageCommand::Resize(args) => super::image_import::resize(&args, global),
+        ImageCommand::Pull(args) => super::image_cache::pull(&args, global),
+        ImageCommand::Build(args) => cancel_on_signals().and_then(|()| build(*args, global)),
+        ImageCommand::Import(args) if args.is_container() => super::image_import::import_container(&args, global),
+        ImageCommand::Import(args) => {
+            cancel_on_signals().and_then(|()| print_image(&super::image_import::import_disk(args)?, global))
+        }
+        ImageCommand::Resize(args) => cancel_on_signals().and_then(|()| super::image_import::resize(&args, global)),
         ImageCommand::Ls(args) => super::image_cache::list(args, global),
         ImageCommand::Rm(args) => super::image_cache::prune(args, global),
         ImageCommand::Check(args) => return check(*args, global),
@@ -166,7 +168,7 @@ pub fn run(command: ImageCommand, global: &GlobalArgs) -> Result<u8> {
 }
 
 fn check(args: SpecArgs, global: &GlobalArgs) -> Result<u8> {
-    let report = pollux_vmm::machine::check::check(&args.load(Spec::validate)?)?;
+    let report = pollux_vmm::machine::check::check(&args.load(Target::Undecided)?)?;
     let mut lines = vec![format!("{}, with {} libraries", report.files.join(", run by "), report.libraries.len())];
     lines.retain(|_| !report.files.is_empty());
     for (note, files) in &report.notes {
@@ -209,17 +211,8 @@ fn build_rootfs(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
         keyring: args.keyring,
         ..BuildOptions::default()
     };
-    let Some(container) = args.from_oci else {
-        let rootfs = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
-        return global.print(&serde_json::json!({ "root": rootfs }), rootfs.display());
-    };
-    let (rootfs, config) = pollux_image::import_container(&container, &options, &mut ProgressDisplay::default())?;
-    // The image is untrusted, and the user may paste the suggested command into a shell.
-    let ports = config.ports.iter().filter(|port| port.parse::<Port>().is_ok());
-    let ports = ports.filter_map(|port| Some((port, port.split('/').next()?)));
-    let publish: String = ports.map(|(port, number)| format!(" -p {number}:{port}")).collect();
-    tracing::info!("run it with: pollux run --rootfs {}{publish}", rootfs.display());
-    global.print(&serde_json::json!({ "root": rootfs, "image": config }), rootfs.display())
+    let rootfs = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
+    global.print(&serde_json::json!({ "root": rootfs }), rootfs.display())
 }
 
 fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {

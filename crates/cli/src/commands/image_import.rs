@@ -1,17 +1,22 @@
-//! `pollux image import` and `resize`: third-party disk images.
+//! `pollux image import` and `resize`: third-party container images and disk images.
 
+use crate::container::{image_error, open_store};
+use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::ByteSize;
 use pollux_demo::ProgressDisplay;
-use pollux_image::Image;
+use pollux_image::{Image, Progress};
 use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// A raw or qcow2 disk image with a kernel inside; it is copied, not changed
+    /// The output of `docker save` or `skopeo copy`, or a raw or qcow2 disk image with a kernel inside; it is not changed
     file: PathBuf,
+    /// The name of a container image [default: the one in the archive, or else the file's]
+    #[arg(short, long, value_name = "NAME[:TAG]", conflicts_with_all = ["into", "size"])]
+    tag: Option<String>,
     /// The directory to create for the kernel, initial RAM disk and disk [default: FILE without its extension]
     #[arg(long, value_name = "DIR")]
     into: Option<PathBuf>,
@@ -28,7 +33,27 @@ pub struct ResizeArgs {
     size: ByteSize,
 }
 
-pub fn import(args: ImportArgs) -> Result<Image> {
+impl ImportArgs {
+    pub fn is_container(&self) -> bool {
+        self.tag.is_some() || pollux_image::oci::is_container_image(&self.file)
+    }
+}
+
+pub fn import_container(args: &ImportArgs, global: &GlobalArgs) -> Result<()> {
+    let error = invalid_argument(
+        "--into and --size are for disk images, and this is an archive",
+        "unpack it, or leave them out",
+    );
+    ensure!(args.into.is_none() && args.size.is_none(), error);
+    let (store, mut progress) = (open_store()?, ProgressDisplay::default());
+    let name = args.tag.as_deref().map(str::parse).transpose();
+    let result = name.and_then(|name| store.import(&args.file, name, &mut progress));
+    progress.finish();
+    let image = result.map_err(|error| image_error("import", args.file.display(), &error))?;
+    super::image_cache::print_container(&store, &image, global)
+}
+
+pub fn import_disk(args: ImportArgs) -> Result<Image> {
     let into = args.into.unwrap_or_else(|| args.file.with_extension(""));
     let into = std::path::absolute(&into).with_context(|| format!("cannot find {}", into.display()))?;
     let image = pollux_image::import(&args.file, &into, &mut ProgressDisplay::default())?;

@@ -4,7 +4,7 @@ use super::network::FloatingArgs;
 use super::{daemon, workload};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use crate::spec_args::SpecArgs;
+use crate::spec_args::{SpecArgs, Target};
 use crate::tokens::{self, TrustArgs};
 use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
@@ -14,6 +14,7 @@ use pollux_api::{Error, ErrorCode, Request, Spec, paths};
 use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
 use pollux_vmm::{HostSettings, Replica, StartAs};
+use std::io::IsTerminal;
 use std::path::PathBuf;
 
 /// The settings of a replica that this process runs.
@@ -36,9 +37,45 @@ pub struct RunArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
+    docker: DockerArgs,
+    #[command(flatten)]
     local: LocalArgs,
     #[command(flatten)]
     spec: SpecArgs,
+}
+
+/// Flags of `docker run` that ask for what Pollux does anyway, where it can.
+#[derive(Args, Debug)]
+struct DockerArgs {
+    /// Keep the standard input open, as Pollux always does
+    #[arg(short, long)]
+    interactive: bool,
+    /// Fail unless the workload gets a terminal, as it does when this command runs on one
+    #[arg(short, long, conflicts_with = "console")]
+    tty: bool,
+    /// Keep nothing but the files of -v after the exit, as a foreground workload always does
+    #[arg(long)]
+    rm: bool,
+}
+
+impl DockerArgs {
+    fn check(&self, is_detached: bool) -> Result<(), Error> {
+        let has_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+        let (cause, hint) = match self {
+            Self { rm: true, .. } if is_detached => {
+                ("--rm with -d: a cluster keeps an exited workload with its data", "remove it with `pollux rm`")
+            }
+            Self { tty: true, .. } if is_detached => (
+                "-t with -d: a terminal cannot follow a workload to another host",
+                "use `pollux exec -i` or `pollux console`",
+            ),
+            Self { tty: true, .. } if !has_terminal => {
+                ("-t: the input or the output is not a terminal", "leave -t out")
+            }
+            _ => return Ok(()),
+        };
+        Err(invalid_argument(format!("cannot use {cause}"), hint))
+    }
 }
 
 #[derive(Args, Debug)]
@@ -107,17 +144,18 @@ impl LocalArgs {
 }
 
 pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
+    args.docker.check(args.detach)?;
     if args.dry_run {
-        let spec = args.spec.load(if args.detach { Spec::validate_managed } else { Spec::validate })?;
+        let spec = args.spec.load(if args.detach { Target::Daemon } else { Target::Undecided })?.without_image_copy();
         return global.print(&spec, spec.to_toml()?.trim_end()).map(|()| 0);
     }
     if args.detach {
         let has_trust_flag = args.local.trust.trust.is_some() && std::env::var_os("POLLUX_TRUST").is_none();
         let message = "cannot use --trust with -d: the daemon has its own keys";
         ensure!(!has_trust_flag, invalid_argument(message, "use `pollux cluster trust` to manage them"));
-        return create_and_start(args.spec.load(Spec::validate_managed)?, false, global).map(|()| 0);
+        return create_and_start(args.spec.load(Target::Daemon)?, false, global).map(|()| 0);
     }
-    let mut spec = args.spec.load(Spec::validate_foreground)?;
+    let mut spec = args.spec.load(Target::Foreground)?;
     let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&mut spec, None)?;
@@ -140,7 +178,7 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
 }
 
 pub fn record(args: RecordArgs) -> Result<u8> {
-    let mut spec = args.spec.load(Spec::validate_foreground)?;
+    let mut spec = args.spec.load(Target::Foreground)?;
     let host = args.local.into_host_settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)
 }

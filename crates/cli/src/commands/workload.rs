@@ -72,7 +72,7 @@ pub fn list(global: &GlobalArgs) -> Result<()> {
 }
 
 pub fn inspect(args: &NameArgs, global: &GlobalArgs) -> Result<()> {
-    let spec = global.workload(&args.name)?.info()?.spec;
+    let spec = global.workload(&args.name)?.info()?.spec.without_image_copy();
     global.print(&spec, spec.to_toml()?.trim_end())
 }
 

@@ -4,7 +4,7 @@ use super::gateway::{Session, free_port, run_service};
 use super::recovery::{Counter, power_off, save_store};
 use crate::common::cluster::Cluster;
 use crate::common::{ErrorCode, Signal, TINY_VM, eventually, path_in};
-use pollux_api::{Health, State, WorkloadInfo};
+use pollux_api::{DesiredState, Health, State, WorkloadInfo};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -46,6 +46,19 @@ fn restart_policy_decides_after_a_crash_and_an_exit() {
     counter.wait_for(2, State::Stopped, "139");
     assert_eq!(exit_status(&cluster, 2, &["status", "vm"]).0, Some(3));
     assert!(cluster.run_ok(2, &["status", "--prometheus"]).contains("vm"));
+}
+
+#[test]
+fn stop_fails_if_another_command_starts_the_workload_again() {
+    let cluster = Cluster::start(1);
+    // The service ignores this signal, so `stop` waits.
+    run_service(&cluster, 0, "vm", "--stop-signal WINCH");
+    std::thread::scope(|scope| {
+        let stop = scope.spawn(|| cluster.run_expect_err(0, &["stop", "--timeout", "2m", "vm"]));
+        eventually("the stop is requested", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
+        cluster.run_ok(0, &["start", "--no-wait", "vm"]);
+        assert!(stop.join().expect("join the thread").message.contains("started it again"));
+    });
 }
 
 #[test]

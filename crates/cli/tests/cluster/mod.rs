@@ -7,7 +7,7 @@
 #[cfg(target_arch = "x86_64")]
 mod floating;
 #[cfg(target_arch = "x86_64")]
-mod gateway;
+pub mod gateway;
 #[cfg(target_arch = "x86_64")]
 mod lifecycle;
 #[cfg(target_arch = "x86_64")]
@@ -23,8 +23,8 @@ mod stores;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, eventually, path_in, rounds};
+use pollux_api::State;
 use pollux_api::spec::MachineKind;
-use pollux_api::{DesiredState, State};
 
 /// Kills the primary's host `rounds` times, and checks that the workload fails over and gets a new backup. Calls
 /// `before_kill` before each kill.
@@ -113,11 +113,4 @@ fn single_host_runs_workloads_and_rejects_protect() {
     let error = cluster.run_expect_err(0, &["protect", "vm"]);
     assert!(error.code == ErrorCode::StateNotReached && error.hint.is_some(), "{error:?}");
     assert_eq!(cluster.run_expect_err(0, &["rm", "vm"]).code, ErrorCode::WrongState);
-    // The embedded guest ignores its power button, so `stop` waits.
-    std::thread::scope(|scope| {
-        let stop = scope.spawn(|| cluster.run_expect_err(0, &["stop", "--timeout", "1m", "vm"]));
-        eventually("the stop is requested", || (cluster.info(0).desired == DesiredState::Stopped).then_some(()));
-        cluster.run_ok(0, &["start", "--no-wait", "vm"]);
-        assert!(stop.join().expect("join the thread").message.contains("started it again"));
-    });
 }

@@ -96,7 +96,7 @@ pub fn run_expect_err(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, p
 }
 
 /// Parses the error that a command with `--json` has printed.
-fn json_error(stderr: &[u8]) -> Option<pollux_api::Error> {
+pub fn json_error(stderr: &[u8]) -> Option<pollux_api::Error> {
     String::from_utf8_lossy(stderr).lines().find_map(|line| {
         serde_json::from_value(serde_json::from_str::<serde_json::Value>(line).ok()?["error"].take()).ok()
     })

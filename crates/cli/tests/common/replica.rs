@@ -137,7 +137,7 @@ pub fn wait_for_role(dir: &Path, instance: &str, role: Role) -> ReplicaStatus {
 
 #[track_caller]
 pub fn start_initial_sync(dir: &Path, instance: &str, backup: &str) {
-    request(dir, instance, ReplicaRequest::AddBackup { address: backup.into(), replaces: None });
+    request(dir, instance, ReplicaRequest::AddBackup { address: backup.into(), replaces: None, has_boot_files: false });
 }
 
 /// Waits until the initial sync that `instance` has started ends. Returns the cause if it failed.

@@ -60,6 +60,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("health.timeout", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
     ("health.retries", 0, [TestedIn("cluster/lifecycle.rs"), Accepted("5")]),
     ("health.start-period", 0, [TestedIn("cluster/lifecycle.rs"), Accepted(r#""1m""#)]),
+    ("health.disable", 0, [Accepted("true"), TestedIn("images/cluster.rs")]),
     ("net.cluster", 0, [TestedIn("cluster/gateway.rs"); 2]),
     ("net.ip", 0, [TestedIn("cluster/floating.rs"); 2]),
     ("net.gateway", 0, [Refused(r#""10.0.2.2""#, "without `net.ip`"); 2]),
@@ -67,6 +68,7 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("net.switch", 0, [InBaseSpec; 2]),
     ("net.tap", 0, [Refused(r#""tap0""#, "together with `net.switch`"); 2]),
     ("net.mac", 0, [Accepted(r#""02:00:00:00:00:77""#); 2]),
+    ("machine.native.image", 0, [NotApplicable, TestedIn("images/cluster.rs")]),
     ("machine.native.rootfs", 0, [NotApplicable, InBaseSpec]),
     (
         "machine.native.entrypoint",

@@ -136,6 +136,10 @@ pub enum ReplicaRequest {
         /// The address of a backup that stays until the new one has caught up, and is then released. If that backup is gone,
         /// or with `None`, the new one is added beside the others.
         replaces: Option<String>,
+        /// Whether the backup has the files from which this run has started. A native workload's root file system is
+        /// then not sent.
+        #[serde(default)]
+        has_boot_files: bool,
     },
     /// Releases the backup that was added with this address.
     RemoveBackup {

@@ -251,10 +251,15 @@ impl Reconciler {
                 "the clone has ended without a result".into()
             }
             _ if is_requested => return None,
+            // The clone would send the same image a second time.
+            Some(ReplicaState::Waiting) if replica?.is_fetching && !workload.needs_restart => return None,
             Some(ReplicaState::Waiting) => {
                 let address = replica?.address.clone()?;
                 self.elapsed(workload, Timer::CloneRequested, *number);
-                return Some(Step::AddBackup { address, replaces: replaced.and_then(|old| old.address.clone()) });
+                // Before a restart, the record may name other files. After a failure, the backup's files may be the cause.
+                let has_boot_files = !replica?.lacks_boot_files && !workload.needs_restart && primary.failure.is_none();
+                let replaces = replaced.and_then(|old| old.address.clone());
+                return Some(Step::AddBackup { address, replaces, has_boot_files });
             }
             _ if pending_for > BACKUP_START_TIMEOUT => {
                 format!("it was not ready within {} s", BACKUP_START_TIMEOUT.as_secs())

@@ -263,7 +263,9 @@ impl ClusterView {
             return protecting(format!("it is being cloned to a new backup: {stage}, {sent_mib} MiB sent{eta_text}"));
         }
         if let Some(backup) = workload.pending_backup() {
-            return protecting(format!("the backup on {} is starting", backup.host));
+            let is_fetching = self.replica(&backup.host, &workload.name).is_some_and(|own| own.is_fetching);
+            let activity = if is_fetching { "receiving the image" } else { "starting" };
+            return protecting(format!("the backup on {} is {activity}", backup.host));
         }
         if workload.backups.len() != primary.backups.len() {
             return protecting("its backup is being replaced".into());

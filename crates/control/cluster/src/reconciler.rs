@@ -57,7 +57,12 @@ pub enum Step {
     },
     /// Write this host's report, and then tell the local primary to clone itself to the backup at `address`. The report
     /// lets the host recognise every copy of the store that lacks the backup's assignment.
-    AddBackup { address: String, replaces: Option<String> },
+    AddBackup {
+        address: String,
+        replaces: Option<String>,
+        /// Whether the backup's host has the files from which the primary's run has started.
+        has_boot_files: bool,
+    },
     /// Tell the local primary to abort its clone.
     CancelClone,
     /// Tell the local primary to release the backup at this address.

@@ -83,6 +83,8 @@ pub struct ReplicaReport {
     pub copy: Option<DiskCopy>,
     /// Whether the host lacks a file that a start with the current specification needs.
     pub lacks_boot_files: bool,
+    /// Whether the host is copying those files from another host, and has not failed to.
+    pub is_fetching: bool,
     pub faults: Vec<ReplicaFault>,
     /// The result of the health check, on the primary's host.
     pub health: Option<Health>,

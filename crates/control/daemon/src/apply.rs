@@ -179,6 +179,7 @@ impl<S: Store> Handler<S> {
         }
         for file in new.digests.keys().filter(|file| !old.digests.contains_key(*file)) {
             process.prepare_directory(&self.dir, old, None).map_err(io_error)?;
+            self.dir.link_image(&new, staged.path(), file);
             let target = process.directory().join(file);
             std::fs::rename(staged.path().join(file), &target)
                 .and_then(|()| pollux_fs::sync_parent(&target))

@@ -11,7 +11,7 @@ use pollux_api::{Error, Request, Response};
 use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
 use pollux_storage::label;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -34,10 +34,15 @@ pub(crate) fn run_log_name(number: u64) -> String {
 
 /// Returns the SHA-256 digest of a file, in hexadecimal.
 pub(crate) fn digest(path: &Path) -> io::Result<String> {
-    let (mut file, mut context, mut buffer) =
-        (File::open(path)?, ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
-    while let read @ 1.. = file.read(&mut buffer)? {
+    copy_with_digest(File::open(path)?, io::sink())
+}
+
+/// Copies `from` to `to`, and returns the SHA-256 digest of the bytes in hexadecimal.
+fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
+    let (mut context, mut buffer) = (ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
+    while let read @ 1.. = from.read(&mut buffer)? {
         context.update(&buffer[..read]);
+        to.write_all(&buffer[..read])?;
     }
     Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -232,18 +237,22 @@ pub(crate) fn request(
     Ok(reader.take(bytes))
 }
 
-/// Copies a shared file from the first of the daemons at `sources` that has it. A partial file is never visible.
+/// Copies a shared file from the first of the daemons at `sources` that has it with this `digest`, if one is given. A
+/// partial file is never visible.
 pub(crate) fn fetch(
     dir: &HostDir,
     sources: &[String],
     name: &WorkloadName,
     (file, bytes): (&Path, u64),
+    digest: Option<&str>,
 ) -> io::Result<()> {
     let mut result = Err(io::Error::other("no other host is up"));
     for from in sources {
-        result = request(dir, from, name, (file, bytes)).and_then(|mut reader| {
+        result = request(dir, from, name, (file, bytes)).and_then(|reader| {
             pollux_fs::replace_with(&dir.replica(name).directory().join(file), 0o600, |copy| {
-                if io::copy(&mut reader, copy)? == bytes { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+                let found = copy_with_digest(reader, &mut *copy)?;
+                let is_intact = copy.metadata()?.len() == bytes && digest.is_none_or(|digest| digest == found);
+                if is_intact { Ok(()) } else { Err(io::Error::other(format!("the file from {from} is damaged"))) }
             })
         });
         if result.is_ok() {

@@ -343,6 +343,7 @@ impl<S: Store> Handler<S> {
             Error { message: create_error(error.message).message, ..error }
         })?;
         let mut record = WorkloadRecord::new(state, spec, staged.path()).map_err(io_error)?;
+        record.digests.keys().for_each(|file| _ = self.dir.link_image(&record, staged.path(), file));
         // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
         // earlier workload.
         static CREATING: Mutex<()> = Mutex::new(());

@@ -24,6 +24,7 @@ mod forward;
 pub mod fuzz;
 mod handler;
 mod health;
+mod images;
 mod info;
 mod local;
 mod members;

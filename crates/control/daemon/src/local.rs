@@ -1,6 +1,7 @@
 //! What the daemon knows about each workload that has a directory on this host. It is refreshed when a watch reports a
 //! change, when the workload's record changes, and twice a minute.
 
+use crate::config::HostDir;
 use crate::files;
 use crate::health::HealthMonitor;
 use crate::process::ReplicaProcess;
@@ -13,6 +14,8 @@ use pollux_cluster::{DesiredState, RECORD_FORMAT, ReplicaFault, ReplicaReport, R
 use pollux_types::Generation;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -34,6 +37,8 @@ pub(crate) struct LocalReplica {
     applied: Option<(u64, u64)>,
     missing_files: Vec<(PathBuf, u64)>,
     fetch: Option<(JoinHandle<()>, Instant)>,
+    /// Set once no host could supply a boot file, until this host has them all.
+    has_fetch_failed: Arc<AtomicBool>,
     watch: Option<ReplicaWatch>,
     health: Option<HealthMonitor>,
 }
@@ -47,7 +52,7 @@ impl LocalReplica {
     }
 
     /// Reads the directory and asks the process. `record` is the store's.
-    fn observe(&mut self, process: &ReplicaProcess, record: Option<&WorkloadRecord>) {
+    fn observe(&mut self, dir: &HostDir, process: &ReplicaProcess, record: Option<&WorkloadRecord>) {
         (self.saved, (self.report, self.status)) = (process.saved_record(), process.observe());
         let is_dead = !self.report.state.has_process();
         if let Some((number, cause)) =
@@ -73,12 +78,15 @@ impl LocalReplica {
             }
         }
         process.remove_old_run_logs(record);
+        dir.add_images(record, process.directory());
         self.missing_files = record.shared_files();
         self.missing_files
             .retain(|(file, bytes)| !process.directory().join(file).metadata().is_ok_and(|own| own.len() == *bytes));
         // Only the first start, on the host that has created the workload, uses a snapshot.
         self.missing_files.retain(|(file, _)| record.spec.machine.snapshot() != Some(file));
         self.report.lacks_boot_files = self.missing_files.iter().any(|(file, _)| record.files.contains_key(file));
+        let has_failed = self.has_fetch_failed.fetch_and(self.report.lacks_boot_files, Ordering::AcqRel);
+        self.report.is_fetching = self.report.lacks_boot_files && !has_failed;
     }
 }
 
@@ -90,7 +98,7 @@ impl<S: Store> Daemon<S> {
         std::thread::scope(|scope| {
             for (name, local) in self.replicas.iter_mut().filter(|(name, _)| names.contains(name)) {
                 let record = records.workload(name).filter(|record| record.state.format <= RECORD_FORMAT);
-                let observe = move || local.observe(&dir.replica(name), record.map(|record| &**record));
+                let observe = move || local.observe(dir, &dir.replica(name), record.map(|record| &**record));
                 if let Err(error) = std::thread::Builder::new().name("observe".into()).spawn_scoped(scope, observe) {
                     tracing::warn!(workload = %name, %error, "cannot observe a replica");
                 }
@@ -117,7 +125,7 @@ impl<S: Store> Daemon<S> {
             local.watch = Some(ReplicaWatch::spawn(process.clone(), self.shared.clone())?);
         }
         let record = self.records.workload(name).filter(|_| state.has_process());
-        let subject = record.and_then(|record| Some((*number, record.spec.health.clone()?)));
+        let subject = record.and_then(|record| Some((*number, record.spec.health_check()?.clone())));
         local.health.take_if(|monitor| Some(&monitor.subject) != subject.as_ref());
         let is_primary = matches!(state, ReplicaState::Primary { .. });
         if let Some((subject, record)) = subject.zip(record).filter(|_| is_primary && local.health.is_none()) {
@@ -185,17 +193,26 @@ impl<S: Store> Daemon<S> {
                 .filter(|host| host.name != self.config.name && self.view.is_alive(&host.name))
                 .collect();
             sources.retain(|host| local.report.lacks_boot_files || self.view.replica(&host.name, name).is_some());
-            sources.sort_by_key(|host| self.view.replica(&host.name, name).is_none());
+            // The host of a replica that was just lost still counts as alive, and would cost a timeout.
+            let primary = self.view.primary_host(name);
+            sources.sort_by_key(|host| (Some(&host.name) != primary, self.view.replica(&host.name, name).is_none()));
             let sources: Vec<_> = sources.into_iter().map(|host| host.address.clone()).collect();
             let (dir, shared, workload, missing) =
                 (self.dir.clone(), self.shared.clone(), name.clone(), local.missing_files.clone());
+            let record = self.records.workload(name).cloned().unwrap_or_default();
+            let has_failed = local.has_fetch_failed.clone();
             let fetch = move || {
                 for (file, bytes) in missing {
-                    if let Err(error) = files::fetch(&dir, &sources, &workload, (&file, bytes)) {
+                    let digest = record.digests.get(&file).map(String::as_str);
+                    if !dir.link_image(&record, dir.replica(&workload).directory(), &file)
+                        && let Err(error) = files::fetch(&dir, &sources, &workload, (&file, bytes), digest)
+                    {
+                        has_failed.fetch_or(digest.is_some(), Ordering::AcqRel);
                         tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
                     }
+                    // A clone waits for the boot files, but not for the logs that follow them.
+                    shared.notify_replica_changed(&workload);
                 }
-                shared.notify_replica_changed(&workload);
             };
             local.fetch = std::thread::Builder::new()
                 .name("fetch".into())

@@ -115,6 +115,7 @@ impl<S: Store> Daemon<S> {
                 (rescanned_at, wakeup.must_read_store) = (Some(started_at), true);
                 wakeup.replicas.extend(self.replicas.keys().cloned());
                 self.facts.set_aside = self.dir.list_set_aside();
+                self.dir.remove_unused_images();
                 files::rotate_log(&self.dir.path().join("log"));
             }
             match self.reconcile(wakeup, started_at) {

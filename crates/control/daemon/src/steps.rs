@@ -51,11 +51,14 @@ impl<S: Store> Daemon<S> {
                 let result = self.start_backup(&record, &process, (number, sets_aside));
                 self.record_start(name, number, result);
             }
-            Step::AddBackup { address, replaces } => {
+            Step::AddBackup { address, replaces, has_boot_files } => {
                 self.write_report(true)?;
-                if let (Err(error), Some(backup)) =
-                    (process.call(ReplicaRequest::AddBackup { address, replaces }), state.pending_backup())
-                {
+                // A workload that runs from a snapshot has no image.
+                let has_boot_files = has_boot_files && !record.spec.machine.image_files().is_empty();
+                if let (Err(error), Some(backup)) = (
+                    process.call(ReplicaRequest::AddBackup { address, replaces, has_boot_files }),
+                    state.pending_backup(),
+                ) {
                     self.reconciler.record_failure(name, &backup.host, error.message);
                 }
             }

@@ -71,7 +71,7 @@ impl Launcher {
     /// Syncs the backup at `address` from `primary`, and returns the primary's status once the sync is complete.
     pub fn add_backup(&self, primary: &str, address: &str) -> Result<ReplicaStatus> {
         let primary = self.replica(primary);
-        primary.call(ReplicaRequest::AddBackup { address: address.into(), replaces: None })?;
+        primary.call(ReplicaRequest::AddBackup { address: address.into(), replaces: None, has_boot_files: false })?;
         let result = wait_until(INITIAL_SYNC_TIMEOUT, || match primary.status()? {
             ReplicaStatus { join_error: Some(cause), .. } => bail!(cause),
             status => Ok((status.role == Role::Primary).then_some(status)),

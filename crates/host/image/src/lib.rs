@@ -22,7 +22,7 @@ mod import;
 mod initramfs;
 mod libraries;
 mod module;
-mod oci;
+pub mod oci;
 mod plan;
 mod root;
 pub mod rootfs;
@@ -32,11 +32,11 @@ mod system;
 mod tools;
 mod tree;
 
-pub use config::{ImageConfig, has_file};
+pub use config::{ImageConfig, ImageHealthCheck, has_file};
 pub use copy::copy_disk_image;
 pub use import::{import, resize};
-pub use oci::{OciError, fuzz_image, fuzz_layer};
-pub use root::{build_root, build_root_subset, import_container};
+pub use oci::{fuzz_image, fuzz_layer};
+pub use root::{build_root, build_root_subset};
 pub use stage2::{BootConfig, VmRunner};
 pub use system::{AccessOptions, SystemdOptions};
 pub use tools::{interrupt, is_interrupted};
@@ -244,14 +244,6 @@ pub enum ImageError {
         /// The I/O error.
         source: io::Error,
     },
-    /// A container image cannot be imported.
-    #[error("cannot import container image {path}: {reason}")]
-    Container {
-        /// The image's path.
-        path: PathBuf,
-        /// The cause.
-        reason: OciError,
-    },
     /// The packages lack an expected file.
     #[error("no {0} found; Debian's package layout may have changed")]
     Missing(&'static str),
@@ -320,8 +312,8 @@ fn find_or_build(
     result.map_err(|error| clean_up_failed_build(&dir, error))
 }
 
-/// Locks the cache until the returned file is dropped.
-fn lock(cache: &Path, progress: &mut dyn Progress) -> Result<File, ImageError> {
+/// Locks the directory `cache` until the returned file is dropped. Waits while another process has the lock.
+pub fn lock(cache: &Path, progress: &mut dyn Progress) -> Result<File, ImageError> {
     let path = cache.join("lock");
     let lock = File::create(&path).map_err(io_error("cannot create", &path))?;
     wait_for_lock(&lock, progress).map_err(|e| io_error("cannot lock", &path)(e.into()))?;
@@ -339,7 +331,7 @@ fn wait_for_lock(lock: &File, progress: &mut dyn Progress) -> rustix::io::Result
             other => return other,
         }
         if !notified {
-            progress.note("waiting for another build to release the cache");
+            progress.note("waiting for another command to release the cache");
             notified = true;
         }
         std::thread::sleep(POLL_INTERVAL);

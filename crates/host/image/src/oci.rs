@@ -1,5 +1,5 @@
-//! Imports container images from OCI layouts and Docker archives, as written by `skopeo copy` and `docker
-//! save`.
+//! Converts container images to root file systems. An image is an OCI layout or a Docker archive, as written by `skopeo
+//! copy` and `docker save`, or the blobs that were pulled from a registry.
 //!
 //! ```text
 //!   archive ─► manifest ─► configuration ─► command, environment, user, workdir ─┐
@@ -12,28 +12,34 @@
 //! Source: OCI image specification 1.1 (image layout, manifest, configuration); Docker image specification
 //! 1.2.
 
-use crate::config::{self, ImageConfig};
+use crate::config::{self, ImageConfig, ImageHealthCheck};
 use crate::tree::{LayerTree, TreeError};
 use flate2::read::MultiGzDecoder;
+use ruzstd::decoding::StreamingDecoder;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tar::{Archive, EntryType};
 
 /// Maximum size of a manifest or configuration.
-const MAX_JSON_BYTES: u64 = 8 << 20;
-/// Maximum decompressed size of all layers.
+pub const MAX_JSON_BYTES: u64 = 8 << 20;
+/// Maximum decompressed size of all layers, which is that of the largest guest memory.
 const MAX_TOTAL_LAYER_BYTES: u64 = 64 << 30;
 /// Docker's limit.
 const MAX_LAYERS: usize = 127;
 /// Maximum nesting of image indexes.
-const MAX_INDEX_DEPTH: usize = 4;
+pub const MAX_INDEX_DEPTH: usize = 4;
 /// The architecture of native workloads (sandboxed processes).
 const ARCHITECTURE: &str = "amd64";
+/// Offsets and bytes that identify a file format.
+const GZIP_MAGIC: (u64, &[u8]) = (0, b"\x1f\x8b");
+const TAR_MAGIC: (u64, &[u8]) = (257, b"ustar");
 
 /// An error from importing a container image.
 #[derive(Debug, thiserror::Error)]
@@ -63,16 +69,19 @@ pub enum OciError {
     MultipleImages(usize),
     /// The image is for another platform.
     #[error(
-        "the image is for {0}, but native workloads require amd64\n\
-         hint: use `docker pull --platform linux/amd64`"
+        "the image is for {0}, but native workloads require linux/amd64\n\
+         hint: choose an image for linux/amd64"
     )]
     Architecture(String),
-    /// A layer uses zstd compression.
-    #[error("zstd-compressed layers are not supported\nhint: use `skopeo copy --dest-compress-format gzip`")]
-    Zstd,
-    /// The image exceeds a limit.
-    #[error("the image exceeds {MAX_TOTAL_LAYER_BYTES} bytes or {MAX_LAYERS} layers")]
-    TooLarge,
+    /// The image has too many layers.
+    #[error("the image has more than {MAX_LAYERS} layers")]
+    TooManyLayers,
+    /// The image exceeds this many bytes.
+    #[error(
+        "the image is larger than {} MiB\nhint: an image may have 64 GiB, or a third of the free disk space if that is less",
+        .0 >> 20
+    )]
+    TooLarge(u64),
     /// A layer does not match its digest.
     #[error("digest mismatch in layer {0}")]
     DigestMismatch(usize),
@@ -87,7 +96,7 @@ pub enum OciError {
 }
 
 /// An image archive, or a directory with the same layout.
-pub(crate) enum ImageSource<R> {
+enum ImageSource<R> {
     /// An archive, with the offset and length of each file.
     Archive(R, BTreeMap<String, (u64, u64)>),
     Directory(PathBuf),
@@ -95,7 +104,7 @@ pub(crate) enum ImageSource<R> {
 
 impl<R: Read + Seek> ImageSource<R> {
     /// Indexes the files in an archive.
-    pub(crate) fn archive(mut file: R) -> Result<Self, OciError> {
+    fn archive(mut file: R) -> Result<Self, OciError> {
         let len = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
         let mut archive = Archive::new(file);
@@ -161,23 +170,30 @@ fn parse_json<T: DeserializeOwned>(name: &str, bytes: &[u8]) -> Result<T, OciErr
 struct DockerManifest {
     config: String,
     layers: Vec<String>,
+    repo_tags: Option<Vec<String>>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Debug)]
 struct Platform {
     architecture: String,
     os: String,
+    variant: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct Descriptor {
-    digest: String,
+/// A reference to a blob. Its fields come from an untrusted image.
+#[derive(Deserialize, Debug)]
+pub struct Descriptor {
+    /// `sha256:` and 64 hexadecimal digits, if [`Descriptor::blob_path`] succeeds.
+    pub digest: String,
+    /// The blob's size in bytes.
+    #[serde(default)]
+    pub size: u64,
     platform: Option<Platform>,
 }
 
 impl Descriptor {
-    /// Returns the path of the blob.
-    fn blob_path(&self) -> Result<String, OciError> {
+    /// Returns the path of the blob in an OCI layout. Fails unless the digest is a valid SHA-256 digest.
+    pub fn blob_path(&self) -> Result<String, OciError> {
         let digits = self.digest.strip_prefix("sha256:").unwrap_or_default();
         if digits.len() == 64 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Ok(format!("blobs/sha256/{digits}"));
@@ -190,13 +206,50 @@ impl Descriptor {
 }
 
 /// An image index or an image manifest.
-#[derive(Deserialize)]
-struct Manifest {
+#[derive(Deserialize, Debug)]
+pub struct Manifest {
     #[serde(default)]
     manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
+    /// `None` in an index.
+    pub config: Option<Descriptor>,
+    /// The lowest layer is the first.
     #[serde(default)]
-    layers: Vec<Descriptor>,
+    pub layers: Vec<Descriptor>,
+}
+
+impl Manifest {
+    /// Parses the JSON of a manifest or an index.
+    pub fn parse(bytes: &[u8]) -> Result<Self, OciError> {
+        let manifest: Self = parse_json("manifest", bytes)?;
+        if manifest.layers.len() > MAX_LAYERS { Err(OciError::TooManyLayers) } else { Ok(manifest) }
+    }
+
+    /// Returns an index's entry for linux/amd64. Of several variants it takes the lowest, which every backup's CPU can
+    /// run.
+    pub fn select(&self) -> Result<&Descriptor, OciError> {
+        let platforms = self.manifests.iter().filter_map(|image| Some((image, image.platform.as_ref()?)));
+        let matching = platforms.clone().filter(|(_, own)| own.os == "linux" && own.architecture == ARCHITECTURE);
+        if let Some((image, _)) = matching.min_by_key(|(_, platform)| platform.variant.as_deref().unwrap_or("v1")) {
+            return Ok(image);
+        }
+        let others: Vec<_> = self.manifests.iter().filter(|image| image.platform.is_none()).collect();
+        match (&others[..], platforms.into_iter().next()) {
+            ([image], _) => Ok(image),
+            ([], Some((_, Platform { os, architecture, .. }))) => {
+                Err(OciError::Architecture(format!("{os}/{architecture}")))
+            }
+            ([], None) => {
+                let reason = "it lists no configuration and no images; Docker's schema 1 is not supported".into();
+                Err(OciError::InvalidMetadata { name: "manifest".into(), reason })
+            }
+            _ => Err(OciError::MultipleImages(others.len())),
+        }
+    }
+
+    fn files(&self, config: &Descriptor) -> Result<ImageFiles, OciError> {
+        let layers = self.layers.iter().map(Descriptor::blob_path).collect::<Result<_, _>>()?;
+        Ok(ImageFiles { config: config.blob_path()?, layers, name: None })
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -208,6 +261,9 @@ struct RuntimeConfig {
     cmd: Option<Vec<String>>,
     working_dir: Option<String>,
     exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
+    volumes: Option<BTreeMap<String, serde_json::Value>>,
+    stop_signal: Option<String>,
+    healthcheck: Option<ImageHealthCheck>,
 }
 
 #[derive(Deserialize)]
@@ -218,6 +274,7 @@ struct RootFs {
 #[derive(Deserialize)]
 struct Configuration {
     architecture: String,
+    os: Option<String>,
     config: Option<RuntimeConfig>,
     rootfs: RootFs,
 }
@@ -226,14 +283,16 @@ struct Configuration {
 struct ImageFiles {
     config: String,
     layers: Vec<String>,
+    /// The name under which `docker save` has saved the image.
+    name: Option<String>,
 }
 
 /// Finds the single linux/amd64 image in `source`.
 fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles, OciError> {
     match source.read_json::<Vec<DockerManifest>>("manifest.json") {
         Ok(mut manifests) if manifests.len() == 1 => {
-            let DockerManifest { config, layers } = manifests.remove(0);
-            return Ok(ImageFiles { config, layers });
+            let DockerManifest { config, layers, repo_tags } = manifests.remove(0);
+            return Ok(ImageFiles { config, layers, name: repo_tags.into_iter().flatten().next() });
         }
         Ok(manifests) => return Err(OciError::MultipleImages(manifests.len())),
         Err(OciError::Missing(_)) => {}
@@ -245,130 +304,188 @@ fn find_image<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<ImageFiles,
             Err(OciError::Missing(_)) if name == "index.json" => return Err(OciError::NotAnImage),
             manifest => manifest?,
         };
-        if let Some(config) = manifest.config {
-            let layers = manifest.layers.iter().map(Descriptor::blob_path).collect::<Result<_, _>>()?;
-            return Ok(ImageFiles { config: config.blob_path()?, layers });
+        match &manifest.config {
+            Some(config) => return manifest.files(config),
+            None => name = manifest.select()?.blob_path()?,
         }
-        let all = manifest.manifests;
-        let matches_platform = |image: &&Descriptor| {
-            image.platform.as_ref().is_none_or(|p| p.os == "linux" && p.architecture == ARCHITECTURE)
-        };
-        let matching: Vec<_> = all.iter().filter(matches_platform).collect();
-        name = match (&matching[..], &all[..]) {
-            ([image], _) => image.blob_path()?,
-            ([], [other, ..]) => {
-                let platform = other.platform.as_ref();
-                let name = platform.map_or_else(String::new, |p| format!("{} {}", p.os, p.architecture));
-                return Err(OciError::Architecture(name));
-            }
-            _ => return Err(OciError::MultipleImages(matching.len())),
-        };
     }
     Err(OciError::InvalidMetadata { name, reason: "indexes are nested too deeply".into() })
 }
 
-/// Decompresses a layer into `scratch` and returns it with its digest. `remaining` is the byte budget for all
-/// layers.
-fn decompress_layer(
-    mut layer: Box<dyn Read + '_>,
-    scratch: File,
-    remaining: &mut u64,
-) -> Result<(File, String), OciError> {
-    let mut magic = Vec::new();
-    layer.by_ref().take(4).read_to_end(&mut magic)?;
-    let kind = (magic.starts_with(&[0x1f, 0x8b]), magic == [0x28, 0xb5, 0x2f, 0xfd]);
-    let stream = Cursor::new(magic).chain(layer);
-    let mut reader: Box<dyn Read + '_> = match kind {
-        (true, _) => Box::new(MultiGzDecoder::new(stream)),
-        (_, true) => return Err(OciError::Zstd),
-        _ => Box::new(stream),
-    };
-    let (mut hash, mut scratch, mut buffer) = (Sha256::new(), scratch, vec![0; 256 << 10]);
-    loop {
-        let read = reader.read(&mut buffer)?;
-        if read == 0 {
-            break;
-        }
-        *remaining = remaining.checked_sub(read as u64).ok_or(OciError::TooLarge)?;
+/// Copies `from` to `to`, and returns the SHA-256 digest of the bytes as `sha256:HEX`.
+pub fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
+    let (mut hash, mut buffer) = (Sha256::new(), vec![0; 256 << 10]);
+    while let read @ 1.. = from.read(&mut buffer)? {
         hash.update(&buffer[..read]);
-        scratch.write_all(&buffer[..read])?;
+        to.write_all(&buffer[..read])?;
     }
-    let digits: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok((scratch, digits))
+    Ok(format!("sha256:{:x}", hash.finalize()))
 }
 
-/// Flattens the image in `source` into one tar archive. `scratch` creates anonymous files.
-pub(crate) fn convert<R: Read + Seek>(
-    source: &mut ImageSource<R>,
-    mut scratch: impl FnMut() -> io::Result<File>,
-    to: impl Write,
-) -> Result<ImageConfig, OciError> {
-    let files = find_image(source)?;
-    let configuration: Configuration = source.read_json(&files.config)?;
-    if configuration.architecture != ARCHITECTURE {
-        return Err(OciError::Architecture(configuration.architecture));
+/// Decompresses up to `max_bytes` of a gzip or zstd stream into `to`. Any other stream is copied.
+fn decompress(from: impl Read, to: &mut impl Write, max_bytes: u64) -> io::Result<u64> {
+    let mut from = BufReader::with_capacity(256 << 10, from);
+    match from.fill_buf()? {
+        [0x1f, 0x8b, ..] => return io::copy(&mut MultiGzDecoder::new(from).take(max_bytes), to),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {}
+        _ => return io::copy(&mut from.take(max_bytes), to),
     }
-    if files.layers.len() > MAX_LAYERS {
-        return Err(OciError::TooLarge);
-    }
-    let diff_ids = configuration.rootfs.diff_ids;
-    let (mut tree, mut remaining) = (LayerTree::default(), MAX_TOTAL_LAYER_BYTES);
-    for (index, layer) in files.layers.iter().enumerate() {
-        let number = index + 1;
-        let (unpacked, digest) = decompress_layer(source.open(layer)?, scratch()?, &mut remaining)?;
-        if diff_ids.get(index).and_then(|id| id.strip_prefix("sha256:")) != Some(digest.as_str()) {
-            return Err(OciError::DigestMismatch(number));
+    // A `zstd:chunked` layer has a frame for each file, and its index in skippable frames (RFC 8878, 3.1.2).
+    let mut written = 0;
+    while written < max_bytes && !from.fill_buf()?.is_empty() {
+        match StreamingDecoder::new(&mut from) {
+            Ok(frame) => written += io::copy(&mut frame.take(max_bytes - written), to)?,
+            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
+                io::copy(&mut from.by_ref().take(length.into()), &mut io::sink())?;
+            }
+            Err(error) => return Err(io::Error::other(error)),
         }
-        tree.add_layer(unpacked).map_err(|reason| OciError::Layer { number, reason })?;
     }
-    let runtime_config = configuration.config.unwrap_or_default();
-    let image_config = ImageConfig {
-        entrypoint: runtime_config.entrypoint.unwrap_or_default(),
-        command: runtime_config.cmd.unwrap_or_default(),
-        env: runtime_config.env.unwrap_or_default(),
-        user: runtime_config.user.unwrap_or_default(),
-        workdir: runtime_config.working_dir.unwrap_or_default(),
-        ports: runtime_config.exposed_ports.unwrap_or_default().into_keys().collect(),
-    };
-    let text = serde_json::to_vec(&image_config).map_err(io::Error::other)?;
-    tree.write((config::CONFIG_FILE_NAME, &text), to)?;
-    Ok(image_config)
+    Ok(written)
 }
 
-/// Returns an ID derived from the image's configuration, which contains the digests of all layers.
-pub(crate) fn image_id<R: Read + Seek>(source: &mut ImageSource<R>) -> Result<String, OciError> {
-    let config = find_image(source)?.config;
-    let hash = Sha256::digest(source.read_bytes(&config)?);
-    Ok(hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect())
+/// Temporary space for unpacked layers.
+#[derive(Debug)]
+pub struct Scratch {
+    /// `None` keeps the files in memory.
+    directory: Option<PathBuf>,
+    max_bytes: u64,
 }
 
-/// Opens a directory or an optionally gzipped archive.
-pub(crate) fn open(path: &Path, scratch: impl FnOnce() -> io::Result<File>) -> Result<ImageSource<File>, OciError> {
-    if path.is_dir() {
-        return Ok(ImageSource::Directory(path.to_owned()));
+impl Scratch {
+    /// Uses anonymous files in `directory`. An image may take a third of the free space, because it is stored as blobs,
+    /// as layers and as one archive, and a decompression bomb must not fill a disk that workloads use.
+    pub fn new(directory: &Path) -> io::Result<Self> {
+        let space = rustix::fs::statvfs(directory)?;
+        let max_bytes = MAX_TOTAL_LAYER_BYTES.min(space.f_bavail.saturating_mul(space.f_frsize) / 3);
+        Ok(Self { directory: Some(directory.into()), max_bytes })
     }
-    let mut file = File::open(path)?;
-    let mut magic = [0; 2];
-    let read = file.read(&mut magic)?;
-    file.rewind()?;
-    if read < 2 || magic != [0x1f, 0x8b] {
-        return ImageSource::archive(file);
+
+    /// Fails if an image of `bytes` bytes is too large.
+    pub fn check_size(&self, bytes: u64) -> Result<(), OciError> {
+        if bytes > self.max_bytes { Err(OciError::TooLarge(self.max_bytes)) } else { Ok(()) }
     }
-    let mut unpacked = scratch()?;
-    let copied = io::copy(&mut MultiGzDecoder::new(file).take(MAX_TOTAL_LAYER_BYTES), &mut unpacked)?;
-    if copied == MAX_TOTAL_LAYER_BYTES { Err(OciError::TooLarge) } else { ImageSource::archive(unpacked) }
+
+    /// Decompresses `from` into a new file, and adds its size to `used`.
+    fn unpack(&self, from: impl Read, used: &mut u64) -> Result<File, OciError> {
+        let mut file = match &self.directory {
+            Some(directory) => tempfile::tempfile_in(directory)?,
+            None => rustix::fs::memfd_create("layer", rustix::fs::MemfdFlags::CLOEXEC).map_err(io::Error::from)?.into(),
+        };
+        let mut writer = io::BufWriter::with_capacity(256 << 10, &file);
+        *used += decompress(from, &mut writer, self.max_bytes - *used + 1)?;
+        writer.flush()?;
+        drop(writer);
+        self.check_size(*used)?;
+        file.rewind()?;
+        Ok(file)
+    }
+}
+
+/// One linux/amd64 image.
+pub struct ContainerImage<R = File> {
+    source: ImageSource<R>,
+    files: ImageFiles,
+}
+
+impl ContainerImage {
+    /// Opens a directory or an optionally gzipped archive, which must contain one image.
+    pub fn open(path: &Path, scratch: &Scratch) -> Result<Self, OciError> {
+        if path.is_dir() {
+            return Self::find(ImageSource::Directory(path.to_owned()));
+        }
+        let file = File::open(path)?;
+        let is_compressed = has_magic(&file, GZIP_MAGIC);
+        Self::find(ImageSource::archive(if is_compressed { scratch.unpack(file, &mut 0)? } else { file })?)
+    }
+
+    /// Opens the image of `manifest`, whose blobs are in the OCI layout `directory`.
+    pub fn from_layout(directory: &Path, manifest: &Manifest) -> Result<Self, OciError> {
+        let files = manifest.files(manifest.config.as_ref().ok_or(OciError::NotAnImage)?)?;
+        Ok(Self { source: ImageSource::Directory(directory.into()), files })
+    }
+}
+
+impl<R: Read + Seek> ContainerImage<R> {
+    fn find(mut source: ImageSource<R>) -> Result<Self, OciError> {
+        Ok(Self { files: find_image(&mut source)?, source })
+    }
+
+    /// The name that the archive gives the image.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        self.files.name.as_deref()
+    }
+
+    /// Returns the digest of the configuration, which contains the digests of all layers. Docker calls it the image ID.
+    pub fn id(&mut self) -> Result<String, OciError> {
+        Ok(copy_with_digest(&self.source.read_bytes(&self.files.config)?[..], io::sink())?)
+    }
+
+    /// Writes the merged layers as one tar archive, whose first entry is the [`ImageConfig`].
+    pub fn flatten(&mut self, scratch: &Scratch, to: impl Write) -> Result<(), OciError> {
+        let Self { source, files } = self;
+        let configuration: Configuration = source.read_json(&files.config)?;
+        let os = configuration.os.as_deref().unwrap_or("linux");
+        if (os, &*configuration.architecture) != ("linux", ARCHITECTURE) {
+            return Err(OciError::Architecture(format!("{os}/{}", configuration.architecture)));
+        }
+        let diff_ids = configuration.rootfs.diff_ids;
+        if files.layers.len() > MAX_LAYERS {
+            return Err(OciError::TooManyLayers);
+        } else if files.layers.len() != diff_ids.len() {
+            let reason = format!("it has {} layers, and the configuration {}", files.layers.len(), diff_ids.len());
+            return Err(OciError::InvalidMetadata { name: "manifest".into(), reason });
+        }
+        let (mut tree, mut used) = (LayerTree::default(), 0);
+        for (number, (layer, diff_id)) in (1..).zip(files.layers.iter().zip(diff_ids)) {
+            let unpacked = scratch.unpack(source.open(layer)?, &mut used).map_err(|error| match error {
+                OciError::Io(error) => OciError::Layer { number, reason: error.into() },
+                other => other,
+            })?;
+            if copy_with_digest(&unpacked, io::sink())? != diff_id {
+                return Err(OciError::DigestMismatch(number));
+            }
+            tree.add_layer(unpacked).map_err(|reason| OciError::Layer { number, reason })?;
+        }
+        let config = configuration.config.unwrap_or_default();
+        let image_config = ImageConfig {
+            entrypoint: config.entrypoint.unwrap_or_default(),
+            command: config.cmd.unwrap_or_default(),
+            env: config.env.unwrap_or_default(),
+            user: config.user.unwrap_or_default(),
+            workdir: config.working_dir.unwrap_or_default(),
+            ports: config.exposed_ports.unwrap_or_default().into_keys().collect(),
+            volumes: config.volumes.unwrap_or_default().into_keys().collect(),
+            stop_signal: config.stop_signal.unwrap_or_default(),
+            health_check: config.healthcheck.unwrap_or_default(),
+        };
+        let text = serde_json::to_vec(&image_config).map_err(io::Error::other)?;
+        if text.len() as u64 > config::MAX_CONFIG_BYTES {
+            return Err(OciError::InvalidMetadata { name: files.config.clone(), reason: "larger than 1 MiB".into() });
+        }
+        Ok(tree.write((config::CONFIG_FILE_NAME, &text), to)?)
+    }
+}
+
+fn has_magic(file: &File, (offset, magic): (u64, &[u8])) -> bool {
+    let mut found = vec![0; magic.len()];
+    file.read_exact_at(&mut found, offset).is_ok() && found == magic
+}
+
+/// Returns whether `path` has one of the forms of a container image, and so is no disk image.
+#[must_use]
+pub fn is_container_image(path: &Path) -> bool {
+    let is_archive = |file: File| has_magic(&file, GZIP_MAGIC) || has_magic(&file, TAR_MAGIC);
+    path.is_dir() || path.is_file() && File::open(path).is_ok_and(is_archive)
 }
 
 /// Fuzzing entry point. Returns whether `bytes` is a valid image.
 #[doc(hidden)]
 pub fn fuzz_image(bytes: &[u8]) -> bool {
-    let Ok(mut source) = ImageSource::archive(Cursor::new(bytes)) else { return false };
-    let create_memfd = || {
-        let file = rustix::fs::memfd_create("layer", rustix::fs::MemfdFlags::CLOEXEC)?;
-        Ok(File::from(file))
-    };
+    let Ok(mut image) = ImageSource::archive(Cursor::new(bytes)).and_then(ContainerImage::find) else { return false };
     let mut written = Vec::new();
-    let is_valid = convert(&mut source, create_memfd, &mut written).is_ok();
+    let is_valid = image.flatten(&Scratch { directory: None, max_bytes: 64 << 20 }, &mut written).is_ok();
     if is_valid {
         LayerTree::default().add_layer(Cursor::new(&written[..])).expect("the output is a valid layer");
     }
@@ -386,5 +503,53 @@ pub fn fuzz_layer(bytes: &[u8]) {
     let mut written = Vec::new();
     if tree.write((config::CONFIG_FILE_NAME, b"{}"), &mut written).is_ok() {
         LayerTree::default().add_layer(Cursor::new(&written[..])).expect("the output is a valid layer");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+
+    fn zstd(bytes: &[u8]) -> Vec<u8> {
+        compress_to_vec(bytes, CompressionLevel::Fastest)
+    }
+
+    #[test]
+    fn zstd_stream_may_have_several_frames_and_skippable_ones() {
+        let skippable = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec();
+        let (stream, mut output) = ([skippable.clone(), zstd(b"one "), zstd(b"two"), skippable].concat(), Vec::new());
+        assert_eq!(decompress(&stream[..], &mut output, 100).expect("decompress the stream"), 7);
+        assert_eq!(output, b"one two");
+    }
+
+    #[test]
+    fn decompression_stops_at_the_limit_of_all_layers() {
+        let (scratch, zeros) = (Scratch { directory: None, max_bytes: 1 << 20 }, vec![0; 600 << 10]);
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        gzip.write_all(&zeros).expect("compress the layer");
+        for layer in [zstd(&zeros), gzip.finish().expect("compress the layer"), zeros] {
+            let mut used = 0;
+            assert!(scratch.unpack(&layer[..], &mut used).is_ok());
+            assert!(matches!(scratch.unpack(&layer[..], &mut used), Err(OciError::TooLarge(_))));
+            assert_eq!(used, (1 << 20) + 1);
+        }
+    }
+
+    #[test]
+    fn index_yields_the_lowest_amd64_variant() {
+        let select = |platforms: &[&str]| {
+            let entry = |name: &&str| {
+                let [os, architecture, variant] = std::array::from_fn(|index| name.split('/').nth(index));
+                let platform = serde_json::json!({ "os": os, "architecture": architecture, "variant": variant });
+                serde_json::json!({ "digest": name, "platform": platform })
+            };
+            let index = serde_json::json!({ "manifests": Vec::from_iter(platforms.iter().map(entry)) }).to_string();
+            Manifest::parse(index.as_bytes())?.select().map(|image| image.digest.clone())
+        };
+        let all = ["linux/arm64/v8", "windows/amd64", "linux/amd64/v3", "linux/amd64", "unknown/unknown"];
+        assert_eq!(select(&all).expect("select an image"), "linux/amd64");
+        assert_eq!(select(&all[..3]).expect("select an image"), "linux/amd64/v3");
+        assert!(matches!(select(&all[..2]), Err(OciError::Architecture(name)) if name == "linux/arm64"));
     }
 }

@@ -1,22 +1,17 @@
-//! Root file system archives for sandboxed processes (native workloads), built from Debian's amd64 packages or from a
-//! container image.
+//! Root file system archives for sandboxed processes (native workloads), built from Debian's amd64 packages.
 //!
 //! No package scripts run. The archive has only the users and directories that `assemble::create_base_files` adds.
 
-use crate::config::ImageConfig;
 use crate::libraries;
 use crate::tools::{self, command, run};
-use crate::{BuildOptions, ImageError, OciError, Progress, apt, assemble, cache, cache_name_for, io_error, lock, oci};
+use crate::{BuildOptions, ImageError, Progress, apt, assemble, cache, cache_name_for, io_error, lock};
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Increment this whenever the same packages produce a different archive.
 const RECIPE_VERSION: u32 = 2;
 const ARCHITECTURE: &str = "amd64";
-/// The image configuration lies within this many bytes of the archive's start.
-const CONFIG_PREFIX_BYTES: u64 = 2 << 20;
 /// Included in every root file system, with their dependencies.
 const BASE_PACKAGES: [&str; 6] = ["base-files", "base-passwd", "bash", "coreutils", "dash", "libc-bin"];
 /// The dynamic linker, which even a minimal subset includes.
@@ -28,8 +23,8 @@ pub fn build_root(options: &BuildOptions, progress: &mut dyn Progress) -> Result
     build_root_subset(options, &[], progress)
 }
 
-/// Like [`build_root`], but if `only` is not empty, includes just those paths and their libraries. Every new
-/// backup receives the archive, so a smaller one restores protection sooner.
+/// Like [`build_root`], but if `only` is not empty, includes just those paths and their libraries. Every
+/// replica holds the archive in memory.
 pub fn build_root_subset(
     options: &BuildOptions,
     only: &[String],
@@ -128,37 +123,4 @@ fn selected_paths(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, Ima
         }
     }
     Ok(selected_paths)
-}
-
-/// Converts the container image at `path` (a file or directory), or finds it in the cache. Returns the
-/// archive and its configuration.
-pub fn import_container(
-    path: &Path,
-    options: &BuildOptions,
-    progress: &mut dyn Progress,
-) -> Result<(PathBuf, ImageConfig), ImageError> {
-    let import_error = |reason| ImageError::Container { path: path.to_owned(), reason };
-    let cache = options.cache()?;
-    let dir = cache.join("roots");
-    fs::create_dir_all(&dir).map_err(io_error("cannot create", &dir))?;
-    let scratch = || tempfile::tempfile_in(&dir);
-    let mut source = oci::open(path, scratch).map_err(import_error)?;
-    let name = format!("container-{RECIPE_VERSION}-{}", oci::image_id(&mut source).map_err(import_error)?);
-    let archive = dir.join(name).with_extension("tar");
-    if let Ok(mut file) = fs::File::open(&archive) {
-        // The configuration is at the start of the archive.
-        let mut prefix = Vec::new();
-        let read = file.by_ref().take(CONFIG_PREFIX_BYTES).read_to_end(&mut prefix);
-        read.map_err(io_error("cannot read", &archive))?;
-        cache::mark_used(&archive);
-        return Ok((archive, ImageConfig::from_archive(&prefix)));
-    }
-    let _lock = lock(&cache, progress)?;
-    progress.step("merging the container image's layers", 1, 1);
-    let converted = pollux_fs::replace_with(&archive, 0o600, |file| {
-        oci::convert(&mut source, scratch, std::io::BufWriter::new(file)).map_err(std::io::Error::other)
-    });
-    progress.finish();
-    let config = converted.map_err(|error| import_error(error.downcast().unwrap_or_else(OciError::Io)))?;
-    Ok((archive, config))
 }

@@ -86,11 +86,16 @@ impl RequestHandler {
             }
             ReplicaRequest::Leave => self.leave(),
             ReplicaRequest::Pause { paused } => self.pause(paused),
-            ReplicaRequest::AddBackup { address, replaces } => self.add_backup(address, replaces.as_deref()),
+            ReplicaRequest::AddBackup { address, replaces, has_boot_files } => {
+                self.add_backup(address, replaces.as_deref(), has_boot_files)
+            }
             ReplicaRequest::RemoveBackup { address } => self.remove_backup(&address),
             ReplicaRequest::Snapshot { address, secret, bandwidth } => {
                 let (bytes_per_s, snapshot_secret) = (bandwidth.map(|size| size.0), Some(Secret(secret)));
-                self.start_join("snapshot", JoinRequest { address, replaces: None, bytes_per_s, snapshot_secret })
+                self.start_join(
+                    "snapshot",
+                    JoinRequest { address, replaces: None, has_boot_files: false, bytes_per_s, snapshot_secret },
+                )
             }
             ReplicaRequest::CancelJoin => {
                 self.join.cancelled.store(true, Ordering::Release);
@@ -266,7 +271,7 @@ impl RequestHandler {
         })
     }
 
-    fn add_backup(&self, address: String, replaces: Option<&str>) -> Result<(), Error> {
+    fn add_backup(&self, address: String, replaces: Option<&str>, has_boot_files: bool) -> Result<(), Error> {
         if !self.has_store {
             return Err(self.error(ErrorCode::NotInCluster, "protect", "it runs without a store"));
         }
@@ -281,7 +286,10 @@ impl RequestHandler {
             let cause = format!("it has the maximum of {MAX_BACKUPS} backups");
             return Err(self.error(ErrorCode::WrongState, "protect", &cause).hint("remove or replace one of them"));
         }
-        self.start_join("protect", JoinRequest { address, replaces, bytes_per_s: None, snapshot_secret: None })
+        self.start_join(
+            "protect",
+            JoinRequest { address, replaces, has_boot_files, bytes_per_s: None, snapshot_secret: None },
+        )
     }
 
     fn start_join(&self, verb: &str, request: JoinRequest) -> Result<(), Error> {

@@ -15,6 +15,8 @@ pub(crate) struct JoinRequest {
     pub(crate) address: String,
     /// The backup to release once the new one has caught up.
     pub(crate) replaces: Option<PeerId>,
+    /// Whether the receiver has the files from which this run has started.
+    pub(crate) has_boot_files: bool,
     /// Overrides `clone-bandwidth`.
     pub(crate) bytes_per_s: Option<u64>,
     /// Set if the receiver takes a snapshot and does not join. It authenticates the primary by this secret.

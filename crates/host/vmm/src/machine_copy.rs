@@ -15,12 +15,12 @@
 
 use crate::host_io::SystemIo;
 use crate::join::NewBackup;
+use crate::machine::AnyMachine;
 use crate::memory;
 use pollux_api::{CopyStats, Latency};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_io::link::{LinkReader, LinkSender};
-use pollux_machine::CowSnapshot;
 use pollux_protocol::{HoldStats, JoinFailure};
 use pollux_replica::{Event, HostTime, JoinSnapshot, JoinStart, Replicator};
 use std::sync::atomic::Ordering;
@@ -59,7 +59,7 @@ pub(crate) enum CopyMessage {
 /// A request to the guest's thread.
 #[derive(Debug)]
 pub(crate) enum CopyRequest {
-    Start(SyncSender<CopyMessage>),
+    Start { messages: SyncSender<CopyMessage>, omits_boot_files: bool },
     AttachPeer(NewBackup, LinkSender, Box<LinkReader>),
     Cancel,
 }
@@ -81,9 +81,9 @@ impl CopyHandle {
     /// Starts a copy and returns its messages. The channel disconnects early if the replica cannot accept a
     /// backup now.
     #[must_use]
-    pub(crate) fn start_copy(&self) -> Receiver<CopyMessage> {
+    pub(crate) fn start_copy(&self, omits_boot_files: bool) -> Receiver<CopyMessage> {
         let (messages, receiver) = sync_channel(MAX_QUEUED_CHUNKS);
-        self.send(CopyRequest::Start(messages));
+        self.send(CopyRequest::Start { messages, omits_boot_files });
         receiver
     }
 
@@ -120,6 +120,8 @@ enum Stage {
 pub(crate) struct MachineCopier {
     requests: Receiver<CopyRequest>,
     stage: Stage,
+    /// Whether the receiver of the current copy has the boot files.
+    omits_boot_files: bool,
     /// Bytes that do not fill a chunk yet, or that did not fit into the queue.
     bytes: Vec<u8>,
     /// The durations for which the copy has paused the guest.
@@ -137,17 +139,22 @@ impl MachineCopier {
         let (sender, requests) = channel();
         let (stage, bytes, pauses, next_memory_check, max_cpu_ns, last_run_at) = Default::default();
         (
-            Self { requests, stage, bytes, pauses, next_memory_check, max_cpu_ns, last_run_at },
+            Self {
+                requests,
+                stage,
+                omits_boot_files: false,
+                bytes,
+                pauses,
+                next_memory_check,
+                max_cpu_ns,
+                last_run_at,
+            },
             CopyHandle { requests: sender, events },
         )
     }
 
     /// Advances the copy. Call this between iterations. Returns the time of the next call, if work remains.
-    pub(crate) fn poll<M: CowSnapshot>(
-        &mut self,
-        replicator: &mut Replicator<M>,
-        io: &mut SystemIo,
-    ) -> Option<HostTime> {
+    pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         let started = (!matches!(self.stage, Stage::Idle)).then(|| (clock::now(), clock::thread_cpu_time_ns()));
         let next_poll = self.step(replicator, io);
         io.join.is_replacement_ready.store(replicator.is_replacement_ready(), Ordering::Release);
@@ -171,11 +178,12 @@ impl MachineCopier {
         !matches!(self.stage, Stage::Idle)
     }
 
-    fn step<M: CowSnapshot>(&mut self, replicator: &mut Replicator<M>, io: &mut SystemIo) -> Option<HostTime> {
+    fn step(&mut self, replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) -> Option<HostTime> {
         while let Ok(request) = self.requests.try_recv() {
             match request {
-                CopyRequest::Start(messages) => {
+                CopyRequest::Start { messages, omits_boot_files } => {
                     self.finish(replicator);
+                    self.omits_boot_files = omits_boot_files;
                     self.stage = Stage::Requested(clock::thread_cpu_time_ns(), messages);
                 }
                 CopyRequest::AttachPeer(NewBackup { id: peer, address, replaces }, link, reader) => {
@@ -226,9 +234,9 @@ impl MachineCopier {
         }
     }
 
-    fn try_begin_snapshot<M: CowSnapshot>(
+    fn try_begin_snapshot(
         &mut self,
-        replicator: &mut Replicator<M>,
+        replicator: &mut Replicator<AnyMachine>,
         io: &mut SystemIo,
         requested_cpu_ns: u64,
         messages: SyncSender<CopyMessage>,
@@ -239,6 +247,9 @@ impl MachineCopier {
         let requested_at = HostTime(clock::now().0.saturating_sub(cpu_ns));
         match replicator.begin_join(io, requested_at) {
             JoinStart::Ready(snapshot) => {
+                if self.omits_boot_files {
+                    replicator.machine().omit_boot_files_from_next_snapshot();
+                }
                 // Begin both snapshots within one iteration, so that the machine and its disks are consistent.
                 replicator.machine().begin_snapshot();
                 io.begin_disk_snapshots();
@@ -254,11 +265,7 @@ impl MachineCopier {
         }
     }
 
-    fn read<M: CowSnapshot>(
-        &mut self,
-        replicator: &mut Replicator<M>,
-        messages: SyncSender<CopyMessage>,
-    ) -> Option<HostTime> {
+    fn read(&mut self, replicator: &mut Replicator<AnyMachine>, messages: SyncSender<CopyMessage>) -> Option<HostTime> {
         let deadline = self.budget_deadline();
         let mut has_more = true;
         while has_more && self.bytes.len() < CHUNK_BYTES && clock::now() < deadline {
@@ -307,7 +314,7 @@ impl MachineCopier {
     }
 
     /// Ends the copy and releases the snapshot.
-    fn finish<M: CowSnapshot>(&mut self, replicator: &mut Replicator<M>) {
+    fn finish(&mut self, replicator: &mut Replicator<AnyMachine>) {
         self.stage = Stage::Idle;
         self.bytes = Vec::new();
         replicator.machine().discard_snapshot();

@@ -143,7 +143,7 @@ impl Worker {
     }
 
     fn copy(&mut self, request: &JoinRequest) -> Result<(), String> {
-        let JoinRequest { address, replaces, bytes_per_s, snapshot_secret } = request;
+        let JoinRequest { address, replaces, has_boot_files, bytes_per_s, snapshot_secret } = request;
         let secret = snapshot_secret.or(self.identity.secret).ok_or("the workload has no store")?;
         let (spec, generation) = (self.status.spec(), Generation(self.status.lock().generation));
         let (backup, total_bytes, for_snapshot) =
@@ -169,7 +169,9 @@ impl Worker {
         let stop = &copy_handle.events().with_cancellation(&self.join.cancelled);
         let throttle =
             Throttle::new(Instant::now(), bytes_per_s.or(spec.protection.clone_bandwidth.map(|size| size.0)));
-        let source = &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, snapshot: None };
+        let has_boot_files = *has_boot_files;
+        let source =
+            &mut LiveSource { copy_handle, disks, status, stop, throttle, generation, has_boot_files, snapshot: None };
         let pairing_result =
             pairing::start((&greet, secret), Some(Offer { hello, is_running: true, source }), &mut host, stop);
         if let Err((cause, host_error)) = pairing_result {
@@ -240,6 +242,7 @@ struct LiveSource<'a> {
     /// One bandwidth limit for the machine and its disks together.
     throttle: Throttle,
     generation: Generation,
+    has_boot_files: bool,
     snapshot: Option<JoinSnapshot>,
 }
 
@@ -310,7 +313,7 @@ impl LiveSource<'_> {
             let has_converged = disks.as_ref().is_none_or(ResyncSource::has_converged);
             if machine.is_none() && has_converged {
                 set_stage(&self.status, JoinStage::Snapshot);
-                let messages = self.copy_handle.start_copy();
+                let messages = self.copy_handle.start_copy(self.has_boot_files);
                 machine = Some(MachineTransfer { messages, bytes: None, sent: 0, is_complete: false });
             }
             self.update_progress(disks.as_ref(), machine.as_ref());

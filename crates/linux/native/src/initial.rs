@@ -6,7 +6,7 @@
 
 use crate::config::MachineConfig;
 use crate::machine::NativeMachine;
-use crate::snapshot::{SnapshotError, V1, kind};
+use crate::snapshot::{RootLoader, SnapshotError, V1, kind, load_root, root_id_section};
 use pollux_codec::crc::crc32c;
 use pollux_codec::snapshot::{HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, header, section_header};
 use pollux_libos::RootImage;
@@ -27,18 +27,22 @@ pub(crate) struct InitialSnapshot {
 }
 
 impl InitialSnapshot {
-    pub(crate) fn new(config: &MachineConfig, root: RootImage) -> Self {
+    pub(crate) fn new(config: &MachineConfig, root: RootImage, omits_root: bool) -> Self {
         let config = postcard::to_allocvec(config).expect("a machine config serializes to memory");
         let image = (*root).as_ref();
-        let bytes = (HEADER_BYTES + 2 * SECTION_HEADER_BYTES + config.len() + image.len()) as u64;
+        let root_header = section_header(kind::ROOT, V1, image.len() as u64, crc32c(image));
+        let (root_prefix, root_offset) =
+            if omits_root { (root_id_section(&root_header), image.len()) } else { (root_header.into(), 0) };
+        let root_bytes = root_prefix.len() + image.len() - root_offset;
+        let bytes = (HEADER_BYTES + SECTION_HEADER_BYTES + config.len() + root_bytes) as u64;
         let prefix = [
             &header(bytes, 2)[..],
             &section_header(kind::CONFIG, CONFIG_VERSION, config.len() as u64, crc32c(&config)),
             &config,
-            &section_header(kind::ROOT, V1, image.len() as u64, crc32c(image)),
+            &root_prefix,
         ]
         .concat();
-        Self { prefix, root, root_offset: 0, bytes }
+        Self { prefix, root, root_offset, bytes }
     }
 
     /// Appends up to `max_pages` pages of the snapshot to `out`. Returns `false` at the end.
@@ -56,14 +60,18 @@ impl InitialSnapshot {
 }
 
 /// Builds a machine from an initial snapshot.
-#[derive(Default)]
 pub(crate) struct InitialBuilder {
     reader: Reader,
     /// Kind, version and content.
     sections: Vec<(u16, u16, Vec<u8>)>,
+    root_loader: Option<RootLoader>,
 }
 
 impl InitialBuilder {
+    pub(crate) fn new(root_loader: Option<RootLoader>) -> Self {
+        Self { reader: Reader::default(), sections: Vec::new(), root_loader }
+    }
+
     pub(crate) fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
         while let Some(item) = self.reader.next(&mut bytes)? {
             match item {
@@ -90,7 +98,10 @@ impl InitialBuilder {
 
     pub(crate) fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
         let config = self.take_section(kind::CONFIG, CONFIG_VERSION)?;
-        let root = self.take_section(kind::ROOT, V1)?;
+        let root = match self.take_section(kind::ROOT_ID, V1) {
+            Ok(id) => load_root(self.root_loader.take(), &id)?.0,
+            Err(_) => self.take_section(kind::ROOT, V1)?,
+        };
         if let Some(&(kind, ..)) = self.sections.first() {
             return Err(SnapshotError::Section { kind });
         }

@@ -52,7 +52,7 @@ pub use model::CpuModel;
 use native::{serve::serve, sys::program::reexec_without_aslr};
 pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
 pub use progress::ProgressProbe;
-pub use snapshot::{NativeBuilder, PROBE_BYTES, SnapshotError, is_native};
+pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, SnapshotError, is_native};
 
 /// Fuzzing entry point: decodes `bytes` as guest process responses and as an ELF file.
 #[doc(hidden)]

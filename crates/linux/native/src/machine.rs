@@ -90,6 +90,8 @@ pub struct NativeMachine {
     /// The snapshot being read, if the machine has not started.
     initial_snapshot: Option<InitialSnapshot>,
     snapshot: Option<Box<SnapshotStream>>,
+    /// The receiver of the next snapshot has the root image.
+    omits_root: bool,
     /// The guest process still preserves pages for a snapshot that was dropped.
     release_snapshot: bool,
     preemption_policy: PreemptionPolicy,
@@ -194,6 +196,7 @@ impl NativeMachine {
             console_space: 0,
             initial_snapshot: None,
             snapshot: None,
+            omits_root: false,
             release_snapshot: false,
             preemption_policy: PreemptionPolicy::default(),
             preemption_transfer: None,

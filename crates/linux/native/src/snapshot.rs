@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! MACHINE   the machine config, and the ID of the build that can resume it
-//! ROOT      the root image
+//! ROOT      the root image; or ROOT_ID, its size and checksum, for a receiver that has the image
 //! MEMORY    for each non-zero page, ascending: its index in the memory file (u64) and 4,096 bytes
 //! ```
 //!
@@ -17,8 +17,9 @@ use crate::config::MachineConfig;
 use crate::initial::InitialBuilder;
 use crate::machine::{BuildError, NativeMachine};
 use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, data_ranges, read_snapshot_pages};
+use pollux_codec::crc::crc32c;
 use pollux_codec::snapshot::{
-    ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header,
+    ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header, section_header,
 };
 use pollux_machine::RestoreBuilder;
 use pollux_types::DiskRequest;
@@ -35,6 +36,7 @@ pub(crate) mod kind {
     pub(super) const MACHINE: u16 = 0x0112;
     pub(crate) const ROOT: u16 = 0x0103;
     pub(super) const MEMORY: u16 = 0x0113;
+    pub(crate) const ROOT_ID: u16 = 0x0114;
 }
 pub(crate) const V1: u16 = 1;
 
@@ -66,6 +68,9 @@ pub enum SnapshotError {
         /// The version that this build reads.
         supported: u16,
     },
+    /// The snapshot omits the root image, and the receiver does not have that image.
+    #[error("cannot use this host's copy of the root file system: {0}")]
+    LocalRoot(String),
     /// The machine cannot be built.
     #[error(transparent)]
     Build(BuildError),
@@ -110,6 +115,26 @@ pub(crate) struct RootImageInfo {
     pub(crate) checksum: Option<SectionChecksum>,
 }
 
+/// Reads the receiver's own copy of the root image. The error is the cause.
+pub type RootLoader = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
+
+/// Loads the root image that the content of a `ROOT_ID` section describes: the header of the omitted section.
+pub(crate) fn load_root(loader: Option<RootLoader>, id: &[u8]) -> Result<(Vec<u8>, SectionChecksum), SnapshotError> {
+    let root = loader.ok_or(section_error(kind::ROOT))?().map_err(SnapshotError::LocalRoot)?;
+    let mut checksum = SectionChecksum::default();
+    checksum.add(&root);
+    if checksum.header(kind::ROOT, V1) != id {
+        return Err(SnapshotError::LocalRoot("it differs from the primary's".into()));
+    }
+    Ok((root, checksum))
+}
+
+/// Encodes the `ROOT_ID` section that replaces the `ROOT` section with this header.
+pub(crate) fn root_id_section(root_header: &[u8; SECTION_HEADER_BYTES]) -> Vec<u8> {
+    let header = section_header(kind::ROOT_ID, V1, SECTION_HEADER_BYTES as u64, crc32c(root_header));
+    [header, *root_header].concat()
+}
+
 /// A position in the snapshot, for checksumming or streaming.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReadCursor {
@@ -127,6 +152,7 @@ pub(crate) struct SnapshotStream {
     file: Arc<File>,
     metadata: Vec<u8>,
     root_bytes: u64,
+    omits_root: bool,
     /// The guest memory that was allocated when the snapshot started.
     ranges: Vec<Range<u64>>,
     /// The encoded pages of the library OS heap.
@@ -149,7 +175,12 @@ fn append_page(out: &mut Vec<u8>, offset: u64, page: &[u8]) {
 impl SnapshotStream {
     /// Starts a snapshot of `file`. The guest process must be paused and in copy-on-write mode. `root` may
     /// carry a cached checksum, since the root image never changes.
-    pub(crate) fn new(file: &Arc<File>, metadata: &SnapshotMetadata, root: &RootImageInfo) -> io::Result<Self> {
+    pub(crate) fn new(
+        file: &Arc<File>,
+        metadata: &SnapshotMetadata,
+        root: &RootImageInfo,
+        omits_root: bool,
+    ) -> io::Result<Self> {
         let mut heap = Vec::new();
         let mut bytes = vec![0; CHUNK as usize];
         for range in data_ranges(file, HEAP..HEAP + HEAP_BYTES) {
@@ -166,6 +197,7 @@ impl SnapshotStream {
             file: file.clone(),
             metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
             root_bytes: root.bytes,
+            omits_root,
             ranges: data_ranges(file, 0..HEAP),
             heap,
             checksum_cursor: if root.checksum.is_some() { ReadCursor::Memory(0, 0) } else { ReadCursor::RootImage(0) },
@@ -227,7 +259,8 @@ impl SnapshotStream {
             pages_read += bytes.len().div_ceil(PAGE as usize).max(1);
             self.checksum_cursor = next;
         }
-        let sections = [self.metadata.len() as u64, self.root_checksum.len(), self.memory_checksum.len()];
+        let root_bytes = if self.omits_root { SECTION_HEADER_BYTES as u64 } else { self.root_checksum.len() };
+        let sections = [self.metadata.len() as u64, root_bytes, self.memory_checksum.len()];
         let total = sections.iter().fold(HEADER_BYTES as u64, |total, len| total + SECTION_HEADER_BYTES as u64 + len);
         Ok((self.checksum_cursor == ReadCursor::End).then_some(total))
     }
@@ -249,8 +282,9 @@ impl SnapshotStream {
             out.extend_from_slice(&header(total, 3));
             out.extend_from_slice(&metadata.header(kind::MACHINE, V1));
             out.extend_from_slice(&self.metadata);
-            out.extend_from_slice(&self.root_checksum.header(kind::ROOT, V1));
-            self.stream_cursor = Some(ReadCursor::RootImage(0));
+            let root_header = self.root_checksum.header(kind::ROOT, V1);
+            out.extend(if self.omits_root { root_id_section(&root_header) } else { root_header.into() });
+            self.stream_cursor = Some(ReadCursor::RootImage(if self.omits_root { self.root_bytes } else { 0 }));
             return Ok(true);
         };
         let next = self.read_pages(cursor, max_pages, out)?;
@@ -266,6 +300,7 @@ impl SnapshotStream {
 pub struct NativeBuilder {
     prefix: Vec<u8>,
     state: BuilderState,
+    root_loader: Option<RootLoader>,
 }
 
 enum BuilderState {
@@ -279,15 +314,22 @@ enum BuilderState {
 impl NativeBuilder {
     #[must_use]
     pub(crate) fn new() -> Self {
-        Self { prefix: Vec::new(), state: BuilderState::Unknown }
+        Self { prefix: Vec::new(), state: BuilderState::Unknown, root_loader: None }
+    }
+
+    /// Also accepts a snapshot without its root image ([`NativeMachine::omit_root_from_next_snapshot`]). `loader` is
+    /// called only for such a snapshot.
+    #[must_use]
+    pub fn with_local_root(self, loader: RootLoader) -> Self {
+        Self { root_loader: Some(loader), ..self }
     }
 
     fn detect_format(&mut self) -> Result<(), SnapshotError> {
         self.state = BuilderState::Failed;
         self.state = if starts_with(&self.prefix, kind::MACHINE) {
-            BuilderState::Memory(Box::new(MemoryBuilder::new().map_err(io_error)?))
+            BuilderState::Memory(Box::new(MemoryBuilder::new(self.root_loader.take()).map_err(io_error)?))
         } else {
-            BuilderState::Initial(InitialBuilder::default())
+            BuilderState::Initial(InitialBuilder::new(self.root_loader.take()))
         };
         Ok(())
     }
@@ -340,7 +382,7 @@ impl RestoreBuilder for NativeBuilder {
 
 /// Returns whether `bytes` parse as a memory snapshot, without starting a machine.
 pub(crate) fn parses_as_snapshot(bytes: &[u8]) -> bool {
-    let Ok(mut builder) = MemoryBuilder::new() else { return false };
+    let Ok(mut builder) = MemoryBuilder::new(None) else { return false };
     bytes.chunks(1000).try_for_each(|chunk| builder.push(chunk)).and_then(|()| builder.into_parts()).is_ok()
 }
 
@@ -357,6 +399,8 @@ struct MemoryBuilder {
     section: u16,
     completed_sections: Vec<u16>,
     root_checksum: SectionChecksum,
+    root_id: Vec<u8>,
+    root_loader: Option<RootLoader>,
     /// A partially received page entry.
     entry: Vec<u8>,
     /// File offset and data of buffered consecutive pages.
@@ -364,7 +408,7 @@ struct MemoryBuilder {
 }
 
 impl MemoryBuilder {
-    fn new() -> io::Result<Self> {
+    fn new(root_loader: Option<RootLoader>) -> io::Result<Self> {
         Ok(Self {
             reader: Reader::default(),
             file: memory_file::create()?,
@@ -372,6 +416,8 @@ impl MemoryBuilder {
             section: 0,
             completed_sections: Vec::new(),
             root_checksum: SectionChecksum::default(),
+            root_id: Vec::new(),
+            root_loader,
             entry: Vec::new(),
             write_batch: (0, Vec::new()),
         })
@@ -388,9 +434,16 @@ impl MemoryBuilder {
                         self.file.write_all_at(content, ROOT + self.root_checksum.len()).map_err(io_error)?;
                         self.root_checksum.add(content);
                     }
+                    kind::ROOT_ID => self.root_id.extend_from_slice(content),
                     kind::MEMORY => self.write_pages(content)?,
                     other => return Err(section_error(other)),
                 },
+                Item::End if self.section == kind::ROOT_ID => {
+                    let (root, checksum) = load_root(self.root_loader.take(), &self.root_id)?;
+                    self.file.write_all_at(&root, ROOT).map_err(io_error)?;
+                    self.root_checksum = checksum;
+                    self.completed_sections.push(kind::ROOT);
+                }
                 Item::End => self.completed_sections.push(self.section),
             }
         }
@@ -446,9 +499,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn omitted_root_is_accepted_only_if_the_local_one_is_the_same() {
+        let id = section_header(kind::ROOT, V1, 4, crc32c(b"root"));
+        let snapshot = pollux_codec::snapshot::encode([(kind::ROOT_ID, V1, &id[..])]);
+        let push = |local: Option<&'static [u8]>| {
+            let loader = local.map(|bytes| Box::new(|| Ok(bytes.to_vec())) as RootLoader);
+            MemoryBuilder::new(loader).expect("create the builder").push(&snapshot)
+        };
+        assert!(push(Some(b"root")).is_ok());
+        assert!(matches!(push(Some(b"boot")), Err(SnapshotError::LocalRoot(_))));
+        assert!(matches!(push(None), Err(SnapshotError::Section { kind: kind::ROOT })));
+    }
+
+    #[test]
     fn other_build_is_rejected() {
         let sections = [(kind::MACHINE, V1, &[0xff; 9][..]), (kind::ROOT, V1, &[]), (kind::MEMORY, V1, &[])];
-        let mut builder = MemoryBuilder::new().expect("create the builder");
+        let mut builder = MemoryBuilder::new(None).expect("create the builder");
         builder.push(&pollux_codec::snapshot::encode(sections)).expect("accept a valid container");
         let error = builder.into_parts().err().expect("reject unknown metadata").to_string();
         assert!(error.contains("another build"), "{error}");

@@ -57,11 +57,13 @@ impl FromStr for Disk {
     }
 }
 
-/// A directory of a native workload that is kept in a disk image. Flag: `SOURCE:/TARGET[,size=SIZE]`.
+/// A directory of a native workload that is kept in a disk image. Flag: `[SOURCE:]/TARGET[,size=SIZE]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Volume {
     /// The image, which is created if it does not exist; or a directory, which is copied into `SOURCE.volume` once.
+    /// Without it, a daemon creates an empty volume.
+    #[serde(default)]
     pub source: PathBuf,
     /// The absolute path of the mount point.
     pub target: String,
@@ -70,6 +72,15 @@ pub struct Volume {
 }
 
 impl Volume {
+    /// The directories that the library OS provides, where no volume can be mounted.
+    pub const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
+
+    /// Whether the volume has no source.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.source.as_os_str().is_empty()
+    }
+
     /// Returns the path of the image: `source`, or `SOURCE.volume` if `source` is currently a directory.
     #[must_use]
     pub fn image_path(&self) -> PathBuf {
@@ -101,7 +112,8 @@ impl FromStr for Volume {
     fn from_str(text: &str) -> Result<Self, String> {
         let (text, size) = text.split_once(",size=").map_or((text, None), |(text, size)| (text, Some(size)));
         let parts = text.split_once(":/").filter(|(source, _)| !source.is_empty());
-        let (source, target) = parts.ok_or("expected SOURCE:/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
+        let parts = parts.or_else(|| Some(("", text.strip_prefix('/')?)));
+        let (source, target) = parts.ok_or("expected [SOURCE:]/TARGET[,size=SIZE], such as data:/var/lib/redis")?;
         // Docker's `:ro` must not become part of the path: the workload would write outside its volume.
         if target.contains([':', ',']) {
             return Err("the only option of a volume is ,size=SIZE".into());

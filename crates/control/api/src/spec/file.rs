@@ -32,7 +32,7 @@ impl SpecFile {
         };
         read().map_err(|error| {
             let message = format!("cannot read the specification {}: {error}", path.display());
-            Error::new(ErrorCode::InvalidSpec, message).hint("name a TOML file; a program goes after `--`")
+            Error::new(ErrorCode::InvalidSpec, message).hint("name a TOML file or an image; a program goes after `--`")
         })
     }
 

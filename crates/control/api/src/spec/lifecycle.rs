@@ -11,6 +11,8 @@ use std::str::FromStr;
 /// The names of the signals 1 to 31 on x86-64 Linux (signal(7)).
 const SIGNAL_NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP \
     TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+/// `SIGRTMIN` of glibc, which Docker also uses.
+const FIRST_REAL_TIME_SIGNAL: u32 = 34;
 const MAX_SIGNAL: u32 = 64;
 
 /// When a daemon starts a workload again that has ended without an operator's request.
@@ -23,10 +25,11 @@ pub enum Restart {
     #[default]
     OnFailure,
     /// Also after exit status 0
+    #[value(alias = "unless-stopped")]
     Always,
 }
 
-/// A signal of x86-64 Linux, written as `SIGINT`, `INT` or a number from 1 to 64.
+/// A signal of x86-64 Linux, written as `SIGINT`, `INT`, `SIGRTMIN+3` or a number from 1 to 64.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Signal(pub u32);
@@ -38,7 +41,10 @@ impl FromStr for Signal {
         let upper = text.to_ascii_uppercase();
         let name = upper.strip_prefix("SIG").unwrap_or(&upper);
         let by_name = (1..).zip(SIGNAL_NAMES.split(' ')).find(|(_, other)| *other == name).map(|(number, _)| number);
-        let number = by_name.or_else(|| text.parse().ok()).filter(|number| (1..=MAX_SIGNAL).contains(number));
+        let real_time =
+            name.strip_prefix("RTMIN+").and_then(|offset| FIRST_REAL_TIME_SIGNAL.checked_add(offset.parse().ok()?));
+        let number =
+            by_name.or(real_time).or_else(|| text.parse().ok()).filter(|number| (1..=MAX_SIGNAL).contains(number));
         number.map(Self).ok_or_else(|| format!("invalid signal {text:?}: expected a name such as SIGINT, or 1 to 64"))
     }
 }
@@ -99,22 +105,40 @@ pub struct HealthCheck {
     pub retries: u32,
     /// How long after a start failures are not counted, unless a check has succeeded.
     pub start_period: Interval,
+    /// Runs no check, not even the image's. It excludes the other keys.
+    pub disable: bool,
 }
 
 impl Default for HealthCheck {
     fn default() -> Self {
         let (interval, timeout, start_period) =
             (Interval::millis(30_000), Interval::millis(30_000), Interval::millis(0));
-        Self { command: Vec::new(), tcp: None, http: None, interval, timeout, retries: 3, start_period }
+        Self { command: Vec::new(), tcp: None, http: None, interval, timeout, retries: 3, start_period, disable: false }
+    }
+}
+
+impl HealthCheck {
+    /// The table that turns an image's check off.
+    #[must_use]
+    pub fn disabled() -> Self {
+        Self { disable: true, ..Self::default() }
     }
 }
 
 impl Spec {
+    /// The health check, unless it is disabled.
+    #[must_use]
+    pub fn health_check(&self) -> Option<&HealthCheck> {
+        self.health.as_ref().filter(|health| !health.disable)
+    }
+
     pub(super) fn validate_lifecycle(&self) -> ValidationResult {
         let is_native = matches!(self.machine, Machine::Native(_));
         let cause = "a VM is shut down with its power button";
         ensure(is_native || self.stop_signal.is_none(), "stop-signal", cause, "remove it")?;
-        let Some(health) = &self.health else { return Ok(()) };
+        let is_consistent = self.health.as_ref().is_none_or(|own| !own.disable || *own == HealthCheck::disabled());
+        ensure(is_consistent, "health.disable", "the other keys would have no effect", "remove them")?;
+        let Some(health) = self.health_check() else { return Ok(()) };
         let kinds = [!health.command.is_empty(), health.tcp.is_some(), health.http.is_some()];
         let cause = "it needs exactly one of `command`, `tcp` and `http`";
         ensure(kinds.iter().filter(|is_set| **is_set).count() == 1, "health", cause, "choose one kind of check")?;
@@ -134,7 +158,9 @@ mod tests {
 
     #[test]
     fn signals_have_the_numbers_of_linux() {
-        for (text, number) in [("SIGINT", 2), ("term", 15), ("SIGWINCH", 28), ("SYS", 31), ("37", 37)] {
+        for (text, number) in
+            [("SIGINT", 2), ("term", 15), ("SIGWINCH", 28), ("SYS", 31), ("37", 37), ("SIGRTMIN+3", 37)]
+        {
             assert_eq!(text.parse(), Ok(Signal(number)));
             assert_eq!(Signal(number).to_string().parse(), Ok(Signal(number)));
         }

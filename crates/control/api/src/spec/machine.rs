@@ -58,7 +58,7 @@ impl Machine {
         }
     }
 
-    /// The files that are read only when the workload starts. A backup does not need them.
+    /// The files that are read only when the workload starts. A backup can join without them.
     #[must_use]
     pub fn boot_files(&self) -> Vec<&Path> {
         let (files, secrets) = match self {
@@ -66,6 +66,16 @@ impl Machine {
             Self::Riscv(riscv) => (vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot], &[][..]),
         };
         files.into_iter().filter_map(Option::as_deref).chain(secrets.iter().map(|secret| &*secret.source)).collect()
+    }
+
+    /// The boot files that several workloads may have in common: all but secrets and snapshots.
+    #[must_use]
+    pub fn image_files(&self) -> Vec<&Path> {
+        let files = match self {
+            Self::Native(native) => vec![&native.rootfs],
+            Self::Riscv(riscv) => vec![&riscv.kernel, &riscv.initrd, &riscv.bios],
+        };
+        files.into_iter().filter_map(Option::as_deref).collect()
     }
 
     /// The paths of the boot files, and those of the disks or volumes.
@@ -102,13 +112,15 @@ impl Machine {
 
     pub(super) fn resolve_paths(&mut self, base: &Path) {
         // Without a root file system, the program's path refers to the host.
-        if let Self::Native(native @ Native { rootfs: None, .. }) = self
+        if let Self::Native(native @ Native { image: None, rootfs: None, .. }) = self
             && let Some(program) = native.entrypoint.iter_mut().chain(&mut native.command).next()
             && program.contains('/')
         {
             *program = base.join(&*program).to_string_lossy().into_owned();
         }
         let (boot_files, disks) = self.paths_mut();
+        // The empty path is that of an anonymous volume.
+        let disks = disks.into_iter().filter(|path| !path.as_os_str().is_empty());
         boot_files.into_iter().chain(disks).for_each(|path| *path = base.join(&*path));
     }
 }
@@ -119,6 +131,10 @@ impl Machine {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Native {
+    /// A container image, as `[REGISTRY/]NAME[:TAG][@DIGEST]`, instead of `rootfs`. The workload records the digest. The
+    /// image supplies the defaults of the keys below and of `stop-signal`, and under a daemon those of `health` and
+    /// `volume`.
+    pub image: Option<String>,
     /// The root file system: a directory or a tar archive. The default holds only the host's program and its libraries.
     pub rootfs: Option<PathBuf>,
     /// Arguments before `command`. If set, the image's entry point and command are not used.

@@ -125,6 +125,15 @@ impl Spec {
         }
     }
 
+    /// Returns the specification as a user writes it: without `rootfs` if that is only a host's copy of `image`.
+    #[must_use]
+    pub fn without_image_copy(mut self) -> Self {
+        if let Machine::Native(native @ Native { image: Some(_), .. }) = &mut self.machine {
+            native.rootfs = None;
+        }
+        self
+    }
+
     /// Returns the specification for a backup: the primary's settings, combined with the host resources in `self`.
     ///
     /// Host resources are files, network attachments, the console, the history directory and the execution engine.

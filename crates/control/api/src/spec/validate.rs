@@ -3,17 +3,16 @@
 
 use super::{
     Clock, Console, Machine, MachineKind, Native, Protection, Restart, Riscv, Secret, Spec, Strategy, StrategyKind,
-    VERSION,
+    VERSION, Volume,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
 use pollux_trust::Token;
+use std::path::Path;
 use std::time::Duration;
 
 /// Number of virtio slots on the RISC-V board.
 const RISCV_SLOTS: usize = 8;
-/// Directories that the library OS provides.
-const RESERVED_MOUNTS: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// Why a specification is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -93,7 +92,11 @@ impl Spec {
         ensure(self.protection.prefer.is_empty(), "protection.prefer", cause, hint)?;
         let cause = "only a daemon can check and restart a workload";
         ensure(self.restart.is_none_or(|restart| restart == Restart::No), "restart", cause, hint)?;
-        ensure(self.health.is_none(), "health", cause, hint)
+        ensure(self.health_check().is_none(), "health", cause, hint)?;
+        let is_anonymous =
+            matches!(&self.machine, Machine::Native(own) if own.volumes.iter().any(Volume::is_anonymous));
+        let (cause, hint) = ("only a daemon keeps a volume without a source", "name a file, as in -v data.img:/data");
+        ensure(!is_anonymous, "machine.native.volume.source", cause, hint)
     }
 
     /// Checks the specification of a workload that a daemon runs, on any host of its cluster.
@@ -125,6 +128,8 @@ impl Spec {
         ensure(self.history.is_none(), "history", cause, hint)?;
         ensure(self.watch.is_none(), "watch", cause, hint)?;
         ensure(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
+        let (cause, hint) = ("it has not been pulled", "start the workload with `pollux run`");
+        ensure(native.image.is_none() || native.rootfs.is_some(), "machine.native.image", cause, hint)?;
         ensure(
             native.rootfs.is_some()
                 || native.snapshot.is_some()
@@ -132,7 +137,7 @@ impl Spec {
                 || !native.entrypoint.is_empty(),
             "machine.native.command",
             "there is nothing to run",
-            "name a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
+            "name an image, a program after `--`, a root file system with --rootfs, or a VM's kernel with --kernel",
         )?;
         let Native { snapshot, trace, volumes, .. } = native.clone();
         ensure(
@@ -154,18 +159,18 @@ impl Spec {
                 "use letters, digits, '-', '_' and '.'",
             )?;
         }
-        let is_within = |path: &str, parent: &str| {
-            path.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        };
         let key = "machine.native.volume.target";
-        let mut mount_points: Vec<String> = RESERVED_MOUNTS.map(Into::into).into();
+        let mut mount_points: Vec<String> = Volume::RESERVED_MOUNTS.map(Into::into).into();
         mount_points.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
         for volume in &native.volumes {
             let path = volume.mount_point();
             let is_normalized = !path.is_empty() && !path.split('/').any(|part| part == "..");
             let cause = format!("{:?} is not an absolute path below /", volume.target);
             ensure(volume.target.starts_with('/') && is_normalized, key, cause, "write a path such as /data")?;
-            if let Some(other) = mount_points.iter().find(|other| is_within(&path, other) || is_within(other, &path)) {
+            if let Some(other) = mount_points
+                .iter()
+                .find(|other| Path::new(&path).starts_with(other) || Path::new(other).starts_with(&path))
+            {
                 ensure(false, key, format!("{path} overlaps {other}"), "choose another mount point")?;
             }
             mount_points.push(path);

@@ -58,15 +58,37 @@ fn clone_moves_on_when_its_target_dies_or_is_full() {
 
 #[test]
 fn pending_backup_is_abandoned_when_the_primary_moves_into_its_rack() {
-    let mut cluster = SimCluster::new(9, &[("a", None), ("b", Some("x")), ("c", Some("x"))]);
-    cluster.create_workload("vm", "a");
-    assert!(cluster.run_until(SHORT_TIMEOUT, all_protected));
-    let old = cluster.backup_host("vm").expect("find the backup");
-    cluster.add_task("vm", TaskKind::MoveBackup { to: host(if old.0 == "b" { "c" } else { "b" }) });
-    assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.workload("vm").pending_backup().is_some()));
-    cluster.kill_host("a");
-    cluster.run_for(30);
-    assert_eq!((cluster.primary_host("vm"), cluster.backup_host("vm")), (Some(old), None));
+    // The seed decides how far the new backup has got when the old one takes over.
+    for seed in 1..=20 {
+        let mut cluster = SimCluster::new(seed, &[("a", None), ("b", Some("x")), ("c", Some("x"))]);
+        cluster.create_workload("vm", "a");
+        cluster.run_for(10);
+        let old = cluster.backup_host("vm").expect("find the backup");
+        cluster.add_task("vm", TaskKind::MoveBackup { to: host(if old.0 == "b" { "c" } else { "b" }) });
+        assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.workload("vm").pending_backup().is_some()));
+        cluster.kill_host("a");
+        cluster.run_for(15);
+        assert_eq!((cluster.primary_host("vm"), cluster.backup_host("vm")), (Some(old), None));
+    }
+}
+
+#[test]
+fn clone_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
+    for is_fetched in [true, false] {
+        let mut cluster = protected_cluster();
+        let directory = cluster.directory_mut("c", "vm");
+        (directory.lacks_boot_files, directory.is_fetching) = (true, true);
+        cluster.kill_host("b");
+        cluster.run_for(60);
+        assert!(cluster.diagnose("vm").cause.contains("receiving the image"), "{}", cluster.describe());
+        cluster.steps.clear();
+        let directory = cluster.directory_mut("c", "vm");
+        (directory.lacks_boot_files, directory.is_fetching) = (!is_fetched, false);
+        assert!(converges_to(&mut cluster, "a", "c"));
+        let is_expected =
+            |step: &Step| matches!(step, Step::AddBackup { has_boot_files, .. } if *has_boot_files == is_fetched);
+        assert!(cluster.steps.iter().any(|(_, step)| is_expected(step)), "{:?}", cluster.steps);
+    }
 }
 
 #[test]

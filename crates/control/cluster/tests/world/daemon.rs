@@ -148,6 +148,7 @@ impl SimCluster {
             exit: directory.exit,
             copy: directory.disk.map(|(copy, _)| copy),
             lacks_boot_files: directory.lacks_boot_files,
+            is_fetching: directory.is_fetching,
             faults: network_fault.into_iter().chain(claim_fault).collect(),
             health: process.filter(|process| process.is_unhealthy).map(|_| Health::Unhealthy("timed out".into())),
             failures: sim_host.reconciler.as_ref().map(|own| own.failed_attempts(workload)).unwrap_or_default(),
@@ -256,7 +257,7 @@ impl SimCluster {
                 self.host_mut(&name.0).directories.remove(workload);
             }
             _ if primary.is_none() => {}
-            Step::AddBackup { address, replaces } => {
+            Step::AddBackup { address, replaces, .. } => {
                 self.write_report(name, true);
                 self.start_clone(name, workload, host_of(&address), replaces.as_deref().map(host_of));
             }

@@ -38,6 +38,7 @@ pub struct Directory {
     pub exit: Option<Exit>,
     pub failure: Option<String>,
     pub lacks_boot_files: bool,
+    pub is_fetching: bool,
     /// The host's own copy of the workload's record.
     record: Option<WorkloadState>,
 }

@@ -104,7 +104,7 @@ fn direct_address(config: &Config, spec: &Spec) -> Result<Ipv4Addr, &'static str
 
 /// Checks that this host could run the TCP or HTTP health check of `spec`.
 pub(crate) fn check_health_path(config: &Config, spec: &Spec) -> Result<(), Error> {
-    if spec.health.as_ref().is_none_or(|health| !health.command.is_empty()) || spec.cluster_net().is_some() {
+    if spec.health_check().is_none_or(|health| !health.command.is_empty()) || spec.cluster_net().is_some() {
         return Ok(());
     }
     direct_address(config, spec).map(drop).map_err(|cause| {

@@ -329,9 +329,12 @@ impl<'a> Hosts<'a> {
     pub fn start_join(&self) -> Option<usize> {
         let (primary_host, _) = self.find(0, |status| status.role == Role::Unprotected && status.join.is_none())?;
         let (new_backup, status) = self.find(primary_host, |status| status.role == Role::Waiting)?;
-        self.request(primary_host, ReplicaRequest::AddBackup { address: status.listen?, replaces: None })
-            .ok()
-            .map(|()| new_backup)
+        self.request(
+            primary_host,
+            ReplicaRequest::AddBackup { address: status.listen?, replaces: None, has_boot_files: false },
+        )
+        .ok()
+        .map(|()| new_backup)
     }
 
     /// Looks for a primary whose backup finished its initial sync at `since_ns` or later. If there is one, records

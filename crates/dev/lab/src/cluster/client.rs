@@ -17,7 +17,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(5);
 
 const REDIS_COMMAND: &str = "/usr/bin/redis-server --dir /data --protected-mode no --appendonly yes --appendfsync always --enable-debug-command yes";
-/// Every clone sends the root file system, so it has only the files that are used.
+/// Every replica holds the root file system in memory, so it has only the files that are used.
 const POSTGRES_FILES: &str = "/usr/bin/bash /usr/bin/sh /usr/bin/locale /usr/share/postgresql /usr/share/zoneinfo \
     /usr/lib/postgresql/17/bin/initdb /usr/lib/postgresql/17/bin/postgres /usr/lib/postgresql/17/lib/plpgsql.so \
     /usr/lib/postgresql/17/lib/dict_snowball.so";

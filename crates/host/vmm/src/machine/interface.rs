@@ -31,6 +31,8 @@ pub trait HostedMachine: CowSnapshot + Any {
     /// Returns the orbit port, through which the guest calls functions that run in a forked VM, and the closure that
     /// runs such a call. `None` if the machine has no such port.
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
+    /// Tells the machine that the receiver of its next snapshot has its boot files, which the snapshot may then omit.
+    fn omit_boot_files_from_next_snapshot(&mut self) {}
     /// Returns a probe for stalls, if the guest runs in a process of its own.
     fn progress_probe(&self) -> Option<ProgressProbe>;
     /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.

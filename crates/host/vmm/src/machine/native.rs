@@ -67,8 +67,12 @@ impl MachineFactory for Native {
     }
 
     fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
-        let trace = self.trace;
-        AnyBuilder::new(NativeMachine::builder(memory), move |mut machine| {
+        let (trace, mut native) = (self.trace, self.clone());
+        let load_root = move || {
+            tracing::info!("using this host's copy of the root file system");
+            root_image(&mut native).map_err(|error| pollux_api::describe(&error))
+        };
+        AnyBuilder::new(NativeMachine::builder(memory).with_local_root(Box::new(load_root)), move |mut machine| {
             if trace {
                 machine.trace(true);
             }
@@ -89,13 +93,14 @@ impl MachineFactory for Native {
         for (index, secret) in copy.secrets.iter_mut().enumerate().filter(|(_, secret)| secret.source.is_absolute()) {
             secret.source = write_boot_file(directory, &format!("secret{index}"), &read_secret(secret)?)?;
         }
-        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| volume.source.is_absolute()) {
+        let is_new = |volume: &Volume| volume.source.is_absolute() || volume.is_anonymous();
+        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| is_new(volume)) {
             let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
                 volume::read(&image)?;
                 copy_disk(&image, directory, &name)?;
             } else {
-                let has_parent = image.parent().is_some_and(Path::is_dir);
+                let has_parent = volume.is_anonymous() || image.parent().is_some_and(Path::is_dir);
                 ensure!(
                     has_parent,
                     "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory"
@@ -164,6 +169,17 @@ fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
     }
 }
 
+/// Returns the root file system with the secrets. Every host that has the same boot files gets the same bytes.
+fn root_image(native: &mut Native) -> Result<Vec<u8>> {
+    let mut root = read_rootfs(native)?;
+    if !native.secrets.is_empty() {
+        let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
+        let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
+        rootfs::append_files(&mut root, &files).context("cannot add the secrets to the root file system")?;
+    }
+    Ok(root)
+}
+
 /// Finds a program as a shell does. Resolves symbolic links in its directory path, because the archive will
 /// not contain them.
 fn find_program(name: &str) -> Option<PathBuf> {
@@ -178,16 +194,13 @@ const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `c
 /// Builds the configuration of the library OS. The specification overrides the image configuration.
 pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
     let mut native = native.clone();
-    let mut root = read_rootfs(&mut native)?;
-    if !native.secrets.is_empty() {
-        let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
-        let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
-        rootfs::append_files(&mut root, &files).context("cannot add the secrets to the root file system")?;
-    }
+    let root = root_image(&mut native)?;
     let image = ImageConfig::from_archive(&root);
     let args = argv(&native, &image);
     ensure!(!args.is_empty(), NO_PROGRAM);
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
+    // The entry points of some images rely on it.
+    env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={}", spec.name)));
     image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
     if pollux_image::has_file(&root, JVM_LIBRARY) {
         configure_jvm(&mut env);
@@ -218,6 +231,7 @@ fn argv(native: &Native, image: &ImageConfig) -> Vec<String> {
     match (&native.entrypoint[..], &native.command[..]) {
         ([], []) => [&image.entrypoint[..], &image.command].concat(),
         ([], command) => [&image.entrypoint[..], command].concat(),
+        ([empty], command) if empty.is_empty() => command.into(),
         (entrypoint, command) => [entrypoint, command].concat(),
     }
 }
@@ -250,6 +264,10 @@ impl HostedMachine for NativeMachine {
 
     fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
         None
+    }
+
+    fn omit_boot_files_from_next_snapshot(&mut self) {
+        self.omit_root_from_next_snapshot();
     }
 
     fn progress_probe(&self) -> Option<ProgressProbe> {

@@ -2,12 +2,21 @@
 
 use super::*;
 
+impl NativeMachine {
+    /// Makes the next snapshot describe the root image instead of containing it. Its receiver needs
+    /// [`NativeBuilder::with_local_root`].
+    pub fn omit_root_from_next_snapshot(&mut self) {
+        self.omits_root = true;
+    }
+}
+
 impl CowSnapshot for NativeMachine {
     fn begin_snapshot(&mut self) {
+        let omits_root = std::mem::take(&mut self.omits_root);
         self.discard_snapshot();
         if self.is_unstarted {
             let config = MachineConfig::new(&self.libos_config, &self.hardware);
-            self.initial_snapshot = Some(InitialSnapshot::new(&config, self.libos_config.root.clone()));
+            self.initial_snapshot = Some(InitialSnapshot::new(&config, self.libos_config.root.clone(), omits_root));
             return;
         }
         let inputs = self.take_inputs();
@@ -19,7 +28,7 @@ impl CowSnapshot for NativeMachine {
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
         let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
         let metadata = SnapshotMetadata { config, build_id, pending_requests, output_hash };
-        let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root));
+        let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root, omits_root));
         self.snapshot = Some(Box::new(snapshot));
     }
 

@@ -1,0 +1,235 @@
+//! Container images in a specification: finds or pulls the image, and applies its settings as Docker does.
+
+use crate::errors::invalid_argument;
+use crate::output::sanitize;
+use anyhow::{Context, Result, ensure};
+use clap::{Args, ValueEnum};
+use pollux_api::spec::{HealthCheck, Machine, Native, Port, Protocol, Secret, Volume};
+use pollux_api::{Error, ErrorCode, Interval, Spec};
+use pollux_demo::ProgressDisplay;
+use pollux_image::{ImageConfig, ImageHealthCheck, Progress};
+use pollux_registry::{ImageName, ImageStore, RegistryError, RegistrySettings, StoredImage};
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+#[derive(Args, Clone, Copy, PartialEq, Debug, Default)]
+#[command(next_help_heading = "Container images")]
+pub struct ContainerArgs {
+    /// When the image is pulled [default: missing]
+    #[arg(long, value_name = "POLICY")]
+    pull: Option<PullPolicy>,
+    /// Publish the image's exposed ports on free ports of the host
+    #[arg(short = 'P', long)]
+    publish_all: bool,
+}
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PullPolicy {
+    /// Only if this host does not have it
+    Missing,
+    /// Every time, in case its tag has moved
+    Always,
+    /// Fail if this host does not have it
+    Never,
+}
+
+/// Returns whether the argument `FILE.toml|IMAGE` names a file. No image name starts like a path.
+pub fn is_file_argument(argument: &Path) -> bool {
+    let text = argument.to_string_lossy();
+    text.ends_with(".toml") || text.starts_with(['/', '.'])
+}
+
+/// Inserts `--` after the image of `pollux run`, because Docker passes all later arguments to the container, even those
+/// that look like its own flags. `command` must be built, so that its subcommands have the global flags.
+pub fn end_flags_after_image(mut command: &clap::Command, mut args: Vec<OsString>) -> Vec<OsString> {
+    let mut index = 1;
+    while let Some(argument) = args.get(index).map(|argument| argument.to_string_lossy()) {
+        index += 1;
+        let mut with_value = command.get_arguments().filter(|flag| flag.get_action().takes_values());
+        match argument.strip_prefix('-') {
+            Some("-") => break,
+            Some(long) if long.starts_with('-') => {
+                index += usize::from(with_value.any(|flag| flag.get_long() == Some(&long[1..])));
+            }
+            // In a group such as `-itp`, the first flag that has a value takes the rest, or else the next argument.
+            Some(group) => {
+                let shorts: Vec<_> = with_value.filter_map(clap::Arg::get_short).collect();
+                index += usize::from(group.split_once(&shorts[..]).is_some_and(|(_, value)| value.is_empty()));
+            }
+            None if command.get_name() != "run" => match command.find_subcommand("run") {
+                Some(run) if argument == "run" => command = run,
+                _ => break,
+            },
+            None => {
+                if !is_file_argument(Path::new(&*argument)) && args.get(index).is_some_and(|next| next != "--") {
+                    args.insert(index, "--".into());
+                }
+                break;
+            }
+        }
+    }
+    args
+}
+
+/// Converts an error of `VERB` on the image `name`. The image and the registry may have chosen parts of its text.
+pub fn image_error(verb: &str, name: impl std::fmt::Display, error: &RegistryError) -> Error {
+    let found = Error::from_chain(error);
+    let code = match error {
+        RegistryError::InvalidName { .. } | RegistryError::InvalidSetting { .. } => ErrorCode::InvalidArgument,
+        RegistryError::NotFound { .. } | RegistryError::NotStored => ErrorCode::NotFound,
+        RegistryError::Denied { .. } => ErrorCode::PermissionDenied,
+        RegistryError::Certificate { .. } => ErrorCode::TrustError,
+        RegistryError::Connection { .. } => ErrorCode::Unreachable,
+        _ if found.code == ErrorCode::Failed => ErrorCode::ImageError,
+        _ => found.code,
+    };
+    Error { code, message: sanitize(&format!("cannot {verb} {name}: {}", found.message)), hint: found.hint }
+}
+
+pub fn open_store() -> Result<ImageStore> {
+    ImageStore::open(&pollux_image::default_cache()).context("cannot find the image cache")
+}
+
+/// Returns the image `text` from `store`, after pulling it if `policy` asks for that.
+pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Result<StoredImage, Error> {
+    let find = || {
+        let name: ImageName = text.parse()?;
+        match (store.find(&name)?, policy) {
+            (Some(image), PullPolicy::Missing | PullPolicy::Never) => Ok(image),
+            (None, PullPolicy::Never) => Err(RegistryError::NotStored),
+            _ => {
+                let (settings, mut progress) = (RegistrySettings::from_env()?, ProgressDisplay::default());
+                let result = store.pull(&name, &settings, &mut progress);
+                progress.finish();
+                result
+            }
+        }
+    };
+    find().map_err(|error| image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &error))
+}
+
+impl ContainerArgs {
+    /// Makes `spec` name its image by digest and have the image's archive as its root file system. Takes the stop
+    /// signal and the health check from the image unless they are set. Returns the image's configuration, or `None` if
+    /// `spec` has no image or has its archive already.
+    pub fn resolve(self, spec: &mut Spec, has_daemon: bool) -> Result<Option<ImageConfig>> {
+        let Machine::Native(Native { image: Some(name), rootfs: rootfs @ None, .. }) = &mut spec.machine else {
+            let error = invalid_argument("--pull and --publish-all need an image", "name one, or leave them out");
+            ensure!(self == Self::default(), error);
+            return Ok(None);
+        };
+        let store = open_store()?;
+        let image = find_or_pull(&store, name, self.pull.unwrap_or(PullPolicy::Missing))?;
+        let archive = rootfs.insert(store.archive(&image));
+        let config = ImageConfig::read(archive).with_context(|| format!("cannot read {}", archive.display()))?;
+        *name = image.pinned;
+        if spec.stop_signal.is_none() && !config.stop_signal.is_empty() {
+            let error = |cause| {
+                Error::new(ErrorCode::ImageError, format!("cannot use the image's STOPSIGNAL: {cause}"))
+                    .hint("add --stop-signal")
+            };
+            spec.stop_signal = Some(config.stop_signal.parse().map_err(error)?);
+        }
+        match health_check(&config.health_check) {
+            Some(check) if has_daemon => _ = spec.health.get_or_insert(check),
+            Some(_) => tracing::info!("the image's health check runs only with -d"),
+            None => {}
+        }
+        Ok(Some(config))
+    }
+
+    /// Adds the image's volumes and ports that `spec` does not cover. Without `adds_volumes`, it only warns of the volumes.
+    pub fn add_volumes_and_ports(self, spec: &mut Spec, config: &ImageConfig, adds_volumes: bool) -> Result<()> {
+        let Machine::Native(native) = &mut spec.machine else { return Ok(()) };
+        for target in &config.volumes {
+            let volume = Volume { source: Default::default(), target: format!("/{target}"), size: None };
+            let volume = Volume { target: volume.mount_point(), ..volume };
+            let (path, shown) = (Path::new(&volume.target), sanitize(&volume.target));
+            let mut mounts: Vec<_> = native.volumes.iter().map(Volume::mount_point).collect();
+            mounts.extend(Volume::RESERVED_MOUNTS.map(Into::into));
+            mounts.extend(native.secrets.first().map(|_| Secret::DIRECTORY.into()));
+            if mounts.iter().any(|mount| path.starts_with(mount)) {
+                continue;
+            } else if let Some(inner) = mounts.iter().find(|mount| Path::new(mount).starts_with(path)) {
+                tracing::warn!(
+                    "mounts cannot be nested, so the image's volume {shown} is in memory, except for {inner}"
+                );
+            } else if adds_volumes {
+                tracing::info!("{shown} is a volume of 1G; -v {shown},size=SIZE chooses the size of a new one");
+                native.volumes.push(volume);
+            } else {
+                tracing::warn!("the data in {shown} is lost when the workload stops; `run -v FILE:{shown}` keeps it");
+            }
+        }
+        for text in config.ports.iter().filter(|_| self.publish_all) {
+            // The text is untrusted, and must not choose an address or a port of the host.
+            let exposed = format!("0.0.0.0:0:{text}").parse::<Port>().ok().filter(|_| !text.contains(':'));
+            let error =
+                || invalid_argument(format!("cannot publish the image's port {text:?}"), "use -p instead of -P");
+            let port = exposed.ok_or_else(error)?;
+            let key = |port: &Port| (port.guest_port, port.protocol == Protocol::Udp);
+            if spec.ports.iter().all(|other| key(other) != key(&port)) {
+                spec.ports.push(port);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Converts an image's check. Returns `None` if it has none.
+fn health_check(image: &ImageHealthCheck) -> Option<HealthCheck> {
+    let command = match image.test.as_deref()?.split_first()? {
+        (kind, command @ [_, ..]) if kind == "CMD" => command.to_vec(),
+        (kind, [script]) if kind == "CMD-SHELL" => vec!["/bin/sh".into(), "-c".into(), script.clone()],
+        _ => return None,
+    };
+    let default = HealthCheck::default();
+    let or_default = |nanos: u64, default| if nanos == 0 { default } else { Interval(Duration::from_nanos(nanos)) };
+    Some(HealthCheck {
+        command,
+        interval: or_default(image.interval, default.interval).max(Interval::millis(100)),
+        timeout: or_default(image.timeout, default.timeout),
+        start_period: or_default(image.start_period, default.start_period),
+        retries: if image.retries == 0 { default.retries } else { image.retries },
+        ..default
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_after_the_image_belong_to_the_workload() {
+        let mut command = crate::command();
+        command.build();
+        for line in [
+            "run -itp 80:80 -e A=b --name=db --memory 1G pg:17 | -p 5433 --help",
+            "--host-dir run --json run -dp80:80 --verbose redis | redis-server -- x",
+            "run redis -- x",
+            "run redis",
+            "run db.toml -m 1G",
+            "run ./db -m 1G",
+            "run -- redis-server x",
+            "apply --name db pg:18 --dry-run",
+            "exec run x y",
+        ] {
+            let split = |text: String| Vec::from_iter(format!("pollux {text}").split(' ').map(OsString::from));
+            assert_eq!(end_flags_after_image(&command, split(line.replace(" |", ""))), split(line.replace('|', "--")));
+        }
+    }
+
+    #[test]
+    fn image_volumes_are_added_unless_another_mount_overlaps() {
+        let volumes = ["a.img:/a", "b.img:/b/inner"].map(|text| text.parse().expect("parse the volume")).into();
+        let mut spec = Spec { machine: Machine::Native(Native { volumes, ..Native::default() }), ..Spec::default() };
+        let volumes = ["/a", "/a/x", "/ab", "/b", "c/", "/c/d", "/dev/shm"].map(String::from).into();
+        let config = ImageConfig { volumes, ports: vec!["80:80".into()], ..ImageConfig::default() };
+        ContainerArgs::default().add_volumes_and_ports(&mut spec, &config, true).expect("add the volumes");
+        let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
+        assert_eq!(Vec::from_iter(native.volumes.iter().map(|own| &*own.target)), ["/a", "/b/inner", "/ab", "/c"]);
+        let publish_all = ContainerArgs { publish_all: true, pull: None };
+        assert!(publish_all.add_volumes_and_ports(&mut spec, &config, true).is_err());
+    }
+}

@@ -1,0 +1,111 @@
+//! The host's image store: `images/DIGEST` for each root file system, kernel and initial RAM disk that a workload on this
+//! host has, or has had recently.
+//!
+//! A workload's directory has a hard link to the store's file. Workloads with the same image therefore share its disk
+//! space, a host fetches an image once, and the link count tells whether an image is in use.
+//!
+//! Invariant: the store is only a cache. A workload never depends on a name in it, so every failure here is ignored.
+
+use crate::config::HostDir;
+use crate::records::WorkloadRecord;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long an image is kept after its last workload has been removed or changed.
+const UNUSED_IMAGE_AGE: Duration = Duration::from_secs(24 * 3600);
+/// With less free space than this, in percent, unused images are removed at once.
+const MIN_FREE_PERCENT: u64 = 10;
+
+impl HostDir {
+    fn images(&self) -> PathBuf {
+        self.path().join("images")
+    }
+
+    /// Returns where the store has the image `file` of `record`, or `None` if the file is no image.
+    fn stored_path(&self, record: &WorkloadRecord, file: &Path) -> Option<PathBuf> {
+        let digest = record.digests.get(file).filter(|own| own.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        record.spec.machine.image_files().contains(&file).then(|| self.images().join(digest))
+    }
+
+    /// Adds the images of `record` that its `directory` has and the store lacks.
+    pub(crate) fn add_images(&self, record: &WorkloadRecord, directory: &Path) {
+        for file in record.digests.keys().filter(|file| record.has_file(directory, file)) {
+            if let Some(stored) = self.stored_path(record, file).filter(|stored| !stored.exists()) {
+                let _ = DirBuilder::new().mode(0o700).create(self.images());
+                let _ = fs::hard_link(directory.join(file), stored);
+            }
+        }
+    }
+
+    /// Makes `file` of `record` in `directory` a link to the store's copy. Returns false if the store has no intact copy.
+    /// It reads the whole image, so the reconcile loop must not call it.
+    pub(crate) fn link_image(&self, record: &WorkloadRecord, directory: &Path, file: &Path) -> bool {
+        let Some(stored) = self.stored_path(record, file) else { return false };
+        let Ok(digest) = crate::files::digest(&stored) else { return false };
+        if record.digests.get(file) != Some(&digest) {
+            tracing::warn!(path = %stored.display(), "removing a damaged image");
+            let _ = fs::remove_file(stored);
+            return false;
+        }
+        replace_with_link(&stored, &directory.join(file)).is_ok()
+    }
+
+    /// Removes the images that no workload has used for a day, or all unused ones if the disk is nearly full.
+    pub(crate) fn remove_unused_images(&self) {
+        let is_full = self.space().is_ok_and(|(free, total)| free < total / 100 * MIN_FREE_PERCENT);
+        self.remove_images_unused_for(if is_full { Duration::ZERO } else { UNUSED_IMAGE_AGE });
+    }
+
+    fn remove_images_unused_for(&self, age: Duration) {
+        let limit_s = (crate::records::now_ms() / 1000).saturating_sub(age.as_secs());
+        for entry in self.images().read_dir().into_iter().flatten().flatten() {
+            // The removal of a link sets the change time.
+            if entry.metadata().is_ok_and(|found| found.nlink() == 1 && found.ctime().unsigned_abs() <= limit_s) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+}
+
+/// Makes `link` a durable hard link to `original`, in one step.
+fn replace_with_link(original: &Path, link: &Path) -> std::io::Result<()> {
+    let temporary = link.with_added_extension("link");
+    let _ = fs::remove_file(&temporary);
+    fs::hard_link(original, &temporary).and_then(|()| fs::rename(&temporary, link))?;
+    pollux_fs::sync_parent(link)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pollux_api::Spec;
+    use pollux_api::spec::{Machine, Native};
+
+    #[test]
+    fn workloads_share_an_image_until_the_last_one_is_gone() {
+        let temp = tempfile::tempdir().expect("create a temporary directory");
+        let (dir, [first, copy, empty]) =
+            (HostDir(temp.path().into()), ["a", "b", "c"].map(|name| temp.path().join(name)));
+        [&first, &copy, &empty].iter().try_for_each(fs::create_dir).expect("create the directories");
+        [&first, &copy].iter().try_for_each(|own| fs::write(own.join("root"), "image")).expect("write the images");
+        let machine = Machine::Native(Native { rootfs: Some("root".into()), ..Native::default() });
+        let record = WorkloadRecord::new(Default::default(), Spec { machine, ..Spec::default() }, &first).unwrap();
+        let link = |directory| dir.link_image(&record, directory, Path::new("root"));
+        dir.add_images(&record, &copy);
+        fs::write(copy.join("root"), "IMAGE").expect("damage the stored image");
+        assert!(!link(&first));
+        dir.add_images(&record, &first);
+        assert!(link(&copy) && link(&empty));
+        assert_eq!(empty.join("root").metadata().expect("the image is linked").nlink(), 4);
+
+        let count_after = |age| {
+            dir.remove_images_unused_for(age);
+            dir.images().read_dir().expect("list the store").count()
+        };
+        assert_eq!(count_after(Duration::ZERO), 1);
+        [first, copy, empty].iter().try_for_each(fs::remove_dir_all).expect("remove the workloads");
+        assert_eq!((count_after(UNUSED_IMAGE_AGE), count_after(Duration::ZERO)), (1, 0));
+    }
+}

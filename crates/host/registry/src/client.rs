@@ -1,0 +1,107 @@
+//! Downloads the manifests and blobs of one repository.
+//!
+//! Invariant: a blob gets its final name only after its digest has been verified.
+
+use crate::http::Session;
+use crate::{ImageName, RegistryError};
+use pollux_image::oci::{self, Descriptor, Manifest, OciError};
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+/// How many bytes of a blob must arrive within the timeout.
+const CHUNK_BYTES: u64 = 64 << 10;
+
+impl Session {
+    fn digest_mismatch(&self) -> RegistryError {
+        RegistryError::DigestMismatch { registry: self.registry.clone() }
+    }
+
+    /// Returns the digest that `name` refers to, which may be that of an index, and the manifest for linux/amd64.
+    pub(crate) fn manifest(&mut self, name: &ImageName) -> Result<(String, Manifest), RegistryError> {
+        let (mut expected, mut first_digest) = (name.digest().map(str::to_owned), None);
+        for _ in 0..oci::MAX_INDEX_DEPTH {
+            let path = format!("manifests/{}", expected.as_deref().or(name.0.tag()).unwrap_or_default());
+            let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
+            let bytes = self.read(response, oci::MAX_JSON_BYTES)?;
+            let digest = oci::copy_with_digest(&bytes[..], io::sink())?;
+            if expected.is_some_and(|expected| expected != digest) {
+                return Err(self.digest_mismatch());
+            }
+            let (digest, manifest) = (first_digest.get_or_insert(digest), Manifest::parse(&bytes)?);
+            if manifest.config.is_some() {
+                return Ok((digest.clone(), manifest));
+            }
+            let image = manifest.select()?;
+            expected = Some(image.blob_path().map(|_| image.digest.clone())?);
+        }
+        Err(OciError::InvalidMetadata { name: "index".into(), reason: "indexes are nested too deeply".into() }.into())
+    }
+
+    /// Downloads a blob to `path`, and passes its length so far to `on_progress`. An interrupted download is resumed as
+    /// long as it makes progress, and is kept for the next pull otherwise.
+    pub(crate) fn download(
+        &mut self,
+        blob: &Descriptor,
+        path: &Path,
+        on_progress: &mut dyn FnMut(u64),
+    ) -> Result<(), RegistryError> {
+        let partial = path.with_extension("partial");
+        let mut file = File::options().create(true).append(true).open(&partial)?;
+        let mut longest = file.metadata()?.len();
+        let is_resumed = longest > 0;
+        while longest < blob.size {
+            match (self.append(blob, &mut file, on_progress), file.metadata()?.len()) {
+                (Err(RegistryError::Connection { .. }), length) if length > longest => longest = length,
+                (result, _) => longest = result.map(|()| blob.size)?,
+            }
+        }
+        if oci::copy_with_digest(File::open(&partial)?, io::sink())? == blob.digest {
+            return Ok(file.sync_all().and_then(|()| fs::rename(&partial, path))?);
+        }
+        fs::remove_file(&partial)?;
+        // The part from the earlier pull may be the damaged one.
+        if is_resumed { self.download(blob, path, on_progress) } else { Err(self.digest_mismatch()) }
+    }
+
+    /// Requests the rest of a blob, and appends it to `file` until the response ends or the file has the blob's size.
+    fn append(
+        &mut self,
+        blob: &Descriptor,
+        file: &mut File,
+        on_progress: &mut dyn FnMut(u64),
+    ) -> Result<(), RegistryError> {
+        let mut length = file.metadata()?.len();
+        let range = format!("bytes={length}-");
+        let response =
+            self.get(&format!("blobs/{}", blob.digest), (length > 0).then_some(("range", &*range)).as_slice())?;
+        if response.status() != 206 {
+            length = 0;
+            file.set_len(0)?;
+        }
+        let mut body = response.into_body().into_reader().take(blob.size - length);
+        loop {
+            let (chunk, result);
+            (body, chunk, result) = self.with_timeout(move || {
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
+                let result = body.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk);
+                Ok((body, chunk, result))
+            })?;
+            file.write_all(&chunk)?;
+            length += chunk.len() as u64;
+            on_progress(length);
+            match result {
+                Ok(0) => return Ok(()),
+                Ok(_) => {}
+                Err(error) => {
+                    return Err(RegistryError::Connection {
+                        registry: self.registry.clone(),
+                        cause: error.to_string(),
+                    });
+                }
+            }
+        }
+    }
+}

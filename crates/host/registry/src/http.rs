@@ -1,0 +1,244 @@
+//! GET requests to one repository of a registry, with its authentication and redirects.
+//!
+//! Invariant: an `Authorization` header goes only to the origin that it is meant for, however many redirects follow.
+//!
+//! Source: RFC 9110, sections 11.6 and 15.4; the token authentication specification of CNCF Distribution.
+
+use crate::settings::{self, RegistrySettings};
+use crate::{ImageName, RegistryError};
+use oci_spec::distribution::Reference;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use ureq::http::{Response, Uri};
+use ureq::tls::{RootCerts, TlsConfig};
+use ureq::{Agent, Body, Proxy};
+
+const MAX_REDIRECTS: usize = 10;
+/// The largest token or error response.
+const MAX_MESSAGE_BYTES: u64 = 1 << 20;
+
+/// Names and values.
+type Pairs<'a> = &'a [(&'a str, &'a str)];
+
+/// A client for the repository of an image, at its registry or at a mirror.
+pub(crate) struct Session {
+    agent: Agent,
+    /// The registry or mirror, as `HOST[:PORT]`.
+    pub(crate) registry: String,
+    /// The repository's name there.
+    repository: String,
+    /// `https://HOST[:PORT]`, or `http://…` after a fallback.
+    origin: String,
+    /// Whether a failed connection may still be repeated without TLS.
+    may_use_http: bool,
+    /// The response to the registry's last challenge.
+    authorization: Option<String>,
+    /// Describes the login for an error message.
+    login: String,
+    timeout: Duration,
+}
+
+/// Returns `SCHEME://AUTHORITY` of an absolute URL.
+fn origin(url: &str) -> Option<String> {
+    let url: Uri = url.parse().ok()?;
+    Some(format!("{}://{}", url.scheme_str()?, url.authority()?))
+}
+
+/// Resolves the `Location` of a response from `url` (RFC 3986, section 5.2).
+fn resolve(url: &str, location: &str) -> Option<String> {
+    let without_query = url.split('?').next()?;
+    Some(match location.as_bytes() {
+        _ if origin(location).is_some() => location.into(),
+        [b'/', b'/', ..] => format!("{}:{location}", url.split_once(':')?.0),
+        [b'/', ..] => origin(url)? + location,
+        [b'?', ..] => format!("{without_query}{location}"),
+        _ => format!("{}/{location}", without_query.rsplit_once('/')?.0),
+    })
+}
+
+/// Makes a registry's text fit on one line of an error.
+fn shorten(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(200).collect()
+}
+
+fn header<'a>(response: &'a Response<Body>, name: &str) -> &'a str {
+    response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+impl Session {
+    pub(crate) fn new(name: &ImageName, registry: &str, settings: &RegistrySettings) -> Result<Self, RegistryError> {
+        #[allow(deprecated, reason = "deprecated for its lack of post-quantum key exchange alone")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let roots = RootCerts::Specific(Arc::new(settings::certificates(registry)?));
+        let timeout = Some(settings.timeout);
+        let config = Agent::config_builder()
+            .tls_config(TlsConfig::builder().unversioned_rustls_crypto_provider(provider).root_certs(roots).build())
+            .user_agent(concat!("pollux/", env!("CARGO_PKG_VERSION")))
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(Proxy::try_from_env().filter(|_| !settings::is_loopback(registry)))
+            .timeout_resolve(timeout)
+            .timeout_connect(timeout)
+            .timeout_send_request(timeout);
+        let repository = name.0.repository().to_owned();
+        // Docker Hub's API has another host name than its images.
+        let endpoint = Reference::with_tag(registry.into(), repository.clone(), String::new());
+        Ok(Self {
+            agent: config.build().into(),
+            registry: registry.into(),
+            repository,
+            origin: format!("https://{}", endpoint.resolve_registry()),
+            may_use_http: settings.allows_http(registry),
+            authorization: None,
+            login: "without a login".into(),
+            timeout: settings.timeout,
+        })
+    }
+
+    /// Runs `work` on a thread that is abandoned after the timeout. `ureq` can limit only the time of a whole body, and
+    /// not the time between its parts.
+    pub(crate) fn with_timeout<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ureq::Error> + Send + 'static,
+    ) -> Result<T, RegistryError> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        std::thread::Builder::new().name("registry".into()).spawn(move || _ = sender.send(work()))?;
+        let cause = match receiver.recv_timeout(self.timeout) {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(ureq::Error::BodyExceedsLimit(bytes))) => {
+                return Err(self.response_error(&format!("its response has more than {bytes} bytes")));
+            }
+            // The text would quote the URL.
+            Ok(Err(ureq::Error::BadUri(_) | ureq::Error::Http(_))) => {
+                return Err(self.response_error("invalid URL or token"));
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {:?}", self.timeout),
+        };
+        Err(match cause.contains("certificate") {
+            true => RegistryError::Certificate { registry: self.registry.clone(), cause },
+            false => RegistryError::Connection { registry: self.registry.clone(), cause },
+        })
+    }
+
+    fn response_error(&self, cause: &str) -> RegistryError {
+        RegistryError::Response { registry: self.registry.clone(), cause: cause.into() }
+    }
+
+    /// Reads a body of at most `max_bytes`.
+    pub(crate) fn read(&self, response: Response<Body>, max_bytes: u64) -> Result<Vec<u8>, RegistryError> {
+        self.with_timeout(move || response.into_body().into_with_config().limit(max_bytes).read_to_vec())
+    }
+
+    fn read_json(&self, response: Response<Body>) -> Result<Value, RegistryError> {
+        Ok(serde_json::from_slice(&self.read(response, MAX_MESSAGE_BYTES)?).unwrap_or_default())
+    }
+
+    /// Follows redirects from `url`. Returns the last response, and whether it is from the origin of `url`.
+    fn follow(
+        &self,
+        (url, mut query): (&str, Pairs<'_>),
+        headers: Pairs<'_>,
+        authorization: Option<&str>,
+    ) -> Result<(Response<Body>, bool), RegistryError> {
+        let mut current = url.to_owned();
+        for _ in 0..MAX_REDIRECTS {
+            let is_own = origin(&current) == origin(url);
+            let login = authorization.filter(|_| is_own).map(|value| ("authorization", value));
+            let request = self.agent.get(&current).query_pairs(std::mem::take(&mut query).iter().copied());
+            let request =
+                headers.iter().copied().chain(login).fold(request, |own, (name, value)| own.header(name, value));
+            let response = self.with_timeout(move || request.call())?;
+            match header(&response, "location") {
+                location if response.status().is_redirection() && !location.is_empty() => {
+                    current = resolve(&current, location).ok_or_else(|| self.response_error("invalid redirect"))?;
+                }
+                _ => return Ok((response, is_own)),
+            }
+        }
+        Err(self.response_error("too many redirects"))
+    }
+
+    /// Requests `path` of the repository, such as `manifests/latest`. Returns only a successful response.
+    pub(crate) fn get(&mut self, path: &str, headers: Pairs<'_>) -> Result<Response<Body>, RegistryError> {
+        let send = |own: &Self| {
+            let url = format!("{}/v2/{}/{path}", own.origin, own.repository);
+            own.follow((&url, &[]), headers, own.authorization.as_deref())
+        };
+        let (response, is_own) = match (send(self), std::mem::take(&mut self.may_use_http)) {
+            (Err(RegistryError::Connection { .. }), true) => {
+                self.origin = self.origin.replacen("https", "http", 1);
+                send(self)?
+            }
+            (result, _) => result?,
+        };
+        // A token may also expire during a pull. Another host must not be able to ask for the login.
+        if response.status() == 401 && is_own {
+            self.authorization = self.answer(header(&response, "www-authenticate"))?;
+            return self.check_status(send(self)?.0);
+        }
+        self.check_status(response)
+    }
+
+    /// Returns the `Authorization` header for the registry's `challenges`.
+    fn answer(&mut self, challenges: &str) -> Result<Option<String>, RegistryError> {
+        let registry = self.registry.clone();
+        let found = self.with_timeout(move || Ok(settings::find_login(&registry)));
+        let (login, description) =
+            found.unwrap_or((None, "without a login (the credential helper does not respond)".into()));
+        self.login = description;
+        let challenges = http_auth::parse_challenges(challenges).unwrap_or_default();
+        let Some(bearer) = challenges.iter().find(|own| own.scheme.eq_ignore_ascii_case("bearer")) else {
+            return Ok(login);
+        };
+        let parameter = |name| {
+            bearer.params.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_unescaped())
+        };
+        let (realm, service) = (parameter("realm").unwrap_or_default(), parameter("service"));
+        if self.origin.starts_with("https:") && !realm.starts_with("https://") {
+            return Err(self.response_error("its token service has no TLS"));
+        }
+        let scope = format!("repository:{}:pull", self.repository);
+        let query: Vec<_> =
+            [("scope", &*scope)].into_iter().chain(service.as_deref().map(|own| ("service", own))).collect();
+        let response = self.check_status(self.follow((&realm, &query), &[], login.as_deref())?.0)?;
+        let body = self.read_json(response)?;
+        let token = body["token"].as_str().or(body["access_token"].as_str());
+        token.map(|token| Some(format!("Bearer {token}"))).ok_or_else(|| self.response_error("it has sent no token"))
+    }
+
+    fn check_status(&self, response: Response<Body>) -> Result<Response<Body>, RegistryError> {
+        let registry = self.registry.clone();
+        let status = match response.status().as_u16() {
+            200 | 206 => return Ok(response),
+            404 => return Err(RegistryError::NotFound { registry }),
+            status => status,
+        };
+        let body = self.read_json(response).unwrap_or_default();
+        let message =
+            body["errors"][0]["message"].as_str().map(|text| format!(": {}", shorten(text))).unwrap_or_default();
+        Err(match status {
+            401 | 403 => RegistryError::Denied { registry, cause: format!("{}{message}", self.login) },
+            _ => self.response_error(&format!("HTTP status {status}{message}")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn locations_are_resolved_against_the_request() {
+        for (location, expected) in [
+            ("http://b:1/x?y", "http://b:1/x?y"),
+            ("//b/x", "https://b/x"),
+            ("/x", "https://a:5/x"),
+            ("?z", "https://a:5/v2/blob?z"),
+            ("x", "https://a:5/v2/x"),
+        ] {
+            assert_eq!(resolve("https://a:5/v2/blob?q=/", location).as_deref(), Some(expected));
+        }
+    }
+}

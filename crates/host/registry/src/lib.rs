@@ -1,0 +1,66 @@
+//! Container images by name: the client for registries, and a user's store of pulled and imported images.
+//!
+//! ```text
+//!   name ─► mirrors, then the registry ─► blobs, verified ─► one root file system archive ◄─ `docker save` archive
+//! ```
+//!
+//! Replicas and daemons do not use this crate: they get the archive.
+//!
+//! Source: OCI distribution specification 1.1.
+
+mod client;
+mod http;
+mod name;
+mod settings;
+mod store;
+
+pub use name::ImageName;
+pub use settings::RegistrySettings;
+pub use store::{ImageStore, StoredImage};
+
+use pollux_image::oci::OciError;
+
+/// Why an operation on an image has failed. No message contains a credential or a URL, which may be signed.
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
+    /// The text is not the name of an image.
+    #[error("invalid image name {name:?}: {cause}\nhint: write [REGISTRY/]NAME[:TAG]; a file must end in .toml")]
+    InvalidName { name: String, cause: String },
+    /// An environment variable or a certificate cannot be used.
+    #[error("cannot use {setting}: {cause}")]
+    InvalidSetting { setting: String, cause: String },
+    /// The registry has no such image.
+    #[error("{registry} has no such image\nhint: check the name and the tag; a program of this host goes after `--`")]
+    NotFound { registry: String },
+    /// The store has no such image.
+    #[error("this host has no such image\nhint: `pollux image ls` lists the images")]
+    NotStored,
+    /// The registry needs a login. Docker Hub also responds so for a repository that does not exist.
+    #[error(
+        "{registry} denies access {cause}\nhint: check the name; for a private image, run `docker login {registry}`"
+    )]
+    Denied { registry: String, cause: String },
+    /// The registry's certificate has no known issuer, or is invalid.
+    #[error(
+        "cannot verify {registry}: {cause}\nhint: put a private CA's certificate in /etc/docker/certs.d/{registry}/ca.crt"
+    )]
+    Certificate { registry: String, cause: String },
+    /// The connection has failed or has timed out.
+    #[error(
+        "the connection to {registry} has failed: {cause}\n\
+         hint: try again, which resumes a download; list a registry without TLS in POLLUX_INSECURE_REGISTRIES"
+    )]
+    Connection { registry: String, cause: String },
+    /// The registry has reported another error, or has violated the protocol.
+    #[error("{registry} has failed: {cause}")]
+    Response { registry: String, cause: String },
+    /// The registry has sent other bytes than the digest names.
+    #[error("the content from {registry} does not match its digest\nhint: push the image again")]
+    DigestMismatch { registry: String },
+    /// The image is invalid.
+    #[error(transparent)]
+    Image(#[from] OciError),
+    /// The store cannot be read or written.
+    #[error("cannot use the image store: {0}")]
+    Store(#[from] std::io::Error),
+}
