@@ -103,3 +103,9 @@ fn run_waits_for_late_failover() {
     let plan = Plan::from_seed(5731, None, None).with_strategy(pollux_sim::StrategyKind::Checkpoint);
     assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
 }
+
+#[test]
+fn paused_backup_is_compared_with_its_own_primary_and_not_with_a_later_process_on_that_host() {
+    let plan = Plan::from_seed(408_626_856, None, None).with_only_faults(&[12, 14]);
+    assert_eq!(run(&plan, &BootedGuest::boot(), false).violation, None);
+}

@@ -11,6 +11,10 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug, Default)]
 pub(crate) struct DigestChecker {
     digests_by_host: BTreeMap<HostId, Vec<(Icount, u64)>>,
+    /// The host from which each process has copied its machine.
+    sources: BTreeMap<HostId, HostId>,
+    /// For a backup that has outlived its primary's process, such as a paused one: the digests of that process.
+    earlier_primaries: BTreeMap<HostId, Vec<(Icount, u64)>>,
     uses_checkpoints: bool,
     pub(crate) compared: usize,
 }
@@ -32,8 +36,7 @@ impl DigestChecker {
         let own_entry = (icount, hash_digest(digest));
         let mut index = self.digests_by_host.get(&host).map_or(0, Vec::len);
         if let Some(primary) = primary.filter(|_| self.uses_checkpoints) {
-            let skipped =
-                self.digests_by_host.get(&primary).and_then(|digests| digests.get(index..)).unwrap_or_default();
+            let skipped = self.primary_digests(host, primary).get(index..).unwrap_or_default();
             // One icount can have several digests, with events between them.
             let is_skipped =
                 |candidate: &&(Icount, u64)| candidate.0 < icount || candidate.0 == icount && **candidate != own_entry;
@@ -46,13 +49,17 @@ impl DigestChecker {
         self.digests_by_host.entry(host).or_default().push(own_entry);
         let Some(primary) = primary else { return Ok(()) };
         self.compared += 1;
-        let primary_entry = self.digests_by_host.get(&primary).and_then(|digests| digests.get(index));
+        let primary_entry = self.primary_digests(host, primary).get(index);
         if primary_entry == Some(&own_entry) {
             return Ok(());
         }
         let description =
             format!("digest {index} differs: the backup is at icount {icount}, the primary {primary_entry:?}");
         Err(Failure("replicas are equal", description))
+    }
+
+    fn primary_digests(&self, backup: HostId, primary: HostId) -> &[(Icount, u64)] {
+        self.earlier_primaries.get(&backup).or(self.digests_by_host.get(&primary)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the number of digests that `host` has taken.
@@ -64,7 +71,12 @@ impl DigestChecker {
     /// copied.
     pub(crate) fn inherit_digests(&mut self, host: HostId, source: HostId, count: usize) {
         let digests = self.digests_by_host.get(&source).and_then(|digests| digests.get(..count));
-        self.digests_by_host.insert(host, digests.unwrap_or_default().to_vec());
+        let earlier = self.digests_by_host.insert(host, digests.unwrap_or_default().to_vec()).unwrap_or_default();
+        for (backup, _) in self.sources.iter().filter(|(_, source)| **source == host) {
+            self.earlier_primaries.entry(*backup).or_insert_with(|| earlier.clone());
+        }
+        self.earlier_primaries.remove(&host);
+        self.sources.insert(host, source);
     }
 }
 
