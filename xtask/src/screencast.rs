@@ -29,7 +29,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     for line in BufReader::new(reader).lines() {
         let line = line.context("cannot read the demo's output")?;
         // The rest of the `pollux run` command consists of local paths.
-        let line = line.split_once(" --net ").map_or_else(|| line.clone(), |(command, _)| format!("{command} …"));
+        let line = line.split_once(" --rootfs ").map_or_else(|| line.clone(), |(command, _)| format!("{command} …"));
         lines.push((start.elapsed(), line));
     }
     ensure!(demo.wait()?.success(), "cannot record the demo: it failed");
