@@ -82,6 +82,8 @@ struct Chaos<'a> {
     recoveries: BTreeMap<Fault, Vec<Duration>>,
     commands: BTreeMap<String, u64>,
     manual_recoveries: u64,
+    /// The `CloneTarget` rounds in which no clone was seen, so that only the backup was killed.
+    missed_clones: u64,
     interruptions: Vec<String>,
 }
 
@@ -97,7 +99,16 @@ pub fn run(args: &ChaosArgs, random: Rng) -> Result<(Value, Vec<String>)> {
     };
     Testbed::run(layout, |testbed| {
         let (recoveries, commands, interruptions) = Default::default();
-        let mut chaos = Chaos { testbed, random, round: 0, recoveries, commands, manual_recoveries: 0, interruptions };
+        let mut chaos = Chaos {
+            testbed,
+            random,
+            round: 0,
+            recoveries,
+            commands,
+            manual_recoveries: 0,
+            missed_clones: 0,
+            interruptions,
+        };
         let mut workloads = chaos.testbed.recover()?;
         chaos.save_snapshot()?;
         let (started, mut faults) = (Instant::now(), Vec::new());
@@ -115,6 +126,7 @@ pub fn run(args: &ChaosArgs, random: Rng) -> Result<(Value, Vec<String>)> {
             "faults": chaos.round,
             "commands": chaos.commands,
             "manual_recoveries": chaos.manual_recoveries,
+            "missed_clones": chaos.missed_clones,
         });
         for (fault, times) in chaos.recoveries {
             results["repair_to_protected"][format!("{fault:?}")] = summarize(times);
@@ -259,10 +271,13 @@ impl Chaos<'_> {
             }
             Fault::CloneTarget => {
                 kill_replica(testbed, placement[1]);
-                if let Ok(target) = testbed.wait_for_clone(service, self.random.pick(&[0, 1, 30 << 20]), CLONE_TIMEOUT)
-                {
-                    tracing::info!("  the target is host{}", target + 1);
-                    testbed.power_off(&[target])?;
+                // A clone without its image has only a few MiB, and may end between two queries.
+                match testbed.wait_for_clone(service, self.random.pick(&[0, 1, 1 << 20]), CLONE_TIMEOUT) {
+                    Ok(target) => {
+                        tracing::info!("  the target is host{}", target + 1);
+                        testbed.power_off(&[target])?;
+                    }
+                    Err(_) => self.missed_clones += 1,
                 }
             }
             Fault::Command => {}
