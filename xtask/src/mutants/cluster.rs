@@ -16,7 +16,7 @@ const PLACEMENT: &str = "crates/control/cluster/src/placement.rs";
 const RECONCILER: &str = "crates/control/cluster/src/reconciler.rs";
 const START: &str = "crates/control/cluster/src/start.rs";
 
-pub(super) const MUTANTS: [Mutant; 33] = [
+pub(super) const MUTANTS: [Mutant; 34] = [
     Mutant {
         name: "start-after-interrupted-takeover",
         rule: "no cold start from the copy of a backup that has not replayed its whole log",
@@ -191,6 +191,13 @@ pub(super) const MUTANTS: [Mutant; 33] = [
         file: BACKUPS,
         old: "_ if share_rack(view, host, &self.local_host) =>",
         new: "_ if false =>",
+    },
+    Mutant {
+        name: "lost-disk-blocks-store-repair",
+        rule: "a restored store is repaired although its last primary has lost its disks",
+        file: COPIES,
+        old: "copies.all(|copy| copy.predates_restore)",
+        new: "copies.all(|_| false)",
     },
     Mutant {
         name: "clone-before-image",
