@@ -128,6 +128,27 @@ fn connection_of_a_restarted_peer_is_reset() {
 }
 
 #[test]
+fn unresolved_neighbor_does_not_delay_another() {
+    for kind in [1, 2] {
+        let (mut server, mut client) = (Machine::new(1), Machine::new(2));
+        let listener = server.syscall(SOCKET, &[2, kind | NONBLOCK, 0]);
+        assert_eq!(server.syscall(BIND, &[listener, server.scratch, 16]), 0);
+        server.syscall(LISTEN, &[listener, 1]);
+        for last_octet in [7, 1] {
+            client.backend.write(AddressSpaceId(1), client.scratch + 7, &[last_octet]).expect("write to the stack");
+            let fd = client.syscall(SOCKET, &[2, kind | NONBLOCK, 0]);
+            client.syscall(CONNECT, &[fd, client.scratch, 16]);
+            client.syscall(WRITE, &[fd, client.scratch, 1]);
+        }
+        run_network(1, &mut server, &mut client);
+        match kind {
+            1 => assert_ne!(server.syscall(ACCEPT4, &[listener, 0, 0, NONBLOCK]), EAGAIN),
+            _ => assert_eq!(server.syscall(READ, &[listener, server.scratch + 16, 16]), 1),
+        }
+    }
+}
+
+#[test]
 fn data_is_readable_after_time_wait() {
     let [(mut server, [server_fd]), (mut client, [client_fd])] = open_connections();
     client.syscall(SHUTDOWN, &[client_fd, 1]);

@@ -162,6 +162,17 @@ impl NetStack {
         self.interface.poll(instant(now), &mut NicDevice { incoming, slot: self.slot, outputs }, set);
     }
 
+    /// Sends an ARP request for the next hop to `remote` (RFC 826), after smoltcp has sent nothing for a new packet.
+    /// smoltcp sends only one request per second for all neighbors together, but learns from every reply.
+    pub(super) fn request_neighbor(&self, remote: IpAddress, outputs: &mut VecDeque<Output>) {
+        const ETHERTYPE_AND_HEADER: [u8; 10] = [8, 6, 0, 1, 8, 0, 6, 4, 0, 1];
+        if let Some((own, IpAddress::Ipv4(target))) = self.interface.ipv4_addr().zip(self.next_hop(remote)) {
+            let (mac, own, target) = (self.mac(), own.octets(), target.octets());
+            let frame = [&[0xff; 6][..], &mac, &ETHERTYPE_AND_HEADER, &mac, &own, &[0; 6], &target].concat();
+            outputs.push_back(Output::Packet { slot: self.slot, frame });
+        }
+    }
+
     pub(crate) fn mac(&self) -> [u8; 6] {
         self.interface.hardware_addr().as_bytes().try_into().unwrap_or_default()
     }
@@ -312,7 +323,11 @@ impl Libos {
             return Err(Errno::EMSGSIZE);
         }
         let sent = net.socket_set.get_mut::<udp::Socket<'_>>(handle).send_slice(bytes, remote);
+        let outputs = self.outputs.len();
         self.poll_net(None);
+        if let Some(net) = self.sockets.net.as_ref().filter(|_| sent.is_ok() && self.outputs.len() == outputs) {
+            net.request_neighbor(remote.addr, &mut self.outputs);
+        }
         match sent {
             Ok(()) => Ok(()),
             Err(udp::SendError::BufferFull) => Err(Errno::ENOBUFS),

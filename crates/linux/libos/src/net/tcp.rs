@@ -225,7 +225,12 @@ impl Libos {
         }
         let timed_out = connection.check_deadlines(now, frame.is_some());
         let (unread, unsent) = (connection.tcp().recv_queue(), connection.tcp().send_queue());
+        let outputs = self.outputs.len();
         net.poll(now, frame, &mut connection.socket_set, &mut self.outputs);
+        let is_opening = matches!(connection.tcp().state(), tcp::State::SynSent | tcp::State::SynReceived);
+        if is_opening && connection.alarm.is_none() && self.outputs.len() == outputs {
+            net.request_neighbor(connection.key.1.addr, &mut self.outputs);
+        }
         if owner == Owner::Orphan && connection.tcp().recv_queue() > 0 {
             connection.tcp_mut().abort();
             net.poll(now, None, &mut connection.socket_set, &mut self.outputs);
