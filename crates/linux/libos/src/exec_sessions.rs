@@ -22,6 +22,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use pollux_types::Output;
 
+/// For programs and for readers of the log each, so that readers cannot make a health check fail.
 const MAX_SESSIONS: usize = 64;
 /// Size of the buffer of recent console output.
 const MAX_LOG_BYTES: usize = 256 << 10;
@@ -78,10 +79,10 @@ impl Libos {
 
     fn handle_agent_request(&mut self, id: u64, request: AgentRequest) {
         let is_new = !self.exec_agent.sessions.contains_key(&id);
+        let is_log = matches!(request, AgentRequest::Log { .. });
+        let count = || self.exec_agent.sessions.values().filter(|session| session.log.is_some() == is_log).count();
         match request {
-            AgentRequest::Exec(_) | AgentRequest::Log { .. }
-                if self.exec_agent.sessions.len() >= MAX_SESSIONS || !is_new =>
-            {
+            AgentRequest::Exec(_) | AgentRequest::Log { .. } if count() >= MAX_SESSIONS || !is_new => {
                 self.send_response(
                     id,
                     &AgentResponse::Rejected(format!("too many sessions (the limit is {MAX_SESSIONS})")),
