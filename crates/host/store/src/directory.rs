@@ -61,6 +61,8 @@ pub struct DirectoryStore {
     version_cache: kv::VersionCache,
     /// Shared between clones, so that a witness gives all its clients the same answer.
     heartbeats: Arc<Mutex<kv::HeartbeatTracker>>,
+    /// When `wait` last found a change.
+    changed_at: Option<std::time::Instant>,
 }
 
 /// An error of the directory back end.
@@ -154,7 +156,7 @@ impl DirectoryStore {
         let directory = rustix::fs::openat(CWD, path, flags, Mode::empty())
             .map_err(|errno| DirectoryError::Io { path: path.into(), source: errno.into() })?;
         let (version_cache, heartbeats) = Default::default();
-        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache, heartbeats })
+        Ok(Self { path: path.into(), directory: Arc::new(directory), id, version_cache, heartbeats, changed_at: None })
     }
 
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {

@@ -30,8 +30,9 @@ use std::time::{Duration, Instant};
 const KEPT_VERSIONS: u64 = 8;
 /// Takes the place of the version number in the name of a heartbeat file.
 const HEARTBEAT_SUFFIX: &str = "beat";
-/// How often `wait` lists the directory.
-const POLL_INTERVAL: Duration = Duration::from_millis(125);
+/// How often `wait` lists the directory. The interval grows after a change, because another often follows soon.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(125);
 /// Maximum size of a version file.
 const MAX_FILE_BYTES: u64 = MAX_VALUE_BYTES as u64 + 1024;
 /// A listing is retried when a listed file disappears, up to this many attempts.
@@ -304,10 +305,14 @@ impl KvStore for DirectoryStore {
         let started = Instant::now();
         loop {
             let (revision, remaining) = (self.revision(prefix)?, timeout.saturating_sub(started.elapsed()));
+            if revision != last {
+                self.changed_at = Some(Instant::now());
+            }
             if revision != last || remaining.is_zero() {
                 return Ok(revision);
             }
-            std::thread::sleep(remaining.min(POLL_INTERVAL));
+            let interval = self.changed_at.map_or(MAX_POLL_INTERVAL, |at| at.elapsed() / 4);
+            std::thread::sleep(remaining.min(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)));
         }
     }
 
