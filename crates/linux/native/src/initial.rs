@@ -6,9 +6,11 @@
 
 use crate::config::MachineConfig;
 use crate::machine::NativeMachine;
-use crate::snapshot::{RootLoader, SnapshotError, V1, kind, load_root, root_id_section};
+use crate::snapshot::{RootLoader, SnapshotError, V1, check_root, kind, load_root, root_id_section};
 use pollux_codec::crc::crc32c;
-use pollux_codec::snapshot::{HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, header, section_header};
+use pollux_codec::snapshot::{
+    HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header, section_header,
+};
 use pollux_libos::RootImage;
 use pollux_types::PAGE_BYTES;
 use std::sync::Arc;
@@ -27,10 +29,14 @@ pub(crate) struct InitialSnapshot {
 }
 
 impl InitialSnapshot {
-    pub(crate) fn new(config: &MachineConfig, root: RootImage, omits_root: bool) -> Self {
+    pub(crate) fn new(
+        config: &MachineConfig,
+        (root, checksum): (RootImage, &SectionChecksum),
+        omits_root: bool,
+    ) -> Self {
         let config = postcard::to_allocvec(config).expect("a machine config serializes to memory");
         let image = (*root).as_ref();
-        let root_header = section_header(kind::ROOT, V1, image.len() as u64, crc32c(image));
+        let root_header = checksum.header(kind::ROOT, V1);
         let (root_prefix, root_offset) =
             if omits_root { (root_id_section(&root_header), image.len()) } else { (root_header.into(), 0) };
         let root_bytes = root_prefix.len() + image.len() - root_offset;
@@ -98,9 +104,10 @@ impl InitialBuilder {
 
     pub(crate) fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
         let config = self.take_section(kind::CONFIG, CONFIG_VERSION)?;
-        let root = match self.take_section(kind::ROOT_ID, V1) {
-            Ok(id) => load_root(self.root_loader.take(), &id)?.0,
-            Err(_) => self.take_section(kind::ROOT, V1)?,
+        let root_id = self.take_section(kind::ROOT_ID, V1).ok();
+        let root = match root_id {
+            Some(_) => load_root(self.root_loader.take())?,
+            None => self.take_section(kind::ROOT, V1)?,
         };
         if let Some(&(kind, ..)) = self.sections.first() {
             return Err(SnapshotError::Section { kind });
@@ -110,6 +117,8 @@ impl InitialBuilder {
             postcard::from_bytes(&config).map_err(|_| SnapshotError::Section { kind: kind::CONFIG })?;
         let (libos_config, hardware) = config.into_parts(Arc::new(root));
         let cpu = Some(hardware.cpu.clone());
-        NativeMachine::create(libos_config, hardware, cpu, crate::CpuModel::Host).map_err(SnapshotError::Build)
+        let machine =
+            NativeMachine::create(libos_config, hardware, cpu, crate::CpuModel::Host).map_err(SnapshotError::Build)?;
+        root_id.map_or(Ok(()), |id| check_root(&machine.root, &id)).map(|()| machine)
     }
 }

@@ -22,8 +22,9 @@ use crate::preemption::{
 };
 use crate::process::GuestProcess;
 use crate::progress::ProgressProbe;
-use crate::snapshot::{NativeBuilder, RootImageInfo, SnapshotMetadata, SnapshotStream};
+use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::watchdog::Watchdog;
+use pollux_codec::snapshot::SectionChecksum;
 use pollux_libos::LibosConfig;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_machine::{
@@ -70,7 +71,8 @@ pub struct NativeMachine {
     process: GuestProcess,
     channel: IpcChannel<UnixStream>,
     memory: Arc<File>,
-    root: RootImageInfo,
+    /// The size and the checksum of the root image.
+    pub(crate) root: SectionChecksum,
     steps: Icount,
     clock: Clock,
     /// Why the last run ended.
@@ -131,7 +133,6 @@ impl NativeMachine {
     ) -> Result<Self, BuildError> {
         let memory = memory_file::create()?;
         let root = (*libos_config.root).as_ref();
-        memory.write_all_at(root, memory_file::ROOT)?;
         let root_bytes = root.len() as u64;
         let request = GuestRequest::Create {
             config: Box::new(MachineConfig::new(&libos_config, &hardware)),
@@ -139,17 +140,22 @@ impl NativeMachine {
             model,
             root_bytes,
         };
-        let (process, channel, response) = GuestProcess::start(&memory, &request)?;
+        // A backup needs the checksum before the first step, and it takes as long as the copy.
+        let mut checksum = SectionChecksum::default();
+        let (process, channel, response) = std::thread::scope(|scope| {
+            std::thread::Builder::new().name("root-checksum".into()).spawn_scoped(scope, || checksum.add(root))?;
+            memory.write_all_at(root, memory_file::ROOT)?;
+            GuestProcess::start(&memory, &request)
+        })?;
         let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
         hardware.cpu = cpu;
-        let root = RootImageInfo { bytes: root_bytes, checksum: None };
-        Ok(Self::from_parts(libos_config, hardware, (process, channel), (memory, root)))
+        Ok(Self::from_parts(libos_config, hardware, (process, channel), (memory, checksum)))
     }
 
     /// Resumes a machine from a copy of its memory file.
-    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, root: RootImageInfo) -> Result<Self, BuildError> {
+    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, root: SectionChecksum) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(Arc::new([]));
-        let request = GuestRequest::Resume { build_id: metadata.build_id, root_bytes: root.bytes };
+        let request = GuestRequest::Resume { build_id: metadata.build_id, root_bytes: root.len() };
         let (process, channel, response) = GuestProcess::start(&memory, &request)?;
         let GuestResponse::Resumed { steps, clock, is_mid_step, console_space } = response else {
             return Err(unexpected_response());
@@ -173,7 +179,7 @@ impl NativeMachine {
         libos_config: LibosConfig,
         hardware: Hardware,
         (process, channel): (GuestProcess, IpcChannel<UnixStream>),
-        (memory, root): (File, RootImageInfo),
+        (memory, root): (File, SectionChecksum),
     ) -> Self {
         Self {
             libos_config,

@@ -107,26 +107,20 @@ pub(crate) struct SnapshotMetadata {
     pub(crate) output_hash: pollux_types::OutputHash,
 }
 
-/// Size and checksum of the root image.
-#[derive(Clone, Default)]
-pub(crate) struct RootImageInfo {
-    pub(crate) bytes: u64,
-    /// Cached after the first snapshot.
-    pub(crate) checksum: Option<SectionChecksum>,
-}
-
 /// Reads the receiver's own copy of the root image. The error is the cause.
 pub type RootLoader = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 
-/// Loads the root image that the content of a `ROOT_ID` section describes: the header of the omitted section.
-pub(crate) fn load_root(loader: Option<RootLoader>, id: &[u8]) -> Result<(Vec<u8>, SectionChecksum), SnapshotError> {
-    let root = loader.ok_or(section_error(kind::ROOT))?().map_err(SnapshotError::LocalRoot)?;
-    let mut checksum = SectionChecksum::default();
-    checksum.add(&root);
-    if checksum.header(kind::ROOT, V1) != id {
-        return Err(SnapshotError::LocalRoot("it differs from the primary's".into()));
+/// Loads the root image that a snapshot has omitted.
+pub(crate) fn load_root(loader: Option<RootLoader>) -> Result<Vec<u8>, SnapshotError> {
+    loader.ok_or(section_error(kind::ROOT))?().map_err(SnapshotError::LocalRoot)
+}
+
+/// Compares a root image with the content of a `ROOT_ID` section, which is the header of the omitted section.
+pub(crate) fn check_root(root: &SectionChecksum, id: &[u8]) -> Result<(), SnapshotError> {
+    match root.header(kind::ROOT, V1) == id {
+        true => Ok(()),
+        false => Err(SnapshotError::LocalRoot("it differs from the primary's".into())),
     }
-    Ok((root, checksum))
 }
 
 /// Encodes the `ROOT_ID` section that replaces the `ROOT` section with this header.
@@ -173,12 +167,12 @@ fn append_page(out: &mut Vec<u8>, offset: u64, page: &[u8]) {
 }
 
 impl SnapshotStream {
-    /// Starts a snapshot of `file`. The guest process must be paused and in copy-on-write mode. `root` may
-    /// carry a cached checksum, since the root image never changes.
+    /// Starts a snapshot of `file`. The guest process must be paused and in copy-on-write mode. `root` is
+    /// the checksum of the root image.
     pub(crate) fn new(
         file: &Arc<File>,
         metadata: &SnapshotMetadata,
-        root: &RootImageInfo,
+        root: &SectionChecksum,
         omits_root: bool,
     ) -> io::Result<Self> {
         let mut heap = Vec::new();
@@ -196,12 +190,12 @@ impl SnapshotStream {
         Ok(Self {
             file: file.clone(),
             metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
-            root_bytes: root.bytes,
+            root_bytes: root.len(),
             omits_root,
             ranges: data_ranges(file, 0..HEAP),
             heap,
-            checksum_cursor: if root.checksum.is_some() { ReadCursor::Memory(0, 0) } else { ReadCursor::RootImage(0) },
-            root_checksum: root.checksum.clone().unwrap_or_default(),
+            checksum_cursor: ReadCursor::Memory(0, 0),
+            root_checksum: root.clone(),
             memory_checksum: SectionChecksum::default(),
             stream_cursor: None,
         })
@@ -250,12 +244,7 @@ impl SnapshotStream {
         while self.checksum_cursor != ReadCursor::End && pages_read < max_pages {
             bytes.clear();
             let next = self.read_pages(self.checksum_cursor, max_pages - pages_read, &mut bytes)?;
-            let checksum = if matches!(self.checksum_cursor, ReadCursor::RootImage(_)) {
-                &mut self.root_checksum
-            } else {
-                &mut self.memory_checksum
-            };
-            checksum.add(&bytes);
+            self.memory_checksum.add(&bytes);
             pages_read += bytes.len().div_ceil(PAGE as usize).max(1);
             self.checksum_cursor = next;
         }
@@ -263,14 +252,6 @@ impl SnapshotStream {
         let sections = [self.metadata.len() as u64, root_bytes, self.memory_checksum.len()];
         let total = sections.iter().fold(HEADER_BYTES as u64, |total, len| total + SECTION_HEADER_BYTES as u64 + len);
         Ok((self.checksum_cursor == ReadCursor::End).then_some(total))
-    }
-
-    /// Returns the root image's size, and its checksum once all pages are checksummed.
-    pub(crate) fn root_image_info(&self) -> RootImageInfo {
-        RootImageInfo {
-            bytes: self.root_bytes,
-            checksum: (self.checksum_cursor == ReadCursor::End).then(|| self.root_checksum.clone()),
-        }
     }
 
     /// Appends up to `max_pages` pages of the snapshot to `out`. Returns `false` at the end.
@@ -439,9 +420,11 @@ impl MemoryBuilder {
                     other => return Err(section_error(other)),
                 },
                 Item::End if self.section == kind::ROOT_ID => {
-                    let (root, checksum) = load_root(self.root_loader.take(), &self.root_id)?;
+                    let root = load_root(self.root_loader.take())?;
+                    self.root_checksum = SectionChecksum::default();
+                    self.root_checksum.add(&root);
+                    check_root(&self.root_checksum, &self.root_id)?;
                     self.file.write_all_at(&root, ROOT).map_err(io_error)?;
-                    self.root_checksum = checksum;
                     self.completed_sections.push(kind::ROOT);
                 }
                 Item::End => self.completed_sections.push(self.section),
@@ -476,7 +459,7 @@ impl MemoryBuilder {
     }
 
     /// Checks that the snapshot is complete and returns its parts.
-    fn into_parts(self) -> Result<(SnapshotMetadata, File, RootImageInfo), SnapshotError> {
+    fn into_parts(self) -> Result<(SnapshotMetadata, File, SectionChecksum), SnapshotError> {
         self.reader.finish()?;
         self.file.write_all_at(&self.write_batch.1, self.write_batch.0).map_err(io_error)?;
         for kind in [kind::MACHINE, kind::ROOT, kind::MEMORY] {
@@ -490,7 +473,7 @@ impl MemoryBuilder {
         // The checksum matched, so a decoding failure means that another build wrote it.
         let metadata = postcard::from_bytes(&self.metadata)
             .map_err(|_| SnapshotError::Build(BuildError::Rejected(BUILD_MISMATCH.into())))?;
-        Ok((metadata, self.file, RootImageInfo { bytes: self.root_checksum.len(), checksum: Some(self.root_checksum) }))
+        Ok((metadata, self.file, self.root_checksum))
     }
 }
 
@@ -516,7 +499,7 @@ mod tests {
         let sections = [(kind::MACHINE, V1, &[0xff; 9][..]), (kind::ROOT, V1, &[]), (kind::MEMORY, V1, &[])];
         let mut builder = MemoryBuilder::new(None).expect("create the builder");
         builder.push(&pollux_codec::snapshot::encode(sections)).expect("accept a valid container");
-        let error = builder.into_parts().err().expect("reject unknown metadata").to_string();
+        let error = builder.into_parts().expect_err("reject unknown metadata").to_string();
         assert!(error.contains("another build"), "{error}");
     }
 }

@@ -16,7 +16,8 @@ impl CowSnapshot for NativeMachine {
         self.discard_snapshot();
         if self.is_unstarted {
             let config = MachineConfig::new(&self.libos_config, &self.hardware);
-            self.initial_snapshot = Some(InitialSnapshot::new(&config, self.libos_config.root.clone(), omits_root));
+            self.initial_snapshot =
+                Some(InitialSnapshot::new(&config, (self.libos_config.root.clone(), &self.root), omits_root));
             return;
         }
         let inputs = self.take_inputs();
@@ -36,9 +37,6 @@ impl CowSnapshot for NativeMachine {
         match &mut self.snapshot {
             Some(snapshot) => {
                 let size = snapshot.compute_size(max_pages);
-                if matches!(size, Ok(Some(_))) && self.root.checksum.is_none() {
-                    self.root = snapshot.root_image_info();
-                }
                 self.unwrap_io(size)
             }
             None => self.initial_snapshot.as_ref().map(|initial| initial.bytes),

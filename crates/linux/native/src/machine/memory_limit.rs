@@ -21,7 +21,7 @@ impl NativeMachine {
     /// Returns the memory that programs use, not counting the root image and the library OS.
     fn used_bytes(&self) -> u64 {
         let allocated = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        allocated.saturating_sub(self.root.bytes).saturating_sub(self.system_bytes)
+        allocated.saturating_sub(self.root.len()).saturating_sub(self.system_bytes)
     }
 
     /// Returns the measurement that the guest waits for, if any.
