@@ -1,7 +1,7 @@
 """The tests of Go's own packages that ask most of a system, with `-short`. They are compiled on the host."""
 import re
 
-PACKAGES = "golang-1.24-go,netbase"
+PACKAGES = "golang-1.24-go"
 SECONDS = 600
 GO = "usr/lib/go-1.24"
 TESTED = "os os/exec os/signal syscall net sync runtime".split()

@@ -13,9 +13,8 @@ PARTS = {
 
 def prepare(root):
     root.fetch("source", "--download-only", "postgresql-17")
-    root.fetch("download", "postgresql-server-dev-17", "diffutils")
+    root.fetch("download", "postgresql-server-dev-17")
     root.sh(f"""tar -xf ../downloads/postgresql-17_*.orig.tar.bz2 --strip-components=3 --wildcards '*/src/test/regress'
-        dpkg-deb -x ../downloads/diffutils_*.deb .
         dpkg-deb -x ../downloads/postgresql-server-dev-17_*.deb ../downloads/dev
         cc -shared -fPIC -D_GNU_SOURCE -I../downloads/dev/usr/include/postgresql/17/server -o regress/regress.so regress/regress.c
         cp .{HOME}/lib/autoinc.so .{HOME}/lib/refint.so regress

@@ -1,7 +1,7 @@
 """The Tcl tests of redis' source package, against Debian's binaries."""
 import re
 
-PACKAGES = "redis-server,tcl8.6,procps,grep"
+PACKAGES = "redis-server,tcl8.6,procps"
 SECONDS = 400
 # The tests of connections, files, signals, forks and replicas, and a few of the many tests of data types.
 UNITS = """unit/networking unit/protocol unit/auth unit/limits unit/pubsub unit/pause unit/shutdown unit/other unit/multi

@@ -70,7 +70,7 @@ def prepare(suite, directory, pollux):
     root = Root(directory, image.parent.parent / "apt-amd64")
     # No test needs these, and each workload would load them at its start.
     root.sh(f"tar -xf {shlex.quote(str(image))} --exclude='libLLVM*' --exclude='libgallium*' --exclude='libz3*'")
-    root.sh("rm -rf usr/share/doc usr/share/man usr/share/locale; printf '127.0.0.1 localhost\\n::1 localhost\\n' >etc/hosts")
+    root.sh("printf '127.0.0.1 localhost\\n::1 localhost\\n' >etc/hosts")
     if hasattr(suite, "prepare"):
         suite.prepare(root)
     root.sh("tar --sort=name -cf ../root.new . && mv ../root.new ../root.tar")

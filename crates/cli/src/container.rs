@@ -5,7 +5,7 @@ use crate::output::sanitize;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_api::spec::{HealthCheck, Machine, Native, Port, Protocol, Secret, Volume};
-use pollux_api::{Error, ErrorCode, Interval, Spec};
+use pollux_api::{ByteSize, Error, ErrorCode, Interval, Spec};
 use pollux_demo::ProgressDisplay;
 use pollux_image::{ImageConfig, ImageHealthCheck, Progress};
 use pollux_registry::{ImageName, ImageStore, RegistryError, RegistrySettings, StoredImage};
@@ -16,12 +16,24 @@ use std::time::Duration;
 #[derive(Args, Clone, Copy, PartialEq, Debug, Default)]
 #[command(next_help_heading = "Container images")]
 pub struct ContainerArgs {
-    /// When the image is pulled [default: missing]
-    #[arg(long, value_name = "POLICY")]
-    pull: Option<PullPolicy>,
+    #[command(flatten)]
+    pull: PullArgs,
     /// Publish the image's exposed ports on free ports of the host
     #[arg(short = 'P', long)]
     publish_all: bool,
+}
+
+#[derive(Args, Clone, Copy, PartialEq, Debug, Default)]
+pub struct PullArgs {
+    /// When the image is pulled [default: missing]
+    #[arg(long = "pull", value_name = "POLICY")]
+    policy: Option<PullPolicy>,
+}
+
+impl From<PullArgs> for ContainerArgs {
+    fn from(pull: PullArgs) -> Self {
+        Self { pull, publish_all: false }
+    }
 }
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,17 +105,15 @@ pub fn open_store() -> Result<ImageStore> {
 
 /// Returns the image `text` from `store`, after pulling it if `policy` asks for that.
 pub fn find_or_pull(store: &ImageStore, text: &str, policy: PullPolicy) -> Result<StoredImage, Error> {
-    let find = || {
-        let name: ImageName = text.parse()?;
-        match (store.find(&name)?, policy) {
-            (Some(image), PullPolicy::Missing | PullPolicy::Never) => Ok(image),
-            (None, PullPolicy::Never) => Err(RegistryError::NotStored),
-            _ => {
-                let (settings, mut progress) = (RegistrySettings::from_env()?, ProgressDisplay::default());
-                let result = store.pull(&name, &settings, &mut progress);
-                progress.finish();
-                result
-            }
+    let find = || match (store.find(text)?, policy) {
+        (Some(image), PullPolicy::Missing | PullPolicy::Never) => Ok(image),
+        (None, PullPolicy::Never) => Err(RegistryError::NotStored),
+        _ => {
+            let name: ImageName = text.parse()?;
+            let (settings, mut progress) = (RegistrySettings::from_env()?, ProgressDisplay::default());
+            let result = store.pull(&name, &settings, &mut progress);
+            progress.finish();
+            result
         }
     };
     find().map_err(|error| image_error(if policy == PullPolicy::Never { "find" } else { "pull" }, text, &error))
@@ -120,7 +130,7 @@ impl ContainerArgs {
             return Ok(None);
         };
         let store = open_store()?;
-        let image = find_or_pull(&store, name, self.pull.unwrap_or(PullPolicy::Missing))?;
+        let image = find_or_pull(&store, name, self.pull.policy.unwrap_or(PullPolicy::Missing))?;
         let archive = rootfs.insert(store.archive(&image));
         let config = ImageConfig::read(archive).with_context(|| format!("cannot read {}", archive.display()))?;
         *name = image.pinned;
@@ -132,7 +142,13 @@ impl ContainerArgs {
             spec.stop_signal = Some(config.stop_signal.parse().map_err(error)?);
         }
         match health_check(&config.health_check) {
-            Some(check) if has_daemon => _ = spec.health.get_or_insert(check),
+            Some(check) if has_daemon => {
+                // A table that has only the times takes the image's command.
+                let own = spec.health.get_or_insert_with(|| check.clone());
+                if !own.disable && own.command.is_empty() && own.tcp.is_none() && own.http.is_none() {
+                    own.command = check.command;
+                }
+            }
             Some(_) => tracing::info!("the image's health check runs only with -d"),
             None => {}
         }
@@ -140,10 +156,17 @@ impl ContainerArgs {
     }
 
     /// Adds the image's volumes and ports that `spec` does not cover. Without `adds_volumes`, it only warns of the volumes.
-    pub fn add_volumes_and_ports(self, spec: &mut Spec, config: &ImageConfig, adds_volumes: bool) -> Result<()> {
+    /// `size` is that of each added volume.
+    pub fn add_volumes_and_ports(
+        self,
+        spec: &mut Spec,
+        config: &ImageConfig,
+        adds_volumes: bool,
+        size: Option<ByteSize>,
+    ) -> Result<()> {
         let Machine::Native(native) = &mut spec.machine else { return Ok(()) };
         for target in &config.volumes {
-            let volume = Volume { source: Default::default(), target: format!("/{target}"), size: None };
+            let volume = Volume { source: Default::default(), target: format!("/{target}"), size };
             let volume = Volume { target: volume.mount_point(), ..volume };
             let (path, shown) = (Path::new(&volume.target), sanitize(&volume.target));
             let mut mounts: Vec<_> = native.volumes.iter().map(Volume::mount_point).collect();
@@ -156,7 +179,11 @@ impl ContainerArgs {
                     "mounts cannot be nested, so the image's volume {shown} is in memory, except for {inner}"
                 );
             } else if adds_volumes {
-                tracing::info!("{shown} is a volume of 1G; -v {shown},size=SIZE chooses the size of a new one");
+                if size.is_none() {
+                    tracing::info!(
+                        "{shown} is a volume of 1G; -v {shown},size=SIZE or x-pollux.volume-size chooses the size of a new one"
+                    );
+                }
                 native.volumes.push(volume);
             } else {
                 tracing::warn!("the data in {shown} is lost when the workload stops; `run -v FILE:{shown}` keeps it");
@@ -226,10 +253,10 @@ mod tests {
         let mut spec = Spec { machine: Machine::Native(Native { volumes, ..Native::default() }), ..Spec::default() };
         let volumes = ["/a", "/a/x", "/ab", "/b", "c/", "/c/d", "/dev/shm"].map(String::from).into();
         let config = ImageConfig { volumes, ports: vec!["80:80".into()], ..ImageConfig::default() };
-        ContainerArgs::default().add_volumes_and_ports(&mut spec, &config, true).expect("add the volumes");
+        ContainerArgs::default().add_volumes_and_ports(&mut spec, &config, true, None).expect("add the volumes");
         let Machine::Native(native) = &spec.machine else { panic!("{spec:?}") };
         assert_eq!(Vec::from_iter(native.volumes.iter().map(|own| &*own.target)), ["/a", "/b/inner", "/ab", "/c"]);
-        let publish_all = ContainerArgs { publish_all: true, pull: None };
-        assert!(publish_all.add_volumes_and_ports(&mut spec, &config, true).is_err());
+        let publish_all = ContainerArgs { publish_all: true, pull: PullArgs::default() };
+        assert!(publish_all.add_volumes_and_ports(&mut spec, &config, true, None).is_err());
     }
 }

@@ -1,8 +1,9 @@
 //! The flags that every command has, and helpers for finding the daemon and printing results.
 
+use crate::errors::invalid_argument;
 use anyhow::{Context, Result};
 use clap::Args;
-use pollux_api::{Client, Error, ErrorCode, WorkloadClient, paths};
+use pollux_api::{Client, DaemonClient, Error, ErrorCode, Remote, WorkloadClient, paths};
 use pollux_daemon::{Config, HostDir};
 use pollux_trust::Policy;
 use pollux_vmm::snapshot::SnapshotOptions;
@@ -23,17 +24,75 @@ pub struct GlobalArgs {
     /// The daemon's state directory [default: /var/lib/pollux/host for root, else ~/.local/state/pollux/host]
     #[arg(long, global = true, value_name = "DIR", env = "POLLUX_HOST_DIR", hide_env_values = true)]
     host_dir: Option<PathBuf>,
+    /// Manage the cluster of this host over TLS, with the token in POLLUX_TOKEN or in the context
+    #[arg(
+        id = "remote_host",
+        long = "host",
+        global = true,
+        value_name = "URL",
+        env = "POLLUX_HOST",
+        hide_env_values = true
+    )]
+    host: Option<String>,
+    /// Manage the cluster that this file from `pollux api token --output` describes
+    #[arg(long, global = true, value_name = "FILE", env = "POLLUX_CONTEXT", hide_env_values = true)]
+    context: Option<PathBuf>,
+    #[arg(skip)]
+    pub remote: Option<Remote>,
 }
 
 impl GlobalArgs {
+    /// Sets `remote` from --host, --context and POLLUX_TOKEN.
+    pub fn load_remote(&mut self) -> Result<()> {
+        let read = |path: &PathBuf| {
+            let text = pollux_compose::read_text(path).with_context(|| format!("cannot read {}", path.display()))?;
+            let invalid = |cause| Error::new(ErrorCode::InvalidFile, format!("cannot use {}: {cause}", path.display()));
+            anyhow::Ok(Remote::from_toml(&text).map_err(invalid)?)
+        };
+        self.remote = self.context.as_ref().map(read).transpose()?;
+        if let Some(host) = &self.host {
+            self.remote.get_or_insert_default().hosts = vec![host.clone()];
+        }
+        let Some(remote) = &mut self.remote else { return Ok(()) };
+        // A variable must not redirect a command that names a local cluster.
+        if self
+            .host_dir
+            .as_ref()
+            .is_some_and(|dir| Some(dir.as_os_str()) != std::env::var_os("POLLUX_HOST_DIR").as_deref())
+        {
+            let hint = "leave out --host-dir; or else --host, --context, POLLUX_HOST and POLLUX_CONTEXT";
+            return Err(invalid_argument("the command names both a local and a remote cluster", hint).into());
+        }
+        remote.token = std::env::var("POLLUX_TOKEN").unwrap_or_else(|_| remote.token.clone());
+        Ok(remote.validate()?)
+    }
+
+    /// Fails with --host or --context, for a command that acts on the host where it runs.
+    pub fn require_local(&self) -> Result<(), Error> {
+        let hint = "run it on the host itself, without --host, --context, POLLUX_HOST and POLLUX_CONTEXT";
+        let error = || Error::new(ErrorCode::InvalidArgument, "the command cannot act on a remote cluster").hint(hint);
+        if self.remote.is_none() { Ok(()) } else { Err(error()) }
+    }
+
+    /// The client for the cluster. Fails if this host is in none, and there is no remote one.
+    pub fn daemon(&self) -> Result<DaemonClient> {
+        if self.remote.is_none() {
+            self.require_config()?;
+        }
+        Ok(self.client().daemon())
+    }
     pub fn host_state_dir(&self) -> HostDir {
         let dir = self.host_dir.clone().unwrap_or_else(paths::default_host_dir);
         // Make the path absolute, because the daemon and its replicas have a different working directory.
         HostDir(std::path::absolute(&dir).unwrap_or(dir))
     }
 
+    pub fn with_host_dir(&self, dir: HostDir) -> Self {
+        Self { host_dir: Some(dir.0), ..self.clone() }
+    }
+
     pub fn client(&self) -> Client {
-        Client { host_dir: self.host_state_dir().0 }
+        Client { host_dir: self.host_state_dir().0, remote: self.remote.clone() }
     }
 
     pub fn workload(&self, name: &str) -> Result<WorkloadClient, Error> {
@@ -59,7 +118,11 @@ impl GlobalArgs {
     pub fn snapshot_options(&self, name: Option<&str>) -> Result<SnapshotOptions> {
         let foreground = self.client().foreground_workloads()?;
         let is_foreground = foreground.iter().any(|workload| name.is_none_or(|name| workload.name == name));
-        let config = if is_foreground || !self.client().is_in_cluster() { None } else { self.find_config()? };
+        let config = if is_foreground || self.remote.is_some() || !self.client().is_in_cluster() {
+            None
+        } else {
+            self.find_config()?
+        };
         let (listen, policy) = match config {
             Some(config) => (config.address.parse::<SocketAddr>()?.ip(), self.host_state_dir().auth_policy()),
             None => (Ipv4Addr::LOCALHOST.into(), Policy::from_environment()),

@@ -10,17 +10,20 @@ mod global;
 mod help;
 mod logs;
 mod output;
+mod protection_args;
 #[cfg(test)]
 mod reference;
 mod spec_args;
 mod tokens;
+mod upload;
 mod wait;
 
 use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{
-    apply, cluster, doctor, image, protection, run, serve, session, snapshot, ssh, status, volume, workload,
+    api, apply, cluster, compose, doctor, image, manual, protection, run, serve, session, snapshot, ssh, status,
+    volume, workload,
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
@@ -100,9 +103,14 @@ enum Command {
     /// Pause, resume or log in to a guest
     #[command(subcommand)]
     Vm(VmCommand),
+    /// Run the services of a Compose file
+    Compose(compose::ComposeArgs),
     /// Set up a cluster and manage its hosts
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Serve the HTTP API and the dashboard on TCP, and manage their tokens
+    #[command(subcommand)]
+    Api(api::ApiCommand),
     /// Check this host and its cluster, and show what one failure would stop
     Doctor,
     /// Examine or watch the Linux kernel in a VM from outside
@@ -115,6 +123,14 @@ enum Command {
     Serve(serve::ServeCommand),
     /// Run Redis on a local cluster, and kill its hosts in turn
     Demo(pollux_demo::DemoArgs),
+    /// Print the completion script for a shell
+    Completion {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a directory
+    #[command(hide = true)]
+    Manual { directory: std::path::PathBuf },
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
     Replica(run::ReplicaArgs),
@@ -139,6 +155,18 @@ enum DebugCommand {
 }
 
 impl Command {
+    /// Whether the command acts on the host where it runs, although its name suggests the cluster.
+    fn is_local(&self) -> bool {
+        match self {
+            Self::Run(args) => !args.detach && !args.dry_run,
+            Self::Status(args) => args.name.is_none(),
+            Self::Cluster(command) => command.is_local(),
+            Self::Snapshot(_) | Self::Debug(_) | Self::Serve(_) | Self::Demo(_) => true,
+            Self::Cp(_) | Self::Vm(VmCommand::Ssh(_)) => true,
+            _ => false,
+        }
+    }
+
     fn log_style(&self) -> logs::Style {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
@@ -150,7 +178,12 @@ impl Command {
 }
 
 /// Runs a command and returns the exit status.
-fn dispatch(command: Command, global: &GlobalArgs) -> Result<u8> {
+fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
+    global.load_remote()?;
+    if command.is_local() {
+        global.require_local()?;
+    }
+    let global = &global;
     match command {
         Command::Run(args) => return run::run(*args, global),
         Command::Replica(args) => return run::replica(args),
@@ -187,6 +220,10 @@ fn dispatch(command: Command, global: &GlobalArgs) -> Result<u8> {
         Command::Vm(VmCommand::Resume(args)) => workload::set_paused(&args, false, global),
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
+        Command::Compose(args) => compose::run(&args, global),
+        Command::Api(command) => api::run(command, global),
+        Command::Completion { shell } => manual::completion(shell),
+        Command::Manual { directory } => manual::manual(&directory),
     }
     .map(|()| 0)
 }
@@ -237,7 +274,7 @@ fn main() -> ExitCode {
         log.print(&errors::render(&error, global.json));
         if error.code == ErrorCode::HeldElsewhere { exit::HALTED } else { exit::FAILED }
     };
-    let status = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| dispatch(command, &global))) {
+    let status = match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| dispatch(command, global.clone()))) {
         Ok(Ok(status)) => status,
         Ok(Err(error)) if output::is_closed_pipe(&error) => EXIT_BROKEN_PIPE,
         Ok(Err(error)) => report(error),

@@ -1,14 +1,14 @@
 //! The command-line flags that set keys of a workload specification. A flag overrides the file, except that `--env`
-//! adds to it.
+//! and `--label` add to it.
 
 use crate::container::{self, ContainerArgs};
 use crate::errors::invalid_argument;
+use crate::protection_args::ProtectionArgs;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
     Clock, Console, CpuModel, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine, Native, Net,
-    OnExit, OnNetLoss, OnTerm, Port, Protection, Restart, Riscv, Secret, Seed, Signal, SpecError, SpecFile, Strategy,
-    StrategyKind, Volume,
+    OnExit, Port, Restart, Riscv, Secret, Seed, Signal, SpecError, SpecFile, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -27,6 +27,9 @@ pub struct SpecArgs {
     /// The workload's name [default: the name of the file, the image or the program]
     #[arg(long)]
     name: Option<String>,
+    /// Set a label
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    label: Vec<String>,
     /// Guest memory [default: 2G for a native workload, 512M for a VM]
     #[arg(short, long, value_name = "SIZE")]
     memory: Option<ByteSize>,
@@ -36,6 +39,9 @@ pub struct SpecArgs {
     /// Add a network interface: cluster, switch=ADDRESS, tap=NAME or none, then [,mac=MAC] [default with -d: cluster]
     #[arg(long, value_name = "NET")]
     net: Vec<Net>,
+    /// A further name on the cluster network, for the workloads that have an alias in the same group
+    #[arg(long, value_name = "NAME.GROUP")]
+    network_alias: Vec<String>,
     /// An address in your network that follows the primary; needs -d, or --net tap=NAME
     #[arg(long, value_name = "IP/PREFIX")]
     ip: Option<InterfaceAddress>,
@@ -115,6 +121,9 @@ struct NativeArgs {
     /// The root file system: a directory or a tar archive [default: the host's program with its libraries]
     #[arg(long, value_name = "PATH")]
     rootfs: Option<PathBuf>,
+    /// A directory or a tar archive to lay over the root file system
+    #[arg(long, value_name = "PATH")]
+    overlay: Option<PathBuf>,
     /// Keep a directory in a disk image, which is created if needed; a host directory is copied into one
     #[arg(short, long, value_name = "[SOURCE:]/TARGET[,size=SIZE]")]
     volume: Vec<Volume>,
@@ -133,6 +142,9 @@ struct NativeArgs {
     /// The working directory [default: the image's, or /]
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
+    /// The host name that the program sees [default: the workload's name]
+    #[arg(long, value_name = "NAME")]
+    hostname: Option<String>,
     /// Replace the image's entry point and command
     #[arg(long, value_name = "PROGRAM")]
     entrypoint: Option<String>,
@@ -201,73 +213,14 @@ struct HistoryArgs {
     history_interval: Option<Interval>,
 }
 
-#[derive(Args, Clone, Copy, Debug, Default)]
-pub struct StrategyArgs {
-    /// How the backup is kept identical [default: lockstep]
-    #[arg(long)]
-    strategy: Option<StrategyKind>,
-    /// Instructions per epoch [default: 32768]
-    #[arg(long, value_name = "N")]
-    epoch_length: Option<u32>,
-    /// Guest time between checkpoints [default: 50ms; 2s for journal]
-    #[arg(long, value_name = "DURATION")]
-    checkpoint_interval: Option<Interval>,
-}
-
-#[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Protection")]
-struct ProtectionArgs {
-    /// Require a backup [default with -d, if the cluster has several hosts]
-    #[arg(long)]
-    protect: bool,
-    /// Run without a backup
-    #[arg(long, conflicts_with = "protect")]
-    no_protect: bool,
-    /// The number of backups; with 2, two hosts may fail at once [default: 1]
-    #[arg(long, value_name = "N", conflicts_with = "no_protect")]
-    backups: Option<u8>,
-    /// Hosts for the backup, best first
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
-    prefer: Vec<String>,
-    #[command(flatten)]
-    strategy: StrategyArgs,
-    /// With checkpoints: also replay the log on the backup while its host has an idle CPU
-    #[arg(long)]
-    warm: bool,
-    /// How long the other replica may be silent before it counts as failed [default: 300ms]
-    #[arg(long, value_name = "DURATION")]
-    failure_timeout: Option<Interval>,
-    /// The time between heartbeats [default: 50ms]
-    #[arg(long, value_name = "DURATION")]
-    heartbeat_interval: Option<Interval>,
-    /// How long a backup may make no progress before it is dropped [default: 5s]
-    #[arg(long, value_name = "DURATION")]
-    stall_timeout: Option<Interval>,
-    /// How long a disk request may take before the disk counts as hung [default: 5s]
-    #[arg(long, value_name = "DURATION")]
-    disk_timeout: Option<Interval>,
-    /// The time between comparisons of the replicas' state; 0s for none [default: 1s]
-    #[arg(long, value_name = "DURATION")]
-    digest_interval: Option<Interval>,
-    /// What SIGTERM and SIGHUP do to the primary [default: handover]
-    #[arg(long)]
-    on_term: Option<OnTerm>,
-    /// What the primary does when only it loses the service network [default: handover]
-    #[arg(long)]
-    on_net_loss: Option<OnNetLoss>,
-    /// The bandwidth limit for creating a backup, in bytes per second [default: no limit]
-    #[arg(long, value_name = "SIZE")]
-    clone_bandwidth: Option<ByteSize>,
-}
-
 /// Overwrites `key` if the flag was given.
-fn override_key<T>(key: &mut T, flag: Option<impl Into<T>>) {
+pub fn override_key<T>(key: &mut T, flag: Option<impl Into<T>>) {
     if let Some(value) = flag {
         *key = value.into();
     }
 }
 
-fn override_list<T>(key: &mut Vec<T>, flags: Vec<T>) {
+pub fn override_list<T>(key: &mut Vec<T>, flags: Vec<T>) {
     override_key(key, Some(flags).filter(|flags| !flags.is_empty()));
 }
 
@@ -315,7 +268,9 @@ impl SpecArgs {
         override_key(&mut spec.stop_signal, self.lifecycle.stop_signal.take());
         let image = container.resolve(&mut spec, has_daemon)?;
         self.apply(&mut spec).map_err(locate)?;
-        image.map(|image| container.add_volumes_and_ports(&mut spec, &image, has_daemon && is_new)).transpose()?;
+        image
+            .map(|image| container.add_volumes_and_ports(&mut spec, &image, has_daemon && is_new, None))
+            .transpose()?;
         match target {
             Target::Undecided => spec.validate(),
             Target::Foreground => spec.validate_foreground(),
@@ -356,6 +311,9 @@ impl SpecArgs {
     fn apply(self, spec: &mut Spec) -> Result<(), SpecError> {
         override_key(&mut spec.name, self.name);
         override_key(&mut spec.memory, self.memory);
+        let labels = self.label.iter().map(|label| label.split_once('=').unwrap_or((label, "")));
+        spec.labels.extend(labels.map(|(name, value)| (name.into(), value.into())));
+        override_list(&mut spec.aliases, self.network_alias);
         override_list(&mut spec.ports, self.publish);
         override_list(&mut spec.nets, self.net);
         if self.ip.is_some() || self.gateway.is_some() || !self.dns.is_empty() {
@@ -423,6 +381,8 @@ pub fn expand_env(files: &[PathBuf], entries: &[String]) -> Result<Vec<String>> 
 impl NativeArgs {
     fn apply(self, native: &mut Native) {
         override_key(&mut native.rootfs, self.rootfs);
+        override_key(&mut native.overlay, self.overlay);
+        override_key(&mut native.hostname, self.hostname);
         override_list(&mut native.volumes, self.volume);
         native.env.retain(|old| self.env.iter().all(|new| new.split('=').next() != old.split('=').next()));
         native.env.extend(self.env);
@@ -498,43 +458,11 @@ impl HistoryArgs {
     }
 }
 
-impl StrategyArgs {
-    /// Returns `current` with these flags applied, or `None` if that changes nothing. A new strategy drops the
-    /// parameter of the old one.
-    pub fn applied_to(self, current: Strategy) -> Option<Strategy> {
-        let new_kind = self.strategy.filter(|kind| *kind != current.kind);
-        let mut strategy = new_kind.map_or(current, |kind| Strategy { kind, ..Strategy::default() });
-        override_key(&mut strategy.epoch_length, self.epoch_length);
-        override_key(&mut strategy.checkpoint_interval, self.checkpoint_interval);
-        (strategy != current).then_some(strategy)
-    }
-}
-
-impl ProtectionArgs {
-    fn apply(self, protection: &mut Protection) {
-        override_key(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
-        override_key(&mut protection.backups, self.backups);
-        override_list(&mut protection.prefer, self.prefer);
-        self.strategy
-            .applied_to(protection.strategy())
-            .into_iter()
-            .for_each(|strategy| protection.set_strategy(strategy));
-        protection.warm |= self.warm;
-        override_key(&mut protection.failure_timeout, self.failure_timeout);
-        override_key(&mut protection.heartbeat_interval, self.heartbeat_interval);
-        override_key(&mut protection.stall_timeout, self.stall_timeout);
-        override_key(&mut protection.disk_timeout, self.disk_timeout);
-        override_key(&mut protection.digest_interval, self.digest_interval);
-        override_key(&mut protection.on_term, self.on_term);
-        override_key(&mut protection.on_net_loss, self.on_net_loss);
-        override_key(&mut protection.clone_bandwidth, self.clone_bandwidth);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use clap::Parser;
+    use pollux_api::spec::Strategy;
 
     #[derive(Parser)]
     struct TestCli {

@@ -5,6 +5,8 @@ mod common;
 
 #[cfg(target_arch = "x86_64")]
 mod abi;
+#[cfg(target_arch = "x86_64")]
+mod api;
 mod bad_input;
 mod cluster;
 mod debian;

@@ -5,10 +5,16 @@ use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::sanitize;
 use crate::spec_args::{SpecArgs, Target};
-use crate::wait;
+use crate::upload;
+use crate::wait::WaitArgs;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{Change, DesiredState, ErrorCode, Request, Response, Spec};
+use pollux_api::{Applied, Change, ErrorCode, Spec};
+use std::path::Path;
+
+/// A directory that cannot exist. The files that the cluster has are resolved against it, so that no file of this host
+/// with the same name replaces them.
+const CLUSTER_COPIES: &str = "/dev/null/cluster";
 
 #[derive(Args, Debug)]
 pub struct ApplyArgs {
@@ -25,9 +31,8 @@ pub struct ApplyArgs {
 pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     let base = match args.spec.name_without_file() {
         Some(name) => {
-            let mut spec = super::workload::require_managed(name, global)?.info()?.spec;
-            // The daemon recognises its own copies of the files by this directory.
-            spec.resolve_paths(&global.host_state_dir().workload_dir(name));
+            let mut spec = global.workload(name)?.daemon()?.workload(name)?.spec;
+            spec.resolve_paths(Path::new(CLUSTER_COPIES));
             spec
         }
         None if args.spec.has_file() => Spec::default(),
@@ -35,26 +40,19 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     };
     let mut spec = args.spec.load_over(base, Target::Daemon)?;
     let name = spec.name.clone();
-    if global.workload(&name).and_then(|workload| workload.info()).is_err_and(|error| error.code == ErrorCode::NotFound)
-    {
-        return match args.dry_run {
-            true => global.print_message(format_args!("{name} would be created")),
-            false => run::create_and_start(spec, args.no_wait, global),
-        };
-    }
-    // Copying a large image can take arbitrarily long.
-    let workload = super::workload::require_managed(&name, global)?;
-    let directory = global.host_state_dir().workload_dir(&name);
+    let (workload, old) = match global.workload(&name).and_then(|workload| Ok((workload.info()?, workload))) {
+        Err(error) if error.code == ErrorCode::NotFound && args.dry_run => {
+            return global.print_message(format_args!("{name} would be created"));
+        }
+        Err(error) if error.code == ErrorCode::NotFound => return run::create_and_start(spec, args.no_wait, global),
+        found => found.map(|(info, workload)| (workload, info.spec))?,
+    };
     for path in
-        spec.machine.paths_mut().1.into_iter().filter(|path| path.is_absolute() && !path.starts_with(&directory))
+        spec.machine.paths_mut().1.into_iter().filter(|path| path.is_absolute() && !path.starts_with(CLUSTER_COPIES))
     {
         tracing::warn!("{name} keeps the data that it has; {} is not copied", path.display());
     }
-    let request = Request::Apply { spec: Box::new(spec), dry_run: args.dry_run };
-    let changes = match workload.endpoint.clone().with_timeout(None).call(&request)? {
-        Response::Changes(changes) => changes,
-        other => return Err(other.into_unexpected_error().into()),
-    };
+    let Applied { changes, job } = upload::apply(workload.daemon()?, &old, spec, args.dry_run)?;
     for change @ Change { key, old, new, needs_restart } in &changes {
         let [old, new] = [old, new].map(|value| sanitize(value.as_deref().unwrap_or("(not set)")));
         global
@@ -63,9 +61,5 @@ pub fn run(args: ApplyArgs, global: &GlobalArgs) -> Result<()> {
     if changes.is_empty() {
         return global.print_message(format_args!("{name}: unchanged"));
     }
-    if args.dry_run {
-        return Ok(());
-    }
-    let is_done = args.no_wait || workload.info()?.desired != DesiredState::Running;
-    wait::print(global, &wait::until(&workload, "run", |info| is_done || info.has_requested_backups())?)
+    job.map_or(Ok(()), |job| WaitArgs { name, no_wait: args.no_wait }.submit(global, |_| Ok(job)))
 }

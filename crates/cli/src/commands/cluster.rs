@@ -5,14 +5,14 @@ use super::{daemon, recover, store, trust};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::or_dash;
-use crate::wait::{POLL_INTERVAL, Watchdog};
+use crate::{output, wait};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use pollux_api::{ByteSize, DesiredState, Error, ErrorCode, HostName, Request, Response, WorkloadInfo};
+use pollux_api::{ByteSize, Error, ErrorCode, HostList, HostName, Job};
 use pollux_daemon::network::Subnet;
 use pollux_daemon::{Config, check_host_name};
 use pollux_trust::{Invitation, Policy, Role, Token};
-use std::collections::BTreeSet;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -81,6 +81,13 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         after: u64,
     },
+    /// List the running and the recent jobs of this host's daemon
+    Jobs,
+    /// Withdraw the request of a job: a start, a new protection, a migration or a drain
+    Cancel {
+        /// The job's ID in `pollux cluster jobs`
+        id: u64,
+    },
     /// List the copies of a workload's disks and what each lacks, or continue from one
     Recover(recover::RecoverArgs),
     /// Show and change this host's key, known peers and tokens
@@ -108,49 +115,73 @@ pub struct HostArgs {
     network: NetworkArgs,
 }
 
+impl ClusterCommand {
+    /// Whether the command works on this host's state directory, and not through the daemon.
+    pub fn is_local(&self) -> bool {
+        matches!(
+            self,
+            Self::Init { .. } | Self::Token { .. } | Self::Join { .. } | Self::Leave | Self::Trust(_) | Self::Store(_)
+        )
+    }
+}
+
 pub fn run(command: ClusterCommand, global: &GlobalArgs) -> Result<()> {
-    let call = |request: Request| -> Result<Response> {
-        global.require_config()?;
-        Ok(global.client().daemon().call(&request)?)
-    };
     match command {
         ClusterCommand::Init { store, name, subnet, host } => {
             let config = Config { name: HostName(name.unwrap_or_default()), store, ..host.new_config(global)? };
-            host.start_daemon_and_report(&daemon::create_cluster(&global.host_state_dir(), config, subnet)?, global)
+            let config =
+                daemon::as_owner(global, |global| daemon::create_cluster(&global.host_state_dir(), config, subnet))?;
+            host.start_daemon_and_report(&config, global)
         }
-        ClusterCommand::Token { name } => token(name, global),
-        ClusterCommand::Join { token, host } => join(&token.parse()?, &host, global),
-        ClusterCommand::Leave => {
-            let (dir, host) = (global.host_state_dir(), global.require_config()?.name);
-            // Another host may have removed this one already.
-            match global.client().daemon().call(&Request::RemoveHost { host: host.clone(), force: false }) {
-                Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
-                _ => {}
-            }
-            daemon::stop(false, global)?;
-            dir.trust().set_cluster(None)?;
-            dir.set_config(None)?;
-            global.print_message(format_args!("{host} has left the cluster"))
+        ClusterCommand::Token { name } => daemon::as_owner(global, |global| token(name, global)),
+        ClusterCommand::Join { token, host } => {
+            let (token, config) = (token.parse()?, host.new_config(global)?);
+            host.start_daemon_and_report(&daemon::as_owner(global, |global| join(&token, config, global))?, global)
         }
-        ClusterCommand::Hosts => hosts(call(Request::Hosts)?, global),
-        ClusterCommand::Drain { host, undo, no_wait } => {
-            let host = HostName(host);
-            call(Request::Drain { host: host.clone(), enabled: !undo })?;
-            match (undo, no_wait) {
-                (true, _) => global.print_message(format_args!("{host} accepts replicas again")),
-                (false, true) => global.print_message(format_args!("{host} is being drained")),
-                (false, false) => wait_drained(&host, global),
-            }
+        ClusterCommand::Leave => daemon::as_owner(global, leave),
+        ClusterCommand::Hosts => hosts(&global.daemon()?.hosts()?, global),
+        ClusterCommand::Drain { host, undo: true, .. } => {
+            global.daemon()?.undo_drain(&HostName(host.clone()))?;
+            global.print_message(format_args!("{host} accepts replicas again"))
         }
+        ClusterCommand::Drain { host, no_wait, .. } => drain(&HostName(host), no_wait, global),
         ClusterCommand::Remove { host, force } => {
-            call(Request::RemoveHost { host: HostName(host.clone()), force })?;
+            global.daemon()?.remove_host(&HostName(host.clone()), force)?;
             global.print_message(format_args!("{host} has been removed"))
         }
         ClusterCommand::Events { follow, after } => events(follow, after, global),
+        ClusterCommand::Jobs => jobs(&global.daemon()?.jobs()?, global),
+        ClusterCommand::Cancel { id } => jobs(&[global.daemon()?.cancel_job(id)?], global),
         ClusterCommand::Recover(args) => recover::run(&args, global),
+        ClusterCommand::Trust(command) if command.uses_host_dir(global) => {
+            daemon::as_owner(global, |global| trust::run(&command, global))
+        }
         ClusterCommand::Trust(command) => trust::run(&command, global),
         ClusterCommand::Store(command) => store::run(command, global),
     }
+}
+
+fn leave(global: &GlobalArgs) -> Result<()> {
+    let (dir, host) = (global.host_state_dir(), global.require_config()?.name);
+    // Another host may have removed this one already.
+    match global.client().daemon().remove_host(&host, false) {
+        Err(error) if error.code != ErrorCode::NotFound => return Err(error.into()),
+        _ => {}
+    }
+    // The API must not come back with the CA of this cluster if the host joins another one.
+    global.client().daemon().close_listener()?;
+    daemon::stop(false, global)?;
+    dir.trust().set_cluster(None)?;
+    dir.set_config(None)?;
+    global.print_message(format_args!("{host} has left the cluster"))
+}
+
+fn jobs(jobs: &[Job], global: &GlobalArgs) -> Result<()> {
+    global.print_table(jobs, ["ID", "ACTION", "SUBJECT", "STATE", "AGE", "PROGRESS"], |job| {
+        let (state, age) = (format!("{:?}", job.state).to_lowercase(), output::format_age(job.created_ms));
+        let progress = job.error.as_ref().map_or(&job.progress, |error| &error.message).clone();
+        [job.id.to_string(), job.action.clone(), job.subject.clone(), state, age, progress]
+    })
 }
 
 impl HostArgs {
@@ -227,8 +258,8 @@ fn token(name: Option<String>, global: &GlobalArgs) -> Result<()> {
     global.print(&serde_json::json!({ "token": token.to_string() }), token)
 }
 
-fn join(token: &Token, host: &HostArgs, global: &GlobalArgs) -> Result<()> {
-    let (dir, config) = (global.host_state_dir(), host.new_config(global)?);
+fn join(token: &Token, config: Config, global: &GlobalArgs) -> Result<Config> {
+    let dir = global.host_state_dir();
     dir.create().with_context(|| format!("cannot create {}", dir.path().display()))?;
     let peer = dir.trust().join(token, std::slice::from_ref(&config.address), JOIN_TIMEOUT)?;
     let membership = pollux_daemon::fetch_membership(&dir, &peer.addresses)
@@ -237,17 +268,15 @@ fn join(token: &Token, host: &HostArgs, global: &GlobalArgs) -> Result<()> {
         .context("cannot use this host's name\nhint: choose one with `pollux cluster token NAME`")?;
     dir.trust().set_name(&membership.name.0)?;
     let mut config = Config { name: membership.name, store: membership.store, ..config };
-    daemon::register(&dir, &mut config, None)?;
-    host.start_daemon_and_report(&config, global)
+    daemon::register(&dir, &mut config, None).map(|()| config)
 }
 
-fn hosts(response: Response, global: &GlobalArgs) -> Result<()> {
-    let Response::Hosts { hosts, stale } = response else { return Err(response.into_unexpected_error().into()) };
+fn hosts(HostList { hosts, stale, .. }: &HostList, global: &GlobalArgs) -> Result<()> {
     stale.iter().for_each(|cause| tracing::warn!("this list is out of date: {cause}"));
     for host in hosts.iter().filter(|host| !host.compatible) {
         tracing::warn!("{} cannot replicate with every other host; upgrade the older ones", host.name);
     }
-    global.print_table(&hosts, ["HOST", "STATE", "ADDRESS", "RACK", "SOFTWARE", "REPLICAS"], |host| {
+    global.print_table(hosts, ["HOST", "STATE", "ADDRESS", "RACK", "SOFTWARE", "REPLICAS"], |host| {
         let (rack, software) = (or_dash(host.rack.as_ref()), or_dash(host.software.as_ref()));
         [
             host.name.to_string(),
@@ -262,40 +291,26 @@ fn hosts(response: Response, global: &GlobalArgs) -> Result<()> {
 
 /// Waits until `host` has no replicas and the moved workloads have new backups, so that the host can be switched off
 /// without leaving a workload unprotected.
-fn wait_drained(host: &HostName, global: &GlobalArgs) -> Result<()> {
-    let (daemon, mut moved_workloads, mut watchdog) = (global.client().daemon(), BTreeSet::new(), Watchdog::new());
-    loop {
-        let workloads = daemon.list()?;
-        moved_workloads.extend(workloads.iter().filter(|info| info.uses_host(host)).map(|info| info.name.clone()));
-        let is_converging =
-            |info: &WorkloadInfo| info.desired == DesiredState::Running && !info.has_requested_backups();
-        match workloads
-            .iter()
-            .find(|info| info.uses_host(host) || moved_workloads.contains(&info.name) && is_converging(info))
-        {
-            Some(info) => watchdog.check(&format!("drain {host} of"), Ok(info))?,
-            None => {
-                for info in workloads.iter().filter(|info| info.primary.is_none()) {
-                    let newest = recover::copies(&info.name, global)?.into_iter().next();
-                    if newest.is_some_and(|newest| {
-                        newest.host == *host && newest.copy.is_some() && newest.set_aside.is_none()
-                    }) {
-                        tracing::warn!(
-                            "{host} still has the newest disks of {0}, which does not run; `pollux start {0}` moves them",
-                            info.name
-                        );
-                    }
-                }
-                return global.print_message(format_args!("{host} has no replicas"));
-            }
-        }
-        std::thread::sleep(POLL_INTERVAL);
+fn drain(host: &HostName, no_wait: bool, global: &GlobalArgs) -> Result<()> {
+    let daemon = global.daemon()?;
+    let job = daemon.drain(host)?;
+    if no_wait {
+        return global.print_message(format_args!("{host} is being drained"));
     }
+    wait::for_job(&daemon, job)?;
+    for name in daemon.list()?.into_iter().filter(|info| info.primary.is_none()).map(|info| info.name) {
+        let newest = daemon.copies(&name)?.into_iter().next();
+        if newest.is_some_and(|newest| newest.host == *host && newest.copy.is_some() && newest.set_aside.is_none()) {
+            tracing::warn!(
+                "{host} still has the newest disks of {name}, which does not run; `pollux start {name}` moves them"
+            );
+        }
+    }
+    global.print_message(format_args!("{host} has no replicas"))
 }
 
 fn events(follow: bool, start: u64, global: &GlobalArgs) -> Result<()> {
-    global.require_config()?;
-    let (daemon, mut after) = (global.client().daemon(), start);
+    let (daemon, mut after) = (global.daemon()?, start);
     let mut events = daemon.events(after)?;
     loop {
         for event in events {

@@ -4,20 +4,60 @@ use crate::global::GlobalArgs;
 use crate::tokens;
 use crate::wait::POLL_INTERVAL;
 use anyhow::{Context, Result, ensure};
-use pollux_api::{HostName, Request};
+use pollux_api::{HostName, paths};
 use pollux_daemon::network::{Subnet, allocate_gateway};
 use pollux_daemon::{Config, HostDir, check_host_name};
 use pollux_store::{AnyStore, StoreUrl};
+use rustix::process::{Gid, Uid};
 use std::fs::File;
 use std::net::TcpListener;
-use std::os::unix::fs::OpenOptionsExt;
-use std::process::{Command, Stdio};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long a daemon may take to start serving, and to exit.
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The address of the cluster that `pollux run -d` creates. No other host can reach it.
 pub const PRIVATE_ADDRESS: &str = "127.0.0.1:0";
+
+/// The unit that the package installs.
+const UNIT: &str = "pollux.service";
+
+/// Returns the owner of the state directory, if this process is root and the daemon has a user of its own.
+fn service_user(dir: &HostDir) -> Option<(Uid, Gid)> {
+    let found = dir.path().metadata().ok().filter(|found| found.uid() != 0 && rustix::process::geteuid().is_root())?;
+    Some((Uid::from_raw(found.uid()), Gid::from_raw(found.gid())))
+}
+
+/// Runs `work` as the owner of the state directory. Files that root created there would be unreadable for the daemon, and
+/// root must not follow links that the daemon's user could have made.
+pub fn as_owner<T: Send>(global: &GlobalArgs, work: impl FnOnce(&GlobalArgs) -> Result<T> + Send) -> Result<T> {
+    let dir = global.host_state_dir();
+    let Some((uid, gid)) = service_user(&dir) else { return work(global) };
+    // The other user has another default.
+    let global = &global.with_host_dir(dir);
+    // On Linux, each thread has its own credentials (credentials(7)).
+    let run = || {
+        rustix::thread::set_thread_groups(&[gid])?;
+        rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+        rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+        work(global).map_err(|error| match pollux_api::Error::from_chain(error.as_ref()) {
+            found if found.code == pollux_api::ErrorCode::PermissionDenied => {
+                found.hint(format!("the daemon runs as user {}, which needs access to this path", uid.as_raw())).into()
+            }
+            _ => error,
+        })
+    };
+    std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Whether systemd runs the daemon of `dir`.
+fn has_unit(dir: &HostDir) -> bool {
+    let is_installed =
+        || Command::new("systemctl").args(["cat", UNIT]).output().is_ok_and(|output| output.status.success());
+    dir.path() == Path::new(paths::SYSTEM_HOST_DIR) && Path::new("/run/systemd/system").exists() && is_installed()
+}
 
 pub fn open_store(dir: &HostDir, config: &Config) -> Result<AnyStore> {
     Ok(config.store.parse::<StoreUrl>()?.open(&dir.auth_policy())?)
@@ -51,58 +91,68 @@ pub fn register(dir: &HostDir, config: &mut Config, subnet: Option<Subnet>) -> R
 
 /// Starts the daemon if it is not running. A host that is in no cluster becomes a cluster of one.
 pub fn ensure_running(global: &GlobalArgs) -> Result<()> {
+    if global.remote.is_some() {
+        return Ok(());
+    }
     if global.find_config()?.is_none() {
         let dir = global.host_state_dir();
         let store = dir.path().join("store").to_str().context("the state directory's path is not UTF-8")?.into();
         let name = HostName("local".into());
-        create_cluster(
-            &dir,
-            Config {
-                name,
-                address: PRIVATE_ADDRESS.into(),
-                store,
-                rack: None,
-                memory_bytes: None,
-                network: Default::default(),
-            },
-            None,
-        )?;
+        let config = Config {
+            name,
+            address: PRIVATE_ADDRESS.into(),
+            store,
+            rack: None,
+            memory_bytes: None,
+            network: Default::default(),
+        };
+        as_owner(global, |_| create_cluster(&dir, config, None))?;
         tracing::info!("created a cluster of one host in {}", dir.path().display());
     }
     start(global)
 }
 
-/// Starts the daemon in a new session (`setsid`), unless it is already running, and waits until it responds.
+/// Starts the daemon through systemd or in a new session (`setsid`), unless it is already running,
+/// and waits until it responds.
 pub fn start(global: &GlobalArgs) -> Result<()> {
     let (dir, daemon) = (global.host_state_dir(), global.client().daemon());
     global.require_config()?;
     if daemon.is_listening() {
         return Ok(());
     }
-    let log = dir.path().join("log");
-    let file = File::options().create(true).append(true).mode(0o600).open(&log);
-    let file = file.with_context(|| format!("cannot write {}", log.display()))?;
-    let mut command = Command::new(std::env::current_exe().context("cannot find this executable")?);
-    command.args(["serve", "daemon", "--new-session", "--host-dir"]).arg(dir.path()).current_dir("/");
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn()?;
+    let (mut child, log) = if has_unit(&dir) {
+        let status = Command::new("systemctl").args(["start", UNIT]).status().context("cannot run systemctl")?;
+        ensure!(status.success(), "cannot start the daemon: `systemctl start {UNIT}` has failed");
+        (None, format!("`journalctl -u {UNIT}`"))
+    } else {
+        (Some(as_owner(global, |_| spawn(&dir))?), dir.path().join("log").display().to_string())
+    };
     let started = Instant::now();
-    while daemon.call(&Request::Hosts).is_err() {
+    while daemon.hosts().is_err() {
         // Another command may have started a daemon at the same time.
-        let has_failed = child.try_wait()?.is_some() && !daemon.is_listening();
+        let has_failed = child.as_mut().map(Child::try_wait).transpose()?.flatten().is_some() && !daemon.is_listening();
         ensure!(
             !has_failed && started.elapsed() < TIMEOUT,
-            "cannot start the daemon: it does not respond\nhint: see {}",
-            log.display()
+            "cannot start the daemon: it does not respond\nhint: see {log}"
         );
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
+fn spawn(dir: &HostDir) -> Result<Child> {
+    let log = dir.path().join("log");
+    let file = File::options().create(true).append(true).mode(0o600).open(&log);
+    let file = file.with_context(|| format!("cannot write {}", log.display()))?;
+    let mut command = Command::new(std::env::current_exe().context("cannot find this executable")?);
+    command.args(["serve", "daemon", "--new-session", "--host-dir"]).arg(dir.path()).current_dir("/");
+    Ok(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn()?)
+}
+
 /// Makes the daemon exit, and waits for that. Its replicas keep running, unless `stop_replicas` is true.
 pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
     let daemon = global.client().daemon().with_timeout((!stop_replicas).then_some(TIMEOUT));
-    daemon.call(&Request::Shutdown { stop_replicas })?;
+    daemon.shut_down(stop_replicas)?;
     let started = Instant::now();
     while daemon.is_listening() {
         ensure!(started.elapsed() < TIMEOUT, "cannot stop the daemon: it has not exited within {TIMEOUT:?}");
@@ -114,6 +164,11 @@ pub fn stop(stop_replicas: bool, global: &GlobalArgs) -> Result<()> {
 /// Runs the daemon in this process.
 pub fn serve(global: &GlobalArgs) -> Result<()> {
     let (dir, config) = (global.host_state_dir(), global.require_config()?);
+    let error = crate::errors::invalid_argument(
+        "cannot start the daemon as root: its state directory belongs to another user",
+        "add --detach, or use `systemctl start pollux`",
+    );
+    ensure!(service_user(&dir).is_none(), error);
     let store = open_store(&dir, &config)?;
     let listener = TcpListener::bind(&config.address).with_context(|| {
         format!("cannot listen on {}\nhint: check whether this host's daemon is already running", config.address)

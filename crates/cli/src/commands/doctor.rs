@@ -4,7 +4,7 @@ use super::status::EXIT_PROBLEM;
 use crate::global::GlobalArgs;
 use crate::output::sanitize;
 use anyhow::Result;
-use pollux_api::{Check, CheckResult, Request, Response};
+use pollux_api::{Check, CheckResult};
 use pollux_daemon::doctor::{check_host, failed, passed};
 use std::process::{Command, Stdio};
 
@@ -24,12 +24,14 @@ fn check_sandbox() -> Check {
 }
 
 pub fn run(global: &GlobalArgs) -> Result<u8> {
-    let mut checks = check_host(&global.host_state_dir());
-    checks.push(check_sandbox());
-    match global.find_config()?.map(|_| global.client().daemon().call(&Request::Doctor)) {
+    let mut checks = Vec::new();
+    if global.remote.is_none() {
+        checks.extend(check_host(&global.host_state_dir()).into_iter().chain([check_sandbox()]));
+    }
+    let is_in_cluster = global.remote.is_some() || global.find_config()?.is_some();
+    match is_in_cluster.then(|| global.client().daemon().checks()) {
         None => checks.push(passed("cluster", "this host is in no cluster")),
-        Some(Ok(Response::Checks(cluster))) => checks.extend(cluster),
-        Some(Ok(other)) => return Err(other.into_unexpected_error().into()),
+        Some(Ok(cluster)) => checks.extend(cluster),
         Some(Err(error)) => checks.push(Check {
             name: "daemon".into(),
             result: CheckResult::Error,

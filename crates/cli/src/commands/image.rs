@@ -1,6 +1,6 @@
 //! `pollux image`: pulls container images, and builds Debian guests with the host's apt, without root.
 
-use super::image_installer::InstallerVm;
+use super::image_installer::Installer;
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::spec_args::{SpecArgs, Target};
@@ -32,16 +32,16 @@ pub enum ImageCommand {
 
 #[derive(Args, Debug)]
 pub struct BuildArgs {
-    /// Debian packages to add to the base system; '' for none
-    #[arg(long, value_delimiter = ',', default_value = "redis-server")]
+    /// Debian packages to add to the base system
+    #[arg(long, value_delimiter = ',')]
     packages: Vec<String>,
     /// The guest's init system
     #[arg(long, value_enum, default_value_t = InitKind::Systemd)]
     init: InitKind,
     /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
-    #[arg(long, conflicts_with_all = ["init", "size", "overlay", "copy"])]
+    #[arg(long, conflicts_with_all = ["init", "size", "copy"])]
     native: bool,
-    /// With --native: keep only these paths, the libraries of the programs among them, /etc and /var
+    /// With --native: keep only these paths, the libraries of the programs among them, the overlay, /etc, /run and /var
     #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native")]
     only: Vec<String>,
     /// Size of the root disk [default: 2G, or 1G with --init minimal]
@@ -50,7 +50,7 @@ pub struct BuildArgs {
     /// The image cache [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
-    /// A directory to copy over the root file system (not with --native)
+    /// A directory to copy over the root file system, after the packages are installed
     #[arg(long, value_name = "DIR")]
     overlay: Option<PathBuf>,
     /// A Debian mirror, for hosts whose apt has no Debian source
@@ -207,11 +207,12 @@ fn build_rootfs(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
     let options = BuildOptions {
         packages: args.packages.into_iter().filter(|name| !name.is_empty()).collect(),
         cache_dir: args.cache,
+        overlay: args.overlay,
         mirror: args.mirror,
         keyring: args.keyring,
         ..BuildOptions::default()
     };
-    let rootfs = pollux_image::build_root_subset(&options, &args.only, &mut ProgressDisplay::default())?;
+    let rootfs = pollux_image::build_root(&options, &args.only, &mut Installer, &mut ProgressDisplay::default())?;
     global.print(&serde_json::json!({ "root": rootfs }), rootfs.display())
 }
 
@@ -242,7 +243,7 @@ fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
         keyring: args.keyring,
         init,
     };
-    let mut image: Image = pollux_image::build_with(&options, &mut InstallerVm, &mut ProgressDisplay::default())?;
+    let mut image: Image = pollux_image::build_with(&options, &mut Installer, &mut ProgressDisplay::default())?;
     if let InitSystem::Systemd(system) = &options.init
         && system.access == AccessOptions::default()
     {

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// The output of `docker save` or `skopeo copy`, or a raw or qcow2 disk image with a kernel inside; it is not changed
+    /// The output of `docker save` or `skopeo copy`, a root file system as a tar archive, or a raw or qcow2 disk image with a kernel inside; it is not changed
     file: PathBuf,
     /// The name of a container image [default: the one in the archive, or else the file's]
     #[arg(short, long, value_name = "NAME[:TAG]", conflicts_with_all = ["into", "size"])]

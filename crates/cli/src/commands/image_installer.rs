@@ -1,9 +1,10 @@
-//! Runs the VM in which an image's packages are installed, as a child `pollux run` process.
+//! Runs the VM or the native workload in which an image's packages are installed, as a child `pollux run` process.
 
-use pollux_api::spec::{Disk, Machine, Riscv};
+use pollux_api::spec::{Disk, Machine, Native, Riscv, Volume};
 use pollux_api::{ByteSize, Spec};
 use pollux_demo::PARENT_PID_ENV;
-use pollux_image::{BootConfig, VmRunner};
+use pollux_image::{BootConfig, NativeConfig, NativeRunner, VmRunner};
+use pollux_storage::volume;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -17,9 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LINE_BYTES: u64 = 64 << 10;
 const MAX_QUEUED_LINES: usize = 1024;
 
-/// Runs the installer VM with `pollux run`.
+/// Runs installations with `pollux run`.
 #[derive(Debug)]
-pub struct InstallerVm;
+pub struct Installer;
 
 struct KillOnDrop(Child);
 
@@ -30,33 +31,53 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Returns the specification of the installer VM as TOML. A file is used because flags cannot express every path.
-fn installer_spec(boot: &BootConfig<'_>) -> Result<String, String> {
-    let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
-    let machine = Machine::Riscv(Riscv {
-        kernel: Some(boot.kernel.into()),
-        initrd: Some(boot.initrd.into()),
-        append: Some(boot.command_line.into()),
-        disks: vec![disk(boot.disk, false), disk(boot.second_disk, true)],
-        ..Riscv::default()
-    });
-    let mut spec = Spec { memory: Some(ByteSize(boot.ram_bytes)), machine, ..Spec::default() };
-    spec.resolve_paths(&std::env::current_dir().map_err(|error| error.to_string())?);
-    spec.to_toml().map_err(|error| error.message)
+impl VmRunner for Installer {
+    fn run(&mut self, boot: &BootConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
+        let disk = |path: &std::path::Path, readonly| Disk { path: path.into(), readonly, ..Disk::default() };
+        let machine = Machine::Riscv(Riscv {
+            kernel: Some(boot.kernel.into()),
+            initrd: Some(boot.initrd.into()),
+            append: Some(boot.command_line.into()),
+            disks: vec![disk(boot.disk, false), disk(boot.second_disk, true)],
+            ..Riscv::default()
+        });
+        run_workload(machine, boot.ram_bytes, on_line)
+    }
 }
 
-impl VmRunner for InstallerVm {
-    fn run(&mut self, boot: &BootConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
-        let directory = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
-        let file = directory.path().join("install.toml");
-        std::fs::write(&file, installer_spec(boot)?)
-            .map_err(|e| format!("cannot write the installer's specification: {e}"))?;
-        let executable = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
-        let mut command = Command::new(executable);
-        command.arg("run").arg(&file).env("POLLUX_RUN_DIR", directory.path());
-        command.env(PARENT_PID_ENV, std::process::id().to_string());
-        stream_output(command, IDLE_TIMEOUT, on_line)
+impl NativeRunner for Installer {
+    fn run(&mut self, config: &NativeConfig<'_>, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
+        let (target, size) = (config.mount_point.clone(), Some(ByteSize(config.volume_bytes)));
+        let machine = Machine::Native(Native {
+            rootfs: Some(config.rootfs.into()),
+            command: config.command.clone(),
+            volumes: vec![Volume { source: config.volume.into(), target, size }],
+            ..Native::default()
+        });
+        run_workload(machine, config.memory_bytes, on_line)?;
+        let tree = volume::read(config.volume).map_err(|error| error.to_string())?;
+        let name = config.output.file_name().unwrap_or_default().as_encoded_bytes();
+        // Package scripts are untrusted, and could leave a symlink here.
+        let file = tree.lookup(name).filter(|id| tree.nodes.get(id).is_some_and(|node| node.is_file()));
+        let file = file.ok_or("the guest has written no archive")?;
+        volume::export(&tree, file, config.output).map(drop).map_err(|error| error.to_string())
     }
+}
+
+/// Runs `machine` until it exits. The specification is passed as a file, because flags cannot express every path.
+fn run_workload(machine: Machine, memory_bytes: u64, on_line: &mut dyn FnMut(&str)) -> Result<(), String> {
+    // Package scripts copy the host name into configuration files.
+    let mut spec = Spec { name: "localhost".into(), memory: Some(ByteSize(memory_bytes)), machine, ..Spec::default() };
+    spec.resolve_paths(&std::env::current_dir().map_err(|error| error.to_string())?);
+    let directory = tempfile::tempdir().map_err(|e| format!("cannot create a temporary directory: {e}"))?;
+    let file = directory.path().join("install.toml");
+    std::fs::write(&file, spec.to_toml().map_err(|error| error.message)?)
+        .map_err(|e| format!("cannot write the installer's specification: {e}"))?;
+    let executable = std::env::current_exe().map_err(|e| format!("cannot find this executable: {e}"))?;
+    let mut command = Command::new(executable);
+    command.arg("run").arg(&file).env("POLLUX_RUN_DIR", directory.path());
+    command.env(PARENT_PID_ENV, std::process::id().to_string()).env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
+    stream_output(command, IDLE_TIMEOUT, on_line)
 }
 
 /// Runs `command`, and passes each output line to `on_line`. Fails if the command exits with an error or prints nothing
@@ -91,7 +112,7 @@ fn stream_output(mut command: Command, idle_timeout: Duration, on_line: &mut dyn
         }
     }
     let status = child.0.wait().map_err(|e| e.to_string())?;
-    if status.success() { Ok(()) } else { Err(format!("the VM exited with {status}")) }
+    if status.success() { Ok(()) } else { Err(format!("the guest exited with {status}")) }
 }
 
 /// If the environment variable `POLLUX_PARENT` holds the parent's process ID, makes this process exit with that parent

@@ -2,10 +2,10 @@
 
 use crate::global::GlobalArgs;
 use crate::output::{confirm, format_time, or_dash, sanitize};
-use crate::wait::{self, WaitArgs};
+use crate::wait::WaitArgs;
 use anyhow::Result;
 use clap::Args;
-use pollux_api::{CopyInfo, HostName, Request, Response};
+use pollux_api::{CopyInfo, HostName, RecoveryRequest};
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
@@ -19,16 +19,8 @@ pub struct RecoverArgs {
     yes: bool,
 }
 
-pub fn copies(name: &str, global: &GlobalArgs) -> Result<Vec<CopyInfo>> {
-    match global.client().daemon().call(&Request::Copies { name: name.into() })? {
-        Response::Copies(copies) => Ok(copies),
-        other => Err(other.into_unexpected_error().into()),
-    }
-}
-
 pub fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<()> {
-    global.require_config()?;
-    let (name, copies) = (&args.wait.name, copies(&args.wait.name, global)?);
+    let (name, copies) = (&args.wait.name, global.daemon()?.copies(&args.wait.name)?);
     let Some(from) = args.from.clone().map(HostName) else {
         anyhow::ensure!(!args.wait.no_wait, crate::errors::invalid_argument("--no-wait needs --from", "leave it out"));
         return list(name, &copies, global);
@@ -38,13 +30,7 @@ pub fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<()> {
     if !losses.is_empty() && !args.yes {
         confirm(&format!("recover {name} from {from}"), &losses.join("; "))?;
     }
-    global.client().daemon().call(&Request::Recover { name: name.clone(), from, accepted_losses: losses })?;
-    let workload = global.workload(name)?;
-    // No host may be left for a backup.
-    let info = wait::until(&workload, "recover", |info| {
-        args.wait.no_wait || info.has_requested_backups() || info.diagnosis.state == pollux_api::State::Unprotected
-    })?;
-    wait::print(global, &info)
+    args.wait.submit(global, |daemon| daemon.recover(name, &RecoveryRequest { from, accepted_losses: losses }))
 }
 
 fn list(name: &str, copies: &[CopyInfo], global: &GlobalArgs) -> Result<()> {

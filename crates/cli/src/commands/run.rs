@@ -10,7 +10,7 @@ use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_api::spec::SpecFile;
-use pollux_api::{Error, ErrorCode, Request, Spec, paths};
+use pollux_api::{Error, ErrorCode, Spec, paths};
 use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
 use pollux_vmm::{HostSettings, Replica, StartAs};
@@ -35,7 +35,7 @@ pub struct RunArgs {
     pub detach: bool,
     /// Print the specification instead of running it
     #[arg(long)]
-    dry_run: bool,
+    pub dry_run: bool,
     #[command(flatten)]
     docker: DockerArgs,
     #[command(flatten)]
@@ -156,7 +156,7 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
         return create_and_start(args.spec.load(Target::Daemon)?, false, global).map(|()| 0);
     }
     let mut spec = args.spec.load(Target::Foreground)?;
-    let is_taken = global.client().daemon().call(&Request::Get { name: spec.name.clone() }).is_ok();
+    let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
     let host = args.local.into_host_settings(&mut spec, None)?;
     Replica::run(spec, StartAs::Primary { await_backup: false }, host)
@@ -172,8 +172,7 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
     let is_taken = global.client().foreground_workloads()?.iter().any(|other| other.name == name);
     ensure!(!is_taken, name_taken_error(format!("cannot create {name}: a foreground workload has this name")));
     daemon::ensure_running(global)?;
-    // Copying large disks can take arbitrarily long.
-    global.client().daemon().with_timeout(None).call(&Request::Create { spec: Box::new(spec) })?;
+    crate::upload::create(&global.daemon()?, &spec)?;
     workload::start(&WaitArgs { name, no_wait }, global)
 }
 

@@ -5,7 +5,7 @@ use crate::spec_args::expand_env;
 use anyhow::Result;
 use clap::Args;
 use pollux_api::{
-    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Request, Response, STDIN_WINDOW, StreamRequest, wire,
+    Connection, Error, ErrorCode, ExecRequest, ReplicaRequest, Response, STDIN_WINDOW, StreamRequest, wire,
 };
 use pollux_io::console::RawTerminal;
 use serde_json::json;
@@ -154,13 +154,7 @@ fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
 
 pub fn logs(args: &LogsArgs, global: &GlobalArgs) -> Result<()> {
     let mut connection = match args.previous {
-        Some(back) => {
-            global
-                .workload(&args.name)?
-                .endpoint
-                .open(&Request::RunLog { name: args.name.clone(), back: back.get() })?
-                .1
-        }
+        Some(back) => global.workload(&args.name)?.daemon()?.previous_logs(&args.name, back.get())?,
         None => open_session(&args.name, ReplicaRequest::Logs { follow: args.follow }, global)?,
     };
     let is_complete = print_output(&mut connection, global.json, drop)?.is_some();

@@ -17,8 +17,8 @@ use std::process::Command;
 
 #[derive(Args, Debug)]
 pub struct SshOptions {
-    /// The host where the switch runs
-    #[arg(long, default_value = "127.0.0.1")]
+    /// The address at which the port is published
+    #[arg(long = "address", value_name = "HOST", default_value = "127.0.0.1")]
     host: String,
     /// The published port for the guest's port 22 (`-p 127.0.0.1:2222:22`)
     #[arg(long, default_value_t = 2222)]

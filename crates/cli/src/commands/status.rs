@@ -1,7 +1,6 @@
 //! `pollux status`: shows one workload in detail, or the replicas and virtual network switches on this host.
 
-use super::{metrics, protection};
-use crate::errors::invalid_argument;
+use super::protection;
 use crate::global::GlobalArgs;
 use crate::output::{format_time, or_dash, print_table, sanitize};
 use anyhow::Result;
@@ -21,13 +20,10 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(1));
 #[derive(Args, Debug)]
 pub struct StatusArgs {
     /// The workload [default: all replicas and switches on this host]
-    name: Option<String>,
+    pub name: Option<String>,
     /// Show the backup's status instead of the primary's
     #[arg(long, requires = "name")]
     backup: bool,
-    /// Print metrics in the text format of Prometheus
-    #[arg(long)]
-    prometheus: bool,
 }
 
 #[derive(Serialize)]
@@ -63,15 +59,9 @@ fn is_as_requested(info: &WorkloadInfo) -> bool {
 }
 
 pub fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<u8> {
-    let conflict = invalid_argument("--json conflicts with --prometheus", "use only one of them");
-    anyhow::ensure!(!(args.prometheus && global.json), conflict);
-    let Some(name) = &args.name else { return show_host(args.prometheus, global).map(|()| 0) };
+    let Some(name) = &args.name else { return show_host(global).map(|()| 0) };
     let workload = WorkloadClient { side: protection::replica_side(args.backup), ..global.workload(name)? };
     let (info, replica) = (workload.info()?, workload.status().ok());
-    if args.prometheus {
-        print!("{}{}", metrics::render(&[(name, replica.as_ref())]), metrics::render_workloads(&[info]));
-        return Ok(0);
-    }
     // Only a running native workload (sandboxed Linux process) reports unsupported syscalls.
     let unsupported = match replica.as_ref().map(|_| workload.with_timeout(TIMEOUT).call(ReplicaRequest::Unsupported)) {
         Some(Ok(Response::Unsupported(syscalls))) => syscalls,
@@ -133,7 +123,7 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
     lines
 }
 
-fn show_host(prometheus: bool, global: &GlobalArgs) -> Result<()> {
+fn show_host(global: &GlobalArgs) -> Result<()> {
     let client = global.client();
     let workloads = client.local_replicas()?;
     let replicas: Vec<LocalReplica> = std::thread::scope(|scope| {
@@ -146,12 +136,6 @@ fn show_host(prometheus: bool, global: &GlobalArgs) -> Result<()> {
             .map(|(instance, thread)| LocalReplica { instance, replica: thread.join().ok().flatten() })
             .collect()
     });
-    if prometheus {
-        let replicas: Vec<_> = replicas.iter().map(|local| (&*local.instance, local.replica.as_ref())).collect();
-        let workloads = if client.is_in_cluster() { client.daemon().list().unwrap_or_default() } else { Vec::new() };
-        print!("{}{}", metrics::render(&replicas), metrics::render_workloads(&workloads));
-        return Ok(());
-    }
     let header = ["INSTANCE", "ROLE", "PROTECTION", "GENERATION", "ICOUNT", "LAG", "HELD"];
     global.print_table(&replicas, header, |LocalReplica { instance, replica }| {
         let cell = |show: fn(&ReplicaStatus) -> String| or_dash(replica.as_ref().map(show));

@@ -78,10 +78,17 @@ enum Action {
     Rotate,
 }
 
+impl TrustCommand {
+    /// Whether the command works on the keys of this host's daemon.
+    pub fn uses_host_dir(&self, global: &GlobalArgs) -> bool {
+        self.trust.is_none() && global.client().is_in_cluster()
+    }
+}
+
 pub fn run(args: &TrustCommand, global: &GlobalArgs) -> Result<()> {
     let trust = match &args.trust {
         Some(directory) => Trust::at(directory.clone()),
-        None if global.client().is_in_cluster() => global.host_state_dir().trust(),
+        None if args.uses_host_dir(global) => global.host_state_dir().trust(),
         None => Trust::at(Trust::default_directory()),
     };
     match &args.action {

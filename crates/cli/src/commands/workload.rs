@@ -1,17 +1,14 @@
 //! The commands that list, start, stop and remove workloads.
 
-use super::recover;
 use crate::global::GlobalArgs;
 use crate::output::{confirm, format_age, or_dash};
 use crate::wait::{self, POLL_INTERVAL, WaitArgs};
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
-use pollux_api::{
-    DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Request, State, WorkloadClient, WorkloadInfo,
-};
+use pollux_api::{DesiredState, Error, ErrorCode, Interval, ReplicaRequest, Route, WorkloadClient, WorkloadInfo};
 use std::time::{Duration, Instant};
 
-/// Timeout for a process to exit after its stop timeout, and for the hosts to remove a workload's files.
+/// Timeout for a process to exit after its stop timeout.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Args, Debug)]
@@ -53,6 +50,10 @@ pub fn list(global: &GlobalArgs) -> Result<()> {
     // Omit a workload that exits meanwhile or hangs; `pollux status` shows hung ones.
     let info = |workload: WorkloadClient| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
+    print_list(workloads, global)
+}
+
+pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {
     let workloads = Vec::from_iter(workloads.into_iter().map(WorkloadInfo::with_hidden_env));
     let header = ["NAME", "KIND", "STATE", "PRIMARY", "BACKUP", "ADDRESS", "RESTARTS", "FAILOVERS", "AGE"];
     global.print_table(&workloads, header, |info| {
@@ -77,14 +78,17 @@ pub fn inspect(args: &NameArgs, global: &GlobalArgs) -> Result<()> {
 }
 
 pub fn start(args: &WaitArgs, global: &GlobalArgs) -> Result<()> {
-    global.workload(&args.name)?.endpoint.call(&Request::Start { name: args.name.clone() })?;
-    args.wait_and_print(global, "start", WorkloadInfo::has_requested_backups)
+    args.submit(global, |daemon| daemon.start(&args.name))
 }
 
 pub fn stop(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
-    match stop_and_wait(&args.wait, args.timeout(), global)? {
+    let workload = global.workload(&args.wait.name)?;
+    if workload.daemon().is_ok() {
+        return args.wait.submit(global, |daemon| daemon.stop(&workload.name, args.timeout()));
+    }
+    match stop_replica(&workload, args)? {
         Some(info) => wait::print(global, &info),
-        None => global.print_message(format_args!("{}: stopped", args.wait.name)),
+        None => global.print_message(format_args!("{}: stopped", workload.name)),
     }
 }
 
@@ -94,36 +98,19 @@ impl StopArgs {
     }
 }
 
-/// Stops a workload and returns its state. Returns `None` for a foreground workload, which no longer exists after it
-/// stops.
-fn stop_and_wait(args: &WaitArgs, timeout: Option<Interval>, global: &GlobalArgs) -> Result<Option<WorkloadInfo>> {
-    let workload = global.workload(&args.name)?;
-    let is_managed = workload.endpoint.socket() == global.client().daemon().socket();
-    let limit = match timeout {
-        None if !is_managed => workload.spec()?.stop_timeout.0,
-        _ => timeout.map_or(Duration::ZERO, |timeout| timeout.0),
-    };
-    let stop_result = workload.endpoint.call(&Request::Stop { name: args.name.clone(), timeout });
-    if is_managed {
-        stop_result?;
-        let is_done = |info: &WorkloadInfo| {
-            args.no_wait || info.diagnosis.state == State::Stopped || info.desired == DesiredState::Running
-        };
-        let info = wait::until(&workload, "stop", is_done)?;
-        let message = format!("cannot stop {}: another command has started it again", args.name);
-        ensure!(info.desired != DesiredState::Running, Error::new(ErrorCode::StateNotReached, message));
-        return Ok(Some(info));
-    }
+/// Stops a workload that no daemon manages. Returns its state if its process has not exited yet.
+fn stop_replica(workload: &WorkloadClient, args: &StopArgs) -> Result<Option<WorkloadInfo>> {
+    let limit = args.timeout().map_or_else(|| workload.spec().map(|spec| spec.stop_timeout), Ok)?.0;
     // A replica may exit before it responds.
-    let limit = if stop_result.is_ok() { limit + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
-    let started = Instant::now();
-    while workload.endpoint.is_listening() {
-        if args.no_wait && stop_result.is_ok() {
+    let (result, started) = (workload.stop(args.timeout()), Instant::now());
+    let limit = if result.is_ok() { limit + EXIT_TIMEOUT } else { EXIT_TIMEOUT / 4 };
+    while matches!(&workload.route, Route::Replica(endpoint) if endpoint.is_listening()) {
+        if args.wait.no_wait && result.is_ok() {
             return Ok(workload.info().ok());
         }
         if started.elapsed() > limit {
-            stop_result?;
-            let message = format!("cannot stop {}: its process has not exited", args.name);
+            result?;
+            let message = format!("cannot stop {}: its process has not exited", workload.name);
             return Err(Error::new(ErrorCode::StateNotReached, message).into());
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -131,51 +118,31 @@ fn stop_and_wait(args: &WaitArgs, timeout: Option<Interval>, global: &GlobalArgs
     Ok(None)
 }
 
-/// Fails unless a daemon manages the workload. A foreground workload could be stopped, but not started again.
-pub fn require_managed(name: &str, global: &GlobalArgs) -> Result<WorkloadClient> {
-    let workload = global.workload(name)?;
-    workload.endpoint.list()?;
-    Ok(workload)
-}
-
 pub fn restart(args: &StopArgs, global: &GlobalArgs) -> Result<()> {
-    let request = Request::Restart { name: args.wait.name.clone(), timeout: args.timeout() };
-    global.workload(&args.wait.name)?.endpoint.call(&request)?;
-    args.wait.wait_and_print(global, "restart", WorkloadInfo::has_requested_backups)
+    args.wait.submit(global, |daemon| daemon.restart(&args.wait.name, args.timeout()))
 }
 
 pub fn remove(args: &RmArgs, global: &GlobalArgs) -> Result<()> {
-    let name = &args.wait.name;
-    let workload = require_managed(name, global)?;
-    let (info, earlier) = (workload.info()?, recover::copies(name, global)?);
+    let (name, workload) = (&args.wait.name, global.workload(&args.wait.name)?);
+    let daemon = workload.daemon()?;
+    let (info, earlier) = (workload.info()?, daemon.copies(name)?);
     let has_data = earlier.iter().any(|copy| copy.copy.is_some() && copy.set_aside.is_none());
     if args.volumes && has_data && !args.yes && (args.force || info.desired != DesiredState::Running) {
         confirm(&format!("remove {name}"), "the last copy of its data is deleted")?;
     }
-    if args.force {
-        let is_done = |info: &WorkloadInfo| {
-            info.primary.is_none() && (info.diagnosis.state == State::Stopped || info.diagnosis.hint.is_some())
-        };
-        workload.endpoint.call(&Request::Stop { name: name.clone(), timeout: Some(Interval::millis(0)) })?;
-        wait::until(&workload, "stop", is_done)?;
+    if args.force && info.desired != DesiredState::Deleted {
+        // A host that is down cannot confirm the stop. The removal fails if the workload is known to run.
+        let _ = wait::for_job(daemon, daemon.stop(name, Some(Interval::millis(0)))?);
     }
-    workload.endpoint.call(&Request::Remove { name: name.clone(), delete_data: args.volumes })?;
+    let job = daemon.remove(name, args.volumes)?;
     if args.wait.no_wait {
         return global.print_message(format_args!("{name}: being removed"));
     }
-    let started = Instant::now();
-    while !workload.info().is_err_and(|error| error.code == ErrorCode::NotFound) {
-        if started.elapsed() > EXIT_TIMEOUT {
-            let message = format!("cannot remove {name} yet: a host that is down still has its files");
-            let hint = "they are removed when that host returns, or after `pollux cluster remove HOST --force`, which gives up the data on it";
-            return Err(Error::new(ErrorCode::StateNotReached, message).hint(hint).into());
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    wait::for_job(daemon, job)?;
     let is_new = |copy: &pollux_api::CopyInfo| {
         earlier.iter().all(|old| (&old.host, &old.set_aside) != (&copy.host, &copy.set_aside))
     };
-    let kept = recover::copies(name, global).unwrap_or_default().into_iter().find(is_new);
+    let kept = daemon.copies(name).unwrap_or_default().into_iter().find(is_new);
     let place = kept.and_then(|copy| Some(format!("; its data is kept on {} in {}", copy.host, copy.set_aside?)));
     global.print_message(format_args!("{name}: removed{}", place.unwrap_or_default()))
 }

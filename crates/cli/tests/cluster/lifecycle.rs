@@ -45,7 +45,6 @@ fn restart_policy_decides_after_a_crash_and_an_exit() {
     assert_eq!(counter.session(0).request("crash"), None);
     counter.wait_for(2, State::Stopped, "139");
     assert_eq!(exit_status(&cluster, 2, &["status", "vm"]).0, Some(3));
-    assert!(cluster.run_ok(2, &["status", "--prometheus"]).contains("vm"));
 }
 
 #[test]
@@ -169,6 +168,23 @@ fn secrets_reach_every_replica_and_no_other_reader() {
     let workload_files = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
     let all = workload_files.chain([cluster.directory().join("data.img"), cluster.host_dir(1).join("record.key")]);
     assert_eq!(Vec::from_iter(all.filter(is_readable)), [] as [PathBuf; 0]);
+
+    // The name of a changed secret shows nothing of its digest, and the same change restores a file that was lost.
+    let (token, secrets) = (path_in(cluster.directory(), "token"), || {
+        let all = (0..3).flat_map(|host| files(&cluster.host_dir(host).join("vms")));
+        Vec::from_iter(all.filter(|file| file.to_string_lossy().contains("secret0.")))
+    });
+    std::fs::write(&token, "swordfish").unwrap();
+    let apply = |host| cluster.run_ok(host, &["apply", "--name", "vm", "--secret", &token]);
+    apply(0);
+    let [primary, _] = cluster.wait_for_primary_and_backup();
+    assert!(!cluster.run_ok(0, &["--json", "ls"]).contains("b9f195c5cc7ef6af"));
+    cluster.run_ok(0, &["stop", "vm"]);
+    eventually("all hosts have the secret", || (secrets().len() == 3).then_some(()));
+    secrets().iter().for_each(|file| std::fs::remove_file(file).unwrap());
+    apply(primary);
+    cluster.run_ok(primary, &["start", "vm"]);
+    assert_eq!(counter.session(0).request("cat /run/secrets/token").as_deref(), Some("swordfish"));
 }
 
 #[test]

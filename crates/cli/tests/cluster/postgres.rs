@@ -5,8 +5,7 @@
 use super::namespaces::{HUB, Network};
 use super::stores::start_witness;
 use crate::common::cluster::Cluster;
-use crate::common::{Process, Signal, eventually, path_in, strings};
-use pollux_image::BuildOptions;
+use crate::common::{Process, Signal, eventually, path_in};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{ChildStdout, Command, Stdio};
@@ -78,9 +77,7 @@ fn inject_host_failures(cluster: &Cluster, network: &Network, acknowledged: &Ato
 #[ignore = "needs root, iproute2, psql and Debian packages"]
 fn postgresql_keeps_session_and_rows_through_host_failures() {
     pollux_testing::require!(root, "ip", "psql");
-    let packages = strings(&["postgresql", "tzdata"]);
-    let root = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
-    let root = root.expect("build the root file system").display().to_string();
+    let root = crate::common::build_root("postgresql", &[]).display().to_string();
     let (network, temp) = (Network::create("pg"), tempfile::tempdir().expect("create a temporary directory"));
     let dir = temp.path();
     (0..HUB).for_each(|host| network.add_bridge(host));

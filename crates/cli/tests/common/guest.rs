@@ -1,6 +1,7 @@
 //! Runs Debian in a VM, and drives its console.
 
 use super::{HostConfig, Process, eventually, spawn, strings, wait_paired};
+use pollux_demo::guest_files::DebianSource;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -9,12 +10,12 @@ use std::time::{Duration, Instant};
 
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// The default Debian image; the first call downloads and builds it.
+/// A minimal Debian image that runs redis; the first call downloads and builds it.
 pub fn image() -> &'static pollux_image::Image {
     static IMAGE: OnceLock<pollux_image::Image> = OnceLock::new();
     IMAGE.get_or_init(|| {
         pollux_testing::require!("apt-get", "mke2fs");
-        pollux_image::build(&pollux_image::BuildOptions::default(), &mut ()).expect("cannot build the Debian image")
+        DebianSource::default().build_with_redis().expect("cannot build the Debian image")
     })
 }
 

@@ -86,6 +86,12 @@ pub fn run_ok(dir: &Path, args: &[impl AsRef<OsStr>]) -> String {
     stdout.into_owned()
 }
 
+/// Builds a root file system with the comma-separated `packages`, or finds it in the user's cache.
+pub fn build_root(packages: &str, flags: &[&str]) -> PathBuf {
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    run_ok(dir.path(), &[&["image", "build", "--native", "--packages", packages], flags].concat()).trim_end().into()
+}
+
 /// Runs a command with `--json` that must fail, and returns its exit status and its error.
 #[track_caller]
 pub fn run_expect_err(dir: &Path, args: &[impl AsRef<OsStr>]) -> (Option<i32>, pollux_api::Error) {

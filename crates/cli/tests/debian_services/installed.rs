@@ -1,5 +1,5 @@
-//! Services that are installed with their package scripts, and run with Debian's configuration and users. Only the
-//! listening address, accounts and test data are added. Needs root and `mmdebstrap`.
+//! Services that run through failures with Debian's configuration and users. Only the
+//! listening address, accounts and test data are added.
 
 use super::connection::Connection;
 use super::load::wait_for;
@@ -7,12 +7,11 @@ use super::services::{HTTP, Service, increment_in_postgres, log_in_to_postgres, 
 use super::{ServiceTest, check_failover, run_services};
 use crate::common::{HostConfig, rounds, run_ok, store, strings, wait_paired};
 use rustix::process::Signal;
-use sha2::{Digest, Sha256};
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-// Services share a root where they can, because each takes minutes to build.
+/// The packages that the scripts use.
+const TOOLS: &str = "gosu,socat,tini";
+// Services share a root where they can, which saves builds.
 const SYSTEM: &str = "unbound,dns-root-data,bind9-dnsutils,postfix,openssh-server,sudo,libcap2-bin";
 const SERVERS: &str = "exim4-daemon-light,dovecot-imapd,squid,varnish,lighttpd,knot,knot-dnsutils,vsftpd,curl,procps";
 
@@ -66,42 +65,22 @@ const SERVICES: &[Service] = &[
     with_client!("vsftpd", "vsftpd", SERVERS),
 ];
 
-/// Builds a root with the service's packages, or finds it in the cache.
-fn install(service: &Service) -> PathBuf {
-    let packages = format!("--include={},gosu,socat,tini", service.packages);
-    let key: String = Sha256::digest(&packages)[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-    let dir = pollux_image::default_cache().join("installed");
-    let (root, partial) = (dir.join(format!("{key}.tar")), dir.join("partial.tar"));
-    if !root.exists() {
-        std::fs::create_dir_all(&dir).expect("create the cache directory");
-        let mut mmdebstrap = Command::new("mmdebstrap");
-        mmdebstrap.args(["doc", "locale", "man"].map(|name| format!("--dpkgopt=path-exclude=/usr/share/{name}/*")));
-        let status = mmdebstrap.args(["--quiet", "--variant=essential", &packages, "trixie"]).arg(&partial).status();
-        assert!(status.expect("run mmdebstrap").success(), "cannot install {}", service.packages);
-        std::fs::rename(partial, &root).expect("add the root to the cache");
-    }
-    root
-}
-
 #[test]
-#[ignore = "needs Debian packages, mmdebstrap and root"]
+#[ignore = "needs Debian packages"]
 fn soak_installed_services_survive_a_failover() {
-    pollux_testing::require!(root, "mmdebstrap");
-    run_services(SERVICES.iter(), install, check_failover);
+    run_services(SERVICES.iter(), TOOLS, check_failover);
 }
 
 #[test]
-#[ignore = "needs Debian packages, mmdebstrap and root"]
+#[ignore = "needs Debian packages"]
 fn soak_mariadb_keeps_its_commits_when_both_replicas_are_killed() {
-    pollux_testing::require!(root, "mmdebstrap");
-    run_services([&MARIADB].into_iter(), install, |test_case| check_durability(test_case, "/var/lib/mysql"));
+    run_services([&MARIADB].into_iter(), TOOLS, |test_case| check_durability(test_case, "/var/lib/mysql"));
 }
 
 #[test]
-#[ignore = "needs Debian packages, mmdebstrap and root"]
+#[ignore = "needs Debian packages"]
 fn soak_postgresql_keeps_its_commits_when_both_replicas_are_killed() {
-    pollux_testing::require!(root, "mmdebstrap");
-    run_services([&POSTGRESQL].into_iter(), install, |test_case| check_durability(test_case, "/var/lib/postgresql"));
+    run_services([&POSTGRESQL].into_iter(), TOOLS, |test_case| check_durability(test_case, "/var/lib/postgresql"));
 }
 
 /// Repeatedly kills both replicas while a client commits, and restarts the workload from the primary's volume, which

@@ -5,20 +5,20 @@
 //! and `cargo xtask soak` runs the rest.
 //!
 //! Modules: `services` defines the services; `load`, `background` and `connection` are their clients;
-//! `installed` has services with Debian's own configuration;
+//! `installed` has services with Debian's own configuration; `packaged` tests the builder, and starts services from their units;
 //! `strace` compares syscalls with the kernel; `patches` compares patched code with `objdump`.
 
 mod background;
 mod connection;
 mod installed;
 mod load;
+mod packaged;
 mod patches;
 mod services;
 mod strace;
 
-use crate::common::{HostConfig, Process, Switch, spawn, strings, wait_paired};
+use crate::common::{HostConfig, Process, Switch, build_root, spawn, strings, wait_paired};
 use load::{TIMEOUT, run_load_test};
-use pollux_image::BuildOptions;
 use rustix::process::Signal;
 use services::{SERVICES, Service};
 use std::net::SocketAddr;
@@ -78,31 +78,26 @@ impl ServiceTest<'_> {
     }
 }
 
-/// Tests each service that `is_selected` accepts, in a root of unpacked packages.
+/// Tests each service that `is_selected` accepts.
 fn for_each_service(is_selected: impl Fn(&str) -> bool, test: fn(&ServiceTest<'_>) -> String) {
     if is_selected("postgres") {
         pollux_testing::require!("pgbench");
     }
-    let unpack = |service: &Service| {
-        let packages = service.packages.split(',').map(str::to_owned).collect();
-        let built = pollux_image::build_root(&BuildOptions { packages, ..BuildOptions::default() }, &mut ());
-        built.unwrap_or_else(|error| panic!("cannot build the root of {}: {error}", service.name))
-    };
-    run_services(SERVICES.iter().filter(|service| is_selected(service.name)), unpack, test);
+    run_services(SERVICES.iter().filter(|service| is_selected(service.name)), "", test);
 }
 
-/// Runs `test` for each service, and prints a table row for it. The logs of a failed service are kept.
-/// `POLLUX_SERVICE=NAME` skips the other services.
+/// Runs `test` for each service in a root that also has `extra_packages`, and prints a table row for it. The logs of a
+/// failed service are kept. `POLLUX_SERVICE=NAME` skips the other services.
 fn run_services<'a>(
     services: impl Iterator<Item = &'a Service>,
-    build_root: fn(&Service) -> PathBuf,
+    extra_packages: &str,
     test: fn(&ServiceTest<'_>) -> String,
 ) {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
     let (only, mut failed) = (std::env::var("POLLUX_SERVICE").ok(), Vec::new());
     for service in services.filter(|service| only.as_ref().is_none_or(|name| name == service.name)) {
-        let root = build_root(service);
+        let root = build_root(&format!("{},{extra_packages}", service.packages), &[]);
         let dir = tempfile::Builder::new().prefix(service.name).tempdir().expect("create a temporary directory");
         let test_case = ServiceTest { service, root, dir: dir.path() };
         match std::panic::catch_unwind(|| test(&test_case)) {

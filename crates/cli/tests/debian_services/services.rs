@@ -227,7 +227,7 @@ pub const SERVICES: &[Service] = &[
     Service {
         name: "postgres",
         title: "PostgreSQL, `initdb` first",
-        packages: "postgresql,tzdata",
+        packages: "postgresql",
         script: POSTGRES,
         handshake: log_in_to_postgres,
         increment: increment_in_postgres,

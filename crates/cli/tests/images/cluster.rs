@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 const PADDING_BYTES: usize = 4 << 20;
 
 /// Imports `cluster/service.c` as the image `vm:VERSION`.
-fn import_service(user: &User, version: &str) {
+pub(super) fn import_service(user: &User, version: &str) {
     let (source, program) =
         (concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/service.c"), user.dir().join("service"));
     let compiled = Command::new("cc").args(["-static", source, "-o"]).arg(&program).output().expect("run cc");

@@ -1,8 +1,9 @@
 //! Container images: `archives` imports them, `registry` pulls them from Debian's registry, `faults` from one that
-//! misbehaves, and `cluster` runs them protected.
+//! misbehaves, `cluster` runs them protected, and `compose` from a Compose file.
 
 mod archives;
 mod cluster;
+mod compose;
 mod faults;
 mod registry;
 

@@ -25,7 +25,7 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 23] = [
+const EXEMPT_COMMANDS: [&str; 26] = [
     "image",
     "volume create",
     "volume ls",
@@ -49,6 +49,10 @@ const EXEMPT_COMMANDS: [&str; 23] = [
     "debug profile",
     "serve",
     "demo",
+    "completion",
+    // These act on the daemon, or through the commands that have rows. The modules `api` and `images` test them.
+    "api",
+    "compose",
 ];
 
 const NO_KERNEL: &str = "paging enabled";
@@ -74,6 +78,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
+    ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
+    ("cluster cancel", [KeepsPair(ended_job_cannot_be_cancelled); 2]),
     ("cluster store show", [KeepsPair(store_show); 2]),
     ("protect", [KeepsPair(change_strategy); 2]),
     ("unprotect", [ChangesPair(unprotect); 2]),
@@ -127,7 +133,6 @@ fn status(s: &mut TestWorkload<'_>) {
     for (args, host) in [("status vm", s.hosts[0]), ("status vm --backup", s.hosts[1])] {
         assert_eq!(s.json(args)["replica"]["pid"], s.cluster.status(host).pid);
     }
-    assert!(s.cluster.run_ok(s.hosts[2], &["status", "vm", "--prometheus"]).contains("pollux_up{name=\"vm\"} 1"));
 }
 
 fn logs(s: &mut TestWorkload<'_>) {
@@ -256,6 +261,22 @@ fn events(s: &mut TestWorkload<'_>) {
     };
     let events = || s.cluster.run_ok(s.hosts[2], &["--json", "cluster", "events"]);
     eventually(kind, || events().contains(&format!("\"{kind}\"")).then_some(()));
+}
+
+/// Starts the workload, which runs already, and returns the ID of that job.
+fn start_again(s: &TestWorkload<'_>) -> String {
+    s.json("start vm");
+    let job = s.json("cluster jobs");
+    assert!(job["action"] == "start" && job["state"] == "succeeded", "{job}");
+    job["id"].to_string()
+}
+
+fn ended_job_cannot_be_cancelled(s: &mut TestWorkload<'_>) {
+    assert_eq!(
+        s.cluster.run_expect_err(s.hosts[2], &["cluster", "cancel", &start_again(s)]).code,
+        ErrorCode::WrongState
+    );
+    s.service.check();
 }
 
 fn store_show(s: &mut TestWorkload<'_>) {

@@ -41,7 +41,9 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
         0,
         [Accepted(r#""48M""#), Effect(r#""48M""#, |s| assert_first_line(s, "/proc/meminfo", "MemTotal: 49152 kB"))],
     ),
+    ("labels.NAME", 0, [Accepted(r#""value""#); 2]),
     ("ports", 0, [TestedIn("cluster/gateway.rs"); 2]),
+    ("aliases", 0, [TestedIn("images/compose.rs"); 2]),
     ("console", 0, [Refused(r#""stdio""#, "other than `attach` or `none` under a daemon"); 2]),
     ("clock", 0, [Refused(r#""virtual""#, "`virtual` with `net` under a daemon"); 2]),
     ("boot-time", 0, [Accepted("1000000000"), Effect("1000000000", boot_time)]),
@@ -70,6 +72,16 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("net.mac", 0, [Accepted(r#""02:00:00:00:00:77""#); 2]),
     ("machine.native.image", 0, [NotApplicable, TestedIn("images/cluster.rs")]),
     ("machine.native.rootfs", 0, [NotApplicable, InBaseSpec]),
+    (
+        "machine.native.overlay",
+        1,
+        [NotApplicable, Effect(r#""root/bin""#, |s| assert_eq!(s.shell("/sh -c 'echo laid over'"), "laid over"))],
+    ),
+    (
+        "machine.native.hostname",
+        1,
+        [NotApplicable, Effect(r#""other""#, |s| assert_first_line(s, "/proc/sys/kernel/hostname", "other"))],
+    ),
     (
         "machine.native.entrypoint",
         0,
@@ -186,7 +198,8 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
         let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address);
         for host in &workload.hosts[..2] {
             let mut replica_spec = json!(cluster.replica(*host, "vm").spec().expect("load the specification"));
-            for (key, cell) in rows.iter().filter(|(key, _)| *key != "history.dir") {
+            // The daemon replaces these paths by its own.
+            for (key, cell) in rows.iter().filter(|(key, _)| !["history.dir", "machine.native.overlay"].contains(key)) {
                 if let Effect(value, _) | Accepted(value) = cell {
                     assert_eq!(*entry(&mut replica_spec, key), parse(value), "{key} on host {host}");
                 }
@@ -334,7 +347,7 @@ fn every_key_has_a_row() {
         json!({ "native": { "volume": [{ "source": "", "target": "" }], "secret": [{ "name": "", "source": "" }] } }),
     ];
     let keys = machines.into_iter().flat_map(|machine| {
-        let spec = json!({ "machine": machine, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {} });
+        let spec = json!({ "machine": machine, "labels": { "NAME": "" }, "net": [{}], "history": { "dir": "" }, "watch": {}, "health": {} });
         keys_of("", &json!(serde_json::from_value::<Spec>(spec).expect("load the specification")))
     });
     assert_eq!(keys.collect::<BTreeSet<_>>(), ROWS.iter().map(|row| row.0.to_owned()).collect());

@@ -1,30 +1,34 @@
-//! Client for the control API of daemons, replicas and virtual network switches.
+//! Clients for the sockets of replicas and switches, and the choice between those and a daemon.
 
+use crate::daemon::{DaemonClient, Remote};
 use crate::error::{Error, ErrorCode};
+use crate::management::Job;
 use crate::request::{ReplicaRequest, Request, Response, Side, StreamRequest};
 use crate::spec::Spec;
-use crate::status::{LoggedEvent, ReplicaStatus, SwitchStatus, WorkloadInfo};
+use crate::status::{ReplicaStatus, SwitchStatus, WorkloadInfo};
+use crate::units::Interval;
 use crate::{paths, wire};
 use std::io::{self, BufReader, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long a response may take by default. It covers a slow read of the store and a connection to another host.
+/// How long a response may take by default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The socket of a daemon, replica or switch.
+/// The socket of a replica, a gateway or a switch.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     socket: PathBuf,
     timeout: Option<Duration>,
 }
 
-/// An open connection, after its first response.
+/// An open session, after its first response.
 #[derive(Debug)]
 pub struct Connection {
-    reader: BufReader<UnixStream>,
-    socket: PathBuf,
+    pub(crate) reader: BufReader<UnixStream>,
+    /// The path or the URL of the server.
+    pub(crate) peer: String,
 }
 
 impl Endpoint {
@@ -38,12 +42,6 @@ impl Endpoint {
     #[must_use]
     pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
         Self { timeout, ..self }
-    }
-
-    /// The socket's path.
-    #[must_use]
-    pub fn socket(&self) -> &Path {
-        &self.socket
     }
 
     /// Whether a process listens on the socket, even a suspended one. The file alone proves nothing, because a killed
@@ -65,30 +63,14 @@ impl Endpoint {
             wire::send(&stream, request, &[])?;
             Ok(stream)
         };
-        let stream = connect().map_err(|error| unreachable_error(&self.socket, &error))?;
-        let mut connection = Connection { reader: BufReader::new(stream), socket: self.socket.clone() };
+        let peer = self.socket.display().to_string();
+        let mut connection = Connection::new(connect().map_err(|error| unreachable_error(&peer, &error))?, peer);
         Ok((connection.receive()?.0, connection))
     }
 
     /// Like [`Endpoint::open`], for a request that has one response.
     pub fn call(&self, request: &Request) -> Result<Response, Error> {
         Ok(self.open(request)?.0)
-    }
-
-    /// All workloads of the daemon's cluster.
-    pub fn list(&self) -> Result<Vec<WorkloadInfo>, Error> {
-        match self.call(&Request::List)? {
-            Response::Workloads(workloads) => Ok(workloads),
-            other => Err(other.into_unexpected_error()),
-        }
-    }
-
-    /// The events that the daemon's cluster still retains and whose sequence numbers are greater than `after`.
-    pub fn events(&self, after: u64) -> Result<Vec<LoggedEvent>, Error> {
-        match self.call(&Request::Events { after })? {
-            Response::Events(events) => Ok(events),
-            other => Err(other.into_unexpected_error()),
-        }
     }
 
     /// The counters of the switch.
@@ -100,7 +82,7 @@ impl Endpoint {
     }
 }
 
-fn unreachable_error(socket: &Path, error: &io::Error) -> Error {
+pub(crate) fn unreachable_error(peer: &str, error: &io::Error) -> Error {
     let cause = match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             "the connection was closed".into()
@@ -108,12 +90,7 @@ fn unreachable_error(socket: &Path, error: &io::Error) -> Error {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => "timed out".into(),
         _ => error.to_string(),
     };
-    let error = Error::new(ErrorCode::Unreachable, format!("cannot reach {}: {cause}", socket.display()));
-    if socket.ends_with(paths::daemon_socket(Path::new(""))) {
-        error.hint("if the daemon is not running, start it with `pollux serve daemon --detach`")
-    } else {
-        error
-    }
+    Error::new(ErrorCode::Unreachable, format!("cannot reach {peer}: {cause}"))
 }
 
 impl Response {
@@ -126,9 +103,15 @@ impl Response {
 }
 
 impl Connection {
+    /// Wraps a socket on which a request was sent. `peer` names the server in errors.
+    #[must_use]
+    pub fn new(stream: UnixStream, peer: String) -> Self {
+        Self { reader: BufReader::new(stream), peer }
+    }
+
     /// Reads the next response and its payload. An error response becomes `Err`.
     pub fn receive(&mut self) -> Result<(Response, Vec<u8>), Error> {
-        match wire::receive(&mut self.reader).map_err(|error| unreachable_error(&self.socket, &error))? {
+        match wire::receive(&mut self.reader).map_err(|error| unreachable_error(&self.peer, &error))? {
             (Response::Error(error), _) => Err(error),
             message => Ok(message),
         }
@@ -136,7 +119,7 @@ impl Connection {
 
     /// Sends a message in a streaming session (console, logs, exec or inspection).
     pub fn send(&self, request: &StreamRequest, payload: &[u8]) -> Result<(), Error> {
-        wire::send(self.reader.get_ref(), request, payload).map_err(|error| unreachable_error(&self.socket, &error))
+        wire::send(self.reader.get_ref(), request, payload).map_err(|error| unreachable_error(&self.peer, &error))
     }
 
     /// The socket, to send from other threads or to shut down.
@@ -146,13 +129,20 @@ impl Connection {
     }
 }
 
-/// A client for one workload: its name, and the endpoint that serves requests for it.
+/// What serves the requests for a workload.
+#[derive(Clone, Debug)]
+pub enum Route {
+    Replica(Endpoint),
+    Daemon(DaemonClient),
+}
+
+/// A client for one workload.
 #[derive(Clone, Debug)]
 pub struct WorkloadClient {
     pub name: String,
-    /// The replica that [`ReplicaRequest`]s go to, if the endpoint is a daemon.
+    /// The replica that [`ReplicaRequest`]s go to, if the route is a daemon.
     pub side: Side,
-    pub endpoint: Endpoint,
+    pub route: Route,
 }
 
 impl WorkloadClient {
@@ -160,30 +150,71 @@ impl WorkloadClient {
     #[must_use]
     pub fn for_socket(socket: &Path) -> Self {
         let name = socket.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        Self { name, side: Side::Primary, endpoint: Endpoint::new(socket) }
+        Self { name, side: Side::Primary, route: Route::Replica(Endpoint::new(socket)) }
     }
 
     /// See [`Endpoint::with_timeout`].
     #[must_use]
     pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
-        Self { endpoint: self.endpoint.with_timeout(timeout), ..self }
+        let route = match self.route {
+            Route::Replica(endpoint) => Route::Replica(endpoint.with_timeout(timeout)),
+            Route::Daemon(daemon) => Route::Daemon(daemon.with_timeout(timeout)),
+        };
+        Self { route, ..self }
     }
 
-    /// Sends a request to the replica; see [`Endpoint::open`].
+    /// The daemon that manages the workload. Fails with `NotInCluster` if the workload is reached directly.
+    pub fn daemon(&self) -> Result<&DaemonClient, Error> {
+        match &self.route {
+            Route::Daemon(daemon) => Ok(daemon),
+            Route::Replica(_) => {
+                let message = format!("cannot manage {}: the request needs a daemon", self.name);
+                Err(Error::new(ErrorCode::NotInCluster, message).hint(
+                    "start the workload with `pollux run -d`; if you did, start the daemon with `pollux serve daemon --detach`",
+                ))
+            }
+        }
+    }
+
+    fn send(&self, request: ReplicaRequest) -> Result<(Response, Option<Connection>), Error> {
+        match &self.route {
+            Route::Daemon(daemon) => daemon.open_replica((&self.name, self.side), &request),
+            Route::Replica(endpoint) => {
+                let (response, connection) = endpoint.open(&Request::Replica { name: self.name.clone(), request })?;
+                Ok((response, Some(connection)))
+            }
+        }
+    }
+
+    /// Starts a session with the replica; see [`Endpoint::open`].
     pub fn open(&self, request: ReplicaRequest) -> Result<(Response, Connection), Error> {
-        self.endpoint.open(&Request::Replica { name: self.name.clone(), side: self.side, request })
+        match self.send(request)? {
+            (response, Some(connection)) => Ok((response, connection)),
+            (response, None) => Err(response.into_unexpected_error()),
+        }
     }
 
     /// Like [`WorkloadClient::open`], for a request that has one response.
     pub fn call(&self, request: ReplicaRequest) -> Result<Response, Error> {
-        Ok(self.open(request)?.0)
+        Ok(self.send(request)?.0)
     }
 
     /// The state of the workload.
     pub fn info(&self) -> Result<WorkloadInfo, Error> {
-        match self.endpoint.call(&Request::Get { name: self.name.clone() })? {
-            Response::Workload(info) => Ok(*info),
-            other => Err(other.into_unexpected_error()),
+        match &self.route {
+            Route::Daemon(daemon) => daemon.workload(&self.name),
+            Route::Replica(endpoint) => match endpoint.call(&Request::Get)? {
+                Response::Workload(info) => Ok(*info),
+                other => Err(other.into_unexpected_error()),
+            },
+        }
+    }
+
+    /// Asks the guest to shut down, and stops it after `timeout`. Returns the job if a daemon manages the workload.
+    pub fn stop(&self, timeout: Option<Interval>) -> Result<Option<Job>, Error> {
+        match &self.route {
+            Route::Daemon(daemon) => daemon.stop(&self.name, timeout).map(Some),
+            Route::Replica(endpoint) => endpoint.call(&Request::Stop { timeout }).map(|_| None),
         }
     }
 
@@ -204,24 +235,26 @@ impl WorkloadClient {
     }
 }
 
-/// Finds the daemon, the replicas and the switches of this host.
+/// Finds the daemon, the replicas and the switches of this host, or those of a remote cluster.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// The daemon's state directory.
     pub host_dir: PathBuf,
+    /// If set, no process of this host is used.
+    pub remote: Option<Remote>,
 }
 
 impl Client {
-    /// The endpoint of this host's daemon, whether or not it runs.
+    /// The client for the daemon, whether or not it runs.
     #[must_use]
-    pub fn daemon(&self) -> Endpoint {
-        Endpoint::new(&paths::daemon_socket(&self.host_dir))
+    pub fn daemon(&self) -> DaemonClient {
+        self.remote.clone().map_or_else(|| DaemonClient::local(&self.host_dir), DaemonClient::remote)
     }
 
-    /// Whether `pollux cluster init` or `join` has made this host a member.
+    /// Whether there is a remote cluster, or `pollux cluster init` or `join` has made this host a member of one.
     #[must_use]
     pub fn is_in_cluster(&self) -> bool {
-        self.host_dir.join("host.json").exists()
+        self.remote.is_some() || self.host_dir.join("host.json").exists()
     }
 
     /// Finds a workload, first among those that this user runs in the foreground, then through the daemon. While the
@@ -232,16 +265,23 @@ impl Client {
                 .hint("`pollux ls` lists the workloads")
         };
         pollux_arbiter::validate_name(name).map_err(|_| not_found())?;
-        let replica = |directory: &Path| Endpoint::new(&paths::socket(directory, name, paths::REPLICA_EXTENSION));
-        let candidates =
-            [replica(&paths::trusted_run_dir()?), self.daemon(), replica(&paths::host_run_dir(&self.host_dir))];
-        let endpoint = candidates.into_iter().find(Endpoint::is_listening);
-        let endpoint = endpoint.or_else(|| self.is_in_cluster().then(|| self.daemon())).ok_or_else(not_found)?;
-        Ok(WorkloadClient { name: name.into(), side: Side::Primary, endpoint })
+        let replica = |directory: &Path| {
+            let endpoint = Endpoint::new(&paths::socket(directory, name, paths::REPLICA_EXTENSION));
+            endpoint.is_listening().then_some(Route::Replica(endpoint))
+        };
+        let foreground = if self.remote.is_none() { replica(&paths::trusted_run_dir()?) } else { None };
+        let route = foreground
+            .or_else(|| Some(self.daemon()).filter(DaemonClient::is_listening).map(Route::Daemon))
+            .or_else(|| replica(&paths::host_run_dir(&self.host_dir)))
+            .or_else(|| self.is_in_cluster().then(|| Route::Daemon(self.daemon())));
+        Ok(WorkloadClient { name: name.into(), side: Side::Primary, route: route.ok_or_else(not_found)? })
     }
 
-    /// This user's foreground workloads, sorted by name.
+    /// This user's foreground workloads, sorted by name. A remote cluster has none.
     pub fn foreground_workloads(&self) -> Result<Vec<WorkloadClient>, Error> {
+        if self.remote.is_some() {
+            return Ok(Vec::new());
+        }
         Ok(listening_sockets(&paths::trusted_run_dir()?, paths::REPLICA_EXTENSION)
             .iter()
             .map(|path| WorkloadClient::for_socket(path))

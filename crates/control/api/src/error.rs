@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::ErrorKind;
+use utoipa::ToSchema;
 
 /// The class of an error. Programs match codes; messages may change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorCode {
     /// A flag or argument is unknown, invalid, or conflicts with another.
@@ -42,7 +43,9 @@ pub enum ErrorCode {
     NetworkError,
     /// A token or key was rejected, or the trust directory cannot be used.
     TrustError,
-    /// The operating system denied access to a file, socket or device.
+    /// A request to the HTTP API has no token, or one that the cluster does not know.
+    Unauthenticated,
+    /// The operating system denied access to a file, socket or device, or a token lacks the role for a request.
     PermissionDenied,
     /// Another process listens on the address.
     AddressInUse,
@@ -74,7 +77,7 @@ impl fmt::Display for ErrorCode {
 }
 
 /// An error with a code, a message of the form `cannot VERB OBJECT: cause`, and what to do about it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Error {
     pub code: ErrorCode,
     pub message: String,

@@ -1,21 +1,31 @@
 //! The control API of Pollux: the workload specification, typed status, requests, events and error codes, and a client.
 //!
-//! The command line, the daemon and the replicas share these types. One protocol ([`wire`]) carries every [`Request`]:
-//! on the sockets of the daemon, of a replica and of a virtual network switch, and between daemons.
+//! The command line, the daemon and the replicas share these types. Clients manage a cluster through the HTTP API of a
+//! daemon ([`DaemonClient`]). The synchronous processes, which are replicas, gateways and switches, serve [`Request`]s
+//! in a simpler framing ([`wire`]), as do daemons among each other.
 #![forbid(unsafe_code)]
 
 mod client;
+mod daemon;
 mod error;
+mod histogram;
+mod management;
 pub mod paths;
 mod request;
+mod schema;
 pub mod server;
 pub mod spec;
 mod status;
 mod units;
 pub mod wire;
 
-pub use client::{Client, Connection, Endpoint, WorkloadClient};
+pub use client::{Client, Connection, Endpoint, Route, WorkloadClient};
+pub use daemon::{
+    DaemonClient, MAX_JSON_BYTES, Remote, SESSION_PROTOCOL, SPEC_ENTRY, WriteArchive, enable_keepalive, fuzz_response,
+};
 pub use error::{Error, ErrorCode, describe};
+pub use histogram::Histogram;
+pub use management::*;
 pub use pollux_cluster::{
     DesiredState, Diagnosis, DiskCopy, Event, EventKind, Exit, ExitReason, Health, HostName, Run, State, TaskResult,
 };

@@ -16,6 +16,9 @@ pub const SWITCH_EXTENSION: &str = "switch";
 pub const EXIT_FILE: &str = "exit.json";
 pub const OUTPUT_FILE: &str = "output";
 
+/// The state directory of root's daemon, and of the one that the package installs.
+pub const SYSTEM_HOST_DIR: &str = "/var/lib/pollux/host";
+
 fn path_from_env(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
@@ -26,7 +29,7 @@ fn path_from_env(name: &str) -> Option<PathBuf> {
 pub fn default_host_dir() -> PathBuf {
     path_from_env("POLLUX_HOST_DIR").unwrap_or_else(|| {
         if rustix::process::geteuid().is_root() {
-            return "/var/lib/pollux/host".into();
+            return SYSTEM_HOST_DIR.into();
         }
         let state = path_from_env("XDG_STATE_HOME").or_else(|| Some(path_from_env("HOME")?.join(".local/state")));
         state.map_or_else(|| run_dir().join("host"), |state| state.join("pollux/host"))

@@ -1,4 +1,4 @@
-//! Requests and responses of the control API. [`crate::wire`] defines their framing.
+//! Requests and responses of replicas, gateways and switches, and between daemons. [`crate::wire`] defines their framing.
 //!
 //! A connection carries one [`Request`] and one [`Response`]. The responses `Attached` and `Frozen` start a streaming
 //! *session*: the client then sends [`StreamRequest`]s and the server sends further responses, until either side closes
@@ -6,68 +6,28 @@
 
 use crate::error::Error;
 use crate::spec::{Signal, Spec, Strategy};
-use crate::status::{
-    Change, Check, CopyInfo, DiskReport, GatewayStatus, HostInfo, LoggedEvent, ReplicaStatus, SwitchStatus,
-    UnsupportedSyscall, WorkloadInfo,
-};
+use crate::status::{DiskReport, GatewayStatus, ReplicaStatus, SwitchStatus, UnsupportedSyscall, WorkloadInfo};
 use crate::units::{ByteSize, Interval};
 use pollux_cluster::HostName;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
+use utoipa::ToSchema;
 
 /// Flow-control window: bytes of [`StreamRequest::Stdin`] that may be in flight to an exec session.
 /// [`Response::StdinConsumed`] reopens the window.
 pub const STDIN_WINDOW: usize = 4096;
 
-/// A request to a daemon. A replica serves `Get`, `Stop` and `Replica`; a switch serves `SwitchStatus`.
-///
-/// A request that changes a workload returns once the store has the change. The hosts then act on it.
+/// A request to a replica, to a gateway or switch, or from one daemon to another.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
-    /// Returns [`Response::Workloads`].
-    List,
-    /// Returns [`Response::Workload`].
-    Get { name: String },
-    /// Creates a stopped workload, and copies the files at the absolute paths in `spec` into the daemon's directory.
-    Create { spec: Box<Spec> },
-    /// Starts a workload on the host that has its newest disks.
-    Start { name: String },
-    /// Changes a workload's specification, and restarts it if a change requires that. Absolute paths in `spec` are copied
-    /// as for `Create`. Returns [`Response::Changes`].
-    Apply { spec: Box<Spec>, dry_run: bool },
-    /// Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
-    Stop { name: String, timeout: Option<Interval> },
-    /// Like `Stop` and then `Start`, as one change.
-    Restart { name: String, timeout: Option<Interval> },
-    /// Removes a stopped workload from all hosts, which set its disks aside unless `delete_data` is true.
-    Remove { name: String, delete_data: bool },
-    /// Returns [`Response::Copies`], also for a workload that was removed.
-    Copies { name: String },
-    /// Starts a workload from the copy on the host `from`. Fails unless `accepted_losses` are the copy's losses.
-    Recover { name: String, from: HostName, accepted_losses: Vec<String> },
-    /// Returns the output of the `back`-th last run that has ended, counted from 1, like [`ReplicaRequest::Logs`].
-    RunLog { name: String, back: usize },
-    /// Checks the cluster. Returns [`Response::Checks`].
-    Doctor,
-    /// Sets `protection.enabled`, and the strategy if one is given.
-    Protect { name: String, enabled: bool, strategy: Option<Strategy> },
-    /// Queues a switchover, migration or kill. Returns [`Response::Task`].
-    Task { name: String, task: Task },
-    /// A request to one replica. A daemon forwards it to that replica's host; a replica ignores `name` and `side`.
-    Replica { name: String, side: Side, request: ReplicaRequest },
-    /// Returns [`Response::Hosts`].
-    Hosts,
-    /// Moves all replicas off a host, or allows replicas there again.
-    Drain { host: HostName, enabled: bool },
-    /// Removes a host from the cluster. `force` abandons disks that exist only on this host.
-    RemoveHost { host: HostName, force: bool },
-    /// Returns [`Response::Events`] with sequence numbers greater than `after`.
-    Events { after: u64 },
-    /// Makes the daemon exit. With `stop_replicas`, it first hands this host's workloads over, and shuts down those
-    /// without a backup until the host returns.
-    Shutdown { stop_replicas: bool },
+    /// To a replica. Returns [`Response::Workload`].
+    Get,
+    /// To a replica. Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
+    Stop { timeout: Option<Interval> },
+    /// To a replica, which ignores `name`; or between hosts, for the receiver's replica of the workload `name`.
+    Replica { name: String, request: ReplicaRequest },
     /// Between hosts only. Returns [`Response::Membership`] to a host that has just enrolled with a join token.
     Membership,
     /// Between hosts only. Returns [`Response::File`] for a boot file, or for the output of a run.
@@ -82,7 +42,7 @@ pub enum Request {
 }
 
 /// One of a workload's two replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
     /// The replica that runs the workload.
@@ -91,9 +51,14 @@ pub enum Side {
     Backup,
 }
 
+impl std::fmt::Display for Side {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// A one-time operation on a workload's replicas.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Task {
     /// Hands the workload over to its backup.
     Switchover,
@@ -104,7 +69,7 @@ pub enum Task {
 }
 
 /// A request that a replica serves. The response is [`Response::Ok`] unless stated otherwise.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ReplicaRequest {
     /// Returns [`Response::Status`].
@@ -187,7 +152,7 @@ pub enum ReplicaRequest {
 
 /// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
 /// workload's first process.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ExecRequest {
     pub command: Vec<String>,
     /// Additional `NAME=VALUE` entries.
@@ -230,18 +195,6 @@ pub enum Response {
     Ok,
     Error(Error),
     Workload(Box<WorkloadInfo>),
-    Workloads(Vec<WorkloadInfo>),
-    /// The number of the new task.
-    Task(u64),
-    /// If the store does not respond, `stale` gives the reason why the list may be out of date.
-    Hosts {
-        hosts: Vec<HostInfo>,
-        stale: Option<String>,
-    },
-    Events(Vec<LoggedEvent>),
-    Changes(Vec<Change>),
-    Copies(Vec<CopyInfo>),
-    Checks(Vec<Check>),
     /// The replica's status has changed.
     Changed,
     Membership(Membership),

@@ -1,4 +1,4 @@
-//! Serves the control API on a Unix socket.
+//! Serves the requests to a replica, a gateway or a switch on a Unix socket.
 
 use crate::error::{Error, ErrorCode};
 use crate::request::{Request, Response};
@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(idle_clients[MAX_CLIENTS].read(&mut [0]).unwrap(), 0);
         drop(idle_clients);
         let (endpoint, started) = (Endpoint::new(&server.0), Instant::now());
-        while endpoint.call(&Request::List).is_err() {
+        while endpoint.call(&Request::Get).is_err() {
             assert!(started.elapsed() < Duration::from_secs(20));
         }
     }

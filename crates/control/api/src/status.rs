@@ -4,15 +4,18 @@
 //! A *generation* is the workload's failover number, and a *claim* is a replica's attempt to become primary for it. A
 //! *join* is the initial sync of a new backup. The *store* is the cluster's shared storage.
 
+use crate::histogram::Histogram;
+use crate::management::HostLoss;
 use crate::spec::{MachineKind, Spec, Strategy};
 use pollux_cluster::{DesiredState, Diagnosis, DiskCopy, Event, Health, HostName, Run, State, TaskResult};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use utoipa::ToSchema;
 
 /// A workload as its cluster sees it.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WorkloadInfo {
     pub name: String,
     pub kind: MachineKind,
@@ -33,6 +36,7 @@ pub struct WorkloadInfo {
     /// The number of the task (switchover, migration or kill) in progress.
     pub task: Option<u64>,
     /// The floating address, or else the address on the cluster network.
+    #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
     /// The outcome of the last task.
     pub done: Option<TaskResult>,
@@ -72,29 +76,26 @@ impl WorkloadInfo {
         self.primary.iter().chain(&self.processes).any(|other| other == host)
     }
 
+    /// The number of backups that the specification asks for.
+    #[must_use]
+    pub fn desired_backups(&self) -> usize {
+        if self.spec.protection.enabled == Some(true) { self.spec.protection.backups.into() } else { 0 }
+    }
+
     /// Whether the workload runs with as many backups as its specification asks for. It may still be degraded.
     #[must_use]
     pub fn has_requested_backups(&self) -> bool {
-        let protection = &self.spec.protection;
-        let wanted = if protection.enabled == Some(true) { protection.backups.into() } else { 0 };
         let is_running = matches!(self.diagnosis.state, State::Protected | State::Degraded | State::Unprotected);
-        is_running && self.primary.is_some() && self.backups.len() == wanted && !self.is_changing && !self.is_stale
+        is_running
+            && self.primary.is_some()
+            && self.backups.len() == self.desired_backups()
+            && !self.is_changing
+            && !self.is_stale
     }
 }
 
-/// A key whose value differs between two specifications.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Change {
-    /// The dotted path of the key.
-    pub key: String,
-    /// The values as text; `None` if the key is not set. Values of environment variables are not shown.
-    pub old: Option<String>,
-    pub new: Option<String>,
-    pub needs_restart: bool,
-}
-
 /// A copy of a workload's disks on one host.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CopyInfo {
     pub host: HostName,
     /// Whether the host is up. Otherwise this is what it has reported last.
@@ -110,7 +111,7 @@ pub struct CopyInfo {
 }
 
 /// One result of `pollux doctor`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Check {
     /// What was checked, such as `kernel`.
     pub name: String,
@@ -120,7 +121,7 @@ pub struct Check {
 }
 
 /// The severity of a [`Check`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CheckResult {
     Ok,
@@ -131,7 +132,7 @@ pub enum CheckResult {
 }
 
 /// A member of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HostInfo {
     pub name: HostName,
     /// `IP:PORT` of its daemon.
@@ -147,10 +148,13 @@ pub struct HostInfo {
     pub cpus: Option<u32>,
     /// The workloads that have a replica process there.
     pub workloads: Vec<String>,
+    pub if_lost: HostLoss,
+    /// Where its daemon serves the HTTP API and the dashboard, or did when it was last up.
+    pub api_url: Option<String>,
 }
 
 /// Whether a host accepts replicas.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum HostState {
     Up,
@@ -160,7 +164,7 @@ pub enum HostState {
 }
 
 /// An event with its position in the cluster's event log.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LoggedEvent {
     /// Counts from 1 without gaps.
     pub number: u64,
@@ -170,10 +174,47 @@ pub struct LoggedEvent {
     pub subject: String,
     #[serde(flatten)]
     pub event: Event,
+    /// For an event `moved`, if a backup has taken over.
+    pub takeover: Option<Takeover>,
+}
+
+/// The phases of a takeover on the new primary, in their order, in nanoseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Takeover {
+    /// Whether it was a switchover, and not a failover.
+    pub is_requested: bool,
+    /// From the last message of the old primary until the backup suspected it.
+    pub detect_ns: u64,
+    /// Until the store granted the claim.
+    pub claim_ns: u64,
+    /// Until the log was replayed to its end.
+    pub replay_ns: u64,
+    /// Until the guest's outputs were released.
+    pub resume_ns: u64,
+}
+
+impl Takeover {
+    /// Returns `None` if the replica has not taken over, or has lost a backup since.
+    #[must_use]
+    pub fn from_timeline(timeline: &Timeline, is_requested: bool) -> Option<Self> {
+        let Timeline { heard_ns, suspected_ns, won_ns, replayed_ns, live_ns, .. } = *timeline;
+        let times = [heard_ns, suspected_ns, won_ns, replayed_ns.max(won_ns), live_ns];
+        (heard_ns > 0 && times.is_sorted()).then(|| {
+            let [detect_ns, claim_ns, replay_ns, resume_ns] =
+                std::array::from_fn(|index| times[index + 1] - times[index]);
+            Self { is_requested, detect_ns, claim_ns, replay_ns, resume_ns }
+        })
+    }
+
+    /// How long no replica has served the workload.
+    #[must_use]
+    pub fn gap_ns(&self) -> u64 {
+        self.detect_ns + self.claim_ns + self.replay_ns + self.resume_ns
+    }
 }
 
 /// The state of a replica process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Opens its resources and claims a generation.
@@ -214,7 +255,7 @@ impl Role {
 }
 
 /// Whether a replica is one of a pair, and otherwise why not.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProtectionState {
     /// It has never had a peer.
@@ -228,7 +269,7 @@ pub enum ProtectionState {
 }
 
 /// The status of one replica.
-#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaStatus {
     /// The workload's name.
     pub name: String,
@@ -248,6 +289,7 @@ pub struct ReplicaStatus {
     /// The address at which this replica waited for its primary.
     pub listen: Option<String>,
     /// The host addresses of the ports that this process publishes, in the order of the specification.
+    #[schema(value_type = Vec<String>)]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
     /// Whether the backup receives checkpoints now. With `auto`, this changes over time.
@@ -284,7 +326,7 @@ impl ReplicaStatus {
 }
 
 /// Progress of the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct MachineStats {
     /// The logical clock, in *steps* since boot: instructions of a VM, syscalls of a native workload.
     pub icount: u64,
@@ -298,7 +340,7 @@ pub struct MachineStats {
 }
 
 /// The replication log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct LogStats {
     /// Sequence number of the newest record.
     pub lsn: u64,
@@ -309,6 +351,8 @@ pub struct LogStats {
     /// How far the backup's execution is behind, in guest time.
     pub lag_ns: u64,
     pub lag_max_ns: u64,
+    /// Periodic samples of `lag_ns` while this replica is a primary with a backup.
+    pub lag_histogram: Histogram,
     /// The primary's CPU share in permille. Below 1000 while it is throttled for a lagging backup.
     pub share_permille: u16,
     /// Number of state digests (hashes) that matched the peer's.
@@ -316,7 +360,7 @@ pub struct LogStats {
 }
 
 /// A distribution of durations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Latency {
     pub p50_ns: u64,
     pub p99_ns: u64,
@@ -324,17 +368,18 @@ pub struct Latency {
 }
 
 /// Outputs, which the primary holds until the backup has acknowledged the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct OutputStats {
     /// Outputs that wait for an acknowledgement now.
     pub held: u64,
     pub released: u64,
     /// How long released outputs were held.
     pub hold: Latency,
+    pub hold_histogram: Histogram,
 }
 
 /// Checkpoints since this replica became the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct CheckpointStats {
     pub count: u64,
     /// Total size before compression.
@@ -344,7 +389,7 @@ pub struct CheckpointStats {
 }
 
 /// How much copying the workload to new backups has delayed the guest.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct CopyStats {
     /// Duration of each guest pause; pauses below 10 µs are not counted.
     pub pause: Latency,
@@ -353,7 +398,7 @@ pub struct CopyStats {
 }
 
 /// Faults of the host's devices.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct DeviceStats {
     /// Packets that a full queue dropped on this host.
     pub packets_dropped: u64,
@@ -369,10 +414,12 @@ pub struct DeviceStats {
 
 /// The time of the last occurrence of each event, in nanoseconds of the host's monotonic clock; 0 if it has not
 /// occurred.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Timeline {
     /// The machine started on this replica.
     pub started_ns: u64,
+    /// The last message arrived before this backup started to take over.
+    pub heard_ns: u64,
     /// The peer was suspected to have failed, or a handover started.
     pub suspected_ns: u64,
     /// This replica won its claim.
@@ -386,7 +433,7 @@ pub struct Timeline {
 }
 
 /// The progress of a copy to a new backup, or to a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct JoinProgress {
     /// The address of the receiver.
     pub backup: String,
@@ -409,7 +456,7 @@ pub struct JoinProgress {
 }
 
 /// The steps of a join, in order.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum JoinStage {
     /// Connects and compares capabilities.
@@ -440,7 +487,7 @@ pub struct DiskReport {
 }
 
 /// A syscall, or an option of one, that a native workload used and the library OS lacks.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct UnsupportedSyscall {
     /// Such as `prctl(37)`.
     pub syscall: String,

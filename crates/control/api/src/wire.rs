@@ -1,8 +1,8 @@
-//! Message framing of the control API. A message is one line of JSON. If it has a payload, the line ends with a tab and
+//! Message framing of [`crate::Request`] and of sessions. A message is one line of JSON. If it has a payload, the line ends with a tab and
 //! the payload's length in decimal, and the payload follows the newline.
 //!
 //! ```text
-//! {"get":{"name":"db"}}\n
+//! {"stop":{"timeout":"5s"}}\n
 //! "stdout"\t5\nhello
 //! ```
 
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn consecutive_messages_with_and_without_payload_round_trip() {
-        let get = Request::Get { name: "a\tb\n".into() };
+        let get = Request::File { name: "a\tb\n".into(), file: String::new() };
         let bytes = [encode(&Response::Stdout, b"1\t2\n").unwrap(), encode(&get, &[]).unwrap()].concat();
         let mut reader = &bytes[..];
         assert_eq!(receive(&mut reader).unwrap(), (Response::Stdout, b"1\t2\n".to_vec()));

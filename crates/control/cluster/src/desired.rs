@@ -17,6 +17,7 @@ pub const MAX_RUNS: usize = 5;
 
 /// A host's name in its cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(transparent)]
 pub struct HostName(pub String);
 
@@ -59,6 +60,7 @@ pub struct Host {
 
 /// The state that the operator has requested for a workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum DesiredState {
     Running,
@@ -120,6 +122,7 @@ pub enum TaskKind {
 
 /// The result of the last task.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TaskResult {
     /// The task's number.
     pub task: u64,
@@ -140,6 +143,7 @@ pub enum RestartPolicy {
 
 /// An execution of a workload from its start to its exit. A failover does not end a run.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Run {
     /// The number of the last primary's process.
     pub number: u64,
@@ -274,6 +278,7 @@ impl WorkloadState {
 
 /// An entry in the cluster's event log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Event {
     pub kind: EventKind,
     /// One sentence for an operator.
@@ -290,6 +295,7 @@ impl Event {
 
 /// What an [`Event`] reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
     Created,

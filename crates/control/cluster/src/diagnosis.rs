@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// A workload's state, as `pollux ls` shows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
     /// The workload serves, and a backup would take over.
@@ -49,6 +50,7 @@ impl core::fmt::Display for State {
 
 /// A state, its cause and the suggested action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Diagnosis {
     pub state: State,
     /// One phrase that explains the state.

@@ -15,6 +15,10 @@
 #![forbid(unsafe_code)]
 
 extern crate alloc;
+// Only the derived schemas use it.
+#[cfg(feature = "openapi")]
+#[macro_use]
+extern crate std;
 
 mod backups;
 mod copies;

@@ -38,6 +38,8 @@ pub struct HostReport {
     pub saved_sequence: u64,
     /// The host's version of Pollux.
     pub software: String,
+    /// Where the host serves the HTTP API on TCP.
+    pub api_url: Option<String>,
     /// The versions that the host's replicas support.
     pub versions: VersionRange,
     /// The memory that is available for workloads.
@@ -94,6 +96,7 @@ pub struct ReplicaReport {
 
 /// The end of a run, as its last primary has recorded it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Exit {
     /// The guest's exit status, or 128 plus the number of the signal that has killed it.
     pub status: u8,
@@ -106,6 +109,7 @@ pub struct Exit {
 
 /// What has made a guest exit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ExitReason {
     /// It has exited on its own.
@@ -119,6 +123,7 @@ pub enum ExitReason {
 
 /// One host's copy of a workload's replicated disks, according to their labels.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DiskCopy {
     /// The generation in which the disks were last written; 0 before the first start.
     pub generation: u64,
@@ -164,6 +169,7 @@ pub enum ReplicaFault {
 
 /// The result of a workload's health check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
     /// No check has ended yet.

@@ -3,20 +3,24 @@
 //! The disks stay as they are. A boot file is compared by its digest, and a changed one gets a new name, so that the
 //! running workload and the other hosts keep the old one until they have the new record.
 
+use crate::events;
 use crate::handler::{Handler, find_record};
+use crate::record_key::RecordKey;
 use crate::records::{self, Store, WorkloadRecord};
-use crate::{events, files};
+use crate::upload::{Upload, missing_file_error};
 use pollux_api::spec::{DiskMode, Machine};
 use pollux_api::{Change, Error, ErrorCode, Spec};
 use pollux_cluster::{DesiredState, Event, EventKind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The keys and tables that take effect while the workload runs.
-const LIVE_KEYS: [&str; 12] = [
+const LIVE_KEYS: [&str; 14] = [
+    "labels",
     "ports",
+    "aliases",
     "restart",
     "stop-signal",
     "stop-timeout",
@@ -62,7 +66,6 @@ fn changes(old: &Spec, new: &Spec) -> Vec<Change> {
     let change = |key: &String| {
         let is_within =
             |table: &&str| key.strip_prefix(table).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-        // The name of a changed secret's file has a part of its digest.
         let is_secret = [ENV_KEY, "machine.native.secret"].iter().any(is_within);
         let show = |value: &String| if is_secret { "(hidden)".into() } else { value.clone() };
         Change {
@@ -96,9 +99,7 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
                 return Err("disks cannot be added or removed, or change their mode");
             }
             for (old, new) in old.disks.iter().zip(&mut new.disks) {
-                if old.readonly != new.readonly
-                    || old.mode == DiskMode::Shared && new.path.canonicalize().is_ok_and(|path| path != old.path)
-                {
+                if old.readonly != new.readonly || old.mode == DiskMode::Shared && new.path != old.path {
                     return Err("a disk cannot be replaced, or change whether it is read-only");
                 }
                 new.path.clone_from(&old.path);
@@ -113,31 +114,30 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Copies the boot files of `new.spec` that differ from those of `old` into `staged`, and makes `new` name them.
+/// Gives the uploaded boot files that differ from those of `old` new names, and makes `new` name them.
 fn import_boot_files(
     old: &WorkloadRecord,
     new: &mut WorkloadRecord,
-    (directory, staged): (&Path, &Path),
+    upload: &Upload,
+    key: &RecordKey,
 ) -> Result<(), Error> {
-    // `pollux inspect` prints the names of the cluster's own copies.
+    let staged = upload.directory.path();
     for path in new.spec.machine.paths_mut().0 {
-        let own_name = path.file_name().map(PathBuf::from).filter(|name| old.digests.contains_key(name));
-        if let Some(name) = own_name.filter(|_| path.parent() == Some(directory) || !path.exists()) {
-            *path = name;
-        }
+        let Some(digest) = upload.digests.get(path).filter(|_| old.spec.machine.snapshot() != Some(path)) else {
+            old.digests.get(path).ok_or_else(|| missing_file_error(path))?;
+            continue;
+        };
+        let copy = staged.join(&*path);
+        let is_version_of_path = |name: &Path| name == path || name.with_extension("") == *path;
+        *path = match old.digests.iter().find(|(name, old)| *old == digest && is_version_of_path(name)) {
+            Some((unchanged, _)) => unchanged.clone(),
+            // A token with the role `read` sees the name, and must not be able to check a guess of a secret.
+            None => path.with_added_extension(format!("{:016x}", key.tag(digest.as_bytes()))),
+        };
+        let size = copy.metadata().and_then(|found| std::fs::rename(&copy, staged.join(&*path)).map(|()| found.len()));
+        new.files.insert(path.clone(), size.map_err(|error| Error::from_chain(&error))?);
+        new.digests.insert(path.clone(), digest.clone());
     }
-    let factory = pollux_vmm::machine::factory(&new.spec);
-    new.spec.machine = factory.export_files(staged).map_err(|error| Error::from_chain(error.as_ref()))?;
-    let mut import = |path: &mut PathBuf| -> io::Result<()> {
-        let (copy, digest) = (staged.join(&*path), files::digest(&staged.join(&*path))?);
-        let unchanged = old.digests.iter().find(|(_, old)| **old == digest).map(|(name, _)| name.clone());
-        *path = unchanged.unwrap_or_else(|| format!("{}.{}", path.display(), &digest[..16]).into());
-        new.files.insert(path.clone(), copy.metadata()?.len());
-        new.digests.insert(path.clone(), digest);
-        if old.digests.contains_key(path) { Ok(()) } else { std::fs::rename(copy, staged.join(&*path)) }
-    };
-    let exported = new.spec.machine.paths_mut().0.into_iter().filter(|path| staged.join(path).exists());
-    exported.collect::<Vec<_>>().into_iter().try_for_each(&mut import).map_err(|error| Error::from_chain(&error))?;
     let used = records::local_files(&new.spec);
     new.files.retain(|file, _| used.contains(file));
     new.digests.retain(|file, _| used.contains(file));
@@ -145,22 +145,29 @@ fn import_boot_files(
 }
 
 impl<S: Store> Handler<S> {
-    pub(crate) fn apply(&mut self, mut spec: Spec, is_dry_run: bool) -> Result<Vec<Change>, Error> {
-        let snapshot = self.shared.wait_fresh()?;
-        let (old, name) = (find_record(&snapshot, &spec.name)?, spec.name.clone());
+    pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Vec<Change>, Error> {
+        let (snapshot, mut spec) = (self.shared.wait_fresh()?, upload.spec.clone());
+        let old = find_record(&snapshot, name)?;
+        if spec.name != name {
+            return Err(apply_error(
+                name,
+                ErrorCode::InvalidSpec,
+                format_args!("the specification is for {:?}", spec.name),
+            ));
+        }
         spec.protection.enabled = spec.protection.enabled.or(old.spec.protection.enabled);
         if spec.protection.enabled == Some(false) && spec.protection.backups > old.spec.protection.backups {
-            let error = apply_error(&name, ErrorCode::InvalidSpec, "it is unprotected, and so gets no backups");
+            let error = apply_error(name, ErrorCode::InvalidSpec, "it is unprotected, and so gets no backups");
             return Err(error.hint("add --protect"));
         }
         keep_disks(&old.spec, &mut spec).map_err(|cause| {
-            apply_error(&name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
+            apply_error(name, ErrorCode::InvalidSpec, cause).hint("run another workload, and copy the data into it")
         })?;
         self.complete_spec(&snapshot, &mut spec)?;
-        let io_error = |error: io::Error| apply_error(&name, Error::from_chain(&error).code, error);
-        let (process, staged) = (self.dir.replica(&old.state.name), self.dir.create_staging_dir().map_err(io_error)?);
+        let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
+        let (process, staged) = (self.dir.replica(&old.state.name), &upload.directory);
         let mut new = WorkloadRecord { spec, ..old.clone() };
-        import_boot_files(old, &mut new, (process.directory(), staged.path()))?;
+        import_boot_files(old, &mut new, &upload, &self.key)?;
         let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
         new.address = reservation.address;
         let changes = changes(&old.spec, &new.spec);
@@ -168,16 +175,19 @@ impl<S: Store> Handler<S> {
         let mut bootable = new.spec.clone();
         bootable.machine.clear_snapshot();
         if needs_restart && bootable.validate().is_err() {
-            return Err(apply_error(
-                &name,
-                ErrorCode::WrongState,
-                "it runs from a snapshot, and could not start again",
-            ));
+            return Err(apply_error(name, ErrorCode::WrongState, "it runs from a snapshot, and could not start again"));
         }
-        if is_dry_run || changes.is_empty() {
+        if is_dry_run {
             return Ok(changes);
         }
-        for file in new.digests.keys().filter(|file| !old.digests.contains_key(*file)) {
+        // The only host that had the files of an earlier change may have failed.
+        let may_be_lost = process.belongs_to(old.id)
+            || snapshot.view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
+        let is_needed = |file: &Path| {
+            let is_missing = staged.path().join(file).exists() && !old.has_file(process.directory(), file);
+            !old.digests.contains_key(file) || may_be_lost && is_missing
+        };
+        for file in new.digests.keys().filter(|file| is_needed(file)) {
             process.prepare_directory(&self.dir, old, None).map_err(io_error)?;
             self.dir.link_image(&new, staged.path(), file);
             let target = process.directory().join(file);
@@ -185,10 +195,14 @@ impl<S: Store> Handler<S> {
                 .and_then(|()| pollux_fs::sync_parent(&target))
                 .map_err(io_error)?;
         }
-        records::modify_workload(&mut self.store, &self.key, &name, |record| {
+        if changes.is_empty() {
+            self.shared.notify_replica_changed(&old.state.name);
+            return Ok(changes);
+        }
+        records::modify_workload(&mut self.store, &self.key, name, |record| {
             if (record.id, &record.spec) != (old.id, &old.spec) || record.state.desired == DesiredState::Deleted {
                 return Err(
-                    apply_error(&name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
+                    apply_error(name, ErrorCode::WrongState, "another command has just changed it").hint("try again")
                 );
             }
             *record = WorkloadRecord { state: snapshot.view.with_current_number(&record.state), ..new.clone() };
@@ -201,7 +215,7 @@ impl<S: Store> Handler<S> {
         })?;
         let keys: Vec<_> = changes.iter().map(|change| &*change.key).collect();
         let event = Event::new(EventKind::Applied, format!("{name} has a new specification: {}", keys.join(", ")));
-        events::log(&mut self.store, &name, &event).map(|()| changes)
+        events::log(&mut self.store, name, &event).map(|()| changes)
     }
 }
 

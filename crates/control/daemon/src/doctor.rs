@@ -7,7 +7,7 @@ use crate::remote;
 use crate::report::MIN_FREE_BYTES;
 use pollux_api::spec::{CpuModel, Machine};
 use pollux_api::{Check, CheckResult, Request, State};
-use pollux_cluster::{ClusterView, DesiredState, HostName, WorkloadState};
+use pollux_cluster::{ClusterView, DesiredState, HostName};
 use std::time::{Duration, Instant};
 
 /// The oldest kernel with `close_range(2)`, which the sandbox needs.
@@ -159,7 +159,7 @@ impl<S: Store> Handler<S> {
                 continue;
             };
             if *name != self.config.name
-                && let Err(cause) = remote::send(&self.dir, &host.address, &Request::Hosts)
+                && let Err(cause) = remote::send(&self.dir, &host.address, &Request::GatewayStatus)
             {
                 checks.push(error(
                     format!("is unreachable at {}: {cause}", host.address),
@@ -205,15 +205,8 @@ fn check_cpus(view: &ClusterView, uses_host_cpu: bool) -> Check {
 
 /// Reports which workloads would stop if `host` failed now.
 fn check_loss_of(view: &ClusterView, host: &HostName) -> Check {
-    let has_store = view.store.survives_loss_of(&[host]);
-    let would_stop = |workload: &&WorkloadState| {
-        let (is_primary, backups) = (view.primary_host(&workload.name) == Some(host), view.backup_hosts(workload));
-        let could_serve =
-            |backup: &&HostName| view.replica(backup, &workload.name).is_some_and(|replica| replica.faults.is_empty());
-        if has_store { is_primary && !backups.iter().any(could_serve) } else { is_primary || backups.contains(&host) }
-    };
-    let stopped: Vec<_> = view.workloads.values().filter(would_stop).map(|workload| &*workload.name.0).collect();
-    let (name, stopped) = ("single failure", stopped.join(", "));
+    let loss = crate::info::host_loss(view, host);
+    let (name, has_store, stopped) = ("single failure", !loss.stops_store, loss.stops.join(", "));
     match (has_store, stopped.is_empty()) {
         (true, true) => passed(name, format!("the loss of {host} stops nothing")),
         (true, false) => failed(

@@ -1,7 +1,7 @@
 //! The cluster's event log: the entries `events/NUMBER` in the store. It is bounded.
 
 use crate::records::{MAX_ATTEMPTS, Store, create, decode, now_ms, ok_or_warn, store_unavailable};
-use pollux_api::{Error, ErrorCode, LoggedEvent};
+use pollux_api::{Error, ErrorCode, LoggedEvent, Takeover};
 use pollux_cluster::Event;
 
 /// Minimum number of events that are retained.
@@ -27,6 +27,16 @@ pub(crate) fn list(store: &mut impl Store, after: u64) -> Result<Vec<LoggedEvent
 
 /// Appends an event about the workload or host `subject`.
 pub(crate) fn log(store: &mut impl Store, subject: &str, event: &Event) -> Result<(), Error> {
+    log_with_takeover(store, subject, event, None)
+}
+
+/// Like [`log`], with the phases of the takeover that has caused the event.
+pub(crate) fn log_with_takeover(
+    store: &mut impl Store,
+    subject: &str,
+    event: &Event,
+    takeover: Option<Takeover>,
+) -> Result<(), Error> {
     tracing::info!("{}", event.text);
     let entries = store.list("events/").map_err(store_unavailable)?.0;
     let newest: u64 = entries.last().and_then(|entry| entry.key.rsplit('/').next()?.parse().ok()).unwrap_or(0);
@@ -35,7 +45,7 @@ pub(crate) fn log(store: &mut impl Store, subject: &str, event: &Event) -> Resul
         if !create(
             store,
             &event_key(number),
-            &LoggedEvent { number, at_ms, subject: subject.into(), event: event.clone() },
+            &LoggedEvent { number, at_ms, subject: subject.into(), event: event.clone(), takeover },
         )? {
             continue;
         }

@@ -252,6 +252,9 @@ pub(crate) fn fetch(
             pollux_fs::replace_with(&dir.replica(name).directory().join(file), 0o600, |copy| {
                 let found = copy_with_digest(reader, &mut *copy)?;
                 let is_intact = copy.metadata()?.len() == bytes && digest.is_none_or(|digest| digest == found);
+                if is_intact && digest.is_some() {
+                    crate::images::mark_verified(copy);
+                }
                 if is_intact { Ok(()) } else { Err(io::Error::other(format!("the file from {from} is damaged"))) }
             })
         });

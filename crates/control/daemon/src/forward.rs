@@ -2,8 +2,11 @@
 //! connection's bytes in both directions without parsing them.
 
 use crate::config::HostDir;
-use crate::remote;
-use pollux_api::{Error, ErrorCode, ReplicaRequest, Request, Response, server, wire};
+use crate::handler::{Handler, find_record, wrong_state};
+use crate::records::{self, Store};
+use crate::state::ClusterSnapshot;
+use crate::{files, remote};
+use pollux_api::{Connection, Error, ErrorCode, ReplicaRequest, ReplicaStatus, Request, Response, Side, server, wire};
 use pollux_cluster::{Host, WorkloadName};
 use pollux_trust::Stream;
 use std::io::{self, Read, Write};
@@ -58,8 +61,122 @@ impl Duplex for Stream {
     }
 }
 
+/// What serves a session.
+#[derive(Debug)]
+pub(crate) enum Destination {
+    Replica(Side, ReplicaRequest),
+    /// The saved output of the N-th last run that has ended, counted from 1.
+    EarlierRun(usize),
+}
+
+impl<S: Store> Handler<S> {
+    /// Returns a socket on which a new thread serves a session. A failure arrives as its first response.
+    pub(crate) fn spawn_forward(&self, name: String, destination: Destination) -> io::Result<UnixStream> {
+        let ((caller, client), handler) = (UnixStream::pair()?, self.clone());
+        std::thread::Builder::new().name("forward".into()).spawn(move || {
+            let result = match destination {
+                Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
+                Destination::EarlierRun(back) => handler
+                    .shared
+                    .wait_fresh()
+                    .and_then(|snapshot| handler.send_run_log(&snapshot, &name, back, &client)),
+            };
+            let _ = result.or_else(|error| wire::send(&client, &Response::Error(error), &[]));
+        })?;
+        Ok(caller)
+    }
+
+    /// Starts a session, and returns its first response.
+    pub(crate) fn open(&self, name: String, destination: Destination) -> Result<(Response, Connection), Error> {
+        let (peer, socket) = (format!("the replica of {name}"), self.spawn_forward(name, destination));
+        let socket = socket.and_then(|socket| socket.set_read_timeout(Some(remote::TIMEOUT)).map(|()| socket));
+        let mut connection = Connection::new(socket.map_err(|error| Error::from_chain(&error))?, peer);
+        Ok((connection.receive()?.0, connection))
+    }
+
+    pub(crate) fn replica_status(&self, name: &str, side: Side) -> Result<ReplicaStatus, Error> {
+        match self.open(name.into(), Destination::Replica(side, ReplicaRequest::Status))?.0 {
+            Response::Status(status) => Ok(*status),
+            other => Err(other.into_unexpected_error()),
+        }
+    }
+
+    fn forward(&self, name: &str, side: Side, request: ReplicaRequest, client: &dyn Duplex) -> Result<(), Error> {
+        let (workload, is_logs) = (records::name(name)?, matches!(request, ReplicaRequest::Logs { .. }));
+        let request = &Request::Replica { name: name.into(), request };
+        // A local replica is reached without the store, which may be slow or down.
+        let is_local = self.dir.replica(&workload).status().is_ok_and(|status| match side {
+            Side::Primary => status.role.is_primary(),
+            Side::Backup => status.role == pollux_api::Role::Backup,
+        });
+        if is_local {
+            return to_local(&self.dir, &workload, request, client);
+        }
+        let snapshot = self.shared.wait_fresh_or_stale();
+        let state = &find_record(&snapshot, name).map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
+        let (view, primary) = (&snapshot.view, snapshot.view.primary_host(&workload));
+        if is_logs && primary.is_none() && !state.runs.is_empty() {
+            return self.send_run_log(&snapshot, name, 1, client);
+        }
+        let (host, role) = match side {
+            Side::Primary => (primary.or(is_logs.then_some(&state.home)), "primary"),
+            Side::Backup => (state.backups.first().map(|backup| &backup.host), "backup"),
+        };
+        match host.and_then(|host| view.hosts.get(host)) {
+            Some(Host { name, .. }) if *name == self.config.name => to_local(&self.dir, &workload, request, client),
+            Some(host) => to_host(&self.dir, host, request, client),
+            None => {
+                let diagnosis = view.diagnose(state);
+                let error = wrong_state(format!(
+                    "cannot reach the {role} of {name}: it is {}: {}",
+                    diagnosis.state, diagnosis.cause
+                ));
+                Err(Error { hint: diagnosis.hint, ..error })
+            }
+        }
+    }
+
+    /// Sends the output of the `back`-th last run, from this host or from any other that has it.
+    fn send_run_log(
+        &self,
+        snapshot: &ClusterSnapshot,
+        name: &str,
+        back: usize,
+        client: &dyn Duplex,
+    ) -> Result<(), Error> {
+        let (view, state) = (&snapshot.view, &find_record(snapshot, name)?.state);
+        let error =
+            |cause: String| Error::new(ErrorCode::NotFound, format!("cannot read the output of {name}: {cause}"));
+        let run = back.checked_sub(1).and_then(|index| state.runs.iter().rev().nth(index));
+        let run = run.ok_or_else(|| error(format!("the cluster keeps {} of its earlier runs", state.runs.len())))?;
+        let bytes = run.exit.ok_or_else(|| error(format!("it was not saved, because {}", run.cause)))?.log_bytes;
+        let file = std::path::PathBuf::from(files::run_log_name(run.number));
+        let from_peer = |host: &Host| {
+            let mut output = Vec::new();
+            files::request(&self.dir, &host.address, &state.name, (&file, bytes))
+                .ok()?
+                .read_to_end(&mut output)
+                .ok()?;
+            Some(output)
+        };
+        let mut peers = view
+            .replicas(&state.name)
+            .filter_map(|(host, _)| view.hosts.get(host))
+            .filter(|host| host.name != self.config.name);
+        let local = if bytes == 0 {
+            Some(Vec::new())
+        } else {
+            std::fs::read(self.dir.replica(&state.name).directory().join(&file)).ok()
+        };
+        let output = local
+            .or_else(|| peers.find_map(from_peer))
+            .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
+        send_output(client, &output).map_err(|error| Error::from_chain(&error))
+    }
+}
+
 /// Sends a whole session that consists of `output`.
-pub(crate) fn send_output(client: &dyn Duplex, output: &[u8]) -> io::Result<()> {
+fn send_output(client: &dyn Duplex, output: &[u8]) -> io::Result<()> {
     let mut bytes = Vec::new();
     for (response, payload) in [(Response::Attached, &[][..]), (Response::Stdout, output), (Response::Exited(0), &[])] {
         wire::send(&mut bytes, &response, payload)?;
@@ -90,7 +207,7 @@ pub(crate) fn to_local(
 }
 
 /// Relays `client` to the daemon of `host`.
-pub(crate) fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
+fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
     remote::send(dir, &host.address, request)
         .and_then(|daemon| relay(client, &daemon))
         .map_err(|error| Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name)))

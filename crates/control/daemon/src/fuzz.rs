@@ -1,7 +1,8 @@
-//! Entry point for fuzzing: interprets the contents of a store as a daemon would, without acting on them.
+//! Entry points for fuzzing: they interpret a store or an upload as a daemon would, without acting on it.
 
 use crate::config::HostDir;
 use crate::records::{self, ClusterRecords, Store, WorkloadRecord};
+use crate::upload::Upload;
 use crate::{RecordKey, events, info};
 use pollux_api::Error;
 use pollux_cluster::{ClaimState, HostName, Reconciler};
@@ -41,4 +42,12 @@ pub fn records(store: &mut impl Store, dir: &HostDir, local_host: &HostName) -> 
     }
     view.hosts.values().for_each(|host| drop(info::host(&view, host)));
     events::list(store, 0).map(|_| files)
+}
+
+/// Receives `archive` as the body of a request to create a workload, and discards it.
+pub fn upload(dir: &HostDir, archive: &[u8]) {
+    let _ = Upload::from_archive(dir, archive).and_then(|mut upload| {
+        upload.spec.validate_managed()?;
+        upload.complete()
+    });
 }

@@ -1,23 +1,21 @@
-//! The requests that a daemon serves on its own socket.
+//! What the requests of the HTTP API do.
 //!
 //! A request that changes something writes the desired state to the store and returns. The hosts then converge on it, so
-//! every request is safe at any moment, and a client that wants the result polls the workload.
+//! every request is safe at any moment, and a client that wants the result waits for its job.
 
 use crate::config::{Config, HostDir};
-use crate::forward::{self, Duplex};
+use crate::jobs::{Goal, Jobs, Undo};
 use crate::record_key::RecordKey;
 use crate::records::{self, Store, WorkloadRecord};
 use crate::replica_id::ReplicaId;
 use crate::state::{ClusterSnapshot, SharedState};
-use crate::{events, files, info};
-use pollux_api::server::HandlerResult;
+use crate::upload::Upload;
+use crate::{events, info};
 use pollux_api::spec::{Console, Strategy};
-use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Request, Response, Side, Spec, Task};
+use pollux_api::{Error, ErrorCode, HostList, Interval, Job, Side, Spec, Task};
 use pollux_cluster::{
-    ClusterView, DesiredState, Event, EventKind, Host, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
+    ClusterView, DesiredState, Event, EventKind, HostName, RECORD_FORMAT, StoreStatus, TaskKind, WorkloadState,
 };
-use std::io::Read;
-use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -34,11 +32,12 @@ pub(crate) struct Handler<S> {
     pub(crate) store: S,
     pub(crate) key: RecordKey,
     pub(crate) shared: SharedState,
+    pub(crate) jobs: Jobs,
     /// The last known condition of the store's servers, and when it was requested.
     pub(crate) store_status: Arc<Mutex<Option<(Instant, StoreStatus)>>>,
 }
 
-fn wrong_state(message: String) -> Error {
+pub(crate) fn wrong_state(message: String) -> Error {
     Error::new(ErrorCode::WrongState, message)
 }
 
@@ -55,68 +54,22 @@ pub(crate) fn require_known_host(view: &ClusterView, host: &HostName) -> Result<
 }
 
 impl<S: Store> Handler<S> {
-    pub(crate) fn handle(&mut self, request: Request, client: &UnixStream) -> HandlerResult {
-        Ok(Some(match request {
-            Request::Replica { ref name, side, .. } => {
-                return self.forward(name, side, &request, client).map(|()| None);
-            }
-            Request::RunLog { name, back } => {
-                return self.send_run_log(&self.shared.wait_fresh()?, &name, back, client).map(|()| None);
-            }
-            Request::List => {
-                let (view, ClusterSnapshot { records, .. }) = self.current_view()?;
-                Response::Workloads(
-                    records.workloads.values().map(|(_, record)| info::workload_info(&view, record)).collect(),
-                )
-            }
-            Request::Get { name } => {
-                let (view, snapshot) = self.current_view()?;
-                let record = find_record(&snapshot, &name).map_err(|error| snapshot.error.clone().unwrap_or(error))?;
-                Response::Workload(Box::new(info::workload_info(&view, record)))
-            }
-            Request::Hosts => {
-                let ClusterSnapshot { view, error, .. } = self.shared.wait_fresh_or_stale();
-                let hosts = view.hosts.values().map(|host| info::host(&view, host)).collect();
-                Response::Hosts { hosts, stale: error.map(|error| error.message) }
-            }
-            Request::Events { after } => Response::Events(events::list(&mut self.store, after)?),
-            Request::Task { name, task } => Response::Task(self.queue_task(&name, &task)?),
-            Request::Apply { spec, dry_run } => Response::Changes(self.apply(*spec, dry_run)?),
-            Request::Copies { name } => Response::Copies(self.copies(&name)?),
-            Request::Doctor => Response::Checks(self.check_cluster()),
-            other => self.handle_mutation(other).map(|()| Response::Ok)?,
-        }))
+    pub(crate) fn hosts(&mut self) -> HostList {
+        let view = self.current_view().map(|(view, _)| view);
+        let stale = view.as_ref().map_or_else(|error| Some(error.message.clone()), |view| view.store.fault.clone());
+        let hosts = view.iter().flat_map(|view| view.hosts.values().map(|host| info::host(view, host))).collect();
+        let age_ms = self.shared.lock().read_at.map_or(0, |at| at.elapsed().as_millis() as u64);
+        HostList { local: self.config.name.clone(), hosts, stale, age_ms }
     }
 
-    fn handle_mutation(&mut self, request: Request) -> Result<(), Error> {
-        let result = match request {
-            Request::Create { spec } => self.create(*spec),
-            Request::Start { name } => self.start(&name, None),
-            Request::Restart { name, timeout } => self.start(&name, Some(timeout)),
-            Request::Stop { name, timeout } => records::modify_workload(&mut self.store, &self.key, &name, |record| {
-                record.state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
-                record.state.request_stop();
-                Ok(())
-            }),
-            Request::Remove { name, delete_data } => self.remove(&name, delete_data),
-            Request::Recover { name, from, accepted_losses } => self.recover(&name, &from, &accepted_losses),
-            Request::Protect { name, enabled, strategy } => self.protect(&name, enabled, strategy),
-            Request::Drain { host, enabled } => {
-                require_known_host(&self.shared.wait_fresh()?.view, &host)?;
-                records::modify_host(&mut self.store, &host, |host| host.draining = enabled)
-            }
-            Request::RemoveHost { host, force } => {
-                check_removable(&self.shared.wait_fresh()?.view, &host, force)?;
-                records::modify_host(&mut self.store, &host, |host| host.is_removed = true)
-            }
-            Request::Shutdown { stop_replicas } => {
-                self.shut_down(stop_replicas);
-                Ok(())
-            }
-            _ => Err(Error::new(ErrorCode::InvalidRequest, "a daemon does not serve this request on its socket")),
-        };
-        self.shared.notify_store_changed();
-        result
+    pub(crate) fn set_draining(&mut self, host: &HostName, is_draining: bool) -> Result<(), Error> {
+        require_known_host(&self.shared.wait_fresh()?.view, host)?;
+        records::modify_host(&mut self.store, host, |host| host.draining = is_draining)
+    }
+
+    pub(crate) fn remove_host(&mut self, host: &HostName, force: bool) -> Result<(), Error> {
+        check_removable(&self.shared.wait_fresh()?.view, host, force)?;
+        records::modify_host(&mut self.store, host, |host| host.is_removed = true)
     }
 
     /// Returns the current view, with the condition of the store. If the store fails, the view is the last one that was
@@ -138,100 +91,22 @@ impl<S: Store> Handler<S> {
         Ok((view, snapshot))
     }
 
-    /// Makes this process exit, after its replicas if `stop_replicas` is true.
-    fn shut_down(&self, stop_replicas: bool) {
-        if stop_replicas {
-            self.shared.update(|state| state.is_shutting_down = true);
-            // The loop starts no replica after it has seen the flag, and the other hosts learn of it.
-            self.shared.wait_fresh_or_stale();
-            let replicas: Vec<_> =
-                self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
-            replicas.iter().for_each(|replica| replica.signal(None, rustix::process::Signal::TERM));
-            // Each replica exits after its stop timeout at the latest.
-            while !replicas.iter().all(crate::process::ReplicaProcess::is_dead) {
-                std::thread::sleep(EXIT_POLL_INTERVAL);
-            }
-        }
-        // Delay the exit so that the response can be sent first. Correctness does not depend on the delay.
-        std::thread::spawn(|| {
+    /// Hands this host's workloads over or stops them, and waits until their replicas have exited.
+    pub(crate) fn stop_replicas(&self) {
+        self.shared.update(|state| state.is_shutting_down = true);
+        // The loop starts no replica after it has seen the flag, and the other hosts learn of it.
+        self.shared.wait_fresh_or_stale();
+        let replicas: Vec<_> =
+            self.dir.list_workloads().unwrap_or_default().iter().map(|name| self.dir.replica(name)).collect();
+        replicas.iter().for_each(|replica| replica.signal(None, rustix::process::Signal::TERM));
+        // Each replica exits after its stop timeout at the latest.
+        while !replicas.iter().all(crate::process::ReplicaProcess::is_dead) {
             std::thread::sleep(EXIT_POLL_INTERVAL);
-            std::process::exit(0);
-        });
-    }
-
-    fn forward(&self, name: &str, side: Side, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
-        let workload = records::name(name)?;
-        // A local replica is reached without the store, which may be slow or down.
-        let is_local = self.dir.replica(&workload).status().is_ok_and(|status| match side {
-            Side::Primary => status.role.is_primary(),
-            Side::Backup => status.role == pollux_api::Role::Backup,
-        });
-        if is_local {
-            return forward::to_local(&self.dir, &workload, request, client);
-        }
-        let snapshot = self.shared.wait_fresh_or_stale();
-        let state = &find_record(&snapshot, name).map_err(|error| snapshot.error.clone().unwrap_or(error))?.state;
-        let (view, primary) = (&snapshot.view, snapshot.view.primary_host(&workload));
-        let is_logs = matches!(request, Request::Replica { request: ReplicaRequest::Logs { .. }, .. });
-        if is_logs && primary.is_none() && !state.runs.is_empty() {
-            return self.send_run_log(&snapshot, name, 1, client);
-        }
-        let (host, role) = match side {
-            Side::Primary => (primary.or(is_logs.then_some(&state.home)), "primary"),
-            Side::Backup => (state.backups.first().map(|backup| &backup.host), "backup"),
-        };
-        match host.and_then(|host| view.hosts.get(host)) {
-            Some(Host { name, .. }) if *name == self.config.name => {
-                forward::to_local(&self.dir, &workload, request, client)
-            }
-            Some(host) => forward::to_host(&self.dir, host, request, client),
-            None => {
-                let diagnosis = view.diagnose(state);
-                let error = wrong_state(format!(
-                    "cannot reach the {role} of {name}: it is {}: {}",
-                    diagnosis.state, diagnosis.cause
-                ));
-                Err(Error { hint: diagnosis.hint, ..error })
-            }
         }
     }
 
-    /// Sends the output of the `back`-th last run, from this host or from any other that has it.
-    fn send_run_log(
-        &self,
-        snapshot: &ClusterSnapshot,
-        name: &str,
-        back: usize,
-        client: &dyn Duplex,
-    ) -> Result<(), Error> {
-        let (view, state) = (&snapshot.view, &find_record(snapshot, name)?.state);
-        let error =
-            |cause: String| Error::new(ErrorCode::NotFound, format!("cannot read the output of {name}: {cause}"));
-        let run = back.checked_sub(1).and_then(|index| state.runs.iter().rev().nth(index));
-        let run = run.ok_or_else(|| error(format!("the cluster keeps {} of its earlier runs", state.runs.len())))?;
-        let bytes = run.exit.ok_or_else(|| error(format!("it was not saved, because {}", run.cause)))?.log_bytes;
-        let file = std::path::PathBuf::from(files::run_log_name(run.number));
-        let from_peer = |host: &Host| {
-            let mut output = Vec::new();
-            files::request(&self.dir, &host.address, &state.name, (&file, bytes))
-                .ok()?
-                .read_to_end(&mut output)
-                .ok()?;
-            Some(output)
-        };
-        let mut peers = view
-            .replicas(&state.name)
-            .filter_map(|(host, _)| view.hosts.get(host))
-            .filter(|host| host.name != self.config.name);
-        let local = if bytes == 0 {
-            Some(Vec::new())
-        } else {
-            std::fs::read(self.dir.replica(&state.name).directory().join(&file)).ok()
-        };
-        let output = local
-            .or_else(|| peers.find_map(from_peer))
-            .ok_or_else(|| error(format!("only {} has it, and is down", run.host)))?;
-        forward::send_output(client, &output).map_err(|error| Error::from_chain(&error))
+    pub(crate) fn is_meant_to_run(&mut self, name: &str) -> Result<bool, Error> {
+        Ok(records::get(&mut self.store, &self.key, name)?.state.desired == DesiredState::Running)
     }
 
     /// Applies an operator's change to the state of a workload that is not being removed.
@@ -251,13 +126,14 @@ impl<S: Store> Handler<S> {
     }
 
     /// Starts a workload that does not run. With `restart`, which is the stop timeout, it stops a running one first.
-    fn start(&mut self, name: &str, restart: Option<Option<Interval>>) -> Result<(), Error> {
+    pub(crate) fn start(&mut self, name: &str, restart: Option<Option<Interval>>) -> Result<Job, Error> {
         let snapshot = self.shared.wait_fresh()?;
         let is_running = snapshot.view.primary_host(&records::name(name)?).is_some();
-        self.change_state(name, &snapshot, |state| {
+        let was_stopped = self.change_state(name, &snapshot, |state| {
+            let was_stopped = state.desired == DesiredState::Stopped;
             // A start also ends the back-off of a pending restart.
             let is_delayed = !is_running && state.start.is_some() && state.recent_failures > 0;
-            if restart.is_some() || state.desired == DesiredState::Stopped || is_delayed {
+            if restart.is_some() || was_stopped || is_delayed {
                 state.request_start();
                 // A restart must not wait for a host that the running workload did not need.
                 state.awaits_backup = !is_running || state.is_protected;
@@ -265,28 +141,48 @@ impl<S: Store> Handler<S> {
             restart
                 .iter()
                 .for_each(|timeout| state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64));
-            Ok(())
-        })
+            Ok(was_stopped)
+        })?;
+        let action = if restart.is_some() { "restart" } else { "start" };
+        Ok(self.jobs.submit((action, name), Goal::Running, was_stopped.then_some(Undo::Start)))
     }
 
-    fn remove(&mut self, name: &str, delete_data: bool) -> Result<(), Error> {
+    pub(crate) fn stop(&mut self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
+        records::modify_workload(&mut self.store, &self.key, name, |record| {
+            record.state.stop_timeout_ms = timeout.map(|timeout| timeout.0.as_millis() as u64);
+            record.state.request_stop();
+            Ok(())
+        })?;
+        Ok(self.jobs.submit(("stop", name), Goal::Stopped, None))
+    }
+
+    pub(crate) fn remove(&mut self, name: &str, delete_data: bool) -> Result<Job, Error> {
         let is_running = self.shared.wait_fresh()?.view.primary_host(&records::name(name)?).is_some();
         records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { state, .. }| {
             if is_running || state.desired == DesiredState::Running {
                 let error = wrong_state(format!("cannot remove {name}: it is not stopped"));
-                return Err(error.hint(format!("run `pollux stop {name}` first, or add --force")));
+                return Err(error.hint(format!("run `pollux stop {name}` first, or use `pollux rm --force`")));
             }
             (state.desired, state.keeps_data) = (DesiredState::Deleted, !delete_data);
             Ok(())
-        })
+        })?;
+        Ok(self.jobs.submit(("remove", name), Goal::Removed, None))
     }
 
-    fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<(), Error> {
-        records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
-            spec.protection.enabled = Some(enabled);
-            strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
-            Ok(spec.validate_managed()?)
-        })
+    pub(crate) fn protect(&mut self, name: &str, enabled: bool, strategy: Option<Strategy>) -> Result<Job, Error> {
+        if strategy.is_some() && self.replica_status(name, Side::Primary).is_ok_and(|status| status.paused) {
+            let error = wrong_state(format!("cannot change the strategy of {name}: it is paused"));
+            return Err(error.hint("use `pollux vm resume`"));
+        }
+        let was_enabled =
+            records::modify_workload(&mut self.store, &self.key, name, |WorkloadRecord { spec, .. }| {
+                let was_enabled = spec.protection.enabled.replace(enabled) == Some(true);
+                strategy.into_iter().for_each(|strategy| spec.protection.set_strategy(strategy));
+                Ok(spec.validate_managed().map(|()| was_enabled)?)
+            })?;
+        let (action, undo) =
+            (if enabled { "protect" } else { "unprotect" }, (enabled && !was_enabled).then_some(Undo::Protect));
+        Ok(self.jobs.submit((action, name), Goal::Configured, undo))
     }
 
     /// Fills in the cluster's defaults, and checks the specification against the cluster.
@@ -299,27 +195,29 @@ impl<S: Store> Handler<S> {
         spec.protection.prefer.iter().try_for_each(|host| require_known_host(&snapshot.view, &HostName(host.clone())))
     }
 
-    fn create(&mut self, mut spec: Spec) -> Result<(), Error> {
-        let snapshot = self.shared.wait_fresh()?;
-        let name = records::name(&spec.name)?;
+    pub(crate) fn create(&mut self, mut upload: Upload) -> Result<(), Error> {
+        upload.spec.validate_managed()?;
+        let (snapshot, name) = (self.shared.wait_fresh()?, records::name(&upload.spec.name)?);
         let create_error = |code, cause: &str| Error::new(code, format!("cannot create {name}: {cause}"));
         if snapshot.records.workloads.contains_key(&name) {
             let error = create_error(ErrorCode::AlreadyExists, "a workload has this name");
             return Err(error.hint("choose another --name, or change the workload with `pollux apply`"));
         }
-        self.complete_spec(&snapshot, &mut spec)?;
+        self.complete_spec(&snapshot, &mut upload.spec)?;
         let replica = self.dir.replica(&name);
         if replica.socket().with_extension("ports").as_os_str().len() > SOCKET_PATH_MAX {
             let cause = format!("the path {} is too long for a socket", replica.socket().display());
             return Err(create_error(ErrorCode::InvalidSpec, &cause).hint("choose a shorter --name"));
         }
-        self.import_workload(&spec)?;
+        upload.complete()?;
+        self.import_workload(upload)?;
         let text = format!("{name} was created on {}", self.config.name);
         events::log(&mut self.store, &name.0, &Event::new(EventKind::Created, text))
     }
 
-    fn import_workload(&mut self, spec: &Spec) -> Result<(), Error> {
-        let name = &spec.name;
+    fn import_workload(&mut self, upload: Upload) -> Result<(), Error> {
+        let Upload { spec, directory: staged, digests, .. } = upload;
+        let name = &spec.name.clone();
         let create_error = |cause: String| Error::new(ErrorCode::Failed, format!("cannot create {name}: {cause}"));
         // Process numbers continue after those of a removed workload with this name, because its primary-election
         // records are still in the store.
@@ -337,12 +235,7 @@ impl<S: Store> Handler<S> {
         };
         let (replica, io_error) =
             (self.dir.replica(&state.name), |error: std::io::Error| create_error(error.to_string()));
-        let staged = self.dir.create_staging_dir().map_err(io_error)?;
-        let spec = pollux_vmm::export_files(spec, staged.path()).map_err(|error| {
-            let error = Error::from_chain(error.as_ref());
-            Error { message: create_error(error.message).message, ..error }
-        })?;
-        let mut record = WorkloadRecord::new(state, spec, staged.path()).map_err(io_error)?;
+        let mut record = WorkloadRecord::new(state, spec, staged.path(), digests).map_err(io_error)?;
         record.digests.keys().for_each(|file| _ = self.dir.link_image(&record, staged.path(), file));
         // Serialise creation. Otherwise a concurrent request would mistake this request's directory for that of an
         // earlier workload.
@@ -364,7 +257,7 @@ impl<S: Store> Handler<S> {
         Err(Error::new(ErrorCode::AlreadyExists, format!("cannot create {name}: another command has just created it")))
     }
 
-    fn queue_task(&mut self, name: &str, task: &Task) -> Result<u64, Error> {
+    pub(crate) fn queue_task(&mut self, name: &str, task: &Task) -> Result<Job, Error> {
         let snapshot = self.shared.wait_fresh()?;
         let (view, workload) = (&snapshot.view, &find_record(&snapshot, name)?.state);
         let diagnosis = view.diagnose(workload);
@@ -387,7 +280,7 @@ impl<S: Store> Handler<S> {
             _ if view.backup_hosts(workload).is_empty() => return Err(wrong_state_error()),
             _ => {}
         }
-        self.change_state(name, &snapshot, |state| {
+        let number = self.change_state(name, &snapshot, |state| {
             if let Some(other) = &state.task {
                 return Err(wrong_state(format!("cannot move {name}: task {} is in progress", other.number)));
             }
@@ -403,7 +296,13 @@ impl<S: Store> Handler<S> {
             let number = state.allocate_number();
             state.task = Some(pollux_cluster::Task { number, kind });
             Ok(number)
-        })
+        })?;
+        let (action, undo) = match task {
+            Task::Switchover => ("switch over", None),
+            Task::Migrate { .. } => ("migrate", Some(Undo::Task(number))),
+            Task::Kill { .. } => ("test", None),
+        };
+        Ok(self.jobs.submit((action, name), Goal::Task(number), undo))
     }
 }
 
@@ -438,7 +337,7 @@ fn check_removable(view: &ClusterView, host: &HostName, force: bool) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_cluster::{BackupAssignment, HostReport, ReplicaReport, ReplicaState, WorkloadName};
+    use pollux_cluster::{BackupAssignment, Host, HostReport, ReplicaReport, ReplicaState, WorkloadName};
 
     fn host(name: &str) -> HostName {
         HostName(name.into())

@@ -8,15 +8,23 @@
 
 use crate::config::HostDir;
 use crate::records::WorkloadRecord;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// How long an image is kept after its last workload has been removed or changed.
 const UNUSED_IMAGE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// With less free space than this, in percent, unused images are removed at once.
 const MIN_FREE_PERCENT: u64 = 10;
+
+/// The modification time of a file whose digest has been checked. Any write replaces it.
+const VERIFIED_TIME: SystemTime = SystemTime::UNIX_EPOCH;
+
+/// Records that `file` matches its digest, so that the next workload with this image need not read it again.
+pub(crate) fn mark_verified(file: &File) {
+    let _ = file.set_modified(VERIFIED_TIME);
+}
 
 impl HostDir {
     fn images(&self) -> PathBuf {
@@ -25,8 +33,11 @@ impl HostDir {
 
     /// Returns where the store has the image `file` of `record`, or `None` if the file is no image.
     fn stored_path(&self, record: &WorkloadRecord, file: &Path) -> Option<PathBuf> {
-        let digest = record.digests.get(file).filter(|own| own.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
-        record.spec.machine.image_files().contains(&file).then(|| self.images().join(digest))
+        self.digest_path(record.digests.get(file).filter(|_| record.spec.machine.image_files().contains(&file))?)
+    }
+
+    fn digest_path(&self, digest: &str) -> Option<PathBuf> {
+        digest.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| self.images().join(digest))
     }
 
     /// Adds the images of `record` that its `directory` has and the store lacks.
@@ -40,16 +51,40 @@ impl HostDir {
     }
 
     /// Makes `file` of `record` in `directory` a link to the store's copy. Returns false if the store has no intact copy.
-    /// It reads the whole image, so the reconcile loop must not call it.
+    /// It may read the whole image, so the reconcile loop must not call it.
     pub(crate) fn link_image(&self, record: &WorkloadRecord, directory: &Path, file: &Path) -> bool {
-        let Some(stored) = self.stored_path(record, file) else { return false };
-        let Ok(digest) = crate::files::digest(&stored) else { return false };
-        if record.digests.get(file) != Some(&digest) {
-            tracing::warn!(path = %stored.display(), "removing a damaged image");
-            let _ = fs::remove_file(stored);
-            return false;
+        let digest = self.stored_path(record, file).and(record.digests.get(file));
+        digest.is_some_and(|digest| self.link_stored_image(digest, &directory.join(file)))
+    }
+
+    /// Like [`HostDir::link_image`], for the image with `digest`.
+    pub(crate) fn link_stored_image(&self, digest: &str, link: &Path) -> bool {
+        let Some(stored) = self.digest_path(digest) else { return false };
+        let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+        if inode(link).is_some_and(|own| Some(own) == inode(&stored)) {
+            return true;
         }
-        replace_with_link(&stored, &directory.join(file)).is_ok()
+        if !stored.metadata().is_ok_and(|found| found.modified().ok() == Some(VERIFIED_TIME)) {
+            let Ok(found) = crate::files::digest(&stored) else { return false };
+            if found != digest {
+                tracing::warn!(path = %stored.display(), "removing a damaged image");
+                let _ = fs::remove_file(stored);
+                return false;
+            }
+            let _ = File::open(&stored).map(|file| mark_verified(&file));
+        }
+        replace_with_link(&stored, link).is_ok()
+    }
+
+    /// The digests of the stored images.
+    pub(crate) fn list_images(&self) -> Vec<String> {
+        self.images()
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect()
     }
 
     /// Removes the images that no workload has used for a day, or all unused ones if the disk is nearly full.
@@ -91,9 +126,13 @@ mod tests {
         [&first, &copy, &empty].iter().try_for_each(fs::create_dir).expect("create the directories");
         [&first, &copy].iter().try_for_each(|own| fs::write(own.join("root"), "image")).expect("write the images");
         let machine = Machine::Native(Native { rootfs: Some("root".into()), ..Native::default() });
-        let record = WorkloadRecord::new(Default::default(), Spec { machine, ..Spec::default() }, &first).unwrap();
+        let digests = [("root".into(), crate::files::digest(&first.join("root")).unwrap())].into();
+        let record =
+            WorkloadRecord::new(Default::default(), Spec { machine, ..Spec::default() }, &first, digests).unwrap();
         let link = |directory| dir.link_image(&record, directory, Path::new("root"));
         dir.add_images(&record, &copy);
+        assert!(link(&empty));
+        fs::remove_file(empty.join("root")).expect("remove the link");
         fs::write(copy.join("root"), "IMAGE").expect("damage the stored image");
         assert!(!link(&first));
         dir.add_images(&record, &first);

@@ -1,9 +1,9 @@
 //! Converts the cluster's records into the status types of the API.
 
 use crate::records::WorkloadRecord;
-use pollux_api::{HostInfo, HostState, WorkloadInfo};
+use pollux_api::{HostInfo, HostLoss, HostState, WorkloadInfo};
 use pollux_arbiter::kv::StoreHealth;
-use pollux_cluster::{ClusterView, Host, StoreMember, StoreStatus};
+use pollux_cluster::{ClusterView, Host, HostName, StoreMember, StoreStatus};
 use std::net::{SocketAddr, ToSocketAddrs};
 
 pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
@@ -54,6 +54,25 @@ pub(crate) fn store_status(view: &ClusterView, health: StoreHealth) -> StoreStat
     StoreStatus { fault: health.fault, members: health.members.into_iter().map(member).collect() }
 }
 
+/// Returns what would happen if `host` failed now.
+pub(crate) fn host_loss(view: &ClusterView, host: &HostName) -> HostLoss {
+    let mut loss = HostLoss { stops_store: !view.store.survives_loss_of(&[host]), ..HostLoss::default() };
+    for (name, workload) in &view.workloads {
+        let (is_primary, backups) = (view.primary_host(name) == Some(host), view.backup_hosts(workload));
+        let could_serve =
+            |backup: &&HostName| view.replica(backup, name).is_some_and(|replica| replica.faults.is_empty());
+        let list = match (is_primary, backups.contains(&host)) {
+            (false, false) => continue,
+            _ if loss.stops_store => &mut loss.stops,
+            (false, true) => &mut loss.loses_backup,
+            _ if backups.iter().any(could_serve) => &mut loss.fails_over,
+            _ => &mut loss.stops,
+        };
+        list.push(name.0.clone());
+    }
+    loss
+}
+
 pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
     let live_report = |name| view.reports.get(name).filter(|_| view.is_alive(name));
     let report = live_report(&host.name);
@@ -72,6 +91,8 @@ pub(crate) fn host(view: &ClusterView, host: &Host) -> HostInfo {
         compatible: report.is_none_or(|own| others.all(|other| own.versions.overlaps(other.versions))),
         memory_bytes: report.map(|report| report.memory_bytes),
         cpus: report.map(|report| report.cpus),
+        if_lost: report.map(|_| host_loss(view, &host.name)).unwrap_or_default(),
+        api_url: view.reports.get(&host.name).and_then(|last| last.api_url.clone()),
         workloads: replicas
             .filter(|(_, replica)| replica.state.has_process())
             .map(|(name, _)| name.0.clone())

@@ -1,8 +1,8 @@
 //! The per-host daemon. It starts replicas as separate processes, reports their state to the cluster's shared store,
-//! carries out the steps of the reconciler, and serves the API for the whole cluster.
+//! carries out the steps of the reconciler, and serves the HTTP API for the whole cluster.
 //!
 //! ```text
-//!  pollux … ── daemon.sock ──► Handler ── records ──► store ◄── records, reports ─── ── reconcile loop of every host
+//!  pollux … ───── HTTP ──────► Handler ── records ──► store ◄── records, reports ─── ── reconcile loop of every host
 //!                                 │                                                        │
 //!                                 └── forwards, also through other daemons ──► replica ◄───┘ starts, instructs
 //! ```
@@ -24,10 +24,13 @@ mod forward;
 pub mod fuzz;
 mod handler;
 mod health;
+mod http;
 mod images;
 mod info;
+mod jobs;
 mod local;
 mod members;
+mod metrics;
 pub mod network;
 mod peers;
 mod process;
@@ -40,16 +43,21 @@ mod replica_id;
 mod report;
 mod state;
 mod steps;
+mod tokens;
+mod upload;
 mod watch;
 
 pub use config::{Config, HostDir};
+pub use http::openapi_document;
 pub use members::{fetch_membership, trust_members};
+pub use metrics::describe_metrics;
 pub use record_key::RecordKey;
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
+pub use upload::write_archive;
 
 use handler::Handler;
-use pollux_api::{Error, ErrorCode, paths, server};
+use pollux_api::{Error, ErrorCode};
 use pollux_cluster::{Host, HostName};
 use reconcile::Daemon;
 use state::SharedState;
@@ -75,15 +83,16 @@ pub fn register_host(config: &Config, key: &str, mut store: impl Store) -> Resul
 }
 
 /// Runs this host's daemon until the process exits. Other hosts connect to `peers`. Returns only if it cannot start.
-pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpListener) -> io::Result<()> {
+pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: TcpListener) -> io::Result<()> {
     // A host that was removed while this daemon was down must lose its access before any connection is accepted.
     if let Err(error) = trust_members(&dir.trust(), &mut store.clone()) {
         tracing::warn!(%error, "cannot read the list of members");
     }
-    if !pollux_api::Endpoint::new(&paths::daemon_socket(dir.path())).is_listening() {
+    if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
         let _ = std::fs::remove_dir_all(dir.path().join("staging"));
     }
     let (key, shared, store_status) = (dir.record_key()?, SharedState::default(), Default::default());
+    let (jobs, submitted) = jobs::Jobs::new();
     let handler = Handler {
         config: config.clone(),
         dir: dir.clone(),
@@ -91,11 +100,11 @@ pub fn run(config: Config, dir: HostDir, store: impl Store + Sync, peers: TcpLis
         key,
         shared: shared.clone(),
         store_status,
+        jobs,
     };
-    let local_handler = handler.clone();
-    let _server = server::serve(&paths::daemon_socket(dir.path()), move |request, connection| {
-        local_handler.clone().handle(request, connection.get_ref())
-    })?;
+    http::serve(handler.clone())?;
+    let tracker = handler.clone();
+    std::thread::Builder::new().name("jobs".into()).spawn(move || tracker.track_jobs(&submitted))?;
     peers::serve(peers, handler)?;
     watch::watch_store(&store, &config.name, &shared)?;
     let network = network::Network::start(config.clone(), dir.clone())?;

@@ -157,7 +157,7 @@ impl ReplicaProcess {
 
     /// Whether the process listens on its socket. Until it does, it has not modified the workload.
     fn is_listening(&self) -> bool {
-        WorkloadClient::for_socket(&self.socket).endpoint.is_listening()
+        pollux_api::Endpoint::new(&self.socket).is_listening()
     }
 
     /// Returns the state of the newest process, and its status if it responds.

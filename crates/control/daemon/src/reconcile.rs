@@ -30,6 +30,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const BUSY_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after each iteration, per member. It keeps the load on the store independent of the cluster's size.
 const PAUSE_PER_HOST: Duration = Duration::from_millis(5);
+/// How much of these pauses a quiet period makes up for, so that the few steps of one request follow each other at once.
+const MAX_PAUSE_CREDIT: Duration = Duration::from_millis(250);
 const ERROR_PAUSE: Duration = Duration::from_millis(200);
 /// How often the store and all directories are read even if no change was reported.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
@@ -103,8 +105,10 @@ impl<S: Store> Daemon<S> {
 
     pub(crate) fn run(mut self) -> ! {
         let (mut last_error, mut changed_at, mut rescanned_at) = (None, Instant::now(), None::<Instant>);
+        let mut credit = Duration::ZERO;
         loop {
             let interval = if changed_at.elapsed() < BUSY_PERIOD { BUSY_INTERVAL } else { IDLE_INTERVAL };
+            let idle_since = Instant::now();
             let mut wakeup =
                 self.shared.wait_for_wakeup(if rescanned_at.is_some() { interval } else { Duration::ZERO });
             let started_at = Instant::now();
@@ -134,7 +138,10 @@ impl<S: Store> Daemon<S> {
                     std::thread::sleep(ERROR_PAUSE);
                 }
             }
-            std::thread::sleep(PAUSE_PER_HOST * self.view.hosts.len().min(100) as u32);
+            let pause = PAUSE_PER_HOST * self.view.hosts.len().min(100) as u32;
+            credit = MAX_PAUSE_CREDIT.min(credit + (started_at - idle_since));
+            std::thread::sleep(pause.saturating_sub(credit));
+            credit = credit.saturating_sub(pause);
         }
     }
 
@@ -163,7 +170,8 @@ impl<S: Store> Daemon<S> {
         if must_read {
             let (view, records) = (Arc::new(self.view.clone()), Arc::new(self.records.clone()));
             self.shared.update(|state| {
-                state.snapshot = ClusterSnapshot { view, records, error: None, started_at: Some(started_at) }
+                state.snapshot = ClusterSnapshot { view, records, error: None, started_at: Some(started_at) };
+                state.read_at = Some(started_at);
             });
         }
         // A removed host must not start a workload from disks that the cluster has abandoned.

@@ -21,6 +21,12 @@ impl fmt::Debug for RecordKey {
 }
 
 impl RecordKey {
+    /// Returns 64 bits that identify `message`, and reveal nothing about it without this key (RFC 2104).
+    pub(crate) fn tag(&self, message: &[u8]) -> u64 {
+        let tag = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &self.0), message);
+        tag.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+    }
+
     /// Returns a random key.
     pub fn generate() -> io::Result<Self> {
         random_bytes().map(Self)

@@ -5,6 +5,7 @@
 //! a response may have been applied, so the caller reads again.
 
 use crate::record_key::RecordKey;
+use crate::tokens::{self, TokenRecord};
 use pollux_api::spec::{DiskMode, Restart};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::Arbiter;
@@ -23,6 +24,7 @@ use std::time::SystemTime;
 
 /// Maximum number of attempts of a compare-and-swap.
 pub(crate) const MAX_ATTEMPTS: u32 = 20;
+const UNDECRYPTABLE: &str = "it is damaged, or this host has another record.key";
 
 /// The shared store: a key-value store that also provides primary election.
 pub trait Store: KvStore<Error: Display> + Arbiter<Error: Display> + Clone + Send + 'static {}
@@ -79,11 +81,14 @@ struct StoredRecord<State> {
 
 impl WorkloadRecord {
     /// The record of a workload whose files are in `directory`.
-    pub(crate) fn new(state: WorkloadState, spec: Spec, directory: &Path) -> io::Result<Self> {
+    pub(crate) fn new(
+        state: WorkloadState,
+        spec: Spec,
+        directory: &Path,
+        digests: BTreeMap<PathBuf, String>,
+    ) -> io::Result<Self> {
         let size = |file: PathBuf| Ok((file.clone(), directory.join(file).metadata()?.len()));
         let files = local_files(&spec).into_iter().map(size).collect::<io::Result<_>>()?;
-        let digest = |file: &Path| Ok((file.into(), crate::files::digest(&directory.join(file))?));
-        let digests = spec.machine.boot_files().into_iter().map(digest).collect::<io::Result<_>>()?;
         let id = u64::from_le_bytes(pollux_store::random::random_bytes()?);
         Ok(Self { id, created_ms: now_ms(), state, spec, files, address: None, digests })
     }
@@ -113,7 +118,7 @@ impl WorkloadRecord {
             return Ok(Self { state: WorkloadState { format, name, ..WorkloadState::default() }, ..Self::default() });
         }
         let StoredRecord { state, encrypted } = decode(entry)?;
-        let fields = key.decrypt(&name.0, &encrypted).ok_or("it is damaged, or this host has another record.key")?;
+        let fields = key.decrypt(&name.0, &encrypted).ok_or(UNDECRYPTABLE)?;
         let mut record = Self { state, ..serde_json::from_slice(&fields).map_err(|error| error.to_string())? };
         let Self { state, spec, .. } = &mut record;
         // These files are written and removed on every host, so none may lie outside the workload's directory.
@@ -193,6 +198,7 @@ pub(crate) struct ClusterRecords {
     pub(crate) hosts: Vec<Host>,
     pub(crate) workloads: Decoded<WorkloadName, WorkloadRecord>,
     pub(crate) reports: Decoded<HostName, HostReport>,
+    pub(crate) tokens: Decoded<String, TokenRecord>,
 }
 
 impl ClusterRecords {
@@ -201,6 +207,7 @@ impl ClusterRecords {
         // A report must not be older than the record that was derived from it.
         refresh(store, "vms/", &mut self.workloads, WorkloadName, |entry| WorkloadRecord::decode(entry, key))?;
         refresh(store, "reports/", &mut self.reports, HostName, decode)?;
+        refresh(store, tokens::PREFIX, &mut self.tokens, |name| name, |entry| TokenRecord::decode(entry, key))?;
         self.hosts = hosts(store)?;
         Ok(())
     }
@@ -279,6 +286,21 @@ pub(crate) fn replace(store: &mut impl Store, expected: &Entry, value: &[u8]) ->
 /// Creates an entry. Returns false if the key exists.
 pub(crate) fn create(store: &mut impl Store, key: &str, value: &impl Serialize) -> Result<bool, Error> {
     Ok(matches!(store.create(key, &encode(value)?).map_err(store_unavailable)?, WriteOutcome::Committed(_)))
+}
+
+/// Like [`create`], for a value that is encrypted as a whole.
+pub(crate) fn create_encrypted(
+    store: &mut impl Store,
+    key: &RecordKey,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<bool, Error> {
+    create(store, name, &key.encrypt(name, encode(value)?).map_err(encode_error)?)
+}
+
+pub(crate) fn decode_encrypted<T: DeserializeOwned>(entry: &Entry, key: &RecordKey) -> Result<T, String> {
+    let json = key.decrypt(&entry.key, &decode::<String>(entry)?).ok_or(UNDECRYPTABLE)?;
+    serde_json::from_slice(&json).map_err(|error| error.to_string())
 }
 
 /// Creates a workload's record. Returns false if the name is taken.

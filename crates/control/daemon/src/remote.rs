@@ -3,7 +3,7 @@
 use crate::config::HostDir;
 use pollux_api::{Request, Response, wire};
 use pollux_trust::{Service, Stream};
-use rustix::net::sockopt;
+
 use std::io::{self, BufReader};
 use std::net::ToSocketAddrs;
 use std::time::Duration;
@@ -38,10 +38,7 @@ pub(crate) fn receive(reader: &mut BufReader<Stream>) -> io::Result<Response> {
 /// Sets the timeout of reads and writes. Without one, TCP keep-alive detects a host that has lost power.
 pub(crate) fn set_timeouts(stream: &Stream, timeout: Option<Duration>) -> io::Result<()> {
     if timeout.is_none() {
-        sockopt::set_socket_keepalive(stream, true)?;
-        sockopt::set_tcp_keepidle(stream, Duration::from_secs(5))?;
-        sockopt::set_tcp_keepintvl(stream, Duration::from_secs(2))?;
-        sockopt::set_tcp_keepcnt(stream, 5)?;
+        pollux_api::enable_keepalive(stream)?;
     }
     stream.set_read_timeout(timeout)?;
     stream.set_write_timeout(timeout)

@@ -106,11 +106,15 @@ impl<S: Store> Daemon<S> {
             }
             Some((name.clone(), report))
         });
+        let state = self.shared.lock();
+        let (is_shutting_down, api_url) = (state.is_shutting_down, state.api_url.clone());
+        drop(state);
         HostReport {
             sequence: self.stored_sequence(),
             saved_sequence: self.stored_saved_sequence(),
             is_disk_full: self.dir.space().is_ok_and(|(free, _)| free < MIN_FREE_BYTES),
-            is_shutting_down: self.shared.lock().is_shutting_down,
+            is_shutting_down,
+            api_url,
             faults: self
                 .network
                 .faults()

@@ -2,9 +2,9 @@
 //! that loop.
 
 use crate::records::{ClusterRecords, store_unavailable};
-use pollux_api::Error;
+use pollux_api::{Error, Histogram};
 use pollux_cluster::{ClusterView, HostName, WorkloadName};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,12 @@ pub(crate) struct Inner {
     /// When the store last had this host's current report.
     pub(crate) reported_at: Option<Instant>,
     pub(crate) is_shutting_down: bool,
+    /// Where this daemon serves the HTTP API on TCP.
+    pub(crate) api_url: Option<String>,
+    /// The gaps of each workload's failovers, and of its switchovers, to this host.
+    pub(crate) takeover_gaps: BTreeMap<WorkloadName, [Histogram; 2]>,
+    /// When the last successful read of the store started.
+    pub(crate) read_at: Option<Instant>,
 }
 
 /// A handle to the shared state. All clones refer to the same state.

@@ -6,7 +6,7 @@ use crate::reconcile::Daemon;
 use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::replica_id::{self, ReplicaId};
 use crate::{events, recover};
-use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Spec};
+use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
 use pollux_cluster::{Event, EventKind, Step, WorkloadName, WorkloadState};
 use pollux_storage::label;
@@ -27,8 +27,9 @@ impl<S: Store> Daemon<S> {
                 self.shared.notify_store_changed();
                 let updated = WorkloadRecord { state: *new_state, ..WorkloadRecord::clone(&record) };
                 if records::replace(&mut self.store, &entry, &updated.encode(&self.key)?)? {
+                    let is_requested = updated.state.failovers == state.failovers;
                     self.view.set_workload(updated.state);
-                    event.map(|event| events::log(&mut self.store, &name.0, &event)).transpose()?;
+                    event.map(|event| self.log_event(name, &event, is_requested)).transpose()?;
                 }
                 return Ok(());
             }
@@ -79,6 +80,18 @@ impl<S: Store> Daemon<S> {
         }
         self.shared.notify_replica_changed(name);
         Ok(())
+    }
+
+    /// Logs an event of the reconciler. If a local backup has taken over, also records how long that took.
+    fn log_event(&mut self, name: &WorkloadName, event: &Event, is_requested: bool) -> Result<(), Error> {
+        let status =
+            self.replicas.get(name).and_then(|local| local.status.as_ref()).filter(|_| event.kind == EventKind::Moved);
+        let takeover = status.and_then(|status| Takeover::from_timeline(&status.timeline, is_requested));
+        if let Some(takeover) = takeover {
+            self.shared.lock().takeover_gaps.entry(name.clone()).or_default()[usize::from(is_requested)]
+                .observe(takeover.gap_ns());
+        }
+        events::log_with_takeover(&mut self.store, &name.0, event, takeover)
     }
 
     fn remove_files(

@@ -163,6 +163,7 @@ impl LocalCluster {
     fn command_in(&self, host_dir: &Path, prefix: &[String]) -> Command {
         let mut command = command_with_prefix(prefix, &self.pollux);
         command.env(HOST_MARKER_ENV, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT_PID_ENV);
+        command.env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
         command.env("POLLUX_RUN_DIR", host_dir.with_extension("run")).stdin(Stdio::null());
         command
     }
@@ -178,7 +179,7 @@ impl LocalCluster {
     /// The client for a host's daemon.
     #[must_use]
     pub fn client(&self, host: usize) -> Client {
-        Client { host_dir: self.host_dir(host) }
+        Client { host_dir: self.host_dir(host), remote: None }
     }
 
     /// The replica of workload `name` on a host, reached without the daemon.

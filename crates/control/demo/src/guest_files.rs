@@ -1,14 +1,18 @@
 //! The files of the guests that the demo and `pollux-lab` start: a Debian image from the cache or from the
 //! user, or the built-in guest.
 
+use crate::processes;
 use crate::progress::ProgressDisplay;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::{ByteSize, Interval};
 use pollux_image::{BuildOptions, Image};
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 /// The flags that select and size the guest.
 #[derive(Args, Clone, Debug)]
@@ -37,7 +41,7 @@ pub struct GuestSource {
 }
 
 /// The flags for an experiment that builds its own Debian image.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct DebianSource {
     /// Where images are kept [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
@@ -53,46 +57,57 @@ pub struct DebianSource {
 /// A file that is added to a Debian image: its path, content and mode.
 pub type OverlayFile = (&'static str, &'static [u8], u32);
 
+/// Starts redis in a VM, on all addresses and without a password.
+pub const REDIS_SERVICE: OverlayFile = ("etc/pollux/services/redis", include_bytes!("redis-service"), 0o755);
+
 impl DebianSource {
-    fn build_options(&self, packages: &[&str]) -> BuildOptions {
-        BuildOptions {
+    /// Builds a minimal VM image with `packages` and `files`.
+    pub fn build(&self, packages: &[&str], size_bytes: u64, files: &[OverlayFile]) -> Result<Image> {
+        let overlay = tempfile::tempdir().context("cannot create a temporary directory")?;
+        write_overlay(overlay.path(), files)?;
+        let options = BuildOptions {
             packages: packages.iter().copied().map(str::to_owned).collect(),
+            size_bytes,
             cache_dir: self.cache.clone(),
+            overlay: Some(overlay.path().into()),
             mirror: self.mirror.clone(),
             keyring: self.keyring.clone(),
             init: pollux_image::InitSystem::Minimal,
-            ..BuildOptions::default()
-        }
-    }
-
-    /// Builds a VM image with `packages` and `files`. The files are staged in the cache's subdirectory
-    /// `overlay`.
-    pub fn build(&self, packages: &[&str], size_bytes: u64, overlay: &str, files: &[OverlayFile]) -> Result<Image> {
-        let cache = self.cache.clone().unwrap_or_else(pollux_image::default_cache);
-        let overlay = cache.join(overlay);
-        write_overlay(&overlay, files)?;
-        let options =
-            BuildOptions { size_bytes, cache_dir: Some(cache), overlay: Some(overlay), ..self.build_options(packages) };
+        };
         pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")
     }
 
-    /// Builds an x86-64 root file system with `packages`.
-    pub fn build_rootfs(&self, packages: &[&str]) -> Result<PathBuf> {
-        pollux_image::build_root(&self.build_options(packages), &mut ProgressDisplay::default())
-            .context("cannot fetch Debian's packages")
+    /// Builds a minimal VM image that runs [`REDIS_SERVICE`].
+    pub fn build_with_redis(&self) -> Result<Image> {
+        self.build(&["redis-server"], 1 << 30, &[REDIS_SERVICE])
+    }
+
+    /// Builds a root file system with `pollux image build --native`, whose `--only` gets the paths in `only`.
+    pub fn build_rootfs(&self, packages: &[&str], only: &[&str]) -> Result<PathBuf> {
+        let mut command = Command::new(processes::binary()?);
+        command.args(["image", "build", "--native", "--packages", &packages.join(",")]);
+        command.args(only.iter().flat_map(|path| ["--only", path]));
+        command.args(self.mirror.iter().flat_map(|mirror| ["--mirror", mirror]));
+        for (flag, path) in [("--cache", &self.cache), ("--keyring", &self.keyring)] {
+            command.args(path.iter().flat_map(|path| [Path::new(flag), path]));
+        }
+        processes::exit_with_parent(&mut command);
+        let output = command.stderr(Stdio::inherit()).output().context("cannot run pollux image build")?;
+        ensure!(output.status.success(), "cannot build a root file system with {}", packages.join(", "));
+        Ok(OsStr::from_bytes(output.stdout.trim_ascii_end()).into())
     }
 }
 
-/// Writes only the files that differ, because the image's cache key depends on modification times.
 fn write_overlay(overlay: &Path, files: &[OverlayFile]) -> Result<()> {
     for &(name, content, mode) in files {
         let path = overlay.join(name);
-        if fs::read(&path).is_ok_and(|existing| existing == content) {
-            continue;
-        }
         let write = || -> std::io::Result<()> {
             fs::create_dir_all(path.parent().unwrap_or(overlay))?;
             fs::write(&path, content)?;
+            // The guest's users must be able to enter the directories, whatever the umask is.
+            for directory in path.ancestors().skip(1).take_while(|directory| directory.starts_with(overlay)) {
+                fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?;
+            }
             fs::set_permissions(&path, fs::Permissions::from_mode(mode))
         };
         write().with_context(|| format!("cannot write {}", path.display()))?;
@@ -121,7 +136,7 @@ pub const VOLUME_MOUNT_POINT: &str = "/data";
 /// The volume's capacity.
 pub const VOLUME_BYTES: u64 = 100 << 20;
 
-/// The command for native redis. Debian's configuration file is not used, because it expects an init system.
+/// The command for native redis. Debian's configuration file is not used, because it binds to loopback.
 const REDIS_COMMAND: [&str; 11] = [
     "/usr/bin/redis-server",
     "--dir",
@@ -145,9 +160,7 @@ impl GuestFiles {
             return Ok(Self { kernel, initrd, disk, command_line: source.append.clone(), port, program: None });
         }
         print("preparing the Debian image (the first build takes a few minutes)");
-        let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
-        let image: Image =
-            pollux_image::build(&options, &mut ProgressDisplay::default()).context("cannot build the Debian guest")?;
+        let image = DebianSource { cache: source.cache.clone(), ..DebianSource::default() }.build_with_redis()?;
         Ok(Self {
             kernel: Some(image.kernel),
             initrd: Some(image.initrd),
@@ -161,11 +174,9 @@ impl GuestFiles {
     /// Returns Debian's redis as a native workload. Its root file system is built if it is not in the cache.
     pub fn native(source: &GuestSource, print: impl Fn(&str)) -> Result<Self> {
         ensure!(cfg!(target_arch = "x86_64"), "cannot run a native workload: the host is not x86-64");
-        print("preparing Debian's amd64 packages (they are downloaded once)");
-        let options = BuildOptions { cache_dir: source.cache.clone(), ..BuildOptions::default() };
-        let rootfs =
-            pollux_image::build_root_subset(&options, &[REDIS_COMMAND[0].into()], &mut ProgressDisplay::default())
-                .context("cannot fetch redis from Debian")?;
+        print("preparing Debian's amd64 packages (they are installed once)");
+        let debian = DebianSource { cache: source.cache.clone(), ..DebianSource::default() };
+        let rootfs = debian.build_rootfs(&["redis-server"], &REDIS_COMMAND[..1])?;
         let port = "127.0.0.1:0:6379";
         let program = Some((rootfs, &REDIS_COMMAND[..]));
         Ok(Self { kernel: None, initrd: None, disk: None, command_line: String::new(), port, program })
@@ -181,28 +192,5 @@ impl GuestFiles {
             port: "127.0.0.1:0:7000/udp",
             program: None,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::os::unix::fs::MetadataExt;
-
-    #[test]
-    fn unchanged_overlay_file_is_not_rewritten() {
-        let files: [OverlayFile; 2] = [("etc/inittab", b"one", 0o644), ("bench/driver", b"two", 0o755)];
-        let directory = tempfile::tempdir().expect("create a temporary directory");
-        write_overlay(directory.path(), &files).unwrap();
-        let inode_and_time = |name: &str| {
-            let meta = fs::metadata(directory.path().join(name)).unwrap();
-            (meta.ino(), meta.mtime_nsec(), meta.mode() & 0o777)
-        };
-        let before = inode_and_time("bench/driver");
-        assert_eq!(before.2, 0o755);
-        fs::write(directory.path().join("etc/inittab"), "other").unwrap();
-        write_overlay(directory.path(), &files).unwrap();
-        assert_eq!(inode_and_time("bench/driver"), before);
-        assert_ne!(fs::read(directory.path().join("etc/inittab")).unwrap(), b"other");
     }
 }

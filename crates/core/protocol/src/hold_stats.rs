@@ -5,12 +5,14 @@ use core::hash::{Hash, Hasher};
 
 const SUB_BITS: u32 = 3;
 const BUCKETS: usize = 64 << SUB_BITS;
+const OCTAVES: usize = 32;
 
 /// A histogram of durations in nanoseconds.
 #[derive(Clone, Debug)]
 pub struct HoldStats {
     buckets: [u32; BUCKETS],
     count: u64,
+    sum_ns: u64,
     max_ns: u64,
 }
 
@@ -23,6 +25,11 @@ pub struct HoldSummary {
     pub p99_ns: u64,
     /// Maximum, exact.
     pub max_ns: u64,
+    /// The sum of all samples, exact.
+    pub sum_ns: u64,
+    /// Element `n` counts the samples from 2^(n+3) to below 2^(n+4) ns. The first also counts all shorter samples, and the
+    /// last all longer ones.
+    pub octaves: [u64; OCTAVES],
 }
 
 impl Hash for HoldStats {
@@ -33,7 +40,7 @@ impl Hash for HoldStats {
 
 impl Default for HoldStats {
     fn default() -> Self {
-        Self { buckets: [0; BUCKETS], count: 0, max_ns: 0 }
+        Self { buckets: [0; BUCKETS], count: 0, sum_ns: 0, max_ns: 0 }
     }
 }
 
@@ -60,6 +67,7 @@ impl HoldStats {
         let bucket = &mut self.buckets[bucket_of(ns).min(BUCKETS - 1)];
         *bucket = bucket.saturating_add(1);
         self.count += 1;
+        self.sum_ns = self.sum_ns.saturating_add(ns);
         self.max_ns = self.max_ns.max(ns);
     }
 
@@ -89,7 +97,17 @@ impl HoldStats {
             }
             self.max_ns
         };
-        HoldSummary { p50_ns: percentile(500), p99_ns: percentile(990), max_ns: self.max_ns }
+        let mut octaves = [0; OCTAVES];
+        for (octave, buckets) in self.buckets.chunks(1 << SUB_BITS).enumerate().filter(|_| self.count > 0) {
+            octaves[octave.clamp(1, OCTAVES) - 1] += buckets.iter().map(|count| u64::from(*count)).sum::<u64>();
+        }
+        HoldSummary {
+            p50_ns: percentile(500),
+            p99_ns: percentile(990),
+            max_ns: self.max_ns,
+            sum_ns: self.sum_ns,
+            octaves,
+        }
     }
 }
 
@@ -112,6 +130,8 @@ mod tests {
             stats.add_sample(ns * 1000);
         }
         let summary = stats.summary();
+        assert_eq!(summary.octaves.iter().sum::<u64>(), stats.len());
+        assert!(summary.octaves[summary.max_ns.ilog2() as usize - 3] > 0);
         assert!((500_000..=570_000).contains(&summary.p50_ns), "{summary:?}");
         assert!((990_000..=1_000_000).contains(&summary.p99_ns), "{summary:?}");
         assert_eq!(summary.max_ns, 1_000_000);

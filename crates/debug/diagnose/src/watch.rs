@@ -10,7 +10,7 @@ use crate::views::{finding_lines, sanitize};
 use crate::{Options, nonzero_interval, unsupported};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
-use pollux_api::{Interval, ReplicaRequest, Request, Side, WorkloadClient, describe, spec};
+use pollux_api::{Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{FINDING_NAMES, Finding, Thresholds};
 use pollux_vmm::inspect::InspectClient;
@@ -314,7 +314,7 @@ fn run_action(
             let role = primary.status()?.role;
             ensure!(role.is_primary(), "cannot stop {name}: this replica is {role}, not the primary");
             // Use a zero timeout, because a crashed or hung guest would not react to the power button.
-            primary.endpoint.call(&Request::Stop { name: name.clone(), timeout: Some(Interval::millis(0)) })?;
+            primary.stop(Some(Interval::millis(0)))?;
             Ok(())
         }
     }

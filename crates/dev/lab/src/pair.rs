@@ -52,7 +52,11 @@ impl Launcher {
         let (file, replica) = (self.directory.join(format!("{instance}.toml")), self.replica(instance));
         std::fs::write(&file, spec.to_toml()?)?;
         command.args(["replica", "--store", &self.store_url, "--spec"]).arg(file);
-        command.arg("--socket").arg(replica.endpoint.socket()).arg("--state-dir").arg(&self.directory);
+        command
+            .arg("--socket")
+            .arg(self.directory.join(instance).with_added_extension(pollux_api::paths::REPLICA_EXTENSION))
+            .arg("--state-dir")
+            .arg(&self.directory);
         match role {
             StartAs::Unprotected => command.args(["--role", "primary"]),
             StartAs::Primary => command.args(["--role", "primary", "--await-backup"]),

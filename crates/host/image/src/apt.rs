@@ -51,6 +51,7 @@ pub(crate) struct Debs {
 }
 
 /// The downloaded packages of an installation, in apt's installation order.
+#[derive(Default)]
 pub(crate) struct PackageSelection {
     /// The name and file of each package.
     pub(crate) debs: Vec<(String, PathBuf)>,
@@ -94,6 +95,8 @@ impl Apt {
             dir("State", "state"),
             dir("State::status", "state/status"),
             dir("Cache", "cache"),
+            // Container images disable these caches, without which each call parses the lists again.
+            "Dir::Cache::pkgcache \"pkgcache.bin\";\nDir::Cache::srcpkgcache \"srcpkgcache.bin\";\n".into(),
             dir("Etc::sourcelist", "sources.list"),
             "Dir::Etc::sourceparts \"-\";\n".into(),
             dir("Etc::preferencesparts", "etc/preferences.d"),

@@ -24,11 +24,10 @@ const RC: &str = include_str!("guest/rc");
 const SHELL: &str = include_str!("guest/shell");
 const INITTAB: &str = include_str!("guest/inittab");
 const POWER_BUTTON: &str = include_str!("guest/power-button");
-const REDIS: &str = include_str!("guest/redis");
 
 /// Returns all built-in image content, for the cache key.
 pub(crate) fn builtin_content() -> String {
-    [RC, SHELL, INITTAB, POWER_BUTTON, REDIS, include_str!("guest/init"), COMMAND_LINE].concat()
+    [RC, SHELL, INITTAB, POWER_BUTTON, include_str!("guest/init"), COMMAND_LINE].concat()
 }
 
 /// Builds the image in `dir`.
@@ -112,15 +111,15 @@ fn write(root: &Path, path: &str, text: &str, mode: u32) -> Result<(), ImageErro
 }
 
 /// Creates the essential users, name resolution files and directories that package scripts would normally create.
-pub(crate) fn create_base_files(root: &Path) -> Result<(), ImageError> {
+fn create_base_files(root: &Path) -> Result<(), ImageError> {
     let read = |path: &str| {
         let path = root.join(path);
         fs::read_to_string(&path).map_err(io_error("cannot read", &path))
     };
     let write = |path: &str, text: &str, mode: u32| write(root, path, text, mode);
     let users = read("usr/share/base-passwd/passwd.master")?.replace(":*:", ":x:");
-    write("etc/passwd", &format!("{users}redis:x:100:101::/var/lib/redis:/usr/sbin/nologin\n"), 0o644)?;
-    write("etc/group", &format!("{}redis:x:101:\n", read("usr/share/base-passwd/group.master")?), 0o644)?;
+    write("etc/passwd", &users, 0o644)?;
+    write("etc/group", &read("usr/share/base-passwd/group.master")?, 0o644)?;
     write("etc/hostname", "pollux\n", 0o644)?;
     write("etc/hosts", "127.0.0.1 localhost\n127.0.1.1 pollux\n", 0o644)?;
     write("etc/resolv.conf", "nameserver 10.0.2.3\n", 0o644)?;
@@ -152,9 +151,6 @@ fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
     write("root/.bashrc", "PS1='\\u@\\h:\\w# '\n", 0o644)?;
     fs::create_dir_all(root.join("etc/pollux/services"))
         .map_err(io_error("cannot create the services directory in", root))?;
-    if options.packages.iter().any(|package| package == "redis-server") {
-        write("etc/pollux/services/redis", REDIS, 0o755)?;
-    }
     if let Some(overlay) = &options.overlay {
         let from = overlay.join(".");
         // Overlay files belong to root in the guest.

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! No maintainer script runs on the host. Minimal guests (`assemble`) boot quickly, run no package scripts
-//! and use the files in `guest/`. For systemd guests (`system`), the packages are installed inside a VM.
+//! and use the files in `guest/`. For systemd guests (`system`), the packages are installed inside a VM. For
+//! the root file systems of native workloads (`root`), they are installed inside a native workload.
 //!
 //! Every result is built under a temporary name and renamed when complete. An interrupted build reuses what
 //! is already cached.
@@ -27,6 +28,7 @@ mod plan;
 mod root;
 pub mod rootfs;
 mod settings;
+mod stage1;
 mod stage2;
 mod system;
 mod tools;
@@ -36,19 +38,20 @@ pub use config::{ImageConfig, ImageHealthCheck, has_file};
 pub use copy::copy_disk_image;
 pub use import::{import, resize};
 pub use oci::{fuzz_image, fuzz_layer};
-pub use root::{build_root, build_root_subset};
+pub use root::{NativeConfig, NativeRunner, build_root};
 pub use stage2::{BootConfig, VmRunner};
 pub use system::{AccessOptions, SystemdOptions};
 pub use tools::{interrupt, is_interrupted};
 pub use tree::{LayerTree, TreeError};
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 /// Increment this whenever the same options produce a different image.
-const RECIPE_VERSION: u32 = 2;
+const RECIPE_VERSION: u32 = 3;
 /// The architecture of VM guests.
 pub(crate) const ARCHITECTURE: &str = "riscv64";
 
@@ -63,6 +66,7 @@ pub struct BuildOptions {
     #[serde(skip)]
     pub cache_dir: Option<PathBuf>,
     /// A directory to copy over the root file system.
+    #[serde(skip)]
     pub overlay: Option<PathBuf>,
     /// A Debian mirror, if the host's apt has no Debian source.
     pub mirror: Option<String>,
@@ -89,12 +93,20 @@ impl BuildOptions {
         let dir = self.cache_dir.clone().unwrap_or_else(default_cache);
         std::path::absolute(&dir).map_err(io_error("cannot resolve the cache directory", &dir))
     }
+
+    /// Returns a digest of the overlay's names, modes and contents for a cache key, or an empty string without an overlay.
+    fn overlay_digest(&self) -> Result<String, ImageError> {
+        let Some(overlay) = &self.overlay else { return Ok(String::new()) };
+        let mut hash = Sha256::new();
+        hash_directory(overlay, &mut hash)?;
+        Ok(format!("{:x}", hash.finalize()))
+    }
 }
 
 impl Default for BuildOptions {
     fn default() -> Self {
         Self {
-            packages: vec!["redis-server".into()],
+            packages: Vec::new(),
             size_bytes: 1 << 30,
             cache_dir: None,
             overlay: None,
@@ -189,8 +201,8 @@ pub enum ImageError {
         /// The last lines of apt's output.
         output: String,
     },
-    /// Package installation inside the VM failed.
-    #[error("cannot install packages in the guest: {context}\n{output}\nhint: see the full log in {log}")]
+    /// Package installation inside the guest failed.
+    #[error("cannot build the image: {context}\n{output}\nhint: see the full log in {log}")]
     SecondStage {
         /// The cause.
         context: String,
@@ -263,7 +275,7 @@ pub(crate) fn io_error<'a>(context: &'static str, path: &'a Path) -> impl FnOnce
 /// Builds a minimal image, or returns it from the cache.
 pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     let cache = options.cache()?;
-    find_or_build(&cache, &cache_key(options), progress, |dir, progress| {
+    find_or_build(&cache, &cache_key(options)?, progress, |dir, progress| {
         let apt = apt::Apt::prepare(&cache.join("apt"), options, "", ARCHITECTURE)?;
         progress.step("updating package lists", 1, 5);
         apt.update()?;
@@ -354,13 +366,9 @@ fn clean_up_failed_build(dir: &Path, mut error: ImageError) -> ImageError {
     error
 }
 
-fn cache_key(options: &BuildOptions) -> String {
-    let text = format!(
-        "{RECIPE_VERSION} {} {}",
-        serde_json::to_string(options).unwrap_or_default(),
-        assemble::builtin_content()
-    );
-    cache_name(&(text + &options.overlay.as_deref().map(fingerprint).unwrap_or_default()))
+fn cache_key(options: &BuildOptions) -> Result<String, ImageError> {
+    let (description, overlay) = (serde_json::to_string(options).unwrap_or_default(), options.overlay_digest()?);
+    Ok(cache_name(&format!("{RECIPE_VERSION} {description} {} {overlay}", assemble::builtin_content())))
 }
 
 /// Derives a cache entry name from the image description `text`.
@@ -374,18 +382,22 @@ fn cache_name_for(architecture: &str, text: &str) -> String {
     format!("trixie-{architecture}-{hash:016x}")
 }
 
-/// Summarises a directory tree by names, sizes, modes and modification times.
-fn fingerprint(dir: &Path) -> String {
+fn hash_directory(dir: &Path, hash: &mut Sha256) -> Result<(), ImageError> {
     use std::os::unix::fs::MetadataExt;
-    let mut paths: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path()).collect();
-    paths.sort();
-    let describe = |path: PathBuf| {
-        let Ok(meta) = path.symlink_metadata() else { return String::new() };
-        let (size, mode) = (meta.size(), meta.mode());
-        let line = format!("{} {size} {mode} {}.{}\n", path.display(), meta.mtime(), meta.mtime_nsec());
-        if meta.is_dir() { line + &fingerprint(&path) } else { line }
-    };
-    paths.into_iter().map(describe).collect()
+    const CONTEXT: &str = "cannot read the overlay at";
+    let names = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
+    let names: std::collections::BTreeSet<_> = names.map_err(io_error(CONTEXT, dir))?;
+    hash.update(format!("{names:?}"));
+    for path in names.iter().map(|name| dir.join(name)) {
+        let meta = path.symlink_metadata().map_err(io_error(CONTEXT, &path))?;
+        hash.update(format!("{} {:?} {:?} ", meta.mode(), meta.is_file().then_some(meta.len()), path.read_link().ok()));
+        if meta.is_dir() {
+            hash_directory(&path, hash)?;
+        } else if meta.is_file() {
+            File::open(&path).and_then(|mut file| io::copy(&mut file, hash)).map_err(io_error(CONTEXT, &path))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the default cache directory.
@@ -424,20 +436,29 @@ mod tests {
     #[test]
     fn options_change_key_and_empty_directory_is_no_image() {
         let other = BuildOptions { size_bytes: 2 << 30, ..BuildOptions::default() };
-        assert_ne!(cache_key(&other), cache_key(&BuildOptions::default()));
+        assert_ne!(cache_key(&other).ok(), cache_key(&BuildOptions::default()).ok());
         let dir = tempfile::tempdir().expect("create a temporary directory");
         assert!(Image::open(dir.path()).is_err());
     }
 
     #[test]
-    fn overlay_changes_cache_key() {
-        let dir = tempfile::tempdir().expect("create a temporary directory");
-        let options = BuildOptions { overlay: Some(dir.path().into()), ..BuildOptions::default() };
-        let before = cache_key(&options);
-        fs::create_dir(dir.path().join("etc")).expect("create the directory");
-        fs::write(dir.path().join("etc/motd"), "hello").expect("write the file");
-        assert_ne!(cache_key(&options), before);
-        assert_eq!(cache_key(&options), cache_key(&options));
+    fn cache_key_depends_on_the_content_of_the_overlay() {
+        use std::os::unix::fs::PermissionsExt;
+        let key = |name: &str, text: &str, mode| {
+            let dir = tempfile::tempdir().expect("create a temporary directory");
+            let file = dir.path().join("etc").join(name);
+            fs::create_dir(dir.path().join("etc")).expect("create the directory");
+            fs::write(&file, text).expect("write the file");
+            fs::set_permissions(file, fs::Permissions::from_mode(mode)).expect("set the mode");
+            cache_key(&BuildOptions { overlay: Some(dir.path().into()), ..BuildOptions::default() }).expect("read")
+        };
+        let first = key("motd", "hello", 0o644);
+        assert_eq!(key("motd", "hello", 0o644), first);
+        for other in [key("issue", "hello", 0o644), key("motd", "hallo", 0o644), key("motd", "hello", 0o755)] {
+            assert_ne!(other, first);
+        }
+        let missing = cache_key(&BuildOptions { overlay: Some("/missing".into()), ..BuildOptions::default() });
+        assert!(missing.expect_err("the overlay is missing").to_string().contains("/missing"));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Where the dynamic linker looks last, on multiarch systems and on others.
-pub(crate) const DEFAULT_DIRECTORIES: [&str; 6] =
+const DEFAULT_DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/usr/lib/x86_64-linux-gnu", "/lib64", "/usr/lib64", "/lib", "/usr/lib"];
 /// Bounds the nesting of `include` in `ld.so.conf`, which may form a cycle.
 const MAX_INCLUDE_DEPTH: u32 = 4;

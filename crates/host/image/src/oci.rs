@@ -389,14 +389,36 @@ pub struct ContainerImage<R = File> {
 }
 
 impl ContainerImage {
-    /// Opens a directory or an optionally gzipped archive, which must contain one image.
+    /// Opens a directory or an optionally gzipped archive, which must contain one image. As with `docker import`, the
+    /// archive of a root file system becomes an image with one layer and no settings.
     pub fn open(path: &Path, scratch: &Scratch) -> Result<Self, OciError> {
         if path.is_dir() {
             return Self::find(ImageSource::Directory(path.to_owned()));
         }
         let file = File::open(path)?;
         let is_compressed = has_magic(&file, GZIP_MAGIC);
-        Self::find(ImageSource::archive(if is_compressed { scratch.unpack(file, &mut 0)? } else { file })?)
+        match ImageSource::archive(if is_compressed { scratch.unpack(file, &mut 0)? } else { file })? {
+            ImageSource::Archive(mut root, files)
+                if files.keys().any(|name| name.starts_with("usr/") || name.starts_with("bin/")) =>
+            {
+                root.rewind()?;
+                Self::from_root(scratch.unpack(root, &mut 0)?)
+            }
+            source => Self::find(source),
+        }
+    }
+
+    /// Appends a configuration to the temporary file `layer`.
+    fn from_root(mut layer: File) -> Result<Self, OciError> {
+        let rootfs = serde_json::json!({ "diff_ids": [copy_with_digest(&layer, io::sink())?] });
+        let (config, length) = (
+            serde_json::json!({ "architecture": ARCHITECTURE, "rootfs": rootfs }).to_string(),
+            layer.stream_position()?,
+        );
+        layer.write_all(config.as_bytes())?;
+        let extents = [("layer".into(), (0, length)), ("config".into(), (length, config.len() as u64))];
+        let files = ImageFiles { config: "config".into(), layers: vec!["layer".into()], name: None };
+        Ok(Self { source: ImageSource::Archive(layer, extents.into()), files })
     }
 
     /// Opens the image of `manifest`, whose blobs are in the OCI layout `directory`.

@@ -1,4 +1,4 @@
-//! Computes the order in which the second stage (`stage2`, package installation inside a VM) installs packages.
+//! Computes the order in which the second stage (`stage2`, package installation inside a guest) installs packages.
 //!
 //! Package scripts cannot run until dpkg's own dependencies are present. Like debootstrap, the plan installs a few core
 //! packages in a fixed order, then unpacks all required packages while ignoring dependencies (`second_stage_install` in
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const CORE: [&str; 7] = ["base-passwd", "base-files", "dpkg", "libc6", "perl-base", "mawk", "debconf"];
 
 /// Returns the plan, one step per line: a verb followed by files (`core`, `unpack`) or packages
-/// (`configure`).
+/// (`configure`, `remove`).
 pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simulation: &str) -> String {
     let file = |name: &str| {
         let path = debs.iter().find(|(n, _)| n == name).map(|(_, path)| path.as_path());
@@ -36,6 +36,7 @@ pub(crate) fn plan(required: &BTreeSet<String>, debs: &[(String, PathBuf)], simu
         }
         let (verb, argument) = match (verb, file(name)) {
             ("Inst", Some(file)) => ("unpack", file),
+            ("Remv", _) => ("remove", name.to_owned()),
             ("Conf", _) => ("configure", name.to_owned()),
             _ => continue,
         };
@@ -80,6 +81,12 @@ mod tests {
             "core base-passwd_1_all.deb\ncore dpkg_1_all.deb\ncore libc6_1_all.deb\nunpack tar_1_all.deb\npending\n\
              unpack a_1_all.deb b_1_all.deb\nconfigure a b\nunpack c_1_all.deb\nconfigure c\n"
         );
+    }
+
+    #[test]
+    fn conflicting_package_is_removed_first() {
+        let text = plan(&BTreeSet::new(), &debs(&["a"]), "Remv old [1] [b ]\nInst a (1 x)\nConf a (1 x)\n");
+        assert_eq!(text, "remove old\nunpack a_1_all.deb\nconfigure a\n");
     }
 
     #[test]

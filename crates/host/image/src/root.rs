@@ -1,126 +1,262 @@
 //! Root file system archives for sandboxed processes (native workloads), built from Debian's amd64 packages.
 //!
-//! No package scripts run. The archive has only the users and directories that `assemble::create_base_files` adds.
+//! dpkg and the package scripts run in a native workload without a network, so the host needs neither root nor user
+//! namespaces (decision 20). The workload's last step writes its own file system to a volume, as a tar archive.
+//!
+//! An archive has up to three layers. Each is a complete archive, built from the previous one and cached separately:
+//!
+//! ```text
+//!   base: Debian's required packages   ─► roots/BASE.tar
+//!     packages: --packages             ─► roots/PACKAGES.tar
+//!       files: --overlay, --only       ─► roots/FILES.tar
+//! ```
 
-use crate::libraries;
-use crate::tools::{self, command, run};
-use crate::{BuildOptions, ImageError, Progress, apt, assemble, cache, cache_name_for, io_error, lock};
+use crate::apt::{Apt, PackageSelection};
+use crate::stage1::{self, REQUIRED_PACKAGES, fresh_staging, write};
+use crate::{
+    BuildOptions, ImageError, LayerTree, Progress, cache, cache_name_for, clean_up_failed_build, io_error, lock, plan,
+    rootfs, stage2, tools,
+};
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufWriter, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Increment this whenever the same packages produce a different archive.
-const RECIPE_VERSION: u32 = 2;
+/// Increment this whenever the same options and scripts produce a different archive.
+const RECIPE_VERSION: u32 = 3;
 const ARCHITECTURE: &str = "amd64";
-/// Included in every root file system, with their dependencies.
-const BASE_PACKAGES: [&str; 6] = ["base-files", "base-passwd", "bash", "coreutils", "dash", "libc-bin"];
-/// The dynamic linker, which even a minimal subset includes.
-const LOADER: &str = "usr/lib64/ld-linux-x86-64.so.2";
-const ESSENTIAL_PATHS: [&str; 9] = ["bin", "sbin", "lib", "lib64", "etc", "tmp", "var", "usr/lib/locale", LOADER];
+/// In the base system besides the required packages. Without the last two, many services would depend on systemd.
+const SUPPORT_PACKAGES: [&str; 3] = ["netbase", "systemd-standalone-sysusers", "systemd-standalone-tmpfiles"];
+/// The guest's directory with the scripts, the packages and the overlay. It is not archived.
+const WORK_DIR: &str = ".pollux-build";
+const SCRIPTS: [(&str, &str); 5] = [
+    ("stage2", include_str!("guest/native/stage2")),
+    ("steps", stage2::STEPS_SCRIPT),
+    ("finish", include_str!("guest/native/finish")),
+    ("subset", include_str!("guest/native/subset")),
+    ("unit-directories", include_str!("guest/native/unit-directories")),
+];
+/// The largest archive. The volume is a sparse file, so unused capacity is free.
+const VOLUME_BYTES: u64 = 8 << 30;
+/// The workload's memory holds the packages, the installed files, and their copy in the volume.
+const MEMORY_BYTES: u64 = 3 * VOLUME_BYTES;
+const MAX_STATUS_BYTES: u64 = 64 << 20;
 
-/// Builds the archive with the packages of `options`, or finds it in the cache.
-pub fn build_root(options: &BuildOptions, progress: &mut dyn Progress) -> Result<PathBuf, ImageError> {
-    build_root_subset(options, &[], progress)
+/// The configuration of a native workload that installs packages.
+#[derive(Clone, Debug)]
+pub struct NativeConfig<'a> {
+    /// The root file system, a tar archive.
+    pub rootfs: &'a Path,
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The limit of the workload's memory, in bytes.
+    pub memory_bytes: u64,
+    /// The image of a volume, which the runner creates.
+    pub volume: &'a Path,
+    /// The volume's capacity in bytes.
+    pub volume_bytes: u64,
+    /// The volume's mount point.
+    pub mount_point: String,
+    /// The file to create from the volume's file of the same name.
+    pub output: &'a Path,
 }
 
-/// Like [`build_root`], but if `only` is not empty, includes just those paths and their libraries. Every
-/// replica holds the archive in memory.
-pub fn build_root_subset(
+/// Runs native workloads on behalf of this crate.
+pub trait NativeRunner {
+    /// Runs the workload without a network until it exits, passing each line of its output to `line`, and then creates
+    /// the output file. Fails if the workload fails or prints nothing for too long.
+    fn run(&mut self, config: &NativeConfig<'_>, line: &mut dyn FnMut(&str)) -> Result<(), String>;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Layer {
+    Base,
+    Packages,
+    Files,
+}
+
+/// Builds the archive with the packages and the overlay of `options`, or finds it in the cache.
+///
+/// If `only` is not empty, the archive has just those paths, their libraries, the overlay, `/etc`, `/run` and `/var`.
+pub fn build_root(
     options: &BuildOptions,
     only: &[String],
+    runner: &mut dyn NativeRunner,
     progress: &mut dyn Progress,
 ) -> Result<PathBuf, ImageError> {
     let cache = options.cache()?;
     let dir = cache.join("roots");
-    let name =
-        cache_name_for(ARCHITECTURE, &format!("{RECIPE_VERSION} {}", [&options.packages, only].concat().join(" ")));
-    let archive = dir.join(name).with_extension("tar");
-    if archive.is_file() {
-        cache::mark_used(&archive);
-        progress.finish();
-        return Ok(archive);
+    let layers = layers(options, only, &dir)?;
+    let (_, archive) = layers.last().expect("there is a base layer");
+    if !archive.is_file() {
+        tools::check_installed()?;
+        fs::create_dir_all(&dir).map_err(io_error("cannot create", &dir))?;
+        let _lock = lock(&cache, progress)?;
+        let first = layers.iter().rposition(|(_, archive)| archive.is_file()).map_or(0, |cached| cached + 1);
+        let steps = layers[first..].iter().map(|(layer, _)| if *layer == Layer::Files { 1 } else { 2 }).sum();
+        let mut builder = Builder { options, only, cache, runner, progress, step: 0, steps, has_fresh_lists: false };
+        let result = layers.iter().enumerate().skip(first).try_for_each(|(index, (layer, archive))| {
+            let lower = index.checked_sub(1).map(|index| layers[index].1.as_path());
+            lower.inspect(|lower| cache::mark_used(lower));
+            builder.build(*layer, lower, archive).map_err(|error| clean_up_failed_build(archive, error))
+        });
+        result.inspect_err(|_| progress.finish())?;
     }
-    tools::check_installed()?;
-    fs::create_dir_all(&dir).map_err(io_error("cannot create", &dir))?;
-    let _lock = lock(&cache, progress)?;
-    let staging = archive.with_extension("new");
-    let result = match archive.is_file() {
-        true => Ok(()),
-        false => build_archive(options, only, &cache, &staging, &archive, progress),
-    };
+    cache::mark_used(archive);
     progress.finish();
-    let _ = fs::remove_dir_all(&staging);
-    result.map(|()| archive)
+    Ok(archive.clone())
 }
 
-fn build_archive(
-    options: &BuildOptions,
-    only: &[String],
-    cache: &Path,
-    staging: &Path,
-    archive: &Path,
-    progress: &mut dyn Progress,
-) -> Result<(), ImageError> {
-    let root = staging.join("root");
-    if staging.exists() {
-        fs::remove_dir_all(staging).map_err(io_error("cannot clear", staging))?;
+/// Returns the layers that the options need, lowest first, with their archives in `dir`.
+fn layers(options: &BuildOptions, only: &[String], dir: &Path) -> Result<Vec<(Layer, PathBuf)>, ImageError> {
+    let mut key = String::new();
+    let mut layer = |layer, description: String| {
+        key += &description;
+        (layer, dir.join(cache_name_for(ARCHITECTURE, &key)).with_extension("tar"))
+    };
+    let source = (&options.mirror, &options.keyring);
+    let base = format!("{RECIPE_VERSION} {SCRIPTS:?} {REQUIRED_PACKAGES:?} {SUPPORT_PACKAGES:?} {source:?}");
+    let mut layers = vec![layer(Layer::Base, base)];
+    if !options.packages.is_empty() {
+        layers.push(layer(Layer::Packages, format!("packages {:?}", BTreeSet::from_iter(&options.packages))));
     }
-    fs::create_dir_all(&root).map_err(io_error("cannot create", &root))?;
-    let apt = apt::Apt::prepare(&cache.join("apt-amd64"), options, "", ARCHITECTURE)?;
-    progress.step("updating package lists", 1, 4);
-    apt.update()?;
-    progress.step("downloading packages", 2, 4);
-    let wanted: Vec<&str> = BASE_PACKAGES.into_iter().chain(options.packages.iter().map(String::as_str)).collect();
-    let debs = apt.download_with_dependencies(&wanted, false, progress)?.debs;
-    progress.step("unpacking packages", 3, 4);
-    assemble::merge_usr(&root, &["bin", "sbin", "lib", "lib64"])?;
-    for (index, (name, deb)) in debs.iter().enumerate() {
-        progress.advance(index as u64, debs.len() as u64);
-        run(&format!("unpacking {name}"), command("dpkg-deb").arg("-x").arg(deb).arg(&root))?;
+    if options.overlay.is_some() || !only.is_empty() {
+        layers.push(layer(Layer::Files, format!("files {only:?} {}", options.overlay_digest()?)));
     }
-    assemble::create_base_files(&root)?;
-    let (zone, link) = (Path::new("usr/share/zoneinfo/Etc/UTC"), root.join("etc/localtime"));
-    if root.join(zone).exists() && !link.is_symlink() {
-        // tzdata's script would create this link. PostgreSQL cannot list time zones without it.
-        std::os::unix::fs::symlink(Path::new("/").join(zone), &link).map_err(io_error("cannot create", &link))?;
-    }
-    progress.step("archiving the root file system", 4, 4);
-    let packed = staging.join("root.tar");
-    let paths = selected_paths(&root, only)?;
-    fs::File::create(&packed)
-        .and_then(|file| crate::rootfs::pack_as_root(&root, &paths, std::io::BufWriter::new(file)))
-        .map_err(io_error("cannot write", &packed))?;
-    fs::rename(&packed, archive).map_err(io_error("cannot rename to", archive))
+    Ok(layers)
 }
 
-/// Returns the paths under `root` to include in the archive.
-fn selected_paths(root: &Path, only: &[String]) -> Result<BTreeSet<PathBuf>, ImageError> {
-    if only.is_empty() {
-        return Ok([".".into()].into());
+struct Builder<'a> {
+    options: &'a BuildOptions,
+    only: &'a [String],
+    cache: PathBuf,
+    runner: &'a mut dyn NativeRunner,
+    progress: &'a mut dyn Progress,
+    step: usize,
+    steps: usize,
+    has_fresh_lists: bool,
+}
+
+impl Builder<'_> {
+    fn next_step(&mut self, name: &str) {
+        self.step += 1;
+        self.progress.step(name, self.step, self.steps);
     }
-    let root = root.canonicalize().map_err(io_error("cannot find", root))?;
-    let directories = libraries::DEFAULT_DIRECTORIES.map(PathBuf::from);
-    let mut wanted = Vec::new();
-    for name in ESSENTIAL_PATHS.into_iter().chain(only.iter().map(|name| name.trim_start_matches('/'))) {
-        wanted.push(root.join(name));
-        let needed = libraries::needed_by(&root, &Path::new("/").join(name), &directories);
-        wanted.extend(needed.into_iter().map(|file| file.host));
-    }
-    let mut selected_paths = BTreeSet::new();
-    while let Some(path) = wanted.pop() {
-        let real = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
-        let found = real().filter(|real| real.symlink_metadata().is_ok());
-        let Some(name) = found.as_ref().and_then(|real| real.strip_prefix(&root).ok()) else {
-            let name = Path::new("/").join(path.strip_prefix(&root).unwrap_or(&path));
-            return Err(io_error("--only: the packages do not contain", &name)(std::io::ErrorKind::NotFound.into()));
-        };
-        // Follow symlinks, except top-level ones such as `/bin`.
-        if selected_paths.insert(name.to_owned())
-            && name.iter().count() > 1
-            && let Ok(target) = path.read_link()
-        {
-            wanted.push(target.strip_prefix("/").map_or_else(|_| path.with_file_name(&target), |rest| root.join(rest)));
+
+    /// Downloads `wanted`, and the dependencies that the archive `lower` lacks.
+    fn download(&mut self, wanted: &[&str], lower: Option<&Path>) -> Result<PackageSelection, ImageError> {
+        let status = lower.map(dpkg_status).transpose()?.unwrap_or_default();
+        let apt = Apt::prepare(&self.cache.join("apt-amd64"), self.options, &status, ARCHITECTURE)?;
+        if !std::mem::replace(&mut self.has_fresh_lists, true) {
+            apt.update()?;
         }
+        apt.download_with_dependencies(wanted, false, self.progress)
     }
-    Ok(selected_paths)
+
+    /// Builds `archive` on top of the archive `lower`.
+    fn build(&mut self, layer: Layer, lower: Option<&Path>, archive: &Path) -> Result<(), ImageError> {
+        let staging = fresh_staging(archive)?;
+        // The staged files come from packages, and some have set-ID bits.
+        set_mode(&staging, 0o700)?;
+        let (work, guest_work) = (staging.join("work"), Path::new(WORK_DIR));
+        SCRIPTS.iter().try_for_each(|(name, text)| write(&work, name, text))?;
+        let (mut inputs, mut required) = (vec![(work.clone(), guest_work.to_owned())], BTreeSet::new());
+        let selection = match layer {
+            Layer::Base => {
+                self.next_step("downloading the base system");
+                let selection = self.download(&[&REQUIRED_PACKAGES[..], &SUPPORT_PACKAGES].concat(), None)?;
+                self.next_step("installing the base system");
+                required.extend(selection.debs.iter().map(|(name, _)| name.clone()));
+                stage1::unpack_required(&staging.join("root"), &required, &selection, &mut ())?;
+                inputs.insert(0, (staging.join("root"), ".".into()));
+                selection
+            }
+            Layer::Packages => {
+                self.next_step("downloading packages");
+                let selection = self.download(&Vec::from_iter(self.options.packages.iter().map(|p| &p[..])), lower)?;
+                self.next_step("installing packages");
+                selection
+            }
+            Layer::Files => {
+                self.next_step("copying files");
+                write(&work, "only", &self.only.iter().map(|path| format!("{path}\n")).collect::<String>())?;
+                inputs.extend(self.options.overlay.iter().map(|from| (from.join("."), guest_work.join("overlay"))));
+                PackageSelection::default()
+            }
+        };
+        write(&work, "plan", &plan::plan(&required, &selection.debs, &selection.simulation))?;
+        fs::create_dir(work.join("debs")).map_err(io_error("cannot create a directory in", &work))?;
+        for (_, deb) in &selection.debs {
+            inputs.push((deb.clone(), guest_work.join("debs").join(deb.file_name().unwrap_or_default())));
+        }
+        let rootfs = staging.join("input.tar");
+        write_input(&rootfs, lower, &inputs).map_err(io_error("cannot write", &rootfs))?;
+        let output = staging.join("root.tar");
+        let config = NativeConfig {
+            rootfs: &rootfs,
+            command: vec!["/bin/sh".into(), format!("/{WORK_DIR}/stage2")],
+            memory_bytes: MEMORY_BYTES,
+            volume: &staging.join("volume.img"),
+            volume_bytes: VOLUME_BYTES,
+            mount_point: format!("/{WORK_DIR}/out"),
+            output: &output,
+        };
+        let log = staging.join("install.log");
+        stage2::supervise(log, selection.debs.len(), self.progress, |line| self.runner.run(&config, line))?;
+        // Package scripts generate private keys.
+        set_mode(&output, 0o600)?;
+        File::open(&output).and_then(|file| file.sync_all()).map_err(io_error("cannot sync", &output))?;
+        fs::rename(&output, archive).map_err(io_error("cannot rename to", archive))?;
+        fs::remove_dir_all(&staging).map_err(io_error("cannot remove", &staging))
+    }
+}
+
+fn set_mode(path: &Path, mode: u32) -> Result<(), ImageError> {
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(io_error("cannot set permissions on", path))
+}
+
+/// Reads dpkg's list of the packages that are installed in `archive`.
+fn dpkg_status(archive: &Path) -> Result<String, ImageError> {
+    let mut tree = LayerTree::default();
+    let file = File::open(archive).map_err(io_error("cannot open", archive))?;
+    tree.add_layer(file).map_err(io::Error::other).map_err(io_error("cannot read", archive))?;
+    let status = tree.read(b"var/lib/dpkg/status", MAX_STATUS_BYTES).ok_or(ImageError::Missing("dpkg status"))?;
+    Ok(String::from_utf8_lossy(&status).into_owned())
+}
+
+/// Writes the entries of the archive `lower`, and then `inputs`, to the archive `to`.
+fn write_input(to: &Path, lower: Option<&Path>, inputs: &[(PathBuf, PathBuf)]) -> io::Result<()> {
+    let mut file = File::create(to)?;
+    if let Some(lower) = lower {
+        let mut end = 0;
+        for entry in tar::Archive::new(File::open(lower)?).entries_with_seek()? {
+            let entry = entry?;
+            end = entry.raw_file_position().saturating_add(entry.size().div_ceil(512).saturating_mul(512));
+        }
+        io::copy(&mut File::open(lower)?.take(end), &mut file)?;
+    }
+    rootfs::pack_as_root(inputs, BufWriter::new(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_option_rebuilds_only_its_own_layer_and_those_above() {
+        let overlay = tempfile::tempdir().expect("create a temporary directory");
+        let archives = |packages: &[&str], only: &[String]| {
+            let packages = packages.iter().map(|name| (*name).to_owned()).collect();
+            let options = BuildOptions { packages, overlay: Some(overlay.path().into()), ..BuildOptions::default() };
+            layers(&options, only, Path::new("roots")).expect("read the overlay")
+        };
+        let first = archives(&["a", "b"], &[]);
+        let shared = |other: Vec<_>| first.iter().zip(&other).filter(|(first, other)| first == other).count();
+        assert_eq!(shared(archives(&["b", "a"], &[])), 3);
+        assert_eq!(shared(archives(&["a"], &[])), 1);
+        assert_eq!(shared(archives(&["a", "b"], &["/usr/bin/a".into()])), 2);
+        fs::write(overlay.path().join("file"), "").expect("write the file");
+        assert_eq!(shared(archives(&["a", "b"], &[])), 2);
+    }
 }

@@ -1,7 +1,9 @@
 //! Packs host files into the tar archive that `pollux-libos` uses as the root file system of a sandboxed process
 //! (native workload).
 
+use crate::config::{CONFIG_FILE_NAME, ImageConfig};
 use crate::libraries::{self, HostGuestPath};
+use crate::tree::{LayerTree, TreeError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, Write};
@@ -77,10 +79,44 @@ pub fn append_files(archive: &mut Vec<u8>, files: &[(PathBuf, Vec<u8>)]) -> io::
     builder.finish()
 }
 
-/// Writes a tar archive of `names`, which are relative to `root`, with all files owned by the superuser.
-pub(crate) fn pack_as_root(root: &Path, names: &BTreeSet<PathBuf>, to: impl Write) -> io::Result<()> {
+/// Returns a tar archive for [`apply_overlay`] in which each host file or directory replaces the absolute path beside it.
+///
+/// # Errors
+///
+/// Fails if a file cannot be read. The message names the file.
+pub fn pack_replacements(paths: &[(PathBuf, PathBuf)]) -> io::Result<Vec<u8>> {
+    let mut archive = Archive::new(Vec::new());
+    for (source, target) in paths {
+        let (source, name) =
+            (source.canonicalize().map_err(pack_error(source))?, target.strip_prefix("/").unwrap_or(target));
+        archive.add(&source, name)?;
+        if source.is_dir() {
+            let mut header = Header::new_gnu();
+            header.set_mode(0);
+            header.set_size(0);
+            archive.builder.append_data(&mut header, name.join(crate::tree::OPAQUE), io::empty())?;
+        }
+    }
+    archive.finish()
+}
+
+/// Returns the archive `root` with the archive `overlay` applied as a layer of a container image.
+///
+/// # Errors
+///
+/// Fails if an archive is invalid, or if a parent of a file in the overlay is no directory.
+pub fn apply_overlay(root: &[u8], overlay: &[u8]) -> Result<Vec<u8>, TreeError> {
+    let (mut tree, mut merged) = (LayerTree::default(), Vec::with_capacity(root.len() + overlay.len()));
+    [root, overlay].into_iter().try_for_each(|layer| tree.add_layer(io::Cursor::new(layer)))?;
+    let config = serde_json::to_vec(&ImageConfig::from_archive(root)).map_err(io::Error::from)?;
+    tree.write((CONFIG_FILE_NAME, &config), &mut merged)?;
+    Ok(merged)
+}
+
+/// Writes a tar archive of `trees`, given as host path and name in the archive, with all files owned by the superuser.
+pub(crate) fn pack_as_root(trees: &[(PathBuf, PathBuf)], to: impl Write) -> io::Result<()> {
     let mut archive = Archive { keeps_owners: false, ..Archive::new(to) };
-    names.iter().try_for_each(|name| archive.add(&root.join(name), name))?;
+    trees.iter().try_for_each(|(path, name)| archive.add(path, name))?;
     archive.finish()?.flush()
 }
 

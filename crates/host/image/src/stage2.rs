@@ -18,10 +18,12 @@ use std::io::{LineWriter, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+/// Runs dpkg by the plan in the script's own directory, and then the script `finish` there.
+pub(crate) const STEPS_SCRIPT: &str = include_str!("guest/steps");
 /// The init script and the scripts that it runs.
 const SCRIPTS: [(&str, &str); 3] = [
     ("stage2", include_str!("guest/systemd/stage2")),
-    ("steps", include_str!("guest/systemd/steps")),
+    ("steps", STEPS_SCRIPT),
     ("finish", include_str!("guest/systemd/finish")),
 ];
 /// RAM of the installer VM.
@@ -91,9 +93,7 @@ pub(crate) fn install(
     create_disk(&second_disk_path, &tree, bytes_under(&tree) / 8 * 9 + SPARE_BYTES)?;
     fs::remove_dir_all(&tree).map_err(io_error("cannot remove", &tree))?;
     let log_path = staging.join("install.log");
-    let log = File::create(&log_path).map_err(io_error("cannot create", &log_path))?;
     progress.note(&format!("logging the guest console to {}", log_path.display()));
-    let mut console = ConsoleLog::new(LineWriter::new(log), 2 * job.debs.len() as u64);
     let boot = BootConfig {
         kernel: &staging.join("kernel"),
         initrd: &staging.join("initrd"),
@@ -102,13 +102,24 @@ pub(crate) fn install(
         command_line: &format!("{COMMAND_LINE} init=/mnt/stage2 pollux.second-disk=/dev/vdb"),
         ram_bytes: RAM_BYTES,
     };
-    let run_result = runner.run(&boot, &mut |line| console.push_line(line, progress));
+    supervise(log_path, job.debs.len(), progress, |line| runner.run(&boot, line))?;
+    fs::remove_file(&second_disk_path).map_err(io_error("cannot remove", &second_disk_path))
+}
+
+/// Calls `run` for a guest that installs `packages` packages, and logs its console. Fails unless it reports success.
+pub(crate) fn supervise(
+    log_path: PathBuf,
+    packages: usize,
+    progress: &mut dyn Progress,
+    run: impl FnOnce(&mut dyn FnMut(&str)) -> Result<(), String>,
+) -> Result<(), ImageError> {
+    let log = File::create(&log_path).map_err(io_error("cannot create", &log_path))?;
+    let mut console = ConsoleLog::new(LineWriter::new(log), 2 * packages as u64);
+    let run_result = run(&mut |line| console.push_line(line, progress));
     let guest_result = console.result();
-    if let (Ok(()), Ok(())) = (&run_result, &guest_result) {
-        return fs::remove_file(&second_disk_path).map_err(io_error("cannot remove", &second_disk_path));
-    }
-    let reason = run_result.err().or(guest_result.err()).unwrap_or_default();
-    Err(ImageError::SecondStage { context: reason, log: log_path, output: console.tail() })
+    // An error that the guest has reported says more than its exit status.
+    let result = if console.first_error.is_some() { guest_result } else { run_result.and(guest_result) };
+    result.map_err(|context| ImageError::SecondStage { context, log: log_path, output: console.tail() })
 }
 
 /// Writes the second disk's files into `tree`.
@@ -155,6 +166,7 @@ struct ConsoleLog<W: Write> {
     last_lines: VecDeque<String>,
     done: bool,
     first_error: Option<String>,
+    failed_package: Option<String>,
     steps: u64,
     steps_total: u64,
 }
@@ -167,6 +179,7 @@ impl<W: Write> ConsoleLog<W> {
             last_lines: VecDeque::new(),
             done: false,
             first_error: None,
+            failed_package: None,
             steps: 0,
             steps_total,
         }
@@ -184,11 +197,18 @@ impl<W: Write> ConsoleLog<W> {
             self.steps += 1;
             progress.advance(self.steps.min(self.steps_total), self.steps_total);
         }
+        if let Some(rest) = line.strip_prefix("dpkg: error processing ") {
+            // `package NAME (--configure):` or `archive FILE (--unpack):`
+            self.failed_package = rest.split_whitespace().nth(1).map(str::to_owned);
+        }
         if let Some(message) = line.strip_prefix("pollux-stage2: ") {
             self.done = line == DONE_MARKER;
             if !self.done && self.first_error.is_none() {
-                self.first_error = Some(message.to_owned());
+                // The step's own message names all of its packages.
+                let package = self.failed_package.take().map(|name| format!("dpkg failed to install {name}"));
+                self.first_error = package.or_else(|| Some(message.to_owned()));
             }
+            return;
         }
         if !line.is_empty() {
             self.last_lines.push_back(line.to_owned());
@@ -230,6 +250,12 @@ mod tests {
         assert_eq!(failed.expect_err("the guest reported a failure"), "cannot configure x");
         let both = console_with(&["pollux-stage2: cannot configure x", "pollux-stage2: done"]).result();
         assert!(both.is_err(), "the done marker does not clear a failure");
+    }
+
+    #[test]
+    fn error_names_the_failed_package() {
+        let lines = ["dpkg: error processing package b (--configure):", "pollux-stage2: cannot configure a b c"];
+        assert_eq!(console_with(&lines).result(), Err("dpkg failed to install b".into()));
     }
 
     #[test]

@@ -11,19 +11,20 @@
 //! ```
 
 use crate::apt::{Apt, KERNEL_METAPACKAGE, PackageSelection, guest_sources};
-use crate::assemble::{COMMAND_LINE, commit_image, create_disk, extract_kernel, merge_usr};
+use crate::assemble::{COMMAND_LINE, commit_image, create_disk, extract_kernel};
 use crate::settings;
+use crate::stage1::{REQUIRED_PACKAGES, control_of, fresh_staging, status_entry, unpack, unpack_required, write};
 use crate::stage2::{self, InstallJob, VmRunner};
 use crate::tools::{command, run};
 use crate::{
-    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, copy_disk_image, find_or_build, fingerprint,
-    initramfs, io_error, plan,
+    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, copy_disk_image, find_or_build, initramfs,
+    io_error, plan,
 };
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -31,40 +32,6 @@ use std::process::Command;
 const RECIPE_VERSION: u32 = 2;
 /// Size of the base system's disk, and the minimum root disk size.
 pub(crate) const BASE_DISK_BYTES: u64 = 2 << 30;
-/// Packages that dpkg and its scripts need. They are unpacked on the host, as in debootstrap.
-const REQUIRED_PACKAGES: [&str; 31] = [
-    "base-files",
-    "base-passwd",
-    "bash",
-    "bsdutils",
-    "coreutils",
-    "dash",
-    "debconf",
-    "debianutils",
-    "diffutils",
-    "dpkg",
-    "findutils",
-    "grep",
-    "gzip",
-    "hostname",
-    "init-system-helpers",
-    "libc-bin",
-    "libpam-modules",
-    "libpam-runtime",
-    "login",
-    "login.defs",
-    "mawk",
-    "mount",
-    "ncurses-base",
-    "ncurses-bin",
-    "passwd",
-    "perl-base",
-    "sed",
-    "sysvinit-utils",
-    "tar",
-    "util-linux",
-    "tzdata",
-];
 /// The remaining packages of the base system.
 const SYSTEM_PACKAGES: [&str; 20] = [
     "apt",
@@ -201,10 +168,10 @@ pub(crate) fn build(
     let base_name = builder.layer_name(&[RECIPE_VERSION.to_string(), builtin_content()]);
     let base =
         find_or_build(&cache, &base_name, progress, |dir, progress| builder.build_base_layer(dir, runner, progress))?;
-    let overlay = options.overlay.as_deref();
     let description = serde_json::to_string(&options).unwrap_or_default();
-    let name = cache_name(&format!("{base_name} {description}{}", overlay.map(fingerprint).unwrap_or_default()));
-    let is_base_only = options.packages.is_empty() && overlay.is_none() && options.size_bytes == BASE_DISK_BYTES;
+    let name = cache_name(&format!("{base_name} {description}{}", options.overlay_digest()?));
+    let is_base_only =
+        options.packages.is_empty() && options.overlay.is_none() && options.size_bytes == BASE_DISK_BYTES;
     let image = if is_base_only {
         base
     } else {
@@ -284,7 +251,7 @@ impl Builder<'_> {
         for path in [&root, &kernel, &busybox] {
             fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
         }
-        first_stage(&root, &required, &selection, progress)?;
+        unpack_required(&root, &required, &selection, progress)?;
         let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != KERNEL_METAPACKAGE;
         let kernel_deb = &selection.debs.iter().find(image).ok_or(ImageError::Missing("kernel package"))?.1;
         unpack(kernel_deb, &kernel)?;
@@ -411,75 +378,8 @@ impl Builder<'_> {
         progress.step("configuring access in a VM", 1, 2);
         stage2::install(&job, &staging, runner, progress)?;
         progress.step("storing the image", 2, 2);
-        let empty = PackageSelection { debs: Vec::new(), simulation: String::new() };
-        commit_layer(&staging, dir, &lower.packages, &empty)
+        commit_layer(&staging, dir, &lower.packages, &PackageSelection::default())
     }
-}
-
-fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
-    let path = dir.join(name);
-    let parent = path.parent().unwrap_or(dir);
-    fs::create_dir_all(parent).map_err(io_error("cannot create", parent))?;
-    fs::write(&path, text).map_err(io_error("cannot write", &path))
-}
-
-fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
-    run(&format!("unpacking {}", deb.display()), command("dpkg-deb").arg("-x").arg(deb).arg(to)).map(drop)
-}
-
-/// Creates an empty staging directory next to `dir`.
-fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
-    let staging = dir.with_extension("new");
-    if staging.exists() {
-        fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
-    }
-    fs::create_dir_all(&staging).map_err(io_error("cannot create", &staging))?;
-    Ok(staging)
-}
-
-/// Unpacks the required packages and creates a dpkg database that lists only dpkg.
-fn first_stage(
-    root: &Path,
-    required: &BTreeSet<String>,
-    selection: &PackageSelection,
-    progress: &mut dyn Progress,
-) -> Result<(), ImageError> {
-    merge_usr(root, &["bin", "sbin", "lib"])?;
-    let debs: Vec<_> = selection.debs.iter().filter(|(name, _)| required.contains(name)).collect();
-    for (index, (_, deb)) in debs.iter().enumerate() {
-        progress.advance(index as u64, debs.len() as u64);
-        unpack(deb, root)?;
-    }
-    for name in ["dev", "proc", "sys", "run", "tmp", "mnt", "var/lib/dpkg/info", "var/lib/dpkg/updates"] {
-        let path = root.join(name);
-        fs::create_dir_all(&path).map_err(io_error("cannot create", &path))?;
-    }
-    let dpkg = control_of(&find_deb(selection, "dpkg")?)?;
-    write(root, "var/lib/dpkg/status", &status_entry(&dpkg))?;
-    for name in ["var/lib/dpkg/available", "var/lib/dpkg/info/dpkg.list", "etc/fstab"] {
-        write(root, name, "")?;
-    }
-    // A temporary link, as in debootstrap, until the package registers its alternative.
-    let awk = root.join("usr/bin/awk");
-    if !awk.exists() {
-        symlink("mawk", &awk).map_err(io_error("cannot link", &awk))?;
-    }
-    Ok(())
-}
-
-fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageError> {
-    selection.debs.iter().find(|(n, _)| n == name).map(|(_, p)| p.clone()).ok_or(ImageError::Missing("dpkg"))
-}
-
-/// Returns a package's control fields.
-fn control_of(deb: &Path) -> Result<String, ImageError> {
-    let output = run(&format!("reading {}", deb.display()), command("dpkg-deb").arg("-f").arg(deb))?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-/// Converts control fields to the dpkg status entry of an installed package.
-fn status_entry(control: &str) -> String {
-    control.trim_end().replacen('\n', "\nStatus: install ok installed\n", 1) + "\n\n"
 }
 
 /// Returns a dpkg status file in which all selected packages are installed.

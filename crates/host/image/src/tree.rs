@@ -22,7 +22,7 @@ const PATH_MAX: usize = 4096;
 const MAX_ENTRIES: usize = 1 << 22;
 /// Whiteout markers: for one lower file, and for a directory's entire lower content.
 const WHITEOUT: &[u8] = b".wh.";
-const OPAQUE: &[u8] = b".wh..wh..opq";
+pub(crate) const OPAQUE: &str = ".wh..wh..opq";
 
 /// An error from adding a layer.
 #[derive(Debug, thiserror::Error)]
@@ -152,7 +152,7 @@ impl<R: Read + Seek> LayerTree<R> {
         // The root itself.
         let Some((last, parents)) = components.split_last() else { return Ok(()) };
         let dir = self.resolve_directory(parents, Some(layer))?;
-        if *last == OPAQUE {
+        if *last == OPAQUE.as_bytes() {
             if applied_whiteouts.insert(dir.clone()) {
                 self.remove_children(&dir, Some(layer));
             }

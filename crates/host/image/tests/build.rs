@@ -119,6 +119,7 @@ fn soak_real_image_is_built_and_cached() {
     fs::write(overlay.path().join("ours"), "laid over").expect("write the overlay file");
     let options = BuildOptions {
         cache_dir: Some(cache.path().into()),
+        packages: vec!["redis-server".into()],
         overlay: Some(overlay.path().into()),
         size_bytes: 512 << 20,
         ..BuildOptions::default()

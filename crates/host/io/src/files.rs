@@ -58,6 +58,7 @@ pub fn read_and_keep_open(path: &Path, description: &str, max_bytes: u64) -> Res
     bytes
         .try_reserve_exact(length as usize)
         .with_context(|| format!("cannot allocate memory for the {description} {} ({length} bytes)", path.display()))?;
+    crate::sys::memory::prefer_huge_pages(&mut bytes);
     let read = (&file).take(length).read_to_end(&mut bytes);
     read.with_context(|| format!("cannot read the {description} {}", path.display()))?;
     Ok((bytes, file))

@@ -17,7 +17,7 @@ use crate::fence::Fence;
 use crate::queue::{ItemKind, OutputQueue};
 use pollux_replica::Event;
 use pollux_switch::{
-    MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, StaticLease, SwitchAddr,
+    MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, StaticLease, SwitchAddr, Translation,
 };
 use pollux_trust::Policy;
 use pollux_types::SlotId;
@@ -41,6 +41,17 @@ pub enum NetTarget {
     Tap(TapConfig),
     /// Unconnected: frames from the guest are dropped.
     None,
+}
+
+/// How the guest gets its address on a port's network.
+#[derive(Clone, Debug)]
+pub enum Addressing {
+    /// From that network, or from its own configuration.
+    ByNetwork,
+    /// The port answers the guest's DHCP requests itself.
+    Lease(StaticLease),
+    /// The guest has the address of another port of the same NIC, and this port translates it.
+    Translated(Translation),
 }
 
 /// A failure to connect a NIC.
@@ -78,6 +89,7 @@ pub struct NetPort {
 #[derive(Debug, Default)]
 struct Connection {
     fence: Fence,
+    translation: Option<Translation>,
     /// The sending half of the connection to the switch, while connected.
     sender: Mutex<Option<PortSender>>,
     /// Closes the most recent stream.
@@ -98,16 +110,21 @@ struct Connection {
 }
 
 impl NetPort {
-    /// Connects the NIC in `slot` to `target`. Received frames go to `events`. With a `lease`, the port answers the
-    /// guest's DHCP requests itself.
+    /// Connects the NIC in `slot` to `target`. Received frames go to `events`.
     pub fn open(
         target: &NetTarget,
-        lease: Option<StaticLease>,
+        addressing: Addressing,
         slot: SlotId,
         events: &EventSender,
     ) -> Result<Self, NetError> {
+        let (lease, translation) = match addressing {
+            Addressing::ByNetwork => (None, None),
+            Addressing::Lease(lease) => (Some(lease), None),
+            Addressing::Translated(translation) => (None, Some(translation)),
+        };
         let thread = std::thread::Builder::new().name(format!("net{slot}"));
-        let (connection, address) = (Arc::<Connection>::default(), lease.as_ref().map(|lease| lease.address));
+        let connection = Arc::new(Connection { translation, ..Connection::default() });
+        let address = lease.as_ref().map(|lease| lease.address);
         let (shared, received) = (connection.clone(), events.clone());
         let tap = match target {
             NetTarget::Switch(addr, policy) => {
@@ -135,8 +152,12 @@ impl NetPort {
             if !shared.fence.wait_until_open() {
                 return false;
             }
+            let deliver = |frame| _ = events.send(Event::Packet { slot, frame });
             if let Some(lease) = &lease {
-                frames.retain(|frame| !lease.intercept(frame, |frame| _ = events.send(Event::Packet { slot, frame })));
+                frames.retain(|frame| !lease.intercept(frame, deliver));
+            }
+            if let Some(translation) = &shared.translation {
+                frames.retain_mut(|frame| translation.outbound(frame, deliver));
             }
             match &tap {
                 Some(tap) => tap.send(&frames, &shared),
@@ -146,6 +167,12 @@ impl NetPort {
         };
         let queue = OutputQueue::spawn(format!("net{slot}-out"), ItemKind::Frames, write).map_err(NetError::Thread)?;
         Ok(Self { queue: Some(queue), connection, address })
+    }
+
+    /// Returns whether the guest's `frame` is for this port, if its NIC has two.
+    #[must_use]
+    pub fn carries(&self, frame: &[u8]) -> bool {
+        self.connection.translation.as_ref().is_none_or(|translation| translation.carries(frame))
     }
 
     /// Queues a frame without blocking. Returns false if the queue is full and the frame was dropped.
@@ -311,7 +338,12 @@ fn receive_from_switch(
         let error = loop {
             match receiver.recv(&mut frame) {
                 Ok(()) => {
-                    if events.send(Event::Packet { slot, frame: std::mem::take(&mut frame) }).is_err() {
+                    let reply = |reply| connection.fence.wait_until_open().then(|| connection.send(&[reply]));
+                    let is_for_guest =
+                        |translation: &Translation| translation.inbound(&mut frame, |frame| _ = reply(frame));
+                    if connection.translation.as_ref().is_none_or(is_for_guest)
+                        && events.send(Event::Packet { slot, frame: std::mem::take(&mut frame) }).is_err()
+                    {
                         return;
                     }
                 }

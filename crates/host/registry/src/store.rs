@@ -14,6 +14,7 @@ use crate::{ImageName, RegistryError, RegistrySettings};
 use pollux_image::Progress;
 use pollux_image::oci::{self, ContainerImage, OciError, Scratch};
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -36,6 +37,8 @@ pub struct StoredImage {
     pub id: String,
     /// The digests of its downloaded blobs.
     pub blobs: Vec<String>,
+    /// The SHA-256 digest of its archive, in hexadecimal.
+    pub archive_digest: String,
 }
 
 /// The store in one directory, which is created when it is first written.
@@ -60,6 +63,12 @@ impl ImageStore {
         self.directory.join(ROOTS).join(hex(&image.id)).with_extension("tar")
     }
 
+    /// Returns the SHA-256 digest of the file at `path` in hexadecimal, if that is an archive of this store.
+    #[must_use]
+    pub fn archive_digest(&self, path: &Path) -> Option<String> {
+        Some(self.list().ok()?.into_iter().find(|image| self.archive(image) == path)?.archive_digest)
+    }
+
     /// Returns the archive's size in bytes, and how long ago the image was last used.
     #[must_use]
     pub fn usage(&self, image: &StoredImage) -> (u64, Duration) {
@@ -81,9 +90,14 @@ impl ImageStore {
     }
 
     /// Returns the image with this tag or digest, and records its use.
-    pub fn find(&self, name: &ImageName) -> Result<Option<StoredImage>, RegistryError> {
-        let name = name.to_string();
-        let image = self.list()?.into_iter().find(|image| image.name == name || image.pinned == name);
+    pub fn find(&self, name: &str) -> Result<Option<StoredImage>, RegistryError> {
+        let images = self.list()?;
+        let find = |name: &str| images.iter().find(|image| image.name == name || image.pinned == name).cloned();
+        // Parsing takes 50 ms for a regular expression, and most names are in their shortest form already.
+        let image = match find(name).or_else(|| find(&format!("{name}:latest"))) {
+            None => find(&name.parse::<ImageName>()?.to_string()),
+            image => image,
+        };
         image.iter().for_each(|image| self.mark_used(image));
         Ok(image)
     }
@@ -186,8 +200,8 @@ impl ImageStore {
     ) -> Result<StoredImage, RegistryError> {
         let id = source.id()?;
         let (digest, blobs) = pulled.unwrap_or_else(|| (id.clone(), Vec::new()));
-        let image =
-            StoredImage { name: name.to_string(), pinned: format!("{}@{digest}", name.repository()), id, blobs };
+        let (pinned, archive_digest) = (format!("{}@{digest}", name.repository()), String::new());
+        let mut image = StoredImage { name: name.to_string(), pinned, id, blobs, archive_digest };
         let archive = self.archive(&image);
         if !archive.is_file() {
             let write = |file: &mut File| {
@@ -199,6 +213,9 @@ impl ImageStore {
                 .map_err(|error| error.downcast().unwrap_or_else(OciError::Io))?;
         }
         self.mark_used(&image);
+        let mut hash = Sha256::new();
+        io::copy(&mut io::BufReader::with_capacity(256 << 10, File::open(&archive)?), &mut hash)?;
+        image.archive_digest = format!("{:x}", hash.finalize());
         let mut images = self.list()?;
         // A specification may still name the image that had this tag, by its digest.
         images.iter_mut().filter(|old| old.name == image.name).for_each(|old| old.name.clone_from(&old.pinned));

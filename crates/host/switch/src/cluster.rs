@@ -98,6 +98,10 @@ impl Switch {
             if !matches!(mesh.route(source), Some(Route::Local(port, _)) if port == from) {
                 return self.drop_forged(from, "an address that its workload does not have", frame, now);
             }
+            // The gateway would reset the connection. The sender retransmits until the peer's backup has taken over.
+            if addresses.is_some_and(|(_, destination)| mesh.is_awaited(destination)) {
+                return;
+            }
             if addresses.is_none_or(|(_, destination)| mesh.route(destination).is_none()) {
                 return self.gateway.handle_frame(&self.poller, from, frame, now);
             }

@@ -1,6 +1,7 @@
 //! Changes a running gateway of a cluster from other threads.
 
 use crate::config::Forward;
+use crate::gateway::dns::Names;
 use crate::stream::{self, Stream};
 use rustix::event::{EventfdFlags, eventfd};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +20,8 @@ pub struct Directory {
     pub members: BTreeMap<String, Ipv4Addr>,
     /// The members that are to be stopped. Once one has no replica, its connections are reset.
     pub stopped: BTreeSet<Ipv4Addr>,
-    /// The addresses that the resolver returns, by name in lower case.
-    pub names: BTreeMap<String, Ipv4Addr>,
+    /// The addresses that the resolver returns.
+    pub names: Names,
     /// The published ports. Each has a guest address.
     pub forwards: Vec<Forward>,
     /// The names of the other hosts. Links to all others are closed.

@@ -74,6 +74,11 @@ impl Mesh {
         self.routes.get(&address).copied()
     }
 
+    /// Returns whether `address` belongs to a workload that has no route now but should run, as during a failover.
+    pub(crate) fn is_awaited(&self, address: Ipv4Addr) -> bool {
+        self.members.contains_key(&address) && self.route(address).is_none() && !self.stopped.contains(&address)
+    }
+
     /// Replaces the directory. Returns the addresses that have lost their workload.
     pub(crate) fn set_members(&mut self, members: BTreeMap<String, Ipv4Addr>) -> Vec<Ipv4Addr> {
         let members = members.into_iter().map(|(name, address)| (address, name.into_bytes())).collect();
@@ -191,6 +196,20 @@ mod tests {
         advertise(&mut new, &mut old);
         old.update();
         assert_eq!(old.route(DB), None);
+    }
+
+    #[test]
+    fn workload_is_awaited_while_it_has_no_route_and_should_run() {
+        let mut mesh = mesh(254, "db");
+        assert!(mesh.is_awaited(DB) && !mesh.is_awaited(Ipv4Addr::new(10, 0, 2, 16)));
+        attach(&mut mesh, 1);
+        mesh.update();
+        assert!(!mesh.is_awaited(DB));
+        mesh.remove_port(REPLICA);
+        mesh.update();
+        assert!(mesh.is_awaited(DB));
+        mesh.stopped.insert(DB);
+        assert!(!mesh.is_awaited(DB));
     }
 
     #[test]

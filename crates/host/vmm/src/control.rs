@@ -35,6 +35,9 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a watch compares the status, and how often it shows that this process still responds.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// After a change, the next one often follows soon, so a watch compares more often for this long.
+const WATCH_BUSY_PERIOD: Duration = Duration::from_millis(500);
+const WATCH_BUSY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The replica state that the request handlers use.
@@ -55,14 +58,12 @@ pub(crate) struct RequestHandler {
 impl RequestHandler {
     pub(crate) fn handle(&self, request: Request, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         match request {
-            Request::Get { .. } => Ok(Some(Response::Workload(Box::new(self.info())))),
-            Request::Stop { timeout, .. } => {
+            Request::Get => Ok(Some(Response::Workload(Box::new(self.info())))),
+            Request::Stop { timeout } => {
                 self.stop(timeout.unwrap_or(self.status.spec().stop_timeout).0).map(|()| Some(Response::Ok))
             }
             Request::Replica { request, .. } => self.serve(request, connection),
-            _ => Err(self
-                .error(ErrorCode::NotInCluster, "manage", "the request needs a daemon")
-                .hint("start the workload with `pollux run -d`; if you did, start the daemon with `pollux serve daemon --detach`")),
+            _ => Err(self.error(ErrorCode::InvalidRequest, "manage", "a replica does not serve this request")),
         }
     }
 
@@ -198,7 +199,7 @@ impl RequestHandler {
 
     /// Notifies the client of each change of the status, until it disconnects.
     fn watch(&self, stream: &UnixStream) -> HandlerResult {
-        let (mut sent, mut sent_at) = (None, Instant::now());
+        let (mut sent, mut sent_at, mut changed_at) = (None, Instant::now(), Instant::now());
         loop {
             let summary = self.status.report().summary();
             let is_due = sent_at.elapsed() >= WATCH_KEEPALIVE_INTERVAL;
@@ -208,8 +209,10 @@ impl RequestHandler {
                     return Ok(None);
                 }
                 (sent, sent_at) = (Some(summary), Instant::now());
+                changed_at = if has_changed { sent_at } else { changed_at };
             }
-            std::thread::sleep(WATCH_POLL_INTERVAL);
+            let is_busy = changed_at.elapsed() < WATCH_BUSY_PERIOD;
+            std::thread::sleep(if is_busy { WATCH_BUSY_POLL_INTERVAL } else { WATCH_POLL_INTERVAL });
         }
     }
 

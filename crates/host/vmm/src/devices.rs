@@ -6,14 +6,14 @@ use crate::context::HostSettings;
 use crate::host_io::SystemIo;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::{Console as ConsoleSpec, DiskMode};
+use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Net};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
-use pollux_io::net::{NetPort, NetTarget, TapConfig};
+use pollux_io::net::{Addressing, NetPort, NetTarget, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
-use pollux_switch::StaticLease;
+use pollux_switch::{StaticLease, Translation};
 use pollux_types::{ConsoleId, SlotId};
 
 /// Open images by slot.
@@ -43,34 +43,43 @@ pub(crate) fn attach_nets(
     host: &HostSettings,
     io: &mut SystemIo,
 ) -> Result<()> {
-    let (expected, given) = (nics.len(), spec.nets.len());
+    let (expected, given) = (nics.len(), spec.nets.len() - usize::from(spec.shares_interface()));
     anyhow::ensure!(
         expected == given,
         "the machine has {expected} network interfaces, but the specification has {given}"
     );
-    for ((slot, mac), net) in nics.into_iter().zip(&spec.nets) {
-        let target = match (&net.switch, &net.tap) {
-            (Some(address), _) => NetTarget::Switch(address.parse()?, host.policy.clone()),
-            (None, Some(name)) => {
-                // The host's settings describe the device that the daemon has created, and no other.
-                let floating = host.floating.clone().filter(|floating| floating.name == *name);
-                NetTarget::Tap(floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }))
-            }
-            (None, None) if net.cluster || net.is_floating() => {
-                anyhow::bail!("cannot attach slot {slot} without a daemon")
-            }
-            (None, None) => NetTarget::None,
-        };
-        let lease = net.ip.map(|address| StaticLease {
-            address: address.ip,
-            prefix: address.prefix,
-            router: net.gateway,
-            dns: net.dns.clone(),
-            in_cluster: net.cluster,
-        });
-        io.add_net(slot, mac, NetPort::open(&target, lease, slot, &io.sender())?);
+    let mut nets: Vec<_> = spec.nets.iter().map(|net| (net, lease(net))).collect();
+    if let Some((slot, mac)) = nics.first().copied().filter(|_| spec.shares_interface()) {
+        // The guest has the other entry's address. The first port that carries a frame gets it.
+        let (cluster, cluster_lease) = nets.remove(usize::from(spec.nets[1].cluster));
+        let leases =
+            nets[0].1.as_mut().zip(cluster_lease).context("cannot attach to the cluster network without a daemon")?;
+        let addressing = Addressing::Translated(Translation::new(leases.0, &leases.1, mac));
+        io.add_net(slot, mac, NetPort::open(&target(cluster, slot, host)?, addressing, slot, &io.sender())?);
+    }
+    for ((slot, mac), (net, lease)) in nics.into_iter().zip(nets) {
+        let addressing = lease.map_or(Addressing::ByNetwork, Addressing::Lease);
+        io.add_net(slot, mac, NetPort::open(&target(net, slot, host)?, addressing, slot, &io.sender())?);
     }
     Ok(())
+}
+
+fn target(net: &Net, slot: SlotId, host: &HostSettings) -> Result<NetTarget> {
+    Ok(match (&net.switch, &net.tap) {
+        (Some(address), _) => NetTarget::Switch(address.parse()?, host.policy.clone()),
+        (None, Some(name)) => {
+            // The host's settings describe the device that the daemon has created, and no other.
+            let floating = host.floating.clone().filter(|floating| floating.name == *name);
+            NetTarget::Tap(floating.unwrap_or_else(|| TapConfig { name: name.clone(), ..TapConfig::default() }))
+        }
+        (None, None) if net.cluster || net.is_floating() => anyhow::bail!("cannot attach slot {slot} without a daemon"),
+        (None, None) => NetTarget::None,
+    })
+}
+
+fn lease(net: &Net) -> Option<StaticLease> {
+    let (address, router, dns) = (net.ip?, net.gateway, net.dns.clone());
+    Some(StaticLease { address: address.ip, prefix: address.prefix, router, dns, in_cluster: net.cluster })
 }
 
 /// Opens the console. `on_eof` tells the guest that no more input follows, if the machine has a way to do so.

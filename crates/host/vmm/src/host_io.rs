@@ -92,6 +92,8 @@ pub struct SystemIo {
     packets_dropped: u64,
     /// When a reboot was last logged; 0 if never.
     reboot_logged_ns: u64,
+    /// When the last message of a peer was processed.
+    heard_ns: u64,
     /// Whether all connected NICs were up, as last reported to the replication loop.
     net_up: bool,
     net_event: Option<Event>,
@@ -135,6 +137,7 @@ impl Default for SystemIo {
             announce_at: HostTime(0),
             packets_dropped: 0,
             reboot_logged_ns: 0,
+            heard_ns: 0,
             net_up: true,
             net_event: None,
             entropy_log_limiter: RateLimiter::default(),
@@ -423,7 +426,9 @@ impl HostIo for SystemIo {
     }
 
     fn poll_event(&mut self) -> Option<Event> {
-        self.net_event.take().or_else(|| self.pending_event.take()).or_else(|| self.events.try_next())
+        let event = self.net_event.take().or_else(|| self.pending_event.take()).or_else(|| self.events.try_next());
+        self.heard_ns = if matches!(event, Some(Event::Message(..))) { clock::now().0 } else { self.heard_ns };
+        event
     }
 
     fn send_message(&mut self, to: PeerId, message: Message) {
@@ -444,7 +449,7 @@ impl HostIo for SystemIo {
     fn emit_output(&mut self, output: Output) {
         match output {
             Output::Packet { slot, frame } => {
-                let nic = self.nets.iter().find(|(s, ..)| *s == slot);
+                let nic = self.nets.iter().find(|(s, _, port)| *s == slot && port.carries(&frame));
                 if nic.is_some_and(|(.., port)| !port.send(frame)) {
                     self.packets_dropped += 1;
                 }

@@ -8,7 +8,7 @@ use crate::machine::AnyMachine;
 use crate::machine_copy::MachineCopier;
 use crate::orbit::Orbits;
 use crate::settings;
-use pollux_api::{CheckpointStats, DeviceStats, Latency, OutputStats, ProtectionState};
+use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, ProtectionState};
 use pollux_io::clock;
 use pollux_io::net::NetPort;
 use pollux_io::rate::RateLimiter;
@@ -81,6 +81,12 @@ fn latency(summary: HoldSummary) -> Latency {
     Latency { p50_ns: summary.p50_ns, p99_ns: summary.p99_ns, max_ns: summary.max_ns }
 }
 
+fn histogram(summary: &HoldSummary) -> Histogram {
+    let mut histogram = Histogram { sum_ns: summary.sum_ns, ..Histogram::default() };
+    (3..).zip(summary.octaves).for_each(|(exponent, count)| histogram.count(1 << exponent, count));
+    histogram
+}
+
 fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     let (report, strategy, checkpoints) = (replicator.status(), replicator.strategy(), replicator.checkpoint_stats());
     if matches!(strategy, Strategy::Checkpoint(CheckpointConfig { cold: true, .. })) && report.role == Role::Backup {
@@ -102,14 +108,19 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
     status.checkpoints = CheckpointStats { count, bytes, pause };
     (status.machine.icount, status.machine.time_ns) = (icount.0, time.0);
     status.machine.steps_per_s = replicator.steps_per_s();
+    let is_protected_primary = status.role == pollux_api::Role::Primary;
     let log = &mut status.log;
     (log.lsn, log.acked, log.sent_bytes) = (report.lsn.0, report.acked.0, io.sent_bytes());
     (log.lag_ns, log.lag_max_ns) = (report.lag_ns, log.lag_max_ns.max(report.lag_ns));
     log.share_permille = report.share_permille;
+    if is_protected_primary {
+        log.lag_histogram.observe(report.lag_ns);
+    }
     status.outputs = OutputStats {
         held: report.held_outputs as u64,
         released: report.released_outputs,
         hold: latency(report.hold_times),
+        hold_histogram: histogram(&report.hold_times),
     };
     status.devices = devices;
 }

@@ -57,7 +57,7 @@ fn spawn_receiver(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
 fn connected_io(path: &Path) -> SystemIo {
     let mut io = SystemIo::default();
     let target = NetTarget::Switch(SwitchAddr::Unix(path.into()), Policy::default());
-    let port = NetPort::open(&target, None, 0, &io.sender()).expect("open the port");
+    let port = NetPort::open(&target, pollux_io::net::Addressing::ByNetwork, 0, &io.sender()).expect("open the port");
     io.add_net(0, GUEST_MAC, port);
     io
 }
@@ -131,8 +131,13 @@ fn network_outage_is_detected_and_port_recovers() {
         move || switch.run(&stop_handle)
     });
     let mut io = SystemIo::default();
-    let port = NetPort::open(&NetTarget::Switch(link.addr.clone(), Policy::default()), None, 0, &io.sender())
-        .expect("open the port");
+    let port = NetPort::open(
+        &NetTarget::Switch(link.addr.clone(), Policy::default()),
+        pollux_io::net::Addressing::ByNetwork,
+        0,
+        &io.sender(),
+    )
+    .expect("open the port");
     io.add_net(0, GUEST_MAC, port);
     link.set_cut(true);
     let outage_start = Instant::now();

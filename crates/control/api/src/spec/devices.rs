@@ -8,12 +8,14 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
+use utoipa::ToSchema;
 
 /// A raw disk image. Flag: `PATH[,mode=replicated|shared][,readonly][,serial=TEXT]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Disk {
     /// The raw image.
+    #[schema(value_type = String)]
     pub path: PathBuf,
     /// Where the replicas keep the disk.
     #[serde(default)]
@@ -26,7 +28,7 @@ pub struct Disk {
 }
 
 /// Where the replicas keep a disk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DiskMode {
     /// Each host has its own image.
@@ -58,12 +60,13 @@ impl FromStr for Disk {
 }
 
 /// A directory of a native workload that is kept in a disk image. Flag: `[SOURCE:]/TARGET[,size=SIZE]`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Volume {
     /// The image, which is created if it does not exist; or a directory, which is copied into `SOURCE.volume` once.
     /// Without it, a daemon creates an empty volume.
     #[serde(default)]
+    #[schema(value_type = String)]
     pub source: PathBuf,
     /// The absolute path of the mount point.
     pub target: String,
@@ -123,7 +126,7 @@ impl FromStr for Volume {
 }
 
 /// A network interface. Flag: `cluster`, `switch=ADDRESS`, `tap=NAME` or `none`, then `[,mac=MAC][,ip=IP/PREFIX]`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Net {
     /// Attaches to the cluster network. Under a daemon, a workload without `net` gets such an interface.
@@ -138,8 +141,10 @@ pub struct Net {
     /// address, for which the daemon creates a device on each host.
     pub ip: Option<InterfaceAddress>,
     /// With `ip`: the default route.
+    #[schema(value_type = Option<String>)]
     pub gateway: Option<Ipv4Addr>,
     /// With `ip`: at most three DNS servers.
+    #[schema(value_type = Vec<String>)]
     pub dns: Vec<Ipv4Addr>,
 }
 

@@ -7,6 +7,7 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use utoipa::ToSchema;
 
 /// The names of the signals 1 to 31 on x86-64 Linux (signal(7)).
 const SIGNAL_NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP \
@@ -16,7 +17,7 @@ const FIRST_REAL_TIME_SIGNAL: u32 = 34;
 const MAX_SIGNAL: u32 = 64;
 
 /// When a daemon starts a workload again that has ended without an operator's request.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
     /// Only after an orderly shutdown of its host
@@ -88,7 +89,7 @@ impl fmt::Display for HttpTarget {
 serde_as_text!(Signal, HttpTarget);
 
 /// A check that the daemon of the primary's host repeats. Exactly one of `command`, `tcp` and `http` is set.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct HealthCheck {
     /// A program in the workload, which must exit with status 0. Native workloads only.

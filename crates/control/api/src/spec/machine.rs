@@ -5,9 +5,10 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
+use utoipa::ToSchema;
 
 /// The table `[machine.native]` or `[machine.riscv]`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Machine {
     Native(Native),
@@ -21,7 +22,7 @@ impl Default for Machine {
 }
 
 /// A variant of [`Machine`] without its settings.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineKind {
     #[default]
@@ -62,13 +63,13 @@ impl Machine {
     #[must_use]
     pub fn boot_files(&self) -> Vec<&Path> {
         let (files, secrets) = match self {
-            Self::Native(native) => (vec![&native.rootfs, &native.snapshot], &native.secrets[..]),
+            Self::Native(native) => (vec![&native.rootfs, &native.overlay, &native.snapshot], &native.secrets[..]),
             Self::Riscv(riscv) => (vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot], &[][..]),
         };
         files.into_iter().filter_map(Option::as_deref).chain(secrets.iter().map(|secret| &*secret.source)).collect()
     }
 
-    /// The boot files that several workloads may have in common: all but secrets and snapshots.
+    /// The boot files that several workloads may have in common: all but overlays, secrets and snapshots.
     #[must_use]
     pub fn image_files(&self) -> Vec<&Path> {
         let files = match self {
@@ -82,7 +83,7 @@ impl Machine {
     pub fn paths_mut(&mut self) -> (Vec<&mut PathBuf>, Vec<&mut PathBuf>) {
         match self {
             Self::Native(native) => {
-                let files = [&mut native.rootfs, &mut native.snapshot].into_iter().flatten();
+                let files = [&mut native.rootfs, &mut native.overlay, &mut native.snapshot].into_iter().flatten();
                 let secrets = native.secrets.iter_mut().map(|secret| &mut secret.source);
                 (files.chain(secrets).collect(), native.volumes.iter_mut().map(|volume| &mut volume.source).collect())
             }
@@ -128,7 +129,7 @@ impl Machine {
 /// An x86-64 Linux program that runs on the host's CPU, on the library OS.
 ///
 /// A key that is not set takes its value from the image configuration in the root file system, if there is one.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Native {
     /// A container image, as `[REGISTRY/]NAME[:TAG][@DIGEST]`, instead of `rootfs`. The workload records the digest. The
@@ -136,7 +137,11 @@ pub struct Native {
     /// `volume`.
     pub image: Option<String>,
     /// The root file system: a directory or a tar archive. The default holds only the host's program and its libraries.
+    #[schema(value_type = Option<String>)]
     pub rootfs: Option<PathBuf>,
+    /// A directory or a tar archive that is laid over the root file system at each start, like a layer of an image.
+    #[schema(value_type = Option<String>)]
+    pub overlay: Option<PathBuf>,
     /// Arguments before `command`. If set, the image's entry point and command are not used.
     pub entrypoint: Vec<String>,
     /// The program and its arguments.
@@ -147,8 +152,11 @@ pub struct Native {
     pub user: Option<String>,
     /// The working directory in the guest. The default is `/`.
     pub workdir: Option<String>,
+    /// The host name that the program sees, of at most 64 characters. The default is the workload's name.
+    pub hostname: Option<String>,
     /// A machine snapshot to resume, from the same build of Pollux. It excludes the keys that describe the program.
     /// Under a daemon, such a workload cannot be started a second time.
+    #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,
     /// The CPU features that the program sees. Every backup's host needs all of them.
     pub cpu: CpuModel,
@@ -163,12 +171,13 @@ pub struct Native {
 }
 
 /// A secret file. Flag: `[NAME=]FILE`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Secret {
     /// The file's name in `/run/secrets`.
     pub name: String,
     /// The file on the host, of at most 1 MiB.
+    #[schema(value_type = String)]
     pub source: PathBuf,
 }
 
@@ -188,7 +197,7 @@ impl std::str::FromStr for Secret {
 }
 
 /// The CPU features that a native workload sees. Every backup's host needs all of them.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub enum CpuModel {
     /// All features of the host on which the workload starts
     #[default]
@@ -205,18 +214,22 @@ pub enum CpuModel {
 }
 
 /// An RV64 virtual machine.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Riscv {
     /// An uncompressed Linux `Image`, or an S-mode ELF file.
+    #[schema(value_type = Option<String>)]
     pub kernel: Option<PathBuf>,
     /// The initial RAM disk.
+    #[schema(value_type = Option<String>)]
     pub initrd: Option<PathBuf>,
     /// The kernel command line.
     pub append: Option<String>,
     /// Firmware (ELF or flat) that starts in M-mode.
+    #[schema(value_type = Option<String>)]
     pub bios: Option<PathBuf>,
     /// A machine snapshot to resume. Under a daemon only the first start uses it; later starts boot `kernel`.
+    #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,
     /// The number of virtual CPUs, 1 to 8.
     pub cpus: u32,
@@ -255,7 +268,7 @@ impl Default for Riscv {
 }
 
 /// What executes RISC-V instructions. The guest cannot observe the choice, so replicas may differ in it.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Engine {
     /// The reference implementation; works on every host
@@ -265,7 +278,7 @@ pub enum Engine {
 }
 
 /// What happens to a VM when its guest resets or panics.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnExit {
     /// Reboot in place and stay protected

@@ -23,25 +23,32 @@ pub use validate::{SpecError, check_env};
 use crate::units::{ByteSize, Interval, serde_as_text};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use utoipa::ToSchema;
 
 /// The version of the specification that this build reads and writes.
 pub const VERSION: u32 = 1;
 
 /// What a workload is and how it is protected. [`Spec::validate`] checks what the types cannot.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Spec {
     /// The version of this format.
     pub version: u32,
-    /// Unique in the cluster; also the guest's host name. Letters, digits, `-`, `_` and `.`. The default is the file's name.
+    /// Unique in the cluster. Letters, digits, `-`, `_` and `.`. The default is the file's name.
     pub name: String,
+    /// Text for people and tools, by name. Pollux does not interpret it, except for the labels of `pollux compose`.
+    pub labels: BTreeMap<String, String>,
     /// Guest memory: a multiple of 2M from 16M to 64G. The default is 2G for a native workload and 512M for a VM.
     pub memory: Option<ByteSize>,
     /// Published ports, each `[IP:]HOST_PORT:PORT[/udp|/proxy-v1|/proxy-v2]`. Under a daemon, on every host.
     pub ports: Vec<Port>,
+    /// Further names on the cluster network, each `NAME.GROUP`. Only workloads that have an alias in the same group
+    /// resolve it, also as `NAME`.
+    pub aliases: Vec<String>,
     /// `stdio`, `attach`, `none`, `socket=PATH` or `file=PATH`. The default is `stdio`, or `attach` under a daemon.
     pub console: Option<Console>,
     /// How the guest's clock advances.
@@ -58,7 +65,8 @@ pub struct Spec {
     pub stop_signal: Option<Signal>,
     /// How long the guest may take to shut down before it is stopped.
     pub stop_timeout: Interval,
-    /// Network interfaces, in slot order.
+    /// Network interfaces, in slot order. A native workload has one, which can have both a floating address and an entry
+    /// for the cluster network.
     #[serde(rename = "net")]
     pub nets: Vec<Net>,
     /// Either `[machine.native]` or `[machine.riscv]`.
@@ -78,8 +86,10 @@ impl Default for Spec {
         Self {
             version: VERSION,
             name: String::new(),
+            labels: BTreeMap::new(),
             memory: None,
             ports: Vec::new(),
+            aliases: Vec::new(),
             console: None,
             clock: Clock::default(),
             boot_time: None,
@@ -145,7 +155,7 @@ impl Spec {
 }
 
 /// How the guest's clock advances.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Clock {
     /// Follow the host's clock
@@ -180,10 +190,11 @@ impl fmt::Display for Seed {
 serde_as_text!(Seed);
 
 /// Recordings of the recent execution, for `pollux debug` and `pollux snapshot restore`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct History {
     /// The directory for the recordings. Under a daemon, a replica uses the subdirectory with its host's name.
+    #[schema(value_type = String)]
     pub dir: PathBuf,
     /// The space that all recordings may take; the oldest are removed first.
     #[serde(default = "History::default_keep")]
@@ -210,7 +221,7 @@ impl History {
 }
 
 /// Defaults for the flags of `pollux observe watch`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Watch {
     /// The time between two checks. The default is 1s.

@@ -1,15 +1,34 @@
 //! The rules for a workload's network interfaces and published ports.
 
 use super::validate::{ValidationResult, ensure};
-use super::{Clock, Net, Port, Spec};
+use super::{Clock, Machine, Net, Port, Spec};
 
 const MAX_DNS_SERVERS: usize = 3;
+
+/// Whether `name` fits DNS (RFC 1035, 2.3.4). Like Docker, it allows `_`.
+pub(super) fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..64).contains(&label.len())
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    name.len() <= 253 && name.split('.').all(is_label)
+}
 
 impl Spec {
     /// The number of the machine's interfaces. `ports` without `net` implies one.
     #[must_use]
     pub fn interface_count(&self) -> usize {
-        self.nets.len().max(usize::from(!self.ports.is_empty()))
+        self.nets.len().max(usize::from(!self.ports.is_empty())) - usize::from(self.shares_interface())
+    }
+
+    /// Whether this is a native workload whose interface has a fixed address and also leads to the cluster network.
+    #[must_use]
+    pub fn shares_interface(&self) -> bool {
+        let has_own_address = |net: &Net| !net.cluster && net.ip.is_some() && net.switch.is_none();
+        matches!(self.machine, Machine::Native(_))
+            && self.nets.len() == 2
+            && self.cluster_net().is_some()
+            && self.nets.iter().any(has_own_address)
     }
 
     /// Attaches a workload that a daemon runs to the cluster network, unless it has `net`. A snapshot's machine cannot
@@ -44,18 +63,27 @@ impl Spec {
                 ensure(address.has_host(gateway) && gateway != address.ip, "net.gateway", cause, "check the prefix")?;
             }
         }
+        if let Some(alias) = self.aliases.iter().find(|alias| !is_dns_name(alias) || !alias.contains('.')) {
+            ensure(false, "aliases", format!("{alias:?} is not NAME.GROUP"), "use letters, digits, '-' and '_'")?;
+        }
+        let is_attached = self.aliases.is_empty() || self.nets.is_empty() || self.cluster_net().is_some();
+        ensure(is_attached, "aliases", "they are names on the cluster network", "add --net cluster")?;
+        let has_own_resolver =
+            self.shares_interface() && self.nets.iter().any(|net| !net.cluster && !net.dns.is_empty());
+        ensure(!has_own_resolver, "net.dns", "the cluster network has its own resolver", "remove it")?;
         let is_unique = |a: &Port| self.ports.iter().filter(|b| a.conflicts_with(b)).count() < 2;
         ensure(self.ports.iter().all(is_unique), "ports", "a host port is published twice", "remove one of the two")?;
         ensure(
             self.ports.is_empty() || self.nets.is_empty() || self.cluster_net().is_some(),
             "ports",
             "with `net` or --ip, ports are published only from the cluster network",
-            "remove -p: clients reach an address directly, and a switch has its own -p; a VM can add --net cluster",
+            "remove -p: clients reach an address directly, and a switch has its own -p; or add --net cluster",
         )
     }
 
     pub(super) fn validate_foreground_network(&self) -> ValidationResult {
         ensure(self.cluster_net().is_none(), "net.cluster", "only a daemon has a cluster network", "add -d")?;
+        ensure(self.aliases.is_empty(), "aliases", "only a daemon has a cluster network", "add -d")?;
         let hint = "add -d, or name a device with --net tap=NAME";
         ensure(self.floating_net().is_none(), "net.ip", "only a daemon creates the device for an address", hint)
     }

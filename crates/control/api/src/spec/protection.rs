@@ -4,9 +4,10 @@ use crate::units::{ByteSize, Interval};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
+use utoipa::ToSchema;
 
 /// Both replicas use the primary's values, so nothing changes at a failover.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct Protection {
     /// Whether the cluster keeps a backup. The default is true if the cluster has several hosts at creation.
@@ -81,7 +82,7 @@ impl Protection {
 }
 
 /// How the backup is kept identical to the primary.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum StrategyKind {
     /// The backup replays the log; events arrive at any instruction (VMware FT)
@@ -108,7 +109,8 @@ impl StrategyKind {
 }
 
 /// A replication strategy with its parameter.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct Strategy {
     pub kind: StrategyKind,
     /// See [`Protection::epoch_length`].
@@ -141,7 +143,7 @@ impl fmt::Display for Strategy {
 }
 
 /// What SIGTERM and SIGHUP do to a primary.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnTerm {
     /// Hand the workload over to the backup; stop it if there is none
@@ -152,7 +154,7 @@ pub enum OnTerm {
 }
 
 /// What a primary does when it loses its service network and the backup does not.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnNetLoss {
     /// Hand the workload over to the backup

@@ -1,6 +1,7 @@
 //! Validates the values and combinations in a workload specification that its types cannot enforce. No check reads a
 //! file.
 
+use super::network::is_dns_name;
 use super::{
     Clock, Console, Machine, MachineKind, Native, Protection, Restart, Riscv, Secret, Spec, Strategy, StrategyKind,
     VERSION, Volume,
@@ -13,6 +14,8 @@ use std::time::Duration;
 
 /// Number of virtio slots on the RISC-V board.
 const RISCV_SLOTS: usize = 8;
+/// `HOST_NAME_MAX` of Linux.
+const MAX_HOST_NAME_BYTES: usize = 64;
 
 /// Why a specification is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,6 +67,7 @@ impl Spec {
         ensure(is_valid, "memory", "not a multiple of 2M from 16M to 64G", "write a size such as 512M")?;
         let is_representable = self.boot_time.is_none_or(|seconds| seconds <= i64::MAX as u64 / 1_000_000_000);
         ensure(is_representable, "boot-time", "later than the year 2262", "write seconds since 1970")?;
+        ensure(!self.labels.contains_key(""), "labels", "a label has no name", "write NAME=VALUE")?;
         self.validate_network()?;
         self.validate_lifecycle()?;
         self.protection.validate(self.machine.kind())?;
@@ -127,7 +131,16 @@ impl Spec {
         let (cause, hint) = ("not supported for native workloads", "remove it");
         ensure(self.history.is_none(), "history", cause, hint)?;
         ensure(self.watch.is_none(), "watch", cause, hint)?;
-        ensure(self.nets.len() <= 1, "net", "a native workload has one interface", "remove the others")?;
+        let hint = "remove the others; only a floating address and the cluster network can share it";
+        ensure(self.nets.len() <= 1 || self.shares_interface(), "net", "a native workload has one interface", hint)?;
+        let is_host_name = |name: &str| name.len() <= MAX_HOST_NAME_BYTES && is_dns_name(name);
+        let (key, cause) = ("machine.native.hostname", "not a name of at most 64 characters");
+        ensure(
+            native.hostname.as_deref().is_none_or(is_host_name),
+            key,
+            cause,
+            "use letters, digits, '-', '_' and '.'",
+        )?;
         let (cause, hint) = ("it has not been pulled", "start the workload with `pollux run`");
         ensure(native.image.is_none() || native.rootfs.is_some(), "machine.native.image", cause, hint)?;
         ensure(

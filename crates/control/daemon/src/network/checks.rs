@@ -51,10 +51,14 @@ fn can_create_devices() -> CheckResult {
     let capabilities =
         status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
     if capabilities.is_none_or(|set| set & NETWORK_CAPABILITIES != NETWORK_CAPABILITIES) {
-        return Err(("CAP_NET_ADMIN or CAP_NET_RAW is missing".into(), "run the daemon as root".into()));
+        return Err((
+            "CAP_NET_ADMIN or CAP_NET_RAW is missing".into(),
+            "use the packaged systemd unit, or run the daemon as root".into(),
+        ));
     }
-    access("/dev/net/tun", Access::READ_OK | Access::WRITE_OK)
-        .map_err(|error| (format!("cannot use /dev/net/tun: {error}"), "run `modprobe tun`".to_owned()))?;
+    access("/dev/net/tun", Access::READ_OK | Access::WRITE_OK).map_err(|error| {
+        (format!("cannot use /dev/net/tun: {error}"), "run `modprobe tun`, and give it mode 0666".to_owned())
+    })?;
     devices::ip("link show dev lo").map_err(|cause| (cause, "install iproute2".to_owned()))?;
     Ok("TAP devices can be created".into())
 }

@@ -42,6 +42,8 @@ pub(super) struct Workload {
     pub(super) address: Option<Ipv4Addr>,
     floating: Option<Ipv4Addr>,
     ports: Vec<Port>,
+    #[serde(default)]
+    aliases: Vec<String>,
     is_stopped: bool,
 }
 
@@ -67,7 +69,13 @@ impl Plan {
             let floating = super::floating_interface(spec).map(|(address, _)| address.ip);
             plan.workloads.insert(
                 spec.name.clone(),
-                Workload { address: *address, floating, ports, is_stopped: state.desired == DesiredState::Stopped },
+                Workload {
+                    address: *address,
+                    floating,
+                    ports,
+                    aliases: spec.aliases.clone(),
+                    is_stopped: state.desired == DesiredState::Stopped,
+                },
             );
         }
         plan.workloads.values().any(|workload| workload.address.is_some()).then_some(plan)
@@ -77,12 +85,33 @@ impl Plan {
         Ok(serde_json::from_slice(&std::fs::read(path(dir, PLAN_FILE))?)?)
     }
 
+    /// Returns the aliases that each workload resolves: those in its own groups, with and without the group. If several
+    /// workloads have an alias, one that is not stopped gets it.
+    fn aliases(&self) -> BTreeMap<Ipv4Addr, BTreeMap<String, Ipv4Addr>> {
+        let mut workloads: Vec<_> = self.workloads.values().collect();
+        workloads.sort_by_key(|workload| !workload.is_stopped);
+        let mut groups = BTreeMap::<String, Vec<(String, Ipv4Addr)>>::new();
+        for (address, aliases) in workloads.iter().filter_map(|own| Some((own.address?, &own.aliases))) {
+            for (name, group) in aliases.iter().filter_map(|alias| alias.rsplit_once('.')) {
+                let names =
+                    [name.into(), format!("{name}.{group}")].map(|own: String| (own.to_ascii_lowercase(), address));
+                groups.entry(group.to_ascii_lowercase()).or_default().extend(names);
+            }
+        }
+        let mut visible = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for names in groups.values() {
+            names.iter().for_each(|(_, member)| visible.entry(*member).or_default().extend(names.iter().cloned()));
+        }
+        visible
+    }
+
     pub(super) fn to_directory(&self) -> Directory {
         let mut directory = Directory { peers: self.peers.keys().cloned().collect(), ..Directory::default() };
-        for (name, Workload { address, floating, ports, is_stopped }) in &self.workloads {
+        directory.names.aliases = self.aliases();
+        for (name, Workload { address, floating, ports, is_stopped, .. }) in &self.workloads {
             directory.members.extend(address.map(|address| (name.clone(), address)));
             directory.stopped.extend(address.filter(|_| *is_stopped));
-            directory.names.extend(floating.or(*address).map(|address| (name.to_ascii_lowercase(), address)));
+            directory.names.common.extend(address.or(*floating).map(|address| (name.to_ascii_lowercase(), address)));
             let forward = |port| Forward { guest: *address, ..pollux_vmm::publish::forward(port) };
             directory.forwards.extend(ports.iter().map(forward));
         }

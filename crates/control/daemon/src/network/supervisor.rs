@@ -131,8 +131,8 @@ impl Supervisor {
 }
 
 pub(super) fn faults_of(status: GatewayStatus) -> Vec<Fault> {
-    let port_hint =
-        "stop the program that has the port, or publish another; hosts on one machine need --publish-address";
+    let port_hint = "stop the program that has the port, or publish another; hosts on one machine need --publish-address, \
+        and ports without an IP address";
     let ports = status.unpublished.into_iter().map(|(name, cause)| (Some(WorkloadName(name)), cause, port_hint.into()));
     let links = status.unreachable.into_iter().map(|(host, cause)| {
         (

@@ -54,6 +54,9 @@ pub struct DemoArgs {
     /// Keep the cluster's directory with its logs and disks
     #[arg(long)]
     keep: bool,
+    /// Print the address of the cluster's dashboard, and keep the cluster running until Ctrl-C
+    #[arg(long)]
+    dashboard: bool,
 }
 
 /// Runs the demo and prints its result, as one JSON object if `json` is set. Returns whether all checks have passed.
@@ -62,6 +65,7 @@ pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     let cluster = LocalCluster::start(&binary()?, CLIENT_HOST + 1)?;
     cluster.run(0, &["cluster", "drain", &LocalCluster::host_name(CLIENT_HOST).0])?;
     print_step("started a cluster on this machine: host1 to host3 run replicas, and the clients connect to host4");
+    let dashboard = args.dashboard.then(|| open_dashboard(&cluster)).transpose()?;
     let result = run_failovers(args, &guest, &cluster);
     if args.keep || !result.as_ref().is_ok_and(|report| report.faults.is_empty()) {
         cluster.keep_directory();
@@ -70,6 +74,7 @@ pub fn run(args: &DemoArgs, json: bool) -> Result<bool> {
     let report = result?;
     let text = if json { serde_json::to_string(&report)? + "\n" } else { table::render(&report) };
     std::io::stdout().write_all(text.as_bytes())?;
+    dashboard.map(|address| keep_running(&guest, &cluster, &address)).transpose()?;
     Ok(report.faults.is_empty())
 }
 
@@ -123,13 +128,12 @@ fn start(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) -> Result<
     print_step(&format!("host1$ pollux {}", command.iter().map(quote).collect::<Vec<_>>().join(" ")));
     let started = Instant::now();
     cluster.run(0, &command)?;
-    let is_built_in = guest.kernel.is_none() && guest.program.is_none();
-    let is_responding = if is_built_in { tiny::is_responding } else { redis::is_responding };
-    wait_until(args.source.start_timeout.0, || Ok(is_responding(service).then_some(())))
+
+    wait_until(args.source.start_timeout.0, || Ok(is_responding(guest, service).then_some(())))
         .context("cannot reach the service")?;
     let boot_time = started.elapsed();
     print_step(&format!("the service responds at {service} after {:.1} s", boot_time.as_secs_f64()));
-    Ok((if is_built_in { tiny::start(service) } else { redis::start(service) }?, boot_time))
+    Ok((if is_built_in(guest) { tiny::start(service) } else { redis::start(service) }?, boot_time))
 }
 
 /// Waits until the workload is protected. Returns the hosts of the primary and the backup, and the primary's status.
@@ -162,6 +166,44 @@ fn run_failovers(args: &DemoArgs, guest: &GuestFiles, cluster: &LocalCluster) ->
     print_step("stopping the clients and reading every acknowledged write back");
     let report = DemoReport::new(&clients.finish()?, failovers).with_primary_stats(&first_primary_status);
     Ok(DemoReport { boot_s: boot_time.as_secs_f64(), digests_agreed, ..report })
+}
+
+/// Serves the dashboard on every host, and prints the address of the one that is never killed.
+fn open_dashboard(cluster: &LocalCluster) -> Result<String> {
+    let listen = |host| cluster.run(host, &["api", "listen", "127.0.0.1:0"]);
+    let urls = (0..=CLIENT_HOST).map(listen).collect::<Result<Vec<_>>>()?;
+    let token = cluster.run(CLIENT_HOST, &["api", "token", "demo", "--role", "admin"])?;
+    let address = format!("{}/#token={}", urls[CLIENT_HOST].trim(), token.trim());
+    print_step(&format!("the dashboard is at {address}"));
+    print_step("its certificate is from the cluster's own CA, so the browser asks for a confirmation");
+    Ok(address)
+}
+
+/// Keeps sending requests, so that the dashboard has something to show, until a termination signal arrives.
+fn keep_running(guest: &GuestFiles, cluster: &LocalCluster, address: &str) -> Result<()> {
+    let mut signals = pollux_io::signals::termination_signals()?;
+    let port = cluster
+        .client(CLIENT_HOST)
+        .daemon()
+        .workload(WORKLOAD_NAME)?
+        .spec
+        .ports
+        .first()
+        .map_or(0, |port| port.host.port());
+    print_step(&format!("the cluster keeps running until Ctrl-C: {address}"));
+    while signals.pending().next().is_none() {
+        is_responding(guest, (LocalCluster::publish_address(CLIENT_HOST), port).into());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+fn is_built_in(guest: &GuestFiles) -> bool {
+    guest.kernel.is_none() && guest.program.is_none()
+}
+
+fn is_responding(guest: &GuestFiles, service: SocketAddr) -> bool {
+    if is_built_in(guest) { tiny::is_responding(service) } else { redis::is_responding(service) }
 }
 
 fn print_step(text: &str) {

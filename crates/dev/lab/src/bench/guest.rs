@@ -18,8 +18,6 @@ const PACKAGES: [&str; 8] =
     ["openssl", "python3-minimal", "mawk", "gron", "openjdk-21-jre-headless", "gcc", "sqlite3", "redis-server"];
 /// Size of the root disk.
 const DISK_BYTES: u64 = 3 << 29;
-/// Disables the image's redis service; the driver script starts redis when needed.
-const DISABLED_REDIS_SERVICE: &str = "# Not executable: the benchmark's driver starts redis itself.\n";
 
 /// The files that every system boots.
 #[derive(Debug, Default)]
@@ -61,7 +59,7 @@ impl Guest {
             });
         }
         log("preparing the Debian image (the first build takes a few minutes)");
-        let image = args.debian.build(&PACKAGES, DISK_BYTES, "bench-overlay", &OVERLAY_FILES).context(
+        let image = args.debian.build(&PACKAGES, DISK_BYTES, &OVERLAY_FILES).context(
             "cannot build the Debian guest (`pollux-lab bench vm --kernel FILE` runs the built-in \
              workloads without it)",
         )?;
@@ -90,9 +88,8 @@ impl Guest {
 }
 
 /// Files added on top of the Debian image.
-const OVERLAY_FILES: [OverlayFile; 10] = [
+const OVERLAY_FILES: [OverlayFile; 9] = [
     ("etc/inittab", include_bytes!("guest/inittab"), 0o644),
-    ("etc/pollux/services/redis", DISABLED_REDIS_SERVICE.as_bytes(), 0o644),
     ("bench/driver", DRIVER_SCRIPT.as_bytes(), 0o755),
     ("bench/workloads", WORKLOADS_ELF, 0o755),
     ("bench/workloads.c", super::native::SOURCE.as_bytes(), 0o644),

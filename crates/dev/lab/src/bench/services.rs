@@ -70,7 +70,7 @@ fn start_host_redis(root: &Path, processes: &mut Processes) -> Result<SocketAddr
 
 /// Measures the same programs on the host kernel, as a native workload and as a protected native workload.
 pub fn bench_native(args: &ServiceArgs, out: &Path) -> Result<bool> {
-    let (archive, directory) = (args.debian.build_rootfs(&["redis-server"])?, tempfile::tempdir()?);
+    let (archive, directory) = (args.debian.build_rootfs(&["redis-server"], &[])?, tempfile::tempdir()?);
     let (root, mut processes) = (directory.path(), Processes::default());
     let unpacked = Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(root).arg("--exclude=dev/*").status();
     ensure!(unpacked.context("cannot start tar")?.success(), "cannot unpack the root file system");
@@ -106,7 +106,7 @@ pub fn bench_native(args: &ServiceArgs, out: &Path) -> Result<bool> {
 pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Result<bool> {
     let (root, image);
     let guest = if is_native {
-        root = args.debian.build_rootfs(&["redis-server"])?;
+        root = args.debian.build_rootfs(&["redis-server"], &[])?;
         Guest::Native(&root)
     } else {
         image = papers::image(&args.debian, true)?;

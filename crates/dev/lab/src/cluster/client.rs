@@ -3,7 +3,7 @@
 //! Invariant: each response is the previous one plus 1. Only a request whose response was lost may or may not count.
 
 use anyhow::{Result, bail, ensure};
-use pollux_image::BuildOptions;
+use pollux_demo::guest_files::DebianSource;
 use rustix::net::sockopt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -50,17 +50,16 @@ impl Service {
 
     /// Returns the last arguments of `pollux run`, for a volume in `directory`. Builds the root file system if necessary.
     pub fn run_args(self, directory: &Path) -> Result<Vec<String>> {
-        let (name, ip, mut options) = (self.name(), self.address().ip(), BuildOptions::default());
+        let (name, ip, debian) = (self.name(), self.address().ip(), DebianSource::default());
         let (root, rest) = match self {
             Self::Redis => {
-                let root = pollux_image::build_root_subset(&options, &["/usr/bin/redis-server".into()], &mut ())?;
+                let root = debian.build_rootfs(&["redis-server"], &["/usr/bin/redis-server"])?;
                 (root, ["--"].into_iter().chain(REDIS_COMMAND.split(' ')).collect())
             }
             Self::Postgres => {
-                options.packages = vec!["postgresql".into(), "tzdata".into()];
                 let rest = vec!["-u", "65534:65534", "--stop-signal", "SIGINT", "--", "bash", "-ec", POSTGRES_SCRIPT];
-                let files: Vec<_> = POSTGRES_FILES.split(' ').map(String::from).collect();
-                (pollux_image::build_root_subset(&options, &files, &mut ())?, rest)
+                let files: Vec<_> = POSTGRES_FILES.split(' ').collect();
+                (debian.build_rootfs(&["postgresql"], &files)?, rest)
             }
         };
         let volume = format!("--volume={}/{name}.img:/data,size=256M", directory.display());

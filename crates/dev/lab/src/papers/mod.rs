@@ -155,7 +155,7 @@ impl ExperimentContext<'_> {
 /// Builds the guest image with the load-generating agent and the services under test. `quick` omits PostgreSQL.
 pub(crate) fn image(debian: &DebianSource, quick: bool) -> Result<Image> {
     eprintln!("papers: preparing the Debian image (the first build takes a few minutes)");
-    debian.build(&PACKAGES[..PACKAGES.len() - usize::from(quick)], DISK_BYTES, "papers-overlay", &FILES)
+    debian.build(&PACKAGES[..PACKAGES.len() - usize::from(quick)], DISK_BYTES, &FILES)
 }
 
 pub fn run(args: &PapersArgs) -> Result<bool> {

@@ -38,7 +38,7 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     measure("VM with the job, checkpoints", &vm)?;
     drop(vm);
     if cfg!(target_arch = "x86_64") {
-        let root = ctx.args.debian.build_rootfs(&["redis-server"])?;
+        let root = ctx.args.debian.build_rootfs(&["redis-server"], &[])?;
         for (name, backup) in [("native, no backup", BackupKind::None), ("native, lockstep", BackupKind::Local)] {
             measure(name, &Vm::start(&Guest::Native(&root), backup)?)?;
         }

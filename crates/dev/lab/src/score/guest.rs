@@ -20,7 +20,8 @@ use std::sync::Arc;
 const PACKAGES: [&str; 8] =
     ["redis-server", "postgresql", "dpkg", "findutils", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
 /// Files added to the image.
-const FILES: [OverlayFile; 5] = [
+const FILES: [OverlayFile; 6] = [
+    pollux_demo::guest_files::REDIS_SERVICE,
     crate::papers::DATABASE_SCRIPT,
     crate::papers::ORDERS_SQL,
     ("opt/faults/strange.c", include_bytes!("guest/strange.c"), 0o644),
@@ -98,7 +99,7 @@ fn tail(console: &str) -> &str {
 /// Boots the guest and builds the fault programs in it.
 pub fn prepare(debian: &DebianSource) -> Result<BaseSnapshot> {
     eprintln!("score: preparing the Debian image (the first build takes a few minutes)");
-    let image = debian.build(&PACKAGES, DISK_BYTES, "score-overlay", &FILES)?;
+    let image = debian.build(&PACKAGES, DISK_BYTES, &FILES)?;
     eprintln!("score: booting the guest");
     let mut vm = boot(&image)?;
     run_until_output(&mut vm, "root@pollux", 300)?;

@@ -1,3 +1,4 @@
 //! Syscalls that have no safe binding: the only `unsafe` code of this crate.
 
+pub(crate) mod memory;
 pub(crate) mod tap;

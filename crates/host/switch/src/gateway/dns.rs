@@ -1,4 +1,4 @@
-//! Answers DNS queries for the names of a cluster's workloads: `NAME` and `NAME.pollux.internal`.
+//! Answers DNS queries for the names of a cluster's workloads: `NAME` and `NAME.pollux.internal`, and their aliases.
 //!
 //! Source: RFC 1035, 4.1. `.internal` is reserved for private use.
 
@@ -14,9 +14,17 @@ const NO_ERROR: u8 = 0;
 const SERVER_FAILURE: u8 = 2;
 const NAME_ERROR: u8 = 3;
 
-/// Returns the response to `query`, or `None` if it is malformed or for the upstream resolver. The keys of `names` are
-/// in lower case.
-pub(crate) fn respond(query: &[u8], names: &BTreeMap<String, Ipv4Addr>, has_upstream: bool) -> Option<Vec<u8>> {
+/// The addresses that the resolver returns. All names are in lower case.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Names {
+    /// The names that every guest resolves.
+    pub common: BTreeMap<String, Ipv4Addr>,
+    /// The names that only one guest resolves, by that guest's address. They take precedence.
+    pub aliases: BTreeMap<Ipv4Addr, BTreeMap<String, Ipv4Addr>>,
+}
+
+/// Returns the response to the `query` of `guest`, or `None` if it is malformed or for the upstream resolver.
+pub(crate) fn respond(query: &[u8], (names, guest): (&Names, Ipv4Addr), has_upstream: bool) -> Option<Vec<u8>> {
     let (header, mut rest) = query.split_first_chunk::<HEADER_BYTES>()?;
     if header[2] & 0xf8 != 0 || header[4..6] != [0, 1] {
         return None;
@@ -31,7 +39,12 @@ pub(crate) fn respond(query: &[u8], names: &BTreeMap<String, Ipv4Addr>, has_upst
     let question = query.get(HEADER_BYTES..query.len() - rest.len() + 5).filter(|question| question.len() <= 259)?;
     let name = labels.join(".");
     let in_domain = name.strip_suffix(CLUSTER_DOMAIN).and_then(|name| name.strip_suffix('.'));
-    let address = names.get(in_domain.unwrap_or(&name));
+    let address = names
+        .aliases
+        .get(&guest)
+        .into_iter()
+        .chain([&names.common])
+        .find_map(|own| own.get(in_domain.unwrap_or(&name)));
     let code = match (address, in_domain) {
         (Some(_), _) => NO_ERROR,
         (None, Some(_)) => NAME_ERROR,
@@ -60,14 +73,18 @@ mod tests {
 
     #[test]
     fn only_workload_names_are_answered() {
-        let names = BTreeMap::from([("db".to_owned(), Ipv4Addr::new(10, 0, 2, 16))]);
-        let code_and_answers = |name, kind| respond(&query(name, kind), &names, true).map(|r| (r[3] & 15, r[7]));
+        let [db, other] = [16, 17].map(|last| Ipv4Addr::new(10, 0, 2, last));
+        let names =
+            Names { common: [("db".into(), db)].into(), aliases: [(other, [("db".into(), other)].into())].into() };
+        assert!(respond(&query("db", 1), (&names, other), true).unwrap().ends_with(&other.octets()));
+        let names = (&names, db);
+        let code_and_answers = |name, kind| respond(&query(name, kind), names, true).map(|r| (r[3] & 15, r[7]));
         assert_eq!(code_and_answers("DB", 1), Some((NO_ERROR, 1)));
         assert_eq!(code_and_answers("db.pollux.internal", 28), Some((NO_ERROR, 0)));
         assert_eq!(code_and_answers("web.pollux.internal", 1), Some((NAME_ERROR, 0)));
         assert_eq!(code_and_answers("db.example.com", 1), None);
         let query = query("db", 1);
-        assert!(respond(&query, &names, true).unwrap().ends_with(&[0, 4, 10, 0, 2, 16]));
-        assert!((0..query.len()).all(|length| respond(&query[..length], &names, false).is_none()));
+        assert!(respond(&query, names, true).unwrap().ends_with(&[0, 4, 10, 0, 2, 16]));
+        assert!((0..query.len()).all(|length| respond(&query[..length], names, false).is_none()));
     }
 }

@@ -176,7 +176,9 @@ fn gateway_survives_malformed_frames() {
         let frame = malformed_frame(&mut rng);
         gateway.handle_frame(&poller, PortId(1), &frame, now);
         lease.intercept(&frame, |response| assert!(response.len() <= stack::FRAME_BYTES));
-        dns::respond(frame.get(2..).unwrap_or_default(), &BTreeMap::new(), false);
+        dns::respond(frame.get(2..).unwrap_or_default(), (&dns::Names::default(), GUEST), false);
+        let translation = translation::Translation::new(&mut lease.clone(), &lease, [2; 6]);
+        let _ = (translation.outbound(&mut frame.clone(), drop), translation.inbound(&mut frame.clone(), drop));
         if round % 16 == 0 {
             now += Duration::from_millis(rng.below(100) as u64);
             gateway.poll(now);

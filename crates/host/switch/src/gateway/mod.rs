@@ -9,7 +9,7 @@
 //! blocks.
 
 mod dhcp;
-mod dns;
+pub(crate) mod dns;
 mod flow;
 mod fragments;
 #[cfg(test)]
@@ -23,6 +23,7 @@ mod scale_tests;
 mod stack;
 pub(crate) mod static_lease;
 mod tcp;
+pub(crate) mod translation;
 mod udp;
 
 use crate::config::{Config, MacAddr, ProxyVersion};
@@ -62,8 +63,7 @@ pub(crate) struct Gateway {
     /// The resolver's address as guests see it.
     dns: Option<Ipv4Addr>,
     dns_upstream: Option<SocketAddr>,
-    /// The names that the resolver answers itself, in lower case.
-    pub(crate) names: BTreeMap<String, Ipv4Addr>,
+    pub(crate) names: dns::Names,
     stack: Stack,
     /// Each guest's MAC, and when its last announcement forced a retransmission. Empty in a cluster, where the mesh
     /// knows the MACs.
@@ -106,7 +106,7 @@ impl Gateway {
             mac,
             dns,
             dns_upstream,
-            names: BTreeMap::new(),
+            names: dns::Names::default(),
             stack: Stack::new(mac, seed, now),
             neighbors: BTreeMap::new(),
             dhcp: DhcpServer::new(&config, virtual_addresses.dns),
@@ -321,7 +321,7 @@ impl Gateway {
         let Some((from, to, payload)) = packet::parse_udp(&packet) else { return false };
         let (guest, to) = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
         if self.dns.is_some_and(|dns| to == SocketAddrV4::new(dns, DNS_PORT))
-            && let Some(response) = dns::respond(payload, &self.names, self.dns_upstream.is_some())
+            && let Some(response) = dns::respond(payload, (&self.names, packet.source), self.dns_upstream.is_some())
         {
             packet::emit_udp(&mut self.stack.queues, (UNRESOLVED_MAC, self.mac), to, guest, &response);
             return true;

@@ -7,7 +7,6 @@ use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
 use pollux_native::ProgressProbe;
-use pollux_storage::image::DiskImage;
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
@@ -47,8 +46,8 @@ pub trait MachineFactory {
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder;
-    /// Copies the boot files and replicated disks into `directory`, and returns a config that refers to the copies.
-    /// A relative path names an earlier copy, and is kept.
+    /// Adds the boot files and replicated disks to `directory`, or links to them, and returns a config that names them
+    /// there. A relative path names a file that the cluster already has, and is kept.
     fn export_files(&self, directory: &Path) -> Result<MachineSpec>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;
@@ -117,33 +116,18 @@ pub(super) fn write_boot_file(directory: &Path, name: &str, bytes: &[u8]) -> Res
     Ok(name.into())
 }
 
-/// Copies a boot file into the export `directory`, and returns its relative path.
-pub(super) fn copy_boot_file(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
+/// Adds a symbolic link to the file `from` to the export `directory`, and returns its relative path. A relative `from`
+/// names a file that the cluster already has, and is returned unchanged.
+pub(super) fn link_file(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
     if from.is_relative() {
         return Ok(from.into());
     }
-    let copy = || -> Result<()> {
+    let link = || -> Result<()> {
         anyhow::ensure!(from.metadata()?.is_file(), "not a regular file");
-        let mut source = File::open(from)?;
-        Ok(pollux_fs::replace_with(&directory.join(name), 0o600, |to| std::io::copy(&mut source, to).map(drop))?)
+        File::open(from)?;
+        Ok(std::os::unix::fs::symlink(from, directory.join(name))?)
     };
-    copy().with_context(|| format!("cannot copy {}", from.display()))?;
-    Ok(name.into())
-}
-
-/// Copies a disk image into the export `directory`, and returns its relative path. Fails if a workload is writing to
-/// the image.
-pub(super) fn copy_disk(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
-    if from.is_relative() {
-        return Ok(from.into());
-    }
-    let _lock = DiskImage::open(from, true, true)?;
-    let to = directory.join(name);
-    let copied = pollux_image::copy_disk_image(from, &to);
-    copied
-        .and_then(|()| File::open(&to)?.sync_all())
-        .and_then(|()| pollux_fs::sync_parent(&to))
-        .with_context(|| format!("cannot copy {}", from.display()))?;
+    link().with_context(|| format!("cannot copy {}", from.display()))?;
     Ok(name.into())
 }
 

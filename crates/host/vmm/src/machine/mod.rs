@@ -12,10 +12,12 @@ mod riscv;
 pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
 pub use native::serve_if_runner;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::Machine;
-use std::path::Path;
+use pollux_api::spec::{Disk, DiskMode, Machine};
+use pollux_storage::image::DiskImage;
+use std::os::unix::fs::PermissionsExt;
+use tempfile::TempDir;
 
 /// Returns the factory for the type of machine in `spec`.
 #[must_use]
@@ -26,10 +28,29 @@ pub fn factory(spec: &Spec) -> &dyn MachineFactory {
     }
 }
 
-/// Copies the boot files and the replicated disks of `spec` into the empty `directory`, and creates missing volumes there.
-///
-/// Returns a specification that names the copies relative to `directory`. Shared disks keep their absolute paths.
-pub fn export_files(spec: &Spec, directory: &Path) -> Result<Spec> {
+/// The files of a workload, ready to be sent to a daemon.
+#[derive(Debug)]
+pub struct Export {
+    /// Names the files relative to `directory`. Shared disks keep their absolute paths, and anonymous volumes stay so.
+    pub spec: Spec,
+    /// Has the boot files and the replicated disks, or symbolic links to them.
+    pub directory: TempDir,
+    /// No workload can write to the disks while they are open.
+    _disks: Vec<DiskImage>,
+}
+
+/// Collects the files at the absolute paths in `spec`. Packs directories, and creates the volumes that do not exist.
+pub fn export_files(spec: &Spec) -> Result<Export> {
     crate::snapshot::check_disks(spec)?;
-    Ok(Spec { machine: factory(spec).export_files(directory)?, ..spec.clone() })
+    let is_copied = |disk: &Disk| disk.mode == DiskMode::Replicated && disk.path.is_absolute() && disk.path.exists();
+    let disks = spec.machine.disks().into_iter().filter(is_copied).map(|disk| DiskImage::open(&disk.path, true, true));
+    let (_disks, directory) = (disks.collect::<Result<_, _>>()?, private_directory()?);
+    let spec = Spec { machine: factory(spec).export_files(directory.path())?, ..spec.clone() };
+    Ok(Export { spec, directory, _disks })
+}
+
+/// Creates a temporary directory that no other user can read.
+pub fn private_directory() -> Result<TempDir> {
+    let directory = tempfile::Builder::new().prefix("pollux-").permissions(PermissionsExt::from_mode(0o700)).tempdir();
+    directory.context("cannot create a temporary directory")
 }

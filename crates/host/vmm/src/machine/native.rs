@@ -1,8 +1,8 @@
 //! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
-    rng_seed, snapshot_mismatch, write_boot_file,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, read_boot_file, rng_seed,
+    snapshot_mismatch, write_boot_file,
 };
 use crate::orbit::Runner;
 use crate::recording::load_machine;
@@ -82,25 +82,31 @@ impl MachineFactory for Native {
 
     fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
         let mut copy = self.clone();
-        copy.snapshot = self.snapshot.as_deref().map(|from| copy_boot_file(from, directory, "snapshot")).transpose()?;
+        copy.snapshot = self.snapshot.as_deref().map(|from| link_file(from, directory, "snapshot")).transpose()?;
         copy.rootfs = match &self.rootfs {
             Some(archive) if archive.is_relative() || !archive.is_dir() => {
-                Some(copy_boot_file(archive, directory, "rootfs.tar")?)
+                Some(link_file(archive, directory, "rootfs.tar")?)
             }
             None if self.entrypoint.is_empty() && self.command.is_empty() => None,
             _ => Some(write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?),
         };
+        copy.overlay = match &self.overlay {
+            Some(path) if path.is_absolute() && path.is_dir() => {
+                Some(write_boot_file(directory, "overlay.tar", &rootfs::pack_directory(path)?)?)
+            }
+            path => path.as_deref().map(|archive| link_file(archive, directory, "overlay.tar")).transpose()?,
+        };
         for (index, secret) in copy.secrets.iter_mut().enumerate().filter(|(_, secret)| secret.source.is_absolute()) {
             secret.source = write_boot_file(directory, &format!("secret{index}"), &read_secret(secret)?)?;
         }
-        let is_new = |volume: &Volume| volume.source.is_absolute() || volume.is_anonymous();
-        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| is_new(volume)) {
+
+        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| volume.source.is_absolute()) {
             let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
                 volume::read(&image)?;
-                copy_disk(&image, directory, &name)?;
+                link_file(&image, directory, &name)?;
             } else {
-                let has_parent = volume.is_anonymous() || image.parent().is_some_and(Path::is_dir);
+                let has_parent = image.parent().is_some_and(Path::is_dir);
                 ensure!(
                     has_parent,
                     "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory"
@@ -125,7 +131,7 @@ fn restore(path: &Path, spec: &Spec, disk_bytes: &[u64]) -> Result<NativeMachine
     let has_memory = spec.memory.is_none() || memory_bytes == spec.memory_bytes();
     ensure!(has_memory, snapshot_mismatch(path, "memory in bytes is", &memory_bytes));
     ensure!(volumes == disk_bytes, snapshot_mismatch(path, "volume sizes in bytes are", &volumes));
-    ensure!(nics == spec.nets.len(), snapshot_mismatch(path, "number of interfaces is", &nics));
+    ensure!(nics == spec.interface_count(), snapshot_mismatch(path, "number of interfaces is", &nics));
     machine.apply(&Input::Entropy { slot: 0, request: 0, bytes: rng_seed(spec)?.into() });
     Ok(machine)
 }
@@ -169,9 +175,14 @@ fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
     }
 }
 
-/// Returns the root file system with the secrets. Every host that has the same boot files gets the same bytes.
+/// Returns the root file system with the overlay and the secrets. Every host that has the same boot files gets the same bytes.
 fn root_image(native: &mut Native) -> Result<Vec<u8>> {
     let mut root = read_rootfs(native)?;
+    if let Some(path) = &native.overlay {
+        let overlay = if path.is_dir() { rootfs::pack_directory(path)? } else { read_boot_file(path, "overlay")? };
+        root = rootfs::apply_overlay(&root, &overlay)
+            .with_context(|| format!("cannot use the overlay {}", path.display()))?;
+    }
     if !native.secrets.is_empty() {
         let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
         let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
@@ -198,9 +209,10 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     let image = ImageConfig::from_archive(&root);
     let args = argv(&native, &image);
     ensure!(!args.is_empty(), NO_PROGRAM);
+    let hostname = native.hostname.unwrap_or_else(|| spec.name.clone());
     let mut env = DEFAULT_ENV.map(str::to_owned).to_vec();
     // The entry points of some images rely on it.
-    env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={}", spec.name)));
+    env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={hostname}")));
     image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
     if pollux_image::has_file(&root, JVM_LIBRARY) {
         configure_jvm(&mut env);
@@ -218,9 +230,14 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
         user: native.user.unwrap_or(image.user).into_bytes(),
         epoch_ns: boot_time_ns(spec),
         seed: rng_seed(spec)?,
-        hostname: spec.name.clone().into_bytes(),
+        hostname: hostname.into_bytes(),
         max_memory: spec.memory_bytes(),
-        net: spec.nets.first().map(|net| nic(net.mac(&spec.name, 0))),
+        net: spec
+            .nets
+            .iter()
+            .enumerate()
+            .min_by_key(|(_, net)| net.cluster)
+            .map(|(index, net)| nic(net.mac(&spec.name, index))),
         is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         volumes: volumes.collect(),
     })

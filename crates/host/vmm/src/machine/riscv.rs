@@ -1,8 +1,8 @@
 //! [`MachineFactory`] and [`HostedMachine`] for the RISC-V virtual machine.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, copy_boot_file, copy_disk, read_boot_file,
-    rng_seed, snapshot_mismatch,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, read_boot_file, rng_seed,
+    snapshot_mismatch,
 };
 use crate::engine;
 use crate::orbit::Runner;
@@ -46,12 +46,12 @@ impl MachineFactory for Riscv {
         let mut copy = self.clone();
         let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
         for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
-            *path = path.as_deref().map(|from| copy_boot_file(from, directory, name)).transpose()?;
+            *path = path.as_deref().map(|from| link_file(from, directory, name)).transpose()?;
         }
         for (slot, disk) in disks.iter_mut().enumerate() {
             let path = &disk.path;
             disk.path = match disk.mode {
-                DiskMode::Replicated => copy_disk(path, directory, &format!("disk{slot}.img"))?,
+                DiskMode::Replicated => link_file(path, directory, &format!("disk{slot}.img"))?,
                 DiskMode::Shared => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
             };
         }

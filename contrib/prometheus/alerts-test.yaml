@@ -1,0 +1,117 @@
+# `promtool test rules alerts-test.yaml` checks that each alert is silent at first, and fires later.
+rule_files: [alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_desired{name="db", instance="a"}', values: "1x9" }
+      - { series: 'pollux_workload_running{name="db", instance="a"}', values: "1 0 1 0x6" }
+      - { series: 'pollux_workload_desired{name="stopped", instance="a"}', values: "0x9" }
+      - { series: 'pollux_workload_running{name="stopped", instance="a"}', values: "0x9" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxWorkloadDown }
+      - eval_time: 5m
+        alertname: PolluxWorkloadDown
+        exp_alerts:
+          - exp_labels: { name: db, severity: critical }
+            exp_annotations: { summary: "db should run, but does not; see `pollux status db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_running{name="db", instance="a"}', values: "1x9" }
+      - { series: 'pollux_workload_desired_backups{name="db", instance="a"}', values: "1x9" }
+      - { series: 'pollux_workload_protected{name="db", instance="a"}', values: "1 0x8" }
+      - { series: 'pollux_workload_running{name="alone", instance="a"}', values: "1x9" }
+      - { series: 'pollux_workload_desired_backups{name="alone", instance="a"}', values: "0x9" }
+      - { series: 'pollux_workload_protected{name="alone", instance="a"}', values: "0x9" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: PolluxWorkloadUnprotected }
+      - eval_time: 5m
+        alertname: PolluxWorkloadUnprotected
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "db might not survive the loss of a host; see `pollux status db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_restarts_total{name="db", instance="a"}', values: "3 3 3 4 4" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: PolluxWorkloadRestarted }
+      - eval_time: 4m
+        alertname: PolluxWorkloadRestarted
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "db has lost its memory and its connections; see `pollux logs --previous db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_workload_failovers_total{name="db", instance="a"}', values: "0 0 0 1 1" }
+      - { series: 'pollux_workload_failovers_total{name="db", instance="b"}', values: "0 0 0 1 1" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: PolluxFailover }
+      - eval_time: 4m
+        alertname: PolluxFailover
+        exp_alerts:
+          - exp_labels: { name: db, severity: info }
+            exp_annotations: { summary: "A backup of db has taken over; see `pollux cluster events`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_host_up{host="c", instance="a"}', values: "0x9" }
+      - { series: 'pollux_host_up{host="c", instance="b"}', values: "1 1 1 0x6" }
+    alert_rule_test:
+      - { eval_time: 2m, alertname: PolluxHostDown }
+      - eval_time: 6m
+        alertname: PolluxHostDown
+        exp_alerts:
+          - exp_labels: { host: c, severity: warning }
+            exp_annotations: { summary: "The daemon of c sends no heartbeats" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_store_up{instance="a"}', values: "1 1 0x7" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxStoreDown }
+      - eval_time: 4m
+        alertname: PolluxStoreDown
+        exp_alerts:
+          - exp_labels: { instance: a, severity: critical }
+            exp_annotations: { summary: "a cannot use the store, and so could not take over; see `pollux doctor`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_output_delay_seconds_bucket{name="db", le="0.001"}', values: "0+9x3 27x20" }
+      - { series: 'pollux_output_delay_seconds_bucket{name="db", le="0.5"}', values: "0+9x3 36+900x20" }
+      - { series: 'pollux_output_delay_seconds_bucket{name="db", le="+Inf"}', values: "0+9x3 36+900x20" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: PolluxOutputDelayHigh }
+      - eval_time: 15m
+        alertname: PolluxOutputDelayHigh
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "1% of the outputs of db wait over 100 ms for its backup" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_lag_seconds_bucket{name="db", le="0.001"}', values: "0+9x3 27x20" }
+      - { series: 'pollux_lag_seconds_bucket{name="db", le="4.3"}', values: "0+9x3 36+900x20" }
+      - { series: 'pollux_lag_seconds_bucket{name="db", le="+Inf"}', values: "0+9x3 36+900x20" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: PolluxBackupLagging }
+      - eval_time: 15m
+        alertname: PolluxBackupLagging
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "The backup of db is over 1 s behind, which lengthens a failover" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_findings{name="db", instance="a"}', values: "0 0 1 1" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxFinding }
+      - eval_time: 3m
+        alertname: PolluxFinding
+        exp_alerts:
+          - exp_labels: { name: db, severity: warning }
+            exp_annotations: { summary: "An observer has found a problem in db; see `pollux status db`" }
+  - interval: 1m
+    input_series:
+      - { series: 'pollux_store_up{instance="a"}', values: "1 1 stale" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: PolluxNotScraped }
+      - eval_time: 5m
+        alertname: PolluxNotScraped
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations: { summary: "Prometheus reaches no host, so the other alerts cannot fire" }

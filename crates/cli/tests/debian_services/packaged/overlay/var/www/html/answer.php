@@ -1,0 +1,1 @@
+<?php echo "answer ", 6 * 7;

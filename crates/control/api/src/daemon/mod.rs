@@ -1,0 +1,313 @@
+//! Client for the HTTP API of a daemon, on its Unix socket or over TLS. docs/reference/openapi.json describes the API.
+
+mod http;
+mod remote;
+
+pub use http::{MAX_JSON_BYTES, SESSION_PROTOCOL, fuzz_response};
+pub use remote::{Remote, enable_keepalive};
+
+use crate::client::Connection;
+use crate::error::{Error, ErrorCode};
+use crate::management::{
+    Applied, HostList, Job, JobState, ListenerInfo, ListenerSettings, NewToken, ProtectionRequest, RecoveryRequest,
+    TokenInfo,
+};
+use crate::request::{ReplicaRequest, Response, Side, Task};
+use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
+use crate::units::Interval;
+use crate::{Endpoint, paths};
+use http::{Body, Transport};
+use pollux_cluster::HostName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// How long a response may take by default. It covers a slow read of the store and a connection to another host.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a wait for a job continues while the daemon is unreachable, and how often it tries.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The entry of an uploaded archive that holds the specification as JSON.
+pub const SPEC_ENTRY: &str = "spec.json";
+
+/// Writes the tar archive with a workload's specification and files.
+pub type WriteArchive<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
+
+/// A client for one cluster. An error response becomes `Err`; a failure of the connection has the code `Unreachable`.
+#[derive(Clone, Debug)]
+pub struct DaemonClient {
+    transport: Transport,
+    timeout: Option<Duration>,
+}
+
+/// Percent-encodes a path segment or a query value (RFC 3986, 2.1).
+fn encode(text: &str) -> String {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_unreserved(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
+        .collect()
+}
+
+fn workload_path(name: &str, rest: impl std::fmt::Display) -> String {
+    format!("/v1/workloads/{}{rest}", encode(name))
+}
+
+fn timeout_query(timeout: Option<Interval>) -> String {
+    timeout.map(|timeout| format!("?timeout={}", encode(&timeout.to_string()))).unwrap_or_default()
+}
+
+fn json_body(value: &impl Serialize) -> Result<Body<'static>, Error> {
+    serde_json::to_vec(value).map(Body::Json).map_err(|error| Error::from_chain(&error))
+}
+
+impl DaemonClient {
+    /// A client for the daemon whose state directory is `host_dir`. It waits 30 s for a response.
+    #[must_use]
+    pub fn local(host_dir: &Path) -> Self {
+        Self { transport: Transport::Unix(paths::daemon_socket(host_dir)), timeout: Some(DEFAULT_TIMEOUT) }
+    }
+
+    /// A client for the first host of `remote` that accepts a connection. It waits 30 s for a response.
+    #[must_use]
+    pub fn remote(remote: Remote) -> Self {
+        Self { transport: Transport::Tls(remote), timeout: Some(DEFAULT_TIMEOUT) }
+    }
+
+    /// Changes how long each response may take; `None` for no limit.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Whether a local daemon listens on its socket, even a suspended one. Always true for a remote one.
+    #[must_use]
+    pub fn is_listening(&self) -> bool {
+        match &self.transport {
+            Transport::Unix(socket) => Endpoint::new(socket).is_listening(),
+            Transport::Tls(_) => true,
+        }
+    }
+
+    fn send<T: DeserializeOwned>(&self, method: &str, target: &str, body: Body<'_>) -> Result<T, Error> {
+        self.transport.call((method, target), body, self.timeout)
+    }
+
+    fn get<T: DeserializeOwned>(&self, target: &str) -> Result<T, Error> {
+        self.send("GET", target, Body::None)
+    }
+
+    fn post<T: DeserializeOwned>(&self, target: &str) -> Result<T, Error> {
+        self.send("POST", target, Body::None)
+    }
+
+    fn delete<T: DeserializeOwned>(&self, target: &str) -> Result<T, Error> {
+        self.send("DELETE", target, Body::None)
+    }
+
+    /// All workloads of the cluster.
+    pub fn list(&self) -> Result<Vec<WorkloadInfo>, Error> {
+        self.get("/v1/workloads")
+    }
+
+    /// One workload.
+    pub fn workload(&self, name: &str) -> Result<WorkloadInfo, Error> {
+        self.get(&workload_path(name, ""))
+    }
+
+    /// Creates a stopped workload.
+    pub fn create(&self, archive: WriteArchive<'_>) -> Result<(), Error> {
+        self.transport.call(("POST", "/v1/workloads"), Body::Tar(archive), None)
+    }
+
+    /// Replaces a workload's specification, and restarts it if a change requires that.
+    pub fn apply(&self, name: &str, archive: WriteArchive<'_>, is_dry_run: bool) -> Result<Applied, Error> {
+        self.transport.call(
+            ("PUT", &workload_path(name, format_args!("?dry_run={is_dry_run}"))),
+            Body::Tar(archive),
+            None,
+        )
+    }
+
+    /// The SHA-256 digests of the images in the host's store, in hexadecimal.
+    pub fn images(&self) -> Result<Vec<String>, Error> {
+        self.get("/v1/images")
+    }
+
+    /// Starts a workload on the host that has its newest disks.
+    pub fn start(&self, name: &str) -> Result<Job, Error> {
+        self.post(&workload_path(name, "/start"))
+    }
+
+    /// Asks the guest to shut down, and stops it after `timeout`. The default is the specification's.
+    pub fn stop(&self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
+        self.post(&workload_path(name, format_args!("/stop{}", timeout_query(timeout))))
+    }
+
+    /// Like [`Self::stop`] and then [`Self::start`], as one change.
+    pub fn restart(&self, name: &str, timeout: Option<Interval>) -> Result<Job, Error> {
+        self.post(&workload_path(name, format_args!("/restart{}", timeout_query(timeout))))
+    }
+
+    /// Removes a stopped workload from all hosts, which set its disks aside unless `delete_data` is true.
+    pub fn remove(&self, name: &str, delete_data: bool) -> Result<Job, Error> {
+        self.delete(&workload_path(name, format_args!("?delete_data={delete_data}")))
+    }
+
+    /// Sets `protection.enabled`, and the strategy if one is given.
+    pub fn protect(&self, name: &str, request: ProtectionRequest) -> Result<Job, Error> {
+        self.send("PUT", &workload_path(name, "/protection"), json_body(&request)?)
+    }
+
+    /// Queues a switchover, a migration or a kill.
+    pub fn queue_task(&self, name: &str, task: &Task) -> Result<Job, Error> {
+        let operation = match task {
+            Task::Switchover => "/switchover".into(),
+            Task::Migrate { side, to } => format!("/migrate?side={side}&to={}", encode(&to.0)),
+            Task::Kill { side } => format!("/test-failover?side={side}"),
+        };
+        self.post(&workload_path(name, operation))
+    }
+
+    /// The copies of a workload's disks, also after its removal.
+    pub fn copies(&self, name: &str) -> Result<Vec<CopyInfo>, Error> {
+        self.get(&workload_path(name, "/copies"))
+    }
+
+    /// Starts a workload from one copy of its disks.
+    pub fn recover(&self, name: &str, request: &RecoveryRequest) -> Result<Job, Error> {
+        self.send("POST", &workload_path(name, "/recover"), json_body(request)?)
+    }
+
+    /// Sends a request to a replica, and returns the first response. The requests that change nothing and that
+    /// `pollux status` and `logs` need have endpoints of their own, for which the role *read* is enough.
+    pub(crate) fn open_replica(
+        &self,
+        (name, side): (&str, Side),
+        request: &ReplicaRequest,
+    ) -> Result<(Response, Option<Connection>), Error> {
+        let path = |rest: &str| workload_path(name, format_args!("/replicas/{side}{rest}"));
+        let (response, connection) = match request {
+            ReplicaRequest::Status => return Ok((Response::Status(self.get(&path(""))?), None)),
+            ReplicaRequest::Unsupported => return Ok((Response::Unsupported(self.get(&path("/unsupported"))?), None)),
+            ReplicaRequest::Logs { follow } => self.open_logs(name, format_args!("follow={follow}"))?,
+            _ => self.transport.upgrade(("POST", &path("/session")), json_body(request)?, self.timeout)?,
+        };
+        Ok((response, Some(connection)))
+    }
+
+    fn open_logs(&self, name: &str, query: std::fmt::Arguments<'_>) -> Result<(Response, Connection), Error> {
+        self.transport.upgrade(("GET", &workload_path(name, format_args!("/logs?{query}"))), Body::None, self.timeout)
+    }
+
+    /// Opens the output of the `back`-th last run that has ended, counted from 1.
+    pub fn previous_logs(&self, name: &str, back: usize) -> Result<Connection, Error> {
+        Ok(self.open_logs(name, format_args!("previous={back}"))?.1)
+    }
+
+    /// The members of the cluster.
+    pub fn hosts(&self) -> Result<HostList, Error> {
+        self.get("/v1/hosts")
+    }
+
+    /// Moves all replicas off a host.
+    pub fn drain(&self, host: &HostName) -> Result<Job, Error> {
+        self.send("PUT", &format!("/v1/hosts/{}/drain", encode(&host.0)), Body::None)
+    }
+
+    /// Allows replicas on a host again.
+    pub fn undo_drain(&self, host: &HostName) -> Result<(), Error> {
+        self.delete(&format!("/v1/hosts/{}/drain", encode(&host.0)))
+    }
+
+    /// Removes a host from the cluster. `force` abandons disks that exist only on this host.
+    pub fn remove_host(&self, host: &HostName, force: bool) -> Result<(), Error> {
+        self.delete(&format!("/v1/hosts/{}?force={force}", encode(&host.0)))
+    }
+
+    /// The events that the cluster still retains and whose sequence numbers are greater than `after`.
+    pub fn events(&self, after: u64) -> Result<Vec<LoggedEvent>, Error> {
+        self.get(&format!("/v1/events?after={after}"))
+    }
+
+    /// Checks the cluster.
+    pub fn checks(&self) -> Result<Vec<Check>, Error> {
+        self.get("/v1/checks")
+    }
+
+    /// The running and the recent jobs of this daemon.
+    pub fn jobs(&self) -> Result<Vec<Job>, Error> {
+        self.get("/v1/jobs")
+    }
+
+    /// Withdraws the request of a job.
+    pub fn cancel_job(&self, id: u64) -> Result<Job, Error> {
+        self.post(&format!("/v1/jobs/{id}/cancel"))
+    }
+
+    /// Waits until `job` has ended, and calls `on_progress` every two seconds until then. Fails unless it has succeeded.
+    pub fn wait(&self, mut job: Job, mut on_progress: impl FnMut(&Job)) -> Result<Job, Error> {
+        let mut reached_at = Instant::now();
+        let error = |job: &Job, cause: &str| {
+            Error::new(ErrorCode::StateNotReached, format!("cannot {} {}: {cause}", job.action, job.subject))
+        };
+        while job.state == JobState::Running {
+            match self.get::<Job>(&format!("/v1/jobs/{}?wait=true", job.id)) {
+                Ok(current) => (job, reached_at) = (current, Instant::now()),
+                Err(cause) if cause.code == ErrorCode::Unreachable && reached_at.elapsed() < UNREACHABLE_TIMEOUT => {
+                    std::thread::sleep(RETRY_INTERVAL);
+                    continue;
+                }
+                Err(cause) if cause.code == ErrorCode::NotFound => {
+                    let hint = "the cluster continues with the request; `pollux ls` shows the result";
+                    return Err(error(&job, "the daemon that has accepted the request has exited").hint(hint));
+                }
+                Err(cause) => return Err(cause),
+            }
+            if job.state == JobState::Running {
+                on_progress(&job);
+            }
+        }
+        match job.state {
+            JobState::Succeeded => Ok(job),
+            _ => Err(job.error.clone().unwrap_or_else(|| error(&job, "the job was cancelled"))),
+        }
+    }
+
+    /// The tokens of the HTTP API.
+    pub fn tokens(&self) -> Result<Vec<TokenInfo>, Error> {
+        self.get("/v1/tokens")
+    }
+
+    /// Creates a token that every host accepts.
+    pub fn create_token(&self, token: &TokenInfo) -> Result<NewToken, Error> {
+        self.send("POST", "/v1/tokens", json_body(token)?)
+    }
+
+    /// Revokes a token.
+    pub fn revoke_token(&self, name: &str) -> Result<(), Error> {
+        self.delete(&format!("/v1/tokens/{}", encode(name)))
+    }
+
+    /// How clients reach this daemon on TCP.
+    pub fn listener(&self) -> Result<ListenerInfo, Error> {
+        self.get("/v1/listener")
+    }
+
+    /// Makes a local daemon serve the API on TCP, now and after each start.
+    pub fn listen(&self, settings: &ListenerSettings) -> Result<ListenerInfo, Error> {
+        self.send("PUT", "/v1/listener", json_body(settings)?)
+    }
+
+    /// Makes a local daemon serve only its Unix socket.
+    pub fn close_listener(&self) -> Result<(), Error> {
+        self.delete("/v1/listener")
+    }
+
+    /// Makes a local daemon exit. With `stop_replicas`, it first hands this host's workloads over, and shuts down those
+    /// without a backup until the host returns.
+    pub fn shut_down(&self, stop_replicas: bool) -> Result<(), Error> {
+        self.post(&format!("/v1/shutdown?stop_replicas={stop_replicas}"))
+    }
+}

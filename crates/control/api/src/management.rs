@@ -1,0 +1,160 @@
+//! The types that only the HTTP API of a daemon uses: jobs, hosts as a list, tokens and the listener.
+
+use crate::error::Error;
+use crate::spec::Strategy;
+use crate::status::{HostInfo, WorkloadInfo};
+use pollux_cluster::HostName;
+use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
+use utoipa::ToSchema;
+
+/// The progress of a request that the cluster has accepted. Only the daemon that has accepted the request knows its
+/// job, and only until it exits. The cluster carries out the request in any case.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Job {
+    pub id: u64,
+    /// What was requested, as a verb such as `switch over`.
+    pub action: String,
+    /// The name of the workload or host.
+    pub subject: String,
+    pub state: JobState,
+    /// What the cluster is doing for the job, as a phrase.
+    pub progress: String,
+    /// Why the job has failed.
+    pub error: Option<Error>,
+    /// Whether the request can be withdrawn now.
+    pub is_cancellable: bool,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// The last known state of the workload that the job waits for, without the values of its environment variables.
+    pub workload: Option<WorkloadInfo>,
+}
+
+/// The state of a job. All but `running` are final, except that a failed migration can still be cancelled.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobState {
+    Running,
+    Succeeded,
+    /// The requested state cannot be reached without an operator. The cluster keeps the request.
+    Failed,
+    Cancelled,
+}
+
+/// The result of replacing a specification.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Applied {
+    pub changes: Vec<Change>,
+    /// `null` for a dry run, and if nothing has changed.
+    pub job: Option<Job>,
+}
+
+/// A key whose value differs between two specifications.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Change {
+    /// The dotted path of the key.
+    pub key: String,
+    /// The value as text, if the key is set. Values of environment variables are not shown.
+    pub old: Option<String>,
+    pub new: Option<String>,
+    pub needs_restart: bool,
+}
+
+/// The protection that a workload is to have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ProtectionRequest {
+    pub enabled: bool,
+    /// The default keeps the current strategy.
+    pub strategy: Option<Strategy>,
+}
+
+/// The copy of a workload's disks from which it is to continue.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoveryRequest {
+    pub from: HostName,
+    /// The request fails unless this has each of the copy's `losses`.
+    pub accepted_losses: Vec<String>,
+}
+
+/// The members of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct HostList {
+    /// The host that has responded.
+    pub local: HostName,
+    pub hosts: Vec<HostInfo>,
+    /// Why the list may be out of date, if the store does not work.
+    pub stale: Option<String>,
+    /// How long ago the store was last read, in milliseconds.
+    pub age_ms: u64,
+}
+
+/// What would happen if a host failed now. Each list has names of workloads.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct HostLoss {
+    /// A backup would take over.
+    pub fails_over: Vec<String>,
+    /// The primary would continue, and get a new backup if a host is eligible.
+    pub loses_backup: Vec<String>,
+    pub stops: Vec<String>,
+    /// Whether the store would fail too, and so decide no failover.
+    pub stops_store: bool,
+}
+
+/// What a token allows.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum TokenRole {
+    /// Read states, events, metrics and the workloads' output
+    Read,
+    /// Also change everything, run programs, and read environment variables
+    Admin,
+}
+
+/// A token of the HTTP API, without its secret.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenInfo {
+    /// Unique in the cluster, and shown in the audit log. Letters, digits, `-`, `_` and `.`.
+    pub name: String,
+    pub role: TokenRole,
+}
+
+/// A token that has just been created.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct NewToken {
+    /// The value for `Authorization: Bearer`. The cluster keeps only its digest.
+    pub token: String,
+}
+
+/// Where and how a daemon serves the HTTP API on TCP.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ListenerSettings {
+    /// `IP:PORT`. With port 0, a free port is chosen once.
+    #[schema(value_type = String)]
+    pub address: SocketAddr,
+    /// DNS names or IP addresses by which clients reach the host. The first is used in its URL.
+    #[serde(default)]
+    pub names: Vec<String>,
+    /// The default is a certificate from the cluster's CA.
+    pub certificate: Option<Certificate>,
+}
+
+/// A certificate chain and its private key, both as PEM text (RFC 7468).
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Certificate {
+    pub chain: String,
+    pub key: String,
+}
+
+/// How clients reach a daemon on TCP.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ListenerInfo {
+    /// `null` if the daemon serves only its Unix socket.
+    pub url: Option<String>,
+    /// The certificate of the cluster's CA, as PEM text.
+    pub ca: String,
+}

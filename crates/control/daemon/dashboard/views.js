@@ -1,0 +1,217 @@
+// Turns the state into elements. Text from the API only ever becomes text nodes and attribute values, never markup.
+
+const SVG_TAGS = new Set(["svg", "rect", "polygon", "polyline"]);
+const TONES = {
+  protected: "good", up: "good", protecting: "busy", starting: "busy", stopping: "busy", draining: "warn",
+  degraded: "warn", unprotected: "warn", restarting: "warn", blocked: "bad", down: "bad", stopped: "muted",
+};
+const EVENT_TONES = { "host-down": "bad", "start-failed": "bad", "task-failed": "bad", finding: "bad", restarted: "warn" };
+const PHASES = ["detect", "claim", "replay", "resume"];
+// Older data is marked as such.
+export const FRESH_MS = 3000;
+export const HISTORY_LENGTH = 60;
+
+function h(tag, attributes, ...children) {
+  const element = document.createElementNS(`http://www.w3.org/${SVG_TAGS.has(tag) ? "2000/svg" : "1999/xhtml"}`, tag);
+  Object.entries(attributes).filter(([, value]) => value != null).forEach(([name, value]) => element.setAttribute(name, value));
+  element.append(...children.flat(Infinity).filter((child) => child != null && child !== false));
+  return element;
+}
+
+// Makes the children of `parent` equal `wanted`. Elements are kept, and with them the focus and the scroll position.
+export function patch(parent, wanted) {
+  const children = wanted.flat().filter(Boolean);
+  for (const old of [...parent.children].filter((own) => own.id && !children.some((child) => child.id === own.id))) {
+    old.remove();
+  }
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old || (child.id && child.id !== old.id)) {
+      parent.insertBefore(child, old ?? null);
+    } else if (old.nodeName !== child.nodeName) {
+      old.replaceWith(child);
+    } else if (child.nodeType === Node.TEXT_NODE) {
+      if (old.data !== child.data) old.data = child.data;
+    } else if (!old.isEqualNode(child)) {
+      old.getAttributeNames().filter((name) => !child.hasAttribute(name)).forEach((name) => old.removeAttribute(name));
+      child.getAttributeNames().forEach((name) => old.setAttribute(name, child.getAttribute(name)));
+      patch(old, [...child.childNodes]);
+    }
+  });
+  [...parent.childNodes].slice(children.length).forEach((child) => child.remove());
+}
+
+function duration(ns) {
+  if (ns == null) return "–";
+  const ms = ns / 1e6;
+  return ms >= 1000 ? `${(ms / 1000).toFixed(1)} s` : `${ms.toFixed(ms >= 100 ? 0 : ms >= 1 ? 1 : 2)} ms`;
+}
+
+function age(ms) {
+  const seconds = Math.floor(ms / 1000);
+  return seconds < 120 ? `${seconds} s` : seconds < 7200 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+}
+
+const badge = (state) => h("span", { class: `badge ${TONES[state]}` }, state);
+const list = (names) => names.join(", ");
+// Hints quote commands in backticks.
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+const section = (id, title, ...children) =>
+  h("section", { id, "aria-labelledby": `${id}-title` }, h("h2", { id: `${id}-title` }, title), children);
+const dataAge = (state) => performance.now() - state.readAt;
+
+// A button that cannot be used stays focusable, so that its reason can be read.
+function button(state, label, action, subject, reason) {
+  const refusal = state.role !== "admin" ? "This needs a token with the role admin." : reason;
+  const attributes = { "data-action": action, "data-subject": subject, "aria-label": `${label}: ${subject}` };
+  return h("button", { type: "button", ...attributes, "aria-disabled": refusal ? true : null, title: refusal || null }, label);
+}
+
+export function session(state) {
+  const isOld = dataAge(state) > FRESH_MS;
+  return [
+    state.cluster && h("span", { id: "age", class: `badge ${isOld ? "bad" : "good"}` }, isOld ? `data is ${age(dataAge(state))} old` : "live"),
+    state.cluster && h("span", { id: "origin", class: "muted" }, `from ${state.cluster.local}, role ${state.role}`),
+    h("button", { id: "sign-out", type: "button", "data-action": "sign-out" }, "Sign out"),
+  ];
+}
+
+function notices(state) {
+  const notice = (tone, ...children) => h("p", { class: `notice ${tone}` }, children);
+  const others = state.cluster?.hosts.filter((host) => host.name !== state.cluster.local && host.api_url?.startsWith("https://")) ?? [];
+  const links = others.map((host, index) => [index > 0 && ", ", h("a", { href: host.api_url }, host.name)]);
+  const job = ({ id, action, subject, progress, is_cancellable }) =>
+    h("div", { class: "notice busy row" }, h("strong", {}, `${action} ${subject}`), progress,
+      is_cancellable && h("span", { class: "end" }, button(state, "Cancel job", "cancel", id)));
+  return h("div", { id: "notices", role: "status" },
+    state.fault && notice("bad", `${state.cluster?.local ?? "This host"}: ${state.fault}. This page shows the last known state.`,
+      links.length > 0 && [" Other hosts have the dashboard too: ", links, "."]),
+    !state.fault && state.cluster?.stale && notice("bad", `The store does not work, so no failover can be decided: ${state.cluster.stale}`),
+    state.error && h("div", { class: "notice bad row" },
+      h("p", {}, state.error.message, state.error.hint && [". Hint: ", withCode(state.error.hint)]),
+      h("button", { type: "button", class: "end", "data-action": "clear-error" }, "Close")),
+    state.jobs.filter((own) => own.state === "running").map(job));
+}
+
+function ifLost({ if_lost: loss }) {
+  const effects = [
+    loss.stops_store && h("span", { class: "bad" }, "The store stops. "),
+    loss.stops.length > 0 && h("span", { class: "bad" }, `Stops: ${list(loss.stops)}. `),
+    loss.fails_over.length > 0 && `Fails over: ${list(loss.fails_over)}. `,
+    loss.loses_backup.length > 0 && `Needs a new backup: ${list(loss.loses_backup)}. `,
+  ].filter(Boolean);
+  return [h("span", { class: "muted" }, "If it failed now"), h("br", {}), effects.length > 0 ? effects : "No workload is affected."];
+}
+
+function host(state, own) {
+  const role = (workload) => (workload.primary === own.name ? "primary" : workload.backups.includes(own.name) ? "backup" : "joining");
+  const replicas = state.workloads.filter((workload) => role(workload) !== "joining" || own.workloads.includes(workload.name));
+  const action = own.state === "draining" ? ["Undo drain", "undo-drain"] : ["Drain", "drain"];
+  return h("li", { class: `card host ${own.state}`, "data-host": own.name },
+    h("div", { class: "row" }, h("h3", {}, own.name), badge(own.state),
+      h("span", { class: "end" }, button(state, ...action, own.name, own.state === "down" && "The host is down."))),
+    h("small", { class: "muted" }, [own.address, own.rack && `rack ${own.rack}`, !own.compatible && "incompatible version"].filter(Boolean).join(" · ")),
+    h("ul", { class: "row" }, replicas.map((workload) => h("li", { class: `replica ${role(workload)}` }, `${workload.name} · ${role(workload)}`))),
+    h("p", { class: "if-lost" }, own.state === "down" ? h("span", { class: "bad" }, "Its daemon sends no heartbeats.") : ifLost(own)));
+}
+
+// The newest sample of a workload's primary, unless it is old.
+function newest(state, name) {
+  const sample = state.samples.get(name)?.at(-1);
+  return sample && performance.now() - sample.at < FRESH_MS ? sample : undefined;
+}
+
+const diagnosis = (workload) => [
+  h("p", {}, workload.cause),
+  workload.hint && h("p", { class: "muted" }, "Hint: ", withCode(workload.hint)),
+];
+
+function workloadRow(state, workload) {
+  const [sample, isSelected] = [newest(state, workload.name), workload.name === state.selected];
+  const select = { type: "button", class: "link", "data-action": "select", "data-subject": workload.name, "aria-current": isSelected };
+  const cells = {
+    Primary: workload.primary ?? "–", Backup: list(workload.backups) || "–", Failovers: workload.failovers,
+    Lag: duration(sample?.lag), "Output delay": duration(sample?.delay), Address: workload.address ?? "–",
+  };
+  return h("tr", { class: isSelected ? "selected" : null, "data-workload": workload.name },
+    h("th", { scope: "row" }, h("button", select, workload.name)),
+    h("td", {}, badge(workload.state), !["protected", "stopped"].includes(workload.state) && diagnosis(workload)),
+    Object.entries(cells).map(([label, value]) => h("td", { "data-label": label }, value)));
+}
+
+function workloads(state) {
+  if (state.workloads.length === 0) {
+    return h("p", { class: "card muted" }, withCode("The cluster has no workloads. Start one with `pollux run -d IMAGE`."));
+  }
+  const columns = ["Name", "State", "Primary", "Backup", "Failovers", "Lag", "Output delay", "Address"];
+  return h("div", { class: "card table" }, h("table", {},
+    h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name)))),
+    h("tbody", {}, state.workloads.map((workload) => workloadRow(state, workload)))));
+}
+
+function chart(title, values, current, caption) {
+  const highest = Math.max(1, ...values.map((value) => value ?? 0));
+  const points = values.flatMap((value, index) => (value == null ? [] : [[HISTORY_LENGTH - values.length + index, 43 - (40 * value) / highest]]));
+  const area = points.length > 0 ? [[points[0][0], 44], ...points, [points.at(-1)[0], 44]] : [];
+  return h("div", { class: "chart" },
+    h("div", { class: "row" }, h("span", { class: "muted" }, title), h("strong", { class: "end" }, duration(current))),
+    h("svg", { viewBox: `0 0 ${HISTORY_LENGTH - 1} 44`, preserveAspectRatio: "none", "aria-hidden": true },
+      h("polygon", { points: area.join(" ") }), h("polyline", { points: points.join(" ") })),
+    h("small", { class: "muted" }, points.length > 0 ? `${caption}; highest ${duration(highest)}` : "No samples yet"));
+}
+
+function clone(join) {
+  const [sent, total] = [join.sent_bytes + join.disk_sent_bytes, join.total_bytes + join.disk_sent_bytes + join.disk_left_bytes];
+  const left = join.left_s == null ? "" : `, about ${join.left_s} s left`;
+  return h("label", { class: "row" }, `${join.for_snapshot ? "Snapshot" : "Clone"}: ${join.stage}, ${Math.round(sent / 2 ** 20)} MiB sent${left}`,
+    h("progress", { value: sent, max: Math.max(total, 1) }));
+}
+
+function detail(state, workload) {
+  const [samples, sample] = [state.samples.get(workload.name) ?? [], newest(state, workload.name)];
+  const reason = workload.backups.length === 0 ? "It has no backup." : workload.task != null && "Another task is in progress.";
+  const faults = [...(sample?.status.findings ?? []).map((text) => `Finding: ${text}`), ...(sample?.status.devices.net_faults ?? [])];
+  const health = typeof workload.health === "string" ? workload.health : Object.keys(workload.health ?? {})[0];
+  const facts = [workload.kind, workload.spec.machine.native?.image?.split("@")[0], workload.spec.protection.strategy, health, `${workload.restarts} restarts`];
+  return section("detail", `Workload ${workload.name}`, h("div", { class: "card stack" },
+    h("div", { class: "row" }, badge(workload.state), h("small", { class: "muted" }, facts.filter(Boolean).join(" · ")),
+      h("span", { class: "actions end" }, button(state, "Switch over", "switchover", workload.name, reason), button(state, "Test failover", "test-failover", workload.name, reason))),
+    h("div", {}, diagnosis(workload), faults.map((text) => h("p", { class: "bad" }, text)), sample?.status.join && clone(sample.status.join)),
+    h("div", { class: "charts" },
+      chart("Backup lag", samples.map((own) => own.lag), sample?.lag, "Last minute"),
+      chart("Output delay", samples.map((own) => own.delay), sample?.delay, "Mean of each second")),
+    h("pre", { id: "log", tabindex: 0, role: "region", "aria-label": `Output of ${workload.name}` }, state.log || "No output yet.")));
+}
+
+function phases(takeover) {
+  const lengths = PHASES.map((key) => takeover[`${key}_ns`]);
+  const sum = (values) => values.reduce((total, value) => total + value, 0);
+  const percent = (ns) => (100 * ns) / Math.max(sum(lengths), 1);
+  const bar = (key, index) => h("rect", { class: key, x: percent(sum(lengths.slice(0, index))), width: percent(lengths[index]), height: 1 });
+  return [
+    h("p", {}, h("strong", {}, `${takeover.is_requested ? "Switchover" : "Failover"} in ${duration(sum(lengths))}`)),
+    h("svg", { class: "phases", viewBox: "0 0 100 1", preserveAspectRatio: "none", "aria-hidden": true }, PHASES.map(bar)),
+    h("ul", { class: "row legend" }, PHASES.map((key, index) => h("li", { class: key }, `${key} ${duration(lengths[index])}`))),
+  ];
+}
+
+function event(own) {
+  const at = new Date(own.at_ms);
+  return h("li", { "data-kind": own.kind },
+    h("time", { title: at.toLocaleString() }, at.toLocaleTimeString([], { hourCycle: "h23" })),
+    h("div", {}, h("p", { class: EVENT_TONES[own.kind] }, own.text), own.takeover && phases(own.takeover)));
+}
+
+export function main(state) {
+  if (!state.cluster) return [notices(state), !state.fault && h("p", { class: "muted" }, "Loading…")];
+  const selected = state.workloads.find((workload) => workload.name === state.selected);
+  // The steps towards a new backup would crowd out the takeovers.
+  const events = state.events.filter((own) => !["backup-requested", "task-done"].includes(own.kind)).toReversed();
+  return [
+    notices(state),
+    section("hosts", "Hosts", h("ul", { class: "hosts" }, state.cluster.hosts.map((own) => host(state, own)))),
+    section("workloads", "Workloads", workloads(state)),
+    selected && detail(state, selected),
+    section("timeline", "Timeline", h("ol", { class: "card events", tabindex: 0, "aria-label": "Events, newest first" }, events.map(event))),
+  ];
+}

@@ -1,0 +1,75 @@
+//! The audit log: `audit.log` in the state directory has one line of JSON for each authenticated request that would
+//! change something. It has no bodies, because they may have secrets.
+
+use super::App;
+use super::access::{Caller, Peer};
+use crate::{files, records};
+use axum::extract::Request;
+use axum::response::Response;
+use pollux_api::Error;
+use serde::Serialize;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+
+const FILE: &str = "audit.log";
+/// A longer request target is cut, so that a caller cannot fill the log quickly.
+const MAX_TARGET_CHARS: usize = 512;
+
+/// What a handler adds to its response if the target does not say what the request did.
+#[derive(Clone, Debug)]
+pub(super) enum Detail {
+    Subject(String),
+    /// The request has changed nothing, and is not logged.
+    Unchanged,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Entry {
+    at_ms: u64,
+    /// `token:NAME` or `uid:NUMBER`.
+    caller: String,
+    /// `IP:PORT` or `unix`.
+    from: String,
+    method: String,
+    target: String,
+    subject: Option<String>,
+    status: u16,
+}
+
+impl Entry {
+    pub(super) fn new(caller: &Caller, request: &Request) -> Self {
+        let (name, from) = match (caller.peer, &caller.token) {
+            (Peer::Unix(uid), _) => (format!("uid:{uid}"), "unix".into()),
+            (Peer::Tcp(address), token) => {
+                (token.iter().map(|(own, _)| format!("token:{}", own.name)).collect(), address.to_string())
+            }
+        };
+        let (method, target) =
+            (request.method().to_string(), request.uri().to_string().chars().take(MAX_TARGET_CHARS).collect());
+        Self { at_ms: records::now_ms(), caller: name, from, method, target, subject: None, status: 0 }
+    }
+
+    /// Appends the entry. A failure is logged, and does not fail the request: a full disk must not prevent its repair.
+    pub(super) fn write(mut self, app: &App, response: &Response) -> impl Future<Output = ()> + use<> {
+        let (app, detail) = (app.clone(), response.extensions().get::<Detail>().cloned());
+        self.status = response.status().as_u16();
+        async move {
+            match detail {
+                Some(Detail::Unchanged) => return,
+                Some(Detail::Subject(subject)) => self.subject = Some(subject),
+                None => {}
+            }
+            let line = serde_json::to_string(&self).unwrap_or_default() + "\n";
+            let append = move |handler: &mut crate::handler::Handler<_>| {
+                let path = handler.dir.path().join(FILE);
+                files::rotate_log(&path);
+                let file = File::options().create(true).append(true).mode(0o600).open(path);
+                file.and_then(|mut file| file.write_all(line.as_bytes())).map_err(|error| Error::from_chain(&error))
+            };
+            if let Err(error) = app.run(append).await {
+                tracing::warn!(entry = ?self, "cannot write to the audit log: {}", error.0);
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Accepts the connections of the HTTP API: always on the daemon's Unix socket, and on TCP with TLS if `api.json` in the
+//! state directory says so.
+
+use super::access::{ConnectionPermit, Peer};
+use super::{App, AppState, certificates};
+use crate::handler::Handler;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use pollux_api::{Certificate, Error, ListenerSettings, paths};
+use pollux_store::AnyStore;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
+
+const SETTINGS_FILE: &str = "api.json";
+/// Each listener has its own limit, so that no remote client can lock the local ones out. A session uses two threads.
+const MAX_CONNECTIONS: usize = 200;
+/// One address cannot use up the limit of the TCP listener.
+const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
+/// How long a client may take for the TLS handshake, and for the head of each request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after an error such as `EMFILE`, and after a failure to listen.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const LISTEN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The content of [`SETTINGS_FILE`]. It has a copy of the CA, because a daemon must start while the store is down.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct SavedSettings {
+    pub(super) settings: ListenerSettings,
+    pub(super) authority: Certificate,
+}
+
+/// The task that accepts TCP connections.
+#[derive(Debug)]
+pub(super) struct TcpServer {
+    task: JoinHandle<()>,
+    saved: SavedSettings,
+}
+
+/// Serves the API on a background thread until the process exits. Fails with `AddrInUse` if another daemon runs.
+pub(crate) fn serve(handler: Handler<AnyStore>) -> io::Result<()> {
+    let socket = pollux_fs::socket::bind(&paths::daemon_socket(handler.dir.path()))?;
+    socket.set_nonblocking(true)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("request").build()?;
+    let socket = runtime.block_on(async { UnixListener::from_std(socket) })?;
+    let app = App(Arc::new(AppState { handler, router: Default::default(), listener: Default::default() }));
+    runtime.spawn(app.clone().restore_listener());
+    let accept = async move {
+        let limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        while let Ok(permit) = limit.clone().acquire_owned().await {
+            match socket.accept().await.and_then(|(stream, _)| Ok((Peer::Unix(stream.peer_cred()?.uid()), stream))) {
+                Ok((peer, stream)) => _ = tokio::spawn(app.clone().serve_connection(stream, peer, permit.into())),
+                Err(_) => tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await,
+            }
+        }
+    };
+    std::thread::Builder::new().name("http".into()).spawn(move || runtime.block_on(accept)).map(drop)
+}
+
+impl App {
+    async fn serve_connection(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        peer: Peer,
+        permit: ConnectionPermit,
+    ) {
+        let router = TowerToHyperService::new(self.0.router.get_or_init(|| super::router(&self)).clone());
+        let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            request.extensions_mut().insert(peer);
+            request.extensions_mut().insert(permit.clone());
+            router.call(request)
+        });
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+        if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await {
+            tracing::debug!(?peer, %error, "an API connection has failed");
+        }
+    }
+
+    async fn accept_tls(self, socket: TcpListener, tls: TlsAcceptor) {
+        let (limit, mut open) = (Arc::new(Semaphore::new(MAX_CONNECTIONS)), BTreeMap::<IpAddr, Vec<Weak<_>>>::new());
+        while let Ok(permit) = limit.clone().acquire_owned().await {
+            let Ok((stream, address)) = socket.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                continue;
+            };
+            open.values_mut().for_each(|permits| permits.retain(|permit| permit.strong_count() > 0));
+            open.retain(|_, permits| !permits.is_empty());
+            let (own, permit) = (open.entry(address.ip()).or_default(), ConnectionPermit::new(permit));
+            if own.len() >= MAX_CONNECTIONS_PER_ADDRESS
+                || stream.set_nodelay(true).is_err()
+                || pollux_api::enable_keepalive(&stream).is_err()
+            {
+                continue;
+            }
+            own.push(Arc::downgrade(&permit));
+            let (app, handshake) = (self.clone(), tokio::time::timeout(HEAD_TIMEOUT, tls.accept(stream)));
+            tokio::spawn(async move {
+                if let Ok(Ok(stream)) = handshake.await {
+                    app.serve_connection(stream, Peer::Tcp(address), permit).await;
+                }
+            });
+        }
+    }
+
+    /// Listens as `saved` says, and publishes the URL in this host's report.
+    fn start_tcp_server(&self, mut saved: SavedSettings) -> Result<TcpServer, Error> {
+        let (Handler { config, shared, .. }, settings) = (self.handler(), &mut saved.settings);
+        let listen_ip = Some(settings.address.ip()).filter(|ip| !ip.is_unspecified());
+        let host_ip = config.address.parse::<SocketAddr>().ok().map(|address| address.ip());
+        let ips = listen_ip.into_iter().chain(host_ip).map(|ip| ip.to_string());
+        let names: Vec<_> = settings
+            .names
+            .iter()
+            .cloned()
+            .chain(ips)
+            .chain([&config.name.0, "localhost", "127.0.0.1"].map(Into::into))
+            .collect();
+        let host = if names[0].contains(':') { format!("[{}]", names[0]) } else { names[0].clone() };
+        let certificate = settings
+            .certificate
+            .clone()
+            .map_or_else(|| certificates::issue(&saved.authority, &config.name.0, names), Ok);
+        let tls = TlsAcceptor::from(certificates::server_config(&certificate?)?);
+        let bind = |address| {
+            let socket = std::net::TcpListener::bind(address)?;
+            socket.set_nonblocking(true)?;
+            Ok((socket.local_addr()?, TcpListener::from_std(socket)?))
+        };
+        let (address, socket) = bind(settings.address).map_err(|error: io::Error| {
+            let found = Error::from_chain(&error);
+            let code = if error.kind() == io::ErrorKind::AddrNotAvailable {
+                pollux_api::ErrorCode::NetworkError
+            } else {
+                found.code
+            };
+            Error::new(code, format!("cannot listen on {}: {}", settings.address, found.message))
+        })?;
+        settings.address = address;
+        shared.update(|state| {
+            (state.api_url, state.wakeup.must_read_store) = (Some(format!("https://{host}:{}", address.port())), true)
+        });
+        Ok(TcpServer { task: tokio::spawn(self.clone().accept_tls(socket, tls)), saved })
+    }
+
+    /// Applies the settings of an earlier daemon. Their address may not exist yet while the host boots.
+    async fn restore_listener(self) {
+        let (path, mut last_error) = (self.handler().dir.path().join(SETTINGS_FILE), None);
+        loop {
+            let mut server = self.0.listener.lock().await;
+            let saved = match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+                _ if server.is_some() => return,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+                saved => saved.map_err(|error| Error::from_chain(&error)),
+            };
+            match saved.and_then(|saved| self.start_tcp_server(saved)) {
+                Ok(started) => return *server = Some(started),
+                Err(error) if last_error.replace(error.clone()).as_ref() == Some(&error) => {}
+                Err(error) => tracing::warn!("cannot serve the API as {} says: {error}", path.display()),
+            }
+            drop(server);
+            tokio::time::sleep(LISTEN_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Replaces or closes the TCP listener. After a failure, the old one continues. Open connections stay open.
+    pub(super) async fn set_listener(&self, new: Option<SavedSettings>) -> Result<(), Error> {
+        let mut server = self.0.listener.lock().await;
+        // The new address may overlap the old one.
+        let old = self.stop_tcp_server(server.take()).await;
+        let path = self.handler().dir.path().join(SETTINGS_FILE);
+        let result = new.map(|new| self.start_tcp_server(new)).transpose().and_then(|started| {
+            *server = started;
+            let saved = match &*server {
+                Some(new) => serde_json::to_vec_pretty(&new.saved)
+                    .map_err(Into::into)
+                    .and_then(|json| pollux_fs::replace(&path, 0o600, &json)),
+                None if path.exists() => std::fs::remove_file(&path).and_then(|()| pollux_fs::sync_parent(&path)),
+                None => Ok(()),
+            };
+            saved.map_err(|error| Error::from_chain(&error))
+        });
+        if result.is_err() {
+            self.stop_tcp_server(server.take()).await;
+            *server = old.and_then(|old| self.start_tcp_server(old).ok());
+        }
+        result
+    }
+
+    async fn stop_tcp_server(&self, server: Option<TcpServer>) -> Option<SavedSettings> {
+        let TcpServer { task, saved } = server?;
+        task.abort();
+        let _ = task.await;
+        self.handler().shared.update(|state| (state.api_url, state.wakeup.must_read_store) = (None, true));
+        Some(saved)
+    }
+}

@@ -1,0 +1,168 @@
+//! The routes that lead to a workload's replicas, on whichever host they run.
+//!
+//! A *session* is an HTTP upgrade (RFC 9110, 7.8) to the framing of `pollux_api::wire`. The daemon relays it unparsed.
+
+use super::access::{Caller, ConnectionPermit};
+use super::audit::Detail;
+use super::{ApiError, App, Reply};
+use crate::forward::Destination;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response as HttpResponse};
+use axum::{Extension, Json};
+use futures_util::StreamExt;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use pollux_api::{
+    Error, ErrorCode, ReplicaRequest, ReplicaStatus, Response, SESSION_PROTOCOL, Side, UnsupportedSyscall,
+};
+use serde::Deserialize;
+use std::net::Shutdown;
+use std::num::NonZeroUsize;
+use std::os::unix::net::UnixStream;
+use std::pin::pin;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    let routes = [routes!(get_replica), routes!(list_unsupported), routes!(open_session), routes!(get_logs)];
+    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+}
+
+/// Show the status of a replica, with its lag, output delay, clone progress and findings.
+#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = ReplicaStatus)))]
+async fn get_replica(State(app): State<App>, Path((name, side)): Path<(String, Side)>) -> Reply<ReplicaStatus> {
+    app.run(move |handler| handler.replica_status(&name, side)).await.map(Json)
+}
+
+/// List the syscalls that a native workload has used and that the library OS lacks.
+#[utoipa::path(get, path = "/v1/workloads/{name}/replicas/{side}/unsupported", tag = "replicas", responses((status = 200, description = "From the replica itself.", body = Vec<UnsupportedSyscall>)))]
+async fn list_unsupported(
+    State(app): State<App>,
+    Path((name, side)): Path<(String, Side)>,
+) -> Reply<Vec<UnsupportedSyscall>> {
+    let list =
+        app.run(move |handler| match handler.open(name, Destination::Replica(side, ReplicaRequest::Unsupported))?.0 {
+            Response::Unsupported(syscalls) => Ok(syscalls),
+            other => Err(other.into_unexpected_error()),
+        });
+    list.await.map(Json)
+}
+
+/// Returns the pending upgrade, if the request asks for a session.
+fn take_upgrade(head: &mut Parts) -> Option<OnUpgrade> {
+    head.headers.get(header::UPGRADE).filter(|protocol| *protocol == SESSION_PROTOCOL)?;
+    head.extensions.remove()
+}
+
+/// Accepts the upgrade, and then relays between the client and `destination`.
+fn start_session(
+    app: App,
+    (upgrade, head): (OnUpgrade, Parts),
+    name: String,
+    destination: Destination,
+) -> Result<HttpResponse, ApiError> {
+    let connect = || {
+        let socket = app.handler().spawn_forward(name, destination)?;
+        socket.set_nonblocking(true)?;
+        tokio::net::UnixStream::from_std(socket)
+    };
+    let replica = connect().map_err(|error| Error::from_chain(&error))?;
+    let (caller, permit) =
+        (head.extensions.get::<Caller>().cloned(), head.extensions.get::<ConnectionPermit>().cloned());
+    tokio::spawn(async move {
+        let (Ok(client), Some(caller), _permit) = (upgrade.await, caller, permit) else { return };
+        let (mut client, mut replica) = (TokioIo::new(client), replica);
+        let relay = tokio::io::copy_bidirectional(&mut client, &mut replica);
+        futures_util::future::select(pin!(relay), pin!(caller.revoked(app))).await;
+    });
+    let headers = [(header::CONNECTION, "Upgrade"), (header::UPGRADE, SESSION_PROTOCOL)];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+/// Send a request to a replica, and turn the connection into a session with it.
+///
+/// This carries `pollux exec`, `console` and the observers. It needs the headers `Connection: Upgrade` and
+/// `Upgrade: pollux-session`. Each message of the session is a line of JSON; if it has a payload, the line ends with a tab
+/// and the payload's length. The messages may change between versions.
+#[utoipa::path(post, path = "/v1/workloads/{name}/replicas/{side}/session", tag = "replicas", request_body = ReplicaRequest, responses((status = 101, description = "The session has started.")))]
+async fn open_session(
+    State(app): State<App>,
+    Path((name, side)): Path<(String, Side)>,
+    mut head: Parts,
+    Json(request): Json<ReplicaRequest>,
+) -> Result<impl IntoResponse, ApiError> {
+    let message = format!("cannot open a session: the request has no header `Upgrade: {SESSION_PROTOCOL}`");
+    let upgrade = take_upgrade(&mut head).ok_or_else(|| Error::new(ErrorCode::Unsupported, message))?;
+    let detail = match &request {
+        // An observer sends these every second.
+        ReplicaRequest::Status | ReplicaRequest::Spec | ReplicaRequest::Findings { .. } | ReplicaRequest::Inspect => {
+            Detail::Unchanged
+        }
+        // Only the name of the variant, because the arguments of a program may be secret.
+        other => Detail::Subject(
+            format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect::<String>().to_lowercase(),
+        ),
+    };
+    Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Replica(side, request))))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct LogsQuery {
+    /// Keep sending until the workload exits or moves to another host.
+    #[serde(default)]
+    follow: bool,
+    /// Send the output of the N-th last run that has ended, which has no continuation to follow.
+    #[param(value_type = Option<u32>, minimum = 1)]
+    previous: Option<NonZeroUsize>,
+}
+
+/// Ends the reader of a session when the client has disconnected.
+struct ShutdownOnDrop(UnixStream);
+
+impl Drop for ShutdownOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.shutdown(Shutdown::Both);
+    }
+}
+
+/// Read a workload's recent output.
+///
+/// With the upgrade headers of a session, the output comes as its messages.
+#[utoipa::path(get, path = "/v1/workloads/{name}/logs", tag = "replicas", params(LogsQuery), responses(
+    (status = 200, description = "The bytes as the workload has written them.", content_type = "text/plain", body = String),
+    (status = 101, description = "The session has started.")
+))]
+async fn get_logs(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Query(query): Query<LogsQuery>,
+    mut head: Parts,
+) -> Result<HttpResponse, ApiError> {
+    let destination = match query.previous {
+        Some(back) => Destination::EarlierRun(back.get()),
+        None => Destination::Replica(Side::Primary, ReplicaRequest::Logs { follow: query.follow }),
+    };
+    if let Some(upgrade) = take_upgrade(&mut head) {
+        return start_session(app, (upgrade, head), name, destination);
+    }
+    let mut connection = app.run(move |handler| Ok(handler.open(name, destination)?.1)).await?;
+    let socket = connection.stream().set_read_timeout(None).and_then(|()| connection.stream().try_clone());
+    let (socket, (sender, chunks)) =
+        (ShutdownOnDrop(socket.map_err(|error| Error::from_chain(&error))?), tokio::sync::mpsc::channel(1));
+    tokio::task::spawn_blocking(move || {
+        while let Ok((Response::Stdout | Response::Stderr, bytes)) = connection.receive()
+            && sender.blocking_send(bytes).is_ok()
+        {}
+    });
+    let output = futures_util::stream::unfold((chunks, socket), |(mut chunks, socket)| async {
+        Some((Ok::<_, Error>(chunks.recv().await?), (chunks, socket)))
+    });
+    let body = Body::from_stream(output.take_until(caller.revoked(app)));
+    Ok(([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response())
+}

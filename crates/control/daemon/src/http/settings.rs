@@ -1,0 +1,138 @@
+//! The routes for the API itself: its description, its tokens and its listener; and for the exit of the daemon.
+
+use super::access::Caller;
+use super::audit::Detail;
+use super::listener::SavedSettings;
+use super::{ApiError, App, Reply};
+use axum::extract::{Path, Query, State};
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use pollux_api::{Error, ErrorCode, ListenerInfo, ListenerSettings, NewToken, TokenInfo, TokenRole};
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    let routes = [
+        routes!(get_document),
+        routes!(get_role),
+        routes!(list_tokens, create_token),
+        routes!(revoke_token),
+        routes!(get_listener, set_listener, close_listener),
+        routes!(shut_down),
+    ];
+    routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
+}
+
+/// Read this document.
+#[utoipa::path(get, path = "/v1/openapi.json", tag = "api", responses((status = 200, description = "OpenAPI 3.1.", content_type = "application/json", body = Object)))]
+async fn get_document() -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "application/json")], super::openapi_document())
+}
+
+/// Show the role of the request's sender.
+#[utoipa::path(get, path = "/v1/role", tag = "api", responses((status = 200, description = "`admin` on the Unix socket.", body = TokenRole)))]
+async fn get_role(Extension(caller): Extension<Caller>) -> Json<TokenRole> {
+    Json(if caller.is_admin() { TokenRole::Admin } else { TokenRole::Read })
+}
+
+/// List the tokens.
+#[utoipa::path(get, path = "/v1/tokens", tag = "api", responses((status = 200, description = "Sorted by name.", body = Vec<TokenInfo>)))]
+async fn list_tokens(State(app): State<App>) -> Reply<Vec<TokenInfo>> {
+    let snapshot = app.run(|handler| handler.shared.wait_fresh()).await?;
+    Ok(Json(snapshot.records.tokens.values().map(|(_, record)| record.info.clone()).collect()))
+}
+
+/// Create a token that every host accepts.
+#[utoipa::path(post, path = "/v1/tokens", tag = "api", request_body = TokenInfo, responses((status = 201, description = "The token cannot be read again.", body = NewToken)))]
+async fn create_token(State(app): State<App>, Json(info): Json<TokenInfo>) -> impl IntoResponse {
+    let subject = Detail::Subject(info.name.chars().take(64).collect());
+    let token: Result<NewToken, _> = app.run(|handler| handler.create_token(info)).await;
+    (Extension(subject), token.map(|token| (StatusCode::CREATED, Json(token))))
+}
+
+/// Revoke a token other than the request's own.
+///
+/// Its open streams and sessions end. A host that cannot read the store accepts the token until it can.
+#[utoipa::path(delete, path = "/v1/tokens/{name}", tag = "api", responses((status = 204, description = "Revoked.")))]
+async fn revoke_token(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    if caller.token.is_some_and(|(own, _)| own.name == name) {
+        let error = Error::new(ErrorCode::WrongState, format!("cannot revoke the token {name}: the request uses it"));
+        return Err(error.hint("use another token, or run the command on a host").into());
+    }
+    app.run(move |handler| handler.revoke_token(&name)).await.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Show how clients reach this daemon on TCP.
+#[utoipa::path(get, path = "/v1/listener", tag = "api", responses((status = 200, description = "The URL and the CA.", body = ListenerInfo)))]
+async fn get_listener(State(app): State<App>) -> Reply<ListenerInfo> {
+    let ca = app.run(|handler| handler.authority()).await?.chain;
+    let url = app.handler().shared.lock().api_url.clone();
+    Ok(Json(ListenerInfo { url, ca }))
+}
+
+/// Serve the API on TCP, now and after each start. Only on the Unix socket.
+#[utoipa::path(put, path = "/v1/listener", tag = "api", request_body = ListenerSettings, responses((status = 200, description = "The daemon listens.", body = ListenerInfo)))]
+async fn set_listener(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Json(settings): Json<ListenerSettings>,
+) -> Reply<ListenerInfo> {
+    caller.require_local()?;
+    let is_name = |name: &&String| tokio_rustls::rustls::pki_types::ServerName::try_from(name.as_str()).is_ok();
+    if let Some(name) = settings.names.iter().find(|name| !is_name(name)) {
+        return Err(Error::new(
+            ErrorCode::InvalidArgument,
+            format!("cannot listen: {name:?} is no DNS name or IP address"),
+        )
+        .into());
+    }
+    let authority = app.run(|handler| handler.authority()).await?;
+    app.set_listener(Some(SavedSettings { settings, authority })).await?;
+    get_listener(State(app)).await
+}
+
+/// Stop serving the API on TCP. Only on the Unix socket.
+#[utoipa::path(delete, path = "/v1/listener", tag = "api", responses((status = 204, description = "The daemon accepts no TCP connection.")))]
+async fn close_listener(State(app): State<App>, Extension(caller): Extension<Caller>) -> Result<StatusCode, ApiError> {
+    caller.require_local()?;
+    app.set_listener(None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+struct ShutdownQuery {
+    /// First hand this host's workloads over, and shut down those without a backup until the host returns.
+    #[serde(default)]
+    stop_replicas: bool,
+}
+
+/// Make the daemon exit. Only on the Unix socket.
+#[utoipa::path(post, path = "/v1/shutdown", tag = "api", params(ShutdownQuery), responses((status = 204, description = "The daemon is about to exit.")))]
+async fn shut_down(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<ShutdownQuery>,
+) -> Result<StatusCode, ApiError> {
+    caller.require_local()?;
+    app.run(move |handler| {
+        if query.stop_replicas {
+            handler.stop_replicas();
+        }
+        Ok(())
+    })
+    .await?;
+    // The caller waits until the socket is closed, so a delay only gives the response time to arrive first.
+    tokio::spawn(async {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        std::process::exit(0)
+    });
+    Ok(StatusCode::NO_CONTENT)
+}

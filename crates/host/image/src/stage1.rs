@@ -1,0 +1,113 @@
+//! The first stage of an installation: unpacks enough of Debian on the host for dpkg to run in a guest.
+//!
+//! Source: `first_stage_install` in debootstrap's `scripts/debian-common`.
+
+use crate::apt::PackageSelection;
+use crate::assemble::merge_usr;
+use crate::tools::{command, run};
+use crate::{ImageError, Progress, io_error};
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+/// Packages that dpkg and its scripts need. They are unpacked on the host, as in debootstrap.
+pub(crate) const REQUIRED_PACKAGES: [&str; 31] = [
+    "base-files",
+    "base-passwd",
+    "bash",
+    "bsdutils",
+    "coreutils",
+    "dash",
+    "debconf",
+    "debianutils",
+    "diffutils",
+    "dpkg",
+    "findutils",
+    "grep",
+    "gzip",
+    "hostname",
+    "init-system-helpers",
+    "libc-bin",
+    "libpam-modules",
+    "libpam-runtime",
+    "login",
+    "login.defs",
+    "mawk",
+    "mount",
+    "ncurses-base",
+    "ncurses-bin",
+    "passwd",
+    "perl-base",
+    "sed",
+    "sysvinit-utils",
+    "tar",
+    "util-linux",
+    "tzdata",
+];
+
+pub(crate) fn write(dir: &Path, name: &str, text: &str) -> Result<(), ImageError> {
+    let path = dir.join(name);
+    let parent = path.parent().unwrap_or(dir);
+    fs::create_dir_all(parent).map_err(io_error("cannot create", parent))?;
+    fs::write(&path, text).map_err(io_error("cannot write", &path))
+}
+
+pub(crate) fn unpack(deb: &Path, to: &Path) -> Result<(), ImageError> {
+    run(&format!("unpacking {}", deb.display()), command("dpkg-deb").arg("-x").arg(deb).arg(to)).map(drop)
+}
+
+/// Creates an empty staging directory next to `dir`.
+pub(crate) fn fresh_staging(dir: &Path) -> Result<PathBuf, ImageError> {
+    let staging = dir.with_extension("new");
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(io_error("cannot clear", &staging))?;
+    }
+    fs::create_dir_all(&staging).map_err(io_error("cannot create", &staging))?;
+    Ok(staging)
+}
+
+/// Unpacks the required packages and creates a dpkg database that lists only dpkg.
+pub(crate) fn unpack_required(
+    root: &Path,
+    required: &BTreeSet<String>,
+    selection: &PackageSelection,
+    progress: &mut dyn Progress,
+) -> Result<(), ImageError> {
+    merge_usr(root, &["bin", "sbin", "lib"])?;
+    let debs: Vec<_> = selection.debs.iter().filter(|(name, _)| required.contains(name)).collect();
+    for (index, (_, deb)) in debs.iter().enumerate() {
+        progress.advance(index as u64, debs.len() as u64);
+        unpack(deb, root)?;
+    }
+    for name in ["dev", "proc", "sys", "run", "tmp", "mnt", "var/lib/dpkg/info", "var/lib/dpkg/updates"] {
+        let path = root.join(name);
+        fs::create_dir_all(&path).map_err(io_error("cannot create", &path))?;
+    }
+    let dpkg = control_of(&find_deb(selection, "dpkg")?)?;
+    write(root, "var/lib/dpkg/status", &status_entry(&dpkg))?;
+    for name in ["var/lib/dpkg/available", "var/lib/dpkg/info/dpkg.list", "etc/fstab"] {
+        write(root, name, "")?;
+    }
+    // A temporary link, as in debootstrap, until the package registers its alternative.
+    let awk = root.join("usr/bin/awk");
+    if !awk.exists() {
+        symlink("mawk", &awk).map_err(io_error("cannot link", &awk))?;
+    }
+    Ok(())
+}
+
+fn find_deb(selection: &PackageSelection, name: &str) -> Result<PathBuf, ImageError> {
+    selection.debs.iter().find(|(n, _)| n == name).map(|(_, p)| p.clone()).ok_or(ImageError::Missing("dpkg"))
+}
+
+/// Returns a package's control fields.
+pub(crate) fn control_of(deb: &Path) -> Result<String, ImageError> {
+    let output = run(&format!("reading {}", deb.display()), command("dpkg-deb").arg("-f").arg(deb))?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Converts control fields to the dpkg status entry of an installed package.
+pub(crate) fn status_entry(control: &str) -> String {
+    control.trim_end().replacen('\n', "\nStatus: install ok installed\n", 1) + "\n\n"
+}
