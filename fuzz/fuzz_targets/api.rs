@@ -1,10 +1,11 @@
-//! Fuzzes decoding the messages on the sockets of daemons, replicas and switches, and between daemons.
+//! Fuzzes decoding the messages on the sockets of replicas and switches and between daemons, and what a client of the
+//! HTTP API reads: responses and context files.
 //!
 //! Invariants for any bytes: no panic; an accepted message and its payload round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_api::{Request, Response, StreamRequest, wire};
+use pollux_api::{Remote, Request, Response, Spec, StreamRequest, wire};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -21,11 +22,10 @@ fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug>(mut bytes: &[u8
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    for request in messages::<Request>(bytes) {
-        if let Request::Create { spec } = request {
-            let _ = spec.validate_managed();
-        }
-    }
+    messages::<Spec>(bytes).iter().for_each(|spec| drop(spec.validate_managed()));
+    messages::<Request>(bytes);
     messages::<Response>(bytes);
     messages::<StreamRequest>(bytes);
+    pollux_api::fuzz_response(bytes);
+    let _ = Remote::from_toml(&String::from_utf8_lossy(bytes)).map(|remote| remote.validate());
 });

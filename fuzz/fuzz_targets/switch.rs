@@ -121,7 +121,7 @@ impl<'a> Scenario<'a> {
         let switch = Switch::bind(config).expect("start the switch");
         // Only a cluster's gateway uses the directory.
         let members = [("v".to_owned(), Ipv4Addr::new(10, 0, 2, 15)), (String::new(), Ipv4Addr::new(10, 0, 2, 16))];
-        let (members, names) = (members.clone().into(), members.into());
+        let (members, names) = (members.clone().into(), gateway::dns::Names { common: members.into(), ..Default::default() });
         switch.control().update(control::Directory { members, names, forwards, ..Default::default() });
         let connect = |_| {
             let mut stream = UnixStream::connect(&path).expect("connect to the switch");
