@@ -38,7 +38,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 19] = [
+const STEPS: [Step; 20] = [
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
     before_commit("lints", "lints", Action::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
@@ -63,6 +63,11 @@ const STEPS: [Step; 19] = [
         Action::Shell("cargo test --workspace --tests -- --ignored --skip soak"),
     ),
     full("release", "the release binary builds and has no fault hooks", Action::Shell(RELEASE)),
+    full(
+        "package",
+        "the packages build, and lintian finds no error",
+        Action::Shell("cargo xtask package; lintian --fail-on error target/package/*.deb"),
+    ),
     full("demo", "the README's demo: native redis", Action::Shell("cargo run --release -- demo --no-fallback")),
     full("demo-vm", "the demo with a Debian VM", Action::Shell("cargo run --release -- demo --vm --no-fallback")),
     full(
@@ -148,7 +153,7 @@ pub(crate) fn list() {
 }
 
 /// Runs a script. If `summaries` is given, the `test result` lines are appended to it.
-fn shell(root: &Path, script: &str, summaries: Option<&mut Vec<String>>) -> Result<()> {
+pub(crate) fn shell(root: &Path, script: &str, summaries: Option<&mut Vec<String>>) -> Result<()> {
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(root);
     let Some(summaries) = summaries else {

@@ -4,6 +4,7 @@ mod ci;
 mod follow;
 mod guests;
 mod mutants;
+mod package;
 mod pure;
 mod screencast;
 mod soak;
@@ -23,6 +24,7 @@ const USAGE: &str = "usage: cargo xtask COMMAND
   guests  rebuild the guest programs, and compare them with the committed ones
   pure    compile the pure crates without the standard library
   book    build the documentation in target/book, and check its links
+  package build a Debian package and a tarball in target/package
   tables  regenerate the limits and the tables of measurements in docs/
   screencast
           record the demo as the picture in the README
@@ -62,6 +64,7 @@ fn run() -> Result<()> {
         ["guests"] => guests::run(&root),
         ["pure"] => pure::run(&root),
         ["book"] => ci::book(&root),
+        ["package"] => package::run(&root),
         ["tables"] => tidy::write_tables(&root),
         ["screencast"] => screencast::run(&root),
         ["follow", ref pages @ ..] => follow::run(&root, pages),

@@ -16,12 +16,17 @@ type Step = (&'static str, &'static str);
 const STEPS: &[Step] = &[
     ("advisories", ".ci/tool cargo-deny check --hide-inclusion-graph advisories"),
     ("cross", ".ci/cross arm64 check --workspace"),
-    ("tests", "cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 soak"),
+    (
+        "tests",
+        "python3 -m venv target/python; . target/python/bin/activate; pip install 'schemathesis==4.*'; \
+         cargo test --workspace --tests --no-fail-fast -- --ignored --test-threads 1 soak",
+    ),
     (
         "faults",
         "POLLUX_FAULT_SEED=$SEED POLLUX_FAULT_ROUNDS=50 cargo test -p pollux --test all faults:: -- --include-ignored",
     ),
     ("debian", "POLLUX_FAULT_ROUNDS=10 cargo test -p pollux --test all debian:: -- --ignored"),
+    ("package", "cargo xtask package; tests/package/check.sh"),
     ("seeds", ".ci/lab simulate --seeds 2000 --from $SEED"),
     (
         "reconciler",
