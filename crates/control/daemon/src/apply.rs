@@ -10,7 +10,7 @@ use crate::records::{self, Store, WorkloadRecord};
 use crate::upload::{Upload, missing_file_error};
 use pollux_api::spec::{DiskMode, Machine};
 use pollux_api::{Change, Error, ErrorCode, Spec};
-use pollux_cluster::{DesiredState, Event, EventKind};
+use pollux_cluster::{ClusterView, DesiredState, Event, EventKind};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -145,6 +145,31 @@ fn import_boot_files(
 }
 
 impl<S: Store> Handler<S> {
+    /// Moves the boot files of `new` that this host needs from `staged` to the workload's directory.
+    fn install_boot_files(
+        &self,
+        view: &ClusterView,
+        old: &WorkloadRecord,
+        new: &WorkloadRecord,
+        staged: &Path,
+    ) -> io::Result<()> {
+        let process = self.dir.replica(&old.state.name);
+        // The only host that had the files of an earlier change may have failed.
+        let may_be_lost = process.belongs_to(old.id)
+            || view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
+        let is_needed = |file: &Path| {
+            let is_missing = staged.join(file).exists() && !old.has_file(process.directory(), file);
+            !old.digests.contains_key(file) || may_be_lost && is_missing
+        };
+        for file in new.digests.keys().filter(|file| is_needed(file)) {
+            process.prepare_directory(&self.dir, old, None)?;
+            self.dir.link_image(new, staged, file);
+            let target = process.directory().join(file);
+            std::fs::rename(staged.join(file), &target).and_then(|()| pollux_fs::sync_parent(&target))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn apply(&mut self, name: &str, upload: Upload, is_dry_run: bool) -> Result<Vec<Change>, Error> {
         let (snapshot, mut spec) = (self.shared.wait_fresh()?, upload.spec.clone());
         let old = find_record(&snapshot, name)?;
@@ -165,7 +190,6 @@ impl<S: Store> Handler<S> {
         })?;
         self.complete_spec(&snapshot, &mut spec)?;
         let io_error = |error: io::Error| apply_error(name, Error::from_chain(&error).code, error);
-        let (process, staged) = (self.dir.replica(&old.state.name), &upload.directory);
         let mut new = WorkloadRecord { spec, ..old.clone() };
         import_boot_files(old, &mut new, &upload, &self.key)?;
         let reservation = crate::network::reserve(&self.store, &self.key, &mut new.spec)?;
@@ -180,21 +204,7 @@ impl<S: Store> Handler<S> {
         if is_dry_run {
             return Ok(changes);
         }
-        // The only host that had the files of an earlier change may have failed.
-        let may_be_lost = process.belongs_to(old.id)
-            || snapshot.view.last_reports(&old.state.name).any(|(_, replica)| replica.lacks_boot_files);
-        let is_needed = |file: &Path| {
-            let is_missing = staged.path().join(file).exists() && !old.has_file(process.directory(), file);
-            !old.digests.contains_key(file) || may_be_lost && is_missing
-        };
-        for file in new.digests.keys().filter(|file| is_needed(file)) {
-            process.prepare_directory(&self.dir, old, None).map_err(io_error)?;
-            self.dir.link_image(&new, staged.path(), file);
-            let target = process.directory().join(file);
-            std::fs::rename(staged.path().join(file), &target)
-                .and_then(|()| pollux_fs::sync_parent(&target))
-                .map_err(io_error)?;
-        }
+        self.install_boot_files(&snapshot.view, old, &new, upload.directory.path()).map_err(io_error)?;
         if changes.is_empty() {
             self.shared.notify_replica_changed(&old.state.name);
             return Ok(changes);
