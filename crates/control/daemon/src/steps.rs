@@ -66,8 +66,6 @@ impl<S: Store> Daemon<S> {
             Step::CancelClone => return call(&process, ReplicaRequest::CancelJoin),
             Step::RemoveBackup(address) => call(&process, ReplicaRequest::RemoveBackup { address })?,
             Step::Unprotect => call(&process, ReplicaRequest::Unprotect)?,
-            // The view may be older than a switchover that this step has started.
-            Step::SwitchOver(_) if process.status().is_ok_and(|status| !status.role.is_primary()) => {}
             Step::SwitchOver(address) => call(&process, ReplicaRequest::Switchover { to: Some(address) })?,
             // Ignore errors: either the replica has already exited, or the step is repeated.
             Step::Stop => {
@@ -230,5 +228,12 @@ impl<S: Store> Daemon<S> {
 
 /// Sends a request to a replica. Its own failure to reach the store is not a failure of this daemon's store client.
 fn call(process: &ReplicaProcess, request: ReplicaRequest) -> Result<(), Error> {
-    process.call(request).map_err(|error| Error { code: ErrorCode::Failed, ..error })
+    match process.call(request) {
+        // A step repeats until the view shows its effect, by which time the replica may have another role, or have exited.
+        Err(error) if matches!(error.code, ErrorCode::WrongState | ErrorCode::Unreachable) => {
+            tracing::debug!(workload = %process.name(), "{}", error.message);
+            Ok(())
+        }
+        result => result.map_err(|error| Error { code: ErrorCode::Failed, ..error }),
+    }
 }
