@@ -262,6 +262,11 @@ pub enum WireMessage {
         /// Complete lines of the Orbit line protocol.
         lines: Vec<u8>,
     },
+    /// From the backup: its machine's response to a request in the log. Only the primary's machine interprets it.
+    MachineReply {
+        /// For a native workload, the page hashes for a preemption.
+        bytes: Vec<u8>,
+    },
     /// In log files only: marks a clean end.
     End {
         /// Number of records in the file.
@@ -332,6 +337,7 @@ impl WireMessage {
             Self::Running => put(out, kind::RUNNING, no_generation, &[]),
             Self::SnapshotLsn { lsn } => put(out, kind::SNAPSHOT_LSN, no_generation, &encode_varint(lsn.0)),
             Self::Orbit { lines } => put(out, kind::ORBIT, no_generation, lines),
+            Self::MachineReply { bytes } => put(out, kind::MACHINE_REPLY, no_generation, bytes),
             Self::Disks { frame } => frame::encode(out, kind::DISKS, no_generation, frame, Compression::Lz4),
             Self::Joined { generation, last } => put(out, kind::JOINED, *generation, &encode_varint(last.0)),
             Self::Retain { generation } => put(out, kind::RETAIN, *generation, &[]),
@@ -382,6 +388,7 @@ impl WireMessage {
             Self::Network { .. } => "Network",
             Self::DiskChecksums { .. } => "DiskChecksums",
             Self::Orbit { .. } => "Orbit",
+            Self::MachineReply { .. } => "MachineReply",
             Self::Checkpoint { .. } => "Checkpoint",
             Self::CheckpointAck { .. } => "CheckpointAck",
             Self::End { .. } => "End",
@@ -427,6 +434,7 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::CHECKPOINT => "Checkpoint",
         kind::CHECKPOINT_ACK => "CheckpointAck",
         kind::ORBIT => "Orbit",
+        kind::MACHINE_REPLY => "MachineReply",
         kind::END => "End",
         _ => return None,
     })
@@ -537,6 +545,7 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
         kind::RUNNING => WireMessage::Running,
         kind::SNAPSHOT_LSN => WireMessage::SnapshotLsn { lsn: Lsn(cursor.varint()?) },
         kind::ORBIT => WireMessage::Orbit { lines: cursor.rest().to_vec() },
+        kind::MACHINE_REPLY => WireMessage::MachineReply { bytes: cursor.rest().to_vec() },
         kind::DISKS => WireMessage::Disks { frame: cursor.rest().to_vec() },
         kind::JOINED => WireMessage::Joined { generation, last: Lsn(cursor.varint()?) },
         kind::CHECKPOINT => {

@@ -44,6 +44,7 @@ mod tag {
     pub(super) const CHECKPOINTS: u8 = 16;
     pub(super) const AUTO: u8 = 17;
     pub(super) const OUTPUT_HASH: u8 = 18;
+    pub(super) const LINK_UP: u8 = 19;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -172,6 +173,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Input(Input::Entropy { .. }) => tag::ENTROPY,
         RecordBody::Input(Input::Clock { .. }) => tag::CLOCK,
         RecordBody::Input(Input::PowerButton) => tag::POWER_BUTTON,
+        RecordBody::Input(Input::LinkUp { .. }) => tag::LINK_UP,
         RecordBody::Control(Control::Stop) => tag::STOP,
         RecordBody::Control(Control::ChecksumDisk(_)) => tag::CHECKSUM_DISK,
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
@@ -248,6 +250,7 @@ fn put_input(out: &mut Vec<u8>, base: &mut DeltaBase, input: &Input) {
             base.rate = rate.0;
         }
         Input::PowerButton => {}
+        Input::LinkUp { slot } => out.push(*slot),
     }
 }
 
@@ -296,6 +299,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             RecordBody::Input(Input::Clock { time: VirtTime(base.time), rate: ClockRate(base.rate) })
         }
         tag::POWER_BUTTON => RecordBody::Input(Input::PowerButton),
+        tag::LINK_UP => RecordBody::Input(Input::LinkUp { slot: cursor.u8()? }),
         tag::STOP => RecordBody::Control(Control::Stop),
         tag::CHECKSUM_DISK => {
             let (id, slot) = (cursor.u64()?, cursor.u8()?);

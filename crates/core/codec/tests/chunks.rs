@@ -173,6 +173,7 @@ fn golden_channel_v2_and_v3_decode() {
         v3_case("controls", control_messages()),
         v3_case("chosen", auto_strategy_messages()),
         v3_case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
+        v3_case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
         v3_case("retain", vec![WireMessage::Retain { generation: GENERATION }]),
     ] {
         let path = format!("{GOLDEN_DIR}/v{version}/{name}");

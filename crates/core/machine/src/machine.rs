@@ -67,6 +67,13 @@ pub trait Preempt {
     /// Returns whether the last run returned in the middle of a long step. No input may be applied until a
     /// later run completes the step. Implies [`Machine::is_mid_step`].
     fn is_in_long_step(&self) -> bool;
+
+    /// Ends that run soon, because an input waits.
+    fn request_stop(&mut self);
+
+    /// Returns whether a thread other than the running one is between two steps. A state digest leaves such a thread
+    /// out, but a snapshot must wait until [`Preempt::interrupt`] with `force` has preempted it.
+    fn has_detached_threads(&self) -> bool;
     /// Preempts a guest thread that has computed for a long time while other threads wait. With `force`, preempts any
     /// thread, to bring the machine to a step boundary.
     ///

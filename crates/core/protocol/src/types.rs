@@ -414,7 +414,7 @@ pub fn record_buffer_bytes(record: &Record) -> u64 {
 pub fn output_buffer_bytes(output: &Output) -> u64 {
     const OVERHEAD_BYTES: u64 = 64;
     let payload = match output {
-        Output::Packet { frame, .. } => frame.len(),
+        Output::Packet { frame, .. } | Output::Segments { frame, .. } => frame.len(),
         Output::Console { bytes, .. } => bytes.len(),
         Output::Disk(request) => match &request.op {
             DiskOp::Write { data, .. } => data.len(),

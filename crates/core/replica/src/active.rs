@@ -386,7 +386,10 @@ impl<M: Replayable> Active<M> {
             let stop = self.machine.run(until);
             let mut is_urgent = false;
             while let Some(output) = self.machine.take_output() {
-                is_urgent |= matches!(output, Output::Packet { .. } | Output::Disk(_) | Output::EntropyWanted { .. });
+                is_urgent |= matches!(
+                    output,
+                    Output::Packet { .. } | Output::Segments { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
+                );
                 is_urgent |=
                     matches!(&output, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
                 self.handle_output(io, output);

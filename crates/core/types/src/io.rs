@@ -66,6 +66,9 @@ pub enum Input {
     },
     /// A press of the power button. The guest is notified, or powered off if no driver handles the button.
     PowerButton,
+    /// The NIC in `slot` has a new attachment to the network, after a takeover or a reconnection. Frames may have been
+    /// lost, so the guest may retransmit at once. A machine may ignore this input.
+    LinkUp { slot: SlotId },
 }
 
 /// Result of a disk request.
@@ -149,5 +152,16 @@ pub enum Output {
     PowerOff {
         /// 0 for a clean power-off; otherwise the code that the guest wrote to the test finisher device.
         status: i32,
+    },
+    /// An Ethernet frame with one TCP segment that is too large for the network. The host, or its kernel, divides it
+    /// and computes the TCP checksums. Source: virtio 1.2, 5.1.6.2.
+    Segments {
+        slot: SlotId,
+        /// At most 65,535 bytes. The IP header is complete. The TCP checksum field holds the sum of the pseudo-header,
+        /// not complemented.
+        #[serde(with = "serde_bytes")]
+        frame: Vec<u8>,
+        /// The TCP payload of each resulting frame except the last, in bytes.
+        segment_bytes: u16,
     },
 }

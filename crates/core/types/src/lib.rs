@@ -24,7 +24,7 @@ pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
 /// Version of guest-visible machine behaviour. Increment it for every change that makes a machine react
 /// differently to the same input, including a change to a device limit. Builds with different revisions
 /// refuse to pair.
-pub const MACHINE_REVISION: u32 = 5;
+pub const MACHINE_REVISION: u32 = 6;
 
 /// Size of a guest physical page in bytes. Page flags, digests and snapshots all use this size.
 pub const PAGE_BYTES: u64 = 4096;

@@ -214,7 +214,11 @@ impl<D: BaseDisks> IsolatedVm<D> {
                 self.console_output.drain(..excess);
             }
             // Other outputs are dropped.
-            Output::Console { .. } | Output::Packet { .. } | Output::PowerOff { .. } | Output::Reset => {}
+            Output::Console { .. }
+            | Output::Packet { .. }
+            | Output::Segments { .. }
+            | Output::PowerOff { .. }
+            | Output::Reset => {}
         }
     }
 

@@ -22,7 +22,7 @@ impl Traffic {
 
     pub(crate) fn count_output(&mut self, output: &Output) {
         match output {
-            Output::Packet { .. } => self.packets[1] += 1,
+            Output::Packet { .. } | Output::Segments { .. } => self.packets[1] += 1,
             Output::Disk(DiskRequest { op: DiskOp::Write { data, .. }, .. }) => self.disk_bytes[1] += data.len() as u64,
             Output::Console { bytes, .. } => self.console_bytes[1] += bytes.len() as u64,
             _ => {}

@@ -448,7 +448,7 @@ impl HostIo for SystemIo {
 
     fn emit_output(&mut self, output: Output) {
         match output {
-            Output::Packet { slot, frame } => {
+            Output::Packet { slot, frame } | Output::Segments { slot, frame, .. } => {
                 let nic = self.nets.iter().find(|(s, _, port)| *s == slot && port.carries(&frame));
                 if nic.is_some_and(|(.., port)| !port.send(frame)) {
                     self.packets_dropped += 1;

@@ -271,7 +271,7 @@ impl Libos {
                 self.handle_disk_completion(*slot, *request, *status, data)
             }
             Input::Entropy { bytes, .. } => self.reseed(bytes),
-            Input::Clock { .. } => {}
+            Input::Clock { .. } | Input::LinkUp { .. } => {}
         }
     }
 

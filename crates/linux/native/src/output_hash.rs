@@ -51,7 +51,7 @@ impl OutputHasher {
         (self.current.hash, output).hash(&mut hasher);
         self.current = OutputHash { count: self.current.count + 1, hash: hasher.digest() };
         let (kind, bytes) = match output {
-            Output::Packet { frame, .. } => ("a network frame", frame.len()),
+            Output::Packet { frame, .. } | Output::Segments { frame, .. } => ("a network frame", frame.len()),
             Output::Console { console: ConsoleId::Uart, bytes } => ("console output", bytes.len()),
             Output::Console { bytes, .. } => ("output for `pollux exec`", bytes.len()),
             Output::Disk(request) => match &request.op {

@@ -52,3 +52,5 @@ pub const CHECKPOINT_ACK: u8 = 26;
 pub const ORBIT: u8 = 27;
 /// [`super::WireMessage::Retain`]
 pub const RETAIN: u8 = 28;
+/// [`super::WireMessage::MachineReply`]
+pub const MACHINE_REPLY: u8 = 29;

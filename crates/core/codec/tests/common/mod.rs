@@ -210,6 +210,7 @@ fn input() -> impl Strategy<Value = Input> {
         (any::<u64>(), any::<u64>())
             .prop_map(|(time, rate)| Input::Clock { time: VirtTime(time), rate: ClockRate(rate) }),
         Just(Input::PowerButton),
+        any::<u8>().prop_map(|slot| Input::LinkUp { slot }),
     ]
 }
 

@@ -37,6 +37,12 @@ impl Preempt for NativeMachine {
         self.is_run_in_progress
     }
 
+    fn request_stop(&mut self) {}
+
+    fn has_detached_threads(&self) -> bool {
+        false
+    }
+
     fn interrupt(&mut self, force: bool) -> Option<Input> {
         if let Some(transfer) = &mut self.preemption_transfer {
             return if std::mem::take(&mut transfer.should_yield) {

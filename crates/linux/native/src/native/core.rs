@@ -352,7 +352,7 @@ impl Core {
                 let should_flush = self.outputs.len() >= MAX_OUTPUTS
                     || now.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
                     || now >= until;
-                if should_flush || is_idle || self.state == RunState::Exited {
+                if should_flush && !is_idle || self.state == RunState::Exited {
                     return StopReason::Output;
                 }
             }

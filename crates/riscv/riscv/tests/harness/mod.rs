@@ -142,7 +142,7 @@ impl TestVm {
                     self.uart.push_str(&String::from_utf8_lossy(&bytes));
                 }
                 Output::Console { bytes, .. } => self.virtio_console.push_str(&String::from_utf8_lossy(&bytes)),
-                Output::Packet { frame, .. } => self.frames.push(frame),
+                Output::Packet { frame, .. } | Output::Segments { frame, .. } => self.frames.push(frame),
                 Output::Disk(request) => {
                     let input = self.execute_disk_request(&request);
                     self.schedule_input(input);
