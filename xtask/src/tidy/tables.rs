@@ -34,17 +34,9 @@ pub(super) fn check(tree: &Tree, sources: &[Source]) -> Problems {
     }
 }
 
-/// Formats the output of `pollux-lab bench native` as a Markdown table.
+/// Returns the Markdown tables in the output of `pollux-lab bench native`.
 fn native_table(data: &Value) -> Option<String> {
-    let mut table = "| Time (speed) | Linux | Unprotected | Protected |\n|---|---:|---:|---:|\n".to_owned();
-    for row in data["rows"].as_array()? {
-        table += &format!("| {} | {:.1} |", row["name"].as_str()?, row["median"][0].as_f64()?);
-        for column in [1, 2] {
-            table += &format!(" {:.1} ({:.2}) |", row["median"][column].as_f64()?, row["speed"][column].as_f64()?);
-        }
-        table += "\n";
-    }
-    Some(table)
+    data["table"].as_array()?.iter().map(|line| Some(format!("{}\n", line.as_str()?))).collect()
 }
 
 /// Formats the output of `pollux-lab bench vm` as a Markdown table.

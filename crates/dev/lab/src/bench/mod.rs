@@ -13,6 +13,7 @@
 
 mod builds;
 mod chart;
+mod comparison;
 mod console;
 mod guest;
 mod native;
@@ -49,8 +50,8 @@ enum Command {
     Vm(VmArgs),
     /// Compare the CPU time of several builds, or of QEMU, on one shared CPU (builds.json)
     Builds(builds::BuildsArgs),
-    /// Compare unprotected and protected native workloads with the host kernel (native.json)
-    Native(services::ServiceArgs),
+    /// Compare unprotected and protected native workloads with the host kernel and gVisor; needs root (native.json)
+    Native(comparison::ComparisonArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
     Reprotect {
         /// Run redis natively instead of in a VM
@@ -127,7 +128,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
     match &args.command {
         Command::Vm(args) => run_vm(args, out),
         Command::Builds(args) => builds::run(args, out),
-        Command::Native(args) => services::bench_native(args, out),
+        Command::Native(args) => comparison::run(args, out),
         Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
     }
 }

@@ -198,7 +198,7 @@ impl Cell {
 }
 
 /// Returns the host's CPU model and core count.
-fn describe_host() -> String {
+pub fn describe_host() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let model = text.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);

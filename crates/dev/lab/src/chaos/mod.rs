@@ -31,7 +31,7 @@ mod split_brain;
 mod stalls;
 mod store;
 mod strategy;
-mod wire;
+pub mod wire;
 
 use anyhow::{Context, Result, bail, ensure};
 use base::BaseSnapshot;

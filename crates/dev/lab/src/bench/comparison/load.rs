@@ -1,0 +1,167 @@
+//! The clients: they wait until a server is ready, apply a row's load, and time it with the host's clock.
+
+use super::rows::{CLIENT_FUNCTIONS, Load, Row};
+use super::server::{Group, Server};
+use anyhow::{Context, Result, ensure};
+use pollux_demo::processes::wait_until;
+use serde::Serialize;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// The time limit of a server's start, and of each client.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The granularity of `$N`, which the number of clients and the pipeline depth must divide.
+const COUNT_STEP: u64 = 16;
+
+/// One measurement.
+#[derive(Clone, Copy, Serialize)]
+pub struct Sample {
+    /// Requests per second, or the figure that the row's [`Load`] names.
+    pub value: f64,
+    /// The CPU time of the primary and of the backup for each request, in µs. For an idle server, in each second.
+    pub cpu_us: [f64; 2],
+}
+
+/// The clients of one server.
+pub struct Clients<'a> {
+    pub server: &'a mut Server,
+    /// The root file system of the scripts.
+    pub root: &'a Path,
+    /// How long a load should run.
+    pub duration: Duration,
+}
+
+fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
+    values.sort_by(f64::total_cmp);
+    values.get((values.len() as f64 * percent / 100.0) as usize).copied().context("the server sent no response")
+}
+
+impl Clients<'_> {
+    fn arguments(&self, script: &str, count: u64) -> [String; 5] {
+        let script = format!("HOST={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", self.server.host);
+        ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
+    }
+
+    /// Runs a client script, and returns its duration in seconds.
+    fn run(&self, script: &str, count: u64) -> Result<f64> {
+        let (start, limit) = (Instant::now(), TIMEOUT.as_secs().to_string());
+        let output = Command::new("timeout").arg(limit).args(self.arguments(script, count)).output()?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "the client `{script}` failed ({}): {}", output.status, stderr.trim());
+        Ok(start.elapsed().as_secs_f64())
+    }
+
+    fn connect(&self, timeout: Duration) -> Result<TcpStream> {
+        let stream = TcpStream::connect_timeout(&SocketAddr::new(self.server.host.parse()?, 8000), timeout)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    /// Sends `request` repeatedly, and returns the response times in ms.
+    fn exchange(&self, request: &str) -> Result<Vec<f64>> {
+        let (mut stream, mut times, mut line) = (BufReader::new(self.connect(TIMEOUT)?), Vec::new(), String::new());
+        let start = Instant::now();
+        while start.elapsed() < self.duration {
+            let sent_at = Instant::now();
+            stream.get_mut().write_all(request.as_bytes())?;
+            line.clear();
+            stream.read_line(&mut line)?;
+            ensure!(matches!(line.trim(), "+PONG" | "STORED"), "unexpected response {line:?}");
+            times.push(sent_at.elapsed().as_secs_f64() * 1e3);
+        }
+        Ok(times)
+    }
+
+    /// Returns the intervals between the server's ticks in ms, for two seconds after the first.
+    fn ticks(&self) -> Result<Vec<f64>> {
+        let mut stream = self.connect(TIMEOUT)?;
+        stream.write_all(b"tick 1000000\n")?;
+        let (start, mut last, mut intervals) = (Instant::now(), Duration::ZERO, Vec::new());
+        while last < Duration::from_secs(3) {
+            ensure!(stream.read(&mut [0; 4096])? > 0, "the server closed the connection");
+            let previous = std::mem::replace(&mut last, start.elapsed()).max(Duration::from_secs(1));
+            intervals.extend(last.checked_sub(previous).map(|interval| interval.as_secs_f64() * 1e3));
+        }
+        Ok(intervals)
+    }
+
+    /// Warms the server up, and returns the count with which `script` runs for about [`Self::duration`].
+    fn calibrate(&self, script: &str) -> Result<u64> {
+        let (mut count, goal) = (COUNT_STEP, self.duration.as_secs_f64());
+        loop {
+            let factor = goal / self.run(script, count)?;
+            let scaled = |factor: f64| ((count as f64 * factor) as u64).max(1).next_multiple_of(COUNT_STEP);
+            if factor < 5.0 {
+                return Ok(scaled(factor));
+            }
+            count = scaled(factor / 3.0);
+        }
+    }
+
+    /// Applies `load` once. Returns the value, and the number of requests.
+    fn apply(&mut self, load: Load, count: u64) -> Result<(f64, f64)> {
+        let start = Instant::now();
+        Ok(match load {
+            Load::Script(script) | Load::Fixed(script, _) => (count as f64 / self.run(script, count)?, count as f64),
+            Load::Clients(clients, request) => {
+                let requests = std::thread::scope(|scope| {
+                    let threads: Vec<_> = (0..clients).map(|_| scope.spawn(|| self.exchange(request))).collect();
+                    let counts = threads.into_iter().map(|thread| Ok(thread.join().expect("no client panics")?.len()));
+                    counts.sum::<Result<usize>>()
+                })? as f64;
+                (requests / start.elapsed().as_secs_f64(), requests)
+            }
+            Load::Latency(percent, request) => {
+                let times = self.exchange(request)?;
+                let requests = times.len() as f64;
+                (percentile(times, percent)?, requests)
+            }
+            Load::Ticks => (percentile(self.ticks()?, 99.0)?, f64::NAN),
+            Load::Idle => {
+                std::thread::sleep(3 * self.duration);
+                (f64::NAN, start.elapsed().as_secs_f64())
+            }
+            Load::Reprotect => self.server.protect().map(|()| (start.elapsed().as_secs_f64(), f64::NAN))?,
+        })
+    }
+
+    /// Measures `row`. `scratch` is the run's directory for temporary files.
+    pub fn measure(&mut self, row: &Row, scratch: &Path) -> Result<Sample> {
+        let mut last_error = String::new();
+        let ready = wait_until(TIMEOUT, || {
+            ensure!(self.server.is_running(), "the server has exited");
+            let probe =
+                self.connect(Duration::from_millis(100)).map(drop).and_then(|()| self.run(row.program.probe, 1));
+            Ok(probe.inspect_err(|error| last_error = error.to_string()).ok())
+        });
+        ready.with_context(|| format!("the server is not ready: {last_error}"))?;
+        self.run(row.prepare, 1)?;
+        let mut background = Group::create(scratch, "background")?;
+        if !row.background.is_empty() {
+            let arguments = self.arguments(row.background, 1);
+            background.spawn(&arguments.each_ref().map(String::as_str), Path::new("/dev/null"))?;
+        }
+        let count = match row.load {
+            Load::Script(script) => self.calibrate(script)?,
+            Load::Fixed(_, count) => count,
+            Load::Idle | Load::Reprotect => {
+                std::thread::sleep(self.duration);
+                0
+            }
+            _ => 0,
+        };
+        let before = self.server.cpu_us()?;
+        let (value, requests) = self.apply(row.load, count)?;
+        let after = self.server.cpu_us()?;
+        ensure!(background.is_running(), "the background client has exited");
+        let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);
+        Ok(Sample {
+            value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },
+            cpu_us,
+        })
+    }
+}

@@ -1,0 +1,247 @@
+//! The programs that are measured, their loads, and the targets.
+//!
+//! Every server listens on port 8000. Client scripts get `$HOST`, and a load also gets the number of requests, `$N`.
+
+/// The Debian packages of the one root file system from which servers and clients are taken.
+pub const PACKAGES: &str = "postgresql,mariadb-server,redis-server,gunicorn,apache2,libapache2-mod-php,postfix,\
+                            nginx-light,memcached,sqlite3,wrk";
+
+/// A server program. The scripts are for `sh -e`.
+pub struct Program {
+    /// The paths of its root file system, apart from libraries, `/etc` and a shell. Patterns are expanded.
+    pub paths: &'static str,
+    /// Runs once on the host's kernel, in that root, and creates configuration and data.
+    pub setup: &'static str,
+    pub start: &'static str,
+    /// A client script that succeeds once the server is ready.
+    pub probe: &'static str,
+}
+
+/// See `jobs.c`. `$MIB` is the row's [`Row::resident_mib`].
+const JOBS: Program = Program { paths: "", setup: "", start: "exec /jobs $MIB", probe: "" };
+
+const SQLITE: Program = Program {
+    paths: "/usr/bin/sqlite3 /usr/bin/yes /usr/bin/head",
+    setup: r#"sqlite3 /tmp/db 'create table t (n integer primary key, b); create index i on t (b)'
+        echo 'yes "insert into t values (null, randomblob(100));" | head -n $1 | sqlite3 -bail /tmp/db' > /sqlite.sh"#,
+    ..JOBS
+};
+
+const POSTGRES: Program = Program {
+    paths: "/usr/lib/postgresql/*/bin/postgres /usr/lib/postgresql/*/bin/initdb /usr/lib/postgresql/*/bin/pg_ctl \
+            /usr/lib/postgresql/*/bin/pgbench /usr/lib/postgresql/*/lib/plpgsql.so \
+            /usr/lib/postgresql/*/lib/dict_snowball.so /usr/share/postgresql /usr/share/zoneinfo",
+    setup: "bin=$(echo /usr/lib/postgresql/*/bin)
+        as postgres $bin/initdb -D /tmp/data -A trust --no-sync --locale=C --wal-segsize=4
+        echo 'host all all all trust' >> /tmp/data/pg_hba.conf
+        as postgres $bin/pg_ctl -D /tmp/data -o '-k /tmp' -w start
+        as postgres $bin/pgbench -h /tmp -i -s 4 -q
+        as postgres $bin/pg_ctl -D /tmp/data -w stop",
+    start: "as postgres /usr/lib/postgresql/*/bin/postgres -D /tmp/data -h 0.0.0.0 -p 8000 -k /tmp -c fsync=off",
+    probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p 8000 -U postgres",
+};
+
+const MARIADB: Program = Program {
+    paths: "/usr/sbin/mariadbd /usr/share/mariadb /var/lib/mysql",
+    setup: r#"printf '%s;\n' 'create database b' 'create table b.t (n serial, v int)' \
+        "create user b identified by 'b'" 'grant all on b.* to b' > /init.sql"#,
+    start: "exec mariadbd --no-defaults --user=mysql --datadir=/var/lib/mysql --socket=/tmp/socket --port=8000 \
+            --skip-name-resolve --init-file=/init.sql",
+    probe: "sql -e 'select 1'",
+};
+
+const REDIS: Program = Program {
+    paths: "/usr/bin/redis-server",
+    setup: "",
+    start: "exec redis-server --port 8000 --protected-mode no --save '' --dir /tmp --enable-debug-command yes",
+    probe: "redis-cli -e -h $HOST -p 8000 set key:__rand_int__ abc",
+};
+
+const HTTP_PROBE: &str = "http -n 1";
+
+const GUNICORN: Program = Program {
+    paths: "/usr/bin/gunicorn /usr/bin/python3* /usr/lib/python3*",
+    setup: r#"printf '%s\n' 'import json' 'def app(environ, start):' \
+        '    start("200 OK", [("Content-Type", "application/json")])' \
+        '    return [json.dumps({"squares": [n * n for n in range(50)]}).encode()]' > /tmp/app.py"#,
+    start: "exec gunicorn -w 3 -b 0.0.0.0:8000 --chdir /tmp app:app",
+    probe: HTTP_PROBE,
+};
+
+const APACHE: Program = Program {
+    paths: "/usr/sbin/apache2 /usr/lib/apache2/modules/libphp* /usr/lib/apache2/modules/mod_mpm_prefork.so \
+            /usr/lib/apache2/modules/mod_authz_core.so /usr/share/zoneinfo",
+    setup: r#"mkdir /www; rm -r /etc/php; cd /usr/lib/apache2/modules
+        echo '<?php echo json_encode(array_map(fn($n) => $n * $n, range(0, 49)));' > /www/page
+        printf '%s\n' "LoadModule mpm_prefork_module $PWD/mod_mpm_prefork.so" "LoadModule php_module $(echo $PWD/libphp*)" \
+            "LoadModule authz_core_module $PWD/mod_authz_core.so" 'Listen 0.0.0.0:8000' 'ServerName bench' 'User www-data' \
+            'Group www-data' 'PidFile /tmp/pid' 'ErrorLog /tmp/log' 'DocumentRoot /www' \
+            'SetHandler application/x-httpd-php' > /apache.conf"#,
+    start: "exec apache2 -f /apache.conf -DFOREGROUND",
+    probe: HTTP_PROBE,
+};
+
+const POSTFIX: Program = Program {
+    paths: "/usr/lib/postfix /usr/sbin/postconf /var/spool/postfix /var/lib/postfix",
+    setup: "printf '%s\n' compatibility_level=3.9 myhostname=bench.test mynetworks=0.0.0.0/0 inet_protocols=ipv4 \
+            default_transport=discard smtpd_peername_lookup=no in_flow_delay=0 alias_maps= > /etc/postfix/main.cf
+        postconf -MX smtp/inet; postconf -M '8000/inet=8000 inet n - n - - smtpd'; postconf -F '*/*/chroot=n'
+        cd /var/spool/postfix; queues='private public incoming active deferred defer bounce flush hold trace maildrop'
+        mkdir -p pid $queues; chown postfix $queues /var/lib/postfix",
+    start: "/usr/lib/postfix/sbin/master -d; exit",
+    probe: "mail -m 1",
+};
+
+const NGINX: Program = Program {
+    paths: "/usr/sbin/nginx /var/lib/nginx /var/log/nginx /usr/bin/head",
+    setup: "mkdir /www; head -c 4096 /usr/sbin/nginx > /www/page
+        echo 'daemon off; worker_processes 2; user www-data; pid /tmp/pid; events {}
+            http { access_log off; server { listen 8000; root /www; } }' > /nginx.conf",
+    start: "exec nginx -c /nginx.conf",
+    probe: HTTP_PROBE,
+};
+
+const MEMCACHED: Program =
+    Program { paths: "/usr/bin/memcached", setup: "", start: "exec memcached -u nobody -t 4 -p 8000", probe: "" };
+
+/// Shell functions for a program's scripts.
+pub const SERVER_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin HOME=/tmp LC_ALL=C; cd /tmp
+as() { user=$1; shift; setpriv --reuid $user --regid $user --clear-groups "$@"; }"#;
+
+/// Shell functions for client scripts, which bash runs.
+pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C
+job() { exec 3<>/dev/tcp/$HOST/8000; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
+get() { redis-benchmark -h $HOST -p 8000 -q -t get -n $N "$@"; }
+sql() { mariadb --no-defaults --skip-ssl -h $HOST -P 8000 -u b -pb b "$@"; }
+mail() { smtp-source -f a@bench.test -t b@example.test -l 1000 "$@" $HOST:8000; }
+http() { out=$(ab -q "$@" http://$HOST:8000/page); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
+
+/// How the client reaches the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Network {
+    /// A TAP device for Pollux, and a veth pair for the others.
+    Direct,
+    /// A published port for Pollux, and a veth pair for the others.
+    Published,
+    /// Like `Direct`, behind a relay that delays each direction and drops frames. The kernel uses CUBIC.
+    Relay { delay_ms: u64, loss_permille: u64 },
+}
+
+/// What a row measures.
+#[derive(Clone, Copy)]
+pub enum Load {
+    /// Requests per second of a client script. `$N` is a multiple of 16, raised until the script runs long enough.
+    Script(&'static str),
+    /// The same with a fixed `$N`, and without a warm-up.
+    Fixed(&'static str, u64),
+    /// Requests per second of so many clients, which each send this request and wait for a line.
+    Clients(usize, &'static str),
+    /// This percentile of the response time of one such client, in ms.
+    Latency(f64, &'static str),
+    /// The 99th percentile of the intervals of the job `tick` after its first second, in ms.
+    Ticks,
+    /// The CPU use without clients, in percent of a core, of the busier replica.
+    Idle,
+    /// The seconds that it takes to add a backup.
+    Reprotect,
+}
+
+/// The part of the report that a row belongs to.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Target {
+    /// The least speed alone, and protected, as fractions of the kernel's.
+    Speed(f64, Option<f64>),
+    /// A program that is not used for tuning.
+    Untuned,
+    /// A figure that is not compared with the kernel's, and its limit.
+    Limit(&'static str),
+}
+
+/// One measurement.
+#[derive(Clone, Copy)]
+pub struct Row {
+    /// The value for `--only`.
+    pub name: &'static str,
+    pub title: &'static str,
+    pub program: &'static Program,
+    pub load: Load,
+    pub target: Target,
+    pub network: Network,
+    /// A client script that runs once before the load.
+    pub prepare: &'static str,
+    /// A client script that runs beside the load.
+    pub background: &'static str,
+    /// The memory that [`JOBS`] fills.
+    pub resident_mib: u32,
+    /// Whether the servers on the kernel and on gVisor are held to one core.
+    pub is_on_one_core: bool,
+}
+
+const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load, target: Target) -> Row {
+    let network = Network::Direct;
+    Row {
+        name,
+        title,
+        program,
+        load,
+        target,
+        network,
+        prepare: "",
+        background: "",
+        resident_mib: 0,
+        is_on_one_core: false,
+    }
+}
+
+const fn both(alone: f64, protected: f64) -> Target {
+    Speed(alone, Some(protected))
+}
+
+use Load::{Clients, Fixed, Idle, Latency, Reprotect, Script, Ticks};
+use Target::{Limit, Speed, Untuned};
+
+const LARGE_VALUE: &str = "redis-benchmark -h $HOST -p 8000 -q -t set -d 60000 -n 1 -c 1";
+const PGBENCH: &str = "/usr/lib/postgresql/*/bin/pgbench -h $HOST -p 8000 -U postgres -n -c 4 -t $((N / 4)) postgres";
+const INSERTS: &str = "yes 'insert into t (v) values (1);' | head -n $N | sql";
+const PING: &str = "PING\r\n";
+
+#[rustfmt::skip]
+pub const ROWS: &[Row] = &[
+    row("token", "4 processes pass a token and write 100 pages each turn", &JOBS, Script("job token"), both(0.8, 0.7)),
+    row("fork", "`fork`", &JOBS, Script("job fork"), Speed(0.4, None)),
+    row("exec", "`fork` and `exec`", &JOBS, Script("job exec"), Speed(0.55, None)),
+    row("pgbench", "pgbench, 4 clients", &POSTGRES, Script(PGBENCH), both(0.55, 0.4)),
+    row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), both(0.5, 0.35)),
+    row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N"), both(0.5, 0.35)),
+    row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N"), both(0.5, 0.35)),
+    row("redis-1", "Redis, 1 client", &REDIS, Script("get -c 1"), both(0.45, 0.25)),
+    row("redis-50", "Redis, 50 clients", &REDIS, Script("get -c 50"), both(0.8, 0.55)),
+    row("redis-pipelined", "Redis, 50 clients, 16 pipelined", &REDIS, Script("get -c 50 -P 16"), both(0.8, 0.55)),
+    Row { prepare: LARGE_VALUE,
+        ..row("redis-60k", "Redis, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },
+    Row { network: Network::Published,
+        ..row("published-1", "Redis through a published port, 1 client", &REDIS, Script("get -c 1"), Speed(0.35, None)) },
+    Row { network: Network::Published, prepare: LARGE_VALUE,
+        ..row("published-60k", "the same with values of 60 KB", &REDIS, Script("get -c 1"), Speed(0.25, None)) },
+    Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done", is_on_one_core: true,
+        ..row("mariadb", "MariaDB inserts beside a computing query, on one core", &MARIADB, Script(INSERTS), both(0.5, 0.35)) },
+    Row { resident_mib: 200,
+        ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200), both(0.5, 0.3)) },
+    row("compute", "2 computing processes", &JOBS, Script("job compute"), Speed(0.85, None)),
+    Row { network: Network::Relay { delay_ms: 10, loss_permille: 0 },
+        ..row("delay", "download of 32 MiB, 20 ms round trip (64 KiB)", &JOBS, Fixed("job download", 512), both(0.7, 0.7)) },
+    Row { network: Network::Relay { delay_ms: 0, loss_permille: 10 },
+        ..row("loss", "download with 1 % loss (64 KiB)", &JOBS, Script("job download"), both(0.7, 0.7)) },
+    row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), Untuned),
+    row("memcached", "memcached, 4 threads, 8 clients", &MEMCACHED, Clients(8, "set k 0 0 3\r\nabc\r\n"), Untuned),
+    row("sqlite", "SQLite, one insert in each transaction", &SQLITE, Script("job sqlite"), Untuned),
+    row("latency", "Redis, median response time, ms", &REDIS, Latency(50.0, PING), Limit("protection adds 0.15")),
+    Row { resident_mib: 700,
+        ..row("timer", "10 ms timer beside a computing thread, 700 MB, p99, ms", &JOBS, Ticks, Limit("20")) },
+    Row { prepare: "redis-cli -e -h $HOST -p 8000 debug populate 1000000",
+        background: "while redis-cli -h $HOST -p 8000 bgsave; do sleep 0.05; done",
+        ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING), Limit("5")) },
+    row("idle", "idle workload, % of a core on the busier side", &JOBS, Idle, Limit("0.3")),
+    Row { background: "mail -s 4 -m 100000000",
+        ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect, Limit("finishes")) },
+];
