@@ -145,6 +145,7 @@ impl Server {
         let config = json!({
             "ociVersion": "1.0.0",
             "root": {"path": "root"},
+            "mounts": [{"destination": "/dev/shm", "type": "tmpfs", "source": "shm", "options": ["mode=1777"]}],
             "process": {"args": command, "cwd": "/", "user": {"uid": 0, "gid": 0}, "capabilities": sets},
             "linux": {"namespaces": [{"type": "network", "path": "/run/netns/server"}, {"type": "pid"}, {"type": "mount"}]},
         });
