@@ -1,10 +1,12 @@
 //! Fuzzes the address translation between a guest with a floating address and the cluster network.
 //!
-//! Invariant for any frame in either direction: no panic.
+//! It also fuzzes the software offloads, which every frame passes.
+//!
+//! Invariants for any frame in either direction: no panic, and each segment is short and has a valid checksum.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_switch::{StaticLease, Translation};
+use pollux_switch::{StaticLease, Translation, offload};
 
 fuzz_target!(|frame: &[u8]| {
     let lease = |address: [u8; 4], router: Option<[u8; 4]>| StaticLease {
@@ -20,4 +22,11 @@ fuzz_target!(|frame: &[u8]| {
         translation.outbound(&mut frame.to_vec(), drop);
     }
     translation.inbound(&mut frame.to_vec(), drop);
+    std::hint::black_box(offload::has_valid_checksum(frame));
+    let segment_bytes = frame.first_chunk().copied().map_or(0, u16::from_be_bytes);
+    offload::to_large_frame(frame.to_vec(), segment_bytes, |large| {
+        offload::to_plain_frames(&large, |segment| {
+            assert!(segment.len() <= offload::MAX_PLAIN_FRAME_BYTES && offload::has_valid_checksum(&segment));
+        });
+    });
 });

@@ -201,6 +201,7 @@ impl<M: Replayable> Active<M> {
             Event::Stop => self.shutdown.request_stop(),
             Event::HandOver(cause) => self.handover.request(now, cause),
             Event::Network { reachable } => self.protocol.handle_network(now, reachable),
+            Event::LinkUp { slot } => self.inbox.push_link_up(slot),
             Event::Pause(is_paused) => self.is_paused = is_paused,
             Event::AwaitBackup(awaits_backup) => self.awaits_backup = awaits_backup,
             Event::PowerButton => {
@@ -242,6 +243,7 @@ impl<M: Replayable> Active<M> {
                 other => io.emit_output(other),
             }
         }
+        io.flush_outputs();
         // Send messages after the outputs, because a message may report them as released.
         self.send_messages(io);
         while let Some(command) = self.protocol.poll_command() {

@@ -53,6 +53,8 @@ pub enum Event {
     HandOver(HandoverCause),
     /// Whether this host can reach the clients' network (the service network). It is initially assumed reachable.
     Network { reachable: bool },
+    /// This host has announced the guest's addresses on the network of the NIC in `slot`.
+    LinkUp { slot: SlotId },
     /// An operator pauses (true) or resumes (false) the guest. This is not logged, so the guest runs after a
     /// takeover.
     Pause(bool),
@@ -187,6 +189,9 @@ pub trait HostIo {
     fn send_message(&mut self, to: PeerId, message: Message);
     /// Emits an output. The caller has already waited for the backup's acknowledgement.
     fn emit_output(&mut self, output: Output);
+    /// Sends the outputs that [`HostIo::emit_output`] has collected for one write.
+    fn flush_outputs(&mut self) {}
+
     /// Submits a request to a local disk. The result arrives as [`Event::DiskDone`].
     fn submit_disk(&mut self, request: DiskRequest);
     /// Checksums a range of a local replicated disk after all earlier requests have completed. The host

@@ -7,7 +7,7 @@
 use crate::active::Active;
 use crate::disks::DiskMode;
 use crate::host_io::{DiskCompletion, HostIo};
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, RunMode, Strategy};
@@ -28,6 +28,8 @@ pub(crate) struct Inbox {
     completions: VecDeque<DiskCompletion>,
     entropy: VecDeque<(SlotId, RequestId, Vec<u8>)>,
     power_button: bool,
+    /// The NICs whose addresses were announced.
+    links_up: BTreeSet<SlotId>,
     /// Disk ranges that an operator wants compared.
     checksum_requests: VecDeque<DiskRange>,
     /// A pending strategy change.
@@ -84,6 +86,10 @@ impl Inbox {
         }
     }
 
+    pub(crate) fn push_link_up(&mut self, slot: SlotId) {
+        self.links_up.insert(slot);
+    }
+
     pub(crate) fn press_power_button(&mut self) {
         self.power_button = true;
     }
@@ -93,6 +99,7 @@ impl Inbox {
         !self.completions.is_empty()
             || !self.entropy.is_empty()
             || self.power_button
+            || !self.links_up.is_empty()
             || !self.checksum_requests.is_empty()
             || self.strategy.is_some()
             || self.packets.iter().any(|(slot, _)| machine.can_receive_packet(*slot))
@@ -132,6 +139,9 @@ impl<M: Replayable> Active<M> {
         }
         if core::mem::take(&mut self.inbox.power_button) {
             self.log_and_apply(io, RecordBody::Input(Input::PowerButton));
+        }
+        while let Some(slot) = self.inbox.links_up.pop_first() {
+            self.log_and_apply(io, RecordBody::Input(Input::LinkUp { slot }));
         }
         let now = io.now();
         while let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now) {

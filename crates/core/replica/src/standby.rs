@@ -21,7 +21,7 @@ use crate::unconfirmed::UnconfirmedOutputs;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
 use alloc::collections::BTreeMap;
 use pollux_machine::{Difference, Replayable, StopReason};
-use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary};
+use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary, Role};
 use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
 
 /// Target host nanoseconds of replay between polls for events. Polling is cheap, and a short slice keeps
@@ -30,6 +30,12 @@ const SLICE_NS: u64 = 100_000;
 /// Bounds on the steps per time slice. The steps that fit in [`SLICE_NS`] vary a hundredfold with guest and
 /// engine. The upper bound limits the delay when execution suddenly slows down.
 const SLICE_STEPS_RANGE: core::ops::RangeInclusive<u64> = 10_000..=1_000_000;
+
+/// How long a native workload's records collect after the backup has caught up. Each replay wakes the guest's process,
+/// so a batch costs far less than its records would one by one.
+const BATCH_INTERVAL_NS: u64 = 1_000_000;
+/// The buffered log that ends this interval early, in bytes.
+const BATCH_BYTES: u64 = 1 << 20;
 
 /// The state of the replication loop on the backup.
 #[derive(Debug)]
@@ -56,6 +62,8 @@ pub struct Standby<M> {
     exited: bool,
     /// Steps in the next time slice.
     slice_steps: u64,
+    /// The end of the current [`BATCH_INTERVAL_NS`].
+    next_batch_at: HostTime,
     /// A local disk fault that makes this replica unusable.
     disk_fault: Option<(SlotId, DiskFault)>,
     /// Whether an operator has stopped this replica. If it has already won the primary election, it stops the workload
@@ -103,6 +111,7 @@ impl<M: Replayable> Standby<M> {
             yield_requested: false,
             exited: false,
             slice_steps: *SLICE_STEPS_RANGE.start(),
+            next_batch_at: HostTime(0),
             disk_fault: None,
             stop_requested: false,
             handover_received: false,
@@ -143,7 +152,8 @@ impl<M: Replayable> Standby<M> {
             self.protocol.set_replay_ahead(replay_ahead);
         }
         let (started_at, from) = (io.now(), self.machine.icount());
-        match self.replay_slice(io) {
+        let is_collecting = self.is_collecting_batch(started_at);
+        match if is_collecting { Ok(Progress::Blocked) } else { self.replay_slice(io, started_at) } {
             Ok(progress) => {
                 let now = io.now();
                 let steps = self.machine.icount().since(from);
@@ -160,7 +170,9 @@ impl<M: Replayable> Standby<M> {
                     Progress::Advanced => NextStep::Continue,
                     Progress::Blocked => {
                         let install_retry_at = self.install.as_ref().and_then(CheckpointInstall::retry_at);
-                        let timeouts = [self.protocol.next_timeout(), self.failures.retry_at(), install_retry_at];
+                        let batch_at = is_collecting.then_some(self.next_batch_at);
+                        let timeouts =
+                            [self.protocol.next_timeout(), batch_at, self.failures.retry_at(), install_retry_at];
                         let at = timeouts.into_iter().flatten().min();
                         NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
                     }
@@ -174,6 +186,15 @@ impl<M: Replayable> Standby<M> {
                 Ok(NextStep::Finished(*outcome))
             }
         }
+    }
+
+    /// Returns whether records wait for the next batch. A replica that joins or takes over does not wait.
+    fn is_collecting_batch(&self, now: HostTime) -> bool {
+        let status = self.protocol.status();
+        now < self.next_batch_at
+            && self.protocol.next_record().is_some()
+            && status.role == Role::Backup
+            && status.buffered_bytes < BATCH_BYTES
     }
 
     fn handle_event(&mut self, io: &mut impl HostIo, now: HostTime, event: Event) {
@@ -215,6 +236,7 @@ impl<M: Replayable> Standby<M> {
             Event::Packet { .. }
             | Event::Console { .. }
             | Event::Entropy { .. }
+            | Event::LinkUp { .. }
             | Event::PowerButton
             | Event::Pause(_)
             | Event::AwaitBackup(_)
@@ -264,7 +286,11 @@ impl<M: Replayable> Standby<M> {
         Ok(None)
     }
 
-    fn replay_slice(&mut self, io: &mut impl HostIo) -> Result<Progress, alloc::boxed::Box<Outcome>> {
+    fn replay_slice(
+        &mut self,
+        io: &mut impl HostIo,
+        started_at: HostTime,
+    ) -> Result<Progress, alloc::boxed::Box<Outcome>> {
         if !self.advance_install(io)? {
             let has_more_work = core::mem::take(&mut self.has_more_work);
             return Ok(if has_more_work { Progress::Advanced } else { Progress::Blocked });
@@ -295,6 +321,15 @@ impl<M: Replayable> Standby<M> {
             advanced = true;
             self.protocol.pop_record();
             self.unconfirmed.discard_released(self.protocol.released_lsn());
+            // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
+            if self.machine.preemption().is_some() {
+                let now = io.now();
+                if self.protocol.next_record().is_none() {
+                    self.next_batch_at = now.after(BATCH_INTERVAL_NS);
+                } else if now.since(started_at) >= SLICE_NS {
+                    break;
+                }
+            }
         }
         Ok(if advanced { Progress::Advanced } else { Progress::Blocked })
     }

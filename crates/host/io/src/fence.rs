@@ -2,7 +2,7 @@
 //!
 //! This is the state machine of `pollux_replica::fence` behind a mutex, driven by the host's clock. Writes are allowed
 //! only during a lease, the period in which the peer cannot have taken over yet. Writer threads call
-//! [`Fence::wait_until_open`] before each operation.
+//! [`Fence::wait_until_open`] before each operation, and the replication loop calls [`Fence::is_open`].
 
 use crate::clock;
 use pollux_replica::HostTime;
@@ -50,6 +50,12 @@ impl Fence {
     /// lease.
     pub fn set_lease_forever(&self) {
         self.state().set_unlimited_lease();
+    }
+
+    /// Returns whether an operation may start now.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.state().status(clock::now()) == FenceStatus::Open
     }
 
     /// Blocks until an operation may start. Returns false if the fence is closed permanently.

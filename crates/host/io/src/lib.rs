@@ -1,7 +1,8 @@
 //! Host I/O for a replica: the link to the peer, network interfaces, consoles, the clock and signals.
 //!
-//! Each input source has a thread that sends into one channel ([`events`]), and each output goes through a bounded
-//! [`queue`], so the thread that runs the guest never blocks on a descriptor. `unsafe` is confined to `sys`.
+//! The thread that runs the guest reads and writes the link and the NICs itself, without blocking ([`poller`]). Slow
+//! sources have threads that send into one channel ([`events`]), and slow outputs go through a bounded [`queue`].
+//! `unsafe` is confined to `sys`.
 
 mod backlog;
 pub mod clock;
@@ -14,6 +15,7 @@ pub mod link;
 pub mod lock;
 pub mod net;
 pub mod outfile;
+pub mod poller;
 pub mod queue;
 pub mod rate;
 pub mod signals;

@@ -3,19 +3,21 @@
 //! Sending never blocks the workload. Bytes that the kernel does not accept wait in a backlog, which is bounded because
 //! the protocol limits the unacknowledged log. The log is sent in short frames, so heartbeats can overtake it.
 //!
-//! A separate thread decodes received frames, and also reports progress on incomplete messages. It blocks when the
-//! event channel is full ([`crate::events`]), which applies TCP back pressure to the peer. Corruption, end of file and
-//! I/O errors all produce a single [`Event::LinkLost`].
+//! After the handshake, the replication loop reads the link without blocking (`polled`). Corruption, end of file and I/O
+//! errors all produce a single [`pollux_replica::Event::LinkLost`].
 
 pub mod memory;
+mod polled;
 pub mod stream;
 mod tls;
+
+pub(crate) use polled::PolledLink;
 
 use crate::backlog::Backlog;
 use crate::events::EventSender;
 use pollux_codec::frame::FrameDecoder;
 use pollux_codec::message::WireMessage;
-use pollux_replica::{Event, PeerId};
+
 use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
@@ -25,10 +27,6 @@ use stream::{ReadHalf, Stream, WriteHalf};
 const READ_BYTES: usize = 256 * 1024;
 /// The link is aborted when the backlog exceeds this size.
 const MAX_BACKLOG_BYTES: usize = 512 * 1024 * 1024;
-
-/// Minimum interval between [`Event::LinkBytes`] events, so that a peer that trickles bytes cannot flood the
-/// replication loop.
-const PROGRESS_EVENT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often a handshake step checks for a stop request.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -105,8 +103,6 @@ pub struct LinkReader {
     decoder: FrameDecoder,
     buffer: Vec<u8>,
     has_received: bool,
-    /// When the last [`Event::LinkBytes`] was sent.
-    last_progress_event: Option<Instant>,
 }
 
 /// The sending half of a link.
@@ -123,13 +119,8 @@ pub struct LinkSender {
 pub fn split(stream: impl Stream) -> io::Result<(LinkSender, LinkReader)> {
     let channel_binding = stream.channel_binding();
     let (stream, incoming) = stream.into_halves()?;
-    let reader = LinkReader {
-        stream: incoming,
-        decoder: FrameDecoder::new(),
-        buffer: vec![0; READ_BYTES],
-        has_received: false,
-        last_progress_event: None,
-    };
+    let reader =
+        LinkReader { stream: incoming, decoder: FrameDecoder::new(), buffer: vec![0; READ_BYTES], has_received: false };
     Ok((LinkSender { stream, backlog: Backlog::default(), broken: false, sent_bytes: 0, channel_binding }, reader))
 }
 
@@ -148,8 +139,9 @@ impl LinkReader {
         self.decoder.poll().map_err(|error| LinkError::Protocol(error.to_string()))
     }
 
-    /// Reads into the decoder, waiting up to `timeout` (`None`: forever). Returns false if no bytes arrived.
-    fn read(&mut self, timeout: Option<Duration>) -> Result<bool, LinkError> {
+    /// Reads into the decoder, waiting up to `timeout` (`None`: forever). Returns the number of bytes, which
+    /// is 0 for a part of a TLS record, or `None` if nothing arrived.
+    fn read(&mut self, timeout: Option<Duration>) -> Result<Option<usize>, LinkError> {
         match self.stream.read(&mut self.buffer, timeout) {
             Ok(0) => Err(LinkError::Closed),
             Ok(n) => {
@@ -157,10 +149,10 @@ impl LinkReader {
                     return Err(LinkError::TlsRequired);
                 }
                 self.decoder.push(&self.buffer[..n]);
-                Ok(true)
+                Ok(Some(n))
             }
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(true),
-            Err(error) if is_retryable(&error) => Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(Some(0)),
+            Err(error) if is_retryable(&error) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -181,62 +173,6 @@ impl LinkReader {
         if let Err(error) = self.stream.set_fast_keepalive(enabled) {
             tracing::debug!(%error, "cannot configure keepalive; relying on the handshake timeout");
         }
-    }
-
-    /// Blocks until the next message arrives, and sends [`Event::LinkBytes`] while it is incomplete.
-    fn receive_with_progress(&mut self, peer: PeerId, events: &EventSender) -> Result<WireMessage, LinkError> {
-        let mut has_read = false;
-        loop {
-            if let Some(message) = self.poll()? {
-                return Ok(message);
-            }
-            if has_read && self.last_progress_event.is_none_or(|sent_at| sent_at.elapsed() >= PROGRESS_EVENT_INTERVAL) {
-                self.last_progress_event = Some(Instant::now());
-                // A closed inbox is detected when the complete message is sent.
-                let _ = events.send(Event::PartialMessage(peer));
-            }
-            has_read = self.read(None)?;
-        }
-    }
-
-    /// Spawns a thread that forwards the messages of `peer` to the replication loop.
-    ///
-    /// Messages that are not part of the replication protocol go to `out_of_band`: disk checksums, and the results of
-    /// orbit calls (guest functions that run in a forked VM).
-    pub fn spawn(
-        mut self,
-        peer: PeerId,
-        events: EventSender,
-        out_of_band: impl Fn(WireMessage) + Send + 'static,
-    ) -> io::Result<()> {
-        std::thread::Builder::new().name("link".into()).spawn(move || {
-            loop {
-                let event = match self.receive_with_progress(peer, &events) {
-                    Ok(message @ (WireMessage::DiskChecksums { .. } | WireMessage::Orbit { .. })) => {
-                        out_of_band(message);
-                        continue;
-                    }
-                    Ok(message) => match pollux_replica::wire::from_wire(message) {
-                        Some(message) => Event::Message(peer, message),
-                        None => {
-                            tracing::error!("unexpected handshake message from the peer; closing the link");
-                            Event::LinkLost(peer)
-                        }
-                    },
-                    Err(error) => {
-                        // A link also closes after a handover. The replication loop warns if the loss is a failure.
-                        tracing::info!(%error, "link lost");
-                        Event::LinkLost(peer)
-                    }
-                };
-                let lost = event == Event::LinkLost(peer);
-                if events.send(event).is_err() || lost {
-                    self.stream.shut_down();
-                    return;
-                }
-            }
-        })?;
-        Ok(())
     }
 }
 

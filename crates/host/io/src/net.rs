@@ -1,10 +1,16 @@
 //! Connects a guest NIC to a port of the user-space switch or to a TAP device.
 //!
-//! Sending never blocks: frames are dropped instead of stalling the workload. If the switch disappears, the port
-//! reconnects, and the caller announces the guest's MAC address again.
+//! The replication loop's thread reads and writes the frames, and never blocks. A frame leaves only after the fence has
+//! been checked; until then it waits in a bounded queue. Each port has a thread that checks the attachment and renews
+//! it:
+//!
+//! ```text
+//!  attached ── read, write or check fails ──► down ── switch or device is back ──► attached, the caller announces
+//! ```
 
 mod hook;
 mod netlink;
+mod switch;
 mod tap;
 mod uplink;
 
@@ -14,23 +20,23 @@ pub use uplink::{Uplink, UplinkMode};
 
 use crate::events::EventSender;
 use crate::fence::Fence;
-use crate::queue::{ItemKind, OutputQueue};
+use crate::poller::FdSet;
+use crate::queue::MAX_QUEUED_BYTES;
 use pollux_replica::Event;
-use pollux_switch::{
-    MacRegistration, PortClient, PortCloser, PortError, PortReceiver, PortSender, StaticLease, SwitchAddr, Translation,
-};
+use pollux_switch::{MacRegistration, StaticLease, SwitchAddr, Translation};
 use pollux_trust::Policy;
 use pollux_types::SlotId;
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::thread::Thread;
 
-/// Timeout of the initial connection to the switch.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of one reconnection attempt, and the delay between attempts.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// The frames of one write to a switch, which pass the fence together, in bytes.
+const BATCH_BYTES: usize = 64 * 1024;
+/// Bytes that each queued frame counts in addition to its length.
+const FRAME_OVERHEAD_BYTES: usize = 32;
 
 /// The host endpoint of a NIC.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,29 +77,59 @@ pub enum NetError {
     Thread(std::io::Error),
 }
 
-/// A connected NIC. One thread sends frames. Another receives them, and reconnects when the switch connection
-/// fails:
-///
-/// ```text
-///  connected ── send or receive fails ──► disconnected ── switch is back ──► connected, announce
-/// ```
+/// A guest's network interface.
+#[derive(Clone, Copy, Debug)]
+pub struct Nic {
+    pub slot: SlotId,
+    pub mac: [u8; 6],
+    /// Whether the guest accepts frames of 64 KiB, and relies on the host to verify TCP and UDP checksums.
+    pub has_offloads: bool,
+}
+
+/// An open device or stream.
+#[derive(Debug)]
+enum Attachment {
+    Tap(tap::Device),
+    Switch(switch::Stream),
+}
+
+impl AsFd for Attachment {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Tap(device) => device.as_fd(),
+            Self::Switch(stream) => stream.as_fd(),
+        }
+    }
+}
+
+/// A connected NIC.
 #[derive(Debug)]
 pub struct NetPort {
-    queue: Option<OutputQueue>,
+    nic: Nic,
+    addressing: Addressing,
+    attachment: Option<Attachment>,
     connection: Arc<Connection>,
-    /// The guest's fixed address.
-    address: Option<Ipv4Addr>,
+    /// The thread that checks the attachment.
+    monitor: Option<Thread>,
+    /// Contains the attachment's descriptor.
+    fds: FdSet,
+    /// Frames that have not passed the fence, each with its segment size if it must be divided.
+    queue: VecDeque<(Vec<u8>, Option<u16>)>,
+    queued_bytes: usize,
+    /// Whether the attachment has not accepted all frames that have passed the fence.
+    is_blocked: bool,
+    dropped: u64,
 }
 
 /// State shared between a port's threads and the replication loop.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Connection {
     fence: Fence,
-    translation: Option<Translation>,
-    /// The sending half of the connection to the switch, while connected.
-    sender: Mutex<Option<PortSender>>,
-    /// Closes the most recent stream.
-    closer: Mutex<Option<PortCloser>>,
+    events: EventSender,
+    /// A new attachment, on its way to the replication loop.
+    offered: Mutex<Option<Attachment>>,
+    /// Whether the replication loop has given its attachment up.
+    is_detached: AtomicBool,
     closed: AtomicBool,
     /// Whether `fault` is set. The replication loop reads this in every iteration.
     is_down: AtomicBool,
@@ -105,79 +141,180 @@ struct Connection {
     registration: Mutex<(Option<MacRegistration>, bool)>,
     /// Set on reconnection, and cleared by [`NetPort::take_reconnected`].
     reconnected: AtomicBool,
-    /// Number of frames that could not be sent.
-    dropped: AtomicU64,
 }
 
 impl NetPort {
-    /// Connects the NIC in `slot` to `target`. Received frames go to `events`.
+    /// Connects `nic` to `target`. `events` and `fds` belong to the poller that gets the port.
     pub fn open(
         target: &NetTarget,
         addressing: Addressing,
-        slot: SlotId,
-        events: &EventSender,
+        nic: Nic,
+        events: EventSender,
+        fds: FdSet,
     ) -> Result<Self, NetError> {
-        let (lease, translation) = match addressing {
-            Addressing::ByNetwork => (None, None),
-            Addressing::Lease(lease) => (Some(lease), None),
-            Addressing::Translated(translation) => (None, Some(translation)),
+        let (fence, offered, is_detached, closed, is_down, fault, hook_error, registration, reconnected) =
+            Default::default();
+        let connection = Connection {
+            fence,
+            events,
+            offered,
+            is_detached,
+            closed,
+            is_down,
+            fault,
+            hook_error,
+            registration,
+            reconnected,
         };
-        let thread = std::thread::Builder::new().name(format!("net{slot}"));
-        let connection = Arc::new(Connection { translation, ..Connection::default() });
-        let address = lease.as_ref().map(|lease| lease.address);
-        let (shared, received) = (connection.clone(), events.clone());
-        let tap = match target {
+        let (connection, thread) = (Arc::new(connection), std::thread::Builder::new().name(format!("net{}", nic.slot)));
+        let shared = connection.clone();
+        let monitor = match target {
             NetTarget::Switch(addr, policy) => {
-                let client = PortClient::connect_with_policy(addr, policy, CONNECT_TIMEOUT)?;
-                let receiver = connection.attach(client);
-                let endpoint = (addr.clone(), policy.clone());
-                thread
-                    .spawn(move || receive_from_switch(&endpoint, slot, receiver, &shared, &received))
-                    .map_err(NetError::Thread)?;
-                None
+                let monitor = switch::Monitor::connect(addr, policy, shared)?;
+                Some(thread.spawn(|| monitor.run()))
             }
             NetTarget::Tap(config) => {
-                let tap = tap::Tap::open(config.clone(), address);
-                let tap = Arc::new(tap.map_err(|source| NetError::Tap { name: config.name.clone(), source })?);
-                let (receiver, mut history) = (tap.clone(), tap::History::default());
-                connection.set_fault(tap.check(&mut history).err());
-                let deliver = move |frame| received.send(Event::Packet { slot, frame }).is_ok();
-                thread.spawn(move || receiver.receive(history, &shared, deliver)).map_err(NetError::Thread)?;
-                Some(tap)
+                let address = addressing.lease().map(|lease| lease.address);
+                let monitor = tap::Monitor::open(config.clone(), address, nic.has_offloads, shared);
+                let monitor = monitor.map_err(|source| NetError::Tap { name: config.name.clone(), source })?;
+                Some(thread.spawn(|| monitor.run()))
             }
-            NetTarget::None => return Ok(Self { queue: None, connection, address }),
+            NetTarget::None => None,
         };
-        let (shared, events) = (connection.clone(), events.clone());
-        let write = move |mut frames: Vec<Vec<u8>>| {
-            if !shared.fence.wait_until_open() {
-                return false;
-            }
-            let deliver = |frame| _ = events.send(Event::Packet { slot, frame });
-            if let Some(lease) = &lease {
-                frames.retain(|frame| !lease.intercept(frame, deliver));
-            }
-            if let Some(translation) = &shared.translation {
-                frames.retain_mut(|frame| translation.outbound(frame, deliver));
-            }
-            match &tap {
-                Some(tap) => tap.send(&frames, &shared),
-                None => shared.send(&frames),
-            }
-            true
-        };
-        let queue = OutputQueue::spawn(format!("net{slot}-out"), ItemKind::Frames, write).map_err(NetError::Thread)?;
-        Ok(Self { queue: Some(queue), connection, address })
+        let monitor = monitor.transpose().map_err(NetError::Thread)?.map(|handle| handle.thread().clone());
+        let (attachment, queue, queued_bytes, is_blocked, dropped) = Default::default();
+        Ok(Self { nic, addressing, attachment, connection, monitor, fds, queue, queued_bytes, is_blocked, dropped })
+    }
+
+    /// Returns the guest's interface.
+    #[must_use]
+    pub fn nic(&self) -> Nic {
+        self.nic
     }
 
     /// Returns whether the guest's `frame` is for this port, if its NIC has two.
     #[must_use]
     pub fn carries(&self, frame: &[u8]) -> bool {
-        self.connection.translation.as_ref().is_none_or(|translation| translation.carries(frame))
+        !matches!(&self.addressing, Addressing::Translated(translation) if !translation.carries(frame))
     }
 
-    /// Queues a frame without blocking. Returns false if the queue is full and the frame was dropped.
-    pub fn send(&self, frame: Vec<u8>) -> bool {
-        self.queue.as_ref().is_none_or(|queue| queue.try_push(frame))
+    /// Queues a frame until [`NetPort::flush`], or drops it if the queue is full. With `segment_bytes`, the frame is
+    /// that of a [`pollux_types::Output::Segments`].
+    pub fn send(&mut self, mut frame: Vec<u8>, segment_bytes: Option<u16>) {
+        let deliver = |frame| _ = self.connection.events.send(Event::Packet { slot: self.nic.slot, frame });
+        let is_for_network = self.monitor.is_some()
+            && match &self.addressing {
+                Addressing::ByNetwork => true,
+                Addressing::Lease(lease) => !lease.intercept(&frame, deliver),
+                Addressing::Translated(translation) => translation.outbound(&mut frame, deliver),
+            };
+        if is_for_network {
+            self.enqueue(frame, segment_bytes);
+        }
+    }
+
+    fn enqueue(&mut self, frame: Vec<u8>, segment_bytes: Option<u16>) {
+        if self.queued_bytes + frame.len() > MAX_QUEUED_BYTES {
+            self.dropped += 1;
+        } else {
+            self.queued_bytes += frame.len() + FRAME_OVERHEAD_BYTES;
+            self.queue.push_back((frame, segment_bytes));
+        }
+    }
+
+    /// Sends queued frames while the fence is open and the attachment accepts them. Without an attachment, drops them.
+    pub fn flush(&mut self) {
+        while self.is_blocked || (!self.queue.is_empty() && self.connection.fence.is_open()) {
+            self.adopt_attachment();
+            // A TAP device takes one frame in each write.
+            let limit = if matches!(self.attachment, Some(Attachment::Switch(_))) { BATCH_BYTES } else { 1 };
+            let mut bytes = 0;
+            while !self.is_blocked
+                && bytes < limit
+                && let Some((frame, segment_bytes)) = self.queue.pop_front()
+            {
+                bytes += frame.len() + FRAME_OVERHEAD_BYTES;
+                let is_sent = match &mut self.attachment {
+                    Some(Attachment::Tap(device)) => device.send(&frame, segment_bytes, &self.connection),
+                    Some(Attachment::Switch(stream)) => stream.queue(frame, segment_bytes, &self.connection),
+                    None => false,
+                };
+                self.dropped += u64::from(!is_sent);
+            }
+            self.queued_bytes -= bytes;
+            // The next read reports an error of the stream.
+            self.is_blocked = match &mut self.attachment {
+                Some(Attachment::Switch(stream)) => matches!(stream.sender.try_flush(), Ok(false)),
+                _ => false,
+            };
+            if self.is_blocked {
+                return;
+            }
+        }
+    }
+
+    /// Sends the queued frames that the fence lets pass, and waits for the attachment at most until `deadline`.
+    pub fn drain(&mut self, deadline: std::time::Instant) {
+        use rustix::event::{PollFd, PollFlags, poll};
+        self.flush();
+        while let Some(fd) = self.fd().filter(|_| self.is_blocked)
+            && let Some(remaining) = deadline.checked_duration_since(std::time::Instant::now())
+        {
+            let _ = poll(&mut [PollFd::new(&fd, PollFlags::OUT)], remaining.try_into().ok().as_ref());
+            self.flush();
+        }
+    }
+
+    pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
+        self.attachment.as_ref().map(AsFd::as_fd)
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
+    /// Starts to use the attachment that the port's thread has opened, if there is one.
+    pub(crate) fn adopt_attachment(&mut self) {
+        let Some(attachment) = lock(&self.connection.offered).take() else { return };
+        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
+        lock(&self.connection.registration).1 = false;
+        let added = self.fds.add(&attachment);
+        self.attachment = Some(attachment);
+        if let Err(error) = added {
+            self.detach(format!("cannot poll the NIC: {error}"));
+        }
+    }
+
+    /// Gives the attachment up, and asks the port's thread for a new one.
+    fn detach(&mut self, cause: String) {
+        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
+        self.is_blocked = false;
+        // The thread has noticed the failure first if it offers a replacement.
+        let offered = lock(&self.connection.offered);
+        if offered.is_none() {
+            self.connection.set_fault(self.fault().or(Some(cause)));
+            self.connection.is_detached.store(true, Ordering::SeqCst);
+            self.monitor.iter().for_each(Thread::unpark);
+        }
+    }
+
+    /// Reads a bounded number of frames without blocking, and passes those for the guest to `deliver`.
+    pub(crate) fn receive(&mut self, mut deliver: impl FnMut(Vec<u8>)) {
+        let mut replies = Vec::new();
+        let accept = |mut frame: Vec<u8>| match &self.addressing {
+            Addressing::Translated(translation) if !translation.inbound(&mut frame, |reply| replies.push(reply)) => {}
+            _ => deliver(frame),
+        };
+        let result = match &mut self.attachment {
+            Some(Attachment::Tap(device)) => device.receive(accept),
+            Some(Attachment::Switch(stream)) => stream.receive(self.nic.has_offloads, accept),
+            None => return,
+        };
+        replies.into_iter().for_each(|reply| self.enqueue(reply, None));
+        match result {
+            Ok(dropped) => self.dropped += dropped,
+            Err(cause) => self.detach(cause),
+        }
     }
 
     /// Returns the fence that blocks outgoing frames while the peer may have taken over. A frame sent after
@@ -193,10 +330,10 @@ impl NetPort {
         *lock(&self.connection.registration) = (Some(registration), false);
     }
 
-    /// Returns the number of frames that were queued but could not be sent.
+    /// Returns the number of frames that were dropped in either direction.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        self.connection.dropped.load(Ordering::Relaxed)
+        self.dropped
     }
 
     /// Returns whether the guest cannot reach its clients, or could not after a takeover.
@@ -217,10 +354,11 @@ impl NetPort {
         lock(&self.connection.hook_error).clone()
     }
 
-    /// Tells the network that the guest with `mac` is now at this port.
-    pub fn announce(&self, mac: [u8; 6]) {
-        self.send(rarp_announcement(mac));
-        self.address.into_iter().for_each(|address| _ = self.send(gratuitous_arp(mac, address)));
+    /// Tells the network that the guest is now at this port.
+    pub fn announce(&mut self) {
+        let (mac, address) = (self.nic.mac, self.addressing.lease().map(|lease| lease.address));
+        self.send(rarp_announcement(mac), None);
+        address.into_iter().for_each(|address| self.send(gratuitous_arp(mac, address), None));
     }
 
     /// Returns true once after each reconnection. The caller must then announce the guest to the switch
@@ -228,151 +366,45 @@ impl NetPort {
     pub fn take_reconnected(&self) -> bool {
         self.connection.reconnected.swap(false, Ordering::AcqRel)
     }
-
-    /// Closes the send queue. Queued frames are still sent.
-    pub fn close(&mut self) {
-        if let Some(queue) = &mut self.queue {
-            queue.close();
-        }
-    }
-
-    /// After [`NetPort::close`], waits until the queued frames are sent, at most until `deadline`.
-    pub fn wait_closed(&self, deadline: Instant) {
-        if let Some(queue) = &self.queue {
-            queue.wait_closed(deadline);
-        }
-    }
 }
 
 impl Drop for NetPort {
     fn drop(&mut self) {
-        // Send the queued frames first, within the queue's drain timeout.
-        drop(self.queue.take());
-        self.connection.close();
+        self.connection.closed.store(true, Ordering::SeqCst);
+        self.connection.fence.close();
+        self.attachment.take().into_iter().for_each(|old| self.fds.remove(old));
+        self.monitor.iter().for_each(Thread::unpark);
+    }
+}
+
+impl Addressing {
+    fn lease(&self) -> Option<&StaticLease> {
+        if let Self::Lease(lease) = self { Some(lease) } else { None }
     }
 }
 
 impl Connection {
-    fn attach(&self, client: PortClient) -> PortReceiver {
-        *lock(&self.closer) = Some(client.closer());
-        let (sender, receiver) = client.split();
-        let mut stream = lock(&self.sender);
-        lock(&self.registration).1 = false;
-        *stream = Some(sender);
-        drop(stream);
-        self.set_fault(None);
-        // If the port was closed concurrently, no other thread will close this stream.
-        if self.closed.load(Ordering::SeqCst) {
-            self.close();
-        }
-        receiver
+    /// Passes a new attachment to the replication loop.
+    fn offer(&self, attachment: Attachment) {
+        let mut offered = lock(&self.offered);
+        self.is_detached.store(false, Ordering::SeqCst);
+        *offered = Some(attachment);
+        let _ = self.events.send(Event::Wakeup);
     }
 
-    /// Records the port's state. Recovery counts as a reconnection.
+    /// Records the port's state, and wakes the replication loop if it has changed. Recovery counts as a reconnection.
     fn set_fault(&self, fault: Option<String>) {
-        let mut current = lock(&self.fault);
-        if self.is_down.swap(fault.is_some(), Ordering::Relaxed) && fault.is_none() {
-            self.reconnected.store(true, Ordering::Release);
-        }
+        let (mut current, is_down) = (lock(&self.fault), fault.is_some());
         *current = fault;
-    }
-
-    fn disconnect(&self, cause: String) {
-        self.set_fault(Some(cause));
-        *lock(&self.sender) = None;
-    }
-
-    fn close(&self) {
-        self.closed.store(true, Ordering::SeqCst);
-        self.fence.close();
-        if let Some(closer) = &*lock(&self.closer) {
-            closer.close();
+        if self.is_down.swap(is_down, Ordering::Relaxed) != is_down {
+            self.reconnected.fetch_or(!is_down, Ordering::Release);
+            let _ = self.events.send(Event::Wakeup);
         }
-    }
-
-    /// Sends a batch of frames to the switch, or drops it while disconnected.
-    fn send(&self, frames: &[Vec<u8>]) {
-        let mut stream = lock(&self.sender);
-        let Some(sender) = stream.as_mut() else {
-            return self.count_dropped(frames.len());
-        };
-        let mut registration = lock(&self.registration);
-        if let (Some(pending), false) = &*registration {
-            sender.register_mac(pending);
-            registration.1 = true;
-        }
-        drop(registration);
-        for frame in frames {
-            match sender.send(frame) {
-                Ok(()) => {}
-                Err(PortError::FrameLength(_)) => self.count_dropped(1),
-                Err(_) => break,
-            }
-        }
-        // The stream is unusable after an error. The receiving thread sees the error too, and reconnects.
-        if sender.flush().is_err() {
-            self.count_dropped(frames.len());
-            *stream = None;
-        }
-    }
-
-    fn count_dropped(&self, frames: usize) {
-        self.dropped.fetch_add(frames as u64, Ordering::Relaxed);
     }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Receives frames until the inbox or the port is closed, reconnecting to the switch as needed.
-fn receive_from_switch(
-    (addr, policy): &(SwitchAddr, Policy),
-    slot: SlotId,
-    mut receiver: PortReceiver,
-    connection: &Connection,
-    events: &EventSender,
-) {
-    loop {
-        let mut frame = Vec::new();
-        let error = loop {
-            match receiver.recv(&mut frame) {
-                Ok(()) => {
-                    let reply = |reply| connection.fence.wait_until_open().then(|| connection.send(&[reply]));
-                    let is_for_guest =
-                        |translation: &Translation| translation.inbound(&mut frame, |frame| _ = reply(frame));
-                    if connection.translation.as_ref().is_none_or(is_for_guest)
-                        && events.send(Event::Packet { slot, frame: std::mem::take(&mut frame) }).is_err()
-                    {
-                        return;
-                    }
-                }
-                Err(error) => break error,
-            }
-        };
-        connection.disconnect(format!("lost the connection to {addr}: {error}"));
-        if connection.closed.load(Ordering::SeqCst) {
-            return;
-        }
-        tracing::error!(slot, %addr, %error, "lost the connection to the switch; the guest has no network until it is restored");
-        let mut logged = false;
-        let client = loop {
-            match PortClient::connect_with_policy(addr, policy, RECONNECT_TIMEOUT) {
-                _ if connection.closed.load(Ordering::SeqCst) => return,
-                Ok(client) => break client,
-                // Also sleep after a protocol error, which would otherwise cause a busy loop.
-                Err(error) => {
-                    let is_refused = matches!(&error, PortError::Connect { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied);
-                    if (is_refused || matches!(error, PortError::Wire(_))) && !std::mem::replace(&mut logged, true) {
-                        tracing::error!(slot, %addr, %error, "the switch refused the connection or is incompatible; retrying");
-                    }
-                    std::thread::sleep(RECONNECT_INTERVAL);
-                }
-            }
-        };
-        receiver = connection.attach(client);
-        tracing::warn!(slot, %addr, "reconnected to the switch");
-    }
 }
 
 /// Builds an ARP announcement (RFC 5227, 3), which updates the neighbor caches of hosts and routers.

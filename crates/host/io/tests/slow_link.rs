@@ -1,8 +1,8 @@
 //! Checks that neither replica suspects a failure while one large record takes longer than the failure
 //! timeout to cross a slow link.
 
-use pollux_io::events::{Inbox, inbox};
 use pollux_io::link::{self, LinkSender};
+use pollux_io::poller::{Poller, Received};
 use pollux_protocol::{Backup, HostTime, Message, Primary, ProtocolConfig, Role};
 use pollux_replica::{Event, PeerId, wire};
 use pollux_types::{DiskStatus, Generation, Icount, Input, Lsn, RecordBody, VirtTime};
@@ -45,10 +45,10 @@ fn slow_link() -> [TcpStream; 2] {
     [primary_end, backup_end]
 }
 
-fn spawn_endpoint(stream: TcpStream) -> (LinkSender, Inbox) {
+fn endpoint(stream: TcpStream) -> (LinkSender, Poller) {
     let (sender, reader) = link::split(stream).expect("split the link");
-    let (events, inbox) = inbox();
-    reader.spawn(PeerId(0), events, drop).expect("spawn the thread");
+    let (_, mut inbox) = Poller::new().expect("create the poller");
+    inbox.add_link(PeerId(0), reader).expect("poll the link");
     (sender, inbox)
 }
 
@@ -58,7 +58,7 @@ fn send(link: &mut LinkSender, message: Message) {
 
 #[test]
 fn slow_transfer_does_not_trigger_failure_detection() {
-    let [(mut primary_end, primary_inbox), (mut backup_end, backup_inbox)] = slow_link().map(spawn_endpoint);
+    let [(mut primary_end, mut primary_inbox), (mut backup_end, mut backup_inbox)] = slow_link().map(endpoint);
     let started = Instant::now();
     let now = || HostTime(started.elapsed().as_nanos() as u64);
     let settings = ProtocolConfig::default();
@@ -71,7 +71,7 @@ fn slow_transfer_does_not_trigger_failure_detection() {
     let mut transfer_time = None;
     while transfer_time.is_none() && started.elapsed() < Duration::from_secs(8) {
         primary.handle_tick(now());
-        while let Some(event) = primary_inbox.try_next() {
+        while let Some(Received::Event(event)) = primary_inbox.try_next() {
             match event {
                 Event::Message(from, message) => primary.handle_message(now(), from, message),
                 Event::PartialMessage(from) => primary.handle_bytes(now(), from),
@@ -83,7 +83,7 @@ fn slow_transfer_does_not_trigger_failure_detection() {
         }
         primary_end.flush_backlog();
         backup.handle_tick(now());
-        while let Some(event) = backup_inbox.try_next() {
+        while let Some(Received::Event(event)) = backup_inbox.try_next() {
             match event {
                 Event::Message(from, message) => backup.handle_message(now(), from, message),
                 Event::PartialMessage(from) => backup.handle_bytes(now(), from),

@@ -1,7 +1,7 @@
-//! The workload's end of a switch port. One thread sends frames while another receives.
+//! The workload's end of a switch port: a non-blocking stream, with a half for each direction.
 //!
 //! After any error the port is unusable and the caller must reconnect; the switch keeps the guest's connections
-//! meanwhile. Receiving nothing for [`HEARTBEAT_TIMEOUT`] is an error. [`PortReceiver::recv`] sends this side's
+//! meanwhile. Receiving nothing for [`HEARTBEAT_TIMEOUT`] is an error. [`PortMonitor::keep_alive`] sends this side's
 //! heartbeats.
 //!
 //! The caller decides when to reconnect and announces the MAC address after a failover.
@@ -13,16 +13,17 @@ use crate::wire::{
     MacRegistration, WireError,
 };
 use pollux_trust::Policy;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{self, Read, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Delay between connection attempts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A running switch always reads, so a write that blocks this long means that it has failed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pending frames are flushed automatically at this size.
-const SEND_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum size of one read.
 const RECV_BUFFER_BYTES: usize = 256 * 1024;
 
@@ -59,9 +60,7 @@ pub enum PortError {
 
 /// A connected port that has completed the hello exchange.
 #[derive(Debug)]
-pub struct PortClient {
-    stream: Arc<Stream>,
-}
+pub struct PortClient(Arc<Shared>);
 
 impl PortClient {
     /// Connects to the switch at `addr`, retrying until `timeout`. TCP uses the default policy: plaintext on
@@ -91,136 +90,175 @@ impl PortClient {
         let mut hello = [0; HELLO.len()];
         (&stream).read_exact(&mut hello).map_err(classify_io_error)?;
         wire::check_hello(hello)?;
-        stream.set_read_timeout(Some(HEARTBEAT_INTERVAL))?;
-        Ok(Self { stream: Arc::new(stream) })
+        stream.set_nonblocking(true)?;
+        Ok(Self(Arc::new(Shared { stream, output: Mutex::default(), idle_intervals: AtomicU32::new(0) })))
     }
 
-    /// Returns a handle that closes the port from any thread and wakes [`PortReceiver::recv`].
+    /// Returns a handle for another thread.
     #[must_use]
-    pub fn closer(&self) -> PortCloser {
-        PortCloser { stream: Arc::clone(&self.stream) }
+    pub fn monitor(&self) -> PortMonitor {
+        PortMonitor(self.0.clone())
     }
 
-    /// Splits the port into halves for use by separate threads.
+    /// Splits the port into its halves.
     #[must_use]
     pub fn split(self) -> (PortSender, PortReceiver) {
-        let last_sent = Arc::new(Mutex::new(Instant::now()));
-        let sender =
-            PortSender { stream: Arc::clone(&self.stream), pending: Vec::new(), last_sent: Arc::clone(&last_sent) };
-        let buffer = FrameBuffer::new(RECV_BUFFER_BYTES);
-        (sender, PortReceiver { stream: self.stream, buffer, last_sent, idle_intervals: 0 })
+        let (buffer, heartbeat_at) = (FrameBuffer::new(RECV_BUFFER_BYTES), Instant::now() + HEARTBEAT_INTERVAL);
+        (PortSender(self.0.clone()), PortReceiver { shared: self.0, buffer, heartbeat_at })
     }
 }
 
-/// Closes a port. Cheap to clone.
-#[derive(Clone, Debug)]
-pub struct PortCloser {
-    stream: Arc<Stream>,
+/// The state that the handles of a port share.
+#[derive(Debug)]
+struct Shared {
+    stream: Stream,
+    /// Bytes that the socket has not accepted yet. The lock is held during each write.
+    output: Mutex<Vec<u8>>,
+    /// Number of [`HEARTBEAT_INTERVAL`]s without data. Counting instead of timing avoids a false timeout
+    /// after this process stalls.
+    idle_intervals: AtomicU32,
 }
 
-impl PortCloser {
+impl Shared {
+    fn output(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.output.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns whether the socket is ready for `flags` within `timeout`.
+    fn wait(&self, flags: PollFlags, timeout: Duration) -> bool {
+        poll(&mut [PollFd::new(&self.stream, flags)], Timespec::try_from(timeout).ok().as_ref()) != Ok(0)
+    }
+
+    fn try_flush(&self) -> Result<bool, PortError> {
+        let mut output = self.output();
+        let mut write = || {
+            while !output.is_empty() {
+                let written = (&self.stream).write(&output)?;
+                output.drain(..written);
+            }
+            (&self.stream).flush()
+        };
+        match write() {
+            Ok(()) => Ok(true),
+            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Ok(false),
+            Err(error) => {
+                // A partial frame may have been sent, which breaks the framing.
+                self.stream.shutdown();
+                Err(classify_io_error(error))
+            }
+        }
+    }
+}
+
+/// Keeps a port alive, or closes it, from any thread. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct PortMonitor(Arc<Shared>);
+
+impl PortMonitor {
     /// Shuts the stream down in both directions. Idempotent.
     pub fn close(&self) {
-        self.stream.shutdown();
+        self.0.stream.shutdown();
+    }
+
+    /// Sends a heartbeat, and fails if the switch is silent. Call this once in each [`HEARTBEAT_INTERVAL`].
+    pub fn keep_alive(&self) -> Result<(), PortError> {
+        let idle_intervals = self.0.idle_intervals.fetch_add(1, Ordering::Relaxed);
+        // The receiver may only have been too busy to read.
+        if HEARTBEAT_INTERVAL * idle_intervals >= HEARTBEAT_TIMEOUT && !self.0.wait(PollFlags::IN, Duration::ZERO) {
+            return Err(PortError::HeartbeatTimeout);
+        }
+        self.0.output().extend(HEARTBEAT);
+        self.0.try_flush().map(drop)
     }
 }
 
-/// The sending half of a port.
+/// The sending half of a port. The caller limits how much it queues between two flushes.
 #[derive(Debug)]
-pub struct PortSender {
-    stream: Arc<Stream>,
-    pending: Vec<u8>,
-    /// Time of the last write. The lock is held during each write.
-    last_sent: Arc<Mutex<Instant>>,
-}
+pub struct PortSender(Arc<Shared>);
 
 impl PortSender {
-    /// Queues `frame` (destination address first, no FCS) until [`PortSender::flush`] or until the buffer is
-    /// full.
+    /// Queues `frame` (destination address first, no FCS) until the next flush.
     pub fn send(&mut self, frame: &[u8]) -> Result<(), PortError> {
         if !(MIN_FRAME_BYTES..=MAX_FRAME_BYTES).contains(&frame.len()) {
             return Err(PortError::FrameLength(frame.len()));
         }
-        wire::push_frame(&mut self.pending, frame);
-        if self.pending.len() >= SEND_BUFFER_BYTES { self.flush() } else { Ok(()) }
+        wire::push_frame(&mut self.0.output(), frame);
+        Ok(())
     }
 
     /// Queues a MAC address registration, ahead of all later frames.
     pub fn register_mac(&mut self, registration: &MacRegistration) {
-        registration.encode(&mut self.pending);
+        registration.encode(&mut self.0.output());
     }
 
-    /// Writes the queued data. If the socket stays full for two seconds, the port fails.
+    /// Writes as much of the queued data as the socket accepts. Returns whether none remains.
+    pub fn try_flush(&mut self) -> Result<bool, PortError> {
+        self.0.try_flush()
+    }
+
+    /// Writes all queued data. Fails if the socket stays full for two seconds.
     pub fn flush(&mut self) -> Result<(), PortError> {
-        if self.pending.is_empty() {
-            return Ok(());
+        while !self.0.try_flush()? {
+            if !self.0.wait(PollFlags::OUT, WRITE_TIMEOUT) {
+                return Err(PortError::Io(io::ErrorKind::TimedOut.into()));
+            }
         }
-        let mut last_sent = self.last_sent.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = (&*self.stream).write_all(&self.pending).and_then(|()| (&*self.stream).flush());
-        *last_sent = Instant::now();
-        drop(last_sent);
-        self.pending.clear();
-        if written.is_err() {
-            // A partial frame may have been sent, which breaks the framing.
-            self.stream.shutdown();
-        }
-        written.map_err(classify_io_error)
+        Ok(())
     }
 }
 
-/// The receiving half of a port.
+/// The receiving half of a port. Its descriptor is readable when [`PortReceiver::try_recv`] has work.
 #[derive(Debug)]
 pub struct PortReceiver {
-    stream: Arc<Stream>,
+    shared: Arc<Shared>,
     buffer: FrameBuffer,
-    last_sent: Arc<Mutex<Instant>>,
-    /// Number of [`HEARTBEAT_INTERVAL`]s without data. Counting instead of timing avoids a false timeout
-    /// after this process stalls.
-    idle_intervals: u32,
+    /// When [`PortReceiver::recv`] sends the next heartbeat.
+    heartbeat_at: Instant,
 }
 
 impl PortReceiver {
-    /// Replaces the content of `frame` with the next frame. Sends heartbeats while it waits.
+    /// Reads once without blocking, and passes each complete frame to `deliver`.
+    pub fn try_recv(&mut self, mut deliver: impl FnMut(&[u8])) -> Result<(), PortError> {
+        self.fill()?;
+        while let Some(frame) = self.buffer.next_frame()? {
+            deliver(frame);
+        }
+        Ok(())
+    }
+
+    /// The buffer has room for all that TLS decrypts from one read, so nothing stays where a poller cannot see it.
+    fn fill(&mut self) -> Result<(), PortError> {
+        match (&self.shared.stream).read(self.buffer.spare_capacity()) {
+            Ok(0) => return Err(PortError::Closed),
+            Ok(count) => self.buffer.commit_read(count),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+            Err(error) => return Err(classify_io_error(error)),
+        }
+        self.shared.idle_intervals.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Waits for the next frame and stores it in `frame`. Keeps the port alive meanwhile.
     pub fn recv(&mut self, frame: &mut Vec<u8>) -> Result<(), PortError> {
         loop {
             if let Some(next) = self.buffer.next_frame()? {
-                frame.clear();
-                frame.extend_from_slice(next);
+                next.clone_into(frame);
                 return Ok(());
             }
-            let read = (&*self.stream).read(self.buffer.spare_capacity());
-            self.send_heartbeat()?;
-            match read {
-                Ok(0) => return Err(PortError::Closed),
-                Ok(n) => {
-                    self.idle_intervals = 0;
-                    self.buffer.commit_read(n);
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
-                    self.idle_intervals += 1;
-                    if HEARTBEAT_INTERVAL * self.idle_intervals >= HEARTBEAT_TIMEOUT {
-                        self.stream.shutdown();
-                        return Err(PortError::HeartbeatTimeout);
-                    }
-                }
-                Err(error) => return Err(classify_io_error(error)),
+            if Instant::now() >= self.heartbeat_at {
+                self.heartbeat_at = Instant::now() + HEARTBEAT_INTERVAL;
+                PortMonitor(self.shared.clone()).keep_alive()?;
             }
+            self.shared.wait(PollFlags::IN, self.heartbeat_at.saturating_duration_since(Instant::now()));
+            self.fill()?;
         }
     }
+}
 
-    /// Sends a heartbeat if one is due and the sending half is idle.
-    fn send_heartbeat(&self) -> Result<(), PortError> {
-        let Ok(mut last_sent) = self.last_sent.try_lock() else { return Ok(()) };
-        if last_sent.elapsed() < HEARTBEAT_INTERVAL {
-            return Ok(());
-        }
-        *last_sent = Instant::now();
-        let written = (&*self.stream).write_all(&HEARTBEAT).and_then(|()| (&*self.stream).flush());
-        if written.is_err() {
-            self.stream.shutdown();
-        }
-        written.map_err(classify_io_error)
+impl AsFd for PortReceiver {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.shared.stream.as_fd()
     }
 }
 

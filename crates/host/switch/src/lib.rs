@@ -35,6 +35,7 @@ mod fabric;
 mod forwards;
 mod gateway;
 mod mesh;
+pub mod offload;
 mod owners;
 mod poller;
 mod port;
@@ -43,7 +44,7 @@ mod stream;
 mod switch;
 mod wire;
 
-pub use client::{PortClient, PortCloser, PortError, PortReceiver, PortSender};
+pub use client::{PortClient, PortError, PortMonitor, PortReceiver, PortSender};
 pub use config::{Config, Forward, MacAddr, ParseError, Proto, ProxyVersion, Subnet, SwitchAddr};
 pub use control::{Control, ControlStatus, Directory};
 pub use gateway::dns::Names;

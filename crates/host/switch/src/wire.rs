@@ -2,7 +2,7 @@
 //!
 //! Each side sends an 8-byte hello and then messages, each prefixed by a little-endian `u32` length:
 //!
-//! - A frame has its destination address first and no FCS.
+//! - A frame has its destination address first and no FCS. A long TCP frame stands for several ([`crate::offload`]).
 //! - Length 0 is a heartbeat, sent after [`HEARTBEAT_INTERVAL`] without other output. A side closes the port after
 //!   [`HEARTBEAT_TIMEOUT`] without input; TCP alone would take minutes.
 //! - A length with the top bit set introduces a [`MacRegistration`]. The workload's side sends one before its first
@@ -147,7 +147,7 @@ impl FrameBuffer {
     pub(crate) fn spare_capacity(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
-        } else if self.bytes.len() - self.end < MAX_FRAME_BYTES + PREFIX_BYTES {
+        } else if self.bytes.len() - self.end < 2 * MAX_FRAME_BYTES {
             self.bytes.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
         }

@@ -238,7 +238,7 @@ fn one_host_cannot_take_all_ports() {
 fn close_wakes_receiver() {
     let switch = start_switch(|_| {});
     let client = switch.connect();
-    let closer = client.closer();
+    let closer = client.monitor();
     let (_sender, mut receiver) = client.split();
     let receiver_thread = std::thread::spawn(move || receiver.recv(&mut Vec::new()));
     closer.close();

@@ -6,6 +6,7 @@
 //! "unreachable", and waits.
 
 use pollux_arbiter::{Arbiter, Claim, Decision, Secret};
+use pollux_io::events::EventSender;
 use pollux_protocol::ClaimResult;
 use pollux_replica::Event;
 use pollux_types::Generation;
@@ -39,7 +40,7 @@ impl Claimant {
     }
 
     /// Spawns a thread that claims each generation sent to the returned channel, and reports the result to `events`.
-    pub(crate) fn spawn<A>(mut self, mut arbiter: A, events: Sender<Event>) -> io::Result<Sender<Generation>>
+    pub(crate) fn spawn<A>(mut self, mut arbiter: A, events: EventSender) -> io::Result<Sender<Generation>>
     where
         A: Arbiter<Error: Display> + Send + 'static,
     {
@@ -116,11 +117,11 @@ mod tests {
             Claim { vm: vm.clone(), generation: Generation(1), holder: holder.clone(), predecessor: None, secret };
         assert_eq!(arbiter.claim(&first), Ok(Decision::Won));
         let known_holders = vec![(Generation(1), holder.clone())];
-        let (events, results) = channel();
+        let (events, results) = pollux_io::events::inbox();
         let claims = Claimant { vm, holder, secret, known_holders }.spawn(arbiter, events).expect("spawn the thread");
         let request = |generation| {
             claims.send(Generation(generation)).expect("send the message");
-            results.recv().expect("receive from the channel")
+            results.wait(Duration::from_secs(60)).expect("receive from the channel")
         };
         assert!(matches!(request(2), Event::ClaimResult(Generation(2), ClaimResult::Won)));
         assert!(

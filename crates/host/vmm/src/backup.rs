@@ -123,7 +123,7 @@ fn start_replay(
         io.track_disk_changes();
         devices::attach_nets(machine.nics(), spec, host, io)?;
         io.set_arbiter(claim.arbiter.clone(), claim.claimant())?;
-        io.spawn_link_reader(PRIMARY_PEER_ID, reader)?;
+        io.add_link_reader(PRIMARY_PEER_ID, reader)?;
         context.accept_joins(&machine, Some(claim))
     };
     let attach_result = attach();

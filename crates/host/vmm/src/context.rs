@@ -91,7 +91,7 @@ impl ReplicaContext {
     /// Starts the API server and the signal handler. No device is opened yet, so a duplicate name fails
     /// without side effects.
     pub(crate) fn new(spec: Spec, host: HostSettings) -> Result<Self> {
-        let io = SystemIo::default();
+        let io = SystemIo::new()?;
         let (status, events) = (io.status.clone(), io.sender());
         status.set_spec(&spec);
         status.lock().pid = std::process::id();

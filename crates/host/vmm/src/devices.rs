@@ -6,10 +6,10 @@ use crate::context::HostSettings;
 use crate::host_io::SystemIo;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::{Console as ConsoleSpec, DiskMode, Net};
+use pollux_api::spec::{Console as ConsoleSpec, DiskMode, MachineKind, Net};
 use pollux_io::console::{Console, ConsoleTarget};
 use pollux_io::console_clients::ConsoleClients;
-use pollux_io::net::{Addressing, NetPort, NetTarget, TapConfig};
+use pollux_io::net::{Addressing, NetTarget, Nic, TapConfig};
 use pollux_io::outfile::InputFiles;
 use pollux_replica::Event;
 use pollux_storage::image::DiskImage;
@@ -48,6 +48,7 @@ pub(crate) fn attach_nets(
         expected == given,
         "the machine has {expected} network interfaces, but the specification has {given}"
     );
+    let has_offloads = spec.machine.kind() == MachineKind::Native;
     let mut nets: Vec<_> = spec.nets.iter().map(|net| (net, lease(net))).collect();
     if let Some((slot, mac)) = nics.first().copied().filter(|_| spec.shares_interface()) {
         // The guest has the other entry's address. The first port that carries a frame gets it.
@@ -55,11 +56,11 @@ pub(crate) fn attach_nets(
         let leases =
             nets[0].1.as_mut().zip(cluster_lease).context("cannot attach to the cluster network without a daemon")?;
         let addressing = Addressing::Translated(Translation::new(leases.0, &leases.1, mac));
-        io.add_net(slot, mac, NetPort::open(&target(cluster, slot, host)?, addressing, slot, &io.sender())?);
+        io.add_net(Nic { slot, mac, has_offloads }, &target(cluster, slot, host)?, addressing)?;
     }
     for ((slot, mac), (net, lease)) in nics.into_iter().zip(nets) {
         let addressing = lease.map_or(Addressing::ByNetwork, Addressing::Lease);
-        io.add_net(slot, mac, NetPort::open(&target(net, slot, host)?, addressing, slot, &io.sender())?);
+        io.add_net(Nic { slot, mac, has_offloads }, &target(net, slot, host)?, addressing)?;
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! The host I/O of the replication loop, implemented with real sockets, files, threads and the host's clock.
 //!
-//! Every event source is a thread that blocks on its descriptor and sends into one channel. The replication loop's
-//! thread blocks only on that channel.
+//! The replication loop's thread reads and writes the links and the NICs itself, and blocks only in
+//! [`SystemIo::wait`].
 //!
 //! A *generation* is a failover number, which a replica *claims* in the shared store to become primary. A *fence*
 //! blocks writes to a NIC or shared disk while the peer may have taken over.
 
+mod network;
 mod reporting;
 #[cfg(test)]
 mod tests;
@@ -23,10 +24,11 @@ use pollux_arbiter::Arbiter;
 use pollux_codec::message::WireMessage;
 use pollux_io::clock;
 use pollux_io::console::Console;
-use pollux_io::events::{EventSender, Inbox, inbox};
+use pollux_io::events::EventSender;
 use pollux_io::fence::Fence;
 use pollux_io::link::{LinkReader, LinkSender};
 use pollux_io::net::NetPort;
+use pollux_io::poller::{EventFds, Poller, Received};
 use pollux_io::queue::DRAIN_TIMEOUT;
 use pollux_io::rate::RateLimiter;
 use pollux_protocol::{JoinFailure, Message};
@@ -36,33 +38,33 @@ use pollux_storage::disk::DiskServer;
 use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
 use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
-use pollux_switch::MacRegistration;
+
 use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Lsn, Output, Record, SlotId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Number and spacing of the announcements of the guest's address after a takeover. They are repeated because
-/// one may be lost.
-const ANNOUNCEMENTS: u32 = 3;
-const ANNOUNCE_INTERVAL_NS: u64 = 30_000_000;
+/// No further reply of a backup's machine is accepted while this many, or this many bytes, are queued.
+const MAX_MACHINE_REPLIES: usize = 4096;
+const MAX_MACHINE_REPLY_BYTES: usize = 64 << 20;
 /// How long a checkpoint-based backup's memory stays resident after it has replayed log records.
 const PAGE_OUT_DELAY_NS: u64 = 5_000_000_000;
 
 /// The host resources of a replica: links, NICs, disks, consoles and the store connection.
 #[derive(Debug)]
 pub struct SystemIo {
-    events: Inbox,
     sender: EventSender,
-    pending_event: Option<Event>,
+    machine_replies: VecDeque<Vec<u8>>,
     links: Vec<(PeerId, LinkSender)>,
+    /// Dropped after `links`, which flush their last messages.
+    poller: Poller,
     /// The address of each peer that has a link.
     addresses: BTreeMap<PeerId, String>,
     /// Compresses checkpoints. Started when the first checkpoint is sent.
     compressor: Option<Compressor>,
-    nets: Vec<(SlotId, [u8; 6], NetPort)>,
+
     /// Identifies this process to switches.
     instance: [u8; 8],
     /// Whether this process has started the guest.
@@ -89,7 +91,7 @@ pub struct SystemIo {
     pub(crate) join: JoinState,
     announcements_left: u32,
     announce_at: HostTime,
-    packets_dropped: u64,
+
     /// When a reboot was last logged; 0 if never.
     reboot_logged_ns: u64,
     /// When the last message of a peer was processed.
@@ -105,17 +107,18 @@ pub struct SystemIo {
 /// The ID of a checksum request, and its result.
 type ChecksumResult = (u64, Vec<u64>);
 
-impl Default for SystemIo {
-    fn default() -> Self {
-        let (sender, events) = inbox();
-        Self {
-            events,
+impl SystemIo {
+    /// Creates the I/O of a replica without devices. Fails if the process has too many open files.
+    pub fn new() -> std::io::Result<Self> {
+        let (sender, poller) = Poller::new()?;
+        Ok(Self {
+            poller,
             sender,
-            pending_event: None,
+            machine_replies: VecDeque::new(),
             links: Vec::new(),
             addresses: BTreeMap::new(),
             compressor: None,
-            nets: Vec::new(),
+
             instance: RandomState::new().hash_one(std::process::id()).to_le_bytes(),
             has_booted: false,
             disks: Vec::new(),
@@ -135,18 +138,16 @@ impl Default for SystemIo {
             join: JoinState::default(),
             announcements_left: 0,
             announce_at: HostTime(0),
-            packets_dropped: 0,
+
             reboot_logged_ns: 0,
             heard_ns: 0,
             net_up: true,
             net_event: None,
             entropy_log_limiter: RateLimiter::default(),
             checksum_results: channel(),
-        }
+        })
     }
-}
 
-impl SystemIo {
     /// Sets the role at once, because a request may arrive before the next periodic update of the status.
     fn set_role(&self, role: Role) {
         self.status.lock().role = role;
@@ -156,26 +157,6 @@ impl SystemIo {
     #[must_use]
     pub fn sender(&self) -> EventSender {
         self.sender.clone()
-    }
-
-    /// Attaches a NIC.
-    pub fn add_net(&mut self, slot: SlotId, mac: [u8; 6], port: NetPort) {
-        self.nets.push((slot, mac, port));
-    }
-
-    /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
-    pub fn register_macs(&self, generation: Generation) {
-        let vm = self.status.lock().name.clone().into_bytes();
-        for (_, mac, port) in &self.nets {
-            let (generation, instance, vm) = (generation.0, self.instance, vm.clone());
-            port.register_mac(MacRegistration {
-                has_booted: self.has_booted,
-                generation,
-                instance,
-                mac: *mac,
-                workload: vm,
-            });
-        }
     }
 
     /// Attaches a disk.
@@ -225,19 +206,40 @@ impl SystemIo {
         self.links.push((peer, link));
     }
 
-    /// Starts the thread that receives the messages of `peer`.
-    pub(crate) fn spawn_link_reader(&self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
-        let (verifier, replies, events) = (self.verifier.clone(), self.orbit_replies.clone(), self.sender());
-        let status = self.status.clone();
-        // Every backup runs the tasks, and the guest must get each result once.
-        let is_oldest_backup = move || status.backups().first().is_some_and(|(id, _)| *id == peer);
-        reader.spawn(peer, self.sender(), move |message| match message {
+    /// Receives the messages of `peer` from now on.
+    pub(crate) fn add_link_reader(&mut self, peer: PeerId, reader: LinkReader) -> std::io::Result<()> {
+        self.poller.add_link(peer, reader)
+    }
+
+    /// Returns descriptors that are readable while the loop has input that it has not read yet.
+    #[must_use]
+    pub fn event_fds(&self) -> EventFds {
+        self.poller.event_fds().clone()
+    }
+
+    /// Returns the oldest reply of a backup's machine to a request in the log.
+    pub fn take_machine_reply(&mut self) -> Option<Vec<u8>> {
+        self.machine_replies.pop_front()
+    }
+
+    fn handle_out_of_band(&mut self, peer: PeerId, message: WireMessage) {
+        match message {
             WireMessage::DiskChecksums { id, checksums, .. } => {
-                verifier.submit_checksums(ChecksumOrigin::Remote(peer), id, checksums)
+                self.verifier.submit_checksums(ChecksumOrigin::Remote(peer), id, checksums)
             }
-            WireMessage::Orbit { lines } if is_oldest_backup() => replies.push(&lines, &events),
+            // Every backup runs the tasks, and the guest must get each result once.
+            WireMessage::Orbit { lines } if self.status.backups().first().is_some_and(|(id, _)| *id == peer) => {
+                self.orbit_replies.push(&lines, &self.sender)
+            }
+            WireMessage::MachineReply { bytes } => {
+                let queued_bytes: usize = self.machine_replies.iter().map(Vec::len).sum();
+                if self.machine_replies.len() < MAX_MACHINE_REPLIES && queued_bytes < MAX_MACHINE_REPLY_BYTES {
+                    self.machine_replies.push_back(bytes);
+                    let _ = self.sender.send(Event::Wakeup);
+                }
+            }
             _ => {}
-        })
+        }
     }
 
     /// Starts the thread that claims generations at `arbiter` as `claimant`.
@@ -246,7 +248,7 @@ impl SystemIo {
         A: Arbiter<Error: Display> + Clone + Send + 'static,
     {
         self.join.set_probe(ArbiterProbe::new(arbiter.clone(), claimant.vm.clone()));
-        self.arbiter = Some(claimant.spawn(arbiter, self.sender.unbounded())?);
+        self.arbiter = Some(claimant.spawn(arbiter, self.sender())?);
         Ok(())
     }
 
@@ -290,17 +292,12 @@ impl SystemIo {
 
     /// Waits for an event, at the latest until `until`.
     pub fn wait(&mut self, until: HostTime) {
-        if self.pending_event.is_some() {
-            return;
-        }
         let mut remaining = until.0.saturating_sub(clock::now().0);
-        if self.flush_links() {
-            remaining = remaining.min(1_000_000);
-        }
         if self.announcements_left > 0 {
             remaining = remaining.min(self.announce_at.0.saturating_sub(clock::now().0));
         }
-        self.pending_event = self.events.wait(Duration::from_nanos(remaining));
+        let blocked_peers = self.flush_links();
+        self.poller.wait(Duration::from_nanos(remaining), &blocked_peers);
     }
 
     /// Shuts down the I/O after the replication loop has finished. Released output gets a short time to drain, and
@@ -312,9 +309,9 @@ impl SystemIo {
         self.fences().for_each(if exited_as_primary { Fence::set_lease_forever } else { Fence::close });
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.consoles.iter_mut().for_each(|(_, console)| console.close());
-        self.nets.iter_mut().for_each(|(.., port)| port.close());
+        self.poller.nets.iter_mut().for_each(|port| port.drain(deadline));
         self.consoles.iter().for_each(|(_, console)| console.wait_closed(deadline));
-        self.nets.iter().for_each(|(.., port)| port.wait_closed(deadline));
+
         self.disks.clear();
         if let Some(labeler) = self.labeler.take() {
             labeler.finish(DRAIN_TIMEOUT);
@@ -328,23 +325,6 @@ impl SystemIo {
         self.disks.iter().filter(|(_, disk)| disk.is_hung(now)).map(|(slot, _)| *slot).collect()
     }
 
-    /// Returns the number of packets dropped on this host.
-    #[must_use]
-    pub fn packets_dropped(&self) -> u64 {
-        let unsent: u64 = self.nets.iter().map(|(.., port)| port.dropped()).sum();
-        self.packets_dropped + unsent + self.events.packets_dropped()
-    }
-
-    /// Returns the slots of NICs that cannot reach clients.
-    #[must_use]
-    pub fn nets_down(&self) -> Vec<SlotId> {
-        self.nets.iter().filter(|(.., port)| port.is_down()).map(|(slot, ..)| *slot).collect()
-    }
-
-    pub(crate) fn net_ports(&self) -> impl Iterator<Item = &NetPort> {
-        self.nets.iter().map(|(.., port)| port)
-    }
-
     /// Returns the number of log bytes sent.
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
@@ -356,14 +336,14 @@ impl SystemIo {
         self.links.iter_mut().for_each(|(_, link)| link.send(wire));
     }
 
-    /// Writes the pending data of all links without blocking. Returns true if unsent data remains.
-    fn flush_links(&mut self) -> bool {
+    /// Writes the pending data of all links without blocking. Returns the peers for which data remains.
+    fn flush_links(&mut self) -> Vec<PeerId> {
         while let Some((to, bytes)) = self.compressor.as_ref().and_then(Compressor::poll) {
             if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
                 link.send_bytes(&bytes);
             }
         }
-        self.links.iter_mut().fold(false, |has_unsent, (_, link)| link.flush_backlog() | has_unsent)
+        self.links.iter_mut().filter_map(|(peer, link)| link.flush_backlog().then_some(*peer)).collect()
     }
 
     /// Performs the housekeeping that is due once per iteration. Call this before each step of the
@@ -375,44 +355,22 @@ impl SystemIo {
         }
         let now = clock::now();
         self.recorders.tick(now);
-        let is_reachable = self.nets.iter().all(|(.., port)| !port.is_down());
-        if is_reachable != self.net_up {
-            self.net_up = is_reachable;
-            self.net_event = Some(Event::Network { reachable: is_reachable });
-            let faults = Vec::from_iter(self.net_ports().filter_map(NetPort::fault));
-            tracing::warn!(?faults, "the guest's network is {}", if is_reachable { "up again" } else { "down" });
-        }
+        self.poll_nets(is_primary, now);
         for (slot, disk) in &self.disks {
             if disk.take_hang(now).is_some() {
                 let _ = self.sender.send(Event::DiskFault { slot: *slot, fault: DiskFault::Hung });
             }
-        }
-        let reconnected = self.nets.iter().filter(|(.., port)| port.take_reconnected()).count();
-        if reconnected > 0 && is_primary {
-            self.announcements_left = ANNOUNCEMENTS;
-            self.announce_at = now;
-        }
-        if self.announcements_left > 0 && now >= self.announce_at {
-            self.announce_once();
         }
     }
 
     /// Returns the fences of all shared disks and NICs.
     fn fences(&self) -> impl Iterator<Item = &Fence> {
         let disks = self.disks.iter().filter_map(|(_, disk)| disk.fence());
-        disks.chain(self.nets.iter().map(|(.., port)| port.fence()))
+        disks.chain(self.net_ports().map(NetPort::fence))
     }
 
     fn with_status(&self, change: impl FnOnce(&mut ReplicaStatus)) {
         change(&mut self.status.lock());
-    }
-
-    fn announce_once(&mut self) {
-        for (_, mac, port) in &self.nets {
-            port.announce(*mac);
-        }
-        self.announcements_left = self.announcements_left.saturating_sub(1);
-        self.announce_at = HostTime(clock::now().0 + ANNOUNCE_INTERVAL_NS);
     }
 }
 
@@ -426,7 +384,14 @@ impl HostIo for SystemIo {
     }
 
     fn poll_event(&mut self) -> Option<Event> {
-        let event = self.net_event.take().or_else(|| self.pending_event.take()).or_else(|| self.events.try_next());
+        let event = self.net_event.take().or_else(|| {
+            loop {
+                match self.poller.try_next()? {
+                    Received::Event(event) => break Some(event),
+                    Received::OutOfBand(peer, message) => self.handle_out_of_band(peer, *message),
+                }
+            }
+        });
         self.heard_ns = if matches!(event, Some(Event::Message(..))) { clock::now().0 } else { self.heard_ns };
         event
     }
@@ -448,12 +413,8 @@ impl HostIo for SystemIo {
 
     fn emit_output(&mut self, output: Output) {
         match output {
-            Output::Packet { slot, frame } | Output::Segments { slot, frame, .. } => {
-                let nic = self.nets.iter().find(|(s, _, port)| *s == slot && port.carries(&frame));
-                if nic.is_some_and(|(.., port)| !port.send(frame)) {
-                    self.packets_dropped += 1;
-                }
-            }
+            Output::Packet { slot, frame } => self.send_frame(slot, frame, None),
+            Output::Segments { slot, frame, segment_bytes } => self.send_frame(slot, frame, Some(segment_bytes)),
             Output::Console { console, bytes } => {
                 if let Some((_, target)) = self.consoles.iter().find(|(id, _)| *id == console) {
                     target.write(bytes);
@@ -477,6 +438,10 @@ impl HostIo for SystemIo {
             Output::Disk(request) => self.submit_disk(request),
             Output::PowerOff { .. } | Output::Reset => {}
         }
+    }
+
+    fn flush_outputs(&mut self) {
+        self.poller.nets.iter_mut().for_each(NetPort::flush);
     }
 
     fn submit_disk(&mut self, request: DiskRequest) {
@@ -540,6 +505,8 @@ impl HostIo for SystemIo {
 
     fn set_lease(&mut self, until: HostTime) {
         self.fences().for_each(|fence| fence.set_lease(until));
+        // Frames may have waited for the lease, or for room in a socket.
+        self.flush_outputs();
     }
 
     fn set_backups(&mut self, backups: &[PeerId]) {
@@ -561,8 +528,7 @@ impl HostIo for SystemIo {
     }
 
     fn announce_addresses(&mut self) {
-        self.announcements_left = ANNOUNCEMENTS;
-        self.announce_once();
+        self.start_announcements();
     }
 
     fn append_to_recording(&mut self, record: &Record, read: Option<&[u8]>) {

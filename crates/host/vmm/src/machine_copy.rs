@@ -191,8 +191,8 @@ impl MachineCopier {
                     replicator.handle_joining_backup_ready(clock::now(), peer, replaces);
                     // Start reading only now, because the protocol must know the peer before its first
                     // message.
-                    if let Err(error) = io.spawn_link_reader(peer, *reader) {
-                        tracing::warn!(%error, "cannot spawn the link thread for the new backup");
+                    if let Err(error) = io.add_link_reader(peer, *reader) {
+                        tracing::warn!(%error, "cannot poll the link to the new backup");
                         replicator.abort_join(JoinFailure::LinkLost);
                     }
                 }

@@ -34,12 +34,12 @@ impl RequestBuffer {
     }
 }
 
-/// A backup's replies, on their way from the link's thread to the guest's thread. Clones share them.
+/// A backup's replies, on their way from the link to the guest. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replies(Arc<Mutex<Vec<u8>>>);
 
 impl Replies {
-    /// Queues replies and wakes the guest's thread. Replies that exceed the limit cannot have been requested,
+    /// Queues replies and wakes the replication loop. Replies that exceed the limit cannot have been requested,
     /// and are dropped.
     pub(crate) fn push(&self, lines: &[u8], events: &EventSender) {
         let mut queued = self.0.lock().unwrap_or_else(PoisonError::into_inner);

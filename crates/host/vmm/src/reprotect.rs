@@ -448,7 +448,7 @@ mod tests {
 
     #[test]
     fn cancelled_join_does_not_end_next_join() {
-        let mut io = SystemIo::default();
+        let mut io = SystemIo::new().expect("create the poller");
         let next = || Some(JoinProgress { backup: "b:1".into(), ..JoinProgress::default() });
         io.status.lock().join = next();
         io.finish_join(Err(JoinFailure::Cancelled));

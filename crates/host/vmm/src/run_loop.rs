@@ -20,6 +20,8 @@ use pollux_types::CheckpointConfig;
 const STALL_NS: u64 = 100_000_000;
 /// How often the status is updated.
 const STATUS_INTERVAL_NS: u64 = 100_000_000;
+/// How long an update waits for an iteration that happens anyway, such as that of a heartbeat.
+const STATUS_DELAY_NS: u64 = 60_000_000;
 
 /// The jobs that run between two iterations. A machine has only one copy-on-write snapshot; a machine copy has priority
 /// for it, then an inspection, then the history.
@@ -61,7 +63,7 @@ impl RunLoop {
             match next {
                 NextStep::Continue => {}
                 NextStep::WaitUntil(at) => {
-                    let deadlines = [copy_at, inspect_at, history_at, Some(HostTime(status_at))];
+                    let deadlines = [copy_at, inspect_at, history_at, Some(HostTime(status_at + STATUS_DELAY_NS))];
                     io.wait(deadlines.into_iter().flatten().fold(at, HostTime::min));
                 }
                 NextStep::Finished(outcome) => {

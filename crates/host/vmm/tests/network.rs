@@ -6,7 +6,7 @@ mod link;
 
 use link::FaultyLink;
 use pollux_io::clock;
-use pollux_io::net::{NetPort, NetTarget, rarp_announcement};
+use pollux_io::net::{Addressing, NetTarget, Nic, rarp_announcement};
 use pollux_replica::{Event, HostIo, HostTime};
 use pollux_switch::{Config, PortClient, PortReceiver, PortSender, StopHandle, Switch, SwitchAddr, SwitchError};
 use pollux_trust::Policy;
@@ -54,12 +54,19 @@ fn spawn_receiver(mut receiver: PortReceiver) -> Receiver<Vec<u8>> {
     frames
 }
 
-fn connected_io(path: &Path) -> SystemIo {
-    let mut io = SystemIo::default();
-    let target = NetTarget::Switch(SwitchAddr::Unix(path.into()), Policy::default());
-    let port = NetPort::open(&target, pollux_io::net::Addressing::ByNetwork, 0, &io.sender()).expect("open the port");
-    io.add_net(0, GUEST_MAC, port);
+fn connect(addr: SwitchAddr, has_offloads: bool) -> SystemIo {
+    let (mut io, nic) = (SystemIo::new().expect("create the poller"), Nic { slot: 0, mac: GUEST_MAC, has_offloads });
+    io.add_net(nic, &NetTarget::Switch(addr, Policy::default()), Addressing::ByNetwork).expect("open the port");
     io
+}
+
+fn connected_io(path: &Path) -> SystemIo {
+    connect(SwitchAddr::Unix(path.into()), false)
+}
+
+fn send(io: &mut SystemIo, frame: Vec<u8>) {
+    io.emit_output(Output::Packet { slot: 0, frame });
+    io.flush_outputs();
 }
 
 fn frame(to: [u8; 6], from: [u8; 6], fill: u8) -> Vec<u8> {
@@ -69,16 +76,18 @@ fn frame(to: [u8; 6], from: [u8; 6], fill: u8) -> Vec<u8> {
     frame
 }
 
-/// Runs loop iterations until `done` returns true. Panics after a bounded number, so that a failure does not
+/// Runs loop iterations until `done` returns true, and returns their events. Panics after a bounded number, so that a failure does not
 /// hang the test.
-fn run_until(io: &mut SystemIo, is_primary: bool, mut done: impl FnMut(&mut SystemIo) -> bool) {
+fn run_until(io: &mut SystemIo, is_primary: bool, mut done: impl FnMut(&SystemIo, &[Event]) -> bool) -> Vec<Event> {
+    let mut events = Vec::new();
     for _ in 0..100_000 {
-        if done(io) {
-            return;
+        if done(io, &events) {
+            return events;
         }
         io.begin_iteration(is_primary);
-        io.wait(HostTime(clock::now().0 + 1_000_000));
         io.set_lease(HostTime(u64::MAX));
+        io.wait(HostTime(clock::now().0 + 1_000_000));
+        events.extend(std::iter::from_fn(|| io.poll_event()));
     }
     panic!("condition not reached");
 }
@@ -90,27 +99,23 @@ fn port_reconnects_and_announces_guest() {
     let first = start_switch(&path);
     let mut io = connected_io(&path);
     first.stop();
-    run_until(&mut io, true, |io| !io.nets_down().is_empty());
+    run_until(&mut io, true, |io, _| !io.nets_down().is_empty());
 
     let second = start_switch(&path);
     let (mut sender, receiver) = connect_other_port(&path);
     let frames = spawn_receiver(receiver);
     let mut received = None;
-    run_until(&mut io, true, |_| {
+    let events = run_until(&mut io, true, |_, _| {
         received = frames.try_recv().ok();
         received.is_some()
     });
     assert_eq!(received, Some(rarp_announcement(GUEST_MAC)), "the announcement must be the first frame");
-    assert!(io.nets_down().is_empty());
+    assert!(io.nets_down().is_empty() && events.contains(&Event::LinkUp { slot: 0 }), "{events:?}");
 
     sender.send(&frame(GUEST_MAC, OTHER_MAC, 1)).and_then(|()| sender.flush()).expect("send the frame");
-    let mut event = None;
-    run_until(&mut io, true, |io| {
-        event = io.poll_event().filter(|event| !matches!(event, Event::Network { .. }));
-        event.is_some()
-    });
-    assert_eq!(event, Some(Event::Packet { slot: 0, frame: frame(GUEST_MAC, OTHER_MAC, 1) }));
-    io.emit_output(Output::Packet { slot: 0, frame: frame(OTHER_MAC, GUEST_MAC, 2) });
+    let expected = Event::Packet { slot: 0, frame: frame(GUEST_MAC, OTHER_MAC, 1) };
+    run_until(&mut io, true, |_, events| events.contains(&expected));
+    send(&mut io, frame(OTHER_MAC, GUEST_MAC, 2));
     while frames.recv_timeout(Duration::from_secs(30)).expect("receive before the timeout")
         != frame(OTHER_MAC, GUEST_MAC, 2)
     {}
@@ -130,23 +135,15 @@ fn network_outage_is_detected_and_port_recovers() {
         let stop_handle = stop_handle.clone();
         move || switch.run(&stop_handle)
     });
-    let mut io = SystemIo::default();
-    let port = NetPort::open(
-        &NetTarget::Switch(link.addr.clone(), Policy::default()),
-        pollux_io::net::Addressing::ByNetwork,
-        0,
-        &io.sender(),
-    )
-    .expect("open the port");
-    io.add_net(0, GUEST_MAC, port);
+    let mut io = connect(link.addr.clone(), false);
     link.set_cut(true);
     let outage_start = Instant::now();
-    run_until(&mut io, true, |io| !io.nets_down().is_empty());
+    run_until(&mut io, true, |io, _| !io.nets_down().is_empty());
     let detection_time = outage_start.elapsed();
     std::thread::sleep(Duration::from_secs_f64(outage_s).saturating_sub(detection_time));
     link.set_cut(false);
     let restored_at = Instant::now();
-    run_until(&mut io, true, |io| io.nets_down().is_empty());
+    run_until(&mut io, true, |io, _| io.nets_down().is_empty());
     let recovery = restored_at.elapsed();
     println!("outage of {outage_s} s: detected after {detection_time:?}, port recovered {recovery:?} after it ended");
     assert!(recovery < Duration::from_secs(10), "recovery took {recovery:?}; the target on an idle machine is 1.2 s");
@@ -162,14 +159,14 @@ fn reconnecting_backup_does_not_announce_guest() {
     let first = start_switch(&path);
     let mut io = connected_io(&path);
     first.stop();
-    run_until(&mut io, false, |io| !io.nets_down().is_empty());
+    run_until(&mut io, false, |io, _| !io.nets_down().is_empty());
     let second = start_switch(&path);
     let (mut sender, receiver) = connect_other_port(&path);
     let frames = spawn_receiver(receiver);
-    run_until(&mut io, false, |io| io.nets_down().is_empty());
+    run_until(&mut io, false, |io, _| io.nets_down().is_empty());
     // A received broadcast shows that the port works. The next iteration handles the reconnection.
     sender.send(&frame([0xff; 6], OTHER_MAC, 1)).and_then(|()| sender.flush()).expect("send the frame");
-    run_until(&mut io, false, |io| io.poll_event().is_some());
+    run_until(&mut io, false, |_, events| events.iter().any(|event| matches!(event, Event::Packet { .. })));
     io.begin_iteration(false);
     io.close(true);
     drop(io);
@@ -184,11 +181,11 @@ fn fenced_replica_sends_no_frames() {
     let switch = start_switch(&path);
     let mut io = connected_io(&path);
     let frames = spawn_receiver(connect_other_port(&path).1);
-    io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, 1) });
+    send(&mut io, frame([0xff; 6], GUEST_MAC, 1));
     assert_eq!(frames.recv().expect("receive from the channel"), frame([0xff; 6], GUEST_MAC, 1));
     io.hold_fences();
     io.claim(Generation(1));
-    io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, 2) });
+    send(&mut io, frame([0xff; 6], GUEST_MAC, 2));
     io.close(false);
     drop(io);
     switch.stop();
@@ -205,7 +202,7 @@ fn newest_generation_owns_mac_address() {
     survivor.register_macs(Generation(2));
     stale.register_macs(Generation(0));
     let send_frame = |mut io: SystemIo, fill| {
-        io.emit_output(Output::Packet { slot: 0, frame: frame([0xff; 6], GUEST_MAC, fill) });
+        send(&mut io, frame([0xff; 6], GUEST_MAC, fill));
         io
     };
     let survivor = send_frame(survivor, 1);

@@ -1,14 +1,14 @@
-//! The transport of a link: a bidirectional byte stream whose halves are used by two threads.
+//! The transport of a link: a bidirectional byte stream with a half for each direction.
 //!
 //! TCP, TLS and in-memory connections implement [`Stream`]. Invariant: no call blocks longer than its
 //! timeout.
 
 use rustix::io::Errno;
-use rustix::net::{SendFlags, sockopt};
+use rustix::net::{RecvFlags, SendFlags, sockopt};
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 /// TCP keepalive on an idle connection: the interval between probes, and the number of unanswered probes that
@@ -29,6 +29,11 @@ pub trait ReadHalf: Send + Debug {
     /// Fails with `WouldBlock` or `TimedOut` if nothing arrived, and with `Interrupted` if bytes arrived but
     /// none can be returned yet.
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize>;
+
+    /// Returns a descriptor that is readable when the stream is. From now on, the timeout of each read must be zero.
+    fn start_polling(&mut self) -> io::Result<OwnedFd> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Shuts down both directions, which wakes threads that are blocked on either half.
     fn shut_down(&mut self);
@@ -79,7 +84,7 @@ struct TcpHalf {
     timeout: Option<Option<Duration>>,
 }
 
-/// Enables TCP keepalive, so that the reader thread eventually exits when the peer's host has died.
+/// Enables TCP keepalive, so that the link eventually fails when the peer's host has died.
 pub(super) fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
     sockopt::set_socket_keepalive(socket, true)?;
     sockopt::set_tcp_keepidle(socket, KEEPALIVE_INTERVAL)?;
@@ -112,6 +117,9 @@ impl Stream for TcpStream {
 
 impl ReadHalf for TcpHalf {
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
+        if timeout == Some(Duration::ZERO) {
+            return Ok(rustix::net::recv(&self.stream, buffer, RecvFlags::DONTWAIT)?.0);
+        }
         if self.timeout != Some(timeout) {
             self.stream.set_read_timeout(timeout)?;
             self.timeout = Some(timeout);
@@ -121,6 +129,10 @@ impl ReadHalf for TcpHalf {
             io::ErrorKind::Interrupted => io::ErrorKind::WouldBlock.into(),
             _ => error,
         })
+    }
+
+    fn start_polling(&mut self) -> io::Result<OwnedFd> {
+        self.stream.as_fd().try_clone_to_owned()
     }
 
     fn shut_down(&mut self) {

@@ -5,6 +5,7 @@ use super::stream::{ReadHalf, Stream, WriteHalf, enable_keepalive, set_fast_keep
 use pollux_trust::Channel;
 use std::io::{self, Read};
 use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,6 +53,13 @@ impl ReadHalf for TlsHalf {
             self.timeout = Some(timeout);
         }
         (&*self.stream).read(buffer)
+    }
+
+    fn start_polling(&mut self) -> io::Result<OwnedFd> {
+        // The writing half does not depend on the mode: it polls the socket itself.
+        self.stream.set_nonblocking(true)?;
+        self.timeout = Some(Some(Duration::ZERO));
+        self.stream.as_fd().try_clone_to_owned()
     }
 
     fn shut_down(&mut self) {

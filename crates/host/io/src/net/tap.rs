@@ -5,22 +5,31 @@
 
 use super::netlink::Link;
 use super::uplink::{self, Uplink, UplinkMode};
-use super::{Connection, gratuitous_arp, hook, lock};
+use super::{Attachment, Connection, gratuitous_arp, hook, lock};
 use crate::sys::tap;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use pollux_switch::MAX_FRAME_BYTES;
+use pollux_switch::offload::{self, TcpLayout};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, OnceLock};
+use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 /// Interval between checks of the devices.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum size of a frame read from the device.
-const MAX_FRAME_BYTES: usize = 65_536;
+/// The most input from the device in one iteration of the replication loop.
+const MAX_FRAMES_PER_POLL: usize = 256;
+const MAX_BYTES_PER_POLL: usize = 512 * 1024;
+/// Flags and segmentation types in the header of a frame.
+const NEEDS_CHECKSUM: u8 = 1;
+const DATA_VALID: u8 = 2;
+const GSO_TCPV4: u8 = 1;
+const GSO_TCPV6: u8 = 4;
 const ETHERTYPE_RARP: [u8; 2] = [0x80, 0x35];
 
 /// A TAP or macvtap device, and the host's settings for floating addresses.
@@ -34,35 +43,26 @@ pub struct TapConfig {
 }
 
 #[derive(Debug)]
-pub(super) struct Tap {
+struct Tap {
     config: TapConfig,
     address: Option<Ipv4Addr>,
-    /// `None` from the removal of the device until it exists again.
-    file: Mutex<Option<Arc<File>>>,
+    has_offloads: bool,
     is_active: AtomicBool,
+    /// Whether the guest has announced itself since the port's thread, `monitor`, has last repeated that.
+    is_announcement_due: AtomicBool,
+    monitor: OnceLock<Thread>,
 }
 
 /// What earlier checks have seen.
 #[derive(Debug, Default)]
-pub(super) struct History {
+struct History {
     /// The device's index. A removed macvtap device reports no error to its reader.
     index: Option<u32>,
     had_bridge: bool,
     bridge_port: Option<u32>,
 }
 
-fn open_device(name: &str) -> io::Result<File> {
-    // Opening a TAP device that does not exist would create one that leads nowhere.
-    let link = Link::by_name(name)?;
-    if link.kind == "macvtap" { tap::open_macvtap(name, link.index) } else { tap::open(name) }
-}
-
 impl Tap {
-    pub(super) fn open(config: TapConfig, address: Option<Ipv4Addr>) -> io::Result<Self> {
-        let file = Mutex::new(Some(Arc::new(open_device(&config.name)?)));
-        Ok(Self { config, address, file, is_active: AtomicBool::new(false) })
-    }
-
     fn mode(&self) -> Option<UplinkMode> {
         self.config.uplink.as_ref().map(|uplink| uplink.mode)
     }
@@ -78,11 +78,11 @@ impl Tap {
     }
 
     /// Returns why the guest cannot reach its clients, or could not after a takeover.
-    pub(super) fn check(&self, history: &mut History) -> Result<(), String> {
+    fn check(self: &Arc<Self>, history: &mut History, connection: &Connection) -> Result<(), String> {
         let (name, link) = (&self.config.name, uplink::find(&self.config.name)?);
-        if history.index.is_some_and(|index| index != link.index) || lock(&self.file).is_none() {
-            let file = open_device(name).map_err(|error| format!("cannot open {name}: {error}"))?;
-            *lock(&self.file) = Some(Arc::new(file));
+        if history.index.is_some_and(|index| index != link.index) || connection.is_detached.load(Ordering::SeqCst) {
+            let device = Device::open(self).map_err(|error| format!("cannot open {name}: {error}"))?;
+            connection.offer(Attachment::Tap(device));
         }
         history.index = Some(link.index);
         if self.is_active.load(Ordering::Relaxed) {
@@ -135,50 +135,128 @@ impl Tap {
         let link = Link::by_name(device)?;
         tap::send_on_device(link.index, &gratuitous_arp(link.mac, address))
     }
+}
 
-    /// Sends frames that have passed the fence.
-    pub(super) fn send(&self, frames: &[Vec<u8>], connection: &Arc<Connection>) {
-        if !self.is_active.swap(true, Ordering::Relaxed) {
-            self.activate(connection);
+/// An open device. Each frame is preceded by a `struct virtio_net_hdr` (virtio 1.2, 5.1.6).
+#[derive(Debug)]
+pub(super) struct Device {
+    tap: Arc<Tap>,
+    file: File,
+    buffer: Vec<u8>,
+}
+
+/// Returns the header that makes the kernel divide the TCP segment in `frame` and compute the checksums.
+fn segmentation_header(frame: &[u8], segment_bytes: u16) -> Option<[u8; tap::HEADER_BYTES]> {
+    let layout = TcpLayout::of(frame)?;
+    let mut header = [0; tap::HEADER_BYTES];
+    header[..2].copy_from_slice(&[NEEDS_CHECKSUM, if layout.is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 }]);
+    let fields = [layout.payload, segment_bytes.into(), layout.header, offload::TCP_CHECKSUM_OFFSET];
+    for (bytes, field) in header[2..].chunks_mut(2).zip(fields) {
+        bytes.copy_from_slice(&u16::try_from(field).ok()?.to_ne_bytes());
+    }
+    Some(header)
+}
+
+impl Device {
+    fn open(tap: &Arc<Tap>) -> io::Result<Self> {
+        // Opening a TAP device that does not exist would create one that leads nowhere.
+        let link = Link::by_name(&tap.config.name)?;
+        let file = tap::open_for_guest(&link.name, (link.kind == "macvtap").then_some(link.index), tap.has_offloads)?;
+        // One more byte reveals a frame that is too long.
+        Ok(Self { tap: tap.clone(), file, buffer: vec![0; tap::HEADER_BYTES + MAX_FRAME_BYTES + 1] })
+    }
+
+    /// Sends a frame that has passed the fence. Returns false if it was dropped.
+    pub(super) fn send(&self, frame: &[u8], segment_bytes: Option<u16>, connection: &Arc<Connection>) -> bool {
+        if !self.tap.is_active.swap(true, Ordering::Relaxed) {
+            self.tap.activate(connection);
         }
-        let file = lock(&self.file).clone();
-        for frame in frames {
-            if file.as_deref().is_none_or(|mut file| file.write_all(frame).is_err()) {
-                connection.count_dropped(1);
+        if frame.get(12..14) == Some(&ETHERTYPE_RARP) {
+            self.tap.is_announcement_due.store(true, Ordering::Relaxed);
+            self.tap.monitor.get().into_iter().for_each(Thread::unpark);
+        }
+        let header = segment_bytes.map_or(Some([0; tap::HEADER_BYTES]), |bytes| segmentation_header(frame, bytes));
+        header.is_some_and(|header| (&self.file).write_vectored(&[IoSlice::new(&header), IoSlice::new(frame)]).is_ok())
+    }
+
+    /// Passes received frames to `deliver`. Returns the number of dropped frames, or why the device has failed.
+    pub(super) fn receive(&mut self, mut deliver: impl FnMut(Vec<u8>)) -> Result<u64, String> {
+        let (mut dropped, mut bytes) = (0, 0);
+        for _ in 0..MAX_FRAMES_PER_POLL {
+            let (flags, frame) = match self.file.read(&mut self.buffer) {
+                Ok(length @ tap::HEADER_BYTES..) => {
+                    (self.buffer[0], &self.buffer[tap::HEADER_BYTES..length.min(self.buffer.len())])
+                }
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => break,
+                // The kernel has dropped a frame that the header cannot describe.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    dropped += 1;
+                    continue;
+                }
+                _ => return Err(format!("{} was removed", self.tap.config.name)),
+            };
+            // A frame that still needs its checksum comes from this host, or from segments that the kernel has verified.
+            let is_verified = flags & (NEEDS_CHECKSUM | DATA_VALID) != 0;
+            if frame.len() <= MAX_FRAME_BYTES
+                && (!self.tap.has_offloads || is_verified || offload::has_valid_checksum(frame))
+            {
+                deliver(frame.to_vec());
+            } else {
+                dropped += 1;
             }
-            if frame.get(12..14) == Some(&ETHERTYPE_RARP)
-                && let Err(error) = self.announce_on_uplink()
+            bytes += frame.len();
+            if bytes >= MAX_BYTES_PER_POLL {
+                break;
+            }
+        }
+        Ok(dropped)
+    }
+}
+
+impl AsFd for Device {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.file.as_fd()
+    }
+}
+
+/// The state of the port's thread, which does what may block: it checks the devices, and announces on the uplink.
+pub(super) struct Monitor {
+    tap: Arc<Tap>,
+    history: History,
+    connection: Arc<Connection>,
+}
+
+impl Monitor {
+    pub(super) fn open(
+        config: TapConfig,
+        address: Option<Ipv4Addr>,
+        has_offloads: bool,
+        connection: Arc<Connection>,
+    ) -> io::Result<Self> {
+        let (is_active, is_announcement_due, monitor) = Default::default();
+        let tap = Arc::new(Tap { config, address, has_offloads, is_active, is_announcement_due, monitor });
+        connection.offer(Attachment::Tap(Device::open(&tap)?));
+        let mut history = History::default();
+        connection.set_fault(tap.check(&mut history, &connection).err());
+        Ok(Self { tap, history, connection })
+    }
+
+    /// Runs until the port is dropped.
+    pub(super) fn run(mut self) {
+        self.tap.monitor.get_or_init(std::thread::current);
+        let mut check_at = Instant::now() + CHECK_INTERVAL;
+        while !self.connection.closed.load(Ordering::SeqCst) {
+            if self.tap.is_announcement_due.swap(false, Ordering::Relaxed)
+                && self.connection.fence.is_open()
+                && let Err(error) = self.tap.announce_on_uplink()
             {
                 tracing::debug!(%error, "cannot announce the address on the uplink");
             }
-        }
-    }
-
-    /// Receives frames and checks the devices, until the port or the inbox is closed.
-    pub(super) fn receive(&self, mut history: History, connection: &Connection, deliver: impl Fn(Vec<u8>) -> bool) {
-        let (mut buffer, mut check_at) = (vec![0; MAX_FRAME_BYTES], Instant::now() + CHECK_INTERVAL);
-        let timeout = Timespec { tv_sec: 0, tv_nsec: CHECK_INTERVAL.subsec_nanos().into() };
-        while !connection.closed.load(Ordering::SeqCst) {
             if Instant::now() >= check_at {
-                connection.set_fault(self.check(&mut history).err());
+                self.connection.set_fault(self.tap.check(&mut self.history, &self.connection).err());
                 check_at = Instant::now() + CHECK_INTERVAL;
             }
-            let Some(file) = lock(&self.file).clone() else {
-                std::thread::sleep(CHECK_INTERVAL);
-                continue;
-            };
-            if poll(&mut [PollFd::new(&*file, PollFlags::IN)], Some(&timeout)) != Ok(1) {
-                continue;
-            }
-            match (&*file).read(&mut buffer) {
-                Ok(length @ 1..) if deliver(buffer[..length].to_vec()) => {}
-                Ok(1..) => return,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                _ => {
-                    *lock(&self.file) = None;
-                    connection.set_fault(Some(format!("{} was removed", self.config.name)));
-                }
-            }
+            std::thread::park_timeout(check_at.saturating_duration_since(Instant::now()));
         }
     }
 }

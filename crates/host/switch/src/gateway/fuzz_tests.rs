@@ -184,7 +184,9 @@ fn gateway_survives_malformed_frames() {
             gateway.poll(now);
             gateway.next_timeout(now);
             while let Some(frame) = gateway.next_frame() {
-                assert!(frame.len() <= stack::FRAME_BYTES, "round {round}");
+                crate::offload::to_plain_frames(&frame, |frame| {
+                    assert!(frame.len() <= stack::FRAME_BYTES, "round {round}")
+                });
                 gateway.recycle(frame);
             }
             assert!(gateway.neighbors.len() <= MAX_NEIGHBORS);
@@ -278,7 +280,9 @@ fn gateway_survives_forged_tcp_segments() {
         gateway.poll(now);
         gateway.next_timeout(now);
         while let Some(frame) = gateway.next_frame() {
-            assert!(frame.len() <= stack::FRAME_BYTES, "round {round}");
+            crate::offload::to_plain_frames(&frame, |frame| {
+                assert!(frame.len() <= stack::FRAME_BYTES, "round {round}")
+            });
             observe(&frame, &mut observed_flows);
             gateway.recycle(frame);
         }

@@ -302,7 +302,10 @@ impl Gateway {
     }
 
     fn handle_tcp(&mut self, poller: &Poller, packet: Packet<'_>, frame: &[u8], now: Instant) {
-        let Some((from, to, syn)) = packet::parse_tcp(&packet) else { return };
+        let Some((from, to, syn)) = packet::parse_tcp(&packet).filter(|_| crate::offload::has_valid_checksum(frame))
+        else {
+            return;
+        };
         let tuple = (SocketAddrV4::new(packet.source, from), SocketAddrV4::new(packet.destination, to));
         if let Some(sequence) = syn
             && let Some(server) = self.host_destination(tuple.1)

@@ -119,7 +119,7 @@ pub(crate) fn parse_udp<'a>(packet: &Packet<'a>) -> Option<(u16, u16, &'a [u8])>
     Some((repr.src_port, repr.dst_port, datagram.payload()))
 }
 
-/// Returns a segment's ports, and its sequence number if it is an initial SYN. smoltcp verifies the checksum later.
+/// Returns a segment's ports, and its sequence number if it is an initial SYN. Does not verify the checksum.
 pub(crate) fn parse_tcp(packet: &Packet<'_>) -> Option<(u16, u16, Option<i32>)> {
     let segment = TcpPacket::new_checked(packet.payload).ok()?;
     let is_initial_syn = segment.syn() && !segment.ack() && !segment.rst() && !segment.fin();

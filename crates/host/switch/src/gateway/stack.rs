@@ -12,11 +12,12 @@
 //! - After an outage, smoltcp would wait for the backed-off timeout. [`Connection::force_retransmit`] advances
 //!   one connection's clock past its retransmission timer.
 //!
-//! smoltcp receives only frames that `gateway::handle_frame` accepted: valid addresses, no fragments, no UDP.
+//! smoltcp receives only frames that `gateway::handle_frame` accepted: valid addresses and checksums, no
+//! fragments, no UDP. It receives large frames, and its segments are joined into them ([`crate::offload`]).
 //! Fully open connections have no smoltcp timeout, because a clock skip would trigger it.
 
 use smoltcp::iface::{Config as IfaceConfig, Context, Interface, SocketHandle, SocketSet};
-use smoltcp::phy::{self, Device, DeviceCapabilities, Medium};
+use smoltcp::phy::{self, Checksum, Device, DeviceCapabilities, Medium};
 use smoltcp::socket::tcp::{Socket, State};
 use smoltcp::time::Instant as StackInstant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpCidr, Ipv4Cidr};
@@ -26,6 +27,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::MacAddr;
 use crate::gateway::packet;
+use crate::offload::Coalescer;
 
 pub(crate) const CLOCK_SPEEDUP: u32 = 5;
 /// How far [`Connection::force_retransmit`] advances the clock: smoltcp's maximum retransmission timeout.
@@ -48,6 +50,10 @@ const STALL_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     outbound: VecDeque<Vec<u8>>,
+    /// smoltcp's last frame, which its next segment may extend.
+    coalescer: Coalescer,
+    /// The frames and joined segments since the queue was last empty.
+    frame_count: usize,
     spare: Vec<Vec<u8>>,
 }
 
@@ -69,15 +75,25 @@ impl Queues {
         let mut buffer = self.take_buffer();
         buffer.resize(length, 0);
         let result = write(&mut buffer);
+        self.finish_frame();
+        self.frame_count += 1;
         self.outbound.push_back(buffer);
         result
     }
 
+    fn finish_frame(&mut self) {
+        self.coalescer.finish(|frame| self.outbound.push_back(frame));
+    }
+
     pub(crate) fn is_full(&self) -> bool {
-        self.outbound.len() >= MAX_OUTBOUND_FRAMES
+        self.frame_count >= MAX_OUTBOUND_FRAMES
     }
 
     pub(crate) fn next_outbound(&mut self) -> Option<Vec<u8>> {
+        self.finish_frame();
+        if self.outbound.len() <= 1 {
+            self.frame_count = 0;
+        }
         self.outbound.pop_front()
     }
 }
@@ -207,6 +223,7 @@ impl Device for QueueDevice<'_> {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ethernet;
         capabilities.max_transmission_unit = FRAME_BYTES;
+        capabilities.checksum.tcp = Checksum::None;
         capabilities
     }
 }
@@ -223,6 +240,16 @@ struct TxSlot<'a>(&'a mut Queues);
 
 impl phy::TxToken for TxSlot<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
-        self.0.emit(length, write)
+        let mut frame = self.0.take_buffer();
+        frame.resize(length, 0);
+        let result = write(&mut frame);
+        self.0.frame_count += 1;
+        if self.0.coalescer.append(&frame) {
+            self.0.recycle(frame);
+        } else {
+            self.0.finish_frame();
+            self.0.coalescer.start(frame);
+        }
+        result
     }
 }

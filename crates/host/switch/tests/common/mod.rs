@@ -7,8 +7,8 @@
 pub mod link;
 
 use pollux_switch::{
-    BoundAddresses, Config, MacRegistration, PortClient, PortCloser, PortSender, Stats, StopHandle, Switch, SwitchAddr,
-    SwitchError,
+    BoundAddresses, Config, MacRegistration, PortClient, PortMonitor, PortSender, Stats, StopHandle, Switch,
+    SwitchAddr, SwitchError,
 };
 use smoltcp::iface::{Config as IfaceConfig, Interface, SocketHandle, SocketSet};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
@@ -71,16 +71,19 @@ impl Drop for RunningSwitch {
 pub struct Port {
     pub sender: PortSender,
     pub frames: Receiver<Vec<u8>>,
-    pub closer: PortCloser,
+    pub closer: PortMonitor,
 }
 
 pub fn port(client: PortClient) -> Port {
-    let closer = client.closer();
+    let closer = client.monitor();
     let (sender, mut receiver) = client.split();
     let (tx, frames) = channel();
     std::thread::spawn(move || {
         let mut frame = Vec::new();
-        while receiver.recv(&mut frame).is_ok() && tx.send(frame.clone()).is_ok() {}
+        let mut is_open = true;
+        while is_open && receiver.recv(&mut frame).is_ok() {
+            pollux_switch::offload::to_plain_frames(&frame, |frame| is_open = tx.send(frame).is_ok());
+        }
     });
     Port { sender, frames, closer }
 }

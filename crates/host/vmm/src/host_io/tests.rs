@@ -8,7 +8,7 @@ use pollux_types::DiskOp;
 fn with_shared_disk() -> (SystemIo, tempfile::NamedTempFile) {
     let file = tempfile::NamedTempFile::new().expect("create a temporary file");
     file.as_file().set_len(4096).expect("set the file size");
-    let mut io = SystemIo::default();
+    let mut io = SystemIo::new().expect("create the poller");
     let image = DiskImage::open(file.path(), false, false).expect("open the image");
     io.add_disk(0, image.serve(0, io.sender()).expect("start the disk thread"));
     (io, file)

@@ -1,0 +1,150 @@
+//! The inputs of the replication loop. The loop's own thread reads the links and the NICs, so that a request wakes no
+//! other thread. Slow sources have threads, which send into the event channel and signal an eventfd.
+//!
+//! Invariants: only [`Poller::wait`] blocks. Descriptors are read only when all earlier input has been consumed, and
+//! each gives a bounded amount, so the kernel's buffers provide the back pressure.
+
+use crate::events::{EventSender, Inbox, inbox_with_eventfd};
+use crate::link::{LinkReader, PolledLink};
+use crate::net::NetPort;
+use pollux_codec::message::WireMessage;
+use pollux_replica::{Event, PeerId};
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An input of the replication loop.
+#[derive(Debug)]
+pub enum Received {
+    Event(Event),
+    /// A message that is not part of the replication protocol.
+    OutOfBand(PeerId, Box<WireMessage>),
+}
+
+/// A level-triggered epoll instance, which is readable while one of its descriptors is. Clones share it.
+#[derive(Clone, Debug)]
+pub struct FdSet(Arc<OwnedFd>);
+
+impl FdSet {
+    fn new() -> io::Result<Self> {
+        Ok(Self(Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?)))
+    }
+
+    pub(crate) fn add(&self, fd: impl AsFd) -> io::Result<()> {
+        Ok(epoll::add(&self.0, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?)
+    }
+
+    /// Closing `fd` would not remove it while a duplicate is open.
+    pub(crate) fn remove(&self, fd: impl AsFd) {
+        let _ = epoll::delete(&self.0, fd);
+    }
+}
+
+impl AsFd for FdSet {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
+/// Descriptors with which code that blocks inside an iteration of the loop can notice new input.
+#[derive(Clone, Debug)]
+pub struct EventFds {
+    /// Readable while a link or the event channel has input.
+    pub control: FdSet,
+    /// Readable while a NIC has input.
+    pub nic: FdSet,
+}
+
+/// The links, the NICs and the event channel of one replica.
+#[derive(Debug)]
+pub struct Poller {
+    inbox: Inbox,
+    wakeup: Arc<OwnedFd>,
+    links: Vec<PolledLink>,
+    pub nets: Vec<NetPort>,
+    fds: EventFds,
+    received: VecDeque<Received>,
+    /// Whether the descriptors have been read since [`Poller::try_next`] last returned `None`.
+    has_polled: bool,
+}
+
+impl Poller {
+    /// Creates a poller, and the sender of its event channel. Fails if the process has too many open files.
+    pub fn new() -> io::Result<(EventSender, Self)> {
+        let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let (fds, (sender, inbox)) =
+            (EventFds { control: FdSet::new()?, nic: FdSet::new()? }, inbox_with_eventfd(Some(wakeup.clone())));
+        fds.control.add(&wakeup)?;
+        let (links, nets, received) = Default::default();
+        Ok((sender, Self { inbox, wakeup, links, nets, fds, received, has_polled: false }))
+    }
+
+    /// Returns the descriptors that signal input.
+    #[must_use]
+    pub fn event_fds(&self) -> &EventFds {
+        &self.fds
+    }
+
+    /// Receives the messages of `peer` until its link fails.
+    pub fn add_link(&mut self, peer: PeerId, reader: LinkReader) -> io::Result<()> {
+        let mut link = PolledLink::new(peer, reader, self.fds.control.clone())?;
+        // The handshake may have read ahead.
+        if link.receive(&mut self.received) {
+            self.links.push(link);
+        }
+        Ok(())
+    }
+
+    /// Returns the next input without blocking. Polls the descriptors once between two results of `None`.
+    pub fn try_next(&mut self) -> Option<Received> {
+        if self.received.is_empty() && !self.has_polled {
+            self.poll(Duration::ZERO, &[]);
+        }
+        let next = self.inbox.try_next().map(Received::Event).or_else(|| self.received.pop_front());
+        self.has_polled &= next.is_some();
+        next
+    }
+
+    /// Waits up to `timeout` until there is input, or until a full NIC or the link to one of `blocked_peers` is writable.
+    pub fn wait(&mut self, timeout: Duration, blocked_peers: &[PeerId]) {
+        self.received.extend(self.inbox.try_next().map(Received::Event));
+        if self.received.is_empty() {
+            self.poll(timeout, blocked_peers);
+        }
+    }
+
+    /// Returns the number of frames that this host has dropped.
+    #[must_use]
+    pub fn packets_dropped(&self) -> u64 {
+        self.inbox.packets_dropped() + self.nets.iter().map(NetPort::dropped).sum::<u64>()
+    }
+
+    fn poll(&mut self, timeout: Duration, blocked_peers: &[PeerId]) {
+        self.has_polled = true;
+        self.nets.iter_mut().for_each(NetPort::adopt_attachment);
+        let flags = |is_blocked| if is_blocked { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
+        let mut fds = Vec::with_capacity(1 + self.links.len() + self.nets.len());
+        fds.push(PollFd::new(&self.wakeup, PollFlags::IN));
+        fds.extend(self.links.iter().map(|link| PollFd::new(link, flags(blocked_peers.contains(&link.peer)))));
+        fds.extend(
+            self.nets.iter().filter_map(|net| Some(PollFd::from_borrowed_fd(net.fd()?, flags(net.is_blocked())))),
+        );
+        if !matches!(poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()), Ok(1..)) {
+            return;
+        }
+        let readable: Vec<bool> = fds.iter().map(|fd| !fd.revents().difference(PollFlags::OUT).is_empty()).collect();
+        let mut readable = readable.into_iter();
+        let mut is_next_readable = || readable.next() == Some(true);
+        if is_next_readable() {
+            let _ = rustix::io::read(&self.wakeup, &mut [0; 8]);
+        }
+        self.links.retain_mut(|link| !is_next_readable() || link.receive(&mut self.received));
+        for net in self.nets.iter_mut().filter(|net| net.fd().is_some() && is_next_readable()) {
+            let slot = net.nic().slot;
+            net.receive(|frame| self.received.push_back(Received::Event(Event::Packet { slot, frame })));
+        }
+    }
+}

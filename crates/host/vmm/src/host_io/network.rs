@@ -1,0 +1,83 @@
+//! The NICs of a replica: their frames, their state, and the announcements that attract the guest's traffic.
+
+use super::SystemIo;
+use pollux_io::clock;
+use pollux_io::net::{Addressing, NetError, NetPort, NetTarget, Nic};
+use pollux_replica::{Event, HostTime};
+use pollux_switch::MacRegistration;
+use pollux_types::{Generation, SlotId};
+
+/// Number and spacing of the announcements of the guest's address after a takeover. They are repeated because
+/// one may be lost.
+const ANNOUNCEMENTS: u32 = 3;
+const ANNOUNCE_INTERVAL_NS: u64 = 30_000_000;
+
+impl SystemIo {
+    /// Connects `nic` to `target`. Of two ports of one NIC, the first that carries a frame sends it.
+    pub fn add_net(&mut self, nic: Nic, target: &NetTarget, addressing: Addressing) -> Result<(), NetError> {
+        let port = NetPort::open(target, addressing, nic, self.sender(), self.event_fds().nic)?;
+        self.poller.nets.push(port);
+        Ok(())
+    }
+
+    /// Makes each NIC register its MAC address for `generation` at the switch, before its next frame.
+    pub fn register_macs(&self, generation: Generation) {
+        let (name, has_booted, instance) = (self.status.lock().name.clone(), self.has_booted, self.instance);
+        for port in self.net_ports() {
+            let (generation, mac, workload) = (generation.0, port.nic().mac, name.clone().into_bytes());
+            port.register_mac(MacRegistration { has_booted, generation, instance, mac, workload });
+        }
+    }
+
+    /// Returns the number of packets dropped on this host.
+    #[must_use]
+    pub fn packets_dropped(&self) -> u64 {
+        self.poller.packets_dropped()
+    }
+
+    /// Returns the slots of NICs that cannot reach clients.
+    #[must_use]
+    pub fn nets_down(&self) -> Vec<SlotId> {
+        self.net_ports().filter(|port| port.is_down()).map(|port| port.nic().slot).collect()
+    }
+
+    pub(crate) fn net_ports(&self) -> impl Iterator<Item = &NetPort> {
+        self.poller.nets.iter()
+    }
+
+    pub(super) fn send_frame(&mut self, slot: SlotId, frame: Vec<u8>, segment_bytes: Option<u16>) {
+        if let Some(port) = self.poller.nets.iter_mut().find(|port| port.nic().slot == slot && port.carries(&frame)) {
+            port.send(frame, segment_bytes);
+        }
+    }
+
+    /// Reports a change of the NICs' state to the replication loop, and sends the announcements that are due.
+    pub(super) fn poll_nets(&mut self, is_primary: bool, now: HostTime) {
+        let is_reachable = self.net_ports().all(|port| !port.is_down());
+        if is_reachable != self.net_up {
+            self.net_up = is_reachable;
+            self.net_event = Some(Event::Network { reachable: is_reachable });
+            let faults = Vec::from_iter(self.net_ports().filter_map(NetPort::fault));
+            tracing::warn!(?faults, "the guest's network is {}", if is_reachable { "up again" } else { "down" });
+        }
+        if self.net_ports().filter(|port| port.take_reconnected()).count() > 0 && is_primary {
+            self.start_announcements();
+        } else if self.announcements_left > 0 && now >= self.announce_at {
+            self.announce_once();
+        }
+    }
+
+    /// Announces the guest's addresses, and tells the guest that frames may have been lost.
+    pub(super) fn start_announcements(&mut self) {
+        self.announcements_left = ANNOUNCEMENTS;
+        self.announce_once();
+        let slots = std::collections::BTreeSet::from_iter(self.net_ports().map(|port| port.nic().slot));
+        slots.into_iter().for_each(|slot| _ = self.sender.send(Event::LinkUp { slot }));
+    }
+
+    fn announce_once(&mut self) {
+        self.poller.nets.iter_mut().for_each(NetPort::announce);
+        self.announcements_left = self.announcements_left.saturating_sub(1);
+        self.announce_at = clock::now().after(ANNOUNCE_INTERVAL_NS);
+    }
+}
