@@ -83,6 +83,9 @@ impl Device for NicDevice<'_> {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ethernet;
         capabilities.max_transmission_unit = MTU + 14;
+        // The host has verified the checksums, or its kernel has left them out.
+        (capabilities.checksum.tcp, capabilities.checksum.udp) =
+            (smoltcp::phy::Checksum::Tx, smoltcp::phy::Checksum::Tx);
         capabilities
     }
 }
