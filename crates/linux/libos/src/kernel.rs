@@ -271,7 +271,8 @@ impl Libos {
                 self.handle_disk_completion(*slot, *request, *status, data)
             }
             Input::Entropy { bytes, .. } => self.reseed(bytes),
-            Input::Clock { .. } | Input::LinkUp { .. } => {}
+            Input::LinkUp { .. } => self.handle_link_up(),
+            Input::Clock { .. } => {}
         }
     }
 
@@ -281,6 +282,7 @@ impl Libos {
         if let Ok(seed) = seed.try_into() {
             self.random = ChaChaRng::new(seed);
             self.boot_id = random_uuid(&mut self.random);
+            self.reseed_network(seed);
         }
     }
 
@@ -394,8 +396,8 @@ impl Libos {
                 self.wake_task(id);
             }
             Alarm::Timer(id) => self.handle_timer_alarm(id),
-            Alarm::Net => self.poll_net(None),
-            Alarm::Tcp(id) => self.poll_connection(id, None),
+            Alarm::Net => self.handle_network_alarm(),
+            Alarm::Tcp(id) => self.handle_tcp_alarm(id),
             Alarm::Writeback => self.fire_writeback_timer(),
         }
     }

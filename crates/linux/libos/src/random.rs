@@ -65,6 +65,28 @@ impl ChaChaRng {
     }
 }
 
+/// A hash function that only holders of the seed can compute (SipHash-2-4).
+#[derive(Clone, Debug)]
+pub(crate) struct KeyedHash([u64; 2]);
+
+impl KeyedHash {
+    pub(crate) fn new(seed: &[u8; 32]) -> Self {
+        // The guest sees the stream of the seed itself.
+        let (mut random, mut key) = (ChaChaRng::new(&seed.map(|byte| !byte)), [[0; 8]; 2]);
+        random.fill(key.as_flattened_mut());
+        Self(key.map(u64::from_le_bytes))
+    }
+
+    /// Hashes the concatenation of `parts`.
+    #[allow(deprecated, reason = "its replacement takes no key, and needs `std`")]
+    pub(crate) fn hash(&self, parts: &[&[u8]]) -> u64 {
+        use core::hash::{Hasher, SipHasher};
+        let mut hasher = SipHasher::new_with_keys(self.0[0], self.0[1]);
+        parts.iter().for_each(|part| hasher.write(part));
+        hasher.finish()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

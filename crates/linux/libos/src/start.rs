@@ -58,7 +58,8 @@ impl Libos {
         let (ino, path) = ctx.search_path(&program, &env).map_err(error)?;
         let program = ctx.prepare_program(ino, path, args, env).map_err(error)?;
         ctx.exec_program(program).map_err(|_| error(Errno::ENOMEM))?;
-        if self.sockets.net.as_ref().is_some_and(|net| net.local_address().is_none()) {
+        self.start_network();
+        if self.routes().is_some_and(|routes| routes.v4.is_none()) {
             self.wait_for_network(id, regs);
             return Ok(NextAction::Blocked);
         }
@@ -95,6 +96,5 @@ impl Libos {
             task.alarm = Some(alarm);
         }
         self.current = None;
-        self.poll_net(None);
     }
 }

@@ -143,9 +143,9 @@ pub(crate) enum Alarm {
     /// A blocked syscall times out.
     Task(TaskId),
     Timer(TimerId),
-    /// Poll the network stack.
+    /// A timer of the IP layer.
     Net,
-    /// Poll a TCP connection.
+    /// A timer of a TCP connection.
     Tcp(u32),
     /// Commit dirty volumes.
     Writeback,

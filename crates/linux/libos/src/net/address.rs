@@ -13,6 +13,8 @@ pub(crate) const AF_UNIX: u16 = net::AF_UNIX as u16;
 pub(crate) const AF_INET: u16 = net::AF_INET as u16;
 pub(crate) const AF_INET6: u16 = net::AF_INET6 as u16;
 pub(crate) const AF_NETLINK: u16 = net::AF_NETLINK as u16;
+/// The interface index of the NIC, which is the scope ID of link-local addresses.
+pub(super) const NIC_INDEX: u32 = 2;
 
 abi_structs! {
     struct SockaddrIn = net::sockaddr_in {
@@ -79,6 +81,15 @@ impl Ip {
         }
     }
 
+    pub(crate) fn is_multicast(&self) -> bool {
+        self.as_v4().map_or(Ipv6Addr::from(self.0).is_multicast(), |ip| Ipv4Addr::from(ip).is_multicast())
+    }
+
+    /// Returns whether this is an IPv6 address, unicast or multicast, that means something only on one link.
+    pub(crate) fn is_link_local(&self) -> bool {
+        matches!(self.0, [0xfe, 0x80..=0xbf, ..]) || self.0[0] == 0xff && self.0[1] & 0xf == 2
+    }
+
     pub(crate) fn is_loopback(&self) -> bool {
         self.as_v4().map_or(Ipv6Addr::from(self.0).is_loopback(), |ip| Ipv4Addr::from(ip).is_loopback())
     }
@@ -131,7 +142,8 @@ impl Address {
                 SockaddrIn { family, port: port.to_be_bytes(), ip, padding: [0; 8] }.as_bytes().to_vec()
             }
             (Self::Inet(ip, port), _) => {
-                let (address, scope) = (ShortSockaddrIn6 { family, port: port.to_be_bytes(), flow: 0, ip: ip.0 }, 0u32);
+                let address = ShortSockaddrIn6 { family, port: port.to_be_bytes(), flow: 0, ip: ip.0 };
+                let scope = if ip.is_link_local() { NIC_INDEX } else { 0 };
                 [address.as_bytes(), scope.as_bytes()].concat()
             }
             (&Self::Netlink(port_id), _) => SockaddrNl { family, port_id, ..Default::default() }.as_bytes().to_vec(),

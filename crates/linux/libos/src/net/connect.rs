@@ -88,9 +88,7 @@ impl Libos {
         let port = if port == 0 { self.sockets.allocate_port(kind)? } else { port };
         self.sockets.ports.insert((kind, port, id));
         self.socket_mut(id)?.local = Address::Inet(ip, port);
-        if kind == SOCK_DGRAM && !ip.is_loopback() {
-            self.open_udp(id, port);
-        }
+
         Ok(port)
     }
 

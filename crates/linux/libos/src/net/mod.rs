@@ -2,13 +2,16 @@
 
 pub(crate) mod address;
 pub(crate) mod connect;
-mod liveness;
+pub(crate) mod ip;
 pub(crate) mod netlink;
+pub(crate) mod nic;
 pub(crate) mod options;
 pub(crate) mod proc;
 pub(crate) mod rights;
 pub(crate) mod shutdown;
 pub(crate) mod socket;
-pub(crate) mod stack;
 pub(crate) mod tcp;
+mod tcp_listener;
+mod tcp_socket;
 pub(crate) mod transfer;
+mod udp;

@@ -7,9 +7,10 @@
 use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
 use crate::kernel::Libos;
-use crate::net::address::{AF_INET, AF_INET6, Address, Ip, decode};
+use crate::net::address::{AF_INET, AF_INET6, Address, Ip, NIC_INDEX, decode};
+use crate::net::ip::MTU;
+use crate::net::ip::routes::Routes;
 use crate::net::socket::{Envelope, Message};
-use crate::net::stack::MTU;
 use crate::table::Key;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -210,17 +211,41 @@ impl Interface {
     }
 }
 
+fn encode_ipv6_addresses(routes: &Routes) -> impl Iterator<Item = Vec<u8>> {
+    routes.addresses.iter().map(|entry| {
+        let (flags, scope) =
+            if entry.ip.is_link_local() { (IFA_F_PERMANENT as u8, RT_SCOPE_LINK) } else { (0, RT_SCOPE_UNIVERSE) };
+        let info =
+            AddressInfo { family: AF_INET6 as u8, prefix: entry.prefix, flags, scope: scope as u8, index: NIC_INDEX };
+        encode_body(info, &[(IFA_ADDRESS as u16, &entry.ip.0)])
+    })
+}
+
+fn encode_ipv6_route(to: Ip, prefix: u8, gateway: Option<Ip>, source: Option<Ip>) -> Vec<u8> {
+    let (table, protocol, kind) = (RT_TABLE_MAIN as u8, RTPROT_KERNEL as u8, RTN_UNICAST as u8);
+    let info = RouteInfo { family: AF_INET6 as u8, prefix, table, protocol, kind, ..RouteInfo::default() };
+    let index = if to.is_loopback() { LOOPBACK.index } else { NIC_INDEX };
+    let addresses = [(RTA_DST, (prefix > 0).then_some(to)), (RTA_GATEWAY, gateway), (RTA_PREFSRC, source)];
+    let addresses = addresses.iter().filter_map(|(kind, ip)| Some((*kind as u16, &ip.as_ref()?.0[..])));
+    encode_body(info, &addresses.chain([(RTA_OIF as u16, index.as_bytes())]).collect::<Vec<_>>())
+}
+
+fn encode_ipv6_routes(routes: &Routes) -> impl Iterator<Item = Vec<u8>> {
+    let on_link = routes.prefixes.iter().map(|entry| encode_ipv6_route(entry.ip, entry.prefix, None, None));
+    on_link.chain(routes.routers.iter().map(|router| encode_ipv6_route(Ip::default(), 0, Some(router.ip), None)))
+}
+
 impl Libos {
     pub(crate) fn interfaces(&self) -> impl Iterator<Item = Interface> + use<> {
-        let nic = self.sockets.net.as_ref().map(|net| Interface {
-            index: 2,
+        let nic = self.sockets.nic.as_ref().map(|nic| Interface {
+            index: NIC_INDEX,
             name: b"eth0\0",
             hardware_type: ARPHRD_ETHER as u16,
             flags: ACTIVE | IFF_BROADCAST as u32 | IFF_MULTICAST as u32,
             mtu: MTU as u32,
-            mac: net.mac(),
-            address: net.local_address(),
-            gateway: net.gateway(),
+            mac: nic.ip.mac,
+            address: nic.ip.routes.v4.map(|config| (config.address, config.prefix)),
+            gateway: nic.ip.routes.v4.and_then(|config| config.gateway),
         });
         [LOOPBACK].into_iter().chain(nic)
     }
@@ -245,6 +270,11 @@ impl Libos {
     /// Answers a request for the route to one address.
     fn find_route(&self, request: &[u8]) -> Result<Vec<u8>, Errno> {
         let to = find_attribute::<RouteInfo>(request, RTA_DST as u16).unwrap_or(&[0; 4]);
+        if let Ok(to) = to.try_into().map(Ip) {
+            let source = self.source_for(to).ok_or(Errno::ENETUNREACH)?;
+            let gateway = self.routes().and_then(|routes| routes.next_hop(to)).filter(|&hop| hop != to && to != source);
+            return Ok(encode_ipv6_route(to, u128::BITS as u8, gateway, Some(source)));
+        }
         let to: [u8; 4] = to.try_into().map_err(|_| Errno::ENETUNREACH)?;
         let interface = self.interface_to(Ip::v4(to).or_loopback());
         let own @ (_, prefix) = interface.address.ok_or(Errno::ENETUNREACH)?;
@@ -259,8 +289,14 @@ impl Libos {
         let mut interfaces = self.interfaces();
         Ok(match (kind, is_dump) {
             (RTM_GETLINK, true) => interfaces.map(|interface| interface.encode_link()).collect(),
-            (RTM_GETADDR, true) => interfaces.flat_map(|it| it.encode_addresses()).filter(matches_family).collect(),
-            (RTM_GETROUTE, true) => interfaces.flat_map(|it| it.encode_routes()).filter(matches_family).collect(),
+            (RTM_GETADDR, true) => {
+                let v6 = self.routes().into_iter().flat_map(encode_ipv6_addresses);
+                interfaces.flat_map(|it| it.encode_addresses()).chain(v6).filter(matches_family).collect()
+            }
+            (RTM_GETROUTE, true) => {
+                let v6 = self.routes().into_iter().flat_map(encode_ipv6_routes);
+                interfaces.flat_map(|it| it.encode_routes()).chain(v6).filter(matches_family).collect()
+            }
             (RTM_GETLINK, false) => {
                 let index = decode::<LinkInfo>(request)?.index;
                 let name = find_attribute::<LinkInfo>(request, IFLA_IFNAME as u16);

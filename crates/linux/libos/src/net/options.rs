@@ -5,6 +5,7 @@
 //! Source: socket(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7).
 
 use crate::abi::{Errno, abi_structs};
+use crate::net::address::Ip;
 use crate::net::socket::MAX_RECV_QUEUE_BYTES;
 use alloc::collections::BTreeMap;
 use linux_raw_sys::net::*;
@@ -102,6 +103,21 @@ impl Options {
     /// Returns whether a flag that is off by default has been set.
     pub(crate) fn is_on(&self, level: u32, name: u32) -> bool {
         self.integers.get(&(level, name)).is_some_and(|&value| value != 0)
+    }
+
+    /// Returns the hop limit and the traffic class of packets to `to`.
+    pub(super) fn ip_fields(&self, to: Ip) -> (u8, u8) {
+        let (level, names) = match (to.is_v4(), to.is_multicast()) {
+            (true, false) => (SOL_IP, [IP_TTL, IP_TOS]),
+            (true, true) => (SOL_IP, [IP_MULTICAST_TTL, IP_TOS]),
+            (false, false) => (SOL_IPV6, [IPV6_UNICAST_HOPS, IPV6_TCLASS]),
+            (false, true) => (SOL_IPV6, [IPV6_MULTICAST_HOPS, IPV6_TCLASS]),
+        };
+        names.map(|name| self.get(level, name).unwrap_or(0) as u8).into()
+    }
+
+    pub(super) fn wants_errors(&self, to: Ip) -> bool {
+        if to.is_v4() { self.is_on(SOL_IP, IP_RECVERR) } else { self.is_on(SOL_IPV6, IPV6_RECVERR) }
     }
 
     pub(crate) fn low_water(&self) -> usize {

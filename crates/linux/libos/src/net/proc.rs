@@ -3,8 +3,8 @@
 //! Source: proc_net(5); Linux, `Documentation/networking/proc_net_tcp.rst`.
 
 use crate::kernel::Libos;
-use crate::net::address::{AF_INET, Address, Ip};
-use crate::net::socket::{SOCK_STREAM, Socket, SocketState};
+use crate::net::address::{AF_INET, Address, Ip, NIC_INDEX};
+use crate::net::socket::{SOCK_STREAM, Socket, SocketState, Transport};
 use crate::table::Key;
 use alloc::format;
 use alloc::string::String;
@@ -14,15 +14,24 @@ use alloc::string::String;
 pub(crate) enum TcpState {
     Established = 1,
     SynSent = 2,
+    SynReceived = 3,
+    FinWait1 = 4,
     FinWait2 = 5,
     Close = 7,
     CloseWait = 8,
+    LastAck = 9,
     Listen = 10,
+    Closing = 11,
 }
 
-impl Socket {
-    pub(crate) fn tcp_state(&self) -> TcpState {
-        match (&self.state, self.peer_finished, self.is_write_shut) {
+impl Libos {
+    pub(crate) fn tcp_state(&self, socket: &Socket) -> TcpState {
+        if let Transport::Tcp(id) = socket.transport
+            && let Some(tcp) = self.tcp(id)
+        {
+            return tcp.state();
+        }
+        match (&socket.state, socket.peer_finished, socket.is_write_shut) {
             (SocketState::Listening { .. }, ..) => TcpState::Listen,
             (SocketState::Idle, ..) | (_, true, true) => TcpState::Close,
             (SocketState::Connecting, ..) => TcpState::SynSent,
@@ -41,6 +50,16 @@ fn endpoint(address: &Address, family: u16) -> String {
 }
 
 impl Libos {
+    /// Returns the text of `/proc/net/if_inet6`.
+    pub(crate) fn list_ipv6_addresses(&self) -> String {
+        let on_nic = self.routes().into_iter().flat_map(|routes| &routes.addresses).map(|entry| {
+            let (ip, scope_and_flags) =
+                (u128::from_be_bytes(entry.ip.0), if entry.ip.is_link_local() { "20 80" } else { "00 00" });
+            format!("\n{ip:032x} {NIC_INDEX:02x} {:02x} {scope_and_flags}     eth0", entry.prefix)
+        });
+        format!("{:032x} 01 80 10 80       lo", 1) + &on_nic.collect::<String>()
+    }
+
     pub(crate) fn list_sockets(&self, family: u16, kind: u32) -> String {
         let is_listed = |socket: &Socket| {
             (socket.family, socket.kind) == (family, kind)
@@ -53,7 +72,7 @@ impl Libos {
                 SocketState::Listening { queue, .. } => queue.len(),
                 _ => self.socket_readable_bytes(id),
             };
-            let (state, owner, ino) = (socket.tcp_state() as u8, socket.owner, id.index() + 1);
+            let (state, owner, ino) = (self.tcp_state(socket) as u8, socket.owner, id.index() + 1);
             format!("\n{slot:4}: {local} {remote} {state:02X} 00000000:{unread:08X} 00:00000000 00000000 {owner:5} {:8} {ino} 1 0", 0)
         });
         let header = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode";

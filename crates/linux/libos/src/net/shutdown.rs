@@ -218,7 +218,7 @@ impl Libos {
         match socket.transport {
             Transport::Peer(peer) if socket.kind != SOCK_DGRAM => self.disconnect_peer(peer, has_unread, abort),
             Transport::Tcp(handle) => self.close_tcp(handle, abort),
-            Transport::Udp(handle) => self.close_udp(handle),
+
             Transport::Peer(_) | Transport::None => {}
         }
         self.discard_messages(socket.recv_queue);

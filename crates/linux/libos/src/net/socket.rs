@@ -1,7 +1,7 @@
 //! The state of sockets, and their readiness.
 //!
 //! Two connected local sockets of any family are a pair of queues. Real TCP is used only for external peers
-//! (`tcp`). Receive queues and accept queues are bounded.
+//! (`tcp_socket`). Receive queues and accept queues are bounded.
 //!
 //! Source: socket(7), unix(7), poll(2).
 
@@ -11,10 +11,10 @@ use crate::credentials::Credentials;
 use crate::ids::{Ino, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address, Ip};
+use crate::net::nic::Nic;
 use crate::net::options::Options;
 use crate::net::rights::{InFlight, Rights};
-use crate::net::stack::NetStack;
-use crate::net::tcp::TCP_BUFFER_BYTES;
+use crate::net::tcp::connection::Connection;
 use crate::table::Table;
 use crate::wait_queue::Readiness;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,7 +23,6 @@ use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use linux_raw_sys::net::{IPV6_V6ONLY, SO_REUSEPORT, SOL_IPV6, SOL_SOCKET, ucred};
 use pollux_types::VirtTime;
-use smoltcp::iface::SocketHandle;
 
 pub(crate) use linux_raw_sys::net::{SOCK_DGRAM, SOCK_SEQPACKET, SOCK_STREAM};
 
@@ -90,7 +89,6 @@ pub(crate) enum Transport {
     /// Another local socket.
     Peer(SocketId),
     Tcp(u32),
-    Udp(SocketHandle),
 }
 
 #[derive(Debug)]
@@ -125,6 +123,8 @@ pub(crate) struct Socket {
     pub(super) corked: Option<((Ip, u16), Vec<u8>)>,
     /// External connections to this listener that are still in the handshake.
     pub(crate) pending_handshakes: Vec<u32>,
+    /// Until when a SYN cookie of this listener can return, in nanoseconds of virtual time.
+    pub(super) accepts_cookies_until: u64,
     /// The inode that a UNIX socket is bound to.
     pub(crate) ino: Option<Ino>,
     /// Permissions, used only by `fstat`.
@@ -155,6 +155,7 @@ impl Socket {
             owner,
             corked: None,
             pending_handshakes: Vec::new(),
+            accepts_cookies_until: 0,
             ino: None,
             mode: 0o777,
         }
@@ -231,8 +232,7 @@ pub(crate) struct Sockets {
     pub(crate) ports: BTreeSet<(u32, u16, SocketId)>,
     next_port: u16,
     pub(super) in_flight: InFlight,
-    pub(crate) net: Option<NetStack>,
-    pub(crate) connections: crate::net::tcp::Connections,
+    pub(super) nic: Option<Nic>,
 }
 
 impl Sockets {
@@ -244,8 +244,7 @@ impl Sockets {
             ports: BTreeSet::new(),
             next_port: *EPHEMERAL_PORTS.start(),
             in_flight: InFlight::default(),
-            net: nic.map(|nic| NetStack::new(nic, seed)),
-            connections: Default::default(),
+            nic: nic.map(|nic| Nic::new(nic, seed)),
         }
     }
 
@@ -306,7 +305,7 @@ impl Libos {
     }
 
     pub(crate) fn is_local_address(&self, ip: Ip) -> bool {
-        ip.is_loopback() || ip.is_any() || self.sockets.net.as_ref().is_some_and(|net| net.has_address(ip))
+        ip.is_loopback() || ip.is_any() || self.routes().is_some_and(|routes| routes.has_address(ip))
     }
 
     /// Returns the source address for packets to `to`.
@@ -314,7 +313,8 @@ impl Libos {
         if to.is_loopback() || to.is_any() {
             return Some(Ip::any(if to.is_v4() { AF_INET } else { AF_INET6 }).or_loopback());
         }
-        to.as_v4().and(self.sockets.net.as_ref()?.local_address()).map(|own| Ip::v4(own.0))
+        let routes = self.routes()?;
+        if routes.has_address(to) { Some(to) } else { routes.source_for(to, self.now.0) }
     }
 
     pub(crate) fn socket_ready(&self, id: SocketId) -> Readiness {
@@ -357,7 +357,7 @@ impl Libos {
     pub(crate) fn socket_readable_bytes(&self, id: SocketId) -> usize {
         let Some(socket) = self.sockets.table.get(id) else { return 0 };
         match (socket.transport, socket.kind) {
-            (Transport::Tcp(handle), _) => self.tcp_readable_bytes(handle),
+            (Transport::Tcp(handle), _) => self.tcp(handle).map_or(0, Connection::readable_bytes),
             (_, SOCK_DGRAM) => socket.recv_queue.front().map_or(0, |message| message.bytes.len()),
             _ => socket.recv_queue_bytes,
         }
@@ -367,7 +367,7 @@ impl Libos {
     pub(crate) fn socket_unsent_bytes(&self, id: SocketId) -> Result<usize, Errno> {
         let socket = self.socket(id)?;
         Ok(match socket.transport {
-            Transport::Tcp(handle) => self.tcp_unsent_bytes(handle),
+            Transport::Tcp(handle) => self.tcp(handle).map_or(0, Connection::queued_bytes),
             Transport::Peer(peer) if socket.family == AF_UNIX => self.socket(peer)?.recv_queue_bytes,
             _ if socket.is_listening() && socket.family != AF_UNIX => return Err(Errno::EINVAL),
             _ => 0,
@@ -378,7 +378,7 @@ impl Libos {
     pub(crate) fn is_short_of(&self, id: SocketId, wanted: usize) -> bool {
         let Some(socket) = self.sockets.table.get(id).filter(|_| wanted > 1) else { return false };
         let can_grow = match socket.transport {
-            Transport::Tcp(handle) => self.tcp_can_receive_more(handle),
+            Transport::Tcp(handle) => self.tcp(handle).is_some_and(Connection::can_receive_more),
             Transport::Peer(_) => socket.is_writable_for_peer() && !socket.peer_finished,
             _ => false,
         };
@@ -391,7 +391,7 @@ impl Libos {
     /// Returns how many bytes to copy from the guest for a send. For a stream, this is one more than fits.
     pub(crate) fn send_size_limit(&self, id: SocketId, max: u64) -> u64 {
         let space = match self.socket(id).map(|socket| (socket.transport, socket.kind)) {
-            Ok((Transport::Tcp(handle), _)) => TCP_BUFFER_BYTES - self.tcp_unsent_bytes(handle),
+            Ok((Transport::Tcp(handle), _)) => self.tcp(handle).map_or(0, Connection::send_space),
             Ok((Transport::Peer(peer), SOCK_STREAM)) => {
                 MAX_RECV_QUEUE_BYTES.saturating_sub(self.socket(peer).map_or(0, |peer| peer.recv_queue_bytes))
             }

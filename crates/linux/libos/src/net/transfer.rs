@@ -7,16 +7,14 @@ use crate::fs::pipe::copy_front;
 use crate::ids::{FileId, SocketId};
 use crate::kernel::Libos;
 use crate::net::address::{AF_INET6, AF_UNIX, Address, Ip};
-use crate::net::options::{DEFAULT_HOP_LIMIT, UDP_CORK};
+use crate::net::ip::packet::{Header, UDP};
+use crate::net::options::UDP_CORK;
 use crate::net::socket::{
     Envelope, MAX_RECV_QUEUE_BYTES, Message, SOCK_DGRAM, SOCK_STREAM, Socket, SocketState, Transport, Ucred,
 };
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::vec::Vec;
-use linux_raw_sys::net::{
-    IP_RECVERR, IP_TOS, IP_TTL, IPV6_RECVERR, IPV6_TCLASS, IPV6_UNICAST_HOPS, SO_BROADCAST, SO_PASSCRED, SOL_IP,
-    SOL_IPV6, SOL_SOCKET, SOL_UDP,
-};
+use linux_raw_sys::net::{SO_BROADCAST, SO_PASSCRED, SOL_SOCKET, SOL_UDP};
 
 /// The largest UDP payloads.
 const MAX_UDP_V4_BYTES: usize = 65507;
@@ -298,10 +296,7 @@ impl Libos {
 
     /// Checks that a socket may address `ip`.
     pub(super) fn check_destination(&self, socket: &Socket, ip: Ip) -> Result<(), Errno> {
-        let subnet = self.sockets.net.as_ref().and_then(|net| net.local_address()).filter(|address| address.1 < 31);
-        let is_broadcast = ip.as_v4().is_some_and(|ip| {
-            ip == [u8::MAX; 4] || subnet.is_some_and(|address| super::netlink::Subnet::of(address).broadcast == ip)
-        });
+        let is_broadcast = ip == Ip::v4([u8::MAX; 4]) || self.routes().is_some_and(|routes| routes.is_broadcast(ip));
         match () {
             () if socket.family == AF_INET6 && ip.is_v4() && socket.is_v6_only() => Err(Errno::ENETUNREACH),
             () if is_broadcast && socket.kind != SOCK_DGRAM => Err(Errno::ENETUNREACH),
@@ -321,23 +316,21 @@ impl Libos {
         let (local_port, to) = (self.autobind(id)?, ip.or_loopback());
         let socket = self.socket(id)?;
         self.check_destination(socket, to)?;
+        let from = options.source.or(socket.ip()).filter(|ip| !ip.is_any()).or_else(|| self.source_for(to));
+        let (from, (hop_limit, traffic_class)) = (from.ok_or(Errno::ENETUNREACH)?, socket.options.ip_fields(to));
+        let (hop_limit, traffic_class) =
+            (options.hop_limit.unwrap_or(hop_limit), options.traffic_class.unwrap_or(traffic_class));
         if !self.is_local_address(to) {
-            return self.send_udp(id, to, port, bytes);
+            return self.send_udp(
+                id,
+                &Header { from, to, protocol: UDP, hop_limit, traffic_class },
+                [local_port, port],
+                bytes,
+            );
         }
-        let (level, [hops, class, errors]) = match to.is_v4() {
-            true => (SOL_IP, [IP_TTL, IP_TOS, IP_RECVERR]),
-            false => (SOL_IPV6, [IPV6_UNICAST_HOPS, IPV6_TCLASS, IPV6_RECVERR]),
-        };
-        let bound = socket.ip().filter(|ip| !ip.is_any());
-        let envelope = Envelope {
-            from: Address::Inet(options.source.or(bound).or(self.source_for(to)).unwrap_or(to), local_port),
-            to,
-            time_ns: self.wall_clock(),
-            hop_limit: options.hop_limit.unwrap_or(socket.options.get(level, hops).unwrap_or(DEFAULT_HOP_LIMIT) as u8),
-            traffic_class: options.traffic_class.unwrap_or(socket.options.get(level, class).unwrap_or(0) as u8),
-            ..Envelope::default()
-        };
-        let wants_errors = socket.remote == Address::Inet(to, port) || socket.options.is_on(level, errors);
+        let (from, time_ns) = (Address::Inet(from, local_port), self.wall_clock());
+        let envelope = Envelope { from, to, time_ns, hop_limit, traffic_class, ..Envelope::default() };
+        let wants_errors = socket.remote == Address::Inet(to, port) || socket.options.wants_errors(to);
         if !self.deliver_datagram(port, bytes.to_vec(), envelope) && wants_errors {
             // This stands for an ICMP "port unreachable" message.
             self.socket_mut(id)?.error = Some(Errno::ECONNREFUSED);

@@ -42,7 +42,7 @@ pub(crate) const SYSTEM_FILES: &[(&str, SystemFile)] = &[
     ("/proc/filesystems", Generated(|_| FILE_SYSTEM_TYPES.map(|name| format!("nodev\t{name}")).join("\n"))),
     ("/proc/loadavg", Generated(load_average)),
     ("/proc/meminfo", Measured(memory_info)),
-    ("/proc/net/if_inet6", Text("00000000000000000000000000000001 01 80 10 80       lo")),
+    ("/proc/net/if_inet6", Generated(|os| os.list_ipv6_addresses())),
     ("/proc/net/tcp", Generated(|os| os.list_sockets(AF_INET, SOCK_STREAM))),
     ("/proc/net/tcp6", Generated(|os| os.list_sockets(AF_INET6, SOCK_STREAM))),
     ("/proc/net/udp", Generated(|os| os.list_sockets(AF_INET, SOCK_DGRAM))),

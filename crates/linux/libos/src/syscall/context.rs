@@ -86,6 +86,9 @@ impl<'a> SyscallContext<'a> {
     pub(crate) fn execute(&mut self, number: u64, args: [u64; 6]) -> SyscallResult {
         let result = self.dispatch(number, args);
         self.os.propagate_shared(self.pid);
+        if matches!(result, Err(SyscallExit::Block(_))) {
+            self.os.send_urgent_acks();
+        }
         result
     }
 

@@ -2,12 +2,14 @@
 //!
 //! Source: socket(7), ip(7), ipv6(7), tcp(7), unix(7).
 
+use crate::abi::Errno;
 use crate::abi::time::Timeval;
-use crate::abi::{Errno, abi_structs};
 use crate::ids::SocketId;
+use crate::kernel::Libos;
 use crate::net::address::{AF_INET, AF_INET6, AF_NETLINK, AF_UNIX, Address};
 use crate::net::options::{Linger, UDP_CORK};
-use crate::net::socket::{Socket, SocketState, Ucred};
+use crate::net::socket::{Socket, SocketState, Transport, Ucred};
+use crate::net::tcp::info::TcpInfo;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use crate::wait_queue::WaitKey;
 use alloc::format;
@@ -21,25 +23,10 @@ use zerocopy::{FromBytes, IntoBytes};
 const UDP_SEGMENT: u32 = 103;
 const UDP_GRO: u32 = 104;
 /// The name of the only congestion control algorithm, padded to `TCP_CA_NAME_MAX`.
-const CONGESTION_CONTROL: [u8; 16] = *b"reno\0\0\0\0\0\0\0\0\0\0\0\0";
+const CONGESTION_CONTROL: [u8; 16] = *b"cubic\0\0\0\0\0\0\0\0\0\0\0";
 /// Higher values of `SO_PRIORITY` need `CAP_NET_ADMIN`.
 const MAX_USER_PRIORITY: i32 = 6;
 const MICROSECONDS_PER_SECOND: i64 = 1_000_000;
-
-abi_structs! {
-    /// The part of `tcp_info` that glibc declares.
-    struct TcpInfo {
-        state: u8,
-        flags: [u8; 7],
-        timeouts: [u32; 2],
-        send_mss: u32,
-        receive_mss: u32,
-        /// For a listener, the length of its queue and its backlog.
-        unacknowledged: u32,
-        selectively_acknowledged: u32,
-        statistics: [u32; 18],
-    }
-}
 
 /// Returns the name of an unsupported option for a report.
 fn option_name(level: u32, name: u32) -> String {
@@ -77,10 +64,15 @@ fn has_level(socket: &Socket, level: u32) -> bool {
     )
 }
 
-fn tcp_info(socket: &Socket) -> TcpInfo {
+fn tcp_info(os: &Libos, socket: &Socket) -> TcpInfo {
+    if let Transport::Tcp(id) = socket.transport
+        && let Some(tcp) = os.tcp(id)
+    {
+        return tcp.info(os.now.0);
+    }
     let mss = socket.options.get(SOL_TCP, TCP_MAXSEG).unwrap_or(0) as u32;
     let mut info = TcpInfo { send_mss: mss, receive_mss: mss, ..TcpInfo::default() };
-    info.state = socket.tcp_state() as u8;
+    info.state = os.tcp_state(socket) as u8;
     if let SocketState::Listening { queue, backlog } = &socket.state {
         (info.unacknowledged, info.selectively_acknowledged) = (queue.len() as u32, *backlog as u32);
     }
@@ -126,6 +118,7 @@ impl SyscallContext<'_> {
                 self.credentials().require(CAP_NET_ADMIN)?;
                 let name = if name == SO_SNDBUFFORCE { SO_SNDBUF } else { SO_RCVBUF };
                 self.os.socket_mut(id)?.options.force_buffer(name, value);
+                self.os.apply_tcp_options(id);
             }
             // These remove what was never set.
             (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) if len == 0 => {}
@@ -173,12 +166,9 @@ impl SyscallContext<'_> {
             _ => socket.options.set(level, name, value)?,
         }
         match (level, name) {
-            (SOL_SOCKET, SO_KEEPALIVE) | (SOL_TCP, TCP_KEEPIDLE | TCP_KEEPINTVL | TCP_KEEPCNT | TCP_USER_TIMEOUT) => {
-                self.os.apply_tcp_options(id);
-            }
             (SOL_UDP, UDP_CORK) if value == 0 => self.os.uncork(id)?,
             (SOL_SOCKET, SO_RCVLOWAT) => self.os.notify(WaitKey::Socket(id), self.os.socket_ready(id)),
-            _ => {}
+            _ => self.os.apply_tcp_options(id),
         }
         Ok(())
     }
@@ -215,7 +205,10 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_INCOMING_NAPI_ID) => 0,
             (SOL_IP, IP_MTU) | (SOL_IPV6, IPV6_MTU) => {
                 let Address::Inet(ip, _) = socket.remote else { return Err(Errno::ENOTCONN) };
-                self.os.interface_to(ip).mtu.min(if ip.is_v4() { u16::MAX.into() } else { u32::MAX })
+                let routes = self.os.routes().filter(|_| !ip.is_loopback());
+                let mtu =
+                    routes.map_or(self.os.interface_to(ip).mtu, |routes| routes.path_mtu(ip, self.os.now.0) as u32);
+                mtu.min(if ip.is_v4() { u16::MAX.into() } else { u32::MAX })
             }
             (SOL_SOCKET, SO_PEERCRED) => {
                 let unknown = Ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
@@ -241,7 +234,8 @@ impl SyscallContext<'_> {
             (SOL_SOCKET, SO_SNDTIMEO | SO_SNDTIMEO_NEW) => return timeout(socket.options.send_timeout_ns),
             (SOL_SOCKET, SO_BINDTODEVICE) | (SOL_IP, IP_OPTIONS) => return Ok(Vec::new()),
             (SOL_TCP, TCP_CONGESTION) => return Ok(CONGESTION_CONTROL.to_vec()),
-            (SOL_TCP, TCP_INFO) => return Ok(tcp_info(socket).as_bytes().to_vec()),
+            (SOL_TCP, TCP_INFO) => return Ok(tcp_info(self.os, self.os.socket(id)?).as_bytes().to_vec()),
+            (SOL_TCP, TCP_MAXSEG) => tcp_info(self.os, self.os.socket(id)?).send_mss,
             _ => socket.options.get(level, name).ok_or_else(|| self.refuse_option(level, name))? as u32,
         };
         Ok(integer.as_bytes().to_vec())

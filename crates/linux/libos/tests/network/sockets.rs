@@ -1,66 +1,17 @@
-//! Tests two library OS instances on one virtual network: concurrent connections, long idle periods and bound
-//! addresses.
+//! Concurrent connections, long idle periods and bound addresses.
 
-#[path = "hostile/drive.rs"]
-#[allow(dead_code)]
-mod drive;
-
+use super::machine::*;
 use linux_raw_sys::net::{
     SO_BROADCAST, SO_KEEPALIVE, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_USER_TIMEOUT,
 };
-use pollux_libos::{AddressSpaceId, Backend, Libos, NicConfig, Regs};
-use pollux_types::{Input, Output, VirtTime};
+use pollux_libos::{AddressSpaceId, Backend};
+use pollux_types::{Input, VirtTime};
 
-const SOCKET: u64 = 41;
-const BIND: u64 = 49;
-const LISTEN: u64 = 50;
-const CONNECT: u64 = 42;
-const ACCEPT4: u64 = 288;
-const SHUTDOWN: u64 = 48;
-const CLOSE: u64 = 3;
-const READ: u64 = 0;
-const WRITE: u64 = 1;
-const SENDTO: u64 = 44;
-const SETSOCKOPT: u64 = 54;
-const EAGAIN: u64 = -11i64 as u64;
 const EINVAL: u64 = -22i64 as u64;
+const EHOSTUNREACH: u64 = -113i64 as u64;
 const ETIMEDOUT: u64 = -110i64 as u64;
-const NONBLOCK: u64 = 0o4000;
-/// 10.0.0.1:80.
-const SERVER: [u8; 16] = [2, 0, 0, 80, 10, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
-
-struct Machine {
-    os: Libos,
-    backend: drive::FakeBackend,
-    regs: Regs,
-    /// Guest address of a scratch buffer that starts with [`SERVER`].
-    scratch: u64,
-}
 
 impl Machine {
-    fn new(number: u8) -> Self {
-        let mut config = drive::config(drive::root_image());
-        let address = Some(([10, 0, 0, number], 24, [10, 0, 0, 9]));
-        config.net = Some(NicConfig { slot: 0, mac: [2, 0, 0, 0, 0, number], address });
-        let (mut backend, mut regs) = (drive::FakeBackend::default(), Regs::default());
-        let mut os = Libos::new(config).expect("load the root image");
-        os.start(&mut regs, &mut backend).expect("start the program");
-        let scratch = regs.general[drive::RSP] - 4096;
-        backend.write(AddressSpaceId(1), scratch, &SERVER).expect("write to the stack");
-        Self { os, backend, regs, scratch }
-    }
-
-    fn syscall(&mut self, number: u64, args: &[u64]) -> u64 {
-        drive::set_syscall(&mut self.regs, number, args);
-        self.os.syscall(&mut self.regs, &mut self.backend);
-        self.regs.general[drive::RAX]
-    }
-
-    fn set_option(&mut self, fd: u64, level: u32, name: u32, value: u32) {
-        self.backend.write(AddressSpaceId(1), self.scratch - 8, &value.to_le_bytes()).expect("write to the stack");
-        assert_eq!(self.syscall(SETSOCKOPT, &[fd, level.into(), name.into(), self.scratch - 8, 4]), 0);
-    }
-
     /// Loses all frames for `seconds`. Returns the result of a read afterwards.
     fn read_after_silence(&mut self, fd: u64, seconds: u64) -> u64 {
         for _ in 0..seconds * 10 {
@@ -73,9 +24,7 @@ impl Machine {
 
     fn deliver_frames_to(&mut self, other: &mut Self) {
         self.os.tick(&mut self.regs, &mut self.backend);
-        while let Some(Output::Packet { slot, frame }) = self.os.take_output() {
-            other.os.apply(&Input::Packet { slot, frame }, VirtTime(other.backend.now));
-        }
+        self.take_frames().into_iter().for_each(|frame| other.inject(frame));
     }
 }
 
@@ -196,18 +145,17 @@ fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
 
 #[test]
 fn unacknowledged_data_times_out() {
-    for (option_ms, seconds) in [(5000, 5), (0, 925)] {
+    // As on Linux, the error names the cause once the neighbor has stopped responding to ARP.
+for (option_ms, seconds, error) in [(5000, 5, ETIMEDOUT), (0, 925, EHOSTUNREACH)] {
         let [(mut server, [fd]), _] = open_connections();
         server.set_option(fd, SOL_TCP, TCP_USER_TIMEOUT, option_ms);
         assert_eq!(server.read_after_silence(fd, 10), EAGAIN, "an idle connection has no timeout");
         assert_eq!(server.syscall(WRITE, &[fd, server.scratch, 5]), 5);
-        assert_eq!([seconds - 1, 2].map(|seconds| server.read_after_silence(fd, seconds)), [EAGAIN, ETIMEDOUT]);
+        assert_eq!([seconds - 1, 2].map(|seconds| server.read_after_silence(fd, seconds)), [EAGAIN, error]);
     }
 }
 
 const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
-const STREAM: u64 = 1;
-const DGRAM: u64 = 2;
 
 /// A `sockaddr_in` with port 80.
 fn v4(ip: [u8; 4]) -> Vec<u8> {
@@ -220,12 +168,6 @@ fn v6(ip: u128) -> Vec<u8> {
 }
 
 impl Machine {
-    /// Copies bytes into guest memory and returns their address.
-    fn copy_to_guest(&mut self, bytes: &[u8]) -> u64 {
-        self.backend.write(AddressSpaceId(1), self.scratch + 64, bytes).expect("write to the stack");
-        self.scratch + 64
-    }
-
     /// Creates a non-blocking socket with `SO_REUSEADDR` and binds it to `address`. IPv6 sockets also get
     /// `IPV6_V6ONLY`.
     fn bind_socket(&mut self, kind: u64, address: &[u8]) -> u64 {

@@ -1,0 +1,128 @@
+//! ICMP for both IP versions: echo, and errors in both directions.
+//!
+//! Source: RFC 792; RFC 1122, 3.2.2; RFC 4443; RFC 1191. Linux's `icmp_err_convert` gives the error numbers.
+
+use crate::abi::Errno;
+use crate::net::address::Ip;
+use crate::net::ip::packet::{ETHERNET_HEADER_LEN, Header, ICMP, ICMPV6, Packet, bytes_at, header_len, u16_at, u32_at};
+use crate::net::ip::routes::{MIN_MTU_V6, min_mtu};
+use crate::net::ip::{Datagram, Event, Io, IpLayer, MILLISECOND};
+use alloc::vec::Vec;
+
+const HEADER_LEN: usize = 8;
+const MAX_ERROR_BYTES_V4: usize = 576;
+/// The rate limit for errors.
+const ERROR_INTERVAL: u64 = MILLISECOND;
+const ERROR_BURST: u64 = 50;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Problem {
+    /// The packet exceeds this MTU.
+    TooBig(usize),
+    /// The destination refuses the packet.
+    Hard(Errno),
+    /// The destination cannot be reached at present.
+    Soft(Errno),
+}
+
+/// A report that a packet of this machine was not delivered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PathError {
+    pub(crate) problem: Problem,
+    pub(crate) protocol: u8,
+    pub(crate) local: (Ip, u16),
+    pub(crate) remote: (Ip, u16),
+    /// The sequence number, if the protocol is TCP.
+    pub(crate) sequence: u32,
+}
+
+impl PathError {
+    pub(super) fn about(packet: &[u8], problem: Problem) -> Option<Self> {
+        let Packet { header, fragment, payload } = Packet::parse(packet, true)?;
+        fragment.is_none_or(|fragment| fragment.offset == 0).then_some(Self {
+            problem,
+            protocol: header.protocol,
+            local: (header.from, u16_at(payload, 0)?),
+            remote: (header.to, u16_at(payload, 2)?),
+            sequence: u32_at(payload, 4)?,
+        })
+    }
+}
+
+fn classify(header: &Header, kind: u8, code: u8, value: u32) -> Option<Problem> {
+    let too_big = |mtu: u32| Problem::TooBig((mtu as usize).max(min_mtu(header.from)));
+    Some(match (header.protocol, kind, code) {
+        (ICMP, 3, 4) => too_big(value & 0xffff),
+        (ICMPV6, 2, _) => too_big(value),
+        (ICMP, 3, 3) | (ICMPV6, 1, 4) => Problem::Hard(Errno::ECONNREFUSED),
+        (ICMP, 3, 2) => Problem::Hard(Errno::ENOPROTOOPT),
+        (ICMP, 3, 6 | 9) => Problem::Hard(Errno::ENETUNREACH),
+        (ICMP, 3, 7 | 8 | 10 | 13..=15) => Problem::Hard(Errno::EHOSTUNREACH),
+        (ICMPV6, 1, 1 | 5 | 6) => Problem::Hard(Errno::EACCES),
+        (ICMP, 12, _) | (ICMPV6, 4, _) => Problem::Hard(Errno::EPROTO),
+        (ICMP, 3, 0 | 11) | (ICMPV6, 1, 0) => Problem::Soft(Errno::ENETUNREACH),
+        (ICMP, 3 | 11, _) | (ICMPV6, 1 | 3, _) => Problem::Soft(Errno::EHOSTUNREACH),
+        _ => return None,
+    })
+}
+
+impl IpLayer {
+    /// Fills in the checksum of a message, and sends it.
+    pub(super) fn send_icmp(&mut self, io: &mut Io<'_>, header: Header, mut message: Vec<u8>) {
+        let checksum = header.checksum(&message);
+        message[2..4].copy_from_slice(&checksum.to_be_bytes());
+        self.send_packet(io, &header, &message, true);
+    }
+
+    /// Returns `None` if the message is ignored.
+    pub(super) fn handle_icmp(&mut self, io: &mut Io<'_>, header: &Header, message: &[u8]) -> Option<()> {
+        let ([kind, code], value) = (bytes_at(message, 0)?, u32_at(message, 4)?);
+        if header.checksum(message) != 0 {
+            return None;
+        }
+        if let Some(problem) = classify(header, kind, code, value) {
+            let error = PathError::about(&message[HEADER_LEN..], problem)?;
+            let is_ours = self.routes.has_address(error.local.0) && error.local.0.is_v4() == header.to.is_v4();
+            self.events.extend(is_ours.then_some(Event::Error(error)));
+            return Some(());
+        }
+        let (reply, from) = match (header.protocol, kind) {
+            (ICMP, 8) | (ICMPV6, 128) if header.from.is_any() => return None,
+            (ICMP, 8) if self.routes.has_address(header.to) => (0, header.to),
+            (ICMPV6, 128) if header.to.is_multicast() => (129, self.routes.source_for(header.from, io.now)?),
+            (ICMPV6, 128) => (129, header.to),
+            (ICMPV6, _) => return self.handle_ndp(io, header, message),
+            _ => return None,
+        };
+        self.send_icmp(
+            io,
+            Header::new(from, header.from, header.protocol),
+            [&[reply, 0, 0, 0], &message[4..]].concat(),
+        );
+        Some(())
+    }
+
+    /// Tells the sender of a datagram that no socket has its port.
+    pub(crate) fn reject_port(&mut self, io: &mut Io<'_>, datagram: &Datagram<'_>) {
+        self.send_error(io, datagram, if datagram.header.to.is_v4() { [3, 3, 0] } else { [1, 4, 0] });
+    }
+
+    pub(super) fn reject_protocol(&mut self, io: &mut Io<'_>, datagram: &Datagram<'_>) {
+        const NEXT_HEADER_OFFSET: u8 = 6;
+        self.send_error(io, datagram, if datagram.header.to.is_v4() { [3, 2, 0] } else { [4, 1, NEXT_HEADER_OFFSET] });
+    }
+
+    fn send_error(&mut self, io: &mut Io<'_>, datagram: &Datagram<'_>, [kind, code, pointer]: [u8; 3]) {
+        let Datagram { header, payload } = datagram;
+        let next_error_at = self.next_error_at.max(io.now);
+        if !self.routes.has_address(header.to) || next_error_at - io.now >= ERROR_BURST * ERROR_INTERVAL {
+            return;
+        }
+        self.next_error_at = next_error_at.saturating_add(ERROR_INTERVAL);
+        let (protocol, max) = if header.to.is_v4() { (ICMP, MAX_ERROR_BYTES_V4) } else { (ICMPV6, MIN_MTU_V6) };
+        let quoted_header = header.start_frame(payload.len(), None).bytes;
+        let quoted = &payload[..payload.len().min(max - 2 * header_len(header.to) - HEADER_LEN)];
+        let message = [&[kind, code, 0, 0, 0, 0, 0, pointer], &quoted_header[ETHERNET_HEADER_LEN..], quoted].concat();
+        self.send_icmp(io, Header::new(header.to, header.from, protocol), message);
+    }
+}

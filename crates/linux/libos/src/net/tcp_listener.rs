@@ -1,0 +1,114 @@
+//! Segments that belong to no connection: new connections for listeners, TIME-WAIT, and resets.
+//!
+//! A listener with too many handshakes in progress responds with SYN cookies, and keeps no state for them.
+//!
+//! Source: listen(2); RFC 9293, 3.10.7; RFC 4987.
+
+use crate::ids::SocketId;
+use crate::kernel::Libos;
+use crate::net::address::Address;
+use crate::net::ip::packet::{Header, TCP};
+use crate::net::socket::{SOCK_STREAM, SOMAXCONN, Socket, SocketState, Transport};
+use crate::net::tcp::Endpoints;
+use crate::net::tcp::connection::Phase;
+use crate::net::tcp::segment::{ACK, RST, SYN, Segment};
+use crate::net::tcp::sequence::{COOKIE_LIFETIME, check_cookie, make_cookie};
+use crate::net::tcp_socket::Owner;
+use crate::wait_queue::{Readiness, WaitKey};
+
+/// The limit on the handshakes for which one listener keeps state.
+const MAX_HANDSHAKES: usize = 256;
+
+impl Libos {
+    pub(super) fn receive_unmatched_segment(&mut self, endpoints: Endpoints, segment: &Segment, payload: &[u8]) {
+        let Some(nic) = &mut self.sockets.nic else { return };
+        let time_wait = nic.connections.time_wait.get(&endpoints, self.now.0);
+        let response = match time_wait {
+            Some(old) if old.is_reset_by(segment) => return nic.connections.time_wait.remove(&endpoints),
+            Some(old) if !old.admits(segment) => old.respond(segment, payload.len()),
+            _ => {
+                match self.sockets.find_receiver(SOCK_STREAM, endpoints.local, endpoints.remote.1, Socket::is_listening)
+                {
+                    Some(listener) if segment.is_request() => {
+                        return self.receive_syn(listener, endpoints, segment).unwrap_or(());
+                    }
+                    Some(listener) if self.receive_cookie(listener, endpoints, segment, payload).is_some() => return,
+                    Some(_) if !segment.has(ACK) => None,
+                    _ => segment.reset(payload.len()),
+                }
+            }
+        };
+        if let Some(response) = response {
+            let header = Header::new(endpoints.local.0, endpoints.remote.0, TCP);
+            self.with_ip(|ip, io| ip.send_frame(io, header.to, response.to_frame(&header)));
+        }
+    }
+
+    /// Returns `None` if the SYN is dropped, as Linux does when the queue is full. The client retransmits it.
+    fn receive_syn(&mut self, listener: SocketId, endpoints: Endpoints, syn: &Segment) -> Option<()> {
+        let (socket, now) = (self.socket(listener).ok()?, self.now.0);
+        let is_full = matches!(&socket.state, SocketState::Listening { queue, backlog } if queue.len() > *backlog);
+        if is_full || self.is_at_connection_limit() {
+            return None;
+        }
+        let needs_cookie = socket.pending_handshakes.len() >= MAX_HANDSHAKES;
+        let cookie =
+            needs_cookie.then(|| Some(make_cookie(&self.sockets.nic.as_ref()?.ip.secret, &endpoints, syn, now)));
+        let mut tcp = self.new_tcp(listener, endpoints, cookie.flatten())?;
+        tcp.accept(syn, now);
+        if needs_cookie {
+            self.socket_mut(listener).ok()?.accepts_cookies_until = now.saturating_add(COOKIE_LIFETIME);
+            let frame = tcp.poll_transmit(now)?;
+            return self.with_ip(|ip, io| ip.send_frame(io, endpoints.remote.0, frame));
+        }
+        let id = self.add_connection(tcp, Owner::Listener(listener))?;
+        self.socket_mut(listener).ok()?.pending_handshakes.push(id);
+        self.with_connection(id, |_, _| ())
+    }
+
+    /// Returns `None` if the segment does not continue a handshake with a cookie.
+    fn receive_cookie(
+        &mut self,
+        listener: SocketId,
+        endpoints: Endpoints,
+        ack: &Segment,
+        payload: &[u8],
+    ) -> Option<()> {
+        let (socket, now) = (self.socket(listener).ok()?, self.now.0);
+        if ack.flags & (SYN | ACK | RST) != ACK || now >= socket.accepts_cookies_until {
+            return None;
+        }
+        let Some(syn) = check_cookie(&self.sockets.nic.as_ref()?.ip.secret, &endpoints, ack, now) else {
+            // Only the client's first segment proves the cookie. If that was lost, a reset would end a good connection.
+            return (!payload.is_empty()).then_some(());
+        };
+        let is_full = matches!(&socket.state, SocketState::Listening { queue, .. } if queue.len() > SOMAXCONN);
+        if is_full || self.is_at_connection_limit() {
+            return Some(());
+        }
+        let mut tcp = self.new_tcp(listener, endpoints, Some(ack.ack.wrapping_sub(1)))?;
+        tcp.accept(&syn, now);
+        let id = self.add_connection(tcp, Owner::Listener(listener))?;
+        self.with_connection(id, |tcp, now| tcp.handle_segment(ack, payload, now))
+    }
+
+    /// Queues an established connection for `accept`, or closes a failed one.
+    pub(super) fn finish_handshake(&mut self, id: u32, owner: SocketId) {
+        let Some((endpoints, phase)) = self.tcp(id).map(|tcp| (tcp.endpoints, tcp.phase)) else { return };
+        let Ok(listener) = self.socket_mut(owner) else { return self.close_tcp(id, true) };
+        listener.pending_handshakes.retain(|&other| other != id);
+        let mut accepted = listener.new_connection();
+        (accepted.state, accepted.transport) = (SocketState::Connected, Transport::Tcp(id));
+        [accepted.local, accepted.remote] =
+            [endpoints.local, endpoints.remote].map(|(ip, port)| Address::Inet(ip, port));
+        let is_established = phase == Phase::Open && listener.is_listening();
+        let Some(socket) = is_established.then(|| self.new_socket(accepted).ok()).flatten() else {
+            return self.close_tcp(id, true);
+        };
+        self.set_connection_owner(id, Owner::Socket(socket));
+        if let Some(SocketState::Listening { queue, .. }) = self.sockets.table.get_mut(owner).map(|s| &mut s.state) {
+            queue.push_back(socket);
+        }
+        self.notify(WaitKey::Socket(owner), Readiness::IN);
+    }
+}

@@ -1,0 +1,376 @@
+//! Connects sockets to TCP connections with peers beyond the NIC.
+//!
+//! Each connection has its own alarm, so the cost of a frame does not depend on the number of connections. All
+//! connections together use at most twice the machine's memory size: their number is limited, and their buffers stop
+//! growing when they have reached that size once.
+//!
+//! Source: tcp(7), socket(7).
+
+use crate::abi::Errno;
+use crate::ids::SocketId;
+use crate::kernel::Libos;
+use crate::net::address::{Address, Ip};
+use crate::net::ip::icmp::{PathError, Problem};
+use crate::net::ip::{Datagram, Io, MILLISECOND, SECOND};
+use crate::net::nic::update_alarm;
+use crate::net::options::Options;
+use crate::net::socket::{Message, Socket, SocketState, Transport};
+use crate::net::tcp::Endpoints;
+use crate::net::tcp::connection::{Connection, Phase, Settings};
+use crate::net::tcp::liveness::KeepAlive;
+use crate::net::tcp::segment::Segment;
+use crate::net::tcp::sequence::initial_sequence;
+use crate::net::tcp::time_wait::TimeWaitTable;
+use crate::table::Table;
+use crate::wait_queue::{Alarm, AlarmId, Readiness, WaitKey};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use linux_raw_sys::net::{
+    SO_KEEPALIVE, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_MAXSEG,
+    TCP_SYNCNT, TCP_USER_TIMEOUT,
+};
+
+/// The memory size for each connection that may exist. It covers the state and the buffers' guaranteed sizes.
+const BYTES_PER_CONNECTION: u64 = 32 << 10;
+const MIN_CONNECTION_LIMIT: u64 = 1024;
+/// How far beyond the end of a connection in TIME-WAIT its successor starts.
+const SEQUENCE_GAP: u32 = 1 << 16;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    /// The handshake is in progress.
+    Listener(SocketId),
+    Socket(SocketId),
+    /// The guest has closed the socket.
+    Orphan,
+}
+
+struct Entry {
+    tcp: Connection,
+    owner: Owner,
+    alarm: Option<AlarmId>,
+    /// The connection's part of [`Connections::memory`].
+    memory: usize,
+    is_in_urgent_acks: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Connections {
+    table: Table<Box<Entry>>,
+    /// The connections that are not closed.
+    by_endpoints: BTreeMap<Endpoints, u32>,
+    pub(super) time_wait: TimeWaitTable,
+    memory: usize,
+    /// The connections that delay an acknowledgement only until a task blocks.
+    urgent_acks: Vec<u32>,
+}
+
+/// What the owner of a connection can observe.
+#[derive(Clone, Copy)]
+struct Status {
+    phase: Phase,
+    is_receive_closed: bool,
+    readable_bytes: usize,
+    is_writable: bool,
+}
+
+impl Status {
+    fn of(tcp: &Connection) -> Self {
+        let (readable_bytes, is_writable) = (tcp.readable_bytes(), tcp.is_writable());
+        Self { phase: tcp.phase, is_receive_closed: tcp.is_receive_closed(), readable_bytes, is_writable }
+    }
+}
+
+fn settings(options: &Options, to: Ip) -> Settings {
+    let get = |name| options.get(SOL_TCP, name).unwrap_or(0) as u64;
+    let if_set = |level, name| options.get(level, name).filter(|_| options.is_on(level, name));
+    let (hop_limit, traffic_class) = options.ip_fields(to);
+    Settings {
+        keep_alive: options.is_on(SOL_SOCKET, SO_KEEPALIVE).then(|| KeepAlive {
+            idle_ns: get(TCP_KEEPIDLE) * SECOND,
+            interval_ns: get(TCP_KEEPINTVL) * SECOND,
+            count: get(TCP_KEEPCNT) as u8,
+        }),
+        user_timeout_ns: if_set(SOL_TCP, TCP_USER_TIMEOUT).map(|ms| ms as u64 * MILLISECOND),
+        send_buffer_bytes: if_set(SOL_SOCKET, SO_SNDBUF).map(|bytes| bytes as usize),
+        receive_buffer_bytes: if_set(SOL_SOCKET, SO_RCVBUF).map(|bytes| bytes as usize),
+        max_segment_bytes: if_set(SOL_TCP, TCP_MAXSEG).map(|bytes| bytes as u16),
+        syn_retries: get(TCP_SYNCNT) as u8,
+        hop_limit,
+        traffic_class,
+    }
+}
+
+impl Libos {
+    pub(crate) fn tcp(&self, id: u32) -> Option<&Connection> {
+        Some(&self.sockets.nic.as_ref()?.connections.table.get(id)?.tcp)
+    }
+
+    fn entry_mut(&mut self, id: u32) -> Option<&mut Entry> {
+        Some(self.sockets.nic.as_mut()?.connections.table.get_mut(id)?)
+    }
+
+    fn find_connection(&self, endpoints: &Endpoints) -> Option<u32> {
+        self.sockets.nic.as_ref()?.connections.by_endpoints.get(endpoints).copied()
+    }
+
+    pub(super) fn is_at_connection_limit(&self) -> bool {
+        let count = self.sockets.nic.as_ref().map_or(0, |nic| nic.connections.table.len());
+        count as u64 >= (self.config.max_memory / BYTES_PER_CONNECTION).max(MIN_CONNECTION_LIMIT)
+    }
+
+    fn is_connection_memory_short(&self) -> bool {
+        self.sockets.nic.as_ref().is_some_and(|nic| nic.connections.memory as u64 >= self.config.max_memory)
+    }
+
+    /// Returns a new connection with the options of `owner`. Chooses its initial sequence number unless one is given.
+    pub(super) fn new_tcp(&self, owner: SocketId, endpoints: Endpoints, sequence: Option<u32>) -> Option<Connection> {
+        let (nic, now) = (self.sockets.nic.as_ref()?, self.now.0);
+        let previous = nic.connections.time_wait.get(&endpoints, now);
+        let sequence = sequence.or(previous.map(|previous| previous.sequence.wrapping_add(SEQUENCE_GAP)));
+        let sequence = sequence.unwrap_or_else(|| initial_sequence(&nic.ip.secret, &endpoints, now));
+        let settings = settings(&self.socket(owner).ok()?.options, endpoints.remote.0);
+        Some(Connection::new(endpoints, sequence, &settings, &nic.ip.routes, now))
+    }
+
+    pub(super) fn add_connection(&mut self, tcp: Connection, owner: Owner) -> Option<u32> {
+        let (connections, endpoints) = (&mut self.sockets.nic.as_mut()?.connections, tcp.endpoints);
+        let id =
+            connections.table.insert(Box::new(Entry { tcp, owner, alarm: None, memory: 0, is_in_urgent_acks: false }));
+        connections.by_endpoints.insert(endpoints, id);
+        connections.time_wait.remove(&endpoints);
+        Some(id)
+    }
+
+    pub(super) fn set_connection_owner(&mut self, id: u32, owner: Owner) {
+        self.entry_mut(id).into_iter().for_each(|entry| entry.owner = owner);
+    }
+
+    /// Runs an operation on a connection, sends what is due, sets its alarm and notifies its owner.
+    pub(super) fn with_connection<T>(
+        &mut self,
+        id: u32,
+        operation: impl FnOnce(&mut Connection, u64) -> T,
+    ) -> Option<T> {
+        let (now, tcp) = (self.now.0, &mut self.entry_mut(id)?.tcp);
+        let before = Status::of(tcp);
+        let result = operation(tcp, now);
+        self.update_connection(id, before);
+        Some(result)
+    }
+
+    fn update_connection(&mut self, id: u32, before: Status) -> Option<()> {
+        let (nic, now) = (self.sockets.nic.as_mut()?, self.now.0);
+        let (connections, outputs) = (&mut nic.connections, self.outputs.len());
+        let entry = connections.table.get_mut(id)?;
+        let (tcp, owner) = (&mut entry.tcp, entry.owner);
+        while let Some(frame) = tcp.poll_transmit(now) {
+            nic.ip.send_frame(&mut Io { now, outputs: &mut self.outputs }, tcp.endpoints.remote.0, frame);
+        }
+        update_alarm(&mut self.alarms, &mut entry.alarm, tcp.poll_timeout(), Alarm::Tcp(id));
+        if tcp.has_urgent_ack() && !core::mem::replace(&mut entry.is_in_urgent_acks, true) {
+            connections.urgent_acks.push(id);
+        }
+        let (after, error) = (Status::of(tcp), tcp.error.take());
+        if after.phase == Phase::Closed && before.phase != Phase::Closed {
+            connections.by_endpoints.remove(&tcp.endpoints);
+            tcp.time_wait.take().into_iter().for_each(|it| connections.time_wait.insert(tcp.endpoints, it, now));
+        }
+        let is_finished = after.phase == Phase::Closed && owner == Owner::Orphan;
+        let memory = if is_finished { 0 } else { tcp.memory() };
+        connections.memory = connections.memory + memory - core::mem::replace(&mut entry.memory, memory);
+        if is_finished && connections.table.remove(id)?.is_in_urgent_acks {
+            connections.urgent_acks.retain(|&other| other != id);
+        }
+        // A request for a neighbor needs the IP layer's alarm.
+        if self.outputs.len() > outputs {
+            self.with_ip(|_, _| ());
+        }
+        match owner {
+            Owner::Listener(listener) if after.phase != Phase::SynReceived => self.finish_handshake(id, listener),
+            Owner::Socket(socket) => self.notify_owner(socket, before, after, error),
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn notify_owner(&mut self, owner: SocketId, before: Status, after: Status, error: Option<Errno>) {
+        let mut events = Readiness::IN.when(after.readable_bytes > before.readable_bytes);
+        events = events.union(Readiness::OUT.when(after.is_writable && !before.is_writable));
+        if (after.phase, after.is_receive_closed) != (before.phase, before.is_receive_closed)
+            && let Ok(socket) = self.socket_mut(owner)
+        {
+            match (&socket.state, after.phase) {
+                (SocketState::Connecting, Phase::Open) => socket.state = SocketState::Connected,
+                (SocketState::Connecting, Phase::Closed) => socket.state = SocketState::Idle,
+                _ => {}
+            }
+            (socket.error, events) = (error.or(socket.error), Readiness::ALL);
+        }
+        if events.0 != 0 {
+            self.notify(WaitKey::Socket(owner), events);
+        }
+    }
+
+    pub(super) fn receive_segment(&mut self, datagram: &Datagram<'_>) {
+        let Some((segment, payload)) = Segment::parse(&datagram.payload) else { return };
+        let (from, to) = (datagram.header.from, datagram.header.to);
+        let endpoints = Endpoints { local: (to, segment.to_port), remote: (from, segment.from_port) };
+        let Some(id) = self.find_connection(&endpoints) else {
+            return self.receive_unmatched_segment(endpoints, &segment, payload);
+        };
+        let is_memory_short = self.is_connection_memory_short();
+        self.with_connection(id, |tcp, now| {
+            tcp.set_memory_short(is_memory_short);
+            tcp.handle_segment(&segment, payload, now);
+        });
+        if self.current.is_none() && self.run_queue.is_empty() {
+            self.send_urgent_acks();
+        }
+    }
+
+    /// Sends the acknowledgements that peers may be waiting for. Call it when no response is about to carry them.
+    pub(crate) fn send_urgent_acks(&mut self) {
+        while let Some(id) = self.sockets.nic.as_mut().and_then(|nic| nic.connections.urgent_acks.pop()) {
+            let Some(entry) = self.entry_mut(id) else { continue };
+            entry.is_in_urgent_acks = false;
+            if entry.tcp.has_urgent_ack() {
+                self.with_connection(id, Connection::acknowledge);
+            }
+        }
+    }
+
+    pub(crate) fn handle_tcp_alarm(&mut self, id: u32) {
+        self.entry_mut(id).into_iter().for_each(|entry| entry.alarm = None);
+        self.with_connection(id, Connection::handle_timeout);
+    }
+
+    pub(super) fn handle_tcp_error(&mut self, error: &PathError) {
+        let (&PathError { problem, local, remote, sequence, .. }, now) = (error, self.now.0);
+        let Some(id) = self.find_connection(&Endpoints { local, remote }) else { return };
+        if self.with_connection(id, |tcp, now| tcp.handle_problem(problem, sequence, now)) == Some(true)
+            && let Problem::TooBig(mtu) = problem
+        {
+            self.with_ip(|ip, _| ip.routes.reduce_path_mtu(remote.0, mtu, now));
+        }
+    }
+
+    fn connections_where(&self, is_wanted: impl Fn(&Endpoints) -> bool) -> Vec<u32> {
+        let all = self.sockets.nic.iter().flat_map(|nic| &nic.connections.by_endpoints);
+        all.filter(|(endpoints, _)| is_wanted(endpoints)).map(|(_, id)| *id).collect()
+    }
+
+    /// Probes the connections through a neighbor that has announced its address. It may be a restarted peer, or another
+    /// NAT gateway than before.
+    pub(super) fn probe_connections_via(&mut self, neighbor: Ip) {
+        for id in
+            self.connections_where(|it| self.routes().and_then(|routes| routes.next_hop(it.remote.0)) == Some(neighbor))
+        {
+            self.with_connection(id, Connection::acknowledge);
+        }
+    }
+
+    /// Makes every connection retransmit and acknowledge at once.
+    pub(super) fn resume_connections(&mut self) {
+        for id in self.connections_where(|_| true) {
+            self.with_connection(id, Connection::handle_link_up);
+        }
+    }
+
+    /// Starts connecting to an external peer.
+    pub(crate) fn connect_tcp(&mut self, owner: SocketId, ip: Ip, port: u16) -> Result<(), Errno> {
+        let source = self.source_for(ip).filter(|_| !ip.is_multicast()).ok_or(Errno::ENETUNREACH)?;
+        if self.is_at_connection_limit() {
+            return Err(Errno::ENOBUFS);
+        }
+        let local_port = self.autobind(owner)?;
+        let source = self.socket(owner)?.ip().filter(|bound| !bound.is_any()).unwrap_or(source);
+        if source.is_v4() != ip.is_v4() || !self.is_local_address(source) {
+            return Err(Errno::ENETUNREACH);
+        }
+        let endpoints = Endpoints { local: (source, local_port), remote: (ip, port) };
+        if self.find_connection(&endpoints).is_some() {
+            return Err(Errno::EADDRNOTAVAIL);
+        }
+        let tcp = self.new_tcp(owner, endpoints, None).ok_or(Errno::ENETUNREACH)?;
+        let id = self.add_connection(tcp, Owner::Socket(owner)).ok_or(Errno::ENETUNREACH)?;
+        let socket = self.socket_mut(owner)?;
+        (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
+        (socket.local, socket.remote) = (Address::Inet(source, local_port), Address::Inet(ip, port));
+        self.with_connection(id, |_, _| ());
+        Ok(())
+    }
+
+    /// Passes a socket's options to its connection, if it has one.
+    pub(crate) fn apply_tcp_options(&mut self, owner: SocketId) {
+        if let Ok(&Socket { transport: Transport::Tcp(id), ref options, remote: Address::Inet(to, _), .. }) =
+            self.socket(owner)
+        {
+            let settings = settings(options, to);
+            self.with_connection(id, |tcp, _| tcp.configure(&settings));
+        }
+    }
+
+    pub(crate) fn receive_tcp(
+        &mut self,
+        owner: SocketId,
+        id: u32,
+        max: usize,
+        peek: bool,
+    ) -> Result<Option<Message>, Errno> {
+        let tcp = self.tcp(id).ok_or(Errno::ENOTCONN)?;
+        if tcp.readable_bytes() > 0 {
+            let bytes =
+                if peek { Some(tcp.peek(max)) } else { self.with_connection(id, |tcp, now| tcp.read(max, now)) };
+            return Ok(bytes.map(|bytes| Message { bytes, ..Message::default() }));
+        }
+        let is_at_end = tcp.is_receive_closed();
+        let socket = self.socket_mut(owner)?;
+        // `EPIPE` is reported only to writers.
+        if let Some(error) = socket.error.take_if(|error| *error != Errno::EPIPE) {
+            return Err(error);
+        }
+        Ok((is_at_end || socket.is_read_shut).then(Message::default))
+    }
+
+    pub(crate) fn send_tcp(&mut self, owner: SocketId, id: u32, bytes: &[u8]) -> Result<usize, Errno> {
+        let socket = self.socket_mut(owner)?;
+        if let Some(error) = socket.error.take() {
+            return Err(error);
+        }
+        if socket.state == SocketState::Connecting {
+            return Ok(0);
+        }
+        let is_memory_short = self.is_connection_memory_short();
+        let write = |tcp: &mut Connection, now| {
+            // Space must not appear here: the caller has measured it, and waits for a notification if it is used up.
+            if is_memory_short {
+                tcp.set_memory_short(true);
+            }
+            (!tcp.is_send_closed()).then(|| tcp.write(bytes, now))
+        };
+        self.with_connection(id, write).flatten().ok_or(Errno::EPIPE)
+    }
+
+    pub(crate) fn tcp_ready(&self, socket: &Socket, id: u32) -> Readiness {
+        let Some(tcp) = self.tcp(id) else { return Readiness::ERR };
+        if socket.state == SocketState::Connecting {
+            return Readiness(0);
+        }
+        let read_closed = tcp.is_receive_closed() || socket.is_read_shut;
+        let reads =
+            Readiness::IN.when(tcp.readable_bytes() > 0 || read_closed).union(Readiness::RDHUP.when(read_closed));
+        let writes = Readiness::OUT.when(tcp.is_writable() || tcp.is_send_closed());
+        reads.union(writes).union(Readiness::HUP.when(tcp.is_send_closed() && read_closed))
+    }
+
+    pub(crate) fn shutdown_tcp(&mut self, id: u32) {
+        self.with_connection(id, Connection::shut_down);
+    }
+
+    pub(crate) fn close_tcp(&mut self, id: u32, reset: bool) {
+        self.set_connection_owner(id, Owner::Orphan);
+        self.with_connection(id, |tcp, now| if reset { tcp.abort() } else { tcp.close(now) });
+    }
+}

@@ -1,0 +1,174 @@
+//! Single TCP segments: what a request costs, and what forged segments achieve.
+
+use super::frames::{self, ACK, RST, SYN, TCP, ipv4, u32_at};
+use super::link::{LAN, Network};
+use super::machine::{BUFFER_BYTES, CLOSE, EAGAIN, MS, Machine, SECOND, STREAM, pattern};
+use linux_raw_sys::errno;
+use pollux_types::{Input, Output};
+
+/// Offsets in an IPv4 frame.
+const SEQUENCE: usize = 38;
+const ACKNOWLEDGEMENT: usize = 42;
+const FLAGS: usize = 47;
+const FIRST_CLIENT_PORT: u16 = 32768;
+
+/// Returns a segment from the client to the server.
+fn segment(port: u16, sequence: u32, ack: u32, flags: u8, payload: &[u8]) -> Vec<u8> {
+    let numbers = [u32::from(port) << 16 | 80, sequence, ack].map(u32::to_be_bytes);
+    frames::packet(
+        1,
+        ipv4(2),
+        ipv4(1),
+        TCP,
+        &[numbers.as_flattened(), &[0x50, flags, 255, 255, 0, 0, 0, 0], payload].concat(),
+    )
+}
+
+fn connected() -> (Network, [u64; 2]) {
+    let mut network = Network::new(LAN, 0);
+    network.run_for(20 * SECOND);
+    let fds = network.connect(ipv4(1));
+    (network, fds)
+}
+
+#[test]
+fn request_and_response_cost_one_frame_each() {
+    let (Network { mut machines, .. }, fds) = connected();
+    for (round, len) in [60_000; 10].into_iter().chain([10, 2000, 60_000]).enumerate() {
+        for (from, to) in [(1, 0), (0, 1)] {
+            assert_eq!(machines[from].send(fds[from], &pattern(0, len)), Ok(len));
+            let (mut frame_count, mut received) = (0, 0);
+            while received < len {
+                machines[from].block();
+                for output in machines[from].take_outputs() {
+                    let (Output::Packet { frame, .. } | Output::Segments { frame, .. }) = output else { continue };
+                    machines[to].inject(frame);
+                    frame_count += 1;
+                }
+                received += machines[to].read(fds[to], BUFFER_BYTES).expect("read the message").len();
+                // The first rounds open the congestion window.
+                if received < len {
+                    machines[to].block();
+                    machines[to].take_frames().into_iter().for_each(|frame| machines[from].inject(frame));
+                }
+            }
+            assert!(
+                round < 5 || frame_count == 1 && !machines[to].os.has_output(),
+                "round {round}: {frame_count} frames"
+            );
+        }
+    }
+}
+
+#[test]
+fn idle_connection_has_no_alarm_and_link_up_acknowledges_on_it() {
+    let (mut network, _) = connected();
+    let server = &mut network.machines[0];
+    assert_eq!(server.os.wake_time(), None);
+    server.apply(&Input::LinkUp { slot: 0 });
+    let segments = server.take_frames().into_iter().filter(|frame| frames::transport(frame) == Some((TCP, 34)));
+    assert_eq!(segments.map(|frame| frame[FLAGS]).collect::<Vec<_>>(), [ACK]);
+}
+
+#[test]
+fn guessed_segments_get_only_a_challenge() {
+    let (mut network, [fd, _]) = connected();
+    let server = &mut network.machines[0];
+    server.send(fd, b"x").expect("send a byte");
+    let sent = server.take_frames().remove(0);
+    let (next, ack) = (u32_at(&sent, ACKNOWLEDGEMENT), u32_at(&sent, SEQUENCE).wrapping_add(1));
+    server.inject(segment(FIRST_CLIENT_PORT, next, ack, ACK, b""));
+    for forged in [
+        segment(FIRST_CLIENT_PORT, next.wrapping_add(100), 0, RST, b""),
+        segment(FIRST_CLIENT_PORT, next.wrapping_add(100), 0, SYN, b""),
+        segment(FIRST_CLIENT_PORT, next, ack.wrapping_sub(1 << 30), ACK, b"forged"),
+        segment(FIRST_CLIENT_PORT, next, ack.wrapping_add(1), ACK, b"forged"),
+    ] {
+        server.advance(SECOND);
+        (0..5).for_each(|_| server.inject(forged.clone()));
+        let responses: Vec<_> =
+            server.take_frames().iter().map(|it| (it[FLAGS], u32_at(it, ACKNOWLEDGEMENT))).collect();
+        assert_eq!(responses, [(ACK, next)]);
+        assert_eq!(server.read(fd, 10), Err(errno::EAGAIN));
+    }
+    // An ICMP error must quote a segment that is in flight.
+    let mut stale = sent.clone();
+    stale[SEQUENCE] ^= 0x40;
+    server.inject(frames::too_big(&stale, 600));
+    assert_eq!(server.option(fd, linux_raw_sys::net::SOL_TCP, linux_raw_sys::net::TCP_MAXSEG, 0), 1460);
+    server.inject(segment(FIRST_CLIENT_PORT, next, 0, RST, b""));
+    assert_eq!(server.read(fd, 10), Err(errno::ECONNRESET));
+}
+
+#[test]
+fn clients_connect_during_a_syn_flood() {
+    let mut network = Network::new(LAN, 0);
+    let listener = network.machines[0].serve(STREAM);
+    network.machines[1].connect(STREAM, ipv4(1));
+    network.run_for(10 * MS);
+    let [server, client] = &mut network.machines;
+    server.accept(listener);
+    (1..5000).for_each(|port| server.inject(segment(port, 7, 0, SYN, b"")));
+    assert_eq!(server.take_frames().len(), 4999);
+    server.inject(segment(6000, 8, 12345, ACK, b""));
+    assert_eq!(server.take_frames()[0][FLAGS], RST, "a guessed cookie");
+    let fd = client.connect(STREAM, ipv4(1));
+    network.run_for(10 * MS);
+    assert_eq!(network.machines[1].send(fd, &pattern(0, 60_000)), Ok(60_000));
+    network.run_for(10 * MS);
+    let server = &mut network.machines[0];
+    let accepted = server.accept(listener);
+    assert_eq!(server.read(accepted, BUFFER_BYTES), Ok(pattern(0, 60_000)));
+    let options = server.option(accepted, linux_raw_sys::net::SOL_TCP, linux_raw_sys::net::TCP_INFO, 4);
+    assert_eq!(options >> 8, 0x7706, "the cookie keeps SACK and the window scale");
+    assert_eq!(server.accept(listener), EAGAIN);
+}
+
+#[test]
+fn initial_sequence_numbers_depend_on_the_ports_and_the_seed() {
+    let numbers = |seed: Option<u8>| {
+        let (mut network, _) = connected();
+        let server: &mut Machine = &mut network.machines[0];
+        seed.into_iter().for_each(|seed| {
+            server.apply(&Input::Entropy { slot: 0, request: Default::default(), bytes: vec![seed; 32] })
+        });
+        (1..=8).for_each(|port| server.inject(segment(port, 7, 0, SYN, b"")));
+        server.take_frames().iter().map(|frame| u32_at(frame, SEQUENCE)).collect::<Vec<_>>()
+    };
+    assert_eq!(numbers(None), numbers(None));
+    let mut all = [numbers(None), numbers(Some(1))].concat();
+    all.sort_unstable();
+    assert!(all.len() == 16 && all.windows(2).all(|pair| pair[1] - pair[0] > 10_000), "{all:?}");
+}
+
+#[test]
+fn time_wait_repeats_the_last_acknowledgement() {
+    let (mut network, [server_fd, client_fd]) = connected();
+    network.machines[0].syscall(CLOSE, &[server_fd]);
+    network.run_for(10 * MS);
+    let [server, client] = &mut network.machines;
+    client.syscall(CLOSE, &[client_fd]);
+    let fin = client.take_frames().remove(0);
+    for (wait, flags) in [(0, ACK), (10 * SECOND, ACK), (51 * SECOND, RST)] {
+        server.advance(wait);
+        server.inject(fin.clone());
+        assert_eq!(server.take_frames()[0][FLAGS], flags);
+    }
+}
+
+#[test]
+fn buffers_of_all_connections_are_bounded_by_the_memory_size() {
+    let mut network = Network::new(LAN, 0);
+    let listener = network.machines[0].serve(STREAM);
+    (0..300).for_each(|_| _ = network.machines[1].connect(STREAM, ipv4(1)));
+    network.run_for(10 * MS);
+    let (server, data, mut total) = (&mut network.machines[0], pattern(0, BUFFER_BYTES), 0);
+    for _ in 0..300 {
+        let fd = server.accept(listener);
+        let queued: usize = std::iter::from_fn(|| server.send(fd, &data).ok()).sum();
+        assert!(queued > 0, "every connection can make progress");
+        total += queued as u64;
+    }
+    let memory = server.os.config().max_memory;
+    assert!((memory / 2..memory * 5 / 4).contains(&total), "{total} bytes are queued");
+}

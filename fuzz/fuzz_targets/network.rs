@@ -1,0 +1,16 @@
+//! Fuzzes the library OS's TCP/IP stack with frames and socket operations. `exercise.rs` lists the invariants.
+#![no_main]
+#![allow(dead_code)]
+
+#[path = "../../crates/linux/libos/tests/hostile/drive.rs"]
+mod drive;
+#[path = "../../crates/linux/libos/tests/network/exercise.rs"]
+mod exercise;
+#[path = "../../crates/linux/libos/tests/network/frames.rs"]
+mod frames;
+#[path = "../../crates/linux/libos/tests/network/machine.rs"]
+mod machine;
+
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+    exercise::check(bytes);
+});
