@@ -42,6 +42,8 @@ mod snapshots;
 mod stalls;
 mod starts;
 mod systemd;
+#[cfg(target_arch = "x86_64")]
+mod tcp_ip;
 mod trust;
 #[cfg(target_arch = "x86_64")]
 mod two_backups;

@@ -178,30 +178,31 @@ syscall_table! {
         __NR_getpeername => sys_getpeername;
         __NR_sendto => sys_sendto,
             "`MSG_OOB` and `MSG_FASTOPEN` fail with `EOPNOTSUPP`. `MSG_DONTROUTE`, `MSG_CONFIRM` and, for TCP, \
-             `MSG_MORE` have no effect. A UDP datagram for another machine must fit in one frame.";
+             `MSG_MORE` have no effect.";
         __NR_recvfrom => sys_recvfrom,
             "There is no urgent data, and the error queue is always empty. `MSG_PEEK` with `MSG_WAITALL` waits for \
-             at most 32 KiB from another machine, or 204 KiB from this one. A UNIX datagram may lack a name that its \
-             sender took after sending it.";
+             at most half the receive buffer from another machine, or 204 KiB from this one. A UNIX datagram may lack \
+             a name that its sender took after sending it.";
         __NR_sendmsg => sys_sendmsg,
             "As `sendto`. The control messages are `SCM_RIGHTS`, `SCM_CREDENTIALS`, and for IPv4 and IPv6 the source \
-             address, hop limit and traffic class, which affect only local datagrams. Others fail with `EINVAL`.";
+             address, hop limit and traffic class. Others fail with `EINVAL`.";
         __NR_recvmsg => sys_recvmsg,
-            "As `recvfrom`. Streams have no timestamps. A datagram from another machine reports a hop limit of 64 \
-             and a traffic class of 0.";
+            "As `recvfrom`. Streams have no timestamps.";
         __NR_sendmmsg => sys_sendmmsg, "As `sendmsg`.";
         __NR_recvmmsg => sys_recvmmsg, "As `recvmsg`.";
         __NR_shutdown => sys_shutdown;
         __NR_setsockopt => sys_setsockopt,
-            "These are stored and have no effect: buffer sizes, `SO_DONTROUTE`, `SO_OOBINLINE`, \
-             `SO_PRIORITY`, `SO_MARK`, `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a \
-             time in `SO_LINGER`, `IP_BIND_ADDRESS_NO_PORT`, the options for MTU, fragments and sending multicast, \
-             those of netlink, and all of TCP but `TCP_INQ`, keep-alive and the user timeout. Hop limit, traffic class and `IP_RECVERR` affect only \
-             local datagrams. Filters, multicast groups, `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, \
-             `SO_ZEROCOPY`, IP header options, UDP offloads and other rare options fail with `ENOPROTOOPT`.";
+            "These are stored and have no effect: `SO_DONTROUTE`, `SO_OOBINLINE`, `SO_PRIORITY`, `SO_MARK`, \
+             `SO_DEBUG`, `SO_NO_CHECK`, `SO_PASSSEC`, `SO_BUSY_POLL`, `SO_INCOMING_CPU`, a time in `SO_LINGER`, \
+             `IP_BIND_ADDRESS_NO_PORT`, `IPV6_MTU`, multicast loopback, those of netlink, and those of TCP except \
+             `TCP_INQ`, `TCP_MAXSEG`, `TCP_SYNCNT`, keep-alive and the user timeout. TCP always sends as with \
+             `TCP_NODELAY`. Buffer sizes affect only TCP with other machines. Filters, multicast groups, \
+             `SO_BINDTODEVICE`, `SO_PEEK_OFF`, `SO_TIMESTAMPING`, `SO_ZEROCOPY`, IP header options, UDP offloads and \
+             other rare options fail with `ENOPROTOOPT`.";
         __NR_getsockopt => sys_getsockopt,
-            "As `setsockopt`. `TCP_INFO` has only the state, the segment size and a listener's queue. \
-             `TCP_CONGESTION` is always `reno`.";
+            "As `setsockopt`. `TCP_INFO` ends with `tcpi_bytes_retrans`, and has no delivery statistics. For a \
+             connection within the machine it has only the state and the segment size. `TCP_CONGESTION` is always \
+             `cubic`.";
 
         // Interprocess communication
         __NR_futex => sys_futex,

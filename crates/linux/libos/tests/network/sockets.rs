@@ -146,7 +146,7 @@ fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
 #[test]
 fn unacknowledged_data_times_out() {
     // As on Linux, the error names the cause once the neighbor has stopped responding to ARP.
-for (option_ms, seconds, error) in [(5000, 5, ETIMEDOUT), (0, 925, EHOSTUNREACH)] {
+    for (option_ms, seconds, error) in [(5000, 5, ETIMEDOUT), (0, 925, EHOSTUNREACH)] {
         let [(mut server, [fd]), _] = open_connections();
         server.set_option(fd, SOL_TCP, TCP_USER_TIMEOUT, option_ms);
         assert_eq!(server.read_after_silence(fd, 10), EAGAIN, "an idle connection has no timeout");

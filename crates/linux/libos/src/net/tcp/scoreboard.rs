@@ -217,9 +217,9 @@ impl Scoreboard {
     /// Returns up to `max` of the last bytes that the receiver lacks.
     pub(super) fn last_missing(&self, max: u64) -> Option<Range<u64>> {
         let is_sacked = |record: &&Record| record.status == Status::Sacked;
-let mut run = self.records.iter().rev().skip_while(is_sacked).take_while(|record| !is_sacked(record));
-let last = run.next()?;
-let start = last.end.saturating_sub(max);
-Some(run.take_while(|record| record.end > start).last().unwrap_or(last).start.max(start)..last.end)
+        let mut run = self.records.iter().rev().skip_while(is_sacked).take_while(|record| !is_sacked(record));
+        let last = run.next()?;
+        let start = last.end.saturating_sub(max);
+        Some(run.take_while(|record| record.end > start).last().unwrap_or(last).start.max(start)..last.end)
     }
 }
