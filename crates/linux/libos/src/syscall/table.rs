@@ -162,8 +162,8 @@ syscall_table! {
 
         // Sockets
         __NR_socket => sys_socket,
-            "There are UNIX, TCP, UDP and `NETLINK_ROUTE` sockets, and no raw or packet sockets. IPv6 reaches only \
-             `::1`. Netlink lists links, addresses and routes, changes nothing, and sends no notifications.";
+            "There are UNIX, TCP, UDP and `NETLINK_ROUTE` sockets, and no raw or packet sockets. Netlink lists \
+             links, addresses and routes, changes nothing, and sends no notifications.";
         __NR_socketpair => sys_socketpair;
         __NR_bind => sys_bind,
             "Multicast and broadcast addresses fail with `EADDRNOTAVAIL`. A closed connection does not keep its port.";
