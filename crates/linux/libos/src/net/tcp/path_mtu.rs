@@ -47,12 +47,15 @@ impl PathMtu {
             _ => min_mtu(to),
         };
         if mtu < packet_bytes {
+            if now.saturating_sub(self.guessed.1) > PATH_MTU_LIFETIME {
+                self.guesses = 0;
+            }
             self.guessed = (mtu, now.saturating_add((FIRST_GUESS_LIFETIME << self.guesses).min(PATH_MTU_LIFETIME)));
             self.guesses = (self.guesses + 1).min(8);
         }
     }
 
     pub(super) fn forget_guess(&mut self) {
-        self.guessed.1 = 0;
+        (self.guessed.1, self.guesses) = (0, 0);
     }
 }

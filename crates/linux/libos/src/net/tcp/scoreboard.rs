@@ -7,7 +7,9 @@
 use alloc::collections::VecDeque;
 use core::ops::Range;
 
-/// Beyond this, records are not divided for acknowledgements, and new data joins the last one.
+/// The limit on records grows with the data, so that tiny writes or SACK blocks cannot multiply the memory.
+const MIN_RECORDS: usize = 64;
+const BYTES_PER_RECORD: u64 = 64;
 const MAX_RECORDS: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -77,6 +79,12 @@ impl Scoreboard {
         self.records.capacity() * size_of::<Record>()
     }
 
+    /// When full, records are not divided for acknowledgements, and new data joins the last one.
+    fn is_full(&self) -> bool {
+        self.records.len()
+            >= (MIN_RECORDS + (self.totals.iter().sum::<u64>() / BYTES_PER_RECORD) as usize).min(MAX_RECORDS)
+    }
+
     fn set_status(&mut self, index: usize, status: Status) {
         let record = &mut self.records[index];
         self.totals[record.status as usize] -= record.end - record.start;
@@ -98,7 +106,7 @@ impl Scoreboard {
     pub(super) fn record_new(&mut self, range: Range<u64>, now: u64) {
         self.serial += 1;
         self.totals[Status::InFlight as usize] += range.end - range.start;
-        let (serial, status, is_full) = (self.serial, Status::InFlight, self.records.len() >= MAX_RECORDS);
+        let (serial, status, is_full) = (self.serial, Status::InFlight, self.is_full());
         let new = Record { start: range.start, end: range.end, sent_at: now, serial, is_retransmitted: false, status };
         match self.records.back_mut().filter(|last| is_full && last.status == status) {
             // The time is ambiguous now, as after a retransmission.
@@ -148,7 +156,7 @@ impl Scoreboard {
     }
 
     pub(super) fn sack(&mut self, block: Range<u64>, delivery: &mut Delivery) {
-        let may_divide = self.records.len() < MAX_RECORDS;
+        let may_divide = !self.is_full();
         let mut index = self.split(block.start, may_divide);
         self.split(block.end, may_divide);
         while let Some(&record) = self.records.get(index).filter(|record| record.end <= block.end) {
@@ -221,5 +229,21 @@ impl Scoreboard {
         let last = run.next()?;
         let start = last.end.saturating_sub(max);
         Some(run.take_while(|record| record.end > start).last().unwrap_or(last).start.max(start)..last.end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tiny_writes_and_blocks_do_not_multiply_the_memory() {
+        let (mut writes, mut blocks) = (Scoreboard::default(), Scoreboard::default());
+        blocks.record_new(0..4096, 0);
+        for offset in 0..2048 {
+            writes.record_new(2 * offset..2 * offset + 2, 0);
+            blocks.sack(2 * offset + 1..2 * offset + 2, &mut Delivery::new(0, 0));
+        }
+        assert!(writes.memory().max(blocks.memory()) <= 3 * 4096);
     }
 }
