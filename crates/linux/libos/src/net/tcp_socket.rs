@@ -285,7 +285,9 @@ impl Libos {
             return Err(Errno::ENOBUFS);
         }
         let local_port = self.autobind(owner)?;
-        let source = self.socket(owner)?.ip().filter(|bound| !bound.is_any()).unwrap_or(source);
+        // The address that an earlier, failed attempt has chosen is no binding.
+        let bound = self.socket(owner).map(|socket| socket.wildcard.or(socket.ip()))?;
+        let source = bound.filter(|bound| !bound.is_any()).unwrap_or(source);
         if source.is_v4() != ip.is_v4() || !self.is_local_address(source) {
             return Err(Errno::ENETUNREACH);
         }
@@ -297,6 +299,7 @@ impl Libos {
         let id = self.add_connection(tcp, Owner::Socket(owner)).ok_or(Errno::ENETUNREACH)?;
         let socket = self.socket_mut(owner)?;
         (socket.transport, socket.state) = (Transport::Tcp(id), SocketState::Connecting);
+        socket.wildcard = bound.filter(Ip::is_any);
         (socket.local, socket.remote) = (Address::Inet(source, local_port), Address::Inet(ip, port));
         self.with_connection(id, |_, _| ());
         Ok(())

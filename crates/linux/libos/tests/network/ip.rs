@@ -2,7 +2,7 @@
 
 use super::frames::{self, ICMP, ICMPV6, ipv4, ipv6};
 use super::link::{LAN, Link, Network};
-use super::machine::{BUFFER_BYTES, DGRAM, MS, Machine, SECOND, STREAM, pattern};
+use super::machine::{BUFFER_BYTES, CLOSE, CONNECT, DGRAM, MS, Machine, SECOND, SENDTO, STREAM, pattern, sockaddr};
 use linux_raw_sys::errno::{EAGAIN, ECONNREFUSED, EHOSTUNREACH, EMSGSIZE, ENETUNREACH};
 use linux_raw_sys::net::{IP_MTU, IP_MTU_DISCOVER, IP_PMTUDISC_DO, SOL_IP};
 use pollux_libos::NextAction;
@@ -59,6 +59,19 @@ fn closed_ports_refuse() {
 }
 
 #[test]
+fn refused_socket_can_connect_with_the_other_ip_version() {
+    let mut network = Network::new(LAN, 0);
+    let fd = network.machines[1].connect(STREAM, ipv6(0xfe80, 1));
+    network.run_for(10 * MS);
+    let [server, client] = &mut network.machines;
+    assert_eq!(client.read(fd, 10), Err(ECONNREFUSED));
+    let (listener, to) = (server.serve(STREAM), client.copy_to_guest(&sockaddr(ipv4(1))));
+    client.syscall(CONNECT, &[fd, to, 16]);
+    network.run_for(10 * MS);
+    assert!(network.machines[0].accept(listener) < 1024);
+}
+
+#[test]
 fn udp_learns_the_path_mtu() {
     let mut network = Network::new(Link { mtu: 1000, ..LAN }, 0);
     let (receiver, sender) = (network.machines[0].serve(DGRAM), network.machines[1].connect(DGRAM, ipv4(1)));
@@ -93,9 +106,9 @@ fn echo_requests_are_answered_and_errors_are_rate_limited() {
 fn router_advertisement_gives_an_address_for_its_lifetime() {
     let mut network = Network::new(LAN, 0);
     let send = |machine: &mut Machine| {
-        let (fd, to) = (machine.serve(DGRAM), machine.copy_to_guest(&super::machine::sockaddr(ipv6(0xfd00, 1))));
-        let result = machine.syscall(super::machine::SENDTO, &[fd, to, 1, 0, to, 28]);
-        machine.syscall(super::machine::CLOSE, &[fd]);
+        let (fd, to) = (machine.serve(DGRAM), machine.copy_to_guest(&sockaddr(ipv6(0xfd00, 1))));
+        let result = machine.syscall(SENDTO, &[fd, to, 1, 0, to, 28]);
+        machine.syscall(CLOSE, &[fd]);
         result as i64
     };
     assert_eq!(send(&mut network.machines[1]), -i64::from(ENETUNREACH));

@@ -1,6 +1,6 @@
 //! Bulk transfers: the data arrives intact, and at the rate that the link allows in virtual time.
 
-use super::frames::{ipv4, ipv6};
+use super::frames::{ipv4, ipv6, transport};
 use super::link::{LAN, Link, Network, WAN};
 use super::machine::{BUFFER_BYTES, MS, SECOND, SHUTDOWN, pattern};
 use linux_raw_sys::errno::EAGAIN;
@@ -178,7 +178,7 @@ fn closed_window_is_probed_until_the_reader_returns() {
     // The window update is lost.
     transfer.read(1);
     transfer.network.machines[1].block();
-    assert_eq!(transfer.network.machines[1].take_frames().len(), 1);
+    assert_eq!(transfer.network.machines[1].take_frames().iter().filter_map(|frame| transport(frame)).count(), 1);
     transfer.finish();
 }
 
