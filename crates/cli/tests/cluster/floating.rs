@@ -45,6 +45,7 @@ fn check_failovers(network: &Network, cluster: &Cluster) -> (Session, Process) {
             _ => network.power_off(cluster, primary),
         }
         db.check();
+        db.check_bulk();
         assert_ne!(primary_of(cluster, "db"), primary);
         primary_of(cluster, "vm");
         assert_eq!(vm.request(&format!("INC 2 {step}")), Some(format!("2 {step} {step}")));
@@ -159,6 +160,7 @@ fn outbound_connection_is_reset_when_its_host_loses_power() {
     let primary = primary_of(&cluster, "web");
     let (mut web, _process) = connect(&network, &format!("tcp/10.78.0.{}/80", (primary + 1) % HUB + 1), "name");
     web.check_call("db");
+    web.check_bulk();
     assert_eq!(web.request("wait").as_deref(), Some("waiting"));
     network.power_off(&cluster, primary);
     assert_eq!(web.receive().as_deref(), Some("lost"));

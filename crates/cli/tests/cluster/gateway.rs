@@ -53,6 +53,13 @@ impl Session {
         assert_eq!(self.request("count"), Some(self.counts[0].to_string()));
     }
 
+    /// Checks a transfer in both directions that is long enough for the offloads.
+    #[track_caller]
+    pub fn check_bulk(&mut self) {
+        let line = String::from_iter((0..100_000).map(|number| number.to_string()));
+        assert!(self.request(&format!("copy {}\n{line}", line.len() + 1)) == Some(line), "the data differs");
+    }
+
     /// Like [`Session::check`], for the workload's own connection to `peer`.
     #[track_caller]
     pub fn check_call(&mut self, peer: &str) {

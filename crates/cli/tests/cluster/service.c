@@ -5,6 +5,7 @@
  *   call HOST    the response of HOST to `count`, over one connection that the first call opens; or "lost"
  *   wait         "waiting"; and then "lost", when that connection ends
  *   add          the number of these requests ever, which is on the volume /data before the response
+ *   copy N       the N bytes that follow, at most 1 MiB, in one write
  *   env NAME     an environment variable
  *   cat FILE     the first line of a file, or "none"
  *   exit, crash  nothing; the workload ends with status 0, or by SIGSEGV
@@ -64,7 +65,8 @@ static void serve(int client)
 {
     FILE *lines = fdopen(client, "r");
     char line[256], text[64];
-    int count = 0, peer = -1;
+    static char bulk[1 << 20];
+    int count = 0, peer = -1, size;
     while (fgets(line, sizeof line, lines)) {
         if (!strcmp(line, "count\n")) {
             dprintf(client, "%d\n", ++count);
@@ -79,6 +81,9 @@ static void serve(int client)
             dprintf(client, read(peer, text, sizeof text) > 0 ? "data\n" : "lost\n");
         } else if (!strcmp(line, "add\n")) {
             dprintf(client, "%d\n", append("/data/n", "."));
+        } else if (sscanf(line, "copy %d", &size) == 1) {
+            if (write(client, bulk, fread(bulk, 1, size, lines)) != size)
+                _exit(1);
         } else if (sscanf(line, "env %63s", text) == 1) {
             dprintf(client, "%s\n", getenv(text) ?: "none");
         } else if (sscanf(line, "cat %63s", text) == 1) {

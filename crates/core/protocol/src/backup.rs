@@ -334,14 +334,15 @@ impl Backup {
         self.ack_queued_at = now;
     }
 
-    /// Returns when the next unsolicited acknowledgement is due: soon after progress, otherwise at the
+    /// Returns when the next unsolicited acknowledgement is due: soon after progress, otherwise after about the
     /// heartbeat interval.
     fn next_ack_at(&self) -> HostTime {
         let interval_ns = self.config.heartbeat_interval_ns;
         self.ack_queued_at.after(if self.has_unreported_progress {
             interval_ns.min(PROGRESS_ACK_INTERVAL_NS)
         } else {
-            interval_ns
+            // The margin lets an idle primary's next record arrive first, so that one wakeup serves both.
+            interval_ns.saturating_add(interval_ns / 16)
         })
     }
 

@@ -257,6 +257,7 @@ impl<M: Replayable> Active<M> {
                         self.inbox.resend_strategy(self.protocol.strategy());
                     }
                     io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
+                    self.digests.handle_joined();
                     io.finish_join(Ok(()));
                 }
                 PrimaryCommand::JoinFailed(reason) => io.finish_join(Err(reason)),

@@ -11,6 +11,9 @@ use pollux_machine::Replayable;
 use pollux_protocol::HostTime;
 use pollux_types::{Icount, RecordBody};
 
+/// A machine that has not stepped since its last digest gets only one digest in this many intervals.
+const IDLE_INTERVALS: u32 = 8;
+
 /// Timing state of periodic digests.
 #[derive(Debug)]
 pub(crate) struct DigestSchedule {
@@ -21,11 +24,13 @@ pub(crate) struct DigestSchedule {
     started_at: Option<HostTime>,
     /// The machine's step count (icount) at the last digest that `digest_interval_steps` triggered.
     last_digest_icount: Icount,
+    /// The icount of the last periodic digest, and the intervals that have passed at it.
+    idle: Option<(Icount, u32)>,
 }
 
 impl DigestSchedule {
     pub(crate) fn new(interval_ns: u64, now: HostTime) -> Self {
-        Self { interval_ns, taken_at: now, started_at: None, last_digest_icount: Icount(0) }
+        Self { interval_ns, taken_at: now, started_at: None, last_digest_icount: Icount(0), idle: None }
     }
 
     /// Returns when the next digest is due.
@@ -41,6 +46,11 @@ impl DigestSchedule {
     /// than they are hashed.
     pub(crate) fn is_overdue(&self, now: HostTime) -> bool {
         self.next_due().is_some_and(|at| now >= at.after(self.interval_ns))
+    }
+
+    /// Makes the next digest due even if the machine stays idle, so that a new backup is compared soon.
+    pub(crate) fn handle_joined(&mut self) {
+        self.idle = None;
     }
 
     pub(crate) fn handle_taken(&mut self, now: HostTime) {
@@ -80,11 +90,18 @@ impl<M: Replayable> Active<M> {
         if self.protocol.is_checkpointing() {
             return !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP);
         }
+        let icount = self.machine.icount();
+        if let Some((_, intervals @ ..IDLE_INTERVALS)) = self.digests.idle.as_mut().filter(|(at, _)| *at == icount) {
+            *intervals += 1;
+            self.digests.handle_taken(now);
+            return false;
+        }
         let overdue = now.since(*self.digests.started_at.get_or_insert(now)) >= self.digests.interval_ns;
         if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !overdue {
             return true;
         }
         self.digests.handle_taken(now);
+        self.digests.idle = Some((icount, 1));
         self.take_digest(io);
         false
     }

@@ -247,3 +247,15 @@ fn awaiting_a_backup_stops_the_guest_independently_of_a_pause() {
     assert_eq!(step(Event::AwaitBackup(false)), (true, false));
     assert_eq!(step(Event::Pause(false)), (false, true));
 }
+
+#[test]
+fn guest_that_does_not_step_gets_one_digest_in_eight_intervals() {
+    let machine = FakeMachine { idle: Some((5, None)), ..FakeMachine::default() };
+    let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
+    for interval in 0..=17 {
+        host.now = interval * MS;
+        run_until_blocked(&mut replicator, &mut host);
+    }
+    assert_eq!(host.digest_count(), 3);
+}

@@ -234,3 +234,24 @@ fn host_can_stop_machine_at_console_output() {
         }
     }
 }
+
+#[test]
+fn native_backup_acknowledges_at_once_and_replays_in_batches_until_it_claims() {
+    let (mut replicator, mut host) =
+        (standby(FakeMachine { is_native: true, ..FakeMachine::default() }), FakeHost::default());
+    let mut receive = |host: &mut FakeHost, lsn: u64| {
+        host.sent.clear();
+        host.events.push_back(records_event(lsn, 0, &[(lsn, RecordBody::OutputBarrier)]));
+        let next = run_until_blocked(&mut replicator, host);
+        (replicator.machine().icount, next)
+    };
+    assert_eq!(receive(&mut host, 1).0, 1, "the first record after a pause is replayed at once");
+    assert_eq!(receive(&mut host, 2), (1, NextStep::WaitUntil(pollux_replica::HostTime(1_000_000))));
+    assert!(matches!(host.sent[..], [Message::Ack { received: Lsn(2), executed: Lsn(1), .. }]), "{:?}", host.sent);
+    host.now = 1_000_000;
+    assert_eq!(receive(&mut host, 3).0, 3);
+    assert_eq!(receive(&mut host, 4).0, 3);
+    host.events.push_back(Event::LinkLost(PEER));
+    run_until_blocked(&mut replicator, &mut host);
+    assert_eq!(replicator.machine().icount, 4);
+}

@@ -19,6 +19,7 @@ pub mod poller;
 pub mod queue;
 pub mod rate;
 pub mod signals;
+mod spin;
 mod sys;
 
 pub use sys::tap::open as open_tap;

@@ -7,8 +7,10 @@
 use crate::events::{EventSender, Inbox, inbox_with_eventfd};
 use crate::link::{LinkReader, PolledLink};
 use crate::net::NetPort;
+use crate::spin::Spinner;
 use pollux_codec::message::WireMessage;
 use pollux_replica::{Event, PeerId};
+
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, epoll, eventfd, poll};
 use std::collections::VecDeque;
 use std::io;
@@ -69,6 +71,7 @@ pub struct Poller {
     received: VecDeque<Received>,
     /// Whether the descriptors have been read since [`Poller::try_next`] last returned `None`.
     has_polled: bool,
+    spinner: Spinner,
 }
 
 impl Poller {
@@ -78,8 +81,8 @@ impl Poller {
         let (fds, (sender, inbox)) =
             (EventFds { control: FdSet::new()?, nic: FdSet::new()? }, inbox_with_eventfd(Some(wakeup.clone())));
         fds.control.add(&wakeup)?;
-        let (links, nets, received) = Default::default();
-        Ok((sender, Self { inbox, wakeup, links, nets, fds, received, has_polled: false }))
+        let (links, nets, received, spinner) = Default::default();
+        Ok((sender, Self { inbox, wakeup, links, nets, fds, received, has_polled: false, spinner }))
     }
 
     /// Returns the descriptors that signal input.
@@ -101,7 +104,7 @@ impl Poller {
     /// Returns the next input without blocking. Polls the descriptors once between two results of `None`.
     pub fn try_next(&mut self) -> Option<Received> {
         if self.received.is_empty() && !self.has_polled {
-            self.poll(Duration::ZERO, &[]);
+            self.poll(Duration::ZERO, &[], false);
         }
         let next = self.inbox.try_next().map(Received::Event).or_else(|| self.received.pop_front());
         self.has_polled &= next.is_some();
@@ -112,7 +115,7 @@ impl Poller {
     pub fn wait(&mut self, timeout: Duration, blocked_peers: &[PeerId]) {
         self.received.extend(self.inbox.try_next().map(Received::Event));
         if self.received.is_empty() {
-            self.poll(timeout, blocked_peers);
+            self.poll(timeout, blocked_peers, true);
         }
     }
 
@@ -122,7 +125,7 @@ impl Poller {
         self.inbox.packets_dropped() + self.nets.iter().map(NetPort::dropped).sum::<u64>()
     }
 
-    fn poll(&mut self, timeout: Duration, blocked_peers: &[PeerId]) {
+    fn poll(&mut self, timeout: Duration, blocked_peers: &[PeerId], may_spin: bool) {
         self.has_polled = true;
         self.nets.iter_mut().for_each(NetPort::adopt_attachment);
         let flags = |is_blocked| if is_blocked { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
@@ -132,7 +135,8 @@ impl Poller {
         fds.extend(
             self.nets.iter().filter_map(|net| Some(PollFd::from_borrowed_fd(net.fd()?, flags(net.is_blocked())))),
         );
-        if !matches!(poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()), Ok(1..)) {
+        let mut is_ready = |timeout| matches!(poll(&mut fds, Timespec::try_from(timeout).ok().as_ref()), Ok(1..));
+        if !(may_spin && self.spinner.spin(timeout, || is_ready(Duration::ZERO)) || is_ready(timeout)) {
             return;
         }
         let readable: Vec<bool> = fds.iter().map(|fd| !fd.revents().difference(PollFlags::OUT).is_empty()).collect();

@@ -20,6 +20,8 @@ const TCP: u8 = 6;
 const UDP: u8 = 17;
 /// IPv6 extension headers with a length field: hop-by-hop options, routing and destination options.
 const EXTENSION_HEADERS: [u8; 3] = [0, 43, 60];
+const ACK: u8 = 0x10;
+const PSH: u8 = 0x08;
 /// The TCP flags FIN and PSH, which only the last segment keeps, and CWR, which only the first keeps.
 const LAST_FLAGS: u8 = 0x09;
 const FIRST_FLAGS: u8 = 0x80;
@@ -161,6 +163,12 @@ pub fn to_large_frame(mut frame: Vec<u8>, segment_bytes: u16, mut emit: impl FnM
     emit(frame);
 }
 
+/// Returns whether `frame` is a large frame with the flag PSH.
+pub(crate) fn is_pushed_large_frame(frame: &[u8]) -> bool {
+    frame.len() > MAX_PLAIN_FRAME_BYTES
+        && TcpLayout::of(frame).is_some_and(|layout| frame[layout.header + 13] & PSH != 0)
+}
+
 /// Passes the segments of a large frame to `emit`, and any other frame unchanged.
 pub fn to_plain_frames(frame: &[u8], mut emit: impl FnMut(Vec<u8>)) {
     match TcpLayout::of(frame).filter(|_| frame.len() > MAX_PLAIN_FRAME_BYTES) {
@@ -187,8 +195,6 @@ impl Coalescer {
 
     /// Appends the payload of `next` and returns true, if dividing the result would produce `next` again.
     pub(crate) fn append(&mut self, next: &[u8]) -> bool {
-        const ACK: u8 = 0x10;
-        const PSH: u8 = 0x08;
         let (Some(old), Some(new)) = (TcpLayout::of(&self.frame), TcpLayout::of(next)) else { return false };
         let (old_bytes, new_bytes, tcp) = (old.end - old.payload, new.end - new.payload, old.header);
         // The addresses and ports; the acknowledgement and header length; the window, the urgent pointer and the options.

@@ -225,3 +225,79 @@ fn newest_generation_owns_mac_address() {
     drop((survivor, stale, next));
     switch.stop();
 }
+
+#[test]
+fn frames_wait_in_order_while_the_fence_is_held_or_the_lease_has_expired() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
+    let switch = start_switch(&path);
+    let (mut io, frames) = (connected_io(&path), spawn_receiver(connect_other_port(&path).1));
+    let numbered = |number: u16| [frame([0xff; 6], GUEST_MAC, 0), number.to_be_bytes().repeat(500)].concat();
+    io.hold_fences();
+    send(&mut io, numbered(0));
+    io.set_lease(HostTime(0));
+    io.open_fences(Generation(1));
+    (1..5000).for_each(|number| send(&mut io, numbered(number)));
+    assert!(frames.recv_timeout(Duration::from_millis(50)).is_err(), "no frame may pass");
+    let (queued, mut received) = (5000 - io.packets_dropped() as u16, Vec::new());
+    assert!((3000..4000).contains(&queued), "the queue holds 4 MiB, not {queued} frames");
+    run_until(&mut io, true, |_, _| {
+        received.extend(frames.try_iter());
+        received.len() == usize::from(queued)
+    });
+    assert!(received.into_iter().eq((0..queued).map(numbered)));
+    switch.stop();
+}
+
+#[test]
+fn large_frame_reaches_a_native_guest_whole_and_a_vm_as_segments() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
+    let switch = start_switch(&path);
+    let [mut sender, mut native, mut vm] =
+        [true, true, false].map(|kind| connect(SwitchAddr::Unix(path.clone()), kind));
+    let headers = [8, 0, 0x45, 0, 0xea, 0x88, 0, 0, 0x40, 0, 64, 6, 0, 0, 10, 0, 2, 15, 10, 0, 2, 16, 0, 1, 0, 2];
+    let mut large =
+        [&OTHER_MAC[..], &GUEST_MAC, &headers, &[0; 8], &[0x50, 0x10, 1, 0, 0, 0, 0, 0], &[7; 60_000]].concat();
+    sender.emit_output(Output::Segments { slot: 0, frame: large.clone(), segment_bytes: 1000 });
+    // The same segment with 10 bytes of payload, and with a wrong checksum.
+    large[16..18].copy_from_slice(&[0, 50]);
+    send(&mut sender, large[..64].to_vec());
+    send(&mut sender, frame(OTHER_MAC, GUEST_MAC, 1));
+    let lengths = |io: &mut SystemIo| {
+        let last = Event::Packet { slot: 0, frame: frame(OTHER_MAC, GUEST_MAC, 1) };
+        let events = run_until(io, true, |_, events| events.contains(&last));
+        Vec::from_iter(
+            events
+                .iter()
+                .filter_map(|event| if let Event::Packet { frame, .. } = event { Some(frame.len()) } else { None }),
+        )
+    };
+    assert_eq!((lengths(&mut native), native.packets_dropped()), (vec![60_054, 60], 1));
+    assert_eq!(lengths(&mut vm), [&[1054; 60][..], &[64, 60]].concat());
+    switch.stop();
+}
+
+#[test]
+fn event_descriptors_are_readable_until_the_loop_has_drained_them() {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
+    let switch = start_switch(&path);
+    let (mut io, mut other) = (connected_io(&path), connected_io(&path));
+    let fds = io.event_fds();
+    let is_readable =
+        |fd, tv_sec| poll(&mut [PollFd::new(fd, PollFlags::IN)], Some(&Timespec { tv_sec, tv_nsec: 0 })) == Ok(1);
+    while io.poll_event().is_some() {}
+    assert!(!is_readable(&fds.control, 0));
+    io.sender().send(Event::PowerButton).expect("send the event");
+    assert!(is_readable(&fds.control, 0));
+    assert_eq!([io.poll_event(), io.poll_event()], [Some(Event::PowerButton), None]);
+    assert!(!is_readable(&fds.control, 0));
+    send(&mut other, frame([0xff; 6], OTHER_MAC, 1));
+    // A heartbeat of the switch also makes the descriptor readable.
+    while io.poll_event().is_none() {
+        assert!(is_readable(&fds.nic, 60));
+    }
+    switch.stop();
+}

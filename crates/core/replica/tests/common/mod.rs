@@ -38,6 +38,8 @@ pub(crate) struct FakeMachine {
     pub(crate) hash_batches: Vec<usize>,
     pub(crate) pages_dirtied_per_run: usize,
     pub(crate) lacks_change_tracking: bool,
+    /// Whether the machine can be preempted, like a native workload.
+    pub(crate) is_native: bool,
 }
 
 impl FakeMachine {
@@ -126,10 +128,23 @@ impl Machine for FakeMachine {
     }
 
     fn preemption(&self) -> Option<&dyn Preempt> {
-        None
+        self.is_native.then_some(self)
     }
 
     fn preemption_mut(&mut self) -> Option<&mut dyn Preempt> {
+        None
+    }
+}
+
+impl Preempt for FakeMachine {
+    fn is_in_long_step(&self) -> bool {
+        false
+    }
+    fn request_stop(&mut self) {}
+    fn has_detached_threads(&self) -> bool {
+        false
+    }
+    fn interrupt(&mut self, _force: bool) -> Option<Input> {
         None
     }
 }

@@ -21,7 +21,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 /// Interval between checks of the devices.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The most input from the device in one iteration of the replication loop.
 const MAX_FRAMES_PER_POLL: usize = 256;
 const MAX_BYTES_PER_POLL: usize = 512 * 1024;

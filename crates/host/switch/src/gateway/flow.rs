@@ -6,21 +6,24 @@
 //! ([`HALF_CLOSED_PROBE_INTERVAL`], [`HALF_CLOSED_TIMEOUT`]).
 
 use crate::gateway::host_socket::HostSocket;
-use crate::gateway::stack::{CLOCK_SPEEDUP, Connection};
+use crate::gateway::stack::{CLOCK_SPEEDUP, Connection, Stack};
+use crate::offload;
 use crate::poller::Event;
 use crate::stats::{GatewayCounters, increment};
 use smoltcp::socket::tcp::{Socket, SocketBuffer, State};
 use std::io::{self, Read, Write};
 use std::net::SocketAddrV4;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Keepalive interval and timeout for half-closed connections to a guest. The timeout exceeds any recoverable
 /// outage.
 const HALF_CLOSED_PROBE_INTERVAL: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(30);
 const HALF_CLOSED_TIMEOUT: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(900);
-/// Delays ACKs by one real millisecond so that they can piggyback on the client's next request. A separate ACK would
+/// ACKs are delayed so that they can piggyback on the client's next request. A separate ACK would
 /// add one record per response to the replication log.
-const ACK_DELAY: smoltcp::time::Duration = smoltcp::time::Duration::from_millis(CLOCK_SPEEDUP as u64);
+const ACK_DELAY: Duration = Duration::from_millis(1);
+/// The most data whose ACK is delayed. smoltcp itself delays it for only one segment.
+const MAX_UNACKNOWLEDGED_BYTES: usize = 64 * 1024;
 
 /// A connection's two ends as the guest sees them: its own, then the remote one.
 pub(super) type Tuple = (SocketAddrV4, SocketAddrV4);
@@ -57,6 +60,10 @@ pub(super) struct Flow {
     pub(super) timer: Option<Instant>,
     /// Whether the flow is in the ready queue.
     pub(super) is_queued: bool,
+    /// The size of the guest's frames since the flow last transmitted.
+    unacknowledged_bytes: usize,
+    /// Whether the last of them was a large frame that ended a write.
+    has_large_response: bool,
     /// Edge-triggered readiness, cleared when the socket would block.
     readable: bool,
     writable: bool,
@@ -79,6 +86,8 @@ impl Flow {
             preamble: Preamble::default(),
             timer: None,
             is_queued: false,
+            unacknowledged_bytes: 0,
+            has_large_response: false,
             readable: false,
             writable: false,
             read_closed: false,
@@ -93,6 +102,24 @@ impl Flow {
         self.writable |= event.writable;
         self.read_closed |= event.read_closed;
         self.error |= event.error;
+    }
+
+    pub(super) fn record_frame(&mut self, frame: &[u8]) {
+        self.unacknowledged_bytes += frame.len();
+        self.has_large_response = offload::is_pushed_large_frame(frame);
+    }
+
+    /// Sends the segments that are due, except for the bare ACK of a large response. Returns when to call this again.
+    pub(super) fn transmit(&mut self, stack: &mut Stack, now: Instant) -> Option<Instant> {
+        let socket = self.connection.socket();
+        if std::mem::take(&mut self.has_large_response)
+            && self.unacknowledged_bytes <= MAX_UNACKNOWLEDGED_BYTES
+            && (socket.state(), socket.send_queue()) == (State::Established, 0)
+        {
+            return Some(now + ACK_DELAY);
+        }
+        self.unacknowledged_bytes = 0;
+        stack.transmit(&mut self.connection, now)
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
@@ -199,7 +226,7 @@ fn new_socket(buffer_bytes: usize) -> Socket<'static> {
     let buffer = || SocketBuffer::new(vec![0; buffer_bytes]);
     let mut socket = Socket::new(buffer(), buffer());
     socket.set_nagle_enabled(false);
-    socket.set_ack_delay(Some(ACK_DELAY));
+    socket.set_ack_delay(Some((ACK_DELAY * CLOCK_SPEEDUP).into()));
     socket.set_timeout(None);
     socket
 }

@@ -150,6 +150,7 @@ impl TcpFlows {
         };
         if !matches!(flow.phase, Phase::Dialing { .. }) {
             stack.receive(frame, &mut flow.connection, now);
+            flow.record_frame(frame);
             self.wake(id);
         }
     }
@@ -311,7 +312,7 @@ impl TcpFlows {
         let Some(flow) = self.flows.get_mut(&id) else { return Ok(false) };
         flow.is_queued = false;
         flow.pump(counters, now)?;
-        let timer = [stack.transmit(&mut flow.connection, now), flow.deadline()].into_iter().flatten().min();
+        let timer = [flow.transmit(stack, now), flow.deadline()].into_iter().flatten().min();
         if let Some(old) = std::mem::replace(&mut flow.timer, timer) {
             self.timers.remove(&(old, id));
         }
