@@ -23,6 +23,8 @@ mod mesh;
 mod fabric;
 #[path = "../../crates/host/switch/src/gateway/mod.rs"]
 mod gateway;
+#[path = "../../crates/host/switch/src/offload.rs"]
+mod offload;
 #[path = "../../crates/host/switch/src/owners.rs"]
 mod owners;
 #[path = "../../crates/host/switch/src/poller.rs"]

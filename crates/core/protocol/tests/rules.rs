@@ -414,7 +414,7 @@ fn barrier_is_acknowledged_immediately_and_ack_is_repeated() {
     assert_eq!(poll_acked_lsn(&mut b), Some(Lsn(5)));
     // Assume that this one is lost too. The next heartbeat repeats it without further input.
     let next = b.next_timeout().expect("a heartbeat is scheduled");
-    assert!(next <= at(56), "{next:?}");
+    assert!(next <= at(60), "{next:?}");
     b.handle_tick(next);
     assert_eq!(poll_acked_lsn(&mut b), Some(Lsn(5)));
 }

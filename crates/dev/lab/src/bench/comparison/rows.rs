@@ -102,7 +102,7 @@ const NGINX: Program = Program {
 };
 
 const MEMCACHED: Program =
-    Program { paths: "/usr/bin/memcached", setup: "", start: "exec memcached -u nobody -t 4 -p 8000", probe: "" };
+    Program { paths: "/usr/bin/memcached", setup: "", start: "exec memcached -u daemon -t 4 -p 8000", probe: "" };
 
 /// Shell functions for a program's scripts.
 pub const SERVER_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin HOME=/tmp LC_ALL=C; cd /tmp
