@@ -1,4 +1,4 @@
-//! Fuzzes decoding the responses of a native workload's sandboxed process, and scanning machine code for `cpuid` and
+//! Fuzzes decoding a native workload's preemption events and page hashes, and scanning machine code for `cpuid` and
 //! other non-deterministic instructions.
 #![no_main]
 

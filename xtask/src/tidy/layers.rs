@@ -5,7 +5,7 @@ use super::{Problems, tree::Tree};
 
 const ROOT: &str = "crates/linux/libos/src/";
 /// From the lowest to the highest. A module that is not listed is shared by all, and lies below them.
-const LAYERS: [&str; 13] = [
+const LAYERS: [&str; 14] = [
     "signal",
     "mm",
     "fs",
@@ -15,6 +15,7 @@ const LAYERS: [&str; 13] = [
     "tty",
     "net",
     "procfs",
+    "scheduler",
     "syscall",
     "start",
     "exec_sessions",

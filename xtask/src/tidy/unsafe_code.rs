@@ -5,12 +5,13 @@ use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
 /// The allowlist: files, and directories with a trailing `/`.
-const ALLOWED: [&str; 6] = [
+const ALLOWED: [&str; 7] = [
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
     "crates/riscv/jit/src/memory.rs",
     "crates/riscv/jit/src/enter.rs",
     "crates/linux/native/src/native/sys/",
+    "crates/linux/native/src/sys/",
     "guests/orbit/orbit.rs",
 ];
 

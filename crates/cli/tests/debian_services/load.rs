@@ -58,7 +58,12 @@ pub struct LoadResult {
 }
 
 /// Loads the service that `process` runs, and calls `fault` once in the middle.
-pub fn run_load_test(service: &Service, address: SocketAddr, process: &mut Process, fault: fn(&Process)) -> LoadResult {
+pub fn run_load_test(
+    service: &Service,
+    address: SocketAddr,
+    process: &mut Process,
+    fault: impl FnOnce(&Process) + Send,
+) -> LoadResult {
     let (mut connection, first) = wait_for("the service responds", || {
         assert!(process.is_running(), "the service has exited");
         let mut connection = Connection::open(address)?;

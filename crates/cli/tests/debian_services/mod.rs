@@ -17,14 +17,18 @@ mod patches;
 mod services;
 mod strace;
 
-use crate::common::{HostConfig, Process, Switch, build_root, spawn, strings, wait_paired};
+use crate::common::{
+    HostConfig, Process, Switch, build_root, spawn, start_synced_backup, strings, wait_for_role, wait_paired,
+};
 use load::{TIMEOUT, run_load_test};
+use pollux_api::Role;
 use rustix::process::Signal;
 use services::{SERVICES, Service};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 /// The port on which every service listens.
 const PORT: u16 = 8000;
@@ -135,6 +139,37 @@ fn check_failover(test_case: &ServiceTest<'_>) -> String {
     format!("{before} + {after} | {:.2} s | {}", result.longest_wait.as_secs_f64(), result.background)
 }
 
+#[test]
+#[ignore = "needs Debian packages and pgbench"]
+fn soak_postgresql_and_redis_survive_100_failovers_each() {
+    for_each_service(|name| ["postgres", "redis"].contains(&name), |test_case| check_many_failovers(test_case, 100));
+}
+
+/// Adds a backup under load and kills the primary at a varying moment, `count` times. Returns the table row.
+fn check_many_failovers(test_case: &ServiceTest<'_>, count: u64) -> String {
+    let ((_switch, address), dir) = (test_case.start_switch(), test_case.dir);
+    let mut first = HostConfig::default().start_unprotected_primary(dir, "vm", &test_case.flags("vm", LARGE_BYTES));
+    let mut survivor: Option<Process> = None;
+    let fail_repeatedly = |first: &Process| {
+        let mut primary = "vm".to_owned();
+        for round in 0..count {
+            let name = format!("backup{round}");
+            let backup = start_synced_backup(dir, &primary, &name, &test_case.flags(&name, LARGE_BYTES));
+            std::thread::sleep(Duration::from_micros(round * 7919 % 200_000));
+            survivor.as_ref().unwrap_or(first).signal(Signal::KILL);
+            wait_for_role(dir, &name, Role::Unprotected);
+            (primary, survivor) = (name, Some(backup));
+        }
+    };
+    let result = run_load_test(test_case.service, address, &mut first, fail_repeatedly);
+    format!(
+        "{count} failovers | {} | {:.2} s | {}",
+        result.responses[1],
+        result.longest_wait.as_secs_f64(),
+        result.background
+    )
+}
+
 /// Returns `taskset` prefixes for the first and the last CPU that this process may use.
 fn taskset_prefixes() -> [Vec<String>; 2] {
     let status = std::fs::read_to_string("/proc/self/status").expect("read the allowed CPUs");
@@ -145,14 +180,15 @@ fn taskset_prefixes() -> [Vec<String>; 2] {
 
 #[test]
 #[ignore = "needs Debian packages and pgbench"]
-fn soak_services_replay_on_another_core() {
+fn soak_services_replay_on_another_core_with_more_workers() {
     for_each_service(
         |_| true,
         |test_case| {
             let ((_switch, address), [first_cpu, last_cpu], log) =
                 (test_case.start_switch(), taskset_prefixes(), test_case.path("recording"));
             let args = ["debug", "record", "--log", &log, "--digest-steps", &DIGEST_STEPS.to_string()];
-            let mut recorder = test_case.start(&first_cpu, &args, SMALL_BYTES);
+            let mut recorder =
+                test_case.start(&[strings(&["env", "POLLUX_WORKERS=3"]), first_cpu].concat(), &args, SMALL_BYTES);
             run_load_test(test_case.service, address, &mut recorder, |_| ());
             recorder.signal(Signal::TERM);
             recorder.wait(TIMEOUT).expect("the process exits");

@@ -12,17 +12,20 @@ const TRAPPED: [&str; 5] = ["cpuid", "xgetbv", "rdrand", "rdseed", "rdpid"];
 const TABLE_DISTANCE: u64 = 200;
 
 /// Returns the file offset of the byte after `0f` in each trapped instruction, and whether it seems to lie in a table.
-fn disassemble(path: &Path) -> BTreeMap<u64, bool> {
+/// Also returns the offset of the second byte of each `pause`.
+fn disassemble(path: &Path) -> (BTreeMap<u64, bool>, BTreeSet<u64>) {
     let mut objdump = Command::new("objdump");
     let mut objdump = objdump.args(["-d", "-w", "-F"]).arg(path).stdout(Stdio::piped()).spawn().expect("run objdump");
     let hex = |text: &str| u64::from_str_radix(text.trim().trim_end_matches([')', ':']), 16).ok();
-    let (mut bias, mut sites, mut invalid) = (0, Vec::new(), BTreeSet::new());
+    let (mut bias, mut sites, mut invalid, mut pauses) = (0, Vec::new(), BTreeSet::new(), BTreeSet::new());
     for line in BufReader::new(objdump.stdout.take().expect("the output is piped")).lines().map_while(Result::ok) {
         let mut columns = line.split('\t');
         if let (Some(addr), Some(bytes), Some(text)) = (columns.next(), columns.next(), columns.next()) {
             let offset = || hex(addr).expect("the address is hexadecimal").wrapping_sub(bias);
             if text.contains("(bad)") {
                 invalid.insert(offset());
+            } else if bytes.trim() == "f3 90" {
+                pauses.insert(offset() + 1);
             } else if text.split(' ').any(|word| TRAPPED.contains(&word)) {
                 sites.push(offset() + bytes.split(' ').take_while(|byte| *byte != "0f").count() as u64 + 1);
             }
@@ -35,7 +38,7 @@ fn disassemble(path: &Path) -> BTreeMap<u64, bool> {
     let has_invalid = |range| invalid.range(range).next().is_some();
     let is_in_table =
         |at: u64| has_invalid(at.saturating_sub(TABLE_DISTANCE)..at) && has_invalid(at..at + TABLE_DISTANCE);
-    sites.into_iter().map(|at| (at, is_in_table(at))).collect()
+    (sites.into_iter().map(|at| (at, is_in_table(at))).collect(), pauses)
 }
 
 fn check_root(test: &ServiceTest<'_>) -> String {
@@ -50,12 +53,17 @@ fn check_root(test: &ServiceTest<'_>) -> String {
         if !is_x86_64 || !CHECKED.lock().unwrap().insert((name.clone(), bytes.len())) {
             continue;
         }
-        let patched = pollux_native::patched_positions(&bytes);
+        let positions = pollux_native::patched_positions(&bytes).into_iter();
+        let (yielding, patched): (Vec<_>, Vec<_>) = positions.partition(|&at| bytes[at as usize] == 0x90);
         let has_opcode = bytes
             .windows(3)
             .any(|bytes| matches!(bytes, [0x0f, 0xa2, _] | [0x0f, 1, 0xd0] | [0x0f, 0xc7, 0xf0..=0xff]));
         std::fs::write(&path, &bytes).expect("extract the file");
-        let found = if has_opcode { disassemble(&path) } else { BTreeMap::new() };
+        let (found, pauses) = if has_opcode || !yielding.is_empty() { disassemble(&path) } else { Default::default() };
+        assert!(
+            yielding.iter().all(|at| pauses.contains(at)),
+            "{name}: patched {yielding:x?}, but `pause` is at {pauses:x?}"
+        );
         let code: Vec<_> = found.iter().filter(|(_, is_in_table)| !**is_in_table).map(|(at, _)| *at).collect();
         assert!(patched == code, "{name}: patched {patched:x?}, but objdump finds {found:x?}");
         (files, sites) = (files + 1, sites + patched.len());

@@ -20,6 +20,7 @@
 #define PAGE 4096L
 #define STUBS 0x60000L
 #define LIBRARY_OS 0x600000000000L
+#define MAILBOX ((1L << 61) + (1L << 39))
 #define must(what) ((what) ? (void)0 : (printf("line %d: %s\n", __LINE__, #what), exit(9)))
 
 static char *map(long bytes, int rights)
@@ -82,16 +83,53 @@ static void odd_places(void)
 
 /* Finds a syscall instruction in the runner's code, which the filter allows, and tries to create a directory with
  * it. */
-static void escape(void)
+/* Makes a syscall from the worker's own code, for which seccomp has other rules than for the guest's. */
+static long host_syscall(long number, long a, long b, long c, long d, long e, long f)
 {
-    /* The runner's return address follows the registers that GS points to. */
+    /* The worker's return address follows the registers that GS points to. */
     long word = 0;
     for (long at = 640; word >> 40 < 0x55 || word >> 40 >= 0x70; at += 8)
         asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
     char *call = (char *)word;
     while (call[0] != 0x0f || call[1] != 0x05)
         call++;
-    asm volatile("jmp *%0" : : "r"(call), "a"(SYS_mkdir), "D"("escaped"), "S"(0777));
+    register long r10 asm("r10") = d, r8 asm("r8") = e, r9 asm("r9") = f;
+    asm volatile("jmp *%0" : : "b"(call), "a"(number), "D"(a), "S"(b), "d"(c), "r"(r10), "r"(r8), "r"(r9));
+}
+
+static void escape(void)
+{
+    host_syscall(SYS_mkdir, (long)"escaped", 0777, 0, 0, 0, 0);
+}
+
+/* Continues in a child that has a worker of its own. */
+static void move_to_another_worker(void)
+{
+    for (int round = 0; round < 3; round++) {
+        if (fork())
+            exit(status_of_child() ? 3 : 4);
+        usleep(300000);
+    }
+}
+
+static void escape_from_child(void)
+{
+    move_to_another_worker();
+    escape();
+}
+
+static void exit_worker(void)
+{
+    move_to_another_worker();
+    host_syscall(SYS_exit_group, 0, 0, 0, 0, 0, 0);
+}
+
+/* Overwrites the counts, lengths and indices that the host process reads. */
+static void forge_mailbox(void)
+{
+    static char ones[PAGE];
+    memset(ones, 0xff, sizeof ones);
+    host_syscall(SYS_pwrite64, 1, (long)ones, sizeof ones, MAILBOX, 0, 0);
 }
 
 static void own_seccomp(void)
@@ -291,5 +329,6 @@ int main(int, char **words)
     SCENARIO(signal_storm); SCENARIO(map_bomb); SCENARIO(memory_bomb); SCENARIO(fork_bomb); SCENARIO(forks);
     SCENARIO(spin); SCENARIO(large_spin); SCENARIO(cut_code); SCENARIO(moved_code); SCENARIO(files);
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
+    SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox);
     return 2;
 }

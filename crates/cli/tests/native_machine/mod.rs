@@ -25,9 +25,13 @@ impl Guest {
     }
 
     fn start(&self, scenario: &str, args: &[&str]) -> Process {
+        self.start_with(&[], scenario, args)
+    }
+
+    fn start_with(&self, wrapper: &[String], scenario: &str, args: &[&str]) -> Process {
         let memory = if scenario.starts_with("large") { "--memory=256M" } else { "--memory=64M" };
         let rest = ["--name=vm", memory, "--", &self.path("guest"), scenario];
-        spawn(self.0.path(), scenario, &[], &strings(&[args, &rest].concat()))
+        spawn(self.0.path(), scenario, wrapper, &strings(&[args, &rest].concat()))
     }
 
     /// Runs a scenario. Returns the exit status and the output.
@@ -75,6 +79,29 @@ fn forked_processes_have_private_pages() {
 }
 
 #[test]
+fn recording_replays_with_any_number_of_workers() {
+    let (guest, workers) = (Guest::new(), |count: u32| strings(&["env", &format!("POLLUX_WORKERS={count}")]));
+    let succeeds = |mut process: Process| {
+        let status = process.wait(Duration::from_secs(120));
+        assert!(status.is_some_and(|status| status.success()), "{}", process.log());
+    };
+    for (recorded, replayed) in [(1, [2, 64]), (64, [1, 2])] {
+        let log = guest.path(&format!("{recorded}.rec"));
+        succeeds(guest.start_with(
+            &workers(recorded),
+            "forks",
+            &["debug", "record", "--log", &log, "--digest-steps", "50"],
+        ));
+        for count in replayed {
+            succeeds(spawn(guest.0.path(), "replay", &workers(count), &strings(&["debug", "replay", &log])));
+        }
+    }
+    let mut refused = guest.start_with(&workers(65), "forks", &["run"]);
+    assert!(refused.wait(Duration::from_secs(120)).is_some_and(|status| !status.success()));
+    assert!(refused.log().contains("POLLUX_WORKERS must be a number from 1 to 64"), "{}", refused.log());
+}
+
+#[test]
 fn out_of_memory_ends_the_workload_with_a_message() {
     let guest = Guest::new();
     for scenario in ["memory_bomb", "fork_bomb"] {
@@ -86,12 +113,12 @@ fn out_of_memory_ends_the_workload_with_a_message() {
 #[test]
 fn attack_on_the_library_os_is_contained() {
     let guest = Guest::new();
-    for scenario in ["wild_stores", "into_stubs", "escape"] {
+    for scenario in ["wild_stores", "into_stubs", "escape", "escape_from_child", "forge_mailbox", "exit_worker"] {
         let (status, output) = guest.run(scenario, &["run"]);
         let is_reported = status == 1 && output.contains("the guest process failed");
         assert!(is_reported || scenario == "into_stubs" && status == 0, "{scenario}: {status}: {output}");
         assert!(
-            scenario != "escape" || output.contains("signal 31 "),
+            !scenario.starts_with("escape") || output.contains("signal 31 "),
             "the seccomp filter has not killed it: {output}"
         );
     }

@@ -18,7 +18,7 @@ pub struct VersionRange {
 
 /// The versions that this build supports: only `pollux_types::MACHINE_REVISION`, because replicas of
 /// different revisions would diverge.
-pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { oldest: 5, newest: 5 };
+pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { oldest: 6, newest: 6 };
 
 impl VersionRange {
     /// Returns whether the ranges have a version in common.

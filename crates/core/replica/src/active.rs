@@ -18,6 +18,7 @@ use crate::disks::{DiskMode, DiskModes};
 use crate::handover::HandoverState;
 use crate::host_io::{DiskCompletion, DiskFault, Event, HostIo, ReplicaEvent};
 use crate::inbox::Inbox;
+use crate::joining::is_between_steps;
 use crate::pacer::{Pacer, Pacing};
 use crate::shutdown::ShutdownState;
 use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
@@ -36,6 +37,8 @@ const MIN_SLICE_STEPS: u64 = 1_000;
 /// Maximum run time charged for one time slice. A longer slice was delayed by the host, and must not lengthen
 /// the throttling pause.
 const MAX_COUNTED_SLICE_NS: u64 = 2_000_000;
+/// The same for a native workload, in which one syscall, such as `execve`, can take that long.
+const MAX_COUNTED_NATIVE_SLICE_NS: u64 = 20_000_000;
 
 /// The state of the replication loop on the primary.
 #[derive(Debug)]
@@ -64,6 +67,8 @@ pub struct Active<M> {
     last_wake_icount: Option<Icount>,
     /// End of the current throttling pause.
     run_not_before: HostTime,
+    /// Run time since the last throttling pause. A pause cannot begin while the machine still runs.
+    unthrottled_ns: u64,
     /// Limits the next run to one step, because a caller needs the machine at a step boundary.
     pub(crate) wants_step_boundary: bool,
     /// Also preempts a long computation to reach the step boundary.
@@ -92,6 +97,7 @@ impl<M: Replayable> Active<M> {
             digests: DigestSchedule::new(config.digest_interval_ns, now),
             checkpoints: CheckpointBuilder::default(),
             run_not_before: now,
+            unthrottled_ns: 0,
             wants_step_boundary: false,
             force_step_boundary: false,
             config,
@@ -141,7 +147,10 @@ impl<M: Replayable> Active<M> {
             RunMode::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
         };
         // Pause only at a step boundary, where a snapshot or a takeover is possible.
-        if (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested() && !self.machine.is_mid_step() {
+        let should_pause = (self.is_paused || self.awaits_backup) && !self.shutdown.is_stop_requested();
+        if should_pause && is_between_steps(&self.machine) {
+            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
+        } else if should_pause {
             // Keep flushing, so that a new backup can join while the workload is paused.
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
             return self
@@ -161,8 +170,10 @@ impl<M: Replayable> Active<M> {
             return next;
         }
         self.deliver_pending_input(io);
-        let run_ns = self.run_slice(io);
-        self.protocol.add_run_time(run_ns.min(MAX_COUNTED_SLICE_NS));
+        let max_ns =
+            if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE_NS } else { MAX_COUNTED_SLICE_NS };
+        let run_ns = self.run_slice(io).min(max_ns);
+        self.protocol.add_run_time(run_ns);
         let now = io.now();
         if self.shutdown.has_exited() {
             return self.step_shutdown(io, now);
@@ -173,12 +184,22 @@ impl<M: Replayable> Active<M> {
         }
         // Hash after the release, so that outputs do not wait for it.
         self.advance_digest(io, now);
-        if share < 1000 && run_ns > 0 {
-            let counted_ns = run_ns.min(MAX_COUNTED_SLICE_NS);
-            self.run_not_before = now.after(counted_ns * (1000 - share) / share);
-            return self.wait_until(now, [Some(self.run_not_before), None]);
+        self.throttle(now, run_ns, share)
+    }
+
+    /// Starts the pause that limits the guest to `share` permille of the time, after it has run for `run_ns`.
+    fn throttle(&mut self, now: HostTime, run_ns: u64, share: u64) -> NextStep {
+        self.unthrottled_ns =
+            if share < 1000 { (self.unthrottled_ns + run_ns).min(MAX_COUNTED_NATIVE_SLICE_NS) } else { 0 };
+        if self.unthrottled_ns == 0 || self.is_in_long_step() {
+            return NextStep::Continue;
         }
-        NextStep::Continue
+        self.run_not_before = now.after(core::mem::take(&mut self.unthrottled_ns) * (1000 - share) / share);
+        self.wait_until(now, [Some(self.run_not_before), None])
+    }
+
+    fn is_in_long_step(&self) -> bool {
+        self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step())
     }
 
     fn handle_event(&mut self, now: HostTime, event: Event) {
@@ -346,10 +367,10 @@ impl<M: Replayable> Active<M> {
     /// would never reach an epoch boundary.
     pub(crate) fn may_deliver(&self) -> bool {
         let at = self.machine.icount();
-        !self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step())
+        !self.is_in_long_step()
             && (self.protocol.strategy().can_deliver_at(at)
                 || self.last_wake_icount == Some(at)
-                || self.machine.is_mid_step())
+                || is_between_steps(&self.machine))
     }
 
     /// Logs a record and, if it is an input, applies it to the machine at the same icount.
@@ -375,9 +396,16 @@ impl<M: Replayable> Active<M> {
             self.log_and_apply(io, RecordBody::Input(clock));
         }
         let force_step_boundary = core::mem::take(&mut self.force_step_boundary);
-        if self.may_deliver() && self.preempt_step(io, force_step_boundary) && force_step_boundary {
+        if self.may_deliver()
+            && self.preempt_step(io, force_step_boundary)
+            && force_step_boundary
+            && !is_between_steps(&self.machine)
+        {
             // The machine is now at the requested step boundary.
             return 0;
+        }
+        if self.is_in_long_step() && self.has_pending_input() {
+            self.machine.preemption_mut().into_iter().for_each(|preemption| preemption.request_stop());
         }
         let from = self.machine.icount();
         let slice_ns = if self.machine.preemption().is_some() { NATIVE_SLICE_NS } else { SLICE_NS };

@@ -43,6 +43,11 @@ pub enum JoinStart {
     Unavailable,
 }
 
+/// Returns whether any thread of the machine is between two steps.
+pub(crate) fn is_between_steps(machine: &impl Replayable) -> bool {
+    machine.is_mid_step() || machine.preemption().is_some_and(|preemption| preemption.has_detached_threads())
+}
+
 impl<M: Replayable> Replicator<M> {
     /// Prepares a snapshot for a joining backup. Call this between loop iterations until the result is not `Retry`.
     /// `requested_at` is the time of the first call.
@@ -56,7 +61,7 @@ impl<M: Replayable> Replicator<M> {
     /// Returns whether the machine is at a step boundary (between two instructions or syscalls), where a snapshot is
     /// consistent. If not, makes it stop at one soon.
     pub fn request_step_boundary(&mut self) -> bool {
-        let is_mid_step = self.machine().is_mid_step();
+        let is_mid_step = is_between_steps(self.machine());
         if let Self::Active(active) = self {
             active.wants_step_boundary |= is_mid_step;
             active.force_step_boundary |= is_mid_step;
@@ -119,7 +124,7 @@ impl<M: Replayable> Active<M> {
         if !matches!(role, Role::Unprotected | Role::Primary) || self.shutdown.has_exited() {
             return JoinStart::Unavailable;
         }
-        if self.machine.is_mid_step() {
+        if is_between_steps(&self.machine) {
             (self.wants_step_boundary, self.force_step_boundary) = (true, true);
             return JoinStart::Retry;
         }

@@ -12,6 +12,7 @@ use pollux_api::{CheckpointStats, DeviceStats, Histogram, Latency, OutputStats, 
 use pollux_io::clock;
 use pollux_io::net::NetPort;
 use pollux_io::rate::RateLimiter;
+use pollux_native::LogReaders;
 use pollux_protocol::{HoldSummary, Role, Strategy};
 use pollux_replica::{HostTime, NextStep, Outcome, Replicator};
 use pollux_types::CheckpointConfig;
@@ -40,6 +41,8 @@ impl RunLoop {
         loop {
             let iteration_start = clock::now().0;
             io.begin_iteration(matches!(replicator, Replicator::Active(_)));
+            let readers = log_readers(replicator, io);
+            let has_work = replicator.machine().poll_host(io, readers);
             let next = replicator.step(io);
             if let Some(orbits) = orbits {
                 orbits.poll(replicator, io);
@@ -62,6 +65,7 @@ impl RunLoop {
             }
             match next {
                 NextStep::Continue => {}
+                NextStep::WaitUntil(_) if has_work => {}
                 NextStep::WaitUntil(at) => {
                     let deadlines = [copy_at, inspect_at, history_at, Some(HostTime(status_at + STATUS_DELAY_NS))];
                     io.wait(deadlines.into_iter().flatten().fold(at, HostTime::min));
@@ -77,6 +81,16 @@ impl RunLoop {
             }
         }
     }
+}
+
+/// Returns what replays the log of a primary, or `None` on a backup.
+fn log_readers(replicator: &Replicator<AnyMachine>, io: &SystemIo) -> Option<LogReaders> {
+    let is_recorded = io.recorders.current.is_some() || io.recorders.next.is_some();
+    matches!(replicator, Replicator::Active(_)).then(|| match replicator.backups().is_empty() {
+        false => LogReaders::Backup,
+        true if is_recorded || replicator.join_backlog_bytes().is_some() => LogReaders::Deferred,
+        true => LogReaders::None,
+    })
 }
 
 fn latency(summary: HoldSummary) -> Latency {

@@ -1,6 +1,6 @@
 //! The entry points that a backend calls, and the scheduler.
 //!
-//! One task runs at a time, in FIFO order. A blocked task keeps its syscall number and arguments. When the
+//! One task runs at a time (`scheduler`). A blocked task keeps its syscall number and arguments. When the
 //! task wakes, the syscall runs again from the start and either completes or blocks again. Each syscall is
 //! therefore one function, with no suspended stack.
 
@@ -29,6 +29,7 @@ use crate::procfs::SYSTEM_FILES;
 use crate::procfs::random_uuid;
 use crate::random::ChaChaRng;
 use crate::report::UnsupportedReport;
+use crate::scheduler::Scheduler;
 use crate::signal;
 use crate::signal::SigInfo;
 use crate::syscall::context::{SyscallContext, SyscallExit};
@@ -73,6 +74,7 @@ pub struct Libos {
     /// Runnable tasks in FIFO order.
     pub(crate) run_queue: VecDeque<TaskId>,
     pub(crate) current: Option<TaskId>,
+    pub(crate) scheduler: Scheduler,
     pub(crate) quantum_start: VirtTime,
     pub(crate) next_pid: u32,
     pub(crate) next_space: u32,
@@ -137,6 +139,7 @@ impl Libos {
             spaces: BTreeMap::new(),
             run_queue: VecDeque::new(),
             current: None,
+            scheduler: Scheduler::default(),
             quantum_start: VirtTime(0),
             next_pid: 1,
             next_space: 1,
@@ -235,6 +238,16 @@ impl Libos {
         if !self.run_queue.is_empty() {
             self.deschedule(regs, TaskState::Ready);
         }
+        self.schedule(regs, backend)
+    }
+
+    /// Fires due alarms and delivers signals, after an instruction that the backend has emulated. With `yields`, other
+    /// runnable tasks run first.
+    pub fn poll(&mut self, yields: bool, regs: &mut Regs, backend: &mut dyn Backend) -> NextAction {
+        if yields {
+            return self.tick(regs, backend);
+        }
+        self.advance_time(backend);
         self.schedule(regs, backend)
     }
 
@@ -447,6 +460,7 @@ impl Libos {
         });
         if let Some(task) = self.current.take().and_then(|id| self.tasks.get_mut(&id)) {
             (task.regs, task.state) = (*regs, state);
+            self.scheduler.end_quantum(task, self.now);
             self.run_queue.extend(is_ready.then_some(task.id));
         }
     }
@@ -496,6 +510,9 @@ impl Libos {
             if let Some(status) = self.exit_status {
                 return self.shut_down(status, backend);
             }
+            if self.is_current_detached() {
+                return NextAction::Switch;
+            }
             if let Some(mut ctx) = SyscallContext::new(self, regs, backend) {
                 ctx.deliver_signals();
                 if self.current.is_some() && self.exit_status.is_none() {
@@ -506,7 +523,7 @@ impl Libos {
             if self.disks.is_loading() || self.memory_request().is_some() {
                 return NextAction::Blocked;
             }
-            let Some(id) = self.run_queue.pop_front() else { return NextAction::Blocked };
+            let Some(id) = self.pop_runnable() else { return NextAction::Blocked };
             let Some(task) = self.tasks.get_mut(&id).filter(|task| task.state == TaskState::Ready) else {
                 continue;
             };
@@ -515,10 +532,14 @@ impl Libos {
                 task.state = TaskState::Stopped;
                 continue;
             }
+            let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
+            if self.scheduler.park(id, space) {
+                continue;
+            }
             task.state = TaskState::Running;
             *regs = task.regs;
             let call = task.blocked_syscall.take();
-            let space = self.processes.get(&task.process).map_or(AddressSpaceId(0), |process| process.space);
+            self.scheduler.start_quantum(task.runtime, self.now);
             let pid = task.process;
             (self.current, self.quantum_start) = (Some(id), self.now);
             self.resume_cpu_timers(pid);

@@ -39,7 +39,7 @@
 //!
 //! # Modules
 //!
-//! `kernel` holds the entry points and the scheduler. `syscall` is the only module that touches registers and guest
+//! `kernel` holds the entry points, and `scheduler` the policy. `syscall` is the only module that touches registers and guest
 //! memory; its table ([`SYSCALLS`]) lists every syscall with its level of support. `abi` defines the x86-64 structures.
 //! `exec_agent` starts programs on behalf of the host.
 //!
@@ -86,6 +86,8 @@ mod net;
 mod procfs;
 #[cfg(target_arch = "x86_64")]
 mod random;
+#[cfg(target_arch = "x86_64")]
+mod scheduler;
 #[cfg(target_arch = "x86_64")]
 mod signal;
 #[cfg(target_arch = "x86_64")]

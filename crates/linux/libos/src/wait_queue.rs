@@ -72,6 +72,8 @@ pub(crate) enum WaitKey {
     Lock,
     /// A lease ended or became weaker.
     Lease,
+    /// A detached thread has reached a syscall.
+    Detached,
     /// An event arrived in an AIO context.
     Aio,
     /// A commit finished on this volume.

@@ -6,31 +6,35 @@
 //! instructions change what it sees.
 //!
 //! ```text
-//! host process                        sandboxed guest process
-//!   NativeMachine (machine) ── ipc ──   serve ── core ── libos
-//!                                                 │  └── platform: memory, vector registers
-//!                                               sys::enter ── guest code
+//! host process                            sandboxed workers
+//!   NativeMachine (machine) ── mailbox ──   serve ── core ── libos
+//!                                                     │  └── platform: memory, vector registers
+//!                                                   sys::enter ── guest code
 //! ```
 //!
-//! The host process uses `machine`, `config`, `process`, `initial`, `snapshot` and `ipc`. `memory_file`
-//! defines the memory layout, `preemption` preempts CPU-bound threads, and `watchdog` reports threads that
-//! cannot be preempted.
+//! The host process uses `machine`, `config`, `process`, `placement`, `initial` and `snapshot`. `ipc` defines the
+//! messages, `memory_file` the memory layout, and `preemption` how CPU-bound threads give way. `watchdog` reports
+//! threads that cannot be preempted.
 //!
-//! The guest process uses `native/`: `core` is the run loop, `platform` the library OS backend, `patch`
-//! rewrites syscall sites, `code` finds non-deterministic instructions, `cpu` emulates `cpuid`, and `sys`
-//! holds all `unsafe` code.
+//! The workers use `native/`: `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall
+//! sites, `counter` makes loops take steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
+//! The two `sys` modules hold all `unsafe` code.
+
 mod config;
 mod initial;
 mod ipc;
 mod machine;
+mod mailbox;
 mod memory_file;
 mod memory_usage;
 mod model;
 mod output_hash;
+mod placement;
 mod preemption;
 mod process;
 mod progress;
 mod snapshot;
+mod sys;
 mod watchdog;
 
 /// Code that runs in the guest process. It requires an x86-64 host.
@@ -38,6 +42,7 @@ mod watchdog;
 mod native {
     pub(crate) mod code;
     pub(crate) mod core;
+    pub(crate) mod counter;
     pub(crate) mod cpu;
     pub(crate) mod patch;
     pub(crate) mod platform;
@@ -46,22 +51,33 @@ mod native {
 }
 
 pub use ipc::run_if_guest_process;
-pub use machine::{BuildError, NativeMachine};
+pub use machine::{BuildError, EventFds, NativeMachine};
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
-use native::{serve::serve, sys::program::reexec_without_aslr};
+use native::serve::serve;
+pub use preemption::LogReaders;
 pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, SnapshotError, is_native};
 
-/// Fuzzing entry point: decodes `bytes` as guest process responses and as an ELF file.
+/// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.
+#[doc(hidden)]
+pub fn fuzz_mailbox(bytes: &[u8]) {
+    let file = memory_file::create().expect("create the memory file");
+    let mut mailbox = mailbox::Mailbox::open(&file).expect("map the mailbox");
+    mailbox.corrupt(bytes);
+    let holder = mailbox.get(mailbox::Word::Holder) as usize;
+    let _ = (mailbox.is_in_state(holder, mailbox::WorkerState::Arrived), mailbox.read::<ipc::GuestResponse>(None));
+    mailbox.trim(&file);
+}
+
+/// Fuzzing entry point: decodes `bytes` as a logged event, as a backup's page hashes and as an ELF file.
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
-    let mut channel = ipc::IpcChannel::new(std::io::Cursor::new(bytes.to_vec()));
-    while channel.receive::<ipc::GuestResponse>().is_ok() {}
+    let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
     #[cfg(target_arch = "x86_64")]
     for position in patched_positions(bytes) {
-        assert_eq!(bytes[position as usize - 1], 0x0f);
+        assert!(matches!(bytes[position as usize - 1], 0x0f | 0xf3));
     }
 }
 
@@ -82,13 +98,8 @@ pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
     snapshot::parses_as_snapshot(bytes)
 }
 
-/// Does nothing on hosts that cannot run guest code.
-#[cfg(not(target_arch = "x86_64"))]
-fn reexec_without_aslr(_words: &[&str]) {}
-
 /// Rejects every machine on hosts that cannot run guest code.
 #[cfg(not(target_arch = "x86_64"))]
-fn serve(link: &mut ipc::IpcChannel<std::fs::File>) -> std::io::Result<()> {
-    let (ipc::GuestRequest::Create { .. } | ipc::GuestRequest::Resume { .. }) = link.receive()? else { return Ok(()) };
-    link.send(&ipc::GuestResponse::Rejected { reason: "native workloads require an x86-64 host".into() })
+fn serve(_args: &[std::ffi::OsString], _index: usize, _root_bytes: u64) -> std::io::Result<()> {
+    Err(std::io::Error::other("native workloads require an x86-64 host"))
 }

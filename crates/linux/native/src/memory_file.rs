@@ -5,15 +5,15 @@
 //! 0                private pages, and the stubs of patched syscalls
 //! OBJECTS          shared memory objects
 //! HEAP             all library OS state
+//! MAILBOX          messages between the processes, which are no part of the state
 //! ROOT             the root image
 //! PRESERVED        original data overwritten during a snapshot, at PRESERVED + its offset
 //! PRESERVED_FLAGS  one byte per chunk, set once the chunk is preserved
 //! ```
 //!
-//! The host process uses only file I/O and never maps it, so the guest process cannot make the host process
-//! fault.
+//! The host process maps only the mailbox, and seals the size, so that a worker cannot make it fault.
 
-use rustix::fs::{MemfdFlags, SeekFrom};
+use rustix::fs::{MemfdFlags, SealFlags, SeekFrom};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -23,6 +23,7 @@ pub(crate) const OBJECTS: u64 = 1 << 60;
 pub(crate) const HEAP: u64 = 1 << 61;
 /// Maximum size of the library OS heap.
 pub(crate) const HEAP_BYTES: u64 = 64 << 30;
+pub(crate) const MAILBOX: u64 = HEAP + (1 << 39);
 pub(crate) const ROOT: u64 = HEAP + (1 << 40);
 /// End of the machine's state.
 pub(crate) const END: u64 = HEAP + (1 << 41);
@@ -36,8 +37,9 @@ pub(crate) const CHUNK: u64 = 64 << 10;
 
 /// Creates a zeroed, sparse memory file.
 pub(crate) fn create() -> io::Result<File> {
-    let file = File::from(rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC)?);
+    let file = File::from(rustix::fs::memfd_create("guest", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
     file.set_len(FILE_BYTES)?;
+    rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
     Ok(file)
 }
 

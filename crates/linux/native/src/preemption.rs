@@ -1,175 +1,251 @@
-//! Preempts a CPU-bound thread while other work waits.
+//! Lets other work run while a thread computes.
 //!
 //! Only *steps* (syscalls and traps) are counted, not guest instructions, so a replica cannot stop at the same
-//! instruction as the primary. The primary instead logs the thread's resulting state: its registers and the pages
-//! modified since the last step. This is an ordinary input at that step, and a replica applies it without executing the
-//! preempted code.
+//! instruction as the primary. From the cheapest to the most expensive, the primary therefore:
 //!
-//! ```text
-//! host process:  GuestRequest::Preempt ──► PreemptionChunk ──► log ──► Core::apply_preemption
-//! guest process: tracks dirty pages from some step on
-//! ```
+//! 1. preempts the thread without a record, if the log has no reader;
+//! 2. *detaches* the thread, which then computes in parallel, if its process shares no memory;
+//! 3. adds a *counter* to the thread's loop, so that it takes steps from then on;
+//! 4. logs the thread's registers and the pages that it has changed, which a replica applies instead of computing. If
+//!    those may be many, the backup hashes its own copies, and only the pages that differ are logged.
 //!
-//! This module defines the policy and the encoding. State is captured between two steps, and dirty tracking starts only
-//! at a step boundary.
+//! This module defines the logged events and the policy.
 
-use pollux_types::ConsoleId;
+use pollux_types::{ConsoleId, Input};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// The console whose input carries preemption state.
+/// The console whose input carries a [`PreemptionEvent`].
 pub(crate) const PREEMPTION_CONSOLE: ConsoleId = ConsoleId::Virtio(10);
-/// This much state may always be logged. More is allowed only if the thread has run as long as the transfer
-/// takes.
+/// This much state may always be logged. More is allowed only if the thread has run as long as the transfer takes.
 pub(crate) const BASE_STATE_BYTES: u64 = 96 << 20;
-/// State is logged one chunk per iteration of the replication loop, so that heartbeats and flow control keep
-/// working.
+/// Pages are logged, and hashed, one chunk per iteration of the replication loop, so that heartbeats and flow control
+/// keep working.
 pub(crate) const CHUNK_BYTES: u64 = 2 << 20;
-/// Flags in the first byte of a chunk.
-pub(crate) const FIRST_CHUNK: u8 = 1;
-pub(crate) const LAST_CHUNK: u8 = 2;
-/// With `LAST_CHUNK`: the preempted process has run out of memory and is killed. Only its shared memory was sent.
-pub(crate) const KILL_PROCESS: u8 = 4;
+pub(crate) const HASHED_CHUNK_BYTES: u64 = 16 << 20;
+/// Up to this much is logged without comparing hashes.
+pub(crate) const SMALL_STATE_BYTES: u64 = 4 << 20;
 
-/// Minimum run time before preemption.
-const MIN_TIME_SLICE: Duration = Duration::from_millis(10);
-/// Minimum run time without dirty tracking, when all of the process's memory must be logged.
-const UNTRACKED_TIME_SLICE: Duration = Duration::from_millis(300);
+/// CPU time without a step after which a thread is detached, gets a counter, and has its state logged.
+pub(crate) const DETACH_AFTER: Duration = Duration::from_micros(800);
+pub(crate) const COUNT_AFTER: Duration = Duration::from_millis(2);
+const MIN_TIME_SLICE: Duration = Duration::from_millis(4);
+/// CPU time after which [`BASE_STATE_BYTES`] may be logged.
+const LONG_TIME_SLICE: Duration = Duration::from_millis(300);
+/// A replica computes a detached thread's work only when the thread is attached again. This bounds its lag.
+const MIN_DETACHED_LIMIT: Duration = Duration::from_millis(100);
 /// A thread runs for at least this multiple of the cost of preempting it.
 const COST_FACTOR: u32 = 5;
-/// Estimated cost of sending one byte to a replica.
+/// Estimated cost of sending one byte to a replica, and of one tracking fault.
 const NS_PER_BYTE: u32 = 10;
-/// Estimated cost of one tracking fault. Tracking restarts only after `FAULT_COST_FACTOR` times the total
-/// cost.
 const FAULT_COST: Duration = Duration::from_micros(10);
-const FAULT_COST_FACTOR: u32 = 20;
-/// Minimum time between restarts of dirty tracking.
-const MIN_TRACKING_PERIOD: Duration = Duration::from_millis(200);
-/// Dirty tracking stays on for this long after the last contention.
-const TRACKING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Hashing starts when the thread has computed for about half the time that it takes.
+const HASHED_BYTES_PER_NS: u64 = 8;
+/// Dirty tracking and costly counters stay for this long after they were last needed.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
+/// A counter has not helped if the state is logged again within this time.
+const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 
-/// One chunk of a preempted thread's state. In the log, a flags byte precedes it.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct PreemptionChunk {
+/// What replays a primary's log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogReaders {
+    /// Nothing does, so a preemption needs no record.
+    None,
+    /// A recording, or a backup that is still joining.
+    Deferred,
+    /// A backup, which can also hash its memory ([`crate::NativeMachine::take_reply`]).
+    Backup,
+}
+
+/// The state of a thread between two steps, except for its memory.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ThreadState {
     /// The general registers, followed by `pc`.
     pub(crate) registers: Vec<u64>,
     #[serde(with = "serde_bytes")]
     pub(crate) vectors: Vec<u8>,
-    /// See `Platform::recent_scans`.
+    /// See `Platform::side_effects`.
     pub(crate) scans: Vec<(u64, u64)>,
-    /// See `Platform::copied_file_bytes`. The pages of a killed process are not sent, but have counted.
     pub(crate) copied_file_bytes: u64,
-    pub(crate) dirty_ranges: Vec<DirtyRange>,
 }
 
 /// A run of modified pages.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct DirtyRange {
     pub(crate) addr: u64,
     #[serde(with = "serde_bytes")]
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Returns the state size limit for a thread that has run for `compute_time`.
+/// An instruction of a loop, at which to count.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct CounterSite {
+    pub(crate) space: u32,
+    pub(crate) addr: u64,
+    /// The instruction, which must still be there.
+    pub(crate) code: Vec<u8>,
+    /// The loop is so short that the counter is removed when it is no longer needed.
+    pub(crate) is_costly: bool,
+}
+
+/// A decision of the primary about a thread that computes. Addresses are those of the running thread.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum PreemptionEvent {
+    /// Asks a backup for [`PageHashes`], and changes nothing.
+    Compare {
+        seed: u64,
+        ranges: Vec<Range<u64>>,
+    },
+    /// Pages for the next `Preempt`. They are only buffered, because the primary may fail before it.
+    Pages {
+        is_first: bool,
+        ranges: Vec<DirtyRange>,
+    },
+    /// Ends the running thread's quantum between two steps.
+    Preempt {
+        /// `None` for the machine that has executed the code.
+        state: Option<ThreadState>,
+        /// The process has run out of memory and is killed. Only its shared memory was sent.
+        kill: bool,
+        /// That machine tracks the pages that the process writes from now on.
+        track: bool,
+    },
+    Detach,
+    Attach {
+        thread: u32,
+    },
+    AddCounter(CounterSite),
+    RemoveCostlyCounters,
+}
+
+impl PreemptionEvent {
+    pub(crate) fn to_input(&self) -> Input {
+        let bytes = postcard::to_extend(self, Vec::new()).expect("a vector accepts any number of bytes");
+        Input::Console { console: PREEMPTION_CONSOLE, bytes }
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
+/// A backup's reply to [`PreemptionEvent::Compare`], for one chunk of [`HASHED_CHUNK_BYTES`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PageHashes {
+    pub(crate) seed: u64,
+    pub(crate) chunk: usize,
+    /// 16 bytes for each page.
+    #[serde(with = "serde_bytes")]
+    pub(crate) hashes: Vec<u8>,
+}
+
+impl PageHashes {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
+    }
+}
+
+/// Removes and returns up to `max_bytes` of `ranges`.
+pub(crate) fn take_chunk(ranges: &mut Vec<Range<u64>>, max_bytes: u64) -> Vec<Range<u64>> {
+    let (mut chunk, mut budget) = (Vec::new(), max_bytes);
+    while budget > 0
+        && let Some(range) = ranges.pop()
+    {
+        let end = range.start + budget.min(range.end.saturating_sub(range.start));
+        ranges.extend(Some(end..range.end).filter(|rest| !rest.is_empty()));
+        budget -= end - range.start;
+        chunk.push(range.start..end);
+    }
+    chunk
+}
+
+/// Returns how much state may be logged for a thread that has computed for `compute_time`.
 pub(crate) fn max_state_bytes(compute_time: Duration) -> u64 {
     BASE_STATE_BYTES.max((compute_time.as_nanos() / u128::from(NS_PER_BYTE)) as u64)
 }
 
-/// A preemption whose chunks are still being logged. The guest is paused meanwhile.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PreemptionTransfer {
-    pub(crate) started: Instant,
-    pub(crate) bytes: usize,
-    /// The current iteration of the replication loop has already produced a chunk.
-    pub(crate) should_yield: bool,
+/// Returns how much memory may have changed, for a preemption to be worth its cost after `compute_time`.
+pub(crate) fn max_dirty_bytes(compute_time: Duration, readers: LogReaders) -> u64 {
+    let ns = compute_time.as_nanos() as u64;
+    match readers {
+        LogReaders::Backup => ns.saturating_mul(HASHED_BYTES_PER_NS),
+        _ if compute_time >= LONG_TIME_SLICE => max_state_bytes(compute_time),
+        _ => SMALL_STATE_BYTES.max(ns / u64::from(NS_PER_BYTE)),
+    }
 }
 
-/// Decides in the host process when to preempt and when to track dirty pages.
+/// Decides in the host process when to log a thread's state, and when tracking and counters are no longer needed.
 #[derive(Debug, Default)]
 pub(crate) struct PreemptionPolicy {
-    /// When a restart of dirty tracking was last requested.
-    tracking_since: Option<Instant>,
-    /// Number of dirty pages, if tracking is on.
-    dirty_pages: Option<u64>,
-    /// When a CPU-bound thread last delayed other work.
-    last_contention: Option<Instant>,
-    /// A CPU-bound thread is delaying other work now.
-    is_contended: bool,
-    /// Estimated cost of the last preemption.
+    /// Estimated cost of the last preemption with tracking.
     cost: Duration,
-    /// The thread's run time when its state was last too large to log.
+    /// The current computation's length when its state was last too large to log.
     oversized_at: Duration,
+    preempted_at: Option<Instant>,
+    is_tracking: bool,
+    /// When a counter was last needed, if there are costly ones.
+    counter_needed_at: Option<Instant>,
 }
 
 impl PreemptionPolicy {
-    /// Records the end of a run. `compute_time` is the time since the last step.
-    pub(crate) fn observe_run(
-        &mut self,
-        other_work_waits: bool,
-        compute_time: Duration,
-        dirty_pages: Option<u64>,
-        now: Instant,
-    ) {
-        (self.is_contended, self.dirty_pages) = (other_work_waits, dirty_pages);
-        if compute_time < self.oversized_at {
-            self.oversized_at = Duration::ZERO;
-        }
-        if other_work_waits && compute_time >= MIN_TIME_SLICE / 2 {
-            self.last_contention = Some(now);
-        }
+    pub(crate) fn start_computation(&mut self) {
+        self.oversized_at = Duration::ZERO;
     }
 
-    /// Returns whether to preempt now. `force` means that a step boundary is needed even without contention.
-    pub(crate) fn is_due(&self, compute_time: Duration, force: bool) -> bool {
-        let minimum = if self.dirty_pages.is_some() { MIN_TIME_SLICE } else { UNTRACKED_TIME_SLICE };
-        (self.is_contended || force) && compute_time >= minimum.max(self.cost * COST_FACTOR).max(self.oversized_at * 2)
+    /// Returns whether to log the state of a thread that has computed for `compute_time` while other work waits.
+    pub(crate) fn is_due(&self, compute_time: Duration) -> bool {
+        compute_time >= MIN_TIME_SLICE.max(self.cost * COST_FACTOR).max(self.oversized_at * 2)
     }
 
-    /// Records the cost of a completed transfer.
-    pub(crate) fn record_transfer(&mut self, bytes: usize, elapsed: Duration) {
-        // A full memory transfer does not predict the cost of the next one.
-        if let Some(pages) = self.dirty_pages {
-            let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-            self.cost = elapsed + Duration::from_nanos(NS_PER_BYTE.into()) * bytes + tracking_cost(pages);
-        }
+    /// Returns how long a thread may stay detached.
+    pub(crate) fn detached_limit(&self) -> Duration {
+        MIN_DETACHED_LIMIT.max(self.cost * COST_FACTOR)
     }
 
-    /// Records that the state exceeded the size limit.
     pub(crate) fn record_oversized(&mut self, compute_time: Duration) {
         self.oversized_at = compute_time;
     }
 
-    /// Records that the preemption was applied and another thread runs.
-    pub(crate) fn record_applied(&mut self) {
-        self.is_contended = false;
-        // Restart tracking, so that the pages just logged are not sent again.
-        self.tracking_since = None;
+    /// Records that `bytes` were logged in `elapsed`. `dirty_pages` is `None` without tracking. Returns whether to
+    /// track from now on.
+    pub(crate) fn record_preemption(
+        &mut self,
+        (bytes, elapsed): (u64, Duration),
+        dirty_pages: Option<u64>,
+        has_counter: bool,
+        now: Instant,
+    ) -> bool {
+        let saturate = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
+        // A transfer without tracking does not predict the cost of the next one.
+        self.cost = dirty_pages.map_or(Duration::ZERO, |pages| {
+            elapsed + Duration::from_nanos(NS_PER_BYTE.into()) * saturate(bytes) + FAULT_COST * saturate(pages)
+        });
+        let is_repeated = self.preempted_at.replace(now).is_some_and(|at| now - at < REPEAT_WINDOW + elapsed);
+        let tracks = !has_counter
+            || is_repeated && bytes > 0 && dirty_pages.is_some()
+            || is_repeated && elapsed > MIN_TIME_SLICE;
+        self.is_tracking |= tracks;
+        tracks
     }
 
-    /// Returns the tracking change for the next run: `Some(true)` to restart, or `Some(false)` to stop.
-    pub(crate) fn tracking_request(&mut self) -> Option<bool> {
-        let last_contention = self.last_contention?;
-        let now = Instant::now();
-        if now.saturating_duration_since(last_contention) >= TRACKING_TIMEOUT {
-            (self.last_contention, self.tracking_since) = (None, None);
-            return Some(false);
+    /// Returns `true` once when tracking should stop.
+    pub(crate) fn take_tracking_expiry(&mut self, now: Instant) -> bool {
+        let has_expired = self.is_tracking && self.preempted_at.is_some_and(|at| now - at >= UNUSED_TIMEOUT);
+        if has_expired {
+            (self.is_tracking, self.cost) = (false, Duration::ZERO);
         }
-        let period = MIN_TRACKING_PERIOD.max(tracking_cost(self.dirty_pages.unwrap_or(0)) * FAULT_COST_FACTOR);
-        // A switch to another process ends tracking.
-        let needs_restart = self.is_contended && self.dirty_pages.is_none();
-        if !needs_restart
-            && self.tracking_since.is_some_and(|tracking_since| now.saturating_duration_since(tracking_since) < period)
-        {
-            return None;
-        }
-        self.tracking_since = Some(now);
-        Some(true)
+        has_expired
     }
-}
 
-/// Returns the estimated cost of the faults for this many dirty pages.
-fn tracking_cost(pages: u64) -> Duration {
-    FAULT_COST * u32::try_from(pages).unwrap_or(u32::MAX)
+    /// Records whether costly counters exist, and whether any counter was needed just now.
+    pub(crate) fn record_counters(&mut self, has_costly: bool, was_needed: bool, now: Instant) {
+        self.counter_needed_at = has_costly.then(|| self.counter_needed_at.filter(|_| !was_needed).unwrap_or(now));
+    }
+
+    pub(crate) fn have_counters_expired(&self, now: Instant) -> bool {
+        self.counter_needed_at.is_some_and(|at| now - at >= UNUSED_TIMEOUT)
+    }
 }
 
 #[cfg(test)]
@@ -179,40 +255,38 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn lone_thread_is_not_preempted_or_tracked() {
-        let mut policy = PreemptionPolicy::default();
-        policy.observe_run(false, UNTRACKED_TIME_SLICE * 100, None, Instant::now());
-        assert!(!policy.is_due(UNTRACKED_TIME_SLICE * 100, false));
-        assert!(policy.is_due(UNTRACKED_TIME_SLICE, true), "a forced preemption must not need contention");
-        assert_eq!(policy.tracking_request(), None);
-    }
-
-    #[test]
-    fn dirty_tracking_shortens_time_slice() {
-        let mut policy = PreemptionPolicy::default();
-        let now = Instant::now;
-        policy.observe_run(true, 20 * MS, None, now());
-        policy.record_transfer(50_000_000, 100 * MS);
-        let is_due = |policy: &PreemptionPolicy, ms| policy.is_due(ms * MS, false);
-        assert!(!is_due(&policy, 299) && is_due(&policy, 300));
+    fn time_slice_grows_with_the_cost() {
+        let (mut policy, now) = (PreemptionPolicy::default(), Instant::now());
+        assert!(!policy.is_due(3 * MS) && policy.is_due(4 * MS));
         policy.record_oversized(300 * MS);
-        policy.observe_run(true, 400 * MS, None, now());
-        assert!(!is_due(&policy, 599) && is_due(&policy, 600));
-        policy.observe_run(true, 20 * MS, Some(100), now());
-        assert_eq!((policy.tracking_request(), policy.tracking_request()), (Some(true), None));
-        assert!(!is_due(&policy, 9) && is_due(&policy, 10));
-        policy.record_transfer(1_000_000, 2 * MS);
-        assert!(!is_due(&policy, 64) && is_due(&policy, 65), "the time slice must be five times the cost of 13 ms");
-        policy.record_applied();
-        assert!(!is_due(&policy, 1000));
-        assert_eq!(policy.tracking_request(), Some(true));
+        assert!(!policy.is_due(599 * MS) && policy.is_due(600 * MS));
+        policy.start_computation();
+        policy.record_preemption((1_000_000, 2 * MS), Some(100), false, now);
+        assert!(!policy.is_due(64 * MS) && policy.is_due(65 * MS), "five times the cost of 13 ms");
     }
 
     #[test]
-    fn dirty_tracking_expires() {
-        let mut policy = PreemptionPolicy::default();
-        let long_ago = Instant::now().checked_sub(TRACKING_TIMEOUT).expect("the host's uptime exceeds the timeout");
-        policy.observe_run(true, 20 * MS, Some(1), long_ago);
-        assert_eq!((policy.tracking_request(), policy.tracking_request()), (Some(false), None));
+    fn tracking_outlasts_a_slow_preemption() {
+        let (mut policy, started) = (PreemptionPolicy::default(), Instant::now());
+        let ended = started + 4 * UNUSED_TIMEOUT;
+        assert!(policy.record_preemption((700 << 20, ended - started), None, false, ended));
+        assert!(!policy.take_tracking_expiry(ended + MS), "the next preemption would log all memory again");
+        assert!(
+            policy.take_tracking_expiry(ended + UNUSED_TIMEOUT) && !policy.take_tracking_expiry(ended + UNUSED_TIMEOUT)
+        );
+    }
+
+    #[test]
+    fn tracking_starts_only_if_counters_do_not_help() {
+        let (mut policy, now) = (PreemptionPolicy::default(), Instant::now());
+        assert!(!policy.record_preemption((4096, 200 * MS), None, true, now));
+        assert!(policy.record_preemption((4096, 200 * MS), None, true, now + 400 * MS));
+    }
+
+    #[test]
+    fn chunks_cover_the_ranges_once() {
+        let mut ranges = vec![0..10, 20..25];
+        let chunks: Vec<_> = (0..3).map(|_| take_chunk(&mut ranges, 8)).collect();
+        assert_eq!(chunks, [vec![20..25, 0..3], std::iter::once(3..10).collect(), vec![]]);
     }
 }

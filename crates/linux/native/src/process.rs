@@ -1,59 +1,94 @@
-//! Spawns and terminates the guest process.
+//! Spawns, signals and terminates the workers of a machine.
 //!
-//! The guest process gets exactly three dedicated descriptors: the IPC socket, the memory file, and a pipe
-//! for diagnostics and traces. It must not inherit the host's standard error, which may be a readable
-//! terminal or a file that it could overwrite.
+//! A *worker* is a sandboxed process that can run the machine. One worker holds the token: it runs guest code and the
+//! library OS, and responds to the host process. Each worker keeps one address space mapped, so a switch between guest
+//! processes passes the token and changes no mapping. Workers are a cache and no part of the machine's state.
+//!
+//! A worker gets exactly three descriptors: a pipe on which it wakes the host process, the memory file, and a pipe for
+//! diagnostics and traces. It must not inherit the host's standard error, which may be a readable terminal or a file
+//! that it could overwrite.
 
-use crate::ipc::{GUEST_PROCESS_ARG, GuestRequest, GuestResponse, IpcChannel};
+use crate::ipc::{GUEST_PROCESS_ARG, GuestRequest, GuestResponse};
 use crate::machine::BuildError;
+use crate::mailbox::{self, MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
+use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Pid, Signal};
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
+use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// How long to wait for a response before returning to the caller's event loop. CPU-bound guest code returns sooner,
-/// but a slow syscall (a large `execve` or `fork`) or a busy host may take longer.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
-/// Keeps the guest process's C library from using the upper halves of the vector registers (`sys::enter`).
+/// How long to wait for a response before checking the workers, and returning to the caller's event loop.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
+/// The library OS is considered hung after this many timeouts in a row.
+const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
+/// Keeps a worker's C library from using the upper halves of the vector registers (`sys::enter`).
 const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
+/// The environment variable that lowers the number of workers.
+const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 
-/// Offset of the root image in the memory file, which is the guest process's standard output. For debuggers.
+/// Offset of the root image in the memory file, which is a worker's standard output. For debuggers.
 pub const ROOT_IMAGE_OFFSET: u64 = crate::memory_file::ROOT;
 
-/// Returns the PID of the guest process whose parent is `host_pid`.
+/// Returns the PID of the worker that holds the token, among those whose parent is `host_pid`.
 #[must_use]
 pub fn find_guest_process(host_pid: u64) -> Option<u32> {
-    let proc_file_contains = |pid, file, text: &str| {
-        std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|pids| pids.contains(text))
+    let contains = |pid, file, text: &str| {
+        std::fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|content| content.contains(text))
+    };
+    let is_worker = |&pid: &u32| {
+        contains(pid, "status", &format!("PPid:\t{host_pid}\n")) && contains(pid, "cmdline", GUEST_PROCESS_ARG)
     };
     let mut pids = std::fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    pids.find(|&pid: &u32| {
-        proc_file_contains(pid, "status", &format!("PPid:\t{host_pid}\n"))
-            && proc_file_contains(pid, "cmdline", GUEST_PROCESS_ARG)
-    })
+    let memory = File::options().read(true).write(true).open(format!("/proc/{}/fd/1", pids.find(is_worker)?));
+    let mailbox = Mailbox::open(&memory.ok()?).ok()?;
+    Some(mailbox.pid(mailbox.get(Word::Holder) as usize).load(Relaxed)).filter(is_worker)
 }
 
-/// A guest process, which is killed on drop.
-pub(crate) struct GuestProcess {
-    child: Child,
-    pub(crate) activity: Arc<Activity>,
-    /// Forwards the process's standard error.
+fn max_workers() -> Result<usize, BuildError> {
+    let Some(value) = std::env::var_os(WORKERS_VARIABLE) else { return Ok(MAX_WORKERS) };
+    let count = value.to_str().and_then(|text| text.parse().ok()).filter(|count| (1..=MAX_WORKERS).contains(count));
+    count.ok_or_else(|| BuildError::Rejected(format!("{WORKERS_VARIABLE} must be a number from 1 to {MAX_WORKERS}")))
+}
+
+/// The workers of a machine, which are killed on drop.
+pub(crate) struct WorkerPool {
+    children: Vec<Child>,
+    max_workers: usize,
+    pub(crate) memory: Arc<File>,
+    pub(crate) mailbox: Mailbox,
+    root_bytes: u64,
+    requests: u32,
+    doorbell: PipeReader,
+    /// The ends of the two pipes that new workers get.
+    pipes: Option<[PipeWriter; 2]>,
+    /// Forwards the workers' standard error.
     stderr_relay: Option<JoinHandle<()>>,
+    activity: Arc<Activity>,
+    /// When the workers were last checked during the current request.
+    checked_at: Instant,
+    /// Timeouts of the current request. `None` while tracing, because a slow reader of the trace can stall a worker.
+    pub(crate) timeouts: Option<u32>,
+    placement: Placement,
 }
 
-impl GuestProcess {
-    /// Spawns a guest process, sends it `request` and returns its first response.
+impl WorkerPool {
+    /// Spawns the first worker, sends it `request` and returns its response.
     pub(crate) fn start(
-        memory: &File,
+        memory: File,
+        root_bytes: u64,
         request: &GuestRequest,
-    ) -> Result<(Self, IpcChannel<UnixStream>, GuestResponse), BuildError> {
-        let ((host_end, guest_end), (mut stderr_reader, stderr_writer)) = (UnixStream::pair()?, io::pipe()?);
+    ) -> Result<(Self, GuestResponse), BuildError> {
+        let ((doorbell, doorbell_writer), (mut stderr_reader, stderr_writer)) = (io::pipe()?, io::pipe()?);
+        rustix::io::ioctl_fionbio(&doorbell, true).map_err(io::Error::from)?;
         let relay = std::thread::Builder::new().name("guest".into()).spawn(move || {
             // Avoid `io::copy`, which holds the standard error lock while it waits.
             let mut bytes = [0; 16 << 10];
@@ -61,46 +96,213 @@ impl GuestProcess {
                 let _ = io::stderr().write_all(&bytes[..len]);
             }
         })?;
-        let child = Command::new("/proc/self/exe")
-            .arg(GUEST_PROCESS_ARG)
-            .env_clear()
-            .env("GLIBC_TUNABLES", TUNABLES)
-            .stdin(OwnedFd::from(guest_end))
-            .stdout(Stdio::from(memory.try_clone()?))
-            .stderr(stderr_writer)
-            // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
-            .process_group(0)
-            .spawn()?;
-        let process = Self { child, activity: Arc::default(), stderr_relay: Some(relay) };
-        let mut channel = IpcChannel::new(host_end);
-        channel.send(request)?;
-        match channel.receive()? {
-            GuestResponse::Rejected { reason } => Err(BuildError::Rejected(reason)),
-            response => {
-                channel.stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-                Ok((process, channel, response))
+        let mut pool = Self {
+            children: Vec::new(),
+            max_workers: max_workers()?,
+            mailbox: Mailbox::open(&memory)?,
+            memory: Arc::new(memory),
+            root_bytes,
+            requests: 0,
+            doorbell,
+            pipes: Some([doorbell_writer, stderr_writer]),
+            stderr_relay: Some(relay),
+            activity: Arc::default(),
+            checked_at: Instant::now(),
+            timeouts: None,
+            placement: Placement::default(),
+        };
+        pool.spawn()?;
+        pool.try_send(request)?;
+        let response = loop {
+            pool.wait(&[], RESPONSE_TIMEOUT);
+            // A worker that rejects the machine responds, and then exits.
+            let exited = pool.check_exits();
+            if let Some(response) = pool.try_receive()? {
+                break response;
             }
+            exited?;
+        };
+        pool.timeouts = Some(0);
+        match response {
+            GuestResponse::Rejected { reason } => Err(BuildError::Rejected(reason)),
+            response => Ok((pool, response)),
         }
     }
 
-    /// Returns whether a signal or debugger has stopped the process.
-    pub(crate) fn is_stopped(&self) -> bool {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
-        status.to_lowercase().contains("state:\tt")
+    fn spawn(&mut self) -> io::Result<()> {
+        let [doorbell, stderr] = self.pipes.as_ref().ok_or(io::ErrorKind::BrokenPipe)?;
+        let child = Command::new("/proc/self/exe")
+            .args([GUEST_PROCESS_ARG, &self.children.len().to_string(), &self.root_bytes.to_string()])
+            .env_clear()
+            .env("GLIBC_TUNABLES", TUNABLES)
+            .stdin(doorbell.try_clone()?)
+            .stdout(Stdio::from(self.memory.try_clone()?))
+            .stderr(stderr.try_clone()?)
+            // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
+            .process_group(0)
+            .spawn()?;
+        self.mailbox.pid(self.children.len()).store(child.id(), Relaxed);
+        self.children.push(child);
+        Ok(())
+    }
+
+    /// Spawns another worker, unless one is still starting or the pool is full.
+    pub(crate) fn grow(&mut self) {
+        let count = self.children.len();
+        if count < self.max_workers
+            && self.mailbox.get(Word::Workers) as usize == count
+            && let Err(error) = self.spawn()
+        {
+            tracing::warn!(%error, "cannot start another worker; switches between processes may be slow");
+            self.max_workers = count;
+        }
+    }
+
+    /// Returns the index of the worker that holds the token.
+    pub(crate) fn holder(&self) -> usize {
+        self.mailbox.get(Word::Holder) as usize % self.children.len().max(1)
+    }
+
+    /// Returns the CPU time that a worker has used.
+    pub(crate) fn cpu_time(&self, worker: usize) -> Duration {
+        self.children.get(worker).map_or(Duration::ZERO, |child| crate::sys::cpu_time(Some(child.id())))
+    }
+
+    /// Interrupts the guest code that a worker runs.
+    pub(crate) fn interrupt(&self, worker: usize) {
+        if let Some(child) = self.children.get(worker) {
+            let _ = rustix::process::kill_process(Pid::from_child(child), Signal::VTALARM);
+        }
+    }
+
+    /// Ends the run in progress at once, also between two steps.
+    pub(crate) fn stop_run(&self, cause: StopCause) {
+        // A worker that gets the token after the signal finds the word.
+        self.mailbox.set(Word::Stop, cause as u32);
+        self.interrupt(self.holder());
+    }
+
+    /// Returns whether the detached thread of a worker has stopped.
+    pub(crate) fn has_arrived(&self, worker: usize) -> bool {
+        self.mailbox.is_in_state(worker, WorkerState::Arrived)
+    }
+
+    /// Returns whether a detached thread could get a CPU of its own.
+    pub(crate) fn has_several_cpus(&self) -> bool {
+        self.placement.has_several_cpus()
+    }
+
+    /// Moves a worker that runs a detached thread to the other CPUs, or back.
+    pub(crate) fn set_detached(&mut self, worker: usize, is_detached: bool) {
+        self.placement.set_detached(&self.children, worker, is_detached);
+    }
+
+    fn try_send(&mut self, request: &GuestRequest) -> io::Result<()> {
+        self.mailbox.trim(&self.memory);
+        self.mailbox.write(None, request)?;
+        (self.requests, self.checked_at) = (self.requests.wrapping_add(1), Instant::now());
+        self.placement.update(&self.children, self.checked_at);
+        self.timeouts = self.timeouts.map(|_| 0);
+        self.mailbox.word(Word::Stop).store(0, Relaxed);
+        self.mailbox.set(Word::Requests, self.requests);
+        mailbox::wake(self.mailbox.word(Word::Requests));
+        Ok(())
+    }
+
+    /// Sends a request. The previous one must have been answered.
+    pub(crate) fn send(&mut self, request: &GuestRequest) {
+        self.try_send(request).unwrap_or_else(|error| self.abort(&error.to_string()));
+    }
+
+    fn has_response(&self) -> bool {
+        self.mailbox.get(Word::Responses) == self.requests
+    }
+
+    /// Waits for a response, for a detached thread to stop, for one of `others` to be readable, or for `timeout`.
+    /// Returns whether one of `others` is readable.
+    pub(crate) fn wait(&mut self, others: &[Option<BorrowedFd<'_>>], timeout: Duration) -> bool {
+        self.wait_unless(Self::has_response, others, timeout)
+    }
+
+    /// Like [`WorkerPool::wait`], but returns at once if `is_done` holds instead of if there is a response.
+    pub(crate) fn wait_unless(
+        &mut self,
+        is_done: impl Fn(&Self) -> bool,
+        others: &[Option<BorrowedFd<'_>>],
+        timeout: Duration,
+    ) -> bool {
+        self.mailbox.set(Word::HostWaits, 1);
+        let mut is_readable = false;
+        if !is_done(self) {
+            let fds = std::iter::once(self.doorbell.as_fd()).chain(others.iter().flatten().copied());
+            let mut fds: Vec<_> = fds.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)).collect();
+            let _ = rustix::event::poll(&mut fds, Timespec::try_from(timeout).ok().as_ref());
+            is_readable = fds[1..].iter().any(|fd| !fd.revents().is_empty());
+            if !fds[0].revents().is_empty() {
+                let _ = (&self.doorbell).read(&mut [0; 64]);
+            }
+        }
+        self.mailbox.word(Word::HostWaits).store(0, SeqCst);
+        is_readable
+    }
+
+    fn try_receive(&mut self) -> io::Result<Option<GuestResponse>> {
+        self.activity.pid.store(self.children.get(self.holder()).map_or(0, Child::id), Relaxed);
+        if !self.has_response() {
+            return Ok(None);
+        }
+        self.activity.responses.fetch_add(1, Relaxed);
+        self.mailbox.read(None).map(Some)
+    }
+
+    /// Returns the response if it has arrived. Exits the process if a worker has exited or hangs.
+    pub(crate) fn receive(&mut self) -> Option<GuestResponse> {
+        let response = self.try_receive().unwrap_or_else(|error| self.abort(&error.to_string()));
+        if response.is_none() && self.checked_at.elapsed() >= RESPONSE_TIMEOUT {
+            self.checked_at = Instant::now();
+            self.check();
+            let is_stopped = self.is_stopped();
+            if let Some(timeouts) = &mut self.timeouts {
+                self.activity.timeouts.fetch_add(1, Relaxed);
+                *timeouts = if is_stopped { 0 } else { *timeouts + 1 };
+            }
+            if self.timeouts > Some(MAX_RESPONSE_TIMEOUTS) {
+                self.abort("no response from the library OS for 60 s");
+            }
+        }
+        response
+    }
+
+    fn check_exits(&mut self) -> io::Result<()> {
+        let exited = self.children.iter_mut().find_map(|child| child.try_wait().ok()?);
+        exited.map_or(Ok(()), |status| Err(io::Error::other(format!("a worker has ended ({status})"))))
+    }
+
+    /// Exits the process if a worker has exited.
+    pub(crate) fn check(&mut self) {
+        self.check_exits().unwrap_or_else(|error| self.abort(&error.to_string()));
+    }
+
+    /// Returns whether a signal or debugger has stopped the worker that holds the token.
+    fn is_stopped(&self) -> bool {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.activity.pid.load(Relaxed)));
+        status.is_ok_and(|status| status.to_lowercase().contains("state:\tt"))
     }
 
     pub(crate) fn progress_probe(&self) -> ProgressProbe {
-        ProgressProbe::new(rustix::process::Pid::from_child(&self.child), self.activity.clone())
+        ProgressProbe::new(self.activity.clone())
     }
 
-    /// Kills and reaps the process, and drains its standard error.
+    /// Kills and reaps the workers, and drains their standard error.
     fn terminate(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.activity.pid.store(0, Relaxed);
+        self.children.iter_mut().for_each(|child| _ = child.kill());
+        self.children.drain(..).for_each(|mut child| _ = child.wait());
+        self.pipes = None;
         let _ = self.stderr_relay.take().map(JoinHandle::join);
     }
 
-    /// Exits the host process after a guest process failure, so that a backup can take over.
+    /// Exits the host process after the failure of a worker, so that a backup can take over.
     pub(crate) fn abort(&mut self, reason: &str) -> ! {
         self.terminate();
         // Bypass the logger, whose thread would not run before the exit.
@@ -109,7 +311,7 @@ impl GuestProcess {
     }
 }
 
-impl Drop for GuestProcess {
+impl Drop for WorkerPool {
     fn drop(&mut self) {
         self.terminate();
     }

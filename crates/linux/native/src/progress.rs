@@ -8,7 +8,7 @@
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 /// The exchanges with the guest process, as the thread that drives the machine counts them.
 #[derive(Debug, Default)]
@@ -16,7 +16,8 @@ pub(crate) struct Activity {
     pub(crate) responses: AtomicU64,
     /// Waits for a response that have timed out.
     pub(crate) timeouts: AtomicU64,
-    pub(crate) is_sending: AtomicBool,
+    /// The worker that holds the token, or 0.
+    pub(crate) pid: AtomicU32,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,13 +27,12 @@ struct Sample {
     cpu_ticks: u64,
     responses: u64,
     timeouts: u64,
-    is_sending: bool,
 }
 
 impl Sample {
     fn is_stalled_since(&self, previous: &Self) -> bool {
-        let is_awaited = self.timeouts > previous.timeouts || self.is_sending && previous.is_sending;
-        let has_progressed = self.responses > previous.responses || self.cpu_ticks > previous.cpu_ticks;
+        let is_awaited = self.timeouts > previous.timeouts;
+        let has_progressed = self.responses > previous.responses || self.cpu_ticks != previous.cpu_ticks;
         !has_progressed && (matches!(self.state, 'T' | 't') || is_awaited && self.state != 'R')
     }
 }
@@ -40,14 +40,13 @@ impl Sample {
 /// Samples the progress of a guest process.
 #[derive(Debug)]
 pub struct ProgressProbe {
-    pid: Pid,
     activity: Arc<Activity>,
     previous: Sample,
 }
 
 impl ProgressProbe {
-    pub(crate) fn new(pid: Pid, activity: Arc<Activity>) -> Self {
-        Self { pid, activity, previous: Sample::default() }
+    pub(crate) fn new(activity: Arc<Activity>) -> Self {
+        Self { activity, previous: Sample::default() }
     }
 
     /// Returns whether the process has been stalled since the previous call. Calls must be at least 100 ms apart,
@@ -59,11 +58,15 @@ impl ProgressProbe {
 
     /// Kills the process. A stalled one would not notice that its host process has exited.
     pub fn kill(&self) {
-        let _ = kill_process(self.pid, Signal::KILL);
+        self.pid().into_iter().for_each(|pid| _ = kill_process(pid, Signal::KILL));
+    }
+
+    fn pid(&self) -> Option<Pid> {
+        Pid::from_raw(self.activity.pid.load(Ordering::Relaxed) as i32)
     }
 
     fn sample(&self) -> Option<Sample> {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid.as_raw_nonzero())).ok()?;
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()?.as_raw_nonzero())).ok()?;
         // The fields after the name, which may contain any character: state is the first, utime and stime the 12th and 13th.
         let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
         Some(Sample {
@@ -71,7 +74,6 @@ impl ProgressProbe {
             cpu_ticks: fields.skip(10).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum(),
             responses: self.activity.responses.load(Ordering::Relaxed),
             timeouts: self.activity.timeouts.load(Ordering::Relaxed),
-            is_sending: self.activity.is_sending.load(Ordering::Relaxed),
         })
     }
 }

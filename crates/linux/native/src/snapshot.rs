@@ -7,9 +7,8 @@
 //! MEMORY    for each non-zero page, ascending: its index in the memory file (u64) and 4,096 bytes
 //! ```
 //!
-//! The library OS heap is small and is copied when the snapshot starts. Guest memory is read while the guest runs,
-//! using copy-on-write (`native::sys::memory_checksum`). A machine that has not started uses another format
-//! (`initial`).
+//! Guest memory and the heap are read while the guest runs, using copy-on-write (`native::sys::memory` and
+//! `native::sys::heap`). A machine that has not started uses another format (`initial`).
 //!
 //! The host process treats pages as opaque bytes. A forged page can affect only the sandboxed guest process.
 
@@ -136,8 +135,7 @@ enum ReadCursor {
     RootImage(u64),
     /// Index of a guest memory range, and the offset in it.
     Memory(usize, u64),
-    /// Offset in the copied heap.
-    Heap(usize),
+
     End,
 }
 
@@ -147,10 +145,9 @@ pub(crate) struct SnapshotStream {
     metadata: Vec<u8>,
     root_bytes: u64,
     omits_root: bool,
-    /// The guest memory that was allocated when the snapshot started.
+    /// The memory that was allocated when the snapshot started.
     ranges: Vec<Range<u64>>,
-    /// The encoded pages of the library OS heap.
-    heap: Vec<u8>,
+
     root_checksum: SectionChecksum,
     memory_checksum: SectionChecksum,
     checksum_cursor: ReadCursor,
@@ -175,25 +172,12 @@ impl SnapshotStream {
         root: &SectionChecksum,
         omits_root: bool,
     ) -> io::Result<Self> {
-        let mut heap = Vec::new();
-        let mut bytes = vec![0; CHUNK as usize];
-        for range in data_ranges(file, HEAP..HEAP + HEAP_BYTES) {
-            for at in range.clone().step_by(bytes.len()) {
-                let buffer = &mut bytes[..(range.end - at).min(CHUNK) as usize];
-                file.read_exact_at(buffer, at)?;
-                buffer
-                    .chunks(PAGE as usize)
-                    .zip((at..).step_by(PAGE as usize))
-                    .for_each(|(page, at)| append_page(&mut heap, at, page));
-            }
-        }
         Ok(Self {
             file: file.clone(),
             metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
             root_bytes: root.len(),
             omits_root,
-            ranges: data_ranges(file, 0..HEAP),
-            heap,
+            ranges: data_ranges(file, 0..HEAP + HEAP_BYTES),
             checksum_cursor: ReadCursor::Memory(0, 0),
             root_checksum: root.clone(),
             memory_checksum: SectionChecksum::default(),
@@ -226,14 +210,9 @@ impl SnapshotStream {
                     ReadCursor::Memory(index, done + len)
                 }
                 Some(_) => ReadCursor::Memory(index + 1, 0),
-                None => ReadCursor::Heap(0),
+                None => ReadCursor::End,
             },
-            ReadCursor::Heap(at) if at < self.heap.len() => {
-                let end = self.heap.len().min(at + limit as usize);
-                out.extend_from_slice(&self.heap[at..end]);
-                ReadCursor::Heap(end)
-            }
-            ReadCursor::Heap(_) | ReadCursor::End => ReadCursor::End,
+            ReadCursor::End => ReadCursor::End,
         })
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// Delay before the first warning. It doubles for each later warning.
 const FIRST_WARNING_DELAY: Duration = Duration::from_secs(2);
 
-/// A thread that the timer interrupted between two syscalls or traps.
+/// A thread that was interrupted between two syscalls or traps.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct BusyThread {
     /// Thread ID.

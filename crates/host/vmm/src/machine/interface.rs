@@ -1,12 +1,13 @@
 //! The traits that each type of machine implements, and helpers for their implementations.
 
+use crate::host_io::SystemIo;
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
 use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
-use pollux_native::ProgressProbe;
+use pollux_native::{LogReaders, ProgressProbe};
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
@@ -32,6 +33,12 @@ pub trait HostedMachine: CowSnapshot + Any {
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
     /// Tells the machine that the receiver of its next snapshot has its boot files, which the snapshot may then omit.
     fn omit_boot_files_from_next_snapshot(&mut self) {}
+    /// Exchanges what the machine needs beyond the log with the host and the other replicas, between two iterations of
+    /// the replication loop. `readers` is `None` on a backup. Returns whether it has more such work.
+    fn poll_host(&mut self, _io: &mut SystemIo, _readers: Option<LogReaders>) -> bool {
+        false
+    }
+
     /// Returns a probe for stalls, if the guest runs in a process of its own.
     fn progress_probe(&self) -> Option<ProgressProbe>;
     /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.

@@ -4,15 +4,17 @@ use super::interface::{
     AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, read_boot_file, rng_seed,
     snapshot_mismatch, write_boot_file,
 };
+use crate::host_io::SystemIo;
 use crate::orbit::Runner;
 use crate::recording::load_machine;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Secret, Volume};
+use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig};
 use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
-use pollux_native::{NativeMachine, ProgressProbe};
+use pollux_native::{EventFds, LogReaders, NativeMachine, ProgressProbe};
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, Input, SlotId};
 use std::io::IsTerminal;
@@ -285,6 +287,18 @@ impl HostedMachine for NativeMachine {
 
     fn omit_boot_files_from_next_snapshot(&mut self) {
         self.omit_root_from_next_snapshot();
+    }
+
+    fn poll_host(&mut self, io: &mut SystemIo, readers: Option<LogReaders>) -> bool {
+        readers.into_iter().for_each(|readers| self.set_log_readers(readers));
+        self.watch_events(|| {
+            let fds = io.event_fds();
+            EventFds { control: Box::new(fds.control), nic: Box::new(fds.nic) }
+        });
+        while let Some(reply) = io.take_machine_reply() {
+            self.receive_reply(&reply);
+        }
+        self.take_reply().map(|bytes| io.send_to_all(&WireMessage::MachineReply { bytes })).is_some()
     }
 
     fn progress_probe(&self) -> Option<ProgressProbe> {

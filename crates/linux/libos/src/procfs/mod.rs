@@ -153,7 +153,7 @@ impl Libos {
     }
 
     /// Returns `None` if the program has ended.
-    fn space_of(&self, program: ProgramHandle) -> Option<AddressSpaceId> {
+    pub(crate) fn space_of(&self, program: ProgramHandle) -> Option<AddressSpaceId> {
         let process = self.processes.get(&program.process.pid)?;
         (program_handle(process) == program && process.exit_status.is_none()).then_some(process.space)
     }

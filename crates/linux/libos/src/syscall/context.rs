@@ -129,6 +129,15 @@ impl<'a> SyscallContext<'a> {
         SyscallExit::Block(Restart::IfRequested)
     }
 
+    /// Blocks while `is_detached` holds, because the syscall could observe or affect a detached thread.
+    pub(crate) fn wait_for_detached(&mut self, is_detached: bool) -> Result<(), SyscallExit> {
+        if !is_detached {
+            return Ok(());
+        }
+        self.enqueue_waiter(WaitKey::Detached);
+        Err(SyscallExit::Block(Restart::Always))
+    }
+
     /// Returns how many bytes at `addr` are accessible, up to `len`.
     pub(crate) fn accessible_len(&mut self, addr: u64, len: u64, is_write: bool) -> u64 {
         let space = self.os.spaces.get(&self.space);

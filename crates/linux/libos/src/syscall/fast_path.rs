@@ -67,6 +67,17 @@ impl Libos {
         true
     }
 
+    /// Does what [`Libos::poll`] would at time `now`, if only the time advances. Returns `false`, with no effect,
+    /// otherwise. `state` is as for [`Libos::try_fast_syscall`].
+    #[inline(always)]
+    pub fn try_fast_poll(&mut self, state: &mut Option<FastPathState>, now: VirtTime) -> bool {
+        if state.is_none() {
+            *state = self.fast_path_state();
+        }
+        let now = self.now.max(now);
+        state.filter(|state| now < state.next_alarm).map(|_| self.now = now).is_some()
+    }
+
     /// Returns the destination address and the encoded time.
     #[inline]
     fn encode_time_result(&self, sys: u32, regs: &Regs, now: VirtTime) -> Option<(u64, [u8; 16])> {

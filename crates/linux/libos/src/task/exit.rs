@@ -28,6 +28,7 @@ impl Libos {
             self.current = None;
         }
         self.leave_wait_queues(id);
+        self.end_detachment(id);
         let Some(task) = self.tasks.remove(&id) else { return };
         if let Some(process) = self.processes.get_mut(&task.process) {
             process.tasks.remove(&id);

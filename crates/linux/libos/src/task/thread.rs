@@ -5,6 +5,7 @@ use crate::abi::signal_frame::AltStack;
 use crate::backend::TaskId;
 use crate::credentials::Credentials;
 use crate::ids::FileId;
+
 use crate::signal::PendingSignals;
 use crate::time::clock::Usage;
 use crate::wait_queue::{AlarmId, WaitEntry};
@@ -54,6 +55,17 @@ impl Scheduling {
     }
 }
 
+/// A thread's recent use of the CPU.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Runtime {
+    /// Since it last blocked, excluding the current quantum.
+    pub(crate) run_ns: u64,
+    /// When it last gave way to another thread.
+    pub(crate) preempted_at: VirtTime,
+    /// Half the time that it had waited by then, minus the time that it had run.
+    pub(crate) owed_ns: u64,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TaskState {
     Running,
@@ -63,6 +75,8 @@ pub(crate) enum TaskState {
     Blocked,
     /// Its process is stopped by a signal.
     Stopped,
+    /// Computing outside the scheduler.
+    Detached,
 }
 
 /// State that a blocked syscall keeps across retries. Each new syscall resets it.
@@ -112,6 +126,7 @@ pub(crate) struct Task {
     pub(crate) robust_list: u64,
     pub(crate) name: [u8; NAME_BYTES],
     pub(crate) scheduling: Scheduling,
+    pub(crate) runtime: Runtime,
     /// Excludes the CPU time since the last call of `Libos::charge`.
     pub(crate) usage: Usage,
 }
@@ -138,6 +153,7 @@ impl Task {
             robust_list: 0,
             name: [0; NAME_BYTES],
             scheduling: Scheduling::default(),
+            runtime: Runtime::default(),
             usage: Usage::default(),
         }
     }

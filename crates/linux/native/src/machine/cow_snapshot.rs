@@ -23,13 +23,13 @@ impl CowSnapshot for NativeMachine {
         let inputs = self.take_inputs();
         let GuestResponse::SnapshotStarted { build_id } = self.round_trip(&GuestRequest::BeginSnapshot { inputs })
         else {
-            self.process.abort("unexpected response")
+            self.pool.abort("unexpected response")
         };
         self.release_snapshot = false;
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
         let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
         let metadata = SnapshotMetadata { config, build_id, pending_requests, output_hash };
-        let snapshot = self.unwrap_io(SnapshotStream::new(&self.memory, &metadata, &self.root, omits_root));
+        let snapshot = self.unwrap_io(SnapshotStream::new(&self.pool.memory, &metadata, &self.root, omits_root));
         self.snapshot = Some(Box::new(snapshot));
     }
 

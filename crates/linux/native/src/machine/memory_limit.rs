@@ -4,6 +4,7 @@
 
 use super::*;
 use crate::memory_usage::Victim;
+use crate::preemption::{BASE_STATE_BYTES, max_state_bytes};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// After this many kills within `KILL_WINDOW`, as in a fork bomb, the whole workload is killed.
@@ -20,13 +21,13 @@ impl NativeMachine {
 
     /// Returns the memory that programs use, not counting the root image and the library OS.
     fn used_bytes(&self) -> u64 {
-        let allocated = self.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        allocated.saturating_sub(self.root.len()).saturating_sub(self.system_bytes)
+        let allocated = self.pool.memory.metadata().map_or(0, |file| file.blocks() * 512);
+        allocated.saturating_sub(self.root.len() + self.pool.mailbox.used_bytes()).saturating_sub(self.system_bytes)
     }
 
     /// Returns the measurement that the guest waits for, if any.
     pub(super) fn measure_memory(&mut self) -> Option<Input> {
-        let resident_bytes = self.memory_request?.map_or(0, |space| self.resident_bytes(space));
+        let resident_bytes = self.report.memory_request?.map_or(0, |space| self.resident_bytes(space));
         Some(MemoryEvent::Measured { used_bytes: self.used_bytes(), resident_bytes }.to_input())
     }
 
@@ -36,7 +37,7 @@ impl NativeMachine {
             return bytes;
         }
         let GuestResponse::ResidentSize(bytes) = self.round_trip(&GuestRequest::ResidentSize { space }) else {
-            self.process.abort("unexpected response")
+            self.pool.abort("unexpected response")
         };
         // A busy host makes a small measurement slow too, so the size bounds the estimate.
         let cost = started.elapsed().min(Duration::from_nanos(bytes / 64));
@@ -45,22 +46,29 @@ impl NativeMachine {
     }
 
     /// Returns the next input that brings the guest back under its memory limit, if it exceeds the limit.
-    pub(super) fn enforce_memory_limit(&mut self) -> Option<Input> {
-        let now = Instant::now();
-        if now < self.next_memory_check || self.stop_reason == RunnerStop::Halted {
+    pub(super) fn enforce_memory_limit(&mut self, now: Instant) -> Option<Input> {
+        if now < self.next_memory_check || self.report.reason == RunnerStop::Halted {
             return None;
         }
         self.next_memory_check = now + CHECK_INTERVAL;
+        self.pool.check();
         // A snapshot in progress retains overwritten and unmapped pages.
-        let factor = if self.snapshot.is_some() || self.release_snapshot { 3 } else { 1 };
-        let limit = self.libos_config.max_memory.saturating_mul(factor);
-        if self.used_bytes() <= limit || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input()) {
+        let limit = match self.snapshot.is_some() || self.release_snapshot {
+            true => self.libos_config.max_memory.saturating_mul(3).saturating_add(self.system_bytes),
+            false => self.libos_config.max_memory,
+        };
+        self.is_over_memory_limit = self.used_bytes() > limit;
+        // The victim may be detached, and must have stopped before its memory is freed.
+        if !self.is_over_memory_limit
+            || self.has_background_threads()
+            || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input())
+        {
             return None;
         }
         let inputs = self.take_inputs();
         let GuestResponse::Victim { victim, system_bytes } = self.round_trip(&GuestRequest::ChooseVictim { inputs })
         else {
-            self.process.abort("unexpected response")
+            self.pool.abort("unexpected response")
         };
         // The inputs may have killed a process already, or have grown the library OS.
         self.set_system_bytes(system_bytes);
@@ -82,12 +90,15 @@ impl NativeMachine {
 
     /// Returns the first input that kills `victim`, or `None` if the running thread cannot be preempted.
     fn kill(&mut self, victim: &Victim) -> Option<Input> {
-        if self.is_mid_step && !victim.is_running {
+        let max_bytes = max_state_bytes(self.computations.time);
+        if self.report.computation.is_some() && !victim.is_running {
             // Kill at the step boundary that follows.
-            return self.begin_preemption(true, false).inspect(|_| self.next_memory_check = Instant::now());
+            let event = self.begin_preemption(false, max_bytes)?;
+            self.next_memory_check = Instant::now();
+            return Some(event.to_input());
         }
         let input = match victim.is_running {
-            true => self.begin_preemption(true, true)?,
+            true => self.begin_preemption(true, max_bytes)?.to_input(),
             false => MemoryEvent::Kill { space: victim.space }.to_input(),
         };
         self.kill_times.push(Instant::now());

@@ -1,4 +1,5 @@
-//! Finds the instructions that expose the host: `cpuid`, `xgetbv`, `rdrand`, `rdseed` and `rdpid`.
+//! Finds the instructions that expose the host: `cpuid`, `xgetbv`, `rdrand`, `rdseed` and `rdpid`. Also finds `pause`,
+//! at which a thread that spins should give way.
 //!
 //! Bytes that only resemble such an instruction must not be patched. Each match is therefore confirmed by decoding:
 //!
@@ -21,6 +22,8 @@ pub(crate) const XGETBV: u8 = 0x0a;
 pub(crate) const RANDOM: u8 = 0x0c;
 /// The bytes that they replace.
 const ORIGINALS: [(u8, u8); 3] = [(CPUID, 0xa2), (XGETBV, 0x01), (RANDOM, 0xc7)];
+/// The replacement for the second byte of `pause`, which is `f3 90`.
+pub(crate) const PAUSE: u8 = 0x06;
 
 const MAX_INSTRUCTION_BYTES: usize = 15;
 const CHUNK_BYTES: u64 = 64 << 10;
@@ -41,7 +44,7 @@ pub(crate) type Reader<'a> = &'a dyn Fn(u64, &mut [u8]);
 /// An instruction to trap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Site {
-    /// The position of the byte after `0f`.
+    /// The position of the second byte of the opcode.
     pub(crate) position: u64,
     /// The byte to write there.
     pub(crate) trap: u8,
@@ -63,6 +66,9 @@ pub(crate) fn instruction_len(code: &[u8]) -> Option<usize> {
 
 /// Decodes the first instruction as it was before an earlier search patched it.
 fn decode_original(code: &[u8]) -> Instruction {
+    if code.starts_with(&[0xf3, PAUSE]) {
+        return decode(&[0xf3, 0x90]);
+    }
     let instruction = decode(code);
     let opcode = code.iter().take(3).take_while(|byte| matches!(byte, 0x40..=0x4f | 0x66 | 0xf3)).count();
     let original = ORIGINALS.iter().find(|(trap, _)| code[opcode..].starts_with(&[0x0f, *trap]));
@@ -79,7 +85,7 @@ fn decode_original(code: &[u8]) -> Instruction {
 /// Returns whether `instruction`, which starts at `start`, must be trapped and has its `0f` at `opcode`.
 fn is_site(instruction: &Instruction, start: u64, opcode: u64) -> bool {
     let opcode_bytes = match instruction.mnemonic() {
-        Mnemonic::Cpuid => 2,
+        Mnemonic::Cpuid | Mnemonic::Pause => 2,
         Mnemonic::Xgetbv | Mnemonic::Rdrand | Mnemonic::Rdseed | Mnemonic::Rdpid => 3,
         _ => return false,
     };
@@ -174,7 +180,7 @@ fn is_site_after(code: Reader, cursor: &mut u64, opcode: u64) -> Option<bool> {
     }
 }
 
-/// Calls `visit` with the position of each `0f` that may begin a site's opcode, and with the site's trap.
+/// Calls `visit` with the position of each byte that may begin a site's opcode, and with the site's trap.
 fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8)) {
     const BLOCK: usize = 256;
     let mut bytes = Vec::new();
@@ -185,13 +191,16 @@ fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8
         for start in (0..len).step_by(BLOCK) {
             let end = len.min(start + BLOCK);
             // Branch-free so that it vectorizes. Almost no block has a match.
-            let has_match = |any, (&a, &b): (&u8, &u8)| any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7)));
+            let has_match = |any, (&a, &b): (&u8, &u8)| {
+                any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7))) | ((a == 0xf3) & (b == 0x90))
+            };
             if !bytes[start..end].iter().zip(&bytes[start + 1..]).fold(false, has_match) {
                 continue;
             }
             for at in start..end {
                 match bytes[at..] {
                     [0x0f, 0xa2, ..] => visit(base + at as u64, CPUID),
+                    [0xf3, 0x90, ..] => visit(base + at as u64, PAUSE),
                     [0x0f, 0x01, 0xd0, ..] => visit(base + at as u64, XGETBV),
                     [0x0f, 0xc7, 0xf0..=0xff, ..] => visit(base + at as u64, RANDOM),
                     _ => {}
@@ -224,7 +233,8 @@ pub(crate) fn find_sites(code: Reader, range: Range<u64>, boundary_before: impl 
             cursor = cursor.max(start);
             is_site_after(code, &mut cursor, opcode)
         });
-        let is_site = exact.unwrap_or_else(|| {
+        // A `pause` that is missed costs only time, so it is never guessed.
+        let is_site = exact.or((trap == PAUSE).then_some(false)).unwrap_or_else(|| {
             let chunk = opcode / CHUNK_BYTES;
             judged = (chunk, if judged.0 == chunk { judged.1 + 1 } else { 1 });
             judged.1 <= MAX_JUDGED_PER_CHUNK && {

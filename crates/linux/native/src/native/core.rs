@@ -1,39 +1,36 @@
-//! The run loop in the guest process, which alternates between guest code and the library OS.
+//! The run loop of the worker that holds the token, which alternates between guest code and the library OS.
 //!
-//! A *step* is one handled event: a syscall, a fault, `cpuid`, `rdtsc` or the end of a wait. Between steps,
-//! guest code runs on the host CPU and its instructions are not counted. A run never passes the requested
+//! A *step* is one handled event: a syscall, a fault, an emulated instruction, a counter or the end of a wait.
+//! Between steps, guest code runs on the host CPU and its instructions are not counted. A run never passes the requested
 //! step, and every decision at a step depends only on steps and inputs.
 //!
 //! Communication with the host process is in `ipc` and `serve`.
 
+mod preempt;
 mod traps;
 
+pub(crate) use preempt::BackgroundThread;
+
+use crate::ipc::{RunOptions, RunReport, RunnerStop};
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
+use crate::native::counter::Counters;
 use crate::native::cpu::Cpu;
 use crate::native::patch::{BYTES_BEFORE, BYTES_FROM_SITE, Stubs};
-use crate::native::platform::Platform;
-use crate::native::sys::enter::{self, ContextParts, ENTRY_CANCELLED, INTERRUPTED, Trap};
+use crate::native::platform::{AppliedPatch, Platform};
+use crate::native::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCELLED, INTERRUPTED, Trap};
+use crate::native::sys::heap;
 use crate::output_hash::Writer;
-use crate::preemption::{
-    CHUNK_BYTES, DirtyRange, FIRST_CHUNK, KILL_PROCESS, LAST_CHUNK, PREEMPTION_CONSOLE, PreemptionChunk,
-};
-use crate::watchdog::BusyThread;
+use crate::preemption::{DirtyRange, PREEMPTION_CONSOLE, PreemptionEvent};
 use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, Regs, TaskId};
-use pollux_machine::StopReason;
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
-use std::ops::Range;
+use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Length of a quantum when other tasks are runnable. It is also limited in time, because steps may be far
-/// apart.
+/// A quantum also ends after this many steps, because virtual time may advance slowly.
 const QUANTUM_STEPS: u64 = 1000;
-const QUANTUM_NS: u64 = 5_000_000;
-/// A lone CPU-bound thread returns to the host process only once per this many timer interrupts.
-const INTERRUPTS_PER_RUN: u64 = 4;
 /// A run ends at this many outputs, or `MAX_OUTPUT_DELAY_STEPS` after the first, to bound output latency.
 const MAX_OUTPUTS: usize = 64;
 const MAX_OUTPUT_DELAY_STEPS: u64 = 256;
-
 /// Indices into [`Regs`].
 const RAX: usize = 0;
 const RSP: usize = 4;
@@ -45,27 +42,43 @@ enum RunState {
     Exited,
 }
 
+/// Why [`Core::run`] has returned.
+pub(crate) enum RunEnd {
+    Stop(RunnerStop),
+    /// This worker continues the run.
+    PassToken(usize),
+    /// The run continues after [`Core::take_background_thread`].
+    Detach,
+}
+
 pub(crate) struct Core {
     os: Libos,
     platform: Platform,
-    regs: &'static mut Regs,
-    entry_state: &'static mut enter::EntryState,
+    regs: Regs,
+    /// The passes through counters that remain until the running thread's next step.
+    countdown: u32,
     cpu: Cpu,
     stubs: Stubs,
+    counters: Counters,
+    costly_counters: Vec<AppliedPatch>,
+    has_used_counter: bool,
     state: RunState,
-    /// The quantum ends at this step or at `quantum_end_time`, whichever comes first.
+    /// The run in progress.
+    run: Option<RunOptions>,
+    /// The step at which the quantum ends at the latest.
     quantum_end: u64,
-    quantum_end_time: VirtTime,
     /// Guest code has run since the last step, so no other replica can reproduce the current state.
-    pub(crate) is_mid_step: bool,
-    /// Timer interrupts since the last step.
-    interrupts: u64,
-    /// Start dirty tracking at the next step. See `preemption`.
-    pub(crate) wants_dirty_tracking: bool,
-    /// The preemption chunks received so far.
-    preemption_chunks: Vec<PreemptionChunk>,
+    is_mid_step: bool,
+    /// The thread that was last interrupted and has made no step since, and a number for that computation.
+    computation: Option<(TaskId, u64)>,
+    computations: u64,
+    /// The chunks of pages for the next preemption.
+    preempted_pages: Vec<Vec<DirtyRange>>,
+    detached: BTreeMap<TaskId, preempt::Detached>,
+    /// The thread that this worker continues when it has passed the token on.
+    detaching: Option<TaskId>,
     /// Outputs not yet sent to the host process.
-    pub(crate) outputs: Vec<(Output, Writer)>,
+    outputs: Vec<(Output, Writer)>,
     first_output_step: u64,
     /// The thread that made the last step.
     last_task: Option<TaskId>,
@@ -81,31 +94,31 @@ fn fold_result(result_hash: u64, regs: &Regs) -> u64 {
 
 impl Core {
     /// Creates a machine with its program loaded and no step executed.
-    pub(crate) fn new(
-        libos_config: LibosConfig,
-        cpu: Cpu,
-        ram: crate::native::sys::memory::GuestMemory,
-        parts: ContextParts,
-    ) -> Result<Self, String> {
-        let ContextParts { regs, sse, entry_state } = parts;
-        let mut platform = Platform::new(ram, sse, cpu.has_cpuid_faulting()).map_err(|error| error.to_string())?;
+    pub(crate) fn new(libos_config: LibosConfig, cpu: Cpu) -> Result<Self, String> {
+        let (mut platform, mut regs) =
+            (Platform::new(libos_config.max_memory, cpu.has_cpuid_faulting()), Regs::default());
         let mut os = Libos::new(libos_config).map_err(|error| error.to_string())?;
         os.describe_cpu(|leaf| cpu.lookup(leaf, 0));
-        let next = os.start(regs, &mut platform).map_err(|error| error.to_string())?;
+        let next = os.start(&mut regs, &mut platform).map_err(|error| error.to_string())?;
         let mut core = Self {
             os,
             platform,
             regs,
-            entry_state,
+            countdown: COUNTER_PASSES,
             cpu,
             stubs: Stubs::default(),
+            counters: Counters::default(),
+            costly_counters: Vec::new(),
+            has_used_counter: false,
             state: RunState::Blocked,
+            run: None,
             quantum_end: QUANTUM_STEPS,
-            quantum_end_time: VirtTime(QUANTUM_NS),
             is_mid_step: false,
-            interrupts: 0,
-            wants_dirty_tracking: false,
-            preemption_chunks: Vec::new(),
+            computation: None,
+            computations: 0,
+            preempted_pages: Vec::new(),
+            detached: BTreeMap::new(),
+            detaching: None,
             outputs: Vec::new(),
             first_output_step: 0,
             last_task: None,
@@ -127,42 +140,52 @@ impl Core {
         &self.cpu
     }
 
-    /// Returns the thread that has run since the last step, if other work is waiting.
-    pub(crate) fn busy_thread(&self) -> Option<BusyThread> {
-        let other_work_waits =
-            self.os.has_pending_work() || self.os.wake_time().is_some_and(|time| time <= self.platform.now());
-        let task = self.os.current_task().filter(|_| self.is_mid_step && other_work_waits)?;
-        let name = String::from_utf8_lossy(self.os.task_name(task)).into_owned();
-        Some(BusyThread { thread: task.0, name, pc: self.regs.pc })
+    /// See [`Platform::set_workers`].
+    pub(crate) fn set_workers(&mut self, index: usize, count: usize) {
+        self.platform.set_workers(index, count);
     }
 
-    /// Saves the state held in CPU registers to the memory file.
-    pub(crate) fn save_fpstate(&mut self) {
-        self.platform.save_fpstate();
-    }
-
-    /// Starts a copy-on-write snapshot that lasts until [`Core::discard_snapshot`].
+    /// Starts a copy-on-write snapshot, which lasts until a run releases it.
     pub(crate) fn begin_snapshot(&mut self) {
+        self.platform.discard_snapshot();
+        self.platform.unload_fpstate();
         self.platform.begin_snapshot();
     }
 
-    /// Returns the number of dirty pages, if tracking is on.
-    pub(crate) fn dirty_pages(&self) -> Option<u64> {
-        self.platform.dirty_pages()
+    /// Resumes a machine that another host process has saved.
+    pub(crate) fn resume(&mut self) {
+        self.platform.resume();
     }
 
-    pub(crate) fn stop_dirty_tracking(&mut self) {
-        self.wants_dirty_tracking = false;
-        self.platform.stop_dirty_tracking();
+    /// Returns an upper bound on the memory of the library OS and its files.
+    pub(crate) fn system_bytes(&self) -> u64 {
+        (heap::high_water_mark() + self.platform.cached_bytes()).saturating_add(self.os.mapped_file_bytes())
     }
 
-    pub(crate) fn discard_snapshot(&mut self) {
-        self.platform.discard_snapshot();
+    /// Ends the run, and returns its report.
+    pub(crate) fn report(&mut self, reason: RunnerStop) -> RunReport {
+        self.run = None;
+        RunReport {
+            reason,
+            steps: self.steps(),
+            computation: self.computation(),
+            detached: self.detached_threads(),
+            is_cpu_bound: self.is_cpu_bound(),
+            wake_time: self.os.wake_time(),
+            has_used_counter: std::mem::take(&mut self.has_used_counter),
+            has_costly_counters: !self.costly_counters.is_empty(),
+            needs_worker: self.platform.needs_worker(),
+            system_bytes: self.system_bytes(),
+            memory_request: self.os.memory_request().map(|request| request.space.map(|space| space.0)),
+            outputs: std::mem::take(&mut self.outputs),
+            console_space: self.os.console_input_space() as u64,
+        }
     }
 
-    /// Resumes a machine that another process saved.
-    pub(crate) fn resume(&mut self, ram: crate::native::sys::memory::GuestMemory) -> std::io::Result<()> {
-        self.platform.resume(ram)
+    /// Returns whether the running thread has not blocked for some time, and has produced none of the pending outputs.
+    fn is_cpu_bound(&self) -> bool {
+        let is_current = |(_, writer): &(Output, Writer)| Some(TaskId(writer.thread)) == self.os.current_task();
+        self.os.is_cpu_bound(self.platform.now()) && !self.outputs.iter().any(is_current)
     }
 
     pub(crate) fn os(&self) -> &Libos {
@@ -180,7 +203,7 @@ impl Core {
             NextAction::Blocked => RunState::Blocked,
             NextAction::Exit { .. } => RunState::Exited,
         };
-        self.result_hash = fold_result(self.result_hash, self.regs);
+        self.result_hash = fold_result(self.result_hash, &self.regs);
     }
 
     /// Drains trace lines and outputs from the library OS.
@@ -213,7 +236,9 @@ impl Core {
             Input::Console { console: MEMORY_CONSOLE, bytes } => {
                 MemoryEvent::decode(bytes).into_iter().for_each(|event| self.apply_memory_event(event));
             }
-            Input::Console { console: PREEMPTION_CONSOLE, bytes } => self.receive_preemption_chunk(bytes),
+            Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
+                PreemptionEvent::decode(bytes).into_iter().for_each(|event| self.apply_preemption_event(event));
+            }
             _ => self.os.apply(input, self.platform.now()),
         }
     }
@@ -226,6 +251,7 @@ impl Core {
             }
             MemoryEvent::Kill { space } => {
                 self.os.kill_out_of_memory(AddressSpaceId(space), &mut self.platform);
+                self.forget_detached(AddressSpaceId(space));
                 self.tick();
             }
             MemoryEvent::KillAll => {
@@ -248,207 +274,187 @@ impl Core {
         Some(Victim { space: victim.space.0, pid: victim.pid, name: victim.name, is_running })
     }
 
-    /// Returns the memory that the running task may have modified since the last step, if other work is
-    /// waiting or `force` is set. See `preemption`.
-    pub(crate) fn preemption_ranges(&self, force: bool, shared_only: bool, max_bytes: u64) -> Option<Vec<Range<u64>>> {
-        (self.is_mid_step && (force || self.busy_thread().is_some()))
-            .then(|| self.platform.dirty_ranges(max_bytes, shared_only))?
+    pub(crate) fn start_run(&mut self, options: RunOptions) {
+        if options.release_snapshot {
+            self.platform.discard_snapshot();
+        }
+        if options.stop_dirty_tracking {
+            self.platform.stop_dirty_tracking();
+        }
+        self.run = Some(options);
     }
 
-    /// Encodes the next chunk of preemption state and removes its ranges from `remaining`.
-    pub(crate) fn encode_preemption_chunk(&mut self, flags: u8, remaining: &mut Vec<Range<u64>>) -> Option<Vec<u8>> {
-        let (mut dirty_ranges, mut budget) = (Vec::new(), CHUNK_BYTES);
-        while budget > 0
-            && let Some(range) = remaining.pop()
-        {
-            let len = budget.min(range.end - range.start);
-            let mut bytes = vec![0; len as usize];
-            self.platform.read(self.platform.space, range.start, &mut bytes).ok()?;
-            dirty_ranges.push(DirtyRange { addr: range.start, bytes });
-            remaining.extend(Some(range.start + len..range.end).filter(|rest| !rest.is_empty()));
-            budget -= len;
-        }
-        let registers = self.regs.general.iter().chain([&self.regs.pc]).copied().collect();
-        let state = PreemptionChunk {
-            registers,
-            vectors: self.platform.fpstate(),
-            scans: self.platform.recent_scans.clone(),
-            copied_file_bytes: *self.platform.copied_file_bytes(),
-            dirty_ranges,
-        };
-        postcard::to_extend(&state, vec![flags | if remaining.is_empty() { LAST_CHUNK } else { 0 }]).ok()
+    pub(crate) fn is_running(&self) -> bool {
+        self.run.is_some()
     }
 
-    /// Buffers a preemption chunk. Nothing is applied before the last one, because the primary may fail in
-    /// between.
-    fn receive_preemption_chunk(&mut self, chunk: &[u8]) {
-        let Some((flags, chunk)) = chunk.split_first() else { return };
-        // Valid state never exceeds the guest's memory plus its mapped files.
-        if flags & FIRST_CHUNK != 0
-            || self.preemption_chunks.len() as u64 > self.os.config().max_memory / CHUNK_BYTES * 8 + 256
-        {
-            self.preemption_chunks.clear();
-        }
-        self.preemption_chunks.extend(postcard::from_bytes::<PreemptionChunk>(chunk));
-        if flags & LAST_CHUNK != 0 {
-            let chunks = std::mem::take(&mut self.preemption_chunks);
-            self.apply_preemption(&chunks, flags & KILL_PROCESS != 0);
+    /// Lets a thread that an input has woken go first, unless the log has a reader. The running thread may be far from
+    /// its next step.
+    pub(crate) fn reschedule(&mut self) {
+        let may_preempt = self.run.is_some_and(|run| run.may_preempt);
+        if may_preempt && !self.is_mid_step && self.state == RunState::Running && self.is_step_due() {
+            self.tick();
         }
     }
 
-    /// Ends the running task's quantum between two steps. A replica that did not execute the code first loads
-    /// the resulting state.
-    fn apply_preemption(&mut self, chunks: &[PreemptionChunk], kill: bool) {
-        if self.state != RunState::Running {
-            return;
+    /// Continues the run until it ends, `should_stop` holds, or another worker must continue it.
+    pub(crate) fn run(&mut self, should_stop: impl Fn() -> bool) -> RunEnd {
+        let RunOptions { until, may_preempt, .. } = self.run.unwrap_or_default();
+        if self.detaching.is_some() {
+            return RunEnd::Detach;
         }
-        if std::mem::take(&mut self.is_mid_step) {
-            self.platform.preempted_spaces.insert(self.platform.space);
-            // Normalize the vector registers in the same way as a replica that loads them.
-            let vectors = self.platform.fpstate();
-            self.platform.set_fpstate(&vectors);
-        } else {
-            let Some(PreemptionChunk { registers, vectors, scans, copied_file_bytes, .. }) = chunks.last() else {
-                return;
-            };
-            let Some((pc, general)) = registers.split_last() else { return };
-            let space = self.platform.space;
-            for pages in chunks.iter().flat_map(|chunk| &chunk.dirty_ranges) {
-                // An unmapped address means that the primary sent invalid state. Ignore it.
-                let _ = self.platform.write(space, pages.addr, &pages.bytes);
-            }
-            *self.platform.copied_file_bytes() = *copied_file_bytes;
-            scans.iter().for_each(|&(addr, pc)| self.platform.repeat_scan(addr, pc));
-            self.regs.general.iter_mut().zip(general).for_each(|(register, word)| *register = *word);
-            self.regs.pc = *pc;
-            self.platform.set_fpstate(vectors);
-        }
-        if kill {
-            self.os.kill_out_of_memory(self.platform.space, &mut self.platform);
-        }
-        self.tick();
-    }
-
-    /// Implements [`pollux_machine::Machine::run`]. Also returns [`StopReason::Limit`] when guest code has run for a
-    /// long time without a step.
-    pub(crate) fn run(&mut self, until: Icount) -> StopReason {
-        enter::clear_exit_request(self.entry_state);
+        enter::clear_exit_request();
         loop {
-            if self.wants_dirty_tracking && !self.is_mid_step {
-                self.wants_dirty_tracking = false;
-                self.platform.start_dirty_tracking();
+            if may_preempt && self.is_mid_step && self.state == RunState::Running && self.is_step_due() {
+                self.preempt(None, false, false);
             }
-            if self.os.has_output() || self.os.is_traced() {
-                self.collect_outputs();
-            }
-            let now = self.platform.steps;
-            // A measurement arrives as an input, so the caller is asked to come back at once.
-            let awaits_measurement = self.os.memory_request().is_some();
-            let is_idle = self.state == RunState::Blocked
-                && (awaits_measurement
-                    || !self.os.has_pending_work()
-                        && self.os.wake_time().is_none_or(|time| time > self.platform.now()));
-            if !self.outputs.is_empty() {
-                let should_flush = self.outputs.len() >= MAX_OUTPUTS
-                    || now.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
-                    || now >= until;
-                if should_flush && !is_idle || self.state == RunState::Exited {
-                    return StopReason::Output;
-                }
-            }
-            if self.state == RunState::Exited {
-                return StopReason::Halted;
-            }
-            if is_idle {
-                return StopReason::Idle {
-                    wake: if awaits_measurement { Some(VirtTime(0)) } else { self.os.wake_time() },
-                };
-            }
-            if now >= until {
-                return StopReason::Limit;
+            if let Some(reason) = self.stop_reason(until).or_else(|| should_stop().then_some(RunnerStop::Limit)) {
+                return RunEnd::Stop(reason);
             }
             if self.state == RunState::Blocked {
                 self.count_step();
                 self.tick();
                 continue;
             }
+            let worker = self.platform.assign_worker();
+            if worker != self.platform.holder() {
+                self.platform.unload_fpstate();
+                return RunEnd::PassToken(worker);
+            }
             if !self.run_guest(until) {
-                return if self.outputs.is_empty() { StopReason::Limit } else { StopReason::Output };
+                return RunEnd::Stop(RunnerStop::Limit);
             }
         }
     }
 
-    /// Runs guest code to the next step and handles it. Returns `false` if control should return to the host
-    /// process first.
+    /// Collects the outputs, and returns why the run ends here, if it does.
+    fn stop_reason(&mut self, until: Icount) -> Option<RunnerStop> {
+        if self.os.has_output() || self.os.is_traced() {
+            self.collect_outputs();
+        }
+        match self.state {
+            RunState::Exited => return Some(RunnerStop::Halted),
+            // A measurement arrives as an input, so the caller is asked to come back at once.
+            RunState::Blocked if self.os.memory_request().is_some() => {
+                return Some(RunnerStop::Idle(Some(VirtTime(0))));
+            }
+            RunState::Blocked if !self.os.has_pending_work() => {
+                if self.os.wake_time().is_none_or(|time| time > self.platform.now()) {
+                    return Some(RunnerStop::Idle(self.os.wake_time()));
+                }
+            }
+            RunState::Blocked | RunState::Running => {}
+        }
+        let should_flush = !self.outputs.is_empty()
+            && (self.outputs.len() >= MAX_OUTPUTS
+                || self.platform.steps.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
+                || // The clients can work meanwhile if the next thread computes, or is the last that has work.
+self.os.current_task() != self.last_task && (self.is_cpu_bound() || self.state == RunState::Running && !self.os.has_pending_work()));
+        (should_flush || self.platform.steps >= until).then_some(RunnerStop::Limit)
+    }
+
+    /// Runs guest code to the next step and handles it. Returns `false` if the host process has interrupted it.
     fn run_guest(&mut self, until: Icount) -> bool {
-        let trap = self.run_with_fast_path(until);
+        self.platform.refresh_mappings();
+        self.platform.load_fpstate();
+        let reached = if self.detached.is_empty() { None } else { self.take_detached() };
+        if reached.is_some() {
+            self.enter_computation();
+        }
+        let trap = reached.flatten().unwrap_or_else(|| self.run_with_fast_path(until));
         match trap.signal {
             ENTRY_CANCELLED => return false,
             INTERRUPTED => {
-                self.interrupts = if self.is_mid_step { self.interrupts + 1 } else { 0 };
-                self.is_mid_step = true;
-                let is_uncontended_long_run =
-                    self.interrupts > INTERRUPTS_PER_RUN && self.outputs.is_empty() && self.busy_thread().is_none();
-                return is_uncontended_long_run && !self.interrupts.is_multiple_of(INTERRUPTS_PER_RUN);
+                self.enter_computation();
+                return false;
             }
-            0 => self.handle_syscall(false),
+            0 if trap.stub & COUNTER_STUB != 0 => {
+                self.count_step();
+                self.regs.pc = self.counters.next_pc(trap.stub);
+                self.finish_emulation(false);
+                self.has_used_counter |= self.os.current_task() != self.last_task;
+            }
+            0 => self.handle_syscall(Some(trap.stub)),
             signal if signal == libc::SIGSYS as u64 => self.handle_trapped_syscall(),
             _ => self.handle_trap(trap),
         }
         true
     }
 
-    /// Runs guest code and its fast-path syscalls, up to the first step at which [`Core::run`] may have work to do.
+    /// Records that the running thread has executed code since its last step.
+    fn enter_computation(&mut self) {
+        self.is_mid_step = true;
+        if self.computation.map(|(task, _)| task) != self.os.current_task() {
+            self.computations += 1;
+            self.computation = self.os.current_task().map(|task| (task, self.computations));
+        }
+    }
+
+    /// Runs guest code and its fast-path steps, up to the first step at which [`Core::run`] may have work to do.
     fn run_with_fast_path(&mut self, until: Icount) -> Trap {
         let step_limits = [
-            self.wants_dirty_tracking.then_some(0),
-            self.os.has_pending_work().then(|| self.quantum_last_step()),
+            // These end at the next step.
+            (self.is_mid_step || self.computation.is_some_and(|(task, _)| Some(task) == self.os.current_task()))
+                .then_some(0),
+            (self.os.current_task() != self.last_task).then_some(0),
+            self.quantum_last_step(),
             (!self.outputs.is_empty()).then_some(self.first_output_step + MAX_OUTPUT_DELAY_STEPS),
         ];
         let end = step_limits.into_iter().flatten().fold(until.0, u64::min);
         let (mut fast_path_state, mut writable) = (None, 0..0);
         enter::run(
-            self.regs,
-            self.entry_state,
+            &mut self.regs,
+            &mut self.countdown,
             #[inline(always)]
-            |regs, entry_state| {
+            |regs, stub| {
                 let step = Icount(self.platform.steps.0 + 1);
+                let now = self.platform.clock.time_at(step);
                 let store = |addr, bytes| self.platform.try_store(&mut writable, addr, bytes);
-                if step.0 >= end
-                    || !self.os.try_fast_syscall(&mut fast_path_state, regs, self.platform.clock.time_at(step), store)
-                {
+                if step.0 >= end {
+                    return false;
+                } else if stub & COUNTER_STUB != 0 {
+                    if !self.os.try_fast_poll(&mut fast_path_state, now) {
+                        return false;
+                    }
+                    regs.pc = self.counters.next_pc(stub);
+                } else if self.os.try_fast_syscall(&mut fast_path_state, regs, now, store) {
+                    regs.restart_pc = regs.pc.wrapping_sub(2);
+                } else {
                     return false;
                 }
-                (self.platform.steps, self.is_mid_step, regs.restart_pc) = (step, false, regs.pc.wrapping_sub(2));
-                self.result_hash = fold_result(self.result_hash, regs);
-                if entry_state.stub_index != 0 {
-                    regs.pc = Stubs::return_address(std::mem::take(&mut entry_state.stub_index));
+                (self.platform.steps, self.result_hash) = (step, fold_result(self.result_hash, regs));
+                if stub != 0 && stub & COUNTER_STUB == 0 {
+                    regs.pc = Stubs::return_address(stub);
                 }
                 true
             },
         )
     }
 
-    /// Starts a new quantum and lets the library OS reschedule.
+    /// Lets the library OS reschedule.
     fn tick(&mut self) {
+        let next = self.os.tick(&mut self.regs, &mut self.platform);
+        self.finish_tick(next);
+    }
+
+    fn finish_tick(&mut self, next: NextAction) {
         self.quantum_end = self.platform.steps.0 + QUANTUM_STEPS;
-        self.quantum_end_time = VirtTime(self.platform.now().0.saturating_add(QUANTUM_NS));
-        let next = self.os.tick(self.regs, &mut self.platform);
         self.apply_next_action(next);
         self.redirect_into_stub();
     }
 
-    /// Returns the step at which the quantum ends.
-    fn quantum_last_step(&self) -> u64 {
-        self.quantum_end.min(self.platform.clock.icount_reaching(self.quantum_end_time).0)
+    /// Returns the step at which the quantum ends, if other work waits.
+    fn quantum_last_step(&self) -> Option<u64> {
+        self.os.quantum_end().map(|time| self.quantum_end.min(self.platform.clock.icount_reaching(time).0))
     }
 
     /// Reschedules if the quantum has expired. This is part of a step, so that inputs between steps cannot
-    /// affect scheduling.
+    /// affect scheduling. A thread that has just been scheduled gets to run.
     fn check_quantum(&mut self) {
+        let has_expired = |end| self.platform.steps.0 >= self.quantum_end || self.platform.now() >= end;
         if self.state == RunState::Running
-            && self.os.has_pending_work()
-            && self.platform.steps.0 >= self.quantum_last_step()
+            && self.os.current_task() == self.last_task
+            && self.os.quantum_end().is_some_and(has_expired)
         {
             self.tick();
         }
@@ -456,27 +462,36 @@ impl Core {
 
     fn count_step(&mut self) {
         self.platform.steps.0 += 1;
-        self.last_task = self.os.current_task().or(self.last_task);
-        self.is_mid_step = false;
+        (self.is_mid_step, self.countdown) = (false, COUNTER_PASSES);
+        let Some(task) = self.os.current_task() else { return };
+        if self.last_task.replace(task) != Some(task) {
+            self.quantum_end = self.platform.steps.0 + QUANTUM_STEPS;
+        }
+        self.computation.take_if(|(computing, _)| *computing == task);
+        self.os.end_detachment(task);
     }
 
-    fn handle_syscall(&mut self, via_sigsys: bool) {
+    /// Completes the step of a counter or an emulated instruction.
+    fn finish_emulation(&mut self, yields: bool) {
+        let next = self.os.poll(yields, &mut self.regs, &mut self.platform);
+        self.apply_next_action(next);
+        self.check_quantum();
+    }
+
+    /// Handles a syscall that has come through `stub`, or through a signal.
+    fn handle_syscall(&mut self, stub: Option<u32>) {
         self.count_step();
         let pc = self.regs.pc;
         self.regs.restart_pc = pc.wrapping_sub(2);
-        let stub_index = std::mem::take(&mut self.entry_state.stub_index);
-        if via_sigsys {
+        if stub.is_none() {
             self.patch_syscall_site(pc.wrapping_sub(2));
         }
-        let next = self.os.syscall(self.regs, &mut self.platform);
+        let next = self.os.syscall(&mut self.regs, &mut self.platform);
         self.apply_next_action(next);
-        match next {
-            NextAction::Return if stub_index != 0 => self.regs.pc = Stubs::return_address(stub_index),
-            NextAction::Return if !via_sigsys => {}
-            NextAction::Return | NextAction::Switch => {
-                self.redirect_into_stub();
-            }
-            NextAction::Blocked | NextAction::Exit { .. } => {}
+        match (next, stub) {
+            (NextAction::Return, Some(0)) | (NextAction::Blocked | NextAction::Exit { .. }, _) => {}
+            (NextAction::Return, Some(stub)) => self.regs.pc = Stubs::return_address(stub),
+            (NextAction::Return | NextAction::Switch, _) => _ = self.redirect_into_stub(),
         }
         self.check_quantum();
     }
@@ -485,13 +500,16 @@ impl Core {
     fn patch_syscall_site(&mut self, site: u64) {
         let mut code = [0; BYTES_BEFORE + BYTES_FROM_SITE];
         let space = self.platform.space;
-        if self.platform.read(space, site.wrapping_sub(BYTES_BEFORE as u64), &mut code).is_err() {
+        if !self.may_patch(space, site)
+            || self.platform.read(space, site.wrapping_sub(BYTES_BEFORE as u64), &mut code).is_err()
+        {
             return;
         }
         let Some(patch) = self.stubs.patch(site, &code, self.regs.general[RAX]) else { return };
         let (stub, bytes) = patch.stub;
         if self.platform.write_stub(stub, &bytes) {
-            self.platform.patch_code(patch.site.0, &patch.site.1);
+            // If this fails, the syscall keeps trapping.
+            self.platform.patch_code(space, patch.site.0, patch.site.1);
         }
     }
 
@@ -515,7 +533,7 @@ impl Core {
     pub(crate) fn digest(&mut self) -> Digest {
         let register_bytes: Vec<u8> =
             self.regs.general.iter().chain([&self.regs.pc]).flat_map(|word| word.to_le_bytes()).collect();
-        let registers = if self.state == RunState::Running {
+        let registers = if self.state == RunState::Running && !self.os.is_current_detached() {
             xxh3_64_with_seed(&register_bytes, self.platform.hash_fpstate())
         } else {
             0
@@ -525,7 +543,9 @@ impl Core {
             devices: vec![self.result_hash, self.os.state_hash()],
             // Derive the sampling salt from a hash of the step count. Otherwise digests at regular intervals would
             // always sample the same pages.
-            ram: self.platform.hash_memory(xxh3_64_with_seed(&[], self.platform.steps.0)),
+            ram: self
+                .platform
+                .hash_memory(xxh3_64_with_seed(&[], self.platform.steps.0), |space| !self.os.is_detached(space)),
             changed: Vec::new(),
         }
     }

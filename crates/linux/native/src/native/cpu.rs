@@ -7,8 +7,8 @@
 //! Source: Intel SDM, volume 2, `CPUID`; AMD APM, volume 3, appendix E.
 
 use crate::model::CpuModel;
-use crate::native::sys::enter::{components, cpuid};
 use crate::native::sys::sandbox::supports_cpuid_faulting;
+use crate::native::sys::vectors::{components, cpuid};
 use serde::{Deserialize, Serialize};
 
 /// Highest leaf queried, in both the basic and the extended range.

@@ -53,7 +53,7 @@ pub(crate) struct Stubs {
     return_paths: BTreeSet<(u64, usize)>,
 }
 
-fn stub_address(index: usize) -> u64 {
+pub(super) fn stub_address(index: usize) -> u64 {
     let low = (LOW_STUBS.end - LOW_STUBS.start) / STUB_BYTES;
     let index = index as u64;
     if index < low { LOW_STUBS.start + index * STUB_BYTES } else { HIGH_STUBS.start + (index - low) * STUB_BYTES }
@@ -64,16 +64,16 @@ fn stub_count() -> usize {
 }
 
 /// Returns the displacement of a five-byte jump, if it is in range.
-fn distance(from: u64, to: u64) -> Option<i32> {
+pub(super) fn distance(from: u64, to: u64) -> Option<i32> {
     i32::try_from(to.wrapping_sub(from.wrapping_add(5)) as i64).ok()
 }
 
-fn encode_jump(distance: i32) -> Vec<u8> {
+pub(super) fn encode_jump(distance: i32) -> Vec<u8> {
     [&[0xe9], &distance.to_le_bytes()[..]].concat()
 }
 
 /// Encodes `movl $value, %gs:offset`.
-fn encode_gs_store(offset: u32, value: u32) -> Vec<u8> {
+pub(super) fn encode_gs_store(offset: u32, value: u32) -> Vec<u8> {
     [&[0x65, 0xc7, 0x04, 0x25][..], &offset.to_le_bytes(), &value.to_le_bytes()].concat()
 }
 
@@ -122,6 +122,18 @@ impl Stubs {
             let distance = distance(from, stub_address(index))?;
             fits(distance).then_some((index, distance))
         })
+    }
+
+    /// Reserves two adjacent stubs within jump range of `from`, and returns the index of the first.
+    pub(super) fn allocate_pair(&mut self, from: u64) -> Option<usize> {
+        self.used.resize(stub_count(), false);
+        let is_free = |&index: &usize| !self.used[index] && !self.used[index + 1];
+        let index = (2..stub_count())
+            .step_by(2)
+            .filter(is_free)
+            .find(|&index| distance(from, stub_address(index)).is_some())?;
+        self.used[index..index + 2].fill(true);
+        Some(index)
     }
 
     /// Returns the patch for the syscall at `site`, or `None` if it cannot be patched. `code` starts

@@ -1,23 +1,24 @@
 //! The library OS backend: address spaces, shared memory objects and vector registers.
 //!
-//! All memory lives in one file ([`GuestMemory`]), and an address space maps addresses to extents of that file. Only
-//! the running task's space is mapped in the host. Each extent belongs to one region, except for shared objects,
+//! All memory lives in one file ([`GuestMemory`]), and an address space maps addresses to extents of that file. Each
+//! worker maps one address space (`host_map`). Each extent belongs to one region, except for shared objects,
 //! copy-on-write extents (`cow`), and the first extent, which holds the syscall stubs (`patch`).
 //!
 //! A region may execute only after it has been *scanned* for non-deterministic instructions (`scan`).
 
 mod backend;
 mod cow;
+mod dirty;
 mod host_map;
 mod scan;
 
-use crate::memory_file::{OBJECTS, PAGE};
-use crate::native::sys::enter::{SseState, VectorState};
+use crate::memory_file::{CHUNK, OBJECTS, PAGE};
+
 use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
+use crate::native::sys::vectors::VectorState;
 use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
 use pollux_types::{Clock, Icount};
-use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -37,6 +38,8 @@ struct Region {
     object: Option<SharedMemoryId>,
     /// The code has been scanned for non-deterministic instructions and may execute.
     is_scanned: bool,
+    /// The code is from an ELF file, and has not been writable. Generated code may be read, moved and rewritten.
+    is_file_code: bool,
     /// The extent is copied before it is written, because other regions or `object` may use it.
     is_cow: bool,
 }
@@ -64,6 +67,19 @@ impl Region {
     }
 }
 
+#[derive(Default)]
+struct Space {
+    regions: RangeMap<Region>,
+    /// The address space of which it was a copy.
+    parent: Option<AddressSpaceId>,
+    copies: cow::CopyState,
+    tracker: Option<dirty::DirtyTracker>,
+    /// The arguments of each `scan_code` since the memory map was last changed.
+    recent_scans: Vec<(u64, u64)>,
+    /// Bytes copied from files for private mappings.
+    copied_file_bytes: u64,
+}
+
 /// A shared memory object.
 #[derive(Clone, Copy, Debug)]
 struct SharedObject {
@@ -73,31 +89,27 @@ struct SharedObject {
 
 pub(crate) struct Platform {
     ram: GuestMemory,
-    spaces: BTreeMap<AddressSpaceId, RangeMap<Region>>,
+    spaces: BTreeMap<AddressSpaceId, Space>,
+    workers: host_map::Workers,
     objects: BTreeMap<SharedMemoryId, SharedObject>,
     cow: cow::CowState,
     /// Copy-on-write has been used, by a second address space or by a private file mapping.
     has_shared_pages: bool,
+    has_several_spaces: bool,
     /// The host traps `cpuid`, so it is not patched.
     has_cpuid_faulting: bool,
-    /// `Some` while regions are mapped on demand (`host_map`).
-    changes_since_eviction: Cell<Option<usize>>,
-    /// The arguments of each `scan_code` since the running address space was last changed or switched.
-    pub(crate) recent_scans: Vec<(u64, u64)>,
-    /// Host mappings left over from a destroyed address space.
-    stale_mappings: RangeMap<Region>,
-    /// Address spaces whose last quantum ended by preemption.
-    pub(crate) preempted_spaces: BTreeSet<AddressSpaceId>,
+    /// The step after which a scan last changed code.
+    patched_at: Option<Icount>,
     /// File offsets of destroyed objects, for reuse.
     free_objects: Vec<u64>,
     object_slots_used: u64,
     /// Start of the unused part of the file.
     next_offset: u64,
-    /// Saved vector registers of the tasks that are not running.
-    saved_fpstates: BTreeMap<TaskId, VectorState>,
-    sse: &'static mut SseState,
+    /// The vector registers of each task. Those of `loaded_task` are in the CPU instead.
+    fpstates: BTreeMap<TaskId, Box<VectorState>>,
+    loaded_task: Option<TaskId>,
     current_task: Option<TaskId>,
-    /// The address space that is mapped in the host.
+    /// The address space of the running task.
     pub(crate) space: AddressSpaceId,
     /// The number of syscalls and traps so far, which `clock` converts to virtual time.
     pub(crate) steps: Icount,
@@ -108,141 +120,132 @@ fn to_oom(_: std::io::Error) -> OutOfMemory {
     OutOfMemory
 }
 
-fn map_stubs(ram: &GuestMemory) -> std::io::Result<()> {
+/// Maps the stubs in this process. Call it once.
+pub(crate) fn map_stubs() -> std::io::Result<()> {
     let read_execute = Protection { read: true, write: false, execute: true };
-    ram.map(LOW_STUBS, 0, read_execute)?;
-    ram.map(HIGH_STUBS, LOW_STUBS.end - LOW_STUBS.start, read_execute)
+    GuestMemory::map(LOW_STUBS, 0, read_execute)?;
+    GuestMemory::map(HIGH_STUBS, LOW_STUBS.end - LOW_STUBS.start, read_execute)
+}
+
+/// Code that a patch has replaced.
+pub(crate) struct AppliedPatch {
+    offset: u64,
+    old: Vec<u8>,
+    new: Vec<u8>,
 }
 
 impl Platform {
-    pub(crate) fn new(ram: GuestMemory, sse: &'static mut SseState, has_cpuid_faulting: bool) -> std::io::Result<Self> {
-        map_stubs(&ram)?;
-        Ok(Self {
-            ram,
+    pub(crate) fn new(memory_bytes: u64, has_cpuid_faulting: bool) -> Self {
+        Self {
+            ram: GuestMemory::default(),
             spaces: BTreeMap::new(),
+            workers: host_map::Workers::default(),
             objects: BTreeMap::new(),
-            cow: cow::CowState::default(),
+            cow: cow::CowState::new(memory_bytes),
             has_shared_pages: false,
+            has_several_spaces: false,
             has_cpuid_faulting,
-            recent_scans: Vec::new(),
-            changes_since_eviction: Cell::new(None),
-            stale_mappings: RangeMap::default(),
-            preempted_spaces: BTreeSet::new(),
+            patched_at: None,
             free_objects: Vec::new(),
             object_slots_used: 0,
             next_offset: (LOW_STUBS.end - LOW_STUBS.start) + (HIGH_STUBS.end - HIGH_STUBS.start),
-            saved_fpstates: BTreeMap::new(),
-            sse,
+            fpstates: BTreeMap::new(),
+            loaded_task: None,
             current_task: None,
             space: AddressSpaceId(0),
             steps: Icount(0),
             clock: Clock::default(),
-        })
-    }
-
-    /// Saves the running task's vector registers to the heap.
-    pub(crate) fn save_fpstate(&mut self) {
-        if let Some(task) = self.current_task {
-            self.saved_fpstates.insert(task, VectorState::save(self.sse));
         }
     }
 
-    /// Resumes in this process from the state that [`Platform::save_fpstate`] saved in another.
-    pub(crate) fn resume(&mut self, ram: GuestMemory) -> std::io::Result<()> {
-        // The old descriptor belongs to another process and must not be closed.
-        std::mem::forget(std::mem::replace(&mut self.ram, ram));
-        self.unmap_stale();
-        map_stubs(&self.ram)?;
-        self.map_active_space().map_err(|OutOfMemory| std::io::ErrorKind::OutOfMemory)?;
-        if let Some(vectors) = self.current_task.and_then(|task| self.saved_fpstates.remove(&task)) {
-            vectors.load(self.sse);
+    /// Returns the saved vector registers of a task. They are up to date unless the task is loaded.
+    pub(crate) fn saved_fpstate(&mut self, task: TaskId) -> &mut VectorState {
+        self.fpstates.entry(task).or_insert_with(|| Box::new(VectorState::initial()))
+    }
+
+    /// Moves the vector registers from the CPU to the heap, where another worker or a snapshot finds them.
+    pub(crate) fn unload_fpstate(&mut self) {
+        if let Some(task) = self.loaded_task.take() {
+            self.saved_fpstate(task).save();
         }
-        Ok(())
+    }
+
+    /// Loads the vector registers of the running task.
+    #[inline]
+    pub(crate) fn load_fpstate(&mut self) {
+        if let Some(task) = self.current_task.filter(|&task| Some(task) != self.loaded_task) {
+            self.unload_fpstate();
+            self.saved_fpstate(task).load();
+            self.loaded_task = Some(task);
+        }
+    }
+
+    /// Forgets the workers and the snapshot of the host process that saved this machine.
+    pub(crate) fn resume(&mut self) {
+        (self.ram, self.workers) = Default::default();
+        self.stop_dirty_tracking();
     }
 
     /// Starts a copy-on-write snapshot that lasts until [`Platform::discard_snapshot`]. The first write to each chunk
     /// faults into [`Platform::handle_write_fault`].
     pub(crate) fn begin_snapshot(&mut self) {
-        // Keep new allocations off the host's huge pages that hold snapshot data. See
-        // `memory_file::data_ranges`.
-        self.next_offset = self.next_offset.next_multiple_of(HUGE_PAGE);
+        // Keep new allocations off the host's huge pages that hold snapshot data (see `memory_file::data_ranges`), and
+        // keep new regions from merging with old ones.
+        self.next_offset = (self.next_offset + PAGE).next_multiple_of(HUGE_PAGE);
         self.ram.begin_snapshot(self.next_offset);
-        self.refresh_all_protections();
-    }
-
-    /// Starts tracking guest writes for [`Platform::dirty_ranges`].
-    pub(crate) fn start_dirty_tracking(&mut self) {
-        self.ram.start_dirty_tracking(self.next_offset);
-        self.refresh_all_protections();
+        self.spaces.values_mut().for_each(|space| space.copies.reset());
+        self.workers.invalidate(None);
     }
 
     pub(crate) fn discard_snapshot(&mut self) {
         if self.ram.discard_snapshot().expect("free the snapshot's memory") {
-            self.refresh_all_protections();
-        }
-    }
-
-    pub(crate) fn stop_dirty_tracking(&mut self) {
-        if self.ram.stop_dirty_tracking() {
-            self.refresh_all_protections();
-        }
-    }
-
-    /// Returns the number of dirty pages, if tracking is on.
-    pub(crate) fn dirty_pages(&self) -> Option<u64> {
-        self.ram.dirty_pages()
-    }
-
-    /// Reapplies the host protection of all writable regions.
-    fn refresh_all_protections(&mut self) {
-        self.unmap_stale();
-        if self.is_partly_mapped() {
-            return self.evict().expect("unmap guest memory");
-        }
-        for (range, region) in self.active_regions().iter().filter(|(_, region)| region.effective_protection().write) {
-            self.refresh_protection(self.space, range, region).expect("protect a mapped region");
+            self.workers.invalidate(None);
         }
     }
 
     /// Resolves a write fault caused by copy-on-write, a snapshot or dirty tracking. Returns `false` for a
     /// real fault.
     pub(crate) fn handle_write_fault(&mut self, addr: u64) -> bool {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, &region)) = found else { return false };
-        if region.protection.write && region.is_cow {
-            let target =
-                if region.object.is_some() { self.cow.file_pages_to_copy(addr, &range) } else { addr..addr + 1 };
-            return !self.is_beyond_eof(addr) && self.unshare(self.space, target).is_ok();
+        let found = self.region_at(addr).filter(|(_, region)| region.protection.write && !self.is_beyond_eof(addr));
+        let Some((range, region)) = found else { return false };
+        if region.is_cow {
+            let target = if region.object.is_some() { self.file_pages_to_copy(addr, &range) } else { addr..addr + 1 };
+            return self.unshare(self.space, target).is_ok();
         }
-        if !region.protection.write || !self.ram.is_write_protected(region.offset) || self.is_beyond_eof(addr) {
+        if self.host_protection(self.space, &region).write {
             return false;
         }
         let offset = region.offset + (addr - range.start);
         let end = region.offset + self.backed_len(&range, &region);
-        let granularity = self.ram.fault_granularity();
+        let granularity = if self.tracker(self.space).is_some() { PAGE } else { CHUNK };
         let chunk = offset / granularity * granularity;
         let extent = chunk.max(region.offset)..(chunk + granularity).min(end);
         let to_addr = |offset| range.start + (offset - region.offset);
         let pages = to_addr(extent.start)..to_addr(extent.end);
-        self.ram.prepare_write(extent.clone()).is_ok()
-            && self.protect_on_host(pages, extent.start, region.effective_protection()).is_ok()
+        self.mark_dirty(offset);
+        self.ram.prepare_write(extent.clone()).is_ok() && self.allow_writes(pages, extent.start, &region).is_ok()
     }
 
     /// Returns a region's host protection, including write protection for snapshots and dirty tracking.
-    fn effective_protection(&self, region: &Region) -> Protection {
-        let effective_protection = region.effective_protection();
+    fn host_protection(&self, space: AddressSpaceId, region: &Region) -> Protection {
+        let protection = region.effective_protection();
+        let is_tracked = || self.tracker(space).is_some_and(|tracker| tracker.covers(region.offset));
         Protection {
-            write: effective_protection.write && !self.ram.is_write_protected(region.offset),
-            ..effective_protection
+            write: protection.write && !self.ram.is_write_protected(region.offset) && !is_tracked(),
+            ..protection
         }
     }
 
-    /// Returns the regions of the mapped address space.
-    fn active_regions(&self) -> Vec<(Range<u64>, Region)> {
-        self.spaces.get(&self.space).iter().flat_map(|r| r.iter()).map(|(r, v)| (r, *v)).collect()
+    fn regions_of(&self, space: AddressSpaceId) -> Option<&RangeMap<Region>> {
+        self.spaces.get(&space).map(|space| &space.regions)
     }
 
-    /// Writes a syscall stub, which appears at the same address in every address space.
+    /// Returns the region of the running address space that contains `addr`.
+    fn region_at(&self, addr: u64) -> Option<(Range<u64>, Region)> {
+        self.regions_of(self.space)?.get(addr).map(|(range, region)| (range, *region))
+    }
+
+    /// Writes a stub, which appears at the same address in every address space.
     pub(crate) fn write_stub(&self, addr: u64, bytes: &[u8]) -> bool {
         let offset = if LOW_STUBS.contains(&addr) {
             addr - LOW_STUBS.start
@@ -252,15 +255,39 @@ impl Platform {
         self.ram.write(offset, bytes).is_ok()
     }
 
+    /// Returns the file offset of `len` bytes at `addr`, if they are private memory within one region.
+    fn private_offset(&self, space: AddressSpaceId, addr: u64, len: usize) -> Option<u64> {
+        let (range, region) = self.regions_of(space)?.get(addr)?;
+        (region.object.is_none() && len as u64 <= range.end - addr).then(|| region.offset + (addr - range.start))
+    }
+
+    /// Returns whether the code at `addr` is from a file, so that a counter may be added there.
+    pub(crate) fn is_file_code(&self, space: AddressSpaceId, addr: u64) -> bool {
+        self.regions_of(space).and_then(|regions| regions.get(addr)).is_some_and(|(_, region)| region.is_file_code)
+    }
+
+    /// Returns whether the second address space may share the first one's code at `addr`. If it can write there, only
+    /// some replicas may have copied the page.
+    pub(crate) fn shares_code(&self, spaces: [AddressSpaceId; 2], addr: u64) -> bool {
+        self.regions_of(spaces[1])
+            .and_then(|regions| regions.get(addr))
+            .is_some_and(|(_, region)| region.protection.write)
+            || matches!(spaces.map(|space| self.private_offset(space, addr, 1)), [Some(a), Some(b)] if a == b)
+    }
+
     /// Patches code for all processes that share it. Shared file mappings are never patched.
-    pub(crate) fn patch_code(&self, addr: u64, bytes: &[u8]) {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        if let Some((range, region)) = found
-            && region.object.is_none()
-            && addr + bytes.len() as u64 <= range.end
-        {
-            // If this fails, the syscall keeps trapping.
-            let _ = self.ram.write(region.offset + (addr - range.start), bytes);
+    pub(crate) fn patch_code(&self, space: AddressSpaceId, addr: u64, new: Vec<u8>) -> Option<AppliedPatch> {
+        let (offset, mut old) = (self.private_offset(space, addr, new.len())?, vec![0; new.len()]);
+        self.ram.read(offset, &mut old).and_then(|()| self.ram.write(offset, &new)).ok()?;
+        Some(AppliedPatch { offset, old, new })
+    }
+
+    /// Restores the original code, unless its memory has been freed or rewritten.
+    pub(crate) fn revert_patch(&self, patch: &AppliedPatch) {
+        let mut current = vec![0; patch.new.len()];
+        if self.ram.read(patch.offset, &mut current).is_ok() && current == patch.new {
+            // If this fails, the patch keeps working.
+            let _ = self.ram.write(patch.offset, &patch.old);
         }
     }
 
@@ -291,7 +318,7 @@ impl Platform {
     }
 
     fn regions(&mut self, space: AddressSpaceId) -> Result<&mut RangeMap<Region>, OutOfMemory> {
-        self.spaces.get_mut(&space).ok_or(OutOfMemory)
+        self.spaces.get_mut(&space).map(|space| &mut space.regions).ok_or(OutOfMemory)
     }
 
     /// Inserts a region, replacing any that overlap.
@@ -300,12 +327,9 @@ impl Platform {
             return Err(OutOfMemory);
         }
         let removed = self.regions(space)?.remove(range.clone());
-        if space == self.space && !removed.is_empty() && region.object.is_some() {
-            self.unmap_on_host(range.clone())?;
-        }
-        self.free_regions(&removed)?;
         self.regions(space)?.insert(range.clone(), region);
-        self.map_region(space, &range, &region)
+        let mapped = self.map_region(space, &range, &region);
+        self.free_regions(&removed).and(mapped)
     }
 
     /// Calls `visit` for each chunk of a guest range, with the matching buffer range. The location is
@@ -317,16 +341,18 @@ impl Platform {
         writes: bool,
         mut visit: impl FnMut(Result<u64, u64>, Range<usize>) -> std::io::Result<()>,
     ) -> Result<(), OutOfMemory> {
-        let regions = self.spaces.get(&space).ok_or(OutOfMemory)?;
         let mut done = 0;
         while done < len {
             let at = addr + done as u64;
-            let (range, region) = regions.get(at).ok_or(OutOfMemory)?;
-            let chunk = (len - done).min((range.end - at) as usize);
-            let allowed = if writes { region.protection.write } else { region.protection.read };
-            let is_mapped = space == self.space && !self.is_partly_mapped();
-            let is_direct = allowed && is_mapped && !(writes && self.ram.is_write_protected(region.offset));
-            let location = if is_direct { Ok(at) } else { Err(region.offset + (at - range.start)) };
+            let (location, available) = match self.workers.direct_len(space, at, writes) {
+                0 => {
+                    let (range, region) =
+                        self.regions_of(space).and_then(|regions| regions.get(at)).ok_or(OutOfMemory)?;
+                    (Err(region.offset + (at - range.start)), range.end - at)
+                }
+                available => (Ok(at), available),
+            };
+            let chunk = (len - done).min(available as usize);
             visit(location, done..done + chunk).map_err(to_oom)?;
             done += chunk;
         }
@@ -338,45 +364,21 @@ impl Platform {
     #[inline]
     pub(crate) fn try_store(&self, writable: &mut Range<u64>, addr: u64, bytes: [u8; 16]) -> bool {
         if !writable.contains(&addr) {
-            let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-            let found = found.filter(|(_, region)| {
-                region.object.is_none() && self.effective_protection(region).write && !self.is_partly_mapped()
-            });
-            *writable = found.map_or(0..0, |(range, _)| range.start..range.end - bytes.len() as u64);
+            let is_private = self.private_offset(self.space, addr, bytes.len()).is_some();
+            let len = if is_private { self.workers.direct_len(self.space, addr, true) } else { 0 };
+            *writable = addr..addr + len.saturating_sub(bytes.len() as u64 - 1);
         }
         writable.contains(&addr).then(|| memory::write(addr, &bytes)).is_some()
     }
 
     /// Returns whether `addr` is mapped but beyond the end of its object.
     pub(crate) fn is_beyond_eof(&self, addr: u64) -> bool {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        found.is_some_and(|(range, region)| addr - range.start >= self.backed_len(&range, region))
-    }
-
-    /// Returns the writable pages modified since tracking started, or all allocated ones without tracking.
-    /// Returns `None` if they exceed `max_bytes`.
-    pub(crate) fn dirty_ranges(&self, max_bytes: u64, shared_only: bool) -> Option<Vec<Range<u64>>> {
-        let (mut ranges, mut total) = (Vec::new(), 0);
-        let is_wanted =
-            |region: &Region| region.effective_protection().write && (region.object.is_some() || !shared_only);
-        for (range, region) in self.active_regions().iter().filter(|(_, region)| is_wanted(region)) {
-            let end = region.offset + self.backed_len(range, region);
-            for extent in self.ram.dirty_ranges(region.offset..end) {
-                let len = extent.end - extent.start;
-                total += len;
-                if total > max_bytes {
-                    return None;
-                }
-                let addr = range.start + (extent.start - region.offset);
-                ranges.push(addr..addr + len);
-            }
-        }
-        Some(ranges)
+        self.region_at(addr).is_some_and(|(range, region)| addr - range.start >= self.backed_len(&range, &region))
     }
 
     /// Returns the bytes of an address space that occupy host memory. The result can differ between replicas.
     pub(crate) fn resident_bytes(&self, space: AddressSpaceId) -> u64 {
-        let regions = self.spaces.get(&space).into_iter().flat_map(RangeMap::iter);
+        let regions = self.regions_of(space).into_iter().flat_map(RangeMap::iter);
         let extents = regions.map(|(range, region)| region.offset..region.offset + self.backed_len(&range, region));
         let mut extents: Vec<_> = extents.filter(|extent| !extent.is_empty()).collect();
         extents.sort_by_key(|extent| extent.start);
@@ -395,10 +397,11 @@ impl Platform {
         total
     }
 
-    /// Hashes guest memory. If there are many pages, `salt` selects a sample.
-    pub(crate) fn hash_memory(&self, salt: u64) -> u64 {
+    /// Hashes the address spaces that `is_included` accepts. If there are many pages, `salt` selects a sample.
+    pub(crate) fn hash_memory(&self, salt: u64, is_included: impl Fn(AddressSpaceId) -> bool) -> u64 {
+        let spaces = || self.spaces.iter().filter(|(id, _)| is_included(**id));
         let readable_regions =
-            || self.spaces.values().flat_map(RangeMap::iter).filter(|(_, region)| region.protection.read);
+            || spaces().flat_map(|(_, space)| space.regions.iter()).filter(|(_, region)| region.protection.read);
         let pages: u64 = readable_regions().map(|(range, region)| self.backed_len(&range, region) / PAGE).sum();
         let stride = pages.div_ceil(DIGEST_PAGES).max(1);
         let (mut page, mut hash) = ([0; PAGE as usize], 0u64);
@@ -423,7 +426,8 @@ impl Platform {
     }
 
     /// Hashes the running task's vector registers.
-    pub(crate) fn hash_fpstate(&self) -> u64 {
-        xxh3_64_with_seed(VectorState::save(self.sse).frame(), 0)
+    pub(crate) fn hash_fpstate(&mut self) -> u64 {
+        self.load_fpstate();
+        xxh3_64_with_seed(VectorState::current().frame(), 0)
     }
 }

@@ -1,137 +1,253 @@
-//! The main loop of the guest process. It creates or resumes a machine, and serves requests until the host process
-//! exits.
+//! The main loop of a worker. The first worker creates or resumes the machine. Then each worker serves requests while
+//! it holds the token, until the host process exits.
 //!
-//! All machine state is in the memory file, once [`Core::save_fpstate`] has stored the CPU registers there. A copy of
-//! the file is therefore a copy of the machine.
+//! All machine state is in the memory file, once the CPU's vector registers have been saved there. A copy of the file
+//! is therefore a copy of the machine.
 
-use crate::ipc::{GuestRequest, GuestResponse, IpcChannel, RunnerStop, dup_as_file};
-use crate::native::code;
-use crate::native::core::Core;
+use crate::ipc::{GuestRequest, GuestResponse, dup_as_file};
+use crate::mailbox::{self, Mailbox, StopCause, Word, WorkerState};
+use crate::native::core::{BackgroundThread, Core, RunEnd};
 use crate::native::cpu::Cpu;
-use crate::native::sys::enter;
 use crate::native::sys::heap::{self, with_machine_heap};
-use crate::native::sys::memory::{GuestMemory, MappedRootImage, is_guest_range_free};
-use crate::native::sys::program::build_id;
-use crate::native::sys::sandbox;
-use crate::preemption::{FIRST_CHUNK, KILL_PROCESS};
+use crate::native::sys::memory::{self, MappedRootImage, is_guest_range_free};
+use crate::native::sys::program::{build_id, disable_aslr};
+use crate::native::sys::{enter, sandbox, vectors};
+use crate::native::{code, platform};
 use crate::snapshot::BUILD_MISMATCH;
+use crate::sys::{SchedulingHint, set_scheduling_hint};
 use pollux_libos::AddressSpaceId;
-use pollux_machine::StopReason;
-use std::fs::File;
+use pollux_types::Input;
+use std::ffi::OsString;
 use std::io;
-use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 
-/// A machine and the first response to the host process.
-type StartResult = Result<(&'static mut Core, GuestResponse), String>;
+const CORRUPT: &str = "the snapshot is corrupt\nhint: create the snapshot again";
 
-pub(crate) fn serve(channel: &mut IpcChannel<File>) -> io::Result<()> {
-    let result = match channel.receive()? {
-        GuestRequest::Create { config, cpu, model, root_bytes } => create(&config, cpu, model, root_bytes),
-        GuestRequest::Resume { build_id, root_bytes } => resume(build_id, root_bytes),
-        _ => return Err(io::Error::other("received a request before the machine was created")),
-    };
-    let core = match result {
-        Ok((core, response)) => {
-            channel.send(&response)?;
-            core
-        }
-        Err(reason) => return channel.send(&GuestResponse::Rejected { reason }),
-    };
-    serve_requests(channel, core)
+struct Worker {
+    index: usize,
+    mailbox: Mailbox,
+    /// Other workers would load the executable at the same address, so that they can use the heap.
+    has_fixed_address: bool,
+    /// The snapshot for which this process has write-protected the heap, or 0.
+    snapshot: u32,
 }
 
-fn serve_requests(channel: &mut IpcChannel<File>, core: &mut Core) -> io::Result<()> {
-    // The dirty ranges of a preemption that have not been sent yet.
-    let mut remaining = None;
-    let mut chunk_flags = 0;
+/// Runs the worker `index`. Returns only after an error.
+pub(crate) fn serve(args: &[OsString], index: usize, root_bytes: u64) -> io::Result<()> {
+    let has_fixed_address = disable_aslr(args);
+    // The host thread must get to its wait before a worker runs, or no input can wake it.
+    set_scheduling_hint(SchedulingHint::Batch);
+    let file = memory::set_file(dup_as_file(io::stdout())?);
+    let mut worker = Worker { index, mailbox: Mailbox::open(file)?, has_fixed_address, snapshot: 0 };
+    let root = map_memory(file, root_bytes);
+    if index == 0 {
+        let request = worker.receive()?;
+        let response = root.and_then(|root| worker.start(request, root));
+        worker.mailbox.set(Word::Workers, 1);
+        match response {
+            Ok(response) => worker.respond(&response)?,
+            Err(reason) => return worker.respond(&GuestResponse::Rejected { reason }),
+        }
+    } else {
+        vectors::limit_components(worker.mailbox.get(Word::Components).into());
+        root.and_then(|_| enter_sandbox(worker.mailbox.get(Word::CpuidFaulting) != 0)).map_err(io::Error::other)?;
+        worker.mailbox.set(Word::Workers, index as u32 + 1);
+        worker.wait_for_token();
+    }
     loop {
-        let response = match channel.receive()? {
+        let (next, background) = worker.serve_requests(heap::root().ok_or(io::ErrorKind::InvalidData)?)?;
+        worker.pass_token(next, background)?;
+        worker.wait_for_token();
+    }
+}
+
+impl Worker {
+    fn receive(&mut self) -> io::Result<GuestRequest> {
+        let responses = self.mailbox.get(Word::Responses);
+        mailbox::wait(self.mailbox.word(Word::Requests), |requests| requests != responses);
+        let _ = self.mailbox.word(Word::Stop).compare_exchange(StopCause::Timeout as u32, 0, SeqCst, SeqCst);
+        self.mailbox.read(None)
+    }
+
+    fn respond(&mut self, response: &GuestResponse) -> io::Result<()> {
+        self.mailbox.write(None, response)?;
+        self.mailbox.set(Word::Responses, self.mailbox.get(Word::Requests));
+        self.wake_host();
+        Ok(())
+    }
+
+    fn wake_host(&self) {
+        if self.mailbox.word(Word::HostWaits).swap(0, SeqCst) != 0 {
+            // An error means that the host process has exited, which another thread handles.
+            let _ = rustix::io::write(rustix::stdio::stdin(), &[0]);
+        }
+    }
+
+    /// Gives the token to the worker `next`, and then runs `background` until it stops.
+    fn pass_token(&mut self, next: usize, background: Option<BackgroundThread>) -> io::Result<()> {
+        let state = if background.is_some() { WorkerState::Computing } else { WorkerState::Waiting };
+        enter::clear_exit_request();
+        self.mailbox.state(self.index).store(state as u32, SeqCst);
+        self.mailbox.set(Word::Holder, next as u32);
+        self.mailbox.state(next).store(WorkerState::HoldsToken as u32, SeqCst);
+        mailbox::wake(self.mailbox.state(next));
+        if let Some(thread) = background {
+            self.mailbox.write(Some(self.index), &thread.run())?;
+            self.mailbox.state(self.index).store(WorkerState::Arrived as u32, SeqCst);
+            self.wake_host();
+        }
+        Ok(())
+    }
+
+    fn wait_for_token(&mut self) {
+        mailbox::wait(self.mailbox.state(self.index), |state| state == WorkerState::HoldsToken as u32);
+        self.set_snapshot(self.mailbox.get(Word::Snapshot));
+    }
+
+    fn set_snapshot(&mut self, snapshot: u32) {
+        if std::mem::replace(&mut self.snapshot, snapshot) != snapshot {
+            heap::set_copy_on_write(snapshot != 0);
+            self.mailbox.set(Word::Snapshot, snapshot);
+        }
+    }
+
+    /// Continues the run in progress, and serves requests until another worker must take the token.
+    fn serve_requests(&mut self, core: &mut Core) -> io::Result<(usize, Option<BackgroundThread>)> {
+        loop {
+            let count = self.mailbox.get(Word::Workers) as usize;
+            with_machine_heap(|| core.set_workers(self.index, count.min(mailbox::MAX_WORKERS)));
+            if core.is_running() {
+                let mut report = match with_machine_heap(|| core.run(|| self.mailbox.get(Word::Stop) != 0)) {
+                    RunEnd::PassToken(next) => return Ok((next, None)),
+                    RunEnd::Detach => match with_machine_heap(|| core.take_background_thread()) {
+                        Some((next, thread)) => return Ok((next, Some(thread))),
+                        None => continue,
+                    },
+                    RunEnd::Stop(reason) => core.report(reason),
+                };
+                report.needs_worker &= self.has_fixed_address;
+                self.respond(&GuestResponse::Ran(report))?;
+            }
+            let request = self.receive()?;
+            self.collect_arrivals(core)?;
+            if let Some(response) = self.handle(core, request)? {
+                self.respond(&response)?;
+            }
+        }
+    }
+
+    fn collect_arrivals(&mut self, core: &mut Core) -> io::Result<()> {
+        for worker in core.background_workers() {
+            if self.mailbox.is_in_state(worker, WorkerState::Arrived) {
+                let arrival = self.mailbox.read(Some(worker))?;
+                with_machine_heap(|| core.store_arrival(worker, &arrival));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the response, or `None` after starting a run. What is not machine state uses the system allocator.
+    fn handle(&mut self, core: &mut Core, request: GuestRequest) -> io::Result<Option<GuestResponse>> {
+        let apply =
+            |core: &mut Core, inputs: &[Input]| with_machine_heap(|| inputs.iter().for_each(|it| core.apply(it)));
+        Ok(Some(match request {
             GuestRequest::Create { .. } | GuestRequest::Resume { .. } => {
                 return Err(io::Error::other("received a request to create a second machine"));
             }
-            GuestRequest::Run { inputs, until, release_snapshot, track_dirty } => {
-                let stop = with_machine_heap(|| {
-                    if release_snapshot {
-                        core.discard_snapshot();
-                    }
-                    match track_dirty {
-                        Some(true) => core.wants_dirty_tracking = true,
-                        Some(false) => core.stop_dirty_tracking(),
-                        None => {}
-                    }
-                    inputs.iter().for_each(|input| core.apply(input));
-                    core.run(until)
-                });
-                run_response(core, stop)
+            GuestRequest::Run { inputs, options } => {
+                if options.release_snapshot {
+                    self.set_snapshot(0);
+                }
+                with_machine_heap(|| core.start_run(options));
+                apply(core, &inputs);
+                with_machine_heap(|| core.reschedule());
+                return Ok(None);
             }
             GuestRequest::BeginSnapshot { inputs } => {
-                with_machine_heap(|| {
-                    inputs.iter().for_each(|input| core.apply(input));
-                    core.discard_snapshot();
-                    core.save_fpstate();
-                    core.begin_snapshot();
-                });
+                self.set_snapshot(0);
+                apply(core, &inputs);
+                with_machine_heap(|| core.begin_snapshot());
+                self.set_snapshot(self.mailbox.get(Word::Requests).max(1));
                 GuestResponse::SnapshotStarted { build_id: build_id() }
             }
-            // These allocations are not machine state, so they use the system allocator.
-            GuestRequest::Preempt { force, kill, max_bytes } => {
-                remaining = core.preemption_ranges(force, kill, max_bytes);
-                chunk_flags = if kill { KILL_PROCESS } else { 0 };
-                next_chunk(core, chunk_flags | FIRST_CHUNK, &mut remaining)
+            GuestRequest::FindCounterSite => GuestResponse::CounterSite(with_machine_heap(|| core.find_counter_site())),
+            GuestRequest::DirtyRanges { shared_only, max_bytes } => {
+                GuestResponse::DirtyRanges(core.dirty_ranges(shared_only, max_bytes))
             }
-            GuestRequest::NextChunk => next_chunk(core, chunk_flags, &mut remaining),
+            GuestRequest::HashPages { inputs, seed, ranges } => {
+                apply(core, &inputs);
+                GuestResponse::PageHashes(core.hash_pages(seed, &ranges).into())
+            }
+            GuestRequest::ReadPages { ranges } => GuestResponse::Pages(core.read_pages(&ranges)),
+            GuestRequest::ThreadState => GuestResponse::ThreadState(with_machine_heap(|| core.thread_state())),
             GuestRequest::ResidentSize { space } => {
                 GuestResponse::ResidentSize(core.resident_bytes(AddressSpaceId(space)))
             }
             GuestRequest::ChooseVictim { inputs } => {
-                with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
-                GuestResponse::Victim { victim: core.choose_victim(), system_bytes: system_bytes(core) }
+                apply(core, &inputs);
+                GuestResponse::Victim { victim: core.choose_victim(), system_bytes: core.system_bytes() }
             }
             GuestRequest::ApplyInputs { inputs } => {
-                with_machine_heap(|| inputs.iter().for_each(|input| core.apply(input)));
+                apply(core, &inputs);
                 GuestResponse::Done
             }
-            GuestRequest::Digest { inputs } => GuestResponse::Digest(with_machine_heap(|| {
-                inputs.iter().for_each(|input| core.apply(input));
-                core.digest()
-            })),
+            GuestRequest::Digest { inputs } => {
+                apply(core, &inputs);
+                GuestResponse::Digest(with_machine_heap(|| core.digest()))
+            }
             GuestRequest::Trace(enabled) => {
                 core.os_mut().trace(enabled);
                 GuestResponse::Done
             }
             GuestRequest::RecentOutput => GuestResponse::RecentOutput(core.os().recent_output().into()),
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
-        };
-        channel.send(&response)?;
+        }))
     }
-}
 
-fn next_chunk(core: &mut Core, flags: u8, remaining: &mut Option<Vec<Range<u64>>>) -> GuestResponse {
-    let chunk = remaining.as_mut().and_then(|remaining| core.encode_preemption_chunk(flags, remaining));
-    GuestResponse::PreemptionChunk(chunk.map(Into::into))
-}
+    /// Creates or resumes the machine. The error is a message for the user.
+    fn start(&self, request: GuestRequest, root: MappedRootImage) -> Result<GuestResponse, String> {
+        let host = Cpu::of_host();
+        match request {
+            GuestRequest::Create { config, cpu, model } => {
+                let cpu = cpu.map_or_else(|| Some(host.as_model(model)), |bytes| Cpu::decode(&bytes));
+                let cpu = cpu.ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?;
+                self.confine_for(&cpu, &host)?;
+                with_machine_heap(|| {
+                    // Clone these so that they live in the machine's heap.
+                    let (libos_config, _) = config.clone().into_parts(Arc::new(root));
+                    Core::new(libos_config, cpu.clone()).map(|core| heap::set_root(Box::leak(Box::new(core))))
+                })?;
+                Ok(GuestResponse::Created { cpu: cpu.encode() })
+            }
+            GuestRequest::Resume { build_id: expected } if expected == build_id() => {
+                let core = heap::root::<Core>().ok_or(CORRUPT)?;
+                self.confine_for(core.cpu(), &host)?;
+                with_machine_heap(|| core.resume());
+                let clock = core.clock();
+                Ok(GuestResponse::Resumed {
+                    steps: core.steps(),
+                    clock: (clock.base_icount, clock.base, clock.rate),
+                    console_space: core.os_mut().console_input_space() as u64,
+                })
+            }
+            GuestRequest::Resume { .. } => Err(BUILD_MISMATCH.into()),
+            _ => Err("received a request before the machine was created".into()),
+        }
+    }
 
-fn system_bytes(core: &Core) -> u64 {
-    heap::high_water_mark().saturating_add(core.os().mapped_file_bytes())
-}
-
-fn run_response(core: &mut Core, stop: StopReason) -> GuestResponse {
-    let reason = match stop {
-        StopReason::Limit | StopReason::Output => RunnerStop::Limit,
-        StopReason::Idle { wake } => RunnerStop::Idle(wake),
-        StopReason::Halted => RunnerStop::Halted,
-    };
-    GuestResponse::Ran {
-        reason,
-        steps: core.steps(),
-        is_mid_step: core.is_mid_step,
-        dirty_pages: core.dirty_pages(),
-        system_bytes: system_bytes(core),
-        busy_thread: core.busy_thread(),
-        memory_request: core.os().memory_request().map(|request| request.space.map(|space| space.0)),
-        outputs: std::mem::take(&mut core.outputs),
-        console_space: core.os_mut().console_input_space() as u64,
+    /// Checks that the host supports the guest's CPU, and sandboxes this process for it.
+    fn confine_for(&self, cpu: &Cpu, host: &Cpu) -> Result<(), String> {
+        if !cpu.is_supported_by(host) {
+            return Err("the host CPU lacks features that the workload uses\n\
+                hint: use CPUs from the same vendor on both hosts, and a --cpu model that both support \
+                (x86-64-v3, x86-64-v2)"
+                .into());
+        }
+        vectors::limit_components(cpu.components());
+        self.mailbox.set(Word::Components, cpu.components() as u32);
+        self.mailbox.set(Word::CpuidFaulting, cpu.has_cpuid_faulting().into());
+        enter_sandbox(cpu.has_cpuid_faulting())
     }
 }
 
@@ -139,87 +255,24 @@ fn with_context(context: &'static str) -> impl Fn(io::Error) -> String {
     move |error| format!("{context}: {error}")
 }
 
-/// Maps the heap and the root image at their fixed addresses.
-fn map_memory(root_bytes: u64) -> Result<(GuestMemory, MappedRootImage), String> {
+/// Maps the heap, the stubs and the root image at their fixed addresses.
+fn map_memory(file: &std::fs::File, root_bytes: u64) -> Result<MappedRootImage, String> {
     if !is_guest_range_free().map_err(with_context("cannot read the process's memory map"))? {
         return Err(
             "the guest address range is already in use\nhint: start Pollux without `ulimit -s unlimited`".into()
         );
     }
-    let file = dup_as_file(io::stdout()).map_err(with_context("cannot open the guest memory file"))?;
-    let root = MappedRootImage::new(&file, root_bytes).map_err(with_context("cannot map the root image"))?;
-    heap::map(&file).map_err(with_context("cannot map the library OS heap"))?;
-    Ok((GuestMemory::new(file), root))
+    heap::map(file).map_err(with_context("cannot map the library OS heap"))?;
+    platform::map_stubs().map_err(with_context("cannot map the syscall stubs"))?;
+    MappedRootImage::new(file, root_bytes).map_err(with_context("cannot map the root image"))
 }
 
-/// Installs the context at `addr` and sandboxes the process.
-fn enter_sandbox(addr: usize, cpu: &Cpu) -> Result<(), String> {
-    if !enter::install_context(addr) {
+fn enter_sandbox(traps_cpuid: bool) -> Result<(), String> {
+    if !enter::install_context() {
         return Err(
             "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
         );
     }
     code::initialize();
-    sandbox::confine(cpu.has_cpuid_faulting()).map_err(with_context("cannot sandbox the guest process"))
-}
-
-/// Checks that the host supports the guest's CPU, and restricts the XSAVE components to match.
-fn check_cpu(cpu: &Cpu, host: &Cpu) -> Result<(), String> {
-    if cpu.is_supported_by(host) {
-        enter::limit_components(cpu.components());
-        return Ok(());
-    }
-    Err("the host CPU lacks features that the workload uses\n\
-         hint: use CPUs from the same vendor on both hosts, and a --cpu model that both support \
-         (x86-64-v3, x86-64-v2)"
-        .into())
-}
-
-fn create(
-    config: &crate::config::MachineConfig,
-    saved_cpu: Option<Vec<u8>>,
-    model: crate::CpuModel,
-    root_bytes: u64,
-) -> StartResult {
-    let host = Cpu::of_host();
-    let cpu = match saved_cpu {
-        None => host.as_model(model),
-        Some(bytes) => {
-            Cpu::decode(&bytes).ok_or("unsupported CPU description in the snapshot\nhint: create the snapshot again")?
-        }
-    };
-    check_cpu(&cpu, &host)?;
-    let encoded_cpu = cpu.encode();
-    let (ram, root) = map_memory(root_bytes)?;
-    let context = enter::create_context();
-    enter_sandbox(context, &cpu)?;
-    let parts = enter::context_parts(context).ok_or("cannot allocate the guest context")?;
-    let result: Result<&'static mut Core, String> = with_machine_heap(|| {
-        // Clone these so that they live in the machine's heap.
-        let (libos_config, _) = config.clone().into_parts(Arc::new(root));
-        Ok(Box::leak(Box::new(Core::new(libos_config, cpu.clone(), ram, parts)?)))
-    });
-    let core = result?;
-    heap::set_roots([context, std::ptr::from_mut(core).expose_provenance()]);
-    Ok((core, GuestResponse::Created { cpu: encoded_cpu }))
-}
-
-fn resume(expected_build_id: u64, root_bytes: u64) -> StartResult {
-    if build_id() != expected_build_id {
-        return Err(BUILD_MISMATCH.into());
-    }
-    let (ram, _) = map_memory(root_bytes)?;
-    let [context, core] = heap::roots();
-    let core = heap::object_at::<Core>(core).ok_or("the snapshot is corrupt\nhint: create the snapshot again")?;
-    check_cpu(core.cpu(), &Cpu::of_host())?;
-    enter_sandbox(context, core.cpu())?;
-    with_machine_heap(|| core.resume(ram)).map_err(with_context("cannot map guest memory"))?;
-    let clock = core.clock();
-    let response = GuestResponse::Resumed {
-        steps: core.steps(),
-        clock: (clock.base_icount, clock.base, clock.rate),
-        is_mid_step: core.is_mid_step,
-        console_space: core.os_mut().console_input_space() as u64,
-    };
-    Ok((core, response))
+    sandbox::confine(traps_cpuid).map_err(with_context("cannot sandbox the guest process"))
 }

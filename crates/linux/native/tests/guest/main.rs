@@ -5,6 +5,8 @@
 #[allow(dead_code)]
 mod tar;
 
+mod replication;
+
 use pollux_libos::LibosConfig;
 use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
 use pollux_native::{CpuModel, NativeMachine};
@@ -29,6 +31,15 @@ const TESTS: &[Test] = &[
     ("rwf_append", syscall_case),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
+    ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
+    ("loops_get_counters", replication::loops_get_counters),
+    ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),
+    ("pause_yields", replication::pause_yields),
+    ("unread_log_has_no_pages", replication::unread_log_has_no_pages),
+    ("detached_processes_replay", replication::detached_processes_replay),
+    ("detached_process_is_recalled", replication::detached_process_is_recalled),
+    ("patches_do_not_depend_on_a_detached_process", replication::patches_do_not_depend_on_a_detached_process),
+    ("snapshot_shows_one_instant_of_all_workers", replication::snapshot_shows_one_instant_of_all_workers),
 ];
 
 /// Compiles `source`, relative to this crate, into `directory` unless an earlier test has.

@@ -287,6 +287,7 @@ impl SyscallContext<'_> {
                 return Ok(read);
             }
             &mut FileKind::Memory(program) => {
+                self.wait_for_detached(self.os.space_of(program).is_some_and(|space| self.os.is_detached(space)))?;
                 return Ok(self.os.read_process_memory(program, offset, to, self.backend)?);
             }
             FileKind::Synthetic(text) => {
@@ -354,6 +355,7 @@ impl SyscallContext<'_> {
                 context.gather(&slice_iovecs(&iovecs, done, max))
             }),
             FileKind::Memory(program) => {
+                self.wait_for_detached(self.os.space_of(program).is_some_and(|space| self.os.is_detached(space)))?;
                 let bytes = self.gather(&slice_iovecs(&iovecs, 0, MAX_STREAM_TRANSFER))?;
                 let written = self.os.write_process_memory(program, target.offset, &bytes, self.backend)?;
                 self.advance(target, written);

@@ -71,7 +71,9 @@ impl SyscallContext<'_> {
 
     /// Waits until no lease conflicts with opening a file with `flags`.
     pub(super) fn wait_for_leases(&mut self, ino: Ino, flags: u32) -> Result<(), SyscallExit> {
-        let Some(deadline) = self.os.break_leases(ino, flags & (O_ACCMODE | O_TRUNC) != 0) else { return Ok(()) };
+        let writes = flags & (O_ACCMODE | O_TRUNC) != 0;
+        self.wait_for_detached(writes && self.os.scheduler.is_mapped_by_detached(ino))?;
+        let Some(deadline) = self.os.break_leases(ino, writes) else { return Ok(()) };
         if flags & O_NONBLOCK != 0 {
             return Err(Errno::EAGAIN.into());
         }

@@ -9,6 +9,8 @@ use crate::syscall::context::{SyscallContext, SyscallExit};
 use crate::time::clock::Usage;
 use alloc::vec::Vec;
 
+use crate::fs::proc::ProcessFile;
+
 impl SyscallContext<'_> {
     /// Generates the current text of an open file, and stores it there for later reads. May block.
     pub(crate) fn regenerate_file(&mut self, file: FileId) -> Result<Vec<u8>, SyscallExit> {
@@ -16,7 +18,10 @@ impl SyscallContext<'_> {
         let text = match self.os.files.get(file).and_then(|file| file.node) {
             Some(Node::Proc(ProcNode::ProcessFile(subject, item))) => {
                 let process = self.os.processes.get(&subject.pid).filter(|process| process.exit_status.is_none());
-                if let Some(space) = process.map(|process| process.space).filter(|_| item.needs_measurement()) {
+                let space = process.map(|process| process.space);
+                let reads_memory = matches!(item, ProcessFile::CommandLine | ProcessFile::Environment);
+                self.wait_for_detached(reads_memory && space.is_some_and(|space| self.os.is_detached(space)))?;
+                if let Some(space) = space.filter(|_| item.needs_measurement()) {
                     self.measure_memory(Some(space))?;
                 }
                 self.os.render_process_file(subject, item, self.backend)?

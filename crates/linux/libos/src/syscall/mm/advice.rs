@@ -226,6 +226,7 @@ impl SyscallContext<'_> {
         }
         let target = self.os.inspect_process(self.pid, self.os.process_of(pid as u32))?;
         let space = target.tasks.first().map(|_| target.space).ok_or(Errno::ESRCH)?;
+        self.wait_for_detached(self.os.is_detached(space))?;
         let mut sides = [(space, remote), (self.space, local)].map(|(space, buffers)| {
             (space, buffers.into_iter().filter(|buffer| buffer.1 > 0).collect::<VecDeque<_>>())
         });

@@ -8,6 +8,7 @@
 use crate::abi::time::Timespec;
 use crate::abi::{Errno, abi_structs};
 use crate::backend::TaskId;
+use crate::scheduler::QUANTUM_NS;
 use crate::syscall::context::{SyscallContext, SyscallExit, SyscallResult};
 use crate::task::thread::Task;
 use alloc::vec::Vec;
@@ -20,8 +21,6 @@ use zerocopy::IntoBytes;
 const MIN_NICE: i32 = -20;
 const MAX_NICE: i32 = 19;
 const MAX_REALTIME_PRIORITY: u32 = 99;
-/// The length of a time slice.
-const QUANTUM_NS: u64 = 5_000_000;
 // From `linux/ioprio.h`, which `linux-raw-sys` lacks. Its `IOPRIO_WHO_*` numbers are those of `PRIO_*` plus 1.
 const IOPRIO_CLASS_SHIFT: u32 = 13;
 const IOPRIO_LEVEL_MASK: u16 = 7;

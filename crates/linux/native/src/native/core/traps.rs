@@ -1,7 +1,7 @@
 //! Trap handling: emulates non-deterministic instructions and turns other traps into guest faults.
 
 use super::{Core, RAX, RSP};
-use crate::native::code::{CPUID, RANDOM, XGETBV};
+use crate::native::code::{CPUID, PAUSE, RANDOM, XGETBV};
 use crate::native::sys::enter::{GENERAL_PROTECTION, PAGE_FAULT, Trap};
 use pollux_libos::{Access, Backend, Fault, FaultKind};
 
@@ -37,29 +37,31 @@ impl Core {
     pub(super) fn handle_trap(&mut self, trap: Trap) {
         let access = page_access(trap);
         let is_fetch = access == Some(Access::Fetch);
-        let is_resolved = match access {
-            Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
-            Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
-            _ => false,
-        } || access.is_some_and(|access| self.platform.map_evicted(trap.addr, access));
+        let is_resolved = access.is_some_and(|access| self.platform.map_missing(trap.addr, access))
+            || match access {
+                Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
+                Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
+                _ => false,
+            };
         if is_resolved || trap.number == INVALID_OPCODE && self.redirect_into_stub() {
             // This fault does not count as a step (a tick of the logical clock), but guest code has run since the last
             // one.
-            self.is_mid_step = true;
+            self.enter_computation();
             return;
         }
         if is_fetch && self.enter_vsyscall() {
-            return self.handle_syscall(true);
+            return self.handle_syscall(None);
         }
         self.count_step();
-        if let Some(len) = self.emulate(trap.number) {
+        if let Some((len, yields)) = self.emulate(trap.number) {
             self.regs.pc += len;
-        } else {
-            self.regs.restart_pc = self.regs.pc;
-            let fault = self.to_guest_fault(trap);
-            let next = self.os.fault(fault, self.regs, &mut self.platform);
-            self.apply_next_action(next);
+            return self.finish_emulation(yields);
         }
+        self.regs.pc = self.counters.original_pc(self.regs.pc);
+        self.regs.restart_pc = self.regs.pc;
+        let fault = self.to_guest_fault(trap);
+        let next = self.os.fault(fault, &mut self.regs, &mut self.platform);
+        self.apply_next_action(next);
         self.check_quantum();
     }
 
@@ -67,7 +69,7 @@ impl Core {
     pub(super) fn handle_trapped_syscall(&mut self) {
         let (site, mut code) = (self.regs.pc.wrapping_sub(2), [0; 2]);
         if self.platform.read(self.platform.space, site, &mut code).is_err() || code != [0xcd, 0x80] {
-            return self.handle_syscall(true);
+            return self.handle_syscall(None);
         }
         self.regs.pc = site;
         self.handle_trap(Trap { number: GENERAL_PROTECTION, error: 0x80 << 3 | 2, ..Trap::default() });
@@ -87,8 +89,8 @@ impl Core {
         true
     }
 
-    /// Emulates a trapped non-deterministic instruction and returns its length.
-    fn emulate(&mut self, trap_number: u64) -> Option<u64> {
+    /// Emulates a trapped instruction. Returns its length, and whether the thread gives way.
+    fn emulate(&mut self, trap_number: u64) -> Option<(u64, bool)> {
         let (pc, space, mut code) = (self.regs.pc, self.platform.space, [0; 5]);
         let code_len =
             (0..5).take_while(|&i| self.platform.read(space, pc + i as u64, &mut code[i..=i]).is_ok()).count();
@@ -105,11 +107,12 @@ impl Core {
                 let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
+            (INVALID_OPCODE, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),
             (INVALID_OPCODE, [0x0f, XGETBV, 0xd0, ..]) => (general[RAX], general[RDX]) = (self.cpu.components(), 0),
             (INVALID_OPCODE, [0x0f, RANDOM, modrm @ 0xf0..=0xff, ..]) => self.emulate_rdrand(prefixes, *modrm),
             _ => return None,
         }
-        Some(prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | CPUID) { 2 } else { 3 })
+        Some((prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | CPUID) { 2 } else { 3 }, false))
     }
 
     /// Emulates `rdrand` and `rdseed` from the machine's seed, and `rdpid`, which shares their opcode.

@@ -3,10 +3,10 @@
 //! The location that `for_each_chunk` passes is `Ok(address)` for directly accessible memory, and otherwise
 //! `Err(offset)` in the memory file, which is not an error.
 
-use super::{OBJECT_BYTES, Platform, Region, SharedObject, to_oom};
+use super::{OBJECT_BYTES, Platform, Region, SharedObject, Space, to_oom};
 use crate::memory_file::OBJECTS;
-use crate::native::sys::enter::VectorState;
 use crate::native::sys::memory;
+use crate::native::sys::vectors::VectorState;
 use pollux_libos::{
     AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
 };
@@ -28,7 +28,7 @@ impl Platform {
         let should_merge = protection.execute && self.has_shared_pages;
         let runs = changed.chunk_by(|a, b| should_merge && a.0.end == b.0.start && a.1.object.or(b.1.object).is_none());
         runs.into_iter().try_for_each(|run| match run {
-            [(range, region)] => self.refresh_protection(space, range, region),
+            [(range, region)] => self.map_region(space, range, region),
             _ => self.merge(space, run),
         })
     }
@@ -67,7 +67,7 @@ impl Backend for Platform {
     }
 
     fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
-        if self.has_shared_pages {
+        if self.has_shared_pages && self.workers.direct_len(space, addr, true) < from.len() as u64 {
             self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
         }
         self.for_each_chunk(space, (addr, from.len()), true, |location, range| match location {
@@ -100,21 +100,22 @@ impl Backend for Platform {
     }
 
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
-        self.recent_scans.clear();
-        let (is_scanned, is_cow) = (false, false);
+        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.recent_scans.clear();
+        let (is_scanned, is_file_code, is_cow) = (false, false, false);
         match change {
             MapChange::Anonymous { start, len, protection } => {
                 let offset = self.allocate(len)?;
                 self.insert_region(
                     space,
                     start..start + len,
-                    Region { offset, protection, object: None, is_scanned, is_cow },
+                    Region { offset, protection, object: None, is_scanned, is_file_code, is_cow },
                 )
             }
             MapChange::Object { start, len, protection, object, offset, is_private } => {
                 self.has_shared_pages |= is_private;
                 let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
-                let region = Region { offset, protection, object: Some(object), is_scanned, is_cow: is_private };
+                let region =
+                    Region { offset, protection, object: Some(object), is_scanned, is_file_code, is_cow: is_private };
                 self.insert_region(space, start..start + len, region)?;
                 // Code is patched in place, which must not change the file.
                 if protection.execute { self.unshare(space, start..start + len) } else { Ok(()) }
@@ -122,9 +123,7 @@ impl Backend for Platform {
             MapChange::Protect { start, len, protection } => self.protect(space, start..start + len, protection),
             MapChange::Unmap { start, len } => {
                 let removed = self.regions(space)?.remove(start..start + len);
-                if space == self.space && !removed.is_empty() {
-                    self.unmap_on_host(start..start + len)?;
-                }
+                self.unmap_on_host(space, start..start + len)?;
                 self.free_regions(&removed)
             }
             MapChange::Zero { start, len } => self.zero(space, start..start + len),
@@ -134,9 +133,8 @@ impl Backend for Platform {
                     self.unshare(space, from..from + len)?;
                 }
                 let moved = self.regions(space)?.remove(from..from + len);
-                if space == self.space && !moved.is_empty() {
-                    self.unmap_on_host(from..from + len)?;
-                }
+                self.unmap_on_host(space, from..from + len)?;
+                self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.reset();
                 for (range, region) in moved {
                     let range = range.start - from + to..range.end - from + to;
                     self.regions(space)?.insert(range.clone(), region);
@@ -149,20 +147,19 @@ impl Backend for Platform {
 
     fn create_space(&mut self, id: AddressSpaceId, parent: Option<AddressSpaceId>) -> Result<(), OutOfMemory> {
         self.has_shared_pages |= !self.spaces.is_empty();
+        self.has_several_spaces |= parent.is_some() || self.spaces.len() > 1;
         let regions = parent.map_or(Ok(RangeMap::default()), |parent| self.fork(parent))?;
-        self.spaces.insert(id, regions);
+        self.spaces.insert(id, Space { regions, parent, ..Space::default() });
         Ok(())
     }
 
     fn drop_space(&mut self, id: AddressSpaceId) {
-        self.preempted_spaces.remove(&id);
-        let regions = self.spaces.remove(&id).unwrap_or_default();
+        self.workers.release(id);
+        self.cow.dropped_spaces += 1;
+        let regions = self.spaces.remove(&id).unwrap_or_default().regions;
         let removed: Vec<_> = regions.iter().map(|(range, region)| (range, *region)).collect();
         // Memory that cannot be freed stays allocated until the machine exits.
         let _ = self.free_regions(&removed);
-        if id == self.space {
-            self.stale_mappings = regions;
-        }
     }
 
     fn resize_object(&mut self, id: SharedMemoryId, len: u64) -> Result<(), OutOfMemory> {
@@ -180,21 +177,16 @@ impl Backend for Platform {
                 }
             },
         };
+        let is_new = !self.objects.contains_key(&id);
         let old_len = self.objects.insert(id, SharedObject { offset, len }).map_or(0, |object| object.len);
         if len < old_len {
             self.ram.clear(offset + len..offset + old_len).map_err(to_oom)?;
         }
-        let is_mapped = |(_, region): &(Range<u64>, &Region)| region.object == Some(id);
-        let mapped: Vec<_> = self
-            .spaces
-            .get(&self.space)
-            .map(|regions| regions.iter().filter(is_mapped).map(|(r, v)| (r, *v)).collect())
-            .unwrap_or_default();
-        for (range, region) in mapped {
-            self.unmap_on_host(range.clone())?;
-            self.map_region(self.space, &range, &region)?;
-        }
-        Ok(())
+        let mapped = self.spaces.iter().filter(|_| !is_new).flat_map(|(&space, state)| {
+            let regions = state.regions.iter().filter(|(_, region)| region.object == Some(id));
+            regions.map(move |(range, region)| (space, range, *region))
+        });
+        mapped.collect::<Vec<_>>().iter().try_for_each(|(space, range, region)| self.map_region(*space, range, region))
     }
 
     fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
@@ -222,42 +214,29 @@ impl Backend for Platform {
     }
 
     fn switch(&mut self, task: TaskId, space: AddressSpaceId) {
-        if self.current_task != Some(task) {
-            if let Some(previous_task) = self.current_task.take() {
-                self.saved_fpstates.insert(previous_task, VectorState::save(self.sse));
-            }
-            self.saved_fpstates.remove(&task).unwrap_or_else(VectorState::initial).load(self.sse);
-            self.current_task = Some(task);
-        }
-        if self.space != space {
-            // Dirty tracking costs one fault per page per time slice, so enable it only for address spaces that were
-            // preempted.
-            self.stop_dirty_tracking();
-            self.recent_scans.clear();
-            self.coalesce(space).and_then(|()| self.switch_mappings(space)).expect("remap the address space");
-            if self.preempted_spaces.remove(&space) {
-                self.start_dirty_tracking();
-            }
-        }
+        // The vector registers and the mappings follow only if the task gets to run guest code.
+        (self.current_task, self.space) = (Some(task), space);
     }
 
     fn copy_fpstate_to(&mut self, child: TaskId) {
-        self.saved_fpstates.insert(child, VectorState::save(self.sse));
+        self.load_fpstate();
+        self.saved_fpstate(child).save();
     }
 
     fn drop_task(&mut self, task: TaskId) {
-        self.saved_fpstates.remove(&task);
-        if self.current_task == Some(task) {
-            self.current_task = None;
-        }
+        self.fpstates.remove(&task);
+        self.current_task.take_if(|current| *current == task);
+        self.loaded_task.take_if(|loaded| *loaded == task);
     }
 
     fn fpstate(&mut self) -> Vec<u8> {
-        VectorState::save(self.sse).frame().to_vec()
+        self.load_fpstate();
+        VectorState::current().frame().to_vec()
     }
 
     fn set_fpstate(&mut self, vectors: &[u8]) -> bool {
         let vectors = if vectors.is_empty() { Some(VectorState::initial()) } else { VectorState::from_frame(vectors) };
-        vectors.inspect(|vectors| vectors.load(self.sse)).is_some()
+        self.load_fpstate();
+        vectors.map(|mut vectors| vectors.load()).is_some()
     }
 }

@@ -1,32 +1,35 @@
 //! Memory shared between processes: copy-on-write after `fork` and for private file mappings, and a cache of
 //! repeatedly loaded programs.
 //!
-//! Regions common to two address spaces stay mapped across a context switch.
-//!
+
 //! An extent with several users is marked `is_cow` in each of their regions and is never written. Code
 //! patches are the exception, because they are valid for all users. The guest cannot observe where a region
 //! was split for a copy.
 
 use super::{Platform, Region, to_oom};
 use crate::memory_file::PAGE;
-use crate::native::sys::memory::{GUEST, GuestMemory};
+use crate::native::sys::memory::GuestMemory;
 use pollux_libos::{AddressSpaceId, Backend, OutOfMemory, RangeMap, Split};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Bytes copied per write fault. Each copy becomes one host mapping.
-const COPY_BYTES: u64 = 128 << 10;
-/// Above this many regions, copies are larger, because the host allows only about 65,000 mappings.
-const MANY_REGIONS: usize = 8192;
-const COPY_BYTES_LARGE: u64 = 4 << 20;
+/// A write fault copies this much, and twice as much as the previous one if it is right behind that copy.
+const MIN_COPY_BYTES: u64 = 16 << 10;
+const MAX_COPY_BYTES: u64 = 256 << 10;
+/// The minimum doubles with each multiple of this many regions, because the host allows only about 65,000 mappings.
+const MANY_REGIONS: usize = 4096;
+/// Copies within an aligned range of this size get the same layout in the file, so that adjacent ones merge.
+const WINDOW_BYTES: u64 = 4 << 20;
+/// Checking more regions at once would delay the thread by milliseconds.
+const MAX_RECLAIMED_REGIONS: usize = 1024;
+const FILE_COPY_BYTES: u64 = 128 << 10;
 /// Private file mappings are copied page by page, as on Linux, until this many bytes have been copied. After that, a
-/// fault copies `COPY_BYTES`. The guest can observe the difference, so the rule depends on nothing but this total.
+/// fault copies `FILE_COPY_BYTES`. The guest can observe the difference, so the rule depends on nothing but this total
+/// of the address space.
 const MAX_PAGEWISE_FILE_BYTES: u64 = 64 << 20;
-/// Adjacent regions are merged if there are at least this many within `COALESCE_MAX_BYTES`.
-const COALESCE_MIN_REGIONS: usize = 4;
-const COALESCE_MAX_BYTES: u64 = 4 << 20;
-/// Size limit of the program cache.
-const MAX_CACHED_BYTES: u64 = 32 << 20;
+/// The program cache may use this fraction of the machine's memory size, and at least `MIN_CACHE_BYTES`.
+const CACHE_DIVISOR: u64 = 8;
+const MIN_CACHE_BYTES: u64 = 32 << 20;
 
 /// Number of references to an extent beyond the first.
 #[derive(Clone, Copy)]
@@ -41,13 +44,34 @@ impl Split for ExtraRefs {
 #[derive(Default)]
 pub(super) struct CowState {
     extra_refs: RangeMap<ExtraRefs>,
-    /// Bytes copied from files for private mappings.
-    copied_file_bytes: u64,
+    /// The number of address spaces that have been destroyed.
+    pub(super) dropped_spaces: u64,
     /// Cached extents, keyed by root image offset, length and, for code, the address that it is patched for.
     image_cache: BTreeMap<(u64, usize, Option<u64>), Range<u64>>,
+    cached_bytes: u64,
+    max_cached_bytes: u64,
+}
+
+/// The copies that an address space has made since it last shared its pages.
+#[derive(Default)]
+pub(super) struct CopyState {
+    /// The extent for each window of addresses. An address is copied at most once between two resets.
+    windows: BTreeMap<u64, u64>,
+    last_copy: Range<u64>,
+    /// The value of `dropped_spaces` when all regions were last checked for other users.
+    checked_at: u64,
+}
+
+impl CopyState {
+    pub(super) fn reset(&mut self) {
+        (self.windows, self.last_copy) = Default::default();
+    }
 }
 
 impl CowState {
+    pub(super) fn new(memory_bytes: u64) -> Self {
+        Self { max_cached_bytes: MIN_CACHE_BYTES.max(memory_bytes / CACHE_DIVISOR), ..Self::default() }
+    }
     /// Adds or drops a reference to an extent. Returns the parts that had only one reference.
     pub(super) fn adjust_refs(&mut self, extent: Range<u64>, change: i32) -> Vec<Range<u64>> {
         let (mut at, mut exclusive) = (extent.start, Vec::new());
@@ -63,15 +87,14 @@ impl CowState {
         exclusive
     }
 
-    /// Returns what a write fault at `addr` copies of the private file mapping at `mapping`.
-    pub(super) fn file_pages_to_copy(&self, addr: u64, mapping: &Range<u64>) -> Range<u64> {
-        let bytes = if self.copied_file_bytes < MAX_PAGEWISE_FILE_BYTES { PAGE } else { COPY_BYTES };
-        let start = addr / bytes * bytes;
-        start.max(mapping.start)..(start + bytes).min(mapping.end)
-    }
-
     fn add_ref(&mut self, extent: Range<u64>) {
         self.adjust_refs(extent, 1).into_iter().for_each(|exclusive| self.extra_refs.insert(exclusive, ExtraRefs(1)));
+    }
+}
+
+impl Region {
+    fn is_private_data(&self) -> bool {
+        self.object.is_none() && self.protection.write && !self.protection.execute
     }
 }
 
@@ -80,9 +103,17 @@ impl Platform {
         self.cow.extra_refs.overlapping(extent).next().is_some()
     }
 
-    /// The total that decides how much a write to a private file mapping copies. It must be equal on all replicas.
-    pub(crate) fn copied_file_bytes(&mut self) -> &mut u64 {
-        &mut self.cow.copied_file_bytes
+    /// Returns what a write fault at `addr` copies of the private file mapping at `mapping`.
+    pub(super) fn file_pages_to_copy(&self, addr: u64, mapping: &Range<u64>) -> Range<u64> {
+        let copied = self.spaces.get(&self.space).map_or(0, |space| space.copied_file_bytes);
+        let bytes = if copied < MAX_PAGEWISE_FILE_BYTES { PAGE } else { FILE_COPY_BYTES };
+        let start = addr / bytes * bytes;
+        start.max(mapping.start)..(start + bytes).min(mapping.end)
+    }
+
+    /// Returns the size of the program cache. Like Linux's page cache, it must not cause a process to be killed.
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cow.cached_bytes
     }
 
     /// Returns copy-on-write regions for a child of `parent`.
@@ -101,11 +132,10 @@ impl Platform {
                 let shared = Region { is_cow: true, ..region };
                 copy.insert(range.clone(), shared);
                 self.regions(parent)?.insert(range.clone(), shared);
-                if region.protection.write {
-                    self.refresh_protection(parent, &range, &shared)?;
-                }
             }
         }
+        self.spaces.get_mut(&parent).ok_or(OutOfMemory)?.copies.reset();
+        self.workers.invalidate(Some(parent));
         Ok(copy)
     }
 
@@ -117,24 +147,85 @@ impl Platform {
 
     /// Gives an address space a private copy of a range before a write.
     pub(super) fn unshare(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
-        let regions = self.regions(space)?;
-        let granularity = if regions.len() > MANY_REGIONS { COPY_BYTES_LARGE } else { COPY_BYTES };
-        let shared = regions.overlapping(target.clone()).filter(|(_, region)| region.is_cow);
+        let shared = self.regions(space)?.overlapping(target.clone()).filter(|(_, region)| region.is_cow);
+        let mut has_exclusive = false;
         for (range, region) in shared.map(|(r, v)| (r, *v)).collect::<Vec<_>>() {
             if region.object.is_some() {
                 self.copy_from_file(space, (range, region), &target)?;
             } else if self.is_shared(region.file_range(&range)) {
-                let chunk = range.start.max(target.start / granularity * granularity)
-                    ..range.end.min(target.end.next_multiple_of(granularity));
-                let copy = self.copy_of(&chunk, region.skip_bytes(chunk.start - range.start))?;
-                self.insert_region(space, chunk, copy)?;
+                self.copy_shared(space, (range, region), &target)?;
             } else {
-                let region = Region { is_cow: false, ..region };
-                self.regions(space)?.insert(range.clone(), region);
-                self.refresh_protection(space, &range, &region)?;
+                self.insert_exclusive(space, range, region)?;
+                has_exclusive = true;
+            }
+        }
+        if has_exclusive { self.reclaim_exclusive(space) } else { Ok(()) }
+    }
+
+    /// Makes a region writable that has no other user, and merges it with its neighbors if they continue it.
+    fn insert_exclusive(
+        &mut self,
+        space: AddressSpaceId,
+        range: Range<u64>,
+        region: Region,
+    ) -> Result<(), OutOfMemory> {
+        let (region, regions) = (Region { is_cow: false, ..region }, self.regions(space)?);
+        regions.insert(range.clone(), region);
+        if region.is_private_data() {
+            regions.merge(range.clone(), |left, a, b| *b == a.skip_bytes(left.end - left.start) && a.is_private_data());
+        }
+        self.map_region(space, &range, &region)
+    }
+
+    /// After a child has exited, ends copy-on-write for all its parent's data at once, instead of with a fault each.
+    fn reclaim_exclusive(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
+        let state = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
+        if std::mem::replace(&mut state.copies.checked_at, self.cow.dropped_spaces) == self.cow.dropped_spaces
+            || state.regions.len() > MAX_RECLAIMED_REGIONS
+        {
+            return Ok(());
+        }
+        let regions = state.regions.iter().filter(|(_, region)| region.is_cow && region.is_private_data());
+        for (range, region) in regions.map(|(range, region)| (range, *region)).collect::<Vec<_>>() {
+            if !self.is_shared(region.file_range(&range)) {
+                self.insert_exclusive(space, range, region)?;
             }
         }
         Ok(())
+    }
+
+    /// Replaces the part of a shared region that overlaps `target`, and some bytes around it, with a copy.
+    fn copy_shared(
+        &mut self,
+        space: AddressSpaceId,
+        (range, region): (Range<u64>, Region),
+        target: &Range<u64>,
+    ) -> Result<(), OutOfMemory> {
+        let state = self.spaces.get_mut(&space).ok_or(OutOfMemory)?;
+        let granularity = (MIN_COPY_BYTES << (state.regions.len() / MANY_REGIONS).min(8)).min(WINDOW_BYTES);
+        let (start, last) = (range.start.max(target.start / granularity * granularity), &state.copies.last_copy);
+        let ahead = if start == last.end { ((last.end - last.start) * 2).min(MAX_COPY_BYTES) } else { 0 };
+        let chunk = start..range.end.min(target.end.max(start + ahead).next_multiple_of(granularity));
+        let window = chunk.start / WINDOW_BYTES;
+        if !region.is_private_data() || window != (chunk.end - 1) / WINDOW_BYTES {
+            // Code must be split in the same way on all replicas, so it gets no more than was asked for.
+            let pages = target.start / PAGE * PAGE..target.end.next_multiple_of(PAGE);
+            let chunk =
+                if region.is_private_data() { chunk } else { range.start.max(pages.start)..range.end.min(pages.end) };
+            let copy = self.copy_of(&chunk, region.skip_bytes(chunk.start - range.start))?;
+            return self.insert_region(space, chunk, copy);
+        }
+        state.copies.last_copy = chunk.clone();
+        let base = match state.copies.windows.get(&window) {
+            Some(&base) => base,
+            None => self.allocate(WINDOW_BYTES)?,
+        };
+        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.windows.insert(window, base);
+        let (source, offset) =
+            (region.skip_bytes(chunk.start - range.start).file_range(&chunk), base + chunk.start % WINDOW_BYTES);
+        self.ram.copy(source.clone(), offset).map_err(to_oom)?;
+        self.insert_exclusive(space, chunk, Region { offset, ..region })?;
+        self.unref_extent(source)
     }
 
     /// Replaces the pages of a private file mapping that overlap `target` with copies.
@@ -153,9 +244,10 @@ impl Platform {
         let (source, len) = (region.skip_bytes(pages.start - range.start).file_range(&pages), pages.end - pages.start);
         // A preemption sends only allocated pages, and the other replica must copy exactly the same ones. Larger copies
         // come from syscalls, which both replicas execute, and must not fill the holes of a huge file.
-        let copy = if len <= COPY_BYTES { GuestMemory::copy_dense } else { GuestMemory::copy };
+        let copy = if len <= FILE_COPY_BYTES { GuestMemory::copy_dense } else { GuestMemory::copy };
         copy(&self.ram, source, offset).map_err(to_oom)?;
-        self.cow.copied_file_bytes = self.cow.copied_file_bytes.saturating_add(len);
+        let total = &mut self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copied_file_bytes;
+        *total = total.saturating_add(len);
         self.insert_region(space, pages, Region { offset, object: None, is_cow: false, ..region })
     }
 
@@ -170,16 +262,15 @@ impl Platform {
     ) -> Result<(), OutOfMemory> {
         let protection = self.regions(space)?.get(addr).ok_or(OutOfMemory)?.1.protection;
         let len = (from.len() as u64).next_multiple_of(PAGE);
-        if !self.has_shared_pages || protection.write || len > MAX_CACHED_BYTES / 4 {
+        if !self.has_shared_pages || protection.write || len > self.cow.max_cached_bytes / 4 {
             return self.write(space, addr, from);
         }
         let key = (image_offset, from.len(), protection.execute.then_some(addr));
         // Cached code was scanned right after it was first loaded.
         let is_cached = self.cow.image_cache.contains_key(&key);
         if !is_cached {
-            if self.cow.image_cache.values().map(|extent| extent.end - extent.start).sum::<u64>() + len
-                > MAX_CACHED_BYTES
-            {
+            if self.cow.cached_bytes + len > self.cow.max_cached_bytes {
+                self.cow.cached_bytes = 0;
                 std::mem::take(&mut self.cow.image_cache)
                     .into_values()
                     .try_for_each(|extent| self.unref_extent(extent))?;
@@ -187,35 +278,21 @@ impl Platform {
             let offset = self.allocate(len)?;
             self.ram.write(offset, from).map_err(to_oom)?;
             self.cow.image_cache.insert(key, offset..offset + len);
+            self.cow.cached_bytes += len;
         }
         let extent = self.cow.image_cache[&key].clone();
         let is_scanned = protection.execute && is_cached;
-        let region = Region { offset: extent.start, protection, object: None, is_scanned, is_cow: true };
+        let region = Region {
+            offset: extent.start,
+            protection,
+            object: None,
+            is_scanned,
+            is_file_code: is_scanned,
+            is_cow: true,
+        };
         self.cow.add_ref(extent);
+        self.spaces.get_mut(&space).ok_or(OutOfMemory)?.copies.reset();
         self.insert_region(space, addr..addr + len, region)
-    }
-
-    /// Merges small adjacent regions of an unmapped address space. Copy-on-write and `brk` create many, and
-    /// each costs a host syscall per context switch.
-    pub(super) fn coalesce(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
-        if self.is_mapped_on_demand(space) {
-            return Ok(());
-        }
-        let is_private = |region: &Region| {
-            region.object.is_none()
-                && region.effective_protection().write
-                && !region.protection.execute
-                && !region.is_scanned
-        };
-        let private: Vec<_> =
-            self.regions(space)?.iter().filter(|(_, region)| is_private(region)).map(|(r, v)| (r, *v)).collect();
-        let is_adjacent = |a: &Range<u64>, b: &Range<u64>| {
-            a.end == b.start && a.start / COALESCE_MAX_BYTES == (b.end - 1) / COALESCE_MAX_BYTES
-        };
-        // Merge one run at a time, to bound the delay of a context switch.
-        let mut runs = private.chunk_by(|a, b| is_adjacent(&a.0, &b.0) && a.1.protection == b.1.protection);
-        let Some(run) = runs.find(|run| run.len() >= COALESCE_MIN_REGIONS) else { return Ok(()) };
-        self.merge(space, run)
     }
 
     /// Copies adjacent private regions into one.
@@ -228,48 +305,13 @@ impl Platform {
         self.insert_region(
             space,
             merged_range,
-            Region { offset, is_scanned: run.iter().all(|(_, region)| region.is_scanned), ..run[0].1 },
+            Region {
+                offset,
+                is_scanned: run.iter().all(|(_, region)| region.is_scanned),
+                is_file_code: run.iter().all(|(_, region)| region.is_file_code),
+                ..run[0].1
+            },
         )
-    }
-
-    /// Maps another address space, changing only the mappings that differ.
-    pub(super) fn switch_mappings(&mut self, space: AddressSpaceId) -> Result<(), OutOfMemory> {
-        let stale = std::mem::take(&mut self.stale_mappings);
-        if self.is_partly_mapped() || self.is_mapped_on_demand(space) {
-            self.space = space;
-            return self.map_active_space();
-        }
-        let previous_regions = self.spaces.get(&std::mem::replace(&mut self.space, space));
-        // The objects of a destroyed address space may have been resized since.
-        let is_unchanged = |(_, region): &(Range<u64>, &Region)| previous_regions.is_some() || region.object.is_none();
-        let mut old = previous_regions.unwrap_or(&stale).iter().peekable();
-        let (mut kept_end, mut is_stale, mut missing) = (GUEST.start, false, Vec::new());
-        for new in self.spaces.get(&space).ok_or(OutOfMemory)?.iter() {
-            while old.next_if(|(range, _)| range.start < new.0.start).is_some() {
-                is_stale = true;
-            }
-            if old.next_if(|old| *old == new && is_unchanged(old)).is_some() {
-                if std::mem::take(&mut is_stale) {
-                    self.unmap_on_host(kept_end..new.0.start)?;
-                }
-                kept_end = new.0.end;
-            } else {
-                // A mapping that is replaced completely need not be unmapped first.
-                old.next_if(|(range, _)| *range == new.0 && new.1.object.is_none());
-                missing.push(new);
-            }
-        }
-        if is_stale || old.next().is_some() {
-            self.unmap_on_host(kept_end..GUEST.end)?;
-        }
-        missing.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
-    }
-
-    /// Unmaps the leftovers of a destroyed address space.
-    pub(super) fn unmap_stale(&mut self) {
-        if !std::mem::take(&mut self.stale_mappings).is_empty() {
-            GuestMemory::unmap(GUEST).expect("unmap guest memory");
-        }
     }
 }
 

@@ -1,122 +1,280 @@
-//! Keeps the host's mappings in step with the running address space.
+//! Assigns address spaces to workers, and keeps each worker's host mappings equal to its address space.
 //!
-//! Normally every region is mapped. The host limits the number of mappings (`vm.max_map_count`), and a guest can need
-//! more, since copy-on-write and write tracking split regions. All mappings are then *evicted*, and each region is mapped
-//! again when it is accessed. The guest cannot observe this, so replicas need not agree on it.
+//! Only a worker itself can change its mappings. A change to the address space of another worker marks that worker as
+//! *stale*, and it catches up before it runs guest code again. Invariant: a worker that is not stale maps nothing that
+//! its address space does not allow. It may map less, because the host limits the number of mappings
+//! (`vm.max_map_count`); a missing region is mapped when it is accessed. The guest cannot observe any of this, so
+//! replicas need not agree on it.
 
 use super::{Platform, Region, to_oom};
 use crate::native::sys::memory::{GUEST, GuestMemory};
-use pollux_libos::{Access, AddressSpaceId, OutOfMemory, Protection};
+use pollux_libos::{Access, AddressSpaceId, OutOfMemory, Protection, RangeMap, Split};
 use std::ops::Range;
 
-/// Linux allows 65,530 mappings by default, and this process needs some for its own memory.
-const MAX_MAPPED_REGIONS: usize = 60_000;
-/// With more regions, mapping all of them at each context switch costs more than the faults for those that are used.
-const MAX_EAGER_REGIONS: usize = 4096;
-/// Mapping a range can also split a mapping on each side of it.
-const MAX_CHANGES_PER_EVICTION: usize = MAX_MAPPED_REGIONS / 3;
+/// Linux allows 65,530 mappings by default, and a worker needs some for its own memory and for the heap.
+const MAX_MAPPINGS: usize = 56_000;
+/// With more regions, mapping all of them costs more than the faults for those that are used.
+const MAX_EAGER_REGIONS: usize = 2048;
 
-impl Platform {
-    /// Returns whether a region of the running address space may lack its host mapping.
-    pub(super) fn is_partly_mapped(&self) -> bool {
-        self.changes_since_eviction.get().is_some()
+/// A host mapping of the memory file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Mapping {
+    offset: u64,
+    protection: Protection,
+}
+
+impl Split for Mapping {
+    fn skip_bytes(&self, bytes: u64) -> Self {
+        Self { offset: self.offset + bytes, ..*self }
+    }
+}
+
+#[derive(Default)]
+struct Worker {
+    mappings: RangeMap<Mapping>,
+    space: Option<AddressSpaceId>,
+    /// The parent of the last address space that it had, whose other children need nearly the same mappings.
+    parent: Option<AddressSpaceId>,
+    is_stale: bool,
+    /// It runs a detached thread, and cannot take the token.
+    is_detached: bool,
+    last_use: u64,
+}
+
+/// What the workers have mapped.
+pub(super) struct Workers {
+    all: Vec<Worker>,
+    /// The worker that holds the token.
+    holder: usize,
+    uses: u64,
+}
+
+impl Default for Workers {
+    fn default() -> Self {
+        Self { all: vec![Worker::default()], holder: 0, uses: 0 }
+    }
+}
+
+impl Workers {
+    fn holder_mut(&mut self) -> &mut Worker {
+        &mut self.all[self.holder]
     }
 
-    pub(super) fn is_mapped_on_demand(&self, space: AddressSpaceId) -> bool {
-        self.spaces.get(&space).is_some_and(|regions| regions.len() > MAX_EAGER_REGIONS)
+    fn of(&self, space: AddressSpaceId) -> Option<usize> {
+        self.all.iter().position(|worker| worker.space == Some(space))
     }
 
-    pub(super) fn evict(&self) -> Result<(), OutOfMemory> {
-        self.changes_since_eviction.set(Some(0));
+    /// Returns whether this process maps `space` and is not stale.
+    fn is_current(&self, space: AddressSpaceId) -> bool {
+        let holder = &self.all[self.holder];
+        holder.space == Some(space) && !holder.is_stale
+    }
+
+    /// Marks the worker of `space` as stale, or all workers.
+    pub(super) fn invalidate(&mut self, space: Option<AddressSpaceId>) {
+        self.all.iter_mut().for_each(|worker| worker.is_stale |= space.is_none() || worker.space == space);
+    }
+
+    /// Frees the worker of a destroyed address space. It keeps its mappings for a similar one.
+    pub(super) fn release(&mut self, space: AddressSpaceId) {
+        self.of(space).into_iter().for_each(|index| self.all[index].space = None);
+    }
+
+    /// Returns how many bytes from `addr` on this process can access directly in `space`.
+    #[inline]
+    pub(super) fn direct_len(&self, space: AddressSpaceId, addr: u64, writes: bool) -> u64 {
+        let found = self.all[self.holder].mappings.get(addr).filter(|_| self.is_current(space));
+        let is_allowed = |mapping: &Mapping| if writes { mapping.protection.write } else { mapping.protection.read };
+        found.filter(|(_, mapping)| is_allowed(mapping)).map_or(0, |(range, _)| range.end - addr)
+    }
+}
+
+impl Worker {
+    fn unmap_all(&mut self) -> Result<(), OutOfMemory> {
+        self.mappings = RangeMap::default();
         GuestMemory::unmap(GUEST).map_err(to_oom)
     }
 
-    /// Evicts all mappings if one more change might exceed the limit.
-    fn reserve_mapping(&self) -> Result<(), OutOfMemory> {
-        let changes = self.changes_since_eviction.get();
-        self.changes_since_eviction.set(changes.map(|changes| changes + 1));
-        let is_full = match changes {
-            Some(changes) => changes >= MAX_CHANGES_PER_EVICTION,
-            None => self.spaces.get(&self.space).is_some_and(|regions| regions.len() > MAX_MAPPED_REGIONS),
-        };
-        if is_full { self.evict() } else { Ok(()) }
-    }
-
-    fn map_on_host(&self, range: Range<u64>, offset: u64, protection: Protection) -> Result<(), OutOfMemory> {
-        self.reserve_mapping()?;
-        let map = || self.ram.map(range.clone(), offset, protection).map_err(to_oom);
-        map().or_else(|_| self.evict().and_then(|()| map()))
-    }
-
-    /// Changes the protection of a range, which shows the memory file from `offset` on.
-    pub(super) fn protect_on_host(
-        &self,
-        range: Range<u64>,
-        offset: u64,
-        protection: Protection,
-    ) -> Result<(), OutOfMemory> {
-        self.reserve_mapping()?;
-        if !self.is_partly_mapped() && GuestMemory::protect(range.clone(), protection).is_ok() {
+    fn unmap(&mut self, range: Range<u64>) -> Result<(), OutOfMemory> {
+        if self.mappings.remove(range.clone()).is_empty() {
             return Ok(());
         }
-        self.map_on_host(range, offset, protection)
+        GuestMemory::unmap(range).or_else(|_| self.unmap_all())
     }
 
-    pub(super) fn unmap_on_host(&self, range: Range<u64>) -> Result<(), OutOfMemory> {
-        self.reserve_mapping()?;
-        GuestMemory::unmap(range).or_else(|_| self.evict())
-    }
-
-    /// Returns the part of a region that needs a host mapping, if there is one.
-    fn host_range(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> Option<Range<u64>> {
-        let len = self.backed_len(range, region);
-        (space == self.space && len > 0).then(|| range.start..range.start + len)
-    }
-
-    /// Maps a region in the host, if its address space is running.
-    pub(super) fn map_region(
-        &self,
-        space: AddressSpaceId,
-        range: &Range<u64>,
-        region: &Region,
-    ) -> Result<(), OutOfMemory> {
-        let pages = self.host_range(space, range, region);
-        pages.map_or(Ok(()), |pages| self.map_on_host(pages, region.offset, self.effective_protection(region)))
-    }
-
-    /// Reapplies a region's host protection, if its address space is running.
-    pub(super) fn refresh_protection(
-        &self,
-        space: AddressSpaceId,
-        range: &Range<u64>,
-        region: &Region,
-    ) -> Result<(), OutOfMemory> {
-        let pages = self.host_range(space, range, region);
-        pages.map_or(Ok(()), |pages| self.protect_on_host(pages, region.offset, self.effective_protection(region)))
-    }
-
-    /// Replaces all host mappings with those of the running address space.
-    pub(super) fn map_active_space(&self) -> Result<(), OutOfMemory> {
-        self.evict()?;
-        match self.spaces.get(&self.space).filter(|_| !self.is_mapped_on_demand(self.space)) {
-            Some(regions) => {
-                self.changes_since_eviction.set(None);
-                regions.iter().try_for_each(|(range, region)| self.map_region(self.space, &range, region))
+    /// Returns `Some` if all of `range` shows the file from `wanted.offset` on, with whether its protection is right.
+    fn compare(&self, range: &Range<u64>, wanted: Mapping) -> Option<bool> {
+        let (mut end, mut is_equal) = (range.start, true);
+        for (found, mapping) in self.mappings.overlapping(range.clone()) {
+            if found.start > end || mapping.offset.wrapping_sub(found.start) != wanted.offset.wrapping_sub(range.start)
+            {
+                return None;
             }
-            None => Ok(()),
+            (end, is_equal) = (found.end, is_equal && mapping.protection == wanted.protection);
+        }
+        (end >= range.end).then_some(is_equal)
+    }
+
+    /// Makes `range` show `wanted`. Unless `is_needed`, it may be left unmapped instead.
+    fn set(&mut self, range: Range<u64>, wanted: Mapping, is_needed: bool) -> Result<(), OutOfMemory> {
+        let found = self.compare(&range, wanted);
+        if found == Some(true) || range.is_empty() {
+            return Ok(());
+        }
+        if self.mappings.len() >= MAX_MAPPINGS {
+            self.unmap_all()?;
+        } else if found.is_some() && GuestMemory::protect(range.clone(), wanted.protection).is_ok() {
+            self.mappings.insert(range, wanted);
+            return Ok(());
+        }
+        if !is_needed || wanted.protection == Protection::default() {
+            return self.unmap(range);
+        }
+        let map = || GuestMemory::map(range.clone(), wanted.offset, wanted.protection).map_err(to_oom);
+        map().or_else(|_| self.unmap_all().and_then(|()| map()))?;
+        self.mappings.insert(range, wanted);
+        Ok(())
+    }
+}
+
+impl Platform {
+    /// Records that the worker `index` has received the token, and that `count` workers have started.
+    pub(crate) fn set_workers(&mut self, index: usize, count: usize) {
+        self.workers.all.resize_with(count.max(self.workers.all.len()).max(index + 1), Worker::default);
+        self.workers.holder = index;
+    }
+
+    pub(crate) fn holder(&self) -> usize {
+        self.workers.holder
+    }
+
+    /// Returns whether another address space would have to take the worker of one that exists.
+    pub(crate) fn needs_worker(&self) -> bool {
+        self.has_several_spaces && self.workers.all.iter().all(|worker| worker.space.is_some())
+    }
+
+    /// Returns the worker that can take the token best, other than `index`.
+    pub(crate) fn other_worker(&self, index: usize) -> Option<usize> {
+        let others =
+            self.workers.all.iter().enumerate().filter(|(other, worker)| *other != index && !worker.is_detached);
+        others.max_by_key(|(_, worker)| (worker.space == Some(self.space), worker.last_use)).map(|(other, _)| other)
+    }
+
+    /// Returns whether this process has the running address space mapped.
+    pub(crate) fn is_mapped_here(&self) -> bool {
+        self.workers.is_current(self.space)
+    }
+
+    /// Returns whether this process could continue the running thread while another worker takes the token.
+    pub(crate) fn can_run_detached(&self) -> bool {
+        self.is_mapped_here() && self.other_worker(self.holder()).is_some()
+    }
+
+    pub(crate) fn set_worker_detached(&mut self, index: usize, is_detached: bool) {
+        self.workers.all[index].is_detached = is_detached;
+    }
+
+    /// Returns the worker for the running address space, and assigns one if it has none.
+    #[inline]
+    pub(crate) fn assign_worker(&mut self) -> usize {
+        if self.workers.all[self.workers.holder].space == Some(self.space) {
+            return self.workers.holder;
+        }
+        let index = self.workers.of(self.space).unwrap_or_else(|| self.choose_worker());
+        self.workers.uses += 1;
+        self.workers.all[index].last_use = self.workers.uses;
+        index
+    }
+
+    /// Prefers the free worker of a sibling, then an unused one, then any free one, then the least recently used.
+    fn choose_worker(&mut self) -> usize {
+        let parent = self.spaces.get(&self.space).and_then(|space| space.parent);
+        let rank = |worker: &Worker| match worker.space {
+            None if worker.last_use != 0 && worker.parent == parent => (0, u64::MAX - worker.last_use),
+            None => (1, worker.last_use),
+            Some(_) => (2, worker.last_use),
+        };
+        let candidates = self.workers.all.iter().enumerate().filter(|(_, worker)| !worker.is_detached);
+        let index = candidates.min_by_key(|(_, worker)| rank(worker)).map_or(self.workers.holder, |(index, _)| index);
+        let worker = &mut self.workers.all[index];
+        (worker.space, worker.parent, worker.is_stale) = (Some(self.space), parent, true);
+        index
+    }
+
+    /// Brings this process's mappings up to date. It must be the worker of the running address space.
+    #[inline]
+    pub(crate) fn refresh_mappings(&mut self) {
+        if std::mem::take(&mut self.workers.holder_mut().is_stale) {
+            self.map_all().expect("map the address space");
         }
     }
 
-    /// Resolves a fault in a region that was evicted. Returns `false` for a real fault.
-    pub(crate) fn map_evicted(&self, addr: u64, access: Access) -> bool {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, region)) = found.filter(|_| self.is_partly_mapped()) else { return false };
-        let protection = self.effective_protection(region);
+    fn map_all(&mut self) -> Result<(), OutOfMemory> {
+        let regions = self.regions_of(self.space).ok_or(OutOfMemory)?;
+        let is_needed = regions.len() <= MAX_EAGER_REGIONS;
+        let wanted: Vec<_> =
+            regions.iter().map(|(range, region)| self.host_mapping(self.space, &range, region)).collect();
+        let (worker, mut end) = (self.workers.holder_mut(), GUEST.start);
+        for (range, mapping) in wanted {
+            if end < range.start {
+                worker.unmap(end..range.start)?;
+            }
+            end = range.end;
+            worker.set(range, mapping, is_needed)?;
+        }
+        worker.unmap(end..GUEST.end)
+    }
+
+    /// Returns the part of a region that lies within its object, and its host mapping.
+    fn host_mapping(&self, space: AddressSpaceId, range: &Range<u64>, region: &Region) -> (Range<u64>, Mapping) {
+        let mapping = Mapping { offset: region.offset, protection: self.host_protection(space, region) };
+        (range.start..range.start + self.backed_len(range, region), mapping)
+    }
+
+    /// Returns this process if it can apply a change of `space` at once. Otherwise marks its worker as stale.
+    fn worker_for_change(&mut self, space: AddressSpaceId) -> Option<&mut Worker> {
+        if !self.workers.is_current(space) {
+            self.workers.invalidate(Some(space));
+            return None;
+        }
+        Some(self.workers.holder_mut())
+    }
+
+    /// Applies a new or changed region to the host.
+    pub(super) fn map_region(
+        &mut self,
+        space: AddressSpaceId,
+        range: &Range<u64>,
+        region: &Region,
+    ) -> Result<(), OutOfMemory> {
+        let (backed, mapping) = self.host_mapping(space, range, region);
+        let Some(worker) = self.worker_for_change(space) else { return Ok(()) };
+        worker.unmap(backed.end..range.end)?;
+        worker.set(backed, mapping, true)
+    }
+
+    pub(super) fn unmap_on_host(&mut self, space: AddressSpaceId, range: Range<u64>) -> Result<(), OutOfMemory> {
+        self.worker_for_change(space).map_or(Ok(()), |worker| worker.unmap(range))
+    }
+
+    /// Lets the running thread write to `pages` of a write-protected region, which start at `offset` in the file.
+    pub(super) fn allow_writes(&mut self, pages: Range<u64>, offset: u64, region: &Region) -> Result<(), OutOfMemory> {
+        self.workers.holder_mut().set(pages, Mapping { offset, protection: region.effective_protection() }, true)
+    }
+
+    /// Resolves a fault in a region that is not mapped yet. Returns `false` for any other fault.
+    pub(crate) fn map_missing(&mut self, addr: u64, access: Access) -> bool {
+        let Some((range, region)) = self.region_at(addr) else { return false };
+        let protection = region.protection;
         let is_allowed = match access {
-            Access::Load => protection.read,
+            Access::Load => protection != Protection::default(),
             Access::Store => protection.write,
             Access::Fetch => protection.execute,
         };
-        is_allowed && !self.is_beyond_eof(addr) && self.map_region(self.space, &range, region).is_ok()
+        is_allowed
+            && self.workers.holder_mut().mappings.get(addr).is_none()
+            && self.host_protection(self.space, &region) != Protection::default()
+            && !self.is_beyond_eof(addr)
+            && self.map_region(self.space, &range, &region).is_ok()
     }
 }

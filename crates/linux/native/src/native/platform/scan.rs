@@ -14,6 +14,7 @@ impl Region {
     /// Changes the protection. Code that may have been rewritten in the meantime must be scanned again.
     pub(super) fn set_protection(&mut self, protection: Protection) {
         let old = std::mem::replace(&mut self.protection, protection);
+        self.is_file_code &= !protection.write;
         self.is_scanned &= old.write == protection.write && (old.execute || !old.write);
     }
 }
@@ -48,18 +49,39 @@ impl Platform {
         let Some(sites) = sites else { return Ok(()) };
         for site in sites.iter().filter(|site| self.needs_patch(site)) {
             let addr = to_addr(site.position);
-            let (found, region) = self.spaces.get(&space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
+            let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
             self.ram.write(region.offset + (addr - found.start), &[site.trap]).map_err(to_oom)?;
         }
-        self.regions(space)?.update(range.clone(), |region| region.is_scanned = true);
-        let scanned = self.spaces.get(&space).into_iter().flat_map(|regions| regions.overlapping(range.clone()));
-        scanned.into_iter().try_for_each(|(range, region)| self.refresh_protection(space, &range, region))
+        let regions = self.regions(space)?;
+        regions.update(range.clone(), |region| {
+            (region.is_scanned, region.is_file_code) = (true, !region.protection.write)
+        });
+        let scanned: Vec<_> = regions.overlapping(range).map(|(range, region)| (range, *region)).collect();
+        scanned.iter().try_for_each(|(range, region)| self.map_region(space, range, region))
     }
 
-    /// Repeats a scan that the primary made between two steps, with these arguments of [`Platform::scan_code`].
-    pub(crate) fn repeat_scan(&mut self, addr: u64, pc: u64) {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, &region)) = found.filter(|(_, region)| !region.is_scanned) else { return };
+    /// Returns whether a scan has changed code since the last step. Other processes may share that code.
+    pub(crate) fn has_patched_in_step(&self) -> bool {
+        self.patched_at == Some(self.steps)
+    }
+
+    /// Returns what the running address space has done between steps, beyond writing pages: the arguments of its recent
+    /// scans, and the total that decides how much a write to a private file mapping copies.
+    pub(crate) fn side_effects(&self) -> (Vec<(u64, u64)>, u64) {
+        self.spaces
+            .get(&self.space)
+            .map(|space| (space.recent_scans.clone(), space.copied_file_bytes))
+            .unwrap_or_default()
+    }
+
+    /// Repeats the [`Platform::side_effects`] of the primary.
+    pub(crate) fn repeat_side_effects(&mut self, scans: &[(u64, u64)], copied_file_bytes: u64) {
+        self.spaces.get_mut(&self.space).into_iter().for_each(|space| space.copied_file_bytes = copied_file_bytes);
+        scans.iter().for_each(|&(addr, pc)| self.repeat_scan(addr, pc));
+    }
+
+    fn repeat_scan(&mut self, addr: u64, pc: u64) {
+        let Some((range, region)) = self.region_at(addr).filter(|(_, region)| !region.is_scanned) else { return };
         if region.protection.write {
             // The content came from the primary and already contains the traps.
             self.allow_execution(range, region);
@@ -70,8 +92,7 @@ impl Platform {
 
     /// Scans the region in which a fetch from `addr` has faulted, for the instruction at `pc`. Returns `false` for a real fault.
     pub(crate) fn scan_code(&mut self, addr: u64, pc: u64) -> bool {
-        let found = self.spaces.get(&self.space).and_then(|regions| regions.get(addr));
-        let Some((range, &region)) = found else { return false };
+        let Some((range, region)) = self.region_at(addr) else { return false };
         // A private mapping still shows its file only where the file has grown since the mapping became executable.
         let shows_file = region.is_cow && region.object.is_some();
         if !region.protection.execute || region.is_scanned || shows_file || self.is_beyond_eof(addr) {
@@ -91,16 +112,21 @@ impl Platform {
                 known.contains(&at).then_some(known.start)
             })
         });
-        let patch = |site: Site| self.ram.write(region.offset + (site.position - range.start), &[site.trap]).is_ok();
-        let is_patched = sites.filter(|site| self.needs_patch(site)).all(patch);
+        let sites: Vec<_> = sites.filter(|site| self.needs_patch(site)).collect();
         drop(code);
-        self.recent_scans.push((addr, pc));
+        let is_patched = sites.iter().all(|site| {
+            let offset = region.offset + (site.position - range.start);
+            self.patched_at = Some(self.steps);
+            self.mark_dirty(offset);
+            self.ram.write(offset, &[site.trap]).is_ok()
+        });
+        self.spaces.get_mut(&self.space).into_iter().for_each(|space| space.recent_scans.push((addr, pc)));
         is_patched && self.allow_execution(range, region)
     }
 
     fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {
         let region = Region { is_scanned: true, ..region };
         self.regions(self.space).map(|regions| regions.insert(range.clone(), region)).is_ok()
-            && self.refresh_protection(self.space, &range, &region).is_ok()
+            && self.map_region(self.space, &range, &region).is_ok()
     }
 }

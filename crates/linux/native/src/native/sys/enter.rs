@@ -2,7 +2,7 @@
 //!
 //! The host thread acts as the guest's CPU. GS always points to the [`Context`], and all other registers
 //! belong to the guest while it runs. A patched syscall exits by jumping to [`leave`]. Traps, unpatched
-//! syscalls and the timer ([`TIMER_SIGNAL`]) exit through a signal handler, which saves the registers and
+//! syscalls and [`STOP_SIGNAL`] exit through a signal handler, which saves the registers and
 //! resumes in [`run`].
 //!
 //! Signal handlers use an alternate stack, so the guest's stack and red zone are never modified.
@@ -16,23 +16,14 @@ use std::arch::{asm, naked_asm};
 use std::mem::offset_of;
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
-/// The timer signal that interrupts guest code (`sandbox`).
-pub(crate) const TIMER_SIGNAL: i32 = libc::SIGVTALRM;
-/// Values of `Trap::signal` when the timer fired before guest code ran, and while it ran.
+/// The signal with which the host process interrupts guest code.
+pub(crate) const STOP_SIGNAL: i32 = libc::SIGVTALRM;
+/// Values of `Trap::signal` when that signal arrived before guest code ran, and while it ran.
 pub(crate) const ENTRY_CANCELLED: u64 = 255;
 pub(crate) const INTERRUPTED: u64 = 254;
 
-/// The XSAVE components available to the guest: x87, SSE, AVX and the three of AVX-512.
-const COMPONENTS: u64 = 0xe7;
-/// Size of the `xsave` area with and without AVX-512.
-const VECTOR_BYTES: usize = 2688;
-const AVX_BYTES: usize = 832;
-/// Offsets of `mxcsr`, `xmm0` and the XSAVE header.
-const MXCSR: usize = 24;
-const XMM: usize = 160;
-const HEADER: usize = 512;
 /// `mxcsr` of a new program and of this process.
-const INITIAL_MXCSR: u32 = 0x1f80;
+pub(super) const INITIAL_MXCSR: u32 = 0x1f80;
 
 /// RF, which the CPU sets after a trap.
 const RESUME_FLAG: u64 = 1 << 16;
@@ -44,41 +35,45 @@ pub(crate) const GENERAL_PROTECTION: u64 = 13;
 pub(crate) const PAGE_FAULT: u64 = 14;
 
 /// The reason why guest code exited.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[repr(C)]
 pub(crate) struct Trap {
-    /// The signal number, 0 for a patched syscall, [`ENTRY_CANCELLED`] or [`INTERRUPTED`].
+    /// The signal number, 0 for a stub, [`ENTRY_CANCELLED`] or [`INTERRUPTED`].
     pub(crate) signal: u64,
     /// The x86-64 trap number, followed by the error code and fault address.
     pub(crate) number: u64,
     pub(crate) error: u64,
     pub(crate) addr: u64,
+    /// The stub that exited, if it has its own return path or is a counter (`patch`), or else 0.
+    pub(crate) stub: u32,
 }
 
 /// The SSE registers, which are saved on every exit.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(64))]
-pub(crate) struct SseState {
-    xmm: [[u64; 2]; 16],
-    mxcsr: u32,
+pub(super) struct SseState {
+    pub(super) xmm: [[u64; 2]; 16],
+    pub(super) mxcsr: u32,
 }
 
 /// Host state for entering and leaving guest code.
 #[derive(Debug, Default)]
 #[repr(C)]
-pub(crate) struct EntryState {
+struct EntryState {
     trap: Trap,
-    /// Set if the timer fires outside guest code. The next entry is then cancelled.
+    /// Set if [`STOP_SIGNAL`] arrives outside guest code. The next entry is then cancelled.
     exit_requested: AtomicU32,
-    /// The stub that exited, if it has its own return path (`patch`), or else 0.
-    pub(crate) stub_index: u32,
+    /// The passes that remain until a counter exits.
+    countdown: u32,
+    /// Holds `rcx` inside a counter.
+    scratch: u64,
     host_stack: u64,
     host_pc: u64,
     host_fs_base: u64,
     leave: u64,
 }
 
-/// The structure that GS points to. `pollux debug gdb` expects the registers first.
+/// The structure that GS points to, of which each worker has its own. `pollux debug gdb` expects the registers first.
 #[repr(C, align(64))]
 struct Context {
     regs: Regs,
@@ -97,87 +92,115 @@ const ENTRY_STATE: usize = offset_of!(Context, entry_state);
 /// GS-relative offsets used by stubs.
 pub(crate) const PC_OFFSET: u32 = PC as u32;
 pub(crate) const LEAVE_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, leave)) as u32;
-pub(crate) const STUB_INDEX_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, stub_index)) as u32;
+pub(crate) const STUB_INDEX_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, trap) + offset_of!(Trap, stub)) as u32;
+pub(crate) const COUNTDOWN_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, countdown)) as u32;
+pub(crate) const SCRATCH_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, scratch)) as u32;
+/// Set in [`Trap::stub`] by a counter.
+pub(crate) const COUNTER_STUB: u32 = 1 << 31;
+/// The passes through counters after which a thread makes a step.
+pub(crate) const COUNTER_PASSES: u32 = 128;
 
-/// Exclusive references to the fields of the context.
-pub(crate) struct ContextParts {
-    pub(crate) regs: &'static mut Regs,
-    pub(crate) sse: &'static mut SseState,
-    pub(crate) entry_state: &'static mut EntryState,
-}
-
-/// Allocates the context in the machine's heap, so that it migrates with the machine. Returns its address.
-pub(crate) fn create_context() -> usize {
-    let sse = SseState { xmm: [[0; 2]; 16], mxcsr: INITIAL_MXCSR };
-    let context = || Box::new(Context { sse, entry_state: EntryState::default(), regs: Regs::default() });
-    Box::into_raw(super::heap::with_machine_heap(context)).expose_provenance()
-}
-
-/// Splits a newly created context into its fields.
-pub(crate) fn context_parts(addr: usize) -> Option<ContextParts> {
-    let context = super::heap::object_at::<Context>(addr)?;
-    Some(ContextParts { regs: &mut context.regs, sse: &mut context.sse, entry_state: &mut context.entry_state })
-}
-
-/// Points GS at the context at `addr`, which [`create_context`] allocated in this process or in the one that saved the
-/// machine. Call it once per process. Returns `false` if the address is invalid or the host lacks FSGSBASE.
-pub(crate) fn install_context(addr: usize) -> bool {
+/// Allocates this process's context, and points GS at it. Call it once per process. Returns `false` if the host lacks
+/// FSGSBASE.
+pub(crate) fn install_context() -> bool {
     const HWCAP2_FSGSBASE: u64 = 1 << 1;
     // SAFETY: this only reads the auxiliary vector.
-    let has_fsgsbase = unsafe { libc::getauxval(libc::AT_HWCAP2) } & HWCAP2_FSGSBASE != 0;
-    let Some(context) = super::heap::object_at::<Context>(addr).filter(|_| has_fsgsbase) else { return false };
+    if unsafe { libc::getauxval(libc::AT_HWCAP2) } & HWCAP2_FSGSBASE == 0 {
+        return false;
+    }
     let host_fs_base: u64;
     // SAFETY: FSGSBASE support was checked above.
     unsafe { asm!("rdfsbase {}", out(reg) host_fs_base, options(nomem, nostack, preserves_flags)) };
-    context.entry_state = EntryState { host_fs_base, leave: leave as *const () as u64, ..EntryState::default() };
-    let addr: *mut Context = context;
+    let entry_state = EntryState { host_fs_base, leave: leave as *const () as u64, ..EntryState::default() };
+    let sse = SseState { xmm: [[0; 2]; 16], mxcsr: INITIAL_MXCSR };
+    let addr = Box::into_raw(Box::new(Context { regs: Regs::default(), sse, entry_state }));
     CONTEXT.store(addr, Ordering::Relaxed);
     // SAFETY: on x86-64 Linux, nothing in this process uses GS except this module.
     unsafe { asm!("wrgsbase {}", in(reg) addr, options(nostack, preserves_flags)) };
     true
 }
 
-/// Runs guest code from `regs` until it exits, and updates `regs`.
+fn context() -> *mut Context {
+    let context = CONTEXT.load(Ordering::Relaxed);
+    assert!(!context.is_null(), "a worker installs its context when it starts");
+    context
+}
+
+/// Returns the SSE registers of the task whose vector state is loaded.
+pub(super) fn sse() -> SseState {
+    // SAFETY: the context lives as long as the process, and only this thread uses it.
+    unsafe { (*context()).sse }
+}
+
+pub(super) fn set_sse(sse: SseState) {
+    // SAFETY: as for `sse`.
+    unsafe { (*context()).sse = sse }
+}
+
+/// Forgets a [`STOP_SIGNAL`] that has arrived outside guest code.
+pub(crate) fn clear_exit_request() {
+    // SAFETY: as for `sse`.
+    unsafe { (*context()).entry_state.exit_requested.store(0, Ordering::SeqCst) }
+}
+
+/// Runs guest code from `regs` until it exits, and updates `regs` and the `countdown` of the counters.
 ///
-/// A patched syscall first goes to `fast_path`, and the guest resumes if that handles it. FS and `mxcsr` keep
-/// their guest values meanwhile, because switching them costs more than such a syscall. `fast_path` must
-/// therefore not use thread-local variables, allocate or use floating point.
+/// An exit through a stub first goes to `fast_path`, with [`Trap::stub`], and the guest resumes if that handles it. FS
+/// and `mxcsr` keep their guest values meanwhile, because switching them costs more than such a syscall. `fast_path`
+/// must therefore not use thread-local variables, allocate or use floating point.
 #[inline(always)]
-pub(crate) fn run(
-    regs: &mut Regs,
-    entry_state: &mut EntryState,
-    mut fast_path: impl FnMut(&mut Regs, &mut EntryState) -> bool,
-) -> Trap {
+pub(crate) fn run(regs: &mut Regs, countdown: &mut u32, mut fast_path: impl FnMut(&mut Regs, u32) -> bool) -> Trap {
     const MXCSR_OFFSET: usize = offset_of!(Context, sse) + offset_of!(SseState, mxcsr);
     // `clone` accepts any value as a thread pointer, but the CPU requires a canonical address.
-    let fs_base = regs.general[17] & ((1 << 47) - 1);
+    let (context, fs_base) = (context(), regs.general[17] & ((1 << 47) - 1));
     // SAFETY: GS points to the context, and this is the only entry to guest code. All registers are restored
     // or declared clobbered. Guest code can corrupt this process, but the sandbox protects everything outside
     // it.
     unsafe {
+        ((*context).regs, (*context).entry_state.countdown) = (*regs, *countdown);
         asm!("wrfsbase {}", "ldmxcsr gs:[{}]", in(reg) fs_base, const MXCSR_OFFSET, options(nostack));
         loop {
+            (*context).entry_state.trap.stub = 0;
             // Use jumps, because a call would make the guest's own returns mispredict.
             asm!(
-                "push rbp", "push rbx", "lea rax, [rip + 2f]", "mov gs:[{host_pc}], rax", "jmp {enter}",
-                "2:", "pop rbx", "pop rbp",
+                "push rbp",
+                "push rbx",
+                "lea rax, [rip + 2f]",
+                "mov gs:[{host_pc}], rax",
+                "jmp {enter}",
+                "2:",
+                "pop rbx",
+                "pop rbp",
                 host_pc = const ENTRY_STATE + offset_of!(EntryState, host_pc),
                 enter = sym enter,
-                in("rdi") &raw mut *regs, in("rsi") &raw mut *entry_state,
-                out("r12") _, out("r13") _, out("r14") _, out("r15") _, clobber_abi("sysv64"),
+                in("rdi") context,
+                out("r12") _, out("r13") _, out("r14") _, out("r15") _,
+                clobber_abi("sysv64"),
             );
-            if entry_state.trap.signal != 0 || !fast_path(regs, entry_state) {
+            let Trap { signal, stub, .. } = (*context).entry_state.trap;
+            if signal == 0 && stub & COUNTER_STUB != 0 {
+                (*context).regs.general[1] = (*context).entry_state.scratch;
+            }
+            if signal != 0 || !fast_path(&mut (*context).regs, stub) {
                 break;
             }
+            (*context).entry_state.countdown = COUNTER_PASSES;
         }
-        asm!("wrfsbase {}", "stmxcsr gs:[{}]", "ldmxcsr [{}]",
-            in(reg) entry_state.host_fs_base, const MXCSR_OFFSET, in(reg) &INITIAL_MXCSR, options(nostack));
+        asm!("wrfsbase {}", "stmxcsr gs:[{}]", "ldmxcsr [{}]", in(reg) (*context).entry_state.host_fs_base,
+             const MXCSR_OFFSET, in(reg) &INITIAL_MXCSR, options(nostack));
+        (*regs, *countdown) = ((*context).regs, (*context).entry_state.countdown);
+        (*context).entry_state.trap
     }
-    entry_state.trap
 }
 
-pub(crate) fn clear_exit_request(entry_state: &EntryState) {
-    entry_state.exit_requested.store(0, Ordering::Relaxed);
+/// Loads the general registers except `rsp` from the context.
+macro_rules! load_registers {
+    () => {
+        "mov rcx, gs:[{g}+8]; mov rdx, gs:[{g}+16]; mov rbx, gs:[{g}+24]; mov rbp, gs:[{g}+40]
+         mov rsi, gs:[{g}+48]; mov rdi, gs:[{g}+56]; mov r8, gs:[{g}+64]; mov r9, gs:[{g}+72]
+         mov r10, gs:[{g}+80]; mov r11, gs:[{g}+88]; mov r12, gs:[{g}+96]; mov r13, gs:[{g}+104]
+         mov r14, gs:[{g}+112]; mov r15, gs:[{g}+120]; mov rax, gs:[{g}]"
+    };
 }
 
 /// Enters guest code from [`run`].
@@ -202,14 +225,20 @@ unsafe extern "sysv64" fn enter() {
         "mov ecx, gs:[{flags}]", "test ecx, {RARE_FLAGS}", "jnz 3f",
         // Restore the overflow flag with an addition, and the other five from `ah`.
         "mov eax, ecx", "shr eax, 11", "add al, 0x7f", "mov ah, cl", "sahf",
-        "2:",
-        "mov rcx, gs:[{g}+8]", "mov rdx, gs:[{g}+16]", "mov rbx, gs:[{g}+24]", "mov rbp, gs:[{g}+40]",
-        "mov rsi, gs:[{g}+48]", "mov rdi, gs:[{g}+56]", "mov r8, gs:[{g}+64]", "mov r9, gs:[{g}+72]",
-        "mov r10, gs:[{g}+80]", "mov r11, gs:[{g}+88]", "mov r12, gs:[{g}+96]", "mov r13, gs:[{g}+104]",
-        "mov r14, gs:[{g}+112]", "mov r15, gs:[{g}+120]",
-        "mov rax, gs:[{g}]", "mov rsp, gs:[{g}+32]",
+        load_registers!(),
+        "mov rsp, gs:[{g}+32]",
         "jmp qword ptr gs:[{pc}]",
-        "3:", "push rcx", "popfq", "jmp 2b",
+        // Unlike `popf`, `iret` lets the trap flag take effect after the guest's first instruction.
+        "3:",
+        "mov eax, ss",
+        "push rax",
+        "push qword ptr gs:[{g}+32]",
+        "push rcx",
+        "mov eax, cs",
+        "push rax",
+        "push qword ptr gs:[{pc}]",
+        load_registers!(),
+        "iretq",
         ".globl pollux_guest_entered", "pollux_guest_entered:",
         "ud2",
         ".globl pollux_guest_entry_cancelled", "pollux_guest_entry_cancelled:",
@@ -296,7 +325,7 @@ const GREGS_ORDER: [i32; 17] = [
     libc::REG_EFL,
 ];
 
-/// Handles [`TIMER_SIGNAL`] and every signal that guest code can raise.
+/// Handles [`STOP_SIGNAL`] and every signal that guest code can raise.
 ///
 /// FS may hold any value here, so this must not call anything that uses thread-local variables.
 pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, frame: *mut libc::c_void) {
@@ -312,16 +341,17 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
     let pc = registers[libc::REG_RIP as usize] as u64;
     let word = |register: i32| registers[register as usize] as u64;
     let trap = Trap {
-        signal: if signal == TIMER_SIGNAL { INTERRUPTED } else { signal as u64 },
+        signal: if signal == STOP_SIGNAL { INTERRUPTED } else { signal as u64 },
         number: word(libc::REG_TRAPNO),
         error: word(libc::REG_ERR),
         addr: word(libc::REG_CR2),
+        stub: 0,
     };
     // A jump to an invalid address, such as null, is a guest fault and must not kill this process.
     let is_wild_jump =
         LOW_STUBS.contains(&pc) || HIGH_STUBS.contains(&pc) || trap.number == PAGE_FAULT && trap.addr == pc;
     if GUEST.contains(&pc)
-        || signal != TIMER_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED
+        || signal != STOP_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED
     {
         for (register, addr) in GREGS_ORDER.iter().enumerate() {
             context.regs.general[register] = word(*addr);
@@ -331,10 +361,12 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
         context.entry_state.trap = trap;
         registers[libc::REG_RIP as usize] = finish_exit as *const () as i64;
     } else if (entering..entered).contains(&pc) {
-        context.entry_state.trap = if signal == TIMER_SIGNAL { Trap { signal: ENTRY_CANCELLED, ..trap } } else { trap };
+        context.entry_state.trap = if signal == STOP_SIGNAL { Trap { signal: ENTRY_CANCELLED, ..trap } } else { trap };
         registers[libc::REG_RIP as usize] = cancelled as i64;
-    } else if signal == TIMER_SIGNAL {
+    } else if signal == STOP_SIGNAL {
         context.entry_state.exit_requested.store(1, Ordering::Relaxed);
+        return;
+    } else if trap.number == PAGE_FAULT && super::heap::preserve(trap.addr as usize) {
         return;
     } else if trap.number == GENERAL_PROTECTION && is_cpuid(pc) {
         // A library of this process is detecting CPU features. Without any, it leaves the guest's vector state alone.
@@ -353,115 +385,4 @@ fn is_cpuid(pc: u64) -> bool {
     let byte = |offset: u64| std::ptr::with_exposed_provenance::<u8>((pc + offset) as usize);
     // SAFETY: the CPU has fetched the instruction, which has a second byte if its first is `0f`.
     unsafe { byte(0).read() == 0x0f && byte(1).read() == 0xa2 }
-}
-
-/// A task's vector registers in `xsave` format.
-#[derive(Clone)]
-#[repr(C, align(64))]
-pub(crate) struct VectorState([u8; VECTOR_BYTES]);
-
-impl VectorState {
-    /// Returns the state of a new program.
-    pub(crate) fn initial() -> Self {
-        let mut vectors = Self([0; VECTOR_BYTES]);
-        vectors.0[..2].copy_from_slice(&0x37fu16.to_le_bytes());
-        vectors.0[MXCSR..MXCSR + 4].copy_from_slice(&INITIAL_MXCSR.to_le_bytes());
-        vectors.0[HEADER..HEADER + 8].copy_from_slice(&components().to_le_bytes());
-        vectors
-    }
-
-    /// Parses the state in a signal frame. Returns `None` if its size is invalid.
-    pub(crate) fn from_frame(bytes: &[u8]) -> Option<Self> {
-        let mut vectors = Self::initial();
-        if bytes.len() < HEADER || bytes.len() > VECTOR_BYTES {
-            return None;
-        }
-        vectors.0[..bytes.len()].copy_from_slice(bytes);
-        // Take only the component mask from the guest's header, and clear all reserved fields.
-        let present = match bytes.get(HEADER..HEADER + 8) {
-            Some(word) => word.iter().rev().fold(0, |all, &byte| all << 8 | u64::from(byte)) & components(),
-            None => 3,
-        };
-        vectors.0[HEADER..HEADER + 64].fill(0);
-        vectors.0[HEADER..HEADER + 8].copy_from_slice(&present.to_le_bytes());
-        vectors.0[MXCSR + 2..MXCSR + 4].fill(0);
-        Some(vectors)
-    }
-
-    /// Returns the bytes to store in a signal frame.
-    pub(crate) fn frame(&self) -> &[u8] {
-        &self.0[..if components() >> 5 == 0 { AVX_BYTES } else { VECTOR_BYTES }]
-    }
-
-    /// Captures the CPU's vector state, taking the SSE registers from `sse`.
-    pub(crate) fn save(sse: &SseState) -> Self {
-        let mut vectors = Self::initial();
-        let components = components();
-        // SAFETY: the area has the size and alignment that these components need.
-        unsafe {
-            asm!("xsave64 [{}]", in(reg) &raw mut vectors, in("eax") components as u32, in("edx") 0,
-                options(nostack, preserves_flags));
-        }
-        for (i, xmm) in sse.xmm.iter().enumerate() {
-            vectors.0[XMM + 16 * i..XMM + 16 * i + 8].copy_from_slice(&xmm[0].to_le_bytes());
-            vectors.0[XMM + 16 * i + 8..XMM + 16 * i + 16].copy_from_slice(&xmm[1].to_le_bytes());
-        }
-        vectors.0[MXCSR..MXCSR + 4].copy_from_slice(&sse.mxcsr.to_le_bytes());
-        // Clear the last x87 instruction and data pointers, which some CPUs save only after an exception.
-        vectors.0[6..24].fill(0);
-        // Mark all components as in use, since the real flags may depend on host activity.
-        vectors.0[HEADER..HEADER + 8].copy_from_slice(&components.to_le_bytes());
-        vectors
-    }
-
-    /// Loads the state into the CPU, and the SSE registers into `sse`.
-    pub(crate) fn load(&self, sse: &mut SseState) {
-        let host_mxcsr = INITIAL_MXCSR;
-        // SAFETY: every constructor produces a header with only supported components and an `mxcsr` without
-        // reserved bits. Only guest state and declared registers change.
-        unsafe {
-            asm!("xrstor64 [{vectors}]", "ldmxcsr [{host}]", vectors = in(reg) self, host = in(reg) &raw const host_mxcsr,
-                in("eax") components() as u32, in("edx") 0,
-                out("xmm0") _, out("xmm1") _, out("xmm2") _, out("xmm3") _, out("xmm4") _, out("xmm5") _,
-                out("xmm6") _, out("xmm7") _, out("xmm8") _, out("xmm9") _, out("xmm10") _, out("xmm11") _,
-                out("xmm12") _, out("xmm13") _, out("xmm14") _, out("xmm15") _,
-                options(nostack, preserves_flags));
-        }
-        let word = |at: usize| u64::from_le_bytes(self.0[at..at + 8].try_into().expect("the slice has eight bytes"));
-        // An absent component has its initial value.
-        let is_present = self.0[HEADER] & 2 != 0;
-        for (i, xmm) in sse.xmm.iter_mut().enumerate() {
-            *xmm = if is_present { [word(XMM + 16 * i), word(XMM + 16 * i + 8)] } else { [0; 2] };
-        }
-        sse.mxcsr = word(MXCSR) as u32;
-    }
-}
-
-/// The result of [`components`], or 0 before the first call.
-static CACHED_COMPONENTS: AtomicU32 = AtomicU32::new(0);
-
-/// Restricts the guest's XSAVE components. Call it before the guest runs.
-pub(crate) fn limit_components(allowed: u64) {
-    CACHED_COMPONENTS.store((components() & allowed) as u32, Ordering::Relaxed);
-}
-
-/// Returns the guest's XSAVE components: those that are allowed and that the host has enabled.
-pub(crate) fn components() -> u64 {
-    let found = CACHED_COMPONENTS.load(Ordering::Relaxed);
-    if found != 0 {
-        return u64::from(found);
-    }
-    let (eax, _high): (u32, u32);
-    // SAFETY: every CPU with FSGSBASE supports `xgetbv`, and its kernel enables it.
-    unsafe { asm!("xgetbv", in("ecx") 0, out("eax") eax, out("edx") _high, options(nomem, nostack)) };
-    CACHED_COMPONENTS.store(eax & COMPONENTS as u32, Ordering::Relaxed);
-    u64::from(eax) & COMPONENTS
-}
-
-/// Executes `cpuid` on the host and returns `eax`, `ebx`, `ecx` and `edx`.
-pub(crate) fn cpuid(leaf: u32, subleaf: u32) -> [u32; 4] {
-    // SAFETY: every x86-64 CPU has `cpuid`. Newer compilers treat the intrinsic as safe.
-    #[allow(unused_unsafe)]
-    let result = unsafe { std::arch::x86_64::__cpuid_count(leaf, subleaf) };
-    [result.eax, result.ebx, result.ecx, result.edx]
 }

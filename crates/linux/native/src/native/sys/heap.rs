@@ -4,17 +4,18 @@
 //! process of the same build. No serialization is needed. Rust allocates from this heap inside [`with_machine_heap`],
 //! and from the system allocator otherwise.
 //!
-//! Only one thread uses the heap. It never points into the system allocator's memory. Its pointers to code and
+//! All workers map the heap, and only the one that holds the token uses it. It never points into the system allocator's memory. Its pointers to code and
 //! constants are valid in any process with the same [`build_id`](super::program::build_id).
 
-use crate::memory_file::{self, HEAP_BYTES};
-use rustix::mm::{Advice, MapFlags, ProtFlags};
+use crate::memory_file::{self, CHUNK, HEAP_BYTES, PRESERVED, PRESERVED_FLAGS};
+use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The heap's address range: above guest memory and below the host kernel's mappings.
 const HEAP: Range<usize> = 0x6000_0000_0000..0x6000_0000_0000 + HEAP_BYTES as usize;
@@ -37,8 +38,8 @@ struct HeapHeader {
     free: [usize; CLASSES],
     /// The next block and the end of each size class's current slab.
     slabs: [[usize; 2]; CLASSES],
-    /// See [`set_roots`].
-    roots: [usize; 2],
+    /// See [`set_root`].
+    root: usize,
 }
 
 thread_local! {
@@ -73,33 +74,82 @@ pub(crate) fn map(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Stores the addresses of the root objects, for a process that resumes the machine.
-pub(crate) fn set_roots(roots: [usize; 2]) {
-    // SAFETY: callers have mapped the heap, and only this thread uses it.
-    unsafe { (*header()).roots = roots }
+/// Stores the root object, for the other workers and for a process that resumes the machine.
+pub(crate) fn set_root<T>(root: &'static mut T) {
+    // SAFETY: callers have mapped the heap, and hold the token.
+    unsafe { (*header()).root = std::ptr::from_mut(root).expose_provenance() }
 }
 
-/// Returns the addresses stored by [`set_roots`], in this process or in the one that saved the machine.
-pub(crate) fn roots() -> [usize; 2] {
-    // SAFETY: as for `set_roots`.
-    unsafe { (*header()).roots }
+/// The end of the part that this process has write-protected for a snapshot, or 0.
+static PROTECTED_END: AtomicUsize = AtomicUsize::new(0);
+
+fn is_protected(addr: usize) -> bool {
+    (HEAP.start..PROTECTED_END.load(Ordering::Relaxed)).contains(&addr)
+}
+
+fn set_writable(range: Range<usize>, is_writable: bool) -> bool {
+    let flags = if is_writable { MprotectFlags::READ | MprotectFlags::WRITE } else { MprotectFlags::READ };
+    // SAFETY: the range is part of the heap, and `preserve` resolves each write fault in it.
+    unsafe { rustix::mm::mprotect(with_exposed_provenance_mut(range.start), range.len(), flags).is_ok() }
+}
+
+/// Starts or ends copy-on-write for a snapshot in this process. Each worker must do so before it uses the heap again.
+pub(crate) fn set_copy_on_write(is_enabled: bool) {
+    let end = if is_enabled { HEAP.start + high_water_mark() as usize } else { 0 };
+    let previous_end = PROTECTED_END.swap(end, Ordering::SeqCst);
+    let range = HEAP.start..if is_enabled { end } else { previous_end };
+    assert!(range.is_empty() || set_writable(range, !is_enabled), "cannot change the protection of the heap");
+}
+
+/// Saves the chunk at `addr` for the snapshot, unless some worker has, and makes it writable. Returns `false` if `addr`
+/// is not write-protected. A signal handler may call this.
+pub(super) fn preserve(addr: usize) -> bool {
+    if !is_protected(addr) {
+        return false;
+    }
+    let (start, file) = (addr / CHUNK as usize * CHUNK as usize, rustix::stdio::stdout());
+    let (chunk, offset) = (start..start + CHUNK as usize, memory_file::HEAP + (start - HEAP.start) as u64);
+    let mut flag = [0];
+    // SAFETY: the chunk is mapped, and this thread is the only one that uses the heap.
+    let bytes = unsafe { std::slice::from_raw_parts(with_exposed_provenance_mut::<u8>(start), chunk.len()) };
+    // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
+    let is_preserved = rustix::io::pread(file, &mut flag, PRESERVED_FLAGS + offset / CHUNK) == Ok(1)
+        && (flag[0] != 0
+            || rustix::io::pwrite(file, bytes, PRESERVED + offset) == Ok(bytes.len())
+                && rustix::io::pwrite(file, &[1], PRESERVED_FLAGS + offset / CHUNK) == Ok(1));
+    // At the host's limit of mappings, protecting everything merges them again.
+    let merge = || set_writable(HEAP.start..PROTECTED_END.load(Ordering::Relaxed), false);
+    is_preserved && (set_writable(chunk.clone(), true) || merge() && set_writable(chunk, true))
+}
+
+/// Makes a buffer writable for the host's kernel, whose writes raise no signal.
+pub(super) fn prepare_write(buffer: &mut [u8]) {
+    let start = buffer.as_ptr().addr();
+    if is_protected(start) {
+        (start / CHUNK as usize * CHUNK as usize..start + buffer.len())
+            .step_by(CHUNK as usize)
+            .for_each(|at| _ = preserve(at));
+    }
 }
 
 /// Returns the number of heap bytes ever used.
 pub(crate) fn high_water_mark() -> u64 {
-    // SAFETY: as for `set_roots`.
+    // SAFETY: as for `set_root`.
     unsafe { (*header()).next.saturating_sub(HEAP.start) as u64 }
 }
 
-/// Returns the root object at `addr`.
+/// Returns the root object, which this process or another has stored.
 ///
 /// The caller must have compared build IDs (`program`) and must request the stored type. A forged heap gains no more
 /// than guest code already has, because the process is sandboxed (`sandbox`).
-pub(crate) fn object_at<T>(addr: usize) -> Option<&'static mut T> {
+pub(crate) fn root<T>() -> Option<&'static mut T> {
+    // SAFETY: as for `set_root`.
+    let addr = unsafe { (*header()).root };
     let is_present = HEAP.contains(&addr)
         && HEAP.contains(&addr.saturating_add(size_of::<T>()))
         && addr.is_multiple_of(align_of::<T>());
-    // SAFETY: the same build stored a `T` there, and each process takes the reference once.
+    // SAFETY: the same build stored a `T` there. A worker takes the reference when it gets the token, and drops it
+    // before it passes the token on.
     is_present.then(|| unsafe { &mut *with_exposed_provenance_mut::<T>(addr) })
 }
 
@@ -173,7 +223,9 @@ unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     // SAFETY: the block is unused and large enough to hold an address.
     unsafe {
         // A large block covers whole pages, which hold nothing else.
-        if bytes >= LARGE_BLOCK_BYTES && rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_err() {
+        let release =
+            || !is_protected(ptr.addr()) && rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_ok();
+        if bytes >= LARGE_BLOCK_BYTES && !release() {
             ptr.write_bytes(0, bytes);
         }
         let header = &mut *header();

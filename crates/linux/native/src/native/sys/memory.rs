@@ -13,6 +13,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::sync::OnceLock;
 
 /// Addresses that the guest may map. It matches the range in the library OS.
 pub(crate) const GUEST: Range<u64> = 0x10_0000..0x5000_0000_0000;
@@ -24,26 +25,29 @@ pub(crate) const HIGH_STUBS: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
 /// Address of the root image. It is fixed because the library OS heap points to it.
 const ROOT: usize = 0x6800_0000_0000;
 
-/// The memory file, with snapshot and dirty tracking state.
+/// The memory file of this process. Each worker has its own descriptor.
+static FILE: OnceLock<File> = OnceLock::new();
+
+/// Sets the memory file. Call it once per process, before any other function of this module.
+pub(crate) fn set_file(file: File) -> &'static File {
+    FILE.get_or_init(|| file)
+}
+
+fn file() -> &'static File {
+    FILE.get().expect("a worker opens the memory file when it starts")
+}
+
+/// The memory file, with the state of a snapshot.
 ///
 /// During a snapshot, data is preserved before it changes. Guest stores fault for this purpose
 /// ([`GuestMemory::is_write_protected`]), and the writing methods preserve data themselves.
+#[derive(Default)]
 pub(crate) struct GuestMemory {
-    file: File,
     snapshot: RefCell<Option<SnapshotState>>,
-    tracker: RefCell<Option<DirtyTracker>>,
-}
-
-/// Tracks the pages written since tracking started, without preserving their content.
-struct DirtyTracker {
-    /// End of the allocated extents when tracking started.
-    allocated_end: u64,
-    /// Indices of the written pages.
-    pages: BTreeSet<u64>,
 }
 
 /// Returns whether `offset` was in use when allocation had reached `allocated_end`.
-fn existed_at(offset: u64, allocated_end: u64) -> bool {
+pub(crate) fn existed_at(offset: u64, allocated_end: u64) -> bool {
     offset < allocated_end || offset >= OBJECTS
 }
 
@@ -78,10 +82,6 @@ pub(crate) fn is_guest_range_free() -> io::Result<bool> {
 }
 
 impl GuestMemory {
-    pub(crate) fn new(file: File) -> Self {
-        Self { file, snapshot: RefCell::new(None), tracker: RefCell::new(None) }
-    }
-
     /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects.
     pub(crate) fn begin_snapshot(&self, allocated_end: u64) {
         *self.snapshot.borrow_mut() =
@@ -96,58 +96,13 @@ impl GuestMemory {
         Ok(true)
     }
 
-    /// Starts tracking writes for [`GuestMemory::dirty_ranges`].
-    pub(crate) fn start_dirty_tracking(&self, allocated_end: u64) {
-        *self.tracker.borrow_mut() = Some(DirtyTracker { allocated_end, pages: BTreeSet::new() });
-    }
-
-    /// Stops tracking writes. Returns whether tracking was on.
-    pub(crate) fn stop_dirty_tracking(&self) -> bool {
-        self.tracker.take().is_some()
-    }
-
-    /// Returns the number of dirty pages, if tracking is on.
-    pub(crate) fn dirty_pages(&self) -> Option<u64> {
-        self.tracker.borrow().as_ref().map(|tracker| tracker.pages.len() as u64)
-    }
-
-    /// Returns how many bytes one write fault unprotects.
-    pub(crate) fn fault_granularity(&self) -> u64 {
-        if self.tracker.borrow().is_some() { PAGE } else { CHUNK }
-    }
-
-    /// Returns the pages of an extent written since tracking started, or all allocated pages without
-    /// tracking. A page restored to its old content still counts, because it may have differed in between.
-    pub(crate) fn dirty_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
-        let tracker = self.tracker.borrow();
-        let Some(tracker) = tracker.as_ref().filter(|tracker| existed_at(extent.start, tracker.allocated_end)) else {
-            return self.data_ranges(extent);
-        };
-        let mut ranges = Vec::<Range<u64>>::new();
-        for page in tracker.pages.range(extent.start / PAGE..extent.end.div_ceil(PAGE)) {
-            let page = page * PAGE..(page + 1) * PAGE;
-            match ranges.last_mut() {
-                Some(last) if last.end == page.start => last.end = page.end,
-                _ => ranges.push(page),
-            }
-        }
-        ranges
-    }
-
-    /// Returns whether writes at `offset` need [`GuestMemory::prepare_write`] first, for a snapshot or dirty
-    /// tracking.
+    /// Returns whether writes at `offset` need [`GuestMemory::prepare_write`] first.
     pub(crate) fn is_write_protected(&self, offset: u64) -> bool {
-        let snapshot = self.snapshot.borrow().as_ref().map(|snapshot| snapshot.allocated_end);
-        let tracker = self.tracker.borrow().as_ref().map(|tracker| tracker.allocated_end);
-        snapshot.into_iter().chain(tracker).any(|allocated_end| existed_at(offset, allocated_end))
+        self.snapshot.borrow().as_ref().is_some_and(|snapshot| existed_at(offset, snapshot.allocated_end))
     }
 
-    /// Marks an extent dirty and preserves it for the snapshot.
+    /// Preserves an extent for the snapshot.
     pub(crate) fn prepare_write(&self, extent: Range<u64>) -> io::Result<()> {
-        if let Some(tracker) = &mut *self.tracker.borrow_mut() {
-            let pages = extent.start / PAGE..extent.end.div_ceil(PAGE);
-            tracker.pages.extend(pages.filter(|page| existed_at(page * PAGE, tracker.allocated_end)));
-        }
         let mut snapshot = self.snapshot.borrow_mut();
         let Some(snapshot) = &mut *snapshot else { return Ok(()) };
         for chunk in extent.start / CHUNK..extent.end.div_ceil(CHUNK) {
@@ -156,16 +111,16 @@ impl GuestMemory {
                 continue;
             }
             let mut bytes = [0; CHUNK as usize];
-            self.file.read_exact_at(&mut bytes, offset)?;
+            file().read_exact_at(&mut bytes, offset)?;
             self.write_sparse(PRESERVED + offset, &bytes)?;
             // Set the flag before the original changes. See `memory_file::read_snapshot_pages`.
-            self.file.write_all_at(&[1], PRESERVED_FLAGS + chunk)?;
+            file().write_all_at(&[1], PRESERVED_FLAGS + chunk)?;
         }
         Ok(())
     }
 
     /// Maps the file at `offset` to `range`, replacing any existing mapping.
-    pub(crate) fn map(&self, range: Range<u64>, offset: u64, protection: Protection) -> io::Result<()> {
+    pub(crate) fn map(range: Range<u64>, offset: u64, protection: Protection) -> io::Result<()> {
         assert!(is_guest_range(&range), "{range:x?} is outside the guest address range");
         // SAFETY: the range holds no Rust memory, and all other mappings are placed far from it.
         unsafe {
@@ -174,7 +129,7 @@ impl GuestMemory {
                 (range.end - range.start) as usize,
                 flags(protection),
                 MapFlags::SHARED | MapFlags::FIXED | MapFlags::NORESERVE,
-                &self.file,
+                file(),
                 offset,
             )?;
         }
@@ -208,20 +163,21 @@ impl GuestMemory {
     }
 
     pub(crate) fn read(&self, offset: u64, to: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(to, offset)
+        super::heap::prepare_write(to);
+        file().read_exact_at(to, offset)
     }
 
     /// Writes to the file, and thus to all its mappings.
     pub(crate) fn write(&self, offset: u64, from: &[u8]) -> io::Result<()> {
         self.prepare_write(offset..offset + from.len() as u64)?;
-        self.file.write_all_at(from, offset)
+        file().write_all_at(from, offset)
     }
 
     /// Writes whole pages into a hole, skipping zero pages.
     fn write_sparse(&self, mut offset: u64, from: &[u8]) -> io::Result<()> {
         let (pages, _) = from.as_chunks::<{ PAGE as usize }>();
         for run in pages.split(|page| page == &[0; PAGE as usize]) {
-            self.file.write_all_at(run.as_flattened(), offset)?;
+            file().write_all_at(run.as_flattened(), offset)?;
             offset += (run.len() as u64 + 1) * PAGE;
         }
         Ok(())
@@ -240,26 +196,26 @@ impl GuestMemory {
 
     /// Zeroes an extent and frees its memory.
     pub(crate) fn clear(&self, extent: Range<u64>) -> io::Result<()> {
-        if self.snapshot.borrow().is_some() || self.tracker.borrow().is_some() {
+        if self.snapshot.borrow().is_some() {
             self.data_ranges(extent.clone()).into_iter().try_for_each(|range| self.prepare_write(range))?;
         }
         let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(&self.file, mode, extent.start, extent.end - extent.start)?)
+        Ok(rustix::fs::fallocate(file(), mode, extent.start, extent.end - extent.start)?)
     }
 
     /// Returns the first allocated offset in an extent.
     pub(crate) fn next_data(&self, extent: Range<u64>) -> Option<u64> {
-        memory_file::next_data(&self.file, extent)
+        memory_file::next_data(file(), extent)
     }
 
     /// Returns the first allocated run at or after `offset`, or an empty one at the highest offset.
     pub(crate) fn next_data_run(&self, offset: u64) -> Range<u64> {
-        memory_file::next_data_run(&self.file, offset..u64::MAX).unwrap_or(u64::MAX..u64::MAX)
+        memory_file::next_data_run(file(), offset..u64::MAX).unwrap_or(u64::MAX..u64::MAX)
     }
 
     /// Returns the allocated parts of an extent.
     pub(crate) fn data_ranges(&self, extent: Range<u64>) -> Vec<Range<u64>> {
-        memory_file::data_ranges(&self.file, extent)
+        memory_file::data_ranges(file(), extent)
     }
 
     /// Copies an extent into a hole at `to`, and allocates every page there, even if it contains only zeros.
@@ -268,7 +224,7 @@ impl GuestMemory {
         extent.clone().step_by(buffer.len()).try_for_each(|at| {
             let chunk = &mut buffer[..CHUNK.min(extent.end - at) as usize];
             self.read(at, chunk)?;
-            self.file.write_all_at(chunk, to + (at - extent.start))
+            file().write_all_at(chunk, to + (at - extent.start))
         })
     }
 

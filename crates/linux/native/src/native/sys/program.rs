@@ -3,6 +3,7 @@
 //! The library OS heap points to the executable's code and constants. A machine can therefore move only between
 //! processes of the same build at the same address.
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -10,20 +11,20 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Makes `personality` return the current value without changing it.
 const QUERY_PERSONALITY: libc::c_ulong = 0xffff_ffff;
 
-/// Re-executes this program with `args` and ASLR disabled. Returns if ASLR is already off or the host forbids
-/// the change. In the latter case the machine runs, but cannot move to a process with another load address.
-pub(crate) fn reexec_without_aslr(args: &[&str]) {
-    // SAFETY: this reads and sets a flag that takes effect at the next `execve`.
-    let is_set = unsafe {
-        let current = libc::personality(QUERY_PERSONALITY);
-        current >= 0
-            && current & libc::ADDR_NO_RANDOMIZE == 0
-            && libc::personality((current | libc::ADDR_NO_RANDOMIZE) as libc::c_ulong) >= 0
-    };
-    if is_set {
+/// Re-executes this program with `args` and ASLR disabled, unless it is disabled already. Returns `false` if the host
+/// forbids that. The machine then runs, but has only one worker, and cannot move to another process.
+pub(crate) fn disable_aslr(args: &[OsString]) -> bool {
+    // SAFETY: this only reads a flag.
+    let current = unsafe { libc::personality(QUERY_PERSONALITY) };
+    if current >= 0 && current & libc::ADDR_NO_RANDOMIZE != 0 {
+        return true;
+    }
+    // SAFETY: this sets a flag that takes effect at the next `execve`.
+    if current >= 0 && unsafe { libc::personality((current | libc::ADDR_NO_RANDOMIZE) as libc::c_ulong) } >= 0 {
         // `exec` returns only on failure, and the process then continues with ASLR.
         let _failed = Command::new("/proc/self/exe").args(args).exec();
     }
+    false
 }
 
 /// Hashes the executable's read-only segments and load address. Processes with equal hashes can use each

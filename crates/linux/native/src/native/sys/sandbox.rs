@@ -6,7 +6,7 @@
 //! The host kernel never executes a syscall made from guest addresses. It raises a signal instead
 //! ([`super::enter`]).
 
-use super::enter::{self, TIMER_SIGNAL};
+use super::enter::{self, STOP_SIGNAL};
 use super::memory::GUEST;
 use std::io;
 use std::mem::offset_of;
@@ -44,9 +44,6 @@ const ALLOWED_SYSCALLS: &[i64] = &[
 /// `AUDIT_ARCH_X86_64`.
 const ARCH: u32 = 0xc000_003e;
 const PR_TSC_SIGSEGV: libc::c_ulong = 2;
-/// CPU time after which guest code is interrupted, so that the host process can poll. Wall-clock time would
-/// interrupt a guest that a busy host has not scheduled yet.
-const TIMER_INTERVAL_US: i64 = 2000;
 /// Size of the alternate signal stack.
 const STACK_BYTES: usize = 64 << 10;
 /// Exit status after a crash outside guest code.
@@ -102,7 +99,7 @@ pub(crate) fn supports_cpuid_faulting() -> bool {
 }
 
 /// Sandboxes this thread, and turns guest syscalls, faults, `rdtsc` and, if requested, `cpuid` into signals. Call it
-/// after [`enter::create_context`].
+/// after [`enter::install_context`].
 pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
@@ -114,7 +111,7 @@ pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
         libc::sigfillset(&raw mut action.sa_mask);
         for signal in
-            [libc::SIGSYS, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP, TIMER_SIGNAL]
+            [libc::SIGSYS, libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGTRAP, STOP_SIGNAL]
         {
             check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
         }
@@ -125,10 +122,6 @@ pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
         }
     }
     exit_with_host_process()?;
-    let interval = libc::timeval { tv_sec: 0, tv_usec: TIMER_INTERVAL_US };
-    let timer = libc::itimerval { it_interval: interval, it_value: interval };
-    // SAFETY: the handler for the timer signal is installed.
-    unsafe { check_result(libc::setitimer(libc::ITIMER_VIRTUAL, &raw const timer, std::ptr::null_mut()))? };
     // SAFETY: this only restricts the thread.
     unsafe { check_result(libc::prctl(libc::PR_SET_TSC, PR_TSC_SIGSEGV, 0, 0, 0))? };
     if trap_cpuid {
@@ -144,7 +137,9 @@ fn install_seccomp_filter() -> io::Result<()> {
     // SAFETY: this only restricts the thread, and the program outlives the call.
     unsafe {
         check_result(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
-        check_result(libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, 0, 0))
+        // Before Linux 5.16, a filter would otherwise flush the branch predictor at each switch between workers.
+        let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+        check_result(libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) as i32)
     }
 }
 
@@ -165,7 +160,7 @@ fn exit_with_host_process() -> io::Result<()> {
         old_mask
     };
     let watch = || {
-        // With no events requested, `poll` reports only a hang-up.
+        // With no events requested, `poll` reports only that the pipe has lost its reader.
         let mut channel = libc::pollfd { fd: libc::STDIN_FILENO, events: 0, revents: 0 };
         let is_confined = install_seccomp_filter().is_ok();
         // SAFETY: this only polls a valid `pollfd` and exits.

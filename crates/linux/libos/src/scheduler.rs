@@ -1,0 +1,211 @@
+//! The scheduling policy: when a quantum ends, and which threads may compute in parallel.
+//!
+//! The run queue is FIFO. A thread that has run for a while without blocking lets the others go first, and gives way as
+//! soon as one wakes, so that a computation does not delay requests. It still gets a third of the time.
+//!
+//! A thread that computes can be *detached*: other processes run while it is somewhere between two syscalls.
+//! Invariant: from then until its next syscall, no result depends on its registers or its memory, and nothing that it
+//! can read changes. Its progress therefore need not be the same on all replicas.
+
+use crate::abi::Regs;
+use crate::backend::{AddressSpaceId, Backend, TaskId};
+use crate::fs::file::{FileKind, is_writable};
+use crate::ids::Ino;
+use crate::kernel::{Libos, NextAction};
+use crate::mm::address_space::{Backing, Vma};
+use crate::task::thread::{Runtime, Task, TaskState};
+use crate::time::clock::Usage;
+use crate::wait_queue::WaitKey;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use pollux_types::VirtTime;
+
+/// The longest quantum while other threads are runnable.
+pub(crate) const QUANTUM_NS: u64 = 5_000_000;
+/// A thread that has run this long since it last blocked is *CPU-bound*.
+const CPU_BOUND_NS: u64 = 2_000_000;
+
+/// A CPU-bound thread goes first when it is owed this much. The clock is too coarse to measure less.
+const MIN_OWED_NS: u64 = 1_000_000;
+
+impl Runtime {
+    fn owed_ns(self, now: VirtTime) -> u64 {
+        (self.owed_ns + now.0.saturating_sub(self.preempted_at.0) / 2).min(CPU_BOUND_NS)
+    }
+
+    /// Returns how long the thread may run before it gives way to one that is not CPU-bound.
+    fn minimum_ns(self, now: VirtTime) -> u64 {
+        match CPU_BOUND_NS.saturating_sub(self.run_ns) {
+            0 => Some(self.owed_ns(now)).filter(|&ns| ns >= MIN_OWED_NS).unwrap_or(0),
+            remaining_ns => remaining_ns,
+        }
+    }
+}
+
+/// A thread whose position is unknown.
+struct DetachedThread {
+    task: TaskId,
+    since: VirtTime,
+    /// The runnable threads of its address space.
+    parked: Vec<TaskId>,
+    /// The files that its address space maps.
+    files: Vec<Ino>,
+}
+
+#[derive(Default)]
+pub(crate) struct Scheduler {
+    /// When the running thread was scheduled.
+    started_at: VirtTime,
+    /// When it has to give way to a thread that is not CPU-bound.
+    yields_at: VirtTime,
+    detached: BTreeMap<AddressSpaceId, DetachedThread>,
+}
+
+impl Scheduler {
+    pub(crate) fn start_quantum(&mut self, runtime: Runtime, now: VirtTime) {
+        (self.started_at, self.yields_at) = (now, VirtTime(now.0.saturating_add(runtime.minimum_ns(now))));
+    }
+
+    pub(crate) fn end_quantum(&self, task: &mut Task, now: VirtTime) {
+        let (runtime, ran_ns) = (task.runtime, now.0.saturating_sub(self.started_at.0));
+        let owed_ns = if runtime.run_ns < CPU_BOUND_NS { 0 } else { runtime.owed_ns(self.started_at) };
+        task.runtime = match task.state {
+            TaskState::Blocked => Runtime::default(),
+            _ => Runtime {
+                run_ns: runtime.run_ns.saturating_add(ran_ns),
+                preempted_at: now,
+                owed_ns: owed_ns.saturating_sub(ran_ns),
+            },
+        };
+    }
+
+    /// Sets `task` aside if another thread of `space` is detached. Returns whether it did.
+    pub(crate) fn park(&mut self, task: TaskId, space: AddressSpaceId) -> bool {
+        let detached = self.detached.get_mut(&space).filter(|detached| detached.task != task);
+        detached.map(|detached| detached.parked.push(task)).is_some()
+    }
+
+    /// Returns whether a detached thread can read this file through a mapping.
+    pub(crate) fn is_mapped_by_detached(&self, ino: Ino) -> bool {
+        self.detached.values().any(|detached| detached.files.contains(&ino))
+    }
+}
+
+impl Libos {
+    /// Removes the next thread from the run queue.
+    pub(crate) fn pop_runnable(&mut self) -> Option<TaskId> {
+        let goes_first = |id| self.tasks.get(id).is_none_or(|task| task.runtime.minimum_ns(self.now) > 0);
+        self.run_queue.remove(self.run_queue.iter().position(goes_first).unwrap_or(0))
+    }
+    /// Returns when the running thread must give way, or `None` if no other work waits.
+    #[must_use]
+    pub fn quantum_end(&self) -> Option<VirtTime> {
+        let is_cpu_bound = |id| self.tasks.get(id).is_some_and(|task| task.runtime.run_ns >= CPU_BOUND_NS);
+        self.has_pending_work().then(|| match !self.run_queue.is_empty() && self.run_queue.iter().all(is_cpu_bound) {
+            true => VirtTime(self.scheduler.started_at.0.saturating_add(QUANTUM_NS)),
+            false => self.scheduler.yields_at,
+        })
+    }
+
+    /// Returns whether the running thread has not blocked for some milliseconds.
+    #[must_use]
+    pub fn is_cpu_bound(&self, now: VirtTime) -> bool {
+        let run_ns = self.current.and_then(|id| self.tasks.get(&id)).map(|task| task.runtime.run_ns);
+        run_ns.is_some_and(|ns| ns.saturating_add(now.0.saturating_sub(self.scheduler.started_at.0)) >= CPU_BOUND_NS)
+    }
+
+    /// Returns whether `task` has an unblocked signal, or is detached and keeps another thread waiting.
+    #[must_use]
+    pub fn is_awaited(&self, task: TaskId) -> bool {
+        let Some(task) = self.tasks.get(&task) else { return false };
+        let Some(process) = self.processes.get(&task.process) else { return false };
+        let blocks_others =
+            |detached: &DetachedThread| !detached.parked.is_empty() || self.wait_queues.has_waiter(WaitKey::Detached);
+        (task.pending_signals.set() | process.pending.set()) & !task.signal_mask != 0
+            || self.scheduler.detached.get(&process.space).is_some_and(blocks_others)
+    }
+
+    /// Returns whether a thread of `space` has been detached since its last syscall. The memory of that address space
+    /// differs between replicas.
+    #[must_use]
+    pub fn is_detached(&self, space: AddressSpaceId) -> bool {
+        self.scheduler.detached.contains_key(&space)
+    }
+
+    /// Returns whether the running thread has been detached since its last syscall.
+    #[must_use]
+    #[inline]
+    pub fn is_current_detached(&self) -> bool {
+        self.scheduler.detached.values().any(|detached| Some(detached.task) == self.current)
+    }
+
+    fn space_of_task(&self, task: TaskId) -> Option<AddressSpaceId> {
+        Some(self.processes.get(&self.tasks.get(&task)?.process)?.space)
+    }
+
+    /// Returns the files that `space` maps, or `None` if any of its memory can change without its own threads.
+    fn unchanging_files(&self, space: AddressSpaceId) -> Option<Vec<Ino>> {
+        let is_object = |vma: &&Vma| matches!(vma.backing, Backing::Shared(..) | Backing::CopyOnWrite(..));
+        let objects = self.spaces.get(&space)?.vmas.iter().map(|(_, vma)| vma).filter(is_object);
+        let files: Vec<Ino> = objects.map(|vma| vma.file.map(|(ino, _)| ino)).collect::<Option<_>>()?;
+        let may_write = |vma: &Vma| vma.is_shared() && !vma.deny_write;
+        let mut mapped = self.spaces.values().flat_map(|space| space.vmas.iter()).filter(|(_, vma)| may_write(vma));
+        let mut open = self.files.iter().filter(|(_, file)| is_writable(file.flags));
+        let is_writable = !files.is_empty()
+            && (open.any(|(_, file)| matches!(file.kind, FileKind::File(ino) if files.contains(&ino)))
+                || mapped.any(|(_, vma)| vma.file.is_some_and(|(ino, _)| files.contains(&ino))));
+        (!is_writable).then_some(files)
+    }
+
+    /// Returns whether [`Libos::detach`] would let another thread run.
+    #[must_use]
+    pub fn should_detach(&self, now: VirtTime) -> bool {
+        let Some((task, space)) = self.current.and_then(|task| Some((task, self.space_of_task(task)?))) else {
+            return false;
+        };
+        // An alarm may be for another thread of the same process.
+        let is_only_thread =
+            self.processes.get(&self.process_of(task.0)).is_some_and(|process| process.tasks.len() == 1);
+        let is_alarm_due = self.wake_time().is_some_and(|time| time <= now);
+        (!self.run_queue.is_empty() || is_alarm_due && is_only_thread)
+            && !self.is_awaited(task)
+            && self.run_queue.iter().all(|&other| self.space_of_task(other) != Some(space))
+            && self.unchanging_files(space).is_some()
+    }
+
+    /// Detaches the running thread, and schedules another. The backend keeps the thread's registers. Returns `None`,
+    /// and changes nothing, if the thread shares memory that can change.
+    pub fn detach(&mut self, regs: &mut Regs, backend: &mut dyn Backend) -> Option<NextAction> {
+        let (task, space) = self.current.and_then(|task| Some((task, self.space_of_task(task)?)))?;
+        let files = self.unchanging_files(space)?;
+        self.now = self.now.max(backend.now());
+        let detached = DetachedThread { task, since: self.now, parked: Vec::new(), files };
+        self.scheduler.detached.entry(space).or_insert(detached).since = self.now;
+        *regs = Regs::default();
+        self.deschedule(regs, TaskState::Detached);
+        Some(self.tick(regs, backend))
+    }
+
+    /// Makes a detached thread runnable at virtual time `now`. When it runs, the backend supplies its registers.
+    pub fn attach(&mut self, id: TaskId, now: VirtTime) {
+        let since = self.scheduler.detached.values().find(|detached| detached.task == id).map(|thread| thread.since);
+        let task = self.tasks.get_mut(&id).filter(|task| task.state == TaskState::Detached);
+        let Some((task, since)) = task.zip(since) else { return };
+        let usage = Usage { cpu_ns: now.0.saturating_sub(since.0), ..Usage::default() };
+        // It waits for a syscall, like a thread that has woken.
+        (task.state, task.runtime) = (TaskState::Ready, Runtime::default());
+        task.usage.add(usage);
+        self.processes.get_mut(&task.process).into_iter().for_each(|process| process.usage.add(usage));
+        self.usage.add(usage);
+        self.run_queue.push_back(id);
+    }
+
+    /// Records that the position of `task` is known again: it has made a syscall, was preempted or is destroyed.
+    pub fn end_detachment(&mut self, task: TaskId) {
+        let space = self.scheduler.detached.iter().find(|(_, detached)| detached.task == task).map(|(space, _)| *space);
+        if let Some(detached) = space.and_then(|space| self.scheduler.detached.remove(&space)) {
+            self.run_queue.extend(detached.parked);
+            self.wake_all(WaitKey::Detached);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Starts runs, waits for them, and ends those that last too long.
+//!
+//! A worker has no clock and no timer. The host process interrupts it when an input waits, a timer of the guest
+//! expires, or the guest's clock needs an adjustment.
+
+use super::*;
+use crate::ipc::RunOptions;
+use crate::mailbox::StopCause;
+use crate::process::RESPONSE_TIMEOUT;
+use std::os::fd::AsFd;
+
+/// The longest run of a busy primary.
+const BUSY_RUN: Duration = Duration::from_millis(1);
+/// The same after an idle period. Most such runs end by themselves, and a later timeout costs the kernel less.
+const FIRST_RUN: Duration = Duration::from_millis(5);
+/// The shortest run before a timer of the guest.
+const MIN_RUN: Duration = Duration::from_micros(200);
+
+/// Far more than there can be, since each needs a worker until it is about to run.
+const MAX_DETACHED_THREADS: usize = 4096;
+
+/// Descriptors that are readable while the replication loop has an event.
+pub struct EventFds {
+    /// For the links to other replicas, disks and consoles.
+    pub control: Box<dyn AsFd + Send>,
+    /// For network frames.
+    pub nic: Box<dyn AsFd + Send>,
+}
+
+/// A run in progress.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Run {
+    until: Icount,
+    started: Instant,
+    /// When to interrupt the worker.
+    stop_at: Instant,
+    pub(super) is_stopping: bool,
+}
+
+impl NativeMachine {
+    /// Makes [`Machine::run`] return as soon as the caller has an event to handle. Only the first call has an effect.
+    pub fn watch_events(&mut self, fds: impl FnOnce() -> EventFds) {
+        self.event_fds.get_or_insert_with(fds);
+    }
+
+    /// Tells the primary's machine what replays its log from now on. A machine that replays needs no call.
+    pub fn set_log_readers(&mut self, readers: LogReaders) {
+        self.readers = Some(readers);
+    }
+
+    /// Finishes any run in progress, sends a request and waits for its response.
+    pub(super) fn round_trip(&mut self, request: &GuestRequest) -> GuestResponse {
+        self.finish_run();
+        self.pool.send(request);
+        loop {
+            self.pool.wait(&[], RESPONSE_TIMEOUT);
+            if let Some(response) = self.pool.receive() {
+                return response;
+            }
+        }
+    }
+
+    /// Implements [`Machine::run`].
+    pub(super) fn run_until(&mut self, until: Icount) -> StopReason {
+        loop {
+            if !self.outputs.is_empty() {
+                return StopReason::Output;
+            }
+            if self.run.is_none() {
+                if !self.can_run(until) {
+                    return self.stop_reason(true);
+                }
+                self.start_run(until);
+            }
+            self.wait_for_run(true);
+            // Also return after a run that started earlier. If all runs are long, this is the caller's only
+            // opportunity to apply inputs.
+            if self.run.is_some() {
+                return StopReason::Limit;
+            } else if self.outputs.is_empty() && self.inputs.is_empty() {
+                return self.stop_reason(false);
+            }
+        }
+    }
+
+    fn can_run(&self, until: Icount) -> bool {
+        match self.report.reason {
+            RunnerStop::Halted => false,
+            _ if self.transfer.is_some() => false,
+            reason => !self.inputs.is_empty() || reason == RunnerStop::Limit && until > self.steps,
+        }
+    }
+
+    /// Returns why the machine does not run. A primary that waits for a detached thread or for the backup's hashes is
+    /// not idle, because no input would wake it; with `may_wait`, it waits here for a moment.
+    fn stop_reason(&mut self, may_wait: bool) -> StopReason {
+        let is_idle = matches!(self.report.reason, RunnerStop::Idle(_)) && self.report.memory_request.is_none();
+        let awaits_thread = is_idle && self.readers.is_some() && !self.report.detached.is_empty();
+        if may_wait && (awaits_thread || self.transfer.as_ref().is_some_and(Transfer::is_waiting)) {
+            let fds =
+                self.event_fds.as_ref().map_or([None; 2], |fds| [Some(fds.control.as_fd()), Some(fds.nic.as_fd())]);
+            let waiting = self.report.detached.iter().filter(|detached| awaits_thread && !detached.is_attached);
+            let workers: Vec<_> = waiting.map(|detached| detached.worker).collect();
+            let has_arrival =
+                |pool: &WorkerPool| workers.iter().any(|it| it.is_none_or(|it| pool.has_arrived(it.into())));
+            self.pool.wait_unless(has_arrival, &fds, BUSY_RUN);
+        }
+        let is_halted = self.report.reason == RunnerStop::Halted;
+        if !is_halted && (awaits_thread || self.transfer.is_some()) {
+            StopReason::Limit
+        } else {
+            self.report.reason.into()
+        }
+    }
+
+    /// Returns how long the next run may last.
+    fn run_limit(&self) -> Duration {
+        let is_alone = self.report.computation.as_ref().is_some_and(|computation| !computation.is_contended);
+        let limit = match self.report.reason {
+            _ if self.readers.is_none() => return RESPONSE_TIMEOUT,
+            RunnerStop::Idle(_) => return FIRST_RUN,
+            _ if is_alone && self.inputs.iter().all(|input| matches!(input, Input::Clock { .. })) => RESPONSE_TIMEOUT,
+            _ => BUSY_RUN,
+        };
+        let timer = self.report.wake_time.and_then(|time| time.0.checked_sub(self.time().0));
+        timer.map_or(if self.report.wake_time.is_some() { BUSY_RUN } else { limit }, |ns| {
+            Duration::from_nanos(ns).clamp(MIN_RUN, limit)
+        })
+    }
+
+    /// Sends the queued inputs, and lets the guest run up to step `until`.
+    pub(super) fn start_run(&mut self, mut until: Icount) {
+        self.finish_run();
+        self.mark_started();
+        let started = Instant::now();
+        if self.report.computation.is_some() && self.has_counter_change(started) {
+            until = until.min(self.steps.after(1));
+        }
+        self.hash_request.take_if(|_| until > self.steps);
+        let options = RunOptions {
+            until,
+            release_snapshot: std::mem::take(&mut self.release_snapshot),
+            stop_dirty_tracking: self.policy.take_tracking_expiry(started),
+            may_preempt: self.readers == Some(LogReaders::None),
+        };
+        self.run = Some(Run { until, started, stop_at: started + self.run_limit(), is_stopping: false });
+        let inputs = self.take_inputs();
+        self.pool.send(&GuestRequest::Run { inputs, options });
+    }
+
+    /// Interrupts the worker, and returns the updated run.
+    pub(super) fn stop_run(&mut self, run: Run, cause: StopCause, now: Instant) -> Run {
+        self.pool.stop_run(cause);
+        *self.run.insert(Run { stop_at: now + 2 * BUSY_RUN, is_stopping: true, ..run })
+    }
+
+    /// Ends the run in progress.
+    pub(super) fn finish_run(&mut self) {
+        while self.run.is_some() {
+            self.wait_for_run(false);
+        }
+    }
+
+    /// Waits for the run in progress to end. Returns earlier after a timeout, and with `watches_events` for an event.
+    fn wait_for_run(&mut self, watches_events: bool) {
+        let mut now = Instant::now();
+        let return_at = now + RESPONSE_TIMEOUT;
+        while let Some(mut run) = self.run {
+            if now >= run.stop_at {
+                run = self.stop_run(run, StopCause::Timeout, now);
+            } else if !run.is_stopping && self.has_arrival() {
+                run = self.stop_run(run, StopCause::Input, now);
+            }
+            let fds = self.event_fds.as_ref().filter(|_| watches_events && !run.is_stopping);
+            // A frame interrupts only a computation. Other threads soon take it, together with later ones.
+            let nic = fds.filter(|_| self.readers.is_some() && self.report.is_cpu_bound).map(|fds| fds.nic.as_fd());
+            let has_event =
+                self.pool.wait(&[fds.map(|fds| fds.control.as_fd()), nic], run.stop_at.saturating_duration_since(now));
+            now = Instant::now();
+            match self.pool.receive() {
+                Some(GuestResponse::Ran(report)) => return self.accept_report(report, run, now),
+                Some(_) => self.pool.abort("unexpected response"),
+                None if has_event || now >= return_at => return,
+                None => {}
+            }
+        }
+    }
+
+    fn accept_report(&mut self, mut report: RunReport, Run { until, started, .. }: Run, now: Instant) {
+        if report.steps < self.steps || report.steps > until.max(self.steps) {
+            self.pool.abort("invalid step count");
+        }
+        if report.detached.len() > MAX_DETACHED_THREADS {
+            self.pool.abort("too many detached threads");
+        }
+        for (output, writer) in std::mem::take(&mut report.outputs) {
+            if matches!(&output, Output::Disk(request) if !self.is_valid_disk_request(request)) {
+                self.pool.abort("invalid disk request");
+            }
+            // A backup that joins later continues from the hash in its snapshot.
+            if self.readers != Some(LogReaders::None) {
+                self.output_hasher.add(&output, writer);
+            }
+            self.outputs.push_back(output);
+        }
+        if report.needs_worker {
+            self.pool.grow();
+        }
+        self.set_system_bytes(report.system_bytes);
+        let stepless = if report.steps == self.steps { now - started } else { Duration::ZERO };
+        (self.steps, self.run, self.report) = (report.steps, None, report);
+        self.observe_computations(stepless, now);
+        let is_logged = self.readers.is_some_and(|readers| readers != LogReaders::None);
+        let blocking = self.report.computation.as_ref().filter(|computation| is_logged && computation.is_contended);
+        if blocking.is_some_and(|computation| !computation.was_detached) {
+            self.max_compute_time = self.max_compute_time.max(self.computations.time);
+        }
+        if let Some(warning) = self.watchdog.observe(self.steps, blocking.map(|it| it.thread.clone()), now) {
+            tracing::warn!("{warning}");
+        }
+    }
+}

@@ -1,0 +1,225 @@
+//! The shared memory through which the host process and the workers exchange messages and pass the token.
+//!
+//! ```text
+//! host process ── request, futex ──► the worker that holds the token ── token, futex ──► another worker
+//!              ◄─ response, pipe ───┘
+//! ```
+//!
+//! One request is outstanding at a time, so one buffer suffices, and any worker can respond. The response is announced
+//! through a pipe, because the host process also waits for its network.
+//!
+//! Invariant: the host process trusts nothing here. It checks every index and length, and copies a message before it
+//! decodes it.
+
+use crate::memory_file::{MAILBOX, PAGE};
+use crate::sys::shared_memory::SharedMemory;
+use rustix::fs::FallocateFlags;
+use rustix::thread::futex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fs::File;
+use std::io;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
+
+/// The most workers of one machine.
+pub(crate) const MAX_WORKERS: usize = 64;
+/// Large enough for the largest input of a recording.
+const MAX_MESSAGE_BYTES: usize = 256 << 20;
+/// The buffer keeps at most this much memory between messages.
+const RETAINED_BYTES: usize = 4 << 20;
+/// The first page holds the words. A page for each worker follows, and then the message.
+const MESSAGE_OFFSET: usize = (1 + MAX_WORKERS) * PAGE as usize;
+/// The index of the first worker's state, and of its PID.
+const WORKER_STATES: usize = 64;
+const WORKER_PIDS: usize = WORKER_STATES + MAX_WORKERS;
+/// The index of the length of the first worker's message.
+const WORKER_LENGTHS: usize = WORKER_PIDS + MAX_WORKERS;
+
+/// The words that are not specific to a worker.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Word {
+    /// The number of requests so far, and of responses.
+    Requests,
+    Responses,
+    /// The length of the message in bytes.
+    Length,
+    /// 1 while the host process waits on the pipe.
+    HostWaits,
+    /// Whether the current run should end: 0, or a [`StopCause`].
+    Stop,
+    /// The index of the worker that holds the token.
+    Holder,
+    /// The number of workers that have started.
+    Workers,
+    /// A number that identifies the snapshot in progress, or 0.
+    Snapshot,
+    /// The guest's XSAVE components, and whether `cpuid` faults. New workers need these before they get the token.
+    Components,
+    CpuidFaulting,
+}
+
+/// Why the host process ends a run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum StopCause {
+    Input = 1,
+    /// A worker that has not started the run ignores this, or it might never progress on a busy host.
+    Timeout,
+}
+
+/// What a worker does. A worker waits on its state with a futex.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WorkerState {
+    Waiting,
+    HoldsToken,
+    /// It runs a detached thread.
+    Computing,
+    /// That thread has stopped, and its state is in the worker's page.
+    Arrived,
+}
+
+#[derive(Debug)]
+pub(crate) struct Mailbox {
+    memory: SharedMemory,
+    /// The private copy of a message.
+    buffer: Vec<u8>,
+    /// The longest message whose memory has not been released.
+    used_bytes: usize,
+}
+
+fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
+}
+
+/// Wakes the process that waits on `word`.
+pub(crate) fn wake(word: &AtomicU32) {
+    let _ = futex::wake(word, futex::Flags::empty(), 1);
+}
+
+/// Blocks until `is_ready` accepts the value of `word`.
+pub(crate) fn wait(word: &AtomicU32, is_ready: impl Fn(u32) -> bool) {
+    while let Some(value) = Some(word.load(SeqCst)).filter(|&value| !is_ready(value)) {
+        let _ = futex::wait(word, futex::Flags::empty(), value, None);
+    }
+}
+
+impl Mailbox {
+    /// Maps the mailbox of a memory file.
+    pub(crate) fn open(file: &File) -> io::Result<Self> {
+        let memory = SharedMemory::map(file, MAILBOX, MESSAGE_OFFSET + MAX_MESSAGE_BYTES)?;
+        Ok(Self { memory, buffer: Vec::new(), used_bytes: 0 })
+    }
+
+    pub(crate) fn word(&self, word: Word) -> &AtomicU32 {
+        self.memory.word(word as usize)
+    }
+
+    pub(crate) fn get(&self, word: Word) -> u32 {
+        self.word(word).load(SeqCst)
+    }
+
+    pub(crate) fn set(&self, word: Word, value: u32) {
+        self.word(word).store(value, SeqCst);
+    }
+
+    /// Returns the word that holds a [`WorkerState`].
+    pub(crate) fn state(&self, worker: usize) -> &AtomicU32 {
+        self.memory.word(WORKER_STATES + worker % MAX_WORKERS)
+    }
+
+    pub(crate) fn is_in_state(&self, worker: usize, state: WorkerState) -> bool {
+        self.state(worker).load(SeqCst) == state as u32
+    }
+
+    /// Returns a worker's PID. Only debuggers read it.
+    pub(crate) fn pid(&self, worker: usize) -> &AtomicU32 {
+        self.memory.word(WORKER_PIDS + worker % MAX_WORKERS)
+    }
+
+    /// Returns the offset of a buffer, its size, and the index of the word with the length of its message.
+    fn buffer_of(worker: Option<usize>) -> (usize, usize, usize) {
+        match worker.map(|worker| worker % MAX_WORKERS) {
+            None => (MESSAGE_OFFSET, MAX_MESSAGE_BYTES, Word::Length as usize),
+            Some(worker) => ((1 + worker) * PAGE as usize, PAGE as usize, WORKER_LENGTHS + worker),
+        }
+    }
+
+    /// Stores a message in the common buffer, or in the page of `worker`.
+    pub(crate) fn write(&mut self, worker: Option<usize>, message: &impl Serialize) -> io::Result<()> {
+        let (offset, capacity, length) = Self::buffer_of(worker);
+        self.buffer.clear();
+        postcard::to_io(message, &mut self.buffer).map_err(io::Error::other)?;
+        if self.buffer.len() > capacity {
+            return Err(invalid("message too long"));
+        }
+        self.memory.write(offset, &self.buffer);
+        self.memory.word(length).store(self.buffer.len() as u32, SeqCst);
+        self.used_bytes = self.used_bytes.max(self.buffer.len());
+        Ok(())
+    }
+
+    /// Returns the message that [`Mailbox::write`] has stored. Fails with `InvalidData`.
+    pub(crate) fn read<T: DeserializeOwned>(&mut self, worker: Option<usize>) -> io::Result<T> {
+        let (offset, capacity, length) = Self::buffer_of(worker);
+        let len = self.memory.word(length).load(SeqCst) as usize;
+        if len > capacity {
+            return Err(invalid("message too long"));
+        }
+        self.used_bytes = self.used_bytes.max(len);
+        self.memory.read(offset, len, &mut self.buffer);
+        let message = postcard::from_bytes(&self.buffer).map_err(invalid);
+        if len > RETAINED_BYTES {
+            self.buffer = Vec::new();
+        }
+        message
+    }
+
+    /// Frees the memory of a long message. No message may be in the buffer.
+    pub(crate) fn trim(&mut self, file: &File) {
+        if self.used_bytes > RETAINED_BYTES {
+            let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let _ = rustix::fs::fallocate(file, mode, MAILBOX + MESSAGE_OFFSET as u64, MAX_MESSAGE_BYTES as u64);
+            self.used_bytes = 0;
+        }
+    }
+
+    /// Returns an upper bound on the memory that the mailbox occupies, in bytes.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        (MESSAGE_OFFSET + self.used_bytes.min(RETAINED_BYTES)) as u64
+    }
+
+    /// Overwrites the words and the message with `bytes`, as a hostile guest can.
+    pub(crate) fn corrupt(&self, bytes: &[u8]) {
+        let (words, message) = bytes.split_at(bytes.len().min(size_of::<[u32; 8]>()));
+        self.memory.write(0, words);
+        self.memory.write(MESSAGE_OFFSET, &message[..message.len().min(RETAINED_BYTES)]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair() -> [Mailbox; 2] {
+        let file = crate::memory_file::create().expect("create the memory file");
+        [(); 2].map(|()| Mailbox::open(&file).expect("map the mailbox"))
+    }
+
+    #[test]
+    fn buffers_are_separate_and_bounded() {
+        let [mut first, mut second] = pair();
+        first.write(None, &"request").expect("write to the common buffer");
+        first.write(Some(MAX_WORKERS - 1), &"state").expect("write to a worker's page");
+        assert!(first.write(Some(0), &vec![1u8; PAGE as usize]).is_err());
+        assert_eq!(second.read::<String>(None).expect("read the request"), "request");
+        assert_eq!(second.read::<String>(Some(MAX_WORKERS - 1)).expect("read the state"), "state");
+        first.set(Word::Length, u32::MAX);
+        assert_eq!(second.read::<String>(None).expect_err("reject the length").kind(), io::ErrorKind::InvalidData);
+    }
+
+    #[test]
+    fn host_process_survives_a_truncation() {
+        let file = crate::memory_file::create().expect("create the memory file");
+        assert!(file.set_len(0).is_err(), "the file must be sealed");
+    }
+}

@@ -1,0 +1,206 @@
+//! Counters, which make a loop without syscalls take steps, so that all replicas can stop it at the same place.
+//!
+//! One instruction of the loop is changed to lead through a stub. The stub counts down in the context, without using
+//! flags or the stack, and exits at zero. Every step resets the count.
+//!
+//! ```text
+//! a branch with a 32-bit distance:  call stub         stub:  count; jmp target
+//! another long instruction:         jmp stub          stub:  the instruction; count; jmp next
+//! ```
+//!
+//! Only one instruction changes, so no jump can land inside a patch. The primary chooses the site and logs it.
+
+use crate::native::patch::{Patch, Stubs, distance, encode_gs_store, encode_jump, stub_address};
+use crate::native::sys::enter::{COUNTDOWN_OFFSET, COUNTER_STUB, LEAVE_OFFSET, SCRATCH_OFFSET, STUB_INDEX_OFFSET};
+use crate::native::sys::memory::GUEST;
+use crate::preemption::CounterSite;
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, Register};
+use std::collections::BTreeMap;
+
+pub(crate) const MAX_INSTRUCTION_BYTES: usize = 15;
+const JUMP_BYTES: usize = 5;
+/// Stubs are never freed, and syscalls need most of them.
+const MAX_COUNTERS: usize = 512;
+/// A counter that runs more often than once in this many instructions slows its loop down noticeably.
+const COSTLY_PERIOD: usize = 48;
+
+#[derive(Clone, Copy, Debug)]
+struct Counter {
+    site: u64,
+    /// Where the thread continues after the stub.
+    next: u64,
+}
+
+/// A machine's counters, keyed by the index of their stubs.
+#[derive(Default)]
+pub(crate) struct Counters {
+    by_stub: BTreeMap<usize, Counter>,
+    by_site: BTreeMap<(u64, Vec<u8>), usize>,
+}
+
+pub(crate) fn decode(code: &[u8], pc: u64) -> Instruction {
+    Decoder::with_ip(64, code, pc, DecoderOptions::NONE).decode()
+}
+
+fn is_long_branch(instruction: &Instruction) -> bool {
+    matches!(instruction.code(), Code::Call_rel32_64 | Code::Jmp_rel32_64) || instruction.is_jcc_near()
+}
+
+/// Returns whether the instruction does the same at another address. x87 instructions record their address.
+fn is_movable(instruction: &Instruction, code: &[u8]) -> bool {
+    let is_x87 = code.iter().take(3).any(|byte| (0xd8..=0xdf).contains(byte));
+    instruction.len() >= JUMP_BYTES
+        && instruction.flow_control() == FlowControl::Next
+        && instruction.segment_prefix() != Register::GS
+        && instruction.memory_base() != Register::EIP
+        && !is_x87
+}
+
+/// Returns whether the instruction can be executed with the trap flag set, and without becoming a step.
+pub(crate) fn is_traceable(instruction: &Instruction) -> bool {
+    use Mnemonic::*;
+    let leaves_guest = is_long_branch(instruction) && !GUEST.contains(&instruction.near_branch_target());
+    !(instruction.is_invalid()
+        || leaves_guest
+        || instruction.flow_control() == FlowControl::Interrupt
+        || instruction.op0_register() == Register::SS
+        || matches!(instruction.mnemonic(), Pushf | Pushfq | Popf | Popfq | Iret | Iretd | Iretq | Syscall | Sysenter))
+}
+
+/// The candidates for a counter among the instructions that a thread executes.
+#[derive(Default)]
+pub(crate) struct Trace {
+    /// For each address: whether its instruction must be moved, how often it would have counted, and its bytes.
+    candidates: BTreeMap<u64, (bool, usize, Vec<u8>)>,
+    len: usize,
+}
+
+impl Trace {
+    /// Records an instruction that has led to `next_pc`.
+    pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8], next_pc: u64, is_patchable: bool) {
+        self.len += 1;
+        let is_taken = is_long_branch(instruction) && next_pc == instruction.near_branch_target();
+        if is_patchable && (is_taken || is_movable(instruction, code)) {
+            self.candidates
+                .entry(instruction.ip())
+                .or_insert_with(|| (!is_taken, 0, code[..instruction.len()].to_vec()))
+                .1 += 1;
+        }
+    }
+
+    /// Returns the rarest candidate that has run at least `min_passes` times. A branch is preferred.
+    pub(crate) fn best(&self, space: u32, min_passes: usize) -> Option<CounterSite> {
+        let repeated = self.candidates.iter().filter(|(_, (_, passes, _))| *passes >= min_passes);
+        let (&addr, (_, passes, code)) =
+            repeated.min_by_key(|(_, (is_moved, passes, _))| passes + usize::from(*is_moved))?;
+        Some(CounterSite { space, addr, code: code.clone(), is_costly: passes * COSTLY_PERIOD > self.len })
+    }
+}
+
+/// Encodes an instruction with `rcx` or `ecx` and the operand `%gs:offset`.
+fn encode_gs(opcode: &[u8], offset: u32) -> Vec<u8> {
+    [&[0x65], opcode, &[0x0c, 0x25], &offset.to_le_bytes()].concat()
+}
+
+/// Appends the code that counts and continues at `next` to the stub `index`.
+fn encode_count(stub: &mut Vec<u8>, index: usize, next: u64) -> Option<()> {
+    let restore = encode_gs(&[0x48, 0x8b], SCRATCH_OFFSET);
+    stub.extend(encode_gs(&[0x48, 0x89], SCRATCH_OFFSET));
+    stub.extend(encode_gs(&[0x8b], COUNTDOWN_OFFSET));
+    // `lea -1(%rcx), %ecx`
+    stub.extend([0x8d, 0x49, 0xff]);
+    stub.extend(encode_gs(&[0x89], COUNTDOWN_OFFSET));
+    // `jrcxz` to the exit.
+    stub.extend([0xe3, (restore.len() + JUMP_BYTES) as u8]);
+    stub.extend(restore);
+    stub.extend(encode_jump(distance(stub_address(index) + stub.len() as u64, next)?));
+    stub.extend(encode_gs_store(STUB_INDEX_OFFSET, index as u32 | COUNTER_STUB));
+    stub.extend([&[0x65, 0xff, 0x24, 0x25], &LEAVE_OFFSET.to_le_bytes()[..]].concat());
+    Some(())
+}
+
+/// Returns the first instruction of `code`, which is at `site`, as it must be encoded at `to`.
+fn relocate(code: &[u8], site: u64, to: u64) -> Option<Vec<u8>> {
+    let mut decoder = Decoder::with_ip(64, code, site, DecoderOptions::NONE);
+    let instruction = decoder.decode();
+    let mut moved = code[..instruction.len()].to_vec();
+    if instruction.is_ip_rel_memory_operand() {
+        let at = decoder.get_constant_offsets(&instruction).displacement_offset();
+        let displacement = instruction.ip_rel_memory_address().wrapping_sub(to + moved.len() as u64) as i64;
+        moved[at..at + 4].copy_from_slice(&i32::try_from(displacement).ok()?.to_le_bytes());
+    }
+    Some(moved)
+}
+
+impl Counters {
+    /// Returns the patch that counts at `site`, where `code` is, or `None` if that instruction does not allow one.
+    pub(crate) fn patch(&mut self, stubs: &mut Stubs, site: u64, code: &[u8]) -> Option<Patch> {
+        let instruction = decode(code, site);
+        let (is_branch, code) = (is_long_branch(&instruction), &code[..instruction.len()]);
+        if !is_traceable(&instruction) || !is_branch && !is_movable(&instruction, code) {
+            return None;
+        }
+        let index = match self.by_site.get(&(site, code.to_vec())) {
+            Some(&index) => index,
+            None if self.by_site.len() < MAX_COUNTERS => stubs.allocate_pair(site)?,
+            None => return None,
+        };
+        self.by_site.insert((site, code.to_vec()), index);
+        let (jump_at, next, mut stub) = match is_branch {
+            true => (instruction.next_ip() - JUMP_BYTES as u64, instruction.near_branch_target(), Vec::new()),
+            false => (site, instruction.next_ip(), relocate(code, site, stub_address(index))?),
+        };
+        encode_count(&mut stub, index, next)?;
+        let jump = encode_jump(distance(jump_at, stub_address(index))?);
+        self.by_stub.insert(index, Counter { site: if is_branch { next } else { site }, next });
+        // A branch keeps its opcode.
+        let site = if is_branch { (jump_at + 1, jump[1..].to_vec()) } else { (site, jump) };
+        Some(Patch { site, stub: (stub_address(index), stub) })
+    }
+
+    /// Returns where a thread continues that has exited through the counter in [`super::sys::enter::Trap::stub`]. A
+    /// forged value yields an address that faults.
+    #[inline]
+    pub(crate) fn next_pc(&self, stub: u32) -> u64 {
+        self.by_stub.get(&((stub & !COUNTER_STUB) as usize)).map_or(0, |counter| counter.next)
+    }
+
+    /// Returns the address in the program that corresponds to `pc`, which may be that of a moved instruction.
+    pub(crate) fn original_pc(&self, pc: u64) -> u64 {
+        let mut counters = self.by_stub.iter().filter(|_| !GUEST.contains(&pc));
+        counters.find(|(index, _)| stub_address(**index) == pc).map_or(pc, |(_, counter)| counter.site)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SITE: u64 = 0x4000_1000;
+
+    fn patch(code: &[u8]) -> Option<Patch> {
+        Counters::default().patch(&mut Stubs::default(), SITE, code)
+    }
+
+    #[test]
+    fn branch_keeps_its_condition() {
+        let Patch { site, stub } = patch(&[0x0f, 0x85, 0x10, 0, 0, 0]).expect("patch a jne");
+        assert_eq!(site.0, SITE + 2);
+        assert_eq!(decode(&[&[0x0f, 0x85], &site.1[..]].concat(), SITE).near_branch_target(), stub.0);
+        let instructions: Vec<_> = Decoder::with_ip(64, &stub.1, stub.0, DecoderOptions::NONE).into_iter().collect();
+        assert!(instructions.iter().all(|instruction| instruction.rflags_modified() == 0 && !instruction.is_invalid()));
+        assert!(instructions.iter().any(|instruction| instruction.near_branch_target() == SITE + 0x16));
+    }
+
+    #[test]
+    fn moved_instruction_keeps_its_operand() {
+        // `cmpl $7, 0x20(%rip)`, whose displacement is not at its end.
+        let Patch { stub, .. } = patch(&[0x83, 0x3d, 0x20, 0, 0, 0, 7]).expect("move a cmp");
+        assert_eq!(decode(&stub.1, stub.0).ip_rel_memory_address(), SITE + 0x27);
+        assert!(stub.1.len() <= 128);
+        for code in [&[0xeb, 0xfe][..], &[0x48, 0xff, 0xc0], &[0xff, 0x15, 0, 0, 0, 0], &[0xdd, 0x05, 0, 0, 0, 0], &[]]
+        {
+            assert!(patch(code).is_none(), "{code:x?}");
+        }
+    }
+}

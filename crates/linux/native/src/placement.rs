@@ -1,0 +1,154 @@
+//! Keeps a busy machine's host thread and its workers on one CPU.
+//!
+//! Only one of them runs at a time. The kernel would spread them over idle CPUs, where each wake-up costs an interrupt
+//! and the caches. The group is therefore pinned while it is busy, and moves if another CPU has less other work.
+//!
+//! Source: sched_setaffinity(2), proc_stat(5).
+
+use crate::sys::{SchedulingHint, cpu_time, set_scheduling_hint};
+use rustix::process::Pid;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
+use std::hash::{BuildHasher, RandomState};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+/// How often the choice is revised. `/proc/stat` counts in units of 10 ms.
+const INTERVAL: Duration = Duration::from_millis(100);
+const STAT_UNIT: Duration = Duration::from_millis(10);
+/// A group that makes fewer requests per second is left to the kernel.
+const MIN_REQUESTS_PER_S: f64 = 300.0;
+/// The share of time by which another CPU must be less used.
+const MIN_GAIN: f64 = 0.25;
+
+pub(crate) struct Placement {
+    allowed: CpuSet,
+    /// The CPU to which the group is pinned.
+    cpu: Option<usize>,
+    /// A bit for each worker that runs a detached thread.
+    detached: u64,
+    has_short_slice: bool,
+    sampled_at: Instant,
+    requests: u32,
+    /// The idle time of each allowed CPU, and the CPU time of the host thread and of each worker, at that instant.
+    idle: Vec<(usize, Duration)>,
+    used: Vec<Duration>,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        // The calling thread may have inherited the single CPU of another machine.
+        static ALLOWED: std::sync::OnceLock<CpuSet> = std::sync::OnceLock::new();
+        let allowed = *ALLOWED.get_or_init(|| sched_getaffinity(None).unwrap_or_default());
+        Self {
+            allowed,
+            cpu: None,
+            detached: 0,
+            has_short_slice: false,
+            sampled_at: Instant::now(),
+            requests: 0,
+            idle: Vec::new(),
+            used: Vec::new(),
+        }
+    }
+}
+
+/// Returns the idle time of each CPU in the text of `/proc/stat`.
+fn idle_times(stat: &str) -> impl Iterator<Item = (usize, Duration)> {
+    stat.lines().filter_map(|line| {
+        let mut fields = line.strip_prefix("cpu")?.split(' ');
+        let cpu = fields.next()?.parse().ok()?;
+        let units: u64 = fields.skip(3).take(2).filter_map(|field| field.parse::<u64>().ok()).sum();
+        Some((cpu, Duration::from_millis(units * STAT_UNIT.as_millis() as u64)))
+    })
+}
+
+/// Returns a better CPU than `cpu`, given the share of time that each was idle, and that the group has used.
+fn better_cpu(cpu: usize, idle: &[(usize, f64)], used: f64) -> Option<usize> {
+    let available = idle.iter().find(|entry| entry.0 == cpu)?.1 + used;
+    let best = idle.iter().filter(|entry| entry.0 != cpu).max_by(|a, b| a.1.total_cmp(&b.1))?;
+    (best.1 > available + MIN_GAIN).then_some(best.0)
+}
+
+impl Placement {
+    pub(crate) fn has_several_cpus(&self) -> bool {
+        self.allowed.count() > 1
+    }
+
+    /// Returns the CPUs for the group, or for a worker that runs a detached thread.
+    fn cpus(&self, is_detached: bool) -> CpuSet {
+        let mut cpus = if self.cpu.is_none() || is_detached { self.allowed } else { CpuSet::new() };
+        self.cpu.into_iter().for_each(|cpu| if is_detached { cpus.unset(cpu) } else { cpus.set(cpu) });
+        cpus
+    }
+
+    pub(crate) fn set_detached(&mut self, workers: &[Child], worker: usize, is_detached: bool) {
+        let Some(child) = workers.get(worker) else { return };
+        self.detached = self.detached & !(1 << worker) | u64::from(is_detached) << worker;
+        // An error leaves the affinity as it was, which costs only speed.
+        let _ = sched_setaffinity(Some(Pid::from_child(child)), &self.cpus(is_detached));
+    }
+
+    /// Counts a request, and revises the choice if that is due.
+    pub(crate) fn update(&mut self, workers: &[Child], now: Instant) {
+        self.requests += 1;
+        let elapsed = now.saturating_duration_since(self.sampled_at);
+        if elapsed < INTERVAL {
+            return;
+        }
+        let is_busy = f64::from(std::mem::take(&mut self.requests)) >= MIN_REQUESTS_PER_S * elapsed.as_secs_f64();
+        self.sampled_at = now;
+        if !std::mem::replace(&mut self.has_short_slice, true) {
+            // The host thread must be able to interrupt a worker that computes on its CPU.
+            set_scheduling_hint(SchedulingHint::Urgent);
+        }
+        let cpu = (is_busy && self.has_several_cpus()).then(|| self.choose_cpu(workers, elapsed));
+        if std::mem::replace(&mut self.cpu, cpu) != cpu {
+            let _ = sched_setaffinity(None, &self.cpus(false));
+            (0..workers.len()).for_each(|worker| self.set_detached(workers, worker, self.detached >> worker & 1 != 0));
+        }
+    }
+
+    fn choose_cpu(&mut self, workers: &[Child], elapsed: Duration) -> usize {
+        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        let idle: Vec<_> =
+            idle_times(&stat).filter(|&(cpu, _)| cpu < CpuSet::MAX_CPU && self.allowed.is_set(cpu)).collect();
+        let used: Vec<_> =
+            std::iter::once(None).chain(workers.iter().map(|child| Some(child.id()))).map(cpu_time).collect();
+        let share = |now: Duration, before: Duration| now.saturating_sub(before).div_duration_f64(elapsed);
+        let idle_shares: Vec<_> =
+            idle.iter().zip(&self.idle).map(|(now, before)| (now.0, share(now.1, before.1))).collect();
+        let is_in_group = |index: &usize| *index == 0 || self.detached >> (index - 1) & 1 == 0;
+        let used_share =
+            (0..self.used.len()).filter(is_in_group).map(|index| share(used[index], self.used[index])).sum();
+        (self.idle, self.used) = (idle, used);
+        let Some(cpu) = self.cpu else { return sched_getcpu() };
+        // Two machines on one CPU must not both move.
+        let may_move = RandomState::new().hash_one(elapsed) & 1 == 0;
+        better_cpu(cpu, &idle_shares, used_share).filter(|_| may_move).unwrap_or(cpu)
+    }
+}
+
+impl Drop for Placement {
+    fn drop(&mut self) {
+        if self.cpu.is_some() {
+            let _ = sched_setaffinity(None, &self.allowed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_moves_only_away_from_other_work() {
+        let stat = "cpu  9 9 9 9 9\ncpu0 1 2 3 4 5 6\ncpu3 0 0 0 70 0 0\nintr 5\n";
+        assert_eq!(
+            idle_times(stat).map(|(cpu, idle)| (cpu, idle.as_millis())).collect::<Vec<_>>(),
+            [(0, 90), (3, 700)]
+        );
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 1.0), None, "the group itself fills its CPU");
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 1.0)], 0.5), Some(3));
+        assert_eq!(better_cpu(0, &[(0, 0.0), (3, 0.6)], 0.5), None);
+    }
+}

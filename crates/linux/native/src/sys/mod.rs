@@ -1,0 +1,44 @@
+//! The `unsafe` code that the host process runs too.
+
+pub(crate) mod shared_memory;
+
+use std::time::Duration;
+
+/// Returns the CPU time of the process `pid`, or of the calling thread. Returns zero for a process that has exited.
+pub(crate) fn cpu_time(pid: Option<u32>) -> Duration {
+    let (mut clock, mut time) = (libc::CLOCK_THREAD_CPUTIME_ID, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+    // SAFETY: both functions only write to their last argument.
+    unsafe {
+        if pid.is_none_or(|pid| libc::clock_getcpuclockid(pid as i32, &raw mut clock) == 0) {
+            libc::clock_gettime(clock, &raw mut time);
+        }
+    }
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+/// How the host's scheduler treats a thread.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum SchedulingHint {
+    /// A short time slice. Since Linux 6.12, such a thread preempts others when it wakes.
+    Urgent,
+    /// `SCHED_BATCH`: the thread never preempts the one that has woken it.
+    Batch,
+}
+
+/// Applies a hint to the calling thread, unless the operator has chosen a policy. Source: sched_setattr(2).
+pub(crate) fn set_scheduling_hint(hint: SchedulingHint) {
+    const MIN_SLICE_NS: u64 = 100_000;
+    // SAFETY: zero is valid for all fields, and the kernel accesses at most `size` bytes.
+    unsafe {
+        let (mut attributes, size) = (std::mem::zeroed::<libc::sched_attr>(), size_of::<libc::sched_attr>());
+        if libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) == 0
+            && attributes.sched_policy == libc::SCHED_OTHER as u32
+        {
+            (attributes.sched_policy, attributes.sched_runtime) = match hint {
+                SchedulingHint::Urgent => (libc::SCHED_OTHER as u32, MIN_SLICE_NS),
+                SchedulingHint::Batch => (libc::SCHED_BATCH as u32, 0),
+            };
+            libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);
+        }
+    }
+}

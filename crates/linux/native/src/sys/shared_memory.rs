@@ -1,0 +1,60 @@
+//! A mapping of a file that other processes change at any time.
+//!
+//! The mapping is only used through atomics and copies, so its content never has to be valid.
+
+use rustix::mm::{MapFlags, ProtFlags};
+use std::fs::File;
+use std::io;
+use std::sync::atomic::AtomicU32;
+
+/// A shared, writable mapping.
+#[derive(Debug)]
+pub(crate) struct SharedMemory {
+    addr: usize,
+    len: usize,
+}
+
+impl SharedMemory {
+    /// Maps `len` bytes at `offset`. The file must be sealed against shrinking, or an access can raise `SIGBUS`.
+    pub(crate) fn map(file: &File, offset: u64, len: usize) -> io::Result<Self> {
+        let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::NORESERVE);
+        // SAFETY: the kernel chooses an unused range.
+        let addr = unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, protection, flags, file, offset)? };
+        Ok(Self { addr: addr.expose_provenance(), len })
+    }
+
+    fn pointer(&self, offset: usize, len: usize) -> *mut u8 {
+        assert!(offset <= self.len && len <= self.len - offset, "{offset:#x}+{len:#x} is outside the mapping");
+        std::ptr::with_exposed_provenance_mut(self.addr + offset)
+    }
+
+    /// Returns the 32-bit word with this index.
+    pub(crate) fn word(&self, index: usize) -> &AtomicU32 {
+        // SAFETY: the word is aligned, and is mapped for as long as `self` lives.
+        unsafe { AtomicU32::from_ptr(self.pointer(index * size_of::<u32>(), size_of::<u32>()).cast()) }
+    }
+
+    /// Replaces the content of `to` with a copy of `len` bytes.
+    pub(crate) fn read(&self, offset: usize, len: usize, to: &mut Vec<u8>) {
+        let from = self.pointer(offset, len);
+        to.clear();
+        to.reserve(len);
+        // SAFETY: both ranges have `len` bytes and do not overlap. Any bytes are valid, also during a change.
+        unsafe {
+            from.copy_to_nonoverlapping(to.as_mut_ptr(), len);
+            to.set_len(len);
+        }
+    }
+
+    pub(crate) fn write(&self, offset: usize, from: &[u8]) {
+        // SAFETY: the range is mapped, and no reference points into it except to atomics.
+        unsafe { self.pointer(offset, from.len()).copy_from_nonoverlapping(from.as_ptr(), from.len()) };
+    }
+}
+
+impl Drop for SharedMemory {
+    fn drop(&mut self) {
+        // SAFETY: all references into the mapping borrow from `self`.
+        let _ = unsafe { rustix::mm::munmap(self.pointer(0, self.len).cast(), self.len) };
+    }
+}

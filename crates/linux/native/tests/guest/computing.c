@@ -1,0 +1,256 @@
+/* Threads and processes that compute without syscalls. Runs the scenario that its argument names. */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <pthread.h>
+#include <setjmp.h>
+#include <signal.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/uio.h>
+#include <sys/wait.h>
+#include <ucontext.h>
+#include <unistd.h>
+
+#define must(what) ((what) ? (void)0 : (printf("line %d: %s\n", __LINE__, #what), exit(9)))
+
+static volatile int done;
+static volatile uint64_t progress;
+
+static void *sleep_often(void *count)
+{
+    for (long i = 0; i < (long)count; i++)
+        usleep(1000);
+    done = 1;
+    return 0;
+}
+
+static void beside_sleeper(long sleeps, void (*loop)(void))
+{
+    pthread_t thread;
+    done = 0;
+    pthread_create(&thread, 0, sleep_often, (void *)sleeps);
+    loop();
+    pthread_join(thread, 0);
+}
+
+/* Has only short branches, so an instruction must be moved. */
+static void short_loop(void)
+{
+    while (!done)
+        progress++;
+}
+
+__attribute__((noinline)) static uint64_t mix(uint64_t value)
+{
+    return value * 6364136223846793005 + 1;
+}
+
+/* Keeps a value in rcx and the carry flag across the counter, which uses neither. */
+static void calling_loop(void)
+{
+    for (uint64_t value = 1, kept; !done; progress = value = mix(value)) {
+        asm volatile("stc; .byte 0xe9; .long 0; adc $0, %0" : "=c"(kept) : "0"(value) : "cc");
+        must(kept == value + 1);
+    }
+}
+
+extern char faulting_load[];
+static sigjmp_buf recovery;
+static char *guarded;
+
+static void check_fault(int signal, siginfo_t *info, void *context)
+{
+    must(((ucontext_t *)context)->uc_mcontext.gregs[REG_RIP] == (greg_t)faulting_load);
+    siglongjmp(recovery, 1);
+}
+
+static void *protect_later(void *nothing)
+{
+    sleep_often((void *)40);
+    mprotect(guarded, 4096, PROT_NONE);
+    return nothing;
+}
+
+static void loops(void)
+{
+    beside_sleeper(100, short_loop);
+    beside_sleeper(100, calling_loop);
+    /* A fault in the moved instruction must show its original address. */
+    guarded = mmap(0, 4096, PROT_READ, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    sigaction(SIGSEGV, &(struct sigaction){.sa_sigaction = check_fault, .sa_flags = SA_SIGINFO}, 0);
+    pthread_t thread;
+    pthread_create(&thread, 0, protect_later, 0);
+    if (!sigsetjmp(recovery, 1))
+        asm volatile(".globl faulting_load; faulting_load: mov 0x100(%0), %%rdx; jmp faulting_load" : : "a"(guarded) : "rdx");
+}
+
+static void large(void)
+{
+    memset(mmap(0, 100 << 20, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0), 1, 100 << 20);
+    beside_sleeper(50, short_loop);
+}
+
+static void generated(void)
+{
+    /* movabs $done, %rax; 1: cmpl $0, (%rax); je 1b; ret */
+    char code[] = "\x48\xb8........\x83\x38\x00\x74\xfb\xc3";
+    volatile int *flag = &done;
+    memcpy(code + 2, &flag, 8);
+    char *page = mmap(0, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    beside_sleeper(10, memcpy(page, code, sizeof code));
+    must(!memcmp(page, code, sizeof code));
+}
+
+static void pausing_loop(void)
+{
+    while (!done)
+        __builtin_ia32_pause();
+}
+
+static void pausing(void)
+{
+    beside_sleeper(10, pausing_loop);
+}
+
+/* Computes in bursts of many milliseconds, in vector registers and in pages that it shares with its parent at first. */
+static int compute(int seed)
+{
+    static double table[1 << 16];
+    unsigned environment[7], addresses = 0;
+    /* AMD's CPUs lose that address when the host switches processes. */
+    int checks_x87 = __builtin_cpu_is("intel");
+    double sum = seed;
+    for (int burst = 0; burst < 12; burst++, getppid()) {
+        /* The x87 unit remembers the address of its last instruction. Only a preemption may reset that. */
+        asm volatile("fld1; fstp %%st(0)" : : : "st");
+        for (long i = 0; i < 4000000; i++)
+            table[(i * 7 + burst) & 0xffff] = sum = sum * 0.999 + table[i & 0xffff] / 1e4 + 1;
+        if (checks_x87)
+            asm volatile("fnstenv %0; fldenv %0" : "=m"(environment));
+        addresses += checks_x87 ? environment[3] : 0;
+    }
+    printf("x87 %x\n", addresses);
+    return (long)(sum * 1000 + seed) & 0x7f;
+}
+
+static void parallel(void)
+{
+    for (int child = 0; child < 3; child++)
+        if (!fork())
+            exit(compute(child));
+    for (int status; wait(&status) > 0;)
+        printf("%d\n", status);
+}
+
+static void finish(int signal)
+{
+    done = 1;
+}
+
+static pid_t start_spinner(void)
+{
+    pid_t pid = fork();
+    if (!pid) {
+        short_loop();
+        exit(7);
+    }
+    return pid;
+}
+
+/* Everything here observes or affects a process that may be detached. */
+static void recalled(void)
+{
+    int status, file = open("mapped", O_RDWR | O_CREAT, 0600);
+    must(write(file, "a", 1) == 1 && !close(file) && (file = open("mapped", O_RDONLY)) >= 0);
+    volatile char *mapped = mmap(0, 4096, PROT_READ, MAP_SHARED, file, 0);
+    signal(SIGUSR1, finish);
+    for (int round = 0; round < 5; round++) {
+        pid_t other = start_spinner(), pid = fork();
+        if (!pid) {
+            while (*mapped == 'a' && !done)
+                progress++;
+            exit(progress % 100 + 100);
+        }
+        usleep(40000);
+        uint64_t seen = 0;
+        int one = 1;
+        char path[32], text[64];
+        sprintf(path, "/proc/%d/cmdline", pid);
+        must(read(open(path, O_RDONLY), text, sizeof text) > 0);
+        must(process_vm_readv(pid, &(struct iovec){&seen, 8}, 1, &(struct iovec){(void *)&progress, 8}, 1, 0) == 8);
+        usleep(20000);
+        if (round == 0)
+            kill(pid, SIGKILL);
+        else if (round == 1)
+            kill(pid, SIGUSR1);
+        else if (round == 2)
+            must(process_vm_writev(pid, &(struct iovec){&one, 4}, 1, &(struct iovec){(void *)&done, 4}, 1, 0) == 4);
+        else if (round == 3)
+            kill(pid, SIGSTOP), waitpid(pid, &status, WUNTRACED), kill(pid, SIGUSR1), kill(pid, SIGCONT);
+        else
+            must(write(open("mapped", O_WRONLY), "b", 1) == 1);
+        must(waitpid(pid, &status, 0) == pid && (round ? WEXITSTATUS(status) >= 100 : WTERMSIG(status) == SIGKILL));
+        printf("%lu %d\n", seen, status);
+        kill(other, SIGUSR1);
+        must(waitpid(other, &status, 0) == other && WEXITSTATUS(status) == 7);
+    }
+}
+
+/* A page of code that has only a getppid. */
+extern unsigned char spare_code[];
+asm(".pushsection .text; .balign 4096; spare_code: mov $110, %eax; syscall; ret; .balign 4096; .popsection");
+
+/* Only the primary's detached child has copied the page when the parent's syscall in it could be patched. */
+static void writable_code(void)
+{
+    /* Lets the replica start more workers. */
+    for (int round = 0; round < 3; round++, usleep(100000))
+        if (!fork())
+            pause();
+    if (!fork()) {
+        mprotect(spare_code, 4096, PROT_READ | PROT_WRITE);
+        *(volatile unsigned char *)(spare_code + 100) = 1;
+        short_loop();
+    }
+    usleep(30000);
+    ((long (*)(void))spare_code)();
+    printf("%x\n", *(volatile unsigned char *)spare_code);
+}
+
+/* Processes pass a token, and each changes its own pages, shared ones and a file. */
+static void ring(void)
+{
+    enum { PROCESSES = 5, PAGES = 64 };
+    static uint64_t own[PAGES][512];
+    uint64_t *shared = mmap(0, PAGES * 4096, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0), token = 1;
+    int pipes[PROCESSES][2], self = 0, file = open("ring", O_RDWR | O_CREAT, 0600);
+    for (int i = 0; i < PROCESSES; i++)
+        must(!pipe(pipes[i]));
+    for (int i = 1; i < PROCESSES && !self; i++)
+        self = fork() ? 0 : i;
+    if (!self)
+        must(write(pipes[0][1], &token, 8) == 8);
+    for (int turn = 0; turn < 1500; turn++) {
+        must(read(pipes[self][0], &token, 8) == 8);
+        uint64_t stored = 0;
+        pread(file, &stored, 8, token % PAGES * 65536);
+        token = mix(token + stored + own[token % PAGES][0] + shared[token % PAGES * 512]) >> 7;
+        own[turn % PAGES][0] = shared[(turn * 3 + self) % PAGES * 512] = token;
+        must(pwrite(file, &token, 8, turn % PAGES * 65536) == 8 && write(pipes[(self + 1) % PROCESSES][1], &token, 8) == 8);
+    }
+    while (wait(0) > 0)
+        ;
+    printf("%lx\n", token);
+}
+
+int main(int count, char **args)
+{
+    setvbuf(stdout, 0, _IONBF, 0);
+#define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
+    SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
+    SCENARIO(ring); SCENARIO(writable_code);
+    return 2;
+}

@@ -1,0 +1,182 @@
+//! Runs programs that compute without syscalls on a primary, and replays its log on a backup.
+
+use super::{END, compile, create_machine, digest, run};
+use pollux_machine::{CowSnapshot, HeapMemory, Machine, Preempt, Restore, RestoreBuilder, StopReason};
+use pollux_native::{LogReaders, NativeMachine};
+use pollux_types::{ClockRate, Icount, Input, Output, VirtTime};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The first byte of a logged event is the index of its variant.
+const COMPARE: u8 = 0;
+const PAGES: u8 = 1;
+const PREEMPT: u8 = 2;
+const DETACH: u8 = 3;
+const ADD_COUNTER: u8 = 5;
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+fn machine(directory: &Path, scenario: &str) -> NativeMachine {
+    let flags = ["-O2", "-w", "-pthread", "-Wl,--eh-frame-hdr"];
+    create_machine(&compile(directory, "tests/guest/computing.c", &flags), &[scenario])
+}
+
+fn take_outputs(machine: &mut NativeMachine, text: &mut String) {
+    while let Some(output) = machine.take_output() {
+        match output {
+            Output::Console { bytes, .. } => *text += &String::from_utf8_lossy(&bytes),
+            Output::PowerOff { status } => *text += &format!("exit {status}"),
+            _ => {}
+        }
+    }
+}
+
+/// A primary, and a backup that is brought to the same step for each input.
+struct Pair {
+    primary: NativeMachine,
+    backup: Option<NativeMachine>,
+    outputs: [String; 2],
+    /// The kind and the size of each event.
+    events: Vec<(u8, usize)>,
+}
+
+impl Pair {
+    /// Runs a scenario to its end, and checks that the backup has the same state all along.
+    fn run(directory: &Path, scenario: &str, readers: LogReaders) -> Self {
+        let (mut primary, backup) = (machine(directory, scenario), readers != LogReaders::None);
+        primary.set_log_readers(readers);
+        let backup = backup.then(|| machine(directory, scenario));
+        let (mut pair, started) =
+            (Self { primary, backup, outputs: Default::default(), events: Vec::new() }, Instant::now());
+        for iteration in 0.. {
+            assert!(started.elapsed() < TIMEOUT, "{scenario} does not end: {}", pair.outputs[0]);
+            if !pair.primary.is_in_long_step() {
+                let time = VirtTime(started.elapsed().as_nanos() as u64);
+                pair.apply(&Input::Clock { time, rate: ClockRate::default() });
+            }
+            while let Some(input) = pair.primary.interrupt(false) {
+                if let Input::Console { bytes, .. } = &input {
+                    pair.events.push((bytes[0], bytes.len()));
+                }
+                pair.apply(&input);
+            }
+            if let Some(reply) = pair.backup.as_mut().and_then(NativeMachine::take_reply) {
+                pair.primary.receive_reply(&reply);
+            }
+            let stop = pair.primary.run(pair.primary.icount().after(2000));
+            take_outputs(&mut pair.primary, &mut pair.outputs[0]);
+            if !pair.primary.is_mid_step() && (iteration % 8 == 0 || stop == StopReason::Halted) {
+                pair.compare();
+            }
+            match stop {
+                StopReason::Halted => break,
+                StopReason::Idle { .. } => std::thread::sleep(Duration::from_micros(200)),
+                StopReason::Limit | StopReason::Output => {}
+            }
+        }
+        assert!(pair.outputs[0].ends_with("exit 0"), "{scenario}: {}", pair.outputs[0]);
+        assert!(pair.backup.is_none() || pair.outputs[0] == pair.outputs[1], "{:?}", pair.outputs);
+        pair
+    }
+
+    fn catch_up(&mut self) -> Option<&mut NativeMachine> {
+        let (backup, icount) = (self.backup.as_mut()?, self.primary.icount());
+        while backup.icount() < icount {
+            let stop = backup.run(icount);
+            assert!(matches!(stop, StopReason::Limit | StopReason::Output) || backup.icount() == icount, "{stop:?}");
+            take_outputs(backup, &mut self.outputs[1]);
+        }
+        Some(backup)
+    }
+
+    fn apply(&mut self, input: &Input) {
+        self.catch_up().into_iter().for_each(|backup| backup.apply(input));
+        self.primary.apply(input);
+    }
+
+    fn compare(&mut self) {
+        if let Some(actual) = self.catch_up().map(digest) {
+            assert_eq!(actual, digest(&mut self.primary), "at step {}", self.primary.icount());
+        }
+    }
+
+    fn count(&self, kind: u8) -> usize {
+        self.events.iter().filter(|event| event.0 == kind).count()
+    }
+
+    fn logged_bytes(&self) -> usize {
+        self.events.iter().map(|event| event.1).sum()
+    }
+}
+
+pub(super) fn large_state_is_compared_with_the_backup(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "large", LogReaders::Backup);
+    assert!(pair.count(COMPARE) >= 1 && pair.logged_bytes() < 1 << 20, "{:?}", pair.events);
+}
+
+pub(super) fn loops_get_counters(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "loops", LogReaders::Deferred);
+    // Without counters, each of the 240 sleeps would end with a preemption.
+    assert!(pair.count(ADD_COUNTER) >= 3 && pair.count(PREEMPT) < 20, "{:?}", pair.events);
+}
+
+pub(super) fn generated_code_keeps_logging_its_state(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "generated", LogReaders::Backup);
+    assert!(pair.count(ADD_COUNTER) == 0 && pair.count(PREEMPT) >= 10, "{:?}", pair.events);
+}
+
+pub(super) fn pause_yields(_: &str, directory: &Path) {
+    // `run` never preempts.
+    assert_eq!(run(&mut machine(directory, "pausing"), END, u64::MAX).1, Some(0));
+}
+
+pub(super) fn unread_log_has_no_pages(_: &str, directory: &Path) {
+    for scenario in ["large", "generated", "recalled"] {
+        let pair = Pair::run(directory, scenario, LogReaders::None);
+        assert_eq!(pair.count(PAGES) + pair.count(COMPARE) + pair.count(ADD_COUNTER), 0, "{scenario}");
+    }
+}
+
+fn has_several_cpus() -> bool {
+    static CPUS: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    *CPUS.get_or_init(|| rustix::thread::sched_getaffinity(None).is_ok_and(|cpus| cpus.count() > 1))
+}
+
+pub(super) fn detached_processes_replay(_: &str, directory: &Path) {
+    let detaches = has_several_cpus();
+    let sorted = |text: &str| {
+        text.lines()
+            .filter(|line| !line.starts_with("x87"))
+            .map(str::to_owned)
+            .collect::<std::collections::BTreeSet<_>>()
+    };
+    let expected = run(&mut machine(directory, "parallel"), END, u64::MAX).0 + "exit 0";
+    for readers in [LogReaders::Backup, LogReaders::None] {
+        let pair = Pair::run(directory, "parallel", readers);
+        assert_eq!((pair.count(DETACH) > 0, sorted(&pair.outputs[0])), (detaches, sorted(&expected)));
+    }
+}
+
+pub(super) fn detached_process_is_recalled(_: &str, directory: &Path) {
+    let detaches = has_several_cpus();
+    assert_eq!(Pair::run(directory, "recalled", LogReaders::Backup).count(DETACH) > 0, detaches);
+}
+
+pub(super) fn patches_do_not_depend_on_a_detached_process(_: &str, directory: &Path) {
+    Pair::run(directory, "writable_code", LogReaders::Backup);
+}
+
+/// The snapshot is read only after every worker has changed its memory and the library OS's files.
+pub(super) fn snapshot_shows_one_instant_of_all_workers(_: &str, directory: &Path) {
+    let (mut original, start) = (machine(directory, "ring"), Icount(20_000));
+    assert_eq!(run(&mut original, start, 50).1, None);
+    let expected = digest(&mut original);
+    original.begin_snapshot();
+    let output = run(&mut original, END, 50);
+    let (mut builder, mut chunk) = (NativeMachine::builder(Box::new(HeapMemory)), Vec::new());
+    while original.read_snapshot(16, &mut chunk) {
+        builder.push(&std::mem::take(&mut chunk)).expect("accept the snapshot chunk");
+    }
+    let mut restored = builder.finish().expect("restore the machine");
+    assert_eq!((restored.icount(), digest(&mut restored)), (start, expected));
+    assert_eq!((output.1, run(&mut restored, END, u64::MAX)), (Some(0), output));
+}
