@@ -2,7 +2,8 @@
 //! other thread. Slow sources have threads, which send into the event channel and signal an eventfd.
 //!
 //! Invariants: only [`Poller::wait`] blocks. Descriptors are read only when all earlier input has been consumed, and
-//! each gives a bounded amount, so the kernel's buffers provide the back pressure.
+//! each gives a bounded amount, so the kernel's buffers provide the back pressure. The input of each source keeps its
+//! order.
 
 use crate::events::{EventSender, Inbox, inbox_with_eventfd};
 use crate::link::{LinkReader, PolledLink};
@@ -68,6 +69,9 @@ pub struct Poller {
     links: Vec<PolledLink>,
     pub nets: Vec<NetPort>,
     fds: EventFds,
+    /// The first event of the channel, if [`Poller::wait`] has taken it.
+    peeked: Option<Event>,
+    /// Input from the descriptors.
     received: VecDeque<Received>,
     /// Whether the descriptors have been read since [`Poller::try_next`] last returned `None`.
     has_polled: bool,
@@ -82,7 +86,7 @@ impl Poller {
             (EventFds { control: FdSet::new()?, nic: FdSet::new()? }, inbox_with_eventfd(Some(wakeup.clone())));
         fds.control.add(&wakeup)?;
         let (links, nets, received, spinner) = Default::default();
-        Ok((sender, Self { inbox, wakeup, links, nets, fds, received, has_polled: false, spinner }))
+        Ok((sender, Self { inbox, wakeup, links, nets, fds, peeked: None, received, has_polled: false, spinner }))
     }
 
     /// Returns the descriptors that signal input.
@@ -106,15 +110,15 @@ impl Poller {
         if self.received.is_empty() && !self.has_polled {
             self.poll(Duration::ZERO, &[], false);
         }
-        let next = self.inbox.try_next().map(Received::Event).or_else(|| self.received.pop_front());
+        let next = self.next_event().map(Received::Event).or_else(|| self.received.pop_front());
         self.has_polled &= next.is_some();
         next
     }
 
     /// Waits up to `timeout` until there is input, or until a full NIC or the link to one of `blocked_peers` is writable.
     pub fn wait(&mut self, timeout: Duration, blocked_peers: &[PeerId]) {
-        self.received.extend(self.inbox.try_next().map(Received::Event));
-        if self.received.is_empty() {
+        self.peeked = self.next_event();
+        if self.peeked.is_none() && self.received.is_empty() {
             self.poll(timeout, blocked_peers, true);
         }
     }
@@ -123,6 +127,10 @@ impl Poller {
     #[must_use]
     pub fn packets_dropped(&self) -> u64 {
         self.inbox.packets_dropped() + self.nets.iter().map(NetPort::dropped).sum::<u64>()
+    }
+
+    fn next_event(&mut self) -> Option<Event> {
+        self.peeked.take().or_else(|| self.inbox.try_next())
     }
 
     fn poll(&mut self, timeout: Duration, blocked_peers: &[PeerId], may_spin: bool) {
@@ -150,5 +158,22 @@ impl Poller {
             let slot = net.nic().slot;
             net.receive(|frame| self.received.push_back(Received::Event(Event::Packet { slot, frame })));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn event_that_ends_a_wait_is_not_overtaken() {
+        let (sender, mut poller) = Poller::new().expect("create the poller");
+        sender.send(Event::PowerButton).expect("send the event");
+        poller.wait(Duration::MAX, &[]);
+        sender.send(Event::Wakeup).expect("send the event");
+        poller.wait(Duration::MAX, &[]);
+        sender.send(Event::Stop).expect("send the event");
+        let received: Vec<_> = std::iter::from_fn(|| poller.try_next()).collect();
+        assert_eq!(format!("{received:?}"), "[Event(PowerButton), Event(Wakeup), Event(Stop)]");
     }
 }
