@@ -2,7 +2,7 @@
 //!
 //! Each connection has its own alarm, so the cost of a frame does not depend on the number of connections. All
 //! connections together use at most twice the machine's memory size: their number is limited, and their buffers stop
-//! growing when they have reached that size once.
+//! growing when they have reached that size once. Data that has arrived out of order is then discarded.
 //!
 //! Source: tcp(7), socket(7).
 
@@ -24,7 +24,7 @@ use crate::net::tcp::time_wait::TimeWaitTable;
 use crate::table::Table;
 use crate::wait_queue::{Alarm, AlarmId, Readiness, WaitKey};
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use linux_raw_sys::net::{
     SO_KEEPALIVE, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, SOL_TCP, TCP_KEEPCNT, TCP_KEEPIDLE, TCP_KEEPINTVL, TCP_MAXSEG,
@@ -64,6 +64,8 @@ pub(super) struct Connections {
     memory: usize,
     /// The connections that delay an acknowledgement only until a task blocks.
     urgent_acks: Vec<u32>,
+    /// The connections that hold data beyond a gap, which no read can free.
+    with_gaps: BTreeSet<u32>,
 }
 
 /// What the owner of a connection can observe.
@@ -179,6 +181,10 @@ impl Libos {
         }
         let is_finished = after.phase == Phase::Closed && owner == Owner::Orphan;
         let memory = if is_finished { 0 } else { tcp.memory() };
+        match tcp.has_out_of_order_data() && !is_finished {
+            true => connections.with_gaps.insert(id),
+            false => connections.with_gaps.remove(&id),
+        };
         connections.memory = connections.memory + memory - core::mem::replace(&mut entry.memory, memory);
         if is_finished && connections.table.remove(id)?.is_in_urgent_acks {
             connections.urgent_acks.retain(|&other| other != id);
@@ -225,6 +231,11 @@ impl Libos {
             tcp.set_memory_short(is_memory_short);
             tcp.handle_segment(&segment, payload, now);
         });
+        while self.is_connection_memory_short()
+            && let Some(id) = self.sockets.nic.as_mut().and_then(|nic| nic.connections.with_gaps.pop_first())
+        {
+            self.with_connection(id, |tcp, _| tcp.discard_out_of_order_data());
+        }
         if self.current.is_none() && self.run_queue.is_empty() {
             self.send_urgent_acks();
         }

@@ -144,6 +144,20 @@ fn keep_alive_ends_a_connection_only_if_the_peer_is_gone() {
 }
 
 #[test]
+fn probe_that_a_failover_has_lost_is_repeated() {
+    let [(mut server, [fd]), (mut client, _)] = open_connections();
+    server.set_option(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
+    [(TCP_KEEPIDLE, 1), (TCP_KEEPINTVL, 2), (TCP_USER_TIMEOUT, 3000)]
+        .into_iter()
+        .for_each(|(name, value)| server.set_option(fd, SOL_TCP, name, value));
+    assert_eq!(server.read_after_silence(fd, 2), EAGAIN);
+    server.backend.now += 5 * SECOND;
+    server.apply(&Input::LinkUp { slot: 0 });
+    run_network(1000, &mut server, &mut client);
+    assert_eq!(server.syscall(READ, &[fd, server.scratch, 16]), EAGAIN);
+}
+
+#[test]
 fn unacknowledged_data_times_out() {
     // As on Linux, the error names the cause once the neighbor has stopped responding to ARP.
     for (option_ms, seconds, error) in [(5000, 5, ETIMEDOUT), (0, 925, EHOSTUNREACH)] {

@@ -172,3 +172,32 @@ fn buffers_of_all_connections_are_bounded_by_the_memory_size() {
     let memory = server.os.config().max_memory;
     assert!((memory / 2..memory * 5 / 4).contains(&total), "{total} bytes are queued");
 }
+
+#[test]
+fn bytes_beyond_a_gap_do_not_use_up_the_memory() {
+    let (mut network, [fd, _]) = connected();
+    let (server, port) = (&mut network.machines[0], |index: u64| 1000 + index as u16);
+    for index in 0..server.os.config().max_memory / 100_000 {
+        server.inject(segment(port(index), 0, 0, SYN, b""));
+        let ack = u32_at(&server.take_frames()[0], SEQUENCE).wrapping_add(1);
+        server.inject(segment(port(index), 1, ack, ACK, b"x"));
+        server.inject(segment(port(index), 60_000, ack, ACK, b"x"));
+        // The response has opened the window further.
+        server.inject(segment(port(index), 250_000, ack, ACK, b"x"));
+        server.take_frames();
+    }
+    assert_eq!(server.send(fd, &pattern(0, 60_000)), Ok(60_000));
+}
+
+#[test]
+fn link_up_during_a_connect_keeps_the_handshake() {
+    let (Network { machines: [mut server, mut client], .. }, _) = connected();
+    client.connect(STREAM, ipv4(1));
+    client.apply(&Input::LinkUp { slot: 0 });
+    let is_tcp = |frame: &Vec<u8>| frames::transport(frame) == Some((TCP, 34));
+    let syn = client.take_frames().into_iter().find(is_tcp).expect("the client sends a SYN");
+    server.inject(syn.clone());
+    server.take_frames().into_iter().for_each(|frame| client.inject(frame));
+    let sent: Vec<_> = client.take_frames().iter().map(|it| (it[FLAGS], u32_at(it, SEQUENCE))).collect();
+    assert_eq!(sent, [(ACK, u32_at(&syn, SEQUENCE).wrapping_add(1))]);
+}

@@ -196,6 +196,17 @@ impl Connection {
         (self.send_buffer.is_memory_short, self.receiver.buffer.is_memory_short) = (is_short, is_short);
     }
 
+    pub(crate) fn has_out_of_order_data(&self) -> bool {
+        !self.receiver.blocks.is_empty()
+    }
+
+    /// Frees the data beyond a gap, which the peer must then send again (RFC 2018, 8).
+    pub(crate) fn discard_out_of_order_data(&mut self) {
+        self.receiver.blocks.clear();
+        self.receiver.buffer.bytes.truncate(self.receiver.readable);
+        self.receiver.buffer.bytes.shrink_to_fit();
+    }
+
     pub(crate) fn readable_bytes(&self) -> usize {
         self.receiver.readable
     }
@@ -292,7 +303,8 @@ impl Connection {
     /// Repeats everything that may have been lost with the previous attachment to the network.
     pub(crate) fn handle_link_up(&mut self, now: u64) {
         self.is_syn_due = matches!(self.phase, Phase::SynSent | Phase::SynReceived);
-        self.is_window_probe_due = self.retry_at.is_some();
+        self.is_window_probe_due = self.phase == Phase::Open && self.retry_at.is_some();
+        self.liveness.probes = 0;
         self.path_mtu.forget_guess();
         self.recovery.retransmit_all();
         self.acknowledge(now);

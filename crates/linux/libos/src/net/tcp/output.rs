@@ -28,9 +28,9 @@ impl Connection {
             _ if is_ack_due && has_blocks => self.pure_ack(),
             Phase::Open => match self.next_range(now) {
                 Some(range) => return Some(self.data_frame(range, now)),
+                None if is_ack_due => self.pure_ack(),
                 // An old sequence number makes the peer respond.
                 None if core::mem::take(&mut self.is_window_probe_due) => self.acknowledging(self.recovery.unacked - 1),
-                None if is_ack_due => self.pure_ack(),
                 None => return None,
             },
             _ if is_ack_due => self.pure_ack(),
