@@ -22,7 +22,7 @@ fuzz_target!(|frame: &[u8]| {
         translation.outbound(&mut frame.to_vec(), drop);
     }
     translation.inbound(&mut frame.to_vec(), drop);
-    std::hint::black_box(offload::has_valid_checksum(frame));
+    std::hint::black_box(offload::is_intact_on_switch(frame));
     let segment_bytes = frame.first_chunk().copied().map_or(0, u16::from_be_bytes);
     offload::to_large_frame(frame.to_vec(), segment_bytes, |large| {
         offload::to_plain_frames(&large, |segment| {

@@ -198,7 +198,7 @@ impl NetPort {
         !matches!(&self.addressing, Addressing::Translated(translation) if !translation.carries(frame))
     }
 
-    /// Queues a frame until [`NetPort::flush`], or drops it if the queue is full. With `segment_bytes`, the frame is
+    /// Queues a frame at most until [`NetPort::flush`], or drops it if the queue is full. With `segment_bytes`, the frame is
     /// that of a [`pollux_types::Output::Segments`].
     pub fn send(&mut self, mut frame: Vec<u8>, segment_bytes: Option<u16>) {
         let deliver = |frame| _ = self.connection.events.send(Event::Packet { slot: self.nic.slot, frame });
@@ -210,6 +210,10 @@ impl NetPort {
             };
         if is_for_network {
             self.enqueue(frame, segment_bytes);
+        }
+        // One release can exceed the queue, as when all connections retransmit after a takeover.
+        if self.queued_bytes >= BATCH_BYTES && !self.is_blocked {
+            self.flush();
         }
     }
 
@@ -387,7 +391,8 @@ impl Connection {
     /// Passes a new attachment to the replication loop.
     fn offer(&self, attachment: Attachment) {
         let mut offered = lock(&self.offered);
-        self.is_detached.store(false, Ordering::SeqCst);
+        // The fault may have been cleared already, by a check that has preceded the loop's own failure.
+        self.reconnected.fetch_or(self.is_detached.swap(false, Ordering::SeqCst), Ordering::Release);
         *offered = Some(attachment);
         let _ = self.events.send(Event::Wakeup);
     }

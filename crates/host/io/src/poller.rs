@@ -2,8 +2,7 @@
 //! other thread. Slow sources have threads, which send into the event channel and signal an eventfd.
 //!
 //! Invariants: only [`Poller::wait`] blocks. Descriptors are read only when all earlier input has been consumed, and
-//! each gives a bounded amount, so the kernel's buffers provide the back pressure. The input of each source keeps its
-//! order.
+//! each gives a bounded amount. The input of each source keeps its order.
 
 use crate::events::{EventSender, Inbox, inbox_with_eventfd};
 use crate::link::{LinkReader, PolledLink};

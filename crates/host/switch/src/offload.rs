@@ -79,16 +79,21 @@ impl Transport {
     }
 }
 
-/// Returns false for a TCP or UDP packet with a wrong checksum. Large frames and IP fragments cannot be checked.
+/// Returns false for a TCP or UDP packet with a wrong checksum. IP fragments cannot be checked.
 #[must_use]
 pub fn has_valid_checksum(frame: &[u8]) -> bool {
     Transport::find(frame).is_none_or(|transport| match transport.protocol {
-        TCP if frame.len() > MAX_PLAIN_FRAME_BYTES => true,
         // RFC 768: zero means that the sender has computed none.
         UDP if !transport.is_ipv6 && word(frame, transport.bytes.start + 6) == Some(0) => true,
         TCP | UDP => transport.sum(frame) == 0xffff,
         _ => true,
     })
+}
+
+/// Like [`has_valid_checksum`] for a frame on a switch, where a large TCP frame has no checksum.
+#[must_use]
+pub fn is_intact_on_switch(frame: &[u8]) -> bool {
+    frame.len() > MAX_PLAIN_FRAME_BYTES && TcpLayout::of(frame).is_some() || has_valid_checksum(frame)
 }
 
 /// The layout of a frame with a TCP segment. Its methods must be given that frame.
@@ -286,7 +291,13 @@ mod tests {
         assert!(!coalescer.append(&segments[2]), "a gap ends the frame");
         assert!(segments[1..].iter().all(|segment| coalescer.append(segment)));
         let mut divided = Vec::new();
-        coalescer.finish(|large| to_plain_frames(&large, |segment| divided.push(segment)));
+        coalescer.finish(|large| {
+            assert!(
+                is_intact_on_switch(&large) && !has_valid_checksum(&large),
+                "a TAP device must verify large frames"
+            );
+            to_plain_frames(&large, |segment| divided.push(segment));
+        });
         assert!(divided.iter().all(|segment| has_valid_checksum(segment)));
         divided.iter_mut().for_each(|segment| set_word(segment, 50, 0));
         assert_eq!(divided, segments);

@@ -250,6 +250,19 @@ fn frames_wait_in_order_while_the_fence_is_held_or_the_lease_has_expired() {
 }
 
 #[test]
+fn long_release_does_not_wait_for_its_end() {
+    let directory = tempfile::tempdir().expect("create a temporary directory");
+    let path = directory.path().join("switch");
+    let switch = start_switch(&path);
+    let (mut io, frames) = (connected_io(&path), spawn_receiver(connect_other_port(&path).1));
+    let frame = [frame([0xff; 6], GUEST_MAC, 0), vec![0; 1000]].concat();
+    // Otherwise a release of more than the queue holds would lose frames.
+    (0..100).for_each(|_| io.emit_output(Output::Packet { slot: 0, frame: frame.clone() }));
+    assert_eq!(frames.recv_timeout(Duration::from_secs(20)), Ok(frame));
+    switch.stop();
+}
+
+#[test]
 fn large_frame_reaches_a_native_guest_whole_and_a_vm_as_segments() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     let path = directory.path().join("switch");

@@ -46,7 +46,7 @@ impl Stream {
         let mut dropped = 0;
         let result = self.receiver.try_recv(|frame| match has_offloads {
             false => offload::to_plain_frames(frame, &mut deliver),
-            true if offload::has_valid_checksum(frame) => deliver(frame.to_vec()),
+            true if offload::is_intact_on_switch(frame) => deliver(frame.to_vec()),
             true => dropped += 1,
         });
         result.map(|()| dropped).map_err(|error| lost_connection(&self.addr, &error))

@@ -302,7 +302,7 @@ impl Gateway {
     }
 
     fn handle_tcp(&mut self, poller: &Poller, packet: Packet<'_>, frame: &[u8], now: Instant) {
-        let Some((from, to, syn)) = packet::parse_tcp(&packet).filter(|_| crate::offload::has_valid_checksum(frame))
+        let Some((from, to, syn)) = packet::parse_tcp(&packet).filter(|_| crate::offload::is_intact_on_switch(frame))
         else {
             return;
         };
