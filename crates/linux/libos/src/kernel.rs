@@ -16,6 +16,7 @@ use crate::fs::locks::Locks;
 use crate::fs::pipe::Pipe;
 use crate::fs::vfs::Vfs;
 use crate::fs::volume::Disks;
+use crate::id_map::IdMap;
 use crate::ids::{EventFdId, PipeId};
 use crate::ipc::eventfd::EventFd;
 use crate::ipc::mqueue::PosixQueues;
@@ -67,10 +68,10 @@ pub enum NextAction {
 pub struct Libos {
     pub(crate) config: LibosConfig,
     pub(crate) now: VirtTime,
-    pub(crate) tasks: BTreeMap<TaskId, Task>,
-    pub(crate) processes: BTreeMap<u32, Process>,
+    pub(crate) tasks: IdMap<TaskId, Task>,
+    pub(crate) processes: IdMap<u32, Process>,
     pub(crate) sharing: Sharing,
-    pub(crate) spaces: BTreeMap<AddressSpaceId, AddressSpace>,
+    pub(crate) spaces: IdMap<AddressSpaceId, AddressSpace>,
     /// Runnable tasks in FIFO order.
     pub(crate) run_queue: VecDeque<TaskId>,
     pub(crate) current: Option<TaskId>,
@@ -133,10 +134,10 @@ impl Libos {
         let (vfs, mut random) = (Vfs::new(&config, SYSTEM_FILES)?, ChaChaRng::new(&config.seed));
         Ok(Self {
             now: VirtTime(0),
-            tasks: BTreeMap::new(),
-            processes: BTreeMap::new(),
+            tasks: IdMap::default(),
+            processes: IdMap::default(),
             sharing: Sharing::default(),
-            spaces: BTreeMap::new(),
+            spaces: IdMap::default(),
             run_queue: VecDeque::new(),
             current: None,
             scheduler: Scheduler::default(),

@@ -73,6 +73,8 @@ mod exec_sessions;
 #[cfg(target_arch = "x86_64")]
 mod fs;
 #[cfg(target_arch = "x86_64")]
+mod id_map;
+#[cfg(target_arch = "x86_64")]
 mod ids;
 #[cfg(target_arch = "x86_64")]
 mod ipc;
@@ -114,6 +116,8 @@ pub use backend::{
 };
 #[cfg(target_arch = "x86_64")]
 pub use fs::image::RootImageError;
+#[cfg(target_arch = "x86_64")]
+pub use id_map::IdMap;
 #[cfg(target_arch = "x86_64")]
 pub use kernel::{Libos, NextAction};
 #[cfg(target_arch = "x86_64")]

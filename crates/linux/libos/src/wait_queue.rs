@@ -114,15 +114,8 @@ impl WaitQueues {
     /// Dequeues up to `count` waiters of `key` that match `bits`.
     pub(crate) fn take(&mut self, key: WaitKey, bits: u32, count: usize) -> Vec<TaskId> {
         let range = (key, 0)..=(key, u64::MAX);
-        let waiting = self.queue.range(range).filter(|(_, waiter)| waiter.bits & bits != 0);
-        let taken: Vec<_> = waiting.take(count).map(|(&entry, waiter)| (entry, waiter.task)).collect();
-        taken
-            .into_iter()
-            .map(|(entry, task)| {
-                self.queue.remove(&entry);
-                task
-            })
-            .collect()
+        let waiting = self.queue.extract_if(range, |_, waiter| waiter.bits & bits != 0);
+        waiting.take(count).map(|(_, waiter)| waiter.task).collect()
     }
 
     /// Moves up to `count` waiters to another key. Returns each task with its old and new entry.

@@ -367,7 +367,7 @@ impl Libos {
             }
             let maps_file =
                 |space: &AddressSpace| space.vmas.iter().any(|(_, vma)| vma.file.is_some_and(|(file, _)| file == ino));
-            if is_file && self.spaces.values().any(maps_file) {
+            if is_file && inode.was_mapped && self.spaces.values().any(maps_file) {
                 self.vfs.orphans.insert(ino);
                 continue;
             }

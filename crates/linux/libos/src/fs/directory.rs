@@ -85,7 +85,7 @@ impl Libos {
         }
         if directory.is_proc_root {
             let first = u32::try_from(from.saturating_sub(FIRST_PID_OFFSET)).unwrap_or(u32::MAX);
-            listing.extend(self.processes.range(first..).take(count + 1).map(|(&pid, _)| {
+            listing.extend(self.processes.keys_from(first).take(count + 1).map(|pid| {
                 ListedEntry::directory(FIRST_PID_OFFSET + u64::from(pid), pid.into(), format!("{pid}").as_bytes())
             }));
         }

@@ -141,6 +141,8 @@ pub(crate) struct Inode {
     pub(crate) nlink: u32,
     /// References from open files and working directories.
     pub(crate) refs: u32,
+    /// The file has been mapped at some time. Otherwise no address space needs to be searched for it.
+    pub(crate) was_mapped: bool,
     /// atime, mtime and ctime, in nanoseconds since the Unix epoch.
     pub(crate) times: [i64; 3],
     /// The creation time. A volume does not store it.
@@ -271,6 +273,7 @@ impl Vfs {
                 gid: 0,
                 nlink,
                 refs: 0,
+                was_mapped: false,
                 times: [now_ns as i64; 3],
                 birth_ns: Some(now_ns as i64),
                 latest_entry: (0, 0),

@@ -264,6 +264,7 @@ impl Vfs {
                     gid,
                     nlink: 0,
                     refs: 0,
+                    was_mapped: false,
                     times: times.map(u64::cast_signed),
                     birth_ns: None,
                     latest_entry: (0, 0),

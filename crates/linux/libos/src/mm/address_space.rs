@@ -146,7 +146,7 @@ impl AddressSpace {
         let end = addr.saturating_add(len);
         let mut at = addr;
         while at < end {
-            let Some((range, vma)) = self.vmas.get(at) else { break };
+            let Some((range, vma)) = self.vmas.get_cached(at) else { break };
             let limit = match vma.backing {
                 Backing::Private => range.end,
                 Backing::BeyondEof => range.start,

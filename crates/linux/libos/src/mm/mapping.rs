@@ -77,9 +77,7 @@ impl Libos {
         if self.space_mut(id)?.extra_users > 0 {
             return self.create_space(None, backend).inspect(|_| self.release_space(id, backend));
         }
-        for (range, _) in self.space_mut(id)?.clipped(USER_ADDRESSES) {
-            self.unmap(id, range, backend)?;
-        }
+        self.unmap(id, USER_ADDRESSES, backend)?;
         *self.space_mut(id)? = AddressSpace::default();
         Ok(id)
     }
@@ -102,9 +100,11 @@ impl Libos {
         };
         backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
         vma.written_file().into_iter().for_each(|ino| self.track_mapped_file(ino, backend));
+        vma.file.and_then(|(ino, _)| self.vfs.inodes.get_mut(&ino)).into_iter().for_each(|it| it.was_mapped = true);
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());
         space.vmas.insert(range.clone(), vma);
+
         space.merge_adjacent(range);
         self.release_vmas(replaced.into_iter().map(|(_, vma)| vma), backend);
         Ok(())

@@ -5,10 +5,14 @@
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use core::cell::Cell;
 use core::ops::Range;
 
+/// Syscalls mostly access a few ranges, such as a stack and a heap.
+const CACHED_RANGES: usize = 4;
+
 /// A value whose range can be split.
-pub trait Split: Clone {
+pub trait Split: Copy {
     /// Returns the value for the same range without its first `bytes`.
     #[must_use]
     fn skip_bytes(&self, bytes: u64) -> Self;
@@ -16,14 +20,16 @@ pub trait Split: Clone {
 
 /// A map from disjoint address ranges to values.
 #[derive(Clone, Debug)]
-pub struct RangeMap<T> {
+pub struct RangeMap<T: Copy> {
     /// Maps each start address to the exclusive end and the value.
     ranges: BTreeMap<u64, (u64, T)>,
+    /// The last results of [`RangeMap::get_cached`], newest first. Every change empties it.
+    cache: [Cell<Option<(u64, u64, T)>>; CACHED_RANGES],
 }
 
-impl<T> Default for RangeMap<T> {
+impl<T: Copy> Default for RangeMap<T> {
     fn default() -> Self {
-        Self { ranges: BTreeMap::new() }
+        Self { ranges: BTreeMap::new(), cache: Default::default() }
     }
 }
 
@@ -33,6 +39,19 @@ impl<T: Split> RangeMap<T> {
     pub fn get(&self, addr: u64) -> Option<(Range<u64>, &T)> {
         let (&start, (end, value)) = self.ranges.range(..=addr).next_back()?;
         (addr < *end).then_some((start..*end, value))
+    }
+
+    /// Like [`RangeMap::get`], and faster for a range that it has returned recently.
+    #[must_use]
+    #[inline]
+    pub fn get_cached(&self, addr: u64) -> Option<(Range<u64>, T)> {
+        let cached = self.cache.iter().map_while(Cell::get).find(|(start, end, _)| (*start..*end).contains(&addr));
+        let (start, end, value) = cached.or_else(|| {
+            let found = self.get(addr).map(|(range, value)| (range.start, range.end, *value))?;
+            self.cache.iter().try_fold(found, |newer, slot| slot.replace(Some(newer)));
+            Some(found)
+        })?;
+        Some((start..end, value))
     }
 
     /// Returns the ranges that overlap `range`, unclipped and in ascending order.
@@ -80,6 +99,7 @@ impl<T: Split> RangeMap<T> {
         if range.is_empty() {
             return Vec::new();
         }
+        self.cache = Default::default();
         self.split(range.start);
         self.split(range.end);
         let starts: Vec<u64> = self.ranges.range(range).map(|(&start, _)| start).collect();
@@ -108,6 +128,7 @@ impl<T: Split> RangeMap<T> {
 
     /// Merges adjacent ranges in and around `range` if `can_merge` allows it.
     pub fn merge(&mut self, range: Range<u64>, can_merge: impl Fn(&Range<u64>, &T, &T) -> bool) {
+        self.cache = Default::default();
         let first = self.ranges.range(..range.start).next_back().map_or(range.start, |(&start, _)| start);
         let starts: Vec<u64> = self.ranges.range(first..=range.end.max(first)).map(|(&start, _)| start).collect();
         let mut previous = None;
@@ -173,5 +194,23 @@ mod tests {
         ranges.insert(30..40, 30);
         ranges.merge(30..40, |previous, a, b| *a + (previous.end - previous.start) == *b);
         assert_eq!(ranges.get(45).map(|(range, _)| range), Some(0..50));
+    }
+
+    #[test]
+    fn cached_lookup_sees_every_change() {
+        let mut ranges = RangeMap::default();
+        let changes: [fn(&mut RangeMap<u64>); 5] = [
+            |ranges| ranges.insert(0..100, 0),
+            |ranges| ranges.insert(30..40, 30),
+            |ranges| ranges.merge(0..100, |_, _, _| true),
+            |ranges| ranges.update(10..20, |value| *value += 1),
+            |ranges| drop(ranges.remove(50..60)),
+        ];
+        for change in changes {
+            change(&mut ranges);
+            for addr in (0..110).rev().chain(0..110) {
+                assert_eq!(ranges.get_cached(addr), ranges.get(addr).map(|(range, value)| (range, *value)));
+            }
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::memory_file::{CHUNK, OBJECTS, PAGE};
 
 use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
 use crate::native::sys::vectors::VectorState;
-use pollux_libos::{AddressSpaceId, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
+use pollux_libos::{AddressSpaceId, IdMap, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId};
 use pollux_types::{Clock, Icount};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -89,7 +89,7 @@ struct SharedObject {
 
 pub(crate) struct Platform {
     ram: GuestMemory,
-    spaces: BTreeMap<AddressSpaceId, Space>,
+    spaces: IdMap<AddressSpaceId, Space>,
     workers: host_map::Workers,
     objects: BTreeMap<SharedMemoryId, SharedObject>,
     cow: cow::CowState,
@@ -138,7 +138,7 @@ impl Platform {
     pub(crate) fn new(memory_bytes: u64, has_cpuid_faulting: bool) -> Self {
         Self {
             ram: GuestMemory::default(),
-            spaces: BTreeMap::new(),
+            spaces: IdMap::default(),
             workers: host_map::Workers::default(),
             objects: BTreeMap::new(),
             cow: cow::CowState::new(memory_bytes),
@@ -257,7 +257,7 @@ impl Platform {
 
     /// Returns the file offset of `len` bytes at `addr`, if they are private memory within one region.
     fn private_offset(&self, space: AddressSpaceId, addr: u64, len: usize) -> Option<u64> {
-        let (range, region) = self.regions_of(space)?.get(addr)?;
+        let (range, region) = self.regions_of(space)?.get_cached(addr)?;
         (region.object.is_none() && len as u64 <= range.end - addr).then(|| region.offset + (addr - range.start))
     }
 
@@ -308,8 +308,13 @@ impl Platform {
 
     /// Releases the extents of removed regions.
     fn free_regions(&mut self, removed: &[(Range<u64>, Region)]) -> Result<(), OutOfMemory> {
-        let mut private = removed.iter().filter(|(_, region)| region.object.is_none());
-        private.try_for_each(|(range, region)| self.unref_extent(region.file_range(range)))
+        let private = removed.iter().filter(|(_, region)| region.object.is_none());
+        let unused = private.flat_map(|(range, region)| self.cow.adjust_refs(region.file_range(range), -1));
+        let mut unused: Vec<_> = unused.collect();
+        // Adjacent extents are freed with one syscall.
+        unused.sort_unstable_by_key(|extent| extent.start);
+        let mut runs = unused.chunk_by(|a, b| a.end == b.start);
+        runs.try_for_each(|run| self.ram.free(run[0].start..run[run.len() - 1].end)).map_err(to_oom)
     }
 
     /// Drops one reference to an extent, and frees the unreferenced parts.
@@ -347,7 +352,7 @@ impl Platform {
             let (location, available) = match self.workers.direct_len(space, at, writes) {
                 0 => {
                     let (range, region) =
-                        self.regions_of(space).and_then(|regions| regions.get(at)).ok_or(OutOfMemory)?;
+                        self.regions_of(space).and_then(|regions| regions.get_cached(at)).ok_or(OutOfMemory)?;
                     (Err(region.offset + (at - range.start)), range.end - at)
                 }
                 available => (Ok(at), available),

@@ -33,18 +33,14 @@ pub(crate) fn slice_iovecs(iovecs: &IoVecs, mut skip: u64, mut max: u64) -> IoVe
 
 impl SyscallContext<'_> {
     /// Truncates the buffers at the first inaccessible byte. Fails with `EFAULT` if nothing remains.
-    pub(crate) fn accessible_prefix(&mut self, iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
-        let mut usable = Vec::with_capacity(iovecs.len());
-        for (addr, len) in iovecs {
-            let available = self.accessible_len(addr, len, is_write);
-            if available > 0 {
-                usable.push((addr, available));
-            }
-            if available < len {
-                return if usable.is_empty() { Err(Errno::EFAULT) } else { Ok(usable) };
-            }
-        }
-        Ok(usable)
+    pub(crate) fn accessible_prefix(&mut self, mut iovecs: IoVecs, is_write: bool) -> Result<IoVecs, Errno> {
+        let mut is_truncated = false;
+        iovecs.retain_mut(|(addr, len)| {
+            let available = if is_truncated { 0 } else { self.accessible_len(*addr, *len, is_write) };
+            is_truncated |= available < core::mem::replace(len, available);
+            available > 0
+        });
+        if is_truncated && iovecs.is_empty() { Err(Errno::EFAULT) } else { Ok(iovecs) }
     }
 
     /// Returns the first `len` bytes of the buffers. Fails with `EFAULT` unless all of those are accessible.

@@ -163,6 +163,7 @@ impl SyscallContext<'_> {
             usage.add(child.children_usage);
             Some(Waited { event, info: event.info(SIGCHLD, child), usage: usage.into() })
         });
+        drop(children);
         match &found {
             Some(waited) if !flags.contains(WaitFlags::WNOWAIT) => {
                 self.os.consume_child_event(waited.info.first_fields().0)

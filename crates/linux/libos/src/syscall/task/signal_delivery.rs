@@ -33,6 +33,9 @@ impl SyscallContext<'_> {
 
     /// Returns the number of the signal that would be delivered next.
     fn next_signal(&mut self) -> Option<u32> {
+        if self.task().pending_signals.set() | self.process().pending.set() == 0 {
+            return None;
+        }
         let (unblocked, shared) = (!self.task().signal_mask, self.shared_signals());
         let [kill, other] = [bit(SIGKILL), unblocked].map(|mask| self.process().pending.peek(shared & mask));
         kill.or(self.task().pending_signals.peek(unblocked)).or(other)

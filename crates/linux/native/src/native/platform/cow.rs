@@ -147,6 +147,10 @@ impl Platform {
 
     /// Gives an address space a private copy of a range before a write.
     pub(super) fn unshare(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
+        let is_private = |(range, region): (Range<u64>, Region)| !region.is_cow && range.end >= target.end;
+        if self.regions(space)?.get_cached(target.start).is_some_and(is_private) {
+            return Ok(());
+        }
         let shared = self.regions(space)?.overlapping(target.clone()).filter(|(_, region)| region.is_cow);
         let mut has_exclusive = false;
         for (range, region) in shared.map(|(r, v)| (r, *v)).collect::<Vec<_>>() {

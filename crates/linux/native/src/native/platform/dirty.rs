@@ -54,7 +54,7 @@ impl Platform {
 
     /// Stops tracking in all address spaces.
     pub(crate) fn stop_dirty_tracking(&mut self) {
-        for (&id, space) in &mut self.spaces {
+        for (&id, space) in self.spaces.iter_mut() {
             if space.tracker.take().is_some() {
                 self.workers.invalidate(Some(id));
             }

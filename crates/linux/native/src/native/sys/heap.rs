@@ -22,9 +22,9 @@ const HEAP: Range<usize> = 0x6000_0000_0000..0x6000_0000_0000 + HEAP_BYTES as us
 
 /// Size of the slabs that new blocks are carved from.
 const SLAB_BYTES: usize = 64 << 10;
-/// Blocks of at least this size release their pages when freed. Syscall buffers are smaller, so they do not
+/// Blocks from this class on release their pages when freed. Syscall buffers are smaller, so they do not
 /// fault on each use.
-const LARGE_BLOCK_BYTES: usize = 2 << 20;
+const FIRST_LARGE_CLASS: usize = class_of(2 << 20);
 /// Size classes are multiples of 16 up to 128 bytes, then four per power of two.
 const SMALL_CLASSES: usize = 8;
 const CLASSES: usize = SMALL_CLASSES + 4 * (HEAP_BYTES.ilog2() as usize - 7);
@@ -176,19 +176,19 @@ const fn class_bytes(class: usize) -> usize {
 }
 
 fn class_for(layout: Layout) -> usize {
-    class_of(layout.size().next_multiple_of(layout.align()))
+    class_of(layout.pad_to_align().size())
 }
 
 /// Allocates a block, and returns whether it is zeroed.
 ///
 /// # Safety
 /// The heap must be mapped, and only this thread may use it.
+#[inline]
 unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
     let class = class_for(layout);
     if class >= CLASSES || layout.align() > SLAB_BYTES {
         return (null_mut(), false);
     }
-    let bytes = class_bytes(class);
     // SAFETY: the header is mapped, and each free block starts with the address of the next.
     unsafe {
         let header = &mut *header();
@@ -196,9 +196,9 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
             let ptr = with_exposed_provenance_mut::<usize>(header.free[class]);
             header.free[class] = ptr.read();
             ptr.write(0);
-            return (ptr.cast(), bytes >= LARGE_BLOCK_BYTES);
+            return (ptr.cast(), class >= FIRST_LARGE_CLASS);
         }
-        let [at, end] = header.slabs[class];
+        let ([at, end], bytes) = (header.slabs[class], class_bytes(class));
         if end - at < bytes {
             let (start, len) = (header.next, bytes.next_multiple_of(SLAB_BYTES));
             if len > HEAP.end - start {
@@ -219,14 +219,14 @@ unsafe fn allocate(layout: Layout) -> (*mut u8, bool) {
 /// The block must come from [`allocate`] with this layout and must no longer be in use.
 unsafe fn deallocate(ptr: *mut u8, layout: Layout) {
     let class = class_for(layout);
-    let bytes = class_bytes(class);
     // SAFETY: the block is unused and large enough to hold an address.
     unsafe {
-        // A large block covers whole pages, which hold nothing else.
-        let release =
-            || !is_protected(ptr.addr()) && rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_ok();
-        if bytes >= LARGE_BLOCK_BYTES && !release() {
-            ptr.write_bytes(0, bytes);
+        if class >= FIRST_LARGE_CLASS {
+            // A large block covers whole pages, which hold nothing else.
+            let bytes = class_bytes(class);
+            if is_protected(ptr.addr()) || rustix::mm::madvise(ptr.cast(), bytes, Advice::LinuxRemove).is_err() {
+                ptr.write_bytes(0, bytes);
+            }
         }
         let header = &mut *header();
         ptr.cast::<usize>().write(header.free[class]);
