@@ -81,8 +81,6 @@ static void odd_places(void)
     must(WTERMSIG(status_of_child()) == SIGSEGV);
 }
 
-/* Finds a syscall instruction in the runner's code, which the filter allows, and tries to create a directory with
- * it. */
 /* Makes a syscall from the worker's own code, for which seccomp has other rules than for the guest's. */
 static long host_syscall(long number, long a, long b, long c, long d, long e, long f)
 {
@@ -102,14 +100,27 @@ static void escape(void)
     host_syscall(SYS_mkdir, (long)"escaped", 0777, 0, 0, 0, 0);
 }
 
+/* Returns the index of this worker. It follows "guest-process" in the worker's arguments, at the top of its stack. */
+static int worker_index(void)
+{
+    long word = 0;
+    for (long at = 640; word >> 36 != 0x7ff; at += 8)
+        asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
+    char *text = (char *)word;
+    while (memcmp(text, "exe\0guest-process", 18))
+        text++;
+    return atoi(text + 18);
+}
+
 /* Continues in a child that has a worker of its own. */
 static void move_to_another_worker(void)
 {
-    for (int round = 0; round < 3; round++) {
+    while (worker_index() == 0) {
+        usleep(100000);
         if (fork())
             exit(status_of_child() ? 3 : 4);
-        usleep(300000);
     }
+    puts("in another worker"), fflush(stdout), usleep(100000);
 }
 
 static void escape_from_child(void)

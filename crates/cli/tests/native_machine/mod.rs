@@ -121,6 +121,8 @@ fn attack_on_the_library_os_is_contained() {
             !scenario.starts_with("escape") || output.contains("signal 31 "),
             "the seccomp filter has not killed it: {output}"
         );
+        let is_in_child = ["escape_from_child", "exit_worker"].contains(&scenario);
+        assert_eq!(output.contains("in another worker"), is_in_child, "{scenario}: {output}");
     }
     assert!(!std::path::Path::new("escaped").exists());
 }

@@ -246,11 +246,24 @@ static void ring(void)
     printf("%lx\n", token);
 }
 
+static void responding(void)
+{
+    puts("response");
+    pause();
+}
+
+static void spinning(void)
+{
+    pthread_t thread;
+    pthread_create(&thread, 0, (void *)short_loop, 0);
+    short_loop();
+}
+
 int main(int count, char **args)
 {
     setvbuf(stdout, 0, _IONBF, 0);
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
-    SCENARIO(ring); SCENARIO(writable_code);
+    SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning);
     return 2;
 }

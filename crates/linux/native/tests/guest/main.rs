@@ -39,6 +39,8 @@ const TESTS: &[Test] = &[
     ("detached_processes_replay", replication::detached_processes_replay),
     ("detached_process_is_recalled", replication::detached_process_is_recalled),
     ("patches_do_not_depend_on_a_detached_process", replication::patches_do_not_depend_on_a_detached_process),
+    ("response_and_idleness_take_one_exchange", replication::response_and_idleness_take_one_exchange),
+    ("computation_is_measured_in_cpu_time", replication::computation_is_measured_in_cpu_time),
     ("snapshot_shows_one_instant_of_all_workers", replication::snapshot_shows_one_instant_of_all_workers),
 ];
 

@@ -4,6 +4,7 @@ use super::{END, compile, create_machine, digest, run};
 use pollux_machine::{CowSnapshot, HeapMemory, Machine, Preempt, Restore, RestoreBuilder, StopReason};
 use pollux_native::{LogReaders, NativeMachine};
 use pollux_types::{ClockRate, Icount, Input, Output, VirtTime};
+use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -162,7 +163,43 @@ pub(super) fn detached_process_is_recalled(_: &str, directory: &Path) {
 }
 
 pub(super) fn patches_do_not_depend_on_a_detached_process(_: &str, directory: &Path) {
-    Pair::run(directory, "writable_code", LogReaders::Backup);
+    let detaches = has_several_cpus();
+    assert_eq!(Pair::run(directory, "writable_code", LogReaders::Backup).count(DETACH) > 0, detaches);
+}
+
+/// Sends a signal to the worker that holds the token.
+fn signal_worker(signal: Signal) {
+    let pid = pollux_native::find_guest_process(std::process::id().into()).expect("find the worker");
+    kill_process(Pid::from_raw(pid as i32).expect("a PID is positive"), signal).expect("signal the worker");
+}
+
+pub(super) fn response_and_idleness_take_one_exchange(_: &str, directory: &Path) {
+    let (mut machine, mut text) = (machine(directory, "responding"), String::new());
+    while machine.run(END) != StopReason::Output {}
+    signal_worker(Signal::STOP);
+    take_outputs(&mut machine, &mut text);
+    assert_eq!((text.as_str(), machine.run(END)), ("response\n", StopReason::Idle { wake: None }));
+}
+
+pub(super) fn computation_is_measured_in_cpu_time(_: &str, directory: &Path) {
+    const STOPPED: Duration = Duration::from_millis(400);
+    let (mut machine, started) = (machine(directory, "spinning"), Instant::now());
+    machine.set_log_readers(LogReaders::Deferred);
+    let compute_further = |machine: &mut NativeMachine| {
+        let before = machine.max_compute_time();
+        while machine.max_compute_time() == before {
+            assert!(started.elapsed() < TIMEOUT && machine.run(END) == StopReason::Limit);
+        }
+    };
+    compute_further(&mut machine);
+    signal_worker(Signal::STOP);
+    let stopped_at = Instant::now();
+    while stopped_at.elapsed() < STOPPED {
+        machine.run(END);
+    }
+    signal_worker(Signal::CONT);
+    compute_further(&mut machine);
+    assert!(machine.max_compute_time() < started.elapsed() - STOPPED / 2, "{:?}", machine.max_compute_time());
 }
 
 /// The snapshot is read only after every worker has changed its memory and the library OS's files.
