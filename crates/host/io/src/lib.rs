@@ -22,4 +22,4 @@ pub mod signals;
 mod spin;
 mod sys;
 
-pub use sys::tap::open as open_tap;
+pub use sys::tap::{open as open_tap, open_for_guest as open_tap_for_guest};

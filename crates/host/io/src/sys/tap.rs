@@ -38,7 +38,7 @@ pub fn open(name: &str) -> io::Result<File> {
 
 /// Opens a TAP device, or the macvtap device with `macvtap_index`, without blocking and with a header before each frame.
 /// With `has_offloads`, the kernel passes TCP frames of up to 64 KiB, and frames without checksums.
-pub(crate) fn open_for_guest(name: &str, macvtap_index: Option<u32>, has_offloads: bool) -> io::Result<File> {
+pub fn open_for_guest(name: &str, macvtap_index: Option<u32>, has_offloads: bool) -> io::Result<File> {
     let file = macvtap_index.map_or_else(|| open_tap(name, IFF_VNET_HDR), |index| open_macvtap(name, index))?;
     // A persistent device keeps both settings from its last user.
     // SAFETY: TUNSETVNETHDRSZ reads an `int` and keeps no pointer to it, and the descriptor is open.

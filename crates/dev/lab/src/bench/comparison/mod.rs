@@ -4,6 +4,7 @@
 //! The command needs root. It runs in namespaces of its own, so it leaves no process, device or mount behind.
 
 mod load;
+mod model;
 mod roots;
 mod rows;
 mod server;
@@ -30,7 +31,8 @@ pub struct ComparisonArgs {
     #[arg(value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.name)))]
     only: Vec<String>,
     /// Columns to measure
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', default_value = "kernel,gvisor,alone,protected")]
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(default_value = "kernel,one-core,model,protected-model,gvisor,alone,protected")]
     systems: Vec<System>,
     /// Number of starts of each server; the table shows medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -44,12 +46,32 @@ pub struct ComparisonArgs {
 
 /// What runs a server.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 enum System {
     Kernel,
+    /// The kernel, with the server held to one core, as a native workload's syscalls are.
+    OneCore,
+    /// The same behind a minimal relay, and with a minimal backup. See `model`.
+    Model,
+    ProtectedModel,
     Gvisor,
     Alone,
     Protected,
+}
+
+impl System {
+    /// The columns of the table of speeds.
+    const COMPARED: [Self; 4] = [Self::Kernel, Self::Gvisor, Self::Alone, Self::Protected];
+
+    fn applies_to(self, row: &Row) -> bool {
+        match (row.load, row.target) {
+            (Load::Reprotect, _) => self == Self::Protected,
+            _ if Self::COMPARED.contains(&self) => true,
+            (Load::Idle, _) => self == Self::ProtectedModel,
+            // The model says nothing about parallel computation.
+            (_, target) => matches!(target, Target::Speed(..)) && row.name != "compute",
+        }
+    }
 }
 
 /// The samples of one row. A system whose measurement failed has none.
@@ -85,6 +107,7 @@ fn measure(row: &Row, system: System, args: &ComparisonArgs, roots: &Roots, scra
     let sample = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0 }.measure(row, scratch);
     let checked = sample.and_then(|sample| {
         ensure!(system != System::Protected || server.is_protected()?, "the primary has lost its backup");
+        ensure!(server.is_running(), "the server has exited");
         Ok(sample)
     });
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
@@ -105,8 +128,8 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let (load_before, mut results, mut succeeded) = (super::load_average(), Vec::new(), true);
     for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
         let mut cells = Cells::new();
-        let applies = |system: &&System| **system == System::Protected || !matches!(row.load, Load::Reprotect);
-        for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(applies)) {
+
+        for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(|system| system.applies_to(row))) {
             let (samples, start) = (cells.entry(system).or_default(), std::time::Instant::now());
             let result = measure(row, system, args, &roots, &scratch).inspect(|sample| samples.push(*sample));
             succeeded &= result.is_ok() || system == System::Gvisor;
@@ -135,17 +158,24 @@ fn number(value: f64) -> String {
     if value.is_nan() { "–".into() } else { format!("{value:.decimals$}") }
 }
 
-fn line(row: &Row, cells: &Cells) -> String {
-    let of =
-        |system, field: &dyn Fn(&Sample) -> f64| median(&cells.get(&system)?.iter().map(field).collect::<Vec<_>>());
-    let kernel = of(System::Kernel, &|sample| sample.value).filter(|_| !matches!(row.target, Target::Limit(_)));
-    let values = System::value_variants().iter().map(|&system| match (of(system, &|sample| sample.value), kernel) {
+fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> Option<f64> {
+    median(&cells.get(&system)?.iter().map(field).collect::<Vec<_>>())
+}
+
+/// Formats a system's value: as a fraction of the kernel's if the row is a speed.
+fn cell(row: &Row, cells: &Cells, system: System) -> String {
+    let [value, kernel] = [system, System::Kernel].map(|system| median_of(cells, system, |sample| sample.value));
+    match (value, kernel.filter(|_| !matches!(row.target, Target::Limit(_)))) {
         (Some(value), Some(kernel)) if system != System::Kernel => format!("{:.2}", value / kernel),
         (Some(value), _) => number(value),
         (None, _) => if cells.contains_key(&system) { "failed" } else { "–" }.into(),
-    });
-    let sides = System::value_variants().iter().map(|&system| (system, 0)).chain([(System::Protected, 1)]);
-    let cpu = sides.map(|(system, side)| number(of(system, &|sample| sample.cpu_us[side]).unwrap_or(f64::NAN)));
+    }
+}
+
+fn line(row: &Row, cells: &Cells) -> String {
+    let values = System::COMPARED.into_iter().map(|system| cell(row, cells, system));
+    let sides = System::COMPARED.into_iter().map(|system| (system, 0)).chain([(System::Protected, 1)]);
+    let cpu = sides.map(|(system, side)| number(median_of(cells, system, |it| it.cpu_us[side]).unwrap_or(f64::NAN)));
     let target = match row.target {
         Target::Speed(alone, Some(protected)) => format!("{alone}; {protected}"),
         Target::Speed(alone, None) => alone.to_string(),
@@ -155,7 +185,7 @@ fn line(row: &Row, cells: &Cells) -> String {
     format!("| {} | {} |", row.title, values.chain([target]).chain(cpu).collect::<Vec<_>>().join(" | "))
 }
 
-/// Returns the lines of the Markdown tables: one of speeds, and one of the other figures.
+/// Returns the lines of the Markdown tables: of speeds, of the other figures, and of the model.
 fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
     let mut lines = Vec::new();
     for (is_limit, first, last) in
@@ -169,6 +199,17 @@ fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
             lines.push(format!("|---|{}", "---:|".repeat(10)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
+    }
+    let floors = [System::OneCore, System::Model, System::ProtectedModel];
+    let has_model = |(_, cells): &&(&Row, Cells)| floors.iter().any(|system| cells.contains_key(system));
+    for (index, (row, cells)) in results.iter().filter(has_model).enumerate() {
+        if index == 0 {
+            let header =
+                "| Speed (Linux = 1), or figure | Linux on one core | Model | Alone | Protected model | Protected |";
+            lines.extend([String::new(), header.into(), format!("|---|{}", "---:|".repeat(5))]);
+        }
+        let systems = [System::OneCore, System::Model, System::Alone, System::ProtectedModel, System::Protected];
+        lines.push(format!("| {} | {} |", row.title, systems.map(|system| cell(row, cells, system)).join(" | ")));
     }
     lines
 }

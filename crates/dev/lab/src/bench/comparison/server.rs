@@ -3,6 +3,7 @@
 //! Each replica has a control group, which counts the CPU time of all its processes, including those that have exited.
 //! All systems keep the root file system in memory.
 
+use super::model::{Model, SERVER_CORE};
 use super::rows::{Network, Row, SERVER_FUNCTIONS};
 use super::{System, shell};
 use crate::chaos::wire::Wire;
@@ -56,11 +57,12 @@ impl Group {
     pub fn is_running(&mut self) -> bool {
         self.children.iter_mut().all(|child| matches!(child.try_wait(), Ok(None)))
     }
+}
 
-    fn cpu_us(&self) -> Result<f64> {
-        let text = fs::read_to_string(self.path.join("cpu.stat"))?;
-        text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok()).context("cannot parse cpu.stat")
-    }
+/// Returns the CPU time of the control group at `path`, in µs.
+fn cpu_us(path: &Path) -> Result<f64> {
+    let text = fs::read_to_string(path.join("cpu.stat"))?;
+    text.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok()).context("cannot parse cpu.stat")
 }
 
 impl Drop for Group {
@@ -77,7 +79,7 @@ struct Cleanup(PathBuf);
 impl Drop for Cleanup {
     fn drop(&mut self) {
         let script = r#"for device in port spare bridge0 near far; do ip link del $device || :; done
-            ip netns del server || :; umount -l "$DIRECTORY"; rmdir "$DIRECTORY""#;
+            ip -n server link del eth0 || :; ip netns del server || :; umount -l "$DIRECTORY"; rmdir "$DIRECTORY""#;
         let _ = shell(script, &[("DIRECTORY", &self.0)]);
     }
 }
@@ -86,6 +88,7 @@ impl Drop for Cleanup {
 pub struct Server {
     /// The address at which clients reach it.
     pub host: &'static str,
+    model: Option<Model>,
     /// The primary with its switch, and the backup.
     groups: [Group; 2],
     spec: Spec,
@@ -100,7 +103,7 @@ impl Server {
         let (directory, is_pollux) = (scratch.join("server"), system >= System::Alone);
         shell(r#"mkdir "$DIRECTORY"; mount -t tmpfs server "$DIRECTORY""#, &[("DIRECTORY", &directory)])?;
         let cleanup = Cleanup(directory.clone());
-        let wire = create_network(row.network, is_pollux)?;
+        let wire = create_network(row.network, system)?;
         let script = format!("{SERVER_FUNCTIONS}\nMIB={}\n{}", row.resident_mib, row.program.start);
         let command = vec!["/usr/bin/sh".into(), "-ec".into(), script];
         let is_published = is_pollux && row.network == Network::Published;
@@ -119,6 +122,7 @@ impl Server {
         };
         let mut server = Self {
             host: if is_published { "127.0.0.1" } else { SERVER_IP },
+            model: None,
             groups: [Group::create(scratch, "primary")?, Group::create(scratch, "backup")?],
             spec,
             launcher: Launcher::with_own_store(&directory)?,
@@ -126,7 +130,17 @@ impl Server {
             _cleanup: cleanup,
         };
         match system {
-            System::Kernel | System::Gvisor => server.start_container(row, system, archive, &command)?,
+            System::Kernel | System::OneCore | System::Gvisor => {
+                server.start_container(row, system, archive, &command)?
+            }
+            System::Model | System::ProtectedModel => {
+                let open = |name| pollux_io::open_tap_for_guest(name, None, true);
+                let (devices, group) = ([open("port")?, open("spare")?], server.groups[0].path.clone());
+                shell(&format!("ip link set spare down netns server name eth0\n{}", server_setup(row.network)), &[])?;
+                let server_cpu_us = (system == System::ProtectedModel).then_some(move || cpu_us(&group));
+                server.model = Some(Model::start(devices, server_cpu_us)?);
+                server.start_container(row, system, archive, &command)?;
+            }
             System::Alone => server.start_replica(0, StartAs::Unprotected)?,
             System::Protected => server.start_replica(0, StartAs::Primary).and_then(|()| server.protect())?,
         }
@@ -151,7 +165,8 @@ impl Server {
         });
         fs::write(directory.join("config.json"), config.to_string())?;
         let root = root.to_string_lossy();
-        let mut args = if row.is_on_one_core { vec!["taskset", "-c", "0"] } else { Vec::new() };
+        let (core, has_one_core) = (SERVER_CORE.to_string(), row.is_on_one_core || !System::COMPARED.contains(&system));
+        let mut args = if has_one_core { vec!["taskset", "-c", &core] } else { Vec::new() };
         args.extend(["nsenter", "--net=/run/netns/server"]);
         if system == System::Gvisor {
             // Older versions take any network namespace with a file in this directory for the host's, and refuse it.
@@ -197,7 +212,7 @@ impl Server {
 
     /// Returns whether the server's process still runs.
     pub fn is_running(&mut self) -> bool {
-        self.groups[0].is_running()
+        self.groups[0].is_running() && self.model.as_ref().is_none_or(Model::is_running)
     }
 
     /// Returns whether the primary has a backup.
@@ -207,7 +222,8 @@ impl Server {
 
     /// Returns the CPU time of the primary and the backup so far, in µs.
     pub fn cpu_us(&self) -> Result<[f64; 2]> {
-        Ok([self.groups[0].cpu_us()?, self.groups[1].cpu_us()?])
+        let relay_us = self.model.as_ref().map_or(Ok(0.0), Model::cpu_us)?;
+        Ok([cpu_us(&self.groups[0].path)? + relay_us, cpu_us(&self.groups[1].path)?])
     }
 
     /// Returns the last lines of the server's logs.
@@ -216,14 +232,25 @@ impl Server {
     }
 }
 
+/// Returns the script that configures the device `eth0` in the network namespace `server`.
+fn server_setup(network: Network) -> String {
+    let script = format!(
+        "ip -n server addr add {SERVER_IP}/24 dev eth0; ip -n server link set eth0 up; ip -n server link set lo up"
+    );
+    match network {
+        Network::Relay { .. } => format!("{script}; ip -n server route add {CLIENT_IP} dev eth0 congctl cubic\n"),
+        Network::Direct | Network::Published => script + "\n",
+    }
+}
+
 /// Creates the device `port`, which leads to the server, and gives the clients their address.
-fn create_network(network: Network, is_pollux: bool) -> Result<Option<Wire>> {
-    let mut script = match is_pollux {
-        true => "ip tuntap add port mode tap; ip tuntap add spare mode tap; ip link set spare up\n".to_owned(),
-        false => format!(
-            "ip netns add server; ip link add port type veth peer name eth0 netns server
-            ip -n server addr add {SERVER_IP}/24 dev eth0; ip -n server link set eth0 up; ip -n server link set lo up\n"
-        ),
+fn create_network(network: Network, system: System) -> Result<Option<Wire>> {
+    let mut script = String::from("ip netns add server\n");
+    script += &match system {
+        System::Kernel | System::OneCore | System::Gvisor => {
+            format!("ip link add port type veth peer name eth0 netns server\n{}", server_setup(network))
+        }
+        _ => "ip tuntap add port mode tap; ip tuntap add spare mode tap; ip link set spare up\n".into(),
     };
     let (mut wire, mut device) = (None, "port");
     if let Network::Relay { delay_ms, loss_permille } = network {
@@ -233,9 +260,7 @@ fn create_network(network: Network, is_pollux: bool) -> Result<Option<Wire>> {
         });
         script += "ip link add bridge0 up type bridge; ip link set port master bridge0
             ip link set far txqueuelen 10000 master bridge0 up; ip link set near txqueuelen 10000 up\n";
-        if !is_pollux {
-            script += &format!("ip -n server route add {CLIENT_IP} dev eth0 congctl cubic\n");
-        }
+
         (wire, device) = (Some(relay), "near");
     }
     // Without the short interval, a server that starts after the first ARP request is found only a second later.
