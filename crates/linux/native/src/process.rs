@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Read, Write};
 use std::os::fd::AsFd;
 use std::os::fd::BorrowedFd;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -149,13 +149,18 @@ impl WorkerPool {
     /// Spawns another worker, unless one is still starting or the pool is full.
     pub(crate) fn grow(&mut self) {
         let count = self.children.len();
-        if count < self.max_workers
-            && self.mailbox.get(Word::Workers) as usize == count
+        if self.mailbox.get(Word::Workers) as usize != count {
+            self.check();
+        } else if count < self.max_workers
             && let Err(error) = self.spawn()
         {
-            tracing::warn!(%error, "cannot start another worker; switches between processes may be slow");
-            self.max_workers = count;
+            self.stop_growing(&error);
         }
+    }
+
+    fn stop_growing(&mut self, error: &dyn std::fmt::Display) {
+        tracing::warn!(%error, "cannot start another worker; switches between processes may be slow");
+        self.max_workers = self.children.len();
     }
 
     /// Returns the index of the worker that holds the token.
@@ -273,9 +278,21 @@ impl WorkerPool {
         response
     }
 
+    /// Fails if a worker that the machine may use has exited. One that has not finished its start is only forgotten.
     fn check_exits(&mut self) -> io::Result<()> {
-        let exited = self.children.iter_mut().find_map(|child| child.try_wait().ok()?);
-        exited.map_or(Ok(()), |status| Err(io::Error::other(format!("a worker has ended ({status})"))))
+        let mut children = self.children.iter_mut().enumerate();
+        let Some((index, status)) = children.find_map(|(index, child)| Some((index, child.try_wait().ok()??))) else {
+            return Ok(());
+        };
+        if index == 0 || index + 1 < self.children.len() || self.mailbox.get(Word::Workers) as usize != index {
+            return Err(io::Error::other(format!("a worker has ended ({status})")));
+        }
+        self.children.pop();
+        // An init system sends these signals to every process, and a worker ignores them only once it has started.
+        if !matches!(status.signal(), Some(libc::SIGTERM | libc::SIGHUP)) {
+            self.stop_growing(&status);
+        }
+        Ok(())
     }
 
     /// Exits the process if a worker has exited.

@@ -41,6 +41,7 @@ const TESTS: &[Test] = &[
     ("patches_do_not_depend_on_a_detached_process", replication::patches_do_not_depend_on_a_detached_process),
     ("response_and_idleness_take_one_exchange", replication::response_and_idleness_take_one_exchange),
     ("computation_is_measured_in_cpu_time", replication::computation_is_measured_in_cpu_time),
+    ("termination_signals_reach_starting_workers", replication::termination_signals_reach_starting_workers),
     ("snapshot_shows_one_instant_of_all_workers", replication::snapshot_shows_one_instant_of_all_workers),
 ];
 

@@ -5,6 +5,7 @@ use pollux_machine::{CowSnapshot, HeapMemory, Machine, Preempt, Restore, Restore
 use pollux_native::{LogReaders, NativeMachine};
 use pollux_types::{ClockRate, Icount, Input, Output, VirtTime};
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -200,6 +201,24 @@ pub(super) fn computation_is_measured_in_cpu_time(_: &str, directory: &Path) {
     signal_worker(Signal::CONT);
     compute_further(&mut machine);
     assert!(machine.max_compute_time() < started.elapsed() - STOPPED / 2, "{:?}", machine.max_compute_time());
+}
+
+/// At a shutdown, an init system signals every process. The machine must survive that, so that it can hand over.
+pub(super) fn termination_signals_reach_starting_workers(_: &str, directory: &Path) {
+    let (mut machine, parent) = (machine(directory, "ring"), format!("PPid:\t{}\n", std::process::id()));
+    let is_child = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
+    // On one CPU, a new worker has hardly run when the run that has spawned it returns.
+    let (allowed, mut one) = (sched_getaffinity(None).expect("read the affinity"), CpuSet::new());
+    one.set(sched_getcpu());
+    sched_setaffinity(None, &one).expect("set the affinity");
+    for (end, signal) in (1..200).zip([Signal::TERM, Signal::HUP].into_iter().cycle()) {
+        run(&mut machine, Icount(end), 1);
+        let entries = std::fs::read_dir("/proc").expect("list the processes").flatten();
+        let pids = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()));
+        pids.into_iter().rev().filter(is_child).filter_map(Pid::from_raw).for_each(|pid| _ = kill_process(pid, signal));
+    }
+    sched_setaffinity(None, &allowed).expect("restore the affinity");
+    assert_eq!(run(&mut machine, END, 1000).1, Some(0));
 }
 
 /// The snapshot is read only after every worker has changed its memory and the library OS's files.
