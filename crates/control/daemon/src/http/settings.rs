@@ -1,6 +1,6 @@
 //! The routes for the API itself: its description, its tokens and its listener; and for the exit of the daemon.
 
-use super::access::Caller;
+use super::access::{Caller, ConnectionPermit};
 use super::audit::Detail;
 use super::listener::SavedSettings;
 use super::{ApiError, App, Reply};
@@ -119,8 +119,9 @@ struct ShutdownQuery {
 async fn shut_down(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<ConnectionPermit>,
     Query(query): Query<ShutdownQuery>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<impl IntoResponse, ApiError> {
     caller.require_local()?;
     app.run(move |handler| {
         if query.stop_replicas {
@@ -129,10 +130,12 @@ async fn shut_down(
         Ok(())
     })
     .await?;
-    // The caller waits until the socket is closed, so a delay only gives the response time to arrive first.
-    tokio::spawn(async {
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    // The audit log and the response are written before the connection ends, however long that takes.
+    tokio::spawn(async move {
+        while ConnectionPermit::strong_count(&connection) > 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
         std::process::exit(0)
     });
-    Ok(StatusCode::NO_CONTENT)
+    Ok((StatusCode::NO_CONTENT, [(header::CONNECTION, "close")]))
 }
