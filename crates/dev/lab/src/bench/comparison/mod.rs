@@ -115,12 +115,14 @@ fn measure(row: &Row, system: System, args: &ComparisonArgs, roots: &Roots, scra
 
 /// Measures the selected rows, prints the tables and writes `native.json`. Returns false if Pollux or the kernel failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
+    // The namespaces have no route to the package mirror.
+    let debian = args.debian.build_rootfs(&[rows::PACKAGES], &[])?;
     enter_namespaces()?;
     ensure!(
         !args.systems.contains(&System::Gvisor) || shell("runsc --version", &[]).is_ok(),
         "cannot run gVisor: runsc is not installed\nhint: install it, or pass --systems kernel,alone,protected"
     );
-    let (roots, scratch) = (Roots::prepare(&args.debian)?, Path::new("/run/netns"));
+    let (roots, scratch) = (Roots::prepare(&debian)?, Path::new("/run/netns"));
     // The name makes the control groups unique on the host.
     shell("mkdir -p /run/netns; mount -t tmpfs bench /run/netns; ip link set lo up", &[])?;
     let scratch = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(scratch)?.keep();

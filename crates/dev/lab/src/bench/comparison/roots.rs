@@ -1,10 +1,9 @@
 //! The root file systems: Debian's, in which the clients run, and a small one for each server. They are kept in the
 //! image cache.
 
-use super::rows::{PACKAGES, Program, SERVER_FUNCTIONS};
+use super::rows::{Program, SERVER_FUNCTIONS};
 use super::shell;
 use anyhow::{Context, Result};
-use pollux_demo::guest_files::DebianSource;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 
@@ -29,14 +28,13 @@ pub struct Roots {
 }
 
 impl Roots {
-    /// Builds and unpacks the Debian root if necessary, and mounts `/dev` in it.
-    pub fn prepare(source: &DebianSource) -> Result<Self> {
-        let archive = source.build_rootfs(&[PACKAGES], &[])?;
+    /// Unpacks the `archive` of the Debian root if necessary, and mounts `/dev` in it.
+    pub fn prepare(archive: &Path) -> Result<Self> {
         let cache = archive.ancestors().nth(2).context("cannot find the image cache")?;
         let debian = cache.join("bench").join(archive.file_stem().unwrap_or_default());
         let unpack = r#"[ -d "$ROOT" ] || { mkdir -p "$ROOT.$$"; tar -C "$ROOT.$$" -xf "$ARCHIVE"; mv -T "$ROOT.$$" "$ROOT"; }
             mount --rbind /dev "$ROOT/dev""#;
-        shell(unpack, &[("ROOT", &debian), ("ARCHIVE", &archive)])?;
+        shell(unpack, &[("ROOT", &debian), ("ARCHIVE", archive)])?;
         Ok(Self { debian })
     }
 
