@@ -100,6 +100,12 @@ static void escape(void)
     host_syscall(SYS_mkdir, (long)"escaped", 0777, 0, 0, 0, 0);
 }
 
+/* A worker may use `prctl` only to turn the trapping of `rdtsc` on. */
+static void escape_by_prctl(void)
+{
+    host_syscall(SYS_prctl, PR_SET_TSC, PR_TSC_ENABLE, 0, 0, 0, 0);
+}
+
 /* Returns the index of this worker. It follows "guest-process" in the worker's arguments, at the top of its stack. */
 static int worker_index(void)
 {
@@ -336,7 +342,7 @@ static void sleeper(void)
 int main(int, char **words)
 {
 #define SCENARIO(name) if (!strcmp(words[1], #name)) return name(), 0
-    SCENARIO(null_call); SCENARIO(wild_stores); SCENARIO(into_stubs); SCENARIO(odd_places); SCENARIO(escape);
+    SCENARIO(null_call); SCENARIO(wild_stores); SCENARIO(into_stubs); SCENARIO(odd_places); SCENARIO(escape); SCENARIO(escape_by_prctl);
     SCENARIO(signal_storm); SCENARIO(map_bomb); SCENARIO(memory_bomb); SCENARIO(fork_bomb); SCENARIO(forks);
     SCENARIO(spin); SCENARIO(large_spin); SCENARIO(cut_code); SCENARIO(moved_code); SCENARIO(files);
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);

@@ -113,7 +113,9 @@ fn out_of_memory_ends_the_workload_with_a_message() {
 #[test]
 fn attack_on_the_library_os_is_contained() {
     let guest = Guest::new();
-    for scenario in ["wild_stores", "into_stubs", "escape", "escape_from_child", "forge_mailbox", "exit_worker"] {
+    for scenario in
+        ["wild_stores", "into_stubs", "escape", "escape_by_prctl", "escape_from_child", "forge_mailbox", "exit_worker"]
+    {
         let (status, output) = guest.run(scenario, &["run"]);
         let is_reported = status == 1 && output.contains("the guest process failed");
         assert!(is_reported || scenario == "into_stubs" && status == 0, "{scenario}: {status}: {output}");

@@ -76,19 +76,21 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
 pub fn fuzz_decoders(bytes: &[u8]) {
     let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
     #[cfg(target_arch = "x86_64")]
-    for position in patched_positions(bytes) {
+    for position in patched_positions(bytes).0 {
         assert!(matches!(bytes[position as usize - 1], 0x0f | 0xf3));
     }
 }
 
-/// For tests: returns the offsets of the bytes that are patched if all of an ELF file is mapped as executable.
+/// For tests: returns the offsets of the bytes that are patched if all of an ELF file is mapped as executable, and
+/// whether the CPU must trap the time-stamp instructions instead.
 #[doc(hidden)]
 #[must_use]
 #[cfg(target_arch = "x86_64")]
-pub fn patched_positions(file: &[u8]) -> Vec<u64> {
+pub fn patched_positions(file: &[u8]) -> (Vec<u64>, bool) {
     let reader = native::code::slice_reader(file);
-    let sites = native::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64);
-    sites.iter().flatten().map(|site| site.position).collect()
+    let sites = native::code::elf::find_sites_in_file(&reader, &reader, 0..file.len() as u64, Default::default());
+    let sites = sites.unwrap_or_default();
+    (sites.patches.iter().map(|site| site.position).collect(), sites.needs_faulting)
 }
 
 /// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a running workload.

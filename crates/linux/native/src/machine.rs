@@ -75,6 +75,7 @@ pub struct NativeMachine {
     /// The state after the last run, without its outputs, and updated for the inputs since.
     report: RunReport,
     run: Option<run::Run>,
+    interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
     /// The longest computation that has delayed other work.
     max_compute_time: Duration,
@@ -175,6 +176,7 @@ impl NativeMachine {
             clock: Clock::default(),
             report: RunReport::default(),
             run: None,
+            interrupted_at: None,
             computations: Default::default(),
             max_compute_time: Duration::ZERO,
             inputs: Vec::new(),

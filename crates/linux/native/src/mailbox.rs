@@ -54,9 +54,8 @@ pub(crate) enum Word {
     Workers,
     /// A number that identifies the snapshot in progress, or 0.
     Snapshot,
-    /// The guest's XSAVE components, and whether `cpuid` faults. New workers need these before they get the token.
+    /// The guest's XSAVE components, which a new worker needs before it gets the token.
     Components,
-    CpuidFaulting,
 }
 
 /// Why the host process ends a run.

@@ -118,8 +118,10 @@ impl Placement {
         let idle_shares: Vec<_> =
             idle.iter().zip(&self.idle).map(|(now, before)| (now.0, share(now.1, before.1))).collect();
         let is_in_group = |index: &usize| *index == 0 || self.detached >> (index - 1) & 1 == 0;
-        let used_share =
-            (0..self.used.len().min(used.len())).filter(is_in_group).map(|index| share(used[index], self.used[index])).sum();
+        let used_share = (0..self.used.len().min(used.len()))
+            .filter(is_in_group)
+            .map(|index| share(used[index], self.used[index]))
+            .sum();
         (self.idle, self.used) = (idle, used);
         let Some(cpu) = self.cpu else { return sched_getcpu() };
         // Two machines on one CPU must not both move.

@@ -226,13 +226,16 @@ impl<'a> SyscallContext<'a> {
         let mut string = Vec::new();
         while string.len() < max {
             let at = addr.wrapping_add(string.len() as u64);
-            let len = (PAGE - at % PAGE).min((max - string.len()) as u64);
-            let chunk = self.read(at, len as usize)?;
+            // Most strings are short, and the page after their end may be unmapped.
+            let mut buffer = [0; 128];
+            let len = buffer.len().min((PAGE - at % PAGE) as usize).min(max - string.len());
+            let chunk = &mut buffer[..len];
+            self.read_into(at, chunk)?;
             if let Some(end) = chunk.iter().position(|&byte| byte == 0) {
                 string.extend_from_slice(&chunk[..end]);
                 return Ok(Some(string));
             }
-            string.extend_from_slice(&chunk);
+            string.extend_from_slice(chunk);
         }
         Ok(None)
     }

@@ -9,10 +9,11 @@ use crate::mailbox::StopCause;
 use crate::process::RESPONSE_TIMEOUT;
 use std::os::fd::AsFd;
 
-/// The longest run of a busy primary.
+/// The longest run of a primary that has had to interrupt one within [`BUSY_PERIOD`].
 const BUSY_RUN: Duration = Duration::from_millis(1);
-/// The same after an idle period. Most such runs end by themselves, and a later timeout costs the kernel less.
-const FIRST_RUN: Duration = Duration::from_millis(5);
+const BUSY_PERIOD: Duration = Duration::from_millis(20);
+/// The longest run otherwise. Most end by themselves, and a timeout after its next tick costs the kernel less.
+const LONG_RUN: Duration = Duration::from_millis(5);
 /// The shortest run before a timer of the guest.
 const MIN_RUN: Duration = Duration::from_micros(200);
 
@@ -114,13 +115,15 @@ impl NativeMachine {
     }
 
     /// Returns how long the next run may last.
-    fn run_limit(&self) -> Duration {
+    fn run_limit(&self, now: Instant) -> Duration {
         let is_alone = self.report.computation.as_ref().is_some_and(|computation| !computation.is_contended);
+        let is_busy = self.report.is_cpu_bound || self.interrupted_at.is_some_and(|at| now < at + BUSY_PERIOD);
+        let limit = if is_busy { BUSY_RUN } else { LONG_RUN };
         let limit = match self.report.reason {
             _ if self.readers.is_none() => return RESPONSE_TIMEOUT,
-            RunnerStop::Idle(_) => return FIRST_RUN,
+            RunnerStop::Idle(_) => return limit,
             _ if is_alone && self.inputs.iter().all(|input| matches!(input, Input::Clock { .. })) => RESPONSE_TIMEOUT,
-            _ => BUSY_RUN,
+            _ => limit,
         };
         let timer = self.report.wake_time.and_then(|time| time.0.checked_sub(self.time().0));
         timer.map_or(if self.report.wake_time.is_some() { BUSY_RUN } else { limit }, |ns| {
@@ -143,7 +146,7 @@ impl NativeMachine {
             stop_dirty_tracking: self.policy.take_tracking_expiry(started),
             may_preempt: self.readers == Some(LogReaders::None),
         };
-        self.run = Some(Run { until, started, stop_at: started + self.run_limit(), is_stopping: false });
+        self.run = Some(Run { until, started, stop_at: started + self.run_limit(started), is_stopping: false });
         let inputs = self.take_inputs();
         self.pool.send(&GuestRequest::Run { inputs, options });
     }
@@ -151,6 +154,7 @@ impl NativeMachine {
     /// Interrupts the worker, and returns the updated run.
     pub(super) fn stop_run(&mut self, run: Run, cause: StopCause, now: Instant) -> Run {
         self.pool.stop_run(cause);
+        self.interrupted_at = Some(now);
         *self.run.insert(Run { stop_at: now + 2 * BUSY_RUN, is_stopping: true, ..run })
     }
 

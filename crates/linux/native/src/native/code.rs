@@ -1,5 +1,5 @@
-//! Finds the instructions that expose the host: `cpuid`, `xgetbv`, `rdrand`, `rdseed` and `rdpid`. Also finds `pause`,
-//! at which a thread that spins should give way.
+//! Finds the instructions that expose the host: `cpuid`, `xgetbv`, `rdrand`, `rdseed`, `rdpid`, `rdtsc`, `rdtscp` and
+//! `rdpru`. Also finds `pause`, at which a thread that spins should give way.
 //!
 //! Bytes that only resemble such an instruction must not be patched. Each match is therefore confirmed by decoding:
 //!
@@ -15,15 +15,19 @@ pub(crate) mod elf;
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register};
 use std::ops::Range;
 
-/// Replacement bytes after `0f`, which are invalid opcodes on every CPU. `RANDOM` covers the three
-/// instructions that start with `0f c7`.
-pub(crate) const CPUID: u8 = 0x04;
-pub(crate) const XGETBV: u8 = 0x0a;
+/// Replacement bytes after `0f`, which make the instruction trap on every CPU. `SYSTEM` and `RANDOM` cover the
+/// instructions that start with `0f 01` and `0f c7`.
+///
+/// `RANDOM` is an invalid opcode with any prefix. The frequent ones are privileged instead (`clts`, `invd`, `sysret`),
+/// because KVM intercepts an invalid opcode, which then takes three times as long.
+pub(crate) const CPUID: u8 = 0x06;
+pub(crate) const SYSTEM: u8 = 0x08;
+pub(crate) const RDTSC: u8 = 0x07;
 pub(crate) const RANDOM: u8 = 0x0c;
 /// The bytes that they replace.
-const ORIGINALS: [(u8, u8); 3] = [(CPUID, 0xa2), (XGETBV, 0x01), (RANDOM, 0xc7)];
-/// The replacement for the second byte of `pause`, which is `f3 90`.
-pub(crate) const PAUSE: u8 = 0x06;
+const ORIGINALS: [(u8, u8); 4] = [(CPUID, 0xa2), (SYSTEM, 0x01), (RDTSC, 0x31), (RANDOM, 0xc7)];
+/// The replacement for the second byte of `pause`, which is `f3 90`. It is `hlt`.
+pub(crate) const PAUSE: u8 = 0xf4;
 
 const MAX_INSTRUCTION_BYTES: usize = 15;
 const CHUNK_BYTES: u64 = 64 << 10;
@@ -35,8 +39,10 @@ const PADDING_BYTES: usize = MAX_INSTRUCTION_BYTES + 1;
 /// How many consecutive ordinary instructions identify code, and how many of them must be of the most frequent kinds.
 const MIN_ORDINARY_RUN: usize = 20;
 const MIN_FREQUENT: usize = 2;
+/// How many ordinary instructions must lead to a match, to show that it is part of the last one.
+const MIN_ORDINARY_BEFORE: usize = 4;
 /// How many matches in `CHUNK_BYTES` are judged by their context, which is slow. Real code has far fewer.
-const MAX_JUDGED_PER_CHUNK: usize = 256;
+const MAX_JUDGED_PER_CHUNK: usize = 512;
 
 /// Fills a buffer with the bytes at a position, and with zeros where there are none.
 pub(crate) type Reader<'a> = &'a dyn Fn(u64, &mut [u8]);
@@ -48,6 +54,24 @@ pub(crate) struct Site {
     pub(crate) position: u64,
     /// The byte to write there.
     pub(crate) trap: u8,
+}
+
+/// The CPU's own trapping of the time-stamp instructions and of `cpuid`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Faulting {
+    /// The host has CPUID faulting.
+    pub(crate) covers_cpuid: bool,
+    /// This code runs with faulting in any case, so those instructions stay as they are.
+    pub(crate) is_required: bool,
+}
+
+/// The result of a search.
+#[derive(Debug, Default)]
+pub(crate) struct Sites {
+    /// In ascending order.
+    pub(crate) patches: Vec<Site>,
+    /// A match that the CPU can trap may or may not be an instruction. No such match is patched then.
+    pub(crate) needs_faulting: bool,
 }
 
 /// Builds the decoder's tables. Call it before the machine's heap is used: the tables are not machine state.
@@ -85,7 +109,8 @@ fn decode_original(code: &[u8]) -> Instruction {
 /// Returns whether `instruction`, which starts at `start`, must be trapped and has its `0f` at `opcode`.
 fn is_site(instruction: &Instruction, start: u64, opcode: u64) -> bool {
     let opcode_bytes = match instruction.mnemonic() {
-        Mnemonic::Cpuid | Mnemonic::Pause => 2,
+        Mnemonic::Cpuid | Mnemonic::Pause | Mnemonic::Rdtsc => 2,
+        Mnemonic::Rdtscp | Mnemonic::Rdpru => 3,
         Mnemonic::Xgetbv | Mnemonic::Rdrand | Mnemonic::Rdseed | Mnemonic::Rdpid => 3,
         _ => return false,
     };
@@ -118,11 +143,13 @@ fn is_ordinary(instruction: &Instruction) -> bool {
     !(instruction.is_invalid() || has_far_operand || has_odd_prefix || is_rare || is_rare_form || is_privileged)
 }
 
-/// Returns whether an instruction copies, tests or clears a register of at least 32 bits, or loads a constant into `eax`.
+/// Returns whether an instruction copies, tests or clears a register of at least 32 bits, loads a constant into `eax`,
+/// or shifts the upper half of a time stamp.
 fn is_frequent(instruction: &Instruction) -> bool {
     let (first, second) = (instruction.op0_register(), instruction.op1_register());
     match instruction.mnemonic() {
         Mnemonic::Mov => second.size() >= size_of::<u32>() || first == Register::EAX,
+        Mnemonic::Shl => first == Register::RDX && instruction.immediate8() == 32,
         Mnemonic::Xor | Mnemonic::Test => second.size() >= size_of::<u32>() && first == second,
         _ => false,
     }
@@ -130,16 +157,23 @@ fn is_frequent(instruction: &Instruction) -> bool {
 
 /// Decodes `code` from `start`, and skips invalid bytes one at a time.
 fn instructions(code: &[u8], start: usize) -> impl Iterator<Item = (usize, Instruction)> {
-    let mut next = start;
+    let (mut next, mut decoder) = (start, Decoder::new(64, code, DecoderOptions::NONE));
     std::iter::from_fn(move || {
-        let (at, instruction) = (next, decode_original(code.get(next..).filter(|rest| !rest.is_empty())?));
+        let (at, rest) = (next, code.get(next..).filter(|rest| !rest.is_empty())?);
+        decoder.set_position(at).ok()?;
+        decoder.set_ip(0);
+        let mut instruction = decoder.decode();
+        if instruction.is_invalid() || instruction.is_privileged() {
+            instruction = decode_original(rest);
+        }
         next += if instruction.is_invalid() { 1 } else { instruction.len() };
         Some((at, instruction))
     })
 }
 
 /// Returns whether the match in the middle of `context` is an instruction, judging only by the bytes around it.
-fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> bool {
+/// Returns `None` if those do not look like code, or can be decoded in several ways.
+fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> Option<bool> {
     let reaches_site = |start: &usize| {
         let last = instructions(context, *start).take_while(|(at, _)| *at <= CONTEXT_BYTES).last();
         last.is_some_and(|(at, instruction)| is_site(&instruction, at as u64, CONTEXT_BYTES as u64))
@@ -148,17 +182,21 @@ fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> bool {
     // One of any 15 consecutive offsets is a real boundary.
     let starts = padding.map_or(0..MAX_INSTRUCTION_BYTES, |at| at + PADDING_BYTES..at + PADDING_BYTES + 1);
     let agreeing: Vec<_> = starts.clone().filter(reaches_site).collect();
-    if agreeing.len() * 4 < starts.len() * 3 {
-        return false;
+    if !agreeing.is_empty() && agreeing.len() * 4 < starts.len() * 3 {
+        return None;
     }
     let (before, after): (Vec<_>, Vec<_>) =
-        instructions(context, agreeing[0]).partition(|(at, _)| *at <= CONTEXT_BYTES);
+        instructions(context, *agreeing.first().unwrap_or(&starts.start)).partition(|(at, _)| *at <= CONTEXT_BYTES);
     let ordinary = |(_, instruction): &(usize, Instruction)| Some(*instruction).filter(is_ordinary);
     let run_before: Vec<_> = before.iter().rev().map_while(ordinary).collect();
     let run_after: Vec<_> = after.iter().map_while(ordinary).collect();
+    if agreeing.is_empty() {
+        // After data or padding, decoding may not have found the real boundaries yet.
+        return (run_before.len() >= MIN_ORDINARY_BEFORE && !run_after.is_empty()).then_some(false);
+    }
     // A table of similar entries can decode to a long run, but not to one with the most frequent instructions.
     let run = [run_before, run_after].concat();
-    run.len() >= MIN_ORDINARY_RUN && run.iter().filter(|it| is_frequent(it)).count() >= MIN_FREQUENT
+    (run.len() >= MIN_ORDINARY_RUN && run.iter().filter(|it| is_frequent(it)).count() >= MIN_FREQUENT).then_some(true)
 }
 
 /// Decodes from the instruction at `*cursor` to the one that contains `opcode`, and leaves the cursor there. Returns
@@ -180,8 +218,9 @@ fn is_site_after(code: Reader, cursor: &mut u64, opcode: u64) -> Option<bool> {
     }
 }
 
-/// Calls `visit` with the position of each byte that may begin a site's opcode, and with the site's trap.
-fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8)) {
+/// Calls `visit` with the position of each byte that may begin a site's opcode, the site's trap, and whether it
+/// reads the time-stamp counter.
+fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8, bool)) {
     const BLOCK: usize = 256;
     let mut bytes = Vec::new();
     for base in range.clone().step_by(CHUNK_BYTES as usize) {
@@ -192,17 +231,20 @@ fn for_each_match(code: Reader, range: Range<u64>, mut visit: impl FnMut(u64, u8
             let end = len.min(start + BLOCK);
             // Branch-free so that it vectorizes. Almost no block has a match.
             let has_match = |any, (&a, &b): (&u8, &u8)| {
-                any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0xc7))) | ((a == 0xf3) & (b == 0x90))
+                any | ((a == 0x0f) & ((b == 0xa2) | (b == 0x01) | (b == 0x31) | (b == 0xc7)))
+                    | ((a == 0xf3) & (b == 0x90))
             };
             if !bytes[start..end].iter().zip(&bytes[start + 1..]).fold(false, has_match) {
                 continue;
             }
             for at in start..end {
                 match bytes[at..] {
-                    [0x0f, 0xa2, ..] => visit(base + at as u64, CPUID),
-                    [0xf3, 0x90, ..] => visit(base + at as u64, PAUSE),
-                    [0x0f, 0x01, 0xd0, ..] => visit(base + at as u64, XGETBV),
-                    [0x0f, 0xc7, 0xf0..=0xff, ..] => visit(base + at as u64, RANDOM),
+                    [0x0f, 0xa2, ..] => visit(base + at as u64, CPUID, false),
+                    [0xf3, 0x90, ..] => visit(base + at as u64, PAUSE, false),
+                    [0x0f, 0x31, ..] => visit(base + at as u64, RDTSC, true),
+                    [0x0f, 0x01, 0xf9 | 0xfd, ..] => visit(base + at as u64, SYSTEM, true),
+                    [0x0f, 0x01, 0xd0, ..] => visit(base + at as u64, SYSTEM, false),
+                    [0x0f, 0xc7, 0xf0..=0xff, ..] => visit(base + at as u64, RANDOM, false),
                     _ => {}
                 }
             }
@@ -223,29 +265,40 @@ pub(crate) fn straight_line(code: Reader, entry: u64) -> Range<u64> {
     entry..entry + end as u64
 }
 
-/// Returns the sites whose opcode starts in `range`, in ascending order. `code` may also be read around that range.
+/// Returns the sites whose opcode starts in `range`. `code` may also be read around that range.
 /// `boundary_before` returns the position of an instruction from which only instructions lead to a position, if one is
 /// known.
-pub(crate) fn find_sites(code: Reader, range: Range<u64>, boundary_before: impl Fn(u64) -> Option<u64>) -> Vec<Site> {
-    let (mut sites, mut cursor, mut judged) = (Vec::new(), 0, (0, 0));
-    for_each_match(code, range, |opcode, trap| {
+pub(crate) fn find_sites(
+    code: Reader,
+    range: Range<u64>,
+    faulting: Faulting,
+    boundary_before: impl Fn(u64) -> Option<u64>,
+) -> Sites {
+    let (mut patches, mut needs_faulting, mut cursor, mut judged) = (Vec::new(), faulting.is_required, 0, (0, 0));
+    for_each_match(code, range, |opcode, trap, reads_counter| {
+        let can_fault = reads_counter || trap == CPUID && faulting.covers_cpuid;
+        if can_fault && needs_faulting {
+            return;
+        }
         let exact = boundary_before(opcode).and_then(|start| {
             cursor = cursor.max(start);
             is_site_after(code, &mut cursor, opcode)
         });
         // A `pause` that is missed costs only time, so it is never guessed.
-        let is_site = exact.or((trap == PAUSE).then_some(false)).unwrap_or_else(|| {
+        let is_site = exact.or((trap == PAUSE).then_some(false)).or_else(|| {
             let chunk = opcode / CHUNK_BYTES;
             judged = (chunk, if judged.0 == chunk { judged.1 + 1 } else { 1 });
-            judged.1 <= MAX_JUDGED_PER_CHUNK && {
-                let (mut context, before) = ([0; 2 * CONTEXT_BYTES], opcode.min(CONTEXT_BYTES as u64));
-                code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
-                is_site_in_context(&context)
-            }
+            // Matches that faulting can cover must leave the other half of the limit to those that it cannot.
+            (judged.1 <= MAX_JUDGED_PER_CHUNK >> u8::from(can_fault)).then_some(())?;
+            let (mut context, before) = ([0; 2 * CONTEXT_BYTES], opcode.min(CONTEXT_BYTES as u64));
+            code(opcode - before, &mut context[CONTEXT_BYTES - before as usize..]);
+            is_site_in_context(&context)
         });
-        sites.extend(is_site.then_some(Site { position: opcode + 1, trap }));
+        needs_faulting |= can_fault && is_site.is_none();
+        patches.extend((is_site == Some(true)).then_some((Site { position: opcode + 1, trap }, can_fault)));
     });
-    sites
+    patches.retain(|(_, can_fault)| !(needs_faulting && *can_fault));
+    Sites { patches: patches.into_iter().map(|(site, _)| site).collect(), needs_faulting }
 }
 
 /// Returns a reader that takes the bytes in `range` from `inside`, and the others from `outside`.
@@ -281,8 +334,8 @@ mod tests {
     use super::*;
 
     fn positions(code: &[u8], function: Option<u64>) -> Vec<u64> {
-        let sites = find_sites(&slice_reader(code), 0..code.len() as u64, |_| function);
-        sites.iter().map(|site| site.position).collect()
+        let sites = find_sites(&slice_reader(code), 0..code.len() as u64, Faulting::default(), |_| function);
+        sites.patches.iter().map(|site| site.position).collect()
     }
 
     #[test]
@@ -291,6 +344,31 @@ mod tests {
         let code = [0xb8, 0x0f, 0xa2, 0, 0, 0x0f, 0xa2, 0x48, 0x0f, 0xc7, 0xf0, 0xc3];
         assert_eq!(positions(&code, Some(0)), [6, 9]);
         assert_eq!(straight_line(&slice_reader(&code), 0), 0..11);
+    }
+
+    #[test]
+    fn faulting_is_needed_only_for_a_match_that_cannot_be_decoded() {
+        // `jne .+0x11; xor %eax, %eax; rdtsc; rdtscp; cpuid; ret`
+        let code = [0x75, 0x0f, 0x31, 0xc0, 0x0f, 0x31, 0x0f, 0x01, 0xf9, 0x0f, 0xa2, 0xc3];
+        let search = |start, covers_cpuid, function| {
+            let faulting = Faulting { covers_cpuid, is_required: false };
+            let sites = find_sites(&slice_reader(&code), start..code.len() as u64, faulting, |_| function);
+            (sites.patches.len(), sites.needs_faulting)
+        };
+        assert_eq!(positions(&code, Some(0)), [5, 7, 10]);
+        assert_eq!([search(0, true, Some(0)), search(0, false, None)], [(3, false), (0, true)]);
+        assert_eq!([search(9, true, None), search(9, false, None)], [(0, true), (0, false)]);
+    }
+
+    #[test]
+    fn rdtsc_after_data_is_patched_or_left_to_faulting() {
+        // `rdtsc; shl $32, %rdx; or %rdx, %rax; ret`
+        let function = [0x0f, 0x31, 0x48, 0xc1, 0xe2, 0x20, 0x48, 0x09, 0xd0, 0xc3];
+        for (len, byte) in (0..40).flat_map(|len| [0, 0x90, 0xcc, 0xff].map(|byte| (len, byte))) {
+            let code = [&function[2..].repeat(20)[..], &vec![byte; len], &function].concat();
+            let sites = find_sites(&slice_reader(&code), 0..code.len() as u64, Faulting::default(), |_| None);
+            assert!(sites.needs_faulting || sites.patches.len() == 1, "after {len} bytes {byte:#x}");
+        }
     }
 
     #[test]

@@ -345,17 +345,22 @@ impl Core {
             }
             RunState::Blocked | RunState::Running => {}
         }
+        // The clients can work meanwhile if the next thread computes, or is the last that has work.
+        let is_end_of_batch = || {
+            self.os.current_task() != self.last_task
+                && (self.is_cpu_bound() || self.state == RunState::Running && !self.os.has_pending_work())
+        };
         let should_flush = !self.outputs.is_empty()
             && (self.outputs.len() >= MAX_OUTPUTS
                 || self.platform.steps.0 - self.first_output_step >= MAX_OUTPUT_DELAY_STEPS
-                || // The clients can work meanwhile if the next thread computes, or is the last that has work.
-self.os.current_task() != self.last_task && (self.is_cpu_bound() || self.state == RunState::Running && !self.os.has_pending_work()));
+                || is_end_of_batch());
         (should_flush || self.platform.steps >= until).then_some(RunnerStop::Limit)
     }
 
     /// Runs guest code to the next step and handles it. Returns `false` if the host process has interrupted it.
     fn run_guest(&mut self, until: Icount) -> bool {
         self.platform.refresh_mappings();
+        self.platform.refresh_faulting();
         self.platform.load_fpstate();
         let reached = if self.detached.is_empty() { None } else { self.take_detached() };
         if reached.is_some() {

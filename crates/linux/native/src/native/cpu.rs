@@ -25,7 +25,7 @@ pub(crate) struct Cpu {
     entries: Vec<CpuidEntry>,
     /// The XSAVE state components in signal frames.
     components: u64,
-    /// The host makes `cpuid` fault, so the guest's code holds it unpatched.
+    /// The host can make `cpuid` fault, so the guest's code may hold it unpatched.
     has_cpuid_faulting: bool,
 }
 

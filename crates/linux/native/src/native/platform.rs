@@ -96,8 +96,10 @@ pub(crate) struct Platform {
     /// Copy-on-write has been used, by a second address space or by a private file mapping.
     has_shared_pages: bool,
     has_several_spaces: bool,
-    /// The host traps `cpuid`, so it is not patched.
+    /// The host can trap `cpuid`.
     has_cpuid_faulting: bool,
+    /// Some code may contain `rdtsc` or `cpuid` without a patch.
+    needs_faulting: bool,
     /// The step after which a scan last changed code.
     patched_at: Option<Icount>,
     /// File offsets of destroyed objects, for reuse.
@@ -145,6 +147,7 @@ impl Platform {
             has_shared_pages: false,
             has_several_spaces: false,
             has_cpuid_faulting,
+            needs_faulting: false,
             patched_at: None,
             free_objects: Vec::new(),
             object_slots_used: 0,

@@ -51,7 +51,7 @@ pub(crate) fn serve(args: &[OsString], index: usize, root_bytes: u64) -> io::Res
         }
     } else {
         vectors::limit_components(worker.mailbox.get(Word::Components).into());
-        root.and_then(|_| enter_sandbox(worker.mailbox.get(Word::CpuidFaulting) != 0)).map_err(io::Error::other)?;
+        root.and_then(|_| enter_sandbox()).map_err(io::Error::other)?;
         worker.mailbox.set(Word::Workers, index as u32 + 1);
         worker.wait_for_token();
     }
@@ -246,8 +246,7 @@ impl Worker {
         }
         vectors::limit_components(cpu.components());
         self.mailbox.set(Word::Components, cpu.components() as u32);
-        self.mailbox.set(Word::CpuidFaulting, cpu.has_cpuid_faulting().into());
-        enter_sandbox(cpu.has_cpuid_faulting())
+        enter_sandbox()
     }
 }
 
@@ -267,12 +266,12 @@ fn map_memory(file: &std::fs::File, root_bytes: u64) -> Result<MappedRootImage, 
     MappedRootImage::new(file, root_bytes).map_err(with_context("cannot map the root image"))
 }
 
-fn enter_sandbox(traps_cpuid: bool) -> Result<(), String> {
+fn enter_sandbox() -> Result<(), String> {
     if !enter::install_context() {
         return Err(
             "the host does not support FSGSBASE\nhint: use Linux 5.9 or later on a CPU from 2013 or later".into()
         );
     }
     code::initialize();
-    sandbox::confine(traps_cpuid).map_err(with_context("cannot sandbox the guest process"))
+    sandbox::confine().map_err(with_context("cannot sandbox the guest process"))
 }

@@ -29,6 +29,7 @@ const TESTS: &[Test] = &[
     ("map_sync", syscall_case),
     ("trunc_readonly", syscall_case),
     ("rwf_append", syscall_case),
+    ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
     ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
@@ -109,6 +110,16 @@ fn syscall_case(name: &str, directory: &Path) {
     let host = Command::new(&program).arg(name).current_dir(&work_dir).output().expect("run the program on the host");
     assert!(host.status.success(), "the test program fails on the host's kernel: {host:?}");
     assert_eq!(run(&mut create_machine(&program, &[name]), END, u64::MAX), (String::new(), Some(0)));
+}
+
+fn time_stamps_are_virtual_in_all_code(_: &str, directory: &Path) {
+    let program = compile(directory, "tests/guest/time_stamps.c", &["-Wl,--eh-frame-hdr"]);
+    let status = |kind| run(&mut create_machine(&program, &[kind]), END, 50).1;
+    for kind in ["file", "generated", "shared", "rewritten", "proc", "children"] {
+        assert_eq!(status(kind), Some(0), "{kind}");
+    }
+    // Only faulting would trap a jump into an operand.
+    assert_eq!(status("operand"), Some(1), "an ordinary program must run without faulting");
 }
 
 /// Creates a machine that makes 3,000 random syscalls.

@@ -206,7 +206,8 @@ pub(super) fn computation_is_measured_in_cpu_time(_: &str, directory: &Path) {
 /// At a shutdown, an init system signals every process. The machine must survive that, so that it can hand over.
 pub(super) fn termination_signals_reach_starting_workers(_: &str, directory: &Path) {
     let (mut machine, parent) = (machine(directory, "ring"), format!("PPid:\t{}\n", std::process::id()));
-    let is_child = |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
+    let is_child =
+        |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|it| it.contains(&parent));
     // On one CPU, a new worker has hardly run when the run that has spawned it returns.
     let (allowed, mut one) = (sched_getaffinity(None).expect("read the affinity"), CpuSet::new());
     one.set(sched_getcpu());

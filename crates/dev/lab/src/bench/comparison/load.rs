@@ -140,6 +140,7 @@ impl Clients<'_> {
         });
         ready.with_context(|| format!("the server is not ready: {last_error}"))?;
         self.run(row.prepare, 1)?;
+        self.server.wait_for_replay(TIMEOUT)?;
         let mut background = Group::create(scratch, "background")?;
         if !row.background.is_empty() {
             let arguments = self.arguments(row.background, 1);

@@ -220,6 +220,18 @@ impl Server {
         Ok(self.launcher.replica("primary").status()?.role == pollux_api::Role::Primary)
     }
 
+    /// Waits until the backup, if there is one, has replayed what the server has done so far.
+    pub fn wait_for_replay(&self, timeout: Duration) -> Result<()> {
+        if self.groups[1].children.is_empty() {
+            return Ok(());
+        }
+        let time_ns = |name| anyhow::Ok(self.launcher.replica(name).status()?.machine.time_ns);
+        // A replica updates its status ten times a second.
+        std::thread::sleep(Duration::from_millis(200));
+        let end_ns = time_ns("primary")?;
+        wait_until(timeout, || Ok((time_ns("backup")? >= end_ns).then_some(()))).context("the backup lags")
+    }
+
     /// Returns the CPU time of the primary and the backup so far, in µs.
     pub fn cpu_us(&self) -> Result<[f64; 2]> {
         let relay_us = self.model.as_ref().map_or(Ok(0.0), Model::cpu_us)?;

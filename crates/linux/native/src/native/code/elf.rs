@@ -4,7 +4,7 @@
 //!
 //! Source: elf(5); Linux Standard Base Core Specification 5.0, section 10.6, "Exception Frames".
 
-use super::{Reader, Site, find_sites, overlay};
+use super::{Faulting, Reader, Sites, find_sites, overlay};
 use object::elf::{FileHeader64, PT_GNU_EH_FRAME, PT_LOAD, ProgramHeader64, SHF_EXECINSTR, SectionHeader64};
 use object::pod::Pod;
 use object::read::elf::{FileHeader, ProgramHeader, SectionHeader};
@@ -76,7 +76,12 @@ impl Functions<'_> {
 /// Returns `None` if that part holds no code.
 ///
 /// All of `mapped` counts as one executable section if the file has no section headers.
-pub(crate) fn find_sites_in_file(file: Reader, memory: Reader, mapped: Range<u64>) -> Option<Vec<Site>> {
+pub(crate) fn find_sites_in_file(
+    file: Reader,
+    memory: Reader,
+    mapped: Range<u64>,
+    faulting: Faulting,
+) -> Option<Sites> {
     let header = read::<FileHeader64<LE>>(file, 0)?;
     let functions =
         Functions { file, segments: read_table(file, header.e_phoff(LE), header.e_phnum(LE).min(MAX_PROGRAM_HEADERS)) };
@@ -92,8 +97,10 @@ pub(crate) fn find_sites_in_file(file: Reader, memory: Reader, mapped: Range<u64
         let range = offset.max(searched)..offset.saturating_add(len).min(mapped.end);
         if !range.is_empty() {
             searched = range.end;
-            let found = find_sites(&code, range, |offset| functions.start_of(offset));
-            sites.get_or_insert_with(Vec::new).extend(found.into_iter().filter(|site| site.position < mapped.end));
+            let found = find_sites(&code, range, faulting, |offset| functions.start_of(offset));
+            let sites = sites.get_or_insert_with(Sites::default);
+            sites.needs_faulting |= found.needs_faulting;
+            sites.patches.extend(found.patches.into_iter().filter(|site| site.position < mapped.end));
         }
     }
     sites

@@ -172,6 +172,7 @@ impl Core {
         let (thread, next) = (self.detached.get_mut(&task)?, self.platform.other_worker(holder));
         thread.worker = thread.worker.filter(|_| next.is_some() && !thread.is_attached);
         self.platform.set_worker_detached(thread.worker?, true);
+        self.platform.refresh_faulting();
         self.platform.unload_fpstate();
         let vectors = self.platform.saved_fpstate(task).clone();
         Some((next?, BackgroundThread { regs: thread.regs, countdown: thread.countdown, vectors }))
@@ -241,6 +242,7 @@ impl Core {
         if !self.is_mid_step || self.regs.general[FLAGS] & TRAP_FLAG != 0 || !self.platform.is_mapped_here() {
             return None;
         }
+        self.platform.refresh_faulting();
         self.platform.load_fpstate();
         for len in 1..=TRACE_LENGTHS[TRACE_LENGTHS.len() - 1] {
             let (pc, mut code) = (self.regs.pc, [0; MAX_INSTRUCTION_BYTES]);

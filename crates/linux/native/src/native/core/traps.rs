@@ -1,7 +1,7 @@
 //! Trap handling: emulates non-deterministic instructions and turns other traps into guest faults.
 
 use super::{Core, RAX, RSP};
-use crate::native::code::{CPUID, PAUSE, RANDOM, XGETBV};
+use crate::native::code::{CPUID, PAUSE, RANDOM, RDTSC, SYSTEM};
 use crate::native::sys::enter::{GENERAL_PROTECTION, PAGE_FAULT, Trap};
 use pollux_libos::{Access, Backend, Fault, FaultKind};
 
@@ -99,20 +99,22 @@ impl Core {
         let (time, general) = (self.platform.now().0, &mut self.regs.general);
         match (trap_number, code) {
             // `rdtsc` and `rdtscp` return virtual time in nanoseconds.
-            (GENERAL_PROTECTION, [0x0f, 0x31, ..]) => (general[RAX], general[RDX]) = (time & 0xffff_ffff, time >> 32),
-            (GENERAL_PROTECTION, [0x0f, 0x01, 0xf9, ..]) => {
+            (GENERAL_PROTECTION, [0x0f, 0x31 | RDTSC, ..]) => {
+                (general[RAX], general[RDX]) = (time & 0xffff_ffff, time >> 32)
+            }
+            (GENERAL_PROTECTION, [0x0f, 0x01 | SYSTEM, 0xf9, ..]) => {
                 (general[RAX], general[RDX], general[RCX]) = (time & 0xffff_ffff, time >> 32, 0)
             }
-            (INVALID_OPCODE, [0x0f, CPUID, ..]) | (GENERAL_PROTECTION, [0x0f, 0xa2, ..]) => {
+            (GENERAL_PROTECTION, [0x0f, 0xa2 | CPUID, ..]) => {
                 let result = self.cpu.lookup(general[RAX] as u32, general[RCX] as u32);
                 [general[RAX], general[RBX], general[RCX], general[RDX]] = result.map(u64::from);
             }
-            (INVALID_OPCODE, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),
-            (INVALID_OPCODE, [0x0f, XGETBV, 0xd0, ..]) => (general[RAX], general[RDX]) = (self.cpu.components(), 0),
+            (GENERAL_PROTECTION, [PAUSE, ..]) if prefixes == [0xf3] => return Some((2, true)),
+            (GENERAL_PROTECTION, [0x0f, SYSTEM, 0xd0, ..]) => (general[RAX], general[RDX]) = (self.cpu.components(), 0),
             (INVALID_OPCODE, [0x0f, RANDOM, modrm @ 0xf0..=0xff, ..]) => self.emulate_rdrand(prefixes, *modrm),
             _ => return None,
         }
-        Some((prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | CPUID) { 2 } else { 3 }, false))
+        Some((prefixes.len() as u64 + if matches!(code[1], 0x31 | 0xa2 | RDTSC | CPUID) { 2 } else { 3 }, false))
     }
 
     /// Emulates `rdrand` and `rdseed` from the machine's seed, and `rdpid`, which shares their opcode.

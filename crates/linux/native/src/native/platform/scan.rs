@@ -3,9 +3,14 @@
 //! An ELF file is scanned when it is mapped as executable. Any other region is scanned at its first instruction fetch,
 //! and again after its protection has changed from writable to executable. Shared mappings are never patched, since that
 //! would change their file.
+//!
+//! The CPU can also trap `rdtsc` and `cpuid` itself (*faulting*). The host's kernel then writes a control register at each
+//! switch to or from a worker, which in a VM costs several times as much as the switch. Faulting therefore starts only
+//! when code may run in which a scan can have missed these instructions. The guest cannot tell when that is.
 
 use super::{Platform, Region, to_oom};
-use crate::native::code::{self, Site};
+use crate::native::code::{self, Faulting};
+use crate::native::sys::sandbox;
 use pollux_libos::{AddressSpaceId, Backend, FileReader, OutOfMemory, Protection};
 use std::cell::RefCell;
 use std::ops::Range;
@@ -20,8 +25,12 @@ impl Region {
 }
 
 impl Platform {
-    fn needs_patch(&self, site: &Site) -> bool {
-        site.trap != code::CPUID || !self.has_cpuid_faulting
+    /// Enables faulting in this process if the machine needs it. Call it before guest code runs.
+    #[inline]
+    pub(crate) fn refresh_faulting(&self) {
+        if self.needs_faulting {
+            sandbox::enable_faulting(self.has_cpuid_faulting);
+        }
     }
 
     /// Implements [`Backend::prepare_elf_code`].
@@ -36,6 +45,7 @@ impl Platform {
             return Ok(());
         }
         let to_addr = |offset: u64| range.start + (offset - file_offset);
+        let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required: false };
         let (platform, read_file) = (RefCell::new(&mut *self), RefCell::new(read_file));
         let sites = code::elf::find_sites_in_file(
             &|offset, to| {
@@ -44,10 +54,13 @@ impl Platform {
             },
             &|offset, to| platform.borrow_mut().read(space, to_addr(offset), to).unwrap_or_else(|_| to.fill(0)),
             file_offset..file_offset + (range.end - range.start),
+            faulting,
         );
+        let is_writable = self.regions(space)?.overlapping(range.clone()).any(|(_, region)| region.protection.write);
+        self.needs_faulting |= is_writable || sites.as_ref().is_none_or(|sites| sites.needs_faulting);
         // Anything that the program has put there is scanned when it runs.
         let Some(sites) = sites else { return Ok(()) };
-        for site in sites.iter().filter(|site| self.needs_patch(site)) {
+        for site in sites.patches {
             let addr = to_addr(site.position);
             let (found, region) = self.regions_of(space).and_then(|regions| regions.get(addr)).ok_or(OutOfMemory)?;
             self.ram.write(region.offset + (addr - found.start), &[site.trap]).map_err(to_oom)?;
@@ -107,12 +120,14 @@ impl Platform {
         let extents =
             if region.object.is_none() { self.ram.data_ranges(region.file_range(&range)) } else { Vec::new() };
         let to_addr = |offset| range.start + (offset - region.offset);
+        let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required: true };
         let sites = extents.into_iter().flat_map(|extent| {
-            code::find_sites(&code, to_addr(extent.start)..to_addr(extent.end), |at| {
+            code::find_sites(&code, to_addr(extent.start)..to_addr(extent.end), faulting, |at| {
                 known.contains(&at).then_some(known.start)
             })
+            .patches
         });
-        let sites: Vec<_> = sites.filter(|site| self.needs_patch(site)).collect();
+        let sites: Vec<_> = sites.collect();
         drop(code);
         let is_patched = sites.iter().all(|site| {
             let offset = region.offset + (site.position - range.start);
@@ -125,6 +140,7 @@ impl Platform {
     }
 
     fn allow_execution(&mut self, range: Range<u64>, region: Region) -> bool {
+        self.needs_faulting = true;
         let region = Region { is_scanned: true, ..region };
         self.regions(self.space).map(|regions| regions.insert(range.clone(), region)).is_ok()
             && self.map_region(self.space, &range, &region).is_ok()

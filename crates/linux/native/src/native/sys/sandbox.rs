@@ -17,6 +17,7 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     // A debug build of the standard library checks a descriptor before it closes it.
     #[cfg(debug_assertions)]
     libc::SYS_fcntl,
+    libc::SYS_futex,
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_pread64,
@@ -29,7 +30,6 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_mremap,
     libc::SYS_madvise,
     libc::SYS_brk,
-    libc::SYS_futex,
     libc::SYS_rt_sigreturn,
     libc::SYS_rt_sigprocmask,
     libc::SYS_sigaltstack,
@@ -43,7 +43,10 @@ const ALLOWED_SYSCALLS: &[i64] = &[
 
 /// `AUDIT_ARCH_X86_64`.
 const ARCH: u32 = 0xc000_003e;
-const PR_TSC_SIGSEGV: libc::c_ulong = 2;
+const ARCH_SET_CPUID: i32 = 0x1012;
+/// The syscalls that make `rdtsc` and `cpuid` fault, with their two arguments. No allowed syscall undoes them.
+const FAULTING_SYSCALLS: [(i64, [i32; 2]); 2] =
+    [(libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_SIGSEGV]), (libc::SYS_arch_prctl, [ARCH_SET_CPUID, 0])];
 /// Size of the alternate signal stack.
 const STACK_BYTES: usize = 64 << 10;
 /// Exit status after a crash outside guest code.
@@ -62,23 +65,25 @@ fn filter() -> Vec<libc::sock_filter> {
         k,
     };
     let field = |offset: usize| op(LOAD, offset as u32, 0, 0);
-    let allowed_count = ALLOWED_SYSCALLS.len() as u8;
+    let [trap, allow] = [libc::SECCOMP_RET_TRAP, libc::SECCOMP_RET_ALLOW].map(|action| op(RETURN, action, 0, 0));
     let mut program = vec![
         field(offset_of!(libc::seccomp_data, arch)),
-        op(EQUAL, ARCH, 0, allowed_count + 3),
+        op(EQUAL, ARCH, 0, 2),
         // The upper half of the instruction pointer distinguishes guest code from this process's code.
         field(offset_of!(libc::seccomp_data, instruction_pointer) + 4),
-        op(AT_LEAST, (GUEST.end >> 32) as u32, 0, allowed_count + 1),
+        op(AT_LEAST, (GUEST.end >> 32) as u32, 1, 0),
+        trap,
         field(offset_of!(libc::seccomp_data, nr)),
     ];
-    program.extend(
-        ALLOWED_SYSCALLS
-            .iter()
-            .zip((1..=allowed_count).rev())
-            .map(|(&syscall, skip)| op(EQUAL, syscall as u32, skip, 0)),
-    );
-    program.push(op(RETURN, libc::SECCOMP_RET_TRAP, 0, 0));
-    program.push(op(RETURN, libc::SECCOMP_RET_ALLOW, 0, 0));
+    program.extend(ALLOWED_SYSCALLS.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
+    for (syscall, [first, second]) in FAULTING_SYSCALLS {
+        let words =
+            [first as u32, 0, second as u32, 0].into_iter().zip((offset_of!(libc::seccomp_data, args)..).step_by(4));
+        let checks = Vec::from_iter(words.flat_map(|(word, offset)| [field(offset), op(EQUAL, word, 1, 0), trap]));
+        program.push(op(EQUAL, syscall as u32, 0, checks.len() as u8 + 1));
+        program.extend(checks.into_iter().chain([allow]));
+    }
+    program.push(trap);
     program
 }
 
@@ -86,21 +91,28 @@ fn check_result(result: i32) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Allows or forbids `cpuid` in this thread. Fails if the CPU cannot forbid it; see arch_prctl(2).
-fn allow_cpuid(is_allowed: bool) -> io::Result<()> {
-    const ARCH_SET_CPUID: libc::c_int = 0x1012;
-    // SAFETY: this changes only whether `cpuid` raises a signal.
-    check_result(unsafe { libc::syscall(libc::SYS_arch_prctl, ARCH_SET_CPUID, u64::from(is_allowed)) } as i32)
+/// Makes one of the [`FAULTING_SYSCALLS`], or its inverse. See prctl(2) and arch_prctl(2).
+fn set_faulting((syscall, [option, value]): (i64, [i32; 2])) -> io::Result<()> {
+    // SAFETY: this changes only whether an instruction raises a signal in this thread.
+    check_result(unsafe { libc::syscall(syscall, i64::from(option), i64::from(value), 0i64, 0i64, 0i64) } as i32)
+}
+
+/// Turns `rdtsc` and, if requested, `cpuid` into signals. Only the first call has an effect.
+pub(crate) fn enable_faulting(covers_cpuid: bool) {
+    static ONCE: std::sync::Once = std::sync::Once::new();
+    ONCE.call_once(|| {
+        let mut syscalls = FAULTING_SYSCALLS.into_iter().take(1 + usize::from(covers_cpuid));
+        syscalls.try_for_each(set_faulting).expect("the host's support was checked at the start");
+    });
 }
 
 /// Returns whether the host can make `cpuid` fault. Call it before [`confine`].
 pub(crate) fn supports_cpuid_faulting() -> bool {
-    allow_cpuid(true).is_ok()
+    set_faulting((libc::SYS_arch_prctl, [ARCH_SET_CPUID, 1])).is_ok()
 }
 
-/// Sandboxes this thread, and turns guest syscalls, faults, `rdtsc` and, if requested, `cpuid` into signals. Call it
-/// after [`enter::install_context`].
-pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
+/// Sandboxes this thread, and turns guest syscalls and faults into signals. Call it after [`enter::install_context`].
+pub(crate) fn confine() -> io::Result<()> {
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
     // SAFETY: the stack is leaked, and the handler has the signature that `SA_SIGINFO` requires.
@@ -122,11 +134,8 @@ pub(crate) fn confine(trap_cpuid: bool) -> io::Result<()> {
         }
     }
     exit_with_host_process()?;
-    // SAFETY: this only restricts the thread.
-    unsafe { check_result(libc::prctl(libc::PR_SET_TSC, PR_TSC_SIGSEGV, 0, 0, 0))? };
-    if trap_cpuid {
-        allow_cpuid(false)?;
-    }
+    // Fail now if `enable_faulting` would.
+    set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
     install_seccomp_filter()
 }
 
