@@ -48,7 +48,7 @@ pub(crate) enum Word {
     HostWaits,
     /// Whether the current run should end: 0, or a [`StopCause`].
     Stop,
-    /// The index of the worker that holds the token.
+    /// The index of the worker that holds the token, or gets it with the next request.
     Holder,
     /// The number of workers that have started.
     Workers,
@@ -90,18 +90,6 @@ fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Wakes the process that waits on `word`.
-pub(crate) fn wake(word: &AtomicU32) {
-    let _ = futex::wake(word, futex::Flags::empty(), 1);
-}
-
-/// Blocks until `is_ready` accepts the value of `word`.
-pub(crate) fn wait(word: &AtomicU32, is_ready: impl Fn(u32) -> bool) {
-    while let Some(value) = Some(word.load(SeqCst)).filter(|&value| !is_ready(value)) {
-        let _ = futex::wait(word, futex::Flags::empty(), value, None);
-    }
-}
-
 impl Mailbox {
     /// Maps the mailbox of a memory file.
     pub(crate) fn open(file: &File) -> io::Result<Self> {
@@ -128,6 +116,20 @@ impl Mailbox {
 
     pub(crate) fn is_in_state(&self, worker: usize, state: WorkerState) -> bool {
         self.state(worker).load(SeqCst) == state as u32
+    }
+
+    /// Wakes `worker` with the token.
+    pub(crate) fn give_token(&self, worker: usize) {
+        self.state(worker).store(WorkerState::HoldsToken as u32, SeqCst);
+        let _ = futex::wake(self.state(worker), futex::Flags::empty(), 1);
+    }
+
+    /// Blocks until `worker` has the token.
+    pub(crate) fn wait_for_token(&self, worker: usize) {
+        let word = self.state(worker);
+        while let Some(state) = Some(word.load(SeqCst)).filter(|&state| state != WorkerState::HoldsToken as u32) {
+            let _ = futex::wait(word, futex::Flags::empty(), state, None);
+        }
     }
 
     /// Returns a worker's PID. Only debuggers read it.

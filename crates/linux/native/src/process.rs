@@ -10,7 +10,7 @@
 
 use crate::ipc::{GUEST_PROCESS_ARG, GuestRequest, GuestResponse};
 use crate::machine::BuildError;
-use crate::mailbox::{self, MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
+use crate::mailbox::{MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
 use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -210,7 +210,7 @@ impl WorkerPool {
         self.timeouts = self.timeouts.map(|_| 0);
         self.mailbox.word(Word::Stop).store(0, Relaxed);
         self.mailbox.set(Word::Requests, self.requests);
-        mailbox::wake(self.mailbox.word(Word::Requests));
+        self.mailbox.give_token(self.holder());
         Ok(())
     }
 

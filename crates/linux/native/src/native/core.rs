@@ -316,15 +316,24 @@ impl Core {
                 self.tick();
                 continue;
             }
-            let worker = self.platform.assign_worker();
+            let worker = self.next_worker();
             if worker != self.platform.holder() {
-                self.platform.unload_fpstate();
                 return RunEnd::PassToken(worker);
             }
             if !self.run_guest(until) {
                 return RunEnd::Stop(RunnerStop::Limit);
             }
         }
+    }
+
+    /// Returns the worker that should hold the token, and prepares for passing it there.
+    pub(crate) fn next_worker(&mut self) -> usize {
+        let holder = self.platform.holder();
+        let worker = if self.state == RunState::Running { self.platform.assign_worker() } else { holder };
+        if worker != holder {
+            self.platform.unload_fpstate();
+        }
+        worker
     }
 
     /// Collects the outputs, and returns why the run ends here, if it does.

@@ -33,6 +33,14 @@ struct Worker {
     snapshot: u32,
 }
 
+/// How a worker gives the token up, and which worker gets it next.
+enum Release {
+    /// The host process passes it on with its next request.
+    Respond(GuestResponse, usize),
+    /// The run continues there. This worker continues the detached thread, if there is one.
+    Pass(usize, Option<Box<BackgroundThread>>),
+}
+
 /// Runs the worker `index`. Returns only after an error.
 pub(crate) fn serve(args: &[OsString], index: usize, root_bytes: u64) -> io::Result<()> {
     let has_fixed_address = disable_aslr(args);
@@ -42,36 +50,40 @@ pub(crate) fn serve(args: &[OsString], index: usize, root_bytes: u64) -> io::Res
     let mut worker = Worker { index, mailbox: Mailbox::open(file)?, has_fixed_address, snapshot: 0 };
     let root = map_memory(file, root_bytes);
     if index == 0 {
+        worker.wait_for_token();
         let request = worker.receive()?;
         let response = root.and_then(|root| worker.start(request, root));
         worker.mailbox.set(Word::Workers, 1);
         match response {
-            Ok(response) => worker.respond(&response)?,
-            Err(reason) => return worker.respond(&GuestResponse::Rejected { reason }),
+            Ok(response) => worker.respond(response, index)?,
+            Err(reason) => return worker.respond(GuestResponse::Rejected { reason }, index),
         }
     } else {
         vectors::limit_components(worker.mailbox.get(Word::Components).into());
         root.and_then(|_| enter_sandbox()).map_err(io::Error::other)?;
         worker.mailbox.set(Word::Workers, index as u32 + 1);
-        worker.wait_for_token();
     }
     loop {
-        let (next, background) = worker.serve_requests(heap::root().ok_or(io::ErrorKind::InvalidData)?)?;
-        worker.pass_token(next, background)?;
         worker.wait_for_token();
+        match worker.use_token(heap::root().ok_or(io::ErrorKind::InvalidData)?)? {
+            Release::Respond(response, next) => worker.respond(response, next)?,
+            Release::Pass(next, background) => worker.pass_token(next, background)?,
+        }
     }
 }
 
 impl Worker {
     fn receive(&mut self) -> io::Result<GuestRequest> {
-        let responses = self.mailbox.get(Word::Responses);
-        mailbox::wait(self.mailbox.word(Word::Requests), |requests| requests != responses);
         let _ = self.mailbox.word(Word::Stop).compare_exchange(StopCause::Timeout as u32, 0, SeqCst, SeqCst);
         self.mailbox.read(None)
     }
 
-    fn respond(&mut self, response: &GuestResponse) -> io::Result<()> {
-        self.mailbox.write(None, response)?;
+    fn respond(&mut self, response: GuestResponse, next: usize) -> io::Result<()> {
+        self.mailbox.write(None, &response)?;
+        // Parts of it are in the heap, which only the holder of the token may change.
+        drop(response);
+        self.mailbox.state(self.index).store(WorkerState::Waiting as u32, SeqCst);
+        self.mailbox.set(Word::Holder, next as u32);
         self.mailbox.set(Word::Responses, self.mailbox.get(Word::Requests));
         self.wake_host();
         Ok(())
@@ -85,13 +97,12 @@ impl Worker {
     }
 
     /// Gives the token to the worker `next`, and then runs `background` until it stops.
-    fn pass_token(&mut self, next: usize, background: Option<BackgroundThread>) -> io::Result<()> {
+    fn pass_token(&mut self, next: usize, background: Option<Box<BackgroundThread>>) -> io::Result<()> {
         let state = if background.is_some() { WorkerState::Computing } else { WorkerState::Waiting };
         enter::clear_exit_request();
         self.mailbox.state(self.index).store(state as u32, SeqCst);
         self.mailbox.set(Word::Holder, next as u32);
-        self.mailbox.state(next).store(WorkerState::HoldsToken as u32, SeqCst);
-        mailbox::wake(self.mailbox.state(next));
+        self.mailbox.give_token(next);
         if let Some(thread) = background {
             self.mailbox.write(Some(self.index), &thread.run())?;
             self.mailbox.state(self.index).store(WorkerState::Arrived as u32, SeqCst);
@@ -101,7 +112,7 @@ impl Worker {
     }
 
     fn wait_for_token(&mut self) {
-        mailbox::wait(self.mailbox.state(self.index), |state| state == WorkerState::HoldsToken as u32);
+        self.mailbox.wait_for_token(self.index);
         self.set_snapshot(self.mailbox.get(Word::Snapshot));
     }
 
@@ -112,27 +123,30 @@ impl Worker {
         }
     }
 
-    /// Continues the run in progress, and serves requests until another worker must take the token.
-    fn serve_requests(&mut self, core: &mut Core) -> io::Result<(usize, Option<BackgroundThread>)> {
-        loop {
-            let count = self.mailbox.get(Word::Workers) as usize;
-            with_machine_heap(|| core.set_workers(self.index, count.min(mailbox::MAX_WORKERS)));
-            if core.is_running() {
-                let mut report = match with_machine_heap(|| core.run(|| self.mailbox.get(Word::Stop) != 0)) {
-                    RunEnd::PassToken(next) => return Ok((next, None)),
-                    RunEnd::Detach => match with_machine_heap(|| core.take_background_thread()) {
-                        Some((next, thread)) => return Ok((next, Some(thread))),
-                        None => continue,
-                    },
-                    RunEnd::Stop(reason) => core.report(reason),
-                };
-                report.needs_worker &= self.has_fixed_address;
-                self.respond(&GuestResponse::Ran(report))?;
-            }
+    /// Continues the run in progress, or else serves the next request.
+    fn use_token(&mut self, core: &mut Core) -> io::Result<Release> {
+        let count = self.mailbox.get(Word::Workers) as usize;
+        with_machine_heap(|| core.set_workers(self.index, count.min(mailbox::MAX_WORKERS)));
+        if !core.is_running() {
             let request = self.receive()?;
             self.collect_arrivals(core)?;
             if let Some(response) = self.handle(core, request)? {
-                self.respond(&response)?;
+                return Ok(Release::Respond(response, self.index));
+            }
+        }
+        loop {
+            match with_machine_heap(|| core.run(|| self.mailbox.get(Word::Stop) != 0)) {
+                RunEnd::PassToken(next) => return Ok(Release::Pass(next, None)),
+                RunEnd::Detach => {
+                    if let Some((next, thread)) = with_machine_heap(|| core.take_background_thread()) {
+                        return Ok(Release::Pass(next, Some(Box::new(thread))));
+                    }
+                }
+                RunEnd::Stop(reason) => {
+                    let (next, mut report) = (with_machine_heap(|| core.next_worker()), core.report(reason));
+                    report.needs_worker &= self.has_fixed_address;
+                    return Ok(Release::Respond(GuestResponse::Ran(report), next));
+                }
             }
         }
     }
