@@ -320,6 +320,21 @@ fn backup_with_different_output_leaves() {
     wait_for_role(dir, "vm", Role::Unprotected);
 }
 
+#[test]
+fn replay_with_different_output_fails() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (dir, log) = (temp.path(), path_in(temp.path(), "recording"));
+    let program = compile_with_libc(dir, "random", UNTRAPPED_RDRAND).display().to_string();
+    let console = format!("--console=file={}", path_in(dir, "console"));
+    let args = strings(&["debug", "record", "--log", &log, &console, "--", &program]);
+    let mut recorder = spawn(dir, "recorder", &[], &args);
+    eventually("the program has written", || dir.join("console").metadata().ok().filter(|file| file.len() > 0));
+    recorder.signal(Signal::TERM);
+    recorder.wait(TIMEOUT).expect("the recorder exits");
+    let (status, output) = pollux(dir, &["debug", "replay", "--quiet", &log]);
+    assert!(status == Some(71) && output.contains("output 1 (console output of 8 bytes"), "{output}");
+}
+
 /// Answers each byte on port 7000 with the wall clock, as a `struct timespec`. It has no timers.
 const CLOCK_SERVER: &str = r#"
 #include <netinet/in.h>

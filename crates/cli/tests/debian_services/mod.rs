@@ -200,10 +200,11 @@ fn soak_services_replay_on_another_core_with_more_workers() {
             let mut replay =
                 spawn(test_case.dir, "replay", &last_cpu, &strings(&["debug", "replay", "--quiet", "--json", &log]));
             assert!(replay.wait(TIMEOUT).is_some_and(|status| status.success()), "{}", replay.log());
-            let [steps, inputs, digests] = ["\"icount\"", "\"inputs\"", "\"digests_equal\""]
-                .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("the value is a number"));
-            assert!(digests >= steps / DIGEST_STEPS, "{}", replay.log());
-            format!("{steps} | {inputs} | {digests}")
+            let [steps, inputs, digests, hashes] =
+                ["\"icount\"", "\"inputs\"", "\"digests_equal\"", "\"output_hashes_equal\""]
+                    .map(|key| connection::number_after(replay.log().as_bytes(), key).expect("the value is a number"));
+            assert!(digests >= steps / DIGEST_STEPS && hashes > 0, "{}", replay.log());
+            format!("{steps} | {inputs} | {digests} | {hashes}")
         },
     );
 }

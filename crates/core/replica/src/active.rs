@@ -435,7 +435,7 @@ impl<M: Replayable> Active<M> {
             break;
         }
         if let Some(hash) = self.machine.take_output_hash() {
-            self.protocol.append_record(self.machine.icount(), RecordBody::OutputHash(hash));
+            self.log_and_apply(io, RecordBody::OutputHash(hash));
         }
         if self.machine.reboot_count() != self.reboot_count {
             self.reboot_count = self.machine.reboot_count();

@@ -2,7 +2,7 @@
 //!
 //! Each record is applied at its *icount*: the number of steps (instructions or syscalls) that the machine has
 //! executed. This works like a backup's replay ([`crate::standby`]): it applies inputs at the same icounts and checks
-//! the same state digests, but without a protocol, disks or a peer.
+//! the same state digests and output hashes, but without a protocol, disks or a peer.
 
 use crate::divergence::compare;
 use crate::host_io::Divergence;
@@ -19,9 +19,20 @@ pub const DEFAULT_SLICE_STEPS: u64 = 10_000_000;
 pub struct Replay<M> {
     machine: M,
     slice_steps: u64,
-    digests_matched: u64,
-    records_applied: u64,
-    inputs_applied: u64,
+    counts: ReplayCounts,
+}
+
+/// What a replay has applied, and what it has found equal to the recording.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplayCounts {
+    /// Records of any kind.
+    pub records: u64,
+    /// Records that are inputs of the machine.
+    pub inputs: u64,
+    /// State digests that matched.
+    pub digests: u64,
+    /// Output hashes that matched. Only native workloads have them.
+    pub output_hashes: u64,
 }
 
 /// The result of [`Replay::step`].
@@ -38,7 +49,7 @@ pub enum ReplayProgress {
 impl<M: Replayable> Replay<M> {
     /// Starts a replay from the current state of `machine`.
     pub fn new(machine: M) -> Self {
-        Self { machine, slice_steps: DEFAULT_SLICE_STEPS, digests_matched: 0, records_applied: 0, inputs_applied: 0 }
+        Self { machine, slice_steps: DEFAULT_SLICE_STEPS, counts: ReplayCounts::default() }
     }
 
     /// Sets the number of steps that one call executes before it returns.
@@ -59,7 +70,7 @@ impl<M: Replayable> Replay<M> {
         if !self.run_towards(record.icount, record, outputs)? {
             return Ok(ReplayProgress::Running);
         }
-        self.records_applied += 1;
+        self.counts.records += 1;
         let applied = self.apply(record);
         while let Some(output) = self.machine.take_output() {
             outputs.push(output);
@@ -96,7 +107,7 @@ impl<M: Replayable> Replay<M> {
     fn apply(&mut self, record: &Record) -> Result<ReplayProgress, Divergence> {
         match &record.body {
             RecordBody::Input(input) => {
-                self.inputs_applied += 1;
+                self.counts.inputs += 1;
                 self.machine.apply(input);
             }
             RecordBody::DiskDoneWithoutData { slot, request, .. } => {
@@ -110,10 +121,14 @@ impl<M: Replayable> Replay<M> {
                 if let Some(difference) = compare(&local, remote) {
                     return Err(self.divergence(difference));
                 }
-                self.digests_matched += 1;
+                self.counts.digests += 1;
+            }
+            RecordBody::OutputHash(hash) => {
+                self.machine.verify_output_hash(*hash).map_err(|difference| self.divergence(difference))?;
+                self.counts.output_hashes += 1;
             }
             RecordBody::Control(Control::Stop) => return Ok(ReplayProgress::Ended),
-            RecordBody::OutputBarrier | RecordBody::OutputHash(_) | RecordBody::Progress | RecordBody::Control(_) => {}
+            RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(_) => {}
         }
         Ok(ReplayProgress::Applied)
     }
@@ -143,9 +158,9 @@ impl<M: Replayable> Replay<M> {
         self.machine
     }
 
-    /// Returns the numbers of applied records, applied inputs and matched digests.
+    /// Returns the totals so far.
     #[must_use]
-    pub fn counts(&self) -> (u64, u64, u64) {
-        (self.records_applied, self.inputs_applied, self.digests_matched)
+    pub fn counts(&self) -> ReplayCounts {
+        self.counts
     }
 }

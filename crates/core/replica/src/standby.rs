@@ -414,6 +414,7 @@ impl<M: Replayable> Standby<M> {
             RecordBody::Control(Control::ChecksumDisk(range)) => io.checksum_disk(range),
             RecordBody::OutputHash(hash) => {
                 self.machine.verify_output_hash(*hash).map_err(|difference| self.divergence_outcome(difference))?;
+                io.append_to_recording(record, None);
             }
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes.

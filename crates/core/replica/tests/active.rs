@@ -174,7 +174,7 @@ fn recording_extends_to_power_off() {
         assert_eq!(replay.icount(), Icount(30_000));
         assert_eq!(outputs.last(), Some(&Output::PowerOff { status: 3 }));
         assert_eq!(
-            replay.counts().2,
+            replay.counts().digests,
             u64::from(digest_interval_ns > 0),
             "the final digest is verified if digests are enabled"
         );

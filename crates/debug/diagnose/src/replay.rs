@@ -11,7 +11,7 @@ use pollux_io::outfile::{self, Content};
 use pollux_machine::{CowSnapshot, HeapMemory, Restore, RestoreBuilder, SnapshotChunks};
 use pollux_native::NativeMachine;
 use pollux_replica::Divergence;
-use pollux_replica::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayProgress};
+use pollux_replica::replay::{DEFAULT_SLICE_STEPS, Replay, ReplayCounts, ReplayProgress};
 use pollux_riscv::RiscvMachine;
 use pollux_types::{Digest, Icount, Input, Output, Record, RecordBody};
 use pollux_vmm::recording::{MAX_SNAPSHOT_BYTES, RESTORE_CONTEXT, RecordingReader, snapshot_prefix};
@@ -251,7 +251,7 @@ fn finish<M: ReplayTarget>(
             file.write_all(&chunk).with_context(|| format!("cannot write {}", path.display()))?;
         }
     }
-    let (records, inputs, digests) = replay.counts();
+    let ReplayCounts { records, inputs, digests, output_hashes } = replay.counts();
     let digest = replay.machine().digest();
     let icount = replay.icount();
     let seconds = started.elapsed().as_secs_f64();
@@ -261,7 +261,7 @@ fn finish<M: ReplayTarget>(
             "{}",
             serde_json::json!({ "icount": icount.0, "records": records, "inputs": inputs, "digests_equal": digests,
                 "state": format!("{state:016x}"), "chained": chain.count, "chain": format!("{:016x}", chain.hash),
-                "seconds": seconds })
+                "output_hashes_equal": output_hashes, "seconds": seconds })
         );
     } else {
         eprintln!(

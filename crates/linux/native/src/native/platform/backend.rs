@@ -67,15 +67,8 @@ impl Backend for Platform {
     }
 
     fn write(&mut self, space: AddressSpaceId, addr: u64, from: &[u8]) -> Result<(), OutOfMemory> {
-        if self.workers.direct_len(space, addr, true) < from.len() as u64 {
-            let (range, regions) = (addr..addr.saturating_add(from.len() as u64), self.regions(space)?);
-            let is_data = |(found, region): (Range<u64>, Region)| found.end >= range.end && !region.is_scanned;
-            // `/proc/PID/mem` can change code that has been scanned.
-            self.needs_faulting |= !regions.get_cached(addr).is_some_and(is_data)
-                && regions.overlapping(range.clone()).any(|(_, region)| region.is_scanned);
-            if self.has_shared_pages {
-                self.unshare(space, range)?;
-            }
+        if self.has_shared_pages && self.workers.direct_len(space, addr, true) < from.len() as u64 {
+            self.unshare(space, addr..addr.saturating_add(from.len() as u64))?;
         }
         self.for_each_chunk(space, (addr, from.len()), true, |location, range| match location {
             Ok(addr) => {
