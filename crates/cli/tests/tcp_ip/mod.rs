@@ -3,6 +3,8 @@
 //! The guest runs `server.c`. Its host is also the router to a remote host, on a link with an MTU of 1,420 bytes. The
 //! checks are the functions of `client.py`.
 
+mod published;
+
 use crate::cluster::namespaces::Network;
 use crate::common::{Process, path_in, spawn, strings};
 use std::process::Command;

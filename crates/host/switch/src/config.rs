@@ -47,7 +47,7 @@ pub struct Config {
     /// Whether guests can reach the host's loopback through the gateway's address (requires `nat`). Off by
     /// default, because loopback services often trust every client.
     pub host_loopback: bool,
-    /// How long a forwarded connection waits for the guest to accept it before its client is reset.
+    /// How long a forwarded connection waits for a guest that has no port, before its client is reset.
     pub connect_timeout: Duration,
     /// Maximum number of connected ports.
     pub max_ports: usize,

@@ -174,25 +174,22 @@ fn reset_propagates_both_ways() {
 }
 
 #[test]
-fn unresponsive_guest_closes_forward() {
+fn client_waits_for_a_stalled_guest_until_its_port_is_gone() {
+    const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
     let switch = start_switch(|config| {
         add_echo_forward(config);
-        config.connect_timeout = Duration::from_millis(300);
+        config.connect_timeout = CONNECT_TIMEOUT;
     });
     let address = switch.bound.forwards[0];
     let mut guest = Guest::with_lease(1, port(switch.connect()));
-    let is_open = || TcpStream::connect(address).is_ok();
-    assert!(guest.run_until(TIMEOUT, |_| is_open()));
+    assert!(guest.run_until(TIMEOUT, |_| TcpStream::connect(address).is_ok()));
     // From here on, the guest is stalled but its port stays connected.
-    let started = Instant::now();
     let mut stream = connect_client(address);
-    let error = stream.read(&mut [0; 8]).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    assert!((250..2000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
-    // The gateway probes again and waits one second.
-    thread::sleep(Duration::from_millis(1500));
-    assert!(!is_open(), "the forward is closed until the guest answers again");
-    assert!(guest.run_until(TIMEOUT, |_| is_open()));
+    stream.set_read_timeout(Some(CONNECT_TIMEOUT * 3 / 2)).unwrap();
+    assert_eq!(stream.read(&mut [0; 8]).unwrap_err().kind(), ErrorKind::WouldBlock);
+    drop(guest);
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    assert_eq!(stream.read(&mut [0; 8]).unwrap_err().kind(), ErrorKind::ConnectionReset);
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(super) enum Phase {
     /// The host is connecting to the server while the guest's SYN is held.
     Dialing { syn: Vec<u8>, deadline: Instant },
     /// The TCP handshake with the guest is in progress.
-    Opening { deadline: Instant },
+    Opening { started_at: Instant, deadline: Instant },
     /// The connection is established.
     Open,
 }
@@ -124,7 +124,7 @@ impl Flow {
 
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Dialing { deadline, .. } | Phase::Opening { deadline } => Some(deadline),
+            Phase::Dialing { deadline, .. } | Phase::Opening { deadline, .. } => Some(deadline),
             Phase::Open => None,
         }
     }

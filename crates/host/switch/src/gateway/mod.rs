@@ -164,6 +164,12 @@ impl Gateway {
         for guest in self.tcp.take_failed_connects() {
             self.prober.connect_failed(guest, now);
         }
+        for guest in self.tcp.take_unresponsive_guests() {
+            self.request_mac(guest);
+            if is_present(guest, self.mac_of_guest(guest)) {
+                self.tcp.retry_connects(guest, now);
+            }
+        }
         let is_present = |guest| is_present(guest, self.neighbors.get(&guest).map(|(mac, _)| *mac));
         self.prober.poll(&mut self.stack.queues, (self.mac, self.config.source()), is_present, has_ports, now);
     }
@@ -171,7 +177,6 @@ impl Gateway {
     /// Copies data between host sockets and the stack, and runs timers.
     pub(crate) fn poll(&mut self, now: Instant) {
         self.tcp.poll(&mut self.stack, self.stats.gateway(), now);
-        self.tcp.take_unresponsive_guests().into_iter().for_each(|guest| self.request_mac(guest));
         increment(&self.stats.gateway().refused, self.reassembly.expire(now));
         if now >= self.expire_at {
             self.expire_at = now + EXPIRY_INTERVAL;

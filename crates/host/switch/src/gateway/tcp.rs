@@ -28,8 +28,10 @@ use tracing::debug;
 
 /// Timeout for connecting to a server on behalf of a guest.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a SYN may go unanswered before the gateway repeats ARP for the guest.
-const ARP_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a SYN may go unanswered before the gateway checks that the guest is present, and repeats ARP for it.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a client waits for a guest that is present. Linux's default `tcp_syn_retries` gives the same; see tcp(7).
+const SYN_TIMEOUT: Duration = Duration::from_secs(127);
 /// First source port for forwarded connections. The range is large, so that a port is reused only after the
 /// guest's TIME-WAIT.
 const FIRST_PORT: u16 = 10_000;
@@ -46,7 +48,7 @@ pub(crate) struct TcpFlows {
     outbound_counts: BTreeMap<Ipv4Addr, usize>,
     /// Guests that refused or ignored a forwarded connection.
     failed_connects: Vec<SocketAddrV4>,
-    /// Guests that have left a SYN unanswered for [`ARP_RETRY_DELAY`].
+    /// Guests that have left a SYN unanswered for [`RETRY_DELAY`].
     unresponsive_guests: BTreeSet<Ipv4Addr>,
     next_id: u64,
     next_port: u16,
@@ -87,7 +89,22 @@ impl TcpFlows {
         self.flows.len() < self.max_flows
     }
 
-    /// Returns the guests whose MAC address may be out of date.
+    /// Repeats the SYNs of the clients of `guest`, which is present, and renews their timeouts. It may be paused, or have
+    /// a full backlog.
+    pub(crate) fn retry_connects(&mut self, guest: Ipv4Addr, now: Instant) {
+        for id in self.flows_of(guest, |flow| flow.deadline().is_some()) {
+            if let Some(flow) = self.flows.get_mut(&id)
+                && let Phase::Opening { deadline, started_at } = &mut flow.phase
+                && now < *started_at + SYN_TIMEOUT
+            {
+                *deadline = now + self.connect_timeout;
+                flow.connection.force_retransmit();
+                self.wake(id);
+            }
+        }
+    }
+
+    /// Returns the guests that have left a SYN unanswered. Their MAC address may be out of date.
     pub(crate) fn take_unresponsive_guests(&mut self) -> BTreeSet<Ipv4Addr> {
         std::mem::take(&mut self.unresponsive_guests)
     }
@@ -99,7 +116,8 @@ impl TcpFlows {
 
     /// Returns when [`TcpFlows::poll`] next has work.
     pub(crate) fn deadline(&self, now: Instant) -> Option<Instant> {
-        if self.ready.is_empty() { self.timers.first().map(|(at, _)| *at) } else { Some(now) }
+        let is_idle = self.ready.is_empty() && self.unresponsive_guests.is_empty();
+        if is_idle { self.timers.first().map(|(at, _)| *at) } else { Some(now) }
     }
 
     /// Returns the token with which the host socket of the next flow must be registered, edge-triggered.
@@ -121,7 +139,7 @@ impl TcpFlows {
             return Err(io::Error::other("too many TCP connections"));
         }
         let tuple = self.allocate_tuple(guest);
-        let phase = Phase::Opening { deadline: now + self.connect_timeout };
+        let phase = Phase::Opening { started_at: now, deadline: now + self.connect_timeout };
         let mut flow = Flow::new(host, tuple, phase, self.buffer_bytes);
         flow.preamble = preamble;
         if flow.connection.socket().connect(stack.context(), endpoint(guest), endpoint(tuple.1)).is_err() {
@@ -219,7 +237,7 @@ impl TcpFlows {
                 // Cannot fail: the socket is new and the port is not 0.
                 let _ = flow.connection.socket().listen(endpoint(flow.tuple.1));
                 stack.receive(syn, &mut flow.connection, now);
-                flow.phase = Phase::Opening { deadline: now + self.connect_timeout };
+                flow.phase = Phase::Opening { started_at: now, deadline: now + self.connect_timeout };
             }
         }
         self.wake(id);
@@ -312,14 +330,15 @@ impl TcpFlows {
         let Some(flow) = self.flows.get_mut(&id) else { return Ok(false) };
         flow.is_queued = false;
         flow.pump(counters, now)?;
-        let timer = [flow.transmit(stack, now), flow.deadline()].into_iter().flatten().min();
+        let opening_deadline = flow.deadline().filter(|_| matches!(flow.phase, Phase::Opening { .. }));
+        let retry_at = opening_deadline.map(|at| at - self.connect_timeout + RETRY_DELAY.min(self.connect_timeout / 4));
+        let timer =
+            [flow.transmit(stack, now), flow.deadline(), retry_at.filter(|at| now < *at)].into_iter().flatten().min();
         if let Some(old) = std::mem::replace(&mut flow.timer, timer) {
             self.timers.remove(&(old, id));
         }
         self.timers.extend(timer.map(|at| (at, id)));
-        if let Phase::Opening { deadline } = flow.phase
-            && now + self.connect_timeout >= deadline + ARP_RETRY_DELAY
-        {
+        if retry_at.is_some_and(|at| now >= at) {
             self.unresponsive_guests.insert(*flow.tuple.0.ip());
         }
         flow.is_done()

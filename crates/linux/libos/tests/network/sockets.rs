@@ -260,3 +260,33 @@ fn nic_drops_packets_with_local_addresses() {
         assert_eq!(server.receive(fd), expected, "from {from:?} to {to:?}");
     }
 }
+
+#[test]
+fn link_up_retransmits_on_every_connection() {
+    let [(mut server, server_fds), (mut client, client_fds)] = open_connections::<300>();
+    server_fds.into_iter().for_each(|fd| assert_eq!(server.send(fd, b"lost"), Ok(4)));
+    server.take_frames();
+    server.apply(&Input::LinkUp { slot: 0 });
+    run_network(0, &mut server, &mut client);
+    client_fds.into_iter().for_each(|fd| assert_eq!(client.read(fd, 8), Ok(b"lost".to_vec())));
+}
+
+/// One socket sends to a dead address first, and then to ten neighbors.
+#[test]
+fn neighbors_are_resolved_at_the_same_time() {
+    let (mut sender, mut neighbors) = (Machine::new(1), Vec::from_iter((10..20).map(Machine::new)));
+    let (fd, receivers) =
+        (sender.syscall(SOCKET, &[2, DGRAM, 0]), Vec::from_iter(neighbors.iter_mut().map(|it| it.serve(DGRAM))));
+    for number in 9..20 {
+        let address = sender.copy_to_guest(&sockaddr([10, 0, 0, number].into()));
+        assert_eq!(sender.syscall(SENDTO, &[fd, address, 1, 0, address, 16]), 1);
+    }
+    for _ in 0..2 {
+        let frames = sender.take_frames();
+        for neighbor in &mut neighbors {
+            frames.iter().for_each(|frame| neighbor.inject(frame.clone()));
+            neighbor.deliver_frames_to(&mut sender);
+        }
+    }
+    assert!(neighbors.iter_mut().zip(receivers).all(|(neighbor, fd)| neighbor.read(fd, 8).is_ok()));
+}

@@ -4,6 +4,7 @@ use super::frames::{self, ACK, RST, SYN, TCP, ipv4, u32_at};
 use super::link::{LAN, Network};
 use super::machine::{BUFFER_BYTES, CLOSE, EAGAIN, MS, Machine, SECOND, STREAM, pattern};
 use linux_raw_sys::errno;
+use linux_raw_sys::net::{SOL_TCP, TCP_INFO};
 use pollux_types::{Input, Output};
 
 /// Offsets in an IPv4 frame.
@@ -200,4 +201,24 @@ fn link_up_during_a_connect_keeps_the_handshake() {
     server.take_frames().into_iter().for_each(|frame| client.inject(frame));
     let sent: Vec<_> = client.take_frames().iter().map(|it| (it[FLAGS], u32_at(it, SEQUENCE))).collect();
     assert_eq!(sent, [(ACK, u32_at(&syn, SEQUENCE).wrapping_add(1))]);
+}
+
+#[test]
+fn retransmission_timeout_is_200_ms_on_a_fast_link() {
+    const RTO_US: usize = 8;
+    let (mut network, [server, _]) = connected();
+    let timeout_us = network.machines[0].option(server, SOL_TCP, TCP_INFO, RTO_US);
+    assert!((200_000..205_000).contains(&timeout_us), "{timeout_us}");
+}
+
+#[test]
+fn segment_after_a_gap_is_acknowledged_selectively() {
+    const SACK_WITH_ONE_BLOCK: [u8; 2] = [5, 10];
+    let (Network { machines: [mut server, mut client], .. }, [_, fd]) = connected();
+    assert_eq!(client.send(fd, &pattern(0, 2 * 1460)), Ok(2 * 1460));
+    let second = client.take_frames().swap_remove(1);
+    let block = [0, 1460].map(|offset| u32_at(&second, SEQUENCE).wrapping_add(offset).to_be_bytes());
+    server.inject(second);
+    server.block();
+    assert!(server.take_frames()[0].ends_with(&[&SACK_WITH_ONE_BLOCK, block.as_flattened()].concat()));
 }
