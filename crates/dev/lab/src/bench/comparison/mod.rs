@@ -32,7 +32,7 @@ pub struct ComparisonArgs {
     only: Vec<String>,
     /// Columns to measure
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    #[arg(default_value = "kernel,one-core,model,protected-model,gvisor,alone,protected")]
+    #[arg(default_value = "one-core,model,alone,kernel,protected,protected-model,gvisor")]
     systems: Vec<System>,
     /// Number of starts of each server; the table shows medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -164,11 +164,14 @@ fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> O
     median(&cells.get(&system)?.iter().map(field).collect::<Vec<_>>())
 }
 
-/// Formats a system's value: as a fraction of the kernel's if the row is a speed.
+/// Formats a system's value: if the row is a speed, as the median fraction of the kernel's in the same round.
 fn cell(row: &Row, cells: &Cells, system: System) -> String {
-    let [value, kernel] = [system, System::Kernel].map(|system| median_of(cells, system, |sample| sample.value));
-    match (value, kernel.filter(|_| !matches!(row.target, Target::Limit(_)))) {
-        (Some(value), Some(kernel)) if system != System::Kernel => format!("{:.2}", value / kernel),
+    let [own, kernel] = [system, System::Kernel].map(|system| cells.get(&system).into_iter().flatten());
+    let ratio = median(&Vec::from_iter(own.zip(kernel).map(|(own, kernel)| own.value / kernel.value)));
+    match (median_of(cells, system, |sample| sample.value), ratio) {
+        (_, Some(ratio)) if system != System::Kernel && !matches!(row.target, Target::Limit(_)) => {
+            format!("{ratio:.2}")
+        }
         (Some(value), _) => number(value),
         (None, _) => if cells.contains_key(&system) { "failed" } else { "–" }.into(),
     }
@@ -223,8 +226,11 @@ mod tests {
     #[test]
     fn line_shows_speeds_and_marks_failed_and_missing_systems() {
         let samples = |values: &[f64]| values.iter().map(|&value| Sample { value, cpu_us: [12.0, 3.0] }).collect();
-        let cells =
-            [(System::Kernel, &[400.0][..]), (System::Gvisor, &[]), (System::Protected, &[100.0, 900.0, 200.0])];
+        let cells = [
+            (System::Kernel, &[200.0, 400.0, 800.0][..]),
+            (System::Gvisor, &[]),
+            (System::Protected, &[100.0, 900.0, 300.0]),
+        ];
         let text = line(&ROWS[1], &cells.map(|(system, values)| (system, samples(values))).into());
         assert_eq!(text, "| `fork` | 400 | failed | – | 0.50 | 0.4 | 12.0 | – | – | 12.0 | 3.00 |");
     }
