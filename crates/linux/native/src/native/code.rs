@@ -192,7 +192,9 @@ fn is_site_in_context(context: &[u8; 2 * CONTEXT_BYTES]) -> Option<bool> {
     let run_after: Vec<_> = after.iter().map_while(ordinary).collect();
     if agreeing.is_empty() {
         // After data or padding, decoding may not have found the real boundaries yet.
-        return (run_before.len() >= MIN_ORDINARY_BEFORE && !run_after.is_empty()).then_some(false);
+        let follows_function = run_before.get(1).is_some_and(|it| it.flow_control() == FlowControl::Return);
+        return (run_before.len() >= MIN_ORDINARY_BEFORE && !follows_function && !run_after.is_empty())
+            .then_some(false);
     }
     // A table of similar entries can decode to a long run, but not to one with the most frequent instructions.
     let run = [run_before, run_after].concat();

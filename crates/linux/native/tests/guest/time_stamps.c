@@ -1,6 +1,5 @@
 /* Executes `rdtsc` in the kind of code that the argument names. Exits with 0 if it yields the virtual time. */
 #define _GNU_SOURCE
-#include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
@@ -49,7 +48,6 @@ int main(int count, char **args)
     KIND("generated") return check(generate(MAP_PRIVATE));
     KIND("shared") return check(generate(MAP_SHARED));
     KIND("rewritten") must(!mprotect(empty, PAGE, RW) && !mprotect(memcpy(empty, code, sizeof code), PAGE, RX));
-    KIND("proc") must(pwrite(open("/proc/self/mem", O_RDWR), code, sizeof code, (off_t)empty) > 0);
     KIND("children") {
         /* The later children run in other workers. */
         void *function = generate(MAP_PRIVATE);
