@@ -291,7 +291,8 @@ impl Core {
     /// Lets a thread that an input has woken go first, unless the log has a reader. The running thread may be far from
     /// its next step.
     pub(crate) fn reschedule(&mut self) {
-        let may_preempt = self.run.is_some_and(|run| run.may_preempt);
+        // A thread that was detached must run first, because only a step or a preemption ends that state.
+        let may_preempt = self.run.is_some_and(|run| run.may_preempt) && !self.os.is_current_detached();
         if may_preempt && !self.is_mid_step && self.state == RunState::Running && self.is_step_due() {
             self.tick();
         }

@@ -153,8 +153,9 @@ impl Counters {
         encode_count(&mut stub, index, next)?;
         let jump = encode_jump(distance(jump_at, stub_address(index))?);
         self.by_stub.insert(index, Counter { site: if is_branch { next } else { site }, next });
-        // A branch keeps its opcode.
-        let site = if is_branch { (jump_at + 1, jump[1..].to_vec()) } else { (site, jump) };
+        // A branch keeps its opcode. Otherwise `nop`s follow the jump, so that a later scan can decode the function.
+        let padding = vec![0x90; code.len().saturating_sub(JUMP_BYTES)];
+        let site = if is_branch { (jump_at + 1, jump[1..].to_vec()) } else { (site, [jump, padding].concat()) };
         Some(Patch { site, stub: (stub_address(index), stub) })
     }
 

@@ -40,6 +40,8 @@ struct Region {
     is_scanned: bool,
     /// The code is from an ELF file, and has not been writable. Generated code may be read, moved and rewritten.
     is_file_code: bool,
+    /// An earlier protection has allowed writes, so the content may differ from its file's.
+    was_writable: bool,
     /// The extent is copied before it is written, because other regions or `object` may use it.
     is_cow: bool,
 }

@@ -199,6 +199,19 @@ static void recalled(void)
     }
 }
 
+/* Processes that spin keep receiving signals. It never ends. */
+static void signalled(void)
+{
+    signal(SIGUSR1, finish);
+    pid_t children[8];
+    for (int i = 0; i < 8; i++)
+        for (children[i] = fork(); !children[i];)
+            ;
+    for (;; usleep(5000))
+        for (int i = 0; i < 8; i++)
+            kill(children[i], rand() % 2 * SIGUSR1);
+}
+
 /* A page of code that has only a getppid. */
 extern unsigned char spare_code[];
 asm(".pushsection .text; .balign 4096; spare_code: mov $110, %eax; syscall; ret; .balign 4096; .popsection");
@@ -264,6 +277,6 @@ int main(int count, char **args)
     setvbuf(stdout, 0, _IONBF, 0);
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
-    SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning);
+    SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
     return 2;
 }

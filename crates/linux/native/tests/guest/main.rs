@@ -39,6 +39,7 @@ const TESTS: &[Test] = &[
     ("unread_log_has_no_pages", replication::unread_log_has_no_pages),
     ("detached_processes_replay", replication::detached_processes_replay),
     ("detached_process_is_recalled", replication::detached_process_is_recalled),
+    ("signalled_processes_stop_for_a_snapshot", replication::signalled_processes_stop_for_a_snapshot),
     ("patches_do_not_depend_on_a_detached_process", replication::patches_do_not_depend_on_a_detached_process),
     ("response_and_idleness_take_one_exchange", replication::response_and_idleness_take_one_exchange),
     ("computation_is_measured_in_cpu_time", replication::computation_is_measured_in_cpu_time),
@@ -115,7 +116,7 @@ fn syscall_case(name: &str, directory: &Path) {
 fn time_stamps_are_virtual_in_all_code(_: &str, directory: &Path) {
     let program = compile(directory, "tests/guest/time_stamps.c", &["-Wl,--eh-frame-hdr"]);
     let status = |kind| run(&mut create_machine(&program, &[kind]), END, 50).1;
-    for kind in ["file", "generated", "shared", "rewritten", "children"] {
+    for kind in ["file", "generated", "shared", "rewritten", "padding", "children"] {
         assert_eq!(status(kind), Some(0), "{kind}");
     }
     // Only faulting would trap a jump into an operand.

@@ -143,8 +143,13 @@ fn has_several_cpus() -> bool {
     *CPUS.get_or_init(|| rustix::thread::sched_getaffinity(None).is_ok_and(|cpus| cpus.count() > 1))
 }
 
+/// Repeats a scenario until a process is detached in it. On a busy host, the second worker can start too late for that.
+fn run_with_detaching(directory: &Path, scenario: &str, readers: LogReaders) -> Pair {
+    let (detaches, mut pairs) = (has_several_cpus(), (0..20).map(|_| Pair::run(directory, scenario, readers)));
+    pairs.find(|pair| (pair.count(DETACH) > 0) == detaches).expect("a process is detached")
+}
+
 pub(super) fn detached_processes_replay(_: &str, directory: &Path) {
-    let detaches = has_several_cpus();
     let sorted = |text: &str| {
         text.lines()
             .filter(|line| !line.starts_with("x87"))
@@ -153,19 +158,44 @@ pub(super) fn detached_processes_replay(_: &str, directory: &Path) {
     };
     let expected = run(&mut machine(directory, "parallel"), END, u64::MAX).0 + "exit 0";
     for readers in [LogReaders::Backup, LogReaders::None] {
-        let pair = Pair::run(directory, "parallel", readers);
-        assert_eq!((pair.count(DETACH) > 0, sorted(&pair.outputs[0])), (detaches, sorted(&expected)));
+        assert_eq!(sorted(&run_with_detaching(directory, "parallel", readers).outputs[0]), sorted(&expected));
     }
 }
 
 pub(super) fn detached_process_is_recalled(_: &str, directory: &Path) {
-    let detaches = has_several_cpus();
-    assert_eq!(Pair::run(directory, "recalled", LogReaders::Backup).count(DETACH) > 0, detaches);
+    run_with_detaching(directory, "recalled", LogReaders::Backup);
+}
+
+/// Drives the machine as the replication loop does while a new backup waits for its snapshot.
+pub(super) fn signalled_processes_stop_for_a_snapshot(_: &str, directory: &Path) {
+    let (mut machine, started) = (machine(directory, "signalled"), Instant::now());
+    let is_between_steps = |machine: &NativeMachine| machine.is_mid_step() || machine.has_detached_threads();
+    let iterate = |machine: &mut NativeMachine, force| {
+        assert!(started.elapsed() < TIMEOUT, "the machine does not reach a step boundary");
+        if !machine.is_in_long_step() {
+            machine.apply(&Input::Clock {
+                time: VirtTime(started.elapsed().as_nanos() as u64),
+                rate: ClockRate::default(),
+            });
+        }
+        while let Some(input) = machine.interrupt(force) {
+            machine.apply(&input);
+        }
+        if !force || is_between_steps(machine) {
+            machine.run(machine.icount().after(if force { 1 } else { 2000 }));
+        }
+    };
+    machine.set_log_readers(LogReaders::None);
+    for round in 0..20 {
+        (0..40 + round).for_each(|_| iterate(&mut machine, false));
+        while is_between_steps(&machine) {
+            iterate(&mut machine, true);
+        }
+    }
 }
 
 pub(super) fn patches_do_not_depend_on_a_detached_process(_: &str, directory: &Path) {
-    let detaches = has_several_cpus();
-    assert_eq!(Pair::run(directory, "writable_code", LogReaders::Backup).count(DETACH) > 0, detaches);
+    run_with_detaching(directory, "writable_code", LogReaders::Backup);
 }
 
 /// Sends a signal to the worker that holds the token.

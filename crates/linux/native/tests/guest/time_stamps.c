@@ -15,7 +15,7 @@ enum { PAGE = 4096, RX = PROT_READ | PROT_EXEC, RW = PROT_READ | PROT_WRITE };
 
 /* `rdtsc`, followed by RETURN_STAMP. It is not constant, so that it does not become an operand. */
 char code[] = "\x0f\x31\x48\xc1\xe2\x20\x48\x09\xd0\xc3";
-extern char plain[], with_core[], operand[], empty[];
+extern char plain[], with_core[], operand[], empty[], etext[];
 asm(".text; .cfi_startproc; plain: rdtsc;" RETURN_STAMP "with_core: rdtscp;" RETURN_STAMP
     "operand: mov $0x9090310f, %eax;" RETURN_STAMP ".cfi_endproc; .balign 4096; empty: .fill 4096, 1, 0xc3");
 
@@ -41,13 +41,22 @@ static void *generate(int flags)
     return memcpy(page, code, sizeof code);
 }
 
+/* Writes the code into the program's own text. */
+static void *rewrite(char *addr)
+{
+    void *page = (void *)((uintptr_t)addr & -PAGE);
+    must(!mprotect(page, PAGE, RW) && memcpy(addr, code, sizeof code) && !mprotect(page, PAGE, RX));
+    return addr;
+}
+
 int main(int count, char **args)
 {
     KIND("file") return check(plain) || check(with_core);
     KIND("operand") return check(operand + 1);
     KIND("generated") return check(generate(MAP_PRIVATE));
     KIND("shared") return check(generate(MAP_SHARED));
-    KIND("rewritten") must(!mprotect(empty, PAGE, RW) && !mprotect(memcpy(empty, code, sizeof code), PAGE, RX));
+    KIND("rewritten") return check(rewrite(empty));
+    KIND("padding") return check(rewrite((char *)((uintptr_t)etext | (PAGE - 1)) - sizeof code));
     KIND("children") {
         /* The later children run in other workers. */
         void *function = generate(MAP_PRIVATE);
@@ -56,5 +65,5 @@ int main(int count, char **args)
             must(fork() ? wait(&status) > 0 : (_exit(check(function)), 0));
         return status != 0;
     }
-    return check(empty);
+    return 2;
 }

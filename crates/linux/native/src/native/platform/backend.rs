@@ -101,21 +101,28 @@ impl Backend for Platform {
 
     fn change_map(&mut self, space: AddressSpaceId, change: MapChange) -> Result<(), OutOfMemory> {
         self.spaces.get_mut(&space).ok_or(OutOfMemory)?.recent_scans.clear();
-        let (is_scanned, is_file_code, is_cow) = (false, false, false);
+        let (is_scanned, is_file_code, was_writable, is_cow) = (false, false, false, false);
         match change {
             MapChange::Anonymous { start, len, protection } => {
                 let offset = self.allocate(len)?;
                 self.insert_region(
                     space,
                     start..start + len,
-                    Region { offset, protection, object: None, is_scanned, is_file_code, is_cow },
+                    Region { offset, protection, object: None, is_scanned, is_file_code, was_writable, is_cow },
                 )
             }
             MapChange::Object { start, len, protection, object, offset, is_private } => {
                 self.has_shared_pages |= is_private;
                 let offset = self.objects.get(&object).ok_or(OutOfMemory)?.offset + offset;
-                let region =
-                    Region { offset, protection, object: Some(object), is_scanned, is_file_code, is_cow: is_private };
+                let region = Region {
+                    offset,
+                    protection,
+                    object: Some(object),
+                    is_scanned,
+                    is_file_code,
+                    was_writable,
+                    is_cow: is_private,
+                };
                 self.insert_region(space, start..start + len, region)?;
                 // Code is patched in place, which must not change the file.
                 if protection.execute { self.unshare(space, start..start + len) } else { Ok(()) }

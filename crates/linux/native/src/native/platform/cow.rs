@@ -292,6 +292,7 @@ impl Platform {
             object: None,
             is_scanned,
             is_file_code: is_scanned,
+            was_writable: false,
             is_cow: true,
         };
         self.cow.add_ref(extent);
@@ -313,6 +314,7 @@ impl Platform {
                 offset,
                 is_scanned: run.iter().all(|(_, region)| region.is_scanned),
                 is_file_code: run.iter().all(|(_, region)| region.is_file_code),
+                was_writable: run.iter().any(|(_, region)| region.was_writable),
                 ..run[0].1
             },
         )

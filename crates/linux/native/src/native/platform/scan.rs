@@ -20,6 +20,7 @@ impl Region {
     pub(super) fn set_protection(&mut self, protection: Protection) {
         let old = std::mem::replace(&mut self.protection, protection);
         self.is_file_code &= !protection.write;
+        self.was_writable = (self.was_writable || old.write) && !protection.write;
         self.is_scanned &= old.write == protection.write && (old.execute || !old.write);
     }
 }
@@ -45,7 +46,9 @@ impl Platform {
             return Ok(());
         }
         let to_addr = |offset: u64| range.start + (offset - file_offset);
-        let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required: false };
+        let may_differ = |(_, region): (_, &Region)| region.protection.write || region.was_writable;
+        let is_required = self.regions(space)?.overlapping(range.clone()).any(may_differ);
+        let faulting = Faulting { covers_cpuid: self.has_cpuid_faulting, is_required };
         let (platform, read_file) = (RefCell::new(&mut *self), RefCell::new(read_file));
         let sites = code::elf::find_sites_in_file(
             &|offset, to| {
@@ -56,8 +59,7 @@ impl Platform {
             file_offset..file_offset + (range.end - range.start),
             faulting,
         );
-        let is_writable = self.regions(space)?.overlapping(range.clone()).any(|(_, region)| region.protection.write);
-        self.needs_faulting |= is_writable || sites.as_ref().is_none_or(|sites| sites.needs_faulting);
+        self.needs_faulting |= sites.as_ref().is_none_or(|sites| sites.needs_faulting);
         // Anything that the program has put there is scanned when it runs.
         let Some(sites) = sites else { return Ok(()) };
         for site in sites.patches {
