@@ -330,6 +330,13 @@ fn join_never_throttles_workload_below_40_percent() {
 }
 
 #[test]
+fn join_continues_while_a_slower_backup_replays_the_unthrottled_log() {
+    // At half the primary's speed, 10 s of log take 20 s. From then on, the backup gains a quarter of the time.
+    let lag_ms = |ms: u64| if ms < 20_000 { 10_000 + ms / 2 } else { 25_000 - ms / 4 };
+    assert_eq!(simulate_lagging_join(lag_ms, 40_000).2, []);
+}
+
+#[test]
 fn non_converging_join_is_aborted() {
     let (ms, min_share, commands) = simulate_lagging_join(|_| 1_000, 60_000);
     assert_eq!((min_share, commands), (400, vec![PrimaryCommand::JoinFailed(JoinFailure::TooSlow)]));

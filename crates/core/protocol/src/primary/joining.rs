@@ -67,13 +67,15 @@ struct JoinThrottle {
     share_permille: u16,
     adjusted_at: HostTime,
     lag_ns: u64,
+    /// When the share reached its minimum.
+    throttled_at: Option<HostTime>,
     /// Time and lag of the last convergence check.
     last_check: Option<(HostTime, u64)>,
 }
 
 impl JoinThrottle {
     fn full_speed(now: HostTime) -> Self {
-        Self { share_permille: 1000, adjusted_at: now, lag_ns: 0, last_check: None }
+        Self { share_permille: 1000, adjusted_at: now, lag_ns: 0, throttled_at: None, last_check: None }
     }
 
     /// Lowers the CPU share by one step, to no less than 40 %, unless the lag shrank by at least a quarter of
@@ -93,6 +95,11 @@ impl JoinThrottle {
     /// share.
     fn check_not_converging(&mut self, now: HostTime) -> bool {
         if self.share_permille > MIN_SHARE_PERMILLE {
+            return false;
+        }
+        // Throttling cannot reduce the lag while the backup still replays what the workload has done at full speed.
+        let throttled_ns = now.since(*self.throttled_at.get_or_insert(now));
+        if throttled_ns < self.lag_ns.min(MAX_CONVERGENCE_INTERVALS * CONVERGENCE_CHECK_INTERVAL_NS) {
             return false;
         }
         let (since, previous_lag_ns) = *self.last_check.get_or_insert((now, self.lag_ns));
