@@ -60,7 +60,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("volume cp", "copy from the volume", &["volume cp data.img:/ rescued"]),
     ("volume verify", "compare the disks", &["volume verify db"]),
     ("snapshot create", "create the snapshot", &["snapshot create web /backups/monday"]),
-    ("snapshot restore", "restore the VM", &[
+    ("snapshot restore", "restore the workload", &[
         "snapshot restore restored --snapshot monday --history history --at @1767225600",
     ]),
     ("vm pause", "pause the guest", &["vm pause web"]),

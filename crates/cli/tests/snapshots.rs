@@ -6,6 +6,7 @@ use pollux_vmm::snapshot::{MACHINE_FILE, SPEC_FILE};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 /// Starts a VM from a snapshot directory, on the pair's switch.
 fn resume(pair: &Pair, snapshot: &str) -> Process {
@@ -166,7 +167,8 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     run_load_until(recordings().len() + 2);
     let (count_before, written) = (client.expected_count, client.written.clone());
     let machine = status_while_idle(&pair).machine;
-    let (at, clock) = (machine.icount.to_string(), BOOT_TIME as f64 + machine.time_ns as f64 / 1e9);
+    // The guest's own clock is years behind.
+    let (at, clock) = (machine.icount.to_string(), UNIX_EPOCH.elapsed().expect("read the clock").as_secs_f64());
     client.run_load(ms(200)).expect("responses are consistent");
     stop(&mut pair);
 
@@ -179,6 +181,7 @@ fn restore_reaches_an_instant_after_the_snapshot() {
         assert!(!Path::new(&restored).exists(), "a failure leaves nothing behind");
     };
     assert_rejected("5", &history, "before the snapshot");
+    assert_rejected(&format!("@{}", BOOT_TIME + 3600), &history, "before the snapshot");
     assert_rejected(&at, &copy, "no recording");
     assert_rejected("9999999999999", &history, "ends before");
     // Simulate a VM that was run directly from the snapshot.

@@ -20,6 +20,7 @@ mod postgres;
 mod recovery;
 mod security;
 mod stores;
+mod undo;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, eventually, path_in, rounds};

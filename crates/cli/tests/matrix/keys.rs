@@ -118,9 +118,9 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.riscv.disk.mode", 0, [Accepted(r#""replicated""#), NotApplicable]),
     ("machine.riscv.disk.readonly", 0, [TestedIn("disks.rs"), NotApplicable]),
     ("machine.riscv.disk.serial", 0, [Accepted(r#""serial""#), NotApplicable]),
-    ("history.dir", 1, [Effect(r#""history""#, history), Refused(r#""history""#, VM_ONLY)]),
-    ("history.keep", 1, [Accepted(r#""1G""#), Refused(r#""1G""#, VM_ONLY)]),
-    ("history.interval", 1, [Accepted(r#""1s""#), Refused(r#""1s""#, VM_ONLY)]),
+    ("history.dir", 1, [Effect(r#""history""#, history), Effect(r#""history""#, history)]),
+    ("history.keep", 1, [Accepted(r#""1G""#), Accepted(r#""1G""#)]),
+    ("history.interval", 1, [Accepted(r#""1s""#), Accepted(r#""1s""#)]),
     ("watch.interval", 0, [Accepted(r#""2s""#), Refused(r#""2s""#, VM_ONLY)]),
     ("watch.hung", 0, [Accepted(r#""9s""#), Refused(r#""9s""#, VM_ONLY)]),
     ("watch.pressure", 0, [Accepted("50"), Refused("50", VM_ONLY)]),
@@ -270,6 +270,8 @@ fn restarts_after_panic(s: &mut TestWorkload<'_>) {
 
 fn history(s: &mut TestWorkload<'_>) {
     let recording = eventually("a recording is complete", || {
+        // An idle native workload starts no new recording.
+        s.service.check();
         let entries = std::fs::read_dir(s.dir.join("history").join(host_name(s.hosts[1]))).ok()?;
         let all: BTreeSet<_> = entries.flatten().map(|entry| entry.path()).collect();
         all.into_iter().rev().nth(2)

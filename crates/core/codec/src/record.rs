@@ -45,6 +45,7 @@ mod tag {
     pub(super) const AUTO: u8 = 17;
     pub(super) const OUTPUT_HASH: u8 = 18;
     pub(super) const LINK_UP: u8 = 19;
+    pub(super) const WALL_CLOCK: u8 = 20;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -181,6 +182,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Control(Control::Auto(_)) => tag::AUTO,
         RecordBody::Digest(_) => tag::DIGEST,
         RecordBody::OutputHash(_) => tag::OUTPUT_HASH,
+        RecordBody::WallClock { .. } => tag::WALL_CLOCK,
     }
 }
 
@@ -208,6 +210,7 @@ fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
             varint::put(out, selection.map_or(0, encode_checkpoint_config))
         }
         RecordBody::Digest(digest) => put_digest(out, digest),
+        RecordBody::WallClock { ns } => out.extend(ns.to_le_bytes()),
         RecordBody::OutputHash(OutputHash { count, hash }) => {
             varint::put(out, *count);
             out.extend(hash.to_le_bytes());
@@ -318,6 +321,7 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             encoded => Some(decode_checkpoint_config(encoded)?),
         })),
         tag::OUTPUT_HASH => RecordBody::OutputHash(OutputHash { count: cursor.varint()?, hash: cursor.u64()? }),
+        tag::WALL_CLOCK => RecordBody::WallClock { ns: cursor.u64()? },
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),
         _ => return None,
     })

@@ -26,7 +26,9 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use pollux_machine::{Replayable, StopReason};
 use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
-use pollux_types::{DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime};
+use pollux_types::{
+    DiskAction, DiskStatus, Generation, Icount, Output, RecordBody, RequestId, SlotId, VirtTime, WALL_CLOCK_PERIOD_NS,
+};
 
 /// Host nanoseconds of execution between polls for events.
 const SLICE_NS: u64 = 200_000;
@@ -65,6 +67,8 @@ pub struct Active<M> {
     is_releasing_backup: bool,
     /// Icount at which the last idle wait ended.
     last_wake_icount: Option<Icount>,
+    /// The time in the last [`RecordBody::WallClock`].
+    logged_wall_clock_ns: u64,
     /// End of the current throttling pause.
     run_not_before: HostTime,
     /// Run time since the last throttling pause. A pause cannot begin while the machine still runs.
@@ -109,6 +113,7 @@ impl<M: Replayable> Active<M> {
             is_paused: false,
             awaits_backup: false,
             last_wake_icount: None,
+            logged_wall_clock_ns: 0,
         }
     }
 
@@ -169,6 +174,7 @@ impl<M: Replayable> Active<M> {
         if let Some(next) = self.end_idle_wait(now, io) {
             return next;
         }
+        self.log_wall_clock(io);
         self.deliver_pending_input(io);
         let max_ns =
             if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE_NS } else { MAX_COUNTED_SLICE_NS };
@@ -373,8 +379,23 @@ impl<M: Replayable> Active<M> {
                 || is_between_steps(&self.machine))
     }
 
+    /// Logs this host's time if the last such record is too old, so that a restore can find an instant.
+    fn log_wall_clock(&mut self, io: &mut impl HostIo) {
+        if self.config.pacing != Pacing::Virtual
+            && let Some(ns) = io.wall_clock_ns()
+            && ns.wrapping_sub(self.logged_wall_clock_ns) >= WALL_CLOCK_PERIOD_NS
+        {
+            self.logged_wall_clock_ns = ns;
+            io.append_to_recording(
+                &self.protocol.append_record(self.machine.icount(), RecordBody::WallClock { ns }),
+                None,
+            );
+        }
+    }
+
     /// Logs a record and, if it is an input, applies it to the machine at the same icount.
     pub(crate) fn log_and_apply(&mut self, io: &mut impl HostIo, body: RecordBody) {
+        self.log_wall_clock(io);
         let record = self.protocol.append_record(self.machine.icount(), body);
         io.append_to_recording(&record, None);
         if let RecordBody::Input(input) = &record.body {

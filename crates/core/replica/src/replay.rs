@@ -128,7 +128,10 @@ impl<M: Replayable> Replay<M> {
                 self.counts.output_hashes += 1;
             }
             RecordBody::Control(Control::Stop) => return Ok(ReplayProgress::Ended),
-            RecordBody::OutputBarrier | RecordBody::Progress | RecordBody::Control(_) => {}
+            RecordBody::OutputBarrier
+            | RecordBody::Progress
+            | RecordBody::WallClock { .. }
+            | RecordBody::Control(_) => {}
         }
         Ok(ReplayProgress::Applied)
     }

@@ -416,6 +416,7 @@ impl<M: Replayable> Standby<M> {
                 self.machine.verify_output_hash(*hash).map_err(|difference| self.divergence_outcome(difference))?;
                 io.append_to_recording(record, None);
             }
+            RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes.
             RecordBody::Progress

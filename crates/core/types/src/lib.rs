@@ -18,7 +18,7 @@ mod units;
 pub use checkpoint::{CheckpointConfig, CheckpointPart, DiskAction};
 pub use digest::{Digest, OutputHash, PageHash};
 pub use io::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Input, Output, RequestId, SlotId};
-pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody};
+pub use record::{Control, DiskRange, EpochConfig, Record, RecordBody, WALL_CLOCK_PERIOD_NS};
 pub use units::{Clock, ClockRate, Generation, GuestAddr, Icount, Lsn, VirtTime};
 
 /// Version of guest-visible machine behaviour. Increment it for every change that makes a machine react

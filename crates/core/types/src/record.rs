@@ -44,7 +44,13 @@ pub enum RecordBody {
     Digest(Digest),
     /// The hash of the outputs so far. It precedes the barrier that releases them.
     OutputHash(OutputHash),
+    /// The time on the primary's host, in nanoseconds since 1970. It has no effect on the machine. Up to the next such
+    /// record, every input is logged and every time slice starts within [`WALL_CLOCK_PERIOD_NS`] of it.
+    WallClock { ns: u64 },
 }
+
+/// The resolution of [`RecordBody::WallClock`].
+pub const WALL_CLOCK_PERIOD_NS: u64 = 10_000_000;
 
 /// An operation that both replicas perform at the same icount.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! The history: the recent execution of a running workload, stored as consecutive recordings that each start with a
 //! snapshot. A file name has the workload's name, the start time of the process, and the snapshot's icount (the number
-//! of instructions executed, the machine's logical clock).
+//! of steps executed, the machine's logical clock).
 //!
 //! ```text
 //!  vm.1766518547.00000000000000000000.rec   a snapshot, and all inputs until the next recording
@@ -53,8 +53,7 @@ const SUFFIX: &str = ".rec";
 #[derive(Clone, Debug)]
 struct HistoryDir {
     directory: PathBuf,
-    /// The file name prefix of this workload's recordings.
-    prefix: String,
+    workload: String,
     keep_bytes: u64,
 }
 
@@ -70,6 +69,8 @@ pub(crate) struct HistoryWriter {
     /// No recording starts before this time, even if the current one is large.
     not_before: HostTime,
     next_memory_check: HostTime,
+    /// The icount of the last complete snapshot.
+    current_start: Option<Icount>,
     stage: Stage,
 }
 
@@ -91,12 +92,13 @@ impl HistoryWriter {
         let writable = std::fs::create_dir_all(dir).and_then(|()| tempfile::tempfile_in(dir));
         writable.with_context(|| format!("cannot write to the history directory {}", dir.display()))?;
         Ok(Some(Self {
-            storage: HistoryDir { directory: dir.clone(), prefix: format!("{}.", spec.name), keep_bytes: keep.0 },
+            storage: HistoryDir { directory: dir.clone(), workload: spec.name.clone(), keep_bytes: keep.0 },
             started_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
             interval: interval.0,
             due_at: HostTime(0),
             not_before: HostTime(0),
             next_memory_check: HostTime(0),
+            current_start: None,
             stage: Stage::Idle,
         }))
     }
@@ -122,12 +124,13 @@ impl HistoryWriter {
                 now.after(10 * RETRY_DELAY_NS)
             }
             Stage::Idle if is_preempted || memory::is_low() => now.after(10 * RETRY_DELAY_NS),
-            Stage::Idle if !replicator.request_step_boundary() => now,
+            Stage::Idle if !replicator.request_step_boundary() => now.after(RETRY_DELAY_NS),
+            // The new file would replace the current one, and a machine that has not stepped needs no new snapshot.
+            Stage::Idle if self.current_start == Some(replicator.machine().icount()) => now.after(10 * RETRY_DELAY_NS),
             Stage::Idle => self.start_snapshot(replicator, io, now),
             Stage::Sizing(icount, started_at) | Stage::Reading(icount, started_at, _)
                 if is_preempted
-                    || replicator.machine().inspector().and_then(|inspector| inspector.snapshot_icount())
-                        != Some(icount)
+                    || replicator.machine().inspector().is_some_and(|it| it.snapshot_icount() != Some(icount))
                     || self.should_abort(started_at, now, io) =>
             {
                 self.abort_snapshot(replicator, io, is_preempted);
@@ -181,7 +184,7 @@ impl HistoryWriter {
     ) -> HostTime {
         self.due_at = now.after(self.interval.as_nanos() as u64);
         let icount = replicator.machine().icount();
-        let name = format!("{}{}.{:020}{SUFFIX}", self.storage.prefix, self.started_s, icount.0);
+        let name = format!("{}.{}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
         let (path, storage) = (self.storage.directory.join(&name), self.storage.clone());
         match Recorder::spawn_nonblocking(path, move || storage.prune()) {
             Ok(recorder) => {
@@ -225,6 +228,7 @@ impl HistoryWriter {
             return now;
         }
         recorder.finish_snapshot();
+        self.current_start = Some(icount);
         if let Some(previous) = std::mem::replace(&mut recorders.current, recorders.next.take()) {
             end_recording(previous, replicator.machine().icount());
         }
@@ -272,10 +276,17 @@ fn end_recording(mut recorder: Recorder, icount: Icount) -> Option<JoinHandle<io
     recorder.finish_in_background()
 }
 
+/// Returns the workload and the first icount in the file name of a recording.
+pub(crate) fn parse_name(file_name: &str) -> Option<(&str, Icount)> {
+    let (rest, start) = file_name.strip_suffix(SUFFIX)?.rsplit_once('.')?;
+    let (workload, _) = rest.rsplit_once('.').filter(|(_, started_s)| started_s.parse::<u64>().is_ok())?;
+    Some((workload, Icount(start.parse().ok()?)))
+}
+
 /// Returns the file names of the recordings of `vm` in a history directory, oldest first.
 #[must_use]
 pub fn recordings(directory: &Path, vm: &str) -> Vec<String> {
-    let storage = HistoryDir { directory: directory.into(), prefix: format!("{vm}."), keep_bytes: u64::MAX };
+    let storage = HistoryDir { directory: directory.into(), workload: vm.into(), keep_bytes: u64::MAX };
     storage.list().into_iter().map(|(name, _)| name).collect()
 }
 
@@ -285,7 +296,7 @@ impl HistoryDir {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let mut recordings: Vec<(String, u64)> = entries
             .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())))
-            .filter(|(name, _)| self.is_recording_name(name))
+            .filter(|(name, _)| parse_name(name).is_some_and(|(workload, _)| workload == self.workload))
             .collect();
         recordings.sort();
         recordings
@@ -312,14 +323,6 @@ impl HistoryDir {
             }
         }
     }
-
-    /// Returns whether `name` is a recording of this workload. The prefix is not enough, because another workload's
-    /// name may start with it.
-    fn is_recording_name(&self, name: &str) -> bool {
-        let rest = name.strip_prefix(&self.prefix).and_then(|rest| rest.strip_suffix(SUFFIX));
-        rest.and_then(|rest| rest.split_once('.'))
-            .is_some_and(|(started_s, icount)| [started_s, icount].iter().all(|number| number.parse::<u64>().is_ok()))
-    }
 }
 
 #[cfg(test)]
@@ -332,7 +335,7 @@ mod tests {
         let create = |name: &str| std::fs::write(directory.path().join(name), [0; 100]).expect("write the test file");
         let others = ["other.1.0.rec", "vm.rec", "vm.test.1.0.rec", "vm.txt", "vm2.1.0.rec"];
         others.into_iter().chain(["vm.1.1.rec", "vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]).for_each(create);
-        HistoryDir { directory: directory.path().into(), prefix: "vm.".into(), keep_bytes: 200 }.prune();
+        HistoryDir { directory: directory.path().into(), workload: "vm".into(), keep_bytes: 200 }.prune();
         let mut remaining: Vec<String> = std::fs::read_dir(directory.path())
             .expect("list the directory")
             .map(|entry| entry.expect("read the directory entry").file_name().into_string().expect("the name is UTF-8"))

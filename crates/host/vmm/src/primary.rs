@@ -41,8 +41,9 @@ pub(crate) fn start(
         acquire(claim, &context.spec, &mut context.io)?;
         context.io.track_disk_changes();
     }
-    if claim.is_some() {
-        // The guest may have run on another host before, and may send nothing by itself.
+    if claim.is_some() || context.spec.machine.snapshot().is_some() {
+        // The guest may have run on another host before, and may send nothing by itself. One from a snapshot must also
+        // learn that its clients are gone.
         context.io.announce_addresses();
     }
     let generation = claim.as_ref().map_or(Generation(0), |claim| claim.generation);

@@ -1,31 +1,42 @@
-//! Point-in-time restore: reconstructs a VM at any instant after a snapshot.
+//! Point-in-time restore: reconstructs a workload at any instant after a snapshot.
 //!
 //! The history (`crate::history`) records all inputs of the machine, so replaying it repeats every disk write. The
-//! writes are applied to copies of the snapshot's disks, and the machine state comes from the replay. Instants are
-//! identified by icount, the number of instructions executed.
+//! writes are applied to copies of the snapshot's disks, and the machine state comes from the replay. Each replica
+//! records only while it runs, so the replay follows a chain of overlapping recordings:
 //!
-//! Invariant: the disks and the history belong to the same run. The replayed machine must equal the snapshot's machine
-//! at the snapshot's icount.
+//! ```text
+//! snapshot         ▼                          ▼ instant
+//! host1      ├─────────────┤ fails
+//! host2        ├───────────────────┤ fails
+//! host3                        ├──────────────────┤
+//! ```
+//!
+//! Invariant: the disks and the recordings belong to one execution. The replayed machine must equal the snapshot's, and
+//! that at the start of each further recording. Icounts alone do not show that: they start at zero with each run, and a
+//! failed primary's recording can end with inputs that its backup never received.
 
-use crate::recording::{self, RESTORE_CONTEXT, RecordingReader};
+mod recordings;
+
+use crate::machine::{self, AnyBuilder, AnyMachine};
+use crate::recording::{MAX_SNAPSHOT_BYTES, RESTORE_CONTEXT, RecordingReader};
+use crate::snapshot;
 use crate::termination::Cancellation;
-use crate::{engine, snapshot};
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use pollux_api::spec::Engine;
-use pollux_machine::{HeapMemory, Machine, Replayable, Restore, RestoreBuilder};
+use anyhow::{Context, Result, anyhow, ensure};
+use pollux_api::Spec;
+use pollux_api::spec::{Engine, Machine, SpecFile};
+use pollux_io::files::read_chunks;
+use pollux_machine::{HeapMemory, RestoreBuilder};
 use pollux_replica::Divergence;
 use pollux_replica::replay::{Replay, ReplayProgress};
-use pollux_riscv::RiscvMachine;
 use pollux_storage::image::DiskImage;
-use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, SlotId};
-use std::cmp::Ordering;
+use pollux_types::{Digest, DiskOp, DiskRequest, Icount, Output, Record, RecordBody, SlotId, WALL_CLOCK_PERIOD_NS};
+use recordings::Recording;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 
-/// Instructions between two checks of the guest's clock.
+/// Steps between two checks for a cancellation.
 const SLICE_STEPS: u64 = 1_000_000;
-const NS_PER_S: f64 = 1e9;
 
 /// The parameters of a restore.
 #[derive(Clone, Debug)]
@@ -34,8 +45,8 @@ pub struct RestoreOptions {
     pub directory: PathBuf,
     /// The directory of a snapshot from before the instant.
     pub snapshot: PathBuf,
-    /// The history directory of a replica that has run since the snapshot.
-    pub history: PathBuf,
+    /// The history directories of the replicas that have run since the snapshot, or their parents.
+    pub histories: Vec<PathBuf>,
     pub at: RestorePoint,
     /// The workload, if the history has recordings of several.
     pub name: Option<String>,
@@ -45,8 +56,9 @@ pub struct RestoreOptions {
 /// The instant to restore.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum RestorePoint {
+    /// Includes all inputs at this icount.
     Icount(Icount),
-    /// A time on the guest's clock, in nanoseconds since the Unix epoch.
+    /// A time on the wall clock of the primary's host, in nanoseconds since 1970.
     Clock(u64),
 }
 
@@ -57,126 +69,72 @@ impl std::str::FromStr for RestorePoint {
         let steps = || text.parse().ok().map(|steps| Self::Icount(Icount(steps)));
         let clock = |seconds: &str| {
             let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..1e10).contains(seconds))?;
-            Some(Self::Clock((seconds * NS_PER_S) as u64))
+            Some(Self::Clock((seconds * 1e9) as u64))
         };
         let instant = text.strip_prefix('@').map_or_else(steps, clock);
         instant.ok_or_else(|| "expected an icount, or @SECONDS since the Unix epoch".into())
     }
 }
 
-impl RestorePoint {
-    /// Returns whether `machine` is before (`Less`), at, or after this point.
-    fn compare(self, machine: &RiscvMachine) -> Ordering {
-        match self {
-            Self::Icount(at) => machine.icount().cmp(&at),
-            Self::Clock(ns) => machine.config().rtc_base_ns.saturating_add(machine.time().0).cmp(&ns),
-        }
-    }
-
-    /// Returns the highest icount that the replay may reach.
-    fn limit(self) -> Icount {
-        match self {
-            Self::Icount(at) => at,
-            Self::Clock(_) => Icount(u64::MAX),
-        }
-    }
+/// The instant that a restore has reached.
+#[derive(Clone, Copy, Debug)]
+pub struct Restored {
+    pub icount: Icount,
+    /// For a [`RestorePoint::Clock`], when the workload had this state: at that time, or less than
+    /// [`WALL_CLOCK_PERIOD_NS`] earlier.
+    pub wall_clock_ns: Option<u64>,
 }
 
-/// One file of a history: `VM.STARTED.ICOUNT.rec`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Recording {
-    vm: String,
-    /// The start of the recording process, in seconds since the Unix epoch.
-    started_s: u64,
-    start: Icount,
-    path: PathBuf,
-}
-
-impl Recording {
-    fn from_path(path: PathBuf) -> Option<Self> {
-        let name = path.file_name()?.to_str()?.strip_suffix(".rec")?;
-        let (rest, start) = name.rsplit_once('.')?;
-        let (vm, started) = rest.rsplit_once('.')?;
-        let (vm, started_s, start) = (vm.to_owned(), started.parse().ok()?, Icount(start.parse().ok()?));
-        Some(Self { vm, started_s, start, path })
-    }
-}
-
-/// Identifies the machine state in the snapshot.
-struct BaseSnapshot {
+/// Identifies the state of a machine.
+#[derive(Clone, PartialEq)]
+struct State {
+    boot_time_ns: Option<u64>,
     icount: Icount,
     digest: Digest,
 }
 
-/// Restores the VM and returns the instant that was reached. A failure removes the new directory.
-pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Icount> {
-    let base = read_snapshot(options)?;
-    let histories = find_histories(options, base.icount)?;
+impl State {
+    fn of(machine: &mut AnyMachine) -> Self {
+        // The list of changed pages depends on earlier digests.
+        let digest = Digest { changed: Vec::new(), ..machine.digest() };
+        Self { boot_time_ns: machine.boot_time_ns(), icount: machine.icount(), digest }
+    }
+}
+
+fn wall_clock_ns(record: &Record) -> Option<u64> {
+    if let RecordBody::WallClock { ns } = record.body { Some(ns) } else { None }
+}
+
+/// Restores the workload. A failure removes the new directory.
+pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
+    let [spec_path, path] = [snapshot::SPEC_FILE, snapshot::MACHINE_FILE].map(|file| options.snapshot.join(file));
+    let mut spec = SpecFile::read(&spec_path)?.parse()?;
+    match &mut spec.machine {
+        Machine::Riscv(riscv) => riscv.engine = options.engine,
+        Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
+    }
+    let (mut builder, invalid) = (builder(&spec), || format!("cannot load snapshot {}", path.display()));
+    read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
+    let base = State::of(&mut builder.finish().with_context(invalid)?);
+    let recordings = recordings::find(&options.histories, options.name.as_deref())?;
+    let (disks, rejected, furthest) = Default::default();
+    let mut restorer = Restorer { options, spec, base, recordings: &recordings, cancel, disks, rejected, furthest };
+    if matches!(options.at, RestorePoint::Icount(at) if at < restorer.base.icount) {
+        return Err(restorer.too_early());
+    }
     snapshot::in_new_directory(&options.directory, || {
-        let spec = options.snapshot.join(snapshot::SPEC_FILE);
-        fs::copy(&spec, options.directory.join(snapshot::SPEC_FILE))
-            .with_context(|| format!("cannot copy {}", spec.display()))?;
-        // Icount restarts at zero with each start, so only the machine state shows which history continues
-        // the snapshot.
-        let restored = histories.iter().find_map(|history| replay(options, &base, history, cancel).transpose());
-        restored.with_context(|| {
-            format!(
-                "no recording passes through the snapshot: at icount {} the history has ended or has a \
-                 different machine state",
-                base.icount
-            )
-        })?
+        fs::copy(&spec_path, options.directory.join(snapshot::SPEC_FILE))
+            .with_context(|| format!("cannot copy {}", spec_path.display()))?;
+        loop {
+            if let Some(restored) = restorer.try_chain()? {
+                return Ok(restored);
+            }
+        }
     })
 }
 
-/// Returns the machine's digest without the list of changed pages, which depends on earlier digests.
-fn digest(machine: &mut RiscvMachine) -> Digest {
-    Digest { changed: Vec::new(), ..machine.digest() }
-}
-
-fn read_snapshot(options: &RestoreOptions) -> Result<BaseSnapshot> {
-    let mut machine = recording::load_snapshot(&options.snapshot.join(snapshot::MACHINE_FILE))?;
-    let base = BaseSnapshot { icount: machine.icount(), digest: digest(&mut machine) };
-    ensure!(
-        options.at.compare(&machine).is_le(),
-        "cannot restore an instant before the snapshot (icount {})\nhint: use an earlier snapshot",
-        base.icount
-    );
-    Ok(base)
-}
-
-/// Returns, for each process in the history, its recordings from `base_icount` on, in order. The newest
-/// process comes first.
-fn find_histories(options: &RestoreOptions, base_icount: Icount) -> Result<Vec<Vec<Recording>>> {
-    let directory = options.history.display();
-    let entries = fs::read_dir(&options.history).with_context(|| format!("cannot read the history {directory}"))?;
-    let mut recordings: Vec<_> = entries.flatten().filter_map(|entry| Recording::from_path(entry.path())).collect();
-    recordings.retain(|recording| options.name.as_ref().is_none_or(|vm| *vm == recording.vm));
-    recordings.sort();
-    let names: BTreeSet<_> = recordings.iter().map(|recording| recording.vm.as_str()).collect();
-    ensure!(
-        names.len() < 2,
-        "{directory} has recordings of several workloads: {names:?}\nhint: select one with --name"
-    );
-    let histories =
-        recordings.chunk_by(|previous, next| previous.started_s == next.started_s).rev().filter_map(|history| {
-            // Prefer a recording that starts before the snapshot. One with the same icount may start after inputs
-            // that the snapshot lacks.
-            let before = history.iter().rposition(|recording| recording.start < base_icount);
-            let first = before.or_else(|| history.iter().position(|recording| recording.start == base_icount))?;
-            let mut history = history[first..].to_vec();
-            // The newest recording's snapshot may be incomplete. Until it is complete, the previous recording has
-            // all records.
-            history.pop_if(|last| RecordingReader::open(&last.path, |_| Ok(())).is_err());
-            (!history.is_empty()).then_some(history)
-        });
-    let histories: Vec<_> = histories.collect();
-    ensure!(
-        !histories.is_empty(),
-        "no recording in {directory} starts before the snapshot (icount {base_icount})\n\
-         hint: use a later snapshot"
-    );
-    Ok(histories)
+fn builder(spec: &Spec) -> AnyBuilder {
+    machine::factory(spec).builder(spec, Box::new(HeapMemory))
 }
 
 /// Copies the snapshot's disks into the new directory, verifies their checksums, and returns them by slot.
@@ -193,7 +151,7 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
             let checksum = snapshot::checksum(&to)?;
             ensure!(
                 checksums.lines().any(|line| line == checksum),
-                "{} has been written to since the snapshot, perhaps by a VM started from it\n\
+                "{} has been written to since the snapshot, perhaps by a workload started from it\n\
                  hint: restore from an unmodified snapshot",
                 from.display()
             );
@@ -203,130 +161,162 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
     Ok(disks)
 }
 
-/// The state of a replay toward the restore point.
+/// A link of a chain: the indices of a recording, or `None` for the snapshot, and of the recording that continues it.
+type Link = (Option<usize>, usize);
+
+/// The search for a chain of recordings from the snapshot to the instant.
 struct Restorer<'a> {
     options: &'a RestoreOptions,
-    base: &'a BaseSnapshot,
+    spec: Spec,
+    base: State,
+    recordings: &'a [Recording],
     cancel: &'a Cancellation,
     disks: BTreeMap<SlotId, (PathBuf, DiskImage)>,
-    /// The replayed machine has matched the snapshot.
-    matched_snapshot: bool,
+    rejected: BTreeSet<Link>,
+    /// The greatest [`Recording::end`] that a chain has reached.
+    furthest: Option<(Icount, u64)>,
 }
 
-/// Why the replay of one recording stopped.
-#[derive(PartialEq)]
-enum StopReason {
-    /// The restore point was reached.
-    Reached,
-    /// The next recording starts here.
-    NextRecording,
-    /// There are no more records.
-    EndOfRecords,
-}
-
-/// Replays `recordings` and saves the result. Returns `None` if they do not pass through the snapshot; those
-/// of another process may.
-fn replay(
-    options: &RestoreOptions,
-    base: &BaseSnapshot,
-    recordings: &[Recording],
-    cancel: &Cancellation,
-) -> Result<Option<Icount>> {
-    // Open all files first, because a running VM removes its oldest recordings.
-    let files = recordings.iter().map(|recording| recording::open(&recording.path)).collect::<Result<Vec<_>>>()?;
-    let mut restorer = Restorer { options, base, cancel, disks: copy_disks(options)?, matched_snapshot: false };
-    for (index, (recording, file)) in recordings.iter().zip(files).enumerate() {
-        tracing::info!(recording = %recording.path.display(), "replaying");
-        let mut builder = RiscvMachine::builder(Box::new(HeapMemory));
-        let mut log =
-            RecordingReader::from_file(file, &recording.path, |chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
-        let mut machine = builder.finish().context(RESTORE_CONTEXT)?;
-        machine.set_engine(engine::create(options.engine)?);
-        let mut replay = Replay::new(machine).with_slice_steps(SLICE_STEPS);
-        let next = recordings.get(index + 1).map(|next| next.start);
-        restorer.check_snapshot(&mut replay);
-        let reason = restorer.replay_recording(&mut replay, &mut log, next)?;
-        let icount = replay.icount();
-        if !restorer.matched_snapshot && (icount >= base.icount || reason == StopReason::EndOfRecords) {
-            return Ok(None);
-        }
-        match reason {
-            StopReason::Reached => {
-                let paths: Vec<_> = restorer.disks.values().map(|(path, _)| path.clone()).collect();
-                for (path, image) in restorer.disks.values() {
-                    image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
-                }
-                drop(restorer);
-                return snapshot::save(&mut replay.into_machine(), &paths, &options.directory, cancel).map(Some);
-            }
-            StopReason::NextRecording => {}
-            StopReason::EndOfRecords => match next {
-                Some(next) => bail!(
-                    "the history has a gap from icount {icount} to {next}, so the disk writes in \
-                     that range are unknown"
-                ),
-                None => bail!("the history ends before the requested instant, at icount {icount}"),
-            },
-        }
-    }
-    bail!("the history has no recording")
+/// A recording that is being replayed.
+struct Cursor {
+    replay: Replay<AnyMachine>,
+    log: RecordingReader,
+    /// The next record. It is `None` at the end, and after a damaged block.
+    next: Option<Record>,
 }
 
 impl Restorer<'_> {
-    fn replay_recording(
-        &mut self,
-        replay: &mut Replay<RiscvMachine>,
-        log: &mut RecordingReader,
-        next: Option<Icount>,
-    ) -> Result<StopReason> {
-        let until = self.options.at.limit().min(next.unwrap_or(Icount(u64::MAX)));
-        while let Some(record) = log.next_record()? {
-            if record.icount > until {
-                while !self.has_reached_target(replay)
-                    && !self.advance(|outputs| replay.run_towards(until, &record, outputs))?
-                {}
-                return Ok(if self.has_reached_target(replay) {
-                    StopReason::Reached
-                } else {
-                    StopReason::NextRecording
-                });
+    fn too_early(&self) -> anyhow::Error {
+        anyhow!(
+            "cannot restore an instant before the snapshot (icount {})\nhint: use an earlier snapshot",
+            self.base.icount
+        )
+    }
+
+    /// Explains why no chain reaches the instant.
+    fn no_chain(&self) -> anyhow::Error {
+        let damage = self.recordings.iter().filter_map(|recording| recording.damage.as_ref());
+        let damage = String::from_iter(damage.map(|cause| format!("; {cause}")));
+        let Some((end, ns)) = self.furthest else {
+            return anyhow!(
+                "no recording passes through the snapshot (icount {}){damage}\nhint: use a later snapshot",
+                self.base.icount
+            );
+        };
+        // A workload with a virtual clock logs no times.
+        let time = if ns == 0 { "without wall-clock times".into() } else { format!("at @{:.2}", ns as f64 / 1e9) };
+        let has_later = self.recordings.iter().any(|recording| recording.start > end && recording.end.1 >= ns);
+        anyhow!(
+            "the history {} before the requested instant, at icount {end} and {time}{damage}\n\
+             hint: choose an earlier instant, or give --history for each host that has run a replica",
+            if has_later { "has a gap" } else { "ends" }
+        )
+    }
+
+    /// Opens the recording that continues `previous`, or the snapshot, and reaches furthest.
+    fn open_successor(&mut self, previous: Option<usize>) -> Result<Option<(usize, Cursor)>> {
+        let (base, current) = (self.base.icount, previous.map(|index| &self.recordings[index]));
+        for (index, recording) in self.recordings.iter().enumerate() {
+            let continues = match current {
+                None => (recording.start..=recording.end.0).contains(&base),
+                Some(it) => (it.start.max(base)..=it.end.0).contains(&recording.start) && recording.end > it.end,
+            };
+            if !continues || self.rejected.contains(&(previous, index)) {
+                continue;
             }
-            loop {
-                match self.advance(|outputs| replay.step(&record, outputs))? {
-                    ReplayProgress::Running if self.has_reached_target(replay) => return Ok(StopReason::Reached),
-                    ReplayProgress::Running => {}
-                    ReplayProgress::Applied => break,
-                    ReplayProgress::Ended => return Ok(self.stop_reason_at_end(replay, next)),
+            match self.open(recording) {
+                Ok((machine, mut log)) if machine.boot_time_ns() == self.base.boot_time_ns => {
+                    let (replay, next) = (Replay::new(machine).with_slice_steps(SLICE_STEPS), log.next_record()?);
+                    return Ok(Some((index, Cursor { replay, log, next })));
                 }
+                Ok(_) => {}
+                // An earlier run may have been recorded by another build.
+                Err(error) => tracing::warn!("skipping {}: {error:#}", recording.path.display()),
             }
-            self.check_snapshot(replay);
-            // An icount target includes all inputs at that icount, so only a clock target stops here.
-            if matches!(self.options.at, RestorePoint::Clock(_)) && self.has_reached_target(replay) {
-                return Ok(StopReason::Reached);
-            }
+            self.cancel.check()?;
+            self.rejected.insert((previous, index));
         }
-        Ok(self.stop_reason_at_end(replay, next))
+        Ok(None)
     }
 
-    /// Compares the machine with the snapshot if it is at the snapshot's icount. This runs after every
-    /// record, because the snapshot may lie between any two records of that icount.
-    fn check_snapshot(&mut self, replay: &mut Replay<RiscvMachine>) {
-        if !self.matched_snapshot && replay.icount() == self.base.icount {
-            self.matched_snapshot = digest(replay.machine()) == self.base.digest;
+    fn open(&self, recording: &Recording) -> Result<(AnyMachine, RecordingReader)> {
+        let mut builder = builder(&self.spec);
+        let log = recording.read(|chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
+        Ok((builder.finish().context(RESTORE_CONTEXT)?, log))
+    }
+
+    /// Replays the best chain without a rejected link, and saves the result. Returns `None` after it has rejected one.
+    fn try_chain(&mut self) -> Result<Option<Restored>> {
+        let Some((first, mut cursor)) = self.open_successor(None)? else { return Err(self.no_chain()) };
+        std::mem::take(&mut self.disks).values().try_for_each(|(path, _)| fs::remove_file(path))?;
+        self.disks = copy_disks(self.options)?;
+        let (mut link, mut is_linked) = ((None, first), self.replay(&mut cursor, self.base.icount, Some(&self.base))?);
+        if !is_linked && matches!(self.options.at, RestorePoint::Clock(_)) && self.reached(&cursor).is_some() {
+            return Err(self.too_early());
+        }
+        while is_linked {
+            let recording = &self.recordings[link.1];
+            tracing::info!(recording = %recording.path.display(), "replaying");
+            self.furthest = self.furthest.max(Some(recording.end));
+            let mut successor = self.open_successor(Some(link.1))?;
+            let state = successor.as_mut().map(|(_, next)| State::of(next.replay.machine()));
+            let until = state.as_ref().map_or(Icount(u64::MAX), |state| state.icount);
+            is_linked = self.replay(&mut cursor, until, state.as_ref())?;
+            // An equal digest does not show that the machine has emitted all disk writes of this icount.
+            self.replay(&mut cursor, until, None)?;
+            if let Some(restored) = self.reached(&cursor) {
+                return self.save(cursor.replay.machine()).map(|()| Some(restored));
+            }
+            match successor {
+                Some((index, next)) => (link, cursor) = ((Some(link.1), index), next),
+                // Without a mismatch so far, no other chain reaches further.
+                None if self.rejected.iter().all(|rejected| rejected.0 != Some(link.1)) => return Err(self.no_chain()),
+                None => {}
+            }
+        }
+        self.rejected.insert(link);
+        Ok(None)
+    }
+
+    /// Replays all records up to `until`, but not beyond the instant. Stops and returns true if the machine has `state`,
+    /// which may lie between any two records of its icount.
+    fn replay(&self, cursor: &mut Cursor, until: Icount, state: Option<&State>) -> Result<bool> {
+        let until = if let RestorePoint::Icount(at) = self.options.at { until.min(at) } else { until };
+        loop {
+            if let Some(record) = &cursor.next {
+                while !self.advance(|outputs| cursor.replay.run_towards(record.icount.min(until), record, outputs))? {}
+            }
+            let expected = state.filter(|state| state.icount == cursor.replay.icount());
+            if expected.is_some_and(|state| *state == State::of(cursor.replay.machine())) {
+                return Ok(true);
+            }
+            let is_due = |record: &&Record| record.icount <= until && self.reached(cursor).is_none();
+            let Some(record) = cursor.next.as_ref().filter(is_due) else { return Ok(false) };
+            cursor.next = match self.advance(|outputs| cursor.replay.step(record, outputs))? {
+                ReplayProgress::Ended => None,
+                ReplayProgress::Applied | ReplayProgress::Running => cursor.log.next_record().ok().flatten(),
+            };
         }
     }
 
-    fn stop_reason_at_end(&self, replay: &mut Replay<RiscvMachine>, next: Option<Icount>) -> StopReason {
-        match next {
-            _ if self.has_reached_target(replay) => StopReason::Reached,
-            Some(next) if replay.icount() >= next => StopReason::NextRecording,
-            _ => StopReason::EndOfRecords,
+    /// Returns the instant, if the replay has reached it.
+    fn reached(&self, cursor: &Cursor) -> Option<Restored> {
+        let icount = cursor.replay.icount();
+        let next = cursor.next.as_ref().filter(|record| record.icount == icount);
+        match self.options.at {
+            RestorePoint::Icount(at) => {
+                (icount == at && next.is_none()).then_some(Restored { icount, wall_clock_ns: None })
+            }
+            RestorePoint::Clock(at) => {
+                let ns = wall_clock_ns(next?).filter(|ns| ns.saturating_add(WALL_CLOCK_PERIOD_NS) > at)?;
+                Some(Restored { icount, wall_clock_ns: Some(ns.min(at)) })
+            }
         }
     }
 
     /// Runs `step` and applies the machine's writes to the disks. Writes from before the snapshot are applied
     /// too; each block still ends with its latest write.
-    fn advance<T>(&mut self, step: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
+    fn advance<T>(&self, step: impl FnOnce(&mut Vec<Output>) -> Result<T, Divergence>) -> Result<T> {
         self.cancel.check()?;
         let mut outputs = Vec::new();
         let result = step(&mut outputs);
@@ -344,10 +334,13 @@ impl Restorer<'_> {
         })
     }
 
-    /// Returns whether the restore point is reached. This is never true before the snapshot, whose disks
-    /// already contain the writes up to it.
-    fn has_reached_target(&self, replay: &mut Replay<RiscvMachine>) -> bool {
-        self.matched_snapshot && self.options.at.compare(replay.machine()).is_ge()
+    fn save(&mut self, machine: &mut AnyMachine) -> Result<()> {
+        let mut paths = Vec::new();
+        for (path, image) in std::mem::take(&mut self.disks).into_values() {
+            image.perform(&DiskOp::Flush).with_context(|| format!("cannot write to {}", path.display()))?;
+            paths.push(path);
+        }
+        snapshot::save(machine, &paths, &self.options.directory, self.cancel).map(drop)
     }
 }
 
@@ -362,14 +355,5 @@ mod tests {
         for invalid in ["", "@", "@-1", "@1e300", "yesterday", "-5", "@NaN"] {
             assert!(invalid.parse::<RestorePoint>().is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn parses_recording_file_name() {
-        let path = PathBuf::from("/j/db.example.1766518547.00000000734120418833.rec");
-        let found = Recording::from_path(path.clone()).expect("parse the file name");
-        let start_icount = Icount(734_120_418_833);
-        assert_eq!(found, Recording { vm: "db.example".into(), started_s: 1_766_518_547, start: start_icount, path });
-        assert_eq!(Recording::from_path("/j/notes.txt".into()), None);
     }
 }

@@ -75,7 +75,7 @@ pub struct Spec {
     pub protection: Protection,
     /// A check whose failure restarts the workload. Only under a daemon.
     pub health: Option<HealthCheck>,
-    /// Keeps the recent execution as recordings. RISC-V VMs only.
+    /// Keeps the recent execution as recordings.
     pub history: Option<History>,
     /// Defaults for `pollux observe watch`. RISC-V VMs only.
     pub watch: Option<Watch>,

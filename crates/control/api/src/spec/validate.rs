@@ -129,7 +129,6 @@ impl Spec {
 
     fn validate_native(&self, native: &Native) -> ValidationResult {
         let (cause, hint) = ("not supported for native workloads", "remove it");
-        ensure(self.history.is_none(), "history", cause, hint)?;
         ensure(self.watch.is_none(), "watch", cause, hint)?;
         let hint = "remove the others; only a floating address and the cluster network can share it";
         ensure(self.nets.len() <= 1 || self.shares_interface(), "net", "a native workload has one interface", hint)?;

@@ -261,6 +261,7 @@ fn body() -> impl Strategy<Value = RecordBody> {
             .prop_map(|(slot, request, status)| RecordBody::DiskDoneWithoutData { slot, request, status }),
         1 => Just(RecordBody::OutputBarrier),
         1 => any::<(u64, u64)>().prop_map(|(count, hash)| RecordBody::OutputHash(pollux_types::OutputHash { count, hash })),
+        1 => any::<u64>().prop_map(|ns| RecordBody::WallClock { ns }),
         1 => Just(RecordBody::Progress),
         1 => Just(RecordBody::Control(Control::Stop)),
         1 => epochs().prop_map(|epochs| RecordBody::Control(Control::Epochs(epochs))),
