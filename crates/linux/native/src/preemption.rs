@@ -35,6 +35,9 @@ const MIN_TIME_SLICE: Duration = Duration::from_millis(4);
 const LONG_TIME_SLICE: Duration = Duration::from_millis(300);
 /// A replica computes a detached thread's work only when the thread is attached again. This bounds its lag.
 const MIN_DETACHED_LIMIT: Duration = Duration::from_millis(100);
+/// A backup starts a step only when the primary has finished it. A longer one would delay a takeover as much, and
+/// finally count as a stall.
+pub(crate) const MAX_REPLAYED_STEP: Duration = Duration::from_millis(500);
 /// A thread runs for at least this multiple of the cost of preempting it.
 const COST_FACTOR: u32 = 5;
 /// Estimated cost of sending one byte to a replica, and of one tracking fault.

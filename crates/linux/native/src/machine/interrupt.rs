@@ -3,7 +3,7 @@
 use super::*;
 use crate::ipc::{Computation, DetachedThread};
 use crate::mailbox::StopCause;
-use crate::preemption::{COUNT_AFTER, CounterSite, DETACH_AFTER, max_dirty_bytes};
+use crate::preemption::{COUNT_AFTER, CounterSite, DETACH_AFTER, MAX_REPLAYED_STEP, max_dirty_bytes};
 
 /// Searches that fail take at most the inverse of this share of the time.
 const FAILED_SEARCH_FACTOR: u32 = 50;
@@ -159,11 +159,12 @@ impl NativeMachine {
         if readers == LogReaders::None {
             return force.then(|| self.begin_preemption(false, 0))?;
         }
-        if !(computation.is_contended || force || computation.was_detached && is_overdue) {
+        let must_end = computation.is_contended || readers == LogReaders::Backup && time >= MAX_REPLAYED_STEP;
+        if !(must_end || force || computation.was_detached && is_overdue) {
             return None;
         }
         let can_stay_parallel = computation.should_detach && self.computations.is_state_small;
-        let needs_counter = computation.is_contended
+        let needs_counter = must_end
             && !can_stay_parallel
             && time >= COUNT_AFTER
             && self.computations.next_search_at.is_none_or(|at| now >= at);
@@ -171,7 +172,8 @@ impl NativeMachine {
             let GuestResponse::CounterSite(site) = self.round_trip(&GuestRequest::FindCounterSite) else {
                 self.pool.abort("unexpected response")
             };
-            self.computations.site = site.filter(|site| site.code.len() < 16);
+            self.computations.site =
+                site.filter(|site| site.code.len() < 16 && (computation.is_contended || !site.is_costly));
             self.computations.next_search_at = self
                 .computations
                 .site

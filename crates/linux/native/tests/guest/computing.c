@@ -259,6 +259,15 @@ static void ring(void)
     printf("%lx\n", token);
 }
 
+/* One step of at least six billion cycles, while nothing else waits. */
+static void lonely(void)
+{
+    uint64_t value = 3;
+    for (long i = 0; i < 1500000000; i++)
+        value = value * value + 1;
+    printf("%lx\n", value);
+}
+
 static void responding(void)
 {
     puts("response");
@@ -278,5 +287,6 @@ int main(int count, char **args)
 #define SCENARIO(name) if (!strcmp(args[1], #name)) return name(), 0
     SCENARIO(loops); SCENARIO(large); SCENARIO(generated); SCENARIO(pausing); SCENARIO(parallel); SCENARIO(recalled);
     SCENARIO(ring); SCENARIO(writable_code); SCENARIO(responding); SCENARIO(spinning); SCENARIO(signalled);
+    SCENARIO(lonely);
     return 2;
 }

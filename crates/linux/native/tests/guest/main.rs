@@ -35,6 +35,7 @@ const TESTS: &[Test] = &[
     ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
     ("loops_get_counters", replication::loops_get_counters),
     ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),
+    ("backup_need_not_replay_a_long_step", replication::backup_need_not_replay_a_long_step),
     ("pause_yields", replication::pause_yields),
     ("unread_log_has_no_pages", replication::unread_log_has_no_pages),
     ("detached_processes_replay", replication::detached_processes_replay),

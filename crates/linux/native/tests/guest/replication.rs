@@ -126,6 +126,11 @@ pub(super) fn generated_code_keeps_logging_its_state(_: &str, directory: &Path) 
     assert!(pair.count(ADD_COUNTER) == 0 && pair.count(PREEMPT) >= 10, "{:?}", pair.events);
 }
 
+pub(super) fn backup_need_not_replay_a_long_step(_: &str, directory: &Path) {
+    let pair = Pair::run(directory, "lonely", LogReaders::Backup);
+    assert!(pair.count(PREEMPT) >= 1 && pair.count(ADD_COUNTER) == 0, "{:?}", pair.events);
+}
+
 pub(super) fn pause_yields(_: &str, directory: &Path) {
     // `run` never preempts.
     assert_eq!(run(&mut machine(directory, "pausing"), END, u64::MAX).1, Some(0));
