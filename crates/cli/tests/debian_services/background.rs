@@ -85,7 +85,13 @@ pub fn pgbench(load: &LoadState) -> String {
     connection.log_in().expect("log in to PostgreSQL");
     let mut select = |text: &str| connection.query(&format!("select {text}")).expect("receive a response");
     let mut rows = || select("count(*) from pgbench_history").parse::<u64>().expect("the value is a number");
-    let before = wait_for("the fault has happened", || (rows() >= TRANSACTIONS && load.allow_fault()).then(&mut rows));
+    wait_for("pgbench has started", || (rows() >= TRANSACTIONS).then_some(()));
+    // The fault may be a hundred failovers, each with timeouts of its own.
+    while !load.allow_fault() {
+        assert!(bench.is_running(), "{}", bench.log());
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    let before = rows();
     wait_for("pgbench continues", || (rows() >= before + TRANSACTIONS || !bench.is_running()).then_some(()));
     // pgbench ends its run on SIGALRM.
     bench.signal(Signal::ALARM);
