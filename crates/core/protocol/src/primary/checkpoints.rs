@@ -146,7 +146,9 @@ impl Primary {
     /// checkpointing: nothing waits for them, and deferring them avoids waking the backups at every timer of
     /// an idle guest.
     pub(super) fn can_defer_send(&self, now: HostTime) -> bool {
-        let is_clock = |record: &Record| matches!(record.body, RecordBody::Input(Input::Clock { .. }));
+        let is_clock = |record: &Record| {
+            matches!(record.body, RecordBody::Input(Input::Clock { .. }) | RecordBody::WallClock { .. })
+        };
         self.is_checkpointing()
             && !self.unsent.is_empty()
             && self.unsent.iter().all(is_clock)
