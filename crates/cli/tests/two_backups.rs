@@ -105,16 +105,20 @@ impl Group {
     /// Waits until the primary has exactly the expected backups, and they are in its generation.
     fn wait_until_settled(&self) -> u64 {
         let addresses: Vec<_> = self.backups.iter().map(|backup| backup.address.clone()).collect();
-        let primary = wait_for(self.dir(), &self.primary.name, "it has the expected backups", |status| {
-            assert_eq!(status.join_error, None, "{}", self.primary.process.log());
-            status.role.is_primary() && status.backups == addresses && status.join.is_none()
-        });
+        // The primary reports its new backups a moment before its new generation, so it is asked again each time.
+        let primary = || {
+            wait_for(self.dir(), &self.primary.name, "it has the expected backups", |status| {
+                assert_eq!(status.join_error, None, "{}", self.primary.process.log());
+                status.role.is_primary() && status.backups == addresses && status.join.is_none()
+            })
+        };
+        primary();
         for backup in &self.backups {
             wait_for(self.dir(), &backup.name, "it is a backup in the primary's generation", |status| {
-                (status.role, status.generation) == (Role::Backup, primary.generation)
+                (status.role, status.generation) == (Role::Backup, primary().generation)
             });
         }
-        primary.generation
+        primary().generation
     }
 
     /// Kills a backup and, `gap_us` later, the primary.
