@@ -111,8 +111,9 @@ impl WorkerPool {
             timeouts: None,
             placement: Placement::default(),
         };
-        pool.spawn()?;
+        // The worker notices the exit of this process only once it has the request.
         pool.try_send(request)?;
+        pool.spawn()?;
         let response = loop {
             pool.wait(&[], RESPONSE_TIMEOUT);
             // A worker that rejects the machine responds, and then exits.
