@@ -40,7 +40,13 @@ pub(crate) fn digest(path: &Path) -> io::Result<String> {
 /// Copies `from` to `to`, and returns the SHA-256 digest of the bytes in hexadecimal.
 fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
     let (mut context, mut buffer) = (ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
-    while let read @ 1.. = from.read(&mut buffer)? {
+    loop {
+        let read = match from.read(&mut buffer) {
+            Ok(0) => break,
+            // An authenticated stream reports this whenever only part of a TLS record has arrived.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read?,
+        };
         context.update(&buffer[..read]);
         to.write_all(&buffer[..read])?;
     }
@@ -263,4 +269,24 @@ pub(crate) fn fetch(
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct InterruptedOnce(bool);
+
+    impl Read for InterruptedOnce {
+        fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+            if std::mem::take(&mut self.0) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(0) }
+        }
+    }
+
+    #[test]
+    fn copy_continues_after_a_partial_tls_record() {
+        let mut copy = Vec::new();
+        let digest = copy_with_digest(b"ima".chain(InterruptedOnce(true)).chain(&b"ge"[..]), &mut copy).unwrap();
+        assert_eq!((&copy[..], digest), (&b"image"[..], copy_with_digest(&b"image"[..], io::sink()).unwrap()));
+    }
 }

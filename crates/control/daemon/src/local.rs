@@ -207,8 +207,11 @@ impl<S: Store> Daemon<S> {
                     if !dir.link_image(&record, dir.replica(&workload).directory(), &file)
                         && let Err(error) = files::fetch(&dir, &sources, &workload, (&file, bytes), digest)
                     {
-                        has_failed.fetch_or(digest.is_some(), Ordering::AcqRel);
-                        tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
+                        if digest.is_some() && !has_failed.swap(true, Ordering::AcqRel) {
+                            tracing::warn!(%workload, ?file, %error, "cannot fetch a file; retrying");
+                        } else {
+                            tracing::debug!(%workload, ?file, %error, "cannot fetch a file");
+                        }
                     }
                     // A clone waits for the boot files, but not for the logs that follow them.
                     shared.notify_replica_changed(&workload);
