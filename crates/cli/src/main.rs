@@ -94,7 +94,7 @@ enum Command {
     /// Pull, build, import, check and list images
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Create and read volumes, and compare the replicas' disks
+    /// Create, read, resize and check volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
     /// Copy a running workload, or restore a VM to an earlier instant

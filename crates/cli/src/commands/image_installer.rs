@@ -55,12 +55,12 @@ impl NativeRunner for Installer {
             ..Native::default()
         });
         run_workload(machine, config.memory_bytes, on_line)?;
-        let tree = volume::read(config.volume).map_err(|error| error.to_string())?;
+        let volume = volume::Volume::open(config.volume).map_err(|error| error.to_string())?;
         let name = config.output.file_name().unwrap_or_default().as_encoded_bytes();
         // Package scripts are untrusted, and could leave a symlink here.
-        let file = tree.lookup(name).filter(|id| tree.nodes.get(id).is_some_and(|node| node.is_file()));
+        let file = volume.tree.lookup(name).filter(|id| volume.tree.nodes.get(id).is_some_and(|node| node.is_file()));
         let file = file.ok_or("the guest has written no archive")?;
-        volume::export(&tree, file, config.output).map(drop).map_err(|error| error.to_string())
+        volume.copy_to(file, config.output).map(drop).map_err(|error| error.to_string())
     }
 }
 

@@ -45,12 +45,17 @@ pub struct RmArgs {
 }
 
 pub fn list(global: &GlobalArgs) -> Result<()> {
+    print_list(all(global)?, global)
+}
+
+/// Returns the workloads of the cluster, and those in the foreground.
+pub fn all(global: &GlobalArgs) -> Result<Vec<WorkloadInfo>> {
     let client = global.client();
     let mut workloads = if client.is_in_cluster() { client.daemon().list()? } else { Vec::new() };
     // Omit a workload that exits meanwhile or hangs; `pollux status` shows hung ones.
     let info = |workload: WorkloadClient| workload.with_timeout(Some(Duration::from_secs(1))).info().ok();
     workloads.extend(client.foreground_workloads()?.into_iter().filter_map(info));
-    print_list(workloads, global)
+    Ok(workloads)
 }
 
 pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<()> {

@@ -5,40 +5,10 @@
 use super::namespaces::{HUB, Network};
 use super::stores::start_witness;
 use crate::common::cluster::Cluster;
-use crate::common::{Process, Signal, eventually, path_in};
-use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
-use std::process::{ChildStdout, Command, Stdio};
+use crate::common::postgres::{SCRIPT, Session};
+use crate::common::{Signal, eventually, path_in};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-
-const SCRIPT: &str = "export TZ=UTC PATH=$PATH:$(echo /usr/lib/postgresql/*/bin)
-[ -e /data/pg ] || { initdb -D /data/pg -A trust -U postgres --locale=C; echo 'host all all all trust' >> /data/pg/pg_hba.conf; }
-exec postgres -D /data/pg -h 0.0.0.0 -k /tmp";
-
-/// One session of `psql`, which exits if its connection breaks.
-struct Session(Process, BufReader<ChildStdout>);
-
-impl Session {
-    fn open(network: &Network, dir: &Path) -> Self {
-        eventually("PostgreSQL accepts connections", || {
-            let (log, mut command) = (dir.join("psql.log"), Command::new("ip"));
-            command.args(&network.exec_prefix(HUB)[1..]).args(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1"]);
-            command.args(["-h", "10.79.0.50", "-U", "postgres"]).stderr(std::fs::File::create(&log).ok()?);
-            let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("run psql");
-            let output = BufReader::new(child.stdout.take().expect("the stream is piped"));
-            let mut session = Self(Process { child, log }, output);
-            session.query("select 1").map(|_| session)
-        })
-    }
-
-    /// Runs `sql`, and returns its single line of output.
-    fn query(&mut self, sql: &str) -> Option<String> {
-        writeln!(self.0.child.stdin.as_mut()?, "{sql};").ok()?;
-        let mut line = String::new();
-        (self.1.read_line(&mut line).ok()? > 0).then(|| line.trim().to_owned())
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 enum Failure {
@@ -88,7 +58,8 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     let flags = ["--name", "vm", "--ip", "10.79.0.50/24", "--rootfs", &root, "-u", "65534:65534", "-v", &volume];
     cluster.run_ok(0, &[&["run", "-d"], &flags[..], &["--", "bash", "-ec", SCRIPT]].concat());
 
-    let mut session = Session::open(&network, dir);
+    let connect = || Session::open(&network.exec_prefix(HUB), ([10, 79, 0, 50], 5432).into(), dir);
+    let mut session = connect();
     let backend = session.query("create table t (n int primary key); select pg_backend_pid()");
     let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
     std::thread::scope(|scope| {
@@ -106,6 +77,6 @@ fn postgresql_keeps_session_and_rows_through_host_failures() {
     assert_eq!((session.query("select pg_backend_pid()"), session.query(count)), (backend, expected.clone()));
     // The rows are in the volume, and not only in memory.
     cluster.run_ok(0, &["restart", "--force", "vm"]);
-    assert_eq!(Session::open(&network, dir).query(count), expected);
+    assert_eq!(connect().query(count), expected);
     println!("12 host failures, {rows} rows; the longest insert took {longest:.2?}");
 }

@@ -5,6 +5,8 @@
 mod client;
 pub mod cluster;
 pub mod guest;
+#[cfg(target_arch = "x86_64")]
+pub mod postgres;
 #[path = "../../../../tests/prng.rs"]
 mod prng;
 mod replica;

@@ -28,8 +28,8 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 const EXEMPT_COMMANDS: [&str; 26] = [
     "image",
     "volume create",
-    "volume ls",
-    "volume cp",
+    "volume import",
+    "volume rm",
     "snapshot restore",
     "cluster init",
     "cluster token",
@@ -71,6 +71,10 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
+    ("volume ls", [Refused("volume ls vm"), KeepsPair(|s| assert_eq!(s.json("volume ls vm:/data/n")["size"], 8))]),
+    ("volume cp", [Refused("volume cp vm:/a b"), KeepsPair(|s| copies_volume(s, "cp vm:/data/n", 8))]),
+    ("volume export", [Refused("volume export vm"), KeepsPair(|s| copies_volume(s, "export vm:/data/n -o", 2048))]),
+    ("volume resize", [Refused("volume resize vm 1G"), KeepsPair(resize_volume)]),
     ("volume verify", [KeepsPair(verify); 2]),
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
@@ -219,6 +223,20 @@ fn pause(s: &mut TestWorkload<'_>) {
 
 fn resume(s: &mut TestWorkload<'_>) {
     s.json("vm resume vm");
+    s.service.check();
+}
+
+fn copies_volume(s: &mut TestWorkload<'_>, command: &str, bytes: u64) {
+    s.json(&format!("volume {command} {}", s.path("out")));
+    assert_eq!(s.dir.join("out").metadata().expect("the copy exists").len(), bytes);
+    std::fs::remove_file(s.dir.join("out")).expect("remove the copy");
+    let before = s.hosts;
+    assert_eq!(s.wait_and_check(), before);
+}
+
+fn resize_volume(s: &mut TestWorkload<'_>) {
+    s.json("volume resize vm:/data 40M");
+    assert_eq!(s.json("volume ls")["usage"]["capacity"], 40 << 20);
     s.service.check();
 }
 

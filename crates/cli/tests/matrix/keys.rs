@@ -247,8 +247,7 @@ fn trace(s: &mut TestWorkload<'_>) {
 }
 
 fn volume_size(s: &mut TestWorkload<'_>) {
-    // An image has five times the capacity of its volume.
-    assert_eq!(s.json("volume verify vm")["disks"][0]["bytes"], 5 * (20 << 20));
+    assert_eq!(s.json("volume ls")["usage"]["capacity"], 20 << 20);
 }
 
 fn request(s: &mut TestWorkload<'_>, verb: &str, args: &str) -> String {

@@ -17,6 +17,7 @@ pub mod server;
 pub mod spec;
 mod status;
 mod units;
+mod volume;
 pub mod wire;
 
 pub use client::{Client, Connection, Endpoint, Route, WorkloadClient};
@@ -36,3 +37,4 @@ pub use request::{
 pub use spec::Spec;
 pub use status::*;
 pub use units::{ByteSize, Interval};
+pub use volume::{VolumeEntry, VolumeRequest, VolumeUsage};

@@ -135,6 +135,11 @@ pub enum ReplicaRequest {
     },
     /// Returns [`Response::Disks`] once all replicas have read their disks.
     VerifyDisks,
+    /// Reads or resizes the volume with this index.
+    Volume {
+        slot: u8,
+        request: crate::VolumeRequest,
+    },
     /// Lists the syscalls that the workload used and the library OS lacks. Returns [`Response::Unsupported`].
     Unsupported,
     /// Returns [`Response::Attached`], then the console's output. Accepts `Stdin`.
@@ -207,6 +212,8 @@ pub enum Response {
     Status(Box<ReplicaStatus>),
     Spec(Box<Spec>),
     Disks(Vec<DiskReport>),
+    Volume(crate::VolumeUsage),
+    Entries(Vec<crate::VolumeEntry>),
     Unsupported(Vec<UnsupportedSyscall>),
     /// A session has started.
     Attached,

@@ -86,7 +86,7 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
                 old.mount_point() == new.mount_point() && (new.size.is_none() || old.capacity() == new.capacity())
             };
             if old.volumes.len() != new.volumes.len() || !old.volumes.iter().zip(&new.volumes).all(is_same) {
-                return Err("volumes cannot be added, removed, moved or resized");
+                return Err("volumes cannot be added, removed or moved, and only `pollux volume resize` resizes them");
             }
             new.volumes.clone_from(&old.volumes);
             if old.snapshot.is_some() != new.snapshot.is_some() {

@@ -95,7 +95,11 @@ impl WorkloadRecord {
 
     /// Whether `file` is in `directory` with the recorded size.
     pub(crate) fn has_file(&self, directory: &Path, file: &Path) -> bool {
-        directory.join(file).metadata().is_ok_and(|metadata| Some(&metadata.len()) == self.files.get(file))
+        // A resize extends the image of a volume.
+        let may_grow =
+            self.spec.machine.kind() == pollux_api::spec::MachineKind::Native && !self.digests.contains_key(file);
+        let sizes = directory.join(file).metadata().ok().map(|metadata| metadata.len()).zip(self.files.get(file));
+        sizes.is_some_and(|(found, &created)| found == created || may_grow && found > created)
     }
 
     pub(crate) fn encode(&self, key: &RecordKey) -> Result<Vec<u8>, Error> {

@@ -21,6 +21,7 @@ mod step {
     pub(super) const UNMAP: u8 = 4;
     pub(super) const UNKNOWN: u8 = 5;
     pub(super) const SUM: u8 = 6;
+    pub(super) const READ_CHECKED: u8 = 7;
 }
 
 /// Minimum encoded size of a disk action in bytes.
@@ -46,6 +47,7 @@ fn put_action(out: &mut Vec<u8>, action: &DiskAction) {
         DiskAction::Request(DiskRequest { slot, request, op }) => {
             let tag = match op {
                 DiskOp::Read { .. } => step::READ,
+                DiskOp::ReadChecked { .. } => step::READ_CHECKED,
                 DiskOp::Write { .. } => step::WRITE,
                 DiskOp::Flush => step::FLUSH,
                 DiskOp::Zero { unmap: false, .. } => step::ZERO,
@@ -61,6 +63,11 @@ fn put_action(out: &mut Vec<u8>, action: &DiskAction) {
                 DiskOp::Write { offset, data } => {
                     varint::put(out, *offset);
                     varint::put_bytes(out, data);
+                }
+                DiskOp::ReadChecked { offset, len, checksum } => {
+                    varint::put(out, *offset);
+                    varint::put(out, u64::from(*len));
+                    out.extend(checksum.to_le_bytes());
                 }
                 DiskOp::Flush => {}
                 DiskOp::Zero { offset, len, .. } => {
@@ -110,6 +117,11 @@ fn step(cursor: &mut Cursor<'_>) -> Option<DiskAction> {
     };
     let op = match tag {
         step::READ => DiskOp::Read { offset: cursor.varint()?, len: u32::try_from(cursor.varint()?).ok()? },
+        step::READ_CHECKED => DiskOp::ReadChecked {
+            offset: cursor.varint()?,
+            len: u32::try_from(cursor.varint()?).ok()?,
+            checksum: cursor.u64()?,
+        },
         step::WRITE => DiskOp::Write { offset: cursor.varint()?, data: cursor.bytes()?.to_vec() },
         step::FLUSH => DiskOp::Flush,
         step::ZERO | step::UNMAP => {

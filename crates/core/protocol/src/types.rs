@@ -418,7 +418,7 @@ pub fn output_buffer_bytes(output: &Output) -> u64 {
         Output::Console { bytes, .. } => bytes.len(),
         Output::Disk(request) => match &request.op {
             DiskOp::Write { data, .. } => data.len(),
-            DiskOp::Read { .. } | DiskOp::Flush | DiskOp::Zero { .. } => 0,
+            DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush | DiskOp::Zero { .. } => 0,
         },
         _ => 0,
     };

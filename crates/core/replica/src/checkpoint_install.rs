@@ -124,7 +124,7 @@ impl<M: Replayable> Standby<M> {
                 && let key = (request.slot, request.request)
                 && !pending.contains(&key)
                 && let Some(completion) = self.in_flight.remove(&key)
-                && !matches!(request.op, DiskOp::Read { .. })
+                && !matches!(request.op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. })
             {
                 requests.push_back((request, completion.map(|completion| completion.status)));
             }
@@ -144,7 +144,7 @@ impl<M: Replayable> Standby<M> {
                     let key = (request.slot, request.request);
                     if pending.contains(&key) {
                         self.in_flight.insert(key, None);
-                    } else if matches!(request.op, DiskOp::Read { .. }) {
+                    } else if matches!(request.op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. }) {
                         continue;
                     } else {
                         requests.push_back((request.clone(), None));

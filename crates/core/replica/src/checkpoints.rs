@@ -146,7 +146,7 @@ impl<M: Replayable> Active<M> {
                 DiskOp::Zero { offset, len, .. } => {
                     self.record_disk_action(|| DiskAction::FailedWrite { slot, offset, len });
                 }
-                DiskOp::Read { .. } | DiskOp::Flush => {}
+                DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush => {}
             }
         }
     }

@@ -63,7 +63,9 @@ pub(crate) fn retry_timeout_ns(role: Role) -> u64 {
 /// Returns the byte range of an operation, and whether the operation modifies it.
 fn byte_range(op: &DiskOp) -> (Range<u64>, bool) {
     match op {
-        DiskOp::Read { offset, len } => (*offset..offset.saturating_add(u64::from(*len)), false),
+        DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
+            (*offset..offset.saturating_add(u64::from(*len)), false)
+        }
         DiskOp::Write { offset, data } => (*offset..offset.saturating_add(data.len() as u64), true),
         DiskOp::Zero { offset, len, .. } => (*offset..offset.saturating_add(*len), true),
         DiskOp::Flush => (0..0, false),

@@ -86,7 +86,8 @@ pub struct DiskRequest {
     pub slot: SlotId,
     /// Sequence number, incremented by one for each request of the device.
     pub request: RequestId,
-    /// Always within the bounds of the disk, because the device rejects other requests.
+    /// Within the bounds of the disk, because the device rejects other requests. After an operator has resized a volume,
+    /// a [`DiskOp::Zero`] of its new last block extends the image.
     pub op: DiskOp,
 }
 
@@ -117,6 +118,16 @@ pub enum DiskOp {
         len: u64,
         /// Whether the host may deallocate the range.
         unmap: bool,
+    },
+    /// Like [`DiskOp::Read`], for blocks of a volume. Damage on one host is then a failure of that host's disk, and never
+    /// reaches the guest while another replica exists.
+    ReadChecked {
+        /// Byte offset.
+        offset: u64,
+        /// Byte count.
+        len: u32,
+        /// The request fails unless `pollux_volume::extent_checksum` of the data equals this.
+        checksum: u64,
     },
 }
 

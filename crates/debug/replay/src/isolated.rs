@@ -233,7 +233,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
     fn serve_disk(&mut self, DiskRequest { slot, request, op }: DiskRequest) -> Input {
         let (mut data, mut succeeded) = (Vec::new(), true);
         match op {
-            DiskOp::Read { offset, len } => {
+            DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
                 data.resize(len as usize, 0);
                 succeeded = self.read(slot, offset, &mut data);
             }

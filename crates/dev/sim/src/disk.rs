@@ -112,7 +112,9 @@ impl Disk {
                 self.torn_write_undo = Some((offset as usize + half, target[half..].to_vec()));
                 target.copy_from_slice(&data);
             }
-            (DiskOp::Read { offset, len }, _) => data = image[offset as usize..][..len as usize].to_vec(),
+            (DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. }, _) => {
+                data = image[offset as usize..][..len as usize].to_vec()
+            }
             (DiskOp::Zero { offset, len, .. }, _) => image[offset as usize..][..len as usize].fill(0),
             (DiskOp::Flush, _) => {}
         }

@@ -170,8 +170,10 @@ impl Worker {
 
     fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
         #[cfg(any(test, feature = "fault-injection"))]
-        if let Some(faults) = &self.faults {
-            faults.inject(op)?;
+        if let Some(faults) = &self.faults
+            && !faults.inject(op, &self.image)?
+        {
+            return Ok(Vec::new());
         }
         let Some(written) = written_range(op) else { return self.image.perform(op) };
         self.tracker.before_write(&written);
@@ -182,12 +184,12 @@ impl Worker {
 
     fn log_error(&self, op: &DiskOp, error: &io::Error, suppressed: u64) {
         let (operation, offset) = match op {
-            DiskOp::Read { offset, .. } => ("read", *offset),
+            DiskOp::Read { offset, .. } | DiskOp::ReadChecked { offset, .. } => ("read", *offset),
             DiskOp::Write { offset, .. } => ("write", *offset),
             DiskOp::Zero { offset, .. } => ("discard", *offset),
             DiskOp::Flush => ("flush", 0),
         };
-        tracing::error!(path = %self.image.path().display(), offset, %error, suppressed, "disk {operation} failed; reporting an I/O error to the guest");
+        tracing::error!(path = %self.image.path().display(), offset, %error, suppressed, "disk {operation} failed");
     }
 }
 

@@ -18,6 +18,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -83,7 +84,7 @@ pub enum DiskError {
 pub struct DiskImage {
     file: File,
     path: PathBuf,
-    bytes: u64,
+    bytes: AtomicU64,
     shared: bool,
     read_only: bool,
     /// The block size for direct I/O; `None` if I/O goes through the page cache.
@@ -97,7 +98,7 @@ pub(crate) fn written_range(op: &DiskOp) -> Option<Range<u64>> {
     match op {
         DiskOp::Write { offset, data } => Some(*offset..offset.saturating_add(data.len() as u64)),
         DiskOp::Zero { offset, len, .. } => Some(*offset..offset.saturating_add(*len)),
-        DiskOp::Read { .. } | DiskOp::Flush => None,
+        DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush => None,
     }
 }
 
@@ -141,7 +142,7 @@ impl DiskImage {
         let mut image = Self {
             file,
             path: path.into(),
-            bytes,
+            bytes: bytes.into(),
             shared: !exclusive,
             read_only,
             block_size: None,
@@ -197,7 +198,32 @@ impl DiskImage {
     /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes.load(Ordering::Acquire)
+    }
+
+    /// Changes the size of a volume's image, in bytes. The next resync compares all of it.
+    pub fn set_bytes(&self, bytes: u64) -> io::Result<()> {
+        self.file.set_len(bytes)?;
+        self.bytes.store(bytes, Ordering::Release);
+        self.reset_dirty_map();
+        Ok(())
+    }
+
+    fn reset_dirty_map(&self) {
+        let was_enabled = self.dirty_map().take().is_some();
+        dirty_map::remove(&self.path);
+        if was_enabled {
+            self.enable_dirty_map();
+        }
+    }
+
+    fn read_checked(&self, offset: u64, len: usize, checksum: u64) -> io::Result<Vec<u8>> {
+        let check = |data: Vec<u8>| match pollux_volume::extent_checksum(&data) == checksum {
+            true => Ok(data),
+            false => Err(io::Error::new(io::ErrorKind::InvalidData, "the data is damaged: its checksum differs")),
+        };
+        // The dirty map does not know of damage. Without it, the next resync finds and repairs all of it.
+        self.read(offset, len).and_then(check).inspect_err(|_| self.reset_dirty_map())
     }
 
     #[must_use]
@@ -211,6 +237,12 @@ impl DiskImage {
         self.shared
     }
 
+    /// Returns whether the image is one hole.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.next_data_start(0).is_none()
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only
     }
@@ -219,11 +251,11 @@ impl DiskImage {
     pub fn content_hash(&self) -> Result<u64, DiskError> {
         let mut hash = Xxh3::new();
         let mut offset = 0u64;
-        while offset < self.bytes {
+        while offset < self.bytes() {
             let Some(data) = self.next_data_start(offset) else { break };
             // Align to chunks, so that the hash does not depend on where the file system has holes.
             offset = data / CHUNK_BYTES as u64 * CHUNK_BYTES as u64;
-            let len = CHUNK_BYTES.min((self.bytes - offset) as usize);
+            let len = CHUNK_BYTES.min((self.bytes() - offset) as usize);
             let read_error = |source| DiskError::Read { path: self.path.clone(), offset, source };
             let chunk = self.read(offset, len).map_err(read_error)?;
             if chunk.iter().any(|b| *b != 0) {
@@ -249,15 +281,15 @@ impl DiskImage {
     /// holes.
     pub(crate) fn next_data(&self, from: u64) -> Option<Range<u64>> {
         let start = self.next_data_start(from)?;
-        let end = rustix::fs::seek(&self.file, SeekFrom::Hole(start)).unwrap_or(self.bytes).min(self.bytes);
+        let end = rustix::fs::seek(&self.file, SeekFrom::Hole(start)).unwrap_or(self.bytes()).min(self.bytes());
         (start < end).then_some(start..end)
     }
 
     /// Returns the space that the image occupies, in bytes. For a block device this is its size.
     pub(crate) fn allocated_bytes(&self) -> u64 {
         match self.file.metadata() {
-            Ok(metadata) if metadata.is_file() => metadata.blocks().saturating_mul(512).min(self.bytes),
-            _ => self.bytes,
+            Ok(metadata) if metadata.is_file() => metadata.blocks().saturating_mul(512).min(self.bytes()),
+            _ => self.bytes(),
         }
     }
 
@@ -308,10 +340,16 @@ impl DiskImage {
     /// Performs a request. Returns the data of a read, and an empty vector otherwise.
     pub fn perform(&self, op: &DiskOp) -> io::Result<Vec<u8>> {
         if let Some(range) = written_range(op) {
+            if matches!(op, DiskOp::Zero { .. }) && range.end > self.bytes() {
+                self.set_bytes(range.end)?;
+            }
             self.with_dirty_map(|dirty_map| dirty_map.mark_dirty(&range));
         }
         match op {
             DiskOp::Read { offset, len } => return self.read(*offset, *len as usize),
+            DiskOp::ReadChecked { offset, len, checksum } => {
+                return self.read_checked(*offset, *len as usize, *checksum);
+            }
             DiskOp::Write { offset, data } => self.write(*offset, data)?,
             DiskOp::Flush => self.sync()?,
             DiskOp::Zero { offset, len, unmap } => self.zero(*offset, *len, *unmap)?,
@@ -394,190 +432,4 @@ fn open(path: &Path, read_only: bool, write_through: bool) -> io::Result<File> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use super::*;
-    use std::io::Write;
-
-    pub(crate) fn image(bytes: usize) -> tempfile::NamedTempFile {
-        let mut file = tempfile::NamedTempFile::new().expect("create a temporary file");
-        file.write_all(&vec![0u8; bytes]).expect("write the data");
-        file
-    }
-
-    #[test]
-    fn truncated_image_is_rejected() {
-        let file = image(1000);
-        let error = DiskImage::open(file.path(), false, true).expect_err("a size of 1000 bytes must be rejected");
-        assert!(error.to_string().contains("1000 bytes"), "{error}");
-    }
-
-    #[test]
-    fn qcow2_image_is_rejected() {
-        let mut file = image(0);
-        file.write_all(b"QFI\xfb").expect("write the data");
-        file.write_all(&[0; 1020]).expect("write the data");
-        let error = DiskImage::open(file.path(), false, true).expect_err("a qcow2 image must be rejected");
-        assert!(error.to_string().contains("qcow2"), "{error}");
-    }
-
-    #[test]
-    fn second_writer_is_rejected() {
-        let file = image(4096);
-        let _first = DiskImage::open(file.path(), false, true).expect("open the image");
-        let error = DiskImage::open(file.path(), false, true).expect_err("a second writer must be rejected");
-        assert!(error.to_string().contains("in use"), "{error}");
-    }
-
-    #[test]
-    fn content_hash_ignores_holes() {
-        let dense = image(4 << 20);
-        let sparse = tempfile::NamedTempFile::new().expect("create a temporary file");
-        sparse.as_file().set_len(4 << 20).expect("set the file size");
-        for file in [&dense, &sparse] {
-            file.as_file().write_all_at(b"something", 3 << 20).expect("write the data");
-        }
-        let hash = |f: &tempfile::NamedTempFile| {
-            DiskImage::open(f.path(), true, false).expect("open the image").content_hash().expect("hash the image")
-        };
-        assert_eq!(hash(&dense), hash(&sparse));
-        dense.as_file().write_all_at(b"else", 1 << 20).expect("write the data");
-        assert_ne!(hash(&dense), hash(&sparse));
-    }
-
-    /// A loop device over a file. It has its own page cache, like a second host.
-    struct LoopDevice(std::path::PathBuf);
-
-    impl LoopDevice {
-        fn attach(file: &std::path::Path) -> Self {
-            let output = std::process::Command::new("losetup").args(["--find", "--show"]).arg(file).output();
-            let output = output.expect("run losetup");
-            assert!(output.status.success(), "cannot create a loop device, which needs root: {output:?}");
-            Self(String::from_utf8_lossy(&output.stdout).trim().into())
-        }
-    }
-
-    impl Drop for LoopDevice {
-        fn drop(&mut self) {
-            let _ = std::process::Command::new("losetup").arg("--detach").arg(&self.0).status();
-        }
-    }
-
-    #[test]
-    #[ignore = "needs root and a loop device"]
-    fn shared_image_is_coherent_between_hosts() {
-        let file = image(1 << 20);
-        let device = LoopDevice::attach(file.path());
-        // Simulate two hosts with separate page caches and one disk. The survivor reads the sector before the
-        // primary writes it.
-        let survivor = DiskImage::open(&device.0, false, false).expect("open the image");
-        let first = DiskOp::Read { offset: 4096, len: 512 };
-        assert_eq!(survivor.perform(&first).expect("perform the disk request"), [0; 512]);
-        let primary = DiskImage::open(file.path(), false, false).expect("open the image");
-        for sector in 0..64 {
-            let op = DiskOp::Write { offset: sector * 512, data: vec![sector as u8 + 1; 512] };
-            primary.perform(&op).expect("perform the disk request");
-        }
-        // Simulate a power loss of the primary's host: nothing is flushed.
-        for sector in 0..64 {
-            let op = DiskOp::Read { offset: sector * 512, len: 512 };
-            assert_eq!(
-                survivor.perform(&op).expect("perform the disk request"),
-                [sector as u8 + 1; 512],
-                "sector {sector}"
-            );
-        }
-        // In the other direction, the survivor's writes must also bypass its cache.
-        survivor.perform(&DiskOp::Write { offset: 512, data: vec![99; 512] }).expect("perform the disk request");
-        assert_eq!(
-            primary.perform(&DiskOp::Read { offset: 512, len: 512 }).expect("perform the disk request"),
-            [99; 512]
-        );
-    }
-
-    #[test]
-    fn shared_image_uses_direct_sync_io() {
-        let file = image(4096);
-        let flags = |read_only, exclusive| {
-            let image = DiskImage::open(file.path(), read_only, exclusive).expect("open the image");
-            rustix::fs::fcntl_getfl(&image.file).expect("read the file flags")
-        };
-        let write_through = OFlags::DIRECT | OFlags::DSYNC;
-        assert!(flags(false, false).contains(write_through), "a shared image must be written through");
-        assert!(!flags(false, true).intersects(OFlags::DIRECT), "a replicated image must use the page cache");
-    }
-
-    #[test]
-    fn direct_io_handles_unaligned_requests() {
-        let file = image(64 << 10);
-        let mut shared = DiskImage::open(file.path(), false, false).expect("open the image");
-        for block_size in DIRECT_IO_BLOCK_SIZES {
-            shared.block_size = Some(block_size);
-            let (offset, len) = (3 * 512, 9 * 512);
-            shared.perform(&DiskOp::Write { offset: 0, data: vec![1; 64 << 10] }).expect("perform the disk request");
-            shared.perform(&DiskOp::Write { offset, data: vec![2; len as usize] }).expect("perform the disk request");
-            let all = shared.perform(&DiskOp::Read { offset: 0, len: 64 << 10 }).expect("perform the disk request");
-            let expected = |index: usize| 1 + u8::from((3 * 512..12 * 512).contains(&index));
-            assert!(all.iter().enumerate().all(|(index, byte)| *byte == expected(index)), "blocks of {block_size}");
-            assert_eq!(
-                shared.perform(&DiskOp::Read { offset, len }).expect("perform the disk request"),
-                vec![2; len as usize]
-            );
-        }
-    }
-
-    fn allocated_blocks(file: &tempfile::NamedTempFile) -> u64 {
-        use std::os::unix::fs::MetadataExt;
-        file.as_file().sync_all().expect("sync the file");
-        file.as_file().metadata().expect("stat the file").blocks()
-    }
-
-    #[test]
-    fn discard_zeroes_range_and_frees_space() {
-        for exclusive in [true, false] {
-            let file = image(0);
-            file.as_file().set_len(4 << 20).expect("set the file size");
-            let disk = DiskImage::open(file.path(), false, exclusive).expect("open the image");
-            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
-            let blocks_before = allocated_blocks(&file);
-            let (offset, len) = (512, 3 << 20);
-            disk.perform(&DiskOp::Zero { offset, len, unmap: true }).expect("perform the disk request");
-            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
-            let expected = |index: usize| if (512..512 + (3 << 20)).contains(&index) { 0 } else { 7 };
-            assert!(read.iter().enumerate().all(|(index, byte)| *byte == expected(index)));
-            assert!(
-                allocated_blocks(&file) < blocks_before / 2,
-                "{} of {blocks_before} blocks",
-                allocated_blocks(&file)
-            );
-        }
-    }
-
-    #[test]
-    fn zeroing_works_with_and_without_fallocate() {
-        let file = image(4 << 20);
-        let disk = DiskImage::open(file.path(), false, true).expect("open the image");
-        for method in [0, 1] {
-            disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
-            match method {
-                0 => disk.perform(&DiskOp::Zero { offset: 512, len: 3 << 20, unmap: false }).map(drop),
-                _ => disk.write_zeros(512, 3 << 20),
-            }
-            .expect("zero the range");
-            let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
-            assert_eq!(read.iter().filter(|byte| **byte == 0).count(), 3 << 20);
-            assert_eq!((read[511], read[512], read[(3 << 20) + 512]), (7, 0, 7));
-        }
-    }
-
-    #[test]
-    #[ignore = "needs root and a loop device"]
-    fn discard_zeroes_block_device() {
-        let file = image(4 << 20);
-        let device = LoopDevice::attach(file.path());
-        let disk = DiskImage::open(&device.0, false, true).expect("open the image");
-        disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
-        disk.perform(&DiskOp::Zero { offset: 4096, len: 1 << 20, unmap: true }).expect("perform the disk request");
-        let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
-        assert_eq!(read.iter().filter(|byte| **byte == 0).count(), 1 << 20);
-    }
-}
+pub(crate) mod tests;

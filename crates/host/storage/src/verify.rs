@@ -6,6 +6,7 @@
 //!
 //! Invariant: replication does not depend on a comparison, and the workload never waits for one.
 
+use crate::resync::WriteTracker;
 use crate::resync::checksum::chunk_bytes;
 use pollux_api::DiskReport;
 use pollux_codec::resync::BLOCK_BYTES;
@@ -13,7 +14,6 @@ use pollux_io::events::EventSender;
 use pollux_replica::{Event, PeerId};
 use pollux_types::{DiskRange, SlotId};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub struct Verifier(Arc<(Mutex<VerifierState>, Condvar)>);
 
 #[derive(Debug, Default)]
 struct VerifierState {
-    /// The replicated disks: slot, image path, size in bytes.
-    disks: Vec<(SlotId, PathBuf, u64)>,
+    /// The replicated disks.
+    disks: Vec<WriteTracker>,
     /// The ID of the latest request, while a comparison is running.
     request_id: Option<u64>,
     checksums: BTreeMap<ChecksumOrigin, Vec<u64>>,
@@ -66,8 +66,8 @@ impl Verifier {
     }
 
     /// Registers a replicated disk.
-    pub fn add_disk(&self, slot: SlotId, image: PathBuf, bytes: u64) {
-        self.lock().disks.push((slot, image, bytes));
+    pub fn add_disk(&self, disk: WriteTracker) {
+        self.lock().disks.push(disk);
     }
 
     /// Delivers one replica's checksums for request `id`. Results of other requests are ignored.
@@ -95,7 +95,8 @@ impl Verifier {
             state.request_id = Some(0);
             state.disks.clone()
         };
-        let compare = |(slot, image, bytes)| {
+        let compare = |disk: WriteTracker| {
+            let (slot, image, bytes) = (disk.slot(), disk.path().into(), disk.bytes());
             let fetch = |range| self.fetch_checksums(events, backups, &has_backups, range);
             let difference = first_difference(fetch, slot, bytes)?;
             let (differs_at, differs_on) = difference.map(|(at, index)| (at, backups[index].1.clone())).unzip();

@@ -3,6 +3,8 @@
 //!
 //! A *join* copies the running workload to a new backup or to a snapshot.
 
+mod volumes;
+
 use crate::exec::ExecSessions;
 use crate::inspect::InspectSessions;
 use crate::join::{JoinRequest, JoinState};
@@ -72,6 +74,7 @@ impl RequestHandler {
             ReplicaRequest::Status => return Ok(Some(Response::Status(Box::new(self.status.report())))),
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
+            ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request).map(Some),
             ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
             ReplicaRequest::Inspect => return self.inspect.serve(connection),
             ReplicaRequest::Console => return self.attach(connection, true),

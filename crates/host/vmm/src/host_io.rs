@@ -162,7 +162,7 @@ impl SystemIo {
     /// Attaches a disk.
     pub fn add_disk(&mut self, slot: SlotId, disk: DiskServer) {
         if let Some(tracker) = disk.tracker() {
-            self.verifier.add_disk(slot, tracker.path().into(), tracker.bytes());
+            self.verifier.add_disk(tracker.clone());
         }
         self.disks.push((slot, disk));
     }

@@ -6,14 +6,16 @@ use crate::machine::{self, AnyMachine};
 use crate::pairing::{BackupHost, LocalDisk, PairingSession};
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::Spec;
-use pollux_api::spec::DiskMode;
+use pollux_api::spec::{DiskMode, Machine};
 use pollux_arbiter::ArbiterId;
 use pollux_codec::message::{Greet, Hello};
 use pollux_io::events::EventSender;
 use pollux_machine::MemorySource;
-use pollux_storage::label::{DiskLabel, ImageUse, LabelId};
+use pollux_storage::image::DiskImage;
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelId};
 use pollux_storage::resync::ResyncTarget;
 use pollux_store::StoreUrl;
+use pollux_types::SlotId;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -73,6 +75,14 @@ struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
+    /// Returns the size of a volume that was resized while this host had no replica. `check_offer` checks the label.
+    fn new_size(&self, slot: SlotId, image: &DiskImage) -> Option<u64> {
+        let offered = self.hello.disks.iter().find(|disk| disk.slot == slot && disk.bytes != image.bytes())?;
+        let is_volume = matches!(self.receiver.spec.machine, Machine::Native(_));
+        let is_replaceable = image.is_blank() || matches!(label::read(image.path()), Ok(Some(_)));
+        (is_volume && is_replaceable).then_some(offered.bytes)
+    }
+
     /// Opens the disks on a thread that can be abandoned, because a disk may hang.
     fn open_images(&self) -> Result<Images> {
         let spec = self.receiver.spec.clone();
@@ -93,7 +103,7 @@ impl Transfer<'_> {
     }
 }
 
-/// Creates sparse images with the sizes of the primary's disks. An image that has data is never resized.
+/// Creates sparse images with the sizes of the primary's disks.
 fn create_images(spec: &Spec, sizes: &[u64]) -> Result<()> {
     for (disk, bytes) in spec.machine.disks().iter().zip(sizes) {
         let is_empty = disk.path.metadata().map_or(true, |found| found.is_file() && found.len() == 0);
@@ -115,7 +125,7 @@ impl BackupHost for Transfer<'_> {
             slot: *slot,
             shared: disk.mode == DiskMode::Shared,
             read_only: disk.readonly,
-            bytes: image.bytes(),
+            bytes: self.new_size(*slot, image).unwrap_or(image.bytes()),
             content_hash: None,
         });
         Ok(local_disks.collect())
@@ -131,6 +141,11 @@ impl BackupHost for Transfer<'_> {
 
     fn handle_resync_frame(&mut self, frame: &[u8]) -> Result<Vec<Vec<u8>>, String> {
         let label = self.label.as_ref().ok_or("the primary sent disk data before its offer was accepted")?;
+        for (image, bytes) in self.images.iter().filter_map(|(slot, image)| Some((image, self.new_size(*slot, image)?)))
+        {
+            label::write(image.path(), &label.unfinished()).map_err(|error| error.to_string())?;
+            image.set_bytes(bytes).map_err(|error| format!("cannot resize {}: {error}", image.path().display()))?;
+        }
         let target = self.target.get_or_insert_with(|| {
             let replicated = self.images.extract_if(.., |(_, image)| !image.is_shared()).collect();
             // The label stays unfinished until this replica has become the backup.

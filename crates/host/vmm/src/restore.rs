@@ -322,7 +322,7 @@ impl Restorer<'_> {
         let result = step(&mut outputs);
         for output in outputs {
             let Output::Disk(DiskRequest { slot, op, .. }) = output else { continue };
-            if matches!(op, DiskOp::Read { .. } | DiskOp::Flush) {
+            if matches!(op, DiskOp::Read { .. } | DiskOp::ReadChecked { .. } | DiskOp::Flush) {
                 continue;
             }
             let disk = self.disks.get(&slot);

@@ -109,6 +109,18 @@ pub fn create(
     .with_context(|| format!("cannot snapshot {}", workload.name))
 }
 
+/// Copies the disks of `workload`, as of one instant, into the empty `directory`. [`disk_name`] gives their names.
+pub fn copy_disks(
+    workload: &WorkloadClient,
+    directory: &Path,
+    options: &SnapshotOptions,
+    cancel: &Cancellation,
+) -> Result<()> {
+    let mut spec = spec_for_snapshot(workload.spec()?)?;
+    spec.resolve_paths(directory);
+    receive(workload, &spec, directory, options, cancel).map(drop)
+}
+
 /// Creates `directory` for this user only, and removes it again if `fill` fails.
 pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Result<T>) -> Result<T> {
     let created = fs::DirBuilder::new().mode(0o700).create(directory);

@@ -19,6 +19,9 @@ pub struct AddressSpaceId(pub u32);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SharedMemoryId(pub u32);
 
+/// The object that caches the pages of volumes. It is never mapped, and no page of it is read before it is written.
+pub const PAGE_CACHE: SharedMemoryId = SharedMemoryId(0);
+
 /// Page permissions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Protection {
@@ -189,6 +192,28 @@ pub trait Backend {
 
     /// Writes to a shared object.
     fn write_object(&mut self, object: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory>;
+
+    /// Copies a byte range of an object to guest memory, as [`Backend::write`] does.
+    fn copy_from_object(
+        &mut self,
+        object: SharedMemoryId,
+        range: Range<u64>,
+        space: AddressSpaceId,
+        addr: u64,
+    ) -> Result<(), OutOfMemory> {
+        let mut bytes = alloc::vec![0; (range.end - range.start) as usize];
+        self.read_object(object, range.start, &mut bytes)?;
+        self.write(space, addr, &bytes)
+    }
+
+    /// Announces calls of [`Backend::written_ranges`] for an object.
+    fn track_writes(&mut self, _object: SharedMemoryId) {}
+
+    /// Returns byte ranges, each starting at a page, that include all changes to the first `len` bytes of an object since
+    /// the last call. They may include more, and may differ between replicas. `_is_periodic` is set every few seconds.
+    fn written_ranges(&mut self, _object: SharedMemoryId, len: u64, _is_periodic: bool) -> Vec<Range<u64>> {
+        core::iter::once(0..len).collect()
+    }
 
     /// Zeroes whole pages of a shared object, and frees their memory.
     fn clear_object(&mut self, object: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory>;

@@ -15,7 +15,7 @@ use crate::fs::inotify::Inotify;
 use crate::fs::locks::Locks;
 use crate::fs::pipe::Pipe;
 use crate::fs::vfs::Vfs;
-use crate::fs::volume::Disks;
+use crate::fs::volume::disk::Disks;
 use crate::id_map::IdMap;
 use crate::ids::{EventFdId, PipeId};
 use crate::ipc::eventfd::EventFd;
@@ -148,7 +148,7 @@ impl Libos {
             objects: BTreeMap::new(),
             wait_queues: WaitQueues::default(),
             alarms: AlarmQueue::default(),
-            disks: Disks::new(&config.volumes, vfs.max_pages),
+            disks: Disks::new(&config),
             vfs,
             files: OpenFiles::default(),
             locks: Locks::default(),
@@ -265,12 +265,6 @@ impl Libos {
         self.disks.needs_poll() || may_run && (!self.run_queue.is_empty() || self.exec_agent.has_pending_exec())
     }
 
-    /// Returns the outstanding disk requests, oldest first.
-    #[must_use]
-    pub fn pending_disk_requests(&self) -> Vec<Output> {
-        self.disks.pending()
-    }
-
     /// Applies an external input at virtual time `now`.
     pub fn apply(&mut self, input: &Input, now: VirtTime) {
         self.now = self.now.max(now);
@@ -324,10 +318,13 @@ impl Libos {
         !self.outputs.is_empty()
     }
 
-    /// Returns the total size of the files whose pages the backend holds.
+    /// Returns the total size of the page cache and of the files whose pages the backend holds.
     #[must_use]
     pub fn mapped_file_bytes(&self) -> u64 {
-        self.objects.values().filter(|object| object.is_file).fold(0, |total, object| total.saturating_add(object.len))
+        self.objects
+            .values()
+            .filter(|object| object.is_file)
+            .fold(self.disks.cache.bytes(), |total, object| total.saturating_add(object.len))
     }
 
     /// Returns the machine config.
@@ -479,7 +476,8 @@ impl Libos {
         match result {
             Ok(value) => regs.set_result(value),
             Err(SyscallExit::Error(errno)) => regs.set_result(u64::from(errno.0).wrapping_neg()),
-            Err(SyscallExit::NoReturn) => {}
+            // `dispatch` has replaced the latter.
+            Err(SyscallExit::NoReturn | SyscallExit::WaitForDisk) => {}
             Err(SyscallExit::Yield) => {
                 regs.set_result(0);
                 self.deschedule(regs, TaskState::Ready);

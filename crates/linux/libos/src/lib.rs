@@ -111,8 +111,8 @@ mod wait_queue;
 pub use abi::{Errno, Regs};
 #[cfg(target_arch = "x86_64")]
 pub use backend::{
-    Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, MapChange, OutOfMemory, Protection, SharedMemoryId,
-    TaskId,
+    Access, AddressSpaceId, Backend, Fault, FaultKind, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection,
+    SharedMemoryId, TaskId,
 };
 #[cfg(target_arch = "x86_64")]
 pub use fs::image::RootImageError;

@@ -78,6 +78,8 @@ pub(crate) enum WaitKey {
     Aio,
     /// A commit finished on this volume.
     Disk(usize),
+    /// Pages have been read from a volume, or more may be written.
+    PageCache,
 }
 
 #[derive(Clone, Copy, Debug)]

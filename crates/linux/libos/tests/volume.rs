@@ -36,6 +36,7 @@ const RENAME: u64 = 316;
 const MMAP: u64 = 9;
 const MSYNC: u64 = 26;
 const EXIT: u64 = 231;
+const FADVISE: u64 = 221;
 const FALLOCATE: u64 = 285;
 const LSETXATTR: u64 = 189;
 const LGETXATTR: u64 = 192;
@@ -47,6 +48,7 @@ const O_TRUNC: u64 = 0o1000;
 const O_SYNC: u64 = 0o4010000;
 const O_NOATIME: u64 = 0o1000000;
 const PUNCH_HOLE_KEEP_SIZE: u64 = 3;
+const DONTNEED: u64 = 4;
 const NOFOLLOW: u64 = 0x100;
 const ENOSPC: i64 = -28;
 const EIO: i64 = -5;
@@ -166,7 +168,7 @@ impl Machine {
         let attribute = self.copy_path_to_guest(3, "user.a");
         let len = self.syscall(LGETXATTR, &[name, attribute, to + 144, 1000]);
         let mut stat = self.copy_from_guest(to, 144 + len.max(0) as usize);
-        // `st_blocks` may shrink, because compaction turns pages of zeros into holes.
+        // `st_blocks` may shrink, because a mapped file counts as dense.
         stat[64..72].fill(0);
         stat
     }
@@ -191,6 +193,9 @@ impl Machine {
                     assert!(len > 0, "{path}: {len}");
                     content.extend(self.copy_from_guest(to, len as usize));
                 }
+                if self.disk.rng.percent_chance(20) {
+                    self.syscall(FADVISE, &[fd, 0, 0, DONTNEED]);
+                }
                 self.syscall(CLOSE, &[fd]);
             }
         }
@@ -207,7 +212,7 @@ impl Machine {
     fn shut_down(mut self) -> Vec<u8> {
         self.syscall(EXIT, &[0]);
         assert_eq!(self.next_action, NextAction::Exit { status: 0 });
-        assert!(self.disk.pending.is_empty() && self.os.pending_disk_requests().is_empty());
+        assert!(self.disk.pending.is_empty());
         self.disk.durable
     }
 }
@@ -215,16 +220,17 @@ impl Machine {
 /// Maps each path to its `struct stat` and content.
 type TreeSnapshot = BTreeMap<String, (Vec<u8>, Vec<u8>)>;
 
-fn new_image(bytes: u64) -> Vec<u8> {
-    let mut image = pollux_volume::initial_superblocks(bytes);
-    image.resize(bytes as usize, 0);
+fn new_image(capacity: u64) -> Vec<u8> {
+    let geometry = pollux_volume::Geometry::new(capacity).expect("the capacity is valid");
+    let mut image = geometry.initial_superblocks();
+    image.resize(geometry.image_bytes as usize, 0);
     image
 }
 
 const NAMES: [&str; 8] = ["/data/a", "/data/b", "/data/c", "/data/x/a", "/data/x/b", "/data/y/a", "/data/x", "/data/y"];
 
 /// Performs a random operation. Returns whether all earlier changes are now durable.
-fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
+fn random_operation(machine: &mut Machine, rng: &mut Rng, snapshots: &mut Vec<TreeSnapshot>) -> bool {
     let [first, other] = [0, 0].map(|_| NAMES[rng.below(8) as usize]);
     let (a, b) = (machine.copy_path_to_guest(0, first), machine.copy_path_to_guest(3, other));
     let attribute = machine.copy_path_to_guest(4, "user.a");
@@ -248,6 +254,7 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
             if fd < 0 {
                 return false;
             }
+            snapshots.push(machine.snapshot_tree());
             let (offset, fill) = (rng.below(30_000), rng.below(255) as u8 + 1);
             let data = machine.copy_to_guest(1, &vec![fill; rng.below(12_000) as usize + 1]);
             let result = match kind {
@@ -271,7 +278,7 @@ fn random_operation(machine: &mut Machine, rng: &mut Rng) -> bool {
 /// Boots repeatedly from one volume, ending each boot with a crash or a clean shutdown.
 fn run_boots(seed: u64) {
     let mut rng = Rng(seed);
-    let mut image = new_image(1 << 20);
+    let mut image = new_image(256 << 10);
     let mut candidates = vec![TreeSnapshot::new()];
     for boot in 0..5 {
         let context = format!("seed {seed}, boot {boot}");
@@ -283,12 +290,12 @@ fn run_boots(seed: u64) {
             describe_differences(&candidates, &snapshot)
         );
         machine.disk.error_percent = if rng.percent_chance(20) { 10 } else { 0 };
-        machine.disk.power_fails_after = machine.disk.completed_requests + rng.below(300) + 1;
+        machine.disk.power_fails_after = machine.disk.completed_requests + rng.below(600) + 1;
         let clean_shutdown = rng.percent_chance(20) && machine.disk.error_percent == 0;
         // The snapshots since the last completed sync.
         candidates = vec![snapshot];
         for _ in 0..rng.below(300) {
-            let is_durable = random_operation(&mut machine, &mut rng);
+            let is_durable = random_operation(&mut machine, &mut rng, &mut candidates);
             candidates.push(machine.snapshot_tree());
             if !clean_shutdown && machine.disk.image_at_power_failure.is_some() {
                 break;
@@ -331,7 +338,7 @@ fn volume_is_crash_consistent() {
 
 #[test]
 fn msync_makes_mapped_writes_durable() {
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
     let at = machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]) as u64;
@@ -347,7 +354,7 @@ fn msync_makes_mapped_writes_durable() {
 #[test]
 fn mapped_writes_are_flushed_in_background() {
     const GETPID: u64 = 39;
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/map", O_RDWR_CREAT) as u64;
     assert_eq!(machine.syscall(FTRUNCATE, &[fd, 10_000]), 0);
     machine.syscall(MMAP, &[0, 10_000, 3, 1, fd, 0]);
@@ -367,7 +374,7 @@ fn mapped_writes_are_flushed_in_background() {
 
 #[test]
 fn full_volume_returns_enospc_and_recovers() {
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/full", O_RDWR_CREAT) as u64;
     let data = machine.copy_to_guest(1, &[7; 50_000]);
     let results: Vec<i64> = (0..8).map(|i| machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000])).collect();
@@ -385,27 +392,42 @@ fn full_volume_returns_enospc_and_recovers() {
 }
 
 #[test]
-fn replay_may_exceed_memory_limit_temporarily() {
-    let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
-    let fds = ["/data/first", "/data/second"].map(|name| machine.open(name, O_RDWR_CREAT) as u64);
-    let data = machine.copy_to_guest(1, &[7; 50_000]);
-    let fill = |machine: &mut Machine, fd| {
-        // Use most of the 8 MiB available to files.
-        (0..130).for_each(|i| assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, i * 50_000]), 50_000));
+fn names_alone_cannot_overflow_the_log() {
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
+    let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
+    let link = |index: &u32| {
+        let name = machine.copy_path_to_guest(1, &format!("/data/{index:0250}"));
+        let target = machine.copy_path_to_guest(0, "/data/a");
+        let result = machine.syscall(LINK, &[AT_FDCWD, target, AT_FDCWD, name, 0]);
         assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
+        result != ENOSPC
     };
-    fill(&mut machine, fds[1]);
-    assert_eq!(machine.syscall(FTRUNCATE, &[fds[1], 0]), 0);
-    // The log records this data before the truncation that freed its memory.
-    fill(&mut machine, fds[0]);
-    let snapshot = machine.snapshot_tree();
-    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).snapshot_tree(), snapshot);
+    let links = (0..10_000).take_while(link).count() as u64;
+    assert!((400..1000).contains(&links), "{links}");
+    assert_eq!(Machine::start(Disk::new(machine.shut_down(), 2)).stat("/data/a")[16..24], (links + 1).to_le_bytes());
+}
+
+#[test]
+fn power_failure_during_a_resize_keeps_the_files() {
+    let larger =
+        pollux_volume::Geometry::new(256 << 10).and_then(|old| old.resized(1 << 20)).expect("the size is valid");
+    for requests in 1..20 {
+        let mut machine = Machine::start(Disk::new(new_image(256 << 10), requests));
+        let [a, b] = ["/data/a", "/data/b"].map(|name| machine.open(name, O_RDWR_CREAT | O_SYNC) as u64);
+        let data = machine.copy_to_guest(1, &[7; 50_000]);
+        machine.syscall(PWRITE, &[a, data, 50_000, 0]);
+        machine.disk.power_fails_after = machine.disk.completed_requests + requests;
+        machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
+        (0..18).for_each(|i| assert_eq!(machine.syscall(PWRITE, &[b, data, 50_000, i * 50_000]), 50_000));
+        let image = machine.disk.image_at_power_failure.take().expect("the power has failed");
+        assert_eq!(Machine::start(Disk::new(image, 2)).snapshot_tree()["/data/a"].1, [7; 50_000]);
+    }
 }
 
 #[test]
 fn volume_appears_in_mountinfo_and_statfs() {
     const STATFS: u64 = 137;
-    let mut machine = Machine::start(Disk::new(new_image(48 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(24 << 20), 1));
     let fd = machine.open("/proc/self/mountinfo", 0) as u64;
     let to = machine.copy_to_guest(1, &[]);
     let len = machine.syscall(PREAD, &[fd, to, 4096, 0]);
@@ -414,19 +436,19 @@ fn volume_appears_in_mountinfo_and_statfs() {
     let name = machine.copy_path_to_guest(0, "/data");
     assert_eq!(machine.syscall(STATFS, &[name, to]), 0);
     let free = u64::from_le_bytes(machine.copy_from_guest(to + 24, 8).try_into().expect("read f_bfree"));
-    assert!((1..=2048).contains(&free), "free space must be limited to half of the memory: {free}");
+    assert_eq!(free, (24 << 8) - 1, "the volume is larger than the memory");
 }
 
 #[test]
 fn compaction_preserves_holes() {
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let data = machine.copy_to_guest(1, &[7; 50_000]);
     let holes = machine.open("/data/holes", O_RDWR_CREAT) as u64;
     for i in 0..10 {
         assert_eq!(machine.syscall(PWRITE, &[holes, data, 1, i << 18]), 1);
     }
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
-    for _ in 0..30 {
+    for _ in 0..100 {
         assert_eq!(machine.syscall(PWRITE, &[fd, data, 50_000, 0]), 50_000);
         assert_eq!(machine.syscall(FSYNC, &[fd]), 0);
     }
@@ -436,7 +458,7 @@ fn compaction_preserves_holes() {
 
 #[test]
 fn fsync_reports_disk_error_and_retries() {
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
     let data = machine.copy_to_guest(1, b"something");
     machine.disk.error_percent = 100;
@@ -450,7 +472,7 @@ fn fsync_reports_disk_error_and_retries() {
 
 #[test]
 fn corrupt_volume_stops_machine_with_error() {
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;
     let data = machine.copy_to_guest(1, &[1; 5000]);
     for _ in 0..3 {
@@ -459,7 +481,7 @@ fn corrupt_volume_stops_machine_with_error() {
     }
     let mut image = machine.shut_down();
     // Corrupt the second transaction.
-    image[2 * 4096 + 8192 + 100] ^= 1;
+    image[2 * 4096 + (512 << 10) + 4096 + 70] ^= 1;
     let machine = Machine::start(Disk::new(image, 2));
     assert_eq!(machine.next_action, NextAction::Exit { status: 1 });
     assert!(
@@ -476,7 +498,7 @@ fn o_sync_copies_are_durable() {
     const SPLICE: u64 = 275;
     const COPY: u64 = 326;
     for syscall in [SENDFILE, SPLICE, COPY] {
-        let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+        let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
         let from = machine.open("/from", O_RDWR_CREAT) as u64;
         let to = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
         let data = machine.copy_to_guest(1, b"something");
@@ -501,7 +523,7 @@ fn aio_event_follows_durability() {
     const IO_GETEVENTS: u64 = 208;
     const IO_SUBMIT: u64 = 209;
     const IOCB_CMD_PWRITE: u64 = 1;
-    let mut machine = Machine::start(Disk::new(new_image(1 << 20), 1));
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64;
     let (data, result) = (machine.copy_to_guest(1, b"something"), machine.copy_to_guest(2, &[0; 8]));
     assert_eq!(machine.syscall(IO_SETUP, &[1, result]), 0);

@@ -35,6 +35,7 @@ mod process;
 mod progress;
 mod snapshot;
 mod sys;
+mod volume_resize;
 mod watchdog;
 
 /// Code that runs in the guest process. It requires an x86-64 host.
@@ -44,6 +45,7 @@ mod native {
     pub(crate) mod core;
     pub(crate) mod counter;
     pub(crate) mod cpu;
+    mod file_writes;
     pub(crate) mod patch;
     pub(crate) mod platform;
     pub(crate) mod serve;
@@ -59,6 +61,7 @@ pub use preemption::LogReaders;
 pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, SnapshotError, is_native};
+pub use volume_resize::VolumeResize;
 
 /// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.
 #[doc(hidden)]

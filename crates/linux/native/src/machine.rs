@@ -23,6 +23,7 @@ use crate::preemption::{LogReaders, PREEMPTION_CONSOLE, PreemptionEvent, Preempt
 use crate::process::WorkerPool;
 use crate::progress::ProgressProbe;
 use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
+use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
 use pollux_codec::snapshot::SectionChecksum;
 use pollux_libos::LibosConfig;
@@ -271,7 +272,7 @@ impl NativeMachine {
             return false;
         };
         let (offset, len) = match &request.op {
-            DiskOp::Read { offset, len } => (*offset, u64::from(*len)),
+            DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => (*offset, u64::from(*len)),
             DiskOp::Write { offset, data } => (*offset, data.len() as u64),
             DiskOp::Zero { offset, len, .. } => {
                 return offset.checked_add(*len).is_some_and(|end| end <= volume.bytes);
@@ -323,6 +324,13 @@ impl Machine for NativeMachine {
                 let input = PreemptionEvent::decode(bytes).and_then(|event| self.apply_preemption_event(event, input));
                 return self.inputs.extend(input);
             }
+            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
+                if let Some(resize) = VolumeResize::decode(bytes)
+                    && let Some(volume) = self.libos_config.volumes.iter_mut().find(|volume| volume.slot == resize.slot)
+                {
+                    volume.bytes = volume.bytes.max(resize.image_bytes);
+                }
+            }
             Input::DiskDone { slot, request, .. } => {
                 self.pending_requests.retain(|pending| (pending.slot, pending.request) != (*slot, *request));
             }
@@ -347,6 +355,7 @@ impl Machine for NativeMachine {
         match console {
             ConsoleId::Uart => self.report.console_space as usize,
             AGENT_CONSOLE => AGENT_INPUT_BYTES,
+            VolumeResize::CONSOLE => VolumeResize::BYTES,
             ConsoleId::Virtio(_) => 0,
         }
     }

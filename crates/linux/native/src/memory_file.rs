@@ -20,6 +20,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 pub(crate) const OBJECTS: u64 = 1 << 60;
+/// Spacing of objects, equal to the maximum file size.
+pub(crate) const OBJECT_BYTES: u64 = 1 << 43;
 pub(crate) const HEAP: u64 = 1 << 61;
 /// Maximum size of the library OS heap.
 pub(crate) const HEAP_BYTES: u64 = 64 << 30;

@@ -1,23 +1,25 @@
-//! Persistent volumes: a file tree stored as a log of changes in a disk image.
+//! Persistent volumes: a file tree in a disk image, as data blocks and a log of metadata changes.
 //!
 //! The crate performs no I/O. [`VolumeReader`] and [`VolumeWriter`] emit disk requests and consume their completions.
-//! The caller owns the in-memory files. It is either the library OS or a host tool that inspects an image.
+//! The caller keeps the metadata in memory. It is either the library OS or a host tool that inspects an image.
 //!
 //! # Disk layout
 //!
 //! ```text
-//! | superblock 0 | superblock 1 | area 0: transaction, ... | area 1: ... |
+//! | superblock 0 | superblock 1 | data blocks | area 0: transaction, ... | area 1: ... |
 //! ```
 //!
 //! Everything is aligned to 4096 bytes. A **transaction** ([`Transaction`]) is a numbered, checksummed header followed
 //! by [`Record`]s. One area holds the log, and the newer **superblock** names that area. When the log grows long, the
-//! writer compacts it: it writes a full copy of the current state (a *checkpoint*) to the other area, then a superblock
+//! writer compacts it: it writes a full copy of the metadata (a *checkpoint*) to the other area, then a superblock
 //! that names that area.
 //!
 //! # Invariants
 //!
 //! - **Crash consistency.** After a power failure, the volume holds its state at one instant. Transactions apply
 //!   atomically and in order, and each starts only after the previous one is durable.
+//! - **No overwrite.** Data goes to free blocks. A block is free once the transaction that dropped it is durable. The
+//!   log has each block's checksum, so a lost or misplaced write is detected like any other damage.
 //! - **No silent loss.** An invalid transaction counts as an interrupted final write only if no later transaction
 //!   follows it. Otherwise [`VolumeReader`] reports corruption. To decide, the reader scans up to the superblock's
 //!   `horizon` (an upper bound on the end of the log), and requires every transaction up to `last_durable`.
@@ -29,17 +31,22 @@
 #![forbid(unsafe_code)]
 extern crate alloc;
 
+mod block;
+mod page_map;
 mod reader;
 mod record;
+mod space;
 mod superblock;
 mod tree;
 mod writer;
 
+pub use block::{Block, BlockMap, Extent, MAX_REQUEST_BLOCKS, extent_checksum, extents};
+pub use page_map::PageMap;
 pub use reader::{Corruption, LogPosition, VolumeReader};
-pub use record::{FileMetadata, Record, Transaction, Xattrs};
-pub use superblock::{MIN_IMAGE_BYTES, capacity, image_bytes, initial_superblocks};
-pub use tree::{FilePages, MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree, punch_hole};
-pub use writer::VolumeWriter;
+pub use record::{Checkpoint, FileMetadata, Record, Transaction, Xattrs, inode_bytes, name_bytes, xattr_bytes};
+pub use superblock::{CAPACITY_BYTES, Geometry};
+pub use tree::{MAX_FILE_SIZE, NAME_MAX, ROOT, VolumeInode, VolumeTree};
+pub use writer::{VolumeWriter, WriterState};
 
 /// Alignment of all on-disk structures, so that no write touches a block of an earlier write.
 pub const BLOCK_BYTES: u64 = 4096;

@@ -7,9 +7,10 @@
 //! The *horizon* is the offset in the superblock that no transaction extends beyond.
 
 use crate::record::{HEADER_BYTES, TransactionHeader};
-use crate::superblock::{Superblock, area};
+use crate::space::FreeSpace;
+use crate::superblock::Superblock;
 use crate::writer::LogTail;
-use crate::{BLOCK_BYTES, Record, VolumeTree, checksum};
+use crate::{BLOCK_BYTES, Block, Extent, Geometry, Record, VolumeTree, checksum, extent_checksum, extents};
 use alloc::vec::Vec;
 use core::fmt;
 use core::ops::Range;
@@ -34,13 +35,43 @@ impl fmt::Display for Corruption {
 
 impl core::error::Error for Corruption {}
 
-/// The position at which a writer continues the log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The state from which a writer continues.
+#[derive(Clone, Debug)]
 pub struct LogPosition {
     pub(crate) superblock: Superblock,
     /// Slot of the current superblock.
     pub(crate) slot: u64,
     pub(crate) tail: LogTail,
+    pub(crate) space: FreeSpace,
+    /// At the tail is a valid transaction whose data is not all on the disk.
+    pub(crate) has_incomplete_transaction: bool,
+}
+
+impl LogPosition {
+    /// Returns the sizes of the volume.
+    #[must_use]
+    pub fn geometry(&self) -> Geometry {
+        self.superblock.geometry
+    }
+}
+
+/// The latest transaction that has been read. It is applied once it is known to be complete.
+#[derive(Debug)]
+struct Unapplied {
+    start: LogTail,
+    records: Vec<u8>,
+}
+
+impl Unapplied {
+    fn for_each_record(&self, mut visit: impl FnMut(Record<'_>) -> Result<(), &'static str>) -> Result<(), Corruption> {
+        let (mut rest, corruption) = (&self.records[..], |reason| Corruption { offset: self.start.offset, reason });
+        while !rest.is_empty() {
+            let record;
+            (record, rest) = postcard::take_from_bytes(rest).map_err(|_| corruption("unknown record type"))?;
+            visit(record).map_err(corruption)?;
+        }
+        Ok(())
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,6 +80,8 @@ enum ReadStage {
     Log,
     /// The next transaction is invalid. Scan from this offset for a later one.
     Scan(u64),
+    /// One flush covers a transaction and its data, so the data of the last one may be missing.
+    Data,
     Done,
 }
 
@@ -61,35 +94,43 @@ pub struct VolumeReader {
     /// Data that has been read but not yet consumed.
     buffer: Vec<u8>,
     buffer_offset: u64,
-    position: Option<LogPosition>,
+    position: LogPosition,
     /// Image offset that no transaction extends beyond.
     horizon: u64,
+    unapplied: Option<Unapplied>,
+    /// The data of the last transaction that has yet to be checked.
+    unchecked: Vec<Extent>,
+    /// The last invalid transaction that was read a second time.
+    reread_offset: Option<u64>,
 }
 
 impl VolumeReader {
-    /// Creates a reader for an image of `image_bytes` whose files may use up to `max_pages` pages.
+    /// Creates a reader for an image of `image_bytes`.
     #[must_use]
-    pub fn new(image_bytes: u64, max_pages: u64) -> Self {
-        let tree = VolumeTree::new(max_pages);
+    pub fn new(image_bytes: u64) -> Self {
+        let (superblock, space, tail) =
+            (Superblock::default(), FreeSpace::default(), LogTail { sequence_number: 1, offset: 0 });
         Self {
             image_bytes,
             stage: ReadStage::Superblocks,
-            tree,
+            tree: VolumeTree::default(),
             buffer: Vec::new(),
             buffer_offset: 0,
-            position: None,
+            position: LogPosition { superblock, slot: 0, tail, space, has_incomplete_transaction: false },
             horizon: 0,
+            unapplied: None,
+            unchecked: Vec::new(),
+            reread_offset: None,
         }
     }
 
     /// Returns the offset and length of the next read, or `None` when done.
     #[must_use]
     pub fn next_read(&self) -> Option<(u64, u32)> {
-        let at = self.buffer_offset + self.buffer.len() as u64;
-        let area = self.position.map_or(0..0, |position| area(self.image_bytes, position.superblock.area));
+        let (at, area) = (self.buffer_offset + self.buffer.len() as u64, self.position.superblock.log_area());
         let len = match self.stage {
             ReadStage::Superblocks => 2 * BLOCK_BYTES,
-            ReadStage::Done => return None,
+            ReadStage::Data | ReadStage::Done => return self.unchecked.last().map(|next| (next.offset, next.bytes())),
             ReadStage::Scan(_) => (self.horizon - at.min(self.horizon)).min(READ_BYTES),
             // Only the rest of a started transaction is expected beyond the horizon.
             ReadStage::Log if at >= self.horizon && self.buffer.is_empty() => BLOCK_BYTES,
@@ -100,13 +141,21 @@ impl VolumeReader {
 
     /// Consumes the data of the read that [`Self::next_read`] requested.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), Corruption> {
-        self.buffer.extend_from_slice(bytes);
+        if let Some(extent) = self.unchecked.pop() {
+            if let Some(incomplete) = self.unapplied.take_if(|_| extent_checksum(bytes) != extent.checksum) {
+                (self.position.tail, self.position.has_incomplete_transaction) = (incomplete.start, true);
+                self.unchecked.clear();
+            }
+        } else {
+            self.buffer.extend_from_slice(bytes);
+        }
         loop {
-            let progressed = match (self.stage, self.position) {
-                (ReadStage::Superblocks, _) | (_, None) => self.read_superblocks()?,
-                (ReadStage::Log, Some(position)) => self.read_transaction(position)?,
-                (ReadStage::Scan(at), Some(position)) => self.scan_for_later_transaction(at, position)?,
-                (ReadStage::Done, _) => false,
+            let progressed = match self.stage {
+                ReadStage::Superblocks => self.read_superblocks()?,
+                ReadStage::Log => self.read_transaction()?,
+                ReadStage::Scan(at) => self.scan_for_later_transaction(at)?,
+                ReadStage::Data if self.unchecked.is_empty() => return self.finish(),
+                ReadStage::Data | ReadStage::Done => false,
             };
             if !progressed {
                 return Ok(());
@@ -119,27 +168,27 @@ impl VolumeReader {
     #[must_use]
     pub fn into_parts(mut self) -> (VolumeTree, Option<LogPosition>) {
         if self.stage != ReadStage::Done {
+            let _ = self.apply_transaction();
             self.tree.salvage();
-            self.position = None;
         }
-        (self.tree, self.position)
+        (self.tree, (self.stage == ReadStage::Done).then_some(self.position))
     }
 
     fn read_superblocks(&mut self) -> Result<bool, Corruption> {
         let (superblock, slot) = Superblock::select_newest(&self.buffer, self.image_bytes)
             .map_err(|reason| Corruption { offset: 0, reason })?;
-        let Range { start: at, end: area_end } = area(self.image_bytes, superblock.area);
+        let Range { start: at, end: area_end } = superblock.log_area();
         // The corrupt superblock may have been the newer one, with a larger horizon.
         self.horizon = if Superblock::is_corrupt(&self.buffer, 1 - slot) { area_end } else { superblock.horizon };
-        self.position = Some(LogPosition { superblock, slot, tail: LogTail { sequence_number: 1, offset: at } });
+        (self.position.superblock, self.position.slot, self.position.tail.offset) = (superblock, slot, at);
         (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Log);
         Ok(false)
     }
 
-    /// Applies the next transaction. Returns `false` if more data is needed.
-    fn read_transaction(&mut self, position: LogPosition) -> Result<bool, Corruption> {
-        let LogPosition { superblock, tail, .. } = position;
-        let remaining = area(self.image_bytes, superblock.area).end - tail.offset;
+    /// Reads the next transaction. Returns `false` if more data is needed.
+    fn read_transaction(&mut self) -> Result<bool, Corruption> {
+        let LogPosition { superblock, tail, .. } = self.position;
+        let remaining = superblock.log_area().end - tail.offset;
         let available = &self.buffer[(tail.offset - self.buffer_offset) as usize..];
         if available.is_empty() && remaining > 0 {
             self.discard_before(tail.offset);
@@ -152,29 +201,35 @@ impl VolumeReader {
             let is_match = header.volume_id == superblock.id || superblock.id == 0 && header.sequence_number == 1;
             is_next && is_match && header.generation == superblock.generation
         });
-        let Some(header) = header else { return self.handle_log_end(position) };
+        let Some(header) = header else { return self.handle_log_end() };
         let padded_len = header.len.saturating_add(HEADER_BYTES as u64).checked_next_multiple_of(BLOCK_BYTES);
         let Some(padded_len) = padded_len.filter(|&padded_len| padded_len <= remaining) else {
-            return self.handle_log_end(position);
+            return self.handle_log_end();
         };
         if (available.len() as u64) < padded_len {
             self.discard_before(tail.offset);
             return Ok(false);
         }
-        let mut records = &available[HEADER_BYTES..HEADER_BYTES + header.len as usize];
-        if checksum(records) != header.checksum {
-            return self.handle_log_end(position);
+        let records = available[HEADER_BYTES..HEADER_BYTES + header.len as usize].to_vec();
+        if checksum(&records) != header.checksum {
+            return self.handle_log_end();
         }
-        while !records.is_empty() {
-            let (record, rest) = postcard::take_from_bytes::<Record<'_>>(records)
-                .map_err(|_| Corruption { offset: tail.offset, reason: "unknown record type" })?;
-            self.tree.apply(&record).map_err(|reason| Corruption { offset: tail.offset, reason })?;
-            records = rest;
-        }
-        let tail = LogTail { sequence_number: tail.sequence_number + 1, offset: tail.offset + padded_len };
-        self.position =
-            Some(LogPosition { tail, superblock: Superblock { id: header.volume_id, ..superblock }, ..position });
+        self.apply_transaction()?;
+        self.unapplied = Some(Unapplied { start: tail, records });
+        self.position.tail = LogTail { sequence_number: tail.sequence_number + 1, offset: tail.offset + padded_len };
+        self.position.superblock.id = header.volume_id;
         Ok(true)
+    }
+
+    fn apply_transaction(&mut self) -> Result<(), Corruption> {
+        let Some(transaction) = self.unapplied.take() else { return Ok(()) };
+        transaction.for_each_record(|record| {
+            if let Record::Blocks { entries, .. } = record {
+                let mark = &mut self.position.superblock.high_water_mark;
+                *mark = Block::decode(entries).map(|block| u64::from(block.number) + 1).fold(*mark, u64::max);
+            }
+            self.tree.apply(&record)
+        })
     }
 
     fn discard_before(&mut self, at: u64) {
@@ -183,7 +238,8 @@ impl VolumeReader {
     }
 
     /// Handles a missing or invalid transaction at the tail of the log.
-    fn handle_log_end(&mut self, position: LogPosition) -> Result<bool, Corruption> {
+    fn handle_log_end(&mut self) -> Result<bool, Corruption> {
+        let position = &self.position;
         // An unused volume must be all zeros.
         let is_new = position.superblock.id == 0;
         if position.tail.sequence_number <= position.superblock.last_durable
@@ -197,8 +253,8 @@ impl VolumeReader {
 
     /// Scans for a later transaction. If one exists, the invalid transaction was once durable, so the log is
     /// corrupt.
-    fn scan_for_later_transaction(&mut self, mut at: u64, position: LogPosition) -> Result<bool, Corruption> {
-        let LogPosition { superblock, tail, .. } = position;
+    fn scan_for_later_transaction(&mut self, mut at: u64) -> Result<bool, Corruption> {
+        let LogPosition { superblock, tail, .. } = self.position;
         while at < self.horizon {
             let Some(available) =
                 self.buffer.get((at - self.buffer_offset) as usize..).filter(|available| !available.is_empty())
@@ -211,12 +267,42 @@ impl VolumeReader {
                     && header.sequence_number > tail.sequence_number
             };
             if TransactionHeader::parse(available).is_some_and(is_later) {
+                // A workload may have appended both since the tail was read.
+                if self.reread_offset.replace(tail.offset) != Some(tail.offset) {
+                    (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), tail.offset, ReadStage::Log);
+                    return Ok(false);
+                }
                 return Err(Corruption { offset: tail.offset, reason: "log is corrupt" });
             }
             at += BLOCK_BYTES;
         }
-        self.tree.prune_and_validate().map_err(|reason| Corruption { offset: tail.offset, reason })?;
-        (self.buffer, self.stage) = (Vec::new(), ReadStage::Done);
-        Ok(false)
+        (self.buffer, self.stage) = (Vec::new(), ReadStage::Data);
+        let mut blocks = Vec::new();
+        if let Some(last) = self.unapplied.as_ref().filter(|last| last.start.sequence_number > superblock.last_durable)
+        {
+            last.for_each_record(|record| {
+                if let Record::Blocks { entries, .. } = record {
+                    blocks.extend(Block::decode(entries).map(|block| (u64::from(block.number), block)));
+                }
+                Ok(())
+            })?;
+        }
+        // `finish` reports the others.
+        blocks.retain(|(number, _)| superblock.geometry.data_blocks().contains(number));
+        self.unchecked = extents(blocks.into_iter()).collect();
+        Ok(true)
+    }
+
+    fn finish(&mut self) -> Result<(), Corruption> {
+        self.apply_transaction()?;
+        let LogPosition { superblock, tail, .. } = self.position;
+        let corruption = |reason| Corruption { offset: tail.offset, reason };
+        self.tree.prune_and_validate().map_err(corruption)?;
+        let blocks = self.tree.nodes.values().flat_map(|node| node.blocks.range(0..u64::MAX));
+        let used = blocks.map(|(_, block)| block.number.into());
+        self.position.space =
+            FreeSpace::new(superblock.geometry.data_blocks(), superblock.high_water_mark, used).map_err(corruption)?;
+        self.stage = ReadStage::Done;
+        Ok(())
     }
 }

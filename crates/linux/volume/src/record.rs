@@ -2,10 +2,11 @@
 //!
 //! Records are concatenated postcard encodings. They apply in order, and several may change the same file.
 
-use crate::{BLOCK_BYTES, checksum, read_u64};
+use crate::{BLOCK_BYTES, BlockMap, checksum, read_u64};
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PXVOLTX1");
@@ -38,20 +39,20 @@ pub enum Record<'a> {
     File {
         /// Inode number.
         id: u64,
-        /// Bytes of the old content to keep. The rest becomes zeros.
+        /// Pages of the old content to keep. The rest becomes a hole.
         kept: u64,
         /// New attributes.
         meta: FileMetadata,
     },
-    /// Writes file content.
-    Data {
+    /// Assigns blocks to consecutive pages of a file.
+    Blocks {
         /// Inode number.
         id: u64,
-        /// Offset in the file.
-        offset: u64,
-        /// Data to write.
+        /// Index of the first page.
+        page: u64,
+        /// For each page, the block's number and checksum as little-endian 32-bit integers.
         #[serde(with = "serde_bytes", borrow)]
-        bytes: &'a [u8],
+        entries: &'a [u8],
     },
     /// Adds a directory entry.
     Link {
@@ -83,15 +84,72 @@ pub enum Record<'a> {
         /// Values by their full names.
         xattrs: Xattrs,
     },
-    /// Replaces file content with zeros, and frees the pages that the range covers.
+    /// Removes the blocks of a range of pages.
     Hole {
         /// Inode number.
         id: u64,
-        /// Offset in the file.
-        offset: u64,
-        /// Length in bytes.
-        len: u64,
+        /// Page indices.
+        pages: Range<u64>,
     },
+}
+
+/// Returns an upper bound on the log bytes of an inode. `target` is that of a symbolic link.
+#[must_use]
+pub fn inode_bytes(target: &[u8]) -> u64 {
+    64 + target.len() as u64
+}
+
+/// Returns an upper bound on the log bytes of a directory entry.
+#[must_use]
+pub fn name_bytes(name: &[u8]) -> u64 {
+    17 + name.len() as u64
+}
+
+/// Returns an upper bound on the log bytes of a file's extended attributes.
+#[must_use]
+pub fn xattr_bytes(xattrs: &Xattrs) -> u64 {
+    xattrs.iter().map(|(name, value)| 16 + (name.len() + value.len()) as u64).sum()
+}
+
+/// Collects the metadata of all files, for a compaction. Transactions stay small, since a reader buffers each one.
+#[derive(Debug, Default)]
+pub struct Checkpoint(Vec<Transaction>);
+
+impl Checkpoint {
+    fn current(&mut self) -> &mut Transaction {
+        if self.0.last().is_none_or(|last| last.len() >= 512 << 10) {
+            self.0.push(Transaction::default());
+        }
+        self.0.last_mut().expect("a transaction has been added")
+    }
+
+    /// Adds an inode, which must precede its entries and blocks.
+    pub fn add_inode(&mut self, id: u64, meta: FileMetadata, xattrs: &Xattrs) {
+        self.current().push(&Record::File { id, kept: 0, meta });
+        if !xattrs.is_empty() {
+            self.current().push(&Record::Xattrs { id, xattrs: xattrs.clone() });
+        }
+    }
+
+    /// Adds an entry of a directory.
+    pub fn add_entry(&mut self, directory: u64, name: &[u8], id: u64) {
+        self.current().push(&Record::Link { directory, name, id });
+    }
+
+    /// Adds the blocks of a regular file.
+    pub fn add_blocks(&mut self, id: u64, blocks: &BlockMap) {
+        let mut end = 0;
+        while let Some((start, _)) = blocks.range(end..u64::MAX).next() {
+            end = start + (32 << 10);
+            self.current().push_blocks(id, blocks, start..end);
+        }
+    }
+
+    /// Returns the transactions for [`crate::VolumeWriter::compact`].
+    #[must_use]
+    pub fn into_transactions(self) -> Vec<Transaction> {
+        self.0
+    }
 }
 
 /// The encoded records of a transaction, preceded by space for its header.
@@ -109,6 +167,16 @@ impl Transaction {
     pub fn push(&mut self, record: &Record<'_>) {
         let bytes = core::mem::take(&mut self.0);
         self.0 = postcard::to_extend(record, bytes).expect("serialize a record to memory");
+    }
+
+    /// Appends the records for the blocks that file `id` has in a range of pages.
+    pub fn push_blocks(&mut self, id: u64, blocks: &BlockMap, mut pages: Range<u64>) {
+        while let Some((page, _)) = blocks.range(pages.clone()).next() {
+            pages.start = blocks.first_missing(page..pages.end);
+            let mut entries = Vec::with_capacity((pages.start - page) as usize);
+            blocks.range(page..pages.start).for_each(|(_, block)| entries.push(block.to_bytes()));
+            self.push(&Record::Blocks { id, page, entries: entries.as_flattened() });
+        }
     }
 
     /// Appends raw bytes that need not be valid records. For tests.

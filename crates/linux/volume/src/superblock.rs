@@ -1,58 +1,87 @@
-//! The two superblocks of an image, and the location of its two log areas.
+//! The two superblocks of an image, and the sizes of its parts.
 //!
 //! A new superblock always overwrites the older of the two, so one of them survives any crash.
 
 use crate::{BLOCK_BYTES, checksum, read_u64};
 use alloc::vec::Vec;
-use core::ops::Range;
+use core::ops::{Range, RangeInclusive};
 
-pub const MIN_IMAGE_BYTES: u64 = 1 << 20;
-/// Ratio of image size to capacity. An image has two areas, each with space for a checkpoint followed by a
-/// log.
-const IMAGE_TO_CAPACITY_RATIO: u64 = 5;
+/// The smallest and the largest capacity in bytes. Block numbers have 32 bits.
+pub const CAPACITY_BYTES: RangeInclusive<u64> = 256 << 10..=4 << 40;
+const MAX_DATA_BLOCKS: u64 = 1 << 32;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PXVOLUME");
-const VERSION: u64 = 1;
+const VERSION: u64 = 2;
 /// Number of 64-bit fields in a superblock, excluding the checksum.
-const FIELD_COUNT: usize = 10;
+const FIELD_COUNT: usize = 13;
 
-/// Returns how many bytes of file data an image of this size can hold.
-#[must_use]
-pub fn capacity(image_bytes: u64) -> u64 {
-    image_bytes / IMAGE_TO_CAPACITY_RATIO
+/// The sizes of a volume and its parts, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Geometry {
+    /// How much the files may take.
+    pub capacity: u64,
+    /// The length of the image, which is a sparse file.
+    pub image_bytes: u64,
+    /// The length of each of the two log areas.
+    pub(crate) area_bytes: u64,
 }
 
-/// Returns the image size in bytes needed for `capacity` bytes of file data.
-#[must_use]
-pub fn image_bytes(capacity: u64) -> u64 {
-    capacity.saturating_mul(IMAGE_TO_CAPACITY_RATIO).clamp(MIN_IMAGE_BYTES, 1 << 60).next_multiple_of(BLOCK_BYTES)
+impl Geometry {
+    /// Returns the geometry of a new volume, or `None` if `capacity` is outside [`CAPACITY_BYTES`].
+    #[must_use]
+    pub fn new(capacity: u64) -> Option<Self> {
+        Self::default().resized(capacity)
+    }
+
+    /// Returns the geometry after a change of the capacity. The image never shrinks.
+    #[must_use]
+    pub fn resized(self, capacity: u64) -> Option<Self> {
+        let capacity = CAPACITY_BYTES.contains(&capacity).then(|| capacity.next_multiple_of(BLOCK_BYTES))?;
+        // One commit may replace every block.
+        let data_end = 2 * BLOCK_BYTES + 2 * capacity;
+        let area_bytes = (capacity / 16 + (256 << 10)).next_multiple_of(BLOCK_BYTES);
+        if data_end <= self.data_blocks().end * BLOCK_BYTES && area_bytes <= self.area_bytes {
+            return Some(Self { capacity, ..self });
+        }
+        // The new log must not overwrite the old one.
+        Some(Self { capacity, image_bytes: data_end.max(self.image_bytes) + 2 * area_bytes, area_bytes })
+    }
+
+    /// Returns the limit on the sum of [`crate::inode_bytes`], [`crate::name_bytes`] and [`crate::xattr_bytes`]. The
+    /// other half of a log area is for block numbers and later transactions.
+    #[must_use]
+    pub fn max_metadata_bytes(self) -> u64 {
+        self.area_bytes / 2
+    }
+
+    pub(crate) fn data_blocks(self) -> Range<u64> {
+        2..((self.image_bytes - 2 * self.area_bytes) / BLOCK_BYTES).min(MAX_DATA_BLOCKS)
+    }
+
+    fn is_valid(self) -> bool {
+        let Self { capacity, image_bytes, area_bytes } = self;
+        image_bytes < 1 << 60
+            && area_bytes < image_bytes / 2
+            && (image_bytes | area_bytes).is_multiple_of(BLOCK_BYTES)
+            && self.resized(capacity) == Some(self)
+    }
+
+    /// Returns the first blocks of a new image; the rest is zeros. New images of equal size are identical, so the
+    /// primary's host and the backup's host can each create their own.
+    #[must_use]
+    pub fn initial_superblocks(self) -> Vec<u8> {
+        let first = Superblock { geometry: self, sequence: 1, generation: 1, max_generation: 1, ..Default::default() };
+        let mut superblocks = Superblock { horizon: first.log_area().start, ..first }.to_block();
+        superblocks.resize(2 * BLOCK_BYTES as usize, 0);
+        superblocks
+    }
 }
 
-/// Returns the first blocks of a new image of size `bytes`; the rest is zeros. New images of equal size are identical,
-/// so the primary's host and the backup's host can each create their own.
-#[must_use]
-pub fn initial_superblocks(bytes: u64) -> Vec<u8> {
-    let horizon = area(bytes, 0).start;
-    let superblock =
-        Superblock { id: 0, bytes, sequence: 1, generation: 1, area: 0, last_durable: 0, horizon, max_generation: 1 };
-    let mut superblocks = superblock.to_block();
-    superblocks.resize(2 * BLOCK_BYTES as usize, 0);
-    superblocks
-}
-
-/// Returns the byte range of area `index` in an image of size `bytes`.
-pub(crate) fn area(bytes: u64, index: u64) -> Range<u64> {
-    let len = bytes.saturating_sub(2 * BLOCK_BYTES) / 2 / BLOCK_BYTES * BLOCK_BYTES;
-    let start = 2 * BLOCK_BYTES + index * len;
-    start..start + len
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Superblock {
     /// Volume ID, or 0 if the volume has never been written.
     pub(crate) id: u64,
-    /// Image size.
-    pub(crate) bytes: u64,
+    pub(crate) geometry: Geometry,
     /// Higher in the newer superblock.
     pub(crate) sequence: u64,
     /// Generation of the current log. An area gets a new generation each time it is rewritten.
@@ -65,35 +94,59 @@ pub(crate) struct Superblock {
     pub(crate) horizon: u64,
     /// Highest generation ever started.
     pub(crate) max_generation: u64,
+    /// No data block from this number on had been written.
+    pub(crate) high_water_mark: u64,
 }
 
 impl Superblock {
-    pub(crate) fn to_block(self) -> Vec<u8> {
-        let Self { id, bytes, sequence, generation, area, last_durable, horizon, max_generation } = self;
-        let words: [u64; FIELD_COUNT] =
-            [MAGIC, VERSION, id, bytes, sequence, generation, area, last_durable, horizon, max_generation];
-        let mut block: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+    /// Returns the byte range of the area that holds the log.
+    pub(crate) fn log_area(&self) -> Range<u64> {
+        let start = self.geometry.image_bytes - (2 - self.area) * self.geometry.area_bytes;
+        start..start + self.geometry.area_bytes
+    }
+
+    /// Returns the fields that follow the magic number and the version, in their order on disk.
+    fn fields(&mut self) -> [&mut u64; FIELD_COUNT - 2] {
+        let Self { id, geometry, sequence, generation, area, last_durable, horizon, max_generation, high_water_mark } =
+            self;
+        let Geometry { capacity, image_bytes, area_bytes } = geometry;
+        [
+            id,
+            capacity,
+            image_bytes,
+            area_bytes,
+            sequence,
+            generation,
+            area,
+            last_durable,
+            horizon,
+            max_generation,
+            high_water_mark,
+        ]
+    }
+
+    pub(crate) fn to_block(mut self) -> Vec<u8> {
+        let words = [MAGIC, VERSION].into_iter().chain(self.fields().map(|field| *field));
+        let mut block: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         block.extend_from_slice(&checksum(&block).to_le_bytes());
         block.resize(BLOCK_BYTES as usize, 0);
         block
     }
 
     fn parse(block: &[u8]) -> Option<Self> {
-        let [magic, version, id, bytes, sequence, generation, area, last_durable, horizon, max_generation]: [u64;
-            FIELD_COUNT] = core::array::from_fn(|i| read_u64(block, i * 8));
+        let mut superblock = Self::default();
+        superblock.fields().into_iter().zip(2..).for_each(|(field, index)| *field = read_u64(block, index * 8));
         let is_valid = block.len() == BLOCK_BYTES as usize
-            && checksum(&block[..FIELD_COUNT * 8]) == read_u64(block, FIELD_COUNT * 8);
-        let superblock = Self { id, bytes, sequence, generation, area, last_durable, horizon, max_generation };
-        (is_valid && magic == MAGIC && version == VERSION && superblock.is_consistent()).then_some(superblock)
+            && checksum(&block[..FIELD_COUNT * 8]) == read_u64(block, FIELD_COUNT * 8)
+            && [read_u64(block, 0), read_u64(block, 8)] == [MAGIC, VERSION];
+        (is_valid && superblock.is_consistent()).then_some(superblock)
     }
 
     fn is_consistent(&self) -> bool {
-        let area = area(self.bytes, self.area.min(1));
-        self.bytes >= MIN_IMAGE_BYTES
-            && self.bytes < 1 << 62
+        self.geometry.is_valid()
             && self.area < 2
             && self.horizon.is_multiple_of(BLOCK_BYTES)
-            && (area.start..=area.end).contains(&self.horizon)
+            && (self.log_area().start..=self.log_area().end).contains(&self.horizon)
             && self.max_generation >= self.generation
             && self.sequence < u64::MAX / 2
             && self.max_generation < u64::MAX / 2
@@ -117,14 +170,17 @@ impl Superblock {
         let candidates =
             blocks.clone().map(Self::parse).zip(0..).filter_map(|(superblock, slot)| Some((superblock?, slot)));
         let Some((superblock, slot)) = candidates.max_by_key(|(superblock, _)| superblock.sequence) else {
-            return Err(if blocks.clone().any(has_magic) {
+            return Err(if blocks.clone().any(|block| has_magic(block) && read_u64(block, 8) < VERSION) {
+                "written by an older version of Pollux"
+            } else if blocks.clone().any(has_magic) {
                 "both superblocks are corrupt"
             } else {
                 "not a volume image"
             });
         };
-        if superblock.bytes != image_bytes {
-            return Err("image was truncated or extended after its creation");
+        // An interrupted resize leaves a longer image.
+        if superblock.geometry.image_bytes > image_bytes {
+            return Err("image is truncated");
         }
         Ok((superblock, slot))
     }

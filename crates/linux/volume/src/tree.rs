@@ -1,15 +1,15 @@
 //! The in-memory file tree that results from replaying a volume's log.
 //!
 //! After [`VolumeTree::prune_and_validate`], every directory entry refers to an inode, every inode is
-//! reachable from [`ROOT`], and each directory has one name. No record causes a panic or exceeds the memory
-//! limit.
+//! reachable from [`ROOT`], and each directory has one name. No record causes a panic.
 
-use crate::{FileMetadata, Record, Xattrs};
-use alloc::boxed::Box;
+use crate::{
+    BLOCK_BYTES, Block, BlockMap, Checkpoint, FileMetadata, Record, Transaction, Xattrs, inode_bytes, name_bytes,
+    xattr_bytes,
+};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
-use core::ops::Range;
 
 /// Inode number of the root directory.
 pub const ROOT: u64 = 1;
@@ -20,36 +20,14 @@ pub const NAME_MAX: usize = 255;
 const MAX_FILES: usize = 1 << 22;
 /// Exclusive upper bound of inode numbers.
 const ID_LIMIT: u64 = 1 << 48;
-const PAGE: u64 = 4096;
-
-/// File content by page index. Missing pages read as zeros.
-pub type FilePages = BTreeMap<u64, Box<[u8; PAGE as usize]>>;
-
-/// Zeroes a byte range, and frees the pages that it covers. Returns how many pages it freed.
-pub fn punch_hole(pages: &mut FilePages, range: Range<u64>) -> u64 {
-    if range.is_empty() {
-        return 0;
-    }
-    let before = pages.len();
-    let touched: Vec<u64> = pages.range(range.start / PAGE..range.end.div_ceil(PAGE)).map(|page| *page.0).collect();
-    for index in touched {
-        let (start, end) = (range.start.saturating_sub(index * PAGE), (range.end - index * PAGE).min(PAGE));
-        if end - start == PAGE {
-            pages.remove(&index);
-        } else if let Some(page) = pages.get_mut(&index) {
-            page[start as usize..end as usize].fill(0);
-        }
-    }
-    (before - pages.len()) as u64
-}
 
 /// A file, directory or special file.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct VolumeInode {
     /// Attributes.
     pub meta: FileMetadata,
     /// Content of a regular file.
-    pub pages: FilePages,
+    pub blocks: BlockMap,
     /// Entries of a directory, mapped to inode numbers.
     pub entries: BTreeMap<Vec<u8>, u64>,
     /// Extended attributes.
@@ -57,15 +35,12 @@ pub struct VolumeInode {
 }
 
 /// All files of a volume.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct VolumeTree {
     /// Inodes by number. Empty if the volume has never been used.
     pub nodes: BTreeMap<u64, VolumeInode>,
     /// Greater than every inode number used so far.
     pub next_id: u64,
-    /// Number of allocated pages.
-    pub pages: u64,
-    max_pages: u64,
 }
 
 impl VolumeInode {
@@ -80,43 +55,48 @@ impl VolumeInode {
     pub fn is_file(&self) -> bool {
         self.meta.mode >> 12 == 8
     }
+}
 
-    /// Copies content at `offset` into `to`.
-    pub fn read(&self, offset: u64, to: &mut [u8]) {
-        to.fill(0);
-        let mut done = 0;
-        while done < to.len() {
-            let at = offset + done as u64;
-            let page_offset = (at % PAGE) as usize;
-            let len = (PAGE as usize - page_offset).min(to.len() - done);
-            if let Some(page) = self.pages.get(&(at / PAGE)) {
-                to[done..done + len].copy_from_slice(&page[page_offset..page_offset + len]);
-            }
-            done += len;
-        }
-    }
-
-    /// Discards all content beyond `size`.
-    fn truncate(&mut self, size: u64) {
-        self.pages.split_off(&size.div_ceil(PAGE));
-        if let Some(page) = self.pages.get_mut(&(size / PAGE)) {
-            page[(size % PAGE) as usize..].fill(0);
-        }
+impl Default for VolumeTree {
+    fn default() -> Self {
+        Self { nodes: BTreeMap::new(), next_id: ROOT + 1 }
     }
 }
 
 impl VolumeTree {
-    /// Creates an empty tree limited to `max_pages` pages.
+    /// Returns the pages that count against the capacity: the data, and one for each file.
     #[must_use]
-    pub fn new(max_pages: u64) -> Self {
-        Self { nodes: BTreeMap::new(), next_id: ROOT + 1, pages: 0, max_pages }
+    pub fn used_pages(&self) -> u64 {
+        self.nodes.values().map(|node| node.blocks.len() + 1).sum()
+    }
+
+    /// Returns the bytes that count against [`crate::Geometry::max_metadata_bytes`].
+    #[must_use]
+    pub fn metadata_bytes(&self) -> u64 {
+        let names = self.nodes.values().flat_map(|node| node.entries.keys()).map(|name| name_bytes(name));
+        names.chain(self.nodes.values().map(|node| inode_bytes(&node.meta.target) + xattr_bytes(&node.xattrs))).sum()
+    }
+
+    /// Returns the transactions that create this tree.
+    #[must_use]
+    pub fn to_transactions(&self) -> Vec<Transaction> {
+        let mut checkpoint = Checkpoint::default();
+        for (&id, node) in &self.nodes {
+            checkpoint.add_inode(id, node.meta.clone(), &node.xattrs);
+            node.entries.iter().for_each(|(name, &child)| checkpoint.add_entry(id, name, child));
+            checkpoint.add_blocks(id, &node.blocks);
+        }
+        checkpoint.into_transactions()
     }
 
     /// Applies one record.
     pub fn apply(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
         match record {
             Record::File { id, kept, meta } => self.set_metadata(*id, *kept, meta),
-            Record::Data { id, offset, bytes } => self.write(*id, *offset, bytes),
+            Record::Blocks { page, .. } if *page >= MAX_FILE_SIZE / BLOCK_BYTES => Err("file too large"),
+            Record::Blocks { id, page, entries } => {
+                self.blocks(*id).map(|blocks| blocks.set(*page, Block::decode(entries)))
+            }
             Record::Link { directory, name, id } => {
                 let is_valid_name = (1..=NAME_MAX).contains(&name.len()) && ![&b"."[..], b".."].contains(name);
                 if !is_valid_name || name.contains(&b'/') || name.contains(&0) {
@@ -133,25 +113,20 @@ impl VolumeTree {
                 self.nodes.get_mut(id).ok_or("extended attributes refer to a missing inode")?.xattrs.clone_from(xattrs);
                 Ok(())
             }
-            Record::Hole { id, offset, len } => {
-                let node = self.nodes.get_mut(id).ok_or("hole refers to a missing inode")?;
-                self.pages -= punch_hole(&mut node.pages, *offset..offset.saturating_add(*len));
-                Ok(())
-            }
+            Record::Hole { id, pages } => self.blocks(*id).map(|blocks| blocks.remove(pages.clone())),
             Record::Delete { id } => {
-                let removed = self.nodes.remove(id);
-                self.pages -= removed.map_or(0, |node| node.pages.len() as u64);
+                self.nodes.remove(id);
                 Ok(())
             }
         }
     }
 
-    fn set_metadata(&mut self, id: u64, keep_bytes: u64, meta: &FileMetadata) -> Result<(), &'static str> {
+    fn set_metadata(&mut self, id: u64, kept_pages: u64, meta: &FileMetadata) -> Result<(), &'static str> {
         let is_valid_type = matches!(meta.mode >> 12, 1 | 2 | 4 | 6 | 8 | 10 | 12);
         if !(ROOT..ID_LIMIT).contains(&id) || !is_valid_type || meta.mode >> 12 == 8 && meta.size > MAX_FILE_SIZE {
             return Err("invalid inode number, file type or file size");
         }
-        if self.nodes.len() >= MAX_FILES {
+        if self.nodes.len() >= MAX_FILES && !self.nodes.contains_key(&id) {
             return Err("too many files");
         }
         self.next_id = self.next_id.max(id + 1);
@@ -159,38 +134,14 @@ impl VolumeTree {
         if node.meta.mode != 0 && node.meta.mode >> 12 != meta.mode >> 12 {
             return Err("file type changed");
         }
-        let old_page_count = node.pages.len() as u64;
-        node.truncate(keep_bytes);
-        self.pages -= old_page_count - node.pages.len() as u64;
+        node.blocks.remove(kept_pages..u64::MAX);
         node.meta = meta.clone();
         Ok(())
     }
 
-    /// Writes file content. The data may precede the record that extends the file size.
-    fn write(&mut self, id: u64, offset: u64, bytes: &[u8]) -> Result<(), &'static str> {
-        let node = self
-            .nodes
-            .get_mut(&id)
-            .filter(|node| node.is_file())
-            .ok_or("data record does not refer to a regular file")?;
-        let end = offset.checked_add(bytes.len() as u64).filter(|&end| end <= MAX_FILE_SIZE);
-        end.ok_or("file too large")?;
-        let mut rest = bytes;
-        let mut at = offset;
-        while !rest.is_empty() {
-            let page_offset = (at % PAGE) as usize;
-            let (chunk, remainder) = rest.split_at((PAGE as usize - page_offset).min(rest.len()));
-            if !node.pages.contains_key(&(at / PAGE)) {
-                if self.pages >= self.max_pages {
-                    return Err("content exceeds the memory limit");
-                }
-                self.pages += 1;
-            }
-            let page = node.pages.entry(at / PAGE).or_insert_with(|| Box::new([0; PAGE as usize]));
-            page[page_offset..page_offset + chunk.len()].copy_from_slice(chunk);
-            (rest, at) = (remainder, at + chunk.len() as u64);
-        }
-        Ok(())
+    fn blocks(&mut self, id: u64) -> Result<&mut BlockMap, &'static str> {
+        let file = self.nodes.get_mut(&id).filter(|node| node.is_file());
+        file.map(|file| &mut file.blocks).ok_or("data record does not refer to a regular file")
     }
 
     fn directory_entries(&mut self, id: u64) -> Result<&mut BTreeMap<Vec<u8>, u64>, &'static str> {
@@ -218,8 +169,7 @@ impl VolumeTree {
             }
         }
         self.nodes.retain(|id, _| reachable.contains(id));
-        self.nodes.values_mut().for_each(|node| node.truncate(node.meta.size));
-        self.pages = self.nodes.values().map(|node| node.pages.len() as u64).sum();
+        self.nodes.values_mut().for_each(|node| node.blocks.remove(node.meta.size.div_ceil(BLOCK_BYTES)..u64::MAX));
         Ok(())
     }
 

@@ -1,35 +1,36 @@
-//! Writes a volume's log, one job at a time, by emitting disk requests and consuming their completions.
+//! Writes a volume, one job at a time, by emitting disk requests and consuming their completions.
 //!
-//! A *commit* appends a transaction. When the log fills most of its area, the writer copies the full state (a
-//! *checkpoint*) to the other area while commits continue. The *switch* then appends the changes made in the meantime,
-//! and writes a superblock that names the new area. The *horizon* is the offset in the superblock that no transaction
-//! extends beyond.
+//! A *commit* writes data to free blocks, and appends a transaction that names them. A *compaction* instead writes all
+//! metadata to the other log area. The *horizon* is the offset in the superblock that no transaction extends beyond.
 //!
 //! ```text
-//! commit:           [superblock, flush, if past the horizon]  transaction, flush
-//! start_checkpoint: superblock (reserves a generation), flush; then append_checkpoint
-//! switch_area:      transaction, flush, superblock, flush; then discard the old area
-//! close:            superblock (horizon = tail), flush
+//! open:     [erase an incomplete transaction]  flush
+//! commit:   [superblock, flush, if past the horizon]  data, transaction, flush
+//! compact:  superblock (reserves a generation), flush;  data, transactions, flush;  superblock, flush
+//! close:    superblock (horizon = tail), flush
 //! ```
 //!
-//! A flush is a barrier: it is issued after all earlier writes of its queue complete, and later writes wait for it. A
-//! failed write may or may not be on disk. The next job overwrites it, and first rewrites the superblock if that write
-//! failed.
+//! The disk must perform requests in order. The requests after a flush wait until all earlier ones have succeeded. After
+//! a failure, nothing is known about the writes since the last flush, so [`VolumeWriter::retry`] repeats them.
 
-use crate::superblock::{Superblock, area};
-use crate::{BLOCK_BYTES, LogPosition, Transaction};
-use alloc::collections::{BTreeMap, VecDeque};
+use crate::space::FreeSpace;
+use crate::superblock::Superblock;
+use crate::{BLOCK_BYTES, Block, Geometry, LogPosition, MAX_REQUEST_BLOCKS, Transaction, checksum};
+use alloc::collections::{BTreeSet, VecDeque};
+use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 use pollux_types::{DiskOp, RequestId};
 
-/// Maximum size of one write request.
-const WRITE_BYTES: usize = 1 << 20;
-/// Maximum size of one discard request.
-const ZERO_BYTES: u64 = 64 << 20;
-/// Maximum number of requests in flight per queue.
-const MAX_IN_FLIGHT: usize = 8;
+const WRITE_BYTES: u64 = MAX_REQUEST_BLOCKS * BLOCK_BYTES;
+/// The size of one discard request. Reads and commits wait behind it.
+const DISCARD_BLOCKS: u64 = 4096;
+/// The most requests of a job that are in flight.
+const MAX_IN_FLIGHT: usize = 32;
 /// How far the log may grow before a new superblock must extend the horizon.
 const HORIZON_STEP_BYTES: u64 = 16 << 20;
+/// The bounds on how much longer than necessary the log may be. Between them, it is a sixteenth of the data.
+const LOG_SLACK_BYTES: Range<u64> = 1 << 20..64 << 20;
 
 /// The number and image offset of the next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,344 +39,253 @@ pub(crate) struct LogTail {
     pub(crate) offset: u64,
 }
 
-#[derive(Debug)]
-enum QueuedOp {
-    Write { offset: u64, data: Vec<u8>, done: usize },
-    Flush,
-    Zero { offset: u64, len: u64 },
-}
-
-/// An ordered queue of disk operations. Writes between two flushes run concurrently.
 #[derive(Debug, Default)]
-struct RequestQueue {
-    ops: VecDeque<QueuedOp>,
-    in_flight: usize,
-    is_flushing: bool,
-    has_failed: bool,
-}
-
-impl RequestQueue {
-    fn next(&mut self) -> Option<DiskOp> {
-        if self.has_failed || self.is_flushing || self.in_flight >= MAX_IN_FLIGHT {
-            return None;
-        }
-        let (op, is_finished) = match self.ops.front_mut()? {
-            QueuedOp::Flush if self.in_flight > 0 => return None,
-            QueuedOp::Flush => (DiskOp::Flush, true),
-            QueuedOp::Write { offset, data, done } => {
-                let end = data.len().min(*done + WRITE_BYTES);
-                let chunk = DiskOp::Write { offset: *offset + *done as u64, data: data[*done..end].to_vec() };
-                *done = end;
-                (chunk, end == data.len())
-            }
-            QueuedOp::Zero { offset, len } => {
-                let chunk = ZERO_BYTES.min(*len);
-                let op = DiskOp::Zero { offset: *offset, len: chunk, unmap: true };
-                (*offset, *len) = (*offset + chunk, *len - chunk);
-                (op, *len == 0)
-            }
-        };
-        if is_finished {
-            self.ops.pop_front();
-        }
-        self.is_flushing = op == DiskOp::Flush;
-        self.in_flight += 1;
-        Some(op)
-    }
-
-    fn write(&mut self, offset: u64, data: Vec<u8>) {
-        self.ops.push_back(QueuedOp::Write { offset, data, done: 0 });
-    }
-
-    fn is_finished(&self) -> bool {
-        self.in_flight == 0 && (self.ops.is_empty() || self.has_failed)
-    }
-}
-
-/// Indices of the request queues.
-const LOG: usize = 0;
-const CHECKPOINT: usize = 1;
-const DISCARD: usize = 2;
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum JobKind {
-    Commit,
-    StartCheckpoint,
-    Switch,
-    Close,
-}
-
-/// The job in progress, and the state to adopt if it succeeds.
-#[derive(Debug)]
 struct Job {
-    kind: JobKind,
-    superblock: Option<Superblock>,
-    tail: LogTail,
+    /// The requests since the last successful flush, and how many of them have been issued.
+    ops: VecDeque<DiskOp>,
+    issued: usize,
+    in_flight: BTreeSet<RequestId>,
+    has_failed: bool,
+    /// Blocks that are free once the job has succeeded.
+    released: Vec<Range<u64>>,
+    /// The bytes of a log that the job replaces.
+    old_log: Range<u64>,
+    /// Blocks that the job adds to the data area.
+    added: Range<u64>,
 }
 
-/// Progress of the checkpoint being written.
-#[derive(Clone, Copy, Debug)]
-struct Checkpoint {
-    generation: u64,
-    tail: LogTail,
+/// What a writer is doing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriterState {
+    /// Every job so far is durable, and another may start.
+    Idle,
+    /// A job is in progress.
+    Busy,
+    /// A request has failed. The job continues after [`VolumeWriter::retry`].
+    Failed,
 }
 
-/// Appends transactions to a volume and compacts its log.
+/// Stores data, appends transactions to a volume's log, and compacts it. Jobs may start only while it is idle.
 #[derive(Debug)]
 pub struct VolumeWriter {
+    /// The state of the disk after the current job.
     superblock: Superblock,
     slot: u64,
-    /// Greater than the sequence number of every superblock write attempted so far.
-    next_sequence: u64,
-    /// Set while it is unknown which superblock is on disk.
-    superblock_write_failed: bool,
     tail: LogTail,
-    checkpoint: Option<Checkpoint>,
-    job: Option<Job>,
-    queues: [RequestQueue; 3],
-    requests: BTreeMap<RequestId, (usize, DiskOp)>,
-    next_request: RequestId,
+    /// The log area has no holes before this offset.
+    written_end: u64,
+    space: FreeSpace,
+    /// The data of the next job.
+    data: Vec<DiskOp>,
+    job: Job,
+    old_log: Range<u64>,
+    discard: Option<RequestId>,
 }
 
 impl VolumeWriter {
-    /// Creates a writer that continues at `position` and numbers its requests from `next_request`. `id`
-    /// becomes the volume ID if the volume has none yet.
+    /// Creates a writer that continues at `position`. `id` becomes the volume ID if the volume has none yet.
+    ///
+    /// Its first job makes what was read durable. That may have come from the host's cache, and a block must not be
+    /// reused while a power failure could bring back its old owner.
     #[must_use]
-    pub fn new(position: LogPosition, next_request: RequestId, id: u64) -> Self {
-        let LogPosition { mut superblock, slot, tail } = position;
+    pub fn new(position: LogPosition, id: u64) -> Self {
+        let LogPosition { mut superblock, slot, tail, space, has_incomplete_transaction } = position;
         superblock.id = if superblock.id == 0 { id } else { superblock.id };
-        Self {
-            superblock,
-            slot,
-            next_sequence: superblock.sequence + 1,
-            superblock_write_failed: false,
-            tail,
-            checkpoint: None,
-            job: None,
-            queues: Default::default(),
-            requests: BTreeMap::new(),
-            next_request,
+        let mut job = Job::default();
+        if has_incomplete_transaction {
+            // Writing the same data again would complete it.
+            job.ops.push_back(DiskOp::Write { offset: tail.offset, data: vec![0; BLOCK_BYTES as usize] });
         }
+        job.ops.push_back(DiskOp::Flush);
+        let written_end = tail.offset;
+        Self { superblock, slot, tail, written_end, space, data: Vec::new(), job, old_log: 0..0, discard: None }
     }
 
-    /// Returns the next disk request to issue.
-    pub fn poll_request(&mut self) -> Option<(RequestId, DiskOp)> {
-        let (queue, op) = (0..3).find_map(|queue| Some((queue, self.queues[queue].next()?)))?;
-        let request = self.next_request;
-        self.next_request += 1;
-        self.requests.insert(request, (queue, op.clone()));
-        Some((request, op))
+    /// Returns the sizes of the volume.
+    #[must_use]
+    pub fn geometry(&self) -> Geometry {
+        self.superblock.geometry
+    }
+
+    /// Returns the next disk request to issue, which gets the ID `request`.
+    pub fn poll_request(&mut self, request: RequestId) -> Option<DiskOp> {
+        let discard =
+            |bytes: Range<u64>| DiskOp::Zero { offset: bytes.start, len: bytes.end - bytes.start, unmap: true };
+        // This comes first, because the next job may write there.
+        if !self.old_log.is_empty() {
+            return Some(discard(core::mem::take(&mut self.old_log)));
+        }
+        let job = &mut self.job;
+        let is_flushing = job.issued > 0 && job.ops[job.issued - 1] == DiskOp::Flush;
+        if !job.has_failed && !is_flushing && job.in_flight.len() < MAX_IN_FLIGHT && job.issued < job.ops.len() {
+            job.in_flight.insert(request);
+            job.issued += 1;
+            return Some(job.ops[job.issued - 1].clone());
+        }
+        if self.discard.is_some() || job.has_failed {
+            return None;
+        }
+        let blocks = self.space.next_discard(DISCARD_BLOCKS)?;
+        self.discard = Some(request);
+        Some(discard(blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES))
     }
 
     /// Records the completion of a disk request.
     pub fn handle_completion(&mut self, request: RequestId, succeeded: bool) {
-        let Some((queue, op)) = self.requests.remove(&request) else { return };
-        let queue = &mut self.queues[queue];
-        queue.in_flight -= 1;
-        queue.has_failed |= !succeeded;
-        if op == DiskOp::Flush {
-            queue.is_flushing = false;
+        self.discard.take_if(|discard| *discard == request);
+        let job = &mut self.job;
+        if !job.in_flight.remove(&request) {
+            return;
+        }
+        job.has_failed |= !succeeded;
+        if !job.has_failed && job.in_flight.is_empty() && job.ops[job.issued - 1] == DiskOp::Flush {
+            job.ops.drain(..core::mem::take(&mut job.issued));
+        }
+        if job.ops.is_empty() {
+            let job = core::mem::take(job);
+            job.released.into_iter().for_each(|blocks| self.space.free(blocks));
+            self.space.add_holes(job.added);
+            self.old_log = job.old_log;
         }
     }
 
-    /// Returns the outstanding requests, oldest first.
-    pub fn pending(&self) -> impl Iterator<Item = (RequestId, &DiskOp)> {
-        self.requests.iter().map(|(&request, (_, op))| (request, op))
-    }
-
-    /// Returns whether a new job can start.
+    /// Returns the state of the current job.
     #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.job.is_none()
+    pub fn state(&self) -> WriterState {
+        match self.job.ops.is_empty() {
+            true => WriterState::Idle,
+            false if self.job.has_failed && self.job.in_flight.is_empty() => WriterState::Failed,
+            false => WriterState::Busy,
+        }
     }
 
-    /// Returns whether the current job succeeded, or `None` if no job has just finished.
-    pub fn poll_result(&mut self) -> Option<bool> {
-        if !self.queues[LOG].is_finished() {
-            return None;
+    /// Continues a job that has failed.
+    pub fn retry(&mut self) {
+        if self.state() == WriterState::Failed {
+            (self.job.issued, self.job.has_failed) = (0, false);
         }
-        let job = self.job.take()?;
-        let succeeded = !core::mem::take(&mut self.queues[LOG]).has_failed;
-        if !succeeded {
-            self.superblock_write_failed |= job.superblock.is_some();
-            if job.kind == JobKind::Switch {
-                self.checkpoint = None;
-            }
-            return Some(false);
+    }
+
+    /// Returns how many pages [`Self::store`] accepts. Unless the volume exceeds its capacity, that is all of them.
+    #[must_use]
+    pub fn free_blocks(&self) -> u64 {
+        self.space.available()
+    }
+
+    /// Allocates blocks for `data`, a whole number of pages, which the next job writes. Returns a block for each page,
+    /// or fewer if no block is left.
+    pub fn store(&mut self, mut data: Vec<u8>) -> Vec<Block> {
+        let (mut blocks, pages) = (Vec::new(), data.len() / BLOCK_BYTES as usize);
+        while blocks.len() < pages
+            && let Some(run) = self.space.allocate(MAX_REQUEST_BLOCKS.min((pages - blocks.len()) as u64))
+        {
+            let part = match ((run.end - run.start) * BLOCK_BYTES) as usize {
+                len if len == data.len() => core::mem::take(&mut data),
+                len => data[blocks.len() * BLOCK_BYTES as usize..][..len].to_vec(),
+            };
+            let block = |(page, number)| Block { number: number as u32, checksum: checksum(page) as u32 };
+            blocks.extend(part.chunks(BLOCK_BYTES as usize).zip(run.clone()).map(block));
+            self.data.push(DiskOp::Write { offset: run.start * BLOCK_BYTES, data: part });
         }
-        let old_superblock = self.superblock;
-        if let Some(superblock) = job.superblock {
-            (self.superblock, self.slot, self.superblock_write_failed) = (superblock, 1 - self.slot, false);
-        }
-        match job.kind {
-            JobKind::StartCheckpoint => {
-                let at = area(old_superblock.bytes, 1 - old_superblock.area).start;
-                self.checkpoint = Some(Checkpoint {
-                    generation: self.superblock.max_generation,
-                    tail: LogTail { sequence_number: 1, offset: at },
-                });
-            }
-            JobKind::Switch => {
-                let (offset, old_tail) = (area(old_superblock.bytes, old_superblock.area).start, self.tail.offset);
-                if old_tail > offset {
-                    self.queues[DISCARD].ops.push_back(QueuedOp::Zero { offset, len: old_tail - offset });
-                }
-                self.checkpoint = None;
-            }
-            JobKind::Commit | JobKind::Close => {}
-        }
-        self.tail = job.tail;
-        Some(true)
+        blocks
+    }
+
+    /// Takes the writes of the stored data, for a caller that performs them itself before the next job.
+    pub fn take_data(&mut self) -> Vec<DiskOp> {
+        core::mem::take(&mut self.data)
     }
 
     /// Queues a superblock that overwrites the older one.
-    fn write_superblock(&mut self, change: impl FnOnce(&mut Superblock)) -> Superblock {
-        let mut superblock =
-            Superblock { sequence: self.next_sequence, last_durable: self.tail.sequence_number - 1, ..self.superblock };
-        self.next_sequence += 1;
-        change(&mut superblock);
-        let log = &mut self.queues[LOG];
-        log.write((1 - self.slot) * BLOCK_BYTES, superblock.to_block());
-        log.ops.push_back(QueuedOp::Flush);
-        superblock
+    fn write_superblock(&mut self) {
+        self.superblock.sequence += 1;
+        self.superblock.last_durable = self.tail.sequence_number - 1;
+        self.superblock.high_water_mark = self.space.high_water_mark;
+        self.slot = 1 - self.slot;
+        let write = DiskOp::Write { offset: self.slot * BLOCK_BYTES, data: self.superblock.to_block() };
+        self.job.ops.extend([write, DiskOp::Flush]);
     }
 
-    /// Returns the horizon for a log that ends at `at` in area `index`.
-    fn horizon(&self, index: u64, at: u64) -> u64 {
-        area(self.superblock.bytes, index).end.min(at + HORIZON_STEP_BYTES)
+    /// Queues the stored data, the transactions and a flush.
+    fn append(&mut self, transactions: impl IntoIterator<Item = Transaction>) {
+        self.job.ops.extend(self.data.drain(..));
+        for transaction in transactions {
+            let LogTail { sequence_number, offset } = self.tail;
+            let bytes = transaction.encode(self.superblock.id, self.superblock.generation, sequence_number, offset);
+            let parts = (offset..).step_by(WRITE_BYTES as usize).zip(bytes.chunks(WRITE_BYTES as usize));
+            self.job.ops.extend(parts.map(|(offset, part)| DiskOp::Write { offset, data: part.to_vec() }));
+            self.tail = LogTail { sequence_number: sequence_number + 1, offset: offset + bytes.len() as u64 };
+        }
+        // A flush after a write into a hole takes about twice as long, so the space for the next commits is filled now.
+        let (offset, end) = (self.tail.offset, self.superblock.log_area().end);
+        if offset > self.written_end && offset < end {
+            self.written_end = end.min(offset + WRITE_BYTES);
+            self.job.ops.push_back(DiskOp::Write { offset, data: vec![0; (self.written_end - offset) as usize] });
+        }
+        self.job.ops.push_back(DiskOp::Flush);
     }
 
-    /// Starts appending a transaction. Returns `false` if a job is running, or if the area is full and needs
-    /// a switch.
-    pub fn commit(&mut self, transaction: Transaction) -> bool {
-        let new_tail = self.tail.offset + transaction.padded_len();
-        if !self.is_idle() || new_tail > area(self.superblock.bytes, self.superblock.area).end {
+    /// Returns whether the next job must be a compaction instead of a commit of `transaction`. `metadata_bytes` is an
+    /// estimate of the size of all inodes and names.
+    #[must_use]
+    pub fn needs_compaction(&self, transaction: &Transaction, metadata_bytes: u64) -> bool {
+        let (area, needed) = (self.superblock.log_area(), metadata_bytes + self.space.used * size_of::<Block>() as u64);
+        let slack = (self.space.used * BLOCK_BYTES / 16).clamp(LOG_SLACK_BYTES.start, LOG_SLACK_BYTES.end);
+        self.tail.offset + transaction.padded_len() > area.end.min(area.start + 2 * needed + slack)
+    }
+
+    /// Starts to append a transaction, for which [`Self::needs_compaction`] must be false. `released` has the numbers
+    /// of the blocks that it replaces or drops.
+    pub fn commit(&mut self, transaction: Transaction, released: Vec<Range<u64>>) {
+        let end = self.tail.offset + transaction.padded_len();
+        if end > self.superblock.horizon {
+            self.superblock.horizon = self.superblock.log_area().end.min(end + HORIZON_STEP_BYTES);
+            self.write_superblock();
+        }
+        self.append([transaction]);
+        self.job.released = released;
+    }
+
+    /// Starts to replace the log with `transactions`, which describe all files, and adopts `geometry`. A request
+    /// beyond the end extends the image. Returns `false` and changes nothing if they do not fit.
+    pub fn compact(&mut self, transactions: Vec<Transaction>, released: Vec<Range<u64>>, geometry: Geometry) -> bool {
+        if transactions.iter().map(Transaction::padded_len).sum::<u64>() > geometry.area_bytes {
             return false;
         }
-        let horizon = self.horizon(self.superblock.area, new_tail);
-        let needs_superblock = self.superblock_write_failed || new_tail > self.superblock.horizon;
-        let superblock = needs_superblock
-            .then(|| self.write_superblock(|superblock| superblock.horizon = horizon.max(superblock.horizon)));
-        let bytes = transaction.encode(
-            self.superblock.id,
-            self.superblock.generation,
-            self.tail.sequence_number,
-            self.tail.offset,
-        );
-        self.queues[LOG].write(self.tail.offset, bytes);
-        self.queues[LOG].ops.push_back(QueuedOp::Flush);
-        let tail = LogTail { sequence_number: self.tail.sequence_number + 1, offset: new_tail };
-        self.job = Some(Job { kind: JobKind::Commit, superblock, tail });
+        if geometry.image_bytes > self.geometry().image_bytes {
+            self.job.ops.push_back(DiskOp::Zero {
+                offset: geometry.image_bytes - BLOCK_BYTES,
+                len: BLOCK_BYTES,
+                unmap: true,
+            });
+        }
+        self.superblock.max_generation += 1;
+        self.write_superblock();
+        let old = self.superblock;
+        self.job.old_log = old.log_area().start..old.log_area().end.min(self.tail.offset + WRITE_BYTES);
+        (self.job.released, self.job.added) = (released, old.geometry.data_blocks().end..geometry.data_blocks().end);
+        self.superblock = Superblock { geometry, area: 1 - old.area, generation: old.max_generation, ..old };
+        let area = self.superblock.log_area();
+        (self.tail, self.written_end) = (LogTail { sequence_number: 1, offset: area.start }, area.start);
+        self.append(transactions);
+        self.superblock.horizon = area.end.min(self.tail.offset + HORIZON_STEP_BYTES);
+        self.write_superblock();
         true
     }
 
-    /// Returns whether the log is long enough to need a checkpoint.
-    #[must_use]
-    pub fn needs_compaction(&self) -> bool {
-        let area = area(self.superblock.bytes, self.superblock.area);
-        self.tail.offset - area.start > (area.end - area.start) / 4 * 3
-    }
-
-    /// Starts a checkpoint. Returns `false` if earlier work must finish first.
-    pub fn start_checkpoint(&mut self) -> bool {
-        if !self.is_idle()
-            || self.checkpoint.is_some()
-            || !self.queues[CHECKPOINT].is_finished()
-            || !self.queues[DISCARD].is_finished()
+    /// Starts to record the exact end of the log, unless it is recorded. A reader then takes no damage for an
+    /// interrupted write.
+    pub fn close(&mut self) {
+        if (self.superblock.horizon, self.superblock.last_durable) != (self.tail.offset, self.tail.sequence_number - 1)
         {
-            return false;
+            self.superblock.horizon = self.tail.offset;
+            self.write_superblock();
         }
-        (self.queues[CHECKPOINT], self.queues[DISCARD]) = Default::default();
-        let superblock = Some(self.write_superblock(|superblock| superblock.max_generation += 1));
-        self.job = Some(Job { kind: JobKind::StartCheckpoint, superblock, tail: self.tail });
-        true
-    }
-
-    /// Returns whether a checkpoint is in progress.
-    #[must_use]
-    pub fn has_checkpoint(&self) -> bool {
-        self.checkpoint.is_some()
-    }
-
-    /// Returns whether the checkpoint can accept another transaction now.
-    #[must_use]
-    pub fn can_append_checkpoint(&self) -> bool {
-        self.checkpoint.is_some() && !self.queues[CHECKPOINT].has_failed && self.queues[CHECKPOINT].ops.len() < 2
-    }
-
-    /// Appends a transaction to the checkpoint. Returns `false` if it does not fit.
-    pub fn append_checkpoint(&mut self, transaction: Transaction) -> bool {
-        let (id, limit) = (self.superblock.id, area(self.superblock.bytes, 1 - self.superblock.area).end);
-        let Some(Checkpoint { generation, tail }) = &mut self.checkpoint else { return false };
-        let new_tail = tail.offset + transaction.padded_len();
-        if new_tail > limit {
-            return false;
-        }
-        self.queues[CHECKPOINT]
-            .write(tail.offset, transaction.encode(id, *generation, tail.sequence_number, tail.offset));
-        *tail = LogTail { sequence_number: tail.sequence_number + 1, offset: new_tail };
-        true
-    }
-
-    /// Returns whether the checkpoint's writes succeeded, or `None` if there is no checkpoint or writes are
-    /// pending.
-    #[must_use]
-    pub fn checkpoint_result(&self) -> Option<bool> {
-        let queue = &self.queues[CHECKPOINT];
-        (self.checkpoint.is_some() && queue.is_finished()).then_some(!queue.has_failed)
-    }
-
-    /// Abandons the checkpoint.
-    pub fn abort_checkpoint(&mut self) {
-        self.checkpoint = None;
-        self.queues[CHECKPOINT].ops.clear();
-    }
-
-    /// Appends the changes made since the checkpoint started, and makes its area current. Returns `false` if
-    /// the checkpoint is not ready or the changes do not fit.
-    pub fn switch_area(&mut self, transaction: Transaction) -> bool {
-        let index = 1 - self.superblock.area;
-        let is_ready = self.is_idle() && self.checkpoint_result() == Some(true);
-        let Some(Checkpoint { generation, tail }) = self.checkpoint.filter(|_| is_ready) else { return false };
-        let new_tail = tail.offset + transaction.padded_len();
-        if new_tail > area(self.superblock.bytes, index).end {
-            return false;
-        }
-        let log = &mut self.queues[LOG];
-        log.write(tail.offset, transaction.encode(self.superblock.id, generation, tail.sequence_number, tail.offset));
-        log.ops.push_back(QueuedOp::Flush);
-        let (last_durable, horizon) = (tail.sequence_number, self.horizon(index, new_tail));
-        let superblock = self.write_superblock(|superblock| {
-            (superblock.area, superblock.generation, superblock.last_durable, superblock.horizon) =
-                (index, generation, last_durable, horizon);
-        });
-        self.job = Some(Job {
-            kind: JobKind::Switch,
-            superblock: Some(superblock),
-            tail: LogTail { sequence_number: tail.sequence_number + 1, offset: new_tail },
-        });
-        true
-    }
-
-    /// Records the exact end of the log, so that readers need not scan further. Returns `false` if it is
-    /// already recorded or work is in progress.
-    pub fn close(&mut self) -> bool {
-        if !self.is_idle()
-            || !self.requests.is_empty()
-            || !self.superblock_write_failed && self.superblock.horizon == self.tail.offset
-        {
-            return false;
-        }
-        let at = self.tail.offset;
-        let superblock = Some(self.write_superblock(|superblock| superblock.horizon = at));
-        self.job = Some(Job { kind: JobKind::Close, superblock, tail: self.tail });
-        true
     }
 
     /// Returns a hash of the writer's position, for divergence detection.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
-        let words = [self.next_request, self.tail.offset, self.tail.sequence_number, self.next_sequence];
+        let words = [self.space.used, self.tail.offset, self.tail.sequence_number, self.superblock.sequence];
         words.iter().fold(self.superblock.generation, |hash, word| hash.wrapping_mul(0x100_0000_01b3) ^ word)
     }
 }

@@ -3,9 +3,7 @@
 #[path = "anything/drive.rs"]
 mod drive;
 
-use pollux_volume::{
-    BLOCK_BYTES, FileMetadata, MIN_IMAGE_BYTES, ROOT, Record, Transaction, VolumeReader, initial_superblocks,
-};
+use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, Transaction, VolumeReader};
 
 /// Returns a generator of pseudo-random numbers below a given bound.
 fn seeded_rng(seed: u64) -> impl FnMut(usize) -> usize {
@@ -24,17 +22,18 @@ fn random_records(rng: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
     for _ in 0..rng(12) {
         let [id, directory] = [0, 0].map(|_| rng(5) as u64);
         let name = &b"abc/"[rng(4)..][..1];
+        let entries = [0; 3].map(|_| (rng(140) as u64).to_le_bytes());
         let record = match rng(8) {
-            6 => Record::Hole { id, offset: rng(20_000) as u64, len: [1, 9000, u64::MAX][rng(3)] },
+            6 => Record::Hole { id, pages: rng(5) as u64..[1, 90, u64::MAX][rng(3)] },
             7 => Record::Xattrs { id, xattrs: [(name.to_vec(), Vec::new())].into() },
             0 => Record::Delete { id },
             1 => Record::Unlink { directory, name },
             2 | 3 => Record::Link { directory, name, id },
-            4 => Record::Data { id, offset: rng(20_000) as u64, bytes: &[7; 5000][..rng(5000)] },
+            4 => Record::Blocks { id, page: rng(5) as u64, entries: &entries.as_flattened()[..rng(25)] },
             _ => {
                 let mode = [0o40_755, 0o100_644, 0o120_777, 0][rng(4)];
                 let meta = FileMetadata { mode, size: rng(20_000) as u64, ..FileMetadata::default() };
-                Record::File { id: if rng(4) > 0 { id } else { ROOT }, kept: rng(9000) as u64, meta }
+                Record::File { id: if rng(4) > 0 { id } else { ROOT }, kept: rng(4) as u64, meta }
             }
         };
         let mut payload = Transaction::default();
@@ -68,10 +67,11 @@ fn corrupt_superblock_is_not_read_as_empty_volume() {
 
 #[test]
 fn newer_version_is_rejected_despite_old_superblock() {
-    let mut superblocks = initial_superblocks(MIN_IMAGE_BYTES);
+    let mut superblocks = drive::new_image();
     superblocks.copy_within(..16, BLOCK_BYTES as usize);
     superblocks[BLOCK_BYTES as usize + 8] += 1;
-    let error = VolumeReader::new(MIN_IMAGE_BYTES, 1).feed(&superblocks).expect_err("reject the newer version");
+    let error =
+        VolumeReader::new(superblocks.len() as u64).feed(&superblocks[..8192]).expect_err("reject the newer version");
     assert!(error.reason.contains("newer version"), "{error}");
 }
 

@@ -229,6 +229,7 @@ fn step() -> impl Strategy<Value = DiskAction> {
         (any::<u64>(), any::<u32>()).prop_map(|(offset, len)| DiskOp::Read { offset, len }),
         (any::<u64>(), bytes()).prop_map(|(offset, data)| DiskOp::Write { offset, data }),
         Just(DiskOp::Flush),
+        any::<(u64, u32, u64)>().prop_map(|(offset, len, checksum)| DiskOp::ReadChecked { offset, len, checksum }),
         (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(offset, len, unmap)| DiskOp::Zero {
             offset,
             len,

@@ -22,6 +22,7 @@ pub(crate) mod results;
 mod series;
 mod services;
 pub(crate) mod system;
+mod volume;
 mod workload;
 
 use anyhow::{Context, Result, ensure};
@@ -52,6 +53,8 @@ enum Command {
     Builds(builds::BuildsArgs),
     /// Compare unprotected and protected native workloads with the host kernel and gVisor; needs root (native.json)
     Native(comparison::ComparisonArgs),
+    /// Compare a volume with the file system of the output directory (volume.json)
+    Volume(volume::VolumeArgs),
     /// Measure the time to a new backup, and the pauses during the copy (reprotect.json)
     Reprotect {
         /// Run redis natively instead of in a VM
@@ -129,6 +132,7 @@ pub fn run(args: &BenchArgs) -> Result<bool> {
         Command::Vm(args) => run_vm(args, out),
         Command::Builds(args) => builds::run(args, out),
         Command::Native(args) => comparison::run(args, out),
+        Command::Volume(args) => volume::run(args, out),
         Command::Reprotect { native, args } => services::bench_reprotect(args, *native, out),
     }
 }

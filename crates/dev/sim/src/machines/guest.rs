@@ -77,7 +77,9 @@ impl BootedGuest {
 fn serve_disk_request(disk: &mut [u8], DiskRequest { request, op, .. }: DiskRequest) -> Input {
     let mut read_data = Vec::new();
     match op {
-        DiskOp::Read { offset, len } => read_data = disk[offset as usize..][..len as usize].to_vec(),
+        DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
+            read_data = disk[offset as usize..][..len as usize].to_vec()
+        }
         DiskOp::Write { offset, data } => disk[offset as usize..][..data.len()].copy_from_slice(&data),
         DiskOp::Zero { offset, len, .. } => disk[offset as usize..][..len as usize].fill(0),
         DiskOp::Flush => {}

@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 /// Maximum amount of saved old content that waits to be sent.
@@ -34,7 +34,7 @@ pub struct WriteTracker(Arc<TrackerState>);
 struct TrackerState {
     slot: SlotId,
     path: PathBuf,
-    bytes: u64,
+    bytes: AtomicU64,
     image: Weak<DiskImage>,
     /// Set during a resync, so that writes can skip the lock otherwise.
     is_resyncing: AtomicBool,
@@ -81,7 +81,7 @@ impl WriteTracker {
         Self(Arc::new(TrackerState {
             slot,
             path: image.path().into(),
-            bytes: image.bytes(),
+            bytes: image.bytes().into(),
             image: Arc::downgrade(image),
             is_resyncing: AtomicBool::new(false),
             resync: PriorityMutex::default(),
@@ -103,7 +103,7 @@ impl WriteTracker {
     /// Returns the disk's size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.0.bytes
+        self.0.bytes.load(Ordering::SeqCst)
     }
 
     pub(crate) fn image(&self) -> Result<Arc<DiskImage>, ResyncError> {
@@ -117,7 +117,7 @@ impl WriteTracker {
     /// Starts tracking writes, with no block pending. `sync_point` will identify the snapshot point.
     pub(crate) fn start_resync(&self, sync_point: SyncPoint) {
         *self.0.resync.lock_low() = Some(ResyncState {
-            pending: BlockSet::new(self.0.bytes.div_ceil(BLOCK_BYTES)),
+            pending: BlockSet::new(self.bytes().div_ceil(BLOCK_BYTES)),
             cursor: 0,
             rounds: 0,
             has_snapshot: false,
@@ -146,7 +146,7 @@ impl WriteTracker {
     pub(crate) fn progress(&self) -> (u64, u32, bool) {
         self.0.resync.lock_low().as_ref().map_or((0, 0, false), |state| {
             let remaining = state.pending.count() * BLOCK_BYTES + state.saved_bytes;
-            (remaining.min(self.0.bytes), state.rounds, state.has_snapshot)
+            (remaining.min(self.bytes()), state.rounds, state.has_snapshot)
         })
     }
 
@@ -220,6 +220,14 @@ impl WriteTracker {
 
     /// Called by the disk thread after a write, even a failed one.
     pub(crate) fn after_write(&self, bytes: &Range<u64>) {
+        if bytes.end > self.bytes()
+            && let Ok(image) = self.image()
+        {
+            self.0.bytes.store(image.bytes(), Ordering::SeqCst);
+            if let Some(state) = &mut *self.0.resync.lock_high() {
+                state.error = Some(ResyncError::DiskMismatch("the volume was resized during the copy".into()));
+            }
+        }
         if self.0.is_resyncing.load(Ordering::SeqCst)
             && let Some(state) = self.0.resync.lock_high().as_mut().filter(|state| !state.has_snapshot)
         {
@@ -229,7 +237,7 @@ impl WriteTracker {
 
     fn read(&self, run: &Range<u64>) -> Result<Vec<u8>, ResyncError> {
         let offset = run.start * BLOCK_BYTES;
-        let len = (run.end * BLOCK_BYTES).min(self.0.bytes) - offset;
+        let len = (run.end * BLOCK_BYTES).min(self.bytes()) - offset;
         self.image()?.read(offset, len as usize).map_err(self.read_error(offset))
     }
 

@@ -48,7 +48,7 @@ impl MachineFactory for Native {
                 warn_if_directory(volume);
             }
             // Report a damaged volume before the guest starts.
-            Ok(volume::read(&image).map(drop)?)
+            Ok(volume::Volume::open(&image).map(drop)?)
         })
     }
 
@@ -105,7 +105,7 @@ impl MachineFactory for Native {
         for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| volume.source.is_absolute()) {
             let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
             if image.exists() {
-                volume::read(&image)?;
+                volume::Volume::open(&image)?;
                 link_file(&image, directory, &name)?;
             } else {
                 let has_parent = image.parent().is_some_and(Path::is_dir);

@@ -4,6 +4,11 @@
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Errno(pub u16);
 
+impl Errno {
+    /// The operation must be repeated after a disk request. Like Linux's `ERESTARTSYS`, a program never sees it.
+    pub(crate) const WAIT_FOR_DISK: Self = Self(512);
+}
+
 macro_rules! errnos {
     ($($name:ident)*) => {
         #[allow(missing_docs)]

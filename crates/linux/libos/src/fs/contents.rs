@@ -3,12 +3,14 @@
 //!
 //! Each file has one copy of its data. After the first shared mapping, all reads and writes use the backend's pages.
 //! Bytes beyond the end of the file are always zero, so a file that grows again exposes no old data.
+//!
+//! The operations on a file that is on a volume are in [`super::volume::file`].
 
 use crate::abi::Errno;
 use crate::backend::{Backend, SharedMemoryId};
 
 use crate::fs::vfs::InodeData;
-use crate::fs::writeback::volume_of;
+use crate::fs::volume::file::StoredData;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{AddressSpace, Backing, PAGE, SharedObject, Vma, page_align_up};
@@ -17,6 +19,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec;
 use core::ops::Range;
 use linux_raw_sys::general::{F_SEAL_FUTURE_WRITE, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, IN_MODIFY};
+use pollux_volume::BlockMap;
 
 pub(crate) const MAX_FILE_SIZE: u64 = 1 << 43;
 
@@ -33,6 +36,8 @@ pub(crate) struct FileContents {
     pub(crate) image: Range<usize>,
     pub(crate) pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
     object: Option<SharedMemoryId>,
+    /// For a file on a volume, this replaces `image`, `pages` and `object`.
+    pub(crate) stored: Option<Box<StoredData>>,
     /// The active seals, if the file supports sealing.
     seals: Option<u32>,
 }
@@ -63,33 +68,59 @@ impl FileContents {
         contents
     }
 
-    pub(crate) fn from_pages(size: u64, pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>) -> Self {
-        Self { size, pages, ..Self::default() }
+    pub(crate) fn on_volume(size: u64, blocks: BlockMap) -> Self {
+        let mut stored = Box::<StoredData>::default();
+        stored.blocks = blocks;
+        Self { size, stored: Some(stored), ..Self::default() }
     }
 
-    /// Returns an upper bound on the pages that the file needs on a volume.
-    pub(crate) fn page_count(&self) -> u64 {
-        let private_pages = self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE);
-        if self.object.is_some() { self.size.div_ceil(PAGE) } else { private_pages }
+    /// Returns whether any page may have data, because stores through a mapping cannot be observed.
+    fn is_dense(&self) -> bool {
+        self.object.is_some() || self.stored.as_ref().is_some_and(|stored| stored.has_unseen_writes())
+    }
+
+    /// Returns an upper bound on the pages that have data.
+    fn page_count(&self) -> u64 {
+        match &self.stored {
+            _ if self.is_dense() => self.size.div_ceil(PAGE),
+            Some(stored) => stored.blocks.len(),
+            None => self.pages.len() as u64 + (self.image.len() as u64).div_ceil(PAGE),
+        }
     }
 
     /// Returns the first offset at or after `from` that is not in a hole.
     pub(crate) fn next_data(&self, from: u64) -> Option<u64> {
-        let has_data = self.object.is_some() || from < page_align_up(self.image.len() as u64);
-        let page = || self.pages.range(from / PAGE..).next().map(|(page, _)| from.max(page * PAGE));
-        if has_data { Some(from) } else { page() }.filter(|&at| at < self.size)
+        let page = match &self.stored {
+            _ if self.is_dense() || from < page_align_up(self.image.len() as u64) => from / PAGE,
+            Some(stored) => stored.blocks.range(from / PAGE..u64::MAX).next()?.0,
+            None => *self.pages.range(from / PAGE..).next()?.0,
+        };
+        Some(from.max(page * PAGE)).filter(|&at| at < self.size)
     }
 
     /// Returns the first offset in `range` that is in a hole, or the end of the range.
     pub(crate) fn next_hole(&self, range: Range<u64>) -> u64 {
-        if self.object.is_some() {
-            return range.end;
+        let start = range.start.max(page_align_up(self.image.len() as u64));
+        let pages = start / PAGE..range.end.div_ceil(PAGE);
+        let page = match &self.stored {
+            _ if self.is_dense() => pages.end,
+            Some(stored) => stored.blocks.first_missing(pages),
+            None => pages.clone().find(|page| !self.pages.contains_key(page)).unwrap_or(pages.end),
+        };
+        start.max(page * PAGE).min(range.end)
+    }
+
+    /// Zeroes a range of the private pages, and frees those that it covers. Returns how many it has freed.
+    fn clear_pages(&mut self, range: Range<u64>) -> u64 {
+        if range.is_empty() {
+            return 0;
         }
-        let mut at = range.start.max(page_align_up(self.image.len() as u64));
-        while at < range.end && self.pages.contains_key(&(at / PAGE)) {
-            at = (at / PAGE + 1) * PAGE;
-        }
-        at.min(range.end)
+        let covered = self.pages.extract_if(range.start / PAGE..range.end.div_ceil(PAGE), |index, page| {
+            let (start, end) = (range.start.saturating_sub(index * PAGE), (range.end - index * PAGE).min(PAGE));
+            page[start as usize..end as usize].fill(0);
+            end - start == PAGE
+        });
+        covered.count() as u64
     }
 
     /// Returns the number of pages within `range` that are not holes. The range must start at a page.
@@ -142,7 +173,7 @@ impl FileContents {
 }
 
 /// Splits a byte range at page boundaries.
-fn page_chunks(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
+pub(super) fn page_chunks(offset: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> {
     let mut done = 0;
     core::iter::from_fn(move || {
         let at = offset + done as u64;
@@ -195,6 +226,9 @@ impl Libos {
         to: &mut [u8],
         backend: &mut dyn Backend,
     ) -> Result<usize, Errno> {
+        if let Some(mut file) = self.volume_file(ino, backend) {
+            return file.read(offset, to);
+        }
         let image = self.vfs.image.clone();
         let contents = self.contents(ino)?;
         let len = contents.size.saturating_sub(offset).min(to.len() as u64) as usize;
@@ -220,9 +254,11 @@ impl Libos {
     ) -> Result<usize, Errno> {
         self.notify_file(ino, IN_MODIFY);
         let end = offset.checked_add(from.len() as u64).filter(|&end| end <= MAX_FILE_SIZE).ok_or(Errno::EFBIG)?;
+        if let Some(mut file) = self.volume_file(ino, backend) {
+            return file.write(offset, from);
+        }
         let image = self.vfs.image.clone();
         let space_left = self.vfs.free_pages(ino);
-        self.vfs.mark_data_dirty(ino, offset..end);
         let contents = self.contents(ino)?;
         contents.check_seals(end.max(contents.size), SEAL_WRITES)?;
         if let Some(object) = contents.object {
@@ -236,7 +272,6 @@ impl Libos {
             if !contents.pages.contains_key(&(at / PAGE)) {
                 if new_pages >= space_left {
                     self.vfs.used_pages += new_pages;
-                    self.vfs.account_pages(ino, 0, new_pages);
                     return if at > offset { Ok(range.start) } else { Err(Errno::ENOSPC) };
                 }
                 let mut page = Box::new([0; PAGE as usize]);
@@ -253,7 +288,6 @@ impl Libos {
             contents.size = contents.size.max(at + range.len() as u64);
         }
         self.vfs.used_pages += new_pages;
-        self.vfs.account_pages(ino, 0, new_pages);
         Ok(from.len())
     }
 
@@ -262,14 +296,12 @@ impl Libos {
         if size > MAX_FILE_SIZE {
             return Err(Errno::EFBIG);
         }
+        if let Some(mut file) = self.volume_file(ino, backend) {
+            return file.resize(size);
+        }
         let contents = self.contents(ino)?;
         contents.check_seals(size, 0)?;
-        let (object, old_size, page_count) = (contents.object, contents.size, contents.page_count());
-        let additional = size.div_ceil(PAGE).saturating_sub(page_count);
-        if object.is_some() && volume_of(ino).is_some() && additional > self.vfs.free_pages(ino) {
-            return Err(Errno::ENOSPC);
-        }
-        self.vfs.mark_resized(ino, size);
+        let (object, old_size) = (contents.object, contents.size);
         if let Some(object) = object {
             backend.resize_object(object, page_align_up(size)).map_err(|_| Errno::ENOSPC)?;
             self.objects.insert(object, SharedObject { is_file: true, len: page_align_up(size) });
@@ -280,9 +312,7 @@ impl Libos {
         }
         let contents = self.contents(ino)?;
         let freed = contents.resize(size);
-        let new_page_count = contents.page_count();
         self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
-        self.vfs.account_pages(ino, page_count, new_page_count);
         Ok(())
     }
 
@@ -290,6 +320,9 @@ impl Libos {
     ///
     /// Neither the root image nor a shared object can have holes, so their part of the range is overwritten.
     pub(crate) fn punch_hole(&mut self, ino: Ino, range: Range<u64>, backend: &mut dyn Backend) -> Result<(), Errno> {
+        if let Some(mut file) = self.volume_file(ino, backend) {
+            return file.punch_hole(range).inspect(|()| self.notify_file(ino, IN_MODIFY));
+        }
         let max_len = self.config.max_memory;
         let contents = self.contents(ino)?;
         contents.check_seals(contents.size, SEAL_WRITES)?;
@@ -301,12 +334,8 @@ impl Libos {
         if len > max_len {
             return Err(Errno::EOPNOTSUPP);
         }
-        let freed = pollux_volume::punch_hole(&mut contents.pages, sparse.clone());
+        let freed = contents.clear_pages(sparse);
         self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
-        self.vfs.account_pages(ino, freed, 0);
-        if !sparse.is_empty() {
-            self.vfs.mark_hole(ino, sparse);
-        }
         let mut page = [0; PAGE as usize];
         for (at, chunk) in page_chunks(dense.start, len as usize) {
             let bytes = &mut page[..chunk.len()];
@@ -322,6 +351,9 @@ impl Libos {
 
     /// Moves a file's data into a shared object, unless it is already there.
     pub(crate) fn share_file(&mut self, ino: Ino, backend: &mut dyn Backend) -> Result<SharedMemoryId, Errno> {
+        if let Some(object) = self.make_resident(ino, backend)? {
+            return Ok(object);
+        }
         let image = self.vfs.image.clone();
         let new_object_id = SharedMemoryId(self.next_object);
         let contents = self.contents(ino)?;
@@ -340,12 +372,10 @@ impl Libos {
                 return Err(Errno::ENOMEM);
             }
         }
-        let (freed, page_count) = (contents.pages.len() as u64, contents.page_count());
+        let freed = contents.pages.len() as u64;
         contents.pages.clear();
         contents.image = 0..0;
         contents.object = Some(new_object_id);
-        let new_page_count = contents.page_count();
-        self.vfs.account_pages(ino, page_count, new_page_count);
         self.vfs.used_pages = self.vfs.used_pages.saturating_sub(freed);
         self.next_object += 1;
         Ok(new_object_id)
@@ -374,10 +404,10 @@ impl Libos {
             self.notify_deleted(ino);
             self.vfs.linkable.remove(&ino);
             self.vfs.replace_xattrs(ino, BTreeMap::new());
-            self.vfs.mark_dirty(ino);
-            self.vfs.account_pages(ino, 1, 0);
-            if let Some(InodeData::File(contents)) = self.vfs.inodes.remove(&ino).map(|inode| inode.data) {
-                self.vfs.account_pages(ino, contents.page_count(), 0);
+            self.volume_file(ino, backend).into_iter().for_each(|mut file| file.delete());
+            let Some(inode) = self.vfs.inodes.remove(&ino) else { continue };
+            self.vfs.mark_deleted(ino, &inode.data);
+            if let InodeData::File(contents) = inode.data {
                 self.vfs.used_pages = self.vfs.used_pages.saturating_sub(contents.pages.len() as u64);
                 if let Some(object) = contents.object {
                     self.objects.remove(&object);

@@ -6,7 +6,7 @@
 
 use crate::abi::Errno;
 use crate::fs::vfs::Node;
-use crate::fs::writeback::id_of;
+use crate::fs::volume::id_of;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use alloc::format;

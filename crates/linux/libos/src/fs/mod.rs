@@ -23,5 +23,4 @@ pub(crate) mod stat;
 pub(crate) mod tree;
 pub(crate) mod vfs;
 pub(crate) mod volume;
-pub(crate) mod writeback;
 pub(crate) mod xattr;

@@ -10,7 +10,7 @@ use crate::fs::permission::MODE_BITS;
 use crate::fs::permission::Permissions;
 use crate::fs::proc::{ProcNode, ProcessFile};
 use crate::fs::vfs::{InodeData, Node, S_IFREG};
-use crate::fs::writeback::id_of;
+use crate::fs::volume::id_of;
 use crate::ids::FileId;
 use crate::kernel::Libos;
 use alloc::format;

@@ -6,7 +6,7 @@ use crate::abi::stat::{BLOCK_SIZE, Statfs};
 use crate::abi::{Errno, Stat};
 use crate::fs::file::FileKind;
 use crate::fs::vfs::{MAX_FILES, NAME_MAX, Node, ROOT, S_IFCHR, S_IFIFO, S_IFSOCK};
-use crate::fs::writeback::{device, ino_of, volume_of};
+use crate::fs::volume::{device, ino_of, volume_of};
 use crate::ids::FileId;
 use crate::kernel::Libos;
 use crate::table::Key;
@@ -143,10 +143,15 @@ impl Libos {
         if magic != TMPFS_MAGIC {
             return empty;
         }
-        let free_blocks = self.vfs.free_pages(volume.map_or(ROOT, |volume| ino_of(volume, pollux_volume::ROOT)));
-        let blocks =
-            volume.and_then(|volume| self.vfs.volumes.get(volume)).map_or(self.vfs.max_pages, |state| state.max_pages);
-        let free_files = MAX_FILES.saturating_sub(self.vfs.inodes.len()) as u64;
-        Statfs { blocks, free_blocks, available_blocks: free_blocks, files: MAX_FILES as u64, free_files, ..empty }
+        let root = volume.map_or(ROOT, |volume| ino_of(volume, pollux_volume::ROOT));
+        let geometry = volume.and_then(|volume| self.vfs.volumes.get(volume)).map(|state| state.geometry);
+        let blocks = geometry.map_or(self.vfs.max_pages, |geometry| geometry.capacity / pollux_volume::BLOCK_BYTES);
+        // Files with short names.
+        let to_files = |bytes: u64| bytes / (pollux_volume::inode_bytes(&[]) + pollux_volume::name_bytes(&[0; 16]));
+        let files = to_files(geometry.map_or(u64::MAX, |geometry| geometry.max_metadata_bytes())).min(MAX_FILES as u64);
+        let free_files =
+            to_files(self.vfs.free_metadata_bytes(root)).min(MAX_FILES.saturating_sub(self.vfs.inodes.len()) as u64);
+        let free_blocks = self.vfs.free_pages(root);
+        Statfs { blocks, free_blocks, available_blocks: free_blocks, files, free_files, ..empty }
     }
 }

@@ -8,10 +8,11 @@ use crate::abi::{Errno, abi_flags};
 use crate::fs::path::PathLookup;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::{Inode, InodeData, Node, S_IFDIR, S_IFLNK, S_IFMT, Vfs};
-use crate::fs::writeback::{is_mount_point, volume_of};
+use crate::fs::volume::{is_mount_point, volume_of};
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use linux_raw_sys::general::{CAP_MKNOD, IN_CREATE, IN_DELETE, W_OK, X_OK};
+use pollux_volume::name_bytes;
 
 abi_flags! {
     struct RenameFlags: general { RENAME_NOREPLACE RENAME_EXCHANGE }
@@ -60,6 +61,10 @@ impl Libos {
         self.check_permission(pid, directory, W_OK | X_OK)
     }
 
+    fn check_metadata_space(&self, directory: Ino, bytes: u64) -> Result<(), Errno> {
+        if bytes > self.vfs.free_metadata_bytes(directory) { Err(Errno::ENOSPC) } else { Ok(()) }
+    }
+
     /// Creates an inode for `directory` without linking it. Applies the umask.
     pub(crate) fn create_inode(&mut self, pid: u32, directory: Ino, mode: u32, data: InodeData) -> Result<Ino, Errno> {
         self.check_creation(pid, directory)?;
@@ -70,6 +75,7 @@ impl Libos {
         if self.vfs.is_full() || volume_of(directory).is_some() && self.vfs.free_pages(directory) == 0 {
             return Err(Errno::ENOSPC);
         }
+        self.check_metadata_space(directory, data.metadata_bytes() + name_bytes(&[0; pollux_volume::NAME_MAX]))?;
         let umask = self.processes.get(&pid).filter(|_| mode & S_IFMT != S_IFLNK).map_or(0, |process| process.umask);
         let Permissions { mode, uid, gid } = self.permissions(directory)?.of_new_file(who, mode, umask);
         let ino = self.vfs.add_on_same_volume(directory, mode, data, self.wall_clock());
@@ -104,6 +110,7 @@ impl Libos {
         if inode.kind() == S_IFDIR {
             return Err(Errno::EPERM);
         }
+        self.check_metadata_space(directory, name_bytes(name))?;
         if inode.nlink == 0 && !self.vfs.linkable.remove(&ino) {
             return Err(Errno::ENOENT);
         }
@@ -170,6 +177,9 @@ impl Libos {
             return Err(Errno::EXDEV);
         }
         let Node::File(ino) = source.existing_node()? else { return Err(Errno::EXDEV) };
+        if target.node.is_none() {
+            self.check_metadata_space(new.0, name_bytes(new.1).saturating_sub(name_bytes(old.1)))?;
+        }
         let existing = match target.node {
             Some(_) if keeps_target => return Err(Errno::EEXIST),
             None if exchanges => return Err(Errno::ENOENT),

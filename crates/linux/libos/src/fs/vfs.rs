@@ -168,11 +168,11 @@ pub(crate) struct Vfs {
     pub(crate) orphans: BTreeSet<Ino>,
     /// Files from `O_TMPFILE` that may still get their first link.
     pub(crate) linkable: BTreeSet<Ino>,
-    /// Pages of file data held in memory.
+    /// Pages of the files that are not on a volume.
     pub(crate) used_pages: u64,
     pub(crate) max_pages: u64,
     /// Write-back state of each volume.
-    pub(crate) volumes: Vec<super::writeback::VolumeState>,
+    pub(crate) volumes: Vec<super::volume::writeback::VolumeState>,
 }
 
 impl Vfs {
@@ -203,7 +203,7 @@ impl Vfs {
             let is_free =
                 |path: &Vec<_>| mounts.iter().all(|other| !path.starts_with(other) && !other.starts_with(path));
             let path = self.real_path(&volume.mount_path).filter(is_free);
-            let path = path.filter(|path| self.create_mount_point(volume, path, config.epoch_ns).is_some());
+            let path = path.filter(|path| self.create_mount_point(path, config.epoch_ns).is_some());
             mounts.push(path.ok_or_else(|| RootImageError {
                 offset: 0,
                 reason: "volume mount point is a file or overlaps another volume",
@@ -253,12 +253,9 @@ impl Vfs {
     }
 
     /// Creates an unlinked inode on the same volume as `other`, if any.
-    pub(crate) fn add_on_same_volume(&mut self, other: Ino, mode: u32, data: InodeData, now_ns: u64) -> Ino {
-        match self.allocate_ino_on_volume(other) {
-            Some(ino) => {
-                self.mark_dirty(ino);
-                self.insert_inode(ino, mode, data, now_ns)
-            }
+    pub(crate) fn add_on_same_volume(&mut self, other: Ino, mode: u32, mut data: InodeData, now_ns: u64) -> Ino {
+        match self.allocate_ino_on_volume(other, &mut data) {
+            Some(ino) => self.insert_inode(ino, mode, data, now_ns),
             None => self.add(mode, data, now_ns),
         }
     }
@@ -317,7 +314,7 @@ impl Vfs {
         let parent_dir = self.directory_mut(directory)?;
         parent_dir.add(name.to_vec(), ino);
         let position = parent_dir.last_position;
-        self.mark_entry_dirty(directory, name);
+        self.mark_entry_dirty(directory, name, true);
         let inode = self.get_mut(ino)?;
         inode.latest_entry = (directory, position);
         inode.nlink += 1;
@@ -341,7 +338,7 @@ impl Vfs {
         let parent_dir = self.directory_mut(directory)?;
         let entry = parent_dir.entries.remove(name).ok_or(Errno::ENOENT)?;
         parent_dir.order.remove(&entry.position);
-        self.mark_entry_dirty(directory, name);
+        self.mark_entry_dirty(directory, name, false);
         let inode = self.get_mut(entry.ino)?;
         inode.nlink = inode.nlink.saturating_sub(1);
         inode.times[2] = now_ns as i64;
@@ -406,8 +403,8 @@ impl Vfs {
             InodeData::Pipe(_) | InodeData::Socket | InodeData::Synthetic(_) => (0, 0, 0),
         };
         Ok(Stat {
-            dev: super::writeback::volume_of(ino).map_or(1, super::writeback::device),
-            ino: super::writeback::id_of(ino),
+            dev: super::volume::volume_of(ino).map_or(1, super::volume::device),
+            ino: super::volume::id_of(ino),
             mode: inode.mode,
             // A removed directory keeps its link to itself, which Linux does not count.
             nlink: if inode.kind() == S_IFDIR && inode.nlink < 2 { 0 } else { inode.nlink },

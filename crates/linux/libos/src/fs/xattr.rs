@@ -8,12 +8,13 @@ use crate::abi::{Errno, abi_flags};
 use crate::credentials::FileCapabilities;
 use crate::fs::permission::Permissions;
 use crate::fs::vfs::{Node, S_IFDIR, S_IFMT, S_IFREG, Vfs};
+use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::PAGE;
 use alloc::vec::Vec;
 use linux_raw_sys::general::{CAP_SETFCAP, CAP_SYS_ADMIN, IN_ATTRIB, R_OK, S_ISVTX, W_OK};
-use pollux_volume::Xattrs;
+use pollux_volume::{Xattrs, xattr_bytes};
 
 const USER: &[u8] = b"user.";
 const TRUSTED: &[u8] = b"trusted.";
@@ -32,7 +33,7 @@ pub(super) fn is_supported(name: &[u8]) -> bool {
     [USER, TRUSTED, SECURITY].iter().any(|prefix| name.starts_with(prefix))
 }
 
-pub(super) fn page_count(xattrs: &Xattrs) -> u64 {
+fn page_count(xattrs: &Xattrs) -> u64 {
     xattrs
         .iter()
         .map(|(name, value)| (name.len() + value.len() + ENTRY_OVERHEAD_BYTES) as u64)
@@ -44,11 +45,12 @@ impl Vfs {
     /// Replaces all attributes of a file, without checking any limit.
     pub(super) fn replace_xattrs(&mut self, ino: Ino, xattrs: Xattrs) {
         let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.xattrs != xattrs) else { return };
-        let (before, after) = (page_count(&inode.xattrs), page_count(&xattrs));
+        if volume_of(ino).is_none() {
+            self.used_pages = (self.used_pages + page_count(&xattrs)).saturating_sub(page_count(&inode.xattrs));
+        }
+        let (before, after) = (xattr_bytes(&inode.xattrs), xattr_bytes(&xattrs));
         inode.xattrs = xattrs;
-        self.used_pages = (self.used_pages + after).saturating_sub(before);
-        self.account_pages(ino, before, after);
-        self.mark_xattrs_dirty(ino);
+        self.mark_xattrs_dirty(ino, before, after);
     }
 
     pub(super) fn remove_file_capabilities(&mut self, ino: Ino) {
@@ -112,6 +114,7 @@ impl Libos {
         let ino = self.check_xattr_access(pid, node, name, W_OK)?;
         let mut xattrs = self.vfs.get(ino)?.xattrs.clone();
         let before = page_count(&xattrs);
+        let max_bytes = xattr_bytes(&xattrs).saturating_add(self.vfs.free_metadata_bytes(ino));
         let old = match value {
             Some(value) => xattrs.insert(name.to_vec(), value),
             None => xattrs.remove(name),
@@ -119,6 +122,7 @@ impl Libos {
         match old {
             Some(_) if flags.contains(XattrFlags::XATTR_CREATE) => return Err(Errno::EEXIST),
             None if flags.contains(XattrFlags::XATTR_REPLACE) => return Err(Errno::ENODATA),
+            _ if xattr_bytes(&xattrs) > max_bytes => return Err(Errno::ENOSPC),
             _ if page_count(&xattrs) > MAX_PAGES.min(before + self.vfs.free_pages(ino)).max(before) => {
                 return Err(Errno::ENOSPC);
             }

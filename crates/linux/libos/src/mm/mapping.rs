@@ -99,7 +99,7 @@ impl Libos {
             Backing::BeyondEof => MapChange::Unmap { start, len },
         };
         backend.change_map(id, change).map_err(|_| Errno::ENOMEM)?;
-        vma.written_file().into_iter().for_each(|ino| self.track_mapped_file(ino, backend));
+        self.track_mapping(&vma, backend);
         vma.file.and_then(|(ino, _)| self.vfs.inodes.get_mut(&ino)).into_iter().for_each(|it| it.was_mapped = true);
         let space = self.space_mut(id)?;
         let replaced = space.vmas.remove(range.clone());

@@ -10,7 +10,7 @@ use crate::credentials::Ids;
 use crate::fs::file::FileKind;
 use crate::fs::proc::{ProcessFile, Subject};
 use crate::fs::vfs::Node;
-use crate::fs::writeback::device;
+use crate::fs::volume::device;
 use crate::ids::Ino;
 use crate::kernel::Libos;
 use crate::mm::address_space::{AddressSpace, PAGE, Vma, VmaFlags};

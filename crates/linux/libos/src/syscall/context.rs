@@ -27,6 +27,8 @@ pub(crate) enum SyscallExit {
     Yield,
     /// Block. See [`SyscallContext::enqueue_waiter`] and [`SyscallContext::set_wait_deadline`].
     Block(Restart),
+    /// Block until the page cache has changed.
+    WaitForDisk,
 }
 
 /// What happens to a blocked syscall when a handled signal arrives.
@@ -46,7 +48,7 @@ pub(crate) enum Restart {
 
 impl From<Errno> for SyscallExit {
     fn from(errno: Errno) -> Self {
-        Self::Error(errno)
+        if errno == Errno::WAIT_FOR_DISK { Self::WaitForDisk } else { Self::Error(errno) }
     }
 }
 

@@ -22,9 +22,10 @@ pub use table::SYSCALLS;
 
 use crate::abi::Errno;
 use crate::task::thread::Task;
+use crate::wait_queue::WaitKey;
 use alloc::format;
 use alloc::string::String;
-use context::{SyscallContext, SyscallExit, SyscallResult};
+use context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use core::fmt::Write;
 use linux_raw_sys::general as nr;
 
@@ -43,7 +44,7 @@ impl SyscallContext<'_> {
         if number == EXEC_PSEUDO_SYSCALL
             && let Some(result) = self.run_pending_exec()
         {
-            return result;
+            return self.block_for_disk(result);
         }
         // Linux ignores the upper half of the register.
         let number = number as u32;
@@ -56,6 +57,7 @@ impl SyscallContext<'_> {
             Some(sync_wait) => self.continue_sync(sync_wait),
             None => table::call_handler(self, number, args),
         };
+        let result = self.block_for_disk(result);
         let blocks = matches!(result, Err(SyscallExit::Block(_)));
         if blocks {
             self.pin_files();
@@ -70,6 +72,15 @@ impl SyscallContext<'_> {
             self.trace_syscall(result);
         }
         result
+    }
+
+    fn block_for_disk(&mut self, result: SyscallResult) -> SyscallResult {
+        if result != Err(SyscallExit::WaitForDisk) {
+            return result;
+        }
+        self.enqueue_waiter(WaitKey::PageCache);
+        self.os.issue_requests();
+        Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 
     /// Leaves all wait queues, and restores a temporary signal mask. After an interrupted wait, signal delivery

@@ -90,12 +90,14 @@ pub(crate) struct SyscallProgress {
     pub(crate) has_measurement: bool,
     /// Work completed so far, usually in bytes.
     pub(crate) done: u64,
+    /// The bytes that a read or write has moved before it had to wait for a volume.
+    pub(crate) file_bytes: u64,
     /// The result, if another task has completed the syscall.
     pub(crate) outcome: Option<Result<(), crate::abi::Errno>>,
     /// The messages that `sendmmsg` or `recvmmsg` has completed, and the time limit of the whole batch.
     pub(crate) batch: (u32, Option<VirtTime>),
     /// Set when the syscall only waits for its changes to become durable.
-    pub(crate) sync_wait: Option<crate::fs::volume::SyncWait>,
+    pub(crate) sync_wait: Option<crate::fs::volume::disk::SyncWait>,
 }
 
 pub(crate) struct Task {

@@ -26,7 +26,7 @@ pub(crate) struct Disk {
     /// Number of requests after which the power fails.
     pub(crate) power_fails_after: u64,
     pub(crate) image_at_power_failure: Option<Vec<u8>>,
-    /// Percentage of requests that fail.
+    /// Percentage of requests that fail. Only damage fails the read of a file.
     pub(crate) error_percent: u64,
     pub(crate) rng: Rng,
 }
@@ -63,27 +63,39 @@ impl Disk {
 
     fn write(&mut self, offset: u64, data: Vec<u8>) {
         let at = offset as usize;
+        let len = self.cached.len().max(at + data.len());
+        [&mut self.cached, &mut self.durable].into_iter().for_each(|image| image.resize(len, 0));
         self.cached[at..at + data.len()].copy_from_slice(&data);
         self.unflushed_writes.push((at, data));
     }
 
-    /// Completes a randomly chosen pending request.
+    /// Completes the oldest pending request.
     pub(crate) fn complete_request(&mut self) -> Option<Input> {
         if self.pending.is_empty() {
             return None;
         }
-        let index = self.rng.below(self.pending.len() as u64) as usize;
-        let DiskRequest { slot, request, op } = self.pending.remove(index);
-        let has_failed = self.rng.percent_chance(self.error_percent);
+        let DiskRequest { slot, request, op } = self.pending.remove(0);
+        let mut has_failed = self.rng.percent_chance(self.error_percent);
         let (mut data, is_applied) = (Vec::new(), has_failed && self.rng.percent_chance(50));
         match op {
             DiskOp::Read { offset, len } => data = self.cached[offset as usize..][..len as usize].to_vec(),
+            DiskOp::ReadChecked { offset, len, checksum } => {
+                data = self.cached[offset as usize..][..len as usize].to_vec();
+                has_failed = pollux_volume::extent_checksum(&data) != checksum;
+            }
+            // As on Linux, a later flush does not write what a failed one has lost.
+            DiskOp::Flush if has_failed && !is_applied => {
+                self.durable = self.crash_image();
+                self.cached.clone_from(&self.durable);
+                self.unflushed_writes.clear();
+            }
             _ if has_failed && !is_applied => {}
             DiskOp::Write { offset, data } => self.write(offset, data),
             DiskOp::Zero { offset, len, .. } => self.write(offset, vec![0; len as usize]),
             DiskOp::Flush => {
-                self.durable.clone_from(&self.cached);
-                self.unflushed_writes.clear();
+                self.unflushed_writes
+                    .drain(..)
+                    .for_each(|(at, data)| self.durable[at..][..data.len()].copy_from_slice(&data));
             }
         }
         self.completed_requests += 1;

@@ -21,6 +21,7 @@ use crate::native::sys::enter::{self, COUNTER_PASSES, COUNTER_STUB, ENTRY_CANCEL
 use crate::native::sys::heap;
 use crate::output_hash::Writer;
 use crate::preemption::{DirtyRange, PREEMPTION_CONSOLE, PreemptionEvent};
+use crate::volume_resize::VolumeResize;
 use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, Regs, TaskId};
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use std::collections::BTreeMap;
@@ -238,6 +239,11 @@ impl Core {
             }
             Input::Console { console: PREEMPTION_CONSOLE, bytes } => {
                 PreemptionEvent::decode(bytes).into_iter().for_each(|event| self.apply_preemption_event(event));
+            }
+            Input::Console { console: VolumeResize::CONSOLE, bytes } => {
+                VolumeResize::decode(bytes)
+                    .into_iter()
+                    .for_each(|new| self.os.resize_volume(new.slot, new.capacity, new.image_bytes));
             }
             _ => self.os.apply(input, self.platform.now()),
         }

@@ -12,7 +12,7 @@ mod dirty;
 mod host_map;
 mod scan;
 
-use crate::memory_file::{CHUNK, OBJECTS, PAGE};
+use crate::memory_file::{CHUNK, OBJECT_BYTES, OBJECTS, PAGE};
 
 use crate::native::sys::memory::{self, GUEST, GuestMemory, HIGH_STUBS, LOW_STUBS};
 use crate::native::sys::vectors::VectorState;
@@ -22,8 +22,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Spacing of objects in the file, equal to the maximum file size.
-const OBJECT_BYTES: u64 = 1 << 43;
 /// The largest page size that the host may use for the file.
 const HUGE_PAGE: u64 = 2 << 20;
 /// Approximate number of pages sampled per digest.
@@ -187,7 +185,9 @@ impl Platform {
 
     /// Forgets the workers and the snapshot of the host process that saved this machine.
     pub(crate) fn resume(&mut self) {
+        let file_writes = std::mem::take(&mut self.ram.file_writes);
         (self.ram, self.workers) = Default::default();
+        self.ram.file_writes = file_writes;
         self.stop_dirty_tracking();
     }
 

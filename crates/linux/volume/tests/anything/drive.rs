@@ -1,18 +1,23 @@
 //! Fuzz harness that uses arbitrary bytes both as a raw image and as records in a correctly checksummed log.
 //!
-//! It checks that nothing panics, that the resulting tree is consistent and within its memory limit, and that
+//! It checks that nothing panics, that the resulting tree is consistent, and that
 //! later writes can be read back. This crate's tests and the `volume` fuzz target share it.
 
 use pollux_types::DiskOp;
 use pollux_volume::{
-    BLOCK_BYTES, Corruption, FileMetadata, LogPosition, MIN_IMAGE_BYTES, ROOT, Record, Transaction, VolumeReader,
-    VolumeTree, VolumeWriter, initial_superblocks,
+    BLOCK_BYTES, CAPACITY_BYTES, Corruption, FileMetadata, Geometry, LogPosition, ROOT, Record, Transaction,
+    VolumeReader, VolumeTree, VolumeWriter, WriterState,
 };
 
-const MAX_PAGES: u64 = 64;
+pub(crate) fn new_image() -> Vec<u8> {
+    let geometry = Geometry::new(*CAPACITY_BYTES.start()).expect("the capacity is valid");
+    let mut image = geometry.initial_superblocks();
+    image.resize(geometry.image_bytes as usize, 0);
+    image
+}
 
 fn read_image(image: &[u8]) -> (VolumeTree, Option<LogPosition>, Option<Corruption>) {
-    let mut reader = VolumeReader::new(image.len() as u64, MAX_PAGES);
+    let mut reader = VolumeReader::new(image.len() as u64);
     while let Some((offset, len)) = reader.next_read() {
         assert!(len > 0, "an empty read would loop forever");
         if let Err(corruption) = reader.feed(&image[offset as usize..][..len as usize]) {
@@ -30,22 +35,26 @@ fn check_tree(tree: &VolumeTree) {
     let linked_ids: Vec<u64> = tree.nodes.values().flat_map(|node| node.entries.values().copied()).collect();
     assert!(linked_ids.iter().all(|id| tree.nodes.contains_key(id) && *id < tree.next_id));
     assert!(tree.nodes.keys().all(|id| *id == ROOT || linked_ids.contains(id)));
-    let pages: usize = tree.nodes.values().map(|node| node.pages.len()).sum();
-    assert!(pages as u64 == tree.pages && tree.pages <= MAX_PAGES);
 }
 
 fn commit_transaction(image: &mut [u8], position: LogPosition, transaction: Transaction) {
-    let mut writer = VolumeWriter::new(position, 0, 7);
-    if !writer.commit(transaction) {
-        return;
-    }
-    while let Some((request, op)) = writer.poll_request() {
-        if let DiskOp::Write { offset, data } = op {
-            image[offset as usize..][..data.len()].copy_from_slice(&data);
+    let mut run_job = |writer: &mut VolumeWriter| {
+        while let Some(op) = writer.poll_request(0) {
+            match op {
+                DiskOp::Write { offset, data } => image[offset as usize..][..data.len()].copy_from_slice(&data),
+                DiskOp::Zero { offset, len, .. } => image[offset as usize..][..len as usize].fill(0),
+                _ => {}
+            }
+            writer.handle_completion(0, true);
         }
-        writer.handle_completion(request, true);
+        assert_eq!(writer.state(), WriterState::Idle);
+    };
+    let mut writer = VolumeWriter::new(position, 7);
+    run_job(&mut writer);
+    if !writer.needs_compaction(&transaction, 0) {
+        writer.commit(transaction, Vec::new());
+        run_job(&mut writer);
     }
-    assert_eq!(writer.poll_result(), Some(true));
 }
 
 /// Returns a transaction that creates or updates the root directory.
@@ -71,8 +80,7 @@ fn check_round_trip(image: &mut [u8]) {
 /// Uses `bytes` first as the start of a raw image, then as the records of two transactions plus a list of
 /// bytes to corrupt.
 pub(crate) fn check(bytes: &[u8]) {
-    let mut image = initial_superblocks(MIN_IMAGE_BYTES);
-    image.resize(MIN_IMAGE_BYTES as usize, 0);
+    let mut image = new_image();
     let mut raw = image.clone();
     let len = bytes.len().min(raw.len());
     raw[..len].copy_from_slice(&bytes[..len]);
@@ -95,7 +103,8 @@ pub(crate) fn check(bytes: &[u8]) {
     for flip in flips.chunks_exact(3) {
         // Target the superblocks and the start of the log.
         let at = (usize::from(flip[0]) << 8 | usize::from(flip[1])) % (6 * BLOCK_BYTES as usize);
-        image[at] ^= flip[2];
+        let data_bytes = if at < 2 * BLOCK_BYTES as usize { 0 } else { 2 * *CAPACITY_BYTES.start() as usize };
+        image[at + data_bytes] ^= flip[2];
     }
     check_round_trip(&mut image);
 }

@@ -80,7 +80,7 @@ pub struct Blk {
 /// Returns whether `later` must wait for `earlier`.
 fn must_wait_for(earlier: &DiskOp, later: &DiskOp) -> bool {
     let range = |op: &DiskOp| match op {
-        DiskOp::Read { offset, len } => (*offset, u64::from(*len), false),
+        DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => (*offset, u64::from(*len), false),
         DiskOp::Write { offset, data } => (*offset, data.len() as u64, true),
         DiskOp::Zero { offset, len, .. } => (*offset, *len, true),
         DiskOp::Flush => (0, u64::MAX, true),
@@ -99,7 +99,7 @@ fn must_wait_for(earlier: &DiskOp, later: &DiskOp) -> bool {
 /// Returns the data size of a request.
 fn transfer_bytes(op: &DiskOp) -> u64 {
     match op {
-        DiskOp::Read { len, .. } => u64::from(*len),
+        DiskOp::Read { len, .. } | DiskOp::ReadChecked { len, .. } => u64::from(*len),
         DiskOp::Write { data, .. } => data.len() as u64,
         DiskOp::Flush | DiskOp::Zero { .. } => 0,
     }
@@ -125,6 +125,7 @@ impl Blk {
     pub(crate) fn matches_config(&self, fresh: &Self) -> bool {
         let same_config = (self.bytes, self.read_only, &self.serial) == (fresh.bytes, fresh.read_only, &fresh.serial);
         let is_valid_request = |entry: &InFlight| match &entry.op {
+            DiskOp::ReadChecked { .. } => false,
             DiskOp::Read { offset, len } => self.is_valid_range(*offset, u64::from(*len), MAX_REQUEST_BYTES),
             DiskOp::Write { offset, data } => self.is_valid_range(*offset, data.len() as u64, MAX_REQUEST_BYTES),
             DiskOp::Zero { offset, len, .. } => self.is_valid_range(*offset, *len, MAX_ZERO_BYTES),
@@ -301,7 +302,7 @@ impl Blk {
     ) -> Result<(), QueueError> {
         let Some(completed) = self.retire_request(request) else { return Ok(()) };
         let expected_len = match completed.op {
-            DiskOp::Read { len, .. } => len as usize,
+            DiskOp::Read { len, .. } | DiskOp::ReadChecked { len, .. } => len as usize,
             DiskOp::Write { .. } | DiskOp::Flush | DiskOp::Zero { .. } => 0,
         };
         let (data, status) = match status {

@@ -36,7 +36,7 @@ pub fn take_checked_outputs(fixture: &mut BoardFixture, disk_bytes: u64) -> Vec<
 /// Checks that a request is sector-aligned and within the disk, because the host executes it as is.
 fn check_op(op: &DiskOp, disk_bytes: u64) {
     let (offset, len) = match op {
-        DiskOp::Read { offset, len } => (*offset, u64::from(*len)),
+        DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => (*offset, u64::from(*len)),
         DiskOp::Write { offset, data } => (*offset, data.len() as u64),
         DiskOp::Zero { offset, len, .. } => (*offset, *len),
         DiskOp::Flush => return,

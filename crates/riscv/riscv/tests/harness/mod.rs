@@ -160,7 +160,9 @@ impl TestVm {
         let (mut data, mut status) = (Vec::new(), DiskStatus::Ok);
         match &request.op {
             _ if self.disk_fails => status = DiskStatus::IoError,
-            DiskOp::Read { offset, len } => data = self.disk[*offset as usize..][..*len as usize].to_vec(),
+            DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
+                data = self.disk[*offset as usize..][..*len as usize].to_vec()
+            }
             DiskOp::Write { offset, data } => self.disk[*offset as usize..][..data.len()].copy_from_slice(data),
             DiskOp::Zero { offset, len, .. } => self.disk[*offset as usize..][..*len as usize].fill(0),
             DiskOp::Flush => {}

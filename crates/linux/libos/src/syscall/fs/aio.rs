@@ -9,7 +9,7 @@ use super::io::Direction;
 use crate::abi::{Errno, abi_structs};
 use crate::fs::aio::{Completion, ContextId, IoEvent};
 use crate::fs::file::FileKind;
-use crate::fs::writeback::volume_of;
+use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::mm::address_space::PAGE;
 use crate::syscall::context::{MAX_RW_COUNT, Restart, SyscallContext, SyscallExit, SyscallResult};

@@ -10,7 +10,9 @@ use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, O_NONBLOCK, is_readable, is_writable};
 use crate::fs::vfs::Device;
+use crate::fs::volume::volume_of;
 use crate::ids::{FileId, Ino};
+use crate::mm::address_space::PAGE;
 use crate::net::socket::SOCK_STREAM;
 use crate::signal::{self, SigInfo};
 use crate::syscall::context::{MAX_RW_COUNT, PATH_MAX, Restart, SyscallContext, SyscallExit, SyscallResult};
@@ -45,6 +47,8 @@ pub(super) struct Transfer {
     pub(super) offset: u64,
     /// The caller gave the offset, so the file offset stays as it is.
     pub(super) is_positional: bool,
+    /// `RWF_NOWAIT`. Unlike `O_NONBLOCK`, it also applies to regular files.
+    pub(super) avoids_disk: bool,
 }
 
 impl Transfer {
@@ -65,6 +69,7 @@ impl Transfer {
                 self.flags |= flag;
             }
         }
+        self.avoids_disk = rwf & RWF_NOWAIT != 0;
         if rwf & RWF_NOAPPEND != 0 {
             self.flags &= !O_APPEND;
         }
@@ -160,6 +165,7 @@ impl SyscallContext<'_> {
             flags,
             offset: offset.unwrap_or(description.offset),
             is_positional: offset.is_some(),
+            avoids_disk: false,
         })
     }
 
@@ -258,6 +264,11 @@ impl SyscallContext<'_> {
             self.scatter(&iovecs, &bytes)?;
             return Ok(bytes.len() as u64);
         }
+        if let FileKind::File(ino) = source.kind
+            && volume_of(ino).is_some()
+        {
+            return self.read_from_volume(source, ino, &iovecs);
+        }
         let (mut buffer, mut done) = (vec![0; len.min(COPY_BUFFER_BYTES) as usize], 0);
         while done < len {
             let chunk = &mut buffer[..(len - done).min(COPY_BUFFER_BYTES) as usize];
@@ -351,6 +362,7 @@ impl SyscallContext<'_> {
         let iovecs = self.accessible_prefix(iovecs, false).map_err(|_| self.fail_write_from_bad_buffer(target, len))?;
         let len = total_len(&iovecs);
         match target.kind {
+            FileKind::File(ino) if volume_of(ino).is_some() => self.write_to_volume(target, ino, &iovecs),
             FileKind::File(ino) => self.write_regular(target, ino, len, |context, done, max| {
                 context.gather(&slice_iovecs(&iovecs, done, max))
             }),
@@ -398,7 +410,7 @@ impl SyscallContext<'_> {
     /// Writes up to `len` bytes to a regular file, and advances the offset. `chunk(done, max)` supplies the data.
     ///
     /// Applies the limit on dirty data, `O_APPEND` and `RLIMIT_FSIZE`, and updates the file's times and privileges.
-    /// Blocks only before it writes anything.
+    /// Blocks only before it writes anything, so it may write only a part to a volume.
     pub(super) fn write_regular(
         &mut self,
         target: &mut Transfer,
@@ -406,15 +418,21 @@ impl SyscallContext<'_> {
         len: u64,
         mut chunk: impl FnMut(&mut Self, u64, u64) -> Result<Vec<u8>, Errno>,
     ) -> SyscallResult {
-        self.throttle_writes(ino)?;
+        self.wait_to_write(ino)?;
         if target.flags & O_APPEND != 0 {
             target.offset = self.os.contents(ino)?.size;
         }
-        let len =
+        let mut len =
             len.min(self.check_file_size_limit(target.offset)?).min(MAX_FILE_SIZE.saturating_sub(target.offset).max(1));
+        // Parts end at a page, since a write to part of a page on a volume must read it first.
+        let max_len = self.os.disks.max_write_bytes() - target.offset % PAGE;
+        if let Some(mut file) = self.os.volume_file(ino, self.backend) {
+            len = len.min(max_len);
+            file.prepare_write(target.offset..target.offset + len)?;
+        }
         let mut done = 0;
         while done < len {
-            let bytes = chunk(self, done, (len - done).min(COPY_BUFFER_BYTES))?;
+            let bytes = chunk(self, done, (len - done).min(COPY_BUFFER_BYTES - (target.offset + done) % PAGE))?;
             match self.os.write_file(ino, target.offset + done, &bytes, self.backend) {
                 Ok(written) => done += written as u64,
                 Err(errno) if done == 0 => return Err(errno.into()),

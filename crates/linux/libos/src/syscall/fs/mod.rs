@@ -20,4 +20,5 @@ mod size;
 mod splice;
 mod stat;
 mod sync;
+mod volume_io;
 mod xattr;

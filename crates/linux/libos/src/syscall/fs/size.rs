@@ -8,10 +8,11 @@ use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, is_writable};
 use crate::ids::Ino;
+use crate::mm::address_space::PAGE;
 use crate::syscall::context::{SyscallContext, SyscallResult};
 use linux_raw_sys::general::{
     AT_FDCWD, F_SEAL_GROW, FALLOC_FL_KEEP_SIZE, FALLOC_FL_PUNCH_HOLE, FALLOC_FL_ZERO_RANGE, O_TRUNC,
-    POSIX_FADV_NOREUSE, W_OK,
+    POSIX_FADV_DONTNEED, POSIX_FADV_NOREUSE, POSIX_FADV_WILLNEED, W_OK,
 };
 
 impl SyscallContext<'_> {
@@ -38,6 +39,10 @@ impl SyscallContext<'_> {
     pub(super) fn resize(&mut self, ino: Ino, size: u64) -> SyscallResult {
         if size > self.os.contents(ino)?.size {
             self.check_file_size_limit(size - 1)?;
+        }
+        // A cut within a page makes it dirty.
+        if !size.is_multiple_of(PAGE) {
+            self.wait_to_write(ino)?;
         }
         self.os.resize_file(ino, size, self.backend)?;
         self.os.record_write(self.pid, ino)?;
@@ -67,7 +72,7 @@ impl SyscallContext<'_> {
         {
             return Err(Errno::EPERM.into());
         }
-        self.throttle_writes(ino)?;
+        self.wait_to_write(ino)?;
         if !keeps_size && end > self.os.contents(ino)?.size {
             self.resize(ino, end)?;
         }
@@ -78,17 +83,31 @@ impl SyscallContext<'_> {
         Ok(0)
     }
 
-    /// All files are in memory, so advice has no effect.
-    pub(crate) fn sys_fadvise64(&mut self, fd: i32, _offset: i64, len: i64, advice: u32) -> SyscallResult {
-        if self.file_description(fd)?.kind.pipe().is_some() {
+    /// Only files on volumes have a cache that advice can affect.
+    pub(crate) fn sys_fadvise64(&mut self, fd: i32, offset: i64, len: i64, advice: u32) -> SyscallResult {
+        let kind = &self.file_description(fd)?.kind;
+        if kind.pipe().is_some() {
             return Err(Errno::ESPIPE.into());
         }
-        if len < 0 || advice > POSIX_FADV_NOREUSE { Err(Errno::EINVAL.into()) } else { Ok(0) }
+        if len < 0 || advice > POSIX_FADV_NOREUSE {
+            return Err(Errno::EINVAL.into());
+        }
+        if let (&FileKind::File(ino), Ok(start)) = (kind, u64::try_from(offset))
+            && let Some(mut file) = self.os.volume_file(ino, self.backend)
+        {
+            let range = start..if len == 0 { u64::MAX } else { start + len as u64 };
+            match advice {
+                POSIX_FADV_WILLNEED => file.prefetch(range),
+                POSIX_FADV_DONTNEED => file.evict(range),
+                _ => {}
+            }
+        }
+        Ok(0)
     }
 
-    pub(crate) fn sys_readahead(&mut self, fd: i32) -> SyscallResult {
+    pub(crate) fn sys_readahead(&mut self, fd: i32, offset: i64, len: i64) -> SyscallResult {
         match self.begin_transfer(fd, Direction::Read, None)?.kind {
-            FileKind::File(_) | FileKind::Synthetic(_) => Ok(0),
+            FileKind::File(_) | FileKind::Synthetic(_) => self.sys_fadvise64(fd, offset, len, POSIX_FADV_WILLNEED),
             _ => Err(Errno::EINVAL.into()),
         }
     }

@@ -93,14 +93,15 @@ impl SyscallContext<'_> {
         }
         self.load_offset(&mut source, source_offset_addr)?;
         self.load_offset(&mut target, target_offset_addr)?;
-        let count = count.min(self.os.contents(source_ino)?.size.saturating_sub(source.offset));
+        let available = self.os.contents(source_ino)?.size.saturating_sub(source.offset);
+        let count = count.min(self.task().progress.done + available);
         if source_ino == target_ino && source.offset.abs_diff(target.offset) < count {
             return Err(Errno::EINVAL.into());
         }
-        let copied = self.copy_from_file(&mut source, &mut target, count)?;
+        let copied = self.copy_from_file(&mut source, &mut target, count);
         self.store_offset(&source, source_offset_addr)?;
         self.store_offset(&target, target_offset_addr)?;
-        self.finish_write(&target, copied)
+        self.finish_write(&target, copied?)
     }
 
     pub(crate) fn sys_splice(
@@ -207,19 +208,24 @@ impl SyscallContext<'_> {
     /// Copies up to `count` bytes from a file that has an offset.
     ///
     /// A socket or terminal gets all of them, so the copy may block after some. The caller must then store the offsets,
-    /// from which the retry continues. Any other target gets what it accepts before it would block.
+    /// from which the retry continues. The same holds for a wait for a volume, unless the target is a pipe. Otherwise the
+    /// target gets what it accepts before it would block.
     fn copy_from_file(&mut self, source: &mut Transfer, target: &mut Transfer, count: u64) -> SyscallResult {
         let waits_for_all = matches!(target.kind, FileKind::Socket(_) | FileKind::Terminal(_));
         let (count, mut done) = (count.min(MAX_RW_COUNT), self.task().progress.done);
         let mut buffer = vec![0; count.min(COPY_BUFFER_BYTES) as usize];
         while done < count {
             let chunk = &mut buffer[..(count - done).min(COPY_BUFFER_BYTES) as usize];
-            let read = self.read_at(source, source.offset, chunk)?;
-            if read == 0 {
+            let read = self.read_at(source, source.offset, chunk);
+            if read == Ok(0) {
                 break;
             }
-            match self.write_some(target, &chunk[..read], done) {
-                Ok(written) => {
+            match read.and_then(|read| Ok((read, self.write_some(target, &chunk[..read], done)?))) {
+                Err(SyscallExit::WaitForDisk) if target.kind.pipe().is_none() => {
+                    self.task().progress.done = done;
+                    return Err(SyscallExit::WaitForDisk);
+                }
+                Ok((read, written)) => {
                     self.advance(source, written);
                     done += written;
                     // A regular file has reached a limit. Another write would raise `SIGXFSZ`.

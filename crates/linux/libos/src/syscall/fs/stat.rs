@@ -164,7 +164,10 @@ impl SyscallContext<'_> {
             return Err(Errno::EINVAL.into());
         }
         let range = offset / PAGE * PAGE..if len == 0 { u64::MAX } else { offset.saturating_add(len) };
-        let cached = ino.and_then(|ino| self.os.contents(ino).ok()).map_or(0, |contents| contents.data_pages(range));
+        let cached = match ino.and_then(|ino| self.os.volume_file(ino, self.backend)) {
+            Some(file) => file.cached_pages(range),
+            None => ino.and_then(|ino| self.os.contents(ino).ok()).map_or(0, |contents| contents.data_pages(range)),
+        };
         self.write_value(to, &CacheState { cached, ..CacheState::default() })?;
         Ok(0)
     }

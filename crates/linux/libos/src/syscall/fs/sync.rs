@@ -1,4 +1,4 @@
-//! Waiting for volumes: `fsync`, `sync` and the limit on dirty data.
+//! Waiting for volumes: `fsync` and `sync`.
 //!
 //! Files outside volumes exist only in replicated memory, so there is nothing to wait for.
 //!
@@ -7,8 +7,8 @@
 use crate::abi::Errno;
 use crate::fs::file::FileKind;
 use crate::fs::vfs::Node;
-use crate::fs::volume::SyncWait;
-use crate::fs::writeback::volume_of;
+use crate::fs::volume::disk::SyncWait;
+use crate::fs::volume::volume_of;
 use crate::ids::Ino;
 use crate::syscall::context::{Restart, SyscallContext, SyscallExit, SyscallResult};
 use crate::wait_queue::WaitKey;
@@ -80,19 +80,5 @@ impl SyscallContext<'_> {
             }
         }
         Ok(sync_wait.result)
-    }
-
-    /// Blocks a writer while the file's volume is over the dirty limit.
-    pub(crate) fn throttle_writes(&mut self, ino: Ino) -> Result<(), SyscallExit> {
-        let Some(index) = volume_of(ino).filter(|&index| self.os.vfs.volumes[index].is_over_dirty_limit()) else {
-            return Ok(());
-        };
-        self.os.request_commit(index);
-        self.os.poll_disks(self.backend);
-        if !self.os.vfs.volumes[index].is_over_dirty_limit() {
-            return Ok(());
-        }
-        self.enqueue_waiter(WaitKey::Disk(index));
-        Err(SyscallExit::Block(Restart::Uninterruptible))
     }
 }

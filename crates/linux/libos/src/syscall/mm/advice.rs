@@ -100,7 +100,9 @@ impl SyscallContext<'_> {
             Backing::Shared(object, offset) if !vma.deny_write => (object, offset),
             _ => return Err(Errno::EACCES),
         };
-        vma.file.into_iter().for_each(|(ino, _)| self.os.track_mapped_file(ino, self.backend));
+        if let Some(mut file) = vma.file.and_then(|(ino, _)| self.os.volume_file(ino, self.backend)) {
+            return file.punch_hole(offset..offset + (range.end - range.start));
+        }
         let end = self.os.objects.get(&object).map_or(0, |object| object.len).min(offset + (range.end - range.start));
         if offset < end { self.backend.clear_object(object, offset..end).map_err(|_| Errno::ENOMEM) } else { Ok(()) }
     }

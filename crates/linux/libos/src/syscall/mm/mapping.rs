@@ -6,7 +6,7 @@ use crate::abi::{Errno, abi_flags};
 use crate::backend::{MapChange, Protection};
 use crate::fs::contents::SEAL_WRITES;
 use crate::fs::file::{is_readable, is_writable};
-use crate::fs::writeback::volume_of;
+use crate::fs::volume::volume_of;
 use crate::mm::address_space::{
     AddressSpace, Backing, MAX_MAP_COUNT, MMAP_ADDRESSES, PAGE, READ_WRITE, Vma, VmaFlags, page_align_up,
 };
@@ -142,6 +142,7 @@ impl SyscallContext<'_> {
         }
         let counted = Vma { protection: if is_shared { Protection::default() } else { vma.protection }, ..vma };
         self.check_growth(&counted, len, start..start + len)?;
+        vma.file.map(|(ino, _)| self.os.make_resident(ino, self.backend)).transpose()?;
         vma.backing = match (is_shared, vma.file) {
             (true, Some((ino, _))) => Backing::Shared(self.file_object(ino)?, offset),
             (true, None) => Backing::Shared(self.new_object(len)?, 0),
@@ -240,8 +241,9 @@ impl SyscallContext<'_> {
             self.check_data_growth(new_data.map(|(range, _)| range.end - range.start).sum())?;
             let change = MapChange::Protect { start: range.start, len: last.end - range.start, protection };
             self.backend.change_map(self.space, change).map_err(|_| Errno::ENOMEM)?;
-            let files = vmas[..allowed].iter().filter_map(|(_, vma)| Vma { protection, ..*vma }.written_file());
-            files.for_each(|ino| self.os.track_mapped_file(ino, self.backend));
+            vmas[..allowed]
+                .iter()
+                .for_each(|(_, vma)| self.os.track_mapping(&Vma { protection, ..*vma }, self.backend));
             self.address_space().update(range.start..last.end, |vma| flags.apply_to(vma));
             for (range, _) in vmas[..allowed].iter().filter(|_| protection.execute) {
                 self.prepare_code(range.clone())?;

@@ -13,9 +13,13 @@ impl SyscallContext<'_> {
         let (args, env) = self.os.exec_agent.programs.remove(&self.tid)?;
         let name = args.first().cloned().unwrap_or_default();
         let found = self.search_path(&name, &env);
-        let found = found.and_then(|(ino, path)| self.prepare_program(ino, path, args, env));
+        let found = found.and_then(|(ino, path)| self.prepare_program(ino, path, args.clone(), env.clone()));
         let errno = match found {
             Ok(program) => return Some(self.exec_program(program).and(Err(SyscallExit::NoReturn))),
+            Err(Errno::WAIT_FOR_DISK) => {
+                self.os.exec_agent.programs.insert(self.tid, (args, env));
+                return Some(Err(SyscallExit::WaitForDisk));
+            }
             Err(errno) => errno,
         };
         let program = String::from_utf8_lossy(&name).into_owned();

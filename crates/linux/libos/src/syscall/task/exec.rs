@@ -132,6 +132,7 @@ impl SyscallContext<'_> {
         }
         let elf = self.os.read_elf(ino, self.backend)?;
         let interpreter = elf.interpreter.as_ref().map(|path| self.resolve_executable(path)).transpose()?;
+        interpreter.map(|ino| self.os.make_resident(ino, self.backend)).transpose()?;
         let interpreter =
             interpreter.map(|ino| self.os.read_elf(ino, self.backend).or(Err(Errno::ELIBBAD))).transpose()?;
         let inode = self.os.vfs.get(ino)?;

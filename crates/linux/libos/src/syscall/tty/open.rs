@@ -65,7 +65,7 @@ impl SyscallContext<'_> {
         // If a program has created another file at the path, the terminal gets no name.
         if let Some(lookup) = lookup.ok().filter(|lookup| lookup.node.is_none())
             && let Ok((directory, name)) = lookup.parent_and_name()
-            && crate::fs::writeback::volume_of(directory).is_none()
+            && crate::fs::volume::volume_of(directory).is_none()
         {
             vfs.link(directory, name, ino, now)?;
         }

@@ -8,7 +8,8 @@ use crate::memory_file::OBJECTS;
 use crate::native::sys::memory;
 use crate::native::sys::vectors::VectorState;
 use pollux_libos::{
-    AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, Protection, RangeMap, SharedMemoryId, Split, TaskId,
+    AddressSpaceId, Backend, FileReader, MapChange, OutOfMemory, PAGE_CACHE, Protection, RangeMap, SharedMemoryId,
+    Split, TaskId,
 };
 use pollux_types::VirtTime;
 use std::ops::Range;
@@ -31,6 +32,15 @@ impl Platform {
             [(range, region)] => self.map_region(space, range, region),
             _ => self.merge(space, run),
         })
+    }
+
+    /// Makes the next write to each chunk of a tracked object fault.
+    fn write_protect(&mut self, object: SharedMemoryId) {
+        let users = self
+            .spaces
+            .iter()
+            .filter(|(_, space)| space.regions.iter().any(|(_, region)| region.object == Some(object)));
+        users.for_each(|(&id, _)| self.workers.invalidate(Some(id)));
     }
 
     fn zero(&mut self, space: AddressSpaceId, target: Range<u64>) -> Result<(), OutOfMemory> {
@@ -198,7 +208,44 @@ impl Backend for Platform {
 
     fn read_object(&mut self, id: SharedMemoryId, offset: u64, to: &mut [u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
+        let (extent, range) = (object.offset..object.offset + object.len, offset..offset + to.len() as u64);
+        if id == PAGE_CACHE && memory::with_page_cache(extent, range, |bytes| to.copy_from_slice(bytes)).is_some() {
+            return Ok(());
+        }
         self.ram.read(object.offset + offset, to).map_err(to_oom)
+    }
+
+    fn copy_from_object(
+        &mut self,
+        id: SharedMemoryId,
+        range: Range<u64>,
+        space: AddressSpaceId,
+        addr: u64,
+    ) -> Result<(), OutOfMemory> {
+        let &SharedObject { offset, len } = self.objects.get(&id).ok_or(OutOfMemory)?;
+        if id == PAGE_CACHE
+            && let Some(result) =
+                memory::with_page_cache(offset..offset + len, range.clone(), |bytes| self.write(space, addr, bytes))
+        {
+            return result;
+        }
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        self.ram.read(offset + range.start, &mut bytes).map_err(to_oom)?;
+        self.write(space, addr, &bytes)
+    }
+
+    fn track_writes(&mut self, id: SharedMemoryId) {
+        self.objects.get(&id).into_iter().for_each(|object| self.ram.file_writes.start(object.offset));
+        self.write_protect(id);
+    }
+
+    fn written_ranges(&mut self, id: SharedMemoryId, _: u64, is_periodic: bool) -> Vec<Range<u64>> {
+        let written = self.objects.get(&id).map(|object| self.ram.file_writes.take(object.offset, is_periodic));
+        let (ranges, is_forgotten) = written.unwrap_or_default();
+        if is_forgotten {
+            self.write_protect(id);
+        }
+        ranges
     }
 
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
@@ -213,6 +260,7 @@ impl Backend for Platform {
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {
+        self.objects.get(&id).into_iter().for_each(|object| self.ram.file_writes.stop(object.offset));
         if let Some(object) = self.objects.remove(&id)
             && (object.len == 0 || self.ram.clear(object.offset..object.offset + object.len).is_ok())
         {

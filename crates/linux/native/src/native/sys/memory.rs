@@ -4,6 +4,7 @@
 //! its own ([`is_guest_range_free`]). No function here can therefore modify Rust memory.
 
 use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS};
+use crate::native::file_writes::FileWrites;
 use pollux_libos::Protection;
 use rustix::fs::FallocateFlags;
 use rustix::mm::{MapFlags, MprotectFlags, ProtFlags};
@@ -25,6 +26,9 @@ pub(crate) const HIGH_STUBS: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
 /// Address of the root image. It is fixed because the library OS heap points to it.
 const ROOT: usize = 0x6800_0000_0000;
 
+/// Address of the page cache of volumes.
+const PAGE_CACHE: usize = 0x6100_0000_0000;
+
 /// The memory file of this process. Each worker has its own descriptor.
 static FILE: OnceLock<File> = OnceLock::new();
 
@@ -44,6 +48,8 @@ fn file() -> &'static File {
 #[derive(Default)]
 pub(crate) struct GuestMemory {
     snapshot: RefCell<Option<SnapshotState>>,
+    /// Unlike a snapshot, this belongs to the machine's state.
+    pub(crate) file_writes: FileWrites,
 }
 
 /// Returns whether `offset` was in use when allocation had reached `allocated_end`.
@@ -98,11 +104,13 @@ impl GuestMemory {
 
     /// Returns whether writes at `offset` need [`GuestMemory::prepare_write`] first.
     pub(crate) fn is_write_protected(&self, offset: u64) -> bool {
-        self.snapshot.borrow().as_ref().is_some_and(|snapshot| existed_at(offset, snapshot.allocated_end))
+        self.file_writes.is_tracked(offset)
+            || self.snapshot.borrow().as_ref().is_some_and(|snapshot| existed_at(offset, snapshot.allocated_end))
     }
 
     /// Preserves an extent for the snapshot.
     pub(crate) fn prepare_write(&self, extent: Range<u64>) -> io::Result<()> {
+        self.file_writes.record(extent.clone());
         let mut snapshot = self.snapshot.borrow_mut();
         let Some(snapshot) = &mut *snapshot else { return Ok(()) };
         for chunk in extent.start / CHUNK..extent.end.div_ceil(CHUNK) {
@@ -240,6 +248,22 @@ impl GuestMemory {
         }
         Ok(())
     }
+}
+
+/// Passes a byte range of the volumes' page cache, which lies at `extent` in the file, to `read`. This saves a syscall and
+/// a copy. Returns `None` if the range is not mapped. `read` must not change the cache.
+pub(crate) fn with_page_cache<T>(extent: Range<u64>, range: Range<u64>, read: impl FnOnce(&[u8]) -> T) -> Option<T> {
+    static MAPPED: OnceLock<Option<Range<u64>>> = OnceLock::new();
+    let mapped = MAPPED.get_or_init(|| {
+        let (addr, len) = (std::ptr::with_exposed_provenance_mut(PAGE_CACHE), (extent.end - extent.start) as usize);
+        let mode = MapFlags::SHARED | MapFlags::FIXED_NOREPLACE;
+        // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, and the mapping is never removed.
+        unsafe { rustix::mm::mmap(addr, len, ProtFlags::READ, mode, file(), extent.start) }.ok().map(|_| extent.clone())
+    });
+    mapped.as_ref().filter(|mapped| mapped.start == extent.start && range.end <= mapped.end - mapped.start)?;
+    let (start, len) = (PAGE_CACHE + range.start as usize, range.end.checked_sub(range.start)? as usize);
+    // SAFETY: the range is mapped, and only the worker with the token, which is this one, changes the cache.
+    Some(read(unsafe { std::slice::from_raw_parts(std::ptr::with_exposed_provenance(start), len) }))
 }
 
 /// Reads guest memory directly. The caller must check the memory map, because an unreadable address kills the

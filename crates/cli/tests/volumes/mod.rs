@@ -1,6 +1,9 @@
 //! Volumes of native workloads: synced data survives the workload's exit, the loss of either host, and the
 //! loss of both.
 
+pub mod data;
+mod postgres;
+
 use crate::common::*;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

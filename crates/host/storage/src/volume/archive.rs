@@ -1,0 +1,173 @@
+//! Converts between volumes and tar archives.
+//!
+//! Source: POSIX.1-2017, pax; GNU long names; star's `SCHILY.xattr` records.
+
+use super::builder::{Builder, build};
+use super::{Result, Volume, VolumeError, file_error};
+use pollux_volume::{BLOCK_BYTES, FileMetadata, ROOT, Record, VolumeInode, Xattrs, extents};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{self, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use tar::EntryType;
+
+const XATTR_PREFIX: &str = "SCHILY.xattr.";
+const NS_PER_SECOND: u64 = 1_000_000_000;
+/// The `S_IFMT` values of inode(7). An archive cannot have sockets.
+const FILE_TYPES: [(u32, EntryType); 8] = [
+    (1, EntryType::Fifo),
+    (2, EntryType::Char),
+    (4, EntryType::Directory),
+    (6, EntryType::Block),
+    (8, EntryType::Regular),
+    (8, EntryType::Continuous),
+    (8, EntryType::GNUSparse),
+    (10, EntryType::Symlink),
+];
+
+/// The content of a regular file, followed by endless zeros.
+struct FileReader<'a> {
+    volume: &'a Volume,
+    node: &'a VolumeInode,
+    path: &'a Path,
+    next_page: u64,
+    buffer: io::Cursor<Vec<u8>>,
+}
+
+impl Read for FileReader<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        if self.buffer.position() == self.buffer.get_ref().len() as u64 {
+            let next = extents(self.node.blocks.range(self.next_page..u64::MAX)).next();
+            let (data, is_intact) = match next.filter(|extent| extent.page == self.next_page) {
+                Some(extent) => self.volume.read(extent).map_err(io::Error::other)?,
+                None => (vec![0; BLOCK_BYTES as usize], true),
+            };
+            if !is_intact {
+                let (file, offset) = (self.path.into(), self.next_page * BLOCK_BYTES);
+                return Err(io::Error::other(VolumeError::DamagedFile { file, offset }));
+            }
+            self.next_page += data.len() as u64 / BLOCK_BYTES;
+            self.buffer = io::Cursor::new(data);
+        }
+        self.buffer.read(to)
+    }
+}
+
+impl Volume {
+    /// Writes inode `id` as `name`, and everything below it, as a tar archive. Holes are written as zeros.
+    pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
+        let (mut archive, mut first_names) = (tar::Builder::new(to), BTreeMap::<u64, PathBuf>::new());
+        for (path, id, node) in self.walk(id, name.into()) {
+            let (meta, mut header) = (&node.meta, tar::Header::new_gnu());
+            let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { continue };
+            let first_name = first_names.entry(id).or_insert_with(|| path.clone());
+            let kind = if *first_name == path { kind } else { EntryType::Link };
+            header.set_entry_type(kind);
+            header.set_mode(meta.mode & 0o7777);
+            header.set_uid(meta.uid.into());
+            header.set_gid(meta.gid.into());
+            header.set_mtime(meta.times[1].cast_signed().max(0).cast_unsigned() / NS_PER_SECOND);
+            header.set_size(if kind.is_file() { meta.size } else { 0 });
+            if matches!(kind, EntryType::Char | EntryType::Block) {
+                header.set_device_major((meta.size >> 8) as u32)?;
+                header.set_device_minor(meta.size as u32 & 0xff)?;
+            }
+            let keys = node.xattrs.keys().map(|name| format!("{XATTR_PREFIX}{}", String::from_utf8_lossy(name)));
+            let keys: Vec<_> = keys.collect();
+            archive
+                .append_pax_extensions(keys.iter().map(String::as_str).zip(node.xattrs.values().map(Vec::as_slice)))?;
+            let content = FileReader { volume: self, node, path: &path, next_page: 0, buffer: Default::default() };
+            let content = content.take(header.size()?);
+            match kind {
+                EntryType::Link => archive.append_link(&mut header, &path, first_name)?,
+                // `append_link` would normalise a target that fits into the header.
+                EntryType::Symlink if header.set_link_name_literal(&meta.target).is_err() => {
+                    archive.append_link(&mut header, &path, OsStr::from_bytes(&meta.target))?;
+                }
+                _ => archive.append_data(&mut header, &path, content)?,
+            }
+        }
+        archive.into_inner()?.flush()
+    }
+}
+
+/// Creates an image with a capacity in bytes from a tar archive, which errors call `name`.
+pub fn import(image: &Path, capacity: u64, archive: impl Read, name: &Path) -> Result<()> {
+    build(image, capacity, |builder| {
+        builder.set_inode(ROOT, implicit_directory(), Xattrs::new(), name)?;
+        let mut archive = tar::Archive::new(archive);
+        for entry in archive.entries().map_err(file_error(name))? {
+            add_entry(builder, entry.map_err(file_error(name))?)?;
+        }
+        // An archive ends with two blocks of zeros, of which the reader has taken one.
+        let truncated = |_| file_error(name)(io::Error::other("the archive is truncated"));
+        archive.into_inner().read_exact(&mut [0; 512]).map_err(truncated)
+    })
+}
+
+fn implicit_directory() -> FileMetadata {
+    FileMetadata { mode: 0o40_755, ..FileMetadata::default() }
+}
+
+fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) -> Result<()> {
+    let (kind, bytes) = (entry.header().entry_type(), entry.path_bytes().into_owned());
+    if kind.is_pax_global_extensions() {
+        return Ok(());
+    }
+    let path = Path::new(OsStr::from_bytes(&bytes));
+    let mut parts = bytes.split(|&byte| byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
+    let (last, mut directory) = (parts.next_back(), ROOT);
+    for name in parts {
+        let existing = builder.tree.nodes[&directory].entries.get(name).copied();
+        let id = existing.unwrap_or(builder.tree.next_id);
+        if existing.is_none() {
+            builder.set_inode(id, implicit_directory(), Xattrs::new(), path)?;
+            builder.apply(&Record::Link { directory, name, id }, path)?;
+        }
+        directory = id;
+    }
+    let id = if kind.is_hard_link() {
+        let target = builder.tree.lookup(&entry.link_name_bytes().unwrap_or_default());
+        target.ok_or_else(|| file_error(path)(io::Error::other("the target of the hard link is missing")))?
+    } else {
+        // A later entry replaces an earlier one, but a directory keeps its content.
+        let kept = builder.tree.lookup(&bytes).filter(|id| builder.tree.nodes[id].is_directory());
+        let (id, (meta, xattrs)) =
+            (kept.unwrap_or(builder.tree.next_id), attributes(&mut entry).map_err(file_error(path))?);
+        builder.set_inode(id, meta, xattrs, path)?;
+        if builder.tree.nodes[&id].is_file() {
+            builder.add_data(id, entry, path)?;
+        }
+        id
+    };
+    last.map_or(Ok(()), |name| builder.apply(&Record::Link { directory, name, id }, path))
+}
+
+fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata, Xattrs)> {
+    let mut xattrs = Xattrs::new();
+    for extension in entry.pax_extensions()?.into_iter().flatten() {
+        let extension = extension?;
+        let name = extension.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes());
+        let name = name.filter(|name| super::directory::is_copied_xattr(name));
+        xattrs.extend(name.map(|name| (name.to_vec(), extension.value_bytes().to_vec())));
+    }
+    let header = entry.header();
+    let kind = FILE_TYPES.iter().find(|(_, kind)| *kind == header.entry_type());
+    let &(bits, kind) = kind.ok_or_else(|| io::Error::other("unknown entry type"))?;
+    let size = match kind {
+        EntryType::Char | EntryType::Block => {
+            u64::from(header.device_major()?.unwrap_or(0)) << 8 | u64::from(header.device_minor()?.unwrap_or(0) & 0xff)
+        }
+        _ => entry.size(),
+    };
+    let meta = FileMetadata {
+        mode: bits << 12 | header.mode()? & 0o7777,
+        uid: header.uid()?.try_into().map_err(io::Error::other)?,
+        gid: header.gid()?.try_into().map_err(io::Error::other)?,
+        times: [header.mtime()?.saturating_mul(NS_PER_SECOND).min(i64::MAX as u64); 3],
+        size,
+        target: entry.link_name_bytes().filter(|_| kind.is_symlink()).unwrap_or_default().into_owned(),
+    };
+    Ok((meta, xattrs))
+}

@@ -1,0 +1,276 @@
+//! Volume images as host files. A volume (`pollux-volume`) is the persistent file system of a native workload.
+//!
+//! Invariants: a new image gets its final name only when it is complete. Whatever is read from an image belongs to one
+//! instant, even while a workload writes to it: a block that has been reused since fails its checksum.
+
+mod archive;
+mod builder;
+mod directory;
+
+pub use archive::import;
+pub use directory::{CopySummary, create};
+
+use crate::image::{DiskError, DiskImage};
+use pollux_api::{ByteSize, VolumeEntry, VolumeUsage};
+use pollux_types::DiskOp;
+use pollux_volume::{
+    BLOCK_BYTES, CAPACITY_BYTES, Corruption, Extent, Geometry, LogPosition, ROOT, VolumeInode, VolumeReader,
+    VolumeTree, VolumeWriter, extent_checksum, extents,
+};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// How often a log is read while a workload keeps changing it.
+const READ_ATTEMPTS: usize = 50;
+
+/// A failure to create, read or change a volume.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    /// An I/O error on the image, the source or the destination.
+    #[error("{path}: {source}")]
+    File { path: PathBuf, source: io::Error },
+    /// The image cannot be opened for writing.
+    #[error(transparent)]
+    Image(#[from] DiskError),
+    /// The log is damaged, or the image is not a volume.
+    #[error(
+        "cannot read volume {path}: {cause}\n\
+         hint: recover the undamaged data with `pollux volume cp --damaged {path}:/ DIRECTORY`"
+    )]
+    Damaged { path: PathBuf, cause: Corruption },
+    /// The data of `file` does not match its checksum, at or shortly after byte `offset`.
+    #[error(
+        "cannot read {file:?} from the volume: its data near byte {offset} is damaged, or has just been replaced\n\
+         hint: if the workload runs, name it instead of its image; `pollux volume cp --damaged` copies damaged files"
+    )]
+    DamagedFile { file: PathBuf, offset: u64 },
+    /// [`Volume::is_cancelled`] has returned true.
+    #[error("interrupted")]
+    Cancelled,
+    /// The files do not fit into this capacity.
+    #[error("cannot fit the files into a volume of {0}\nhint: increase the size")]
+    Full(ByteSize),
+    /// The capacity is outside [`CAPACITY_BYTES`].
+    #[error(
+        "cannot give a volume the size {size}\nhint: choose between {} and {}",
+        ByteSize(*CAPACITY_BYTES.start()), ByteSize(*CAPACITY_BYTES.end())
+    )]
+    Size { size: ByteSize },
+}
+
+type Result<T> = std::result::Result<T, VolumeError>;
+
+fn file_error(path: &Path) -> impl Fn(io::Error) -> VolumeError + '_ {
+    move |source| VolumeError::File { path: path.into(), source }
+}
+
+/// Reads the log. Returns the files before the first corruption, and the log's end or that corruption.
+fn scan(file: &File) -> io::Result<(VolumeTree, std::result::Result<LogPosition, Corruption>)> {
+    let mut reader = VolumeReader::new(file.metadata()?.len());
+    let mut corruption = Corruption { offset: 0, reason: "file is too short to be a volume" };
+    while let Some((offset, len)) = reader.next_read() {
+        let mut chunk = vec![0; len as usize];
+        match file.read_exact_at(&mut chunk, offset) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+            result => result?,
+        }
+        if let Err(found) = reader.feed(&chunk) {
+            corruption = found;
+            break;
+        }
+    }
+    let (tree, position) = reader.into_parts();
+    Ok((tree, position.ok_or(corruption)))
+}
+
+/// Performs the requests of a writer's job.
+fn run_job(writer: &mut VolumeWriter, perform: impl Fn(&DiskOp) -> io::Result<()>) -> io::Result<()> {
+    while let Some(op) = writer.poll_request(0) {
+        perform(&op)?;
+        writer.handle_completion(0, true);
+    }
+    Ok(())
+}
+
+fn new_writer(position: LogPosition) -> VolumeWriter {
+    // The ID only has to differ from those of other volumes.
+    VolumeWriter::new(position, pollux_store::random::random_bytes().map_or(1, u64::from_le_bytes).max(1))
+}
+
+/// An image that is open for reading.
+pub struct Volume {
+    path: PathBuf,
+    file: File,
+    /// The files. The tree of an unused volume is empty.
+    pub tree: VolumeTree,
+    /// `None` after [`Volume::salvage`].
+    position: Option<LogPosition>,
+    /// Reads fail once this returns true.
+    pub is_cancelled: Box<dyn Fn() -> bool>,
+}
+
+impl Volume {
+    /// Reads the metadata of an image.
+    pub fn open(path: &Path) -> Result<Self> {
+        let file = File::open(path).map_err(file_error(path))?;
+        let superblocks = || {
+            let mut bytes = vec![0; 2 * BLOCK_BYTES as usize];
+            file.read_at(&mut bytes, 0).map(|_| bytes).map_err(file_error(path))
+        };
+        for _ in 0..READ_ATTEMPTS {
+            let before = superblocks()?;
+            match scan(&file).map_err(file_error(path))? {
+                // A compaction may have discarded the log while it was read.
+                _ if superblocks()? != before => {}
+                (tree, Ok(position)) => {
+                    return Ok(Self {
+                        path: path.into(),
+                        file,
+                        tree,
+                        position: Some(position),
+                        is_cancelled: Box::new(|| false),
+                    });
+                }
+                (_, Err(cause)) => {
+                    return Err(VolumeError::Damaged { path: path.into(), cause });
+                }
+            }
+        }
+        Err(file_error(path)(io::Error::other("the volume changes faster than it can be read")))
+    }
+
+    /// Reads the metadata as it was before any damage. Copies then include damaged data.
+    pub fn salvage(path: &Path) -> Result<Self> {
+        let file = File::open(path).map_err(file_error(path))?;
+        Ok(Self {
+            tree: scan(&file).map_err(file_error(path))?.0,
+            path: path.into(),
+            file,
+            position: None,
+            is_cancelled: Box::new(|| false),
+        })
+    }
+
+    fn geometry(&self) -> Geometry {
+        self.position.as_ref().map(LogPosition::geometry).unwrap_or_default()
+    }
+
+    /// Returns the capacity and the space in use.
+    #[must_use]
+    pub fn usage(&self) -> VolumeUsage {
+        VolumeUsage {
+            capacity: self.geometry().capacity,
+            used: self.tree.used_pages() * BLOCK_BYTES,
+            on_disk: self.file.metadata().map_or(0, |metadata| metadata.blocks() * 512),
+        }
+    }
+
+    /// Returns the geometry for a new capacity in bytes. Fails if the files would not fit.
+    pub fn resized(&self, capacity: u64) -> Result<Geometry> {
+        let geometry = self.geometry().resized(capacity).ok_or(VolumeError::Size { size: ByteSize(capacity) })?;
+        if self.usage().used > geometry.capacity { Err(VolumeError::Full(ByteSize(capacity))) } else { Ok(geometry) }
+    }
+
+    /// Returns the entries of the directory at `path`, or the file there.
+    #[must_use]
+    pub fn list(&self, path: &str) -> Option<Vec<VolumeEntry>> {
+        let node = self.tree.nodes.get(&self.tree.lookup(path.as_bytes())?)?;
+        Some(match node.is_directory() {
+            true => node.entries.iter().filter_map(|(name, id)| Some(entry(self.tree.nodes.get(id)?, name))).collect(),
+            false => vec![entry(node, path.rsplit('/').next().unwrap_or_default().as_bytes())],
+        })
+    }
+
+    /// Returns the data of an extent, and whether it is intact.
+    fn read(&self, extent: Extent) -> Result<(Vec<u8>, bool)> {
+        if (self.is_cancelled)() {
+            return Err(VolumeError::Cancelled);
+        }
+        let mut data = vec![0; extent.bytes() as usize];
+        self.file.read_exact_at(&mut data, extent.offset).map_err(file_error(&self.path))?;
+        let is_intact = extent_checksum(&data) == extent.checksum;
+        Ok((data, is_intact))
+    }
+
+    /// Returns inode `id` with the path `path`, and everything below it. A directory precedes its entries.
+    fn walk(&self, id: u64, path: PathBuf) -> impl Iterator<Item = (PathBuf, u64, &VolumeInode)> {
+        let mut stack = vec![(path, id)];
+        std::iter::from_fn(move || {
+            let (path, id) = stack.pop()?;
+            let node = self.tree.nodes.get(&id)?;
+            stack.extend(node.entries.iter().rev().map(|(name, &id)| (path.join(OsStr::from_bytes(name)), id)));
+            Some((path, id, node))
+        })
+    }
+}
+
+/// Reads all data of an image that no workload uses. Returns each damaged file with the offset of its first bad block.
+pub fn find_damage(image: &Path) -> Result<Vec<(PathBuf, u64)>> {
+    let (_lock, volume, mut damaged) = (lock(image, true)?, Volume::open(image)?, Vec::new());
+    for (path, _, node) in volume.walk(ROOT, "/".into()) {
+        for extent in extents(node.blocks.range(0..u64::MAX)) {
+            if let (data, false) = volume.read(extent)? {
+                let blocks = node.blocks.range(extent.page..u64::MAX).zip(data.chunks(BLOCK_BYTES as usize));
+                let intact =
+                    blocks.take_while(|((_, block), data)| pollux_volume::checksum(data) as u32 == block.checksum);
+                damaged.push((path, (extent.page + intact.count() as u64) * BLOCK_BYTES));
+                break;
+            }
+        }
+    }
+    Ok(damaged)
+}
+
+fn entry(node: &VolumeInode, name: &[u8]) -> VolumeEntry {
+    let meta = &node.meta;
+    // The `S_IFMT` values of inode(7).
+    let kinds = [(4, 'd'), (8, '-'), (10, 'l'), (2, 'c'), (6, 'b'), (1, 'p')];
+    let kind = kinds.iter().find(|(kind, _)| *kind == meta.mode >> 12).map_or('s', |(_, letter)| *letter);
+    let permissions = (0..9).map(|i| if meta.mode >> (8 - i) & 1 == 1 { ['r', 'w', 'x'][i % 3] } else { '-' });
+    VolumeEntry {
+        name: String::from_utf8_lossy(name).into_owned(),
+        mode: std::iter::once(kind).chain(permissions).collect(),
+        uid: meta.uid,
+        gid: meta.gid,
+        size: if node.is_file() { meta.size } else { 0 },
+        target: (kind == 'l').then(|| String::from_utf8_lossy(&meta.target).into_owned()),
+    }
+}
+
+/// Locks an image against workloads.
+fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
+    DiskImage::open(path, read_only, true).map_err(|error| match error {
+        DiskError::InUse { .. } => {
+            file_error(path)(io::Error::other("a workload uses the volume\nhint: stop it first"))
+        }
+        error => error.into(),
+    })
+}
+
+/// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.
+pub fn resize(path: &Path, capacity: u64) -> Result<()> {
+    let (image, volume) = (lock(path, false)?, Volume::open(path)?);
+    let (geometry, perform) = (volume.resized(capacity)?, |op: &DiskOp| image.perform(op).map(drop));
+    let mut writer = new_writer(volume.position.expect("an intact volume has a log"));
+    crate::dirty_map::remove(path);
+    run_job(&mut writer, perform).map_err(file_error(path))?;
+    if !writer.compact(volume.tree.to_transactions(), Vec::new(), geometry) {
+        return Err(VolumeError::Full(ByteSize(capacity)));
+    }
+    run_job(&mut writer, perform).map_err(file_error(path))
+}
+
+/// Removes an image that no workload uses, with its label and dirty map. Refuses any other kind of file.
+pub fn remove(path: &Path) -> Result<()> {
+    let _lock = lock(path, false)?;
+    if let Err(VolumeError::Damaged { cause: cause @ Corruption { offset: 0, .. }, .. }) = Volume::open(path) {
+        return Err(file_error(path)(io::Error::other(cause.reason)));
+    }
+    crate::dirty_map::remove(path);
+    crate::label::remove(path).map_err(|error| file_error(path)(io::Error::other(error)))?;
+    std::fs::remove_file(path).map_err(file_error(path))
+}

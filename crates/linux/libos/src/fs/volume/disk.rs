@@ -1,0 +1,419 @@
+//! The disk requests of volumes: loading, cache misses and commits.
+//!
+//! Requests are issued only during a syscall, fault or tick, never while an input is applied. Replicas thus issue the
+//! same requests however inputs are batched. The initial task starts after all volumes are loaded, and the machine exits
+//! after all are flushed.
+
+use super::cache::{PageCache, Read};
+use super::volume_of;
+use crate::abi::Errno;
+use crate::backend::Backend;
+use crate::kernel::Libos;
+use crate::mm::address_space::PAGE;
+use crate::wait_queue::{Alarm, WaitKey};
+use crate::{LibosConfig, VolumeConfig};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use pollux_types::{DiskOp, DiskRequest, DiskStatus, Output, RequestId, SlotId, VirtTime};
+use pollux_volume::{VolumeReader, VolumeWriter, WriterState};
+
+/// Delay before changes are committed without an explicit sync.
+const WRITEBACK_DELAY_NS: u64 = 5_000_000_000;
+/// The most requests in flight on all disks together.
+const MAX_REQUESTS: usize = 128;
+/// Exit status when a volume cannot be used.
+const EXIT_VOLUME_FAILED: i32 = 1;
+/// How many errors of a volume are printed.
+const MAX_REPORTS: u32 = 16;
+
+#[derive(Default)]
+enum DiskState {
+    Loading(Box<VolumeReader>),
+    Open(Box<VolumeWriter>),
+    #[default]
+    Closed,
+}
+
+/// The purpose of a request in flight.
+enum Purpose {
+    /// The reader needs this many bytes.
+    Load(u32),
+    Miss(Read),
+    Writer,
+}
+
+#[derive(Default)]
+pub(crate) struct Disk {
+    slot: SlotId,
+    state: DiskState,
+    is_mounted: bool,
+    requests: BTreeMap<RequestId, Purpose>,
+    next_request: RequestId,
+    /// Sequence numbers of the latest requested, started, finished and successful commits.
+    requested_commit: u64,
+    started_commit: u64,
+    finished_commit: u64,
+    durable_commit: u64,
+    /// Why the latest finished commit has failed.
+    error: Option<Errno>,
+    /// The writer's current failure has been reported.
+    awaits_retry: bool,
+    /// The capacity that the next commit sets, in bytes.
+    new_capacity: Option<u64>,
+    /// The request that extends the image.
+    extension: Option<DiskOp>,
+    reports: u32,
+}
+
+pub(crate) struct Disks {
+    pub(crate) list: Vec<Disk>,
+    pub(crate) cache: PageCache,
+    /// Reads whose data, if any, has yet to be copied into the cache.
+    finished_reads: Vec<(Read, Option<Vec<u8>>)>,
+    in_flight: usize,
+    /// A completion, a timer or a request for a commit has not been processed yet.
+    needs_poll: bool,
+    is_writeback_armed: bool,
+    is_writeback_due: bool,
+    is_closing: bool,
+}
+
+impl Disks {
+    pub(crate) fn new(config: &LibosConfig) -> Self {
+        let disk = |volume: &VolumeConfig| Disk {
+            slot: volume.slot,
+            state: DiskState::Loading(Box::new(VolumeReader::new(volume.bytes))),
+            ..Disk::default()
+        };
+        Self {
+            list: config.volumes.iter().map(disk).collect(),
+            cache: PageCache::new(config.max_memory),
+            finished_reads: Vec::new(),
+            in_flight: 0,
+            needs_poll: !config.volumes.is_empty(),
+            is_writeback_armed: false,
+            is_writeback_due: false,
+            is_closing: false,
+        }
+    }
+
+    pub(crate) fn needs_poll(&self) -> bool {
+        self.needs_poll || !self.cache.reads.is_empty() && self.has_room()
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_flight < MAX_REQUESTS
+    }
+
+    /// Returns whether any volume is still loading.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.list.iter().any(|disk| !disk.is_mounted)
+    }
+
+    /// Returns the number of dirty pages on one volume at which its writers wait.
+    fn max_dirty_pages(&self) -> u64 {
+        self.cache.max_dirty_pages().div_ceil(self.list.len() as u64)
+    }
+
+    /// Returns how many bytes may be written after one call of [`Libos::throttle_writes`].
+    pub(crate) fn max_write_bytes(&self) -> u64 {
+        (self.cache.max_dirty_pages() * PAGE).min(1 << 20)
+    }
+
+    pub(crate) fn state_hash(&self) -> u64 {
+        self.list.iter().fold(0, |hash: u64, disk| {
+            let writer = if let DiskState::Open(writer) = &disk.state { writer.state_hash() } else { 0 };
+            hash.rotate_left(9) ^ disk.next_request ^ writer
+        })
+    }
+}
+
+impl Disk {
+    /// Returns a commit's result, or `None` if it has not finished.
+    pub(crate) fn commit_result(&self, commit: u64) -> Option<Result<(), Errno>> {
+        (self.finished_commit >= commit)
+            .then_some(self.error.filter(|_| self.durable_commit < commit).map_or(Ok(()), Err))
+    }
+
+    pub(super) fn error(&self) -> Option<Errno> {
+        self.error
+    }
+}
+
+impl Libos {
+    pub(crate) fn handle_disk_completion(&mut self, slot: SlotId, request: RequestId, status: DiskStatus, data: &[u8]) {
+        let Some(index) = self.disks.list.iter().position(|disk| disk.slot == slot) else { return };
+        let (disk, succeeded) = (&mut self.disks.list[index], status == DiskStatus::Ok);
+        let Some(purpose) = disk.requests.remove(&request) else { return };
+        (self.disks.needs_poll, self.disks.in_flight) = (true, self.disks.in_flight - 1);
+        match (purpose, &mut disk.state) {
+            (Purpose::Load(len), DiskState::Loading(reader)) => {
+                let result = match succeeded && data.len() == len as usize {
+                    true => reader.feed(data).map_err(|corruption| corruption.to_string()),
+                    false => Err("disk I/O error".into()),
+                };
+                if let Err(reason) = result {
+                    self.fail_volume(index, &format!("cannot be read: {reason}"));
+                }
+            }
+            (Purpose::Miss(read), _) => self.disks.finished_reads.push((read, succeeded.then(|| data.to_vec()))),
+            (Purpose::Writer, DiskState::Open(writer)) => writer.handle_completion(request, succeeded),
+            _ => {}
+        }
+    }
+
+    /// Extends the image of a volume to `image_bytes`. If that suffices, the next commit sets `capacity`, in bytes. Files
+    /// that exceed it stay, and cannot grow.
+    pub fn resize_volume(&mut self, slot: SlotId, capacity: u64, image_bytes: u64) {
+        let mut disks = self.disks.list.iter_mut().zip(&mut self.config.volumes);
+        if let Some((disk, config)) = disks.find(|(disk, _)| disk.slot == slot) {
+            (disk.new_capacity, disk.requested_commit) = (Some(capacity), disk.started_commit + 1);
+            if image_bytes >= config.bytes + PAGE {
+                config.bytes = image_bytes;
+                disk.extension = Some(DiskOp::Zero { offset: image_bytes - PAGE, len: PAGE, unmap: true });
+            }
+            self.disks.needs_poll = true;
+        }
+    }
+
+    /// Shuts the machine down, since it cannot run without the volume.
+    fn fail_volume(&mut self, index: usize, message: &str) {
+        (self.disks.list[index].state, self.disks.list[index].reports) = (DiskState::Closed, 0);
+        self.report_volume_error(index, message);
+        self.exit_status.get_or_insert(EXIT_VOLUME_FAILED);
+    }
+
+    pub(super) fn report_volume_error(&mut self, index: usize, message: &str) {
+        if self.disks.list[index].reports < MAX_REPORTS {
+            self.disks.list[index].reports += 1;
+            let mount_path = String::from_utf8_lossy(&self.config.volumes[index].mount_path).into_owned();
+            self.write_console(format!("pollux: the volume at {mount_path} {message}\n").as_bytes());
+        }
+    }
+
+    fn needs_writeback_timer(&self) -> bool {
+        let mut volumes = self.vfs.volumes.iter().zip(&self.disks.list);
+        !self.disks.is_writeback_armed
+            && volumes
+                .any(|(volume, disk)| volume.may_be_dirty() || !volume.resident.is_empty() || disk.error.is_some())
+    }
+
+    /// Schedules background write-back if any volume may be dirty.
+    pub(crate) fn arm_writeback_timer(&mut self) {
+        if self.needs_writeback_timer() {
+            self.disks.is_writeback_armed = true;
+            self.alarms.set(VirtTime(self.now.0 + WRITEBACK_DELAY_NS), Alarm::Writeback);
+        }
+    }
+
+    /// Returns whether the next syscall has no disk work to do.
+    pub(crate) fn disks_are_idle(&self) -> bool {
+        !self.disks.needs_poll() && !self.needs_writeback_timer()
+    }
+
+    pub(crate) fn fire_writeback_timer(&mut self) {
+        (self.disks.is_writeback_armed, self.disks.is_writeback_due, self.disks.needs_poll) = (false, true, true);
+    }
+
+    /// Returns the commit that makes all current changes durable, or `None` if they already are.
+    pub(crate) fn request_commit(&mut self, index: usize) -> Option<u64> {
+        let disk = &mut self.disks.list[index];
+        if self.vfs.volumes[index].may_be_dirty() || disk.error.is_some() {
+            self.disks.needs_poll |= disk.requested_commit <= disk.started_commit;
+            disk.requested_commit = disk.started_commit + 1;
+            return Some(disk.requested_commit);
+        }
+        (disk.finished_commit < disk.started_commit).then_some(disk.started_commit)
+    }
+
+    /// Starts a commit when a volume has many dirty pages, and makes the caller wait when it has too many. If they cannot
+    /// be written, fails as `fsync` would.
+    pub(crate) fn throttle_writes(&mut self, index: usize) -> Result<(), Errno> {
+        let (dirty, max) = (self.vfs.volumes[index].dirty_pages, self.disks.max_dirty_pages());
+        if dirty > max / 2 {
+            self.request_commit(index);
+        }
+        if dirty > max { Err(self.disks.list[index].error.unwrap_or(Errno::WAIT_FOR_DISK)) } else { Ok(()) }
+    }
+
+    /// Advances each disk's state machine. Must run during a syscall, fault or tick, not while an input is applied.
+    pub(crate) fn poll_disks(&mut self, backend: &mut dyn Backend) {
+        for (read, data) in core::mem::take(&mut self.disks.finished_reads) {
+            self.disks.cache.fill(read, data.as_deref(), backend);
+            self.wake_all(WaitKey::PageCache);
+            if let Some(index) = volume_of(read.ino).filter(|_| data.is_none() && read.extent.pages == 1) {
+                let name = self.vfs.newest_name(read.ino).unwrap_or_default().1;
+                let (name, offset) = (String::from_utf8_lossy(&name), read.extent.page * PAGE);
+                self.report_volume_error(
+                    index,
+                    &format!("has a damaged or unreadable block: byte {offset} of {name:?}"),
+                );
+            }
+        }
+        if core::mem::take(&mut self.disks.is_writeback_due) {
+            self.release_unmapped_files(true, backend);
+            (0..self.disks.list.len()).for_each(|index| _ = self.request_commit(index));
+        }
+        for index in 0..self.disks.list.len() {
+            let state = core::mem::take(&mut self.disks.list[index].state);
+            match self.advance_disk(index, state, backend) {
+                Ok(state) => self.disks.list[index].state = state,
+                Err(message) => self.fail_volume(index, &message),
+            }
+        }
+        self.issue_requests();
+        self.disks.needs_poll = false;
+        self.complete_durable_requests();
+    }
+
+    pub(crate) fn issue_requests(&mut self) {
+        // Reads come first, so that each precedes the commit after which its blocks can be reused.
+        while self.disks.has_room()
+            && let Some(read) = self.disks.cache.reads.pop_front()
+        {
+            volume_of(read.ino)
+                .into_iter()
+                .for_each(|index| self.issue(index, read.extent.read(), Purpose::Miss(read)));
+        }
+        for index in 0..self.disks.list.len() {
+            while self.disks.has_room() {
+                let disk = &mut self.disks.list[index];
+                let next = match &mut disk.state {
+                    _ if disk.extension.is_some() => disk.extension.take().map(|op| (op, Purpose::Writer)),
+                    DiskState::Loading(reader) if disk.requests.is_empty() => {
+                        reader.next_read().map(|(offset, len)| (DiskOp::Read { offset, len }, Purpose::Load(len)))
+                    }
+                    DiskState::Open(writer) => writer.poll_request(disk.next_request).map(|op| (op, Purpose::Writer)),
+                    _ => None,
+                };
+                let Some((op, purpose)) = next else { break };
+                self.issue(index, op, purpose);
+            }
+        }
+    }
+
+    fn issue(&mut self, index: usize, op: DiskOp, purpose: Purpose) {
+        let disk = &mut self.disks.list[index];
+        self.outputs.push_back(Output::Disk(DiskRequest { slot: disk.slot, request: disk.next_request, op }));
+        disk.requests.insert(disk.next_request, purpose);
+        (disk.next_request, self.disks.in_flight) = (disk.next_request + 1, self.disks.in_flight + 1);
+    }
+
+    fn advance_disk(&mut self, index: usize, state: DiskState, backend: &mut dyn Backend) -> Result<DiskState, String> {
+        let mut writer = match state {
+            DiskState::Loading(reader) if reader.next_read().is_none() => {
+                let (tree, Some(position)) = reader.into_parts() else { return Err("cannot be read".into()) };
+                let id = self.config.seed.iter().fold(1, |id: u64, &byte| id.wrapping_mul(257) ^ u64::from(byte));
+                let mut writer = Box::new(VolumeWriter::new(position, id.max(1)));
+                self.mount_volume(index, tree, &mut writer, backend)
+                    .map_err(|reason| format!("cannot be mounted: {reason}"))?;
+                self.request_commit(index);
+                writer
+            }
+            DiskState::Open(writer) => writer,
+            state => return Ok(state),
+        };
+        loop {
+            let disk = &mut self.disks.list[index];
+            let is_requested = disk.requested_commit > disk.started_commit;
+            match writer.state() {
+                WriterState::Failed if !disk.is_mounted => return Err("cannot be mounted: disk I/O error".into()),
+                WriterState::Failed if !disk.awaits_retry => {
+                    (disk.started_commit, disk.awaits_retry) = (disk.requested_commit, true);
+                    self.finish_commit(index, Some(Errno::EIO));
+                }
+                WriterState::Failed if is_requested => {
+                    disk.awaits_retry = false;
+                    writer.retry();
+                }
+                WriterState::Failed | WriterState::Busy => break,
+                WriterState::Idle if disk.finished_commit < disk.started_commit => {
+                    self.end_commit(index, backend);
+                    self.finish_commit(index, None);
+                }
+                WriterState::Idle if is_requested => self.commit(index, &mut writer, backend)?,
+                WriterState::Idle => {
+                    disk.is_mounted = true;
+                    if self.disks.is_closing {
+                        writer.close();
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(DiskState::Open(writer))
+    }
+
+    fn finish_commit(&mut self, index: usize, error: Option<Errno>) {
+        let disk = &mut self.disks.list[index];
+        (disk.finished_commit, disk.error) = (disk.started_commit, error);
+        if error.is_none() {
+            disk.durable_commit = disk.finished_commit;
+        }
+        self.wake_all(WaitKey::Disk(index));
+        self.wake_all(WaitKey::PageCache);
+    }
+
+    fn commit(&mut self, index: usize, writer: &mut VolumeWriter, backend: &mut dyn Backend) -> Result<(), String> {
+        // The previous commit may have succeeded only when it was retried.
+        self.end_commit(index, backend);
+        self.scan_mapped_files(index, backend);
+        self.disks.list[index].started_commit += 1;
+        // Stores into the holes of a mapped file cannot be refused, and may have exceeded the capacity.
+        if self.vfs.volumes[index].dirty_pages > writer.free_blocks() {
+            self.finish_commit(index, Some(Errno::ENOSPC));
+            return Ok(());
+        }
+        let transaction = self.begin_commit(index, writer, backend).ok_or("cannot be written: out of memory")?;
+        self.wake_all(WaitKey::PageCache);
+        let volume = &mut self.vfs.volumes[index];
+        let released = core::mem::take(&mut volume.released);
+        let resized = self.disks.list[index].new_capacity.take().and_then(|capacity| volume.geometry.resized(capacity));
+        let geometry =
+            resized.filter(|new| new.image_bytes <= self.config.volumes[index].bytes).unwrap_or(volume.geometry);
+        if geometry != volume.geometry || writer.needs_compaction(&transaction, volume.metadata_bytes) {
+            volume.geometry = geometry;
+            if !writer.compact(self.vfs.encode_volume(index), released, geometry) {
+                return Err("cannot be written: its metadata exceeds the log".into());
+            }
+        } else if !transaction.is_empty() {
+            writer.commit(transaction, released);
+        }
+        Ok(())
+    }
+
+    /// Flushes all volumes for shutdown. Returns whether that has finished.
+    pub(crate) fn close_disks(&mut self, backend: &mut dyn Backend) -> bool {
+        if !core::mem::replace(&mut self.disks.is_closing, true) {
+            (0..self.disks.list.len()).for_each(|index| _ = self.request_commit(index));
+        }
+        self.poll_disks(backend);
+        self.disks.in_flight == 0
+    }
+
+    /// Reports the volumes whose last commit failed.
+    pub(crate) fn report_lost_changes(&mut self) {
+        for index in 0..self.disks.list.len() {
+            let disk = &self.disks.list[index];
+            if let Some(Err(errno)) = disk.commit_result(disk.finished_commit) {
+                let cause = if errno == Errno::ENOSPC { "it is full" } else { "disk I/O error" };
+                self.fail_volume(index, &format!("lost its latest changes: {cause}"));
+            }
+        }
+    }
+}
+
+/// State of a syscall that waits for durability.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SyncWait {
+    /// The volume being awaited. The syscall covers all volumes below `end`.
+    pub(crate) volume: usize,
+    pub(crate) end: usize,
+    /// The awaited commit, once known.
+    pub(crate) commit: Option<u64>,
+    /// The syscall's return value.
+    pub(crate) result: u64,
+}
