@@ -5,11 +5,10 @@ use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::{Client, DaemonClient, Error, ErrorCode, Remote, WorkloadClient, paths};
 use pollux_daemon::{Config, HostDir};
-use pollux_trust::Policy;
 use pollux_vmm::snapshot::SnapshotOptions;
 use serde::Serialize;
 use std::fmt::Display;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 #[derive(Args, Clone, Debug)]
@@ -123,10 +122,8 @@ impl GlobalArgs {
         } else {
             self.find_config()?
         };
-        let (listen, policy) = match config {
-            Some(config) => (config.address.parse::<SocketAddr>()?.ip(), self.host_state_dir().auth_policy()),
-            None => (Ipv4Addr::LOCALHOST.into(), Policy::from_environment()),
-        };
+        let Some(config) = config else { return Ok(SnapshotOptions::loopback()) };
+        let (listen, policy) = (config.address.parse::<SocketAddr>()?.ip(), self.host_state_dir().auth_policy());
         Ok(SnapshotOptions { listen, policy, bandwidth: None })
     }
 

@@ -64,7 +64,9 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("volume import", "import the volume", &["volume import data.img data.tar --size 4G"]),
     ("volume verify", "check the disks", &["volume verify db", "volume verify data.img"]),
     ("snapshot create", "create the snapshot", &["snapshot create web /backups/monday"]),
+    ("snapshot ls", "list the snapshots", &["snapshot ls history /backups"]),
     ("snapshot restore", "restore the workload", &[
+        "snapshot restore restored --history history --at 2026-01-01T12:00:00Z",
         "snapshot restore restored --snapshot monday --history history --at @1767225600",
     ]),
     ("vm pause", "pause the guest", &["vm pause web"]),

@@ -211,6 +211,12 @@ struct HistoryArgs {
     /// How often a new recording starts [default: 10m]
     #[arg(long, value_name = "DURATION")]
     history_interval: Option<Interval>,
+    /// Save a snapshot in the history's directory this often
+    #[arg(long, value_name = "DURATION")]
+    snapshot_interval: Option<Interval>,
+    /// How many of those snapshots each host keeps [default: 2]
+    #[arg(long, value_name = "COUNT")]
+    keep_snapshots: Option<u32>,
 }
 
 /// Overwrites `key` if the flag was given.
@@ -448,8 +454,11 @@ impl HistoryArgs {
             Some(history) => {
                 override_key(&mut history.keep, self.history_keep);
                 override_key(&mut history.interval, self.history_interval);
+                history.snapshot_interval = self.snapshot_interval.or(history.snapshot_interval);
+                history.keep_snapshots = self.keep_snapshots.or(history.keep_snapshots);
             }
-            None if self.history_keep.is_none() && self.history_interval.is_none() => {}
+            None if (self.history_keep, self.history_interval, self.snapshot_interval, self.keep_snapshots)
+                == Default::default() => {}
             None => {
                 return Err(conflict_error("history.dir", "the other history flags need it", "add --history-dir"));
             }

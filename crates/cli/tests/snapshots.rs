@@ -192,7 +192,7 @@ fn restore_reaches_an_instant_after_the_snapshot() {
     fs::write(&disk, original).unwrap();
     // Simulate a later process that started a recording and died. Its file must not hide the earlier recordings.
     let start = &fs::read(temp.path().join(&recordings()[0])).expect("read the recording")[..5000];
-    fs::write(temp.path().join("vm.9999999999.00000000000000000001.rec"), start).unwrap();
+    fs::write(temp.path().join("vm.9999999999-0.00000000000000000001.rec"), start).unwrap();
     for instant in [&at, &format!("@{clock}")] {
         let json = run_ok(&pair.dir, &[restore(instant, &history), strings(&["--json"])].concat());
         let json: serde_json::Value = serde_json::from_str(&json).expect("parse the JSON");

@@ -4,8 +4,9 @@ use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use anyhow::Result;
 use clap::Subcommand;
-use pollux_api::ByteSize;
 use pollux_api::spec::Engine;
+use pollux_api::{ByteSize, WorkloadClient};
+use pollux_vmm::restore::spans::{self, Span};
 use pollux_vmm::restore::{self, RestoreOptions, Restored};
 use pollux_vmm::snapshot::{self, SnapshotOptions};
 use pollux_vmm::termination::Cancellation;
@@ -24,19 +25,31 @@ pub enum SnapshotCommand {
         /// The bandwidth limit in bytes per second [default: the workload's clone-bandwidth]
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
+        /// The socket of the primary that has scheduled this snapshot
+        #[arg(long, hide = true)]
+        socket: Option<PathBuf>,
+    },
+    /// List snapshots, and the span of time that each can restore with the history
+    Ls {
+        /// The history directories, and any other directories with snapshots
+        #[arg(value_name = "DIR", required = true)]
+        directories: Vec<PathBuf>,
+        /// Only this workload
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Reconstruct a workload at any instant after a snapshot, from its history
     Restore {
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// A snapshot from before the instant
+        /// A snapshot from before the instant [default: the latest such one in the history]
         #[arg(long, value_name = "DIR")]
-        snapshot: PathBuf,
+        snapshot: Option<PathBuf>,
         /// The history that the replicas have kept since the snapshot; repeat it for several directories
         #[arg(long, value_name = "DIR", required = true)]
         history: Vec<PathBuf>,
-        /// The instant: an icount, or the time on the primary's host as @SECONDS since 1970
+        /// The instant: the time on the primary's host, as 2026-01-01T12:00:00Z or @SECONDS since 1970; or an icount
         #[arg(long, value_name = "INSTANT")]
         at: restore::RestorePoint,
         /// The workload, if the history has recordings of several
@@ -51,16 +64,21 @@ pub enum SnapshotCommand {
 pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
     let cancel = Cancellation::on_signals()?;
     let (Restored { icount, wall_clock_ns }, directory) = match command {
-        SnapshotCommand::Create { name, directory, bandwidth } => {
+        SnapshotCommand::Ls { directories, name } => return list(&spans::list(&directories, name.as_deref())?, global),
+        SnapshotCommand::Create { name, directory, bandwidth, socket } => {
             anyhow::ensure!(
                 bandwidth != Some(ByteSize(0)),
                 invalid_argument("--bandwidth is 0", "leave it out for no limit")
             );
-            let options = SnapshotOptions { bandwidth, ..global.snapshot_options(Some(&name))? };
-            let icount = snapshot::create(&global.workload(&name)?, &directory, &options, &cancel)?;
+            let (workload, options) = match socket {
+                Some(socket) => (WorkloadClient::for_socket(&socket), SnapshotOptions::loopback()),
+                None => (global.workload(&name)?, global.snapshot_options(Some(&name))?),
+            };
+            let icount = snapshot::create(&workload, &directory, &SnapshotOptions { bandwidth, ..options }, &cancel)?;
             (Restored { icount, wall_clock_ns: None }, directory)
         }
         SnapshotCommand::Restore { directory, snapshot, history, at, name, engine } => {
+            let snapshot = snapshot.map_or_else(|| spans::latest_snapshot(&history, name.as_deref(), at), Ok)?;
             let options = RestoreOptions { directory, snapshot, histories: history, at, name, engine };
             (restore::restore(&options, &cancel)?, options.directory)
         }
@@ -71,4 +89,17 @@ pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
     let instant = time.as_ref().map_or_else(|| format!("icount {icount}"), |time| format!("{time} (icount {icount})"));
     let text = format!("saved the state at {instant}; continue it with `pollux run {}`", spec.display());
     global.print(&serde_json::json!({ "icount": icount.0, "time": time, "spec": spec }), text)
+}
+
+fn list(spans: &[Span], global: &GlobalArgs) -> Result<()> {
+    let time = |ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string();
+    global.print_table(spans, ["SNAPSHOT", "WORKLOAD", "RESTORES FROM", "UNTIL"], |span| {
+        let (from, until) = match (span.until_ms, span.until_icount) {
+            (Some(ms), _) if ms >= span.index.time_ms => (time(span.index.time_ms), time(ms)),
+            (None, Some(icount)) => (span.index.icount.to_string(), icount.to_string()),
+            _ => (time(span.index.time_ms), "the snapshot only".into()),
+        };
+        let gap = if span.ends_at_gap { ", then a gap" } else { "" };
+        [span.snapshot.display().to_string(), span.index.workload.clone(), from, until + gap]
+    })
 }

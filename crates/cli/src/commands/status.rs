@@ -114,6 +114,16 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         let faults = status.devices.net_faults.iter().chain(&status.devices.hook_error);
         faults.for_each(|cause| add_line("fault", cause.clone()));
         status.devices.disks_hung.iter().for_each(|slot| add_line("fault", format!("disk {slot} does not respond")));
+        if let Some(time) = status.history.gap_ms.map(crate::output::format_time) {
+            let effect =
+                if status.history.is_recording { "later instants need a new snapshot" } else { "nothing is recorded" };
+            add_line("warning", format!("the history on the primary's host has a gap at {time}; {effect}"));
+        }
+        status
+            .history
+            .snapshot_error
+            .iter()
+            .for_each(|cause| add_line("warning", format!("no scheduled snapshot: {cause}")));
         status.findings.iter().flatten().for_each(|finding| add_line("finding", finding.clone()));
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {

@@ -6,7 +6,7 @@ use pollux_api::spec::MachineKind;
 use pollux_demo::cluster::LocalCluster;
 use pollux_vmm::history::recordings;
 use pollux_vmm::recording::RecordingReader;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Sends requests until the replica on `host` has recorded some.
@@ -74,4 +74,96 @@ fn vm_is_restored_after_two_failovers() {
 #[cfg(target_arch = "x86_64")]
 fn native_workload_is_restored_after_two_failovers() {
     restore_after_two_failovers(MachineKind::Native);
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+#[ignore = "needs psql and Debian packages"]
+fn dropped_table_is_restored_after_two_failovers() {
+    use crate::common::postgres::{SCRIPT, Session};
+    pollux_testing::require!("psql");
+    let (cluster, root) = (Cluster::start(3), crate::common::build_root("postgresql", &[]).display().to_string());
+    let (dir, (net, published)) = (cluster.directory(), cluster.start_switch(&["127.0.0.1:0:5432"]).unwrap());
+    let [history, restored] = ["history", "restored"].map(|name| path_in(dir, name));
+    let flags = format!(
+        "run -d --name vm --failure-timeout 10s --net {net} --rootfs {root} -u 65534:65534 -v /data \
+         --history-dir {history} --snapshot-interval 1h -- bash -ec"
+    );
+    cluster.run_ok(0, &Vec::from_iter(flags.split(' ').chain([SCRIPT])));
+    let (mut session, mut rows) = (Session::open(&[], published[0], dir), 0);
+    session.query("create table t (n int); select 1").expect("create the table");
+    for failovers in 0..=2 {
+        let [primary, _] = cluster.wait_for_primary_and_backup();
+        eventually("each primary has taken a snapshot", || {
+            rows += 1;
+            session.query(&format!("insert into t values ({rows}) returning n")).expect("insert a row");
+            (scheduled_snapshots(&history).len() > failovers).then_some(())
+        });
+        if failovers < 2 {
+            cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
+        }
+    }
+    session.query("insert into t values (0); select 1 from pg_sleep(1.1)").expect("insert the last row");
+    let at = humantime::format_rfc3339_millis(SystemTime::now() - Duration::from_secs(1)).to_string();
+    session.query("drop table t; select 1").expect("drop the table");
+    cluster.run_ok(0, &["stop", "--force", "vm"]);
+
+    cluster.run_ok(0, &["snapshot", "restore", &restored, "--history", &history, "--at", &at]);
+    let switch = Switch::start(restored.as_ref(), &["5432"]);
+    let _copy = spawn(
+        restored.as_ref(),
+        "copy",
+        &[],
+        &strings(&["run", &format!("{restored}/spec.toml"), "--net", &switch.net]),
+    );
+    let found = Session::open(&[], switch.published[0], dir).query("select count(*), max(n) from t");
+    assert_eq!(found, Some(format!("{}|{rows}", rows + 1)));
+}
+
+/// Returns the complete snapshots of all hosts.
+fn scheduled_snapshots(history: &str) -> Vec<PathBuf> {
+    let entries = |path: PathBuf| path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    entries(history.into()).flat_map(entries).filter(|path| path.join("index.json").exists()).collect()
+}
+
+#[test]
+fn snapshots_are_pruned_and_a_gap_is_reported() {
+    let cluster = Cluster::start(2);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
+    let [spec, history, first, second] = ["vm.toml", "history", "first", "second"].map(|name| path_in(&dir, name));
+    // This backup executes nothing, so it records nothing.
+    cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--strategy=checkpoint", "--checkpoint-interval=10ms"]);
+    let (mut client, [primary, backup]) =
+        (ServiceClient::connect(MachineKind::Riscv, address), cluster.wait_for_primary_and_backup());
+    wait_for_recording(history.as_ref(), primary, &mut client);
+    eventually("the backup has skipped a part of the log", || {
+        client.check();
+        let status = cluster.status(backup);
+        (status.machine.icount > 0 && !status.history.is_recording).then_some(())
+    });
+    cluster.run_ok(0, &["snapshot", "create", "vm", &first]);
+    wait_for_recording(history.as_ref(), primary, &mut client);
+    let warns = || cluster.run_ok(0, &["status", "vm"]).contains("has a gap");
+    assert!(!warns() && cluster.run_json(0, &["snapshot", "ls", &history, &first])["until_ms"].is_u64());
+    let icount = cluster.status(primary).machine.icount;
+    eventually("the backup has a later checkpoint", || {
+        client.check();
+        (cluster.status(backup).machine.icount > icount).then_some(())
+    });
+    cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
+    wait_for_recording(history.as_ref(), backup, &mut client);
+    let survivor = path_in(history.as_ref(), &LocalCluster::host_name(backup).0);
+    assert!(
+        warns() && cluster.run_ok(0, &["snapshot", "ls", &survivor, &first]).contains("the snapshot only, then a gap")
+    );
+    cluster.run_ok(0, &["snapshot", "create", "vm", &second]);
+    eventually("the snapshot ends the warning", || (!warns()).then_some(()));
+    std::fs::write(dir.join("first/index.json"), "{").unwrap();
+    assert!(
+        crate::common::pollux(&dir, &["snapshot", "ls", &first]).1.contains("first/index.json: the index is damaged")
+    );
+
+    cluster.run_ok(0, &["apply", "--name", "vm", "--snapshot-interval", "1s", "--keep-snapshots", "1"]);
+    let oldest = eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
+    eventually("it is replaced", || (!oldest.exists() && scheduled_snapshots(&history).len() == 1).then_some(()));
 }

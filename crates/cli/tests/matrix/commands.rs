@@ -25,11 +25,12 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 26] = [
+const EXEMPT_COMMANDS: [&str; 27] = [
     "image",
     "volume create",
     "volume import",
     "volume rm",
+    "snapshot ls",
     "snapshot restore",
     "cluster init",
     "cluster token",

@@ -120,6 +120,8 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.riscv.disk.serial", 0, [Accepted(r#""serial""#), NotApplicable]),
     ("history.dir", 1, [Effect(r#""history""#, history), Effect(r#""history""#, history)]),
     ("history.keep", 1, [Accepted(r#""1G""#), Accepted(r#""1G""#)]),
+    ("history.snapshot-interval", 1, [Effect(r#""1h""#, scheduled_snapshot), Effect(r#""1h""#, scheduled_snapshot)]),
+    ("history.keep-snapshots", 1, [Accepted("1"), Accepted("1")]),
     ("history.interval", 1, [Accepted(r#""1s""#), Accepted(r#""1s""#)]),
     ("watch.interval", 0, [Accepted(r#""2s""#), Refused(r#""2s""#, VM_ONLY)]),
     ("watch.hung", 0, [Accepted(r#""9s""#), Refused(r#""9s""#, VM_ONLY)]),
@@ -272,10 +274,18 @@ fn history(s: &mut TestWorkload<'_>) {
         // An idle native workload starts no new recording.
         s.service.check();
         let entries = std::fs::read_dir(s.dir.join("history").join(host_name(s.hosts[1]))).ok()?;
-        let all: BTreeSet<_> = entries.flatten().map(|entry| entry.path()).collect();
+        let all: BTreeSet<_> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()).collect();
         all.into_iter().rev().nth(2)
     });
     assert!(s.json(&format!("debug replay --quiet {}", recording.display()))["icount"].is_u64());
+}
+
+fn scheduled_snapshot(s: &mut TestWorkload<'_>) {
+    let directory = s.dir.join("history").join(host_name(s.hosts[0]));
+    eventually("the primary has a snapshot that its history continues", || {
+        s.service.check();
+        pollux_vmm::restore::spans::list(std::slice::from_ref(&directory), None).ok()?.pop()?.until_icount
+    });
 }
 
 fn checkpoints(s: &mut TestWorkload<'_>) {

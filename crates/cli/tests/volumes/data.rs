@@ -82,7 +82,7 @@ fn archives_are_exchanged_with_gnu_tar() {
     let script = r#"long=$(printf %0150d 0); mkdir -p in/a/$long out; cd in
         seq 300000 > a/$long/file; ln a/$long/file hard; ln -s a//./b/ link; ln -s $long long; mkfifo pipe; : > empty
         truncate -s 9M sparse; echo end >> sparse; chmod 750 a; chmod 4711 empty; cd ..
-        describe() { (cd $1; find . -printf '%p %M %n %l %Ts\n' | sort; find . -type f | sort | xargs cksum); }
+        describe() { (cd $1; find * -printf '%p %M %n %l %Ts\n' | sort; find . -type f | sort | xargs cksum); }
         for format in '--format=gnu --sparse' --format=pax; do
             tar -C in $format -c . | $0 volume import image - --size 4M; $0 volume resize image 5G
             $0 volume export image | tar -C out -xp
@@ -91,9 +91,10 @@ fn archives_are_exchanged_with_gnu_tar() {
             ! $0 volume resize image 1M 2>&1 || exit; $0 volume rm --yes image; [ ! -e image ]
         done
         ! $0 volume import image part.tar 2>&1 || exit; ! $0 volume rm --yes whole.tar 2>&1 || exit
+        tar -C in --format=pax --sparse -c . > sparse.tar; ! $0 volume import image sparse.tar 2>&1 || exit
         tar -C in -Pc ../part.tar > escape.tar; ! $0 volume import image escape.tar 2>&1 || exit; [ ! -e image ]"#;
     let output = shell(temp.path(), script);
-    for expected in ["cannot fit the files", "truncated", "not a volume image", "invalid file name"] {
+    for expected in ["cannot fit the files", "truncated", "not a volume image", "invalid file name", "--format=gnu"] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
 }

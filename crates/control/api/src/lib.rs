@@ -14,6 +14,7 @@ pub mod paths;
 mod request;
 mod schema;
 pub mod server;
+mod snapshot_index;
 pub mod spec;
 mod status;
 mod units;
@@ -34,6 +35,7 @@ pub use request::{
     ExecRequest, InspectSnapshotInfo, Membership, ReplicaRequest, Request, Response, STDIN_WINDOW, Side, StreamRequest,
     Task,
 };
+pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;
 pub use status::*;
 pub use units::{ByteSize, Interval};

@@ -308,6 +308,8 @@ pub struct ReplicaStatus {
     pub checkpoints: CheckpointStats,
     pub copy: CopyStats,
     pub devices: DeviceStats,
+    #[serde(default)]
+    pub history: HistoryStatus,
     pub timeline: Timeline,
     /// Milliseconds since 1970 at which the host's monotonic clock was 0. Converts `timeline` to wall-clock time.
     pub clock_origin_ms: u64,
@@ -323,6 +325,17 @@ impl ReplicaStatus {
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
         self
     }
+}
+
+/// The state of this replica's history.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct HistoryStatus {
+    pub is_recording: bool,
+    /// When this replica began to run as the primary without recording, in milliseconds since 1970. A later snapshot
+    /// clears it.
+    pub gap_ms: Option<u64>,
+    /// Why the last scheduled snapshot has failed.
+    pub snapshot_error: Option<String>,
 }
 
 /// Progress of the guest.

@@ -127,6 +127,7 @@ impl ReplicaContext {
                 _ => Error::new(ErrorCode::Failed, message),
             }
         })?;
+        crate::history::schedule::spawn(status.clone(), &host)?;
         auto::spawn(status, events)?;
         let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
         let (join_requests, switch) = (Some(join_requests), None);

@@ -1,19 +1,21 @@
 //! The history: the recent execution of a running workload, stored as consecutive recordings that each start with a
-//! snapshot. A file name has the workload's name, the start time of the process, and the snapshot's icount (the number
-//! of steps executed, the machine's logical clock).
+//! snapshot. A file name has the workload's name, the start time of the process, the run (its boot time in
+//! hexadecimal), and the snapshot's icount (the number of steps executed, the machine's logical clock).
 //!
 //! ```text
-//!  vm.1766518547.00000000000000000000.rec   a snapshot, and all inputs until the next recording
-//!  vm.1766518547.00000000734120418833.rec   the same; the oldest are removed at the size limit
+//!  vm.1766518547-1883eb0c5d2a4e00.00000000000000000000.rec   a snapshot, and all inputs until the next recording
+//!  vm.1766518547-1883eb0c5d2a4e00.00000000734120418833.rec   the same; the oldest are removed at the size limit
 //! ```
 //!
 //! Invariants:
 //! - The workload never waits for the history or its directory. If the disk is too slow, the recording ends at a valid
-//!   point, and the history has a gap until the next recording is due.
+//!   point, and the history has a gap, which the status reports.
 //! - A recording continues until the next one's snapshot is complete, so a crash in between loses nothing.
 //! - The machine has a single copy-on-write snapshot. New backups and inspection sessions have priority for it.
 //!
 //! [`crate::recorder`] writes the files, and `pollux-replay` replays them.
+
+pub(crate) mod schedule;
 
 use crate::host_io::SystemIo;
 use crate::memory;
@@ -43,6 +45,8 @@ const RETRY_DELAY_NS: u64 = 10_000_000;
 const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 /// Maximum duration of a snapshot, which retains copies of guest pages until it ends.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How soon a recording that has failed is followed by another.
+const GAP_RETRY_NS: u64 = 10_000_000_000;
 /// How long an exiting workload waits for the last recording to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -72,6 +76,8 @@ pub(crate) struct HistoryWriter {
     /// The icount of the last complete snapshot.
     current_start: Option<Icount>,
     stage: Stage,
+    /// Whether a recording was complete, and whether inputs were lost, at the last poll. `None` before the first attempt.
+    reported: Option<(bool, bool)>,
 }
 
 #[derive(Debug)]
@@ -88,7 +94,7 @@ impl HistoryWriter {
     /// Creates the history directory that `spec` names, and checks that it is writable. Returns `None` if
     /// `spec` has no history.
     pub(crate) fn open(spec: &Spec) -> anyhow::Result<Option<Self>> {
-        let Some(History { dir, keep, interval }) = &spec.history else { return Ok(None) };
+        let Some(History { dir, keep, interval, .. }) = &spec.history else { return Ok(None) };
         let writable = std::fs::create_dir_all(dir).and_then(|()| tempfile::tempfile_in(dir));
         writable.with_context(|| format!("cannot write to the history directory {}", dir.display()))?;
         Ok(Some(Self {
@@ -100,6 +106,7 @@ impl HistoryWriter {
             next_memory_check: HostTime(0),
             current_start: None,
             stage: Stage::Idle,
+            reported: None,
         }))
     }
 
@@ -117,6 +124,7 @@ impl HistoryWriter {
         is_preempted: bool,
     ) -> HostTime {
         let now = clock::now();
+        self.report(matches!(replicator, Replicator::Active(_)), io, now);
         match std::mem::replace(&mut self.stage, Stage::Idle) {
             Stage::Idle if now < self.due_at && (now < self.not_before || !self.is_recording_large(io)) => self.due_at,
             // A backup that only applies checkpoints has nothing to record until it takes over.
@@ -154,6 +162,24 @@ impl HistoryWriter {
         }
     }
 
+    /// Updates the status, and brings the next attempt forward while nothing is recorded.
+    fn report(&mut self, is_primary: bool, io: &mut SystemIo, now: HostTime) {
+        let works = |recorder: &Option<Recorder>| recorder.as_ref().is_some_and(|recorder| !recorder.has_failed());
+        let (is_recording, is_starting) = (works(&io.recorders.current), io.recorders.next.is_some());
+        if !is_recording && !is_starting {
+            (self.due_at, self.current_start) = (self.due_at.min(now.after(GAP_RETRY_NS)), None);
+        }
+        // Nothing is lost before the first recording of a run.
+        let has_gap = is_primary && !is_recording && !is_starting;
+        if (self.reported.is_some() || is_recording || !is_primary) && self.reported != Some((is_recording, has_gap)) {
+            let status = &mut io.status.lock().history;
+            if has_gap && (status.is_recording || status.gap_ms.is_none()) {
+                status.gap_ms = Some(clock::wall_ms(now));
+            }
+            (status.is_recording, self.reported) = (is_recording, Some((is_recording, has_gap)));
+        }
+    }
+
     /// Returns whether the current recording's records, without its snapshot, exceed a quarter of the size
     /// limit.
     fn is_recording_large(&self, io: &mut SystemIo) -> bool {
@@ -184,7 +210,8 @@ impl HistoryWriter {
     ) -> HostTime {
         self.due_at = now.after(self.interval.as_nanos() as u64);
         let icount = replicator.machine().icount();
-        let name = format!("{}.{}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
+        let run = replicator.machine().boot_time_ns().unwrap_or(0);
+        let name = format!("{}.{}-{run:x}.{:020}{SUFFIX}", self.storage.workload, self.started_s, icount.0);
         let (path, storage) = (self.storage.directory.join(&name), self.storage.clone());
         match Recorder::spawn_nonblocking(path, move || storage.prune()) {
             Ok(recorder) => {
@@ -248,6 +275,7 @@ impl HistoryWriter {
             self.due_at = self.due_at.min(clock::now().after(1_000_000_000));
         } else {
             self.not_before = self.due_at;
+            self.reported.get_or_insert_default();
             tracing::warn!("cannot write a history snapshot; continuing the current recording");
             replicator.machine().discard_snapshot();
         }
@@ -276,11 +304,12 @@ fn end_recording(mut recorder: Recorder, icount: Icount) -> Option<JoinHandle<io
     recorder.finish_in_background()
 }
 
-/// Returns the workload and the first icount in the file name of a recording.
-pub(crate) fn parse_name(file_name: &str) -> Option<(&str, Icount)> {
+/// Returns the workload, the run and the first icount in the file name of a recording.
+pub(crate) fn parse_name(file_name: &str) -> Option<(&str, u64, Icount)> {
     let (rest, start) = file_name.strip_suffix(SUFFIX)?.rsplit_once('.')?;
+    let (rest, run) = rest.rsplit_once('-')?;
     let (workload, _) = rest.rsplit_once('.').filter(|(_, started_s)| started_s.parse::<u64>().is_ok())?;
-    Some((workload, Icount(start.parse().ok()?)))
+    Some((workload, u64::from_str_radix(run, 16).ok()?, Icount(start.parse().ok()?)))
 }
 
 /// Returns the file names of the recordings of `vm` in a history directory, oldest first.
@@ -296,7 +325,7 @@ impl HistoryDir {
         let entries = std::fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let mut recordings: Vec<(String, u64)> = entries
             .filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.metadata().ok()?.len())))
-            .filter(|(name, _)| parse_name(name).is_some_and(|(workload, _)| workload == self.workload))
+            .filter(|(name, _)| parse_name(name).is_some_and(|(workload, ..)| workload == self.workload))
             .collect();
         recordings.sort();
         recordings
@@ -333,15 +362,15 @@ mod tests {
     fn prune_removes_only_oldest_recordings_of_vm() {
         let directory = tempfile::tempdir().expect("create a temporary directory");
         let create = |name: &str| std::fs::write(directory.path().join(name), [0; 100]).expect("write the test file");
-        let others = ["other.1.0.rec", "vm.rec", "vm.test.1.0.rec", "vm.txt", "vm2.1.0.rec"];
-        others.into_iter().chain(["vm.1.1.rec", "vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]).for_each(create);
+        let others = ["other.1-a.0.rec", "vm.rec", "vm.test.1-a.0.rec", "vm.txt", "vm2.1-a.0.rec"];
+        others.into_iter().chain(["vm.1-a.1.rec", "vm.1-a.2.rec", "vm.2-a.0.rec", "vm.2-a.1.rec"]).for_each(create);
         HistoryDir { directory: directory.path().into(), workload: "vm".into(), keep_bytes: 200 }.prune();
         let mut remaining: Vec<String> = std::fs::read_dir(directory.path())
             .expect("list the directory")
             .map(|entry| entry.expect("read the directory entry").file_name().into_string().expect("the name is UTF-8"))
             .collect();
         remaining.sort();
-        let mut expected = [&others[..], &["vm.1.2.rec", "vm.2.0.rec", "vm.2.1.rec"]].concat();
+        let mut expected = [&others[..], &["vm.1-a.2.rec", "vm.2-a.0.rec", "vm.2-a.1.rec"]].concat();
         expected.sort_unstable();
         assert_eq!(remaining, expected);
     }

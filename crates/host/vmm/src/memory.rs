@@ -1,10 +1,13 @@
 //! Checks of the host's available memory. Linux overcommits, so an allocation succeeds and the OOM killer
 //! strikes later.
 
-use pollux_codec::message::Hello;
+use pollux_api::spec::MachineKind;
+use pollux_codec::message::{Hello, machine_name};
 
 /// Upper bound for the non-RAM part of a snapshot: harts, devices and their pending requests.
 const MAX_DEVICE_STATE_BYTES: u64 = 256 << 20;
+/// Upper bound for the root image in the snapshot of a native workload.
+const MAX_ROOT_BYTES: u64 = 16 << 30;
 /// The host's reserve is this value or 1/32 of its memory, whichever is larger.
 const MIN_AVAILABLE_BYTES: u64 = 64 << 20;
 
@@ -33,7 +36,13 @@ fn parse_field(meminfo: &str, name: &str) -> Option<u64> {
 }
 
 /// Returns the maximum snapshot size for a machine with `ram_bytes` of RAM.
-pub(crate) fn max_snapshot_bytes(ram_bytes: u64) -> u64 {
+pub(crate) fn max_snapshot_bytes(hello: &Hello) -> u64 {
+    let ram_bytes = hello.ram_bytes;
+    if hello.machine == machine_name(&MachineKind::Native.to_string()) {
+        // Files, the page cache and connections come on top of the programs' memory, as does each volume's metadata.
+        let metadata = hello.disks.iter().map(|disk| disk.bytes / 8);
+        return metadata.chain([ram_bytes.saturating_mul(6)]).fold(MAX_ROOT_BYTES, u64::saturating_add);
+    }
     // Each RAM page has a 4-byte page number. The boot image adds at most `ram_bytes`.
     let ram = (ram_bytes / 4096).saturating_mul(4096 + 4);
     ram.saturating_add(ram_bytes).saturating_add(MAX_DEVICE_STATE_BYTES)
@@ -44,7 +53,7 @@ pub(crate) fn max_snapshot_bytes(ram_bytes: u64) -> u64 {
 ///
 /// With `is_running`, the announced size is only an upper bound, so the machine's RAM size must fit instead.
 pub(crate) fn check_snapshot(hello: &Hello, is_running: bool, available: Option<u64>) -> Result<(), String> {
-    let (bytes, max_bytes) = (hello.snapshot_bytes, max_snapshot_bytes(hello.ram_bytes));
+    let (bytes, max_bytes) = (hello.snapshot_bytes, max_snapshot_bytes(hello));
     if bytes > max_bytes {
         let ram = hello.ram_bytes;
         return Err(format!(

@@ -101,9 +101,11 @@ struct Worker {
 impl Worker {
     fn serve(&mut self, request: &JoinRequest) {
         let address = &request.address;
+        let history = self.status.lock().history.clone();
         let mut error = self.copy(request).err();
         if request.snapshot_secret.is_some() && error.take_if(|cause| cause.ends_with(SNAPSHOT_RECEIVED)).is_some() {
             tracing::info!("the workload has been copied for a snapshot");
+            self.status.lock().history.gap_ms.take_if(|gap_ms| history.is_recording && history.gap_ms == Some(*gap_ms));
         }
         error.iter().for_each(|cause| tracing::info!(%address, "the copy has failed: {cause}"));
         let mut status = self.status.lock();
@@ -117,10 +119,15 @@ impl Worker {
         let disks = self.layout.disks.iter().zip(spec.machine.disks()).map(|(disk_layout, disk)| DiskInfo {
             slot: disk_layout.slot,
             shared: disk.mode == DiskMode::Shared,
-            bytes: disk_layout.bytes,
+            // A volume may have been resized.
+            bytes: self
+                .disks
+                .iter()
+                .find(|own| own.slot() == disk_layout.slot)
+                .map_or(disk_layout.bytes, WriteTracker::bytes),
             content_hash: None,
         });
-        Ok(Hello {
+        let hello = Hello {
             software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
             vm: spec.name.clone(),
             generation,
@@ -129,10 +136,11 @@ impl Worker {
             disks: disks.collect(),
             heartbeat_ns: spec.protection.heartbeat_interval.nanos(),
             failure_ns: spec.protection.failure_timeout.nanos(),
-            snapshot_bytes: max_snapshot_bytes(self.layout.memory_bytes),
+            snapshot_bytes: 0,
             machine: machine_name(&spec.machine.kind().to_string()),
             spec: serde_json::to_vec(spec).map_err(|error| error.to_string())?,
-        })
+        };
+        Ok(Hello { snapshot_bytes: max_snapshot_bytes(&hello), ..hello })
     }
 
     /// Chooses the next peer ID. IDs wrap around, so it skips those of the current backups.

@@ -16,6 +16,7 @@
 //! failed primary's recording can end with inputs that its backup never received.
 
 mod recordings;
+pub mod spans;
 
 use crate::machine::{self, AnyBuilder, AnyMachine};
 use crate::recording::{MAX_SNAPSHOT_BYTES, RESTORE_CONTEXT, RecordingReader};
@@ -72,7 +73,11 @@ impl std::str::FromStr for RestorePoint {
             Some(Self::Clock((seconds * 1e9) as u64))
         };
         let instant = text.strip_prefix('@').map_or_else(steps, clock);
-        instant.ok_or_else(|| "expected an icount, or @SECONDS since the Unix epoch".into())
+        let date = || {
+            humantime::parse_rfc3339(text).ok()?.duration_since(std::time::UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
+        };
+        let expected = "expected a time in UTC such as 2026-01-01T12:00:00Z, @SECONDS since 1970, or an icount";
+        instant.or_else(|| date().map(Self::Clock)).ok_or_else(|| expected.into())
     }
 }
 

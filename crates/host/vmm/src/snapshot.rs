@@ -11,7 +11,7 @@ use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::spec::{Disk, DiskMode, Machine, Native, Net, Protection, Riscv, Volume};
-use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, Spec, WorkloadClient};
+use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, SnapshotIndex, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
@@ -37,6 +37,9 @@ pub const MACHINE_FILE: &str = "machine.snapshot";
 pub const SPEC_FILE: &str = "spec.toml";
 /// The checksums of the disks, by which a start or a restore detects that a workload has written to them since.
 pub(crate) const CHECKSUMS_FILE: &str = "disks.sums";
+
+/// The [`SnapshotIndex`], which is written last.
+pub(crate) const INDEX_FILE: &str = "index.json";
 
 /// How long the primary may take to connect, and how often that is checked.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,6 +92,14 @@ pub struct SnapshotOptions {
     pub bandwidth: Option<ByteSize>,
 }
 
+impl SnapshotOptions {
+    /// The options for a primary on this host, with the trust directory in `POLLUX_TRUST` if it needs one.
+    #[must_use]
+    pub fn loopback() -> Self {
+        Self { listen: std::net::Ipv4Addr::LOCALHOST.into(), policy: Policy::from_environment(), bandwidth: None }
+    }
+}
+
 /// Copies `workload` into `directory`, which must not exist, and returns the instruction count at which the snapshot
 /// was taken. A failure removes the directory.
 pub fn create(
@@ -102,9 +113,14 @@ pub fn create(
         let mut local = spec.clone();
         local.resolve_paths(directory);
         let mut machine = receive(workload, &local, directory, options, cancel)?;
+        // A restore to this time must not end before the snapshot.
+        let time_ms = pollux_io::clock::wall_ms(pollux_io::clock::now().after(2 * pollux_types::WALL_CLOCK_PERIOD_NS));
         pollux_fs::replace(&directory.join(SPEC_FILE), 0o600, spec.to_toml()?.as_bytes())?;
         let disks: Vec<PathBuf> = local.machine.disks().into_iter().map(|disk| disk.path).collect();
-        save(&mut machine, &disks, directory, cancel)
+        let (icount, run) = (save(&mut machine, &disks, directory, cancel)?, machine.boot_time_ns().unwrap_or(0));
+        let index = SnapshotIndex { workload: spec.name.clone(), run, icount: icount.0, time_ms };
+        pollux_fs::replace(&directory.join(INDEX_FILE), 0o600, &serde_json::to_vec(&index)?)?;
+        Ok(icount)
     })
     .with_context(|| format!("cannot snapshot {}", workload.name))
 }

@@ -202,13 +202,26 @@ pub struct History {
     /// How often a new recording starts, each with a snapshot of its own. At least 1 s.
     #[serde(default = "History::default_interval")]
     pub interval: Interval,
+    /// How often the primary saves a snapshot with the disks in the directory. At least 1 s.
+    pub snapshot_interval: Option<Interval>,
+    /// How many of those snapshots each host keeps. The default is 2.
+    pub keep_snapshots: Option<u32>,
 }
 
 impl History {
+    /// The default of `keep-snapshots`.
+    pub const DEFAULT_KEPT_SNAPSHOTS: u32 = 2;
+
     /// A history in `dir` that keeps 10 GiB and starts a recording every 10 minutes.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        Self { dir, keep: Self::default_keep(), interval: Self::default_interval() }
+        Self {
+            dir,
+            keep: Self::default_keep(),
+            interval: Self::default_interval(),
+            snapshot_interval: None,
+            keep_snapshots: None,
+        }
     }
 
     fn default_keep() -> ByteSize {

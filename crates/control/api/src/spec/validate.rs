@@ -73,6 +73,18 @@ impl Spec {
         self.protection.validate(self.machine.kind())?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
+            let (interval, kept, key) =
+                (history.snapshot_interval, history.keep_snapshots, "history.snapshot-interval");
+            ensure(interval.is_none_or(|interval| interval.0.as_secs() > 0), key, "less than 1s", "write 1s or more")?;
+            ensure(
+                interval.is_some() || kept.is_none(),
+                key,
+                "keep-snapshots needs it",
+                "write an interval such as 6h",
+            )?;
+            let is_shared = self.machine.disks().iter().any(|disk| disk.mode == super::DiskMode::Shared);
+            ensure(interval.is_none() || !is_shared, key, "a shared disk cannot be copied", "remove the key")?;
+            ensure(kept != Some(0), "history.keep-snapshots", "it is 0", "write 1 or more")?;
         }
         if let Some(watch) = &self.watch {
             let is_positive = watch.interval.is_none_or(|interval| !interval.0.is_zero());

@@ -204,7 +204,10 @@ impl ResyncTarget {
         }
         let image = self.image(slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
-        self.faults.iter().try_for_each(|faults| faults.inject(op, image).map(drop)).map_err(read_error(image, offset))?;
+        self.faults
+            .iter()
+            .try_for_each(|faults| faults.inject(op, image).map(drop))
+            .map_err(read_error(image, offset))?;
         image.perform(op).map_err(read_error(image, offset))?;
         self.unsynced_bytes += len;
         if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }

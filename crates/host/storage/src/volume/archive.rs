@@ -148,6 +148,9 @@ fn attributes(entry: &mut tar::Entry<'_, impl Read>) -> io::Result<(FileMetadata
     let mut xattrs = Xattrs::new();
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let extension = extension?;
+        if extension.key_bytes().starts_with(b"GNU.sparse.") {
+            return Err(io::Error::other("sparse files in pax format are not supported\nhint: use tar --format=gnu"));
+        }
         let name = extension.key_bytes().strip_prefix(XATTR_PREFIX.as_bytes());
         let name = name.filter(|name| super::directory::is_copied_xattr(name));
         xattrs.extend(name.map(|name| (name.to_vec(), extension.value_bytes().to_vec())));

@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 pub(super) struct Recording {
     pub(super) path: PathBuf,
     file: File,
+    /// As in [`pollux_api::SnapshotIndex`].
+    pub(super) run: u64,
     /// The icount of its snapshot.
     pub(super) start: Icount,
     /// The icount of its last intact record, and the last wall-clock time before that, in nanoseconds since 1970.
@@ -42,29 +44,33 @@ impl Recording {
     }
 }
 
+/// Returns `directories`, their entries, and the entries of those.
+pub(super) fn paths(directories: &[PathBuf]) -> Result<BTreeSet<PathBuf>> {
+    let list = |directory: &Path| fs::read_dir(directory).map(|entries| entries.flatten().map(|entry| entry.path()));
+    let mut paths = BTreeSet::from_iter(directories.iter().cloned());
+    for directory in directories {
+        for path in list(directory).with_context(|| format!("cannot read the history {}", directory.display()))? {
+            paths.extend(list(&path).into_iter().flatten().chain([path]));
+        }
+    }
+    Ok(paths)
+}
+
 /// Returns the recordings of the workload `name` in `directories` and their direct subdirectories. Those that reach
 /// furthest come first. Without a name, all recordings must be of one workload.
 pub(super) fn find(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Recording>> {
-    let list = |directory: &Path| {
-        let entries =
-            fs::read_dir(directory).with_context(|| format!("cannot read the history {}", directory.display()));
-        entries.map(|entries| Vec::from_iter(entries.flatten().map(|entry| entry.path())))
-    };
-    let mut paths = BTreeSet::new();
-    for path in directories.iter().map(|directory| list(directory)).collect::<Result<Vec<_>>>()?.concat() {
-        paths.extend(list(&path).unwrap_or_else(|_| vec![path]));
-    }
+    let paths = paths(directories)?;
     let (mut recordings, mut names) = (Vec::new(), BTreeSet::new());
     for path in &paths {
         let parsed = path.file_name().and_then(|file_name| parse_name(file_name.to_str()?));
-        let Some((workload, start)) = parsed.filter(|(found, _)| name.is_none_or(|name| name == *found)) else {
+        let Some((workload, run, start)) = parsed.filter(|(found, ..)| name.is_none_or(|name| name == *found)) else {
             continue;
         };
         match File::open(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             opened => {
                 let file = opened.with_context(|| format!("cannot open the recording {}", path.display()))?;
-                recordings.push(Recording { path: path.clone(), file, start, end: (Icount(0), 0), damage: None });
+                recordings.push(Recording { path: path.clone(), file, run, start, end: (Icount(0), 0), damage: None });
             }
         }
         names.insert(workload);
