@@ -81,14 +81,20 @@ static void odd_places(void)
     must(WTERMSIG(status_of_child()) == SIGSEGV);
 }
 
+/* Offsets in the context that GS points to, which native/sys/enter.rs asserts. */
+enum { HOST_STACK = 696, HOST_PC = 704 };
+
+static char *context_pointer(long offset)
+{
+    char *pointer;
+    asm volatile("mov %%gs:(%1), %0" : "=r"(pointer) : "r"(offset));
+    return pointer;
+}
+
 /* Makes a syscall from the worker's own code, for which seccomp has other rules than for the guest's. */
 static long host_syscall(long number, long a, long b, long c, long d, long e, long f)
 {
-    /* The worker's return address follows the registers that GS points to. */
-    long word = 0;
-    for (long at = 640; word >> 40 < 0x55 || word >> 40 >= 0x70; at += 8)
-        asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
-    char *call = (char *)word;
+    char *call = context_pointer(HOST_PC);
     while (call[0] != 0x0f || call[1] != 0x05)
         call++;
     register long r10 asm("r10") = d, r8 asm("r8") = e, r9 asm("r9") = f;
@@ -109,10 +115,7 @@ static void escape_by_prctl(void)
 /* Returns the index of this worker. It follows "guest-process" in the worker's arguments, at the top of its stack. */
 static int worker_index(void)
 {
-    long word = 0;
-    for (long at = 640; word >> 36 != 0x7ff; at += 8)
-        asm volatile("mov %%gs:(%1), %0" : "=r"(word) : "r"(at));
-    char *text = (char *)word;
+    char *text = context_pointer(HOST_STACK);
     while (memcmp(text, "exe\0guest-process", 18))
         text++;
     return atoi(text + 18);

@@ -95,6 +95,13 @@ pub(crate) const LEAVE_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, leave
 pub(crate) const STUB_INDEX_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, trap) + offset_of!(Trap, stub)) as u32;
 pub(crate) const COUNTDOWN_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, countdown)) as u32;
 pub(crate) const SCRATCH_OFFSET: u32 = (ENTRY_STATE + offset_of!(EntryState, scratch)) as u32;
+// Stubs in guest memory, debuggers and the tests of the sandbox contain these offsets.
+const _: () = {
+    assert!(general(0) == 0 && PC_OFFSET == 256 && STUB_INDEX_OFFSET == 672 && COUNTDOWN_OFFSET == 684);
+    assert!(SCRATCH_OFFSET == 688 && LEAVE_OFFSET == 720);
+    assert!(ENTRY_STATE + offset_of!(EntryState, host_stack) == 696);
+    assert!(ENTRY_STATE + offset_of!(EntryState, host_pc) == 704);
+};
 /// Set in [`Trap::stub`] by a counter.
 pub(crate) const COUNTER_STUB: u32 = 1 << 31;
 /// The passes through counters after which a thread makes a step.
