@@ -95,6 +95,9 @@ fn copyright(root: &Path, crates: &[Value]) -> Result<String> {
          latter is in /usr/share/common-licenses/Apache-2.0.\n\n{}",
         std::fs::read_to_string(root.join("LICENSE-MIT"))?
     );
+    notices += "\n== GNU C Library: LGPL-2.1-or-later\n\nOn x86-64, the embedded runner of native workloads is linked \
+        statically with this library.\nOn Debian, its licence is in /usr/share/common-licenses/LGPL-2.1. To use \
+        another\nversion of it, build Pollux from its sources.\n";
     let mut seen = BTreeSet::new();
     for own in crates {
         notices += &format!("\n== {} {}: {}\n", text(&own["name"]), text(&own["version"]), text(&own["license"]));

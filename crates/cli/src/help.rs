@@ -6,7 +6,7 @@ use clap::{ArgMatches, Command};
 const GROUPS: [(&str, &str); 6] = [
     ("Workloads", "run apply ls status inspect start stop restart rm logs exec console cp top"),
     ("Protection", "protect unprotect switchover migrate test-failover"),
-    ("Resources", "image volume snapshot vm compose"),
+    ("Resources", "image volume snapshot runner vm compose"),
     ("Cluster", "cluster api doctor"),
     ("Diagnosis", "observe debug"),
     ("Services", "serve demo completion"),
@@ -67,6 +67,9 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("vm resume", "resume the guest", &["vm resume web"]),
     ("vm ssh", "log in to the VM", &["vm ssh web systemctl status nginx"]),
     ("compose up", "start the services", &["compose up -d", "compose -f shop.yaml -p shop up -d web"]),
+    ("runner ls", "list the runners", &["runner ls"]),
+    ("runner import", "import the runner", &["runner import crash.rec"]),
+    ("runner rm", "remove the runner", &["runner rm 3f2a9c41d07e"]),
     ("compose down", "stop the services", &["compose down", "compose down --volumes"]),
     ("compose ps", "list the services", &["compose ps"]),
     ("compose logs", "read the output", &["compose logs -f web"]),

@@ -22,8 +22,8 @@ use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{
-    api, apply, cluster, compose, doctor, image, manual, protection, run, serve, session, snapshot, ssh, status,
-    volume, workload,
+    api, apply, cluster, compose, doctor, image, manual, protection, run, runner, serve, session, snapshot, ssh,
+    status, volume, workload,
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
@@ -100,6 +100,9 @@ enum Command {
     /// Copy a running workload, or restore a VM to an earlier instant
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// List, import and remove the runners that this host may execute
+    #[command(subcommand)]
+    Runner(runner::RunnerCommand),
     /// Pause, resume or log in to a guest
     #[command(subcommand)]
     Vm(VmCommand),
@@ -162,7 +165,7 @@ impl Command {
             Self::Status(args) => args.name.is_none(),
             Self::Cluster(command) => command.is_local(),
             Self::Snapshot(_) | Self::Debug(_) | Self::Serve(_) | Self::Demo(_) => true,
-            Self::Cp(_) | Self::Vm(VmCommand::Ssh(_)) => true,
+            Self::Runner(_) | Self::Cp(_) | Self::Vm(VmCommand::Ssh(_)) => true,
             _ => false,
         }
     }
@@ -184,6 +187,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         global.require_local()?;
     }
     let global = &global;
+    pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
     match command {
         Command::Run(args) => return run::run(*args, global),
         Command::Replica(args) => return run::replica(args),
@@ -220,6 +224,7 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         Command::Vm(VmCommand::Resume(args)) => workload::set_paused(&args, false, global),
         Command::Cluster(command) => cluster::run(command, global),
         Command::Serve(command) => serve::run(command, global),
+        Command::Runner(command) => runner::run(&command, global),
         Command::Compose(args) => compose::run(&args, global),
         Command::Api(command) => api::run(command, global),
         Command::Completion { shell } => manual::completion(shell),
@@ -245,7 +250,7 @@ fn usage_error(error: &Error) -> ExitCode {
 }
 
 fn main() -> ExitCode {
-    pollux_vmm::serve_if_runner();
+    pollux_native::run_if_guest_process();
     commands::image_installer::exit_with_parent();
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

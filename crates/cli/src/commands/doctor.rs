@@ -8,7 +8,7 @@ use pollux_api::{Check, CheckResult};
 use pollux_daemon::doctor::{check_host, failed, passed};
 use std::process::{Command, Stdio};
 
-/// Runs a native workload, which needs seccomp, `personality(2)` and an x86-64 CPU.
+/// Runs a native workload, which needs seccomp and an x86-64 CPU.
 fn check_sandbox() -> Check {
     let name = format!("doctor-{}", std::process::id());
     let args = ["run", "--name", &name, "--memory", "64M", "--", "true"];
@@ -19,7 +19,7 @@ fn check_sandbox() -> Check {
         Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("it has failed").to_owned(),
         Err(error) => error.to_string(),
     };
-    let hint = "native workloads need an x86-64 CPU, seccomp and personality(2), which a container may forbid";
+    let hint = "native workloads need an x86-64 CPU, Linux 5.9 or later, and seccomp";
     failed("sandbox", CheckResult::Error, format!("a native workload does not run: {cause}"), hint)
 }
 

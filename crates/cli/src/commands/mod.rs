@@ -16,6 +16,7 @@ mod network;
 pub mod protection;
 pub mod recover;
 pub mod run;
+pub mod runner;
 pub mod serve;
 pub mod session;
 pub mod snapshot;

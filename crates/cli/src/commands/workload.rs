@@ -60,7 +60,7 @@ pub fn print_list(workloads: Vec<WorkloadInfo>, global: &GlobalArgs) -> Result<(
         let backups = info.backups.iter().map(ToString::to_string).reduce(|list, host| format!("{list},{host}"));
         [
             info.name.clone(),
-            info.kind.to_string(),
+            format!("{}{}", info.kind, if info.has_old_runner { " (old runner)" } else { "" }),
             info.diagnosis.state.to_string(),
             or_dash(info.primary.as_ref()),
             or_dash(backups),

@@ -21,6 +21,8 @@ mod recovery;
 mod security;
 mod stores;
 mod undo;
+#[cfg(target_arch = "x86_64")]
+mod upgrade;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};
 use crate::common::{ErrorCode, Signal, eventually, path_in, rounds};

@@ -25,7 +25,7 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 26] = [
+const EXEMPT_COMMANDS: [&str; 27] = [
     "image",
     "volume create",
     "volume ls",
@@ -47,6 +47,7 @@ const EXEMPT_COMMANDS: [&str; 26] = [
     "debug last-exit",
     "debug timeline",
     "debug profile",
+    "runner",
     "serve",
     "demo",
     "completion",

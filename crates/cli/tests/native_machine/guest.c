@@ -19,7 +19,8 @@
 
 #define PAGE 4096L
 #define STUBS 0x60000L
-#define LIBRARY_OS 0x600000000000L
+#define LIBRARY_OS 0x520000000000L
+#define ROOT_IMAGE 0x530000000000L
 #define MAILBOX ((1L << 61) + (1L << 39))
 #define must(what) ((what) ? (void)0 : (printf("line %d: %s\n", __LINE__, #what), exit(9)))
 
@@ -94,11 +95,14 @@ static char *context_pointer(long offset)
 /* Makes a syscall from the worker's own code, for which seccomp has other rules than for the guest's. */
 static long host_syscall(long number, long a, long b, long c, long d, long e, long f)
 {
+    /* The runner's C library follows its other code, and has `syscall; ret`. */
     char *call = context_pointer(HOST_PC);
-    while (call[0] != 0x0f || call[1] != 0x05)
+    while (memcmp(call, "\x0f\x05\xc3", 3))
         call++;
     register long r10 asm("r10") = d, r8 asm("r8") = e, r9 asm("r9") = f;
-    asm volatile("jmp *%0" : : "b"(call), "a"(number), "D"(a), "S"(b), "d"(c), "r"(r10), "r"(r8), "r"(r9));
+    asm volatile("call *%1" : "+a"(number) : "b"(call), "D"(a), "S"(b), "d"(c), "r"(r10), "r"(r8), "r"(r9)
+                 : "rcx", "r11", "memory");
+    return number;
 }
 
 static void escape(void)
@@ -144,12 +148,36 @@ static void exit_worker(void)
     host_syscall(SYS_exit_group, 0, 0, 0, 0, 0, 0);
 }
 
-/* Overwrites the counts, lengths and indices that the host process reads. */
+/* Overwrites the counts, lengths and indices that the host process reads. The count of requests stays, or an
+ * interrupt at this point would get no response for a minute. */
 static void forge_mailbox(void)
 {
     static char ones[PAGE];
     memset(ones, 0xff, sizeof ones);
-    host_syscall(SYS_pwrite64, 1, (long)ones, sizeof ones, MAILBOX, 0, 0);
+    host_syscall(SYS_pwrite64, 1, (long)ones, sizeof ones, MAILBOX + 4, 0, 0);
+    host_syscall(SYS_exit_group, 0, 0, 0, 0, 0, 0);
+}
+
+/* Other workloads map the same root image. */
+static void overwrite_image(void)
+{
+    must(host_syscall(SYS_mprotect, ROOT_IMAGE, PAGE, PROT_READ | PROT_WRITE, 0, 0, 0) == 0);
+    memset((void *)ROOT_IMAGE, 0xa5, 100);
+    puts("overwritten"), fflush(stdout), pause();
+}
+
+/* Runs a program on the host, where `personality` then fails as in a container. */
+static int without_personality(char **args)
+{
+    struct sock_filter rules[] = {
+        BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_personality, 0, 1),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ERRNO | EPERM),
+        BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+    };
+    struct sock_fprog program = {4, rules};
+    must(!prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) && !prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program));
+    return execv(args[0], args);
 }
 
 static void own_seccomp(void)
@@ -349,6 +377,7 @@ int main(int, char **words)
     SCENARIO(signal_storm); SCENARIO(map_bomb); SCENARIO(memory_bomb); SCENARIO(fork_bomb); SCENARIO(forks);
     SCENARIO(spin); SCENARIO(large_spin); SCENARIO(cut_code); SCENARIO(moved_code); SCENARIO(files);
     SCENARIO(own_seccomp); SCENARIO(flags); SCENARIO(cpu); SCENARIO(sleeper); SCENARIO(large_map_count);
-    SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox);
-    return 2;
+    SCENARIO(escape_from_child); SCENARIO(exit_worker); SCENARIO(forge_mailbox); SCENARIO(overwrite_image);
+    SCENARIO(move_to_another_worker);
+    return strcmp(words[1], "without_personality") ? 2 : without_personality(words + 2);
 }

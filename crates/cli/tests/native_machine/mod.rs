@@ -2,6 +2,7 @@
 //! must report why a workload has ended.
 
 mod instructions;
+mod runner;
 
 use crate::common::{Process, eventually, pollux, spawn, strings};
 use std::process::Command;

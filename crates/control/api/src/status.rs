@@ -42,6 +42,11 @@ pub struct WorkloadInfo {
     pub done: Option<TaskResult>,
     /// The result of the health check, if the workload has one and runs.
     pub health: Option<Health>,
+    /// The SHA-256 digest of a running native workload's runner, the program that contains its library OS.
+    pub runner: Option<String>,
+    /// Whether a restart on the primary's host would give it another runner.
+    #[serde(default)]
+    pub has_old_runner: bool,
     /// The number of automatic restarts.
     pub restarts: u64,
     /// The number of takeovers that no operator has requested.
@@ -275,6 +280,8 @@ pub struct ReplicaStatus {
     pub name: String,
     /// The version of Pollux that the process runs.
     pub version: String,
+    /// The SHA-256 digest of a native workload's runner, once the replica has its machine.
+    pub runner: Option<String>,
     pub pid: u32,
     pub kind: MachineKind,
     pub role: Role,

@@ -414,6 +414,11 @@ fn placement_hint(reasons: &[(HostName, RejectReason)]) -> String {
     if reasons.iter().any(is_failure) {
         return "fix the cause of the failure; the backup is retried every few seconds".into();
     }
+    if let Some((host, _)) = reasons.iter().find(|(_, reason)| matches!(reason, RejectReason::MissingRunner(_))) {
+        return format!(
+            "run `pollux runner import` on {host}, with the file that `pollux runner ls` shows on the primary's host"
+        );
+    }
     let down: Vec<_> =
         reasons.iter().filter(|(_, reason)| *reason == RejectReason::Down).map(|(host, _)| &*host.0).collect();
     if down.is_empty() {

@@ -53,6 +53,9 @@ pub enum RejectReason {
         /// Which host to upgrade.
         hint: &'static str,
     },
+    /// The host may not execute the runner with this digest, which the primary uses.
+    #[error("it lacks the workload's runner {0:.12}")]
+    MissingRunner(String),
     #[error("it has {free_mib} MiB of free memory, and the workload needs {needed_mib} MiB")]
     InsufficientMemory { free_mib: u64, needed_mib: u64 },
     #[error("it already has {replicas} replicas on {cpus} CPUs")]
@@ -85,6 +88,10 @@ pub fn check_eligible(
     require(!report.is_disk_full, RejectReason::DiskFull)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
     version_mismatch(report, versions).map_or(Ok(()), Err)?;
+    let runner = view.replica(primary_host, &workload.name).and_then(|primary| primary.runner.as_ref());
+    if let Some(runner) = runner.filter(|runner| !report.runners.contains(runner)) {
+        return Err(RejectReason::MissingRunner(runner.clone()));
+    }
     let failures = view.replica(primary_host, &workload.name).map(|primary| &primary.failures);
     if let Some(failure) = failures.into_iter().flatten().find(|failure| failure.host == *host) {
         return Err(RejectReason::Failed(failure.cause.clone()));

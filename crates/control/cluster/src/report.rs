@@ -42,6 +42,10 @@ pub struct HostReport {
     pub api_url: Option<String>,
     /// The versions that the host's replicas support.
     pub versions: VersionRange,
+    /// The digest of the runner with which the host starts native workloads.
+    pub current_runner: Option<String>,
+    /// The digests of all runners that it may execute.
+    pub runners: Vec<String>,
     /// The memory that is available for workloads.
     pub memory_bytes: u64,
     /// The number of CPUs.
@@ -79,6 +83,8 @@ pub struct ReplicaReport {
     pub state: ReplicaState,
     /// The address on which that process listens, or listened, for the primary.
     pub address: Option<String>,
+    /// The digest of its runner, if it runs a native workload.
+    pub runner: Option<String>,
     /// How that process has exited, if it ran the workload to its end.
     pub exit: Option<Exit>,
     /// The replicated disks, if all of them exist.

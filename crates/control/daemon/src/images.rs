@@ -5,6 +5,7 @@
 //! space, a host fetches an image once, and the link count tells whether an image is in use.
 //!
 //! Invariant: the store is only a cache. A workload never depends on a name in it, so every failure here is ignored.
+//! The exception is `images/runners/`, which `pollux_native::runner` describes.
 
 use crate::config::HostDir;
 use crate::records::WorkloadRecord;
@@ -24,6 +25,15 @@ const VERIFIED_TIME: SystemTime = SystemTime::UNIX_EPOCH;
 /// Records that `file` matches its digest, so that the next workload with this image need not read it again.
 pub(crate) fn mark_verified(file: &File) {
     let _ = file.set_modified(VERIFIED_TIME);
+}
+
+/// Keeps this build's runner for the workloads that will still use it after an upgrade.
+pub(crate) fn store_runner() {
+    let store = pollux_native::runner::RunnerStore::get();
+    let stored = store.current().map_err(std::io::Error::other).and_then(|runner| store.add(&runner));
+    if let Some(error) = stored.err().filter(|_| cfg!(target_arch = "x86_64")) {
+        tracing::warn!(%error, "cannot store the runner; native workloads may not return to this host after an upgrade");
+    }
 }
 
 impl HostDir {
@@ -84,6 +94,7 @@ impl HostDir {
             .flatten()
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| self.digest_path(name).is_some())
             .collect()
     }
 

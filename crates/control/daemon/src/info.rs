@@ -9,6 +9,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> WorkloadInfo {
     let state = &record.state;
     let (primary, backups) = (view.primary_host(&state.name), view.backup_hosts(state));
+    let runner = primary.and_then(|host| view.replica(host, &state.name)?.runner.as_ref());
+    let current_runner = primary.and_then(|host| view.reports.get(host)?.current_runner.as_ref());
     WorkloadInfo {
         name: state.name.0.clone(),
         kind: record.spec.machine.kind(),
@@ -26,6 +28,8 @@ pub(crate) fn workload_info(view: &ClusterView, record: &WorkloadRecord) -> Work
         address: crate::network::address_of(record),
         done: state.done.clone(),
         health: primary.and_then(|host| view.replica(host, &state.name)?.health.clone()),
+        runner: runner.cloned(),
+        has_old_runner: runner.is_some() && runner != current_runner,
         restarts: state.restarts,
         failovers: state.failovers,
         runs: state.runs.clone(),

@@ -91,6 +91,7 @@ pub fn run(config: Config, dir: HostDir, store: pollux_store::AnyStore, peers: T
     if !pollux_api::DaemonClient::local(dir.path()).is_listening() {
         let _ = std::fs::remove_dir_all(dir.path().join("staging"));
     }
+    images::store_runner();
     let (key, shared, store_status) = (dir.record_key()?, SharedState::default(), Default::default());
     let (jobs, submitted) = jobs::Jobs::new();
     let handler = Handler {

@@ -176,6 +176,7 @@ impl ReplicaProcess {
             Ok(status) => {
                 let report = ReplicaReport {
                     address: status.listen.clone(),
+                    runner: status.runner.clone(),
                     faults: faults_of(&status),
                     ..replica(state_of(&status))
                 };

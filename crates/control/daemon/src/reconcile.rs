@@ -112,6 +112,8 @@ impl<S: Store> Daemon<S> {
             let mut wakeup =
                 self.shared.wait_for_wakeup(if rescanned_at.is_some() { interval } else { Duration::ZERO });
             let started_at = Instant::now();
+            let runners = pollux_native::runner::RunnerStore::get().list();
+            wakeup.must_read_store |= std::mem::replace(&mut self.facts.runners, runners) != self.facts.runners;
             if wakeup.must_read_store || !wakeup.replicas.is_empty() {
                 changed_at = started_at;
             }

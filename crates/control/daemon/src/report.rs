@@ -12,6 +12,7 @@ use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use pollux_api::{Error, ErrorCode};
 use pollux_arbiter::kv::{Entry, WriteOutcome};
 use pollux_cluster::{Event, EventKind, Host, HostFault, HostReport, ReplicaReport, SUPPORTED_VERSIONS};
+use pollux_native::runner::RunnerStore;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Instant;
@@ -50,6 +51,7 @@ pub(crate) fn host_facts(config: &crate::Config) -> HostReport {
     let total_bytes = u64::from(info.mem_unit).saturating_mul(info.totalram as _);
     HostReport {
         software: format!("pollux {}", env!("CARGO_PKG_VERSION")),
+        current_runner: RunnerStore::get().current().ok().map(|runner| runner.id().to_string()),
         versions: SUPPORTED_VERSIONS,
         memory_bytes: config.memory_bytes.unwrap_or(total_bytes / 100 * (100 - MEMORY_RESERVED_PERCENT)),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),

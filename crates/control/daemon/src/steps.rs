@@ -218,6 +218,7 @@ impl<S: Store> Daemon<S> {
             &ReplicaId { host: self.config.name.clone(), number }.to_string(),
         ]);
         command.arg("--socket").arg(process.socket()).arg("--state-dir").arg(directory);
+        command.env("POLLUX_HOST_DIR", self.dir.path());
         command.arg("--trust").arg(self.dir.trust().directory());
         pollux_fs::replace(&file, 0o600, text.as_bytes())
             .and_then(|()| process.start(number, role[0] == "backup", command))

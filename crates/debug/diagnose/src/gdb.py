@@ -43,7 +43,7 @@ def load_symbols():
         start, rights = int(line.split("-")[0], 16), line.split()[1]
         if start in GUEST and rights.startswith("r-"):
             mapped[bytes(process.read_memory(start, HEAD))] = start
-    memory = open(f"/proc/{process.pid}/fd/1", "rb")
+    memory = open(f"/proc/{process.pid}/mem", "rb")
     memory.seek(ROOT)
     image = tarfile.open(fileobj=memory, mode="r:")
     for member in filter(tarfile.TarInfo.isfile, image):

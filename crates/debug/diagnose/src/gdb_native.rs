@@ -26,7 +26,7 @@ pub(crate) fn attach(status: &ReplicaStatus, args: &[OsString], client: &Client)
     let directory = tempfile::tempdir().context("cannot create a directory for the program's symbols")?;
     let script = directory.path().join("pollux.py");
     let path = serde_json::to_string(directory.path())?;
-    let constants = format!("DIRECTORY, ROOT = {path}, {}\n", pollux_native::ROOT_IMAGE_OFFSET);
+    let constants = format!("DIRECTORY, ROOT = {path}, {}\n", pollux_native::ROOT_IMAGE_ADDRESS);
     std::fs::write(&script, constants + include_str!("gdb.py"))?;
     // Ignore Ctrl-C here, so that only gdb handles it.
     signal_hook::flag::register(signal_hook::consts::SIGINT, Default::default())?;

@@ -35,7 +35,7 @@ pub fn read_chunks(
 
 /// Opens a regular file of at most `max_bytes` and returns it with its length. Callers read only that length,
 /// even if the file grows.
-fn open(path: &Path, description: &str, max_bytes: u64) -> Result<(File, u64)> {
+pub fn open(path: &Path, description: &str, max_bytes: u64) -> Result<(File, u64)> {
     let error_context = || format!("cannot read the {description} {}", path.display());
     let metadata = std::fs::metadata(path).with_context(error_context)?;
     if !metadata.is_file() {

@@ -153,6 +153,7 @@ impl ReplicaContext {
 
     /// Starts accepting requests to copy `machine` to a backup or a snapshot. Its disks must be attached.
     pub(crate) fn accept_joins(&mut self, machine: &AnyMachine, claim: Option<&ElectionState>) -> Result<()> {
+        self.io.status.lock().runner = machine.runner();
         let identity = match claim {
             Some(claim) => Identity::from_claim(claim),
             None => Identity::without_store(&self.spec.name, self.host.new_process_name()),

@@ -184,6 +184,8 @@ impl RequestHandler {
             address: spec.nets.iter().find_map(|net| Some(net.ip?.ip)),
             done: None,
             health: None,
+            runner: status.runner,
+            has_old_runner: false,
             restarts: 0,
             failovers: 0,
             runs: Vec::new(),

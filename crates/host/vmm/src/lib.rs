@@ -52,5 +52,5 @@ mod throttle;
 
 pub use context::HostSettings;
 pub use error_code::error_code;
-pub use machine::{Export, export_files, serve_if_runner};
+pub use machine::{Export, export_files};
 pub use replica::{Replica, StartAs};

@@ -3,6 +3,8 @@
 //! The host process does not trust responses: their size is bounded, and the decoder accepts arbitrary bytes. A forged
 //! response can only make the machine behave as the guest chooses, which the guest can do anyway.
 //!
+//! These types are part of the runner's interface ([`crate::runner::INTERFACE_VERSION`]).
+//!
 //! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
 use crate::config::MachineConfig;
@@ -13,29 +15,6 @@ use crate::watchdog::BusyThread;
 use pollux_types::{ClockRate, Digest, Icount, Input, Output, VirtTime};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-
-/// The argument that selects worker mode. The worker's index and the size of the root image follow it.
-pub(crate) const GUEST_PROCESS_ARG: &str = "guest-process";
-
-/// Runs a worker and exits, if this process was spawned as one. A program that uses [`crate::NativeMachine`] must call
-/// this first in `main`.
-pub fn run_if_guest_process() {
-    let args: Vec<_> = std::env::args_os().skip(1).take(4).collect();
-    let number = |arg: &std::ffi::OsString| arg.to_str()?.parse::<u64>().ok();
-    let [mode, index, root_bytes] = &args[..] else { return };
-    let Some((index, root_bytes)) = number(index).zip(number(root_bytes)).filter(|_| mode == GUEST_PROCESS_ARG) else {
-        return;
-    };
-    if let Err(error) = crate::serve(&args, index as usize, root_bytes) {
-        eprintln!("guest process: {error}");
-    }
-    std::process::exit(1);
-}
-
-#[cfg(target_arch = "x86_64")]
-pub(crate) fn dup_as_file(fd: impl std::os::fd::AsFd) -> std::io::Result<std::fs::File> {
-    Ok(fd.as_fd().try_clone_to_owned()?.into())
-}
 
 /// The settings of one run.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -51,7 +30,7 @@ pub(crate) struct RunOptions {
 /// A request from the host process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum GuestRequest {
-    /// Creates the machine. Standard output is the memory file, which already holds the root image.
+    /// Creates the machine. Standard output is the memory file.
     Create {
         config: Box<MachineConfig>,
         /// The encoded CPU, or `None` to derive it from the host and `model`.
@@ -59,10 +38,7 @@ pub(crate) enum GuestRequest {
         model: crate::CpuModel,
     },
     /// Resumes the machine in the memory file on standard output.
-    Resume {
-        /// The build that saved the machine. See [`GuestResponse::SnapshotStarted`].
-        build_id: u64,
-    },
+    Resume,
     /// Applies inputs and runs.
     Run {
         inputs: Vec<Input>,
@@ -188,10 +164,6 @@ pub(crate) enum GuestResponse {
         steps: Icount,
         clock: (Icount, VirtTime, ClockRate),
         console_space: u64,
-    },
-    /// The snapshot can be read. Only a build with this build ID can resume it.
-    SnapshotStarted {
-        build_id: u64,
     },
     Ran(RunReport),
     Digest(Digest),

@@ -12,16 +12,16 @@
 //!                                                   sys::enter ── guest code
 //! ```
 //!
-//! The host process uses `machine`, `config`, `process`, `placement`, `initial` and `snapshot`. `ipc` defines the
+//! The host process uses `machine`, `config`, `process`, `placement`, `runner` and `snapshot`. `ipc` defines the
 //! messages, `memory_file` the memory layout, and `preemption` how CPU-bound threads give way. `watchdog` reports
 //! threads that cannot be preempted.
 //!
-//! The workers use `native/`: `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall
+//! The runner is `native/`: `core` is the run loop, `platform` the library OS backend, `patch` rewrites syscall
 //! sites, `counter` makes loops take steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
 //! The two `sys` modules hold all `unsafe` code.
 
 mod config;
-mod initial;
+mod image;
 mod ipc;
 mod machine;
 mod mailbox;
@@ -33,6 +33,7 @@ mod placement;
 mod preemption;
 mod process;
 mod progress;
+pub mod runner;
 mod snapshot;
 mod sys;
 mod watchdog;
@@ -50,15 +51,17 @@ mod native {
     pub(crate) mod sys;
 }
 
-pub use ipc::run_if_guest_process;
+pub use image::Image;
 pub use machine::{BuildError, EventFds, NativeMachine};
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
-use native::serve::serve;
+pub use native::serve::runner_main;
+#[cfg(target_arch = "x86_64")]
+use native::sys::launcher::launch;
 pub use preemption::LogReaders;
-pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
+pub use process::{ROOT_IMAGE_ADDRESS, find_guest_process, run_if_guest_process};
 pub use progress::ProgressProbe;
-pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, SnapshotError, is_native};
+pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, is_native};
 
 /// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.
 #[doc(hidden)]
@@ -81,6 +84,16 @@ pub fn fuzz_decoders(bytes: &[u8]) {
     }
 }
 
+/// Fuzzing entry point: parses `bytes` as a runner's file, and as a request to a runner.
+#[doc(hidden)]
+pub fn fuzz_runner(bytes: &[u8]) {
+    let _ = postcard::from_bytes::<ipc::GuestRequest>(bytes);
+    for runner::elf::Segment { memory, file, .. } in runner::elf::parse(bytes).into_iter().flat_map(|it| it.segments) {
+        assert!(memory.end <= runner::MAX_RUNNER_BYTES && file.end <= bytes.len() as u64);
+        assert!(file.end - file.start <= memory.end - memory.start);
+    }
+}
+
 /// For tests: returns the offsets of the bytes that are patched if all of an ELF file is mapped as executable, and
 /// whether the CPU must trap the time-stamp instructions instead.
 #[doc(hidden)]
@@ -93,7 +106,7 @@ pub fn patched_positions(file: &[u8]) -> (Vec<u64>, bool) {
     (sites.patches.iter().map(|site| site.position).collect(), sites.needs_faulting)
 }
 
-/// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a running workload.
+/// Fuzzing entry point: returns whether `bytes` parse as the snapshot of a workload.
 #[doc(hidden)]
 #[must_use]
 pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
@@ -102,6 +115,6 @@ pub fn fuzz_snapshot(bytes: &[u8]) -> bool {
 
 /// Rejects every machine on hosts that cannot run guest code.
 #[cfg(not(target_arch = "x86_64"))]
-fn serve(_args: &[std::ffi::OsString], _index: usize, _root_bytes: u64) -> std::io::Result<()> {
+fn launch(_index: u64, _sizes: &[u64]) -> std::io::Result<std::convert::Infallible> {
     Err(std::io::Error::other("native workloads require an x86-64 host"))
 }

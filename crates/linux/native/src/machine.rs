@@ -13,18 +13,18 @@ mod transfer;
 pub use run::EventFds;
 
 use crate::config::{Hardware, MachineConfig, disks};
-use crate::initial::InitialSnapshot;
+use crate::image::Image;
 use crate::ipc::{GuestRequest, GuestResponse, RunReport, RunnerStop};
 use crate::memory_file;
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
 use crate::output_hash::OutputHasher;
 use crate::preemption::{LogReaders, PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
-use crate::process::WorkerPool;
+use crate::process::{WorkerFiles, WorkerPool};
 use crate::progress::ProgressProbe;
+use crate::runner::{RunnerError, RunnerId, RunnerStore};
 use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::watchdog::Watchdog;
-use pollux_codec::snapshot::SectionChecksum;
 use pollux_libos::LibosConfig;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
 use pollux_machine::{
@@ -37,7 +37,7 @@ use pollux_types::{
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use transfer::{HashRequest, Transfer};
@@ -55,11 +55,13 @@ pub enum BuildError {
     /// The guest process rejected the machine for this reason.
     #[error("{0}")]
     Rejected(String),
+    /// This host cannot execute the machine's runner.
+    #[error(transparent)]
+    Runner(#[from] RunnerError),
 }
 
 /// A machine that runs x86-64 programs on the host CPU.
 pub struct NativeMachine {
-    /// Holds the root image only until the machine starts. The memory file keeps a permanent copy.
     libos_config: LibosConfig,
     hardware: Hardware,
     /// The machine has not run or received input yet.
@@ -68,8 +70,6 @@ pub struct NativeMachine {
     event_fds: Option<EventFds>,
     /// `None` unless this machine is the primary.
     readers: Option<LogReaders>,
-    /// The size and the checksum of the root image.
-    pub(crate) root: SectionChecksum,
     steps: Icount,
     clock: Clock,
     /// The state after the last run, without its outputs, and updated for the inputs since.
@@ -84,8 +84,6 @@ pub struct NativeMachine {
     outputs: VecDeque<Output>,
     /// Outstanding disk requests, oldest first.
     pending_requests: Vec<DiskRequest>,
-    /// The snapshot being read, if the machine has not started.
-    initial_snapshot: Option<InitialSnapshot>,
     snapshot: Option<Box<SnapshotStream>>,
     /// The receiver of the next snapshot has the root image.
     omits_root: bool,
@@ -112,44 +110,36 @@ fn unexpected_response() -> BuildError {
 }
 
 impl NativeMachine {
-    /// Creates a machine with its program loaded and no step executed.
-    pub fn new(libos_config: LibosConfig, model: CpuModel) -> Result<Self, BuildError> {
+    /// Creates a machine with this host's current runner, its program loaded and no step executed. `root` holds the bytes
+    /// of `libos_config.root`.
+    pub fn new(libos_config: LibosConfig, root: Arc<Image>, model: CpuModel) -> Result<Self, BuildError> {
         let hardware = Hardware { ram_bytes: libos_config.max_memory, cpu: Vec::new() };
-        Self::create(libos_config, hardware, None, model)
+        let files = WorkerFiles { runner: RunnerStore::get().current()?, root };
+        Self::create(MachineConfig::new(&libos_config, &hardware), files, Some(model))
     }
 
+    /// Without `model`, the machine gets the CPU in `config`.
     pub(crate) fn create(
-        libos_config: LibosConfig,
-        mut hardware: Hardware,
-        cpu: Option<Vec<u8>>,
-        model: CpuModel,
+        config: MachineConfig,
+        files: WorkerFiles,
+        model: Option<CpuModel>,
     ) -> Result<Self, BuildError> {
-        let memory = memory_file::create()?;
-        let root = (*libos_config.root).as_ref();
-        let root_bytes = root.len() as u64;
-        let request =
-            GuestRequest::Create { config: Box::new(MachineConfig::new(&libos_config, &hardware)), cpu, model };
-        // A backup needs the checksum before the first step, and it takes as long as the copy.
-        let mut checksum = SectionChecksum::default();
-        let (pool, response) = std::thread::scope(|scope| {
-            std::thread::Builder::new().name("root-checksum".into()).spawn_scoped(scope, || checksum.add(root))?;
-            memory.write_all_at(root, memory_file::ROOT)?;
-            WorkerPool::start(memory, root_bytes, &request)
-        })?;
+        let (libos_config, hardware) = config.clone().into_parts(files.root.clone());
+        let cpu = model.is_none().then_some(hardware.cpu);
+        let request = GuestRequest::Create { config: Box::new(config), cpu, model: model.unwrap_or_default() };
+        let (pool, response) = WorkerPool::start(memory_file::create()?, files, &request)?;
         let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
-        hardware.cpu = cpu;
-        Ok(Self::from_parts(libos_config, hardware, pool, checksum))
+        Ok(Self::from_parts(libos_config, Hardware { cpu, ..hardware }, pool))
     }
 
     /// Resumes a machine from a copy of its memory file.
-    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, root: SectionChecksum) -> Result<Self, BuildError> {
-        let (libos_config, hardware) = metadata.config.into_parts(Arc::new([]));
-        let request = GuestRequest::Resume { build_id: metadata.build_id };
-        let (pool, response) = WorkerPool::start(memory, root.len(), &request)?;
+    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, files: WorkerFiles) -> Result<Self, BuildError> {
+        let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
+        let (pool, response) = WorkerPool::start(memory, files, &GuestRequest::Resume)?;
         let GuestResponse::Resumed { steps, clock, console_space } = response else {
             return Err(unexpected_response());
         };
-        let mut machine = Self::from_parts(libos_config, hardware, pool, root);
+        let mut machine = Self::from_parts(libos_config, hardware, pool);
         let (base_icount, base, rate) = clock;
         machine.clock = Clock { base_icount, base, rate };
         (machine.steps, machine.is_unstarted, machine.report.console_space) = (steps, false, console_space);
@@ -163,7 +153,7 @@ impl NativeMachine {
         Ok(machine)
     }
 
-    fn from_parts(libos_config: LibosConfig, hardware: Hardware, pool: WorkerPool, root: SectionChecksum) -> Self {
+    fn from_parts(libos_config: LibosConfig, hardware: Hardware, pool: WorkerPool) -> Self {
         Self {
             libos_config,
             hardware,
@@ -171,7 +161,6 @@ impl NativeMachine {
             pool,
             event_fds: None,
             readers: None,
-            root,
             steps: Icount(0),
             clock: Clock::default(),
             report: RunReport::default(),
@@ -182,8 +171,6 @@ impl NativeMachine {
             inputs: Vec::new(),
             outputs: VecDeque::new(),
             pending_requests: Vec::new(),
-
-            initial_snapshot: None,
             snapshot: None,
             omits_root: false,
             release_snapshot: false,
@@ -199,6 +186,12 @@ impl NativeMachine {
             resident_sizes: ResidentSizeCache::default(),
             output_hasher: OutputHasher::default(),
         }
+    }
+
+    /// Returns the digest of the machine's runner.
+    #[must_use]
+    pub fn runner(&self) -> RunnerId {
+        self.pool.files.runner.id()
     }
 
     /// Returns the slot and MAC address of the NIC.
@@ -251,15 +244,6 @@ impl NativeMachine {
         std::mem::take(&mut self.inputs)
     }
 
-    /// Records that the machine config no longer describes the whole state.
-    fn mark_started(&mut self) {
-        if std::mem::take(&mut self.is_unstarted) {
-            // Freeing hundreds of megabytes is slow, and a backup is waiting for the primary's first message.
-            let root = std::mem::replace(&mut self.libos_config.root, Arc::new([]));
-            let _ = std::thread::Builder::new().name("root-image".into()).spawn(move || drop(root));
-        }
-    }
-
     /// Unwraps the result of I/O on the memory file. Errors are fatal.
     fn unwrap_io<T>(&mut self, result: io::Result<T>) -> T {
         result.unwrap_or_else(|error| self.pool.abort(&error.to_string()))
@@ -308,7 +292,7 @@ impl Machine for NativeMachine {
     }
 
     fn apply(&mut self, input: &Input) {
-        self.mark_started();
+        self.is_unstarted = false;
         match input {
             Input::Clock { time, rate } => self.clock = self.clock.adjusted(self.steps, *time, *rate),
             Input::Console { console: ConsoleId::Uart, bytes } => {

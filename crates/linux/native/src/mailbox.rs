@@ -25,13 +25,13 @@ use std::sync::atomic::Ordering::SeqCst;
 /// The most workers of one machine.
 pub(crate) const MAX_WORKERS: usize = 64;
 /// Large enough for the largest input of a recording.
-const MAX_MESSAGE_BYTES: usize = 256 << 20;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 256 << 20;
 /// The buffer keeps at most this much memory between messages.
 const RETAINED_BYTES: usize = 4 << 20;
 /// The first page holds the words. A page for each worker follows, and then the message.
-const MESSAGE_OFFSET: usize = (1 + MAX_WORKERS) * PAGE as usize;
+pub(crate) const MESSAGE_OFFSET: usize = (1 + MAX_WORKERS) * PAGE as usize;
 /// The index of the first worker's state, and of its PID.
-const WORKER_STATES: usize = 64;
+pub(crate) const WORKER_STATES: usize = 64;
 const WORKER_PIDS: usize = WORKER_STATES + MAX_WORKERS;
 /// The index of the length of the first worker's message.
 const WORKER_LENGTHS: usize = WORKER_PIDS + MAX_WORKERS;

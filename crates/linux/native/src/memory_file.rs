@@ -6,7 +6,6 @@
 //! OBJECTS          shared memory objects
 //! HEAP             all library OS state
 //! MAILBOX          messages between the processes, which are no part of the state
-//! ROOT             the root image
 //! PRESERVED        original data overwritten during a snapshot, at PRESERVED + its offset
 //! PRESERVED_FLAGS  one byte per chunk, set once the chunk is preserved
 //! ```
@@ -24,12 +23,17 @@ pub(crate) const HEAP: u64 = 1 << 61;
 /// Maximum size of the library OS heap.
 pub(crate) const HEAP_BYTES: u64 = 64 << 30;
 pub(crate) const MAILBOX: u64 = HEAP + (1 << 39);
-pub(crate) const ROOT: u64 = HEAP + (1 << 40);
 /// End of the machine's state.
 pub(crate) const END: u64 = HEAP + (1 << 41);
 pub(crate) const PRESERVED: u64 = 1 << 62;
 pub(crate) const PRESERVED_FLAGS: u64 = PRESERVED + END;
 const FILE_BYTES: u64 = PRESERVED_FLAGS + END / CHUNK;
+
+/// Where a worker has the runner, the heap and the root image, because the heap points to all three. They lie above guest
+/// memory, and below 0x5555_5555_4000, from where on Linux places the launcher at random.
+pub(crate) const RUNNER_ADDRESS: u64 = 0x5100_0000_0000;
+pub(crate) const HEAP_ADDRESS: u64 = 0x5200_0000_0000;
+pub(crate) const ROOT_ADDRESS: u64 = 0x5300_0000_0000;
 
 pub(crate) const PAGE: u64 = 4096;
 /// Granularity of copy-on-write during a snapshot.

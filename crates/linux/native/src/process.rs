@@ -4,21 +4,25 @@
 //! library OS, and responds to the host process. Each worker keeps one address space mapped, so a switch between guest
 //! processes passes the token and changes no mapping. Workers are a cache and no part of the machine's state.
 //!
-//! A worker gets exactly three descriptors: a pipe on which it wakes the host process, the memory file, and a pipe for
+//! A worker gets exactly three descriptors: a pipe on which it wakes the host process, the memory file, and a socket for
 //! diagnostics and traces. It must not inherit the host's standard error, which may be a readable terminal or a file
-//! that it could overwrite.
+//! that it could overwrite. Its launcher receives the runner and the root image through that socket.
 
-use crate::ipc::{GUEST_PROCESS_ARG, GuestRequest, GuestResponse};
+use crate::image::Image;
+use crate::ipc::{GuestRequest, GuestResponse};
 use crate::machine::BuildError;
 use crate::mailbox::{MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
 use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
+use crate::runner::Runner;
 use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Pid, Signal};
 use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter, Read, Write};
+use std::io::{self, IoSlice, PipeReader, Read, Write};
 use std::os::fd::AsFd;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -31,12 +35,36 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
 /// The library OS is considered hung after this many timeouts in a row.
 const MAX_RESPONSE_TIMEOUTS: u32 = 6000;
 /// Keeps a worker's C library from using the upper halves of the vector registers (`sys::enter`).
-const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
+pub(crate) const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AVX512F,-AVX512VL,-AVX512BW";
 /// The environment variable that lowers the number of workers.
 const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 
-/// Offset of the root image in the memory file, which is a worker's standard output. For debuggers.
-pub const ROOT_IMAGE_OFFSET: u64 = crate::memory_file::ROOT;
+/// The argument that selects the launcher. The worker's index and the sizes of its files follow it.
+const GUEST_PROCESS_ARG: &str = "guest-process";
+
+/// The address of the root image in a worker. For debuggers.
+pub const ROOT_IMAGE_ADDRESS: u64 = crate::memory_file::ROOT_ADDRESS;
+
+/// Becomes a worker and never returns, if this process was spawned as one. A program that uses [`crate::NativeMachine`]
+/// must call this first in `main`.
+pub fn run_if_guest_process() {
+    let mut args = std::env::args_os().skip(1);
+    if args.next().is_some_and(|mode| mode == GUEST_PROCESS_ARG)
+        && let Some([index, sizes @ ..]) =
+            args.map(|arg| arg.to_str()?.parse().ok()).collect::<Option<Vec<_>>>().as_deref()
+    {
+        let Err(error) = crate::launch(*index, sizes);
+        eprintln!("cannot launch the runner: {error}");
+        std::process::exit(1);
+    }
+}
+
+/// The read-only files that the workers of a machine map.
+#[derive(Clone, Debug)]
+pub(crate) struct WorkerFiles {
+    pub(crate) runner: Runner,
+    pub(crate) root: Arc<Image>,
+}
 
 /// Returns the PID of the worker that holds the token, among those whose parent is `host_pid`.
 #[must_use]
@@ -65,11 +93,13 @@ pub(crate) struct WorkerPool {
     max_workers: usize,
     pub(crate) memory: Arc<File>,
     pub(crate) mailbox: Mailbox,
-    root_bytes: u64,
+    pub(crate) files: WorkerFiles,
+    /// The other end of the workers' standard error.
+    socket: UnixStream,
     requests: u32,
     doorbell: PipeReader,
-    /// The ends of the two pipes that new workers get.
-    pipes: Option<[PipeWriter; 2]>,
+    /// The standard input and standard error of new workers.
+    pipes: Option<[OwnedFd; 2]>,
     /// Forwards the workers' standard error.
     stderr_relay: Option<JoinHandle<()>>,
     activity: Arc<Activity>,
@@ -84,10 +114,11 @@ impl WorkerPool {
     /// Spawns the first worker, sends it `request` and returns its response.
     pub(crate) fn start(
         memory: File,
-        root_bytes: u64,
+        files: WorkerFiles,
         request: &GuestRequest,
     ) -> Result<(Self, GuestResponse), BuildError> {
-        let ((doorbell, doorbell_writer), (mut stderr_reader, stderr_writer)) = (io::pipe()?, io::pipe()?);
+        let ((doorbell, doorbell_writer), (socket, stderr_writer)) = (io::pipe()?, UnixStream::pair()?);
+        let mut stderr_reader = socket.try_clone()?;
         rustix::io::ioctl_fionbio(&doorbell, true).map_err(io::Error::from)?;
         let relay = std::thread::Builder::new().name("guest".into()).spawn(move || {
             // Avoid `io::copy`, which holds the standard error lock while it waits.
@@ -101,10 +132,11 @@ impl WorkerPool {
             max_workers: max_workers()?,
             mailbox: Mailbox::open(&memory)?,
             memory: Arc::new(memory),
-            root_bytes,
+            files,
+            socket,
             requests: 0,
             doorbell,
-            pipes: Some([doorbell_writer, stderr_writer]),
+            pipes: Some([doorbell_writer.into(), stderr_writer.into()]),
             stderr_relay: Some(relay),
             activity: Arc::default(),
             checked_at: Instant::now(),
@@ -132,8 +164,15 @@ impl WorkerPool {
 
     fn spawn(&mut self) -> io::Result<()> {
         let [doorbell, stderr] = self.pipes.as_ref().ok_or(io::ErrorKind::BrokenPipe)?;
+        let parts = self.files.runner.image.parts.iter().chain(&self.files.root.parts);
+        let (fds, sizes): (Vec<_>, Vec<_>) = parts.map(|(file, len)| (file.as_fd(), len.to_string())).unzip();
+        let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&fds));
+        rustix::net::sendmsg(&self.socket, &[IoSlice::new(&[0])], &mut control, SendFlags::DONTWAIT)?;
         let child = Command::new("/proc/self/exe")
-            .args([GUEST_PROCESS_ARG, &self.children.len().to_string(), &self.root_bytes.to_string()])
+            .args([GUEST_PROCESS_ARG, &self.children.len().to_string()])
+            .args(sizes)
             .env_clear()
             .env("GLIBC_TUNABLES", TUNABLES)
             .stdin(doorbell.try_clone()?)

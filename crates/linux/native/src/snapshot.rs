@@ -1,21 +1,23 @@
-//! Snapshots of a running sandboxed process (a native workload): its raw memory, including the library OS heap, and its
-//! root image.
+//! Snapshots of a native workload: its raw memory, including the library OS heap, and the files that its workers map.
 //!
 //! ```text
-//! MACHINE   the machine config, and the ID of the build that can resume it
+//! MACHINE   the digest of the runner, and the machine config
+//! RUNNER    the runner, which only `pollux runner import` reads; absent with ROOT_ID
 //! ROOT      the root image; or ROOT_ID, its size and checksum, for a receiver that has the image
 //! MEMORY    for each non-zero page, ascending: its index in the memory file (u64) and 4,096 bytes
 //! ```
 //!
 //! Guest memory and the heap are read while the guest runs, using copy-on-write (`native::sys::memory` and
-//! `native::sys::heap`). A machine that has not started uses another format (`initial`).
+//! `native::sys::heap`). A machine that has not started has no `MEMORY` section.
 //!
 //! The host process treats pages as opaque bytes. A forged page can affect only the sandboxed guest process.
 
 use crate::config::MachineConfig;
-use crate::initial::InitialBuilder;
+use crate::image::{Image, anonymous_file};
 use crate::machine::{BuildError, NativeMachine};
-use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, ROOT, data_ranges, read_snapshot_pages};
+use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, data_ranges, read_snapshot_pages};
+use crate::process::WorkerFiles;
+use crate::runner::{MAX_RUNNER_BYTES, RunnerId, RunnerStore};
 use pollux_codec::crc::crc32c;
 use pollux_codec::snapshot::{
     ContainerError, HEADER_BYTES, Item, Reader, SECTION_HEADER_BYTES, SectionChecksum, header, section_header,
@@ -23,21 +25,26 @@ use pollux_codec::snapshot::{
 use pollux_machine::RestoreBuilder;
 use pollux_types::DiskRequest;
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 /// Section kinds.
-pub(crate) mod kind {
-    pub(crate) const CONFIG: u16 = 0x0111;
+mod kind {
     pub(super) const MACHINE: u16 = 0x0112;
-    pub(crate) const ROOT: u16 = 0x0103;
+    pub(super) const ROOT: u16 = 0x0103;
     pub(super) const MEMORY: u16 = 0x0113;
-    pub(crate) const ROOT_ID: u16 = 0x0114;
+    pub(super) const ROOT_ID: u16 = 0x0114;
+    pub(super) const RUNNER: u16 = 0x0115;
 }
-pub(crate) const V1: u16 = 1;
+
+/// Returns the version of a kind of section.
+const fn version_of(section: u16) -> u16 {
+    if section == kind::MACHINE { 2 } else { 1 }
+}
 
 /// Number of leading snapshot bytes that [`is_native`] needs.
 pub const PROBE_BYTES: usize = HEADER_BYTES + 2;
@@ -75,10 +82,6 @@ pub enum SnapshotError {
     Build(BuildError),
 }
 
-/// The error for a snapshot from another build or load address.
-pub(crate) const BUILD_MISMATCH: &str = "the workload was started by another build of Pollux, or a host does not allow disabling ASLR\n\
-     hint: run the same executable on both hosts, and allow the personality syscall";
-
 /// Size of a page with its index.
 const ENTRY_BYTES: usize = 8 + PAGE as usize;
 /// Approximate size of one write to the memory file.
@@ -87,19 +90,14 @@ const WRITE_BATCH_BYTES: usize = 256 << 10;
 /// Returns whether a snapshot that starts with `prefix` belongs to a native machine.
 #[must_use]
 pub fn is_native(prefix: &[u8]) -> bool {
-    starts_with(prefix, kind::CONFIG) || starts_with(prefix, kind::MACHINE)
-}
-
-fn starts_with(prefix: &[u8], section: u16) -> bool {
-    prefix.get(HEADER_BYTES..PROBE_BYTES) == Some(&section.to_le_bytes()[..])
+    prefix.get(HEADER_BYTES..PROBE_BYTES) == Some(&kind::MACHINE.to_le_bytes()[..])
 }
 
 /// The host-side state needed to resume a machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotMetadata {
+    pub(crate) runner: RunnerId,
     pub(crate) config: MachineConfig,
-    /// ID of the build that the memory belongs to.
-    pub(crate) build_id: u64,
     /// Outstanding disk requests.
     pub(crate) pending_requests: Vec<DiskRequest>,
     /// Covers the outputs that the guest process has already delivered.
@@ -107,52 +105,10 @@ pub(crate) struct SnapshotMetadata {
 }
 
 /// Reads the receiver's own copy of the root image. The error is the cause.
-pub type RootLoader = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
+pub type RootLoader = Box<dyn FnOnce() -> Result<Arc<Image>, String> + Send>;
 
-/// Loads the root image that a snapshot has omitted.
-pub(crate) fn load_root(loader: Option<RootLoader>) -> Result<Vec<u8>, SnapshotError> {
-    loader.ok_or(section_error(kind::ROOT))?().map_err(SnapshotError::LocalRoot)
-}
-
-/// Compares a root image with the content of a `ROOT_ID` section, which is the header of the omitted section.
-pub(crate) fn check_root(root: &SectionChecksum, id: &[u8]) -> Result<(), SnapshotError> {
-    match root.header(kind::ROOT, V1) == id {
-        true => Ok(()),
-        false => Err(SnapshotError::LocalRoot("it differs from the primary's".into())),
-    }
-}
-
-/// Encodes the `ROOT_ID` section that replaces the `ROOT` section with this header.
-pub(crate) fn root_id_section(root_header: &[u8; SECTION_HEADER_BYTES]) -> Vec<u8> {
-    let header = section_header(kind::ROOT_ID, V1, SECTION_HEADER_BYTES as u64, crc32c(root_header));
-    [header, *root_header].concat()
-}
-
-/// A position in the snapshot, for checksumming or streaming.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ReadCursor {
-    /// Offset in the root image.
-    RootImage(u64),
-    /// Index of a guest memory range, and the offset in it.
-    Memory(usize, u64),
-
-    End,
-}
-
-/// Streams a copy-on-write snapshot.
-pub(crate) struct SnapshotStream {
-    file: Arc<File>,
-    metadata: Vec<u8>,
-    root_bytes: u64,
-    omits_root: bool,
-    /// The memory that was allocated when the snapshot started.
-    ranges: Vec<Range<u64>>,
-
-    root_checksum: SectionChecksum,
-    memory_checksum: SectionChecksum,
-    checksum_cursor: ReadCursor,
-    /// The position up to which the snapshot has been streamed. `None` until the header has been emitted.
-    stream_cursor: Option<ReadCursor>,
+fn encode_section(kind: u16, content: &[u8]) -> Vec<u8> {
+    [&section_header(kind, version_of(kind), content.len() as u64, crc32c(content))[..], content].concat()
 }
 
 /// Appends a page with its index, unless it is all zeros.
@@ -163,135 +119,162 @@ fn append_page(out: &mut Vec<u8>, offset: u64, page: &[u8]) {
     }
 }
 
-impl SnapshotStream {
-    /// Starts a snapshot of `file`. The guest process must be paused and in copy-on-write mode. `root` is
-    /// the checksum of the root image.
-    pub(crate) fn new(
-        file: &Arc<File>,
-        metadata: &SnapshotMetadata,
-        root: &SectionChecksum,
-        omits_root: bool,
-    ) -> io::Result<Self> {
-        Ok(Self {
-            file: file.clone(),
-            metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
-            root_bytes: root.len(),
-            omits_root,
-            ranges: data_ranges(file, 0..HEAP + HEAP_BYTES),
-            checksum_cursor: ReadCursor::Memory(0, 0),
-            root_checksum: root.clone(),
-            memory_checksum: SectionChecksum::default(),
-            stream_cursor: None,
-        })
-    }
+/// A part of a snapshot that remains to be read.
+#[derive(Clone)]
+enum Part {
+    Bytes(Vec<u8>),
+    /// An image, from this offset on.
+    Image(Arc<Image>, u64),
+    /// These ranges of a memory file.
+    Memory(Arc<File>, VecDeque<Range<u64>>),
+}
 
-    /// Appends up to `max_pages` pages from `cursor` and returns the new cursor.
-    fn read_pages(&self, cursor: ReadCursor, max_pages: usize, out: &mut Vec<u8>) -> io::Result<ReadCursor> {
+impl Part {
+    /// Moves up to `max_pages` pages to `out`. Returns `false` if nothing was left.
+    fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
         let limit = (max_pages.max(1) as u64).saturating_mul(PAGE).min(CHUNK);
-        Ok(match cursor {
-            ReadCursor::RootImage(at) if at < self.root_bytes => {
-                let len = limit.min(self.root_bytes - at);
-                let start = out.len();
-                out.resize(start + len as usize, 0);
-                self.file.read_exact_at(&mut out[start..], ROOT + at)?;
-                ReadCursor::RootImage(at + len)
-            }
-            ReadCursor::RootImage(_) => ReadCursor::Memory(0, 0),
-            ReadCursor::Memory(index, done) => match self.ranges.get(index) {
-                Some(range) if range.start + done < range.end => {
-                    let at = range.start + done;
-                    let len = limit.min(range.end - at).min(CHUNK - at % CHUNK);
-                    let mut bytes = vec![0; len as usize];
-                    read_snapshot_pages(&self.file, at, &mut bytes)?;
-                    bytes
-                        .chunks(PAGE as usize)
-                        .zip((at..).step_by(PAGE as usize))
-                        .for_each(|(page, at)| append_page(out, at, page));
-                    ReadCursor::Memory(index, done + len)
+        match self {
+            Self::Bytes(bytes) if !bytes.is_empty() => out.append(bytes),
+            Self::Image(image, at) if *at < image.len() => *at += image.read(*at, limit, out)?,
+            Self::Memory(file, ranges) => {
+                let Some(Range { start, end }) = ranges.pop_front() else { return Ok(false) };
+                let len = limit.min(end - start).min(CHUNK - start % CHUNK);
+                let mut bytes = vec![0; len as usize];
+                read_snapshot_pages(file, start, &mut bytes)?;
+                let pages = bytes.chunks(PAGE as usize).zip((start..).step_by(PAGE as usize));
+                pages.for_each(|(page, at)| append_page(out, at, page));
+                if start + len < end {
+                    ranges.push_front(start + len..end);
                 }
-                Some(_) => ReadCursor::Memory(index + 1, 0),
-                None => ReadCursor::End,
-            },
-            ReadCursor::End => ReadCursor::End,
+            }
+            Self::Bytes(_) | Self::Image(..) => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// Streams a copy-on-write snapshot.
+pub(crate) struct SnapshotStream {
+    metadata: Vec<u8>,
+    files: WorkerFiles,
+    omits_files: bool,
+    /// The memory that was allocated when the snapshot started, and the part of it that is not in `memory_checksum`.
+    memory: Option<[Part; 2]>,
+    memory_checksum: SectionChecksum,
+    /// The total size in bytes, once all checksums are known. `parts` is empty until then.
+    size: Option<u64>,
+    parts: VecDeque<Part>,
+}
+
+impl SnapshotStream {
+    /// Starts a snapshot. `memory` is `None` if the machine has not started. Otherwise the workers must be paused and in
+    /// copy-on-write mode.
+    pub(crate) fn new(
+        metadata: &SnapshotMetadata,
+        files: &WorkerFiles,
+        memory: Option<Arc<File>>,
+        omits_files: bool,
+    ) -> io::Result<Self> {
+        let memory = memory.map(|file| Part::Memory(file.clone(), data_ranges(&file, 0..HEAP + HEAP_BYTES).into()));
+        Ok(Self {
+            metadata: postcard::to_allocvec(metadata).map_err(io::Error::other)?,
+            files: files.clone(),
+            omits_files,
+            memory: memory.map(|memory| [memory.clone(), memory]),
+            memory_checksum: SectionChecksum::default(),
+            size: None,
+            parts: VecDeque::new(),
         })
     }
 
     /// Checksums up to `max_pages` more pages. Returns the snapshot's total size once all pages are checksummed.
     pub(crate) fn compute_size(&mut self, max_pages: usize) -> io::Result<Option<u64>> {
-        let mut pages_read = 0;
-        let mut bytes = Vec::new();
-        while self.checksum_cursor != ReadCursor::End && pages_read < max_pages {
-            bytes.clear();
-            let next = self.read_pages(self.checksum_cursor, max_pages - pages_read, &mut bytes)?;
+        if self.size.is_some() {
+            return Ok(self.size);
+        }
+        let has_root = max_pages as u64 >= self.files.root.len() / PAGE || self.files.root.poll_checksum();
+        let (mut pages_read, mut bytes) = (0, Vec::new());
+        while let Some([_, rest]) = &mut self.memory
+            && rest.read(max_pages - pages_read, &mut bytes)?
+        {
             self.memory_checksum.add(&bytes);
             pages_read += bytes.len().div_ceil(PAGE as usize).max(1);
-            self.checksum_cursor = next;
+            if pages_read >= max_pages {
+                return Ok(None);
+            }
+            bytes.clear();
         }
-        let root_bytes = if self.omits_root { SECTION_HEADER_BYTES as u64 } else { self.root_checksum.len() };
-        let sections = [self.metadata.len() as u64, root_bytes, self.memory_checksum.len()];
-        let total = sections.iter().fold(HEADER_BYTES as u64, |total, len| total + SECTION_HEADER_BYTES as u64 + len);
-        Ok((self.checksum_cursor == ReadCursor::End).then_some(total))
+        match has_root {
+            true => self.size = Some(self.queue_parts()?),
+            // The caller polls, and the other thread may have inherited its single CPU.
+            false => std::thread::yield_now(),
+        }
+        Ok(self.size)
+    }
+
+    /// Fills `parts`, and returns their total size.
+    fn queue_parts(&mut self) -> io::Result<u64> {
+        let WorkerFiles { runner, root } = &self.files;
+        let (mut small, mut large) = (vec![encode_section(kind::MACHINE, &self.metadata)], Vec::new());
+        if self.omits_files {
+            small.push(encode_section(kind::ROOT_ID, &root_id(root)?));
+        } else {
+            large.push((kind::RUNNER, runner.image.checksum()?, Part::Image(runner.image.clone(), 0)));
+            large.push((kind::ROOT, root.checksum()?, Part::Image(root.clone(), 0)));
+        }
+        large.extend(self.memory.take().map(|[memory, _]| (kind::MEMORY, &self.memory_checksum, memory)));
+        let (count, small) = (small.len() + large.len(), small.concat());
+        let mut total = (HEADER_BYTES + small.len()) as u64;
+        for (kind, checksum, content) in large {
+            total += SECTION_HEADER_BYTES as u64 + checksum.len();
+            self.parts.extend([Part::Bytes(checksum.header(kind, version_of(kind)).into()), content]);
+        }
+        self.parts.push_front(Part::Bytes([&header(total, count as u32)[..], &small].concat()));
+        Ok(total)
     }
 
     /// Appends up to `max_pages` pages of the snapshot to `out`. Returns `false` at the end.
     pub(crate) fn read(&mut self, max_pages: usize, out: &mut Vec<u8>) -> io::Result<bool> {
-        let Some(total) = self.compute_size(usize::MAX)? else { return Ok(false) };
-        let Some(cursor) = self.stream_cursor else {
-            let mut metadata = SectionChecksum::default();
-            metadata.add(&self.metadata);
-            out.extend_from_slice(&header(total, 3));
-            out.extend_from_slice(&metadata.header(kind::MACHINE, V1));
-            out.extend_from_slice(&self.metadata);
-            let root_header = self.root_checksum.header(kind::ROOT, V1);
-            out.extend(if self.omits_root { root_id_section(&root_header) } else { root_header.into() });
-            self.stream_cursor = Some(ReadCursor::RootImage(if self.omits_root { self.root_bytes } else { 0 }));
-            return Ok(true);
-        };
-        let next = self.read_pages(cursor, max_pages, out)?;
-        if matches!((cursor, next), (ReadCursor::RootImage(_), ReadCursor::Memory(..))) {
-            out.extend_from_slice(&self.memory_checksum.header(kind::MEMORY, V1));
+        self.compute_size(usize::MAX)?;
+        while let Some(part) = self.parts.front_mut()
+            && !part.read(max_pages, out)?
+        {
+            self.parts.pop_front();
         }
-        self.stream_cursor = Some(next);
-        Ok(cursor != ReadCursor::End)
+        Ok(!self.parts.is_empty())
     }
 }
 
-/// Restores a native machine from a snapshot stream.
-pub struct NativeBuilder {
-    prefix: Vec<u8>,
-    state: BuilderState,
-    root_loader: Option<RootLoader>,
+/// Returns the content of a `ROOT_ID` section, which is the header of the omitted section.
+fn root_id(root: &Image) -> io::Result<[u8; SECTION_HEADER_BYTES]> {
+    Ok(root.checksum()?.header(kind::ROOT, version_of(kind::ROOT)))
 }
 
-enum BuilderState {
-    /// Too few bytes have arrived to detect the format.
-    Unknown,
-    Initial(InitialBuilder),
-    Memory(Box<MemoryBuilder>),
-    Failed,
+/// Finds the runner in a snapshot, and executes nothing.
+#[derive(Debug, Default)]
+pub struct RunnerExtractor {
+    reader: Reader,
+    is_in_runner: bool,
+    runner: Vec<u8>,
 }
 
-impl NativeBuilder {
-    #[must_use]
-    pub(crate) fn new() -> Self {
-        Self { prefix: Vec::new(), state: BuilderState::Unknown, root_loader: None }
-    }
-
-    /// Also accepts a snapshot without its root image ([`NativeMachine::omit_root_from_next_snapshot`]). `loader` is
-    /// called only for such a snapshot.
-    #[must_use]
-    pub fn with_local_root(self, loader: RootLoader) -> Self {
-        Self { root_loader: Some(loader), ..self }
-    }
-
-    fn detect_format(&mut self) -> Result<(), SnapshotError> {
-        self.state = BuilderState::Failed;
-        self.state = if starts_with(&self.prefix, kind::MACHINE) {
-            BuilderState::Memory(Box::new(MemoryBuilder::new(self.root_loader.take()).map_err(io_error)?))
-        } else {
-            BuilderState::Initial(InitialBuilder::new(self.root_loader.take()))
-        };
+impl RunnerExtractor {
+    /// Accepts the next bytes of the snapshot. Fails if a checksum is wrong.
+    pub fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
+        while let Some(item) = self.reader.next(&mut bytes)? {
+            match item {
+                Item::Begin { kind, len, .. } => self.is_in_runner = kind == kind::RUNNER && len <= MAX_RUNNER_BYTES,
+                Item::Content(content) if self.is_in_runner => self.runner.extend_from_slice(content),
+                Item::Content(_) | Item::End => {}
+            }
+        }
         Ok(())
+    }
+
+    /// Returns the runner's file, or `None` if the snapshot has none. Fails if the snapshot is incomplete.
+    pub fn finish(self) -> Result<Option<Vec<u8>>, SnapshotError> {
+        self.reader.finish()?;
+        Ok(Some(self.runner).filter(|runner| !runner.is_empty()))
     }
 }
 
@@ -299,68 +282,108 @@ fn io_error(error: io::Error) -> SnapshotError {
     SnapshotError::Build(BuildError::Process(error))
 }
 
-impl RestoreBuilder for NativeBuilder {
-    type Machine = NativeMachine;
-    type Error = SnapshotError;
-
-    fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let is_known = !matches!(self.state, BuilderState::Unknown);
-        if !is_known {
-            self.prefix.extend_from_slice(bytes);
-            if self.prefix.len() < PROBE_BYTES {
-                return Ok(());
-            }
-            self.detect_format()?;
-        }
-        let prefix = std::mem::take(&mut self.prefix);
-        let bytes = if is_known { bytes } else { &prefix };
-        match &mut self.state {
-            BuilderState::Initial(builder) => builder.push(bytes),
-            BuilderState::Memory(builder) => builder.push(bytes),
-            BuilderState::Unknown | BuilderState::Failed => Ok(()),
-        }
-    }
-
-    fn finish(mut self) -> Result<NativeMachine, SnapshotError> {
-        let prefix = std::mem::take(&mut self.prefix);
-        if matches!(self.state, BuilderState::Unknown) {
-            self.detect_format()?;
-        }
-        match self.state {
-            BuilderState::Initial(mut builder) => {
-                builder.push(&prefix)?;
-                builder.finish()
-            }
-            BuilderState::Memory(builder) => {
-                let (metadata, memory, root) = builder.into_parts()?;
-                NativeMachine::resume(metadata, memory, root).map_err(SnapshotError::Build)
-            }
-            BuilderState::Unknown | BuilderState::Failed => Err(section_error(kind::MACHINE)),
-        }
-    }
-}
-
-/// Returns whether `bytes` parse as a memory snapshot, without starting a machine.
-pub(crate) fn parses_as_snapshot(bytes: &[u8]) -> bool {
-    let Ok(mut builder) = MemoryBuilder::new(None) else { return false };
-    bytes.chunks(1000).try_for_each(|chunk| builder.push(chunk)).and_then(|()| builder.into_parts()).is_ok()
-}
-
 fn section_error(kind: u16) -> SnapshotError {
     SnapshotError::Section { kind }
 }
 
-/// Writes the pages of a snapshot to a new memory file as they arrive.
-struct MemoryBuilder {
+/// Returns whether `bytes` parse as a snapshot, without starting a machine.
+pub(crate) fn parses_as_snapshot(bytes: &[u8]) -> bool {
+    let mut builder = NativeBuilder::default();
+    let _ = RunnerExtractor::default().push(bytes);
+    bytes.chunks(1000).try_for_each(|chunk| builder.push(chunk)).and_then(|()| builder.into_parts()).is_ok()
+}
+
+/// Restores a native machine from a snapshot stream. It writes the pages to a new memory file as they arrive.
+#[derive(Default)]
+pub struct NativeBuilder {
     reader: Reader,
-    file: File,
-    metadata: Vec<u8>,
     /// Kind of the section being read.
     section: u16,
-    completed_sections: Vec<u16>,
-    root_checksum: SectionChecksum,
+    metadata: Vec<u8>,
+    /// Receives the `ROOT` section.
+    root_file: Option<File>,
     root_id: Vec<u8>,
     root_loader: Option<RootLoader>,
+    root: Option<Arc<Image>>,
+    memory: Option<MemoryBuilder>,
+}
+
+impl NativeBuilder {
+    /// Also accepts a snapshot without its root image ([`NativeMachine::omit_root_from_next_snapshot`]). `loader` is
+    /// called only for such a snapshot.
+    #[must_use]
+    pub fn with_local_root(self, loader: RootLoader) -> Self {
+        Self { root_loader: Some(loader), ..self }
+    }
+
+    fn begin_section(&mut self, kind: u16, found: u16) -> Result<(), SnapshotError> {
+        match kind {
+            kind::ROOT => self.root_file = Some(anonymous_file().map_err(io_error)?),
+            kind::MEMORY => self.memory = Some(MemoryBuilder::new().map_err(io_error)?),
+            kind::MACHINE | kind::RUNNER | kind::ROOT_ID => {}
+            _ => return Err(section_error(kind)),
+        }
+        self.section = kind;
+        let supported = version_of(kind);
+        if found == supported { Ok(()) } else { Err(SnapshotError::Version { kind, found, supported }) }
+    }
+
+    /// Returns the root image that the snapshot contains or names.
+    fn take_root(&mut self) -> Result<Arc<Image>, SnapshotError> {
+        if let Some(file) = self.root_file.take() {
+            return Image::map(file).map_err(io_error);
+        }
+        let root = self.root_loader.take().ok_or(section_error(kind::ROOT))?().map_err(SnapshotError::LocalRoot)?;
+        match root_id(&root).map_err(|error| SnapshotError::LocalRoot(error.to_string()))? == self.root_id[..] {
+            true => Ok(root),
+            false => Err(SnapshotError::LocalRoot("it differs from the primary's".into())),
+        }
+    }
+
+    /// Checks that the snapshot is complete, and returns its metadata, its root image and its memory file.
+    fn into_parts(self) -> Result<(SnapshotMetadata, Arc<Image>, Option<File>), SnapshotError> {
+        self.reader.finish()?;
+        let metadata = postcard::from_bytes(&self.metadata).map_err(|_| section_error(kind::MACHINE))?;
+        Ok((metadata, self.root.ok_or(section_error(kind::ROOT))?, self.memory.map(MemoryBuilder::finish).transpose()?))
+    }
+}
+
+impl RestoreBuilder for NativeBuilder {
+    type Machine = NativeMachine;
+    type Error = SnapshotError;
+
+    fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
+        while let Some(item) = self.reader.next(&mut bytes)? {
+            match item {
+                Item::Begin { kind, version, .. } => self.begin_section(kind, version)?,
+                Item::Content(content) => match (self.section, &mut self.root_file, &mut self.memory) {
+                    (kind::MACHINE, ..) => self.metadata.extend_from_slice(content),
+                    (kind::ROOT, Some(file), _) => file.write_all(content).map_err(io_error)?,
+                    (kind::ROOT_ID, ..) => self.root_id.extend_from_slice(content),
+                    (kind::MEMORY, _, Some(memory)) => memory.write_pages(content)?,
+                    _ => {}
+                },
+                Item::End if matches!(self.section, kind::ROOT | kind::ROOT_ID) => self.root = Some(self.take_root()?),
+                Item::End => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<NativeMachine, SnapshotError> {
+        let (metadata, root, memory) = self.into_parts()?;
+        let runner = RunnerStore::get().load(metadata.runner).map_err(|error| SnapshotError::Build(error.into()))?;
+        let machine = match memory {
+            Some(memory) => NativeMachine::resume(metadata, memory, WorkerFiles { runner, root }),
+            None => NativeMachine::create(metadata.config, WorkerFiles { runner, root }, None),
+        };
+        machine.map_err(SnapshotError::Build)
+    }
+}
+
+/// Receives the `MEMORY` section.
+struct MemoryBuilder {
+    file: File,
     /// A partially received page entry.
     entry: Vec<u8>,
     /// File offset and data of buffered consecutive pages.
@@ -368,48 +391,8 @@ struct MemoryBuilder {
 }
 
 impl MemoryBuilder {
-    fn new(root_loader: Option<RootLoader>) -> io::Result<Self> {
-        Ok(Self {
-            reader: Reader::default(),
-            file: memory_file::create()?,
-            metadata: Vec::new(),
-            section: 0,
-            completed_sections: Vec::new(),
-            root_checksum: SectionChecksum::default(),
-            root_id: Vec::new(),
-            root_loader,
-            entry: Vec::new(),
-            write_batch: (0, Vec::new()),
-        })
-    }
-
-    fn push(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotError> {
-        while let Some(item) = self.reader.next(&mut bytes)? {
-            match item {
-                Item::Begin { kind, version: V1, .. } => self.section = kind,
-                Item::Begin { kind, .. } => return Err(section_error(kind)),
-                Item::Content(content) => match self.section {
-                    kind::MACHINE => self.metadata.extend_from_slice(content),
-                    kind::ROOT => {
-                        self.file.write_all_at(content, ROOT + self.root_checksum.len()).map_err(io_error)?;
-                        self.root_checksum.add(content);
-                    }
-                    kind::ROOT_ID => self.root_id.extend_from_slice(content),
-                    kind::MEMORY => self.write_pages(content)?,
-                    other => return Err(section_error(other)),
-                },
-                Item::End if self.section == kind::ROOT_ID => {
-                    let root = load_root(self.root_loader.take())?;
-                    self.root_checksum = SectionChecksum::default();
-                    self.root_checksum.add(&root);
-                    check_root(&self.root_checksum, &self.root_id)?;
-                    self.file.write_all_at(&root, ROOT).map_err(io_error)?;
-                    self.completed_sections.push(kind::ROOT);
-                }
-                Item::End => self.completed_sections.push(self.section),
-            }
-        }
-        Ok(())
+    fn new() -> io::Result<Self> {
+        Ok(Self { file: memory_file::create()?, entry: Vec::new(), write_batch: (0, Vec::new()) })
     }
 
     fn write_pages(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
@@ -437,22 +420,9 @@ impl MemoryBuilder {
         Ok(())
     }
 
-    /// Checks that the snapshot is complete and returns its parts.
-    fn into_parts(self) -> Result<(SnapshotMetadata, File, SectionChecksum), SnapshotError> {
-        self.reader.finish()?;
+    fn finish(self) -> Result<File, SnapshotError> {
         self.file.write_all_at(&self.write_batch.1, self.write_batch.0).map_err(io_error)?;
-        for kind in [kind::MACHINE, kind::ROOT, kind::MEMORY] {
-            if !self.completed_sections.contains(&kind) {
-                return Err(section_error(kind));
-            }
-        }
-        if !self.entry.is_empty() {
-            return Err(section_error(kind::MEMORY));
-        }
-        // The checksum matched, so a decoding failure means that another build wrote it.
-        let metadata = postcard::from_bytes(&self.metadata)
-            .map_err(|_| SnapshotError::Build(BuildError::Rejected(BUILD_MISMATCH.into())))?;
-        Ok((metadata, self.file, self.root_checksum))
+        if self.entry.is_empty() { Ok(self.file) } else { Err(section_error(kind::MEMORY)) }
     }
 }
 
@@ -462,11 +432,11 @@ mod tests {
 
     #[test]
     fn omitted_root_is_accepted_only_if_the_local_one_is_the_same() {
-        let id = section_header(kind::ROOT, V1, 4, crc32c(b"root"));
-        let snapshot = pollux_codec::snapshot::encode([(kind::ROOT_ID, V1, &id[..])]);
+        let id = section_header(kind::ROOT, 1, 4, crc32c(b"root"));
+        let snapshot = pollux_codec::snapshot::encode([(kind::ROOT_ID, 1, &id[..])]);
         let push = |local: Option<&'static [u8]>| {
-            let loader = local.map(|bytes| Box::new(|| Ok(bytes.to_vec())) as RootLoader);
-            MemoryBuilder::new(loader).expect("create the builder").push(&snapshot)
+            let loader = |bytes| Box::new(move || Image::copy(bytes).map_err(|error| error.to_string())) as RootLoader;
+            NativeBuilder { root_loader: local.map(loader), ..NativeBuilder::default() }.push(&snapshot)
         };
         assert!(push(Some(b"root")).is_ok());
         assert!(matches!(push(Some(b"boot")), Err(SnapshotError::LocalRoot(_))));
@@ -474,11 +444,9 @@ mod tests {
     }
 
     #[test]
-    fn other_build_is_rejected() {
-        let sections = [(kind::MACHINE, V1, &[0xff; 9][..]), (kind::ROOT, V1, &[]), (kind::MEMORY, V1, &[])];
-        let mut builder = MemoryBuilder::new(None).expect("create the builder");
-        builder.push(&pollux_codec::snapshot::encode(sections)).expect("accept a valid container");
-        let error = builder.into_parts().expect_err("reject unknown metadata").to_string();
-        assert!(error.contains("another build"), "{error}");
+    fn other_version_is_rejected() {
+        let result =
+            NativeBuilder::default().push(&pollux_codec::snapshot::encode([(kind::MACHINE, 1, &[0xff; 9][..])]));
+        assert!(matches!(result, Err(SnapshotError::Version { kind: kind::MACHINE, found: 1, .. })), "{result:?}");
     }
 }

@@ -154,7 +154,7 @@ pub struct Native {
     pub workdir: Option<String>,
     /// The host name that the program sees, of at most 64 characters. The default is the workload's name.
     pub hostname: Option<String>,
-    /// A machine snapshot to resume, from the same build of Pollux. It excludes the keys that describe the program.
+    /// A machine snapshot to resume, whose runner the host must have. It excludes the keys that describe the program.
     /// Under a daemon, such a workload cannot be started a second time.
     #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,

@@ -143,6 +143,7 @@ impl SimCluster {
         let network_fault =
             (sim_host.is_network_down && state.may_become_primary()).then_some(ReplicaFault::NetworkDown);
         ReplicaReport {
+            runner: None,
             number: directory.number,
             address: process.and_then(|_| address(name)),
             exit: directory.exit,

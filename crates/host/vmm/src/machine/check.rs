@@ -181,5 +181,5 @@ pub fn check(spec: &Spec) -> Result<Report> {
     let Machine::Native(native) = &spec.machine else {
         bail!("cannot check {}: it is not a native workload", spec.name)
     };
-    check_config(&super::native::libos_config(native, spec, &[])?)
+    check_config(&super::native::libos_config(native, spec, &[])?.0)
 }

@@ -7,13 +7,15 @@ use pollux_api::Spec;
 use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
-use pollux_native::{LogReaders, ProgressProbe};
+use pollux_native::runner::RunnerStore;
+use pollux_native::{Image, LogReaders, ProgressProbe};
 use pollux_types::{ConsoleId, SlotId};
 use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
 use std::fs::File;
+use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 const MAX_BOOT_FILE_BYTES: u64 = 4 << 30;
@@ -37,6 +39,11 @@ pub trait HostedMachine: CowSnapshot + Any {
     /// the replication loop. `readers` is `None` on a backup. Returns whether it has more such work.
     fn poll_host(&mut self, _io: &mut SystemIo, _readers: Option<LogReaders>) -> bool {
         false
+    }
+
+    /// Returns the digest of the machine's runner in hexadecimal, if it has one.
+    fn runner(&self) -> Option<String> {
+        None
     }
 
     /// Returns a probe for stalls, if the guest runs in a process of its own.
@@ -106,14 +113,30 @@ impl RestoreBuilder for AnyBuilder {
     }
 }
 
-/// Reads a boot file and locks it until the process exits, so that `pollux image rm` keeps it for the next start.
-pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> {
+/// Locks a boot file until the process exits, so that `pollux image rm` keeps it for the next start.
+fn keep_locked(file: File) {
     static LOCKED: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    let (bytes, file) = read_and_keep_open(path, description, MAX_BOOT_FILE_BYTES)?;
     // Ignore errors: the file system may not support locks.
     let _ = flock(&file, FlockOperation::NonBlockingLockShared);
     LOCKED.lock().unwrap_or_else(PoisonError::into_inner).push(file);
+}
+
+/// Reads and locks a boot file.
+pub(super) fn read_boot_file(path: &Path, description: &str) -> Result<Vec<u8>> {
+    let (bytes, file) = read_and_keep_open(path, description, MAX_BOOT_FILE_BYTES)?;
+    keep_locked(file);
     Ok(bytes)
+}
+
+/// Opens and locks a boot file. One in the daemon's directory or in the user's image cache never changes, and is mapped.
+/// Any other is copied, because its owner may overwrite it while the workload runs.
+pub(super) fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Image>> {
+    let (file, len) = pollux_io::files::open(path, description, MAX_BOOT_FILE_BYTES)?;
+    let stores = [RunnerStore::get().host_dir(), &pollux_image::default_cache()].map(Path::canonicalize);
+    let is_stored = path.canonicalize().is_ok_and(|path| stores.iter().flatten().any(|store| path.starts_with(store)));
+    let image = if is_stored { file.try_clone().and_then(Image::map) } else { Image::copy((&file).take(len)) };
+    keep_locked(file);
+    image.with_context(|| format!("cannot read the {description} {}", path.display()))
 }
 
 /// Writes a boot file into the export `directory`, and returns its relative path.

@@ -10,7 +10,6 @@ mod orbit;
 mod riscv;
 
 pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
-pub use native::serve_if_runner;
 
 use anyhow::{Context, Result};
 use pollux_api::Spec;

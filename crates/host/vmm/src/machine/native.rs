@@ -1,8 +1,8 @@
 //! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, read_boot_file, rng_seed,
-    snapshot_mismatch, write_boot_file,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, open_boot_image, read_boot_file,
+    rng_seed, snapshot_mismatch, write_boot_file,
 };
 use crate::host_io::SystemIo;
 use crate::orbit::Runner;
@@ -14,7 +14,7 @@ use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig};
 use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
-use pollux_native::{EventFds, LogReaders, NativeMachine, ProgressProbe};
+use pollux_native::{EventFds, Image, LogReaders, NativeMachine, ProgressProbe};
 use pollux_storage::volume;
 use pollux_types::{ConsoleId, Input, SlotId};
 use std::io::IsTerminal;
@@ -31,12 +31,6 @@ const JVM_OPTIONS: &str = "JAVA_TOOL_OPTIONS";
 const MAX_SECRET_BYTES: u64 = 1 << 20;
 /// A computation of at least this length without a syscall is reported at exit.
 const LONG_COMPUTATION: Duration = Duration::from_millis(200);
-
-/// Runs the guest if this process is a native workload's runner, a second process of the same executable. `main` must
-/// call this first; in the runner it does not return.
-pub fn serve_if_runner() {
-    pollux_native::run_if_guest_process();
-}
 
 impl MachineFactory for Native {
     fn create_disks(&self) -> Result<()> {
@@ -60,7 +54,10 @@ impl MachineFactory for Native {
         };
         let mut machine = match &self.snapshot {
             Some(path) => restore(path, spec, disk_bytes)?,
-            None => NativeMachine::new(libos_config(self, spec, disk_bytes)?, model)?,
+            None => {
+                let (config, root) = libos_config(self, spec, disk_bytes)?;
+                NativeMachine::new(config, root, model)?
+            }
         };
         if self.trace {
             machine.trace(true);
@@ -90,7 +87,7 @@ impl MachineFactory for Native {
                 Some(link_file(archive, directory, "rootfs.tar")?)
             }
             None if self.entrypoint.is_empty() && self.command.is_empty() => None,
-            _ => Some(write_boot_file(directory, "rootfs.tar", &read_rootfs(&mut copy)?)?),
+            _ => Some(write_boot_file(directory, "rootfs.tar", (*open_rootfs(&mut copy)?).as_ref())?),
         };
         copy.overlay = match &self.overlay {
             Some(path) if path.is_absolute() && path.is_dir() => {
@@ -159,10 +156,10 @@ fn create_volume(volume: &Volume, image: &Path) -> Result<()> {
 }
 
 /// Returns the root file system as a tar archive. Without `rootfs`, sets the program to its absolute path on the host.
-fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
+fn open_rootfs(native: &mut Native) -> Result<Arc<Image>> {
     match &native.rootfs {
-        Some(path) if path.is_dir() => Ok(rootfs::pack_directory(path)?),
-        Some(path) => read_boot_file(path, "root file system"),
+        Some(path) if path.is_dir() => Ok(Image::copy(&rootfs::pack_directory(path)?[..])?),
+        Some(path) => open_boot_image(path, "root file system"),
         None => {
             let program = native.entrypoint.iter_mut().chain(&mut native.command).next().context(NO_PROGRAM)?;
             let path = find_program(program).with_context(|| {
@@ -172,23 +169,26 @@ fn read_rootfs(native: &mut Native) -> Result<Vec<u8>> {
                 )
             })?;
             *program = path.to_str().context("the program's path is not UTF-8")?.into();
-            Ok(rootfs::pack_program(&path)?)
+            Ok(Image::copy(&rootfs::pack_program(&path)?[..])?)
         }
     }
 }
 
 /// Returns the root file system with the overlay and the secrets. Every host that has the same boot files gets the same bytes.
-fn root_image(native: &mut Native) -> Result<Vec<u8>> {
-    let mut root = read_rootfs(native)?;
+fn root_image(native: &mut Native) -> Result<Arc<Image>> {
+    let mut root = open_rootfs(native)?;
     if let Some(path) = &native.overlay {
         let overlay = if path.is_dir() { rootfs::pack_directory(path)? } else { read_boot_file(path, "overlay")? };
-        root = rootfs::apply_overlay(&root, &overlay)
+        let merged = rootfs::apply_overlay((*root).as_ref(), &overlay)
             .with_context(|| format!("cannot use the overlay {}", path.display()))?;
+        root = Image::copy(&merged[..])?;
     }
     if !native.secrets.is_empty() {
         let file = |secret: &Secret| Ok((Path::new(Secret::DIRECTORY).join(&secret.name), read_secret(secret)?));
         let files = native.secrets.iter().map(file).collect::<Result<Vec<_>>>()?;
-        rootfs::append_files(&mut root, &files).context("cannot add the secrets to the root file system")?;
+        root = rootfs::tail_with_files((*root).as_ref(), &files)
+            .and_then(|(end, tail)| root.with_tail(end, &tail))
+            .context("cannot add the secrets to the root file system")?;
     }
     Ok(root)
 }
@@ -204,11 +204,11 @@ fn find_program(name: &str) -> Option<PathBuf> {
 
 const NO_PROGRAM: &str = "no program to run\nhint: name one after `--`, or as `command` in the specification";
 
-/// Builds the configuration of the library OS. The specification overrides the image configuration.
-pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<LibosConfig> {
+/// Builds the configuration of the library OS, and its root image. The specification overrides the image configuration.
+pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> Result<(LibosConfig, Arc<Image>)> {
     let mut native = native.clone();
     let root = root_image(&mut native)?;
-    let image = ImageConfig::from_archive(&root);
+    let image = ImageConfig::from_archive((*root).as_ref());
     let args = argv(&native, &image);
     ensure!(!args.is_empty(), NO_PROGRAM);
     let hostname = native.hostname.unwrap_or_else(|| spec.name.clone());
@@ -216,7 +216,7 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     // The entry points of some images rely on it.
     env.extend(native.image.as_ref().map(|_| format!("HOSTNAME={hostname}")));
     image.env.into_iter().chain(native.env).for_each(|entry| set_variable(&mut env, entry));
-    if pollux_image::has_file(&root, JVM_LIBRARY) {
+    if pollux_image::has_file((*root).as_ref(), JVM_LIBRARY) {
         configure_jvm(&mut env);
     }
     let volumes = (0..=SlotId::MAX).zip(native.volumes.iter().zip(disk_bytes)).map(|(slot, (volume, bytes))| {
@@ -224,8 +224,8 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
     });
     let nic = |mac| NicConfig { slot: disk_bytes.len() as SlotId, mac, address: None };
     let is_on_stdio = matches!(spec.console, None | Some(Console::Stdio));
-    Ok(LibosConfig {
-        root: Arc::new(root),
+    let config = LibosConfig {
+        root: root.clone(),
         args: args.into_iter().map(String::into_bytes).collect(),
         env: env.into_iter().map(String::into_bytes).collect(),
         working_dir: native.workdir.unwrap_or(image.workdir).into_bytes(),
@@ -242,7 +242,8 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
             .map(|(index, net)| nic(net.mac(&spec.name, index))),
         is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         volumes: volumes.collect(),
-    })
+    };
+    Ok((config, root))
 }
 
 /// Combines entry point and command as Docker does: a new entry point also drops the image's command.
@@ -299,6 +300,10 @@ impl HostedMachine for NativeMachine {
             self.receive_reply(&reply);
         }
         self.take_reply().map(|bytes| io.send_to_all(&WireMessage::MachineReply { bytes })).is_some()
+    }
+
+    fn runner(&self) -> Option<String> {
+        Some(Self::runner(self).to_string())
     }
 
     fn progress_probe(&self) -> Option<ProgressProbe> {

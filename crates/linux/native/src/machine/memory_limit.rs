@@ -19,10 +19,10 @@ impl NativeMachine {
             bytes.min(self.libos_config.max_memory.saturating_mul(4).saturating_add(4 * BASE_STATE_BYTES));
     }
 
-    /// Returns the memory that programs use, not counting the root image and the library OS.
+    /// Returns the memory that programs use, not counting the library OS.
     fn used_bytes(&self) -> u64 {
         let allocated = self.pool.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        allocated.saturating_sub(self.root.len() + self.pool.mailbox.used_bytes()).saturating_sub(self.system_bytes)
+        allocated.saturating_sub(self.pool.mailbox.used_bytes()).saturating_sub(self.system_bytes)
     }
 
     /// Returns the measurement that the guest waits for, if any.

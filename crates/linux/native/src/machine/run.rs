@@ -134,7 +134,7 @@ impl NativeMachine {
     /// Sends the queued inputs, and lets the guest run up to step `until`.
     pub(super) fn start_run(&mut self, mut until: Icount) {
         self.finish_run();
-        self.mark_started();
+        self.is_unstarted = false;
         let started = Instant::now();
         if self.report.computation.is_some() && self.has_counter_change(started) {
             until = until.min(self.steps.after(1));

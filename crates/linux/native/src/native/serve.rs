@@ -4,20 +4,16 @@
 //! All machine state is in the memory file, once the CPU's vector registers have been saved there. A copy of the file
 //! is therefore a copy of the machine.
 
-use crate::ipc::{GuestRequest, GuestResponse, dup_as_file};
+use crate::ipc::{GuestRequest, GuestResponse};
 use crate::mailbox::{self, Mailbox, StopCause, Word, WorkerState};
 use crate::native::core::{BackgroundThread, Core, RunEnd};
 use crate::native::cpu::Cpu;
 use crate::native::sys::heap::{self, with_machine_heap};
-use crate::native::sys::memory::{self, MappedRootImage, is_guest_range_free};
-use crate::native::sys::program::{build_id, disable_aslr};
-use crate::native::sys::{enter, sandbox, vectors};
+use crate::native::sys::memory::{self, MappedRootImage};
+use crate::native::sys::{enter, launcher, sandbox, vectors};
 use crate::native::{code, platform};
-use crate::snapshot::BUILD_MISMATCH;
-use crate::sys::{SchedulingHint, set_scheduling_hint};
 use pollux_libos::AddressSpaceId;
 use pollux_types::Input;
-use std::ffi::OsString;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -27,8 +23,6 @@ const CORRUPT: &str = "the snapshot is corrupt\nhint: create the snapshot again"
 struct Worker {
     index: usize,
     mailbox: Mailbox,
-    /// Other workers would load the executable at the same address, so that they can use the heap.
-    has_fixed_address: bool,
     /// The snapshot for which this process has write-protected the heap, or 0.
     snapshot: u32,
 }
@@ -41,14 +35,22 @@ enum Release {
     Pass(usize, Option<Box<BackgroundThread>>),
 }
 
+/// The `main` function of the runner. Its arguments are the worker's index and the size of the root image.
+pub fn runner_main() -> ! {
+    // The linker drops a section to which nothing refers.
+    std::hint::black_box(&launcher::VERSION);
+    match std::env::args().skip(1).map(|arg| arg.parse()).collect::<Vec<_>>()[..] {
+        [Ok(index), Ok(root_bytes)] => _ = serve(index, root_bytes).inspect_err(|error| eprintln!("runner: {error}")),
+        _ => eprintln!("cannot start the runner: only pollux can load it"),
+    }
+    std::process::exit(1)
+}
+
 /// Runs the worker `index`. Returns only after an error.
-pub(crate) fn serve(args: &[OsString], index: usize, root_bytes: u64) -> io::Result<()> {
-    let has_fixed_address = disable_aslr(args);
-    // The host thread must get to its wait before a worker runs, or no input can wake it.
-    set_scheduling_hint(SchedulingHint::Batch);
-    let file = memory::set_file(dup_as_file(io::stdout())?);
-    let mut worker = Worker { index, mailbox: Mailbox::open(file)?, has_fixed_address, snapshot: 0 };
-    let root = map_memory(file, root_bytes);
+fn serve(index: usize, root_bytes: usize) -> io::Result<()> {
+    let file = memory::file();
+    let mut worker = Worker { index, mailbox: Mailbox::open(file)?, snapshot: 0 };
+    let root = map_memory(file).map(|()| MappedRootImage::new(root_bytes));
     if index == 0 {
         worker.wait_for_token();
         let request = worker.receive()?;
@@ -143,8 +145,7 @@ impl Worker {
                     }
                 }
                 RunEnd::Stop(reason) => {
-                    let (next, mut report) = (with_machine_heap(|| core.next_worker()), core.report(reason));
-                    report.needs_worker &= self.has_fixed_address;
+                    let (next, report) = (with_machine_heap(|| core.next_worker()), core.report(reason));
                     return Ok(Release::Respond(GuestResponse::Ran(report), next));
                 }
             }
@@ -166,7 +167,7 @@ impl Worker {
         let apply =
             |core: &mut Core, inputs: &[Input]| with_machine_heap(|| inputs.iter().for_each(|it| core.apply(it)));
         Ok(Some(match request {
-            GuestRequest::Create { .. } | GuestRequest::Resume { .. } => {
+            GuestRequest::Create { .. } | GuestRequest::Resume => {
                 return Err(io::Error::other("received a request to create a second machine"));
             }
             GuestRequest::Run { inputs, options } => {
@@ -183,7 +184,7 @@ impl Worker {
                 apply(core, &inputs);
                 with_machine_heap(|| core.begin_snapshot());
                 self.set_snapshot(self.mailbox.get(Word::Requests).max(1));
-                GuestResponse::SnapshotStarted { build_id: build_id() }
+                GuestResponse::Done
             }
             GuestRequest::FindCounterSite => GuestResponse::CounterSite(with_machine_heap(|| core.find_counter_site())),
             GuestRequest::DirtyRanges { shared_only, max_bytes } => {
@@ -234,7 +235,7 @@ impl Worker {
                 })?;
                 Ok(GuestResponse::Created { cpu: cpu.encode() })
             }
-            GuestRequest::Resume { build_id: expected } if expected == build_id() => {
+            GuestRequest::Resume => {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
                 self.confine_for(core.cpu(), &host)?;
                 with_machine_heap(|| core.resume());
@@ -245,7 +246,6 @@ impl Worker {
                     console_space: core.os_mut().console_input_space() as u64,
                 })
             }
-            GuestRequest::Resume { .. } => Err(BUILD_MISMATCH.into()),
             _ => Err("received a request before the machine was created".into()),
         }
     }
@@ -268,16 +268,10 @@ fn with_context(context: &'static str) -> impl Fn(io::Error) -> String {
     move |error| format!("{context}: {error}")
 }
 
-/// Maps the heap, the stubs and the root image at their fixed addresses.
-fn map_memory(file: &std::fs::File, root_bytes: u64) -> Result<MappedRootImage, String> {
-    if !is_guest_range_free().map_err(with_context("cannot read the process's memory map"))? {
-        return Err(
-            "the guest address range is already in use\nhint: start Pollux without `ulimit -s unlimited`".into()
-        );
-    }
+/// Maps the heap and the stubs at their fixed addresses.
+fn map_memory(file: &std::fs::File) -> Result<(), String> {
     heap::map(file).map_err(with_context("cannot map the library OS heap"))?;
-    platform::map_stubs().map_err(with_context("cannot map the syscall stubs"))?;
-    MappedRootImage::new(file, root_bytes).map_err(with_context("cannot map the root image"))
+    platform::map_stubs().map_err(with_context("cannot map the syscall stubs"))
 }
 
 fn enter_sandbox() -> Result<(), String> {

@@ -1,5 +1,6 @@
 //! The `unsafe` code that the host process runs too.
 
+pub(crate) mod file_mapping;
 pub(crate) mod shared_memory;
 
 use std::time::Duration;

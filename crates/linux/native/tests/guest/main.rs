@@ -9,11 +9,10 @@ mod replication;
 
 use pollux_libos::LibosConfig;
 use pollux_machine::{HeapMemory, Machine, Preempt, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason};
-use pollux_native::{CpuModel, NativeMachine};
+use pollux_native::{CpuModel, Image, NativeMachine};
 use pollux_types::{ClockRate, Digest, Icount, Input, Output};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::sync::Arc;
 
 const END: Icount = Icount(u64::MAX);
 
@@ -62,8 +61,9 @@ fn compile(directory: &Path, source: &str, flags: &[&str]) -> PathBuf {
 fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
     let program = std::fs::read(program).expect("read the compiled program");
     let root = [tar::entry("work/", b'5', "", &[]), tar::entry("program", b'0', "", &program)].concat();
+    let root = Image::copy(&root[..]).expect("copy the root image");
     let libos_config = LibosConfig {
-        root: Arc::new(root),
+        root: root.clone(),
         args: ["/program"].iter().chain(args).map(|arg| arg.as_bytes().to_vec()).collect(),
         env: Vec::new(),
         working_dir: b"/work".to_vec(),
@@ -76,7 +76,7 @@ fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
         is_terminal: false,
         volumes: Vec::new(),
     };
-    NativeMachine::new(libos_config, CpuModel::Host).expect("create the machine")
+    NativeMachine::new(libos_config, root, CpuModel::Host).expect("create the machine")
 }
 
 /// Runs to `end`, at most `steps` at a time. Returns the console output, and the exit status if the workload has exited.
@@ -179,6 +179,8 @@ fn main() -> ExitCode {
             && (filters.is_empty() || filters.iter().any(|filter| name.contains(filter)))
     };
     let directory = tempfile::tempdir().expect("create a temporary directory");
+    #[cfg(target_arch = "x86_64")]
+    pollux_native::runner::RunnerStore::init(pollux_embed::runner!(), directory.path().into());
     let (mut passed, mut failed) = (0, 0);
     for (name, test) in TESTS.iter().filter(|(name, _)| is_selected(name)) {
         if has_option("--list") {

@@ -1,13 +1,13 @@
 //! The library OS heap, which lives in the memory file at a fixed address.
 //!
 //! All library OS state, including TCP connections and files, can thus be copied as raw bytes and used by another
-//! process of the same build. No serialization is needed. Rust allocates from this heap inside [`with_machine_heap`],
+//! process with the same runner. No serialization is needed. Rust allocates from this heap inside [`with_machine_heap`],
 //! and from the system allocator otherwise.
 //!
 //! All workers map the heap, and only the one that holds the token uses it. It never points into the system allocator's memory. Its pointers to code and
-//! constants are valid in any process with the same [`build_id`](super::program::build_id).
+//! constants are valid in any process with the same runner, because the launcher maps that at a fixed address.
 
-use crate::memory_file::{self, CHUNK, HEAP_BYTES, PRESERVED, PRESERVED_FLAGS};
+use crate::memory_file::{self, CHUNK, HEAP_ADDRESS, HEAP_BYTES, PRESERVED, PRESERVED_FLAGS};
 use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -18,7 +18,7 @@ use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The heap's address range: above guest memory and below the host kernel's mappings.
-const HEAP: Range<usize> = 0x6000_0000_0000..0x6000_0000_0000 + HEAP_BYTES as usize;
+const HEAP: Range<usize> = HEAP_ADDRESS as usize..(HEAP_ADDRESS + HEAP_BYTES) as usize;
 
 /// Size of the slabs that new blocks are carved from.
 const SLAB_BYTES: usize = 64 << 10;
@@ -140,7 +140,7 @@ pub(crate) fn high_water_mark() -> u64 {
 
 /// Returns the root object, which this process or another has stored.
 ///
-/// The caller must have compared build IDs (`program`) and must request the stored type. A forged heap gains no more
+/// The caller must request the stored type. A forged heap gains no more
 /// than guest code already has, because the process is sandboxed (`sandbox`).
 pub(crate) fn root<T>() -> Option<&'static mut T> {
     // SAFETY: as for `set_root`.
@@ -148,7 +148,7 @@ pub(crate) fn root<T>() -> Option<&'static mut T> {
     let is_present = HEAP.contains(&addr)
         && HEAP.contains(&addr.saturating_add(size_of::<T>()))
         && addr.is_multiple_of(align_of::<T>());
-    // SAFETY: the same build stored a `T` there. A worker takes the reference when it gets the token, and drops it
+    // SAFETY: the same runner stored a `T` there. A worker takes the reference when it gets the token, and drops it
     // before it passes the token on.
     is_present.then(|| unsafe { &mut *with_exposed_provenance_mut::<T>(addr) })
 }

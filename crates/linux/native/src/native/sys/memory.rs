@@ -22,19 +22,11 @@ pub(crate) const LOW_STUBS: Range<u64> = 0x6_0000..0x10_0000;
 /// Syscall stubs within jump range of shared libraries.
 pub(crate) const HIGH_STUBS: Range<u64> = GUEST.end..GUEST.end + 0xa_0000;
 
-/// Address of the root image. It is fixed because the library OS heap points to it.
-const ROOT: usize = 0x6800_0000_0000;
-
-/// The memory file of this process. Each worker has its own descriptor.
-static FILE: OnceLock<File> = OnceLock::new();
-
-/// Sets the memory file. Call it once per process, before any other function of this module.
-pub(crate) fn set_file(file: File) -> &'static File {
-    FILE.get_or_init(|| file)
-}
-
-fn file() -> &'static File {
-    FILE.get().expect("a worker opens the memory file when it starts")
+/// Returns the memory file, which is a worker's standard output.
+pub(crate) fn file() -> &'static File {
+    static FILE: OnceLock<File> = OnceLock::new();
+    // SAFETY: the descriptor is open, and a static is never dropped.
+    FILE.get_or_init(|| unsafe { rustix::stdio::take_stdout() }.into())
 }
 
 /// The memory file, with the state of a snapshot.
@@ -268,20 +260,11 @@ pub(crate) fn write(addr: u64, from: &[u8]) {
 pub(crate) struct MappedRootImage(&'static [u8]);
 
 impl MappedRootImage {
-    /// Maps the root image from the memory file. Call it once per process.
-    pub(crate) fn new(file: &File, bytes: u64) -> io::Result<Self> {
-        let len = usize::try_from(bytes).map_err(io::Error::other)?;
-        if len == 0 {
-            return Ok(Self(&[]));
-        }
-        let (addr, mode) = (std::ptr::with_exposed_provenance_mut(ROOT), MapFlags::SHARED | MapFlags::FIXED_NOREPLACE);
-        // SAFETY: `FIXED_NOREPLACE` fails if the range is in use. The mapping is never removed, and the host
-        // process has finished writing this part of the file.
-        let bytes = unsafe {
-            let addr = rustix::mm::mmap(addr, len, ProtFlags::READ, mode, file, memory_file::ROOT)?;
-            std::slice::from_raw_parts(addr.cast::<u8>(), len)
-        };
-        Ok(Self(bytes))
+    /// Returns the root image that the launcher has mapped. `bytes` must be the size that it has passed.
+    pub(crate) fn new(bytes: usize) -> Self {
+        let start = std::ptr::with_exposed_provenance(memory_file::ROOT_ADDRESS as usize);
+        // SAFETY: the mapping is never removed, and its files do not change.
+        Self(unsafe { std::slice::from_raw_parts(start, bytes) })
     }
 }
 

@@ -5,7 +5,7 @@
 
 pub(crate) mod enter;
 pub(crate) mod heap;
+pub(crate) mod launcher;
 pub(crate) mod memory;
-pub(crate) mod program;
 pub(crate) mod sandbox;
 pub(crate) mod vectors;

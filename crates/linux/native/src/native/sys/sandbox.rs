@@ -3,6 +3,9 @@
 //! Guest code can corrupt its own process, including the library OS. The process may therefore only manage
 //! memory and communicate with the host process, which trusts none of its messages (`ipc`).
 //!
+//! There are two filters. The launcher's protects the host from any runner. The runner adds its own when it has
+//! initialized itself, which also takes away the syscalls that only the start needs.
+//!
 //! The host kernel never executes a syscall made from guest addresses. It raises a signal instead
 //! ([`super::enter`]).
 
@@ -14,9 +17,6 @@ use std::mem::offset_of;
 /// Syscalls allowed from this process's own code: memory management and I/O on open descriptors. Opening
 /// files and sending signals are excluded, so guest code that jumps here gains nothing.
 const ALLOWED_SYSCALLS: &[i64] = &[
-    // A debug build of the standard library checks a descriptor before it closes it.
-    #[cfg(debug_assertions)]
-    libc::SYS_fcntl,
     libc::SYS_futex,
     libc::SYS_read,
     libc::SYS_write,
@@ -41,6 +41,10 @@ const ALLOWED_SYSCALLS: &[i64] = &[
     libc::SYS_exit_group,
 ];
 
+/// What a runner and its C library need beyond that before the guest starts. All of them affect only the caller.
+const START_SYSCALLS: &[i64] =
+    &[libc::SYS_arch_prctl, libc::SYS_set_tid_address, libc::SYS_rt_sigaction, libc::SYS_uname];
+
 /// `AUDIT_ARCH_X86_64`.
 const ARCH: u32 = 0xc000_003e;
 const ARCH_SET_CPUID: i32 = 0x1012;
@@ -52,8 +56,16 @@ const STACK_BYTES: usize = 64 << 10;
 /// Exit status after a crash outside guest code.
 const EXIT_CRASHED: i32 = 70;
 
-/// Builds the seccomp BPF program.
-fn filter() -> Vec<libc::sock_filter> {
+/// The first two arguments of the `seccomp` call that adds a filter. Before Linux 5.16, a filter without `SPEC_ALLOW`
+/// flushes the branch predictor at each switch between workers.
+const ADD_FILTER: [i32; 2] = [
+    libc::SECCOMP_SET_MODE_FILTER as i32,
+    (libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW | libc::SECCOMP_FILTER_FLAG_TSYNC) as i32,
+];
+
+/// Builds a seccomp BPF program. It allows `syscalls`, and `exact` with their first two arguments. For any other syscall
+/// from this process's own code it returns `refusal`.
+fn filter(syscalls: &[i64], exact: &[(i64, [i32; 2])], refusal: u32) -> Vec<libc::sock_filter> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const AT_LEAST: u32 = libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K;
@@ -65,7 +77,8 @@ fn filter() -> Vec<libc::sock_filter> {
         k,
     };
     let field = |offset: usize| op(LOAD, offset as u32, 0, 0);
-    let [trap, allow] = [libc::SECCOMP_RET_TRAP, libc::SECCOMP_RET_ALLOW].map(|action| op(RETURN, action, 0, 0));
+    let [trap, allow, refuse] =
+        [libc::SECCOMP_RET_TRAP, libc::SECCOMP_RET_ALLOW, refusal].map(|action| op(RETURN, action, 0, 0));
     let mut program = vec![
         field(offset_of!(libc::seccomp_data, arch)),
         op(EQUAL, ARCH, 0, 2),
@@ -75,15 +88,15 @@ fn filter() -> Vec<libc::sock_filter> {
         trap,
         field(offset_of!(libc::seccomp_data, nr)),
     ];
-    program.extend(ALLOWED_SYSCALLS.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
-    for (syscall, [first, second]) in FAULTING_SYSCALLS {
+    program.extend(syscalls.iter().flat_map(|&syscall| [op(EQUAL, syscall as u32, 0, 1), allow]));
+    for &(syscall, [first, second]) in exact {
         let words =
             [first as u32, 0, second as u32, 0].into_iter().zip((offset_of!(libc::seccomp_data, args)..).step_by(4));
-        let checks = Vec::from_iter(words.flat_map(|(word, offset)| [field(offset), op(EQUAL, word, 1, 0), trap]));
+        let checks = Vec::from_iter(words.flat_map(|(word, offset)| [field(offset), op(EQUAL, word, 1, 0), refuse]));
         program.push(op(EQUAL, syscall as u32, 0, checks.len() as u8 + 1));
         program.extend(checks.into_iter().chain([allow]));
     }
-    program.push(trap);
+    program.push(refuse);
     program
 }
 
@@ -111,7 +124,7 @@ pub(crate) fn supports_cpuid_faulting() -> bool {
     set_faulting((libc::SYS_arch_prctl, [ARCH_SET_CPUID, 1])).is_ok()
 }
 
-/// Sandboxes this thread, and turns guest syscalls and faults into signals. Call it after [`enter::install_context`].
+/// Adds the runner's filter, and turns guest syscalls and faults into signals. Call it after [`enter::install_context`].
 pub(crate) fn confine() -> io::Result<()> {
     let stack = Box::leak(vec![0u8; STACK_BYTES].into_boxed_slice());
     let stack = libc::stack_t { ss_sp: stack.as_mut_ptr().cast(), ss_flags: 0, ss_size: stack.len() };
@@ -127,29 +140,33 @@ pub(crate) fn confine() -> io::Result<()> {
         {
             check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
         }
-        // An init system sends these to every process. The host process then needs this one to hand over or shut down.
-        action.sa_sigaction = libc::SIG_IGN;
-        for signal in [libc::SIGTERM, libc::SIGHUP] {
-            check_result(libc::sigaction(signal, &raw const action, std::ptr::null_mut()))?;
-        }
     }
-    exit_with_host_process()?;
-    // Fail now if `enable_faulting` would.
-    set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
-    install_seccomp_filter()
+    install_filter(filter(ALLOWED_SYSCALLS, &FAULTING_SYSCALLS, libc::SECCOMP_RET_TRAP))
 }
 
-/// Restricts this thread to [`ALLOWED_SYSCALLS`].
-fn install_seccomp_filter() -> io::Result<()> {
-    let mut filter = filter();
-    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    // SAFETY: this only restricts the thread, and the program outlives the call.
-    unsafe {
-        check_result(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))?;
-        // Before Linux 5.16, a filter would otherwise flush the branch predictor at each switch between workers.
-        let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-        check_result(libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) as i32)
+/// Confines this process for a runner that has not started. Other syscalls fail with `ENOSYS`, because the C library of
+/// a later runner may try some that it can do without.
+pub(super) fn confine_launcher() -> io::Result<()> {
+    // An init system sends these to every process. The host process then needs this one to hand over or shut down.
+    for signal in [libc::SIGTERM, libc::SIGHUP] {
+        // SAFETY: this installs no handler.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
     }
+    // Fail now if `enable_faulting` would.
+    set_faulting((libc::SYS_prctl, [libc::PR_SET_TSC, libc::PR_TSC_ENABLE]))?;
+    rustix::thread::set_no_new_privs(true)?;
+    exit_with_host_process()?;
+    let exact = [FAULTING_SYSCALLS[0], (libc::SYS_seccomp, ADD_FILTER)];
+    let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
+    install_filter(filter(&[ALLOWED_SYSCALLS, START_SYSCALLS].concat(), &exact, refusal))
+}
+
+/// Adds a filter to all threads.
+fn install_filter(mut filter: Vec<libc::sock_filter>) -> io::Result<()> {
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+    let [operation, flags] = ADD_FILTER.map(i64::from);
+    // SAFETY: this only restricts the process, and the program outlives the call.
+    check_result(unsafe { libc::syscall(libc::SYS_seccomp, operation, flags, &raw const program) } as i32)
 }
 
 /// Spawns a thread that terminates this process when the host process exits, even while guest code runs.
@@ -168,20 +185,22 @@ fn exit_with_host_process() -> io::Result<()> {
         check_result(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, &raw mut old_mask))?;
         old_mask
     };
+    // The start of a thread needs syscalls that the filters refuse.
+    static STARTED: std::sync::Barrier = std::sync::Barrier::new(2);
     let watch = || {
         // With no events requested, `poll` reports only that the pipe has lost its reader.
         let mut channel = libc::pollfd { fd: libc::STDIN_FILENO, events: 0, revents: 0 };
-        let is_confined = install_seccomp_filter().is_ok();
+        STARTED.wait();
         // SAFETY: this only polls a valid `pollfd` and exits.
         unsafe {
-            while is_confined && libc::poll(&raw mut channel, 1, -1) < 1 {}
+            while libc::poll(&raw mut channel, 1, -1) < 1 {}
             libc::_exit(0);
         }
     };
     let spawned = std::thread::Builder::new().name("host-watch".into()).stack_size(64 << 10).spawn(watch);
     // SAFETY: as above.
     unsafe { check_result(libc::pthread_sigmask(libc::SIG_SETMASK, &raw const old_mask, std::ptr::null_mut()))? };
-    spawned.map(drop)
+    spawned.map(|_| _ = STARTED.wait())
 }
 
 /// Formats text without allocating, because the process state may be corrupt.

@@ -1,0 +1,119 @@
+//! Turns a new process of this host's `pollux` into a worker: maps the runner and the root image at their fixed
+//! addresses, confines the process, and jumps to the runner's entry point.
+//!
+//! The kernel's loader would choose a random address, and the filter would have to allow `execve`.
+//!
+//! Invariant: at the runner's first instruction, every thread has the filter, and the process has only its three
+//! standard descriptors.
+//!
+//! Source: the System V ABI for AMD64, 3.4, "Process Initialization".
+
+use super::{memory, sandbox};
+use crate::memory_file::{PAGE, ROOT_ADDRESS, RUNNER_ADDRESS};
+use crate::process::TUNABLES;
+use crate::runner::{INTERFACE_VERSION, elf};
+use crate::sys::file_mapping::FileMapping;
+use crate::sys::{SchedulingHint, set_scheduling_hint};
+use rustix::mm::{MapFlags, ProtFlags};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags};
+use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::unix::fs::FileExt;
+
+/// The section in which `runner::elf` finds the version.
+// SAFETY: nothing else uses a section of this name.
+#[unsafe(link_section = ".pollux.interface")]
+pub(crate) static VERSION: u32 = INTERFACE_VERSION;
+
+/// Starts the runner as worker `index`. `sizes` has the size of the runner, and then of each part of the root image.
+pub(crate) fn launch(index: u64, sizes: &[u64]) -> io::Result<Infallible> {
+    let files = Vec::from_iter(receive_files()?.into_iter().zip(sizes.iter().copied()));
+    let (runner, root) =
+        files.split_at_checked(1).filter(|_| files.len() == sizes.len()).ok_or(io::ErrorKind::NotFound)?;
+    if !memory::is_guest_range_free()? {
+        let hint = "start Pollux without `ulimit -s unlimited`";
+        return Err(io::Error::other(format!("the guest address range is already in use\nhint: {hint}")));
+    }
+    let program = elf::parse(FileMapping::new(runner, None)?.bytes()).map_err(io::Error::other)?;
+    program.segments.iter().try_for_each(|segment| map_segment(&runner[0].0, segment))?;
+    // This function does not return, so the mapping stays.
+    let root = FileMapping::new(root, Some(ROOT_ADDRESS as usize))?;
+    let stack = initial_stack(&program, [index, root.bytes().len() as u64]);
+    drop(files);
+    close_inherited_files()?;
+    // The host thread must get to its wait before a worker runs, or no input can wake it.
+    set_scheduling_hint(SchedulingHint::Batch);
+    sandbox::confine_launcher()?;
+    // SAFETY: this copies the words to the unused part of the stack, and never returns. Whatever the runner does is
+    // confined to this process.
+    unsafe {
+        std::arch::asm!(
+            "sub rsp, rcx", "and rsp, -16", "mov rdi, rsp", "rep movsb", "jmp rax",
+            in("rax") RUNNER_ADDRESS + program.entry,
+            in("rsi") stack.as_ptr(),
+            in("rcx") size_of_val(&stack[..]),
+            in("rdx") 0u64,
+            options(noreturn),
+        )
+    }
+}
+
+/// Receives the descriptors that the host process has queued on standard error, which is a socket.
+fn receive_files() -> io::Result<Vec<File>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    rustix::net::recvmsg(io::stderr(), &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::DONTWAIT)?;
+    match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(fds)) => Ok(fds.map(File::from).collect()),
+        _ => Err(io::Error::other("the host process has sent no runner")),
+    }
+}
+
+/// Closes what the parent of the host process may have leaked. A container may forbid `close_range`.
+fn close_inherited_files() -> io::Result<()> {
+    let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
+    let fds = Vec::from_iter(entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok()));
+    for fd in fds.into_iter().filter(|&fd| fd > libc::STDERR_FILENO) {
+        // SAFETY: this process has one thread, and no value owns a descriptor.
+        unsafe { libc::close(fd) };
+    }
+    Ok(())
+}
+
+fn map_segment(file: &File, segment: &elf::Segment) -> io::Result<()> {
+    let addr = std::ptr::with_exposed_provenance_mut((RUNNER_ADDRESS + segment.memory.start) as usize);
+    let len = (segment.memory.end - segment.memory.start) as usize;
+    let flags = MapFlags::PRIVATE | MapFlags::FIXED_NOREPLACE;
+    let protection = if segment.is_executable { ProtFlags::READ | ProtFlags::EXEC } else { ProtFlags::READ };
+    // SAFETY: `FIXED_NOREPLACE` fails if the range is in use, so nothing else refers to the new mapping.
+    let memory = unsafe {
+        if !segment.is_writable {
+            return Ok(rustix::mm::mmap(addr, len, protection, flags, file, segment.file.start).map(drop)?);
+        }
+        let start = rustix::mm::mmap_anonymous(addr, len, protection | ProtFlags::WRITE, flags)?;
+        std::slice::from_raw_parts_mut(start.cast::<u8>(), len)
+    };
+    file.read_exact_at(&mut memory[..(segment.file.end - segment.file.start) as usize], segment.file.start)
+}
+
+/// Returns the runner's argument count, arguments, environment and auxiliary vector.
+fn initial_stack(program: &elf::Program, args: [u64; 2]) -> Vec<u64> {
+    const AT_MINSIGSTKSZ: u64 = 51;
+    let string = |text: String| (text + "\0").leak().as_ptr().expose_provenance() as u64;
+    let [index, root_bytes] = args.map(|number| string(number.to_string()));
+    let strings = [3, string("runner".into()), index, root_bytes, 0, string(format!("GLIBC_TUNABLES={TUNABLES}")), 0];
+    // SAFETY: this only reads the auxiliary vector.
+    let inherit = |key| [key, unsafe { libc::getauxval(key) }];
+    let inherited = [libc::AT_RANDOM, libc::AT_HWCAP2, AT_MINSIGSTKSZ].map(inherit);
+    let own = [
+        [libc::AT_PHDR, RUNNER_ADDRESS + program.headers.0],
+        [libc::AT_PHENT, size_of::<libc::Elf64_Phdr>() as u64],
+        [libc::AT_PHNUM, program.headers.1 as u64],
+        [libc::AT_PAGESZ, PAGE],
+        [libc::AT_SECURE, 0],
+        [libc::AT_NULL, 0],
+    ];
+    strings.into_iter().chain(inherited.into_iter().filter(|[_, value]| *value != 0).chain(own).flatten()).collect()
+}

@@ -1,0 +1,185 @@
+//! Runners, and the store in which a host keeps them.
+//!
+//! A *runner* is the static program that the workers of a native workload execute. It contains the library OS. A running
+//! workload's memory points into its runner, and replicas must behave alike, so a workload keeps its runner until it
+//! restarts, whichever version of Pollux its hosts have.
+//!
+//! Invariant: a process executes only its own runner and those in the store, and never one from a peer or a snapshot. A
+//! runner enters the store when a daemon that contains it starts, or when an operator imports it.
+
+pub(crate) mod elf;
+
+use crate::image::Image;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::fs::{DirBuilder, File};
+use std::io::{self, Read};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+/// The version of everything that a replica and a runner share: the messages and logged events, the layouts of the
+/// mailbox and the memory file, and what the launcher sets up. `tests/golden/` records each version.
+pub const INTERFACE_VERSION: u32 = 1;
+/// The size limit of a runner's file, and of its segments in memory.
+pub const MAX_RUNNER_BYTES: u64 = 256 << 20;
+/// The environment variable that names a file to use instead of the embedded runner.
+const RUNNER_VARIABLE: &str = "POLLUX_RUNNER";
+
+/// The SHA-256 digest of a runner's file. It is displayed in hexadecimal.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RunnerId(pub(crate) [u8; 32]);
+
+impl RunnerId {
+    fn of(bytes: &[u8]) -> Self {
+        Self(Sha256::digest(bytes).into())
+    }
+}
+
+impl std::fmt::Display for RunnerId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+/// Why a runner cannot be used.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum RunnerError {
+    /// The store does not have it.
+    #[error(
+        "cannot use runner {0}: it is not installed on this host\n\
+         hint: if you trust its source, run `pollux runner import FILE` with the snapshot or the recording, or with the \
+         file that `pollux runner ls` shows on another host"
+    )]
+    Unknown(RunnerId),
+    /// The stored file does not have the digest in its name.
+    #[error("cannot use runner {}: the file is damaged\nhint: replace it with `pollux runner import FILE`", .0.display())]
+    Damaged(PathBuf),
+    /// It has the given interface version.
+    #[error(
+        "cannot use runner {0}: it has interface version {1}, and this build supports {INTERFACE_VERSION}\n\
+         hint: use the version of Pollux that it came with, or restart the workload"
+    )]
+    Version(RunnerId, u32),
+    /// The runner with this digest or path cannot be read, or is no valid program.
+    #[error("cannot use runner {0}: {1}")]
+    Invalid(String, String),
+}
+
+fn invalid(name: impl ToString, cause: impl ToString) -> RunnerError {
+    RunnerError::Invalid(name.to_string(), cause.to_string())
+}
+
+/// A private copy of a runner that the launcher can load.
+#[derive(Clone, Debug)]
+pub struct Runner {
+    id: RunnerId,
+    pub(crate) image: Arc<Image>,
+}
+
+impl Runner {
+    /// Checks the structure and the interface version of an ELF file.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, RunnerError> {
+        let id = RunnerId::of(bytes);
+        match elf::parse(bytes).map_err(|cause| invalid(id, cause))?.version {
+            INTERFACE_VERSION => Ok(Self { id, image: Image::copy(bytes).map_err(|error| invalid(id, error))? }),
+            found => Err(RunnerError::Version(id, found)),
+        }
+    }
+
+    /// Returns the digest.
+    #[must_use]
+    pub fn id(&self) -> RunnerId {
+        self.id
+    }
+}
+
+fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_RUNNER_BYTES + 1).read_to_end(&mut bytes).map(|_| bytes)
+}
+
+/// The runners that this process may execute.
+#[derive(Debug)]
+pub struct RunnerStore {
+    embedded: &'static [u8],
+    host_dir: PathBuf,
+    current: OnceLock<Result<Runner, RunnerError>>,
+}
+
+static STORE: OnceLock<RunnerStore> = OnceLock::new();
+
+impl RunnerStore {
+    /// Sets the runner that this program contains (`pollux_embed::runner!`), and the host's state directory, which need
+    /// not exist. Only the first call has an effect.
+    pub fn init(embedded: &'static [u8], host_dir: PathBuf) -> &'static Self {
+        STORE.get_or_init(|| Self { embedded, host_dir, current: OnceLock::new() })
+    }
+
+    /// Returns the store of this process. Without [`RunnerStore::init`], it has no runner.
+    pub fn get() -> &'static Self {
+        Self::init(&[], "/nonexistent".into())
+    }
+
+    /// Returns the state directory that contains the store.
+    #[must_use]
+    pub fn host_dir(&self) -> &Path {
+        &self.host_dir
+    }
+
+    /// Returns the directory with the stored runners, each named by its digest. API clients cannot add files to it,
+    /// unlike to the rest of the image store.
+    #[must_use]
+    pub fn directory(&self) -> PathBuf {
+        self.host_dir.join("images/runners")
+    }
+
+    /// Returns the runner with which workloads start.
+    pub fn current(&self) -> Result<Runner, RunnerError> {
+        let load = || match std::env::var_os(RUNNER_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from) {
+            Some(path) => Runner::from_bytes(&read_file(&path).map_err(|error| invalid(path.display(), error))?),
+            None if self.embedded.is_empty() => {
+                Err(invalid("of this build", "native workloads require an x86-64 host"))
+            }
+            None => Runner::from_bytes(self.embedded),
+        };
+        self.current.get_or_init(load).clone()
+    }
+
+    /// Returns the runner `id`, after checking its digest.
+    pub(crate) fn load(&self, id: RunnerId) -> Result<Runner, RunnerError> {
+        if let Some(current) = self.current().ok().filter(|current| current.id == id) {
+            return Ok(current);
+        }
+        let path = self.directory().join(id.to_string());
+        match read_file(&path) {
+            Ok(bytes) if RunnerId::of(&bytes) == id => Runner::from_bytes(&bytes),
+            Ok(_) => Err(RunnerError::Damaged(path)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(RunnerError::Unknown(id)),
+            Err(error) => Err(invalid(path.display(), error)),
+        }
+    }
+
+    /// Stores `runner` durably, which allows this host to execute it. Replaces a damaged copy.
+    pub fn add(&self, runner: &Runner) -> io::Result<()> {
+        let (path, bytes) = (self.directory().join(runner.id.to_string()), (*runner.image).as_ref());
+        if read_file(&path).is_ok_and(|stored| stored == bytes) {
+            return Ok(());
+        }
+        DirBuilder::new().recursive(true).mode(0o700).create(self.directory())?;
+        pollux_fs::replace(&path, 0o600, bytes)
+    }
+
+    /// Returns the digests of the current runner and of the stored ones, in hexadecimal and in ascending order.
+    #[must_use]
+    pub fn list(&self) -> Vec<String> {
+        let entries = self.directory().read_dir().into_iter().flatten().flatten();
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        let stored = names.filter(|name| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit()));
+        let all = stored.chain(self.current().map(|current| current.id.to_string()));
+        std::collections::BTreeSet::from_iter(all).into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

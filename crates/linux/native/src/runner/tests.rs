@@ -1,0 +1,88 @@
+//! Compares the interface between a replica and a runner with `tests/golden/vVERSION/`.
+//!
+//! Runners outlive the build that made them. After a release, a line of these files may change only with a new
+//! [`INTERFACE_VERSION`]. `POLLUX_BLESS=1` writes the files.
+
+use super::INTERFACE_VERSION;
+use crate::ipc::{GuestRequest, GuestResponse, RunnerStop};
+use crate::mailbox::{self, StopCause, Word, WorkerState};
+use crate::memory_file as file;
+use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent};
+use crate::preemption::{PREEMPTION_CONSOLE, PageHashes, PreemptionEvent};
+use crate::snapshot::SnapshotMetadata;
+use pollux_types::{ConsoleId, DiskOp, DiskStatus, Input, Output};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::fmt::Debug;
+use std::path::Path;
+
+fn check(name: &str, lines: &[String]) {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/golden/v{INTERFACE_VERSION}"));
+    if std::env::var_os("POLLUX_BLESS").is_some() {
+        std::fs::create_dir_all(&directory).expect("create the directory");
+        std::fs::write(directory.join(name), lines.join("\n") + "\n").expect("write the golden file");
+    }
+    let golden = std::fs::read_to_string(directory.join(name)).expect("read the golden file");
+    let hint = "older runners cannot follow this change; see docs/internals/native.md, \"The runner\"";
+    golden.lines().zip(lines).for_each(|(golden, line)| assert_eq!(golden, line, "{hint}"));
+    assert_eq!(golden.lines().count(), lines.len(), "{hint}");
+}
+
+/// Returns the encoding and the meaning of each value that starts with one of `tags` and continues with ones. In such a
+/// value every option is present and every list has an element, so it shows all fields, and new variants need no code here.
+fn samples<T: Serialize + DeserializeOwned + Debug>(tags: std::ops::Range<u8>) -> Vec<String> {
+    let sample = |tag| {
+        let bytes = [&[tag][..], &[1; 1024]].concat();
+        let (value, rest) = postcard::take_from_bytes::<T>(&bytes).ok()?;
+        let encoded = &bytes[..bytes.len() - rest.len()];
+        assert_eq!(postcard::to_allocvec(&value).expect("encode the value"), encoded);
+        let name = std::any::type_name::<T>().rsplit(':').next()?;
+        Some(format!("{name} {} {value:?}", String::from_iter(encoded.iter().map(|byte| format!("{byte:02x}")))))
+    };
+    tags.filter_map(sample).collect()
+}
+
+#[test]
+fn messages_match_their_reference_file() {
+    let lines = [
+        samples::<GuestRequest>(0..128),
+        samples::<GuestResponse>(0..128),
+        samples::<RunnerStop>(0..128),
+        samples::<PreemptionEvent>(0..128),
+        samples::<MemoryEvent>(0..128),
+        samples::<crate::CpuModel>(0..128),
+        samples::<Input>(0..128),
+        samples::<Output>(0..128),
+        samples::<ConsoleId>(0..128),
+        samples::<DiskOp>(0..128),
+        samples::<DiskStatus>(0..128),
+        samples::<PageHashes>(1..2),
+        samples::<SnapshotMetadata>(1..2),
+    ];
+    check("messages.txt", &lines.concat());
+}
+
+#[test]
+fn layout_matches_its_reference_file() {
+    macro_rules! numbers {
+        ($($name:expr),*) => { vec![$(format!("{} {:#x}", stringify!($name), $name as u64)),*] };
+    }
+    let lines = [
+        numbers![file::RUNNER_ADDRESS, file::HEAP_ADDRESS, file::ROOT_ADDRESS],
+        numbers![file::OBJECTS, file::HEAP, file::HEAP_BYTES, file::MAILBOX, file::END],
+        numbers![file::PRESERVED, file::PRESERVED_FLAGS, file::CHUNK],
+        numbers![mailbox::MAX_WORKERS, mailbox::MAX_MESSAGE_BYTES, mailbox::MESSAGE_OFFSET, mailbox::WORKER_STATES],
+        numbers![
+            Word::Requests,
+            Word::Responses,
+            Word::Length,
+            Word::HostWaits,
+            Word::Stop,
+            Word::Holder,
+            Word::Workers
+        ],
+        numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
+        vec![format!("consoles {:?}", [PREEMPTION_CONSOLE, MEMORY_CONSOLE, pollux_libos::exec_agent::AGENT_CONSOLE])],
+    ];
+    check("layout.txt", &lines.concat());
+}
