@@ -22,6 +22,8 @@ mod security;
 mod stores;
 mod undo;
 #[cfg(target_arch = "x86_64")]
+mod upgrade;
+#[cfg(target_arch = "x86_64")]
 mod volumes;
 
 use crate::common::cluster::{Cluster, ServiceClient, signal_process};

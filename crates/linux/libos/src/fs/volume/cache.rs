@@ -14,7 +14,7 @@ use pollux_volume::{BlockMap, Extent, PageMap, extents};
 
 /// The cache takes this fraction of the machine's memory size, within `SLOTS`.
 const MEMORY_DIVISOR: u64 = 4;
-const SLOTS: RangeInclusive<u64> = 256..=1 << 30;
+const SLOTS: RangeInclusive<u64> = 256..=1 << 28;
 /// Reads count as sequential after this many consecutive cached pages.
 const SEQUENTIAL_PAGES: u64 = 16;
 const MAX_READAHEAD_PAGES: u64 = 512;
