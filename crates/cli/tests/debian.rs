@@ -151,7 +151,7 @@ fn unmodified_opensbi_boots_debian() {
 }
 
 /// Sends an inline command to redis, and returns the reply.
-fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<String> {
+pub fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<String> {
     writeln!(stream.get_mut(), "{command}\r")?;
     let mut line = String::new();
     stream.read_line(&mut line)?;
@@ -162,7 +162,7 @@ fn redis(stream: &mut BufReader<TcpStream>, command: &str) -> std::io::Result<St
     Ok(line.trim().to_owned())
 }
 
-fn connect(service: SocketAddr, timeout: Duration) -> BufReader<TcpStream> {
+pub fn connect(service: SocketAddr, timeout: Duration) -> BufReader<TcpStream> {
     let start = Instant::now();
     loop {
         if let Ok(stream) = TcpStream::connect(service) {

@@ -6,6 +6,7 @@ use pollux_api::spec::MachineKind;
 use pollux_demo::cluster::LocalCluster;
 use pollux_vmm::history::recordings;
 use pollux_vmm::recording::RecordingReader;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -76,48 +77,98 @@ fn native_workload_is_restored_after_two_failovers() {
     restore_after_two_failovers(MachineKind::Native);
 }
 
-#[test]
-#[cfg(target_arch = "x86_64")]
-#[ignore = "needs psql and Debian packages"]
-fn dropped_table_is_restored_after_two_failovers() {
-    use crate::common::postgres::{SCRIPT, Session};
-    pollux_testing::require!("psql");
-    let (cluster, root) = (Cluster::start(3), crate::common::build_root("postgresql", &[]).display().to_string());
-    let (dir, (net, published)) = (cluster.directory(), cluster.start_switch(&["127.0.0.1:0:5432"]).unwrap());
+/// A database, and the statements that create a table, add a row, drop the table and count its rows.
+struct Database {
+    flags: Vec<String>,
+    port: &'static str,
+    connect: fn(SocketAddr, &Path) -> Connection,
+    statements: [&'static str; 4],
+}
+
+type Connection = Box<dyn FnMut(&str) -> String>;
+
+fn undo_dropped_table(Database { flags, port, connect, statements: [create, insert, drop, count] }: Database) {
+    let cluster = Cluster::start(3);
+    let (dir, (net, published)) =
+        (cluster.directory(), cluster.start_switch(&[&format!("127.0.0.1:0:{port}")]).unwrap());
     let [history, restored] = ["history", "restored"].map(|name| path_in(dir, name));
-    let flags = format!(
-        "run -d --name vm --failure-timeout 10s --net {net} --rootfs {root} -u 65534:65534 -v /data \
-         --history-dir {history} --snapshot-interval 1h -- bash -ec"
-    );
-    cluster.run_ok(0, &Vec::from_iter(flags.split(' ').chain([SCRIPT])));
-    let (mut session, mut rows) = (Session::open(&[], published[0], dir), 0);
-    session.query("create table t (n int); select 1").expect("create the table");
+    let run = format!("run -d --failure-timeout 10s --net {net} --history-dir {history} --snapshot-interval 1h");
+    cluster.run_ok(0, &Vec::from_iter(run.split(' ').chain(flags.iter().map(String::as_str))));
+    let mut query = connect(published[0], dir);
+    query(create);
     for failovers in 0..=2 {
         let [primary, _] = cluster.wait_for_primary_and_backup();
         eventually("each primary has taken a snapshot", || {
-            rows += 1;
-            session.query(&format!("insert into t values ({rows}) returning n")).expect("insert a row");
+            query(insert);
             (scheduled_snapshots(&history).len() > failovers).then_some(())
         });
         if failovers < 2 {
             cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
         }
     }
-    session.query("insert into t values (0); select 1 from pg_sleep(1.1)").expect("insert the last row");
+    query(insert);
+    let rows = query(count);
+    std::thread::sleep(Duration::from_millis(1100));
     let at = humantime::format_rfc3339_millis(SystemTime::now() - Duration::from_secs(1)).to_string();
-    session.query("drop table t; select 1").expect("drop the table");
+    query(drop);
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
     cluster.run_ok(0, &["snapshot", "restore", &restored, "--history", &history, "--at", &at]);
-    let switch = Switch::start(restored.as_ref(), &["5432"]);
-    let _copy = spawn(
-        restored.as_ref(),
-        "copy",
-        &[],
-        &strings(&["run", &format!("{restored}/spec.toml"), "--net", &switch.net]),
-    );
-    let found = Session::open(&[], switch.published[0], dir).query("select count(*), max(n) from t");
-    assert_eq!(found, Some(format!("{}|{rows}", rows + 1)));
+    let (switch, spec) = (Switch::start(restored.as_ref(), &[port]), format!("{restored}/spec.toml"));
+    let _copy =
+        spawn(restored.as_ref(), "copy", &[], &strings(&["run", &spec, "--net", &switch.net, "--console=none"]));
+    assert_eq!(connect(switch.published[0], dir)(count), rows);
+    assert!(rows.trim_start_matches(':').parse::<u64>().is_ok_and(|rows| rows >= 4), "{rows}");
+}
+
+#[test]
+#[cfg(target_arch = "x86_64")]
+#[ignore = "needs psql and Debian packages"]
+fn dropped_table_of_native_postgresql_is_restored_after_two_failovers() {
+    use crate::common::postgres::{SCRIPT, Session};
+    pollux_testing::require!("psql");
+    let root = crate::common::build_root("postgresql", &[]).display().to_string();
+    undo_dropped_table(Database {
+        flags: strings(&[
+            "--name=vm",
+            "--rootfs",
+            &root,
+            "-u",
+            "65534:65534",
+            "-v",
+            "/data",
+            "--",
+            "bash",
+            "-ec",
+            SCRIPT,
+        ]),
+        port: "5432",
+        connect: |address, dir| {
+            let mut session = Session::open(&[], address, dir);
+            Box::new(move |sql| session.query(sql).expect("the statement succeeds"))
+        },
+        statements: [
+            "create table t (n int); select 1",
+            "insert into t values (1) returning n",
+            "drop table t; select 1",
+            "select count(*) from t",
+        ],
+    });
+}
+
+#[test]
+#[ignore = "needs Debian packages"]
+fn dropped_list_of_redis_in_a_vm_is_restored_after_two_failovers() {
+    use crate::common::guest::{BOOT_TIMEOUT, image, kernel_args};
+    undo_dropped_table(Database {
+        flags: [kernel_args(image(), &image().disk), strings(&["--memory=256M"])].concat(),
+        port: "6379",
+        connect: |address, _| {
+            let mut stream = crate::debian::connect(address, BOOT_TIMEOUT);
+            Box::new(move |command| crate::debian::redis(&mut stream, command).expect("the command succeeds"))
+        },
+        statements: ["PING", "RPUSH t 1", "DEL t", "LLEN t"],
+    });
 }
 
 /// Returns the complete snapshots of all hosts.
@@ -132,7 +183,10 @@ fn snapshots_are_pruned_and_a_gap_is_reported() {
     let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
     let [spec, history, first, second] = ["vm.toml", "history", "first", "second"].map(|name| path_in(&dir, name));
     // This backup executes nothing, so it records nothing.
-    cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--strategy=checkpoint", "--checkpoint-interval=10ms"]);
+    cluster.run_ok(
+        0,
+        &["run", "-d", &spec, "--history-dir", &history, "--strategy=checkpoint", "--checkpoint-interval=10ms"],
+    );
     let (mut client, [primary, backup]) =
         (ServiceClient::connect(MachineKind::Riscv, address), cluster.wait_for_primary_and_backup());
     wait_for_recording(history.as_ref(), primary, &mut client);

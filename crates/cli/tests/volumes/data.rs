@@ -120,3 +120,12 @@ fn damaged_block_is_named_and_never_read() {
     let output = run_ok(dir, &["run", "-v", &format!("{image}:/data"), "--", "/bin/sh", "-c", script]);
     assert!(["8191 intact", "block: byte 8192 of \"file\"", "<>"].iter().all(|text| output.contains(text)), "{output}");
 }
+
+#[test]
+fn input_that_ends_while_a_volume_loads_is_kept() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (dir, input) = (temp.path(), temp.path().join("input"));
+    std::fs::write(&input, "text").unwrap();
+    let args = ["run", "-v", &format!("{}:/data", path_in(dir, "image")), "--", "/bin/cat"];
+    assert_eq!(command(dir).args(args).stdin(std::fs::File::open(input).unwrap()).output().unwrap().stdout, b"text");
+}

@@ -1,7 +1,8 @@
 //! The threads that serve disk requests.
 //!
 //! One thread per disk performs requests in submission order, so both hosts serialize overlapping requests identically,
-//! whatever the kernel does. A flush completes only after `fdatasync` has returned.
+//! whatever the kernel does. A flush completes only after `fdatasync` has returned. A small checked read may overtake
+//! other requests, because its checksum shows that they do not matter to it.
 //!
 //! A *shared* image is on storage that both hosts access, and only the primary may write to it. Its thread waits at a
 //! [`Fence`], and a replica that loses the primary election drops the requests that it has not started. A *replicated*
@@ -31,6 +32,8 @@ use std::time::Duration;
 
 /// Default time after which an unfinished request counts as a hang.
 pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(5);
+/// Up to this size, copying cached data takes less time than waking the thread.
+const MAX_IMMEDIATE_READ_BYTES: u32 = 64 << 10;
 /// How often shutdown checks whether the disk that it waits for has hung.
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -96,9 +99,13 @@ impl DiskImage {
             _exit_guard: exit_guard,
         };
         configure(&mut worker);
+        let immediate = Some(worker.events.clone());
+        #[cfg(any(test, feature = "fault-injection"))]
+        let immediate = immediate.filter(|_| worker.faults.is_none());
         std::thread::Builder::new().name(format!("disk{slot}")).spawn(move || worker.serve(&inbox))?;
         Ok(DiskServer {
             requests: Some(requests),
+            immediate,
             tracker,
             fence,
             monitor,
@@ -201,6 +208,8 @@ impl Worker {
 #[derive(Debug)]
 pub struct DiskServer {
     requests: Option<Sender<Command>>,
+    /// Receives the reads that need no thread.
+    immediate: Option<EventSender>,
     tracker: WriteTracker,
     fence: Option<Arc<Fence>>,
     monitor: Arc<HangMonitor>,
@@ -212,6 +221,14 @@ pub struct DiskServer {
 impl DiskServer {
     /// Queues a request.
     pub fn submit(&self, request: DiskRequest) {
+        if let DiskOp::ReadChecked { offset, len: len @ ..=MAX_IMMEDIATE_READ_BYTES, checksum } = request.op
+            && let (Some(events), Ok(image)) = (&self.immediate, self.tracker.image())
+            && let Some(data) = image.read_cached(offset, len as usize, checksum)
+        {
+            let DiskRequest { slot, request, .. } = request;
+            let _ = events.send(Event::DiskDone(DiskCompletion { slot, request, status: DiskStatus::Ok, data }));
+            return;
+        }
         self.send(Command::Request(request));
     }
 

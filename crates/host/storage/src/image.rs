@@ -12,7 +12,7 @@ use crate::dirty_map::{self, DirtyMapFile};
 use pollux_io::lock::lock_with_retry;
 use pollux_types::{DiskOp, SECTOR_BYTES};
 use rustix::fs::{FallocateFlags, FlockOperation, OFlags, SeekFrom, fallocate};
-use rustix::io::Errno;
+use rustix::io::{Errno, ReadWriteFlags};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
@@ -215,6 +215,14 @@ impl DiskImage {
         if was_enabled {
             self.enable_dirty_map();
         }
+    }
+
+    /// Returns intact data if the host has it cached. Otherwise the kernel starts to read it, and this does not wait.
+    pub(crate) fn read_cached(&self, offset: u64, len: usize, checksum: u64) -> Option<Vec<u8>> {
+        let mut data = vec![0; len];
+        let read =
+            rustix::io::preadv2(&self.file, &mut [io::IoSliceMut::new(&mut data)], offset, ReadWriteFlags::NOWAIT);
+        (read == Ok(len) && pollux_volume::extent_checksum(&data) == checksum).then_some(data)
     }
 
     fn read_checked(&self, offset: u64, len: usize, checksum: u64) -> io::Result<Vec<u8>> {

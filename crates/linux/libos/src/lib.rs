@@ -60,6 +60,7 @@ mod report;
 
 pub use config::{LibosConfig, NicConfig, RootImage, VolumeConfig};
 pub use report::{UnsupportedFeature, UnsupportedReport};
+pub use tty::terminal::MAX_INPUT_BYTES as CONSOLE_INPUT_BYTES;
 
 // `linux-raw-sys` describes only the host's ABI. Other hosts cannot run guests, and get just the items above.
 #[cfg(target_arch = "x86_64")]

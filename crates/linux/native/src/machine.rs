@@ -164,7 +164,8 @@ impl NativeMachine {
             readers: None,
             steps: Icount(0),
             clock: Clock::default(),
-            report: RunReport::default(),
+            // Without room from the start, the end of the input would overtake the input.
+            report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
             run: None,
             interrupted_at: None,
             computations: Default::default(),

@@ -149,13 +149,11 @@ impl Mailbox {
     pub(crate) fn write(&mut self, worker: Option<usize>, message: &impl Serialize) -> io::Result<()> {
         let (offset, capacity, length) = Self::buffer_of(worker);
         self.buffer.clear();
-        postcard::to_io(message, &mut self.buffer).map_err(io::Error::other)?;
-        if self.buffer.len() > capacity {
-            return Err(invalid("message too long"));
-        }
-        self.memory.write(offset, &self.buffer);
-        self.memory.word(length).store(self.buffer.len() as u32, SeqCst);
-        self.used_bytes = self.used_bytes.max(self.buffer.len());
+        let mut writer = MessageWriter { mailbox: self, space: offset..offset + capacity };
+        postcard::to_io(message, &mut writer).map_err(|_| invalid("message too long"))?;
+        let len = writer.space.start - offset;
+        self.memory.word(length).store(len as u32, SeqCst);
+        self.used_bytes = self.used_bytes.max(len);
         Ok(())
     }
 
@@ -194,6 +192,41 @@ impl Mailbox {
         let (words, message) = bytes.split_at(bytes.len().min(size_of::<[u32; 8]>()));
         self.memory.write(0, words);
         self.memory.write(MESSAGE_OFFSET, &message[..message.len().min(RETAINED_BYTES)]);
+    }
+}
+
+/// Collects the small parts of a message, and stores large ones directly. Postcard flushes it at the end.
+struct MessageWriter<'a> {
+    mailbox: &'a mut Mailbox,
+    space: std::ops::Range<usize>,
+}
+
+impl MessageWriter<'_> {
+    fn store(&mut self, bytes: &[u8]) -> io::Result<()> {
+        for part in [&self.mailbox.buffer[..], bytes] {
+            if part.len() > self.space.len() {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            self.mailbox.memory.write(self.space.start, part);
+            self.space.start += part.len();
+        }
+        self.mailbox.buffer.clear();
+        Ok(())
+    }
+}
+
+impl io::Write for MessageWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_all(bytes).map(|()| bytes.len())
+    }
+
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if bytes.len() >= PAGE as usize { self.store(bytes) } else { self.mailbox.buffer.write_all(bytes) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.store(&[])
     }
 }
 

@@ -25,8 +25,9 @@ use pollux_types::{DiskOp, RequestId};
 const WRITE_BYTES: u64 = MAX_REQUEST_BLOCKS * BLOCK_BYTES;
 /// The size of one discard request. Reads and commits wait behind it.
 const DISCARD_BLOCKS: u64 = 4096;
-/// The most requests of a job that are in flight.
+/// The most requests and bytes of a job that are in flight. More would be copied outside the CPU's cache.
 const MAX_IN_FLIGHT: usize = 32;
+const MAX_IN_FLIGHT_BYTES: usize = 768 << 10;
 /// How far the log may grow before a new superblock must extend the horizon.
 const HORIZON_STEP_BYTES: u64 = 16 << 20;
 /// The bounds on how much longer than necessary the log may be. Between them, it is a sixteenth of the data.
@@ -117,7 +118,10 @@ impl VolumeWriter {
         }
         let job = &mut self.job;
         let is_flushing = job.issued > 0 && job.ops[job.issued - 1] == DiskOp::Flush;
-        if !job.has_failed && !is_flushing && job.in_flight.len() < MAX_IN_FLIGHT && job.issued < job.ops.len() {
+        let len = |op: &DiskOp| if let DiskOp::Write { data, .. } = op { data.len() } else { 0 };
+        let bytes: usize = job.ops.range(job.issued - job.in_flight.len()..job.issued).map(len).sum();
+        let has_room = job.in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
+        if !job.has_failed && !is_flushing && has_room && job.issued < job.ops.len() {
             job.in_flight.insert(request);
             job.issued += 1;
             return Some(job.ops[job.issued - 1].clone());

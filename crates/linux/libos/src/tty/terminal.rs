@@ -18,7 +18,8 @@ use linux_raw_sys::general::{
     VSTART, VSTOP, VSUSP, VTIME, VWERASE, termios, winsize,
 };
 
-const MAX_INPUT_BYTES: usize = 4096;
+/// How much input a terminal buffers.
+pub const MAX_INPUT_BYTES: usize = 4096;
 const MAX_OUTPUT_BYTES: usize = 16 << 10;
 
 const CONTROL_CHARS: usize = NCCS as usize;

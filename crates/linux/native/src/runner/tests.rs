@@ -4,6 +4,7 @@
 //! [`INTERFACE_VERSION`]. `POLLUX_BLESS=1` writes the files.
 
 use super::INTERFACE_VERSION;
+use crate::VolumeResize;
 use crate::ipc::{GuestRequest, GuestResponse, RunnerStop};
 use crate::mailbox::{self, StopCause, Word, WorkerState};
 use crate::memory_file as file;
@@ -83,6 +84,11 @@ fn layout_matches_its_reference_file() {
         ],
         numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
         vec![format!("consoles {:?}", [PREEMPTION_CONSOLE, MEMORY_CONSOLE, pollux_libos::exec_agent::AGENT_CONSOLE])],
+        vec![format!(
+            "resize {:?} {:?}",
+            VolumeResize::CONSOLE,
+            VolumeResize { slot: 1, capacity: 2, image_bytes: 3 }.encode()
+        )],
     ];
     check("layout.txt", &lines.concat());
 }

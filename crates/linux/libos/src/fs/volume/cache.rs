@@ -17,7 +17,7 @@ const MEMORY_DIVISOR: u64 = 4;
 const SLOTS: RangeInclusive<u64> = 256..=1 << 28;
 /// Reads count as sequential after this many consecutive cached pages.
 const SEQUENTIAL_PAGES: u64 = 16;
-const MAX_READAHEAD_PAGES: u64 = 512;
+const MAX_READAHEAD_PAGES: u64 = 256;
 /// The most that one commit copies, apart from mapped files. No thread runs meanwhile.
 const MAX_DIRTY_PAGES: u64 = 4096;
 
@@ -218,7 +218,8 @@ impl PageCache {
             }
             Some(_) => Ok(()),
             None => {
-                let is_sequential = pages.start == 0 || self.cached_before(ino, pages.start) >= SEQUENTIAL_PAGES;
+                let is_sequential = pages.start == 0
+                    || self.count(ino, pages.start.saturating_sub(SEQUENTIAL_PAGES)..pages.start) == SEQUENTIAL_PAGES;
                 let result = self.load(ino, blocks, pages.clone(), backend);
                 if is_sequential {
                     self.read_ahead(ino, blocks, pages.start, backend);
@@ -229,9 +230,11 @@ impl PageCache {
         result.err().unwrap_or(Errno::WAIT_FOR_DISK)
     }
 
+    /// Returns about how many consecutive pages before `page` are cached.
     fn cached_before(&self, ino: Ino, page: u64) -> u64 {
-        let earlier = (page.saturating_sub(MAX_READAHEAD_PAGES)..page).rev();
-        earlier.take_while(|&page| self.index(ino, page).is_some()).count() as u64
+        let Some(slots) = self.files.get(&ino) else { return 0 };
+        let counts = core::iter::successors(Some(MAX_READAHEAD_PAGES.min(page)), |count| Some(count / 2));
+        counts.into_iter().find(|count| slots.first_missing(page - count..page) == page).unwrap_or(0)
     }
 
     /// Requests the next missing pages for a sequential reader at `page`: as many as are cached before them. This needs
