@@ -73,6 +73,11 @@ impl EventSender {
         Ok(())
     }
 
+    /// Queues a disk completion without waking the loop, because another event follows soon.
+    pub fn send_deferred(&self, completion: pollux_replica::DiskCompletion) -> Result<(), InboxClosed> {
+        self.events.send(Event::DiskDone(completion)).map_err(|_| InboxClosed)
+    }
+
     /// Returns a clone whose [`Self::is_stopping`] is also true once `cancelled` is set.
     pub fn with_cancellation(&self, cancelled: &Arc<AtomicBool>) -> Self {
         Self { cancelled: Some(cancelled.clone()), ..self.clone() }

@@ -33,7 +33,7 @@ use std::time::Duration;
 /// Default time after which an unfinished request counts as a hang.
 pub const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Up to this size, copying cached data takes less time than waking the thread.
-const MAX_IMMEDIATE_READ_BYTES: u32 = 64 << 10;
+const SMALL_REQUEST_BYTES: u32 = 64 << 10;
 /// How often shutdown checks whether the disk that it waits for has hung.
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -140,8 +140,8 @@ struct Worker {
 
 impl Worker {
     fn serve(self, inbox: &Receiver<Command>) {
-        let mut limiter = RateLimiter::default();
-        while let Ok(command) = inbox.recv() {
+        let (mut limiter, mut next) = (RateLimiter::default(), None);
+        while let Some(command) = next.take().or_else(|| inbox.recv().ok()) {
             let DiskRequest { slot, request, op } = match command {
                 Command::Request(request) => request,
                 Command::BeginSnapshot => {
@@ -165,8 +165,20 @@ impl Worker {
                     (DiskStatus::IoError, Vec::new())
                 }
             };
+            next = inbox.try_recv().ok();
+            // The writes and the flush of a small commit then wake the guest only once.
+            let is_small_write =
+                |op: &DiskOp| matches!(op, DiskOp::Write { data, .. } if data.len() <= SMALL_REQUEST_BYTES as usize);
+            let is_followed =
+                matches!(&next, Some(Command::Request(next)) if next.op == DiskOp::Flush || is_small_write(&next.op));
+            let is_deferred = is_followed && is_small_write(&op) && status == DiskStatus::Ok && self.fence.is_none();
+            let completion = DiskCompletion { slot, request, status, data };
             // Keep performing the guest's requests even if the replication loop has exited.
-            let _ = self.events.send(Event::DiskDone(DiskCompletion { slot, request, status, data }));
+            let _ = if is_deferred {
+                self.events.send_deferred(completion)
+            } else {
+                self.events.send(Event::DiskDone(completion))
+            };
         }
         if !self.image.is_shared()
             && let Err(error) = self.monitor.timed(|| self.image.close())
@@ -221,7 +233,7 @@ pub struct DiskServer {
 impl DiskServer {
     /// Queues a request.
     pub fn submit(&self, request: DiskRequest) {
-        if let DiskOp::ReadChecked { offset, len: len @ ..=MAX_IMMEDIATE_READ_BYTES, checksum } = request.op
+        if let DiskOp::ReadChecked { offset, len: len @ ..=SMALL_REQUEST_BYTES, checksum } = request.op
             && let (Some(events), Ok(image)) = (&self.immediate, self.tracker.image())
             && let Some(data) = image.read_cached(offset, len as usize, checksum)
         {
