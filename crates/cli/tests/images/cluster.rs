@@ -84,7 +84,9 @@ fn clone_sends_the_image_if_the_backup_has_a_damaged_copy() {
     import_service(&user, "1");
     assert!(user.run_with(cluster.command(0), "run -d --failure-timeout 3s vm:1").status.success());
     let [_, backup] = cluster.wait_for_primary_and_backup();
-    let root = std::fs::File::options().write(true).open(cluster.host_dir(backup).join("vms/vm/rootfs.tar")).unwrap();
+    // The first clone does not wait for a host whose fetch has failed, as it can right after that host has joined.
+    let path = cluster.host_dir(backup).join("vms/vm/rootfs.tar");
+    let root = eventually("the host has fetched the image", || std::fs::File::options().write(true).open(&path).ok());
     std::os::unix::fs::FileExt::write_all_at(&root, b"damage", 2 << 20).expect("damage the image");
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(backup, Signal::KILL));
     let log = std::fs::read_to_string(cluster.host_dir(backup).join("vms/vm/log.1")).expect("read the log");
