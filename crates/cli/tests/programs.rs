@@ -1,7 +1,6 @@
 //! Recording, replay, snapshots and failover of native workloads.
 
 use crate::common::*;
-use pollux_api::spec::{Strategy, StrategyKind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -241,16 +240,14 @@ fn busy_thread_ends_its_epoch() {
 }
 
 /// Kills two primaries in turn, and checks `responses` responses on one connection before and after each kill.
-fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64) {
+fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64, extra_flags: &[&str]) {
     let switch = Switch::start(dir, &["7000"]);
-    let flags = strings(&[&["--net", &switch.net, "--", &program.display().to_string()], args].concat());
+    let flags = strings(&[extra_flags, &["--net", &switch.net, "--", &program.display().to_string()], args].concat());
     let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags);
     let mut primary = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);
     let mut client = CounterClient::connect(switch.published[0]);
     assert_eq!(client.expected_count, 1);
-    let strategy = Strategy { kind: StrategyKind::Checkpoint, ..Strategy::default() };
-    assert_eq!(request_error(dir, "vm", ReplicaRequest::SetStrategy { strategy }), ErrorCode::InvalidSpec);
     for _ in 0..5 {
         // The program reads the first half of a line, and waits for the rest.
         client.send(b"some ").expect("the connection is open");
@@ -270,19 +267,32 @@ fn check_two_failovers(dir: &Path, program: &Path, args: &[&str], responses: u64
 #[test]
 fn connection_survives_two_failovers() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000"], 200);
+    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000"], 200, &[]);
 }
 
 #[test]
 fn cpu_bound_server_survives_two_failovers() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000", "5000000"], 40);
+    check_two_failovers(temp.path(), &compile_guest_program(temp.path(), "counter"), &["7000", "5000000"], 40, &[]);
 }
 
 #[test]
 fn server_beside_a_busy_loop_survives_two_failovers() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30);
+    check_two_failovers(temp.path(), &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP), &["7000"], 30, &[]);
+}
+
+#[test]
+fn server_beside_a_busy_loop_survives_two_failovers_with_checkpoints() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let flags = ["--strategy", "checkpoint", "--checkpoint-interval", "10ms", "--warm"];
+    check_two_failovers(
+        temp.path(),
+        &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP),
+        &["7000"],
+        30,
+        &flags,
+    );
 }
 
 pub fn compile_with_libc(dir: &Path, name: &str, text: &str) -> PathBuf {

@@ -1,5 +1,6 @@
 //! A native workload with a root file system and a volume in a cluster.
 
+use super::gateway::{Session, free_port, run_service};
 use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{ErrorCode, Signal, eventually, path_in, spawn, strings};
 use pollux_api::spec::MachineKind;
@@ -105,4 +106,33 @@ fn leftover_files_are_neither_reused_nor_deleted() {
     service.check_restarted();
     let count = |host| cluster.host_dir(host).join("set-aside").read_dir().expect("list the directories").count();
     assert_eq!([0, 1].map(count), [1, 1]);
+}
+
+#[test]
+fn checkpoints_keep_connections_and_volumes_through_takeovers() {
+    let (cluster, port) = (Cluster::start(3), free_port());
+    let volume = path_in(cluster.directory(), "data.img");
+    let strategy = "--backups 2 --strategy checkpoint --checkpoint-interval 2ms --warm --digest-interval 20ms";
+    run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M {strategy}"));
+    let (mut session, mut counts) = (Session::open(0, port), 1..);
+    for command in [
+        "test-failover vm",
+        "switchover vm",
+        "protect vm --strategy journal --checkpoint-interval 5ms",
+        "test-failover vm",
+        "protect vm --strategy lockstep",
+    ] {
+        let [primary, _] = cluster.wait_for_primary_and_backup();
+        let before = cluster.status(primary);
+        eventually("the backups have installed several checkpoints", || {
+            session.check();
+            assert_eq!(session.request("add"), counts.next().map(|count| count.to_string()));
+            (cluster.status(primary).checkpoints.count > before.checkpoints.count + 10).then_some(())
+        });
+        assert_eq!(cluster.status(primary).generation, before.generation, "a backup has left before `{command}`");
+        cluster.run_ok(0, &Vec::from_iter(command.split(' ')));
+    }
+    cluster.run_ok(0, &["volume", "verify", "vm"]);
+    cluster.run_ok(0, &["test-failover", "vm"]);
+    session.check();
 }

@@ -44,7 +44,7 @@ fn hosts_are_upgraded_one_by_one_under_load() {
     pollux_testing::require!("bash");
     let (runner, cluster, port) = (build_other_runner(), Cluster::start(3), free_port());
     let volume = path_in(cluster.directory(), "data.img");
-    run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data"));
+    run_service(&cluster, 0, "vm", &format!("--memory 64M -p {port}:7000 -v {volume}:/data,size=16M"));
     assert!(!has_new_library_os(2, port));
     let old = cluster.wait_protected("vm").ok().and_then(|info| info.runner).expect("the status names the runner");
     let ((stop, stopped), (progress, responses)) = (channel::<()>(), channel());

@@ -127,13 +127,9 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("watch.on", 0, [Accepted(r#"["any=stop"]"#), Refused(r#"["any=stop"]"#, VM_ONLY)]),
     ("protection.enabled", 0, [Accepted("true"); 2]),
     ("protection.backups", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
-    (
-        "protection.strategy",
-        0,
-        [Effect(r#""checkpoint""#, checkpoints), Refused(r#""checkpoint""#, "`auto`, `checkpoint` and `journal`")],
-    ),
-    ("protection.checkpoint-interval", 0, [Accepted(r#""100ms""#), Refused(r#""100ms""#, VM_ONLY)]),
-    ("protection.warm", 0, [Accepted("true"), Refused("true", VM_ONLY)]),
+    ("protection.strategy", 0, [Effect(r#""checkpoint""#, checkpoints); 2]),
+    ("protection.checkpoint-interval", 0, [Accepted(r#""100ms""#), Accepted(r#""10ms""#)]),
+    ("protection.warm", 0, [Accepted("true"); 2]),
     (
         "protection.strategy",
         1,
@@ -281,7 +277,11 @@ fn history(s: &mut TestWorkload<'_>) {
 
 fn checkpoints(s: &mut TestWorkload<'_>) {
     let before = s.status().checkpoints.count;
-    eventually("the primary sends checkpoints", || (s.status().checkpoints.count > before).then_some(()));
+    eventually("the primary sends checkpoints", || {
+        // Only execution makes a checkpoint due.
+        s.service.check();
+        (s.status().checkpoints.count > before).then_some(())
+    });
 }
 
 /// Stops each replica for longer than the default failure timeout.

@@ -36,6 +36,12 @@ pub trait Replayable: Machine {
 
 /// Transfers state changes to a replica, so that the replica does not need to execute.
 pub trait TrackChanges {
+    /// Returns `Some` if a replica must apply every checkpoint, because executing the log yields an equivalent state but
+    /// not the same bytes. The primary logs this input, which has no effect, before each checkpoint. A backup that
+    /// executes ahead stops there.
+    fn marker(&self) -> Option<pollux_types::Input> {
+        None
+    }
     /// Starts tracking changes relative to the current state.
     fn start_tracking(&mut self);
     /// Captures the changes since the previous call, or since [`TrackChanges::start_tracking`], for

@@ -178,8 +178,9 @@ impl<M: Replayable> Active<M> {
         self.deliver_pending_input(io);
         let max_ns =
             if self.machine.preemption().is_some() { MAX_COUNTED_NATIVE_SLICE_NS } else { MAX_COUNTED_SLICE_NS };
+        let from = self.machine.icount();
         let run_ns = self.run_slice(io).min(max_ns);
-        self.protocol.add_run_time(run_ns);
+        self.count_run_time(run_ns, from);
         let now = io.now();
         if self.shutdown.has_exited() {
             return self.step_shutdown(io, now);

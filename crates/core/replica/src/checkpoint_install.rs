@@ -96,6 +96,16 @@ impl<M: Replayable> Standby<M> {
         Ok(true)
     }
 
+    /// Ends the execution ahead of a checkpoint that the machine must not skip (`TrackChanges::marker`).
+    pub(crate) fn stop_at_marker(&mut self) {
+        if !self.protocol.strategy().backup_executes()
+            && let Some(RecordBody::Input(input)) = self.protocol.next_record().map(|record| &record.body)
+            && self.machine.change_tracker().and_then(|tracker| tracker.marker()).as_ref() == Some(input)
+        {
+            self.protocol.set_replay_ahead(false);
+        }
+    }
+
     fn begin_install(&mut self, io: &mut impl HostIo, checkpoint: Checkpoint) -> Result<(), Box<Outcome>> {
         let Checkpoint { lsn, disk_actions: actions, machine } = checkpoint;
         let previously_pending = self.machine.pending_requests();

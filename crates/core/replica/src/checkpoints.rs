@@ -10,11 +10,12 @@
 use crate::MAX_DIGEST_PAGES_PER_STEP;
 use crate::active::Active;
 use crate::host_io::{HostIo, ReplicaEvent};
+use crate::joining::is_between_steps;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HoldStats, HoldSummary, HostTime, Strategy};
-use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRequest, RecordBody, RequestId, SlotId};
+use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRequest, Icount, RecordBody, RequestId, SlotId};
 
 /// Pages per checkpoint part.
 const PART_PAGES: usize = 16;
@@ -121,6 +122,16 @@ impl<M: Replayable> Active<M> {
         self.protocol.is_checkpointing() && self.checkpoints.disk_bytes > MAX_DISK_BYTES
     }
 
+    /// Counts `ns` of execution since step `from` towards the next checkpoint.
+    pub(crate) fn count_run_time(&mut self, ns: u64, from: Icount) {
+        // A long computation can make a checkpoint due, but not late: throttling would only delay its preemption.
+        let is_computing =
+            self.machine.preemption().is_some() && self.machine.icount() == from && is_between_steps(&self.machine);
+        if !(is_computing && self.protocol.is_checkpoint_due()) {
+            self.protocol.add_run_time(ns);
+        }
+    }
+
     /// Records an operation on a replicated disk, so that the next checkpoint repeats it on the backup.
     pub(crate) fn record_disk_action(&mut self, action: impl FnOnce() -> DiskAction) {
         if self.protocol.is_checkpointing() {
@@ -167,11 +178,14 @@ impl<M: Replayable> Active<M> {
     }
 
     fn begin_checkpoint(&mut self, io: &mut impl HostIo, now: HostTime) {
-        if self.machine.is_mid_step() {
-            self.wants_step_boundary = true;
+        if is_between_steps(&self.machine) {
+            (self.wants_step_boundary, self.force_step_boundary) = (true, true);
             return;
         }
         let started_at = io.now();
+        if let Some(marker) = self.machine.change_tracker().and_then(|tracker| tracker.marker()) {
+            self.log_and_apply(io, RecordBody::Input(marker));
+        }
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
         // Each checkpoint ends with a record of its own. Use a state digest if one is due, so that the backup can
         // verify the result.

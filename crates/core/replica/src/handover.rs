@@ -131,8 +131,10 @@ impl<M: Replayable> Active<M> {
         if self.protocol.is_checkpointed_within(0) {
             return true;
         }
-        self.handover.is_paused |=
+        let is_last =
             self.protocol.is_checkpointed_within(SMALL_CHECKPOINT_NS) || deadline.since(now) < DRAIN_TIMEOUT_NS / 2;
+        // A machine that is paused between two steps would never get to the checkpoint.
+        self.handover.is_paused |= is_last && !crate::joining::is_between_steps(&self.machine);
         self.advance_checkpoint(io, now, true);
         false
     }

@@ -298,6 +298,7 @@ impl<M: Replayable> Standby<M> {
         let limit = self.machine.icount().after(self.slice_steps);
         let mut advanced = false;
         self.yield_requested = false;
+        self.stop_at_marker();
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
@@ -320,6 +321,7 @@ impl<M: Replayable> Standby<M> {
             }
             advanced = true;
             self.protocol.pop_record();
+            self.stop_at_marker();
             self.unconfirmed.discard_released(self.protocol.released_lsn());
             // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
             if self.machine.preemption().is_some() {
@@ -418,9 +420,11 @@ impl<M: Replayable> Standby<M> {
             }
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
-            // The protocol handles strategy changes.
-            RecordBody::Progress
-            | RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {}
+            // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
+            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {
+                self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
+            }
+            RecordBody::Progress => {}
         }
         // Collect the outputs that this event caused, such as a request unblocked by a completion. The next
         // record may refer to them.

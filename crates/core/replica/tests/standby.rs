@@ -214,6 +214,28 @@ fn replay_ahead_backup_submits_checkpoint_requests_once() {
 }
 
 #[test]
+fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
+    let machine = FakeMachine { is_native: true, ..FakeMachine::default() };
+    let (mut replicator, mut host) = (standby(machine), FakeHost { replay_ahead: true, ..FakeHost::default() });
+    let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
+    let log = [
+        (0, RecordBody::Control(Control::Checkpoints(config))),
+        (10, RecordBody::Progress),
+        (20, RecordBody::Input(Input::PowerButton)),
+        (20, RecordBody::Progress),
+    ];
+    host.events.push_back(records_event(1, 0, &log));
+    for _ in 0..3 {
+        run_until_blocked(&mut replicator, &mut host);
+        host.now += 2_000_000;
+    }
+    assert_eq!(replicator.machine().icount, 10);
+    queue_takeover_events(&mut host);
+    (0..5).for_each(|_| _ = replicator.step(&mut host));
+    assert_eq!(replicator.machine().applied[0], (20, Input::PowerButton));
+}
+
+#[test]
 fn host_can_stop_machine_at_console_output() {
     let machine = || FakeMachine {
         outputs_at: [(10, vec![console_byte(1)]), (11, vec![console_byte(2)])].into(),

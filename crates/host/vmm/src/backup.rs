@@ -98,9 +98,9 @@ fn receive(context: &mut ReplicaContext, store: &StoreUrl, mut session: PairingS
 
 fn keeps_memory_on_disk(spec: &Spec) -> bool {
     // An orbit task (a guest function run in a copy of the VM) is a forked process, which would share file-backed
-    // memory with its parent.
-    let uses_fork = matches!(&spec.machine, Machine::Riscv(riscv) if riscv.orbit);
-    spec.protection.strategy == StrategyKind::Journal && !uses_fork
+    // memory with its parent. A native workload's memory file is too sparse for a file system on disk.
+    let can_use_file = matches!(&spec.machine, Machine::Riscv(riscv) if !riscv.orbit);
+    spec.protection.strategy == StrategyKind::Journal && can_use_file
 }
 
 /// Attaches the devices, and only then reports to the primary that this replica is ready.
@@ -116,7 +116,7 @@ fn start_replay(
         let ReplicaContext { spec, host, io, .. } = &mut *context;
         memory.into_iter().for_each(|memory| io.set_memory(memory));
         if spec.protection.warm {
-            io.enable_replay_ahead();
+            io.enable_replay_ahead(spec.machine.kind());
         }
         io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;

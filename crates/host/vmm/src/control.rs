@@ -335,8 +335,7 @@ impl RequestHandler {
     }
 
     fn set_strategy(&self, strategy: Strategy) -> Result<(), Error> {
-        let kind = self.status.lock().kind;
-        strategy.validate(kind)?;
+        strategy.validate()?;
         self.require_executing("change the strategy of")?;
         self.send(Event::Strategy(to_protocol(strategy)))
     }

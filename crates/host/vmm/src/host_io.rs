@@ -272,8 +272,8 @@ impl SystemIo {
     }
 
     /// Makes a checkpoint-based backup execute its log whenever the host has spare CPU time.
-    pub fn enable_replay_ahead(&mut self) {
-        self.replay_ahead = Some(ReplayAheadScheduler::for_host());
+    pub fn enable_replay_ahead(&mut self, kind: pollux_api::spec::MachineKind) {
+        self.replay_ahead = Some(ReplayAheadScheduler::for_host(kind));
     }
 
     /// Pages out the memory of a backup that has reached log position `lsn` and is idle until the next checkpoint.

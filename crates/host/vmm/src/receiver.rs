@@ -27,7 +27,7 @@ pub(crate) fn offered_spec(hello: &Hello) -> Result<Spec> {
     let spec: Spec = serde_json::from_slice(&hello.spec).context("cannot parse the primary's specification")?;
     // Validate only the protection settings: the primary's boot files are not needed here, and may have been
     // omitted.
-    spec.protection.validate(spec.machine.kind()).map_err(pollux_api::Error::from)?;
+    spec.protection.validate().map_err(pollux_api::Error::from)?;
     Ok(spec)
 }
 

@@ -7,11 +7,14 @@
 //!
 //! Source: proc_loadavg(5). `pollux-replica` explains why checkpoints still apply to a machine that has executed.
 
+use pollux_api::spec::MachineKind;
 use pollux_replica::HostTime;
 
 /// A burst starts when the backup lags by more than this many steps (instructions, for a VM), a few tenths of a second
 /// of execution.
 const LAG_THRESHOLD_STEPS: u64 = 100_000_000;
+/// The same for a native workload, whose steps are syscalls.
+const NATIVE_LAG_THRESHOLD_STEPS: u64 = 10_000;
 /// How often the host's load is sampled.
 const LOAD_CHECK_INTERVAL_NS: u64 = 20_000_000;
 /// Number of consecutive overloaded samples that pauses execution. Brief overload is normal.
@@ -21,6 +24,7 @@ const BUSY_SAMPLES: u32 = 5;
 #[derive(Debug)]
 pub(crate) struct ReplayAheadScheduler {
     cpus: usize,
+    lag_threshold: u64,
     is_behind: bool,
     next_load_check: HostTime,
     busy_samples: u32,
@@ -33,16 +37,17 @@ pub(crate) fn runnable_threads() -> Option<usize> {
 }
 
 impl ReplayAheadScheduler {
-    pub(crate) fn new(cpus: usize) -> Self {
-        Self { cpus, is_behind: false, next_load_check: HostTime(0), busy_samples: 0 }
+    pub(crate) fn new(cpus: usize, kind: MachineKind) -> Self {
+        let lag_threshold = if kind == MachineKind::Native { NATIVE_LAG_THRESHOLD_STEPS } else { LAG_THRESHOLD_STEPS };
+        Self { cpus, lag_threshold, is_behind: false, next_load_check: HostTime(0), busy_samples: 0 }
     }
 
     /// Creates a scheduler for all CPUs of the host, because [`runnable_threads`] also counts the threads of the entire
     /// host.
-    pub(crate) fn for_host() -> Self {
+    pub(crate) fn for_host(kind: MachineKind) -> Self {
         let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         // The first `cpu` line is the total.
-        Self::new(text.lines().filter(|line| line.starts_with("cpu")).skip(1).count())
+        Self::new(text.lines().filter(|line| line.starts_with("cpu")).skip(1).count(), kind)
     }
 
     /// Returns whether to execute in this iteration. A host with unknown load counts as idle.
@@ -52,7 +57,7 @@ impl ReplayAheadScheduler {
         steps_behind: u64,
         runnable: impl FnOnce() -> Option<usize>,
     ) -> bool {
-        self.is_behind = steps_behind > if self.is_behind { 0 } else { LAG_THRESHOLD_STEPS };
+        self.is_behind = steps_behind > if self.is_behind { 0 } else { self.lag_threshold };
         if self.is_behind && now >= self.next_load_check {
             self.next_load_check = now.after(LOAD_CHECK_INTERVAL_NS);
             let is_busy = runnable().is_some_and(|threads| threads > self.cpus);
@@ -68,7 +73,7 @@ mod tests {
 
     #[test]
     fn catch_up_starts_at_threshold_and_yields_to_load() {
-        let (mut scheduler, mut now) = (ReplayAheadScheduler::new(2), HostTime(0));
+        let (mut scheduler, mut now) = (ReplayAheadScheduler::new(2, MachineKind::Riscv), HostTime(0));
         let mut decide = |behind, threads| {
             now = now.after(LOAD_CHECK_INTERVAL_NS);
             scheduler.should_execute(now, behind, || Some(threads))
@@ -82,6 +87,6 @@ mod tests {
 
     #[test]
     fn host_reports_load_and_cpus() {
-        assert!(runnable_threads().is_some() && ReplayAheadScheduler::for_host().cpus > 0);
+        assert!(runnable_threads().is_some() && ReplayAheadScheduler::for_host(MachineKind::Riscv).cpus > 0);
     }
 }

@@ -87,7 +87,8 @@ impl RunLoop {
 fn log_readers(replicator: &Replicator<AnyMachine>, io: &SystemIo) -> Option<LogReaders> {
     let is_recorded = io.recorders.current.is_some() || io.recorders.next.is_some();
     matches!(replicator, Replicator::Active(_)).then(|| match replicator.backups().is_empty() {
-        false => LogReaders::Backup,
+        false if replicator.strategy().backup_executes() => LogReaders::Backup,
+        false => LogReaders::Deferred,
         true if is_recorded || replicator.join_backlog_bytes().is_some() => LogReaders::Deferred,
         true => LogReaders::None,
     })

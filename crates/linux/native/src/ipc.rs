@@ -7,6 +7,7 @@
 //!
 //! A *step* is one syscall or trap. The step count is the workload's logical clock.
 
+use crate::changes::CowBounds;
 use crate::config::MachineConfig;
 use crate::memory_usage::Victim;
 use crate::output_hash::Writer;
@@ -38,50 +39,31 @@ pub(crate) enum GuestRequest {
         model: crate::CpuModel,
     },
     /// Resumes the machine in the memory file on standard output.
+    /// With a snapshot number in the mailbox, copy-on-write starts before the first change.
     Resume,
     /// Applies inputs and runs.
-    Run {
-        inputs: Vec<Input>,
-        options: RunOptions,
-    },
-    /// Applies inputs and starts a copy-on-write snapshot, which lasts until a run releases it.
-    BeginSnapshot {
-        inputs: Vec<Input>,
-    },
+    Run { inputs: Vec<Input>, options: RunOptions },
+    /// Applies inputs and starts a copy-on-write snapshot, which lasts until a run releases it or the next one starts.
+    /// The host process then clears the preserved chunks, and puts a new snapshot number in the mailbox.
+    BeginSnapshot { inputs: Vec<Input> },
     /// Follows the running thread for some instructions, and requests a place for a counter.
     FindCounterSite,
     /// Requests the memory that the running thread may have changed since its last step.
-    DirtyRanges {
-        shared_only: bool,
-        max_bytes: u64,
-    },
+    DirtyRanges { shared_only: bool, max_bytes: u64 },
     /// Applies inputs and requests a hash of each page in `ranges` of the running address space.
-    HashPages {
-        inputs: Vec<Input>,
-        seed: u64,
-        ranges: Vec<Range<u64>>,
-    },
+    HashPages { inputs: Vec<Input>, seed: u64, ranges: Vec<Range<u64>> },
     /// Requests the content of such pages.
-    ReadPages {
-        ranges: Vec<Range<u64>>,
-    },
+    ReadPages { ranges: Vec<Range<u64>> },
     /// Requests the state of the running thread.
     ThreadState,
     /// Requests the resident size of an address space.
-    ResidentSize {
-        space: u32,
-    },
+    ResidentSize { space: u32 },
     /// Applies inputs and asks which process to kill for lack of memory.
-    ChooseVictim {
-        inputs: Vec<Input>,
-    },
-    ApplyInputs {
-        inputs: Vec<Input>,
-    },
+    ChooseVictim { inputs: Vec<Input> },
+    /// Afterwards, all state is in the memory file.
+    ApplyInputs { inputs: Vec<Input> },
     /// Applies inputs and requests a state digest.
-    Digest {
-        inputs: Vec<Input>,
-    },
+    Digest { inputs: Vec<Input> },
     /// Requests the unsupported features that the guest has used.
     Unsupported,
     /// Requests the workload's last output.
@@ -161,9 +143,15 @@ pub(crate) enum GuestResponse {
         reason: String,
     },
     Resumed {
+        cow: Option<CowBounds>,
         steps: Icount,
         clock: (Icount, VirtTime, ClockRate),
         console_space: u64,
+    },
+    SnapshotStarted {
+        bounds: CowBounds,
+        /// The extents that the previous snapshot had retained.
+        freed: Vec<Range<u64>>,
     },
     Ran(RunReport),
     Digest(Digest),

@@ -20,6 +20,7 @@
 //! sites, `counter` makes loops take steps, `code` finds non-deterministic instructions, and `cpu` emulates `cpuid`.
 //! The two `sys` modules hold all `unsafe` code.
 
+mod changes;
 mod config;
 mod image;
 mod ipc;
@@ -74,9 +75,10 @@ pub fn fuzz_mailbox(bytes: &[u8]) {
     mailbox.trim(&file);
 }
 
-/// Fuzzing entry point: decodes `bytes` as a logged event, as a backup's page hashes and as an ELF file.
+/// Fuzzing entry point: decodes `bytes` as a logged event, as a backup's page hashes, as a checkpoint and as an ELF file.
 #[doc(hidden)]
 pub fn fuzz_decoders(bytes: &[u8]) {
+    let _ = changes::Pages::decode(bytes.into());
     let _ = (preemption::PreemptionEvent::decode(bytes), preemption::PageHashes::decode(bytes));
     #[cfg(target_arch = "x86_64")]
     for position in patched_positions(bytes).0 {

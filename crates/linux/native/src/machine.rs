@@ -4,6 +4,7 @@
 //! are queued until the next run, because they have no effect before it. Progress is counted in *steps*: syscalls and
 //! traps.
 
+mod checkpoint;
 mod cow_snapshot;
 mod interrupt;
 mod memory_limit;
@@ -87,8 +88,7 @@ pub struct NativeMachine {
     snapshot: Option<Box<SnapshotStream>>,
     /// The receiver of the next snapshot has the root image.
     omits_root: bool,
-    /// The guest process still preserves pages for a snapshot that was dropped.
-    release_snapshot: bool,
+    checkpoints: checkpoint::Checkpoints,
     policy: PreemptionPolicy,
     transfer: Option<Transfer>,
     hash_request: Option<HashRequest>,
@@ -136,7 +136,7 @@ impl NativeMachine {
     pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, files: WorkerFiles) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
         let (pool, response) = WorkerPool::start(memory, files, &GuestRequest::Resume)?;
-        let GuestResponse::Resumed { steps, clock, console_space } = response else {
+        let GuestResponse::Resumed { steps, clock, console_space, .. } = response else {
             return Err(unexpected_response());
         };
         let mut machine = Self::from_parts(libos_config, hardware, pool);
@@ -173,7 +173,7 @@ impl NativeMachine {
             pending_requests: Vec::new(),
             snapshot: None,
             omits_root: false,
-            release_snapshot: false,
+            checkpoints: Default::default(),
             policy: PreemptionPolicy::default(),
             transfer: None,
             hash_request: None,
@@ -251,6 +251,11 @@ impl NativeMachine {
 
     /// Validates a disk request, so that a compromised guest process cannot exhaust host resources.
     fn is_valid_disk_request(&self, request: &DiskRequest) -> bool {
+        self.is_within_volume(request)
+            && (self.pending_requests.len() < MAX_DISK_REQUESTS || matches!(request.op, DiskOp::Zero { .. }))
+    }
+
+    fn is_within_volume(&self, request: &DiskRequest) -> bool {
         let Some(volume) = self.libos_config.volumes.iter().find(|volume| volume.slot == request.slot) else {
             return false;
         };
@@ -262,9 +267,7 @@ impl NativeMachine {
             }
             DiskOp::Flush => (0, 0),
         };
-        len <= MAX_DISK_REQUEST_BYTES
-            && self.pending_requests.len() < MAX_DISK_REQUESTS
-            && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
+        len <= MAX_DISK_REQUEST_BYTES && offset.checked_add(len).is_some_and(|end| end <= volume.bytes)
     }
 }
 
@@ -340,7 +343,7 @@ impl Machine for NativeMachine {
     }
 
     fn is_mid_step(&self) -> bool {
-        self.report.computation.is_some() || self.run.is_some()
+        self.report.computation.is_some() || self.run.is_some() || !self.pool.unwritten.is_empty()
     }
 
     fn reboot_count(&self) -> u64 {
@@ -387,6 +390,6 @@ impl Replayable for NativeMachine {
     }
 
     fn change_tracker(&mut self) -> Option<&mut dyn TrackChanges> {
-        None
+        Some(self)
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! The host process maps only the mailbox, and seals the size, so that a worker cannot make it fault.
 
-use rustix::fs::{MemfdFlags, SealFlags, SeekFrom};
+use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags, SeekFrom};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -45,6 +45,12 @@ pub(crate) fn create() -> io::Result<File> {
     file.set_len(FILE_BYTES)?;
     rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
     Ok(file)
+}
+
+/// Zeroes `range`, and frees its memory.
+pub(crate) fn clear(file: &File, range: Range<u64>) -> io::Result<()> {
+    let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    if range.is_empty() { Ok(()) } else { Ok(rustix::fs::fallocate(file, mode, range.start, range.end - range.start)?) }
 }
 
 /// Returns the first allocated offset in `range`.

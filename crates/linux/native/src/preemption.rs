@@ -55,7 +55,7 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(1);
 pub enum LogReaders {
     /// Nothing does, so a preemption needs no record.
     None,
-    /// A recording, or a backup that is still joining.
+    /// A recording, or a backup that is still joining or receives checkpoints.
     Deferred,
     /// A backup, which can also hash its memory ([`crate::NativeMachine::take_reply`]).
     Backup,
@@ -120,6 +120,8 @@ pub(crate) enum PreemptionEvent {
     },
     AddCounter(CounterSite),
     RemoveCostlyCounters,
+    /// Announces a checkpoint, and changes nothing.
+    Checkpoint,
 }
 
 impl PreemptionEvent {

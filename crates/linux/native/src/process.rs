@@ -8,15 +8,17 @@
 //! diagnostics and traces. It must not inherit the host's standard error, which may be a readable terminal or a file
 //! that it could overwrite. Its launcher receives the runner and the root image through that socket.
 
+use crate::changes::{CowBounds, Pages};
 use crate::image::Image;
 use crate::ipc::{GuestRequest, GuestResponse};
 use crate::machine::BuildError;
 use crate::mailbox::{MAX_WORKERS, Mailbox, StopCause, Word, WorkerState};
+use crate::memory_file::{self, END, MAILBOX};
 use crate::placement::Placement;
 use crate::progress::{Activity, ProgressProbe};
 use crate::runner::Runner;
 use rustix::event::{PollFd, PollFlags, Timespec};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 use rustix::process::{Pid, Signal};
 use std::fs::File;
 use std::io::{self, IoSlice, PipeReader, Read, Write};
@@ -97,6 +99,12 @@ pub(crate) struct WorkerPool {
     /// The other end of the workers' standard error.
     socket: UnixStream,
     requests: u32,
+    /// `Some` while the workers are in copy-on-write mode.
+    pub(crate) cow: Option<CowBounds>,
+    /// How often that mode has started.
+    cow_count: u32,
+    /// The pages of a checkpoint that the memory file still lacks. There are no workers meanwhile.
+    pub(crate) unwritten: Pages,
     doorbell: PipeReader,
     /// The standard input and standard error of new workers.
     pipes: Option<[OwnedFd; 2]>,
@@ -135,31 +143,75 @@ impl WorkerPool {
             files,
             socket,
             requests: 0,
+            cow: None,
+            cow_count: 0,
+            unwritten: Pages::default(),
             doorbell,
             pipes: Some([doorbell_writer.into(), stderr_writer.into()]),
             stderr_relay: Some(relay),
             activity: Arc::default(),
             checked_at: Instant::now(),
-            timeouts: None,
+            timeouts: Some(0),
             placement: Placement::default(),
         };
-        // The worker notices the exit of this process only once it has the request.
-        pool.try_send(request)?;
-        pool.spawn()?;
-        let response = loop {
-            pool.wait(&[], RESPONSE_TIMEOUT);
+        pool.spawn_first(request).map(|response| (pool, response))
+    }
+
+    fn spawn_first(&mut self, request: &GuestRequest) -> Result<GuestResponse, BuildError> {
+        self.try_send(request)?;
+        self.spawn()?;
+        loop {
+            self.wait(&[], RESPONSE_TIMEOUT);
             // A worker that rejects the machine responds, and then exits.
-            let exited = pool.check_exits();
-            if let Some(response) = pool.try_receive()? {
-                break response;
+            let exited = self.check_exits();
+            match self.try_receive()? {
+                Some(GuestResponse::Rejected { reason }) => return Err(BuildError::Rejected(reason)),
+                Some(response) => return Ok(response),
+                None => exited?,
             }
-            exited?;
-        };
-        pool.timeouts = Some(0);
-        match response {
-            GuestResponse::Rejected { reason } => Err(BuildError::Rejected(reason)),
-            response => Ok((pool, response)),
         }
+    }
+
+    /// Kills and reaps the workers, so that this process may change the memory file. The next request wakes the machine.
+    pub(crate) fn sleep(&mut self) {
+        self.activity.pid.store(0, Relaxed);
+        self.children.iter_mut().for_each(|child| _ = child.kill());
+        self.children.drain(..).for_each(|mut child| _ = child.wait());
+        // A worker that was still starting has left its descriptors in the socket.
+        while let Some([_, stderr]) = &self.pipes
+            && matches!(rustix::net::recv(stderr, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
+        {}
+    }
+
+    /// Gives a sleeping machine another memory file.
+    pub(crate) fn replace_memory(&mut self, memory: File) -> io::Result<()> {
+        let mailbox = std::mem::replace(&mut self.mailbox, Mailbox::open(&memory)?);
+        let old = (mailbox, std::mem::replace(&mut self.memory, Arc::new(memory)));
+        // Freeing gigabytes would delay the heartbeats.
+        let _ = std::thread::Builder::new().name("old-memory".into()).spawn(move || drop(old));
+        Ok(())
+    }
+
+    /// Resumes a sleeping machine in copy-on-write mode. Exits the process if that fails.
+    pub(crate) fn wake(&mut self) {
+        if !self.children.is_empty() {
+            return;
+        }
+        let written = self.unwritten.write(&self.memory, usize::MAX);
+        let prepared = written.and_then(|()| memory_file::clear(&self.memory, MAILBOX..END));
+        self.requests = 0;
+        self.protect_heap();
+        match prepared.map_err(BuildError::from).and_then(|()| self.spawn_first(&GuestRequest::Resume)) {
+            Ok(GuestResponse::Resumed { cow, .. }) => self.cow = cow,
+            Ok(_) => self.abort("unexpected response"),
+            Err(error) => self.abort(&error.to_string()),
+        }
+    }
+
+    /// Makes each worker write-protect the heap before it uses it again.
+    pub(crate) fn protect_heap(&mut self) {
+        self.cow_count = self.cow_count.wrapping_add(1).max(1);
+        self.mailbox.set(Word::Snapshot, self.cow_count);
     }
 
     fn spawn(&mut self) -> io::Result<()> {
@@ -256,6 +308,7 @@ impl WorkerPool {
 
     /// Sends a request. The previous one must have been answered.
     pub(crate) fn send(&mut self, request: &GuestRequest) {
+        self.wake();
         self.try_send(request).unwrap_or_else(|error| self.abort(&error.to_string()));
     }
 
@@ -352,9 +405,7 @@ impl WorkerPool {
 
     /// Kills and reaps the workers, and drains their standard error.
     fn terminate(&mut self) {
-        self.activity.pid.store(0, Relaxed);
-        self.children.iter_mut().for_each(|child| _ = child.kill());
-        self.children.drain(..).for_each(|mut child| _ = child.wait());
+        self.sleep();
         self.pipes = None;
         let _ = self.stderr_relay.take().map(JoinHandle::join);
     }

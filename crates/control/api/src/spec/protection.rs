@@ -16,7 +16,7 @@ pub struct Protection {
     pub backups: u8,
     /// Hosts for backups, best first.
     pub prefer: Vec<String>,
-    /// How the backup is kept identical. Native workloads support only lockstep and epochs.
+    /// How the backup is kept identical.
     pub strategy: StrategyKind,
     /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
     pub epoch_length: Option<u32>,
@@ -96,7 +96,7 @@ pub enum StrategyKind {
     EpochOriginal,
     /// The backup holds frequent checkpoints and the log since the last one
     Checkpoint,
-    /// Like checkpoint, with rare checkpoints that the backup keeps on disk
+    /// Like checkpoint, with rare checkpoints, which a VM's backup keeps on disk
     Journal,
 }
 

@@ -53,7 +53,6 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{RISCV_TABLE}[protection]\nfailure-timeout = '60ms'"), ":4: protection.failure-timeout:"),
         (format!("{RISCV_TABLE}[protection]\nepoch-length = 5000"), ":4: protection.epoch-length:"),
         (format!("{RISCV_TABLE}[protection]\nwarm = true"), ":4: protection.warm:"),
-        (format!("{NATIVE_TABLE}[protection]\nstrategy = 'journal'"), ":4: protection.strategy:"),
         (format!("{NATIVE_TABLE}[watch]\nhung = '9s'"), ":3: watch:"),
         (format!("{NATIVE_TABLE}env = ['A']"), ":3: machine.native.env:"),
         (format!("{NATIVE_TABLE}{}", volume("/proc/x")), ":5: machine.native.volume.target:"),

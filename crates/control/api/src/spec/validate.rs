@@ -3,8 +3,7 @@
 
 use super::network::is_dns_name;
 use super::{
-    Clock, Console, Machine, MachineKind, Native, Protection, Restart, Riscv, Secret, Spec, Strategy, StrategyKind,
-    VERSION, Volume,
+    Clock, Console, Machine, Native, Protection, Restart, Riscv, Secret, Spec, Strategy, StrategyKind, VERSION, Volume,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
@@ -70,7 +69,7 @@ impl Spec {
         ensure(!self.labels.contains_key(""), "labels", "a label has no name", "write NAME=VALUE")?;
         self.validate_network()?;
         self.validate_lifecycle()?;
-        self.protection.validate(self.machine.kind())?;
+        self.protection.validate()?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
         }
@@ -215,9 +214,9 @@ pub fn check_env(env: &[String]) -> Result<(), String> {
 }
 
 impl Protection {
-    /// Checks this table for a workload on `machine`.
-    pub fn validate(&self, machine: MachineKind) -> ValidationResult {
-        self.strategy().validate(machine)?;
+    /// Checks this table.
+    pub fn validate(&self) -> ValidationResult {
+        self.strategy().validate()?;
         let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
         ensure((1..=2).contains(&self.backups), "protection.backups", "not 1 or 2", hint)?;
         let cause = "only for the strategies auto, checkpoint and journal";
@@ -244,14 +243,8 @@ impl Protection {
 }
 
 impl Strategy {
-    /// Checks that the parameter belongs to the strategy and is in range, and that `machine` supports the strategy.
-    pub fn validate(&self, machine: MachineKind) -> ValidationResult {
-        ensure(
-            machine != MachineKind::Native || !self.kind.uses_checkpoints(),
-            "protection.strategy",
-            "native workloads do not support auto, checkpoint and journal",
-            "use lockstep or epoch",
-        )?;
+    /// Checks that the parameter belongs to the strategy and is in range.
+    pub fn validate(&self) -> ValidationResult {
         if let Some(length) = self.epoch_length {
             let key = "protection.epoch-length";
             let has_epochs = matches!(self.kind, StrategyKind::Epoch | StrategyKind::EpochOriginal);

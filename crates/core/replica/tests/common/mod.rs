@@ -167,6 +167,9 @@ impl Replayable for FakeMachine {
 
 /// The tests build checkpoints by hand, so the machine reports no changes.
 impl TrackChanges for FakeMachine {
+    fn marker(&self) -> Option<Input> {
+        self.is_native.then_some(Input::PowerButton)
+    }
     fn start_tracking(&mut self) {}
     fn capture_changes(&mut self) {}
     fn read_changes(&mut self, _max_pages: usize, _out: &mut Vec<u8>) -> bool {

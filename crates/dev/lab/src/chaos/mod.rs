@@ -136,10 +136,6 @@ struct Run<'a> {
 
 pub fn run(args: &ChaosArgs) -> Result<bool> {
     ensure!(args.minutes.is_none_or(|m| (0.0..=1e6).contains(&m)), "--minutes must be 0 to 1000000");
-    ensure!(
-        !args.native || args.strategy.is_none_or(|strategy| strategy == strategy.for_native()),
-        "cannot use --strategy checkpoint or journal with --native\nhint: use lockstep or epoch"
-    );
     ensure_fault_hooks()?;
     if let Some(reason) = store::unavailable_reason(args.arbiter) {
         bail!("{reason}");
@@ -209,7 +205,7 @@ impl Environment<'_> {
         let strategy = self.args.strategy.unwrap_or(plan.strategy);
         match self.args.native {
             // A native workload boots quickly, so it never starts from a snapshot.
-            true => Plan { strategy: strategy.for_native(), harts: 1, boots: true, ..plan },
+            true => Plan { strategy, harts: 1, boots: true, ..plan },
             false => Plan { strategy, ..plan },
         }
     }

@@ -34,14 +34,6 @@ impl Strategy {
         Rng::new(seed, &format!("chaos strategy {round}")).pick(Self::value_variants())
     }
 
-    /// Returns the substitute for native workloads, which do not support checkpoints.
-    pub fn for_native(self) -> Self {
-        match self {
-            Self::Lockstep | Self::Checkpoint => Self::Lockstep,
-            Self::Epoch | Self::Journal => Self::Epoch,
-        }
-    }
-
     /// Returns the name used on the command line and the scoreboard.
     pub fn name(self) -> &'static str {
         match self {

@@ -15,11 +15,7 @@ impl CowSnapshot for NativeMachine {
         let omits_root = std::mem::take(&mut self.omits_root);
         self.discard_snapshot();
         if !self.is_unstarted {
-            let inputs = self.take_inputs();
-            let GuestResponse::Done = self.round_trip(&GuestRequest::BeginSnapshot { inputs }) else {
-                self.pool.abort("unexpected response")
-            };
-            self.release_snapshot = false;
+            self.restart_cow();
         }
         let config = MachineConfig::new(&self.libos_config, &self.hardware);
         let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
@@ -40,7 +36,7 @@ impl CowSnapshot for NativeMachine {
     }
 
     fn discard_snapshot(&mut self) {
-        self.release_snapshot |= self.snapshot.take().is_some();
+        self.snapshot = None;
     }
 
     fn inspector(&self) -> Option<&dyn Inspect> {

@@ -67,6 +67,7 @@ impl NativeMachine {
     pub(super) fn apply_preemption_event(&mut self, event: PreemptionEvent, input: &Input) -> Option<Input> {
         let has_executed = self.report.computation.is_some();
         match event {
+            PreemptionEvent::Checkpoint => return None,
             PreemptionEvent::Compare { .. } | PreemptionEvent::Pages { .. } if has_executed => return None,
             PreemptionEvent::Compare { seed, ranges } => {
                 self.hash_request = Some(HashRequest { seed, ranges, chunk: 0 });

@@ -53,7 +53,8 @@ impl NativeMachine {
         self.next_memory_check = now + CHECK_INTERVAL;
         self.pool.check();
         // A snapshot in progress retains overwritten and unmapped pages.
-        let limit = match self.snapshot.is_some() || self.release_snapshot {
+        let can_restart_cow = self.is_sending_checkpoints() && !self.has_cow_reader();
+        let limit = match self.pool.cow.is_some() && !can_restart_cow {
             true => self.libos_config.max_memory.saturating_mul(3).saturating_add(self.system_bytes),
             false => self.libos_config.max_memory,
         };
@@ -64,6 +65,13 @@ impl NativeMachine {
             || self.inputs.last() == Some(&MemoryEvent::KillAll.to_input())
         {
             return None;
+        }
+        if can_restart_cow {
+            // The pages that are retained for the next checkpoint must not count.
+            self.restart_cow();
+            if self.used_bytes() <= limit {
+                return None;
+            }
         }
         let inputs = self.take_inputs();
         let GuestResponse::Victim { victim, system_bytes } = self.round_trip(&GuestRequest::ChooseVictim { inputs })

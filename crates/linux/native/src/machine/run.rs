@@ -142,7 +142,7 @@ impl NativeMachine {
         self.hash_request.take_if(|_| until > self.steps);
         let options = RunOptions {
             until,
-            release_snapshot: std::mem::take(&mut self.release_snapshot),
+            release_snapshot: self.take_cow_release(),
             stop_dirty_tracking: self.policy.take_tracking_expiry(started),
             may_preempt: self.readers == Some(LogReaders::None),
         };

@@ -145,16 +145,10 @@ impl Core {
         self.platform.set_workers(index, count);
     }
 
-    /// Starts a copy-on-write snapshot, which lasts until a run releases it.
-    pub(crate) fn begin_snapshot(&mut self) {
-        self.platform.discard_snapshot();
+    /// Returns the backend, with the vector registers saved in the memory file.
+    pub(crate) fn saved_platform(&mut self) -> &mut Platform {
         self.platform.unload_fpstate();
-        self.platform.begin_snapshot();
-    }
-
-    /// Resumes a machine that another host process has saved.
-    pub(crate) fn resume(&mut self) {
-        self.platform.resume();
+        &mut self.platform
     }
 
     /// Returns an upper bound on the memory of the library OS and its files.

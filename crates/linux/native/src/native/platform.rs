@@ -192,14 +192,14 @@ impl Platform {
     }
 
     /// Starts a copy-on-write snapshot that lasts until [`Platform::discard_snapshot`]. The first write to each chunk
-    /// faults into [`Platform::handle_write_fault`].
-    pub(crate) fn begin_snapshot(&mut self) {
+    /// faults into [`Platform::handle_write_fault`]. Returns the end of the private memory in use, and the freed extents.
+    pub(crate) fn begin_snapshot(&mut self) -> (u64, Vec<Range<u64>>) {
         // Keep new allocations off the host's huge pages that hold snapshot data (see `memory_file::data_ranges`), and
         // keep new regions from merging with old ones.
         self.next_offset = (self.next_offset + PAGE).next_multiple_of(HUGE_PAGE);
-        self.ram.begin_snapshot(self.next_offset);
         self.spaces.values_mut().for_each(|space| space.copies.reset());
         self.workers.invalidate(None);
+        (self.next_offset, self.ram.begin_snapshot(self.next_offset).expect("free the earlier snapshot's memory"))
     }
 
     pub(crate) fn discard_snapshot(&mut self) {

@@ -4,6 +4,7 @@
 //! All machine state is in the memory file, once the CPU's vector registers have been saved there. A copy of the file
 //! is therefore a copy of the machine.
 
+use crate::changes::CowBounds;
 use crate::ipc::{GuestRequest, GuestResponse};
 use crate::mailbox::{self, Mailbox, StopCause, Word, WorkerState};
 use crate::native::core::{BackgroundThread, Core, RunEnd};
@@ -180,11 +181,12 @@ impl Worker {
                 return Ok(None);
             }
             GuestRequest::BeginSnapshot { inputs } => {
-                self.set_snapshot(0);
                 apply(core, &inputs);
-                with_machine_heap(|| core.begin_snapshot());
-                self.set_snapshot(self.mailbox.get(Word::Requests).max(1));
-                GuestResponse::Done
+                let (private_bytes, freed) = with_machine_heap(|| core.saved_platform().begin_snapshot());
+                GuestResponse::SnapshotStarted {
+                    bounds: CowBounds { private_bytes, heap_bytes: heap::high_water_mark() },
+                    freed,
+                }
             }
             GuestRequest::FindCounterSite => GuestResponse::CounterSite(with_machine_heap(|| core.find_counter_site())),
             GuestRequest::DirtyRanges { shared_only, max_bytes } => {
@@ -205,6 +207,7 @@ impl Worker {
             }
             GuestRequest::ApplyInputs { inputs } => {
                 apply(core, &inputs);
+                with_machine_heap(|| _ = core.saved_platform());
                 GuestResponse::Done
             }
             GuestRequest::Digest { inputs } => {
@@ -238,9 +241,15 @@ impl Worker {
             GuestRequest::Resume => {
                 let core = heap::root::<Core>().ok_or(CORRUPT)?;
                 self.confine_for(core.cpu(), &host)?;
-                with_machine_heap(|| core.resume());
+                let heap_bytes = heap::high_water_mark();
+                let cow = with_machine_heap(|| {
+                    let platform = core.saved_platform();
+                    platform.resume();
+                    (self.snapshot != 0).then(|| CowBounds { private_bytes: platform.begin_snapshot().0, heap_bytes })
+                });
                 let clock = core.clock();
                 Ok(GuestResponse::Resumed {
+                    cow,
                     steps: core.steps(),
                     clock: (clock.base_icount, clock.base, clock.rate),
                     console_space: core.os_mut().console_input_space() as u64,

@@ -56,6 +56,7 @@ fn messages_match_their_reference_file() {
         samples::<ConsoleId>(0..128),
         samples::<DiskOp>(0..128),
         samples::<DiskStatus>(0..128),
+        samples::<crate::changes::Header>(1..2),
         samples::<PageHashes>(1..2),
         samples::<SnapshotMetadata>(1..2),
     ];
@@ -79,7 +80,8 @@ fn layout_matches_its_reference_file() {
             Word::HostWaits,
             Word::Stop,
             Word::Holder,
-            Word::Workers
+            Word::Workers,
+            Word::Snapshot
         ],
         numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
         vec![format!("consoles {:?}", [PREEMPTION_CONSOLE, MEMORY_CONSOLE, pollux_libos::exec_agent::AGENT_CONSOLE])],

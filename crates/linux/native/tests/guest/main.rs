@@ -5,6 +5,7 @@
 #[allow(dead_code)]
 mod tar;
 
+mod checkpoints;
 mod replication;
 
 use pollux_libos::LibosConfig;
@@ -31,6 +32,8 @@ const TESTS: &[Test] = &[
     ("time_stamps_are_virtual_in_all_code", time_stamps_are_virtual_in_all_code),
     ("chunked_run_matches_single_run", chunked_run_matches_single_run),
     ("restored_machine_continues_like_the_original", restored_machine_continues_like_the_original),
+    ("checkpoints_reproduce_the_memory_file", checkpoints::checkpoints_reproduce_the_memory_file),
+    ("checkpoint_needs_its_predecessor", checkpoints::checkpoint_needs_its_predecessor),
     ("large_state_is_compared_with_the_backup", replication::large_state_is_compared_with_the_backup),
     ("loops_get_counters", replication::loops_get_counters),
     ("generated_code_keeps_logging_its_state", replication::generated_code_keeps_logging_its_state),

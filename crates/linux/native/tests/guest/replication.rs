@@ -17,7 +17,7 @@ const DETACH: u8 = 3;
 const ADD_COUNTER: u8 = 5;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn machine(directory: &Path, scenario: &str) -> NativeMachine {
+pub(super) fn machine(directory: &Path, scenario: &str) -> NativeMachine {
     let flags = ["-O2", "-w", "-pthread", "-Wl,--eh-frame-hdr"];
     create_machine(&compile(directory, "tests/guest/computing.c", &flags), &[scenario])
 }

@@ -99,7 +99,7 @@ impl Core {
 
     pub(super) fn apply_preemption_event(&mut self, event: PreemptionEvent) {
         match event {
-            PreemptionEvent::Compare { .. } => {}
+            PreemptionEvent::Compare { .. } | PreemptionEvent::Checkpoint => {}
             PreemptionEvent::Pages { is_first, ranges } => {
                 // Valid state never exceeds the guest's memory plus its mapped files.
                 if is_first || self.preempted_pages.len() as u64 > self.os.config().max_memory / CHUNK_BYTES * 8 + 256 {

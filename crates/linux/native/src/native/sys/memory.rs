@@ -5,7 +5,6 @@
 
 use crate::memory_file::{self, CHUNK, OBJECTS, PAGE, PRESERVED, PRESERVED_FLAGS};
 use pollux_libos::Protection;
-use rustix::fs::FallocateFlags;
 use rustix::mm::{MapFlags, MprotectFlags, ProtFlags};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -74,10 +73,12 @@ pub(crate) fn is_guest_range_free() -> io::Result<bool> {
 }
 
 impl GuestMemory {
-    /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects.
-    pub(crate) fn begin_snapshot(&self, allocated_end: u64) {
-        *self.snapshot.borrow_mut() =
-            Some(SnapshotState { allocated_end, preserved: BTreeSet::new(), deferred_frees: Vec::new() });
+    /// Starts a snapshot of all private memory below `allocated_end` and of all shared objects. Frees the extents that
+    /// an earlier snapshot has retained, and returns them. The host process frees that snapshot's preserved chunks.
+    pub(crate) fn begin_snapshot(&self, allocated_end: u64) -> io::Result<Vec<Range<u64>>> {
+        let state = SnapshotState { allocated_end, preserved: BTreeSet::new(), deferred_frees: Vec::new() };
+        let freed = self.snapshot.replace(Some(state)).map_or_else(Vec::new, |earlier| earlier.deferred_frees);
+        freed.iter().try_for_each(|extent| memory_file::clear(file(), extent.clone())).map(|()| freed)
     }
 
     /// Ends the snapshot. Returns whether one was active.
@@ -191,8 +192,7 @@ impl GuestMemory {
         if self.snapshot.borrow().is_some() {
             self.data_ranges(extent.clone()).into_iter().try_for_each(|range| self.prepare_write(range))?;
         }
-        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        Ok(rustix::fs::fallocate(file(), mode, extent.start, extent.end - extent.start)?)
+        memory_file::clear(file(), extent)
     }
 
     /// Returns the first allocated offset in an extent.
