@@ -149,7 +149,10 @@ impl<M: Replayable> Standby<M> {
             // Keep executing while a failed request needs a retry, even if the host has no spare time.
             let replay_ahead =
                 io.should_replay_ahead(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
-            self.protocol.set_replay_ahead(replay_ahead);
+            // The pages of one preempted thread can fill the send window, and no checkpoint can begin before the last one.
+            let is_log_long = self.machine.preemption().is_some()
+                && self.protocol.status().buffered_bytes > self.config.protocol.send_window_bytes / 2;
+            self.protocol.set_replay_ahead(replay_ahead || is_log_long);
         }
         let (started_at, from) = (io.now(), self.machine.icount());
         let is_collecting = self.is_collecting_batch(started_at);

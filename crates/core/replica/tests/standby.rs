@@ -236,6 +236,21 @@ fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
 }
 
 #[test]
+fn native_backup_with_checkpoints_executes_before_the_send_window_is_full() {
+    let (mut replicator, mut host) =
+        (standby(FakeMachine { is_native: true, ..FakeMachine::default() }), FakeHost::default());
+    let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
+    let frame = vec![0; test_config().protocol.send_window_bytes as usize / 3];
+    let input = RecordBody::Input(Input::Packet { slot: 0, frame });
+    let bodies = [RecordBody::Control(Control::Checkpoints(config)), input.clone(), input];
+    for (lsn, body) in (1..).zip(bodies) {
+        host.events.push_back(records_event(lsn, 0, &[(0, body)]));
+        run_until_blocked(&mut replicator, &mut host);
+        assert_eq!(replicator.machine().applied.is_empty(), lsn < 3);
+    }
+}
+
+#[test]
 fn host_can_stop_machine_at_console_output() {
     let machine = || FakeMachine {
         outputs_at: [(10, vec![console_byte(1)]), (11, vec![console_byte(2)])].into(),
