@@ -149,7 +149,10 @@ impl<M: Replayable> Standby<M> {
             // Keep executing while a failed request needs a retry, even if the host has no spare time.
             let replay_ahead =
                 io.should_replay_ahead(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
-            self.protocol.set_replay_ahead(replay_ahead);
+            // The pages of one preempted thread can fill the send window, and no checkpoint can begin before the last one.
+            let is_log_long = self.machine.preemption().is_some()
+                && self.protocol.status().buffered_bytes > self.config.protocol.send_window_bytes / 2;
+            self.protocol.set_replay_ahead(replay_ahead || is_log_long);
         }
         let (started_at, from) = (io.now(), self.machine.icount());
         let is_collecting = self.is_collecting_batch(started_at);
@@ -298,6 +301,7 @@ impl<M: Replayable> Standby<M> {
         let limit = self.machine.icount().after(self.slice_steps);
         let mut advanced = false;
         self.yield_requested = false;
+        self.stop_at_marker();
         while let Some(record) = self.protocol.next_record() {
             let at = record.icount;
             if self.machine.icount() > at {
@@ -320,6 +324,7 @@ impl<M: Replayable> Standby<M> {
             }
             advanced = true;
             self.protocol.pop_record();
+            self.stop_at_marker();
             self.unconfirmed.discard_released(self.protocol.released_lsn());
             // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
             if self.machine.preemption().is_some() {
@@ -418,9 +423,11 @@ impl<M: Replayable> Standby<M> {
             }
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
-            // The protocol handles strategy changes.
-            RecordBody::Progress
-            | RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {}
+            // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
+            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {
+                self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
+            }
+            RecordBody::Progress => {}
         }
         // Collect the outputs that this event caused, such as a request unblocked by a completion. The next
         // record may refer to them.
