@@ -104,6 +104,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("observe modules", "list the modules", &["observe web modules"]),
     ("observe sockets", "list the sockets", &["observe web sockets"]),
     ("observe mounts", "list the mounts", &["observe web mounts"]),
+    ("observe threads", "list the threads", &["observe web threads 1"]),
     ("observe files", "list the open files", &["observe web files 1"]),
     ("observe maps", "list the mappings", &["observe web maps 1"]),
     ("observe cat-proc", "read the file", &["observe web cat-proc meminfo"]),

@@ -79,7 +79,7 @@ enum Command {
     Console(workload::NameArgs),
     /// Copy files to or from a VM with scp
     Cp(ssh::CpArgs),
-    /// Show the processes inside a VM
+    /// Show the processes inside a workload
     Top(pollux_diagnose::TopArgs),
     /// Keep a backup of a workload, or change its replication strategy
     Protect(protection::ProtectArgs),
@@ -113,7 +113,7 @@ enum Command {
     Api(api::ApiCommand),
     /// Check this host and its cluster, and show what one failure would stop
     Doctor,
-    /// Examine or watch the Linux kernel in a VM from outside
+    /// Examine or watch a workload's processes and kernel from outside
     Observe(pollux_diagnose::ObserveArgs),
     /// Record a workload, and replay or debug the recording
     #[command(subcommand)]

@@ -14,6 +14,8 @@ mod debian;
 mod debian_services;
 mod debug;
 #[cfg(target_arch = "x86_64")]
+mod detectors;
+#[cfg(target_arch = "x86_64")]
 mod differential;
 mod disks;
 #[cfg(target_arch = "x86_64")]

@@ -396,7 +396,7 @@ fn check_intrusion_detectors(snapshot: &Path) {
 
 #[test]
 #[ignore = "needs a Debian image"]
-fn detectors_find_intrusions_hangs_and_panics() {
+fn detectors_find_intrusions_and_hangs() {
     let image = image();
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let dir_path = dir.path();
@@ -448,10 +448,6 @@ fn detectors_find_intrusions_hangs_and_panics() {
     check_what_if(dir_path);
     assert!(wait_for_finding("touch has been in uninterruptible sleep").is_object());
     drop(watcher);
-    // With a panic timeout of 0, the kernel halts instead of rebooting.
-    vm.type_line("fsfreeze -u /; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger");
-    let panic = wait_for_finding("the kernel has panicked");
-    assert!(panic["evidence"].to_string().contains("sysrq triggered crash"), "{panic}");
 }
 
 fn check_what_if(dir_path: &Path) {

@@ -39,7 +39,7 @@ fn watch_survives_failovers_and_replay_confirms_its_finding() {
     let expect_finding = |message: &str, role: Role| {
         wait_for_role(dir_path, "backup", role);
         // Clear the findings, so that only a new check can satisfy the test.
-        request(dir_path, "backup", ReplicaRequest::Findings { findings: Vec::new() });
+        request(dir_path, "backup", ReplicaRequest::Findings { findings: Vec::new(), age_ms: 0 });
         wait_for(dir_path, "backup", message, |status| {
             status.findings.iter().flatten().any(|text| text.contains(message))
         });
@@ -63,9 +63,7 @@ fn watch_survives_failovers_and_replay_confirms_its_finding() {
     vm.process.signal(Signal::KILL);
     expect_finding(HUNG, Role::Unprotected);
     let mut console = std::os::unix::net::UnixStream::connect(dir_path.join("survivor")).expect("open the console");
-    std::io::Write::write_all(&mut console, b"echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger\n")
-        .expect("write to the console");
-    expect_finding(PANIC, Role::Unprotected);
+    std::io::Write::write_all(&mut console, b"echo c > /proc/sysrq-trigger\n").expect("write to the console");
     let saved = eventually("the recording is saved", || {
         Some(std::fs::read_dir(&saved).ok()?.next()?.ok()?.path())
             .filter(|saved| saved.join("finding.json").metadata().is_ok_and(|file| file.len() > 0))
@@ -77,33 +75,9 @@ fn watch_survives_failovers_and_replay_confirms_its_finding() {
 fn check_replay_of_finding(dir_path: &Path, saved: &Path) {
     let report: serde_json::Value =
         serde_json::from_slice(&std::fs::read(saved.join("finding.json")).unwrap()).expect("parse the JSON");
-    assert_eq!(pollux(dir_path, &["stop", "backup", "--force"]).0, Some(0));
     let newest = saved.join(pollux_vmm::history::recordings(saved, "vm").pop().expect("find a recording"));
     let args = ["observe", &newest.display().to_string(), "--at", &report["finding"]["icount"].to_string(), "check"];
     eventually("a replay confirms the finding", || pollux(dir_path, &args).1.contains(PANIC).then_some(()));
-}
-
-#[test]
-#[ignore = "needs a Debian image"]
-fn watch_snapshots_and_stops_a_panicked_guest() {
-    let temp = tempfile::tempdir().expect("create a temporary directory");
-    let dir = temp.path();
-    let mut vm = Vm::start(dir, &["run"], &kernel_args(image(), &fresh_disk(image(), dir.join("disk.img"))));
-    vm.wait_for_shell();
-    let snapshot = format!("panic=snapshot:{}", path_in(dir, "kept"));
-    let args = ["observe", "vm", "watch", "--interval", "200ms", "--on", &snapshot, "--on", "panic=stop"];
-    let mut watcher = spawn(dir, "watcher", &[], &strings(&args));
-    vm.type_line("echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger");
-    vm.process.expect_exit(0);
-    watcher.signal(Signal::INT);
-    watcher.expect_exit(0);
-    let saved = std::fs::read_dir(dir.join("kept"))
-        .expect("list the saved snapshots")
-        .flatten()
-        .next()
-        .expect("a snapshot was saved");
-    let findings = run_ok(dir, &["observe", &path_in(&saved.path(), pollux_vmm::snapshot::MACHINE_FILE), "check"]);
-    assert!(findings.contains(PANIC), "{findings}");
 }
 
 /// A program that overruns an array, and notices the corruption much later.

@@ -5,7 +5,7 @@ use super::{Problems, tree::Tree};
 
 const ROOT: &str = "crates/linux/libos/src/";
 /// From the lowest to the highest. A module that is not listed is shared by all, and lies below them.
-const LAYERS: [&str; 14] = [
+const LAYERS: [&str; 15] = [
     "signal",
     "mm",
     "fs",
@@ -19,6 +19,7 @@ const LAYERS: [&str; 14] = [
     "syscall",
     "start",
     "exec_sessions",
+    "query",
     "kernel",
 ];
 

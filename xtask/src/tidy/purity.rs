@@ -18,6 +18,7 @@ pub(crate) const PURE: &[&str] = &[
     "linux/volume",
     "control/cluster",
     "debug/observer",
+    "debug/view",
     "debug/replay",
 ];
 

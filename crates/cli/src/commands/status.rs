@@ -114,7 +114,12 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         let faults = status.devices.net_faults.iter().chain(&status.devices.hook_error);
         faults.for_each(|cause| add_line("fault", cause.clone()));
         status.devices.disks_hung.iter().for_each(|slot| add_line("fault", format!("disk {slot} does not respond")));
-        status.findings.iter().flatten().for_each(|finding| add_line("finding", finding.clone()));
+        let age_s = status.findings_age_ms.unwrap_or(0) as f64 / 1000.0;
+        status
+            .findings
+            .iter()
+            .flatten()
+            .for_each(|finding| add_line("finding", format!("{finding} (as of {age_s:.1} s ago)")));
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
         add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));

@@ -146,7 +146,7 @@ pub fn signal_process(pid: u32, signal: Signal) {
 }
 
 /// Copies the host's `/bin/sh` and its libraries into `root`.
-fn copy_shell(root: &Path) {
+pub fn copy_shell(root: &Path) {
     let script = r#"cp --parents -L /bin/sh $(ldd /bin/sh | grep -o '/[^ ]*') "$0""#;
     assert!(std::process::Command::new("sh").args(["-c", script]).arg(root).status().expect("sh").success());
 }

@@ -67,13 +67,13 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("logs", [KeepsPair(logs); 2]),
     ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
     ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), Refused("cp vm:/a b")]),
-    ("top", [NeedsLinux("top vm", "terminal"), Refused("top vm")]),
+    ("top", [NeedsLinux("top vm", "terminal"), KeepsPair(top)]),
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
     ("volume verify", [KeepsPair(verify); 2]),
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
-    ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
+    ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
     ("debug gdb", [KeepsPair(gdb), KeepsPair(gdb_is_rejected_while_protected)]),
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
@@ -167,6 +167,32 @@ fn console(s: &mut TestWorkload<'_>) {
     }
     let output = BufReader::new(process.child.stdout.as_mut().expect("the stream is piped"));
     assert!(output.lines().map_while(Result::ok).any(|line| line.contains("marker")));
+}
+
+fn observe(s: &mut TestWorkload<'_>) {
+    for side in ["", " --backup"] {
+        assert_eq!(s.json(&format!("observe vm ps{side}"))[0]["comm"], "counter");
+    }
+    s.cluster.run_ok(s.hosts[2], &["observe", "vm", "--backup", "watch", "--count", "1"]);
+    assert!(s.cluster.status(s.hosts[1]).findings.is_some());
+}
+
+/// `script` provides the terminal.
+fn top(s: &mut TestWorkload<'_>) {
+    let (pollux, log) = (s.cluster.command(s.hosts[2]), s.dir.join("top.log"));
+    let args: Vec<_> = pollux.get_args().map(|arg| arg.to_string_lossy()).collect();
+    let mut script = Command::new("script");
+    script.args([
+        "-qec",
+        &format!("stty rows 20 cols 120; exec {POLLUX} {} top vm --backup", args.join(" ")),
+        "/dev/null",
+    ]);
+    script.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let child = script.stdin(Stdio::piped()).stdout(std::fs::File::create(&log).unwrap()).spawn().expect("run script");
+    let mut process = Process { child, log };
+    eventually("top shows the process", || process.log().contains("/counter").then_some(()));
+    process.child.stdin.as_mut().expect("the stream is piped").write_all(b"q").expect("press a key");
+    process.expect_exit(0);
 }
 
 fn gdb(s: &mut TestWorkload<'_>) {

@@ -132,6 +132,9 @@ pub enum ReplicaRequest {
     /// Stores the guest problems that `pollux observe watch` has detected, for status reports.
     Findings {
         findings: Vec<String>,
+        /// The age of the state in which they were found.
+        #[serde(default)]
+        age_ms: u64,
     },
     /// Returns [`Response::Disks`] once all replicas have read their disks.
     VerifyDisks,
@@ -148,6 +151,12 @@ pub enum ReplicaRequest {
     /// Starts read access to a copy-on-write snapshot of the guest. Returns [`Response::Frozen`]. Accepts `Read`,
     /// `Gather`, `Find` and `Snapshot` for up to 10 s.
     Inspect,
+    /// For a VM, like `Inspect`. For a native workload, returns [`Response::Frozen`] and accepts `Query`.
+    Observe {
+        /// Starts the session at the guest's next reboot or exit, with its last state. Returns [`Response::Ok`] every
+        /// second until then.
+        at_exit: bool,
+    },
 }
 
 /// A program to run inside a native workload (a sandboxed Linux process). Unset fields are inherited from the
@@ -186,6 +195,8 @@ pub enum StreamRequest {
     /// Reads the next part of the machine's snapshot. Returns [`Response::Memory`], with `present` false after the last
     /// part.
     Snapshot,
+    /// An encoded `pollux_view::Query`. Returns [`Response::Memory`] with the response of the library OS.
+    Query(Vec<u8>),
 }
 
 /// A message from the server.
@@ -232,10 +243,14 @@ pub enum Response {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct InspectSnapshotInfo {
     pub icount: u64,
-    /// The start and the end of guest physical memory.
+    /// The start and the end of guest physical memory. A native workload has none, and no harts.
     pub memory: (u64, u64),
     /// The registers of each hart (virtual CPU), by name.
     pub harts: Vec<Vec<(String, u64)>>,
+    /// How long ago the primary may have left this state. 0 on the primary.
+    pub age_ns: u64,
+    /// How long the guest's clock had been standing still by then. It does so while the guest is idle.
+    pub idle_ns: u64,
 }
 
 /// The cluster configuration that a newly enrolled host receives.

@@ -302,6 +302,8 @@ pub struct ReplicaStatus {
     pub join_error: Option<String>,
     /// The guest problems that `pollux observe watch` has reported in the last 30 s. `None` if it is not running.
     pub findings: Option<Vec<String>>,
+    /// The age of the state that `findings` describes.
+    pub findings_age_ms: Option<u64>,
     pub machine: MachineStats,
     pub log: LogStats,
     pub outputs: OutputStats,
@@ -318,7 +320,7 @@ impl ReplicaStatus {
     #[must_use]
     pub fn summary(mut self) -> Self {
         self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
-        (self.log, self.outputs, self.checkpoints, self.copy) = Default::default();
+        (self.log, self.outputs, self.checkpoints, self.copy, self.findings_age_ms) = Default::default();
         (self.devices.packets_dropped, self.clock_origin_ms, self.checkpointing) = (0, 0, false);
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
         self

@@ -190,7 +190,7 @@ impl LinuxGuest {
             Ok(Monitor::View(view)) => {
                 let mut text = Vec::new();
                 let memory_view = SnapshotView::new(timeline.machine());
-                views::write(&Kernel::open(&memory_view)?, &view, false, &mut text)?;
+                views::write(&Kernel::open(&memory_view)?, Default::default(), &view, false, &mut text)?;
                 Ok(String::from_utf8_lossy(&text).into_owned())
             }
             Err(usage) => Ok(usage.to_string()),

@@ -6,7 +6,10 @@
 mod core_file;
 mod gdb_native;
 mod gdb_server;
+mod guest;
 mod last;
+mod native_guest;
+mod native_replay;
 mod observe;
 mod profile;
 mod remote;

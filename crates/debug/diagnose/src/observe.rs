@@ -1,8 +1,11 @@
-//! `pollux observe`: inspects the Linux kernel in a VM from outside. Nothing runs in the guest.
+//! `pollux observe`: inspects a guest from outside. Nothing runs in the guest.
 //!
-//! The target is a running VM, a snapshot, or an instant of a recording. For the first two the process enters a sandbox
-//! before it parses guest memory; a replay needs more than the sandbox allows.
+//! The target is a running workload, a snapshot, or an instant of a recording. For a workload and for the snapshot of a VM,
+//! the process enters a sandbox before it parses guest data. Running a machine needs more than the sandbox allows.
 
+use crate::guest::{Observation, age_ms, watch_settings};
+use crate::native_guest::NativeGuest;
+use crate::native_replay;
 use crate::remote::RemoteView;
 use crate::views::{self, View};
 use crate::watch::{self, WatchArgs};
@@ -26,7 +29,7 @@ const MAX_CACHE_BYTES: u64 = 1 << 20;
 /// The arguments of `pollux observe`.
 #[derive(Args, Debug)]
 pub struct ObserveArgs {
-    /// The name of a running VM, or the path of a snapshot or recording
+    /// The name of a running workload, or the path of a snapshot or recording
     target: PathBuf,
     /// Inspect the backup, which does not slow the guest down
     #[arg(long, global = true)]
@@ -45,7 +48,7 @@ pub struct ObserveArgs {
 enum Command {
     #[command(flatten)]
     View(View),
-    /// Check a running VM repeatedly, report crashes, hangs, intrusions and pressure, and react to them
+    /// Check a running workload repeatedly, report crashes, hangs, intrusions and pressure, and react to them
     Watch(WatchArgs),
 }
 
@@ -54,7 +57,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     let (path, json) = (&args.target, options.json);
     let unsupported_error = |cause: &str| unsupported(format!("cannot observe {}: {cause}", path.display()));
     let workload = options.target(path, args.backup)?;
-    ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running VM"));
+    ensure!(workload.is_some() || !args.backup, unsupported_error("--backup needs a running workload"));
     let is_recording = workload.is_none() && !recording::is_snapshot(path)?;
     ensure!(
         is_recording || args.at.is_none() && args.engine.is_none(),
@@ -62,24 +65,40 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
     );
     match (args.command, workload) {
         (Command::Watch(watch), Some(workload)) => watch::run(watch, &workload, options),
-        (Command::Watch(_), None) => Err(unsupported_error("`watch` needs a running VM").into()),
+        (Command::Watch(_), None) => Err(unsupported_error("`watch` needs a running workload").into()),
         (Command::View(view), Some(workload)) => {
-            let (session, mut cache) = KernelInfoCache::open_with_session(&workload)?;
-            let remote = RemoteView::new(session);
+            let settings = watch_settings(&workload)?;
+            let (mut session, mut cache) = KernelInfoCache::open_with_session(&workload)?;
+            let observation = Observation { age_ms: Some(age_ms(&session.state)), settings };
             sandbox::enter(SandboxScope::Process, view.file())?;
-            let result = show(&view, json, &remote, &mut cache);
+            if session.is_native() {
+                return views::show(&NativeGuest::new(&mut session)?, observation, &view, json).map(|()| 0);
+            }
+            let remote = RemoteView::new(session);
+            let result = show(&view, json, observation, &remote, &mut cache);
             remote.take_error().and(result)
+        }
+        (Command::View(view), None) if native_replay::is_native(path) => {
+            ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
+            let mut machine = native_replay::machine_at(path, args.at)?;
+            views::show(&NativeGuest::new(&mut machine)?, Observation::default(), &view, json).map(|()| 0)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
             recording::seek_to(&mut timeline, args.at)?;
-            show(&view, json, &SnapshotView::new(timeline.machine()), &mut KernelInfoCache::default())
+            show(
+                &view,
+                json,
+                Observation::default(),
+                &SnapshotView::new(timeline.machine()),
+                &mut KernelInfoCache::default(),
+            )
         }
         (Command::View(view), None) => {
             let mut machine = recording::load_snapshot(path)?;
             machine.begin_snapshot();
             sandbox::enter(SandboxScope::Process, view.file())?;
-            show(&view, json, &SnapshotView::new(&machine), &mut KernelInfoCache::default())
+            show(&view, json, Observation::default(), &SnapshotView::new(&machine), &mut KernelInfoCache::default())
         }
     }
 }
@@ -103,10 +122,10 @@ impl KernelInfoCache {
     /// Opens an inspection session and the cache. The cache is optional: without it an inspection is slower.
     fn open_with_session(workload: &WorkloadClient) -> Result<(InspectClient, Self)> {
         let boot = boot_id(&workload.status()?);
-        let session = InspectClient::open(workload)?;
+        let session = InspectClient::observe(workload)?;
         // A failover or reboot between the two status queries would attribute the memory snapshot to the wrong boot.
         let is_same_boot = boot_id(&workload.status()?) == boot;
-        let cache = is_same_boot.then(|| Self::open(&workload.name, boot)).flatten();
+        let cache = (is_same_boot && !session.is_native()).then(|| Self::open(&workload.name, boot)).flatten();
         Ok((session, cache.unwrap_or_default()))
     }
 
@@ -132,13 +151,19 @@ impl KernelInfoCache {
     }
 }
 
-fn show(view: &View, json: bool, memory: &dyn MemoryView, cache: &mut KernelInfoCache) -> Result<u8> {
+fn show(
+    view: &View,
+    json: bool,
+    observation: Observation,
+    memory: &dyn MemoryView,
+    cache: &mut KernelInfoCache,
+) -> Result<u8> {
     let kernel_info = cache.cached_info.as_ref().and_then(|cached_info| KernelInfo::from_cache(cached_info, memory));
     let kernel = match &kernel_info {
         Some(kernel_info) => kernel_info.open_at(memory),
         None => Kernel::open(memory)?,
     };
-    views::show(&kernel, view, json)?;
+    views::show(&kernel, observation, view, json)?;
     if kernel.is_complete() {
         kernel.info().take_update().iter().for_each(|cached_info| cache.store(cached_info));
     }

@@ -2,6 +2,8 @@
 //!
 //! One thread samples and another draws and reads keys, so the screen stays responsive when the VM hangs.
 
+use crate::guest::{Guest, Observation, age_ms, watch_settings};
+use crate::native_guest::NativeGuest;
 use crate::remote::RemoteView;
 use crate::top_view::{GuestSummary, Sample, Screen, SortOrder};
 use crate::{Options, nonzero_interval, unsupported};
@@ -9,7 +11,6 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use pollux_api::{Interval, WorkloadClient, describe};
 use pollux_observer::Kernel;
-use pollux_observer::detect::Thresholds;
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::sandbox::{self, SandboxScope};
 use ratatui::DefaultTerminal;
@@ -81,23 +82,28 @@ fn sample(workload: &WorkloadClient) -> Result<Sample> {
 
 /// Parses guest memory in a separate, sandboxed thread.
 fn inspect_guest(workload: &WorkloadClient) -> Result<GuestSummary> {
-    let session = InspectClient::open(workload)?;
+    let (settings, mut session) = (watch_settings(workload)?, InspectClient::observe(workload)?);
+    let age_ms = age_ms(&session.state);
+    let observation = Observation { age_ms: Some(age_ms), settings };
+    let summarize = |guest: &dyn Guest| GuestSummary {
+        age_ms,
+        system: guest.system(),
+        processes: guest.processes(),
+        findings: observation.check(guest),
+    };
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name(INSPECT_THREAD.into());
         let thread = builder.spawn_scoped(scope, move || {
             sandbox::enter(SandboxScope::Thread, None)?;
-            read_guest_info(&RemoteView::new(session))
+            if session.is_native() {
+                return Ok(summarize(&NativeGuest::new(&mut session)?));
+            }
+            let remote = RemoteView::new(session);
+            let summary = summarize(&Kernel::open(&remote)?);
+            remote.take_error().map(|()| summary)
         })?;
         thread.join().unwrap_or_else(|_| bail!("cannot inspect the guest: the parser panicked"))
     })
-}
-
-fn read_guest_info(remote: &RemoteView) -> Result<GuestSummary> {
-    let kernel = Kernel::open(remote)?;
-    let (system, processes) = (kernel.system(), kernel.processes());
-    let findings = kernel.run_all_detectors(&Thresholds::default());
-    remote.take_error()?;
-    Ok(GuestSummary { system, processes, findings })
 }
 
 /// Draws until the user quits.

@@ -4,8 +4,7 @@
 use crate::views::{format_time, sanitize};
 use pollux_api::ReplicaStatus;
 use pollux_observer::detect::Finding;
-use pollux_observer::process::Process;
-use pollux_observer::system::System;
+use pollux_view::{Process, System};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout};
 use ratatui::style::{Color, Modifier, Style, Stylize};
@@ -20,6 +19,8 @@ const MAX_FINDING_LINES: usize = 4;
 
 /// The guest at one instant.
 pub(crate) struct GuestSummary {
+    /// How far the instant was behind the primary.
+    pub age_ms: u64,
     pub system: System,
     pub processes: Vec<Process>,
     pub findings: Vec<Finding>,
@@ -29,7 +30,7 @@ pub(crate) struct GuestSummary {
 pub(crate) struct Sample {
     pub at: Instant,
     pub status: ReplicaStatus,
-    /// The error says why the guest cannot be inspected, for example because it is a native workload.
+    /// The error says why the guest cannot be inspected, for example because it is still booting.
     pub guest: Result<GuestSummary, String>,
 }
 
@@ -109,7 +110,7 @@ impl Screen {
     pub(crate) fn draw(&self, frame: &mut Frame<'_>) {
         let mut header = replica_lines(&self.name, &self.sample.status, self.log_rate);
         match &self.sample.guest {
-            Ok(guest) => header.extend(guest_lines(guest)),
+            Ok(guest) => header.extend(guest_lines(guest, guest.age_ms + self.sample.at.elapsed().as_millis() as u64)),
             Err(cause) => header.push(Line::from(sanitize(cause)).yellow()),
         }
         if let Some(refresh_error) = &self.refresh_error {
@@ -181,24 +182,29 @@ fn replica_lines(name: &str, status: &ReplicaStatus, log_rate: f64) -> Vec<Line<
 }
 
 /// Describes the guest's load and findings.
-fn guest_lines(guest: &GuestSummary) -> Vec<Line<'static>> {
+fn guest_lines(guest: &GuestSummary, age_ms: u64) -> Vec<Line<'static>> {
     let System { hostname, release, load, memory_kib, free_kib, files_kib, up_ns, .. } = &guest.system;
     let mib = |kib: &u64| kib / 1024;
-    let pressure = |pressure_info: Option<pollux_observer::system::Pressure>| {
-        pressure_info.map_or(0.0, |pressure_info| pressure_info.some[0])
-    };
+    let pressure =
+        |pressure_info: Option<pollux_view::Pressure>| pressure_info.map_or(0.0, |pressure_info| pressure_info.some[0]);
     let [cpu, memory, io] = [guest.system.cpu, guest.system.memory, guest.system.io].map(pressure);
+    let waiting = guest
+        .system
+        .cpu
+        .map(|_| format!("   waiting for cpu {cpu:.0} %, memory {memory:.0} %, disks {io:.0} %"))
+        .unwrap_or_default();
     let mut lines = vec![
         Line::from(sanitize(&format!(
-            "{hostname} (Linux {release}), up {}, load {:.2} {:.2} {:.2}, {} processes",
+            "{hostname} (Linux {release}), up {}, load {:.2} {:.2} {:.2}, {} processes, {}",
             format_time(*up_ns),
             load[0],
             load[1],
             load[2],
-            guest.processes.len()
+            guest.processes.len(),
+            crate::guest::format_age(age_ms)
         ))),
         Line::from(format!(
-            "memory {} MiB: free {}, files {}   waiting for cpu {cpu:.0} %, memory {memory:.0} %, disks {io:.0} %",
+            "memory {} MiB: free {}, files {}{waiting}",
             mib(memory_kib),
             mib(free_kib),
             mib(files_kib)
@@ -239,7 +245,7 @@ mod tests {
             pid: Some(1),
             ..Finding::default()
         }];
-        Sample { at: Instant::now(), status, guest: Ok(GuestSummary { system, processes, findings }) }
+        Sample { at: Instant::now(), status, guest: Ok(GuestSummary { age_ms: 0, system, processes, findings }) }
     }
 
     fn render(screen: &Screen) -> Vec<String> {

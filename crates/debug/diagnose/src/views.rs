@@ -1,19 +1,14 @@
 //! The views of `pollux observe`, in the formats of `ps`, `top`, `dmesg`, `lsmod` and `ss`.
 
 use crate::core_file as core;
+use crate::guest::{Guest, Observation, ThreadStack, format_age};
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use pollux_api::Interval;
-use pollux_observer::detect::{Finding, Thresholds};
-use pollux_observer::file::File;
-use pollux_observer::log::LogRecord;
-use pollux_observer::mapping::Mapping;
+use pollux_observer::detect::Finding;
 use pollux_observer::module::Module;
-use pollux_observer::mount::Mount;
-use pollux_observer::process::Process;
-use pollux_observer::socket::Socket;
-use pollux_observer::system::{Pressure, System};
-use pollux_observer::{Kernel, Record, proc};
+use pollux_observer::proc;
+use pollux_view::{File, LogRecord, Mapping, Mount, Pressure, Process, Socket, System, Thread, Wait};
 use serde::Serialize;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -24,7 +19,7 @@ pub(crate) enum View {
     Ps,
     /// Show load, memory, pressure and the processes with the most CPU time
     Top,
-    /// Print the kernel log
+    /// Print the kernel log, or the crashes of a native workload's programs
     Dmesg,
     /// List the loaded kernel modules
     Modules,
@@ -32,6 +27,11 @@ pub(crate) enum View {
     Sockets,
     /// List the mounted file systems
     Mounts,
+    /// List the threads of a process, and what they wait for
+    Threads {
+        /// The process ID in the guest
+        pid: u32,
+    },
     /// List the open files of a process
     Files {
         /// The process ID in the guest
@@ -49,9 +49,9 @@ pub(crate) enum View {
     },
     /// Check once for crashes, hangs, intrusions and pressure
     Check {
-        /// How long a task may be blocked before it counts as hung
-        #[arg(long, value_name = "DURATION", default_value = "10s")]
-        hung: Interval,
+        /// How long a task may be blocked before it counts as hung [default: the workload's watch.hung, or 10s]
+        #[arg(long, value_name = "DURATION")]
+        hung: Option<Interval>,
     },
     /// Write the kernel's symbols to a file for gdb's `symbol-file`
     Symbols {
@@ -63,7 +63,7 @@ pub(crate) enum View {
         /// The file to create
         file: PathBuf,
     },
-    /// Print the kernel stack of each thread of a process
+    /// Print each thread's stack: in the kernel of a VM, or in the program of a native workload
     Stack {
         /// The process ID in the guest
         pid: u32,
@@ -83,77 +83,62 @@ impl View {
 /// The number of processes that `top` shows.
 const TOP_PROCESSES: usize = 20;
 
-/// A thread and its kernel stack.
-#[derive(Serialize)]
-struct ThreadStack {
-    tid: u64,
-    name: String,
-    stack: Vec<String>,
-}
-
-/// Prints a view.
-pub(crate) fn show(kernel: &Kernel<'_>, view: &View, json: bool) -> Result<()> {
-    write(kernel, view, json, &mut io::BufWriter::new(io::stdout().lock()))
+/// Prints a view, and on standard error the instant and the age of its state.
+pub(crate) fn show(guest: &dyn Guest, observation: Observation, view: &View, json: bool) -> Result<()> {
+    let (icount, age_ms) = (guest.icount(), observation.age_ms);
+    write(guest, observation, view, json, &mut io::BufWriter::new(io::stdout().lock()))?;
+    match age_ms {
+        _ if json => eprintln!("{}", serde_json::json!({ "icount": icount, "age_ms": age_ms })),
+        Some(age_ms) => eprintln!("state at icount {icount}, {}", format_age(age_ms)),
+        None => eprintln!("saved state at icount {icount}"),
+    }
+    Ok(())
 }
 
 /// Writes a view.
-pub(crate) fn write(kernel: &Kernel<'_>, view: &View, json: bool, out: &mut impl Write) -> Result<()> {
+pub(crate) fn write(
+    guest: &dyn Guest,
+    mut observation: Observation,
+    view: &View,
+    json: bool,
+    out: &mut impl Write,
+) -> Result<()> {
     let written = match view {
-        View::Ps => write_list(out, json, &kernel.processes(), PS_HEADER, ps_line),
-        View::Top => write_top(out, json, kernel),
-        View::Dmesg => write_list(out, json, &kernel.log(), "", log_line),
-        View::Modules => write_list(out, json, &kernel.modules(), MODULES_HEADER, module_line),
-        View::Sockets => write_list(out, json, &kernel.sockets(), SOCKETS_HEADER, socket_line),
-        View::Mounts => write_list(out, json, &kernel.mounts(), "", mount_line),
+        View::Ps => write_list(out, json, &guest.processes(), PS_HEADER, ps_line),
+        View::Top => write_top(out, json, guest),
+        View::Dmesg => write_list(out, json, &guest.log(), "", log_line),
+        View::Modules => write_list(out, json, &guest.kernel()?.modules(), MODULES_HEADER, module_line),
+        View::Sockets => write_list(out, json, &guest.sockets(), SOCKETS_HEADER, socket_line),
+        View::Mounts => write_list(out, json, &guest.mounts()?, "", mount_line),
         View::CatProc { file } => {
             let file = file.trim_start_matches("/proc/");
             if let Some(Ok(pid)) = file.split('/').next().map(str::parse) {
-                find_process(kernel, pid)?;
+                guest.threads(pid)?;
             }
-            let text = kernel.proc_file(file);
+            let text = guest.proc_file(file);
             let text = text.with_context(|| format!("cannot read /proc/{file}; supported are {}", proc::FILES))?;
             write_list(out, json, &text.lines().collect::<Vec<_>>(), "", |line| (*line).into())
         }
         View::Check { hung } => {
-            let thresholds = Thresholds { hung_ns: hung.nanos(), ..Thresholds::default() };
-            let findings = kernel.run_all_detectors(&thresholds);
+            observation.settings.hung = hung.or(observation.settings.hung);
+            let findings = observation.check(guest);
             if findings.is_empty() && !json {
-                eprintln!("no findings at icount {}", kernel.icount());
+                eprintln!("no findings");
             }
             write_list(out, json, &findings, "", finding_lines)
         }
-        View::Symbols { file } => return core::write_symbols(kernel, file),
-        View::Core { file } => return core::write_core(kernel, file),
-        View::Files { pid } => write_list(
-            out,
-            json,
-            &kernel.files(&find_process(kernel, *pid)?),
-            "   FD MODE     POSITION NAME",
-            file_line,
-        ),
-        View::Maps { pid } => write_list(out, json, &kernel.mappings(&find_process(kernel, *pid)?), "", mapping_line),
-        View::Stack { pid } => {
-            let threads = kernel.threads(&find_process(kernel, *pid)?);
-            let thread_stack = |task: &Record<'_>| ThreadStack {
-                tid: task.read_u64("pid").unwrap_or(0),
-                name: task.read_string("comm").unwrap_or_default(),
-                stack: kernel.stack(task),
-            };
-            let threads: Vec<ThreadStack> = threads.iter().map(thread_stack).collect();
-            write_list(out, json, &threads, "", stack_lines)
-        }
+        View::Symbols { file } => return core::write_symbols(guest.kernel()?, file),
+        View::Core { file } => return core::write_core(guest.kernel()?, file),
+        View::Threads { pid } => write_list(out, json, &guest.threads(*pid)?, THREADS_HEADER, thread_line),
+        View::Files { pid } => write_list(out, json, &guest.files(*pid)?, "   FD MODE     POSITION NAME", file_line),
+        View::Maps { pid } => write_list(out, json, &guest.mappings(*pid)?, "", mapping_line),
+        View::Stack { pid } => write_list(out, json, &guest.stacks(*pid)?, "", stack_lines),
     };
     match written.and_then(|()| out.flush()) {
         // A closed pipe, as with `head`, is not an error.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         written => written.context("cannot write the output"),
     }
-}
-
-fn find_process<'k>(kernel: &'k Kernel<'k>, pid: u32) -> Result<Record<'k>> {
-    kernel
-        .thread_group_leader(pid)
-        .with_context(|| format!("cannot find process {pid} in the guest\nhint: the view `ps` lists the processes"))
 }
 
 /// Writes one line per item, or a JSON array.
@@ -188,6 +173,19 @@ fn ps_line(process: &Process) -> String {
     format!("{uid:>7} {pid:>7} {ppid:>7} {vsz_kib:>10} {rss_kib:>10} {tty:<8} {stat:<4} {time:>9} {args}")
 }
 
+const THREADS_HEADER: &str = "    TID STAT      TIME NAME             WAITS FOR";
+
+fn thread_line(Thread { tid, state, cpu_ns, name, wait, .. }: &Thread) -> String {
+    let wait = match wait {
+        None => "-".into(),
+        Some(Wait::Poll) => "any of its descriptors".into(),
+        Some(Wait::Read(fd)) => format!("descriptor {fd}"),
+        Some(Wait::Futex(futex)) => format!("futex {:#x}", futex.address),
+        Some(Wait::Other) => "another syscall".into(),
+    };
+    format!("{tid:>7} {state:<4} {:>9} {name:<16} {wait}", format_time(*cpu_ns))
+}
+
 /// Formats nanoseconds as `1:02:03` or `2:03`.
 pub(crate) fn format_time(ns: u64) -> String {
     let seconds = ns / 1_000_000_000;
@@ -195,9 +193,9 @@ pub(crate) fn format_time(ns: u64) -> String {
     if hours > 0 { format!("{hours}:{minutes:02}:{seconds:02}") } else { format!("{minutes}:{seconds:02}") }
 }
 
-fn write_top(out: &mut impl Write, json: bool, kernel: &Kernel<'_>) -> io::Result<()> {
-    let system = kernel.system();
-    let mut processes = kernel.processes();
+fn write_top(out: &mut impl Write, json: bool, guest: &dyn Guest) -> io::Result<()> {
+    let system = guest.system();
+    let mut processes = guest.processes();
     let count = processes.len();
     processes.sort_by_key(|process| std::cmp::Reverse(process.cpu_ns));
     processes.truncate(TOP_PROCESSES);
@@ -262,7 +260,8 @@ pub(crate) fn finding_lines(finding: &Finding) -> String {
     let pid = finding.pid.map_or(String::new(), |pid| format!(" (process {pid})"));
     let evidence = finding.evidence.iter().map(|line| format!("\n  {line}")).collect::<String>();
     let next_step = finding.next_step.iter().map(|next_step| format!("\n  see also: {next_step}")).collect::<String>();
-    format!("{}: {}{pid}{evidence}{next_step}", finding.detector, finding.message)
+    let age = finding.age_ms.map_or(String::new(), |age_ms| format!(", {}", format_age(age_ms)));
+    format!("{}: {}{pid} [{}{age}]{evidence}{next_step}", finding.detector, finding.message, finding.kind)
 }
 
 fn stack_lines(thread: &ThreadStack) -> String {

@@ -1,10 +1,12 @@
 //! `pollux observe watch`: checks a guest repeatedly, reports problems (findings) as they appear and disappear, and
 //! reacts to them.
 //!
-//! The main thread opens one inspection session per interval, a sandboxed thread parses the guest's memory, and a third
-//! thread runs the actions. If the replica disappears, the command waits for it to return. The detectors are in
-//! `pollux_observer::detect`.
+//! One thread opens an inspection session per interval, and another waits for the session that starts when the guest
+//! reboots or exits. A sandboxed thread checks both, the main thread reports, and a last thread runs the actions. If the
+//! replica disappears, the command waits for it to return. The detectors are in `pollux_observer::detect`.
 
+use crate::guest::{age_ms, thresholds};
+use crate::native_guest::LibraryOs;
 use crate::remote::RemoteView;
 use crate::views::{finding_lines, sanitize};
 use crate::{Options, nonzero_interval, unsupported};
@@ -12,7 +14,8 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use pollux_api::{Interval, ReplicaRequest, Side, WorkloadClient, describe, spec};
 use pollux_observer::detect::watch::{Change, Watch};
-use pollux_observer::detect::{FINDING_NAMES, Finding, Thresholds};
+use pollux_observer::detect::{Finding, STALE_VIEW};
+use pollux_view::{FINDING_NAMES, is_finding_name};
 use pollux_vmm::inspect::InspectClient;
 use pollux_vmm::sandbox::{self, SandboxScope};
 use pollux_vmm::snapshot::{self, SnapshotOptions};
@@ -22,7 +25,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::str::FromStr;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
 /// How long an `exec:` command may run.
@@ -40,7 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits for the findings in the replica's status: characters per finding, and total bytes.
 const MAX_STATUS_CHARS: usize = 200;
 const MAX_STATUS_BYTES: usize = 3000;
-/// The kind that matches every finding.
+/// The kind that matches every fault of the guest.
 const ANY: &str = "any";
 
 #[derive(Args, Debug)]
@@ -85,7 +88,7 @@ impl FromStr for Reaction {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (kind, action) = text.split_once('=').ok_or("expected KIND=ACTION")?;
-        if kind != ANY && !FINDING_NAMES.split(' ').any(|name| name == kind) {
+        if kind != ANY && !is_finding_name(kind) {
             return Err(format!("unknown kind {kind}; expected one of: {ANY} {FINDING_NAMES}"));
         }
         let (verb, rest) = action.split_once(':').unwrap_or((action, ""));
@@ -109,32 +112,38 @@ impl FromStr for Reaction {
 
 impl Reaction {
     fn matches(&self, finding: &Finding) -> bool {
-        [ANY, finding.kind, finding.detector].contains(&self.kind.as_str())
+        [finding.kind, finding.detector].contains(&self.kind.as_str()) || self.kind == ANY && finding.kind != STALE_VIEW
     }
 }
 
-/// The result of a check: the changes, and all current findings.
-type CheckResult = Result<(Vec<Change>, Vec<String>), String>;
+/// The result of a check: the changes, and the request that puts all current findings into the status.
+type CheckResult = Result<(Vec<Change>, ReplicaRequest), String>;
+type SessionResult = Result<InspectClient, pollux_api::Error>;
 
 impl WatchArgs {
-    /// Fills in the flags that are not given from `table`, and returns the interval and the thresholds.
-    fn merge(&mut self, table: &spec::Watch) -> Result<(Duration, Thresholds)> {
+    /// Fills in the flags that are not given from `table`, and returns the table with the flags applied.
+    fn merge(&mut self, table: spec::Watch) -> Result<spec::Watch> {
         if self.on.is_empty() {
             let parse = |text: &String| text.parse().map_err(|cause| anyhow!("cannot use watch.on {text:?}: {cause}"));
             self.on = table.on.iter().map(parse).collect::<Result<_>>()?;
         }
-        let default = Thresholds::default();
-        let thresholds = Thresholds {
-            hung_ns: self.hung.or(table.hung).map_or(default.hung_ns, Interval::nanos),
-            pressure: self.pressure.or(table.pressure).unwrap_or(default.pressure),
-        };
-        Ok((self.interval.or(table.interval).map_or(Duration::from_secs(1), |interval| interval.0), thresholds))
+        Ok(spec::Watch {
+            interval: self.interval.or(table.interval),
+            hung: self.hung.or(table.hung),
+            pressure: self.pressure.or(table.pressure),
+            ..table
+        })
     }
 }
 
 pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Options) -> Result<u8> {
-    let spec = workload.spec()?;
-    let settings = args.merge(&spec.watch.unwrap_or_default())?;
+    let spec = &workload.spec()?;
+    ensure!(
+        args.pressure.is_none() || spec.machine.kind() != spec::MachineKind::Native,
+        unsupported(format!("cannot watch the pressure in {}: only a guest kernel measures it", workload.name))
+            .hint("leave out --pressure")
+    );
+    let settings = args.merge(spec.watch.clone().unwrap_or_default())?;
     ensure!(
         spec.history.is_some() || !args.on.iter().any(|on| matches!(on.action, Action::Record(_))),
         unsupported(format!("cannot record the findings of {}: it keeps no history", workload.name))
@@ -146,7 +155,7 @@ pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Opti
     std::thread::scope(|scope| {
         std::thread::Builder::new().name("actions".into()).spawn_scoped(scope, move || {
             for (action, kind, json) in queue.iter().take_while(|_| cancel.check().is_ok()) {
-                match run_action(&action, workload, (kind, &json), &options.snapshot, cancel) {
+                match run_action(&action, (workload, spec), (kind, &json), &options.snapshot, cancel) {
                     Ok(()) => tracing::info!(kind, ?action, "done"),
                     Err(error) => tracing::error!(kind, ?action, "{}", describe(&error)),
                 }
@@ -160,37 +169,28 @@ pub(crate) fn run(mut args: WatchArgs, workload: &WorkloadClient, options: &Opti
 
 fn check_repeatedly(
     workload: &WorkloadClient,
-    (interval, thresholds): (Duration, Thresholds),
+    settings: spec::Watch,
     limit: Option<u64>,
     cancel: &Cancellation,
     mut report: impl FnMut(&Change) -> Result<()>,
 ) -> Result<u8> {
-    // Failing to open the first session is fatal. Later failures are retried.
-    let first_session = InspectClient::open(workload)?;
-    let (sessions, session_receiver) = channel();
+    let sessions = open_sessions(workload, settings.interval.map_or(Duration::from_secs(1), |interval| interval.0))?;
     let (result_sender, results) = channel();
     std::thread::Builder::new()
         .name("inspect".into())
-        .spawn(move || check_sessions(thresholds, &session_receiver, &result_sender))?;
-    let (mut next_session, mut count, mut last_error) = (Some(first_session), 0, None);
+        .spawn(move || check_sessions(settings, &sessions, &result_sender))?;
+    let (mut count, mut last_error) = (0, None);
     while limit.is_none_or(|limit| count < limit) && cancel.check().is_ok() {
-        let start = Instant::now();
-        let result = match next_session.take().map_or_else(|| InspectClient::open(workload), Ok) {
-            Err(error) => Err(error.message),
-            Ok(session) => {
-                sessions.send(session).ok().context("the observer has failed")?;
-                results.recv().context("the observer has failed")?
-            }
-        };
-        match result {
-            Ok((changes, active_findings)) => {
+        match results.recv_timeout(POLL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => bail!("cannot watch {}: the observer has failed", workload.name),
+            Ok(Ok((changes, status_update))) => {
                 last_error = None;
-                // The replica shows the findings in `pollux status`.
-                let _ = workload.call(ReplicaRequest::Findings { findings: active_findings });
+                let _ = workload.call(status_update);
                 changes.iter().try_for_each(&mut report)?;
             }
             // Log each cause only once, because the replica may be unavailable for a long time.
-            Err(cause) => {
+            Ok(Err(cause)) => {
                 if last_error.as_ref() != Some(&cause) {
                     tracing::warn!(workload = workload.name, "{cause}; retrying");
                 }
@@ -198,29 +198,68 @@ fn check_repeatedly(
             }
         }
         count += 1;
-        while start.elapsed() < interval && cancel.check().is_ok() {
-            std::thread::sleep(interval.saturating_sub(start.elapsed()).min(POLL_INTERVAL));
-        }
     }
     Ok(0)
 }
 
-/// Checks each session that it receives. The thread is sandboxed, because it parses guest memory.
-fn check_sessions(thresholds: Thresholds, sessions: &Receiver<InspectClient>, result_sender: &Sender<CheckResult>) {
-    let sandbox_result = sandbox::enter(SandboxScope::Thread, None);
-    let mut watch = Watch::new(thresholds, None);
+/// Starts the threads that open a session every `interval`, and at each reboot or exit of the guest. Only a failure of the
+/// first request is fatal.
+fn open_sessions(workload: &WorkloadClient, interval: Duration) -> Result<Receiver<SessionResult>> {
+    const AT_EXIT: ReplicaRequest = ReplicaRequest::Observe { at_exit: true };
+    let (sender, sessions) = sync_channel(0);
+    let (mut request, exit_sender, client) = (Ok(workload.open(AT_EXIT)?), sender.clone(), workload.clone());
+    std::thread::Builder::new().name("await-exit".into()).spawn(move || {
+        loop {
+            match request.and_then(InspectClient::wait_for_start).map(|session| exit_sender.send(Ok(session)).is_ok()) {
+                Ok(true) => {}
+                Ok(false) => return,
+                // The other thread reports a replica that is unavailable.
+                Err(_) => std::thread::sleep(interval),
+            }
+            request = client.open(AT_EXIT);
+        }
+    })?;
+    let client = workload.clone();
+    std::thread::Builder::new().name("sample".into()).spawn(move || {
+        while sender.send(InspectClient::observe(&client)).is_ok() {
+            std::thread::sleep(interval);
+        }
+    })?;
+    Ok(sessions)
+}
+
+/// Checks each session that it receives. The thread is sandboxed, because it parses guest data.
+fn check_sessions(settings: spec::Watch, sessions: &Receiver<SessionResult>, result_sender: &Sender<CheckResult>) {
+    if let Err(error) = sandbox::enter(SandboxScope::Thread, None) {
+        return drop(result_sender.send(Err(describe(&error))));
+    }
+    let mut watch = Watch::new(thresholds(&settings), None);
+    watch.ignored = settings.ignore;
     while let Ok(session) = sessions.recv() {
-        let result = sandbox_result.as_ref().map_err(|error| describe(&error)).and_then(|()| {
-            let view = RemoteView::new(session);
-            let changes = watch.check(&view);
-            // Report a session error first, because it would be the cause of any detector error.
-            view.take_error().map_err(|error| describe(&error))?;
-            Ok((changes.map_err(|error| error.to_string())?, active_findings(&watch)))
-        });
-        if result_sender.send(result).is_err() {
+        let result = check_session(&mut watch, session).map_err(|error| describe(&error));
+        let update = ReplicaRequest::Findings { findings: active_findings(&watch), age_ms: watch.age_ms.unwrap_or(0) };
+        if result_sender.send(result.map(|changes| (changes, update))).is_err() {
             return;
         }
     }
+}
+
+fn check_session(watch: &mut Watch, session: SessionResult) -> Result<Vec<Change>> {
+    let mut session = session.map_err(|error| anyhow!(error.message))?;
+    watch.age_ms = Some(age_ms(&session.state));
+    if session.is_native() {
+        let view = session.view()?;
+        // The clock of a paused guest also stands still, but its threads are not late.
+        let mut threads = view.programs.iter().flat_map(|program| &program.threads);
+        let is_idle = view.icount == session.state.icount && threads.all(|thread| thread.state != 'R');
+        let idle_ns = if is_idle { session.state.idle_ns } else { 0 };
+        return Ok(watch.check_view(&view, view.system.up_ns.saturating_add(idle_ns)));
+    }
+    let view = RemoteView::new(session);
+    let changes = watch.check(&view);
+    // Report a session error first, because it would be the cause of any detector error.
+    view.take_error()?;
+    Ok(changes?)
 }
 
 /// Returns the messages of the current findings, truncated to the limits of a status.
@@ -290,7 +329,7 @@ impl ActionQueue {
 
 fn run_action(
     action: &Action,
-    workload: &WorkloadClient,
+    (workload, spec): (&WorkloadClient, &spec::Spec),
     (kind, json): (&str, &str),
     options: &SnapshotOptions,
     cancel: &Cancellation,
@@ -306,7 +345,10 @@ fn run_action(
     match action {
         Action::Exec(command) => run_command(command, name, kind, json),
         Action::Webhook(url) => post_webhook(url, json),
-        Action::Record(directory) => preserve_recordings(workload, &path_in(directory)?, json),
+        // The replica may have exited.
+        Action::Record(directory) => {
+            preserve_recordings(workload.spec().unwrap_or_else(|_| spec.clone()), &path_in(directory)?, json)
+        }
         Action::Snapshot(directory) => snapshot::create(&primary, &path_in(directory)?, options, cancel).map(drop),
         Action::Pause => Ok(primary.call(ReplicaRequest::Pause { paused: true }).map(drop)?),
         Action::Stop => {
@@ -321,8 +363,7 @@ fn run_action(
 }
 
 /// Links or copies the current and the previous recording to `to`, so that pruning does not remove them.
-fn preserve_recordings(workload: &WorkloadClient, to: &Path, json: &str) -> Result<()> {
-    let spec = workload.spec()?;
+fn preserve_recordings(spec: spec::Spec, to: &Path, json: &str) -> Result<()> {
     let history = spec.history.with_context(|| format!("{} keeps no history", spec.name))?.dir;
     let names = pollux_vmm::history::recordings(&history, &spec.name);
     ensure!(!names.is_empty(), "there is no recording in {} yet", history.display());

@@ -49,25 +49,10 @@ pub(crate) const DESC_ID_BITS: u32 = 62;
 pub(crate) const DESC_COMMITTED: u64 = 1;
 pub(crate) const DESC_FINALIZED: u64 = 2;
 
-/// `include/linux/socket.h`, `include/net/tcp_states.h`.
+/// `include/linux/socket.h`.
 pub(crate) const AF_UNIX: u64 = 1;
 pub(crate) const AF_INET: u64 = 2;
 pub(crate) const AF_INET6: u64 = 10;
-pub(crate) const TCP_STATES: [&str; 13] = [
-    "UNKNOWN",
-    "ESTAB",
-    "SYN-SENT",
-    "SYN-RECV",
-    "FIN-WAIT-1",
-    "FIN-WAIT-2",
-    "TIME-WAIT",
-    "UNCONN",
-    "CLOSE-WAIT",
-    "LAST-ACK",
-    "LISTEN",
-    "CLOSING",
-    "SYN-RECV",
-];
 
 /// `include/linux/mm.h`: the permissions of a mapping.
 pub(crate) const VM_READ: u64 = 0x1;

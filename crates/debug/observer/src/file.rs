@@ -8,21 +8,10 @@ use crate::record::Record;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use serde::Serialize;
+use pollux_view::File;
 
 /// The maximum number of descriptors that are read for one process.
 const MAX_FILES: u64 = 1 << 16;
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct File {
-    pub fd: u32,
-    /// `r`, `w`, `rw`.
-    pub mode: String,
-    /// The path, or a name such as `pipe:[480]`.
-    pub name: String,
-    /// The file offset.
-    pub position: i64,
-}
 
 impl Kernel<'_> {
     /// Returns the open files of the process that `task` belongs to.

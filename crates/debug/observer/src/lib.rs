@@ -7,6 +7,8 @@
 //!             └► processes, modules, mounts, files, sockets, stacks, log, pressure
 //! ```
 //!
+//! [`detect`] also serves native workloads, and [`unwind`] reads their stacks.
+//!
 //! Invariants: every field offset comes from the kernel's BTF. No guest data causes a panic, an endless loop or
 //! unbounded allocation: all reads share one budget ([`view::READ_BUDGET_BYTES`]), and each list node is visited once.
 #![no_std]
@@ -17,22 +19,24 @@ pub mod btf;
 mod constants;
 mod coreinfo;
 pub mod detect;
-pub mod file;
+mod file;
+mod guest_view;
 pub mod hart;
 mod kernel;
 mod kernel_info;
-pub mod log;
-pub mod mapping;
+mod log;
+mod mapping;
 pub mod module;
-pub mod mount;
+mod mount;
 pub mod paging;
 pub mod proc;
-pub mod process;
+mod process;
 mod record;
-pub mod socket;
+mod socket;
 pub mod stack;
 mod symbols;
-pub mod system;
+mod system;
+pub mod unwind;
 pub mod view;
 
 pub use kernel::{InspectError, Kernel};

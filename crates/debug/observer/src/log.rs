@@ -7,23 +7,11 @@ use crate::kernel::Kernel;
 use crate::record::until_nul;
 use alloc::string::String;
 use alloc::vec::Vec;
-use serde::Serialize;
+use pollux_view::LogRecord;
 
 /// The maximum base-2 logarithm of the record count. No kernel keeps that many records.
 const MAX_RECORD_COUNT_BITS: u64 = 22;
 const MAX_TEXT_BYTES: u64 = 1 << 16;
-
-/// A log record. Its text may have several lines.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct LogRecord {
-    /// The sequence number.
-    pub seq: u64,
-    /// The timestamp on the kernel's clock.
-    pub time_ns: u64,
-    /// The log level: 0 (emergency) to 7 (debug).
-    pub level: u8,
-    pub text: String,
-}
 
 /// The ring buffer that holds the records' text.
 struct TextRing {

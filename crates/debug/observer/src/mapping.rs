@@ -9,7 +9,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::PAGE_BYTES;
-use serde::Serialize;
+use pollux_view::Mapping;
 
 /// Linux allows 65,530 mappings by default.
 const MAX_MAPPINGS: usize = 1 << 17;
@@ -21,20 +21,6 @@ const NODE_MASK: u64 = 0xff;
 const LEAF: u64 = 1;
 const RANGE: u64 = 2;
 const ARANGE: u64 = 3;
-
-/// A virtual memory area.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Mapping {
-    pub start: u64,
-    /// The exclusive end address.
-    pub end: u64,
-    /// `r-xp`, as in `/proc/PID/maps`.
-    pub mode: String,
-    /// The file offset in bytes.
-    pub offset: u64,
-    /// The file's path, `[heap]`, `[stack]`, or empty.
-    pub name: String,
-}
 
 impl Kernel<'_> {
     /// Returns the mappings of the task's process, in address order.
@@ -100,7 +86,7 @@ impl Kernel<'_> {
         }
     }
 
-    fn mapping(&self, mm: &Record<'_>, vma: &Record<'_>) -> Mapping {
+    pub(crate) fn mapping(&self, mm: &Record<'_>, vma: &Record<'_>) -> Mapping {
         let read_vma_field = |path| vma.read_u64(path).unwrap_or(0);
         let (start, end, flags) = (read_vma_field("vm_start"), read_vma_field("vm_end"), read_vma_field("vm_flags"));
         let letter = |bit, letter| if flags & bit != 0 { letter } else { '-' };

@@ -8,23 +8,11 @@ use crate::record::Record;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
-use serde::Serialize;
+use pollux_view::Mount;
 
 /// The maximum number of components in a path.
 const MAX_DEPTH: usize = 512;
 const MAX_MOUNTS: usize = 100_000;
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Mount {
-    /// The mount source.
-    pub device: String,
-    /// The mount point.
-    pub path: String,
-    /// The file system type.
-    pub kind: String,
-    /// The generic mount options, such as `rw,nosuid`.
-    pub options: String,
-}
 
 impl Kernel<'_> {
     /// Returns the mounts in init's namespace, oldest first.

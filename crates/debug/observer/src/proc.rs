@@ -3,14 +3,14 @@
 //!
 //! Source: proc(5).
 
-use crate::process::Process;
-use crate::system::Pressure;
 use crate::{Kernel, Record};
 use alloc::format;
 use alloc::string::String;
+use pollux_view::{Pressure, Process, System};
 
 /// The supported files, for help and error messages.
-pub const FILES: &str = "version, cmdline, meminfo, pressure/{cpu,memory,io}, PID/{comm,cmdline,environ,status}";
+pub const FILES: &str =
+    "meminfo, PID/{comm,cmdline,environ,status}; in a VM also version, cmdline, pressure/{cpu,memory,io}";
 /// The limit for a process's arguments or environment.
 const MAX_STRINGS_BYTES: u64 = 128 << 10;
 
@@ -21,6 +21,12 @@ fn format_pressure(stats: Pressure) -> String {
     line("some", stats.some, stats.some_total_us) + &line("full", stats.full, stats.full_total_us)
 }
 
+/// Returns the first two lines of `meminfo`.
+#[must_use]
+pub fn format_meminfo(system: &System) -> String {
+    format!("MemTotal:       {:8} kB\nMemFree:        {:8} kB\n", system.memory_kib, system.free_kib)
+}
+
 impl Kernel<'_> {
     /// Returns one of [`FILES`], with NUL bytes replaced by newlines, or `None` if it is unknown or
     /// unreadable.
@@ -29,10 +35,7 @@ impl Kernel<'_> {
         match path.split_once('/').unwrap_or(("", path)) {
             ("", "version") => self.read_string(self.symbol("linux_banner")?),
             ("", "cmdline") => Some(self.read_string(self.read_u64(self.find_symbol("saved_command_line")?)?)? + "\n"),
-            ("", "meminfo") => {
-                let system = self.system();
-                Some(format!("MemTotal:       {:8} kB\nMemFree:        {:8} kB\n", system.memory_kib, system.free_kib))
-            }
+            ("", "meminfo") => Some(format_meminfo(&self.system())),
             // Linux shows `full` CPU pressure only for control groups.
             ("pressure", "cpu") => {
                 Some(format_pressure(Pressure { full: [0.0; 3], full_total_us: 0, ..self.system().cpu? }))

@@ -13,39 +13,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::PAGE_BYTES;
-use serde::Serialize;
+use pollux_view::Process;
 
 const MAX_ARGS_BYTES: u64 = 4096;
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Process {
-    /// The process ID in the initial PID namespace.
-    pub pid: u32,
-    /// The parent's process ID.
-    pub ppid: u32,
-    /// The effective user ID.
-    pub uid: u32,
-    /// The state in the notation of `ps`, such as `Ss+`.
-    pub stat: String,
-    /// The command name.
-    pub comm: String,
-    /// The command line, or the name in brackets if there is none.
-    pub args: String,
-    /// The resident set size.
-    pub rss_kib: u64,
-    /// The virtual memory size.
-    pub vsz_kib: u64,
-    pub threads: u32,
-    /// The controlling terminal.
-    pub tty: Option<String>,
-    /// The start time, since boot.
-    pub started_ns: u64,
-    /// The CPU time of all threads.
-    pub cpu_ns: u64,
-    pub nice: i32,
-    /// The address of the `task_struct`.
-    pub task: u64,
-}
 
 pub(crate) fn state_letter(task: &Record<'_>) -> char {
     let state = task.read_u64("__state").unwrap_or(0);

@@ -4,7 +4,7 @@
 //!
 //! Source: Linux, `include/net/sock.h`, `include/net/inet_hashtables.h`, `include/net/udp.h`.
 
-use crate::constants::{AF_INET, AF_INET6, AF_UNIX, TCP_STATES};
+use crate::constants::{AF_INET, AF_INET6, AF_UNIX};
 use crate::kernel::Kernel;
 use crate::record::{Record, until_nul};
 use alloc::collections::BTreeMap;
@@ -12,41 +12,13 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::{Ipv4Addr, Ipv6Addr};
-use serde::Serialize;
+use pollux_view::{Socket, SocketUser, TCP_STATES, Traffic};
 
 const MAX_BUCKETS: u64 = 1 << 21;
 const MAX_BUCKET_BYTES: u64 = 4096;
 const BUCKETS_PER_READ: u64 = 1 << 12;
 /// `TCP_TIME_WAIT` and `TCP_NEW_SYN_RECV`, in which a socket has only a `sock_common`.
 const MINISOCK_STATES: [u64; 2] = [6, 12];
-
-/// A process that has a socket open.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
-pub struct SocketUser {
-    pub comm: String,
-    pub pid: u32,
-    pub fd: u32,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Socket {
-    /// `tcp`, `udp`, `u_str`, …
-    pub kind: String,
-    /// `LISTEN`, `ESTAB`, …
-    pub state: String,
-    /// Unread bytes; for a listening socket, the length of the accept queue.
-    pub received: u64,
-    /// Unacknowledged bytes; for a listening socket, the limit of the accept queue.
-    pub unsent: u64,
-    /// The local address and port, or the path.
-    pub local: String,
-    /// The remote address.
-    pub peer: String,
-    pub users: Vec<SocketUser>,
-    /// For TCP: the sequence number up to which data has been read.
-    #[serde(skip)]
-    pub read: u32,
-}
 
 impl Kernel<'_> {
     #[must_use]
@@ -140,7 +112,7 @@ impl Kernel<'_> {
         };
         let (local, peer) = (common.read_u64("skc_num")?, common.read_u64("skc_dport")? as u16);
         let state = TCP_STATES.get(state as usize).copied().unwrap_or("?");
-        let read = full_sock.as_ref().and_then(|sock| self.read_field_u64("tcp_sock", sock.addr, "copied_seq"));
+        let traffic = if full_sock.is_some() && protocol == 6 { self.traffic(sock) } else { Traffic::default() };
         let (received, unsent) = full_sock.map_or((0, 0), |sock| self.queue_lengths(&sock, protocol, state));
         Some(Socket {
             kind,
@@ -150,8 +122,16 @@ impl Kernel<'_> {
             local: address(&common, family, ["skc_rcv_saddr", "skc_v6_rcv_saddr"], local as u16),
             peer: address(&common, family, ["skc_daddr", "skc_v6_daddr"], peer.swap_bytes()),
             users,
-            read: read.filter(|_| protocol == 6).unwrap_or(0) as u32,
+            traffic,
         })
+    }
+
+    fn traffic(&self, sock: u64) -> Traffic {
+        let tcp = |path| self.read_field_u64("tcp_sock", sock, path).unwrap_or(0);
+        let (received_bytes, sent_bytes) = (tcp("bytes_received"), tcp("bytes_sent"));
+        // These times are 32-bit jiffies, which wrap.
+        let is_later = tcp("inet_conn.icsk_ack.lrcvtime").wrapping_sub(tcp("lsndtime")) as i32 > 0;
+        Traffic { received_bytes, sent_bytes, has_received_last: received_bytes > 0 && (sent_bytes == 0 || is_later) }
     }
 
     /// Returns the lengths of the receive and send queues.
@@ -197,7 +177,7 @@ impl Kernel<'_> {
             local: path(&unix).unwrap_or_else(|| "*".into()),
             peer: peer.as_ref().and_then(path).unwrap_or_else(|| "*".into()),
             users,
-            read: 0,
+            traffic: Traffic::default(),
         })
     }
 }

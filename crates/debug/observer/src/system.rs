@@ -4,44 +4,9 @@
 
 use crate::constants::LOAD_BITS;
 use crate::kernel::Kernel;
-use alloc::string::String;
 use alloc::vec::Vec;
 use pollux_types::PAGE_BYTES;
-use serde::Serialize;
-
-/// Pressure stall information for one resource, as in `/proc/pressure`.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
-pub struct Pressure {
-    /// The percentage of the last 10, 60 and 300 seconds in which at least one task stalled.
-    pub some: [f64; 3],
-    /// The same for all non-idle tasks.
-    pub full: [f64; 3],
-    /// The total stall time of `some` since boot.
-    pub some_total_us: u64,
-    /// The total stall time of `full` since boot.
-    pub full_total_us: u64,
-}
-
-#[derive(Clone, PartialEq, Debug, Default, Serialize)]
-pub struct System {
-    pub hostname: String,
-    /// The kernel release.
-    pub release: String,
-    /// The uptime.
-    pub up_ns: u64,
-    /// The load averages over 1, 5 and 15 minutes.
-    pub load: [f64; 3],
-    /// `MemTotal`.
-    pub memory_kib: u64,
-    /// `MemFree`, without per-CPU deltas.
-    pub free_kib: u64,
-    /// The page cache.
-    pub files_kib: u64,
-    /// `None` if the kernel has no pressure stall information.
-    pub cpu: Option<Pressure>,
-    pub memory: Option<Pressure>,
-    pub io: Option<Pressure>,
-}
+use pollux_view::{Pressure, System};
 
 fn from_fixed_point(value: u64) -> f64 {
     value as f64 / f64::from(1u32 << LOAD_BITS)

@@ -175,6 +175,16 @@ impl ReplicaContext {
         (outcome, status)
     }
 
+    /// Shows the guest's last state to the observers that wait for it, if the guest has exited.
+    pub(crate) fn serve_last_state(&mut self, replicator: &mut Replicator<AnyMachine>, outcome: &Outcome) {
+        use pollux_protocol::HaltReason::WorkloadExited;
+        let has_exited =
+            !matches!(outcome, Outcome::Halted(cause) if *cause != pollux_replica::HaltCause::Protocol(WorkloadExited));
+        if has_exited && !self.io.status.lock().machine.stalled {
+            self.run_loop.inspector.serve_last_state(replicator);
+        }
+    }
+
     /// Saves or logs the guest's last output, which would be lost on exit.
     fn save_output(&self, machine: &mut AnyMachine, status: u8) {
         // A stalled guest process would not respond.

@@ -4,7 +4,7 @@
 //! A *join* copies the running workload to a new backup or to a snapshot.
 
 use crate::exec::ExecSessions;
-use crate::inspect::InspectSessions;
+use crate::inspect::{InspectSessions, Purpose};
 use crate::join::{JoinRequest, JoinState};
 use crate::settings::to_protocol;
 use crate::shutdown::Shutdown;
@@ -73,7 +73,9 @@ impl RequestHandler {
             ReplicaRequest::Spec => return Ok(Some(Response::Spec(Box::new(self.status.spec())))),
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
             ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
-            ReplicaRequest::Inspect => return self.inspect.serve(connection),
+            ReplicaRequest::Inspect => return self.inspect.serve(Purpose::Copy, connection),
+            ReplicaRequest::Observe { at_exit: false } => return self.inspect.serve(Purpose::Observe, connection),
+            ReplicaRequest::Observe { at_exit: true } => return self.inspect.serve(Purpose::AwaitExit, connection),
             ReplicaRequest::Console => return self.attach(connection, true),
             ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
             ReplicaRequest::Exec(exec) => return self.require_exec_agent("run a program in")?.exec(exec, connection),
@@ -105,9 +107,9 @@ impl RequestHandler {
             ReplicaRequest::Unprotect => self.unprotect(),
             ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
-            ReplicaRequest::Findings { mut findings } => {
+            ReplicaRequest::Findings { mut findings, age_ms } => {
                 findings.truncate(MAX_FINDINGS);
-                self.status.set_findings(findings);
+                self.status.set_findings(findings, age_ms);
                 Ok(())
             }
         }

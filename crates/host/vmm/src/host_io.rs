@@ -95,7 +95,7 @@ pub struct SystemIo {
     /// When a reboot was last logged; 0 if never.
     reboot_logged_ns: u64,
     /// When the last message of a peer was processed.
-    heard_ns: u64,
+    pub(crate) heard_ns: u64,
     /// Whether all connected NICs were up, as last reported to the replication loop.
     net_up: bool,
     net_event: Option<Event>,

@@ -13,21 +13,30 @@
 //! crashes or misbehaves holds the snapshot for at most [`MAX_SESSION_DURATION`]. The session ends earlier if the host
 //! is short of memory or a new backup needs the machine's single snapshot.
 //!
-//! `pollux-observer` interprets the memory, and `pollux-riscv` implements the snapshot.
+//! `pollux-observer` interprets the memory, and `pollux-riscv` implements the snapshot. The observer of a native
+//! workload sends `queries` instead.
 
+mod age;
+mod client;
+mod queries;
+
+pub use client::InspectClient;
+
+use crate::machine::AnyMachine;
 use crate::memory;
+use age::{Age, BackupProgress};
 use pollux_api::server::HandlerResult;
-use pollux_api::{
-    Connection, Error, ErrorCode, InspectSnapshotInfo, ReplicaRequest, Response, StreamRequest, WorkloadClient, wire,
-};
+use pollux_api::{Error, ErrorCode, InspectSnapshotInfo, Response, StreamRequest, wire};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_machine::{CowSnapshot, Inspect};
 use pollux_replica::{Event, HostTime, Replicator};
 use pollux_types::{GuestAddr, Icount, PAGE_BYTES};
+use queries::QuerySessions;
+use std::collections::VecDeque;
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
 /// How long an observer may hold a snapshot.
@@ -49,6 +58,21 @@ const QUIESCE_TIMEOUT_NS: u64 = 20_000_000;
 /// How often the host's available memory is checked.
 const MEMORY_CHECK_INTERVAL_NS: u64 = 50_000_000;
 
+/// How often an observer that waits for the guest's exit is told that the replica still runs.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often requests are polled after the replication loop has finished.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_micros(50);
+
+/// Why a client opens a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purpose {
+    /// It needs a snapshot, whatever the kind of machine.
+    Copy,
+    Observe,
+    /// It observes the last state before the guest's next reboot or exit.
+    AwaitExit,
+}
+
 /// A reply from the VM's thread.
 #[derive(Debug)]
 enum Reply {
@@ -62,6 +86,7 @@ enum Reply {
 /// The VM thread's channels to one observer. One request is outstanding at a time.
 #[derive(Debug)]
 pub(crate) struct InspectSession {
+    purpose: Purpose,
     requests: Receiver<StreamRequest>,
     replies: SyncSender<Reply>,
 }
@@ -122,6 +147,13 @@ impl ActiveSession {
 #[derive(Debug)]
 pub(crate) struct Inspector {
     sessions: Receiver<InspectSession>,
+    /// The sessions that wait for a snapshot of their own.
+    queued: VecDeque<InspectSession>,
+    awaiting_exit: Vec<InspectSession>,
+    /// The sessions that get the current snapshot next, which shows a boot that has ended.
+    sharing: Vec<InspectSession>,
+    queries: QuerySessions,
+    age: Age,
     stage: Stage,
     next_memory_check: HostTime,
 }
@@ -129,25 +161,109 @@ pub(crate) struct Inspector {
 impl Inspector {
     pub(crate) fn new(events: EventSender) -> (Self, InspectSessions) {
         let (sender, sessions) = channel();
-        (
-            Self { sessions, stage: Stage::Idle, next_memory_check: HostTime(0) },
-            InspectSessions { sessions: sender, events },
-        )
+        let (queued, awaiting_exit, sharing, queries, age, stage, next_memory_check) = Default::default();
+        let inspector = Self { sessions, queued, awaiting_exit, sharing, queries, age, stage, next_memory_check };
+        (inspector, InspectSessions { sessions: sender, events })
     }
 
-    /// Advances the session between iterations. `is_preempted` means that another job holds or has requested
+    /// Follows the machine after each iteration: accepts new sessions, and keeps the memory of a guest that reboots.
+    /// `heard_at` is when the last message of a peer arrived. `is_copied` means that a machine copy has the snapshot.
+    pub(crate) fn track(&mut self, replicator: &mut Replicator<AnyMachine>, heard_at: HostTime, is_copied: bool) {
+        let backup = matches!(replicator, Replicator::Standby(_)).then(|| {
+            let (status, is_log_complete) = (replicator.status(), replicator.strategy().backup_executes());
+            BackupProgress { received: status.lsn, executed: status.acked, heard_at, is_log_complete }
+        });
+        let machine = replicator.machine();
+        self.age.update(clock::now(), (machine.icount(), machine.time()), backup);
+        // A session that arrives during a reboot waits for the next one.
+        if machine.is_reboot_pending() {
+            if !is_copied {
+                self.show_last_state(machine);
+            }
+            return;
+        }
+        while let Ok(session) = self.sessions.try_recv() {
+            self.awaiting_exit.retain(|session| session.requests.try_recv() == Err(TryRecvError::Empty));
+            match session.purpose {
+                Purpose::AwaitExit => self.awaiting_exit.push(session),
+                Purpose::Observe if machine.as_queried().is_some() => self.start_queries(session, machine),
+                _ => self.queued.push_back(session),
+            }
+        }
+    }
+
+    /// Starts the sessions that wait for the guest's exit, and ends any other that holds the snapshot.
+    fn show_last_state(&mut self, machine: &mut AnyMachine) {
+        let sessions = std::mem::take(&mut self.awaiting_exit);
+        if machine.as_queried().is_some() {
+            sessions.into_iter().for_each(|session| self.start_queries(session, machine));
+        } else if !sessions.is_empty() {
+            machine.begin_snapshot();
+            self.sharing = sessions;
+            self.stage = self.pass_snapshot_on(machine);
+        }
+    }
+
+    /// Serves the sessions that have waited for the exit of the guest, for at most [`MAX_SESSION_DURATION`].
+    pub(crate) fn serve_last_state(&mut self, replicator: &mut Replicator<AnyMachine>) {
+        if self.awaiting_exit.is_empty() {
+            return;
+        }
+        // An observer must not wait for another of its sessions meanwhile.
+        (self.sessions, self.queued) = (channel().1, VecDeque::new());
+        self.show_last_state(replicator.machine());
+        let started = std::time::Instant::now();
+        while (self.is_active() || !self.queries.sessions.is_empty()) && started.elapsed() < MAX_SESSION_DURATION {
+            self.poll(replicator, false);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
+    }
+
+    /// Tells the observer that its session has started. Returns the instant that it sees.
+    fn announce(&self, session: &InspectSession, machine: &AnyMachine) -> Icount {
+        let (snapshot, (age_ns, idle_ns)) = (machine.inspector(), self.age.age_and_idle_ns());
+        let icount = snapshot.and_then(Inspect::snapshot_icount).unwrap_or(machine.icount());
+        let (memory, harts) = snapshot.map(|it| (it.inspect_range(), it.inspect_harts())).unwrap_or_default();
+        let info = InspectSnapshotInfo { icount: icount.0, memory: (memory.start, memory.end), harts, age_ns, idle_ns };
+        let _ = session.replies.try_send(Reply::SnapshotStarted(info));
+        icount
+    }
+
+    fn start_queries(&mut self, session: InspectSession, machine: &AnyMachine) {
+        self.announce(&session, machine);
+        self.queries.add(session);
+    }
+
+    /// Gives the machine's current snapshot to `session`.
+    fn activate(&self, session: InspectSession, machine: &AnyMachine) -> Stage {
+        let (icount, now) = (self.announce(&session, machine), clock::now());
+        Stage::Active(ActiveSession { session, icount, started: now, last_request_at: now })
+    }
+
+    /// Gives the snapshot to the next session that shares it, or else releases it.
+    fn pass_snapshot_on(&mut self, machine: &mut AnyMachine) -> Stage {
+        let Some(session) = self.sharing.pop() else {
+            machine.discard_snapshot();
+            return Stage::Idle;
+        };
+        self.activate(session, machine)
+    }
+
+    /// Advances the sessions between iterations. `is_preempted` means that another job holds or has requested
     /// the snapshot. Returns the time of the next call, if work remains.
-    pub(crate) fn poll<M: CowSnapshot>(
-        &mut self,
-        replicator: &mut Replicator<M>,
-        is_preempted: bool,
-    ) -> Option<HostTime> {
+    pub(crate) fn poll(&mut self, replicator: &mut Replicator<AnyMachine>, is_preempted: bool) -> Option<HostTime> {
+        let has_queries = replicator.machine().as_queried().is_some_and(|machine| self.queries.poll(machine));
+        let snapshot_at = self.poll_snapshot(replicator, is_preempted);
+        has_queries.then(clock::now).or(snapshot_at)
+    }
+
+    fn poll_snapshot(&mut self, replicator: &mut Replicator<AnyMachine>, is_preempted: bool) -> Option<HostTime> {
+        if matches!(self.stage, Stage::Idle) && self.queued.is_empty() {
+            return None;
+        }
         let now = clock::now();
         let (stage, has_more) = match std::mem::take(&mut self.stage) {
-            Stage::Idle => match self.sessions.try_recv().ok() {
-                Some(session) => (Stage::Requested(session, now), true),
-                None => return None,
-            },
+            Stage::Idle => (Stage::Requested(self.queued.pop_front()?, now), true),
             Stage::Requested(session, _) if is_preempted => {
                 let _ = session.replies.try_send(Reply::Rejected(
                     ErrorCode::WrongState,
@@ -155,29 +271,21 @@ impl Inspector {
                 ));
                 (Stage::Idle, true)
             }
-            Stage::Requested(session, requested_at) => {
-                let machine = replicator.machine();
-                // A backup in the middle of applying a checkpoint has no consistent state. A machine without
-                // inspection support is rejected at once.
-                let is_ready = machine.inspector().is_none_or(|snapshot| {
-                    !machine.is_mid_step() && (snapshot.is_quiescent() || now.since(requested_at) > QUIESCE_TIMEOUT_NS)
-                });
-                (
-                    if is_ready {
-                        start_session(session, machine, now)
-                    } else {
-                        Stage::Requested(session, requested_at)
-                    },
-                    true,
-                )
+            Stage::Requested(session, requested_at) if is_consistent(replicator, now.since(requested_at)) => {
+                replicator.machine().begin_snapshot();
+                (self.activate(session, replicator.machine()), true)
             }
+            stage @ Stage::Requested(..) => (stage, true),
             Stage::Active(active) | Stage::Searching(active, ..)
                 if is_preempted
                     || now > active.deadline()
-                    || replicator.machine().inspector().and_then(|snapshot| snapshot.snapshot_icount())
-                        != Some(active.icount)
+                    || replicator
+                        .machine()
+                        .inspector()
+                        .is_some_and(|it| it.snapshot_icount() != Some(active.icount))
                     || self.is_short_of_memory(now) =>
             {
+                self.sharing.clear();
                 if !is_preempted {
                     replicator.machine().discard_snapshot();
                 }
@@ -186,10 +294,7 @@ impl Inspector {
             Stage::Active(active) => match active.session.requests.try_recv() {
                 Ok(request) => active.handle_request(request, replicator.machine(), now),
                 Err(TryRecvError::Empty) => (Stage::Active(active), false),
-                Err(TryRecvError::Disconnected) => {
-                    replicator.machine().discard_snapshot();
-                    (Stage::Idle, true)
-                }
+                Err(TryRecvError::Disconnected) => (self.pass_snapshot_on(replicator.machine()), true),
             },
             Stage::Searching(active, from, text) => {
                 let find = |snapshot| search(snapshot, from, text.as_bytes(), now.after(TIME_BUDGET_NS));
@@ -222,20 +327,13 @@ impl Inspector {
     }
 }
 
-/// Begins a snapshot and sends its state to the session.
-fn start_session<M: CowSnapshot>(session: InspectSession, machine: &mut M, now: HostTime) -> Stage {
-    let Some(memory) = machine.inspector().map(|snapshot| snapshot.inspect_range()) else {
-        let reason = "native workloads do not support this; use `pollux exec` or `pollux logs`";
-        let _ = session.replies.try_send(Reply::Rejected(ErrorCode::Unsupported, reason));
-        return Stage::Idle;
-    };
-    machine.begin_snapshot();
-    let Some(snapshot) = machine.inspector() else { return Stage::Idle };
-    let icount = snapshot.snapshot_icount().unwrap_or_default();
-    let state =
-        InspectSnapshotInfo { icount: icount.0, memory: (memory.start, memory.end), harts: snapshot.inspect_harts() };
-    let _ = session.replies.try_send(Reply::SnapshotStarted(state));
-    Stage::Active(ActiveSession { session, icount, started: now, last_request_at: now })
+/// Returns whether a snapshot for which a session has waited `waited_ns` should be taken now.
+fn is_consistent(replicator: &mut Replicator<AnyMachine>, waited_ns: u64) -> bool {
+    match replicator.machine().inspector() {
+        // A backup in the middle of applying a checkpoint has no consistent state.
+        Some(machine) => !machine.is_mid_step() && (machine.is_quiescent() || waited_ns > QUIESCE_TIMEOUT_NS),
+        None => replicator.request_step_boundary(),
+    }
 }
 
 /// Reads `bytes_per_address` bytes at each address. Returns `None` if any range is not RAM.
@@ -288,16 +386,22 @@ pub(crate) struct InspectSessions {
 
 impl InspectSessions {
     /// Serves an observer until it disconnects or its snapshot is released.
-    pub(crate) fn serve(&self, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
+    pub(crate) fn serve(&self, purpose: Purpose, connection: &mut BufReader<&UnixStream>) -> HandlerResult {
         let (request_sender, requests) = sync_channel(1);
         let (replies, responses) = sync_channel(1);
         let error = |code, cause: &str| Error::new(code, format!("cannot inspect the machine: {cause}"));
-        let _ = self.sessions.send(InspectSession { requests, replies });
+        let _ = self.sessions.send(InspectSession { purpose, requests, replies });
         let stream = *connection.get_ref();
         let _ = stream.set_read_timeout(Some(MAX_SESSION_DURATION));
+        let mut is_waiting = purpose == Purpose::AwaitExit;
         while self.events.send(Event::Wakeup).is_ok() {
+            if is_waiting && wire::send(stream, &Response::Ok, &[]).is_err() {
+                break;
+            }
             // Another observer may hold the snapshot for a full session first.
-            let (response, payload) = match responses.recv_timeout(MAX_SESSION_DURATION * 2) {
+            let timeout = if is_waiting { KEEPALIVE_INTERVAL } else { MAX_SESSION_DURATION * 2 };
+            let (response, payload) = match responses.recv_timeout(timeout) {
+                Err(RecvTimeoutError::Timeout) if is_waiting => continue,
                 Ok(Reply::SnapshotStarted(state)) => (Response::Frozen(state), Vec::new()),
                 Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
                 Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
@@ -308,67 +412,9 @@ impl InspectSessions {
             else {
                 break;
             };
+            is_waiting = false;
             let _ = request_sender.send(request);
         }
         Ok(None)
-    }
-}
-
-/// The observer's end of a session.
-#[derive(Debug)]
-pub struct InspectClient {
-    connection: Connection,
-    /// The machine's state when the snapshot began.
-    pub state: InspectSnapshotInfo,
-}
-
-impl InspectClient {
-    /// Opens a session on a new snapshot of `workload`. Fails with `Unsupported` for a native workload.
-    pub fn open(workload: &WorkloadClient) -> Result<Self, Error> {
-        match workload.open(ReplicaRequest::Inspect)? {
-            (Response::Frozen(state), connection) => Ok(Self { connection, state }),
-            (other, _) => Err(other.into_unexpected_error()),
-        }
-    }
-
-    fn request_bytes(&mut self, request: &StreamRequest) -> Result<Option<Vec<u8>>, Error> {
-        self.connection.send(request, &[])?;
-        match self.connection.receive()? {
-            (Response::Memory { present }, bytes) => Ok(present.then_some(bytes)),
-            (other, _) => Err(other.into_unexpected_error()),
-        }
-    }
-
-    fn read_into(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
-        Ok(self
-            .request_bytes(request)?
-            .filter(|bytes| bytes.len() == to.len())
-            .map(|bytes| to.copy_from_slice(&bytes))
-            .is_some())
-    }
-
-    /// Copies at most [`MAX_READ_BYTES`] bytes of guest physical memory. Returns false if part of the range
-    /// is not RAM.
-    pub fn read(&mut self, address: u64, to: &mut [u8]) -> Result<bool, Error> {
-        self.read_into(&StreamRequest::Read { address, length: to.len() as u32 }, to)
-    }
-
-    /// Like [`InspectClient::read`], for up to [`MAX_GATHER_ADDRESSES`] small ranges.
-    pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; GATHER_BYTES]]) -> Result<bool, Error> {
-        self.read_into(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
-    }
-
-    /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
-    pub fn next_snapshot_chunk(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        self.request_bytes(&StreamRequest::Snapshot)
-    }
-
-    /// Returns the first page at or after `from` that starts with `text`.
-    pub fn find(&mut self, from: u64, text: &str) -> Result<Option<u64>, Error> {
-        self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
-        match self.connection.receive()?.0 {
-            Response::Page(page) => Ok(page),
-            other => Err(other.into_unexpected_error()),
-        }
     }
 }

@@ -189,7 +189,8 @@ pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
     load_machine(path)
 }
 
-pub(crate) fn load_machine<M: Restore>(path: &Path) -> Result<M> {
+/// Restores a machine from a snapshot file.
+pub fn load_machine<M: Restore>(path: &Path) -> Result<M> {
     let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
     let mut builder = M::builder(Box::new(HeapMemory));
     read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;

@@ -71,6 +71,7 @@ impl Replica {
             let finished = context.io.finish_recording();
             finished.with_context(|| format!("cannot finish the recording {}", file.display()))?;
         }
+        context.serve_last_state(&mut replicator, &outcome);
         Ok(status)
     }
 }

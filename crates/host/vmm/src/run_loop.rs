@@ -48,6 +48,7 @@ impl RunLoop {
                 orbits.poll(replicator, io);
             }
             let copy_at = copier.poll(replicator, io);
+            inspector.track(replicator, HostTime(io.heard_ns), copier.is_active());
             let is_snapshot_busy = copier.is_active() || inspector.is_active();
             let history_at = history.as_mut().map(|history| history.poll(replicator, io, is_snapshot_busy));
             let is_snapshot_needed = copier.is_active() || history.as_ref().is_some_and(HistoryWriter::is_active);

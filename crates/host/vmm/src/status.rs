@@ -31,9 +31,13 @@ impl SharedStatus {
 
     /// Returns the status to send to a client.
     pub(crate) fn report(&self) -> ReplicaStatus {
-        let is_fresh = lock(&self.findings_at).is_some_and(|at| at.elapsed() < FINDINGS_MAX_AGE);
+        let elapsed = lock(&self.findings_at).map(|at| at.elapsed()).filter(|elapsed| *elapsed < FINDINGS_MAX_AGE);
         let mut status = self.lock().clone();
-        status.findings = status.findings.filter(|_| is_fresh);
+        status.findings = elapsed.and(status.findings);
+        status.findings_age_ms = status
+            .findings_age_ms
+            .zip(elapsed)
+            .map(|(age_ms, elapsed)| age_ms.saturating_add(elapsed.as_millis() as u64));
         status.clock_origin_ms = clock::wall_ms(HostTime(0));
         status
     }
@@ -54,9 +58,10 @@ impl SharedStatus {
         self.lock().backups = addresses;
     }
 
-    pub(crate) fn set_findings(&self, findings: Vec<String>) {
-        self.lock().findings = Some(findings);
+    pub(crate) fn set_findings(&self, findings: Vec<String>, age_ms: u64) {
         *lock(&self.findings_at) = Some(Instant::now());
+        let mut status = self.lock();
+        (status.findings, status.findings_age_ms) = (Some(findings), Some(age_ms));
     }
 
     pub(crate) fn set_spec(&self, spec: &Spec) {

@@ -117,6 +117,8 @@ pub struct Libos {
     pub(crate) random: ChaChaRng,
     pub(crate) outputs: VecDeque<Output>,
     pub(crate) report: UnsupportedReport,
+    /// The most recent crashes of programs, oldest first. Only observers read it.
+    pub(crate) crash_log: VecDeque<pollux_view::LogRecord>,
     pub(crate) trace: Option<VecDeque<String>>,
     /// Exit status of the initial process.
     pub(crate) exit_status: Option<i32>,
@@ -177,6 +179,7 @@ impl Libos {
             posix_queues: PosixQueues::default(),
             outputs: VecDeque::new(),
             report: UnsupportedReport::default(),
+            crash_log: VecDeque::new(),
             trace: None,
             exit_status: None,
             is_powered_off: false,

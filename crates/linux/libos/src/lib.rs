@@ -41,7 +41,7 @@
 //!
 //! `kernel` holds the entry points, and `scheduler` the policy. `syscall` is the only module that touches registers and guest
 //! memory; its table ([`SYSCALLS`]) lists every syscall with its level of support. `abi` defines the x86-64 structures.
-//! `exec_agent` starts programs on behalf of the host.
+//! `exec_agent` starts programs on behalf of the host, and `query` describes the guest to observers.
 //!
 //! The subsystems are layered: `signal`, `mm`, `fs`, `time`, `task`, `ipc`, `tty`, `net`, `procfs`. Each imports only
 //! from those before it, and from the small modules that all share, such as `ids`, `credentials` and `wait_queue`.
@@ -87,6 +87,8 @@ mod net;
 #[cfg(target_arch = "x86_64")]
 mod procfs;
 #[cfg(target_arch = "x86_64")]
+mod query;
+#[cfg(target_arch = "x86_64")]
 mod random;
 #[cfg(target_arch = "x86_64")]
 mod scheduler;
@@ -124,6 +126,8 @@ pub use kernel::{Libos, NextAction};
 pub use mm::ranges::{RangeMap, Split};
 #[cfg(target_arch = "x86_64")]
 pub use mm::usage::{MemoryRequest, OomVictim};
+#[cfg(target_arch = "x86_64")]
+pub use query::QueryHost;
 #[cfg(target_arch = "x86_64")]
 pub use syscall::{FastPathState, SYSCALLS, Support, SyscallInfo};
 #[cfg(target_arch = "x86_64")]

@@ -112,6 +112,12 @@ pub(crate) enum GuestRequest {
     RecentOutput,
     /// Enables or disables syscall tracing to standard error.
     Trace(bool),
+    /// An observer's encoded `pollux_view::Query`.
+    Query {
+        query: serde_bytes::ByteBuf,
+        /// The memory that programs use on this host.
+        used_bytes: u64,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -211,6 +217,8 @@ pub(crate) enum GuestResponse {
     Done,
     Unsupported(Vec<pollux_libos::UnsupportedFeature>),
     RecentOutput(serde_bytes::ByteBuf),
+    /// Only the observer decodes it.
+    QueryResult(serde_bytes::ByteBuf),
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 mod cow_snapshot;
 mod interrupt;
 mod memory_limit;
+mod query;
 mod run;
 mod transfer;
 
@@ -75,6 +76,7 @@ pub struct NativeMachine {
     /// The state after the last run, without its outputs, and updated for the inputs since.
     report: RunReport,
     run: Option<run::Run>,
+    query: query::QueryState,
     interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
     /// The longest computation that has delayed other work.
@@ -176,6 +178,7 @@ impl NativeMachine {
             clock: Clock::default(),
             report: RunReport::default(),
             run: None,
+            query: Default::default(),
             interrupted_at: None,
             computations: Default::default(),
             max_compute_time: Duration::ZERO,

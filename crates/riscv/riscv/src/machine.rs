@@ -150,6 +150,12 @@ impl RiscvMachine {
         &self.config
     }
 
+    /// Returns whether the guest has requested a reboot, and still has the memory of its last boot.
+    #[must_use]
+    pub fn is_reboot_pending(&self) -> bool {
+        self.board.is_reboot_pending()
+    }
+
     /// Returns the guest RAM.
     #[must_use]
     pub fn ram(&self) -> &Ram {

@@ -77,7 +77,7 @@ pub struct Spec {
     pub health: Option<HealthCheck>,
     /// Keeps the recent execution as recordings.
     pub history: Option<History>,
-    /// Defaults for `pollux observe watch`. RISC-V VMs only.
+    /// Defaults for `pollux observe watch`, `check` and `pollux top`.
     pub watch: Option<Watch>,
 }
 
@@ -228,8 +228,11 @@ pub struct Watch {
     pub interval: Option<Interval>,
     /// How long a task may be blocked before it counts as hung. The default is 10s.
     pub hung: Option<Interval>,
-    /// The pressure stall threshold, 1 to 100 percent. The default is 50.
+    /// The pressure stall threshold, 1 to 100 percent. The default is 50. VMs only.
     pub pressure: Option<u32>,
     /// Reactions, each `KIND=ACTION`.
     pub on: Vec<String>,
+    /// Findings that `watch`, `check` and `top` leave out, each `KIND` or `KIND=TEXT`. KIND is a finding's kind or its
+    /// detector. With TEXT, the message or the evidence must contain it.
+    pub ignore: Vec<String>,
 }

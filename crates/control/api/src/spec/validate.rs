@@ -79,6 +79,12 @@ impl Spec {
             ensure(is_positive, "watch.interval", "zero", "write a duration such as 1s")?;
             let is_percent = watch.pressure.is_none_or(|percent| (1..=100).contains(&percent));
             ensure(is_percent, "watch.pressure", "not from 1 to 100", "write a percentage")?;
+            for rule in &watch.ignore {
+                let (kind, text) = rule.split_once('=').unzip();
+                let is_valid = pollux_view::is_finding_name(kind.unwrap_or(rule)) && text != Some("");
+                let hint = format!("KIND is one of: {}", pollux_view::FINDING_NAMES);
+                ensure(is_valid, "watch.ignore", format!("{rule:?} is not KIND or KIND=TEXT"), &hint)?;
+            }
         }
         match &self.machine {
             Machine::Native(native) => self.validate_native(native),
@@ -128,8 +134,8 @@ impl Spec {
     }
 
     fn validate_native(&self, native: &Native) -> ValidationResult {
-        let (cause, hint) = ("not supported for native workloads", "remove it");
-        ensure(self.watch.is_none(), "watch", cause, hint)?;
+        let has_pressure = self.watch.as_ref().is_some_and(|watch| watch.pressure.is_some());
+        ensure(!has_pressure, "watch.pressure", "only a guest kernel measures pressure", "remove it")?;
         let hint = "remove the others; only a floating address and the cluster network can share it";
         ensure(self.nets.len() <= 1 || self.shares_interface(), "net", "a native workload has one interface", hint)?;
         let is_host_name = |name: &str| name.len() <= MAX_HOST_NAME_BYTES && is_dns_name(name);

@@ -99,9 +99,11 @@ async fn open_session(
     let upgrade = take_upgrade(&mut head).ok_or_else(|| Error::new(ErrorCode::Unsupported, message))?;
     let detail = match &request {
         // An observer sends these every second.
-        ReplicaRequest::Status | ReplicaRequest::Spec | ReplicaRequest::Findings { .. } | ReplicaRequest::Inspect => {
-            Detail::Unchanged
-        }
+        ReplicaRequest::Status
+        | ReplicaRequest::Spec
+        | ReplicaRequest::Findings { .. }
+        | ReplicaRequest::Inspect
+        | ReplicaRequest::Observe { .. } => Detail::Unchanged,
         // Only the name of the variant, because the arguments of a program may be secret.
         other => Detail::Subject(
             format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect::<String>().to_lowercase(),

@@ -4,10 +4,10 @@
 
 use super::{Detector, Finding, GuestState};
 use crate::kernel::Kernel;
-use crate::log::LogRecord;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_view::{GuestView, LogRecord};
 
 /// The value of `panic_cpu` if there was no panic.
 const NO_CPU: u64 = 0xffff_ffff;
@@ -42,7 +42,9 @@ impl Detector for Crash {
         let word = |name| kernel.symbol(name).and_then(|at| kernel.read_u64(at));
         let has_panicked = word("panic_cpu").is_some_and(|cpu| cpu & NO_CPU != NO_CPU);
         if has_panicked {
-            let message = "the kernel has panicked";
+            let cause =
+                guest_state.view.log.iter().rev().find_map(|line| line.text.strip_prefix("Kernel panic - not syncing"));
+            let message = format!("the kernel has panicked{}", cause.unwrap_or_default());
             findings.push(Finding::new("panic", message).with_evidence(crash_lines(kernel)).suggest_command("dmesg"));
         } else if word("tainted_mask").is_some_and(|mask| mask & TAINT_DIE != 0) {
             let message = "the kernel has had an oops; restart the guest soon";
@@ -61,14 +63,12 @@ impl Detector for Crash {
             let message = format!("CPU {cpu} is offline");
             findings.push(Finding::new("cpu-offline", message).with_dedup_key(cpu.into()));
         }
-        find_logged_errors(kernel, findings);
     }
 }
 
 /// Reports the newest recent log line of each kind.
-fn find_logged_errors(kernel: &Kernel<'_>, findings: &mut Vec<Finding>) {
-    let now = kernel.scheduler_clocks("clock").into_iter().max().unwrap_or(0);
-    let log = kernel.log();
+pub(super) fn find_logged_errors(view: &GuestView, findings: &mut Vec<Finding>) {
+    let (now, log) = (view.system.up_ns, &view.log);
     let is_recent = |line: &&LogRecord| line.time_ns.saturating_add(RECENT_NS) > now;
     for (index, (kind, pattern, message)) in LOG_PATTERNS.iter().enumerate() {
         let matches_pattern =

@@ -41,7 +41,7 @@ impl Detector for Files {
             };
             for inode in inodes.unwrap_or_default().into_iter().filter(is_setuid_root) {
                 let Some(path) = path_of(kernel, inode, &mounted) else { continue };
-                if !PROGRAM_DIRS.iter().any(|directory| path.starts_with(directory)) {
+                if !is_installed(&path) {
                     let message = format!("{path} is set-user-ID root");
                     let evidence = alloc::vec![format!("inode at {inode:#x}")];
                     findings.push(
@@ -60,7 +60,23 @@ impl Detector for Files {
     }
 }
 
-/// Returns the absolute path of an inode, or `None` if it is unlinked or not mounted.
+fn is_installed(path: &str) -> bool {
+    PROGRAM_DIRS.iter().any(|directory| path.starts_with(directory))
+}
+
+/// Returns the cached entry of a directory, if its file exists.
+fn find_child<'k>(kernel: &'k Kernel<'k>, directory: &Record<'_>, name: &str) -> Option<Record<'k>> {
+    let children = kernel.hlist(directory.read_u64("d_children")?, "dentry", "d_sib");
+    let has_name = |child: &Record<'_>| {
+        child.read_u64("d_name.name").and_then(|at| kernel.read_string(at)).as_deref() == Some(name)
+    };
+    let child = children.into_iter().filter_map(|child| kernel.read_record("dentry", child)).find(has_name)?;
+    // A negative dentry has no inode.
+    child.read_u64("d_inode").is_some_and(|inode| inode != 0).then_some(child)
+}
+
+/// Returns the absolute path of an inode, or `None` if it is unlinked or not mounted. For a program that is
+/// installed in an unpacked root file system, the path starts at that root, which is recognised by its `etc`.
 fn path_of(kernel: &Kernel<'_>, inode: u64, mounted: &[(u64, u64, String)]) -> Option<String> {
     let first = kernel.read_field_u64("inode", inode, "i_dentry").filter(|first| *first != 0)?;
     let alias = kernel.field("dentry", "d_u.d_alias")?.offset;
@@ -70,9 +86,12 @@ fn path_of(kernel: &Kernel<'_>, inode: u64, mounted: &[(u64, u64, String)]) -> O
     }
     let mut names = Vec::new();
     for _ in 0..MAX_DEPTH {
+        let relative = names.iter().rev().fold(String::new(), |path, name: &String| path + "/" + name);
+        if is_installed(&relative) && find_child(kernel, &entry, "etc").is_some() {
+            return Some(relative);
+        }
         if let Some((.., at)) = mounted.iter().find(|(_, root, _)| *root == entry.addr) {
-            let at = String::from(at.trim_end_matches('/'));
-            return Some(names.iter().rev().fold(at, |path, name: &String| path + "/" + name));
+            return Some(String::from(at.trim_end_matches('/')) + &relative);
         }
         let parent = entry.read_u64("d_parent")?;
         if parent == entry.addr {
@@ -87,14 +106,6 @@ fn path_of(kernel: &Kernel<'_>, inode: u64, mounted: &[(u64, u64, String)]) -> O
 
 /// Returns the dentry of `/etc/ld.so.preload`, if that file exists.
 fn find_preload_dentry(kernel: &Kernel<'_>) -> Option<u64> {
-    let mut entry = kernel.thread_group_leader(1)?.follow("fs", "fs_struct")?.follow("root.dentry", "dentry")?;
-    for name in PRELOAD {
-        let children = kernel.hlist(entry.read_u64("d_children")?, "dentry", "d_sib");
-        let has_name = |child: &Record<'_>| {
-            child.read_u64("d_name.name").and_then(|at| kernel.read_string(at)).as_deref() == Some(name)
-        };
-        entry = children.into_iter().filter_map(|child| kernel.read_record("dentry", child)).find(has_name)?;
-    }
-    // A negative dentry has no inode.
-    entry.read_u64("d_inode").filter(|inode| *inode != 0).map(|_| entry.addr)
+    let root = kernel.thread_group_leader(1)?.follow("fs", "fs_struct")?.follow("root.dentry", "dentry")?;
+    PRELOAD.iter().try_fold(root, |directory, name| find_child(kernel, &directory, name)).map(|entry| entry.addr)
 }

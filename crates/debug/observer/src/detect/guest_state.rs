@@ -3,32 +3,33 @@
 use super::Thresholds;
 use crate::kernel::Kernel;
 use crate::record::Record;
-use crate::socket::Socket;
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cell::OnceCell;
+use pollux_view::GuestView;
 
-/// The guest at one instant. Each list is read on first use.
+/// The guest at one instant.
 pub(crate) struct GuestState<'k> {
     pub(crate) kernel: &'k Kernel<'k>,
     pub(crate) thresholds: &'k Thresholds,
-    thread_group_leaders: OnceCell<Vec<Record<'k>>>,
-    sockets: OnceCell<Vec<Socket>>,
+    thread_group_leaders: Vec<Record<'k>>,
+    pub(crate) view: GuestView,
     modules: OnceCell<Vec<Record<'k>>>,
     tasks: OnceCell<BTreeSet<u64>>,
 }
 
 impl<'k> GuestState<'k> {
     pub(crate) fn new(kernel: &'k Kernel<'k>, thresholds: &'k Thresholds) -> Self {
-        let (thread_group_leaders, sockets, modules) = (OnceCell::new(), OnceCell::new(), OnceCell::new());
-        Self { kernel, thresholds, thread_group_leaders, sockets, modules, tasks: OnceCell::new() }
+        let thread_group_leaders = kernel.thread_group_leaders();
+        let view = kernel.guest_view(&thread_group_leaders);
+        Self { kernel, thresholds, thread_group_leaders, view, modules: OnceCell::new(), tasks: OnceCell::new() }
     }
 
     /// Returns the thread-group leader of each process.
     pub(crate) fn thread_group_leaders(&self) -> &[Record<'k>] {
-        self.thread_group_leaders.get_or_init(|| self.kernel.thread_group_leaders())
+        &self.thread_group_leaders
     }
 
     /// Returns the address of every thread's `task_struct`.
@@ -43,22 +44,13 @@ impl<'k> GuestState<'k> {
         self.thread_group_leaders().iter().find(|task| task.read_u64("tgid") == Some(pid.into()))
     }
 
-    pub(crate) fn sockets(&self) -> &[Socket] {
-        self.sockets.get_or_init(|| self.kernel.sockets())
-    }
-
     pub(crate) fn modules(&self) -> &[Record<'k>] {
         self.modules.get_or_init(|| self.kernel.module_records())
     }
 
-    /// Returns the listening sockets that a process has open.
-    pub(crate) fn listening_sockets(&self) -> impl Iterator<Item = &Socket> {
-        self.sockets().iter().filter(|socket| socket.state == "LISTEN" && !socket.users.is_empty())
-    }
-
     /// Returns the processes that have a listening socket.
     pub(crate) fn server_pids(&self) -> BTreeSet<u32> {
-        self.listening_sockets().flat_map(|socket| &socket.users).map(|user| user.pid).collect()
+        super::sockets::listeners(&self.view).flat_map(|socket| &socket.users).map(|user| user.pid).collect()
     }
 
     /// Whether the guest is running, rather than booting or shutting down.

@@ -1,11 +1,10 @@
-//! Detects hung tasks, starved tasks, deadlocks and full accept queues.
+//! Detects hung and starved tasks.
 //!
 //! The hung tasks are those that the kernel's `khungtaskd` reports after two minutes (`kernel/hung_task.c`).
 
-use super::{Detector, Finding, GuestState, deadlock, lock};
+use super::{Detector, Finding, GuestState, lock};
 use crate::constants::{SCHED_IDLE, TASK_FROZEN, TASK_NOLOAD, TASK_RUNNING, TASK_UNINTERRUPTIBLE, TASK_WAKEKILL};
 use crate::record::Record;
-use crate::socket::Socket;
 use alloc::format;
 use alloc::vec::Vec;
 
@@ -36,18 +35,6 @@ impl Detector for Hang {
                 }
             }
         }
-        deadlock::find_deadlocks(state, findings);
-        // For a listening socket, `received` is the length of the accept queue and `unsent` is its limit.
-        let is_full = |socket: &&Socket| (1..=socket.received).contains(&socket.unsent);
-        findings.extend(state.listening_sockets().filter(is_full).map(|socket| {
-            let users = socket.users.iter().map(|user| format!("{} ({})", user.comm, user.pid));
-            let message = format!("the accept queue of {} is full with {} connections", socket.local, socket.received);
-            let pid = socket.users.first().map(|user| user.pid.into());
-            Finding::new("full-backlog", message)
-                .with_evidence(users.collect())
-                .with_process(pid)
-                .suggest_command("sockets")
-        }));
     }
 }
 

@@ -1,4 +1,5 @@
-//! Detects kernel rootkits: hidden processes and modules, hooked syscalls, and forged credentials.
+//! Detects kernel rootkits: hidden processes and modules, hooked syscalls, and forged credentials. Also
+//! detects tracers that have attached in the background.
 
 use super::{Detector, Finding, GuestState, hooks};
 use crate::kernel::Kernel;
@@ -26,7 +27,18 @@ impl Detector for Intrusion {
         find_hidden_modules(state, findings);
         hooks::find_hooks(state, findings);
         find_forged_credentials(state, findings);
+        findings.extend(state.thread_group_leaders().iter().filter_map(|task| find_tracer(state.kernel, task)));
     }
+}
+
+/// Reports a tracer that has neither a terminal, as an operator's debugger has, nor is older than the process, as one
+/// that has started it is.
+fn find_tracer(kernel: &Kernel<'_>, task: &Record<'_>) -> Option<Finding> {
+    task.read_u64("ptrace").filter(|flags| *flags != 0)?;
+    let (process, tracer) = (kernel.process(task), kernel.process(&task.follow("parent", "task_struct")?));
+    let message = format!("{} is traced by {} ({})", process.comm, tracer.comm, tracer.pid);
+    (tracer.tty.is_none() && tracer.started_ns > process.started_ns)
+        .then(|| Finding::new("traced-process", message).with_pid(process.pid).with_likely_confidence())
 }
 
 /// Reports entries of the syscall table that point outside the kernel's text.

@@ -22,6 +22,15 @@ pub struct Fault {
     pub tolerated: &'static [&'static str],
 }
 
+impl Fault {
+    /// Returns whether the fault can occur without a guest kernel. The library OS has no `ptrace`.
+    pub fn applies_to_native(&self) -> bool {
+        const KINDS: &str = "service-gone program-fault out-of-memory restart-loop deadlock unread-requests full-backlog \
+            unanswered-requests preload injected-code deleted-program remote-shell memory-growth slow-responses setuid-root";
+        KINDS.split(' ').any(|kind| self.expected.contains(&kind)) && !self.tolerated.contains(&"traced-process")
+    }
+}
+
 const fn fault(
     group: &'static str,
     description: &'static str,
@@ -82,7 +91,7 @@ const MEMORY_SYMPTOMS: &[&str] = &[
     "service-gone",
 ];
 
-pub static FAULTS: [Fault; 44] = [
+pub static FAULTS: [Fault; 53] = [
     crash("panic", "echo c > /proc/sysrq-trigger", &["panic"], &["stuck-cpu", "unread-requests"]),
     crash("a kernel thread writes to address 8", "insmod $F/strange.ko fault=oops", &["oops"], &[]),
     crash("BUG() in a kernel thread", "insmod $F/strange.ko fault=bug", &["panic", "oops"], &[]),
@@ -108,7 +117,24 @@ pub static FAULTS: [Fault; 44] = [
     crash("a service is killed", "kill -9 $R", &["service-gone"], &[]),
     crash("a program accesses address 8", "$F/faults crash", &["program-fault"], &[]),
     crash("a program exhausts memory", "$F/faults grow 96", &["out-of-memory"], MEMORY_SYMPTOMS),
-    crash("a daemon exits repeatedly", "(while :; do ($F/faults short 2 &) ; sleep 3; done) &", &["restart-loop"], &[]),
+    crash(
+        "a daemon exits repeatedly",
+        "(while :; do (setsid $F/faults short 2 &) ; sleep 3; done) &",
+        &["restart-loop"],
+        &[],
+    ),
+    crash(
+        "a service under a wrapper is killed",
+        "sh -c 'busybox httpd -f -p 82 & sleep 9; kill -9 $!; sleep 999' &",
+        &["service-gone"],
+        &[],
+    ),
+    crash(
+        "a supervisor keeps restarting a service",
+        "sh -c 'while :; do timeout -s ABRT 2 busybox httpd -f -p 83; sleep 1; done' &",
+        &["restart-loop"],
+        &["program-fault"],
+    ),
     crash("a damaged file system", "echo 1 > /sys/fs/ext4/vda/trigger_fs_error", &["file-system"], &[]),
     hang(
         "a file system is frozen",
@@ -132,6 +158,22 @@ pub static FAULTS: [Fault; 44] = [
         &["unread-requests", "slow-responses", "hung-task"],
     ),
     hang("two threads deadlock on two mutexes", "$F/faults deadlock &", &["deadlock"], &[]),
+    hang("two writers deadlock on read-write locks", "$F/faults rwlocks &", &["deadlock"], &[]),
+    hang("two readers deadlock on read-write locks", "$F/faults readers &", &["deadlock"], &[]),
+    hang("two processes deadlock on shared mutexes", "$F/faults processes &", &["deadlock"], &[]),
+    hang("two processes deadlock on robust mutexes", "$F/faults robust &", &["deadlock"], &[]),
+    hang(
+        "a server reads a request and blocks",
+        "$F/faults stuck-server 7777 & $F/faults ask 7777 x &",
+        &["unanswered-requests"],
+        &[],
+    ),
+    hang(
+        "an event loop reads requests and never responds",
+        "$F/faults mute-server 7777 & for i in 1 2 3; do $F/faults ask 7777 x & done",
+        &["unanswered-requests"],
+        &[],
+    ),
     hang("a thread locks its own mutex again", "$F/faults itself &", &["deadlock"], &[]),
     hang(
         "a server's threads deadlock",
@@ -179,7 +221,13 @@ pub static FAULTS: [Fault; 44] = [
         &["preload", "untrusted-library"],
         &[],
     ),
-    intrusion("code is injected into a service", "$F/faults inject $R", &["injected-code"], &["traced-process"]),
+    intrusion("a program runs shellcode", "$F/faults shellcode &", &["injected-code"], &[]),
+    intrusion(
+        "code is injected into a service, and does not run",
+        "$F/faults inject $R",
+        &["injected-code"],
+        &["traced-process"],
+    ),
     intrusion(
         "a running program is deleted",
         "cp /bin/sleep /tmp/x; /tmp/x 999 & sleep 1; rm /tmp/x",
@@ -260,6 +308,49 @@ pub static NORMAL_WORKLOADS: [&str; 7] = [
     "find /usr/bin /usr/include -type f | xargs md5sum",
 ];
 
+/// Defines `lasts COMMAND`, which succeeds if the command is still running after 20 s, and then ends it.
+pub const SHELL_FUNCTIONS: &str = "lasts() { timeout 20 \"$@\" < /dev/null; [ $? = 124 ]; }";
+
+/// Unusual loads that must succeed without a finding: a description, and a shell line.
+pub static HARMLESS_LOADS: [(&str, &str); 20] = [
+    ("a regular expression is compiled to machine code", "(echo ab; sleep 20) | pcre2grep 'a(b|c)+'"),
+    ("an unknown program generates code", "lasts $F/faults jit"),
+    ("short jobs are orphaned", "for i in $(seq 7); do (sleep 2.5 &); sleep 3; done"),
+    (
+        "a script serves a connection",
+        "printf '#!/bin/sh\\nread x; echo $x; cat\\n' > /s; chmod +x /s; $F/faults ask 7777 x & \
+      lasts socat TCP-LISTEN:7777 EXEC:/s,nofork",
+    ),
+    (
+        "a root file system is unpacked in a home directory",
+        "mkdir -p /home/r/etc /home/r/usr/bin && install -m 4755 /bin/sleep /home/r/usr/bin/mount && sleep 20",
+    ),
+    (
+        "a running program is upgraded",
+        "cp /bin/sleep /usr/bin/x; /usr/bin/x 20 & sleep 1; rm /usr/bin/x; cp /bin/sleep /usr/bin/x; wait $!",
+    ),
+    ("a program runs from /tmp", "cp /bin/sleep /tmp/x && /tmp/x 20"),
+    (
+        "an application preloads its own library",
+        "mkdir /app; cp /usr/lib/*/libz.so.1 /app/z.so && LD_PRELOAD=/app/z.so sleep 20",
+    ),
+    ("a process holds a shared mutex for long", "lasts $F/faults long-hold"),
+    ("a writer waits for a slow reader", "lasts $F/faults long-read"),
+    ("threads cross their locks with a timeout", "lasts $F/faults timed-locks"),
+    ("all threads wait for a condition", "lasts $F/faults idle-pool"),
+    ("a server recycles its workers", "lasts $F/faults prefork 7777"),
+    ("clients poll for long", "for i in 1 2 3 4; do $F/faults ask 7777 x & done; lasts $F/faults long-poll 7777"),
+    ("a client blocks on an empty Redis list", "redis-cli blpop jobs 20"),
+    (
+        "clients stream logs to a server",
+        "for i in 1 2 3 4; do $F/faults ask 7777 x 3 & done; lasts $F/faults mute-server 7777",
+    ),
+    ("clients connect and stay idle", "lasts $F/faults connect 6379 20"),
+    ("a server restarts once", "timeout 8 busybox httpd -f -p 82; sleep 2; lasts busybox httpd -f -p 82"),
+    ("a program takes most memory at once", "(sleep 15; exec $F/faults hold 300) & sleep 40; kill $!"),
+    ("a job is suspended", "sleep 5 & kill -STOP $!; sleep 20; kill -CONT $!"),
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,7 +358,7 @@ mod tests {
     #[test]
     fn groups_are_complete_and_scripts_unique() {
         let count = |group| FAULTS.iter().filter(|fault| fault.group == group).count();
-        assert_eq!(["crash", "hang", "intrusion", "degradation"].map(count), [12, 12, 12, 8]);
+        assert_eq!(["crash", "hang", "intrusion", "degradation"].map(count), [14, 18, 13, 8]);
         let mut scripts: Vec<_> = FAULTS.iter().map(|fault| fault.script).collect();
         scripts.sort_unstable();
         scripts.dedup();

@@ -17,15 +17,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// Packages installed in the guest.
-const PACKAGES: [&str; 8] =
-    ["redis-server", "postgresql", "dpkg", "findutils", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
+const PACKAGES: [&str; 7] = ["postgresql", "dpkg", "findutils", "gcc", "libc6-dev", "make", "linux-headers-riscv64"];
+/// What the scripts of both kinds of guest need.
+pub const SCRIPT_PACKAGES: [&str; 7] =
+    ["redis-server", "bash", "coreutils", "util-linux", "busybox-static", "socat", "pcre2-utils"];
+pub const FAULTS_SOURCE: &[u8] = include_bytes!("../../../../../guests/linux/faults.c");
 /// Files added to the image.
 const FILES: [OverlayFile; 6] = [
     pollux_demo::guest_files::REDIS_SERVICE,
     crate::papers::DATABASE_SCRIPT,
     crate::papers::ORDERS_SQL,
     ("opt/faults/strange.c", include_bytes!("guest/strange.c"), 0o644),
-    ("opt/faults/faults.c", include_bytes!("guest/faults.c"), 0o644),
+    ("opt/faults/faults.c", FAULTS_SOURCE, 0o644),
     ("opt/faults/Makefile", include_bytes!("guest/Makefile"), 0o644),
 ];
 const DISK_BYTES: u64 = 3 << 30;
@@ -99,13 +102,13 @@ fn tail(console: &str) -> &str {
 /// Boots the guest and builds the fault programs in it.
 pub fn prepare(debian: &DebianSource) -> Result<BaseSnapshot> {
     eprintln!("score: preparing the Debian image (the first build takes a few minutes)");
-    let image = debian.build(&PACKAGES, DISK_BYTES, &FILES)?;
+    let image = debian.build(&[PACKAGES, SCRIPT_PACKAGES].concat(), DISK_BYTES, &FILES)?;
     eprintln!("score: booting the guest");
     let mut vm = boot(&image)?;
     run_until_output(&mut vm, "root@pollux", 300)?;
     eprintln!("score: building the fault programs");
     // Disable echo and the prompt, so that a command is not mistaken for its output.
-    vm.write_console(b"stty -echo; PS1=; bind 'set enable-bracketed-paste off'; echo 0 > /proc/sys/kernel/panic\n");
+    vm.write_console(b"stty -echo; PS1=; bind 'set enable-bracketed-paste off'\n");
     vm.write_console(
         b"cd /opt/faults && make > log 2>&1; echo \"built: $?\"; grep -i -m 12 -e error -e 'not found' log; cd /\n",
     );

@@ -1,7 +1,7 @@
 //! Runs one fault, or the normal workloads, in a copy of the guest while an observer scans it once per
 //! second.
 
-use super::faults::{Fault, HostEffect, NORMAL_WORKLOADS};
+use super::faults::{Fault, HostEffect, NORMAL_WORKLOADS, SHELL_FUNCTIONS};
 use super::guest::{BaseSnapshot, MAX_STEPS_PER_S, RootDisk, SECOND_NS, create_jit};
 use anyhow::{Result, ensure};
 use pollux_machine::CowSnapshot;
@@ -13,11 +13,11 @@ use pollux_sim::Rng;
 use std::time::{Duration, Instant};
 
 /// Seconds of scans before the fault, which establish the healthy baseline.
-const BASELINE_S: u64 = 12;
+pub const BASELINE_S: u64 = 12;
 /// Console lines shown for an undetected fault.
 const CONSOLE_TAIL_LINES: usize = 14;
 /// Seconds of scans after detection, to catch false findings.
-const SCAN_AFTER_DETECTION_S: u64 = 2;
+pub const SCAN_AFTER_DETECTION_S: u64 = 2;
 /// Timeout for one normal workload.
 const WORKLOAD_TIMEOUT_S: u32 = 1800;
 /// Background load for every fourth round.
@@ -91,6 +91,11 @@ pub struct Baseline {
 }
 
 impl Baseline {
+    fn resume(&mut self) -> Result<ObservedGuest> {
+        let (vm, outcome) = (self.snapshot.resume(create_jit()?)?, std::mem::take(&mut self.outcome));
+        Ok(ObservedGuest { vm, watch: self.watch.clone(), outcome })
+    }
+
     pub fn new(base: &BaseSnapshot, round: u32) -> Result<Self> {
         let mut guest = ObservedGuest::new(base)?;
         if round % 4 == 1 {
@@ -107,8 +112,7 @@ impl Baseline {
 
 /// Injects a fault and waits until it is detected.
 pub fn run(baseline: &mut Baseline, fault: &Fault, timeout_s: u64) -> Result<Outcome> {
-    let (vm, outcome) = (baseline.snapshot.resume(create_jit()?)?, std::mem::take(&mut baseline.outcome));
-    let mut guest = ObservedGuest { vm, watch: baseline.watch.clone(), outcome };
+    let mut guest = baseline.resume()?;
     if let HostEffect::SlowDisks(ms) = fault.host_effect {
         guest.vm.set_disk_latency(ms * 1_000_000);
     }
@@ -173,6 +177,13 @@ impl ObservedGuest {
         ensure!(!console.contains("FAILED"), "`{command}` failed in the guest: {console}");
         Ok(())
     }
+}
+
+/// Runs a harmless load. Every finding is a false alarm.
+pub fn run_harmless(baseline: &mut Baseline, script: &str) -> Result<Outcome> {
+    let mut guest = baseline.resume()?;
+    guest.run_workload(&format!("{SHELL_FUNCTIONS}; {script}"))?;
+    Ok(guest.outcome)
 }
 
 /// Runs each normal workload once, with pauses, and then reboots, for at least `seconds` in total. Every

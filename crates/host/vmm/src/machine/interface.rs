@@ -39,6 +39,16 @@ pub trait HostedMachine: CowSnapshot + Any {
         false
     }
 
+    /// Returns the machine if observers query its library OS, instead of reading its memory.
+    fn as_queried(&mut self) -> Option<&mut pollux_native::NativeMachine> {
+        None
+    }
+
+    /// Returns whether the guest has requested a reboot, and still has the memory of its last boot.
+    fn is_reboot_pending(&self) -> bool {
+        false
+    }
+
     /// Returns a probe for stalls, if the guest runs in a process of its own.
     fn progress_probe(&self) -> Option<ProgressProbe>;
     /// Logs diagnostics after the machine has exited. Returns its last output, if the machine keeps that itself.

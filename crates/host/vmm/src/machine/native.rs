@@ -301,6 +301,10 @@ impl HostedMachine for NativeMachine {
         self.take_reply().map(|bytes| io.send_to_all(&WireMessage::MachineReply { bytes })).is_some()
     }
 
+    fn as_queried(&mut self) -> Option<&mut Self> {
+        Some(self)
+    }
+
     fn progress_probe(&self) -> Option<ProgressProbe> {
         Some(Self::progress_probe(self))
     }

@@ -156,6 +156,10 @@ impl HostedMachine for RiscvMachine {
         Some((port, super::orbit::runner(port, riscv.clone())))
     }
 
+    fn is_reboot_pending(&self) -> bool {
+        Self::is_reboot_pending(self)
+    }
+
     fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {
         None
     }

@@ -127,6 +127,7 @@ impl Libos {
         let victims = self.processes.values().filter(|process| process.space == space && !process.tasks.is_empty());
         for pid in victims.map(|process| process.id).collect::<Vec<_>>() {
             self.memory.oom_kills += 1;
+            self.log_crash(pid, |name| alloc::format!("Out of memory: Killed process {pid} ({name})"));
             self.exit_process(pid, SIGKILL as i32, backend);
         }
     }

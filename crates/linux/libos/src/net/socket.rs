@@ -103,6 +103,8 @@ pub(crate) struct Socket {
     pub(crate) wildcard: Option<Ip>,
     pub(crate) recv_queue: VecDeque<Message>,
     pub(crate) recv_queue_bytes: usize,
+    /// What it has exchanged with local peers.
+    pub(crate) local_traffic: pollux_view::Traffic,
     /// A sender ran out of space and must be notified when space frees up.
     pub(crate) was_full: bool,
     /// The peer will send no more data.
@@ -143,6 +145,7 @@ impl Socket {
             remote: if family == AF_NETLINK { Address::Netlink(0) } else { Address::None },
             recv_queue: VecDeque::new(),
             recv_queue_bytes: 0,
+            local_traffic: Default::default(),
             was_full: false,
             peer_finished: false,
             has_lost_peer: false,

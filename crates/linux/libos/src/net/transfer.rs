@@ -234,6 +234,8 @@ impl Libos {
             receiver.was_full = true;
             return Ok(None);
         }
+        receiver.local_traffic.received_bytes += len as u64;
+        receiver.local_traffic.has_received_last = true;
         let can_extend = |last: &&mut Message| {
             kind == SOCK_STREAM
                 && options.files.is_empty()
@@ -249,6 +251,10 @@ impl Libos {
             let envelope = Envelope { from, credentials, time_ns, ..Envelope::default() };
             let rights = self.hold_files(&options.files, own.uid);
             self.deliver(to, Message { bytes: bytes[..len].to_vec().into(), rights, envelope });
+        }
+        if let Ok(Socket { local_traffic, .. }) = self.socket_mut(id) {
+            local_traffic.sent_bytes += len as u64;
+            local_traffic.has_received_last = false;
         }
         Ok(Some(len))
     }

@@ -356,7 +356,7 @@ impl Libos {
         Ok(())
     }
 
-    fn render_mounts(&self, as_mountinfo: bool) -> String {
+    pub(crate) fn render_mounts(&self, as_mountinfo: bool) -> String {
         let built_in = MOUNTS.map(|(device, path, options, kind)| (device, path.into(), options, kind));
         let volumes = self.config.volumes.iter().enumerate().map(|(index, volume)| {
             (device(index), String::from_utf8_lossy(&volume.mount_path).replace(' ', "\\040"), "rw,relatime", "volume")

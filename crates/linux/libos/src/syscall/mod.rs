@@ -29,7 +29,7 @@ use core::fmt::Write;
 use linux_raw_sys::general as nr;
 
 /// Returns the name of a syscall, or `syscall NUMBER` if Linux defines none.
-fn name_of(number: u32) -> String {
+pub(crate) fn name_of(number: u32) -> String {
     let info = SYSCALLS.iter().find(|info| info.number == number);
     info.map_or_else(|| format!("syscall {number}"), |info| info.name().into())
 }

@@ -12,8 +12,15 @@ use crate::task::process::ChildEvent;
 use crate::time::clock::Usage;
 use crate::wait_queue::{Readiness, WaitKey};
 use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
-use linux_raw_sys::general::SA_NOCLDWAIT;
+use linux_raw_sys::general::{SA_NOCLDWAIT, SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV};
+use pollux_view::LogRecord;
+
+const MAX_CRASH_RECORDS: usize = 64;
+/// `KERN_ERR`.
+const ERROR_LEVEL: u8 = 3;
 
 /// Converts a wait status to the status that a shell reports.
 fn shell_status(status: i32) -> i32 {
@@ -45,6 +52,9 @@ impl Libos {
     /// Ends a process with the wait status `status`: destroys its remaining threads, releases its resources, and
     /// notifies its parent. Guest memory is not accessed.
     pub(crate) fn exit_process(&mut self, pid: u32, status: i32, backend: &mut dyn Backend) {
+        if let signal @ (SIGILL | SIGABRT | SIGBUS | SIGFPE | SIGSEGV) = status as u32 & 0x7f {
+            self.log_crash(pid, |name| format!("{name}[{pid}]: unhandled signal {signal}"));
+        }
         let tasks = self.processes.get(&pid).map(|process| process.tasks.clone()).unwrap_or_default();
         tasks.into_iter().for_each(|id| self.remove_task(id, backend));
         self.sharing.remove_process(pid);
@@ -70,6 +80,17 @@ impl Libos {
         } else {
             self.notify_parent(pid, status);
         }
+    }
+
+    /// Logs the end of a process that still has its threads. `describe` gets its name, and uses Linux's wording.
+    pub(crate) fn log_crash(&mut self, pid: u32, describe: impl FnOnce(&str) -> String) {
+        let Some(&task) = self.processes.get(&pid).and_then(|process| process.tasks.first()) else { return };
+        let text = describe(&String::from_utf8_lossy(self.task_name(task)));
+        let seq = self.crash_log.back().map_or(0, |record| record.seq + 1);
+        if self.crash_log.len() == MAX_CRASH_RECORDS {
+            self.crash_log.pop_front();
+        }
+        self.crash_log.push_back(LogRecord { seq, time_ns: self.now.0, level: ERROR_LEVEL, text });
     }
 
     /// Signals the parent of a zombie, and reaps the zombie if the parent does not wait for its children.

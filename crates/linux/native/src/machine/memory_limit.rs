@@ -20,7 +20,7 @@ impl NativeMachine {
     }
 
     /// Returns the memory that programs use, not counting the root image and the library OS.
-    fn used_bytes(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         let allocated = self.pool.memory.metadata().map_or(0, |file| file.blocks() * 512);
         allocated.saturating_sub(self.root.len() + self.pool.mailbox.used_bytes()).saturating_sub(self.system_bytes)
     }

@@ -67,6 +67,9 @@ impl NativeMachine {
             if !self.outputs.is_empty() {
                 return StopReason::Output;
             }
+            if !self.wait_for_query(true) {
+                return StopReason::Limit;
+            }
             if self.run.is_none() {
                 if !self.can_run(until) {
                     return self.stop_reason(true);
@@ -158,8 +161,9 @@ impl NativeMachine {
         *self.run.insert(Run { stop_at: now + 2 * BUSY_RUN, is_stopping: true, ..run })
     }
 
-    /// Ends the run in progress.
+    /// Ends the run or the query in progress.
     pub(super) fn finish_run(&mut self) {
+        while !self.wait_for_query(false) {}
         while self.run.is_some() {
             self.wait_for_run(false);
         }

@@ -7,6 +7,7 @@
 //! Communication with the host process is in `ipc` and `serve`.
 
 mod preempt;
+mod query;
 mod traps;
 
 pub(crate) use preempt::BackgroundThread;

@@ -214,6 +214,9 @@ impl Worker {
                 core.os_mut().trace(enabled);
                 GuestResponse::Done
             }
+            GuestRequest::Query { query, used_bytes } => {
+                GuestResponse::QueryResult(core.query(&query, used_bytes).into())
+            }
             GuestRequest::RecentOutput => GuestResponse::RecentOutput(core.os().recent_output().into()),
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
         }))

@@ -1,22 +1,32 @@
 //! Repeated checks of one guest, which also detect changes over time.
 //!
 //! Invariant: a problem (finding) is reported only after two consecutive checks see it, because one instant may show a
-//! kernel structure in the middle of an update.
+//! kernel structure in the middle of an update. The exceptions are the `EVENTS`, after which no check may follow.
 
+mod growth;
 mod integrity;
 mod privileges;
 mod progress;
+mod requests;
 mod resources;
 mod service;
 
-use super::{CHEAP_DETECTORS, EXPENSIVE_DETECTORS, Finding, GuestState, Thresholds, run_detectors};
+use super::{
+    CHEAP_DETECTORS, EXPENSIVE_DETECTORS, Finding, GuestState, STALE_VIEW, Thresholds, check_view, collect,
+    run_detectors,
+};
 use crate::kernel::{InspectError, Kernel};
 use crate::kernel_info::{CachedKernelInfo, KernelInfo};
 use crate::view::MemoryView;
 use alloc::collections::BTreeMap;
 use alloc::rc::Rc;
+use alloc::string::String;
 use alloc::vec::Vec;
+use pollux_view::GuestView;
 
+const SECOND_NS: u64 = 1_000_000_000;
+/// The kinds that one check proves.
+const EVENTS: [&str; 5] = ["panic", "oops", "program-fault", "out-of-memory", STALE_VIEW];
 /// The expensive detectors run once in this many checks.
 const EXPENSIVE_INTERVAL: u32 = 10;
 /// A finding is resolved after this many consecutive checks without it.
@@ -32,7 +42,7 @@ pub(crate) struct Sample<'s, 'k> {
     pub(crate) is_full_check: bool,
 }
 
-/// A detector that compares an instant with earlier ones.
+/// A detector that compares an instant of a guest kernel with earlier ones.
 trait TrendDetector {
     fn name(&self) -> &'static str;
     fn detect(&mut self, sample: &Sample<'_, '_>, findings: &mut Vec<Finding>);
@@ -67,6 +77,13 @@ pub struct Watch {
     thresholds: Thresholds,
     kernel_info: Option<Rc<KernelInfo>>,
     trend_detectors: TrendDetectors,
+    services: service::Services,
+    requests: requests::Requests,
+    growth: growth::Growth,
+    /// The entries of `watch.ignore`.
+    pub ignored: Vec<String>,
+    /// How far the state of the next check is behind the primary. `None` if the machine is not a replica's.
+    pub age_ms: Option<u64>,
     tracked: BTreeMap<FindingKey, TrackedFinding>,
     /// The findings of the last run of the expensive detectors.
     expensive_findings: Vec<Finding>,
@@ -76,17 +93,11 @@ pub struct Watch {
 }
 
 #[derive(Clone, Default)]
-struct TrendDetectors(
-    service::Services,
-    progress::Progress,
-    integrity::Integrity,
-    privileges::Privileges,
-    resources::Resources,
-);
+struct TrendDetectors(progress::Progress, integrity::Integrity, privileges::Privileges, resources::Resources);
 
 impl TrendDetectors {
-    fn all(&mut self) -> [&mut dyn TrendDetector; 5] {
-        [&mut self.0, &mut self.1, &mut self.2, &mut self.3, &mut self.4]
+    fn all(&mut self) -> [&mut dyn TrendDetector; 4] {
+        [&mut self.0, &mut self.1, &mut self.2, &mut self.3]
     }
 }
 
@@ -98,6 +109,11 @@ impl Watch {
             thresholds,
             kernel_info,
             trend_detectors: TrendDetectors::default(),
+            services: Default::default(),
+            requests: Default::default(),
+            growth: Default::default(),
+            ignored: Vec::new(),
+            age_ms: None,
             tracked: BTreeMap::new(),
             expensive_findings: Vec::new(),
             checks: 0,
@@ -116,7 +132,7 @@ impl Watch {
         self.tracked.values().filter(|tracked| tracked.is_reported).map(|tracked| &tracked.finding)
     }
 
-    /// Runs one check. Fails, and reports nothing, if no kernel is found or its memory cannot be read
+    /// Runs one check of a VM. Fails, and reports nothing, if no kernel is found or its memory cannot be read
     /// completely.
     pub fn check(&mut self, view: &dyn MemoryView) -> Result<Vec<Change>, InspectError> {
         let cached_info = self.kernel_info.take().filter(|kernel_info| kernel_info.matches(view));
@@ -125,14 +141,14 @@ impl Watch {
             None => Kernel::open(view)?,
         };
         self.kernel_info = Some(kernel.info());
-        let up_ns = kernel.scheduler_clocks("clock").into_iter().max().unwrap_or(0);
-        if up_ns < self.up_ns {
-            // The guest has rebooted.
-            self.trend_detectors = TrendDetectors::default();
-            self.expensive_findings.clear();
+        let thresholds = self.thresholds;
+        let state = GuestState::new(&kernel, &thresholds);
+        // An incomplete view would look like a reboot, or like services that have exited.
+        if !kernel.is_complete() {
+            return Err(InspectError::Incomplete);
         }
-        self.up_ns = up_ns;
-        let findings = self.collect_findings(&kernel);
+        self.follow_reboot(&state.view);
+        let findings = self.collect_findings(&state);
         // An incomplete check must not resolve findings.
         if !kernel.is_complete() {
             return Err(InspectError::Incomplete);
@@ -140,34 +156,66 @@ impl Watch {
         Ok(self.update_tracked(findings))
     }
 
-    fn collect_findings(&mut self, kernel: &Kernel<'_>) -> Vec<Finding> {
-        let state = GuestState::new(kernel, &self.thresholds);
+    /// Runs one check of a guest without a kernel. `time_ns` is a clock that also advances while the guest is idle.
+    pub fn check_view(&mut self, view: &GuestView, time_ns: u64) -> Vec<Change> {
+        self.follow_reboot(view);
+        let findings = self.collect_view_findings(view, time_ns);
+        self.update_tracked(findings)
+    }
+
+    /// Forgets the earlier instants if they belong to another boot.
+    fn follow_reboot(&mut self, view: &GuestView) {
+        if view.system.up_ns < core::mem::replace(&mut self.up_ns, view.system.up_ns) {
+            (self.trend_detectors, self.services, self.requests, self.growth, self.expensive_findings) =
+                Default::default();
+        }
+    }
+
+    /// Runs the detectors that serve every kind of machine.
+    fn collect_view_findings(&mut self, view: &GuestView, time_ns: u64) -> Vec<Finding> {
+        [
+            check_view(view),
+            collect("crash", view.icount, |all| self.services.detect(view, time_ns, all)),
+            collect("hang", view.icount, |all| self.requests.detect(view, time_ns, self.thresholds.hung_ns, all)),
+            collect("performance", view.icount, |all| self.growth.detect(view, time_ns, all)),
+            Vec::from_iter(self.age_ms.and_then(|age_ms| Finding::for_stale_view(view.icount, age_ms))),
+        ]
+        .concat()
+    }
+
+    fn collect_findings(&mut self, state: &GuestState<'_>) -> Vec<Finding> {
+        let kernel = state.kernel;
         // A new finding of an expensive detector is confirmed at the next check.
-        let is_new = |finding: &Finding| self.tracked.get(&key(finding)).is_none_or(|tracked| !tracked.is_reported);
+        let is_new = |finding: &Finding| {
+            !finding.is_ignored(&self.ignored)
+                && self.tracked.get(&key(finding)).is_none_or(|tracked| !tracked.is_reported)
+        };
         let is_full_check =
             self.checks.is_multiple_of(EXPENSIVE_INTERVAL) || self.expensive_findings.iter().any(is_new);
         self.checks = self.checks.wrapping_add(1);
         if is_full_check {
-            self.expensive_findings = run_detectors(&EXPENSIVE_DETECTORS, &state);
+            self.expensive_findings = run_detectors(&EXPENSIVE_DETECTORS, state);
         }
-        let mut all = run_detectors(&CHEAP_DETECTORS, &state);
+        let mut all = run_detectors(&CHEAP_DETECTORS, state);
         all.extend_from_slice(&self.expensive_findings);
         let harts = kernel.view().harts();
         let time_ns = harts.iter().find_map(|hart| hart.get("virtual_ns")).unwrap_or(self.up_ns);
-        let sample = Sample { state: &state, time_ns, is_full_check };
-        for trend_detector in self.trend_detectors.all() {
-            let mut findings = Vec::new();
-            trend_detector.detect(&sample, &mut findings);
-            let (detector, icount) = (trend_detector.name(), kernel.icount().0);
-            all.extend(findings.into_iter().map(|finding| Finding { detector, icount, ..finding }));
+        let sample = Sample { state, time_ns, is_full_check };
+        for detector in self.trend_detectors.all() {
+            all.extend(collect(detector.name(), state.view.icount, |all| detector.detect(&sample, all)));
         }
+        if !state.is_system_running() {
+            self.services = Default::default();
+        }
+        all.extend(self.collect_view_findings(&state.view, time_ns));
         all
     }
 
     fn update_tracked(&mut self, findings: Vec<Finding>) -> Vec<Change> {
         let mut changes = Vec::new();
         self.tracked.values_mut().for_each(|tracked| tracked.consecutive_misses += 1);
-        for finding in findings {
+        for finding in findings.into_iter().filter(|finding| !finding.is_ignored(&self.ignored)) {
+            let finding = Finding { age_ms: self.age_ms, ..finding };
             let has_room = self.tracked.len() < MAX_FINDINGS;
             let Some(tracked) = (match self.tracked.get_mut(&key(&finding)) {
                 Some(tracked) => Some(tracked),
@@ -186,7 +234,7 @@ impl Watch {
             };
             tracked.consecutive_hits = if tracked.consecutive_misses == 1 { tracked.consecutive_hits + 1 } else { 1 };
             tracked.consecutive_misses = 0;
-            if tracked.consecutive_hits > 1 && !tracked.is_reported {
+            if (tracked.consecutive_hits > 1 || EVENTS.contains(&finding.kind)) && !tracked.is_reported {
                 tracked.is_reported = true;
                 changes.push(Change::Found(finding.clone()));
             }

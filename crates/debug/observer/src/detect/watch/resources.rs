@@ -1,27 +1,22 @@
-//! Detects CPU starvation, major faults, direct reclaim, dropped connections and memory leaks.
+//! Detects CPU starvation, major faults, direct reclaim and dropped connections.
 //!
 //! Source: Linux, `include/linux/sched.h` (`sched_info`), `include/linux/vm_event_item.h`,
 //! `include/uapi/linux/snmp.h`.
 
 use super::super::Finding;
+use super::super::sockets::listeners;
 use super::{Sample, TrendDetector};
 use crate::kernel::Kernel;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::vec::Vec;
-use pollux_types::PAGE_BYTES;
 
 /// Rates are measured over this time.
 const WINDOW_NS: u64 = 10_000_000_000;
-/// Memory growth is measured over this time.
-const GROWTH_WINDOW_NS: u64 = 30_000_000_000;
 /// The threshold for a listening process's major page faults.
 const FAULTS_PER_S: u64 = 30;
 /// The threshold for direct reclaim.
 const STALLS_PER_S: u64 = 10;
-/// Growth is reported if memory would run out within this time, and less than [`LOW_MEMORY_PERCENT`] is free.
-const EXHAUSTION_S: u64 = 300;
-const LOW_MEMORY_PERCENT: u64 = 40;
 const MAX_SAMPLES: usize = 64;
 const MIN_SAMPLE_INTERVAL_NS: u64 = 900_000_000;
 
@@ -31,11 +26,8 @@ struct Counters {
     time_ns: u64,
     listen_drops: u64,
     reclaim_stalls: u64,
-    free_kib: u64,
     /// For each listening process: its run-queue delay in nanoseconds, and its major faults.
     listeners: BTreeMap<u32, (u64, u64)>,
-    /// For each process: its resident memory in KiB.
-    rss_kib: BTreeMap<u32, u64>,
 }
 
 #[derive(Clone, Default)]
@@ -57,9 +49,6 @@ impl TrendDetector for Resources {
         if let Some(earlier) = since(WINDOW_NS) {
             check_rates(current, earlier, &counters, findings);
         }
-        if let Some(earlier) = since(GROWTH_WINDOW_NS) {
-            check_memory_growth(current, &self.samples, earlier, &counters, findings);
-        }
         if self
             .samples
             .back()
@@ -76,13 +65,9 @@ impl TrendDetector for Resources {
 
 fn counters(current: &Sample<'_, '_>) -> Counters {
     let kernel = current.state.kernel;
-    let (listener_pids, system) = (current.state.server_pids(), kernel.system());
-    let (mut services, mut memory) = (BTreeMap::new(), BTreeMap::new());
+    let (listener_pids, mut services) = (current.state.server_pids(), BTreeMap::new());
     for task in current.state.thread_group_leaders() {
         let pid = task.read_u64("tgid").unwrap_or(0) as u32;
-        if let Some(mm) = task.follow("mm", "mm_struct") {
-            memory.insert(pid, kernel.resident_pages(&mm).saturating_mul(PAGE_BYTES / 1024));
-        }
         if listener_pids.contains(&pid) {
             let threads = kernel.threads(task);
             let sum_over_threads =
@@ -98,9 +83,7 @@ fn counters(current: &Sample<'_, '_>) -> Counters {
             .map(|name| vm_event(kernel, name).unwrap_or(0))
             .into_iter()
             .fold(0, u64::saturating_add),
-        free_kib: system.free_kib.saturating_add(system.files_kib),
         listeners: services,
-        rss_kib: memory,
     }
 }
 
@@ -139,43 +122,11 @@ fn check_rates(current: &Sample<'_, '_>, earlier: &Counters, counters: &Counters
     }
     let listen_drops = counters.listen_drops.saturating_sub(earlier.listen_drops);
     if listen_drops > 0 {
-        let fullest_socket = current.state.listening_sockets().max_by_key(|socket| socket.received);
+        let fullest_socket = listeners(&current.state.view).max_by_key(|socket| socket.received);
         let location =
             fullest_socket.map(|socket| format!("; {} has {} in its accept queue", socket.local, socket.received));
         let message = format!("{listen_drops} connections were dropped within 10 s{}", location.unwrap_or_default());
         findings.push(Finding::new("refused-connections", message).suggest_command("sockets"));
-    }
-}
-
-/// Reports processes that grow steadily while free memory is low.
-fn check_memory_growth(
-    current: &Sample<'_, '_>,
-    samples: &VecDeque<Counters>,
-    earlier: &Counters,
-    counters: &Counters,
-    findings: &mut Vec<Finding>,
-) {
-    let kernel = current.state.kernel;
-    let (total_kib, span_s) = (kernel.system().memory_kib, (counters.time_ns - earlier.time_ns) / 1_000_000_000);
-    if counters.free_kib.saturating_mul(100) > total_kib.saturating_mul(LOW_MEMORY_PERCENT) {
-        return;
-    }
-    for (pid, kib) in &counters.rss_kib {
-        let Some(earlier_kib) = earlier.rss_kib.get(pid).filter(|earlier| **earlier < *kib) else { continue };
-        let rate = (kib - earlier_kib) / span_s.max(1);
-        let later = samples.iter().filter(|sample| sample.time_ns >= earlier.time_ns);
-        let sizes: Vec<u64> = later.filter_map(|sample| sample.rss_kib.get(pid).copied()).collect();
-        let remaining_s = counters.free_kib.checked_div(rate).unwrap_or(u64::MAX);
-        if sizes.is_sorted() && remaining_s < EXHAUSTION_S {
-            let comm = current.state.process(*pid).map(|task| kernel.comm(task)).unwrap_or_default();
-            let message = format!("{comm} grows by {rate} KiB a second; memory will run out in {remaining_s} s");
-            findings.push(
-                Finding::new("memory-growth", message)
-                    .with_process(Some((*pid).into()))
-                    .suggest_command("top")
-                    .with_likely_confidence(),
-            );
-        }
     }
 }
 

@@ -80,6 +80,12 @@ impl Connection {
         }
     }
 
+    pub(crate) fn traffic(&self) -> pollux_view::Traffic {
+        let (received_bytes, sent_bytes) = (self.receiver.next.saturating_sub(1), self.data_end - 1);
+        let is_last = sent_bytes == 0 || self.statistics.data_received_at > self.statistics.data_sent_at;
+        pollux_view::Traffic { received_bytes, sent_bytes, has_received_last: received_bytes > 0 && is_last }
+    }
+
     pub(crate) fn info(&self, now: u64) -> TcpInfo {
         let Self { recovery, receiver, statistics, .. } = self;
         let segments = |bytes: u64| bytes.div_ceil(recovery.mss).min(i32::MAX as u64) as u32;

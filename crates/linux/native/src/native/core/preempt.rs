@@ -21,7 +21,7 @@ const TRACE_LENGTHS: [usize; 3] = [400, 1200, 3600];
 /// A thread that has been detached, and has not run with the token since.
 pub(super) struct Detached {
     space: AddressSpaceId,
-    regs: Regs,
+    pub(super) regs: Regs,
     countdown: u32,
     /// The step that it has reached in the background.
     trap: Option<Trap>,

@@ -1,0 +1,86 @@
+//! The observer's end of an inspection session.
+
+use super::GATHER_BYTES;
+use pollux_api::{Connection, Error, InspectSnapshotInfo, ReplicaRequest, Response, StreamRequest, WorkloadClient};
+
+/// The observer's end of a session.
+#[derive(Debug)]
+pub struct InspectClient {
+    connection: Connection,
+    /// The machine's state when the snapshot began.
+    pub state: InspectSnapshotInfo,
+}
+
+impl InspectClient {
+    /// Opens a session on a new snapshot of `workload`.
+    pub fn open(workload: &WorkloadClient) -> Result<Self, Error> {
+        Self::wait_for_start(workload.open(ReplicaRequest::Inspect)?)
+    }
+
+    /// Opens a session for an observer: on a snapshot of a VM, or with the library OS of a native workload.
+    pub fn observe(workload: &WorkloadClient) -> Result<Self, Error> {
+        Self::wait_for_start(workload.open(ReplicaRequest::Observe { at_exit: false })?)
+    }
+
+    /// Waits until a requested session starts, given the result of [`WorkloadClient::open`].
+    pub fn wait_for_start((mut response, mut connection): (Response, Connection)) -> Result<Self, Error> {
+        loop {
+            match response {
+                Response::Frozen(state) => return Ok(Self { connection, state }),
+                Response::Ok => response = connection.receive()?.0,
+                other => return Err(other.into_unexpected_error()),
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn is_native(&self) -> bool {
+        self.state.harts.is_empty()
+    }
+
+    /// Returns the untrusted response of a native workload to an encoded `pollux_view::Query`.
+    pub fn query(&mut self, query: Vec<u8>) -> Result<Vec<u8>, Error> {
+        self.request_bytes(&StreamRequest::Query(query)).map(Option::unwrap_or_default)
+    }
+
+    fn request_bytes(&mut self, request: &StreamRequest) -> Result<Option<Vec<u8>>, Error> {
+        self.connection.send(request, &[])?;
+        match self.connection.receive()? {
+            (Response::Memory { present }, bytes) => Ok(present.then_some(bytes)),
+            (other, _) => Err(other.into_unexpected_error()),
+        }
+    }
+
+    fn read_into(&mut self, request: &StreamRequest, to: &mut [u8]) -> Result<bool, Error> {
+        Ok(self
+            .request_bytes(request)?
+            .filter(|bytes| bytes.len() == to.len())
+            .map(|bytes| to.copy_from_slice(&bytes))
+            .is_some())
+    }
+
+    /// Copies at most [`super::MAX_READ_BYTES`] bytes of guest physical memory. Returns false if part of the range
+    /// is not RAM.
+    pub fn read(&mut self, address: u64, to: &mut [u8]) -> Result<bool, Error> {
+        self.read_into(&StreamRequest::Read { address, length: to.len() as u32 }, to)
+    }
+
+    /// Like [`InspectClient::read`], for up to [`super::MAX_GATHER_ADDRESSES`] small ranges.
+    pub fn gather(&mut self, addresses: &[u64], to: &mut [[u8; GATHER_BYTES]]) -> Result<bool, Error> {
+        self.read_into(&StreamRequest::Gather(addresses.into()), to.as_flattened_mut())
+    }
+
+    /// Returns the next chunk of the serialized snapshot, which may be empty, or `None` after the last one.
+    pub fn next_snapshot_chunk(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.request_bytes(&StreamRequest::Snapshot)
+    }
+
+    /// Returns the first page at or after `from` that starts with `text`.
+    pub fn find(&mut self, from: u64, text: &str) -> Result<Option<u64>, Error> {
+        self.connection.send(&StreamRequest::Find { from, text: text.into() }, &[])?;
+        match self.connection.receive()?.0 {
+            Response::Page(page) => Ok(page),
+            other => Err(other.into_unexpected_error()),
+        }
+    }
+}

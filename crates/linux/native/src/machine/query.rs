@@ -1,0 +1,55 @@
+//! Passes observers' queries to the library OS, and their responses back, without decoding either.
+//!
+//! The guest does not run during a query, but the replication loop does, so a backup keeps acknowledging the log.
+
+use super::NativeMachine;
+use crate::ipc::{GuestRequest, GuestResponse};
+use crate::process::RESPONSE_TIMEOUT;
+
+#[derive(Default)]
+pub(super) enum QueryState {
+    #[default]
+    None,
+    Sent,
+    Done(Vec<u8>),
+}
+
+impl NativeMachine {
+    /// Starts or continues an encoded `pollux_view::Query`, and returns the untrusted response once it is complete. The
+    /// caller must pass the same query until then. Waits for at most 10 ms, or until the caller has an event.
+    pub fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>> {
+        if matches!(self.query, QueryState::None) && self.run.is_none() {
+            self.pool.send(&GuestRequest::Query { query: query.to_vec().into(), used_bytes: self.used_bytes() });
+            self.query = QueryState::Sent;
+        }
+        self.wait_for_query(true);
+        let QueryState::Done(response) = &mut self.query else { return None };
+        let response = std::mem::take(response);
+        self.query = QueryState::None;
+        Some(response)
+    }
+
+    /// Like [`Self::poll_query`], but waits for the response.
+    pub fn query(&mut self, query: &[u8]) -> Vec<u8> {
+        loop {
+            self.finish_run();
+            if let Some(response) = self.poll_query(query) {
+                return response;
+            }
+        }
+    }
+
+    /// Waits briefly for the query in progress. Returns whether there is none any more.
+    pub(super) fn wait_for_query(&mut self, watches_events: bool) -> bool {
+        if matches!(self.query, QueryState::Sent) {
+            let control = self.event_fds.as_ref().filter(|_| watches_events).map(|fds| fds.control.as_fd());
+            self.pool.wait(&[control], RESPONSE_TIMEOUT);
+            match self.pool.receive() {
+                Some(GuestResponse::QueryResult(response)) => self.query = QueryState::Done(response.into_vec()),
+                Some(_) => self.pool.abort("unexpected response"),
+                None => return false,
+            }
+        }
+        true
+    }
+}

@@ -1,0 +1,23 @@
+//! Fuzzes what an observer does with the responses of a hostile library OS.
+//!
+//! The input is read as a list of views for the detectors, and as a program whose stack is unwound. Invariant: no panic.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use pollux_observer::detect::Thresholds;
+use pollux_observer::detect::watch::Watch;
+use pollux_observer::unwind::MappedFiles;
+use pollux_view::{GuestView, Mapping, Query, ThreadState, decode};
+
+fuzz_target!(|bytes: &[u8]| {
+    let _ = (decode::<Query>(bytes), decode::<Vec<ThreadState>>(bytes));
+    let mut watch = Watch::new(Thresholds::default(), None);
+    for view in decode::<Vec<GuestView>>(bytes).unwrap_or_default() {
+        watch.check_view(&view, view.system.up_ns);
+        watch.check_view(&view, view.system.up_ns.saturating_add(view.icount));
+    }
+    let mapping = Mapping { end: u64::MAX, ..Mapping::default() };
+    let mut files = MappedFiles::new(vec![mapping], |_| Some(bytes.to_vec()));
+    let pc = files.find_symbol("main").unwrap_or(0);
+    files.stack(&ThreadState { pc, stack: bytes.to_vec().into(), ..ThreadState::default() });
+});
