@@ -129,7 +129,6 @@ fn exec_is_replicated_and_works_after_a_failover() {
     let vm = HostConfig::default().start_primary(dir, &listen, &flags);
     wait_paired(dir);
     assert_eq!(run_expect_err(dir, &["exec", "backup", "/tool"]).1.code, ErrorCode::WrongState);
-    assert_eq!(run_expect_err(dir, &["debug", "gdb", "vm"]).1.code, ErrorCode::WrongState);
     for round in 0..5 {
         let output = pollux(dir, &["exec", "-i", "vm", "/tool", "twice"], "in\n");
         assert_eq!(stdout_and_status(&output), ("twice 0:0 first\n> in\n".into(), Some(5)), "{round}: {output:?}");

@@ -256,7 +256,7 @@ pub fn gdb_in(dir: &Path, log: &str, commands: &[&str]) -> Vec<String> {
     let address =
         lines.split("target remote ").nth(1).and_then(|rest| rest.split('\'').next()).expect("parse the address");
     let connect = format!("target remote {address}");
-    let all_commands = ["set pagination off", "set confirm off", "set architecture riscv:rv64", &connect];
+    let all_commands = ["set pagination off", "set confirm off", &connect];
     let all_commands = all_commands.iter().chain(commands).chain(&["kill"]);
     let output = Command::new("gdb-multiarch")
         .args(["-nx", "-batch"])

@@ -74,7 +74,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("volume verify", [KeepsPair(verify); 2]),
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
-    ("debug gdb", [KeepsPair(gdb), KeepsPair(gdb_is_rejected_while_protected)]),
+    ("debug gdb", [KeepsPair(gdb); 2]),
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
@@ -199,11 +199,6 @@ fn gdb(s: &mut TestWorkload<'_>) {
     let (_, line) = attach(s, s.hosts[2], "debug gdb vm --listen 127.0.0.1:0");
     assert!(line.contains("target remote"), "{line}");
     s.service.check();
-}
-
-fn gdb_is_rejected_while_protected(s: &mut TestWorkload<'_>) {
-    let codes = [0, 2].map(|index| s.cluster.run_expect_err(s.hosts[index], &["debug", "gdb", "vm"]).code);
-    assert_eq!(codes, [ErrorCode::WrongState, ErrorCode::Unsupported]);
 }
 
 /// The boot time plus the uptime, which is cut to 10 ms, is within 50 ms of the host's clock.
@@ -374,8 +369,7 @@ pub fn table() -> String {
     let row = |(name, [vm, native]): &(&str, [Cell; 2])| format!("| `{name}` | {} | {} |\n", text(*vm), text(*native));
     let rows: String = ROWS.iter().map(row).collect();
     format!(
-        "Each works on every host. The exception is `debug gdb` of a native workload: it needs the primary's host, and\n\
-        is refused while the workload has a backup.\n\n\
+        "Each works on every host.\n\n\
         | Command | RISC-V VM | Native |\n|---|---|---|\n{rows}"
     )
 }

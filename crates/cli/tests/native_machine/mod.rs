@@ -1,9 +1,10 @@
 //! Runs unusual and hostile programs (`guest.c`) as native workloads. They must not harm the `pollux` process, which
 //! must report why a workload has ended.
 
+mod debugger;
 mod instructions;
 
-use crate::common::{Process, eventually, pollux, spawn, strings};
+use crate::common::{Process, pollux, spawn, strings};
 use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -134,22 +135,4 @@ fn cpu_model_and_rdrand_are_deterministic() {
     let [output, replay_output] = Guest::new().record_and_replay("cpu", 0, &["--cpu=x86-64-v2"]);
     let line = output.lines().find(|line| line.starts_with("sse4.2 1, avx 0, xcr0 3, drawn"));
     assert!(line.is_some_and(|line| replay_output.contains(line)), "{output}\n{replay_output}");
-}
-
-#[test]
-#[ignore = "needs gdb and permission to use ptrace"]
-fn gdb_shows_the_backtrace_of_a_sleeping_program() {
-    pollux_testing::require!("gdb");
-    let guest = Guest::new();
-    let vm = guest.start("sleeper", &["run"]);
-    eventually("the program is asleep", || vm.log().contains("asleep").then_some(()));
-    eventually("the workload is running", || {
-        crate::common::status(guest.0.path(), "vm").ok().filter(|status| status.role.is_primary())
-    });
-    eventually("gdb shows the sleeping function", || {
-        let (_, output) = pollux(guest.0.path(), &["debug", "gdb", "vm", "--", "-nx", "-batch", "-ex", "bt"]);
-        assert!(!output.contains("ptrace: "), "gdb cannot attach: {output}");
-        println!("{output}");
-        (output.contains("in sleeper ()") && output.contains("in main (")).then_some(())
-    });
 }

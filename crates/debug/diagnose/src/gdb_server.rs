@@ -1,24 +1,27 @@
-//! `pollux debug gdb`: serves the gdb remote protocol, with reverse execution, for a RISC-V machine.
+//! `pollux debug gdb`: serves the gdb remote protocol, with reverse execution.
 
+use crate::gdb_native::NativeTarget;
+use crate::native_replay::{self, NativeTimeline};
 use crate::views::{self, View};
-use crate::{Options, gdb_native, unsupported};
+use crate::{DEFAULT_MEMORY, Options, VM_FLAGS, unsupported};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser};
+use gdbstub::arch::Arch;
 use gdbstub::common::Signal;
 use gdbstub::conn::ConnectionExt;
 use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonError};
 use gdbstub::stub::{DisconnectReason, GdbStub, MultiThreadStopReason};
+use gdbstub::target::Target;
 use pollux_api::ByteSize;
 use pollux_api::describe;
 use pollux_api::spec::{Engine, MachineKind};
 use pollux_machine::Machine;
 use pollux_observer::hart::TaskLayout;
 use pollux_observer::{Kernel, KernelInfo, MemoryView, Record, Registers, SnapshotView};
+use pollux_replay::Timeline;
 use pollux_replay::gdb::{GdbTarget, GuestInfo};
-use pollux_replay::{SeekError, Timeline};
 use pollux_types::Icount;
 use pollux_vmm::recording::{self, RecordingReader};
-use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -30,8 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 pub struct GdbArgs {
-    /// A recording, a snapshot's machine file, or a running workload. A VM is copied and keeps running; for a native
-    /// workload the host's gdb is attached
+    /// A recording, a snapshot's machine file, or a running workload, which is copied and keeps running
     target: PathBuf,
     /// Start at this instant [default: the start of the recording]
     #[arg(long, value_name = "ICOUNT")]
@@ -39,29 +41,26 @@ pub struct GdbArgs {
     /// The loopback address for gdb; port 0 picks a free port [default: 127.0.0.1:1234]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Memory for intermediate snapshots, which speed up going backwards
-    #[arg(long, value_name = "SIZE", default_value = "2G")]
-    memory: ByteSize,
+    /// Memory for intermediate snapshots, which speed up going backwards in a VM [default: 2G]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
     /// The execution engine [default: jit, where the host supports it]
     #[arg(long)]
     engine: Option<Engine>,
-    /// For a native workload: arguments for gdb, such as -batch -ex bt
-    #[arg(last = true)]
-    gdb_args: Vec<OsString>,
+    /// The process of a native workload [default: 1]
+    #[arg(long)]
+    pid: Option<u32>,
 }
 
 pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
     let unsupported_error = |cause: &str| unsupported(format!("cannot debug {}: {cause}", args.target.display()));
     let workload = options.target(&args.target, false)?;
-    let status = workload.as_ref().map(|workload| workload.status()).transpose()?;
-    if let Some(status) = status.filter(|status| status.kind == MachineKind::Native) {
-        ensure!(
-            args.at.is_none() && args.listen.is_none() && args.engine.is_none(),
-            unsupported_error("--at, --listen and --engine do not apply to a native workload")
-        );
-        return gdb_native::attach(&status, &args.gdb_args, &options.client);
-    }
-    ensure!(args.gdb_args.is_empty(), unsupported_error("arguments for gdb need a running native workload"));
+    let is_native = match &workload {
+        Some(workload) => workload.status()?.kind == MachineKind::Native,
+        None => native_replay::is_native(&args.target),
+    };
+    ensure!(!is_native || args.memory.is_none() && args.engine.is_none(), unsupported_error(VM_FLAGS));
+    ensure!(is_native || args.pid.is_none(), unsupported_error("--pid applies only to a native workload"));
     let listen = args.listen.as_deref().unwrap_or("127.0.0.1:1234");
     let listener = TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"))?;
     let address = listener.local_addr()?;
@@ -70,20 +69,62 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
         unsupported(format!("cannot listen on {listen}: the gdb protocol has no authentication"))
             .hint("listen on 127.0.0.1 and forward the port with ssh")
     );
+    if is_native {
+        let mut timeline = match &workload {
+            Some(workload) => NativeTimeline::of_machine(recording::copy_machine(workload)?),
+            None => NativeTimeline::open(&args.target)?,
+        };
+        timeline.go_to(args.at.or(Some(timeline.start_icount)))?;
+        return serve(&listener, NativeTarget::new(timeline, args.pid.unwrap_or(1))?);
+    }
     let mut timeline = match &workload {
         Some(workload) => recording::timeline_of_workload(workload, args.engine)?,
-        None => recording::timeline(&args.target, args.memory.0, args.engine)?,
+        None => recording::timeline(&args.target, args.memory.unwrap_or(DEFAULT_MEMORY).0, args.engine)?,
     };
     if args.at.is_some() {
         recording::seek_to(&mut timeline, args.at)?;
     }
-    let mut target = GdbTarget::new(timeline, Box::new(LinuxGuest::default()));
+    serve(&listener, GdbTarget::new(timeline, Box::new(LinuxGuest::default())))
+}
+
+/// A gdb target of any kind of machine.
+pub(crate) trait Resumable: Target<Arch: Arch<Usize = u64>, Error: std::fmt::Display> {
+    fn icount(&mut self) -> u64;
+    /// Forgets the breakpoints of a client that has left.
+    fn reset(&mut self);
+    /// Moves as gdb has requested. Returns `None` if `should_continue` has interrupted that.
+    fn run(
+        &mut self,
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<MultiThreadStopReason<u64>>, Self::Error>;
+}
+
+impl Resumable for GdbTarget<RecordingReader> {
+    fn icount(&mut self) -> u64 {
+        self.timeline().icount().0
+    }
+
+    fn reset(&mut self) {
+        self.reset();
+    }
+
+    fn run(
+        &mut self,
+        should_continue: &mut dyn FnMut() -> bool,
+    ) -> Result<Option<MultiThreadStopReason<u64>>, Self::Error> {
+        self.run(should_continue)
+    }
+}
+
+/// Serves one client after another, until one kills the target.
+fn serve<T: Resumable>(listener: &TcpListener, mut target: T) -> Result<u8> {
+    let address = listener.local_addr()?;
     loop {
-        let icount = target.timeline().icount();
+        let icount = target.icount();
         // Ignore write errors, because the reader may have closed the pipe.
         let _ = writeln!(io::stderr(), "at icount {icount}; waiting for: gdb-multiarch -ex 'target remote {address}'");
         let (stream, _) = listener.accept()?;
-        let result = GdbStub::new(stream).run_blocking::<EventLoop>(&mut target);
+        let result = GdbStub::new(stream).run_blocking::<EventLoop<T>>(&mut target);
         target.reset();
         match result {
             Ok(DisconnectReason::Kill) => return Ok(0),
@@ -95,17 +136,17 @@ pub(crate) fn run(args: &GdbArgs, options: &Options) -> Result<u8> {
     }
 }
 
-enum EventLoop {}
+struct EventLoop<T>(std::marker::PhantomData<T>);
 
-impl BlockingEventLoop for EventLoop {
-    type Target = GdbTarget<RecordingReader>;
+impl<T: Resumable> BlockingEventLoop for EventLoop<T> {
+    type Target = T;
     type Connection = TcpStream;
     type StopReason = MultiThreadStopReason<u64>;
 
     fn wait_for_stop_reason(
-        target: &mut GdbTarget<RecordingReader>,
+        target: &mut T,
         conn: &mut TcpStream,
-    ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<SeekError<anyhow::Error>, io::Error>> {
+    ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<T::Error, io::Error>> {
         let mut connection_error = None;
         let mut should_continue = || match ConnectionExt::peek(conn) {
             Ok(byte) => byte.is_none(),
@@ -124,7 +165,7 @@ impl BlockingEventLoop for EventLoop {
         }
     }
 
-    fn on_interrupt(_: &mut GdbTarget<RecordingReader>) -> Result<Option<Self::StopReason>, SeekError<anyhow::Error>> {
+    fn on_interrupt(_: &mut T) -> Result<Option<Self::StopReason>, T::Error> {
         Ok(Some(MultiThreadStopReason::Signal(Signal::SIGINT)))
     }
 }
@@ -132,7 +173,7 @@ impl BlockingEventLoop for EventLoop {
 /// `monitor` commands.
 #[derive(Parser)]
 #[command(name = "monitor", disable_help_flag = true)]
-enum Monitor {
+pub(crate) enum Monitor {
     /// Show the icount and the guest's clock
     Where,
     /// Go to an instant of the recording

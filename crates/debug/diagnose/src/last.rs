@@ -1,6 +1,8 @@
 //! `pollux debug last-*`: finds the most recent events of a kind by replaying a recording with a breakpoint
 //! or watchpoint.
 
+mod native;
+
 use crate::RecordingArgs;
 use crate::gdb_server::describe_hart;
 use crate::timeline::{self, EventKind};
@@ -33,12 +35,12 @@ struct SearchArgs {
 pub struct WriteArgs {
     #[command(flatten)]
     search: SearchArgs,
-    /// A virtual address or a kernel symbol
+    /// A virtual address, or a symbol of the kernel or of a native workload's program
     address: String,
     /// The length of the watched range, which must be within one page
     #[arg(long, default_value_t = 8)]
     bytes: u64,
-    /// Translate the address with this process's page tables, as of the instant of --before
+    /// Translate the address with this process's page tables, as of the instant of --before [native default: 1]
     #[arg(long)]
     pid: Option<u32>,
 }
@@ -73,7 +75,7 @@ struct Event {
     icount: u64,
     /// The guest's clock.
     seconds: f64,
-    /// The hart that caused the hit, or `None` for a device.
+    /// The hart that caused the hit, or `None` for a device or a native workload.
     hart: Option<usize>,
     /// The hart's task and privilege mode.
     task: String,
@@ -87,6 +89,9 @@ struct Event {
 }
 
 pub(crate) fn last_write(args: &WriteArgs, json: bool) -> Result<u8> {
+    if crate::native_replay::is_native(&args.search.recording.recording) {
+        return native::last_write(args, json);
+    }
     let mut timeline = args.search.recording.open_at(args.search.before)?;
     let range = physical_range(&mut timeline, args)?;
     timeline.stops().watchpoints.insert(range);
@@ -125,27 +130,36 @@ fn print_hits(
     let mut new = watched.map(|location| format_memory(&mut timeline, location));
     for found in 0..count {
         let StopReason::Hit(hit) = timeline.run_backward(&mut || true)? else {
-            return Ok(exit_status(found, &timeline));
+            return Ok(exit_status(found, timeline.start_icount().0));
         };
         let old = watched.map(|location| format_memory(&mut timeline, location));
         let event = describe_hit(&mut timeline, hit, old.clone().zip(new.take()));
         new = old;
-        if json {
-            println!("{}", serde_json::to_string(&event)?);
-        } else {
-            let Event { icount, seconds, hart, task, location, .. } = &event;
-            let change = event.old.iter().zip(&event.new).map(|(old, new)| format!(": {old} became {new}"));
-            let source = hart.map_or_else(|| task.clone(), |hart| format!("hart {hart}, {task}, at {location}"));
-            println!("icount {icount} ({seconds:.6} s), {source}{}", change.collect::<String>());
-        }
+        print_event(&event, json)?;
     }
     Ok(0)
 }
 
+fn print_event(event: &Event, json: bool) -> Result<()> {
+    if json {
+        println!("{}", serde_json::to_string(event)?);
+    } else {
+        let Event { icount, seconds, hart, task, location, .. } = event;
+        let change = event.old.iter().zip(&event.new).map(|(old, new)| format!(": {old} became {new}"));
+        let source = match (hart, event.pc) {
+            (Some(hart), _) => format!("hart {hart}, {task}, at {location}"),
+            (None, Some(_)) => format!("{task}, at {location}"),
+            (None, None) => task.clone(),
+        };
+        println!("icount {icount} ({seconds:.6} s), {source}{}", change.collect::<String>());
+    }
+    Ok(())
+}
+
 /// Returns 1, with a message, if nothing was found.
-fn exit_status(found: usize, timeline: &Timeline<RecordingReader>) -> u8 {
+fn exit_status(found: usize, start_icount: u64) -> u8 {
     if found == 0 {
-        eprintln!("no such event since the start of the recording at icount {}", timeline.start_icount());
+        eprintln!("no such event since the start of the recording at icount {start_icount}");
     }
     u8::from(found == 0)
 }
@@ -163,7 +177,7 @@ fn print_last_matching(search: &SearchArgs, json: bool, matches: impl Fn(&timeli
         ControlFlow::Continue(())
     })?;
     newest.iter().try_for_each(|event| event.print(json))?;
-    Ok(exit_status(newest.len(), &timeline))
+    Ok(exit_status(newest.len(), timeline.start_icount().0))
 }
 
 /// Returns the guest physical address and the length of the range to watch.
@@ -181,13 +195,16 @@ fn physical_range(timeline: &mut Timeline<RecordingReader>, args: &WriteArgs) ->
     Ok((GuestAddr(physical), bytes))
 }
 
-/// Parses a decimal or hexadecimal address, or looks up a kernel symbol.
-fn resolve_address(view: &dyn MemoryView, text: &str) -> Result<u64> {
-    let address = match text.strip_prefix("0x") {
+fn parse_address(text: &str) -> Option<u64> {
+    match text.strip_prefix("0x") {
         Some(hex) => u64::from_str_radix(hex, 16).ok(),
         None => text.parse().ok(),
-    };
-    match address {
+    }
+}
+
+/// Parses a decimal or hexadecimal address, or looks up a kernel symbol.
+fn resolve_address(view: &dyn MemoryView, text: &str) -> Result<u64> {
+    match parse_address(text) {
         Some(address) => Ok(address),
         None => Kernel::open(view)?.find_symbol(text).with_context(|| format!("cannot find the kernel symbol {text}")),
     }
@@ -199,7 +216,11 @@ fn format_memory(timeline: &mut Timeline<RecordingReader>, (location, len): (Gue
     if !timeline.machine().inspect_memory(location, &mut bytes) {
         return "?".into();
     }
-    if len <= 8 {
+    format_bytes(&bytes)
+}
+
+fn format_bytes(bytes: &[u8]) -> String {
+    if bytes.len() <= 8 {
         let number = bytes.iter().rev().fold(0, |all: u64, byte| all << 8 | u64::from(*byte));
         return format!("{number:#x}");
     }

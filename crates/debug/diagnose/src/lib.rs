@@ -33,6 +33,9 @@ use pollux_vmm::recording::{self, RecordingReader};
 use pollux_vmm::snapshot::SnapshotOptions;
 use std::path::{Path, PathBuf};
 
+const DEFAULT_MEMORY: ByteSize = ByteSize(2 << 30);
+const VM_FLAGS: &str = "--memory and --engine do not apply to a native workload";
+
 /// The global flags of the command line.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -105,9 +108,9 @@ pub fn debug(command: DebugCommand, options: &Options) -> Result<u8> {
 struct RecordingArgs {
     /// A recording, from `pollux debug record` or a history directory
     recording: PathBuf,
-    /// Memory for intermediate snapshots, which speed up going backwards
-    #[arg(long, value_name = "SIZE", default_value = "2G")]
-    memory: ByteSize,
+    /// Memory for intermediate snapshots, which speed up going backwards in a VM [default: 2G]
+    #[arg(long, value_name = "SIZE")]
+    memory: Option<ByteSize>,
     /// The execution engine [default: jit, where the host supports it]
     #[arg(long)]
     engine: Option<Engine>,
@@ -116,7 +119,7 @@ struct RecordingArgs {
 impl RecordingArgs {
     /// Replays the recording up to the icount (instruction count) `at`, or to its end.
     fn open_at(&self, at: Option<u64>) -> Result<Timeline<RecordingReader>> {
-        let mut timeline = recording::timeline(&self.recording, self.memory.0, self.engine)?;
+        let mut timeline = recording::timeline(&self.recording, self.memory.unwrap_or(DEFAULT_MEMORY).0, self.engine)?;
         recording::seek_to(&mut timeline, at)?;
         Ok(timeline)
     }

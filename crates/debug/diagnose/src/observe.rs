@@ -80,8 +80,9 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
         }
         (Command::View(view), None) if native_replay::is_native(path) => {
             ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
-            let mut machine = native_replay::machine_at(path, args.at)?;
-            views::show(&NativeGuest::new(&mut machine)?, Observation::default(), &view, json).map(|()| 0)
+            let mut timeline = native_replay::NativeTimeline::open(path)?;
+            timeline.go_to(args.at)?;
+            views::show(&NativeGuest::new(timeline.machine())?, Observation::default(), &view, json).map(|()| 0)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;

@@ -39,7 +39,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError, channel, sync_channel};
 use std::time::Duration;
 
-/// How long an observer may hold a snapshot.
+/// How long an observer may hold a snapshot, and how long a client that copies it may take for each chunk.
 pub const MAX_SESSION_DURATION: Duration = Duration::from_secs(10);
 /// A session ends after this time without a request.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -125,7 +125,14 @@ impl ActiveSession {
             StreamRequest::Gather(addrs) => {
                 machine.inspector().and_then(|snapshot| gather(snapshot, &addrs, GATHER_BYTES))
             }
-            StreamRequest::Snapshot => next_snapshot_chunk(machine),
+            StreamRequest::Snapshot => match next_snapshot_chunk(machine) {
+                // A copy is finite, so each chunk renews the session for its whole duration.
+                chunk @ Some(_) => {
+                    let busy_until = now.after(MAX_SESSION_DURATION.as_nanos() as u64);
+                    return (Self { started: now, ..self }.reply(Reply::Bytes(chunk), busy_until), false);
+                }
+                None => None,
+            },
             _ => None,
         };
         (self.reply(Reply::Bytes(bytes), now), false)

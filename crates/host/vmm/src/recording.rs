@@ -205,7 +205,7 @@ pub fn timeline(path: &PathBuf, memory: u64, engine_choice: Option<Engine>) -> R
     ensure!(
         !pollux_native::is_native(&prefix),
         "cannot open {}: it is a recording of a native workload\n\
-         hint: such recordings support only `pollux debug replay`",
+         hint: such recordings support `observe`, and `debug replay`, `gdb` and `last-write`",
         path.display()
     );
     let (machine, log) = if is_snapshot(path)? {
@@ -223,15 +223,17 @@ pub fn timeline_of_workload(
     workload: &WorkloadClient,
     engine_choice: Option<Engine>,
 ) -> Result<Timeline<RecordingReader>> {
-    let (mut client, mut builder) = (InspectClient::open(workload)?, RiscvMachine::builder(Box::new(HeapMemory)));
-    while let Some(chunk) = client.next_snapshot_chunk().context(
-        "cannot copy the machine within one inspection session (`pollux snapshot create` has no \
-             such limit)",
-    )? {
+    new_timeline(copy_machine(workload)?, RecordingReader::empty(Path::new("/dev/null"))?, 0, engine_choice)
+}
+
+/// Copies the machine of a running workload, without its disks.
+pub fn copy_machine<M: Restore>(workload: &WorkloadClient) -> Result<M> {
+    let (mut client, mut builder) = (InspectClient::open(workload)?, M::builder(Box::new(HeapMemory)));
+    while let Some(chunk) = client.next_snapshot_chunk().context("cannot copy the machine")? {
         builder.push(&chunk)?;
     }
     drop(client);
-    new_timeline(builder.finish()?, RecordingReader::empty(Path::new("/dev/null"))?, 0, engine_choice)
+    Ok(builder.finish()?)
 }
 
 fn new_timeline(

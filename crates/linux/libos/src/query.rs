@@ -73,6 +73,19 @@ impl Libos {
         }
     }
 
+    /// Returns the process of the running task.
+    #[must_use]
+    pub fn current_pid(&self) -> Option<u32> {
+        self.current.map(|id| self.process_of(id.0))
+    }
+
+    /// Returns the readable start of a range of a process's memory. It is empty if the process does not run.
+    pub fn peek_memory(&self, pid: u32, range: &Range<u64>, backend: &mut dyn Backend) -> Vec<u8> {
+        let process = self.processes.get(&pid).filter(|process| !process.tasks.is_empty());
+        let len = range.end.saturating_sub(range.start).min(MAX_READ_BYTES.into());
+        process.map(|process| self.read_memory(process.space, range.start, len, backend)).unwrap_or_default()
+    }
+
     /// Volumes are excluded, because reading one may need a disk request. The first process must be able to reach it.
     fn peek_file(&mut self, path: &str, offset: u64, len: u32, backend: &mut dyn Backend) -> Option<ByteBuf> {
         let node =
@@ -129,8 +142,8 @@ impl<'a> Reader<'a> {
     }
 
     fn read(&mut self, process: &Process, range: &Range<u64>, max_bytes: u64) -> Vec<u8> {
-        let len = if process.tasks.is_empty() { 0 } else { range.end.saturating_sub(range.start).min(max_bytes) };
-        self.os.read_memory(process.space, range.start, len, self.host.backend())
+        let end = range.end.min(range.start.saturating_add(max_bytes));
+        self.os.peek_memory(process.id, &(range.start..end), self.host.backend())
     }
 
     fn view(&mut self, used_bytes: u64) -> QueryResult<GuestView> {

@@ -118,6 +118,11 @@ pub(crate) enum GuestRequest {
         /// The memory that programs use on this host.
         used_bytes: u64,
     },
+    /// Executes single instructions of the running thread, but makes no step.
+    SingleStep {
+        max_instructions: u64,
+        stops: crate::DebugStops,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -219,6 +224,7 @@ pub(crate) enum GuestResponse {
     RecentOutput(serde_bytes::ByteBuf),
     /// Only the observer decodes it.
     QueryResult(serde_bytes::ByteBuf),
+    Stepped(crate::Stepped),
 }
 
 #[cfg(test)]

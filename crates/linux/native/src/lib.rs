@@ -34,6 +34,7 @@ mod preemption;
 mod process;
 mod progress;
 mod snapshot;
+mod stepping;
 mod sys;
 mod watchdog;
 
@@ -56,9 +57,10 @@ pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
 use native::serve::serve;
 pub use preemption::LogReaders;
-pub use process::{ROOT_IMAGE_OFFSET, find_guest_process};
+pub use process::find_guest_process;
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, SnapshotError, is_native};
+pub use stepping::{DebugStops, RunningThread, Stepped};
 
 /// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.
 #[doc(hidden)]

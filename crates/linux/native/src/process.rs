@@ -35,9 +35,6 @@ const TUNABLES: &str = "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX_Fast_Unaligned_Load,-AV
 /// The environment variable that lowers the number of workers.
 const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 
-/// Offset of the root image in the memory file, which is a worker's standard output. For debuggers.
-pub const ROOT_IMAGE_OFFSET: u64 = crate::memory_file::ROOT;
-
 /// Returns the PID of the worker that holds the token, among those whose parent is `host_pid`.
 #[must_use]
 pub fn find_guest_process(host_pid: u64) -> Option<u32> {

@@ -39,6 +39,17 @@ impl NativeMachine {
         }
     }
 
+    /// Applies the queued inputs, and executes up to `max_instructions` without making a step. Only a replay may call it,
+    /// after it has applied all records of the current icount.
+    pub fn single_step(&mut self, max_instructions: u64, stops: &crate::DebugStops) -> crate::Stepped {
+        // An empty run passes the token to the worker that has the running thread.
+        self.start_run(self.steps);
+        match self.round_trip(&GuestRequest::SingleStep { max_instructions, stops: stops.clone() }) {
+            GuestResponse::Stepped(state) if state.instructions <= max_instructions => state,
+            _ => self.pool.abort("unexpected response"),
+        }
+    }
+
     /// Waits briefly for the query in progress. Returns whether there is none any more.
     pub(super) fn wait_for_query(&mut self, watches_events: bool) -> bool {
         if matches!(self.query, QueryState::Sent) {

@@ -8,6 +8,7 @@
 
 mod preempt;
 mod query;
+mod stepping;
 mod traps;
 
 pub(crate) use preempt::BackgroundThread;

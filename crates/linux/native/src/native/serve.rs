@@ -217,6 +217,9 @@ impl Worker {
             GuestRequest::Query { query, used_bytes } => {
                 GuestResponse::QueryResult(core.query(&query, used_bytes).into())
             }
+            GuestRequest::SingleStep { max_instructions, stops } => {
+                GuestResponse::Stepped(with_machine_heap(|| core.single_step(max_instructions, &stops)))
+            }
             GuestRequest::RecentOutput => GuestResponse::RecentOutput(core.os().recent_output().into()),
             GuestRequest::Unsupported => GuestResponse::Unsupported(core.os().report().features()),
         }))

@@ -3,7 +3,7 @@
 use super::{Core, RunState};
 use crate::ipc::{Computation, DetachedThread};
 use crate::native::counter::{MAX_INSTRUCTION_BYTES, Trace, decode, is_traceable};
-use crate::native::sys::enter::{self, COUNTER_PASSES, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
+use crate::native::sys::enter::{self, COUNTER_PASSES, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, PAGE_FAULT, Trap};
 use crate::native::sys::memory::GUEST;
 use crate::native::sys::vectors::VectorState;
 use crate::preemption::{CHUNK_BYTES, CounterSite, DirtyRange, PreemptionEvent, ThreadState};
@@ -12,9 +12,8 @@ use pollux_libos::{AddressSpaceId, Backend, Regs, TaskId};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-const FLAGS: usize = 16;
-const TRAP_FLAG: u64 = 1 << 8;
-const DEBUG_TRAP: u64 = 1;
+pub(super) const FLAGS: usize = 16;
+pub(super) const TRAP_FLAG: u64 = 1 << 8;
 /// A trace ends after the first of these numbers of instructions at which it has found a loop.
 const TRACE_LENGTHS: [usize; 3] = [400, 1200, 3600];
 

@@ -21,6 +21,12 @@ pub(super) fn is_in_stub(pc: u64) -> bool {
     LOW_STUBS.contains(&pc) || HIGH_STUBS.contains(&pc)
 }
 
+/// A thread in a stub appears after its last syscall, because the guest's files do not describe stubs.
+pub(super) fn visible_pc(regs: &Regs, counters: &Counters) -> u64 {
+    let pc = counters.original_pc(regs.pc);
+    if is_in_stub(pc) { regs.restart_pc.wrapping_add(SYSCALL_BYTES) } else { pc }
+}
+
 impl QueryHost for Host<'_> {
     fn backend(&mut self) -> &mut dyn Backend {
         self.platform
@@ -34,12 +40,10 @@ impl QueryHost for Host<'_> {
         self.platform.resident_bytes(space)
     }
 
-    /// A thread in a stub appears after its last syscall, because the guest's files do not describe stubs.
     fn registers(&self, task: TaskId, saved: Regs) -> Regs {
         let running = self.running.filter(|(running, _)| *running == task).map(|(_, regs)| regs);
         let regs = self.detached.get(&task).map(|thread| thread.regs).or(running).unwrap_or(saved);
-        let pc = self.counters.original_pc(regs.pc);
-        Regs { pc: if is_in_stub(pc) { regs.restart_pc.wrapping_add(SYSCALL_BYTES) } else { pc }, ..regs }
+        Regs { pc: visible_pc(&regs, self.counters), ..regs }
     }
 }
 

@@ -34,16 +34,20 @@ fn page_access(trap: Trap) -> Option<Access> {
 }
 
 impl Core {
-    pub(super) fn handle_trap(&mut self, trap: Trap) {
+    /// Resolves a trap that the guest does not see. Returns `false` for one that is a step.
+    pub(super) fn resolve_trap(&mut self, trap: Trap) -> bool {
         let access = page_access(trap);
-        let is_fetch = access == Some(Access::Fetch);
-        let is_resolved = access.is_some_and(|access| self.platform.map_missing(trap.addr, access))
+        access.is_some_and(|access| self.platform.map_missing(trap.addr, access))
             || match access {
                 Some(Access::Fetch) => self.platform.scan_code(trap.addr, self.regs.pc),
                 Some(Access::Store) => self.platform.handle_write_fault(trap.addr),
-                _ => false,
-            };
-        if is_resolved || trap.number == INVALID_OPCODE && self.redirect_into_stub() {
+                _ => trap.number == INVALID_OPCODE && self.redirect_into_stub(),
+            }
+    }
+
+    pub(super) fn handle_trap(&mut self, trap: Trap) {
+        let is_fetch = page_access(trap) == Some(Access::Fetch);
+        if self.resolve_trap(trap) {
             // This fault does not count as a step (a tick of the logical clock), but guest code has run since the last
             // one.
             self.enter_computation();

@@ -31,6 +31,7 @@ const RESUME_FLAG: u64 = 1 << 16;
 /// `popf`.
 const RARE_FLAGS: u32 = !0xad7;
 /// Trap numbers.
+pub(crate) const DEBUG_TRAP: u64 = 1;
 pub(crate) const GENERAL_PROTECTION: u64 = 13;
 pub(crate) const PAGE_FAULT: u64 = 14;
 
@@ -73,7 +74,7 @@ struct EntryState {
     leave: u64,
 }
 
-/// The structure that GS points to, of which each worker has its own. `pollux debug gdb` expects the registers first.
+/// The structure that GS points to, of which each worker has its own.
 #[repr(C, align(64))]
 struct Context {
     regs: Regs,
@@ -348,8 +349,10 @@ pub(crate) extern "C" fn handle_signal(signal: i32, _: *mut libc::siginfo_t, fra
         stub: 0,
     };
     // A jump to an invalid address, such as null, is a guest fault and must not kill this process.
-    let is_wild_jump =
-        LOW_STUBS.contains(&pc) || HIGH_STUBS.contains(&pc) || trap.number == PAGE_FAULT && trap.addr == pc;
+    let is_wild_jump = LOW_STUBS.contains(&pc)
+        || HIGH_STUBS.contains(&pc)
+        || trap.number == PAGE_FAULT && trap.addr == pc
+        || trap.number == DEBUG_TRAP && pc < GUEST.start;
     if GUEST.contains(&pc)
         || signal != STOP_SIGNAL && is_wild_jump && context.entry_state.trap.signal == ENTRY_CANCELLED
     {

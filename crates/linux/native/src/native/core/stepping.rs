@@ -1,0 +1,92 @@
+//! Executes single instructions with the CPU's trap flag. To the rest of the machine, this looks like an interrupted run.
+
+use super::preempt::{FLAGS, TRAP_FLAG};
+use super::query::{is_in_stub, visible_pc};
+use super::{Core, RSP, RunState};
+use crate::native::counter::{MAX_INSTRUCTION_BYTES, decode};
+use crate::native::sys::enter::{
+    self, DEBUG_TRAP, ENTRY_CANCELLED, INTERRUPTED, LEAVE_OFFSET, PC_OFFSET, STUB_INDEX_OFFSET,
+};
+use crate::native::sys::memory;
+use crate::{DebugStops, RunningThread, Stepped};
+use iced_x86::{FlowControl, Instruction, Mnemonic, Register};
+use pollux_libos::Backend;
+
+/// Returns whether the instruction calls the library OS, or begins a stub's exit, which a trap would disturb.
+fn leaves_guest(instruction: &Instruction) -> bool {
+    instruction.flow_control() == FlowControl::Interrupt
+        || matches!(instruction.mnemonic(), Mnemonic::Syscall | Mnemonic::Sysenter)
+        || instruction.segment_prefix() == Register::GS
+            && [PC_OFFSET, STUB_INDEX_OFFSET, LEAVE_OFFSET].contains(&instruction.memory_displacement32())
+}
+
+impl Core {
+    /// The worker of the running address space must hold the token, as it does after a run.
+    pub(crate) fn single_step(&mut self, max_instructions: u64, stops: &DebugStops) -> Stepped {
+        let mut state = self.debug_state(0, stops);
+        while state.instructions < max_instructions {
+            if state.running.is_none() || !self.execute_instruction() {
+                return Stepped { is_at_step: true, ..state };
+            }
+            let next = self.debug_state(state.instructions + 1, stops);
+            let is_at_breakpoint =
+                next.running.is_some_and(|it| it.pid == stops.pid && stops.breakpoints.contains(&it.pc));
+            if is_at_breakpoint || next.watched != state.watched {
+                return next;
+            }
+            state = next;
+        }
+        state
+    }
+
+    fn debug_state(&mut self, instructions: u64, stops: &DebugStops) -> Stepped {
+        let ids = self.os.current_pid().zip(self.os.current_task()).filter(|_| self.state == RunState::Running);
+        let running =
+            ids.map(|(pid, task)| RunningThread { pid, tid: task.0, pc: visible_pc(&self.regs, &self.counters) });
+        let watched = stops.watchpoints.iter().map(|range| self.os.peek_memory(stops.pid, range, &mut self.platform));
+        Stepped { instructions, is_at_step: false, running, watched: watched.collect() }
+    }
+
+    fn next_instruction(&mut self) -> Instruction {
+        let (pc, mut code) = (self.regs.pc, [0; MAX_INSTRUCTION_BYTES]);
+        if is_in_stub(pc) && is_in_stub(pc + code.len() as u64) {
+            memory::read(pc, &mut code);
+        } else {
+            // At the end of a mapping, the rest stays zero.
+            let _ = self.platform.read(self.platform.space, pc, &mut code);
+        }
+        decode(&code, pc)
+    }
+
+    /// Executes one instruction, and any stub that it jumps to. Returns `false` if that needs a step.
+    fn execute_instruction(&mut self) -> bool {
+        self.take_detached();
+        self.enter_computation();
+        loop {
+            self.platform.refresh_mappings();
+            self.platform.refresh_faulting();
+            self.platform.load_fpstate();
+            let instruction = self.next_instruction();
+            if leaves_guest(&instruction) || self.regs.general[FLAGS] & TRAP_FLAG != 0 {
+                return false;
+            }
+            enter::clear_exit_request();
+            self.regs.general[FLAGS] |= TRAP_FLAG;
+            let trap = enter::run(&mut self.regs, &mut self.countdown, |_, _| false);
+            self.regs.general[FLAGS] &= !TRAP_FLAG;
+            if (trap.signal, trap.number) == (libc::SIGTRAP as u64, DEBUG_TRAP) {
+                if matches!(instruction.mnemonic(), Mnemonic::Pushf | Mnemonic::Pushfq) {
+                    // Hide the trap flag, which is in the second byte.
+                    let byte = (self.regs.general[FLAGS] >> 8) as u8;
+                    let _ = self.platform.write(self.platform.space, self.regs.general[RSP] + 1, &[byte]);
+                }
+                if !is_in_stub(self.regs.pc) {
+                    return true;
+                }
+            } else if !matches!(trap.signal, ENTRY_CANCELLED | INTERRUPTED) && !self.resolve_trap(trap) {
+                // The fault has had no effect, and happens again in the next run.
+                return false;
+            }
+        }
+    }
+}
