@@ -77,7 +77,7 @@ enum Command {
     Exec(session::ExecArgs),
     /// Attach to a workload's console
     Console(workload::NameArgs),
-    /// Copy files to or from a VM with scp
+    /// Copy files to or from a VM (with scp) or a native workload (with its tar)
     Cp(ssh::CpArgs),
     /// Show the processes inside a workload
     Top(pollux_diagnose::TopArgs),

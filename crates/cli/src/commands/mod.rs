@@ -5,6 +5,7 @@ pub mod apply;
 pub mod cluster;
 pub mod compose;
 mod compose_logs;
+mod copy;
 mod daemon;
 pub mod doctor;
 pub mod image;

@@ -107,7 +107,7 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     let input = sender.clone();
     std::thread::Builder::new().name("stdin".into()).spawn(move || {
         if interactive {
-            forward_stdin(&input, &credits);
+            forward_stdin(io::stdin(), &input, &credits);
         }
         input.send(&StreamRequest::CloseStdin, &[]);
     })?;
@@ -132,9 +132,39 @@ pub fn exec(args: ExecArgs, global: &GlobalArgs) -> Result<u8> {
     Ok(status as u8)
 }
 
+/// Runs a program with the given standard input and output. Fails, with its standard error, unless it exits with 0.
+pub(super) fn run_program(
+    name: &str,
+    request: ExecRequest,
+    input: impl Read + Send + 'static,
+    output: &mut dyn Write,
+    global: &GlobalArgs,
+) -> Result<()> {
+    const MAX_ERROR_BYTES: usize = 4096;
+    let (mut connection, mut errors) = (open_session(name, ReplicaRequest::Exec(request), global)?, Vec::new());
+    let (sender, (credit_sender, credits)) = (Sender::new(&connection)?, channel());
+    std::thread::Builder::new().name("stdin".into()).spawn(move || {
+        forward_stdin(input, &sender, &credits);
+        sender.send(&StreamRequest::CloseStdin, &[]);
+    })?;
+    loop {
+        match connection.receive()? {
+            (Response::Stdout, bytes) => output.write_all(&bytes)?,
+            (Response::Stderr, bytes) => errors.extend(bytes.into_iter().take(MAX_ERROR_BYTES - errors.len())),
+            (Response::StdinConsumed(bytes), _) => _ = credit_sender.send(bytes),
+            (Response::Exited(0), _) => return Ok(()),
+            (Response::Exited(status), _) => anyhow::bail!(
+                "{} (status {status})",
+                String::from_utf8_lossy(&errors).trim().replace(char::is_control, " ")
+            ),
+            (other, _) => return Err(other.into_unexpected_error().into()),
+        }
+    }
+}
+
 /// Forwards standard input with flow control: at most [`STDIN_WINDOW`] bytes that the program has not read are in
 /// flight.
-fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
+fn forward_stdin(mut input: impl Read, sender: &Sender, credits: &Receiver<u64>) {
     let (mut buffer, mut window) = ([0; STDIN_WINDOW], STDIN_WINDOW);
     loop {
         let awaited_credit = (window == 0).then(|| credits.recv().ok()).flatten();
@@ -143,7 +173,7 @@ fn forward_stdin(sender: &Sender, credits: &Receiver<u64>) {
             .chain(credits.try_iter())
             .fold(window, |window, bytes| window.saturating_add(bytes as usize));
         window = window.min(STDIN_WINDOW);
-        match io::stdin().read(&mut buffer[..window]) {
+        match input.read(&mut buffer[..window]) {
             Ok(read @ 1..) if sender.send(&StreamRequest::Stdin, &buffer[..read]) => window -= read,
             // The window is still closed, so this empty read is not the end of the input.
             Ok(0) if window == 0 && awaited_credit.is_some() => {}

@@ -15,13 +15,16 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+const DEFAULT_HOST: &str = "127.0.0.1";
+const DEFAULT_PORT: u16 = 2222;
+
 #[derive(Args, Debug)]
 pub struct SshOptions {
     /// The address at which the port is published
-    #[arg(long = "address", value_name = "HOST", default_value = "127.0.0.1")]
+    #[arg(long = "address", value_name = "HOST", default_value = DEFAULT_HOST)]
     host: String,
     /// The published port for the guest's port 22 (`-p 127.0.0.1:2222:22`)
-    #[arg(long, default_value_t = 2222)]
+    #[arg(long, default_value_t = DEFAULT_PORT)]
     port: u16,
     /// A private key [default: the key from `image build --ssh`]
     #[arg(long, value_name = "FILE")]
@@ -106,11 +109,15 @@ fn run(mut command: Command, program: &str) -> Result<u8> {
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(pollux_vmm::exit::FAILED))
 }
 
+fn is_native(name: &str, global: &GlobalArgs) -> bool {
+    global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native)
+}
+
 /// Rejects `--json` and native workloads (which are not VMs). An unknown name is allowed, because ssh needs only the
 /// published port.
 fn check_target(name: &str, global: &GlobalArgs) -> Result<()> {
     let refuse = |cause: &str| Error::new(ErrorCode::Unsupported, format!("cannot use ssh with {name}: {cause}"));
-    if global.client().workload(name).and_then(|vm| vm.info()).is_ok_and(|vm| vm.kind == MachineKind::Native) {
+    if is_native(name, global) {
         return Err(refuse("it is a native workload").hint("use `pollux exec`").into());
     }
     if global.json {
@@ -128,6 +135,21 @@ pub fn ssh(args: SshArgs, global: &GlobalArgs) -> Result<u8> {
 
 pub fn cp(args: CpArgs, global: &GlobalArgs) -> Result<u8> {
     let (name, paths) = scp_paths(&args.paths, &args.options)?;
+    if is_native(&name, global) {
+        let SshOptions { host, port, key, user, cache } = &args.options;
+        ensure!(
+            (host.as_str(), *port, key, cache) == (DEFAULT_HOST, DEFAULT_PORT, &None, &None),
+            invalid_argument(
+                format!("cannot use ssh with {name}: it is a native workload"),
+                "leave out --address, --port, --key and --cache"
+            )
+        );
+        super::copy::NativeCopy { workload: &name, user, recursive: args.recursive, global }.run(&args.paths)?;
+        if global.json {
+            println!("{}", serde_json::json!({ "copied": args.paths.len() - 1 }));
+        }
+        return Ok(0);
+    }
     check_target(&name, global)?;
     let mut command = command("scp", "-P", &args.options, &name)?;
     if args.recursive {

@@ -145,9 +145,9 @@ pub fn signal_process(pid: u32, signal: Signal) {
     kill_process(Pid::from_raw(pid as i32).expect("the PID is valid"), signal).expect("send the signal");
 }
 
-/// Copies the host's `/bin/sh` and its libraries into `root`.
+/// Copies the host's `/bin/sh`, `/bin/tar` and their libraries into `root`.
 pub fn copy_shell(root: &Path) {
-    let script = r#"cp --parents -L /bin/sh $(ldd /bin/sh | grep -o '/[^ ]*') "$0""#;
+    let script = r#"cp --parents -L $(ldd /bin/sh /bin/tar | grep -o '/[^ :]*' | sort -u) "$0""#;
     assert!(std::process::Command::new("sh").args(["-c", script]).arg(root).status().expect("sh").success());
 }
 

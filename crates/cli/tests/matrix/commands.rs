@@ -66,7 +66,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("console", [KeepsPair(console); 2]),
     ("logs", [KeepsPair(logs); 2]),
     ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
-    ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), Refused("cp vm:/a b")]),
+    ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), KeepsPair(copy)]),
     ("top", [NeedsLinux("top vm", "terminal"), KeepsPair(top)]),
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("vm pause", [KeepsPair(pause); 2]),
@@ -167,6 +167,26 @@ fn console(s: &mut TestWorkload<'_>) {
     }
     let output = BufReader::new(process.child.stdout.as_mut().expect("the stream is piped"));
     assert!(output.lines().map_while(Result::ok).any(|line| line.contains("marker")));
+}
+
+fn copy(s: &mut TestWorkload<'_>) {
+    let ([tree, file, back], text) = (["tree", "tree/file", "back"].map(|name| s.path(name)), "line\n".repeat(3000));
+    std::fs::create_dir(&tree).and_then(|()| std::fs::write(&file, &text)).unwrap();
+    for args in [
+        format!("-r {tree} vm:/data"),
+        format!("{file} vm:/data/tree/new"),
+        format!("-r vm:/data/tree {back}"),
+        format!("vm:/data/tree/new {tree}"),
+    ] {
+        s.json(&format!("cp {args}"));
+    }
+    for name in ["back/file", "back/new", "tree/new"] {
+        assert!(std::fs::read_to_string(s.path(name)).expect(name) == text, "{name}");
+    }
+    for (from, cause) in [("vm:/data/tree", "is a directory"), ("vm:/absent", "No such file")] {
+        let error = s.cluster.run_expect_err(s.hosts[2], &["cp", from, &back]);
+        assert!(error.message.contains(cause), "{error:?}");
+    }
 }
 
 fn observe(s: &mut TestWorkload<'_>) {
