@@ -12,7 +12,7 @@ pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, S
     let page = tree.text(limits::PAGE).context("cannot read the limits page")?;
     let mut files = vec![(limits::PAGE.to_owned(), limits::update(sources, page)?)];
     for (name, table) in
-        [("native", native_table as fn(&Value) -> Option<String>), ("vm", vm_table), ("soak", soak_table)]
+        [("native", native_table as fn(&Value) -> Option<String>), ("volume", native_table), ("vm", vm_table), ("soak", soak_table)]
     {
         let path = format!("docs/data/{name}.json");
         let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
@@ -34,7 +34,7 @@ pub(super) fn check(tree: &Tree, sources: &[Source]) -> Problems {
     }
 }
 
-/// Returns the Markdown tables in the output of `pollux-lab bench native`.
+/// Returns the Markdown tables in the output of `pollux-lab bench native` or `bench volume`.
 fn native_table(data: &Value) -> Option<String> {
     data["table"].as_array()?.iter().map(|line| Some(format!("{}\n", line.as_str()?))).collect()
 }

@@ -128,7 +128,12 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
             .snapshot_error
             .iter()
             .for_each(|cause| add_line("warning", format!("no scheduled snapshot: {cause}")));
-        status.findings.iter().flatten().for_each(|finding| add_line("finding", finding.clone()));
+        let age_s = status.findings_age_ms.unwrap_or(0) as f64 / 1000.0;
+        status
+            .findings
+            .iter()
+            .flatten()
+            .for_each(|finding| add_line("finding", format!("{finding} (as of {age_s:.1} s ago)")));
     }
     for UnsupportedSyscall { syscall, program, args, count } in unsupported {
         add_line("unsupported", format!("{syscall} by {program}, {count} times, first with {args:x?}"));

@@ -3,9 +3,10 @@
 # layout in memory and another kernel release. It is not optimised, which compiles faster.
 set -eu
 mkdir -p "$2" && cd "$2"
-rm -rf crates && mkdir -p crates/host
+rm -rf crates && mkdir -p crates/host crates/debug
 cp -a "$1/crates/core" "$1/crates/linux" crates/
 cp -a "$1/crates/host/fs" crates/host/
+cp -a "$1/crates/debug/view" crates/debug/
 cp "$1/Cargo.lock" .
 sed -e 's|^members = .*|members = ["crates/linux/native"]|; /^default-members/d; /^\[profile/,$d' "$1/Cargo.toml" > Cargo.toml
 

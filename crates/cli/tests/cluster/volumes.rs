@@ -1,7 +1,7 @@
 //! Damage to one replica's volume, and a resize while a host is away.
 
 use crate::common::cluster::{Cluster, ServiceClient};
-use crate::common::{Signal, path_in};
+use crate::common::{Signal, eventually, path_in};
 use crate::volumes::data::damage;
 use pollux_api::spec::MachineKind;
 
@@ -48,4 +48,21 @@ fn host_that_has_missed_a_resize_becomes_backup_and_primary() {
     cluster.run_ok(0, &["restart", "--force", "vm"]);
     service.check_restarted();
     assert_eq!(cluster.run_json(0, &["volume", "ls"])["usage"]["capacity"], 100 << 20);
+}
+
+#[test]
+fn backup_with_checkpoints_follows_a_resize() {
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Native);
+    cluster.run_ok(0, &["protect", "vm", "--strategy", "checkpoint"]);
+    cluster.run_ok(0, &["volume", "resize", "vm", "100M"]);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let icount = cluster.status(primary).machine.icount;
+    eventually("the backup has a later checkpoint", || {
+        service.check();
+        (cluster.status(backup).machine.icount > icount).then_some(())
+    });
+    cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
+    service.check();
+    cluster.run_ok(0, &["volume", "verify", "vm"]);
 }

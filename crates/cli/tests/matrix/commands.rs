@@ -68,8 +68,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("console", [KeepsPair(console); 2]),
     ("logs", [KeepsPair(logs); 2]),
     ("exec", [Refused("exec vm true"), KeepsPair(exec)]),
-    ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), Refused("cp vm:/a b")]),
-    ("top", [NeedsLinux("top vm", "terminal"), Refused("top vm")]),
+    ("cp", [NeedsLinux("cp --port 1 vm:/a b", "ssh"), KeepsPair(copy)]),
+    ("top", [NeedsLinux("top vm", "terminal"), KeepsPair(top)]),
     ("vm ssh", [NeedsLinux("vm ssh --port 1 vm", "ssh"), Refused("vm ssh vm")]),
     ("vm pause", [KeepsPair(pause); 2]),
     ("vm resume", [KeepsPair(resume); 2]),
@@ -79,8 +79,8 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("volume resize", [Refused("volume resize vm 1G"), KeepsPair(resize_volume)]),
     ("volume verify", [KeepsPair(verify); 2]),
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
-    ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), Refused("observe vm ps")]),
-    ("debug gdb", [KeepsPair(gdb), KeepsPair(gdb_is_rejected_while_protected)]),
+    ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
+    ("debug gdb", [KeepsPair(gdb); 2]),
     ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
@@ -175,15 +175,56 @@ fn console(s: &mut TestWorkload<'_>) {
     assert!(output.lines().map_while(Result::ok).any(|line| line.contains("marker")));
 }
 
+fn copy(s: &mut TestWorkload<'_>) {
+    let ([tree, file, back], text) = (["tree", "tree/file", "back"].map(|name| s.path(name)), "line\n".repeat(3000));
+    std::fs::create_dir(&tree).and_then(|()| std::fs::write(&file, &text)).unwrap();
+    for args in [
+        format!("-r {tree} vm:/data"),
+        format!("{file} vm:/data/tree/new"),
+        format!("-r vm:/data/tree {back}"),
+        format!("vm:/data/tree/new {tree}"),
+    ] {
+        s.json(&format!("cp {args}"));
+    }
+    for name in ["back/file", "back/new", "tree/new"] {
+        assert!(std::fs::read_to_string(s.path(name)).expect(name) == text, "{name}");
+    }
+    for (from, cause) in [("vm:/data/tree", "is a directory"), ("vm:/absent", "No such file")] {
+        let error = s.cluster.run_expect_err(s.hosts[2], &["cp", from, &back]);
+        assert!(error.message.contains(cause), "{error:?}");
+    }
+}
+
+fn observe(s: &mut TestWorkload<'_>) {
+    for side in ["", " --backup"] {
+        assert_eq!(s.json(&format!("observe vm ps{side}"))[0]["comm"], "counter");
+    }
+    s.cluster.run_ok(s.hosts[2], &["observe", "vm", "--backup", "watch", "--count", "1"]);
+    assert!(s.cluster.status(s.hosts[1]).findings.is_some());
+}
+
+/// `script` provides the terminal.
+fn top(s: &mut TestWorkload<'_>) {
+    let (pollux, log) = (s.cluster.command(s.hosts[2]), s.dir.join("top.log"));
+    let args: Vec<_> = pollux.get_args().map(|arg| arg.to_string_lossy()).collect();
+    let mut script = Command::new("script");
+    script.args([
+        "-qec",
+        &format!("stty rows 20 cols 120; exec {POLLUX} {} top vm --backup", args.join(" ")),
+        "/dev/null",
+    ]);
+    script.envs(pollux.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let child = script.stdin(Stdio::piped()).stdout(std::fs::File::create(&log).unwrap()).spawn().expect("run script");
+    let mut process = Process { child, log };
+    eventually("top shows the process", || process.log().contains("/counter").then_some(()));
+    process.child.stdin.as_mut().expect("the stream is piped").write_all(b"q").expect("press a key");
+    process.expect_exit(0);
+}
+
 fn gdb(s: &mut TestWorkload<'_>) {
     let (_, line) = attach(s, s.hosts[2], "debug gdb vm --listen 127.0.0.1:0");
     assert!(line.contains("target remote"), "{line}");
     s.service.check();
-}
-
-fn gdb_is_rejected_while_protected(s: &mut TestWorkload<'_>) {
-    let codes = [0, 2].map(|index| s.cluster.run_expect_err(s.hosts[index], &["debug", "gdb", "vm"]).code);
-    assert_eq!(codes, [ErrorCode::WrongState, ErrorCode::Unsupported]);
 }
 
 /// The boot time plus the uptime, which is cut to 10 ms, is within 50 ms of the host's clock.
@@ -368,8 +409,7 @@ pub fn table() -> String {
     let row = |(name, [vm, native]): &(&str, [Cell; 2])| format!("| `{name}` | {} | {} |\n", text(*vm), text(*native));
     let rows: String = ROWS.iter().map(row).collect();
     format!(
-        "Each works on every host. The exception is `debug gdb` of a native workload: it needs the primary's host, and\n\
-        is refused while the workload has a backup.\n\n\
+        "Each works on every host.\n\n\
         | Command | RISC-V VM | Native |\n|---|---|---|\n{rows}"
     )
 }

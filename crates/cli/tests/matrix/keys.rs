@@ -29,7 +29,6 @@ enum Cell {
 }
 use Cell::{Accepted, Effect, InBaseSpec, NotApplicable, Refused, TestedIn};
 
-const VM_ONLY: &str = "VMs only";
 const SEED: &str = r#""0101010101010101010101010101010101010101010101010101010101010101""#;
 
 /// The key, its group, and its cells in the order of [`KINDS`]. The last row of a group may stop the workload.
@@ -123,10 +122,11 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("history.snapshot-interval", 1, [Effect(r#""1h""#, scheduled_snapshot), Effect(r#""1h""#, scheduled_snapshot)]),
     ("history.keep-snapshots", 1, [Accepted("1"), Accepted("1")]),
     ("history.interval", 1, [Accepted(r#""1s""#), Accepted(r#""1s""#)]),
-    ("watch.interval", 0, [Accepted(r#""2s""#), Refused(r#""2s""#, VM_ONLY)]),
-    ("watch.hung", 0, [Accepted(r#""9s""#), Refused(r#""9s""#, VM_ONLY)]),
-    ("watch.pressure", 0, [Accepted("50"), Refused("50", VM_ONLY)]),
-    ("watch.on", 0, [Accepted(r#"["any=stop"]"#), Refused(r#"["any=stop"]"#, VM_ONLY)]),
+    ("watch.interval", 0, [Accepted(r#""2s""#); 2]),
+    ("watch.hung", 0, [Accepted(r#""9s""#); 2]),
+    ("watch.pressure", 0, [Accepted("50"), Refused("50", "a guest kernel measures it")]),
+    ("watch.on", 0, [Accepted(r#"["any=stop"]"#); 2]),
+    ("watch.ignore", 0, [Accepted(r#"["deadlock=java"]"#); 2]),
     ("protection.enabled", 0, [Accepted("true"); 2]),
     ("protection.backups", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
     ("protection.strategy", 0, [Effect(r#""checkpoint""#, checkpoints); 2]),

@@ -33,13 +33,15 @@ fn random_operations_give_the_same_files_as_on_linux_on_both_replicas() {
     let program = compile_with_libc(dir, "exercise", include_str!("exercise.c")).display().to_string();
     shell(dir, "mkdir expected");
     // Each later run starts with an empty cache.
-    for seed in (0..rounds(2)).map(|seed| seed.to_string()) {
+    for (seed, strategy) in
+        (0..rounds(3)).map(|seed| seed.to_string()).zip(["lockstep", "lockstep", "checkpoint"].iter().cycle())
+    {
         shell(dir, &format!("{program} expected {seed} 1500"));
         let flags = |image| {
             let (volume, console) =
                 (format!("{}:/data,size=64M", path_in(dir, image)), format!("file={program}.{image}"));
             let flags = ["--memory", "24M", "--console", &console, "--digest-interval", "50ms", "-v", &volume, "--"];
-            [strings(&flags), strings(&[&program, "/data", &seed, "1500"])].concat()
+            [strings(&["--strategy", strategy]), strings(&flags), strings(&[&program, "/data", &seed, "1500"])].concat()
         };
         let (mut backup, listen) = HostConfig::default().start_backup(dir, "backup", &flags("b"));
         let mut primary = HostConfig::default().start_primary(dir, &listen, &flags("a"));

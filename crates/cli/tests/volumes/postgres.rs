@@ -19,7 +19,8 @@ struct Database<'a> {
 impl Database<'_> {
     fn flags(&self, name: &str) -> Vec<String> {
         let volume = format!("{}.img:/data,size={}M", path_in(self.dir, name), self.rows / 100 + 2048);
-        let script = format!("{SCRIPT} -c wal_level=minimal -c max_wal_senders=0");
+        // Each process of a parallel query would have its own copy of LLVM.
+        let script = format!("{SCRIPT} -c jit=off -c wal_level=minimal -c max_wal_senders=0");
         let flags = ["--memory", "512M", "--net", &self.switch.net, "--rootfs", &self.root, "-u", "65534:65534"];
         [strings(&flags), strings(&["--stop-signal", "INT", "-v", &volume, "--", "bash", "-ec", &script])].concat()
     }
@@ -105,13 +106,14 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
     for round in 0..power_losses {
         let mut primary = host.start_unprotected_primary(dir, "vm", &database.flags("vm"));
         database.under_load(|| {
-            let mut backup = database.join("vm", "other");
-            pauses_ms.push(status(dir, "vm").unwrap().copy.pause.max_ns / 1_000_000);
+            // A backup changes nothing in the primary's image, and takes most of the time.
+            let backup = (round % 10 == 0).then(|| database.join("vm", "other"));
+            pauses_ms.extend(backup.as_ref().map(|_| status(dir, "vm").unwrap().copy.pause.max_ns / 1_000_000));
             database.wait_for_commits(1 + round * 137 % 300);
             std::fs::write(&fault, "power-loss").unwrap();
             eventually("the power has failed", || (std::fs::read(&fault).ok()? == b"hang").then_some(()));
             // In the other order, the backup would take over.
-            backup.kill();
+            drop(backup);
             primary.kill();
         });
         std::fs::remove_file(&fault).unwrap();

@@ -6,7 +6,7 @@
 mod volumes;
 
 use crate::exec::ExecSessions;
-use crate::inspect::InspectSessions;
+use crate::inspect::{InspectSessions, Purpose};
 use crate::join::{JoinRequest, JoinState};
 use crate::settings::to_protocol;
 use crate::shutdown::Shutdown;
@@ -76,7 +76,9 @@ impl RequestHandler {
             ReplicaRequest::Watch => return self.watch(connection.get_ref()),
             ReplicaRequest::Volume { slot, request } => return self.serve_volume(slot, request).map(Some),
             ReplicaRequest::VerifyDisks => return self.verify_disks().map(Some),
-            ReplicaRequest::Inspect => return self.inspect.serve(connection),
+            ReplicaRequest::Inspect => return self.inspect.serve(Purpose::Copy, connection),
+            ReplicaRequest::Observe { at_exit: false } => return self.inspect.serve(Purpose::Observe, connection),
+            ReplicaRequest::Observe { at_exit: true } => return self.inspect.serve(Purpose::AwaitExit, connection),
             ReplicaRequest::Console => return self.attach(connection, true),
             ReplicaRequest::Logs { follow } => return self.logs(follow, connection),
             ReplicaRequest::Exec(exec) => return self.require_exec_agent("run a program in")?.exec(exec, connection),
@@ -108,9 +110,9 @@ impl RequestHandler {
             ReplicaRequest::Unprotect => self.unprotect(),
             ReplicaRequest::Switchover { to } => self.switch_over(to.as_deref()),
             ReplicaRequest::SetStrategy { strategy } => self.set_strategy(strategy),
-            ReplicaRequest::Findings { mut findings } => {
+            ReplicaRequest::Findings { mut findings, age_ms } => {
                 findings.truncate(MAX_FINDINGS);
-                self.status.set_findings(findings);
+                self.status.set_findings(findings, age_ms);
                 Ok(())
             }
         }

@@ -102,6 +102,8 @@ pub(crate) struct Header {
     pub(crate) steps: Icount,
     pub(crate) clock: (Icount, VirtTime, ClockRate),
     pub(crate) console_space: u64,
+    /// The size of each volume's image, which a resize changes.
+    pub(crate) disk_bytes: Vec<u64>,
     pub(crate) pending_requests: Vec<DiskRequest>,
     pub(crate) output_hash: OutputHash,
     /// Parts of the file that are cleared before the pages are written.

@@ -70,6 +70,14 @@ pub(crate) enum GuestRequest {
     RecentOutput,
     /// Enables or disables syscall tracing to standard error.
     Trace(bool),
+    /// An observer's encoded `pollux_view::Query`.
+    Query {
+        query: serde_bytes::ByteBuf,
+        /// The memory that programs use on this host.
+        used_bytes: u64,
+    },
+    /// Executes single instructions of the running thread, but makes no step.
+    SingleStep { max_instructions: u64, stops: crate::DebugStops },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -171,6 +179,9 @@ pub(crate) enum GuestResponse {
     Done,
     Unsupported(Vec<pollux_libos::UnsupportedFeature>),
     RecentOutput(serde_bytes::ByteBuf),
+    /// Only the observer decodes it.
+    QueryResult(serde_bytes::ByteBuf),
+    Stepped(crate::Stepped),
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ mod process;
 mod progress;
 pub mod runner;
 mod snapshot;
+mod stepping;
 mod sys;
 mod volume_resize;
 mod watchdog;
@@ -62,9 +63,10 @@ pub use native::serve::runner_main;
 #[cfg(target_arch = "x86_64")]
 use native::sys::launcher::launch;
 pub use preemption::LogReaders;
-pub use process::{ROOT_IMAGE_ADDRESS, find_guest_process, run_if_guest_process};
+pub use process::{find_guest_process, run_if_guest_process};
 pub use progress::ProgressProbe;
 pub use snapshot::{NativeBuilder, PROBE_BYTES, RootLoader, RunnerExtractor, SnapshotError, is_native};
+pub use stepping::{DebugStops, RunningThread, Stepped};
 pub use volume_resize::VolumeResize;
 
 /// Fuzzing entry point: overwrites a mailbox with `bytes`, and reads a response from it as the host process does.

@@ -8,6 +8,7 @@ mod checkpoint;
 mod cow_snapshot;
 mod interrupt;
 mod memory_limit;
+mod query;
 mod run;
 mod transfer;
 
@@ -77,6 +78,7 @@ pub struct NativeMachine {
     /// The state after the last run, without its outputs, and updated for the inputs since.
     report: RunReport,
     run: Option<run::Run>,
+    query: query::QueryState,
     interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
     /// The longest computation that has delayed other work.
@@ -167,6 +169,7 @@ impl NativeMachine {
             // Without room from the start, the end of the input would overtake the input.
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
             run: None,
+            query: Default::default(),
             interrupted_at: None,
             computations: Default::default(),
             max_compute_time: Duration::ZERO,

@@ -44,9 +44,6 @@ const WORKERS_VARIABLE: &str = "POLLUX_WORKERS";
 /// The argument that selects the launcher. The worker's index and the sizes of its files follow it.
 const GUEST_PROCESS_ARG: &str = "guest-process";
 
-/// The address of the root image in a worker. For debuggers.
-pub const ROOT_IMAGE_ADDRESS: u64 = crate::memory_file::ROOT_ADDRESS;
-
 /// Becomes a worker and never returns, if this process was spawned as one. A program that uses [`crate::NativeMachine`]
 /// must call this first in `main`.
 pub fn run_if_guest_process() {

@@ -306,6 +306,10 @@ impl HostedMachine for NativeMachine {
         Some(Self::runner(self).to_string())
     }
 
+    fn as_queried(&mut self) -> Option<&mut Self> {
+        Some(self)
+    }
+
     fn progress_probe(&self) -> Option<ProgressProbe> {
         Some(Self::progress_probe(self))
     }

@@ -94,6 +94,7 @@ impl NativeMachine {
             steps: self.steps,
             clock: (self.clock.base_icount, self.clock.base, self.clock.rate),
             console_space: self.report.console_space,
+            disk_bytes: self.libos_config.volumes.iter().map(|volume| volume.bytes).collect(),
             pending_requests: self.pending_requests.clone(),
             output_hash: self.output_hasher.current(),
             freed: std::mem::take(&mut sender.freed),
@@ -163,6 +164,7 @@ impl TrackChanges for NativeMachine {
         if header.number > 0 && self.checkpoints.applied != Some(header.number - 1) {
             return Err(format!("it has number {}, and this replica lacks the previous one", header.number));
         }
+        self.libos_config.volumes.iter_mut().zip(&header.disk_bytes).for_each(|(volume, &bytes)| volume.bytes = bytes);
         if !header.pending_requests.iter().all(|request| self.is_within_volume(request)) {
             return Err("it contains an invalid disk request".into());
         }

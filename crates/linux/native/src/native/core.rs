@@ -7,6 +7,8 @@
 //! Communication with the host process is in `ipc` and `serve`.
 
 mod preempt;
+mod query;
+mod stepping;
 mod traps;
 
 pub(crate) use preempt::BackgroundThread;
