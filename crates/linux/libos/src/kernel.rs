@@ -495,12 +495,13 @@ impl Libos {
     }
 
     /// Powers off after the initial process has exited, once all volumes are flushed.
-    fn shut_down(&mut self, status: i32, backend: &mut dyn Backend) -> NextAction {
+    fn shut_down(&mut self, mut status: i32, backend: &mut dyn Backend) -> NextAction {
         if !self.close_disks(backend) {
             return NextAction::Blocked;
         }
         if !core::mem::replace(&mut self.is_powered_off, true) {
             self.report_lost_changes();
+            status = self.exit_status.unwrap_or(status);
             self.outputs.push_back(Output::PowerOff { status });
         }
         NextAction::Exit { status }

@@ -471,6 +471,16 @@ fn fsync_reports_disk_error_and_retries() {
 }
 
 #[test]
+fn exit_fails_if_changes_cannot_be_written() {
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
+    machine.open("/data/a", O_RDWR_CREAT);
+    machine.disk.error_percent = 100;
+    machine.syscall(EXIT, &[0]);
+    assert_eq!(machine.next_action, NextAction::Exit { status: 1 });
+    assert!(machine.console.contains("lost its latest changes"), "{}", machine.console);
+}
+
+#[test]
 fn corrupt_volume_stops_machine_with_error() {
     let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
     let fd = machine.open("/data/a", O_RDWR_CREAT) as u64;

@@ -183,7 +183,7 @@ impl Libos {
     fn fail_volume(&mut self, index: usize, message: &str) {
         (self.disks.list[index].state, self.disks.list[index].reports) = (DiskState::Closed, 0);
         self.report_volume_error(index, message);
-        self.exit_status.get_or_insert(EXIT_VOLUME_FAILED);
+        self.exit_status = self.exit_status.filter(|&status| status != 0).or(Some(EXIT_VOLUME_FAILED));
     }
 
     pub(super) fn report_volume_error(&mut self, index: usize, message: &str) {
