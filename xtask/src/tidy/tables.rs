@@ -11,9 +11,12 @@ use serde_json::Value;
 pub(super) fn generate(tree: &Tree, sources: &[Source]) -> Result<Vec<(String, String)>> {
     let page = tree.text(limits::PAGE).context("cannot read the limits page")?;
     let mut files = vec![(limits::PAGE.to_owned(), limits::update(sources, page)?)];
-    for (name, table) in
-        [("native", native_table as fn(&Value) -> Option<String>), ("volume", native_table), ("vm", vm_table), ("soak", soak_table)]
-    {
+    for (name, table) in [
+        ("native", native_table as fn(&Value) -> Option<String>),
+        ("volume", native_table),
+        ("vm", vm_table),
+        ("soak", soak_table),
+    ] {
         let path = format!("docs/data/{name}.json");
         let data = tree.text(&path).and_then(|text| serde_json::from_str(text).ok());
         let table = data.and_then(|data| table(&data)).with_context(|| format!("cannot parse {path}"))?;

@@ -271,7 +271,10 @@ fn history(s: &mut TestWorkload<'_>) {
         s.service.check();
         let entries = std::fs::read_dir(s.dir.join("history").join(host_name(s.hosts[1]))).ok()?;
         let all: BTreeSet<_> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()).collect();
-        all.into_iter().rev().nth(2)
+        // A replica that was killed may have left an incomplete recording. Names differ between replicas before the icount.
+        let replica = |path: &std::path::Path| path.with_extension("").with_extension("");
+        let latest = replica(all.last()?);
+        all.into_iter().rev().nth(2).filter(|path| replica(path) == latest)
     });
     assert!(s.json(&format!("debug replay --quiet {}", recording.display()))["icount"].is_u64());
 }
