@@ -58,7 +58,9 @@ fn no_endpoint_works_without_its_role_or_for_another_origin() {
 
     // Without TLS there is no response.
     let mut socket = TcpStream::connect(api.urls[1].trim_start_matches("https://")).expect("connect");
-    write!(socket, "GET /v1/workloads HTTP/1.1\r\nAuthorization: {bearer}\r\n\r\n").expect("send the request");
+    // One write, because the server may close the connection after the first bytes.
+    let request = format!("GET /v1/workloads HTTP/1.1\r\nAuthorization: {bearer}\r\n\r\n");
+    socket.write_all(request.as_bytes()).expect("send the request");
     let mut response = Vec::new();
     let _ = socket.read_to_end(&mut response);
     assert!(!response.starts_with(b"HTTP"), "{response:?}");
