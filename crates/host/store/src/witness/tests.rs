@@ -194,7 +194,8 @@ fn foreign_protocol_is_rejected_on_both_sides() {
     for garbage in [&[0xff; 8][..], &[4, 0, 0, 0, 0xff, 0xff, 0xff, 0xff], &[1, 0, 0, 0]] {
         let mut unknown_client = TcpStream::connect(&address).expect("connect to the listener");
         unknown_client.write_all(&[&message::PREAMBLE[..], garbage].concat()).expect("write the data");
-        unknown_client.shutdown(std::net::Shutdown::Write).expect("shut down the write half");
+        // The witness may already have reset the connection.
+        let _ = unknown_client.shutdown(std::net::Shutdown::Write);
         let mut response = Vec::new();
         let _ = unknown_client.read_to_end(&mut response);
         assert_eq!(response.len(), 24, "expected only the preamble and the store ID");
