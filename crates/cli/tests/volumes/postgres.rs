@@ -112,7 +112,8 @@ fn survives(mib: u64, power_losses: u64, failovers: usize) {
             database.wait_for_commits(1 + round * 137 % 300);
             std::fs::write(&fault, "power-loss").unwrap();
             eventually("the power has failed", || (std::fs::read(&fault).ok()? == b"hang").then_some(()));
-            // In the other order, the backup would take over.
+            // A replica that notices the other's end would claim a generation, after which the image counts as stale.
+            cluster::signal_process(primary.child.id(), Signal::STOP);
             drop(backup);
             primary.kill();
         });
