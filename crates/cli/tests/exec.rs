@@ -197,3 +197,14 @@ fn image_check_and_status_list_unsupported_syscalls() {
     // Without `--rootfs`, the check uses this host's libraries.
     run_ok(dir, &["image", "check", "--", &path_in(&root, "needy")]);
 }
+
+#[test]
+fn piped_input_reaches_the_program_unchanged() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let file = temp.path().join("copy.toml");
+    root(temp.path());
+    std::fs::write(&file, "[machine.native]\nrootfs = 'root'\ncommand = ['/tool']\n").unwrap();
+    let lines = |prefix: &str| (0..30_000).map(|line| format!("{prefix}\x01x {line}\n")).collect::<String>();
+    let (output, status) = stdout_and_status(&pollux(temp.path(), &["run", file.to_str().unwrap()], &lines("")));
+    assert!(output.ends_with(&lines("> ")) && status == Some(5), "{} bytes, status {status:?}", output.len());
+}

@@ -2,7 +2,7 @@
 //!
 //! The terminal is in raw mode while the guest uses it. Dropping [`RawTerminal`] restores it; exit paths that
 //! skip destructors call [`restore_terminal`]. As in QEMU, `Ctrl-A x` quits and `Ctrl-A Ctrl-A` sends one
-//! `Ctrl-A`.
+//! `Ctrl-A`. Input from a pipe or a file is passed unchanged, as fast as the guest takes it.
 
 use crate::console_clients::ConsoleClients;
 use crate::events::EventSender;
@@ -12,14 +12,19 @@ use pollux_replica::Event;
 use pollux_types::ConsoleId;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 const OUTPUT_THREAD_NAME: &str = "console-out";
 const ESCAPE: u8 = 1;
+/// Piped input is read in pieces of this size, which the replication loop can queue.
+const PIPE_CHUNK_BYTES: usize = 32 << 10;
+
+/// The number of bytes of piped input that have not reached the guest.
+type Undelivered = Arc<(Mutex<usize>, Condvar)>;
 
 /// The host endpoint of a console.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,6 +46,7 @@ pub struct Console {
     /// Declared before `terminal`, so that the last output is written before the terminal is restored.
     queue: Option<OutputQueue>,
     clients: Option<ConsoleClients>,
+    undelivered: Undelivered,
     _terminal: Option<RawTerminal>,
 }
 
@@ -54,12 +60,19 @@ impl Console {
         events: &EventSender,
         on_eof: Option<Event>,
     ) -> io::Result<Self> {
-        let mut terminal = None;
+        let (mut terminal, undelivered) = (None, Undelivered::default());
         let queue = match target {
             ConsoleTarget::Stdio => {
                 terminal = RawTerminal::enter();
-                let events = events.clone();
-                let read = move || read_stdin(ConsoleId::Uart, &events, on_eof);
+                let (events, undelivered) = (events.clone(), undelivered.clone());
+                let read = move || {
+                    if io::stdin().is_terminal() {
+                        read_terminal(&events)
+                    } else {
+                        read_pipe(&events, &undelivered)
+                    }
+                    on_eof.into_iter().for_each(|event| _ = events.send(event));
+                };
                 std::thread::Builder::new().name("console".into()).spawn(read)?;
                 // Not `io::Stdout`: a write that blocks on the terminal must not hold its lock.
                 Some(spawn_writer(File::from(io::stdout().as_fd().try_clone_to_owned()?))?)
@@ -79,13 +92,13 @@ impl Console {
             }
             ConsoleTarget::None => None,
         };
-        Ok(Self { queue, clients: Some(clients), _terminal: terminal })
+        Ok(Self { queue, clients: Some(clients), undelivered, _terminal: terminal })
     }
 
     /// Creates a console without input whose output goes to `queue`.
     #[must_use]
     pub fn from_queue(queue: OutputQueue) -> Self {
-        Self { queue: Some(queue), clients: None, _terminal: None }
+        Self { queue: Some(queue), clients: None, undelivered: Undelivered::default(), _terminal: None }
     }
 
     /// Queues the guest's output, or drops it if the queue is full.
@@ -94,6 +107,13 @@ impl Console {
         if let Some(queue) = &self.queue {
             queue.try_push(bytes);
         }
+    }
+
+    /// Records that `bytes` bytes of input have reached the guest.
+    pub fn confirm_input(&self, bytes: usize) {
+        let mut undelivered = self.undelivered.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *undelivered = undelivered.saturating_sub(bytes);
+        self.undelivered.1.notify_one();
     }
 
     /// Closes the output queues. Queued output is still written.
@@ -118,17 +138,23 @@ fn spawn_writer(mut file: File) -> io::Result<OutputQueue> {
     })
 }
 
-fn read_stdin(id: ConsoleId, events: &EventSender, on_eof: Option<Event>) {
+fn read_pipe(events: &EventSender, undelivered: &Undelivered) {
+    let mut buffer = vec![0; PIPE_CHUNK_BYTES];
+    while let Ok(len @ 1..) = io::stdin().read(&mut buffer) {
+        let count = || undelivered.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *count() = len;
+        if events.send(Event::Console { console: ConsoleId::Uart, bytes: buffer[..len].to_vec() }).is_err() {
+            return;
+        }
+        drop(undelivered.1.wait_while(count(), |count| *count > 0));
+    }
+}
+
+fn read_terminal(events: &EventSender) {
     let mut buffer = [0u8; 1024];
     let mut escaped = false;
     let mut input = io::stdin().lock();
-    while let Ok(n) = input.read(&mut buffer) {
-        if n == 0 {
-            if let Some(event) = on_eof {
-                let _ = events.send(event);
-            }
-            return;
-        }
+    while let Ok(n @ 1..) = input.read(&mut buffer) {
         let mut bytes = Vec::with_capacity(n);
         for &byte in &buffer[..n] {
             match (escaped, byte) {
@@ -143,7 +169,7 @@ fn read_stdin(id: ConsoleId, events: &EventSender, on_eof: Option<Event>) {
                 }
             }
         }
-        if !bytes.is_empty() && events.send(Event::Console { console: id, bytes }).is_err() {
+        if !bytes.is_empty() && events.send(Event::Console { console: ConsoleId::Uart, bytes }).is_err() {
             return;
         }
     }

@@ -39,7 +39,7 @@ use pollux_storage::label::{LABEL_TIMEOUT, Labeler};
 use pollux_storage::resync::WriteTracker;
 use pollux_storage::verify::{ChecksumOrigin, Verifier};
 
-use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Lsn, Output, Record, SlotId};
+use pollux_types::{ConsoleId, DiskRange, DiskRequest, Generation, Input, Lsn, Output, Record, RecordBody, SlotId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
@@ -528,10 +528,17 @@ impl HostIo for SystemIo {
     }
 
     fn announce_addresses(&mut self) {
+        // A backup has discarded its input.
+        self.consoles.iter().for_each(|(_, console)| console.confirm_input(usize::MAX));
         self.start_announcements();
     }
 
     fn append_to_recording(&mut self, record: &Record, read: Option<&[u8]>) {
+        if let RecordBody::Input(Input::Console { console, bytes }) = &record.body
+            && let Some((_, source)) = self.consoles.iter().find(|(id, _)| id == console)
+        {
+            source.confirm_input(bytes.len());
+        }
         self.recorders.append(record, read);
     }
 
