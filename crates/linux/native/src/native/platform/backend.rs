@@ -14,6 +14,12 @@ use pollux_libos::{
 use pollux_types::VirtTime;
 use std::ops::Range;
 
+/// Only the host can fail an access to the memory file. An error would reach the guest on this replica alone, and leave
+/// a file half written, so the other replica must continue instead.
+fn end_replica(error: std::io::Error) -> OutOfMemory {
+    panic!("cannot access the memory file: {error}")
+}
+
 impl Platform {
     fn protect(&mut self, space: AddressSpaceId, range: Range<u64>, protection: Protection) -> Result<(), OutOfMemory> {
         if protection.execute {
@@ -197,7 +203,7 @@ impl Backend for Platform {
         let is_new = !self.objects.contains_key(&id);
         let old_len = self.objects.insert(id, SharedObject { offset, len }).map_or(0, |object| object.len);
         if len < old_len {
-            self.ram.clear(offset + len..offset + old_len).map_err(to_oom)?;
+            self.ram.clear(offset + len..offset + old_len).map_err(end_replica)?;
         }
         let mapped = self.spaces.iter().filter(|_| !is_new).flat_map(|(&space, state)| {
             let regions = state.regions.iter().filter(|(_, region)| region.object == Some(id));
@@ -212,7 +218,7 @@ impl Backend for Platform {
         if id == PAGE_CACHE && memory::with_page_cache(extent, range, |bytes| to.copy_from_slice(bytes)).is_some() {
             return Ok(());
         }
-        self.ram.read(object.offset + offset, to).map_err(to_oom)
+        self.ram.read(object.offset + offset, to).map_err(end_replica)
     }
 
     fn copy_from_object(
@@ -230,7 +236,7 @@ impl Backend for Platform {
             return result;
         }
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        self.ram.read(offset + range.start, &mut bytes).map_err(to_oom)?;
+        self.ram.read(offset + range.start, &mut bytes).map_err(end_replica)?;
         self.write(space, addr, &bytes)
     }
 
@@ -250,13 +256,13 @@ impl Backend for Platform {
 
     fn write_object(&mut self, id: SharedMemoryId, offset: u64, from: &[u8]) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
-        self.ram.write(object.offset + offset, from).map_err(to_oom)
+        self.ram.write(object.offset + offset, from).map_err(end_replica)
     }
 
     fn clear_object(&mut self, id: SharedMemoryId, range: Range<u64>) -> Result<(), OutOfMemory> {
         let object = self.objects.get(&id).ok_or(OutOfMemory)?;
         let extent = object.offset + range.start..object.offset + range.end.min(object.len);
-        if extent.is_empty() { Ok(()) } else { self.ram.clear(extent).map_err(to_oom) }
+        if extent.is_empty() { Ok(()) } else { self.ram.clear(extent).map_err(end_replica) }
     }
 
     fn drop_object(&mut self, id: SharedMemoryId) {
