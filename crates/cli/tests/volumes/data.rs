@@ -90,7 +90,7 @@ fn archives_are_exchanged_with_gnu_tar() {
             $0 volume export image | tar -C out -xp
             [ "$(describe in)" = "$(describe out)" ]
             $0 volume export image -o whole.tar; head -c 1024 whole.tar > part.tar
-            ! $0 volume resize image 1M 2>&1 || exit; $0 volume rm --yes image; [ ! -e image ]
+            ! $0 volume resize image 1M 2>&1 || exit; $0 volume rm --yes image; [ ! -e image -a ! -e image.pollux-changes ]
         done
         ! $0 volume import image part.tar 2>&1 || exit; ! $0 volume rm --yes whole.tar 2>&1 || exit
         tar -C in --format=pax --sparse -c . > sparse.tar; ! $0 volume import image sparse.tar 2>&1 || exit

@@ -160,7 +160,7 @@ impl DirtyMapFile {
 /// Deletes the map of an image.
 pub(crate) fn remove(image: &Path) {
     if let Ok(Some(map_path)) = sidecar_path(image, SUFFIX)
-        && std::fs::remove_file(&map_path).is_err()
+        && std::fs::remove_file(&map_path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
     {
         // An empty file is not a valid map either.
         let _ = File::create(&map_path);
