@@ -425,6 +425,21 @@ fn power_failure_during_a_resize_keeps_the_files() {
 }
 
 #[test]
+fn volume_stays_writable_if_its_image_cannot_grow() {
+    let larger =
+        pollux_volume::Geometry::new(256 << 10).and_then(|old| old.resized(1 << 20)).expect("the size is valid");
+    let mut machine = Machine::start(Disk::new(new_image(256 << 10), 1));
+    let (fd, data) = (machine.open("/data/a", O_RDWR_CREAT | O_SYNC) as u64, machine.copy_to_guest(1, b"x"));
+    for (max_bytes, allocated) in [(larger.image_bytes - 1, ENOSPC), (larger.image_bytes, 0)] {
+        machine.disk.max_bytes = max_bytes;
+        machine.os.resize_volume(0, larger.capacity, larger.image_bytes);
+        (0..3).for_each(|_| assert_eq!(machine.syscall(PWRITE, &[fd, data, 1, 0]), 1));
+        assert_eq!(machine.syscall(FALLOCATE, &[fd, 0, 0, 512 << 10]), allocated);
+    }
+    assert!(machine.console.contains("keeps its size"), "{}", machine.console);
+}
+
+#[test]
 fn volume_appears_in_mountinfo_and_statfs() {
     const STATFS: u64 = 137;
     let mut machine = Machine::start(Disk::new(new_image(24 << 20), 1));

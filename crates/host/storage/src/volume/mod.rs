@@ -17,6 +17,7 @@ use pollux_volume::{
     BLOCK_BYTES, CAPACITY_BYTES, Corruption, Extent, Geometry, LogPosition, ROOT, VolumeInode, VolumeReader,
     VolumeTree, VolumeWriter, extent_checksum, extents,
 };
+use rustix::fs::{Mode, OFlags};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -169,9 +170,15 @@ impl Volume {
         }
     }
 
-    /// Returns the geometry for a new capacity in bytes. Fails if the files would not fit.
+    /// Returns the geometry for a new capacity in bytes. Fails if the files would not fit, or if the host's file system
+    /// allows no image of that length.
     pub fn resized(&self, capacity: u64) -> Result<Geometry> {
         let geometry = self.geometry().resized(capacity).ok_or(VolumeError::Size { size: ByteSize(capacity) })?;
+        let directory = self.path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
+        if let Ok(probe) = rustix::fs::open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+        {
+            File::from(probe).set_len(geometry.image_bytes).map_err(file_error(&self.path))?;
+        }
         if self.usage().used > geometry.capacity { Err(VolumeError::Full(ByteSize(capacity))) } else { Ok(geometry) }
     }
 

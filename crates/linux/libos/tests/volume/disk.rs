@@ -28,6 +28,8 @@ pub(crate) struct Disk {
     pub(crate) image_at_power_failure: Option<Vec<u8>>,
     /// Percentage of requests that fail. Only damage fails the read of a file.
     pub(crate) error_percent: u64,
+    /// The host's limit on the length of the image.
+    pub(crate) max_bytes: u64,
     pub(crate) rng: Rng,
 }
 
@@ -42,6 +44,7 @@ impl Disk {
             power_fails_after: u64::MAX,
             image_at_power_failure: None,
             error_percent: 0,
+            max_bytes: u64::MAX,
             rng: Rng(seed),
         }
     }
@@ -89,6 +92,7 @@ impl Disk {
                 self.cached.clone_from(&self.durable);
                 self.unflushed_writes.clear();
             }
+            DiskOp::Zero { offset, len, .. } if offset + len > self.max_bytes => has_failed = true,
             _ if has_failed && !is_applied => {}
             DiskOp::Write { offset, data } => self.write(offset, data),
             DiskOp::Zero { offset, len, .. } => self.write(offset, vec![0; len as usize]),

@@ -37,11 +37,19 @@ enum DiskState {
     Closed,
 }
 
+/// A new capacity and the length of image that it needs, in bytes.
+#[derive(Clone, Copy)]
+struct Resize {
+    capacity: u64,
+    image_bytes: u64,
+}
+
 /// The purpose of a request in flight.
 enum Purpose {
     /// The reader needs this many bytes.
     Load(u32),
     Miss(Read),
+    Resize(Resize),
     Writer,
 }
 
@@ -63,8 +71,8 @@ pub(crate) struct Disk {
     awaits_retry: bool,
     /// The capacity that the next commit sets, in bytes.
     new_capacity: Option<u64>,
-    /// The request that extends the image.
-    extension: Option<DiskOp>,
+    /// A resize for which the image has yet to be extended.
+    extension: Option<Resize>,
     reports: u32,
 }
 
@@ -160,20 +168,25 @@ impl Libos {
                 }
             }
             (Purpose::Miss(read), _) => self.disks.finished_reads.push((read, succeeded.then(|| data.to_vec()))),
+            (Purpose::Resize(Resize { capacity, image_bytes }), _) if succeeded => {
+                self.config.volumes[index].bytes = self.config.volumes[index].bytes.max(image_bytes);
+                self.resize_volume(slot, capacity, image_bytes);
+            }
+            (Purpose::Resize(_), _) => self.report_volume_error(index, "keeps its size: disk I/O error"),
             (Purpose::Writer, DiskState::Open(writer)) => writer.handle_completion(request, succeeded),
             _ => {}
         }
     }
 
-    /// Extends the image of a volume to `image_bytes`. If that suffices, the next commit sets `capacity`, in bytes. Files
+    /// Extends the image of a volume to `image_bytes`. If that succeeds, the next commit sets `capacity`, in bytes. Files
     /// that exceed it stay, and cannot grow.
     pub fn resize_volume(&mut self, slot: SlotId, capacity: u64, image_bytes: u64) {
-        let mut disks = self.disks.list.iter_mut().zip(&mut self.config.volumes);
+        let mut disks = self.disks.list.iter_mut().zip(&self.config.volumes);
         if let Some((disk, config)) = disks.find(|(disk, _)| disk.slot == slot) {
-            (disk.new_capacity, disk.requested_commit) = (Some(capacity), disk.started_commit + 1);
             if image_bytes >= config.bytes + PAGE {
-                config.bytes = image_bytes;
-                disk.extension = Some(DiskOp::Zero { offset: image_bytes - PAGE, len: PAGE, unmap: true });
+                disk.extension = Some(Resize { capacity, image_bytes });
+            } else {
+                (disk.new_capacity, disk.requested_commit) = (Some(capacity), disk.started_commit + 1);
             }
             self.disks.needs_poll = true;
         }
@@ -282,7 +295,12 @@ impl Libos {
             while self.disks.has_room() {
                 let disk = &mut self.disks.list[index];
                 let next = match &mut disk.state {
-                    _ if disk.extension.is_some() => disk.extension.take().map(|op| (op, Purpose::Writer)),
+                    _ if disk.extension.is_some() => disk.extension.take().map(|resize| {
+                        (
+                            DiskOp::Zero { offset: resize.image_bytes - PAGE, len: PAGE, unmap: true },
+                            Purpose::Resize(resize),
+                        )
+                    }),
                     DiskState::Loading(reader) if disk.requests.is_empty() => {
                         reader.next_read().map(|(offset, len)| (DiskOp::Read { offset, len }, Purpose::Load(len)))
                     }

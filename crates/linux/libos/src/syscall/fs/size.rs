@@ -73,6 +73,11 @@ impl SyscallContext<'_> {
             return Err(Errno::EPERM.into());
         }
         self.wait_to_write(ino)?;
+        let pages = offset as u64 / PAGE..end.div_ceil(PAGE);
+        let allocated = self.os.contents(ino)?.data_pages(pages.start * PAGE..end);
+        if operation != FALLOC_FL_PUNCH_HOLE && pages.end - pages.start - allocated > self.os.vfs.free_pages(ino) {
+            return Err(Errno::ENOSPC.into());
+        }
         if !keeps_size && end > self.os.contents(ino)?.size {
             self.resize(ino, end)?;
         }
