@@ -97,7 +97,7 @@ enum Command {
     /// Create, read, resize and check volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Copy a running workload, or restore a VM to an earlier instant
+    /// Copy a running workload, or restore it to an earlier instant
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// List, import and remove the runners that this host may execute

@@ -201,6 +201,7 @@ struct RiscvArgs {
 }
 
 #[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "History")]
 struct HistoryArgs {
     /// Keep the recent execution as recordings in this directory
     #[arg(long, value_name = "DIR")]

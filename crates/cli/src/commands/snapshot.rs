@@ -2,10 +2,11 @@
 
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use pollux_api::spec::Engine;
 use pollux_api::{ByteSize, WorkloadClient};
+use pollux_vmm::restore::cluster::ClusterHistory;
 use pollux_vmm::restore::spans::{self, Span};
 use pollux_vmm::restore::{self, RestoreOptions, Restored};
 use pollux_vmm::snapshot::{self, SnapshotOptions};
@@ -32,9 +33,12 @@ pub enum SnapshotCommand {
     /// List snapshots, and the span of time that each can restore with the history
     Ls {
         /// The history directories, and any other directories with snapshots
-        #[arg(value_name = "DIR", required = true)]
+        #[arg(value_name = "DIR", required_unless_present = "workload")]
         directories: Vec<PathBuf>,
-        /// Only this workload
+        /// Get the history of this workload from all hosts of the cluster
+        #[arg(long, value_name = "NAME", conflicts_with = "name")]
+        workload: Option<String>,
+        /// Only this workload of those in the directories
         #[arg(long)]
         name: Option<String>,
     },
@@ -43,12 +47,15 @@ pub enum SnapshotCommand {
         /// The directory to create
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// A snapshot from before the instant [default: the latest such one in the history]
+        /// A snapshot from before the instant, as `snapshot ls` names it [default: the latest such one in the history]
         #[arg(long, value_name = "DIR")]
         snapshot: Option<PathBuf>,
         /// The history that the replicas have kept since the snapshot; repeat it for several directories
-        #[arg(long, value_name = "DIR", required = true)]
+        #[arg(long, value_name = "DIR", required_unless_present = "workload")]
         history: Vec<PathBuf>,
+        /// Get the history of this workload from all hosts of the cluster
+        #[arg(long, value_name = "NAME", conflicts_with = "name")]
+        workload: Option<String>,
         /// The instant: the time on the primary's host, as 2026-01-01T12:00:00Z or @SECONDS since 1970; or an icount
         #[arg(long, value_name = "INSTANT")]
         at: restore::RestorePoint,
@@ -64,7 +71,12 @@ pub enum SnapshotCommand {
 pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
     let cancel = Cancellation::on_signals()?;
     let (Restored { icount, wall_clock_ns }, directory) = match command {
-        SnapshotCommand::Ls { directories, name } => return list(&spans::list(&directories, name.as_deref())?, global),
+        SnapshotCommand::Ls { directories, workload: Some(workload), .. } => {
+            return list(&spans::of(ClusterHistory::list(global.daemon()?, &workload, &directories)?.listing), global);
+        }
+        SnapshotCommand::Ls { directories, name, .. } => {
+            return list(&spans::list(&directories, name.as_deref())?, global);
+        }
         SnapshotCommand::Create { name, directory, bandwidth, socket } => {
             anyhow::ensure!(
                 bandwidth != Some(ByteSize(0)),
@@ -77,8 +89,22 @@ pub fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<()> {
             let icount = snapshot::create(&workload, &directory, &SnapshotOptions { bandwidth, ..options }, &cancel)?;
             (Restored { icount, wall_clock_ns: None }, directory)
         }
-        SnapshotCommand::Restore { directory, snapshot, history, at, name, engine } => {
-            let snapshot = snapshot.map_or_else(|| spans::latest_snapshot(&history, name.as_deref(), at), Ok)?;
+        SnapshotCommand::Restore { directory, snapshot, history, at, workload: Some(name), engine, .. } => {
+            let parts = ClusterHistory::list(global.daemon()?, &name, &history)?;
+            let snapshot = snapshot.map_or_else(|| spans::latest_snapshot(&parts.listing.snapshots, at), Ok);
+            let result = snapshot.and_then(|snapshot| {
+                let options =
+                    RestoreOptions { directory, snapshot, histories: history, at, name: Some(name.clone()), engine };
+                Ok((parts.restore(&options, &cancel)?, options.directory))
+            });
+            match &*parts.missing_hosts.join(", ") {
+                "" => result?,
+                hosts => result.context(format!("cannot restore {name} (the history on {hosts} is unavailable)"))?,
+            }
+        }
+        SnapshotCommand::Restore { directory, snapshot, history, at, name, engine, .. } => {
+            let snapshot = snapshot
+                .map_or_else(|| spans::latest_snapshot(&spans::snapshots(&history, name.as_deref())?, at), Ok)?;
             let options = RestoreOptions { directory, snapshot, histories: history, at, name, engine };
             (restore::restore(&options, &cancel)?, options.directory)
         }

@@ -6,13 +6,14 @@ use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::output::{self, or_dash, sanitize};
 use anyhow::{Context, Result, ensure};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use pollux_api::spec::Machine;
 use pollux_api::{
-    ByteSize, DiskReport, Error, ErrorCode, ReplicaRequest, Response, VolumeEntry, VolumeRequest, VolumeUsage,
-    WorkloadClient,
+    ByteSize, DiskReport, Error, ErrorCode, ReplicaRequest, Response, StorageRequest, VolumeEntry, VolumeRequest,
+    VolumeUsage, WorkloadClient,
 };
-use pollux_storage::volume::{self, Volume};
+use pollux_storage::volume::{self, Volume, VolumeError};
+use pollux_vmm::restore::cluster::{download, temporary_directory};
 use pollux_vmm::snapshot;
 use pollux_vmm::termination::Cancellation;
 use serde::Serialize;
@@ -22,26 +23,23 @@ use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Create the image of a volume
+    /// Create the image of a volume, or replace a stopped workload's volume with a new one
     Create {
-        /// The image to create
-        image: PathBuf,
-        /// Its capacity; the image is a sparse file, which takes only the space of its data
-        #[arg(long, default_value = "1G")]
-        size: ByteSize,
+        #[command(flatten)]
+        target: NewVolume,
         /// Copy this directory into it
         #[arg(long, value_name = "DIR")]
         from: Option<PathBuf>,
     },
     /// List the volumes of all workloads, or the files in one volume
     Ls {
-        /// A running workload or an image, and a path in it
+        /// A workload or an image, and a path in it
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: Option<String>,
     },
-    /// Remove an image that no workload uses
+    /// Remove an image that no workload uses, or the disks that a host has set aside
     Rm {
-        /// The image
+        /// The image, or NAME@TIME as `pollux rm` and `pollux cluster recover NAME` print it
         image: PathBuf,
         /// Do not ask for confirmation
         #[arg(short, long)]
@@ -49,7 +47,7 @@ pub enum VolumeCommand {
     },
     /// Copy files and directories out of a volume, as of one instant
     Cp {
-        /// A running workload or an image, and a path in it
+        /// A workload or an image, and a path in it
         #[arg(value_name = "VOLUME:/PATH")]
         source: String,
         /// The destination; in an existing directory the copy keeps its name
@@ -60,7 +58,7 @@ pub enum VolumeCommand {
     },
     /// Change the capacity of a volume
     Resize {
-        /// A running workload, with the mount point if it has several volumes; or an image that is not in use
+        /// A workload, with the mount point if it has several volumes; or an image that is not in use
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The new capacity
@@ -68,63 +66,128 @@ pub enum VolumeCommand {
     },
     /// Write the files of a volume, as of one instant, as a tar archive
     Export {
-        /// A running workload or an image, and a path in it
+        /// A workload or an image, and a path in it
         #[arg(value_name = "VOLUME[:/PATH]")]
         source: String,
         /// The archive to write [default: standard output]
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
-    /// Create the image of a volume from a tar archive
+    /// Create the image of a volume from a tar archive, or replace a stopped workload's volume with its files
     Import {
-        /// The image to create
-        image: PathBuf,
+        #[command(flatten)]
+        target: NewVolume,
         /// The uncompressed archive, or - for standard input
         archive: PathBuf,
-        /// The volume's capacity
-        #[arg(long, default_value = "1G")]
-        size: ByteSize,
     },
-    /// Compare the disks of a workload's replicas, or check all data in an image; exits with 1 for a fault
+    /// Compare the disks of a workload's replicas, or check all data in a stopped volume; exits with 1 for a fault
     Verify {
-        /// A running workload, or an image that is not in use
+        /// A workload, with the mount point if it is stopped and has several volumes; or an image that is not in use
         name: String,
     },
 }
 
-pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
-    if let VolumeCommand::Create { image, .. } | VolumeCommand::Import { image, .. } = command {
-        let message = format!("cannot create {}: the file exists", image.display());
-        ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
+#[derive(Args, Debug)]
+pub struct NewVolume {
+    /// The image to create, or WORKLOAD:/MOUNT_POINT
+    #[arg(value_name = "VOLUME")]
+    image: PathBuf,
+    /// The capacity; the image takes only the space of its data [default: 1G, or that of the replaced volume]
+    #[arg(long)]
+    size: Option<ByteSize>,
+    /// Do not ask for confirmation before a workload's volume is replaced
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl NewVolume {
+    /// `build` creates an image with a capacity in bytes.
+    fn create(&self, global: &GlobalArgs, build: impl FnOnce(&Path, u64) -> Result<()>) -> Result<()> {
+        let Self { image, size, yes } = self;
+        let Some(text) = image.to_str().filter(|text| text.split_once(":/").is_some_and(|(name, _)| !is_image(name)))
+        else {
+            let message = format!("cannot create {}: the file exists", image.display());
+            ensure!(!image.exists(), Error::new(ErrorCode::AlreadyExists, message).hint("choose another path"));
+            build(image, size.map_or(1 << 30, |size| size.0))?;
+            return global.print_message(format_args!("created {}", image.display()));
+        };
+        let source = Source::parse(text, global)?;
+        source.require_root()?;
+        let Location::Workload(ref volume @ WorkloadVolume { is_running: false, slot, .. }) = source.location else {
+            let error = Error::new(ErrorCode::WrongState, format!("cannot replace {text}: the workload runs"));
+            return Err(error.hint("stop it first, or add files with `pollux cp`").into());
+        };
+        let capacity = size.map_or_else(|| volume.usage().map(|usage| usage.capacity), |size| Ok(size.0))?;
+        if !yes {
+            output::confirm(&format!("replace {text}"), "its files are deleted")?;
+        }
+        let (_, mut connection) =
+            volume.client.daemon()?.storage(&volume.client.name, &StorageRequest::ReplaceVolume { slot })?;
+        let file = {
+            let temporary = temporary_directory(&std::env::temp_dir())?;
+            let image = temporary.path().join("volume.img");
+            build(&image, capacity)?;
+            std::fs::File::open(image)?
+        };
+        match pollux_api::send_file(&file, connection.stream(), || Ok(())) {
+            // A daemon that stops reading has sent the reason.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+            result => result?,
+        }
+        connection.receive()?;
+        global.print_message(format_args!("replaced {text}"))
     }
+}
+
+fn import(image: &Path, capacity: u64, archive: &Path) -> Result<()> {
+    if archive == Path::new("-") {
+        volume::import(image, capacity, io::stdin().lock(), Path::new("standard input"))?;
+        // Padding follows the archive's end, and its writer must not fail with a closed pipe.
+        return Ok(io::copy(&mut io::stdin(), &mut io::sink()).map(drop)?);
+    }
+    let file = std::fs::File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
+    Ok(volume::import(image, capacity, BufReader::new(file), archive)?)
+}
+
+fn remove(image: &Path, is_confirmed: bool, global: &GlobalArgs) -> Result<()> {
+    let confirm = |what: &str| {
+        if is_confirmed { Ok(()) } else { output::confirm(&format!("remove {what}"), "its files are deleted") }
+    };
+    let text = image.display().to_string();
+    if image.is_file() {
+        confirm(&text)?;
+        volume::remove(image)?;
+        return global.print_message(format_args!("removed {text}"));
+    }
+    let missing = || {
+        Error::new(ErrorCode::NotFound, format!("cannot find an image, or disks that were set aside, at {text}")).hint(
+            "`pollux rm --volumes` removes a workload with its volumes; `pollux cluster recover NAME` lists its copies",
+        )
+    };
+    let parts = image.file_name().and_then(|name| name.to_str()?.split_once('@'));
+    let (name, time_ms) = parts.and_then(|(name, time)| Some((name, time.parse().ok()?))).ok_or_else(missing)?;
+    let daemon = global.daemon()?.with_timeout(None);
+    let mut copies = daemon.copies(name)?;
+    copies.retain(|copy| copy.set_aside.as_ref().is_some_and(|directory| Path::new(directory).ends_with(image)));
+    let hosts =
+        copies.iter().map(|copy| copy.host.0.clone()).reduce(|a, b| format!("{a} and {b}")).ok_or_else(missing)?;
+    confirm(&format!("{text} on {hosts}"))?;
+    for copy in copies {
+        daemon.storage(name, &StorageRequest::RemoveSetAside { host: copy.host, time_ms })?;
+    }
+    global.print_message(format_args!("removed {text} on {hosts}"))
+}
+
+pub fn run(command: &VolumeCommand, global: &GlobalArgs) -> Result<u8> {
     match command {
-        VolumeCommand::Verify { name } if is_image(name) => return check_image(Path::new(name), global),
         VolumeCommand::Verify { name } => return verify(name, global),
-        VolumeCommand::Create { image, size, from } => {
-            volume::create(image, size.0, from.as_deref())?;
-            global.print_message(format_args!("created {}", image.display()))
+        VolumeCommand::Create { target, from } => {
+            target.create(global, |image, capacity| Ok(volume::create(image, capacity, from.as_deref())?))
         }
-        VolumeCommand::Import { image, archive, size } => {
-            if archive == Path::new("-") {
-                volume::import(image, size.0, io::stdin().lock(), Path::new("standard input"))?;
-                // Padding follows the archive's end, and its writer must not fail with a closed pipe.
-                io::copy(&mut io::stdin(), &mut io::sink())?;
-            } else {
-                let file =
-                    std::fs::File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
-                volume::import(image, size.0, BufReader::new(file), archive)?;
-            }
-            global.print_message(format_args!("created {}", image.display()))
+        VolumeCommand::Import { target, archive } => {
+            target.create(global, |image, capacity| import(image, capacity, archive))
         }
-        VolumeCommand::Rm { image, yes } => {
-            let missing = Error::new(ErrorCode::NotFound, format!("cannot find the image {}", image.display()));
-            ensure!(image.is_file(), missing.hint("`pollux rm --volumes` removes a workload with its volumes"));
-            if !yes {
-                output::confirm(&format!("remove {}", image.display()), "its files are deleted")?;
-            }
-            volume::remove(image)?;
-            global.print_message(format_args!("removed {}", image.display()))
-        }
+        VolumeCommand::Rm { image, yes } => remove(image, *yes, global),
         VolumeCommand::Ls { source: None } => list_volumes(global),
         VolumeCommand::Ls { source: Some(source) } => Source::parse(source, global)?.list(global),
         VolumeCommand::Cp { source, to, damaged } => Source::parse(source, global)?.copy(to, *damaged, global),
@@ -145,7 +208,64 @@ fn mount_points(machine: &Machine) -> Vec<String> {
 
 enum Location {
     Image(PathBuf),
-    Workload(WorkloadClient, u8),
+    Workload(WorkloadVolume),
+}
+
+struct WorkloadVolume {
+    client: WorkloadClient,
+    slot: u8,
+    /// If so, the primary serves the volume, and otherwise the daemon that has the newest copy.
+    is_running: bool,
+}
+
+/// Returns the workload's machine, and whether it has a primary.
+fn find_machine(client: &WorkloadClient) -> Result<(Machine, bool), Error> {
+    match client.spec() {
+        Err(error) if error.code == ErrorCode::WrongState => Ok((client.info()?.spec.machine, false)),
+        spec => Ok((spec?.machine, true)),
+    }
+}
+
+impl WorkloadVolume {
+    fn call(&self, request: VolumeRequest) -> Result<Response, Error> {
+        let Self { ref client, slot, is_running } = *self;
+        match is_running {
+            true => client.call(ReplicaRequest::Volume { slot, request }),
+            false => Ok(client.daemon()?.storage(&client.name, &StorageRequest::Volume { slot, request })?.0),
+        }
+    }
+
+    fn usage(&self) -> Result<VolumeUsage, Error> {
+        match self.call(VolumeRequest::Usage)? {
+            Response::Volume(usage) => Ok(usage),
+            other => Err(other.into_unexpected_error()),
+        }
+    }
+
+    /// Calls `read` with a copy of the image as of one instant, which lies below `directory` until then.
+    fn with_copy<T>(
+        &self,
+        directory: &Path,
+        (global, cancel): (&GlobalArgs, &Cancellation),
+        read: impl FnOnce(&Path) -> Result<T, VolumeError>,
+    ) -> Result<T> {
+        let (Self { client, slot, .. }, temporary) = (self, temporary_directory(directory)?);
+        let image = temporary.path().join(snapshot::disk_name(*slot));
+        if self.is_running {
+            global.require_local()?;
+            snapshot::copy_disks(client, temporary.path(), &global.snapshot_options(Some(&client.name))?, cancel)?;
+        } else {
+            download(client.daemon()?, (&client.name, &StorageRequest::ReadVolume { slot: *slot }), &image, cancel)?;
+        }
+        read(&image).map_err(|error| match error {
+            VolumeError::Damaged { cause, .. } => {
+                let error =
+                    Error::new(ErrorCode::DiskError, format!("cannot read a volume of {}: {cause}", client.name));
+                error.hint("`pollux volume cp --damaged` copies what is left").into()
+            }
+            error => error.into(),
+        })
+    }
 }
 
 /// A `VOLUME[:/PATH]` argument.
@@ -162,8 +282,8 @@ impl<'a> Source<'a> {
         if is_image(name) {
             return Ok(Self { text, location: Location::Image(name.into()), path: path.unwrap_or_default().into() });
         }
-        let workload = global.workload(name)?.with_timeout(None);
-        let machine = workload.spec()?.machine;
+        let client = global.workload(name)?.with_timeout(None);
+        let (machine, is_running) = find_machine(&client)?;
         let refusal =
             Error::new(ErrorCode::Unsupported, format!("cannot use a volume of {name}: it is a VM, which has disks"));
         ensure!(matches!(machine, Machine::Native(_)), refusal.hint("use `pollux cp` or `pollux snapshot create`"));
@@ -178,7 +298,7 @@ impl<'a> Source<'a> {
             let hint = choices.map_or("the workload has no volume".into(), |choices| format!("name {choices}"));
             Error::new(ErrorCode::NotFound, format!("cannot find a volume at {text}")).hint(hint)
         })?;
-        Ok(Self { text, location: Location::Workload(workload, slot), path })
+        Ok(Self { text, location: Location::Workload(WorkloadVolume { client, slot, is_running }), path })
     }
 
     fn not_found(&self, volume: &Volume) -> Error {
@@ -193,13 +313,7 @@ impl<'a> Source<'a> {
         let cancel = Cancellation::on_signals()?;
         let mut volume = match &self.location {
             Location::Image(image) => open(image)?,
-            Location::Workload(workload, slot) => {
-                global.require_local()?;
-                let options = global.snapshot_options(Some(&workload.name))?;
-                let temporary = tempfile::Builder::new().prefix(".pollux-").tempdir_in(directory)?;
-                snapshot::copy_disks(workload, temporary.path(), &options, &cancel)?;
-                open(&temporary.path().join(snapshot::disk_name(*slot)))?
-            }
+            Location::Workload(volume) => volume.with_copy(directory, (global, &cancel), open)?,
         };
         volume.is_cancelled = Box::new(move || cancel.check().is_err());
         let id = volume.tree.lookup(self.path.as_bytes()).ok_or_else(|| self.not_found(&volume))?;
@@ -213,12 +327,12 @@ impl<'a> Source<'a> {
                 let volume = Volume::open(image)?;
                 entries = volume.list(&self.path).ok_or_else(|| self.not_found(&volume))?;
             }
-            &Location::Workload(ref workload, slot) => loop {
+            Location::Workload(volume) => loop {
                 let request = VolumeRequest::List {
                     path: self.path.clone(),
                     after: entries.last().map(|last| last.name.clone()),
                 };
-                match workload.call(ReplicaRequest::Volume { slot, request })? {
+                match volume.call(request)? {
                     Response::Entries(next) if next.is_empty() => break,
                     Response::Entries(next) => entries.extend(next),
                     other => return Err(other.into_unexpected_error().into()),
@@ -260,13 +374,16 @@ impl<'a> Source<'a> {
         global.print_message(format_args!("wrote {}", output.display()))
     }
 
-    fn resize(&self, size: ByteSize, global: &GlobalArgs) -> Result<()> {
+    fn require_root(&self) -> Result<()> {
         ensure!(self.path.is_empty(), invalid_argument("the path lies inside the volume", "name the volume itself"));
+        Ok(())
+    }
+
+    fn resize(&self, size: ByteSize, global: &GlobalArgs) -> Result<()> {
+        self.require_root()?;
         match &self.location {
             Location::Image(image) => volume::resize(image, size.0)?,
-            &Location::Workload(ref workload, slot) => {
-                workload.call(ReplicaRequest::Volume { slot, request: VolumeRequest::Resize { capacity: size.0 } })?;
-            }
+            Location::Workload(volume) => _ = volume.call(VolumeRequest::Resize { capacity: size.0 })?,
         }
         global.print_message(format_args!("resized {} to {size}", self.text))
     }
@@ -277,7 +394,7 @@ impl<'a> Source<'a> {
 struct VolumeRow {
     workload: String,
     target: String,
-    /// `None` unless the workload runs.
+    /// `None` if the newest copy cannot be read.
     usage: Option<VolumeUsage>,
 }
 
@@ -285,9 +402,9 @@ fn list_volumes(global: &GlobalArgs) -> Result<()> {
     let mut rows = Vec::new();
     for info in super::workload::all(global)? {
         for (slot, target) in (0..).zip(mount_points(&info.spec.machine)) {
-            let response =
-                global.workload(&info.name)?.call(ReplicaRequest::Volume { slot, request: VolumeRequest::Usage });
-            let usage = if let Ok(Response::Volume(usage)) = response { Some(usage) } else { None };
+            let client = global.workload(&info.name)?;
+            let is_running = info.primary.is_some() || client.daemon().is_err();
+            let usage = WorkloadVolume { client, slot, is_running }.usage().ok();
             rows.push(VolumeRow { workload: info.name.clone(), target, usage });
         }
     }
@@ -299,18 +416,30 @@ fn list_volumes(global: &GlobalArgs) -> Result<()> {
     })
 }
 
-fn check_image(image: &Path, global: &GlobalArgs) -> Result<u8> {
-    let damaged = volume::find_damage(image)?;
+fn verify(text: &str, global: &GlobalArgs) -> Result<u8> {
+    let name = text.split_once(":/").map_or(text, |(name, _)| name);
+    if !is_image(name) && !matches!(find_machine(&global.workload(name)?)?, (Machine::Native(_), false)) {
+        ensure!(name == text, invalid_argument("replicas compare all their disks", "leave out the path"));
+        return compare_replicas(name, global);
+    }
+    let source = Source::parse(text, global)?;
+    source.require_root()?;
+    let damaged = match source.location {
+        Location::Image(image) => volume::find_damage(&image)?,
+        Location::Workload(volume) => {
+            volume.with_copy(&std::env::temp_dir(), (global, &Cancellation::on_signals()?), volume::find_damage)?
+        }
+    };
     let lines: Vec<_> =
         damaged.iter().map(|(file, offset)| format!("{file:?} is damaged, first at byte {offset}")).collect();
-    let text = if damaged.is_empty() { format!("{} is intact", image.display()) } else { lines.join("\n") };
+    let text = if damaged.is_empty() { format!("{text} is intact") } else { lines.join("\n") };
     let files: Vec<_> =
         damaged.iter().map(|(file, offset)| json!({ "file": file.to_string_lossy(), "offset": offset })).collect();
     global.print(&json!({ "damaged": files }), text)?;
     Ok(u8::from(!damaged.is_empty()))
 }
 
-fn verify(name: &str, global: &GlobalArgs) -> Result<u8> {
+fn compare_replicas(name: &str, global: &GlobalArgs) -> Result<u8> {
     // Reading large disks can take arbitrarily long.
     let disks = match global.workload(name)?.with_timeout(None).call(ReplicaRequest::VerifyDisks)? {
         Response::Disks(disks) => disks,

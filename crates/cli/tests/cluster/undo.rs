@@ -2,6 +2,7 @@
 
 use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{CounterClient, Signal, Switch, eventually, path_in, spawn, strings};
+use pollux_api::StorageRequest;
 use pollux_api::spec::MachineKind;
 use pollux_demo::cluster::LocalCluster;
 use pollux_vmm::history::recordings;
@@ -50,7 +51,7 @@ fn restore_after_two_failovers(kind: MachineKind) {
     let one_host = format!("{history}/{}", LocalCluster::host_name(first_hosts[1]).0);
     let error = cluster.run_expect_err(0, &[&restore[..], &[&one_host]].concat());
     assert!(error.message.contains("before the requested instant"), "{error}");
-    let result = cluster.run_json(0, &[&restore[..], &[&history]].concat());
+    let result = cluster.run_json(0, &[&restore[..7], &["--workload", "vm"]].concat());
     let reached = humantime::parse_rfc3339(result["time"].as_str().unwrap()).unwrap();
     assert!((instant - 2 * resolution..instant + Duration::from_micros(1)).contains(&reached), "{result} for {at}");
 
@@ -113,7 +114,7 @@ fn undo_dropped_table(Database { flags, port, connect, statements: [create, inse
     query(drop);
     cluster.run_ok(0, &["stop", "--force", "vm"]);
 
-    cluster.run_ok(0, &["snapshot", "restore", &restored, "--history", &history, "--at", &at]);
+    cluster.run_ok(0, &["snapshot", "restore", &restored, "--workload", "vm", "--at", &at]);
     let (switch, spec) = (Switch::start(restored.as_ref(), &[port]), format!("{restored}/spec.toml"));
     let _copy =
         spawn(restored.as_ref(), "copy", &[], &strings(&["run", &spec, "--net", &switch.net, "--console=none"]));
@@ -220,4 +221,52 @@ fn snapshots_are_pruned_and_a_gap_is_reported() {
     cluster.run_ok(0, &["apply", "--name", "vm", "--snapshot-interval", "1s", "--keep-snapshots", "1"]);
     let oldest = eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
     eventually("it is replaced", || (!oldest.exists() && scheduled_snapshots(&history).len() == 1).then_some(()));
+}
+
+#[test]
+fn history_comes_from_all_reachable_hosts_and_the_others_are_named() {
+    let cluster = Cluster::start(3);
+    let (dir, address) = cluster.prepare_workload(MachineKind::Riscv, "workload");
+    let [spec, history, restored] = ["vm.toml", "history", "restored"].map(|name| path_in(&dir, name));
+    cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--snapshot-interval=1h"]);
+    let mut client = ServiceClient::connect(MachineKind::Riscv, address);
+    let snapshot = eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
+    // The primary serves one copy at a time, so these wait for each other.
+    let copies = ["a", "b", "c"].map(|name| path_in(&dir, name));
+    std::thread::scope(|scope| {
+        copies.iter().for_each(|copy| _ = scope.spawn(|| cluster.run_ok(0, &["snapshot", "create", "vm", copy])));
+    });
+    let at = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    wait_for_recording(history.as_ref(), cluster.wait_for_primary_and_backup()[1], &mut client);
+    cluster.run_ok(0, &["stop", "--force", "vm"]);
+
+    let name = snapshot.file_name().unwrap().to_str().unwrap();
+    assert_eq!(cluster.run_json(2, &["snapshot", "ls", "--workload=vm"])["snapshot"], format!("host1:{name}"));
+    std::os::unix::fs::symlink(&spec, snapshot.join("link")).unwrap();
+    std::fs::write(snapshot.with_file_name("other"), "").unwrap();
+    for path in [spec, "other".into(), "../../vm.toml".into(), format!("{name}/../other"), format!("{name}/link")] {
+        let request = StorageRequest::ReadHistory { host: LocalCluster::host_name(0), path };
+        assert!(cluster.client(2).daemon().storage("vm", &request).is_err(), "{request:?}");
+    }
+
+    cluster.signal(0, Signal::KILL);
+    let listed = cluster.command(2).args(["snapshot", "ls", "--workload=vm"]).output().unwrap();
+    assert!(listed.status.success() && String::from_utf8_lossy(&listed.stderr).contains("host1"), "{listed:?}");
+    let restore = ["snapshot", "restore", &restored, "--workload=vm", "--at", &at, "--snapshot"];
+    assert!(cluster.run_expect_err(2, &restore[..6]).message.contains("host1"));
+    std::fs::remove_file(dir.join("a/disk0.img")).unwrap();
+    assert!(cluster.run_expect_err(2, &[&restore[..], &[&copies[0]]].concat()).message.contains("a/disk0.img"));
+    cluster.run_ok(2, &[&restore[..], &[snapshot.to_str().unwrap()]].concat());
+}
+
+#[test]
+fn status_has_the_cause_of_a_failed_scheduled_snapshot() {
+    let cluster = Cluster::start(2);
+    let (dir, _) = cluster.prepare_workload(MachineKind::Riscv, "workload");
+    let [spec, history] = ["vm.toml", "history"].map(|name| path_in(&dir, name));
+    cluster.run_ok(0, &["run", "-d", &spec, "--history-dir", &history, "--snapshot-interval=1s"]);
+    eventually("a snapshot is taken", || scheduled_snapshots(&history).pop());
+    std::fs::rename(&history, dir.join("moved")).unwrap();
+    let cause = eventually("a snapshot fails", || cluster.status(0).history.snapshot_error);
+    assert!(cause.starts_with("cannot "), "{cause}");
 }

@@ -1,9 +1,10 @@
-//! Damage to one replica's volume, and a resize while a host is away.
+//! Damage to one replica's volume, a resize while a host is away, and the volumes of a stopped workload.
 
 use crate::common::cluster::{Cluster, ServiceClient};
 use crate::common::{Signal, eventually, path_in};
 use crate::volumes::data::damage;
 use pollux_api::spec::MachineKind;
+use pollux_api::{ErrorCode, StorageRequest};
 
 #[test]
 fn damaged_block_ends_its_replica_and_is_repaired_from_the_other() {
@@ -65,4 +66,60 @@ fn backup_with_checkpoints_follows_a_resize() {
     cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL));
     service.check();
     cluster.run_ok(0, &["volume", "verify", "vm"]);
+}
+
+#[test]
+fn only_the_newest_copy_of_a_stopped_volume_is_read_and_replaced() {
+    let cluster = Cluster::start(2);
+    let mut service = cluster.run_workload(MachineKind::Native);
+    let run = |args: &str| cluster.run_ok(0, &Vec::from_iter(args.split(' ')));
+    let fail = |args: &str| cluster.run_expect_err(0, &Vec::from_iter(args.split(' ')));
+    let [archive, empty] = ["data.tar", "empty.img"].map(|name| path_in(cluster.directory(), name));
+    let replace = || cluster.client(0).daemon().storage("vm", &StorageRequest::ReplaceVolume { slot: 0 });
+    run("switchover vm");
+    service.check();
+    assert_eq!([fail("volume create -y vm:/data").code, replace().unwrap_err().code], [ErrorCode::WrongState; 2]);
+    run("stop --force vm");
+    run(&format!("volume export vm -o {archive}"));
+    assert!(fail("volume create vm:/data").message.contains("confirmation"));
+
+    // An upload replaces nothing if it is no volume, or if the workload has run meanwhile.
+    run(&format!("volume create {empty}"));
+    let uploads =
+        [(&archive, ErrorCode::DiskError), (&empty, ErrorCode::WrongState)].map(|it| (it, replace().unwrap().1));
+    run("start vm");
+    cluster.run_ok(0, &["exec", "vm", "/bin/sh", "-c", "echo mistake > /data/mistake"]);
+    run("stop vm");
+    for ((path, code), mut connection) in uploads {
+        pollux_api::send_file(&std::fs::File::open(path).unwrap(), connection.stream(), || Ok(())).unwrap();
+        assert_eq!(connection.receive().unwrap_err().code, code);
+    }
+    run("volume ls vm:/data/n");
+
+    cluster.signal(1, Signal::KILL);
+    for args in ["volume ls vm", "volume create -y vm:/data --size 16M"] {
+        assert!(fail(args).message.contains("host2"));
+    }
+    cluster.restart(1);
+    eventually("the host is up", || cluster.run(0, &["volume", "verify", "vm"]).ok());
+    // The new image is shorter than the one that the workload was created with.
+    run(&format!("volume import -y vm:/data {archive} --size 4M"));
+    [
+        "volume resize vm 6M",
+        "start vm",
+        "volume verify vm",
+        "volume resize vm 8M",
+        "switchover vm",
+        "restart --force vm",
+    ]
+    .into_iter()
+    .for_each(|args| _ = run(args));
+    service.check_restarted();
+    assert_eq!(fail("volume ls vm:/data/mistake").code, ErrorCode::NotFound);
+
+    run("rm --force vm");
+    let copy = eventually("the copy is reported", || cluster.client(1).daemon().copies("vm").ok()?.pop()?.set_aside);
+    assert!(fail(&format!("volume rm {copy}")).message.contains("confirmation"));
+    cluster.run_ok(1, &["volume", "rm", "--yes", copy.rsplit('/').next().unwrap()]);
+    assert!(!std::path::Path::new(&copy).exists());
 }

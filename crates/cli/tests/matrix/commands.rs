@@ -25,11 +25,10 @@ use Cell::{ChangesPair, KeepsPair, NeedsLinux, Refused};
 
 /// The commands that do not act on a running workload, and so need no row. A command group includes all its
 /// subcommands.
-const EXEMPT_COMMANDS: [&str; 28] = [
+const EXEMPT_COMMANDS: [&str; 26] = [
     "image",
-    "volume create",
-    "volume import",
     "volume rm",
+    // The row of the key `history.snapshot-interval` tests these two.
     "snapshot ls",
     "snapshot restore",
     "cluster init",
@@ -100,6 +99,15 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("apply", [ChangesPair(|s| restarts(s, "apply --name vm --memory 40M")); 2]),
     ("cluster recover", [ChangesPair(recover); 2]),
     ("stop", [KeepsPair(stop); 2]),
+    ("volume create", [Refused("volume create vm:/a"), KeepsPair(export_and_empty_volume)]),
+    // The next row checks the data.
+    (
+        "volume import",
+        [
+            Refused("volume import vm:/a b"),
+            KeepsPair(|s| _ = s.json(&format!("volume import -y vm:/data {}", s.path("data.tar")))),
+        ],
+    ),
     ("start", [ChangesPair(|s| restarts(s, "start vm")); 2]),
     ("restart", [ChangesPair(|s| restarts(s, "restart --timeout 1s vm")); 2]),
     ("rm", [KeepsPair(remove); 2]),
@@ -275,6 +283,13 @@ fn copies_volume(s: &mut TestWorkload<'_>, command: &str, bytes: u64) {
     std::fs::remove_file(s.dir.join("out")).expect("remove the copy");
     let before = s.hosts;
     assert_eq!(s.wait_and_check(), before);
+}
+
+fn export_and_empty_volume(s: &mut TestWorkload<'_>) {
+    s.json(&format!("volume export vm -o {}", s.path("data.tar")));
+    s.json("volume create --yes vm:/data");
+    assert_eq!(s.cluster.run_expect_err(s.hosts[2], &["volume", "ls", "vm:/data/n"]).code, ErrorCode::NotFound);
+    assert_eq!(s.json("volume ls")["usage"]["capacity"], 40 << 20);
 }
 
 fn resize_volume(s: &mut TestWorkload<'_>) {

@@ -285,6 +285,13 @@ fn scheduled_snapshot(s: &mut TestWorkload<'_>) {
         s.service.check();
         pollux_vmm::restore::spans::list(std::slice::from_ref(&directory), None).ok()?.pop()?.until_icount
     });
+    let span = eventually("the history continues the newest snapshot", || {
+        s.service.check();
+        Some(s.json("snapshot ls --workload vm")).filter(|span| span["until_icount"].is_u64())
+    });
+    let from = format!("--workload vm --snapshot {}", span["snapshot"].as_str().expect("the value is a path"));
+    let restored = s.json(&format!("snapshot restore {} {from} --at {}", s.path("restored"), span["until_icount"]));
+    assert_eq!(restored["icount"], span["until_icount"]);
 }
 
 fn checkpoints(s: &mut TestWorkload<'_>) {

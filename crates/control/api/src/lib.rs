@@ -17,6 +17,7 @@ pub mod server;
 mod snapshot_index;
 pub mod spec;
 mod status;
+mod storage;
 mod units;
 mod volume;
 pub mod wire;
@@ -38,5 +39,6 @@ pub use request::{
 pub use snapshot_index::SnapshotIndex;
 pub use spec::Spec;
 pub use status::*;
+pub use storage::{HistoryListing, RecordingInfo, StorageRequest, receive_file, send_file};
 pub use units::{ByteSize, Interval};
 pub use volume::{VolumeEntry, VolumeRequest, VolumeUsage};

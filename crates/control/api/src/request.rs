@@ -32,6 +32,8 @@ pub enum Request {
     Membership,
     /// Between hosts only. Returns [`Response::File`] for a boot file, or for the output of a run.
     File { name: String, file: String },
+    /// Between hosts only, for the receiver's files of the workload `name`.
+    Storage { name: String, request: crate::StorageRequest },
     /// Returns [`Response::Switch`].
     SwitchStatus,
     /// To a host's gateway, or between hosts. Returns [`Response::Gateway`].
@@ -218,6 +220,15 @@ pub enum Response {
     File {
         bytes: u64,
     },
+    /// The payload is a part of a file, from byte `offset` on.
+    Chunk {
+        offset: u64,
+    },
+    /// All chunks of a file of this length have been sent.
+    EndOfFile {
+        bytes: u64,
+    },
+    History(crate::HistoryListing),
     Switch(SwitchStatus),
     Gateway(GatewayStatus),
     Status(Box<ReplicaStatus>),

@@ -20,7 +20,12 @@ impl SnapshotIndex {
     /// Parses the JSON form.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let index: Self = serde_json::from_slice(bytes).map_err(|error| format!("the index is damaged: {error}"))?;
-        let is_valid = index.time_ms < TIME_LIMIT_MS && pollux_arbiter::validate_name(&index.workload).is_ok();
-        if is_valid { Ok(index) } else { Err("the index is damaged: invalid name or time".into()) }
+        if index.is_valid() { Ok(index) } else { Err("the index is damaged: invalid name or time".into()) }
+    }
+
+    /// Whether the name and the time can be printed.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.time_ms < TIME_LIMIT_MS && pollux_arbiter::validate_name(&self.workload).is_ok()
     }
 }

@@ -115,6 +115,25 @@ impl ClusterView {
         if down.is_empty() { Ok(()) } else { Err(StartBlock::HostsDown(down)) }
     }
 
+    /// Returns the host whose copy the next start of `workload` would use. `claim` is its newest claim. Fails with the
+    /// reason if the workload runs, or could not start there now.
+    pub fn idle_disk_host<'a>(
+        &'a self,
+        workload: &'a WorkloadState,
+        claim: &ClaimState,
+    ) -> Result<&'a HostName, String> {
+        let host = self.disk_host(workload);
+        if !self.is_alive(host) {
+            return Err(format!("{host} has the newest copy, and is down"));
+        }
+        if self.primary_host(&workload.name).is_some() || claim.host.as_ref().is_some_and(|holder| holder != host) {
+            return Err("it runs, or a backup is taking over".into());
+        }
+        self.check_start(workload, claim)
+            .map(|()| host)
+            .map_err(|_| format!("the copy on {host} may not be the newest"))
+    }
+
     /// Returns the recovery that is needed after a restore of the store, after an interrupted takeover, or to start a
     /// workload without data whose host is down, if it is certain to lose nothing.
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {

@@ -1,7 +1,7 @@
 //! The files in a workload's directory: its disks and their labels, its boot files, and the output of earlier runs.
 //!
 //! Invariant: disks are deleted only at an operator's request. In every other case they are *set aside*: moved to a
-//! directory of their own, which Pollux never changes.
+//! directory of their own, which only `pollux volume rm` deletes.
 
 use crate::config::HostDir;
 use crate::process::ReplicaProcess;
@@ -210,7 +210,11 @@ impl HostDir {
     /// Returns the unused path `set-aside/NAME@TIME`.
     fn new_set_aside_path(&self, name: &WorkloadName) -> io::Result<PathBuf> {
         DirBuilder::new().recursive(true).mode(0o700).create(self.path().join("set-aside"))?;
-        Ok(self.path().join(format!("set-aside/{name}@{}", records::now_ms())))
+        Ok(self.set_aside_path(name, records::now_ms()))
+    }
+
+    pub(crate) fn set_aside_path(&self, name: &WorkloadName, time_ms: u64) -> PathBuf {
+        self.path().join(format!("set-aside/{name}@{time_ms}"))
     }
 
     /// The newest copies that were set aside.

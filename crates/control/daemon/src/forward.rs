@@ -25,6 +25,22 @@ pub(crate) trait Duplex: Sync {
     fn close(&self);
 }
 
+impl Read for &dyn Duplex {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.receive(buffer)
+    }
+}
+
+impl Write for &dyn Duplex {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.transmit(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Duplex for UnixStream {
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
         (&*self).read(buffer)
@@ -67,15 +83,17 @@ pub(crate) enum Destination {
     Replica(Side, ReplicaRequest),
     /// The saved output of the N-th last run that has ended, counted from 1.
     EarlierRun(usize),
+    Storage(pollux_api::StorageRequest),
 }
 
 impl<S: Store> Handler<S> {
     /// Returns a socket on which a new thread serves a session. A failure arrives as its first response.
     pub(crate) fn spawn_forward(&self, name: String, destination: Destination) -> io::Result<UnixStream> {
-        let ((caller, client), handler) = (UnixStream::pair()?, self.clone());
+        let ((caller, client), mut handler) = (UnixStream::pair()?, self.clone());
         std::thread::Builder::new().name("forward".into()).spawn(move || {
             let result = match destination {
                 Destination::Replica(side, request) => handler.forward(&name, side, request, &client),
+                Destination::Storage(request) => handler.forward_storage(&name, request, &client),
                 Destination::EarlierRun(back) => handler
                     .shared
                     .wait_fresh()
@@ -207,7 +225,7 @@ pub(crate) fn to_local(
 }
 
 /// Relays `client` to the daemon of `host`.
-fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
+pub(crate) fn to_host(dir: &HostDir, host: &Host, request: &Request, client: &dyn Duplex) -> Result<(), Error> {
     remote::send(dir, &host.address, request)
         .and_then(|daemon| relay(client, &daemon))
         .map_err(|error| Error::new(ErrorCode::Unreachable, format!("cannot reach host {}: {error}", host.name)))

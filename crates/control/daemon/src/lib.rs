@@ -43,6 +43,7 @@ mod replica_id;
 mod report;
 mod state;
 mod steps;
+mod storage;
 mod tokens;
 mod upload;
 mod watch;

@@ -1,5 +1,5 @@
 //! The requests that a daemon serves to other hosts: the cluster configuration for a new host, boot files and logs, and requests
-//! to this host's replicas.
+//! for this host's replicas and stored files.
 //!
 //! Invariant: only a peer that authenticates as a host gets a response.
 
@@ -65,7 +65,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
         ))),
         Request::File { name, file } => {
             let record = records::get(store, key, name)?;
-            // Disks are not served. They change, and only a backup's initial sync copies them consistently.
+            // Disks change, so this request does not serve them.
             let replica = dir.replica(&record.state.name);
             if record.shared_files().iter().all(|(shared, _)| shared.as_os_str() != &**file)
                 || !replica.belongs_to(record.id)
@@ -80,6 +80,7 @@ fn handle(request: &Request, stream: &Stream, handler: &mut Handler<impl Store>)
                 .and_then(|_| (&mut &*stream).flush());
             Ok(None)
         }
+        Request::Storage { name, request } => handler.serve_storage(name, request, stream).map(|()| None),
         Request::GatewayStatus => Ok(Some(Response::Gateway(crate::network::gateway_status(dir)?))),
         Request::Replica { name, .. } => forward::to_local(dir, &records::name(name)?, request, stream).map(|()| None),
         _ => Err(Error::new(ErrorCode::InvalidRequest, "this request is allowed only from the local host")),

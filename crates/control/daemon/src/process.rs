@@ -100,10 +100,15 @@ impl ReplicaProcess {
         }
     }
 
+    /// Keeps a process from starting until the file is closed. Returns `None` if one runs.
+    pub(crate) fn prevent_start(&self) -> io::Result<Option<File>> {
+        // A shared lock, so that concurrent callers do not mistake each other for the process.
+        self.try_lock(FlockOperation::NonBlockingLockShared)
+    }
+
     /// Whether it is proven that no process of this workload runs here.
     pub(crate) fn is_dead(&self) -> bool {
-        // A shared lock, so that concurrent callers do not mistake each other for the process.
-        let is_free = || self.try_lock(FlockOperation::NonBlockingLockShared).is_ok_and(|lock| lock.is_some());
+        let is_free = || self.prevent_start().is_ok_and(|lock| lock.is_some());
         !self.directory.join("lock").try_exists().unwrap_or(true) || is_free()
     }
 

@@ -114,6 +114,8 @@ impl<S: Store> Daemon<S> {
             let started_at = Instant::now();
             let runners = pollux_native::runner::RunnerStore::get().list();
             wakeup.must_read_store |= std::mem::replace(&mut self.facts.runners, runners) != self.facts.runners;
+            // `pollux volume rm` may have deleted one.
+            self.facts.set_aside.retain(|copy| std::path::Path::new(&copy.directory).exists());
             if wakeup.must_read_store || !wakeup.replicas.is_empty() {
                 changed_at = started_at;
             }

@@ -57,7 +57,7 @@ pub(crate) fn execute(
 }
 
 impl<S: Store> Handler<S> {
-    fn current_claim(&mut self, workload: &WorkloadState) -> Result<ClaimState, Error> {
+    pub(crate) fn current_claim(&mut self, workload: &WorkloadState) -> Result<ClaimState, Error> {
         let latest = self.store.latest_claim(&workload.name.0).map_err(store_unavailable)?;
         Ok(replica_id::claim_state(latest.as_ref(), workload))
     }

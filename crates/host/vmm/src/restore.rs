@@ -15,6 +15,7 @@
 //! that at the start of each further recording. Icounts alone do not show that: they start at zero with each run, and a
 //! failed primary's recording can end with inputs that its backup never received.
 
+pub mod cluster;
 mod recordings;
 pub mod spans;
 
@@ -150,7 +151,7 @@ fn copy_disks(options: &RestoreOptions) -> Result<BTreeMap<SlotId, (PathBuf, Dis
     for slot in 0..=SlotId::MAX {
         let name = snapshot::disk_name(slot);
         let (from, to) = (options.snapshot.join(&name), options.directory.join(&name));
-        if from.exists() {
+        if from.exists() || checksums.lines().any(|line| line.ends_with(&name)) {
             pollux_image::copy_disk_image(&from, &to)
                 .with_context(|| format!("cannot copy the disk {} to {}", from.display(), to.display()))?;
             let checksum = snapshot::checksum(&to)?;
@@ -211,9 +212,11 @@ impl Restorer<'_> {
         // A workload with a virtual clock logs no times.
         let time = if ns == 0 { "without wall-clock times".into() } else { format!("at @{:.2}", ns as f64 / 1e9) };
         let has_later = self.recordings.iter().any(|recording| recording.start > end && recording.end.1 >= ns);
+        let is_icount = matches!(self.options.at, RestorePoint::Icount(_));
+        let syntax = if is_icount { " (a number without @ is an icount)" } else { "" };
         anyhow!(
             "the history {} before the requested instant, at icount {end} and {time}{damage}\n\
-             hint: choose an earlier instant, or give --history for each host that has run a replica",
+             hint: choose an earlier instant{syntax}, or give --history for each host that has run a replica",
             if has_later { "has a gap" } else { "ends" }
         )
     }

@@ -11,7 +11,7 @@ use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
 use anyhow::{Context, Result, bail, ensure};
 use pollux_api::spec::{Disk, DiskMode, Machine, Native, Net, Protection, Riscv, Volume};
-use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, SnapshotIndex, Spec, WorkloadClient};
+use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, ReplicaStatus, SnapshotIndex, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
 use pollux_io::outfile::{self, Content};
@@ -202,8 +202,8 @@ fn receive(
         };
         Ok(pairing::authenticate(link, reader, BackupRequirements::default(), accept_any_claim)?)
     })?;
-    let generation = workload.status()?.generation;
-    workload.call(ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth })?;
+    let request = ReplicaRequest::Snapshot { address, secret: secret.0, bandwidth: options.bandwidth };
+    let generation = start_copy(workload, &request, cancel)?;
     let _watchdog = cancel_on_new_generation(workload.clone(), generation, cancel)?;
     let started = Instant::now();
     let AuthenticatedPeer { mut session, .. } = loop {
@@ -223,6 +223,27 @@ fn receive(
     // This refusal is the expected end of the handshake.
     let _ = session.ready(&mut machine, Err(SNAPSHOT_RECEIVED.into()), stop);
     Ok(machine)
+}
+
+/// Sends `request`, and returns the generation before it. The primary serves one copy at a time, so this waits for other
+/// snapshots: the caller cannot know when a scheduled one runs.
+fn start_copy(workload: &WorkloadClient, request: &ReplicaRequest, cancel: &Cancellation) -> Result<u64> {
+    let is_busy = |status: &ReplicaStatus| status.join.as_ref().is_some_and(|join| join.for_snapshot);
+    let mut has_logged = false;
+    loop {
+        let status = workload.status()?;
+        if !is_busy(&status) {
+            match workload.call(request.clone()) {
+                Err(error) if error.code == ErrorCode::WrongState && is_busy(&workload.status()?) => {}
+                result => return Ok(result.map(|_| status.generation)?),
+            }
+        }
+        if !std::mem::replace(&mut has_logged, true) {
+            tracing::info!("waiting for another snapshot of {}", workload.name);
+        }
+        cancel.check()?;
+        std::thread::sleep(5 * POLL_INTERVAL);
+    }
 }
 
 /// Cancels the copy if the generation (failover number) changes: the primary then needs a new backup, and this copy can

@@ -15,7 +15,7 @@ use crate::management::{
 use crate::request::{ReplicaRequest, Response, Side, Task};
 use crate::status::{Check, CopyInfo, LoggedEvent, WorkloadInfo};
 use crate::units::Interval;
-use crate::{Endpoint, paths};
+use crate::{Endpoint, StorageRequest, paths};
 use http::{Body, Transport};
 use pollux_cluster::HostName;
 use serde::Serialize;
@@ -195,6 +195,11 @@ impl DaemonClient {
             _ => self.transport.upgrade(("POST", &path("/session")), json_body(request)?, self.timeout)?,
         };
         Ok((response, Some(connection)))
+    }
+
+    /// Starts a session for the files that the hosts keep for a workload, and returns the first response.
+    pub fn storage(&self, name: &str, request: &StorageRequest) -> Result<(Response, Connection), Error> {
+        self.transport.upgrade(("POST", &workload_path(name, "/storage/session")), json_body(request)?, self.timeout)
     }
 
     fn open_logs(&self, name: &str, query: std::fmt::Arguments<'_>) -> Result<(Response, Connection), Error> {

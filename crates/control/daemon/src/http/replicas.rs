@@ -16,7 +16,8 @@ use futures_util::StreamExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use pollux_api::{
-    Error, ErrorCode, ReplicaRequest, ReplicaStatus, Response, SESSION_PROTOCOL, Side, UnsupportedSyscall,
+    Error, ErrorCode, ReplicaRequest, ReplicaStatus, Response, SESSION_PROTOCOL, Side, StorageRequest,
+    UnsupportedSyscall,
 };
 use serde::Deserialize;
 use std::net::Shutdown;
@@ -28,7 +29,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 pub(super) fn routes() -> OpenApiRouter<App> {
-    let routes = [routes!(get_replica), routes!(list_unsupported), routes!(open_session), routes!(get_logs)];
+    let routes = [
+        routes!(get_replica),
+        routes!(list_unsupported),
+        routes!(open_session),
+        routes!(open_storage),
+        routes!(get_logs),
+    ];
     routes.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::routes)
 }
 
@@ -56,6 +63,11 @@ async fn list_unsupported(
 fn take_upgrade(head: &mut Parts) -> Option<OnUpgrade> {
     head.headers.get(header::UPGRADE).filter(|protocol| *protocol == SESSION_PROTOCOL)?;
     head.extensions.remove()
+}
+
+fn require_upgrade(head: &mut Parts) -> Result<OnUpgrade, Error> {
+    let message = format!("cannot open a session: the request has no header `Upgrade: {SESSION_PROTOCOL}`");
+    take_upgrade(head).ok_or_else(|| Error::new(ErrorCode::Unsupported, message))
 }
 
 /// Accepts the upgrade, and then relays between the client and `destination`.
@@ -95,8 +107,7 @@ async fn open_session(
     mut head: Parts,
     Json(request): Json<ReplicaRequest>,
 ) -> Result<impl IntoResponse, ApiError> {
-    let message = format!("cannot open a session: the request has no header `Upgrade: {SESSION_PROTOCOL}`");
-    let upgrade = take_upgrade(&mut head).ok_or_else(|| Error::new(ErrorCode::Unsupported, message))?;
+    let upgrade = require_upgrade(&mut head)?;
     let detail = match &request {
         // An observer sends these every second.
         ReplicaRequest::Status
@@ -104,12 +115,34 @@ async fn open_session(
         | ReplicaRequest::Findings { .. }
         | ReplicaRequest::Inspect
         | ReplicaRequest::Observe { .. } => Detail::Unchanged,
-        // Only the name of the variant, because the arguments of a program may be secret.
-        other => Detail::Subject(
-            format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect::<String>().to_lowercase(),
-        ),
+        other => variant_name(other),
     };
     Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Replica(side, request))))
+}
+
+/// Read or change the files that the hosts keep for a workload: its history, and its volumes while it does not run.
+///
+/// The connection becomes a session, as with a replica.
+#[utoipa::path(post, path = "/v1/workloads/{name}/storage/session", tag = "replicas", request_body = StorageRequest, responses((status = 101, description = "The session has started.")))]
+async fn open_storage(
+    State(app): State<App>,
+    Path(name): Path<String>,
+    mut head: Parts,
+    Json(request): Json<StorageRequest>,
+) -> Result<impl IntoResponse, ApiError> {
+    let upgrade = require_upgrade(&mut head)?;
+    let detail = match request {
+        StorageRequest::Volume { .. } | StorageRequest::ListHistory { .. } if !request.is_write() => Detail::Unchanged,
+        _ => variant_name(&request),
+    };
+    Ok((Extension(detail), start_session(app, (upgrade, head), name, Destination::Storage(request))))
+}
+
+/// Leaves out the fields, because the arguments of a program may be secret.
+fn variant_name(request: &impl std::fmt::Debug) -> Detail {
+    Detail::Subject(
+        format!("{request:?}").chars().take_while(char::is_ascii_alphabetic).collect::<String>().to_lowercase(),
+    )
 }
 
 #[derive(Deserialize, IntoParams)]

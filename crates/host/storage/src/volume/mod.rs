@@ -27,6 +27,8 @@ use std::path::{Path, PathBuf};
 
 /// How often a log is read while a workload keeps changing it.
 const READ_ATTEMPTS: usize = 50;
+/// Keeps a response below the size limit of a message, even if JSON escapes every character.
+const MAX_LISTED_BYTES: usize = 2 << 20;
 
 /// A failure to create, read or change a volume.
 #[derive(Debug, thiserror::Error)]
@@ -192,6 +194,19 @@ impl Volume {
         })
     }
 
+    /// Like [`Volume::list`], for as many entries after the name `after` as fit into one message.
+    #[must_use]
+    pub fn list_part(&self, path: &str, after: Option<&String>) -> Option<Vec<VolumeEntry>> {
+        let (mut entries, mut bytes) = (self.list(path)?, 0);
+        entries.retain(|entry| Some(&entry.name) > after);
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        entries.retain(|entry| {
+            bytes += 32 + entry.name.len() + entry.target.as_ref().map_or(0, String::len);
+            bytes <= MAX_LISTED_BYTES
+        });
+        Some(entries)
+    }
+
     /// Returns the data of an extent, and whether it is intact.
     fn read(&self, extent: Extent) -> Result<(Vec<u8>, bool)> {
         if (self.is_cancelled)() {
@@ -269,6 +284,13 @@ pub fn resize(path: &Path, capacity: u64) -> Result<()> {
         return Err(VolumeError::Full(ByteSize(capacity)));
     }
     run_job(&mut writer, perform).map_err(file_error(path))
+}
+
+/// Renames the synced image `new` over an image that no workload uses. The label stays.
+pub fn replace(path: &Path, new: &Path) -> Result<()> {
+    let _lock = lock(path, false)?;
+    crate::dirty_map::remove(path);
+    std::fs::rename(new, path).and_then(|()| pollux_fs::sync_parent(path)).map_err(file_error(path))
 }
 
 /// Removes an image that no workload uses, with its label and dirty map. Refuses any other kind of file.

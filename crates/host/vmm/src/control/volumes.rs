@@ -12,8 +12,6 @@ use std::time::{Duration, Instant};
 /// How long a resize may take, and how often the image is checked.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Keeps a response below the size limit of a message, even if JSON escapes every character.
-const MAX_LISTED_BYTES: usize = 2 << 20;
 
 fn disk_error(error: VolumeError) -> Error {
     Error { code: ErrorCode::DiskError, ..Error::from_chain(&error) }
@@ -28,13 +26,7 @@ impl RequestHandler {
         let capacity = match request {
             VolumeRequest::Usage => return Ok(Response::Volume(open()?.usage())),
             VolumeRequest::List { path, after } => {
-                let (mut entries, mut bytes) = (open()?.list(&path).ok_or_else(|| missing("no such file"))?, 0);
-                entries.retain(|entry| Some(&entry.name) > after.as_ref());
-                entries.sort_by(|a, b| a.name.cmp(&b.name));
-                entries.retain(|entry| {
-                    bytes += 32 + entry.name.len() + entry.target.as_ref().map_or(0, String::len);
-                    bytes <= MAX_LISTED_BYTES
-                });
+                let entries = open()?.list_part(&path, after.as_ref()).ok_or_else(|| missing("no such file"))?;
                 return Ok(Response::Entries(entries));
             }
             VolumeRequest::Resize { capacity } => capacity,

@@ -77,7 +77,8 @@ impl Schedule {
         command.env_remove("POLLUX_TRUST").envs(self.trust.iter().map(|directory| ("POLLUX_TRUST", directory)));
         let output = command.output().map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&output.stderr);
-        let cause = text.lines().rev().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned);
+        let cause =
+            text.lines().rev().find_map(|line| Some(line.strip_prefix("error[")?.split_once("]: ")?.1.to_owned()));
         if output.status.success() { Ok(()) } else { Err(cause.unwrap_or_else(|| output.status.to_string())) }
     }
 

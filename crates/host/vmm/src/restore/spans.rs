@@ -3,13 +3,12 @@
 //! This compares runs and icounts, and replays nothing. A restore also compares states, so it may end earlier.
 
 use super::RestorePoint;
-use super::recordings::{self, Recording};
+use super::recordings;
 use crate::snapshot::INDEX_FILE;
 use anyhow::{Context, Result};
-use pollux_api::SnapshotIndex;
-use pollux_types::Icount;
+use pollux_api::{HistoryListing, RecordingInfo, SnapshotIndex};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A snapshot, and the instants that can be restored from it.
 #[derive(Clone, Debug, serde::Serialize)]
@@ -25,53 +24,83 @@ pub struct Span {
     pub ends_at_gap: bool,
 }
 
-/// Returns the snapshots in `directories`, oldest first.
-fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(PathBuf, SnapshotIndex)>> {
+pub(super) fn read_index(snapshot: &Path) -> Result<SnapshotIndex> {
+    let bytes = pollux_io::files::read_file(&snapshot.join(INDEX_FILE), "snapshot index", 4096)?;
+    SnapshotIndex::decode(&bytes).map_err(anyhow::Error::msg)
+}
+
+/// Returns the snapshots in `directories` and up to two levels below. Logs a warning for a damaged index.
+pub fn snapshots(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<(PathBuf, SnapshotIndex)>> {
     let mut found = Vec::new();
     for directory in recordings::paths(directories)?.into_iter().filter(|path| path.join(INDEX_FILE).exists()) {
         let path = directory.join(INDEX_FILE);
-        let bytes = pollux_io::files::read_file(&path, "snapshot index", 4096);
-        match bytes.and_then(|bytes| SnapshotIndex::decode(&bytes).map_err(anyhow::Error::msg)) {
+        match read_index(&directory) {
             Ok(index) if name.is_some_and(|name| name != index.workload) => {}
             Ok(index) => found.push((directory, index)),
             Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
         }
     }
-    found.sort_by_key(|(_, index)| index.time_ms);
     Ok(found)
 }
 
-fn span(snapshot: PathBuf, index: SnapshotIndex, recordings: &[Recording]) -> Span {
-    let (mut end, run) = (None::<(Icount, u64)>, recordings.iter().filter(|recording| recording.run == index.run));
-    let reached = |end: Option<(Icount, u64)>| end.map_or(Icount(index.icount), |end| end.0);
+fn span(snapshot: PathBuf, index: SnapshotIndex, recordings: &[RecordingInfo]) -> Span {
+    let (mut end, run) = (None::<(u64, u64)>, recordings.iter().filter(|recording| recording.run == index.run));
+    let reached = |end: Option<(u64, u64)>| end.map_or(index.icount, |end| end.0);
     while let Some(next) = run.clone().find(|it| (it.start..=it.end.0).contains(&reached(end)) && Some(it.end) > end) {
         end = Some(next.end);
     }
     let ends_at_gap = run.clone().any(|recording| recording.start > reached(end) && recording.end.0 >= recording.start);
     let until_ms = end.map(|end| end.1 / 1_000_000).filter(|&ms| ms > 0);
-    Span { snapshot, until_icount: end.map(|end| end.0.0), until_ms, ends_at_gap, index }
+    Span { snapshot, until_icount: end.map(|end| end.0), until_ms, ends_at_gap, index }
+}
+
+fn read_recordings(directories: &[PathBuf], workload: &str) -> Result<Vec<RecordingInfo>> {
+    let found = recordings::find(directories, Some(workload))?.into_iter();
+    Ok(Vec::from_iter(found.map(|recordings::Recording { path, run, start, end, damage, .. }| RecordingInfo {
+        path,
+        run,
+        start: start.0,
+        end: (end.0.0, end.1),
+        damage,
+    })))
+}
+
+pub(super) fn read(directories: &[PathBuf], workload: &str) -> Result<HistoryListing> {
+    Ok(HistoryListing {
+        snapshots: snapshots(directories, Some(workload))?,
+        recordings: read_recordings(directories, workload)?,
+    })
+}
+
+/// Returns the span of each snapshot, oldest first. Logs a warning for each damaged recording.
+#[must_use]
+pub fn of(HistoryListing { mut snapshots, recordings }: HistoryListing) -> Vec<Span> {
+    recordings.iter().filter_map(|recording| recording.damage.as_ref()).for_each(|cause| tracing::warn!("{cause}"));
+    snapshots.sort_by_key(|(_, index)| index.time_ms);
+    snapshots.into_iter().map(|(path, index)| span(path, index, &recordings)).collect()
 }
 
 /// Lists the snapshots in `directories` and up to two levels below, by workload and age. Reads all recordings.
 pub fn list(directories: &[PathBuf], name: Option<&str>) -> Result<Vec<Span>> {
     let (snapshots, mut spans) = (snapshots(directories, name)?, Vec::new());
     for workload in BTreeSet::from_iter(snapshots.iter().map(|(_, index)| &index.workload)) {
-        let recordings = recordings::find(directories, Some(workload))?;
-        recordings.iter().filter_map(|recording| recording.damage.as_ref()).for_each(|cause| tracing::warn!("{cause}"));
         let own = snapshots.iter().filter(|(_, index)| index.workload == *workload).cloned();
-        spans.extend(own.map(|(path, index)| span(path, index, &recordings)));
+        spans.extend(of(HistoryListing {
+            snapshots: own.collect(),
+            recordings: read_recordings(directories, workload)?,
+        }));
     }
     Ok(spans)
 }
 
-/// Returns the latest snapshot in `directories` from before `at`.
-pub fn latest_snapshot(directories: &[PathBuf], name: Option<&str>, at: RestorePoint) -> Result<PathBuf> {
+/// Returns the latest of `snapshots` from before `at`.
+pub fn latest_snapshot(snapshots: &[(PathBuf, SnapshotIndex)], at: RestorePoint) -> Result<PathBuf> {
     let is_earlier = |index: &SnapshotIndex| match at {
         RestorePoint::Icount(at) => index.icount <= at.0,
         RestorePoint::Clock(ns) => index.time_ms <= ns / 1_000_000,
     };
-    let found = snapshots(directories, name)?.into_iter().rfind(|(_, index)| is_earlier(index));
+    let found = snapshots.iter().filter(|(_, index)| is_earlier(index)).max_by_key(|(_, index)| index.time_ms);
     found
-        .map(|(path, _)| path)
+        .map(|(path, _)| path.clone())
         .context("the history has no snapshot from before the instant\nhint: name one with --snapshot")
 }

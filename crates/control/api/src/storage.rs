@@ -1,0 +1,98 @@
+//! Requests for the files that a host keeps for a workload, which its daemon serves without a replica.
+//!
+//! A file travels in a session as [`Response::Chunk`]s and one [`Response::EndOfFile`], in either direction. Its holes
+//! are not sent.
+
+use crate::{Error, Response, SnapshotIndex, VolumeRequest, wire};
+use pollux_cluster::HostName;
+use rustix::fs::{SeekFrom, seek};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// A request for a workload's files. Without a `host`, it goes to the host with the newest disks, and fails while the
+/// workload runs. `slot` is the index of a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub enum StorageRequest {
+    /// Reads or resizes a volume, as a replica does.
+    Volume { slot: u8, request: VolumeRequest },
+    /// Returns [`Response::Attached`], and then the volume's image.
+    ReadVolume { slot: u8 },
+    /// Returns [`Response::Attached`], receives an image, and returns [`Response::Ok`] once it has replaced the old one.
+    ReplaceVolume { slot: u8 },
+    /// Deletes the disks in `set-aside/NAME@TIME`. Returns [`Response::Ok`].
+    RemoveSetAside { host: HostName, time_ms: u64 },
+    /// Returns [`Response::History`], with paths relative to the host's history directory.
+    ListHistory { host: HostName },
+    /// Returns [`Response::Attached`], and then a recording or a file of a snapshot.
+    ReadHistory { host: HostName, path: String },
+}
+
+impl StorageRequest {
+    /// Whether the request changes a file.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(
+            self,
+            Self::Volume { request: VolumeRequest::Resize { .. }, .. }
+                | Self::ReplaceVolume { .. }
+                | Self::RemoveSetAside { .. }
+        )
+    }
+}
+
+/// The snapshots and recordings of one workload, in any order.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct HistoryListing {
+    pub snapshots: Vec<(PathBuf, SnapshotIndex)>,
+    pub recordings: Vec<RecordingInfo>,
+}
+
+/// The part of a run that a recording covers.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecordingInfo {
+    pub path: PathBuf,
+    /// As in [`SnapshotIndex`].
+    pub run: u64,
+    /// The first icount.
+    pub start: u64,
+    /// The icount of the last intact record, and the last wall-clock time before that, in nanoseconds since 1970.
+    pub end: (u64, u64),
+    /// Why it cannot be read beyond that.
+    pub damage: Option<String>,
+}
+
+/// Sends `file` up to its present length. `check` runs after each read, and its error leaves the transfer incomplete.
+pub fn send_file(file: &File, mut to: impl Write, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    let (bytes, mut position) = (file.metadata()?.len(), 0);
+    while position < bytes {
+        let start = match seek(file, SeekFrom::Data(position)) {
+            Err(rustix::io::Errno::NXIO) => break,
+            start => start?,
+        };
+        position = seek(file, SeekFrom::Hole(start))?.min(bytes);
+        for offset in (start..position).step_by(CHUNK_BYTES as usize) {
+            let mut chunk = vec![0; CHUNK_BYTES.min(position - offset) as usize];
+            file.read_exact_at(&mut chunk, offset).and_then(|()| check())?;
+            wire::send(&mut to, &Response::Chunk { offset }, &chunk)?;
+        }
+    }
+    check().and_then(|()| wire::send(to, &Response::EndOfFile { bytes }, &[]))
+}
+
+/// Fills the empty `file` from the messages that `next` returns. Fails unless the transfer is complete.
+pub fn receive_file(file: &File, mut next: impl FnMut() -> Result<(Response, Vec<u8>), Error>) -> Result<(), Error> {
+    let write_error = |error: io::Error| Error::from_chain(&error);
+    loop {
+        match next()? {
+            (Response::Chunk { offset }, chunk) => file.write_all_at(&chunk, offset).map_err(write_error)?,
+            (Response::EndOfFile { bytes }, _) => return file.set_len(bytes).map_err(write_error),
+            (other, _) => return Err(other.into_unexpected_error()),
+        }
+    }
+}
