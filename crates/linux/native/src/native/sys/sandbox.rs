@@ -179,12 +179,8 @@ fn exit_with_host_process() -> io::Result<()> {
     };
     // Signals must go to the guest thread, so the new thread starts with all of them blocked.
     //
-    // SAFETY: both sets outlive the calls.
-    let old_mask = unsafe {
-        let mut old_mask: libc::sigset_t = std::mem::zeroed();
-        check_result(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, &raw mut old_mask))?;
-        old_mask
-    };
+    // SAFETY: the set outlives the call.
+    unsafe { check_result(libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()))? };
     // The start of a thread needs syscalls that the filters refuse.
     static STARTED: std::sync::Barrier = std::sync::Barrier::new(2);
     let watch = || {
@@ -198,8 +194,10 @@ fn exit_with_host_process() -> io::Result<()> {
         }
     };
     let spawned = std::thread::Builder::new().name("host-watch".into()).stack_size(64 << 10).spawn(watch);
+    // The inherited mask is not restored, because a blocked `SIGSYS` would kill this process.
+    //
     // SAFETY: as above.
-    unsafe { check_result(libc::pthread_sigmask(libc::SIG_SETMASK, &raw const old_mask, std::ptr::null_mut()))? };
+    unsafe { check_result(libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const set, std::ptr::null_mut()))? };
     spawned.map(|_| _ = STARTED.wait())
 }
 
