@@ -1,5 +1,5 @@
-/* Tests the API of orbit.h in a guest: `check`, `check speed`, and `check outlive`, which waits for a host to
- * fail. */
+/* Tests the API of orbit.h in a guest: `check`, `check instants`, `check speed`, and `check outlive`, which waits
+ * for a host to fail. */
 #include "orbit.h"
 
 #include <assert.h>
@@ -38,7 +38,7 @@ static uint64_t task(const void *argument)
             leaked = memset(malloc(4096), 1, 4096);
     case HALT:
         reboot(RB_POWER_OFF);
-        break;
+        _exit(1); /* a native workload cannot power off */
     case WRITE_FILE:
         assert(!fsync(creat("/root/of-the-copy", 0600)));
         break;
@@ -188,6 +188,9 @@ int main(int count, char **words)
     if (count > 1 && !strcmp(words[1], "speed")) {
         measure(orbit, 1);
         measure(orbit, 256);
+    } else if (count > 1 && !strcmp(words[1], "instants")) {
+        for (int i = 0; i < 3; i++)
+            each_call_sees_its_own_instant(orbit);
     } else if (count > 1) {
         expect(begin(orbit, LOOP, 0), ORBIT_LOST);
         struct orbit_result result;

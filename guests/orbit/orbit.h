@@ -1,9 +1,9 @@
-/* Orbit tasks for programs in a Pollux VM that runs with --orbit (docs/explanation/orbit.md).
+/* Orbit tasks for programs in a Pollux workload that runs with --orbit (docs/explanation/orbit.md).
  * A task is a function of this program. It runs on the backup's host, in a copy of the whole machine as of the
  * call. It may change anything, crash, loop or leak; only the data that it sends reaches this machine.
  * Memory is copied, but disks are not. If a file was not in the page cache and has changed since the call, a task
  * may read arbitrary data from it.
- * Threads may share orbits. Only one process of a VM can have the port open, and a child of fork() must not use
+ * Threads may share orbits. Only one process can have the port open, and a child of fork() must not use
  * it. */
 #ifndef POLLUX_ORBIT_H
 #define POLLUX_ORBIT_H
@@ -23,7 +23,8 @@ typedef uint64_t (*orbit_task)(const void *argument);
 
 /* The limits of one call. 0 selects the default. */
 struct orbit_limits {
-    uint64_t instructions; /* of the whole copy, including its kernel and other processes; default 10^10 */
+    uint64_t instructions; /* of the whole copy, including its kernel and other processes; default 10^10.
+                            * A native workload counts nanoseconds of CPU time. */
     uint64_t pages;        /* 4 KiB pages written to memory and disks; default 65536, at most 262144 */
     uint64_t milliseconds; /* from the call, including time in the queue; default 60000, at most 600000 */
 };

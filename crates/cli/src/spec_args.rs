@@ -63,6 +63,9 @@ pub struct SpecArgs {
     /// Seed the guest's random number generator with 64 hexadecimal digits [default: random]
     #[arg(long, value_name = "HEX")]
     rng_seed: Option<Seed>,
+    /// Add the port for Orbit tasks, which run in copies of the machine
+    #[arg(long)]
+    orbit: bool,
     #[command(flatten)]
     lifecycle: LifecycleArgs,
     #[command(flatten)]
@@ -186,9 +189,6 @@ struct RiscvArgs {
     /// Leave out the entropy device
     #[arg(long)]
     no_rng: bool,
-    /// Add the port for Orbit tasks, which run in copies of the VM
-    #[arg(long)]
-    orbit: bool,
     /// The execution engine [default: jit where supported]
     #[arg(long)]
     engine: Option<Engine>,
@@ -350,6 +350,8 @@ impl SpecArgs {
                 return Err(conflict_error("machine", cause, "`pollux run --help` lists the flags of each kind"));
             }
         }
+        let (Machine::Native(Native { orbit, .. }) | Machine::Riscv(Riscv { orbit, .. })) = &mut spec.machine;
+        *orbit |= self.orbit;
         if spec.name.is_empty() {
             spec.name = default_name(&spec.machine);
         }
@@ -439,7 +441,6 @@ impl RiscvArgs {
         override_key(&mut riscv.cpus, self.cpus);
         override_list(&mut riscv.disks, self.disk);
         riscv.rng &= !self.no_rng;
-        riscv.orbit |= self.orbit;
         override_key(&mut riscv.engine, self.engine);
         override_key(&mut riscv.on_reset, self.on_reset);
         override_key(&mut riscv.on_panic, self.on_panic);

@@ -1,6 +1,6 @@
-//! Orbit tasks: functions that a guest program runs in a throwaway copy of the VM, preferably on the backup's host.
+//! Orbit tasks: functions that a guest program runs in a throwaway copy of its machine, preferably on the backup's host.
 //!
-//! `guests/orbit/check.c` tests the guest library's API. These tests, in a Debian guest, check which host runs a task,
+//! `guests/orbit/check.c` tests the guest library's API. These tests check which host runs a task,
 //! and what happens when a process dies meanwhile.
 
 use crate::common::guest::*;
@@ -123,4 +123,61 @@ fn primary_runs_tasks_without_an_executing_backup() {
     vm.wait_for(SUCCESS_LINE);
     let program = format!("/proc/{}/exe", copy.as_raw_nonzero());
     eventually("a copy exits with its replica", || std::fs::read_link(&program).err());
+}
+
+/// Returns the flags of a native workload that waits, and has `/check`.
+fn native_flags(dir: &Path) -> Vec<String> {
+    std::fs::create_dir_all(dir.join("root/root")).unwrap();
+    cluster::copy_shell(&dir.join("root"));
+    let args = ["-O2", "-static", "-pthread", "check.c", "orbit.c", "-o", &path_in(dir, "root/check")];
+    assert!(Command::new("cc").args(args).current_dir(SOURCES).status().expect("run cc").success());
+    let spec = "[machine.native]\nrootfs = 'root'\ncommand = ['/bin/sh', '-c', 'read line < /dev/ptmx']\n";
+    std::fs::write(dir.join("spec.toml"), spec).unwrap();
+    strings(&[&path_in(dir, "spec.toml"), "--orbit", "--digest-interval=200ms", "--stall-timeout=60s"])
+}
+
+#[test]
+fn native_tasks_run_on_the_backup_and_after_a_failover() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (dir, flags) = (temp.path(), native_flags(temp.path()));
+    let primary = HostConfig::default().start_unprotected_primary(dir, "vm", &flags);
+    let backup = start_synced_backup(dir, "vm", "backup", &flags);
+    let shell = |instance, script| run_ok(dir, &["exec", instance, "/bin/sh", "-c", script]);
+    let start_endless_task = || {
+        eventually("no copy outlives its call", || copy_processes(&backup).is_empty().then_some(()));
+        shell("vm", "/check outlive > /tmp/said 2>&1 &");
+        let copy = eventually("the backup makes a copy", || copy_processes(&backup).pop());
+        assert_eq!(copy_processes(&primary), []);
+        copy
+    };
+    let wait_for_retry = |instance| {
+        eventually("the lost call is repeated", || {
+            shell(instance, "read a < /tmp/said; echo $a").contains(SUCCESS_LINE).then_some(())
+        });
+    };
+    assert!(shell("vm", "/check").contains(SUCCESS_LINE));
+    let copy = start_endless_task();
+    assert!(shell("vm", "/check 2>&1; :").contains("busy"));
+    let worker = eventually("the copy has a worker", || pollux_native::find_guest_process(copy.as_raw_pid() as u64));
+    kill_process(copy, Signal::KILL).unwrap();
+    wait_for_retry("vm");
+    eventually("the worker exits with its copy", || std::fs::read_link(format!("/proc/{worker}/exe")).err());
+    let digests = status(dir, "backup").expect("query the status").log.digests_agreed;
+    start_endless_task();
+    wait_for(dir, "backup", "the replicas still agree", |status| status.log.digests_agreed > digests);
+    primary.signal(Signal::KILL);
+    eventually("the backup takes over", || {
+        (pollux(dir, &["exec", "backup", "/bin/sh", "-c", ":"]).0 == Some(0)).then_some(())
+    });
+    wait_for_retry("backup");
+}
+
+#[test]
+fn native_tasks_run_beside_a_computation_and_are_replayed() {
+    let temp = tempfile::tempdir().expect("create a temporary directory");
+    let (dir, log) = (temp.path(), path_in(temp.path(), "orbit.rec"));
+    let (spec, script) = (&native_flags(dir)[0], "while :; do :; done & /check instants && kill $! && /check");
+    run_ok(dir, &["debug", "record", spec, "--orbit", "--log", &log, "--", "/bin/sh", "-c", script]);
+    assert!(pollux(dir, &["debug", "replay", &log]).1.contains(SUCCESS_LINE));
+    assert!(pollux(dir, &["run", spec, "--", "/check"]).1.contains("no port for tasks"));
 }

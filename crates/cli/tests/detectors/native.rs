@@ -73,6 +73,22 @@ fn views_agree_with_the_guest() {
 }
 
 #[test]
+fn what_if_resolves_a_finding_only_in_its_copy() {
+    let (temp, flags) = prepare("/faults deadlock & echo $! > /tmp/pid; /faults short 999");
+    let (dir, _pair) = (temp.path(), start_pair(temp.path(), &flags));
+    let is_deadlocked = || observe(dir, "vm", &["check"]).to_string().contains("deadlock");
+    eventually("the threads are deadlocked", || is_deadlocked().then_some(()));
+    let what_if = |script| pollux(dir, &["debug", "what-if", "vm", "--for=30s", "--type", script]);
+    // The loop makes no syscall, and the memory usage is a measurement by the host.
+    let (code, output) =
+        what_if("while :; do :; done & /faults short 1; read a < /proc/meminfo; read a < /tmp/pid; kill -9 $a $!");
+    assert!(code == Some(0) && output.contains("unchanged: persists; with the command: resolved"), "{output}");
+    let (code, output) = what_if("printf '%0300000d\\n' 0; exit 3");
+    assert!(code == Some(1) && output.contains("command: persists") && output.contains("exit status 3"), "{output}");
+    assert!(is_deadlocked());
+}
+
+#[test]
 fn hang_is_found_although_no_timer_advances_the_clock() {
     let (temp, flags) = prepare("/faults stuck-server 80 & /faults ask 80 x");
     let _pair = start_pair(temp.path(), &flags);

@@ -80,7 +80,7 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("snapshot create", [KeepsPair(snapshot), KeepsPair(native_snapshot)]),
     ("observe", [NeedsLinux("observe vm ps", NO_KERNEL), KeepsPair(observe)]),
     ("debug gdb", [KeepsPair(gdb); 2]),
-    ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), Refused("debug what-if vm --type true")]),
+    ("debug what-if", [NeedsLinux("debug what-if vm --type true", NO_KERNEL), KeepsPair(what_if)]),
     ("cluster hosts", [KeepsPair(hosts); 2]),
     ("cluster events", [KeepsPair(events); 2]),
     ("cluster jobs", [KeepsPair(|s| _ = start_again(s)); 2]),
@@ -201,6 +201,15 @@ fn copy(s: &mut TestWorkload<'_>) {
         let error = s.cluster.run_expect_err(s.hosts[2], &["cp", from, &back]);
         assert!(error.message.contains(cause), "{error:?}");
     }
+}
+
+fn what_if(s: &mut TestWorkload<'_>) {
+    s.shell("echo real > /data/tried");
+    let script = "read a < /data/tried; echo copy > /data/tried; read b < /data/tried; echo $a $b";
+    let args = ["debug", "what-if", "vm", "--for=2s", "--type", script];
+    let output = s.cluster.command(s.hosts[2]).args(args).output().expect("run pollux");
+    assert!(output.stdout.ends_with(b"real copy\n"), "{output:?}");
+    assert_eq!(s.shell("read a < /data/tried; echo $a"), "real");
 }
 
 fn observe(s: &mut TestWorkload<'_>) {

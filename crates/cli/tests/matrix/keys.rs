@@ -98,6 +98,11 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("machine.native.workdir", 0, [NotApplicable, Effect(r#""/data""#, |s| assert_eq!(s.shell("pwd"), "/data"))]),
     ("machine.native.snapshot", 0, [NotApplicable, TestedIn("snapshots.rs")]),
     ("machine.native.cpu", 0, [NotApplicable, Accepted(r#""x86-64-v2""#)]),
+    (
+        "machine.native.orbit",
+        1,
+        [NotApplicable, Effect("true", |s| _ = s.shell("echo open > /dev/virtio-ports/org.pollux.orbit.0"))],
+    ),
     ("machine.native.trace", 1, [NotApplicable, Effect("true", trace)]),
     ("machine.native.volume.source", 0, [NotApplicable, InBaseSpec]),
     ("machine.native.volume.target", 0, [NotApplicable, InBaseSpec]),

@@ -83,7 +83,7 @@ pub enum DebugCommand {
     Timeline(timeline::TimelineArgs),
     /// Show where the guest of a recording spent its instructions
     Profile(profile::ProfileArgs),
-    /// Try a console command on a copy of a VM, and compare it with an unchanged copy
+    /// Try a command on a copy of a workload, and compare it with an unchanged copy
     WhatIf(what_if::WhatIfArgs),
 }
 

@@ -1,22 +1,29 @@
-//! `pollux debug what-if`: runs two isolated copies of a VM, types a line at the console of one, and compares the
+//! `pollux debug what-if`: runs two isolated copies of a workload, runs a shell command in one, and compares the
 //! problems (findings) that the detectors report in each.
 //!
 //! The copies run on virtual time, so time that the guest spends idle is skipped. `pollux_replay::isolated` runs them.
 
-use crate::Options;
+use crate::native_guest::LibraryOs;
+use crate::native_replay::is_native;
 use crate::views::sanitize;
-use anyhow::{Context, Result, ensure};
+use crate::{Options, unsupported};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use pollux_api::spec::{Engine, Machine};
-use pollux_api::{Error, ErrorCode, Interval};
-use pollux_machine::{CowSnapshot, Restore};
+use pollux_api::Interval;
+use pollux_api::spec::Engine;
+use pollux_libos::exec_agent::{
+    AGENT_CONSOLE, AgentRequest, AgentResponse, ExecSpec, MAX_MESSAGE_BYTES, MessageDecoder, encode_message,
+};
+use pollux_machine::{CowSnapshot, Machine, Restore};
+use pollux_native::NativeMachine;
 use pollux_observer::SnapshotView;
 use pollux_observer::detect::watch::{Change, Watch};
 use pollux_observer::detect::{Finding, Thresholds};
-use pollux_replay::isolated::{IsolatedVm, RunResult, SavedVm};
+use pollux_replay::isolated::{IsolatedVm, RunResult};
+use pollux_riscv::RiscvMachine;
 use pollux_vmm::engine;
 use pollux_vmm::readonly_disks::ReadOnlyDisks;
-use pollux_vmm::recording::load_snapshot;
+use pollux_vmm::recording::{load_machine, load_snapshot};
 use pollux_vmm::snapshot::{self, MACHINE_FILE, disk_name};
 use pollux_vmm::termination::Cancellation;
 use serde::Serialize;
@@ -30,18 +37,22 @@ const MAX_STEPS_PER_S: u64 = 2_000_000_000;
 const CONSOLE_LINES: usize = 12;
 /// Seconds before the text is typed. A detector reports a finding only after two checks.
 const WARMUP_SECONDS: u64 = 2;
+/// The exec session of the command in a native workload.
+const SESSION: u64 = u64::MAX;
+/// How much of the end of the output is kept.
+const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
 #[derive(Args, Debug)]
 pub struct WhatIfArgs {
-    /// A running VM, or a directory from `pollux snapshot create`
+    /// A running workload, or a directory from `pollux snapshot create`
     target: PathBuf,
-    /// The line to type at the console's shell, such as 'systemctl restart redis'
+    /// The command, for the shell at a VM's console or for /bin/sh in a native workload
     #[arg(long = "type", value_name = "TEXT")]
     text: String,
     /// How long both copies run, in guest time
     #[arg(long = "for", value_name = "DURATION", default_value = "60s")]
     duration: Interval,
-    /// Where the copy of a running VM is kept meanwhile [default: $TMPDIR]
+    /// Where the copy of a running workload is kept meanwhile [default: $TMPDIR]
     #[arg(long, value_name = "DIR")]
     temp_dir: Option<PathBuf>,
     /// The execution engine [default: jit, where the host supports it]
@@ -73,23 +84,21 @@ pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
     // An interrupted command removes its copy.
     let cancel = Cancellation::on_signals()?;
     let temporary;
-    let saved = match options.target(&args.target, false)? {
-        None => open_snapshot(&args.target)?,
+    let directory = match options.target(&args.target, false)? {
+        None => args.target.clone(),
         Some(workload) => {
-            if let Machine::Native(_) = workload.spec()?.machine {
-                let message = format!("cannot fork {}: it is a native workload", workload.name);
-                return Err(Error::new(ErrorCode::Unsupported, message).hint("use `pollux snapshot create`").into());
-            }
             let parent = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
             let created = tempfile::Builder::new().prefix("pollux-what-if").tempdir_in(&parent);
             temporary = created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;
             let copy = temporary.path().join("copy");
             snapshot::create(&workload, &copy, &options.snapshot, &cancel)?;
-            open_snapshot(&copy)?
+            copy
         }
     };
-    let [without, with] = [None, Some(args.text.as_str())].map(|text| run_copy(args, &saved, text, &cancel));
-    let ((without, _), (with, console)) = (without?, with?);
+    let run =
+        if is_native(&directory.join(MACHINE_FILE)) { run_copy::<NativeMachine> } else { run_copy::<RiscvMachine> };
+    let (with, console) = run(args, &directory, Some(&args.text), &cancel)?;
+    let (without, _) = run(args, &directory, None, &cancel)?;
     let comparisons = compare(&without, &with);
     let helps = helps(&comparisons);
     if options.json {
@@ -113,27 +122,104 @@ fn helps(comparisons: &[Comparison]) -> bool {
         && comparisons.iter().all(|comparison| comparison.resolved_after_s != [Some(0), None])
 }
 
-fn open_snapshot(directory: &Path) -> Result<SavedVm<ReadOnlyDisks>> {
-    let machine = load_snapshot(&directory.join(MACHINE_FILE))?;
-    let paths = machine.layout().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot))));
-    Ok(IsolatedVm::new(machine, ReadOnlyDisks::open(paths)?, 1).save())
+type Isolated<M> = IsolatedVm<ReadOnlyDisks, M>;
+
+/// What differs between the kinds of machine.
+trait Subject: Machine + Sized {
+    fn open(directory: &Path, engine: Option<Engine>) -> Result<Isolated<Self>>;
+    /// Returns the console input that runs a command.
+    fn encode_command(text: &str) -> Result<Vec<u8>>;
+    /// Returns the command's output since the last call.
+    fn read_output(copy: &mut Isolated<Self>) -> Result<Vec<u8>>;
+    fn check(&mut self, watch: &mut Watch) -> Result<Vec<Change>>;
+}
+
+fn open_disks(directory: &Path, machine: &impl Restore) -> Result<ReadOnlyDisks> {
+    ReadOnlyDisks::open(
+        machine.layout().disks.into_iter().map(|part| (part.slot, directory.join(disk_name(part.slot)))),
+    )
+}
+
+impl Subject for RiscvMachine {
+    fn open(directory: &Path, engine: Option<Engine>) -> Result<Isolated<Self>> {
+        let mut machine = load_snapshot(&directory.join(MACHINE_FILE))?;
+        machine.set_engine(engine::create(engine)?);
+        machine.discard_snapshot();
+        open_disks(directory, &machine).map(|disks| IsolatedVm::new(machine, disks, 1))
+    }
+
+    fn encode_command(text: &str) -> Result<Vec<u8>> {
+        Ok(format!("{text}\n").into())
+    }
+
+    fn read_output(copy: &mut Isolated<Self>) -> Result<Vec<u8>> {
+        Ok(copy.take_console_output())
+    }
+
+    fn check(&mut self, watch: &mut Watch) -> Result<Vec<Change>> {
+        self.begin_snapshot();
+        let changes = watch.check(&SnapshotView::new(&*self));
+        self.discard_snapshot();
+        Ok(changes?)
+    }
+}
+
+impl Subject for NativeMachine {
+    fn open(directory: &Path, engine: Option<Engine>) -> Result<Isolated<Self>> {
+        ensure!(engine.is_none(), unsupported("cannot use --engine: it does not apply to a native workload"));
+        let machine: Self = load_machine(&directory.join(MACHINE_FILE))?;
+        let mut copy = open_disks(directory, &machine)?.isolate(machine);
+        copy.select_console(AGENT_CONSOLE);
+        Ok(copy)
+    }
+
+    fn encode_command(text: &str) -> Result<Vec<u8>> {
+        let spec = ExecSpec { args: ["/bin/sh", "-c", text].map(Vec::from).into(), ..ExecSpec::default() };
+        let input = [AgentRequest::Exec(spec), AgentRequest::CloseStdin]
+            .map(|request| encode_message(SESSION, &request))
+            .concat();
+        ensure!(input.len() <= MAX_MESSAGE_BYTES, "cannot run the command: it is too long");
+        Ok(input)
+    }
+
+    fn read_output(copy: &mut Isolated<Self>) -> Result<Vec<u8>> {
+        // The agent writes whole messages.
+        let (mut decoder, mut output) = (MessageDecoder::default(), Vec::new());
+        decoder.push(&copy.take_console_output());
+        while let Some(message) = decoder.next_message() {
+            match message {
+                (SESSION, AgentResponse::Output { bytes, .. }) => output.extend(bytes),
+                (SESSION, AgentResponse::Exited(status @ 1..)) => {
+                    output.extend(format!("exit status {status}\n").bytes())
+                }
+                (SESSION, AgentResponse::Rejected(cause)) => bail!("cannot run the command: {}", sanitize(&cause)),
+                _ => {}
+            }
+        }
+        copy.write_console(&encode_message(SESSION, &AgentRequest::Ack(output.len() as u64)));
+        Ok(output)
+    }
+
+    fn check(&mut self, watch: &mut Watch) -> Result<Vec<Change>> {
+        Ok(watch.check_view(&self.view()?, self.time().0))
+    }
 }
 
 /// Runs a copy. Returns its findings and the end of its console output.
-fn run_copy(
+fn run_copy<M: Subject>(
     args: &WhatIfArgs,
-    saved: &SavedVm<ReadOnlyDisks>,
+    directory: &Path,
     text: Option<&str>,
     cancel: &Cancellation,
 ) -> Result<(FindingHistory, String)> {
-    let mut vm = saved.resume(engine::create(args.engine)?)?;
+    let (mut vm, mut output) = (M::open(directory, args.engine)?, Vec::new());
     let mut watch = Watch::new(Thresholds::default(), None);
     let mut history = FindingHistory::new();
     for second in 0..WARMUP_SECONDS + args.seconds() {
         cancel.check()?;
         if let Some(text) = text.filter(|_| second == WARMUP_SECONDS) {
-            vm.take_console_output();
-            vm.write_console(format!("{text}\n").as_bytes());
+            output.clear();
+            vm.write_console(&M::encode_command(text)?);
         }
         let exit = vm.run_for(SECOND_NS, MAX_STEPS_PER_S);
         ensure!(
@@ -141,11 +227,9 @@ fn run_copy(
             "cannot complete the comparison: the guest has halted after {} s",
             second.saturating_sub(WARMUP_SECONDS)
         );
-        let machine = vm.machine();
-        machine.begin_snapshot();
-        let changes = watch.check(&SnapshotView::new(&*machine)).context("cannot inspect the guest")?;
-        machine.discard_snapshot();
-        for change in changes {
+        output.extend(M::read_output(&mut vm)?);
+        output.drain(..output.len().saturating_sub(MAX_OUTPUT_BYTES));
+        for change in vm.machine().check(&mut watch).context("cannot inspect the guest")? {
             match change {
                 Change::Found(finding) => {
                     history.insert((finding.kind, finding.subject), (finding, second, None));
@@ -158,7 +242,7 @@ fn run_copy(
             }
         }
     }
-    let output = String::from_utf8_lossy(&vm.take_console_output()).into_owned();
+    let output = String::from_utf8_lossy(&output);
     let lines: Vec<&str> = output.lines().collect();
     Ok((history, lines[lines.len().saturating_sub(CONSOLE_LINES)..].join("\n")))
 }

@@ -1,13 +1,15 @@
-//! A copy of a VM that runs without external I/O. It is used by `pollux debug what-if`, by Orbit tasks (guest functions
+//! A copy of a machine that runs without external I/O. It is used by `pollux debug what-if`, by Orbit tasks (guest functions
 //! that run in a forked VM) and by `pollux-lab`.
 //!
 //! Invariants: packets are dropped, and disk writes go to an in-memory overlay. The clock advances with the number of
-//! steps (instructions), so a run gives the same result on every host.
+//! steps (instructions), so a run of a VM gives the same result on every host. A native machine counts no instructions, so
+//! its clock advances with its CPU time.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::ops::Range;
 use pollux_machine::{CowSnapshot, HeapMemory, Machine, Restore, RestoreBuilder, SnapshotChunks, StopReason};
 use pollux_riscv::RiscvMachine;
 use pollux_riscv::engine::Engine;
@@ -60,9 +62,13 @@ pub struct SavedVm<D> {
     rng_state: u64,
 }
 
-/// A running copy of a VM.
-pub struct IsolatedVm<D> {
-    machine: RiscvMachine,
+/// A running copy of a machine.
+pub struct IsolatedVm<D, M = RiscvMachine> {
+    machine: M,
+    /// Returns the CPU time in nanoseconds that the machine has used between its steps.
+    cpu_clock: fn(&M) -> u64,
+    /// Its first and its latest value.
+    cpu_ns: Range<u64>,
     disks: D,
     block_data: WriteOverlay,
     /// The latency of each disk request.
@@ -78,13 +84,15 @@ pub struct IsolatedVm<D> {
     start_icount: Icount,
 }
 
-impl<D: BaseDisks> IsolatedVm<D> {
+impl<D: BaseDisks, M: Machine> IsolatedVm<D, M> {
     /// Takes over `machine`. `seed` determines the entropy that the guest receives.
-    pub fn new(machine: RiscvMachine, disks: D, seed: u64) -> Self {
+    pub fn new(machine: M, disks: D, seed: u64) -> Self {
         let rate = ClockRate(STEP_NS << 32);
         let start_icount = machine.icount();
         let mut vm = Self {
             machine,
+            cpu_clock: |_| 0,
+            cpu_ns: 0..0,
             disks,
             block_data: WriteOverlay::new(),
             disk_latency_ns: 0,
@@ -104,7 +112,15 @@ impl<D: BaseDisks> IsolatedVm<D> {
         vm
     }
 
-    pub fn machine(&mut self) -> &mut RiscvMachine {
+    /// For a machine whose steps have no fixed duration. Each nanosecond of `cpu_clock` advances the guest's clock, and
+    /// counts as a step.
+    #[must_use]
+    pub fn with_cpu_clock(self, cpu_clock: fn(&M) -> u64) -> Self {
+        let now = cpu_clock(&self.machine);
+        Self { cpu_clock, cpu_ns: now..now, ..self }
+    }
+
+    pub fn machine(&mut self) -> &mut M {
         &mut self.machine
     }
 
@@ -116,11 +132,11 @@ impl<D: BaseDisks> IsolatedVm<D> {
     /// Returns the number of steps since the copy was created.
     #[must_use]
     pub fn steps(&self) -> u64 {
-        self.machine.icount().since(self.start_icount)
+        self.machine.icount().since(self.start_icount).saturating_add(self.cpu_ns.end - self.cpu_ns.start)
     }
 
     /// Uses `console` instead of the UART.
-    pub(crate) fn select_console(&mut self, console: ConsoleId) {
+    pub fn select_console(&mut self, console: ConsoleId) {
         self.console = console;
     }
 
@@ -147,9 +163,9 @@ impl<D: BaseDisks> IsolatedVm<D> {
     /// Runs for `ns` of guest time, or at most `max_steps` steps.
     pub fn run_for(&mut self, ns: u64, max_steps: u64) -> RunResult {
         let until = VirtTime(self.time().0.saturating_add(ns));
-        let last = self.machine.icount().after(max_steps);
+        let last = self.steps().saturating_add(max_steps);
         while self.time() < until {
-            if self.machine.icount() >= last {
+            if self.steps() >= last {
                 return RunResult::StepLimit;
             }
             self.feed_console();
@@ -159,7 +175,7 @@ impl<D: BaseDisks> IsolatedVm<D> {
             let next = self.completions.front().map_or(until, |(at, _)| (*at).min(until));
             let remaining_ns = next.0.saturating_sub(self.time().0);
             let steps = (remaining_ns / STEP_NS + 1).min(SLICE_STEPS);
-            match self.machine.run(self.machine.icount().after(steps).min(last)) {
+            match self.run_steps(steps.min(last - self.steps())) {
                 StopReason::Limit => {}
                 StopReason::Output => self.take_outputs(),
                 StopReason::Idle { wake } => {
@@ -177,6 +193,29 @@ impl<D: BaseDisks> IsolatedVm<D> {
             }
         }
         RunResult::Reached
+    }
+
+    /// Runs the machine until it accepts inputs again, and applies those that it generates itself.
+    fn run_steps(&mut self, steps: u64) -> StopReason {
+        let until = self.machine.icount().after(steps);
+        let mut reason = self.machine.run(until);
+        while self.machine.preemption().is_some_and(|preemption| preemption.is_in_long_step()) {
+            reason = self.machine.run(until);
+        }
+        let spent_ns = (self.cpu_clock)(&self.machine).saturating_sub(self.cpu_ns.end);
+        if spent_ns > 0 {
+            self.cpu_ns.end += spent_ns;
+            self.machine
+                .apply(&Input::Clock { time: VirtTime(self.time().0.saturating_add(spent_ns)), rate: self.rate });
+        }
+        while reason != StopReason::Halted
+            && let Some(input) = self.machine.preemption_mut().and_then(|preemption| preemption.interrupt(false))
+        {
+            self.machine.apply(&input);
+            // The input may end an idle period.
+            reason = StopReason::Output;
+        }
+        reason
     }
 
     fn feed_console(&mut self) {
@@ -236,6 +275,10 @@ impl<D: BaseDisks> IsolatedVm<D> {
             DiskOp::Read { offset, len } | DiskOp::ReadChecked { offset, len, .. } => {
                 data.resize(len as usize, 0);
                 succeeded = self.read(slot, offset, &mut data);
+                // The original may have reused a block of its volume since the copy was made.
+                if let DiskOp::ReadChecked { checksum, .. } = op {
+                    succeeded &= pollux_volume::extent_checksum(&data) == checksum;
+                }
             }
             DiskOp::Write { offset, data } => succeeded = self.write(slot, offset, &data),
             DiskOp::Zero { offset, len, .. } => {
@@ -380,6 +423,16 @@ mod tests {
         assert!(!first.read(3, BYTES as u64, &mut data), "a read beyond the end of the disk must fail");
         second.serve_disk(DiskRequest { slot: 3, request: 1, op: DiskOp::Zero { offset: 0, len: 5000, unmap: true } });
         assert!(second.read(3, 4608, &mut data) && data[..392] == [0; 392] && data[392..] == [3; 632]);
+    }
+
+    #[test]
+    fn changed_block_of_a_volume_is_an_error() {
+        for (byte, expected) in [(3, DiskStatus::Ok), (4, DiskStatus::IoError)] {
+            let op =
+                DiskOp::ReadChecked { offset: 0, len: 4096, checksum: pollux_volume::extent_checksum(&[byte; 4096]) };
+            let done = idle_vm().serve_disk(DiskRequest { slot: 3, request: 1, op });
+            assert!(matches!(done, Input::DiskDone { status, .. } if status == expected));
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs an Orbit task, a guest function executed in a copy of the VM, until it returns or exceeds a limit (Jing and
+//! Runs an Orbit task, a guest function executed in a copy of the machine, until it returns or exceeds a limit (Jing and
 //! Huang, OSDI 2022).
 //!
 //! Invariant: only data that the task sends through its virtio port leaves the copy, and only if the task returns.
@@ -8,21 +8,26 @@
 use crate::isolated::{BaseDisks, IsolatedVm, RunResult, STEP_NS};
 use alloc::vec::Vec;
 use pollux_codec::orbit::{COPY, GuestMessage, LineReader, MAX_RESULT_BYTES, TaskLimits, TaskOutcome, TaskStatus};
-use pollux_machine::{Machine, TrackChanges};
+use pollux_machine::Machine;
 use pollux_types::ConsoleId;
 
 /// The number of steps between checks of the task's output and limits.
 const SLICE_STEPS: u64 = 50_000;
 
-/// Runs the task in a VM copy whose last instruction requested the task on `port`.
-pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLimits) -> TaskOutcome {
+/// Runs the task in a copy whose last step requested the task on `port`. `written_pages` returns the 4 KiB pages of memory
+/// that the copy has written.
+pub fn run<D: BaseDisks, M: Machine>(
+    vm: &mut IsolatedVm<D, M>,
+    port: ConsoleId,
+    limits: TaskLimits,
+    written_pages: impl Fn(&M) -> usize,
+) -> TaskOutcome {
     // The guest reads the port only once, directly after its call.
     if vm.machine().console_capacity(port) == 0 {
         return TaskStatus::Refused.into();
     }
     vm.select_console(port);
     vm.write_console(&[COPY]);
-    vm.machine().start_tracking();
     let reboots_before = vm.machine().reboot_count();
     let (mut reader, mut data, mut task_result) = (LineReader::default(), Vec::new(), None);
     loop {
@@ -34,7 +39,7 @@ pub fn run<D: BaseDisks>(vm: &mut IsolatedVm<D>, port: ConsoleId, limits: TaskLi
             GuestMessage::Crashed(status) => task_result = Some(Err(status)),
             GuestMessage::Open | GuestMessage::Call { .. } | GuestMessage::Cancel(_) | GuestMessage::Fetch(_) => {}
         });
-        let pages = vm.machine().ram().changed_pages() + vm.written_blocks();
+        let pages = written_pages(vm.machine()) + vm.written_blocks();
         return match task_result {
             None if result == RunResult::Halted || vm.machine().reboot_count() != reboots_before => {
                 TaskStatus::Crashed.into()

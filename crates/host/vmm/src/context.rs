@@ -168,7 +168,7 @@ impl ReplicaContext {
     pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> (Outcome, u8) {
         self.io.status.lock().timeline.started_ns = clock::now().0;
         let orbit_runner = replicator.machine().orbit_runner(&self.spec);
-        self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, &mut self.io));
+        self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, replicator, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
         let status = crate::exit::report(&outcome);
         if matches!(replicator, Replicator::Active(_)) && !matches!(outcome, Outcome::Halted(_)) {

@@ -1,5 +1,5 @@
 //! Orbit tasks (Jing and Huang, OSDI 2022) for an entire machine. An orbit is a function that a guest program registers
-//! to run in a copy of the VM. When the program calls it, a replica forks at that instruction, and the task runs in the
+//! to run in a copy of the machine. When the program calls it, a replica forks at that instruction, and the task runs in the
 //! child.
 //!
 //! ```text
@@ -16,16 +16,17 @@ mod calls;
 
 use crate::host_io::SystemIo;
 use calls::Calls;
+pub(crate) use calls::{Job, Turn};
 use pollux_codec::message::WireMessage;
-use pollux_codec::orbit::{LOST, TaskLimits, TaskOutcome};
+use pollux_codec::orbit::LOST;
 use pollux_io::events::EventSender;
 use pollux_machine::Replayable;
 use pollux_protocol::Role;
 use pollux_replica::{Event, Replicator};
 use pollux_types::{ConsoleId, Generation};
 
-/// Runs a task to completion in a forked child. [`crate::sys::fork`] lists the restrictions that apply there.
-pub(crate) type Runner<M> = Box<dyn Fn(&mut M, TaskLimits) -> TaskOutcome>;
+/// Prepares a machine for the fork of a call.
+pub(crate) type Runner<M> = Box<dyn Fn(&mut M) -> std::io::Result<Job<'_>>>;
 
 /// Determines whether this replica runs the tasks. Any change invalidates the open calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,10 +56,12 @@ pub(crate) struct Orbits<M> {
 
 impl<M: Replayable> Orbits<M> {
     /// Starts handling the requests that the guest writes to `port`.
-    pub(crate) fn new(port: ConsoleId, runner: Runner<M>, io: &mut SystemIo) -> Self {
+    pub(crate) fn new(port: ConsoleId, runner: Runner<M>, replicator: &mut Replicator<M>, io: &mut SystemIo) -> Self {
         io.orbit_requests.port = Some(port);
         let calls = Calls::new(io.sender(), !io.has_memory_in_file());
-        Self { port, runner, events: io.sender(), calls, role: None }
+        // A new machine has no calls to lose, and may make its first one before the first poll.
+        let role = (replicator.machine().icount().0 == 0).then(|| TaskRole::of(replicator));
+        Self { port, runner, events: io.sender(), calls, role }
     }
 
     /// Handles requests and results between iterations, when the machine is stopped directly after its last
@@ -74,7 +77,7 @@ impl<M: Replayable> Orbits<M> {
         }
         let requests = std::mem::take(&mut io.orbit_requests.requests);
         if role.runs_tasks {
-            self.calls.handle_requests(requests, |limits| (self.runner)(replicator.machine(), limits), &mut lines);
+            self.calls.handle_requests(requests, || (self.runner)(replicator.machine()), &mut lines);
         }
         if lines.is_empty() {
             return;

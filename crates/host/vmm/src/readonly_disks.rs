@@ -1,7 +1,8 @@
-//! Read-only access to disk images, for a forked or replayed copy of a VM.
+//! Read-only access to disk images, for a forked or replayed copy of a machine.
 
 use anyhow::{Context, Result};
-use pollux_replay::isolated::BaseDisks;
+use pollux_native::{LogReaders, NativeMachine};
+use pollux_replay::isolated::{BaseDisks, IsolatedVm};
 use pollux_types::SlotId;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,6 +20,13 @@ impl ReadOnlyDisks {
             Ok((slot, File::open(&path).with_context(|| format!("cannot open {}", path.display()))?))
         };
         Ok(Self(Arc::new(paths.map(open).collect::<Result<_>>()?)))
+    }
+
+    /// Lets a copy of a native machine run on these volumes, without external I/O.
+    #[must_use]
+    pub fn isolate(self, mut machine: NativeMachine) -> IsolatedVm<Self, NativeMachine> {
+        machine.set_log_readers(LogReaders::None);
+        IsolatedVm::new(machine, self, 1).with_cpu_clock(|machine| machine.cpu_time().as_nanos() as u64)
     }
 }
 

@@ -3,7 +3,12 @@
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use pollux_types::SlotId;
+use pollux_types::{ConsoleId, SlotId};
+
+/// The console behind the port for Orbit tasks. A backend must end its run at the step that writes to it.
+pub const ORBIT_CONSOLE: ConsoleId = ConsoleId::Virtio(13);
+/// The unread bytes that this port holds.
+pub const ORBIT_INPUT_BYTES: usize = 128 << 10;
 
 /// The read-only bytes of a root file system archive.
 pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;
@@ -46,6 +51,8 @@ pub struct LibosConfig {
     pub is_terminal: bool,
     /// Persistent volumes. Their mount points must not nest.
     pub volumes: Vec<VolumeConfig>,
+    /// Whether the port for Orbit tasks exists.
+    pub has_orbit_port: bool,
 }
 
 impl core::fmt::Debug for LibosConfig {

@@ -6,7 +6,7 @@
 
 use crate::abi::Regs;
 use crate::backend::{AddressSpaceId, Backend, Fault, FaultKind, SharedMemoryId, TaskId};
-use crate::config::LibosConfig;
+use crate::config::{LibosConfig, ORBIT_CONSOLE};
 use crate::exec_agent::AGENT_CONSOLE;
 use crate::exec_sessions::ExecAgent;
 use crate::fs::epoll::Epolls;
@@ -111,6 +111,7 @@ pub struct Libos {
     pub(crate) terminals: Table<Terminal>,
     pub(crate) semaphores: Semaphores,
     pub(crate) exec_agent: ExecAgent,
+    pub(crate) orbit_input: VecDeque<u8>,
     pub(crate) shm_segments: Segments,
     pub(crate) message_queues: MessageQueues,
     pub(crate) posix_queues: PosixQueues,
@@ -173,6 +174,7 @@ impl Libos {
             terminals: crate::tty::console::initial_terminals(config.is_terminal),
             semaphores: Semaphores::default(),
             exec_agent: ExecAgent::default(),
+            orbit_input: VecDeque::new(),
             shm_segments: Segments::default(),
             random,
             message_queues: MessageQueues::default(),
@@ -274,6 +276,7 @@ impl Libos {
         match input {
             Input::Packet { frame, .. } => self.receive_frame(frame),
             Input::Console { console: AGENT_CONSOLE, bytes } => self.handle_agent_input(bytes),
+            Input::Console { console: ORBIT_CONSOLE, bytes } => self.push_orbit_input(bytes),
             Input::Console { bytes, .. } => self.push_console_input(bytes),
             Input::PowerButton => {
                 signal::send_to_process(self, 1, SigInfo::kernel(signal::SIGTERM));

@@ -58,7 +58,7 @@ pub mod exec_agent;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
 
-pub use config::{LibosConfig, NicConfig, RootImage, VolumeConfig};
+pub use config::{LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage, VolumeConfig};
 pub use report::{UnsupportedFeature, UnsupportedReport};
 pub use tty::terminal::MAX_INPUT_BYTES as CONSOLE_INPUT_BYTES;
 

@@ -80,6 +80,7 @@ pub(crate) enum WaitKey {
     Disk(usize),
     /// Pages have been read from a volume, or more may be written.
     PageCache,
+    OrbitPort,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -77,10 +77,10 @@ fn for_each_overwritten(file: &File, mut visit: impl FnMut(u64, &[u8]) -> io::Re
     Ok(())
 }
 
-/// Returns a new memory file with the state and the preserved chunks of `file`.
-pub(crate) fn duplicate(file: &File) -> io::Result<File> {
+/// Returns a new memory file with these parts of `file`.
+pub(crate) fn duplicate(file: &File, parts: &[Range<u64>]) -> io::Result<File> {
     let (copy, mut buffer) = (memory_file::create()?, [0; CHUNK as usize]);
-    for range in [STATE, COPIES].into_iter().flat_map(|range| data_ranges(file, range)) {
+    for range in parts.iter().flat_map(|range| data_ranges(file, range.clone())) {
         for at in range.clone().step_by(buffer.len()) {
             let bytes = &mut buffer[..CHUNK.min(range.end - at) as usize];
             file.read_exact_at(bytes, at).and_then(|()| copy.write_all_at(bytes, at))?;

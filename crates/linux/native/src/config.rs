@@ -34,6 +34,7 @@ pub(crate) struct MachineConfig {
     /// Slot, size and mount path of each volume.
     volumes: Vec<(SlotId, u64, Vec<u8>)>,
     hardware: Hardware,
+    has_orbit_port: bool,
 }
 
 impl MachineConfig {
@@ -55,6 +56,7 @@ impl MachineConfig {
                 .map(|volume| (volume.slot, volume.bytes, volume.mount_path.clone()))
                 .collect(),
             hardware: hardware.clone(),
+            has_orbit_port: libos_config.has_orbit_port,
         }
     }
 
@@ -72,6 +74,7 @@ impl MachineConfig {
             max_memory: self.max_memory,
             net: self.net.map(|(slot, mac, address)| NicConfig { slot, mac, address }),
             is_terminal: self.is_terminal,
+            has_orbit_port: self.has_orbit_port,
             volumes: self
                 .volumes
                 .into_iter()
@@ -98,7 +101,7 @@ mod tests {
     const GOLDEN: &[u8] = &[
         2, 1, 97, 1, 98, 1, 3, 67, 61, 49, 2, 47, 100, 3, 101, 58, 102, 172, 2, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7,
         7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 1, 103, 128, 128, 64, 1, 1, 2, 2, 2, 2, 2, 2, 1, 10,
-        0, 0, 2, 8, 10, 0, 0, 1, 1, 1, 3, 128, 32, 2, 47, 118, 128, 128, 64, 3, 99, 112, 117,
+        0, 0, 2, 8, 10, 0, 0, 1, 1, 1, 3, 128, 32, 2, 47, 118, 128, 128, 64, 3, 99, 112, 117, 1,
     ];
 
     #[test]
@@ -116,6 +119,7 @@ mod tests {
             max_memory: 1 << 20,
             net: Some(NicConfig { slot: 1, mac: [2; 6], address: Some(([10, 0, 0, 2], 8, [10, 0, 0, 1])) }),
             is_terminal: true,
+            has_orbit_port: true,
             volumes: [VolumeConfig { slot: 3, bytes: 4096, mount_path: to_bytes("/v") }].into(),
         };
         let hardware = Hardware { ram_bytes: 1 << 20, cpu: to_bytes("cpu") };

@@ -56,7 +56,7 @@ mod native {
 }
 
 pub use image::Image;
-pub use machine::{BuildError, EventFds, NativeMachine};
+pub use machine::{BuildError, EventFds, ForkSource, NativeMachine};
 pub use model::CpuModel;
 #[cfg(target_arch = "x86_64")]
 pub use native::serve::runner_main;

@@ -6,12 +6,14 @@
 
 mod checkpoint;
 mod cow_snapshot;
+mod fork;
 mod interrupt;
 mod memory_limit;
 mod query;
 mod run;
 mod transfer;
 
+pub use fork::ForkSource;
 pub use run::EventFds;
 
 use crate::config::{Hardware, MachineConfig, disks};
@@ -22,14 +24,14 @@ use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, ResidentSizeCache};
 use crate::model::CpuModel;
 use crate::output_hash::OutputHasher;
 use crate::preemption::{LogReaders, PREEMPTION_CONSOLE, PreemptionEvent, PreemptionPolicy};
-use crate::process::{WorkerFiles, WorkerPool};
+use crate::process::{PoolKind, WorkerFiles, WorkerPool};
 use crate::progress::ProgressProbe;
 use crate::runner::{RunnerError, RunnerId, RunnerStore};
 use crate::snapshot::{NativeBuilder, SnapshotMetadata, SnapshotStream};
 use crate::volume_resize::VolumeResize;
 use crate::watchdog::Watchdog;
-use pollux_libos::LibosConfig;
 use pollux_libos::exec_agent::{AGENT_CONSOLE, AGENT_INPUT_BYTES};
+use pollux_libos::{LibosConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES};
 use pollux_machine::{
     CowSnapshot, Difference, Inspect, Machine, MachineLayout, MemorySource, Preempt, Replayable, Restore, StopReason,
     TrackChanges,
@@ -40,7 +42,6 @@ use pollux_types::{
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use transfer::{HashRequest, Transfer};
@@ -79,6 +80,8 @@ pub struct NativeMachine {
     report: RunReport,
     run: Option<run::Run>,
     query: query::QueryState,
+    /// Reaches its end when a forked child has copied the memory file.
+    fork_pause: Option<io::PipeReader>,
     interrupted_at: Option<Instant>,
     computations: interrupt::Computations,
     /// The longest computation that has delayed other work.
@@ -130,15 +133,20 @@ impl NativeMachine {
         let (libos_config, hardware) = config.clone().into_parts(files.root.clone());
         let cpu = model.is_none().then_some(hardware.cpu);
         let request = GuestRequest::Create { config: Box::new(config), cpu, model: model.unwrap_or_default() };
-        let (pool, response) = WorkerPool::start(memory_file::create()?, files, &request)?;
+        let (pool, response) = WorkerPool::start(memory_file::create()?, files, &request, PoolKind::Full)?;
         let GuestResponse::Created { cpu } = response else { return Err(unexpected_response()) };
         Ok(Self::from_parts(libos_config, Hardware { cpu, ..hardware }, pool))
     }
 
     /// Resumes a machine from a copy of its memory file.
-    pub(crate) fn resume(metadata: SnapshotMetadata, memory: File, files: WorkerFiles) -> Result<Self, BuildError> {
+    pub(crate) fn resume(
+        metadata: SnapshotMetadata,
+        memory: File,
+        files: WorkerFiles,
+        kind: PoolKind,
+    ) -> Result<Self, BuildError> {
         let (libos_config, hardware) = metadata.config.into_parts(files.root.clone());
-        let (pool, response) = WorkerPool::start(memory, files, &GuestRequest::Resume)?;
+        let (pool, response) = WorkerPool::start(memory, files, &GuestRequest::Resume, kind)?;
         let GuestResponse::Resumed { steps, clock, console_space, .. } = response else {
             return Err(unexpected_response());
         };
@@ -170,6 +178,7 @@ impl NativeMachine {
             report: RunReport { console_space: pollux_libos::CONSOLE_INPUT_BYTES as u64, ..RunReport::default() },
             run: None,
             query: Default::default(),
+            fork_pause: None,
             interrupted_at: None,
             computations: Default::default(),
             max_compute_time: Duration::ZERO,
@@ -225,6 +234,20 @@ impl NativeMachine {
     #[must_use]
     pub fn max_compute_time(&self) -> Duration {
         self.max_compute_time
+    }
+
+    /// Returns the CPU time that the workers have used.
+    #[must_use]
+    pub fn cpu_time(&self) -> Duration {
+        (0..crate::mailbox::MAX_WORKERS).map(|worker| self.pool.cpu_time(worker)).sum()
+    }
+
+    /// Returns the host memory that the programs and the library OS occupy, in bytes.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> u64 {
+        // An observer's sandbox does not allow `statx`.
+        let allocated = rustix::fs::fstat(&self.pool.memory).map_or(0, |file| file.st_blocks as u64 * 512);
+        allocated.saturating_sub(self.pool.mailbox.used_bytes())
     }
 
     /// Returns the most recent console output.
@@ -346,6 +369,7 @@ impl Machine for NativeMachine {
         match console {
             ConsoleId::Uart => self.report.console_space as usize,
             AGENT_CONSOLE => AGENT_INPUT_BYTES,
+            ORBIT_CONSOLE if self.libos_config.has_orbit_port => ORBIT_INPUT_BYTES,
             VolumeResize::CONSOLE => VolumeResize::BYTES,
             ConsoleId::Virtio(_) => 0,
         }
@@ -356,7 +380,10 @@ impl Machine for NativeMachine {
     }
 
     fn is_mid_step(&self) -> bool {
-        self.report.computation.is_some() || self.run.is_some() || !self.pool.unwritten.is_empty()
+        self.report.computation.is_some()
+            || self.run.is_some()
+            || self.fork_pause.is_some()
+            || !self.pool.unwritten.is_empty()
     }
 
     fn reboot_count(&self) -> u64 {

@@ -86,10 +86,20 @@ fn max_workers() -> Result<usize, BuildError> {
     count.ok_or_else(|| BuildError::Rejected(format!("{WORKERS_VARIABLE} must be a number from 1 to {MAX_WORKERS}")))
 }
 
+/// What a pool may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PoolKind {
+    Full,
+    /// In a forked child, starting a thread can deadlock, so nothing forwards diagnostics. It has one worker, because
+    /// most tasks end before a second would have started. That worker stays in the child's process group, to be killed with it.
+    Forked,
+}
+
 /// The workers of a machine, which are killed on drop.
 pub(crate) struct WorkerPool {
     children: Vec<Child>,
     max_workers: usize,
+    kind: PoolKind,
     pub(crate) memory: Arc<File>,
     pub(crate) mailbox: Mailbox,
     pub(crate) files: WorkerFiles,
@@ -121,20 +131,23 @@ impl WorkerPool {
         memory: File,
         files: WorkerFiles,
         request: &GuestRequest,
+        kind: PoolKind,
     ) -> Result<(Self, GuestResponse), BuildError> {
         let ((doorbell, doorbell_writer), (socket, stderr_writer)) = (io::pipe()?, UnixStream::pair()?);
         let mut stderr_reader = socket.try_clone()?;
         rustix::io::ioctl_fionbio(&doorbell, true).map_err(io::Error::from)?;
-        let relay = std::thread::Builder::new().name("guest".into()).spawn(move || {
+        let relay = move || {
             // Avoid `io::copy`, which holds the standard error lock while it waits.
             let mut bytes = [0; 16 << 10];
             while let Ok(len @ 1..) = stderr_reader.read(&mut bytes) {
                 let _ = io::stderr().write_all(&bytes[..len]);
             }
-        })?;
+        };
+        let is_full = kind == PoolKind::Full;
         let mut pool = Self {
             children: Vec::new(),
-            max_workers: max_workers()?,
+            kind,
+            max_workers: if is_full { max_workers()? } else { 1 },
             mailbox: Mailbox::open(&memory)?,
             memory: Arc::new(memory),
             files,
@@ -145,7 +158,7 @@ impl WorkerPool {
             unwritten: Pages::default(),
             doorbell,
             pipes: Some([doorbell_writer.into(), stderr_writer.into()]),
-            stderr_relay: Some(relay),
+            stderr_relay: is_full.then(|| std::thread::Builder::new().name("guest".into()).spawn(relay)).transpose()?,
             activity: Arc::default(),
             checked_at: Instant::now(),
             timeouts: Some(0),
@@ -172,7 +185,8 @@ impl WorkerPool {
     /// Kills and reaps the workers, so that this process may change the memory file. The next request wakes the machine.
     pub(crate) fn sleep(&mut self) {
         self.activity.pid.store(0, Relaxed);
-        self.children.iter_mut().for_each(|child| _ = child.kill());
+        // An observer's sandbox allows no signals. Its workers exit when the doorbell is closed.
+        self.children.retain_mut(|child| child.kill().is_ok());
         self.children.drain(..).for_each(|mut child| _ = child.wait());
         // A worker that was still starting has left its descriptors in the socket.
         while let Some([_, stderr]) = &self.pipes
@@ -228,7 +242,7 @@ impl WorkerPool {
             .stdout(Stdio::from(self.memory.try_clone()?))
             .stderr(stderr.try_clone()?)
             // Ctrl-C must reach only the host process, which shuts the machine down cleanly.
-            .process_group(0)
+            .process_group(if self.kind == PoolKind::Full { 0 } else { rustix::process::getpgrp().as_raw_pid() })
             .spawn()?;
         self.mailbox.pid(self.children.len()).store(child.id(), Relaxed);
         self.children.push(child);
@@ -404,6 +418,7 @@ impl WorkerPool {
     fn terminate(&mut self) {
         self.sleep();
         self.pipes = None;
+        let _ = self.socket.shutdown(std::net::Shutdown::Read);
         let _ = self.stderr_relay.take().map(JoinHandle::join);
     }
 

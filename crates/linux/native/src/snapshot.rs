@@ -16,7 +16,7 @@ use crate::config::MachineConfig;
 use crate::image::{Image, anonymous_file};
 use crate::machine::{BuildError, NativeMachine};
 use crate::memory_file::{self, CHUNK, HEAP, HEAP_BYTES, PAGE, data_ranges, read_snapshot_pages};
-use crate::process::WorkerFiles;
+use crate::process::{PoolKind, WorkerFiles};
 use crate::runner::{MAX_RUNNER_BYTES, RunnerId, RunnerStore};
 use pollux_codec::crc::crc32c;
 use pollux_codec::snapshot::{
@@ -43,7 +43,7 @@ mod kind {
 
 /// Returns the version of a kind of section.
 const fn version_of(section: u16) -> u16 {
-    if section == kind::MACHINE { 2 } else { 1 }
+    if section == kind::MACHINE { 3 } else { 1 }
 }
 
 /// Number of leading snapshot bytes that [`is_native`] needs.
@@ -374,7 +374,7 @@ impl RestoreBuilder for NativeBuilder {
         let (metadata, root, memory) = self.into_parts()?;
         let runner = RunnerStore::get().load(metadata.runner).map_err(|error| SnapshotError::Build(error.into()))?;
         let machine = match memory {
-            Some(memory) => NativeMachine::resume(metadata, memory, WorkerFiles { runner, root }),
+            Some(memory) => NativeMachine::resume(metadata, memory, WorkerFiles { runner, root }, PoolKind::Full),
             None => NativeMachine::create(metadata.config, WorkerFiles { runner, root }, None),
         };
         machine.map_err(SnapshotError::Build)

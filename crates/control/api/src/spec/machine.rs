@@ -162,6 +162,8 @@ pub struct Native {
     pub cpu: CpuModel,
     /// Writes each syscall to the replica's standard error.
     pub trace: bool,
+    /// Adds the port for Orbit tasks.
+    pub orbit: bool,
     /// Persistent directories.
     #[serde(rename = "volume")]
     pub volumes: Vec<Volume>,

@@ -12,7 +12,7 @@ use pollux_api::Spec;
 use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Secret, Volume};
 use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
-use pollux_libos::{LibosConfig, NicConfig};
+use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
 use pollux_machine::{Machine, MachineLayout, MemorySource, Restore};
 use pollux_native::{EventFds, Image, LogReaders, NativeMachine, ProgressProbe};
 use pollux_storage::volume;
@@ -242,6 +242,7 @@ pub(super) fn libos_config(native: &Native, spec: &Spec, disk_bytes: &[u64]) -> 
             .map(|(index, net)| nic(net.mac(&spec.name, index))),
         is_terminal: is_on_stdio && std::io::stdin().is_terminal() && std::io::stdout().is_terminal(),
         volumes: volumes.collect(),
+        has_orbit_port: native.orbit,
     };
     Ok((config, root))
 }
@@ -282,8 +283,9 @@ impl HostedMachine for NativeMachine {
         self.nic().into_iter().collect()
     }
 
-    fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
-        None
+    fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+        (self.console_capacity(ORBIT_CONSOLE) > 0)
+            .then(|| (ORBIT_CONSOLE, super::orbit::native_runner(spec.machine.disks())))
     }
 
     fn omit_boot_files_from_next_snapshot(&mut self) {

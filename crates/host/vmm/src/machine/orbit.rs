@@ -1,31 +1,57 @@
-//! Runs an orbit task, a guest function that executes in a forked copy of the RISC-V VM.
+//! Runs an orbit task, a guest function that executes in a forked copy of the machine.
 //!
 //! `crate::orbit` decides when to fork, and `pollux_replay::orbit` runs the task.
 
 use super::interface::AnyMachine;
 use crate::engine;
-use crate::orbit::Runner;
+use crate::orbit::{Job, Runner, Turn};
 use crate::readonly_disks::ReadOnlyDisks;
 use crate::sandbox::{self, SandboxScope};
 use anyhow::{Context, Result, anyhow};
-use pollux_api::spec::Riscv;
-use pollux_codec::orbit::TaskStatus;
-use pollux_machine::CowSnapshot;
+use pollux_api::spec::{Disk, Riscv};
+use pollux_libos::ORBIT_CONSOLE;
+use pollux_machine::{CowSnapshot, TrackChanges};
 use pollux_replay::isolated::IsolatedVm;
+use pollux_replay::orbit;
 use pollux_riscv::{Boot, Config, RiscvMachine};
 use pollux_types::{ConsoleId, SlotId};
 use std::any::Any;
+use std::mem::ManuallyDrop;
 
-pub(super) fn runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
-    Box::new(move |machine, limits| match isolate(machine, &riscv) {
-        Ok(mut isolated_vm) => {
-            let outcome = pollux_replay::orbit::run(&mut isolated_vm, port, limits);
+pub(super) fn riscv_runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
+    Box::new(move |machine| {
+        let riscv = riscv.clone();
+        let run = move |turn: Turn<'_>| {
+            let limits = turn.wait()?;
             // The process exits next, so the caller need not wait for the memory to be freed.
-            std::mem::forget(isolated_vm);
-            outcome
-        }
-        Err(_) => TaskStatus::Refused.into(),
+            let mut copy = ManuallyDrop::new(isolate(machine, &riscv)?);
+            Ok(orbit::run(&mut copy, port, limits, |machine| machine.ram().changed_pages()))
+        };
+        Ok(Job { kept_fds: Vec::new(), run: Box::new(run) })
     })
+}
+
+/// The task runs in a sandboxed worker, which is killed with the forked child.
+pub(super) fn native_runner(disks: Vec<Disk>) -> Runner<AnyMachine> {
+    Box::new(move |machine| {
+        let source = machine.as_queried().ok_or(std::io::ErrorKind::Unsupported)?.pause_for_fork()?;
+        let (kept_fds, disks) = (source.fds(), disks.clone());
+        let run = move |turn: Turn<'_>| {
+            let start = source.copy()?;
+            let limits = turn.wait()?;
+            let mut copy = ManuallyDrop::new(open_disks(&disks)?.isolate(start()?));
+            // The guest library forks, so each page that the task writes is a new one.
+            let before = copy.machine().allocated_bytes();
+            Ok(orbit::run(&mut copy, ORBIT_CONSOLE, limits, |machine| {
+                (machine.allocated_bytes().saturating_sub(before) / 4096) as usize
+            }))
+        };
+        Ok(Job { kept_fds, run: Box::new(run) })
+    })
+}
+
+fn open_disks(disks: &[Disk]) -> Result<ReadOnlyDisks> {
+    ReadOnlyDisks::open((0..=SlotId::MAX).zip(disks.iter().map(|disk| disk.path.clone())))
 }
 
 /// Takes the machine out of the forked replica, and enters the sandbox.
@@ -40,7 +66,8 @@ fn isolate(machine: &mut AnyMachine, riscv: &Riscv) -> Result<IsolatedVm<ReadOnl
     std::mem::forget(machine.take_engine());
     machine.set_engine(engine::create(riscv.engine)?);
     machine.discard_snapshot();
-    let images = ReadOnlyDisks::open((0..=SlotId::MAX).zip(riscv.disks.iter().map(|disk| disk.path.clone())))?;
+    machine.start_tracking();
+    let images = open_disks(&riscv.disks)?;
     sandbox::enter(SandboxScope::Thread, None)?;
     Ok(IsolatedVm::new(machine, images, pollux_io::clock::now().0))
 }

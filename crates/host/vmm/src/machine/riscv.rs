@@ -153,7 +153,7 @@ impl HostedMachine for RiscvMachine {
         let (port, MachineSpec::Riscv(riscv)) = (ConsoleId::Virtio(slot as SlotId), &spec.machine) else {
             return None;
         };
-        Some((port, super::orbit::runner(port, riscv.clone())))
+        Some((port, super::orbit::riscv_runner(port, riscv.clone())))
     }
 
     fn is_reboot_pending(&self) -> bool {

@@ -13,6 +13,7 @@ use pollux_io::rate::RateLimiter;
 use pollux_replica::Event;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
+use std::os::fd::RawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
@@ -30,6 +31,26 @@ const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Bytes of a result that are sent unrequested, and bytes sent per fetch.
 const FIRST_CHUNK_BYTES: usize = 512;
 const CHUNK_BYTES: usize = 16 << 10;
+/// A task's nice increment, which gives the replica priority.
+const NICE: i32 = 10;
+
+/// The work of a forked child. [`crate::sys::fork`] lists the restrictions that apply there.
+pub struct Job<'a> {
+    pub(crate) kept_fds: Vec<RawFd>,
+    /// Copies what the child still shares with the replica, waits for its turn, and runs the task.
+    pub(crate) run: Box<dyn FnOnce(Turn<'_>) -> anyhow::Result<TaskOutcome> + 'a>,
+}
+
+/// A child's place in the queue of its orbit.
+pub(crate) struct Turn<'a>(&'a UnixStream, TaskLimits);
+
+impl Turn<'_> {
+    /// Lowers the child's priority, and returns when the earlier calls have ended. Fails if this one is cancelled.
+    pub(crate) fn wait(mut self) -> io::Result<TaskLimits> {
+        let _ = rustix::process::nice(NICE);
+        self.0.read_exact(&mut [0]).map(|()| self.1)
+    }
+}
 
 /// A child process, and the thread that waits for it and kills it.
 struct Task {
@@ -87,20 +108,19 @@ impl Calls {
         self.open.clear();
     }
 
-    /// Handles the guest's requests from one loop iteration, and appends the responses to `lines`. `run` is called in a
-    /// forked child.
-    pub(super) fn handle_requests(
+    /// Handles the guest's requests from one loop iteration, and appends the responses to `lines`.
+    pub(super) fn handle_requests<'a>(
         &mut self,
         requests: Vec<GuestMessage>,
-        run: impl FnOnce(TaskLimits) -> TaskOutcome,
+        prepare: impl FnOnce() -> io::Result<Job<'a>>,
         lines: &mut Vec<u8>,
     ) {
         // A well-behaved program sends one request per iteration, so allow only one call and one fetch.
-        let (mut run, mut may_fetch) = (Some(run), true);
+        let (mut prepare, mut may_fetch) = (Some(prepare), true);
         for request in requests {
             match request {
                 GuestMessage::Open => self.clear(),
-                GuestMessage::Call { id, orbit, limits } => match self.spawn_task(limits, run.take()) {
+                GuestMessage::Call { id, orbit, limits } => match self.spawn_task(limits, prepare.take()) {
                     Ok(task) => self.open.push(Call { id, orbit, stage: Stage::Task(task) }),
                     Err(error) => {
                         if let Some(suppressed) = self.log_limiter.try_acquire() {
@@ -145,9 +165,13 @@ impl Calls {
         self.open.retain(|call| !matches!(&call.stage, Stage::Result(data, sent) if *sent == data.len()));
     }
 
-    fn spawn_task(&self, limits: TaskLimits, run: Option<impl FnOnce(TaskLimits) -> TaskOutcome>) -> io::Result<Task> {
+    fn spawn_task<'a>(
+        &self,
+        limits: TaskLimits,
+        prepare: Option<impl FnOnce() -> io::Result<Job<'a>>>,
+    ) -> io::Result<Task> {
         let refuse = |reason: &str| Err(io::Error::other(reason));
-        let Some(run) = run else { return refuse("only one call per write is allowed") };
+        let Some(prepare) = prepare else { return refuse("only one call per write is allowed") };
         if !self.is_private {
             return refuse("cannot fork the file-backed memory that the `journal` strategy uses");
         } else if self.open.len() >= MAX_CALLS || Arc::strong_count(&self.events) > 2 * MAX_CALLS {
@@ -155,11 +179,10 @@ impl Calls {
         } else if memory::is_low() {
             return refuse("this host is short of memory");
         }
-        let (child, socket) = fork(|mut socket| {
-            if socket.read_exact(&mut [0]).is_ok() {
-                let _ =
-                    socket.write_all(&run(TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits }).encode());
-            }
+        let Job { kept_fds, run } = prepare()?;
+        let (child, socket) = fork(kept_fds, |mut socket| {
+            let outcome = run(Turn(&socket, TaskLimits { pages: limits.pages.min(MAX_CALL_PAGES), ..limits }));
+            let _ = socket.write_all(&outcome.unwrap_or_else(|_| TaskStatus::Refused.into()).encode());
         })?;
         let timeout = Duration::from_millis(limits.timeout_ms.clamp(1, MAX_CALL_MS));
         socket.set_read_timeout(Some(timeout.min(MEMORY_CHECK_INTERVAL)))?;
@@ -210,7 +233,7 @@ mod tests {
         let mut lines = Vec::new();
         calls.handle_requests(
             vec![call, GuestMessage::Fetch(1), GuestMessage::Fetch(2)],
-            |_| unreachable!("no task may be started"),
+            || unreachable!("no task may be started"),
             &mut lines,
         );
         assert!(

@@ -58,6 +58,7 @@ pub(crate) enum FileKind {
     SignalFd(u64),
     Inotify(InotifyId),
     MessageQueue(QueueId),
+    OrbitPort,
     /// Opened with `O_PATH`.
     Path,
 }

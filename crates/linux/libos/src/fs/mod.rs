@@ -13,6 +13,7 @@ pub(crate) mod lease;
 pub(crate) mod locks;
 pub(crate) mod open;
 pub(crate) mod operations;
+pub(crate) mod orbit_port;
 pub(crate) mod path;
 pub(crate) mod permission;
 pub(crate) mod pipe;

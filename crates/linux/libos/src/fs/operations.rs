@@ -23,6 +23,7 @@ impl Libos {
             FileKind::EventFd(id) => (self.read_eventfd(id, max)?, WaitKey::Event(id)),
             FileKind::TimerFd(id) => (self.read_timerfd(id, max)?, WaitKey::Timer(id)),
             FileKind::Inotify(id) => (self.inotify.read(id, max)?, WaitKey::Inotify(id)),
+            FileKind::OrbitPort => (self.read_orbit_port(max), WaitKey::OrbitPort),
             _ => return Err(Errno::EINVAL),
         })
     }
@@ -41,6 +42,7 @@ impl Libos {
             FileKind::Socket(id) => (self.send_bytes(id, bytes), WaitKey::Socket(id)),
             FileKind::Terminal(end) => (self.write_terminal(end, bytes), WaitKey::Terminal(end.id)),
             FileKind::EventFd(id) => (self.write_eventfd(id, bytes), WaitKey::Event(id)),
+            FileKind::OrbitPort => (Ok(self.write_orbit_port(bytes)), WaitKey::OrbitPort),
             _ => return None,
         })
     }
@@ -62,6 +64,9 @@ impl Libos {
             FileKind::SignalFd(mask) => self.signalfd_ready(mask),
             FileKind::Inotify(id) => {
                 (Readiness::IN.when(self.inotify.queued_bytes(id) > 0), Some(WaitKey::Inotify(id)))
+            }
+            FileKind::OrbitPort => {
+                (Readiness::IN.when(!self.orbit_input.is_empty()).union(Readiness::OUT), Some(WaitKey::OrbitPort))
             }
             _ => (Readiness::IN.union(Readiness::OUT), None),
         }

@@ -92,6 +92,9 @@ pub(crate) fn add_builtin_files(vfs: &mut Vfs, config: &LibosConfig, system_file
     for (path, device) in DEVICES {
         install(vfs, path, S_IFCHR | 0o666, InodeData::Device(device), now);
     }
+    if config.has_orbit_port {
+        install(vfs, super::orbit_port::PATH, S_IFCHR | 0o666, InodeData::Device(Device::OrbitPort), now);
+    }
     add_hosts_entries(vfs, config);
     for &(path, file) in system_files {
         install(vfs, path, S_IFREG | 0o444, InodeData::Synthetic(file), now);

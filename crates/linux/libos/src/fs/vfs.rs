@@ -48,6 +48,8 @@ pub(crate) enum Device {
     Ptmx,
     /// A pseudo-terminal slave, by terminal ID.
     Pty(u32),
+    /// It has no device number, so `mknod` cannot create it.
+    OrbitPort,
     /// A device number without a driver.
     Unknown(u64),
 }

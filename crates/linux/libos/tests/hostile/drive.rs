@@ -204,6 +204,7 @@ pub(crate) fn config(root: Vec<u8>) -> LibosConfig {
         max_memory: 16 << 20,
         net: None,
         is_terminal: true,
+        has_orbit_port: true,
         volumes: Vec::new(),
     }
 }

@@ -63,7 +63,7 @@ impl NativeMachine {
         if let (Checkpoints { applied: Some(_), base: base @ None, .. }, Some(bounds)) =
             (&mut self.checkpoints, self.pool.cow)
         {
-            *base = Some((changes::duplicate(&file)?, bounds));
+            *base = Some((changes::duplicate(&file, &[STATE, COPIES])?, bounds));
         }
         let inputs = self.take_inputs();
         let (bounds, freed) = match self.round_trip(&GuestRequest::BeginSnapshot { inputs }) {

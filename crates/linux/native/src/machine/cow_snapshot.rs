@@ -8,6 +8,12 @@ impl NativeMachine {
     pub fn omit_root_from_next_snapshot(&mut self) {
         self.omits_root = true;
     }
+
+    pub(super) fn metadata(&self) -> SnapshotMetadata {
+        let config = MachineConfig::new(&self.libos_config, &self.hardware);
+        let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
+        SnapshotMetadata { runner: self.runner(), config, pending_requests, output_hash }
+    }
 }
 
 impl CowSnapshot for NativeMachine {
@@ -17,11 +23,8 @@ impl CowSnapshot for NativeMachine {
         if !self.is_unstarted {
             self.restart_cow();
         }
-        let config = MachineConfig::new(&self.libos_config, &self.hardware);
-        let (pending_requests, output_hash) = (self.pending_requests.clone(), self.output_hasher.current());
-        let metadata = SnapshotMetadata { runner: self.runner(), config, pending_requests, output_hash };
         let memory = (!self.is_unstarted).then(|| self.pool.memory.clone());
-        let snapshot = self.unwrap_io(SnapshotStream::new(&metadata, &self.pool.files, memory, omits_root));
+        let snapshot = self.unwrap_io(SnapshotStream::new(&self.metadata(), &self.pool.files, memory, omits_root));
         self.snapshot = Some(Box::new(snapshot));
     }
 

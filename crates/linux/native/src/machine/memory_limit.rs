@@ -21,8 +21,7 @@ impl NativeMachine {
 
     /// Returns the memory that programs use, not counting the library OS.
     pub(super) fn used_bytes(&self) -> u64 {
-        let allocated = self.pool.memory.metadata().map_or(0, |file| file.blocks() * 512);
-        allocated.saturating_sub(self.pool.mailbox.used_bytes()).saturating_sub(self.system_bytes)
+        self.allocated_bytes().saturating_sub(self.system_bytes)
     }
 
     /// Returns the measurement that the guest waits for, if any.

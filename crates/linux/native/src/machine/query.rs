@@ -18,7 +18,7 @@ impl NativeMachine {
     /// Starts or continues an encoded `pollux_view::Query`, and returns the untrusted response once it is complete. The
     /// caller must pass the same query until then. Waits for at most 10 ms, or until the caller has an event.
     pub fn poll_query(&mut self, query: &[u8]) -> Option<Vec<u8>> {
-        if matches!(self.query, QueryState::None) && self.run.is_none() {
+        if matches!(self.query, QueryState::None) && self.run.is_none() && self.wait_for_fork(true) {
             self.pool.send(&GuestRequest::Query { query: query.to_vec().into(), used_bytes: self.used_bytes() });
             self.query = QueryState::Sent;
         }

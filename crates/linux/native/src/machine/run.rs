@@ -67,7 +67,7 @@ impl NativeMachine {
             if !self.outputs.is_empty() {
                 return StopReason::Output;
             }
-            if !self.wait_for_query(true) {
+            if !self.wait_for_query(true) || !self.wait_for_fork(true) {
                 return StopReason::Limit;
             }
             if self.run.is_none() {
@@ -161,9 +161,9 @@ impl NativeMachine {
         *self.run.insert(Run { stop_at: now + 2 * BUSY_RUN, is_stopping: true, ..run })
     }
 
-    /// Ends the run or the query in progress.
+    /// Ends the run, the query or the fork in progress.
     pub(super) fn finish_run(&mut self) {
-        while !self.wait_for_query(false) {}
+        while !self.wait_for_query(false) || !self.wait_for_fork(false) {}
         while self.run.is_some() {
             self.wait_for_run(false);
         }

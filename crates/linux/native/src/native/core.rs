@@ -24,7 +24,7 @@ use crate::native::sys::heap;
 use crate::output_hash::Writer;
 use crate::preemption::{DirtyRange, PREEMPTION_CONSOLE, PreemptionEvent};
 use crate::volume_resize::VolumeResize;
-use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, Regs, TaskId};
+use pollux_libos::{AddressSpaceId, Backend, Libos, LibosConfig, NextAction, ORBIT_CONSOLE, Regs, TaskId};
 use pollux_types::{Clock, Digest, Icount, Input, Output, VirtTime};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -342,7 +342,14 @@ impl Core {
     /// Collects the outputs, and returns why the run ends here, if it does.
     fn stop_reason(&mut self, until: Icount) -> Option<RunnerStop> {
         if self.os.has_output() || self.os.is_traced() {
+            let known = self.outputs.len();
             self.collect_outputs();
+            // An Orbit task gets a copy of the machine at the step of its call.
+            let is_call =
+                |(output, _): &(Output, Writer)| matches!(output, Output::Console { console: ORBIT_CONSOLE, .. });
+            if self.state != RunState::Exited && self.outputs[known..].iter().any(is_call) {
+                return Some(RunnerStop::Limit);
+            }
         }
         match self.state {
             RunState::Exited => return Some(RunnerStop::Halted),

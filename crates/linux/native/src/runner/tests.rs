@@ -85,7 +85,16 @@ fn layout_matches_its_reference_file() {
             Word::Snapshot
         ],
         numbers![StopCause::Input, StopCause::Timeout, WorkerState::HoldsToken, WorkerState::Arrived],
-        vec![format!("consoles {:?}", [PREEMPTION_CONSOLE, MEMORY_CONSOLE, pollux_libos::exec_agent::AGENT_CONSOLE])],
+        vec![format!(
+            "consoles {:?}",
+            [
+                PREEMPTION_CONSOLE,
+                MEMORY_CONSOLE,
+                pollux_libos::exec_agent::AGENT_CONSOLE,
+                crate::VolumeResize::CONSOLE,
+                pollux_libos::ORBIT_CONSOLE
+            ]
+        )],
         vec![format!(
             "resize {:?} {:?}",
             VolumeResize::CONSOLE,

@@ -77,6 +77,7 @@ fn create_machine(program: &Path, args: &[&str]) -> NativeMachine {
         max_memory: 256 << 20,
         net: None,
         is_terminal: false,
+        has_orbit_port: false,
         volumes: Vec::new(),
     };
     NativeMachine::new(libos_config, root, CpuModel::Host).expect("create the machine")

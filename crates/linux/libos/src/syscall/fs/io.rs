@@ -9,6 +9,7 @@ pub(crate) use super::buffers::{IoVecs, slice_iovecs, total_len};
 use crate::abi::Errno;
 use crate::fs::contents::MAX_FILE_SIZE;
 use crate::fs::file::{FileKind, O_NONBLOCK, is_readable, is_writable};
+use crate::fs::orbit_port;
 use crate::fs::vfs::Device;
 use crate::fs::volume::volume_of;
 use crate::ids::{FileId, Ino};
@@ -459,6 +460,7 @@ impl SyscallContext<'_> {
                 let len = iovecs.first().map_or(0, |buffer| buffer.1);
                 (len, len.min(COPY_BUFFER_BYTES))
             }
+            FileKind::OrbitPort => (total_len(iovecs).min(orbit_port::MAX_WRITE_BYTES), orbit_port::MAX_WRITE_BYTES),
             _ => (total_len(iovecs), MAX_STREAM_TRANSFER),
         };
         loop {

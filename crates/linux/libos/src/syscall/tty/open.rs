@@ -19,6 +19,7 @@ impl SyscallContext<'_> {
         let session = self.process().session;
         let id = match device {
             Device::Console => return Ok(FileKind::Terminal(console::CONSOLE_END)),
+            Device::OrbitPort => return self.os.open_orbit_port(),
             Device::Ptmx => return self.new_pty(),
             Device::ControllingTerminal => self.os.controlling_terminal(session).ok_or(Errno::ENXIO)?,
             Device::Pty(id) => id,
