@@ -1,7 +1,7 @@
 //! `pollux observe`: inspects a guest from outside. Nothing runs in the guest.
 //!
-//! The target is a running workload, a snapshot, or an instant of a recording. For a workload and for the snapshot of a VM,
-//! the process enters a sandbox before it parses guest data. Running a machine needs more than the sandbox allows.
+//! The target is a running workload, a snapshot, or an instant of a recording. The process enters a sandbox before it
+//! parses guest data. It first replays a recording, which needs more than the sandbox allows.
 
 use crate::guest::{Observation, age_ms, watch_settings};
 use crate::native_guest::NativeGuest;
@@ -82,11 +82,13 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
             ensure!(args.engine.is_none(), unsupported_error("--engine does not apply to a native workload"));
             let mut timeline = native_replay::NativeTimeline::open(path)?;
             timeline.go_to(args.at)?;
+            sandbox::enter(SandboxScope::Process, view.file())?;
             views::show(&NativeGuest::new(timeline.machine())?, Observation::default(), &view, json).map(|()| 0)
         }
         (Command::View(view), None) if is_recording => {
             let mut timeline = recording::timeline(path, 0, args.engine)?;
             recording::seek_to(&mut timeline, args.at)?;
+            sandbox::enter(SandboxScope::Process, view.file())?;
             show(
                 &view,
                 json,

@@ -19,7 +19,7 @@ use std::path::Path;
 
 /// Syscalls for I/O on open descriptors, memory management and process exit, numbered for the host
 /// architecture.
-const BASE_SYSCALLS: [c::c_long; 41] = [
+const BASE_SYSCALLS: [c::c_long; 39] = [
     c::SYS_pread64,
     c::SYS_read,
     c::SYS_readv,
@@ -28,8 +28,6 @@ const BASE_SYSCALLS: [c::c_long; 41] = [
     c::SYS_close,
     c::SYS_fstat,
     c::SYS_lseek,
-    c::SYS_ioctl,
-    c::SYS_fcntl,
     c::SYS_recvfrom,
     c::SYS_recvmsg,
     c::SYS_sendto,
@@ -52,13 +50,13 @@ const BASE_SYSCALLS: [c::c_long; 41] = [
     c::SYS_getrandom,
     c::SYS_getpid,
     c::SYS_gettid,
-    c::SYS_tgkill,
     c::SYS_rt_sigaction,
     c::SYS_rt_sigprocmask,
     c::SYS_rt_sigreturn,
     c::SYS_sigaltstack,
     c::SYS_restart_syscall,
     c::SYS_membarrier,
+    c::SYS_wait4,
     c::SYS_exit,
     c::SYS_exit_group,
 ];
@@ -67,6 +65,10 @@ const WRITE_SYSCALLS: [c::c_long; 5] =
     [c::SYS_openat, c::SYS_unlinkat, c::SYS_ftruncate, c::SYS_fsync, c::SYS_pwrite64];
 /// Syscalls that map memory. Their third argument is the protection, which must not include `PROT_EXEC`.
 const MAPPING_SYSCALLS: [c::c_long; 2] = [c::SYS_mmap, c::SYS_mprotect];
+/// Requests that direct a descriptor's signals to any process. Source: fcntl(2), socket(7).
+const F_SETOWN_EX: u32 = 15;
+const FIOSETOWN: u32 = 0x8901;
+const SIOCSPGRP: u32 = 0x8902;
 
 /// The threads that the sandbox applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,6 +108,16 @@ fn restrict_syscalls(scope: SandboxScope, writes: bool) -> Result<()> {
     for syscall in MAPPING_SYSCALLS {
         let not_executable = SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(exec_flag), 0)?;
         rules.insert(syscall, vec![SeccompRule::new(vec![not_executable])?]);
+    }
+    // An observer must not signal other processes, or type commands at the operator's terminal.
+    for (syscall, index, comparison, values) in [
+        (c::SYS_tgkill, 0, SeccompCmpOp::Eq, &[std::process::id()][..]),
+        (c::SYS_fcntl, 1, SeccompCmpOp::Ne, &[c::F_SETOWN as u32, F_SETOWN_EX]),
+        (c::SYS_ioctl, 1, SeccompCmpOp::Ne, &[c::TIOCSTI as u32, c::TIOCLINUX as u32, FIOSETOWN, SIOCSPGRP]),
+    ] {
+        let compare =
+            |&value: &u32| SeccompCondition::new(index, SeccompCmpArgLen::Dword, comparison.clone(), value.into());
+        rules.insert(syscall, vec![SeccompRule::new(values.iter().map(compare).collect::<Result<_, _>>()?)?]);
     }
     // Return an error instead of killing the process, so that a library can fall back.
     let deny = SeccompAction::Errno(c::EPERM as u32);
