@@ -401,7 +401,7 @@ impl Machine for NativeMachine {
 
 impl Replayable for NativeMachine {
     fn prepare_digest(&mut self, _pages_max: usize) -> bool {
-        true
+        self.wait_for_fork(true)
     }
 
     fn digest(&mut self) -> Digest {
