@@ -83,7 +83,7 @@ fn archives_are_exchanged_with_gnu_tar() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let script = r#"long=$(printf %0150d 0); mkdir -p in/a/$long out; cd in
         seq 300000 > a/$long/file; ln a/$long/file hard; ln -s a//./b/ link; ln -s $long long; mkfifo pipe; : > empty
-        truncate -s 9M sparse; echo end >> sparse; chmod 750 a; chmod 4711 empty; cd ..
+        truncate -s 9M sparse; echo end >> sparse; chmod 750 a; chmod 4711 empty; touch -d @1000 a; cd ..
         describe() { (cd $1; find * -printf '%p %M %n %l %Ts\n' | sort; find . -type f | sort | xargs cksum); }
         for format in '--format=gnu --sparse' --format=pax; do
             tar -C in $format -c . | $0 volume import image - --size 4M; $0 volume resize image 5G

@@ -59,6 +59,8 @@ impl Volume {
     pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
         let (mut archive, mut first_names) = (tar::Builder::new(to), BTreeMap::<u64, PathBuf>::new());
         for (path, id, node) in self.walk(id, name.into()) {
+            // The library drops "./" only from short names. With a mix, GNU tar sets a directory's time too early.
+            let path = path.strip_prefix(".").ok().filter(|rest| *rest != Path::new("")).unwrap_or(&path).to_owned();
             let (meta, mut header) = (&node.meta, tar::Header::new_gnu());
             let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { continue };
             let first_name = first_names.entry(id).or_insert_with(|| path.clone());
