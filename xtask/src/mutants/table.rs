@@ -80,8 +80,8 @@ pub(crate) const MUTANTS: [Mutant; 49] = [
         name: "accepts-duplicate-checkpoint-part",
         rule: "a duplicate part of a checkpoint is ignored",
         file: BACKUP_CHECKPOINTS,
-        old: "if !matches!(self.state, State::Backup) || number <= incoming.parts_received {",
-        new: "if !matches!(self.state, State::Backup) {",
+        old: "if !is_accepted || number <= incoming.parts_received {",
+        new: "if !is_accepted {",
     },
     Mutant {
         name: "no-output-barrier",

@@ -1,16 +1,26 @@
-//! Wire encoding of the parts in which an incremental checkpoint is sent: disk operations, machine state and an end
-//! marker. A part follows the log sequence number in a Checkpoint frame.
+//! Wire encoding of the parts in which an incremental checkpoint is sent: disk operations, outputs, machine state and
+//! an end marker. A part follows the log sequence number in a Checkpoint frame.
 //!
 //! See `docs/internals/wire.md` for the layout. The machine state is opaque to this module.
 
 use crate::varint::{self, Cursor};
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRange, DiskRequest};
+use pollux_types::{CheckpointPart, ConsoleId, DiskAction, DiskOp, DiskRange, DiskRequest, Output};
 
 mod part {
     pub(super) const DISKS: u8 = 0;
     pub(super) const MACHINE: u8 = 1;
     pub(super) const END: u8 = 2;
+    pub(super) const OUTPUTS: u8 = 3;
+}
+
+mod output {
+    pub(super) const PACKET: u8 = 0;
+    pub(super) const SEGMENTS: u8 = 1;
+    pub(super) const UART: u8 = 2;
+    pub(super) const VIRTIO_CONSOLE: u8 = 3;
+    pub(super) const RESET: u8 = 4;
+    pub(super) const POWER_OFF: u8 = 5;
 }
 
 mod step {
@@ -38,8 +48,45 @@ pub(crate) fn put(out: &mut Vec<u8>, value: &CheckpointPart) {
             out.push(part::MACHINE);
             out.extend_from_slice(bytes);
         }
+        CheckpointPart::Outputs(outputs) => {
+            out.push(part::OUTPUTS);
+            outputs.iter().for_each(|output| put_output(out, output));
+        }
         CheckpointPart::End => out.push(part::END),
     }
+}
+
+/// Writes a tag, a slot, a number and a byte string. Fields that an output lacks are zero or empty.
+fn put_output(out: &mut Vec<u8>, value: &Output) {
+    let (tag, slot, number, bytes): (_, _, u32, &[u8]) = match value {
+        Output::Packet { slot, frame } => (output::PACKET, *slot, 0, frame),
+        Output::Segments { slot, frame, segment_bytes } => (output::SEGMENTS, *slot, (*segment_bytes).into(), frame),
+        Output::Console { console: ConsoleId::Uart, bytes } => (output::UART, 0, 0, bytes),
+        Output::Console { console: ConsoleId::Virtio(slot), bytes } => (output::VIRTIO_CONSOLE, *slot, 0, bytes),
+        Output::Reset => (output::RESET, 0, 0, &[]),
+        Output::PowerOff { status } => (output::POWER_OFF, 0, status.cast_unsigned(), &[]),
+        // The machine's state has its pending requests.
+        Output::Disk(_) | Output::EntropyWanted { .. } => return,
+    };
+    out.extend([tag, slot]);
+    out.extend(number.to_le_bytes());
+    varint::put_bytes(out, bytes);
+}
+
+fn output(cursor: &mut Cursor<'_>) -> Option<Output> {
+    Some(match (cursor.u8()?, cursor.u8()?, cursor.u32()?, cursor.bytes()?) {
+        (output::PACKET, slot, 0, frame) => Output::Packet { slot, frame: frame.into() },
+        (output::SEGMENTS, slot, bytes @ 1.., frame) => {
+            Output::Segments { slot, frame: frame.into(), segment_bytes: bytes.try_into().ok()? }
+        }
+        (output::UART, 0, 0, bytes) => Output::Console { console: ConsoleId::Uart, bytes: bytes.into() },
+        (output::VIRTIO_CONSOLE, slot, 0, bytes) => {
+            Output::Console { console: ConsoleId::Virtio(slot), bytes: bytes.into() }
+        }
+        (output::RESET, 0, 0, []) => Output::Reset,
+        (output::POWER_OFF, 0, status, []) => Output::PowerOff { status: status.cast_signed() },
+        _ => return None,
+    })
 }
 
 fn put_action(out: &mut Vec<u8>, action: &DiskAction) {
@@ -98,6 +145,10 @@ pub(crate) fn part(cursor: &mut Cursor<'_>) -> Option<CheckpointPart> {
             CheckpointPart::Disks((0..count).map(|_| step(cursor)).collect::<Option<_>>()?)
         }
         part::MACHINE => CheckpointPart::Machine(cursor.rest().to_vec()),
+        part::OUTPUTS => {
+            let outputs = core::iter::from_fn(|| (cursor.remaining() > 0).then(|| output(cursor)));
+            CheckpointPart::Outputs(outputs.collect::<Option<_>>()?)
+        }
         part::END => CheckpointPart::End,
         _ => return None,
     })

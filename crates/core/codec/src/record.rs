@@ -46,6 +46,7 @@ mod tag {
     pub(super) const OUTPUT_HASH: u8 = 18;
     pub(super) const LINK_UP: u8 = 19;
     pub(super) const WALL_CLOCK: u8 = 20;
+    pub(super) const REMUS: u8 = 21;
     /// Flag: the LSN is not the previous LSN plus one, and an explicit delta follows.
     pub(super) const LSN_DELTA: u8 = 0x80;
 }
@@ -180,6 +181,7 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
         RecordBody::Control(Control::Checkpoints(_)) => tag::CHECKPOINTS,
         RecordBody::Control(Control::Auto(_)) => tag::AUTO,
+        RecordBody::Control(Control::Remus { .. }) => tag::REMUS,
         RecordBody::Digest(_) => tag::DIGEST,
         RecordBody::OutputHash(_) => tag::OUTPUT_HASH,
         RecordBody::WallClock { .. } => tag::WALL_CLOCK,
@@ -205,6 +207,7 @@ fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
             varint::put(out, encoded);
         }
         RecordBody::Control(Control::Checkpoints(config)) => varint::put(out, encode_checkpoint_config(*config)),
+        RecordBody::Control(Control::Remus { every_ms }) => varint::put(out, every_ms.get().into()),
         // Zero means `None`, because the checkpoint interval is never zero.
         RecordBody::Control(Control::Auto(selection)) => {
             varint::put(out, selection.map_or(0, encode_checkpoint_config))
@@ -320,6 +323,9 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             0 => None,
             encoded => Some(decode_checkpoint_config(encoded)?),
         })),
+        tag::REMUS => {
+            RecordBody::Control(Control::Remus { every_ms: NonZeroU32::new(cursor.varint()?.try_into().ok()?)? })
+        }
         tag::OUTPUT_HASH => RecordBody::OutputHash(OutputHash { count: cursor.varint()?, hash: cursor.u64()? }),
         tag::WALL_CLOCK => RecordBody::WallClock { ns: cursor.u64()? },
         tag::DIGEST => RecordBody::Digest(digest(cursor)?),

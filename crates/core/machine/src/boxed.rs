@@ -36,6 +36,12 @@ impl<M: Machine + ?Sized> Machine for Box<M> {
     fn pending_requests(&self) -> Vec<Output> {
         (**self).pending_requests()
     }
+    fn is_free_running(&self) -> bool {
+        (**self).is_free_running()
+    }
+    fn suspend(&mut self) {
+        (**self).suspend();
+    }
     fn preemption(&self) -> Option<&dyn Preempt> {
         (**self).preemption()
     }

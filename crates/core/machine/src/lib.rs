@@ -5,8 +5,7 @@
 //!
 //! Every machine can be run ([`Machine`]), replayed ([`Replayable`]), snapshotted while it runs ([`CowSnapshot`]) and
 //! built from a snapshot ([`Restore`]). The optional capabilities are [`Preempt`], [`TrackChanges`] and [`Inspect`]; an
-//! accessor returns `None` if the machine lacks the capability. None of these traits has a default method, and all
-//! except [`Restore`] are object-safe.
+//! accessor returns `None` if the machine lacks the capability. All traits except [`Restore`] are object-safe.
 //!
 //! [`MemorySource`] allocates guest memory. [`Difference`] describes how two machines differ.
 #![no_std]
@@ -18,6 +17,7 @@ mod cow_snapshot;
 mod difference;
 mod machine;
 mod memory;
+mod pages;
 mod replay;
 mod restore;
 
@@ -25,5 +25,6 @@ pub use cow_snapshot::{CowSnapshot, DeviceState, Inspect, SnapshotChunks};
 pub use difference::Difference;
 pub use machine::{Machine, Preempt, StopReason};
 pub use memory::{HeapMemory, Memory, MemorySource};
+pub use pages::{PageChange, PageEncoder};
 pub use replay::{Replayable, TrackChanges};
 pub use restore::{DiskLayout, MachineLayout, Restore, RestoreBuilder};

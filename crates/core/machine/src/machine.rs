@@ -3,7 +3,8 @@
 //! A machine advances in *steps*: an instruction for a VM, a syscall for a native workload. The *icount* is the number
 //! of steps so far, and is the machine's logical clock.
 //!
-//! Invariant: `run(a); run(b)` produces the same state as `run(b)`. The guest cannot observe where a run stops.
+//! Invariant: `run(a); run(b)` produces the same state as `run(b)`, unless the machine is free-running. The guest
+//! cannot observe where a run stops.
 
 use alloc::vec::Vec;
 use pollux_types::{ConsoleId, Icount, Input, Output, SlotId, VirtTime};
@@ -55,6 +56,15 @@ pub trait Machine {
     /// Returns the uncompleted requests ([`Output::Disk`], [`Output::EntropyWanted`]), oldest first. The
     /// caller must reissue them after a takeover or a restore.
     fn pending_requests(&self) -> Vec<Output>;
+    /// Returns whether the guest executes on threads of its own, from a call of [`Machine::run`] until
+    /// [`Machine::suspend`]. Such a machine cannot replay a log, and keeps its own time. Each `run` counts as one step
+    /// and returns at once, with `Idle` if there is no output. The machine wakes its host when it has an output, or
+    /// room for more input.
+    fn is_free_running(&self) -> bool {
+        false
+    }
+    /// Stops a free-running guest. Until the next `run`, only inputs change its state. Outputs may be queued.
+    fn suspend(&mut self) {}
     /// Returns `Some` if a step can take unbounded time. Such a machine has no stable clock rate, and its
     /// steps must be preempted.
     fn preemption(&self) -> Option<&dyn Preempt>;

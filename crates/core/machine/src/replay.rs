@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use pollux_types::Digest;
 
 /// A deterministic machine: the same inputs at the same logical times produce the same state. Replicas verify this by
-/// comparing digests (state hashes).
+/// comparing digests (state hashes). A free-running machine is not deterministic, and its digests verify checkpoints.
 pub trait Replayable: Machine {
     /// Hashes up to `max_pages` pages ahead of the next [`Replayable::digest`]. Returns true if no pages
     /// remain. Does not affect the value of the digest.
@@ -42,11 +42,16 @@ pub trait TrackChanges {
     fn marker(&self) -> Option<pollux_types::Input> {
         None
     }
+    /// Returns the encoder through which [`TrackChanges::read_changes`] passes every page. The `remus` strategy needs
+    /// one. Starting and stopping the tracking reset it.
+    fn page_encoder(&mut self) -> Option<&mut crate::PageEncoder> {
+        None
+    }
     /// Starts tracking changes relative to the current state.
     fn start_tracking(&mut self);
     /// Captures the changes since the previous call, or since [`TrackChanges::start_tracking`], for
     /// [`TrackChanges::read_changes`]. The machine may continue to run while they are read. Call this only while
-    /// [`Machine::is_mid_step`] is false, and after the previous capture has been read completely.
+    /// [`Machine::is_mid_step`] is false. Unread pages of the previous capture are included.
     fn capture_changes(&mut self);
     /// Appends the next chunk of the captured changes, with up to `max_pages` pages of memory. Returns false
     /// at the end.

@@ -457,6 +457,7 @@ impl Backup {
     /// Takes over if the claim is won, the lease delay has passed and the log is replayed as far as the
     /// strategy requires.
     fn take_over_if_replayed(&mut self) {
+        self.discard_speculation();
         if let State::Draining(generation) = self.state
             && self.detector.last_tick_at() >= self.takeover_not_before
             && self.config.strategy.may_take_over(self.log.len())
@@ -468,6 +469,7 @@ impl Backup {
 
     /// Halts once the log of an exited workload is fully replayed.
     fn halt_if_replayed(&mut self) {
+        self.discard_speculation();
         if self.log.is_empty() {
             self.halt(HaltReason::WorkloadExited);
         }

@@ -41,7 +41,7 @@ pub use backup::{Backup, BackupCommand, Checkpoint};
 pub use hold_stats::{HoldStats, HoldSummary};
 pub use output_gate::OutputGate;
 pub use peer::PeerId;
-pub use primary::{MAX_BACKUPS, Primary, PrimaryCommand};
+pub use primary::{MAX_BACKUPS, Primary, PrimaryCommand, Recipients};
 pub use strategy::Strategy;
 pub use types::{
     ClaimResult, GoodbyeReason, HaltReason, HostTime, JoinFailure, Message, ProtocolConfig, ProtocolStatus, Role,

@@ -68,6 +68,11 @@ impl<T> OutputGate<T> {
         !self.unassigned.is_empty()
     }
 
+    /// Returns the held outputs, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
+        self.assigned.iter().map(|(_, output)| output).chain(&self.unassigned)
+    }
+
     /// Returns the number of held outputs.
     #[must_use]
     pub fn len(&self) -> usize {

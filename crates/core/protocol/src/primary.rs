@@ -31,6 +31,7 @@ mod command;
 mod handover;
 mod joining;
 mod network;
+mod remus;
 mod status;
 
 use self::backups::DroppedBackup;
@@ -41,6 +42,7 @@ pub use self::command::PrimaryCommand;
 use self::handover::PendingHandover;
 use self::joining::JoiningBackup;
 use self::network::NetworkState;
+pub use self::remus::Recipients;
 use crate::claim::{ClaimOutcome, PendingClaim};
 use crate::hold_stats::HoldStats;
 use crate::lag::LagController;
@@ -192,6 +194,9 @@ impl Primary {
         let is_from_retained = self.peers.iter().any(|peer| peer.id == from && peer.was_retained);
         if message.generation() > self.generation {
             self.handle_newer_generation(now, from);
+        } else if self.is_joining_peer(from) && matches!(message, Message::CheckpointAck { .. }) {
+            // It is not repeated in the next generation.
+            self.handle_joining_message(now, &message);
         } else if message.generation() < self.generation && !is_from_retained {
             self.handle_stale_message(from, &message);
         } else if self.is_joining_peer(from) {
@@ -226,8 +231,8 @@ impl Primary {
             Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
                 self.handle_backup_gone(now, from);
             }
-            Message::CheckpointAck { .. }
-            | Message::Retain { .. }
+            Message::CheckpointAck { .. } => self.commit_if_received(),
+            Message::Retain { .. }
             | Message::Goodbye { .. }
             | Message::Heartbeat { .. }
             | Message::Checkpoint { .. }
@@ -256,7 +261,7 @@ impl Primary {
     fn update_acked(&mut self) {
         let acked = self.peers.iter().map(|peer| peer.acked_lsn).min();
         self.acked_lsn = self.acked_lsn.max(acked.unwrap_or(self.acked_lsn));
-        self.gate.ack(self.acked_lsn);
+        self.gate.ack(self.recoverable_lsn());
     }
 
     /// Handles the permanent loss of the link to a backup.
@@ -402,6 +407,9 @@ impl Primary {
     /// current icount, and the caller must apply the event there.
     pub fn append_record(&mut self, icount: Icount, body: RecordBody) -> Record {
         self.advance_icount(icount);
+        if self.omit_from_log(&body) {
+            return Record { lsn: self.lsn, icount, body };
+        }
         self.lsn = self.lsn.next();
         let record = Record { lsn: self.lsn, icount, body };
         if let RecordBody::Control(control) = &record.body {
@@ -422,6 +430,7 @@ impl Primary {
     /// the next flush.
     pub fn hold_output(&mut self, now: HostTime, icount: Icount, output: Output) {
         self.advance_icount(icount);
+        self.checkpoints.has_changes |= self.is_speculating();
         self.held_bytes += output_buffer_bytes(&output);
         self.gate.hold(HeldOutput { output, held_since: now });
     }
@@ -429,6 +438,7 @@ impl Primary {
     /// Enforces a monotonic icount, which ensures that an output barrier follows every output that waits for it.
     fn advance_icount(&mut self, icount: Icount) {
         assert!(icount >= self.icount, "icount moves back from {} to {icount}", self.icount);
+        self.checkpoints.has_changes |= icount > self.icount && self.is_speculating();
         self.icount = icount;
     }
 
@@ -463,6 +473,9 @@ impl Primary {
 
     /// Writes an output barrier if one is needed, or else a Progress record if one is due.
     fn log_barrier_or_progress(&mut self, now: HostTime, icount: Icount) {
+        if self.is_speculating() {
+            return;
+        }
         let must_wait = icount > self.awaited_barrier.0 && self.config.strategy.waits_at(icount);
         if (must_wait || self.gate.has_unassigned())
             && let Some(body) = self.config.strategy.barrier_record(icount)
@@ -485,6 +498,8 @@ impl Primary {
         let max_over_peers = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
         self.lag_steps = max_over_peers(&|peer| peer.lag_steps(icount));
         let lag_ns = match self.config.strategy.checkpoint_interval_ns() {
+            // A takeover replays nothing, so there is no reason to throttle.
+            Some(_) if self.is_speculating() => 0,
             Some(interval_ns) => self.checkpoint_lag_ns(interval_ns),
             None => max_over_peers(&|peer| peer.lag_ns(now, time)),
         };

@@ -435,6 +435,7 @@ pub fn part_buffer_bytes(part: &CheckpointPart) -> u64 {
     let content = match part {
         CheckpointPart::Disks(actions) => actions.iter().map(|action| 64 + data_bytes(action)).sum(),
         CheckpointPart::Machine(bytes) => bytes.len() as u64,
+        CheckpointPart::Outputs(outputs) => outputs.iter().map(output_buffer_bytes).sum(),
         CheckpointPart::End => 0,
     };
     64 + content

@@ -59,6 +59,8 @@ pub struct Active<M> {
     pub(crate) handover: HandoverState,
     /// `Some` while the machine waits for an interrupt. Contains the time of its next timer, if any.
     idle_wait: Option<Option<VirtTime>>,
+    /// Whether the machine has run in this iteration.
+    has_run: bool,
     /// Whether an operator has paused the guest.
     pub(crate) is_paused: bool,
     /// See [`Event::AwaitBackup`].
@@ -110,6 +112,7 @@ impl<M: Replayable> Active<M> {
             handover: HandoverState::default(),
             is_releasing_backup: false,
             idle_wait: None,
+            has_run: false,
             is_paused: false,
             awaits_backup: false,
             last_wake_icount: None,
@@ -130,6 +133,14 @@ impl<M: Replayable> Active<M> {
 
     /// Runs one iteration: handles events, delivers input, runs a time slice, then sends the log and releases outputs.
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
+        let next = self.handle_events(io).map(|now| self.step_machine(io, now)).unwrap_or_else(|next| next);
+        let has_outputs =
+            !core::mem::take(&mut self.has_run) && !matches!(next, NextStep::Finished(_)) && self.suspend(io);
+        if has_outputs { NextStep::Continue } else { next }
+    }
+
+    /// Handles everything but the execution. Returns the time, or `Err` if that ends the iteration.
+    fn handle_events(&mut self, io: &mut impl HostIo) -> Result<HostTime, NextStep> {
         let now = io.now();
         // Tick first, so that a suspended process detects the pause before it handles queued messages.
         self.protocol.handle_tick(now);
@@ -138,15 +149,16 @@ impl<M: Replayable> Active<M> {
             self.handle_event(now, event);
         }
         if let Some(outcome) = self.process_protocol_effects(io) {
-            return NextStep::Finished(outcome);
+            return Err(NextStep::Finished(outcome));
         }
         if self.shutdown.has_exited() {
-            return self.step_shutdown(io, now);
+            return Err(self.step_shutdown(io, now));
         }
         self.advance_checkpoint(io, now, false);
-        if let Some(next) = self.step_handover(io, now) {
-            return next;
-        }
+        self.step_handover(io, now).or_else(|| self.step_synchronization(io, now)).map_or(Ok(now), Err)
+    }
+
+    fn step_machine(&mut self, io: &mut impl HostIo, now: HostTime) -> NextStep {
         let share = match self.protocol.run_mode(now) {
             RunMode::Pause => return self.wait_until(now, [None, None]),
             RunMode::Run { share_permille } => u64::from(share_permille.clamp(1, 1000)),
@@ -190,7 +202,12 @@ impl<M: Replayable> Active<M> {
             return NextStep::Finished(outcome);
         }
         // Hash after the release, so that outputs do not wait for it.
-        self.advance_digest(io, now);
+        let is_hashing = self.advance_digest(io, now);
+        // Such a guest keeps its own time, and is not idle while this thread waits.
+        if self.machine.is_free_running() && self.idle_wait.take().is_some() && !is_hashing && !self.has_pending_input()
+        {
+            return self.wait_until(now, [None, None]);
+        }
         self.throttle(now, run_ns, share)
     }
 
@@ -251,6 +268,8 @@ impl<M: Replayable> Active<M> {
             }
             Event::Wakeup | Event::Leave => {}
             Event::ChecksumDisk(range) => self.inbox.push_checksum_request(range),
+            // The host has refused this with an explanation.
+            Event::Strategy(strategy) if self.machine.is_free_running() && !strategy.is_speculative() => {}
             Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
             Event::AutoSelect(selection) => self.inbox.push_auto_selection(self.protocol.strategy(), selection),
         }
@@ -281,7 +300,7 @@ impl<M: Replayable> Active<M> {
                     io.claim(generation);
                 }
                 PrimaryCommand::Joined(_) => {
-                    if self.protocol.strategy().must_be_logged() {
+                    if self.protocol.strategy().must_be_logged() && !self.protocol.strategy().is_speculative() {
                         self.inbox.resend_strategy(self.protocol.strategy());
                     }
                     io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
@@ -292,7 +311,7 @@ impl<M: Replayable> Active<M> {
                 PrimaryCommand::BackupStalled => io.report_event(ReplicaEvent::BackupStalled),
                 // Hold the fences before claiming, because the backup may already have claimed.
                 PrimaryCommand::BackupLost => {
-                    if !self.protocol.is_checkpointing() {
+                    if !self.protocol.is_checkpointing() && !self.protocol.is_speculating() {
                         self.stop_checkpointing();
                     }
                     io.hold_fences();
@@ -411,6 +430,7 @@ impl<M: Replayable> Active<M> {
             return 0;
         }
         let started_at = io.now();
+        self.has_run = true;
         if self.may_deliver()
             && let Some(clock) =
                 self.pacer.poll_adjustment(started_at, self.machine.time(), self.machine.preemption().is_some())
@@ -483,7 +503,7 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Puts an output into the gate, except for requests that each replica handles locally.
-    fn handle_output(&mut self, io: &mut impl HostIo, output: Output) {
+    pub(crate) fn handle_output(&mut self, io: &mut impl HostIo, output: Output) {
         match output {
             Output::Disk(request) if self.disks.mode(request.slot) == DiskMode::Replicated => {
                 self.record_disk_action(|| DiskAction::Request(request.clone()));
@@ -502,7 +522,8 @@ impl<M: Replayable> Active<M> {
     /// Returns a wait until the earliest of `deadlines` and the protocol's next timeout. Pass only deadlines
     /// that the current state acts on; any other would stay expired and cause a busy loop.
     pub(crate) fn wait_until(&self, now: HostTime, deadlines: [Option<HostTime>; 2]) -> NextStep {
-        let at = deadlines.into_iter().chain([self.protocol.next_timeout()]).flatten().min();
+        let at =
+            deadlines.into_iter().chain([self.protocol.next_timeout(), self.next_checkpoint_time()]).flatten().min();
         NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
     }
 

@@ -107,7 +107,7 @@ impl<M: Replayable> Standby<M> {
     }
 
     fn begin_install(&mut self, io: &mut impl HostIo, checkpoint: Checkpoint) -> Result<(), Box<Outcome>> {
-        let Checkpoint { lsn, disk_actions: actions, machine } = checkpoint;
+        let Checkpoint { lsn, disk_actions: actions, outputs, machine } = checkpoint;
         let previously_pending = self.machine.pending_requests();
         let result = match self.machine.change_tracker() {
             Some(tracker) => tracker.begin_apply_changes(machine),
@@ -120,8 +120,7 @@ impl<M: Replayable> Standby<M> {
         }
         // The checkpoint skips records and their disk read data, which leaves a gap in the recording.
         io.mark_recording_gap();
-        // The primary has released all outputs from before the checkpoint.
-        self.discard_unconfirmed_outputs();
+        self.replace_unconfirmed_outputs(lsn, outputs);
         let disk_key = |output| match output {
             Output::Disk(request) => Some((request.slot, request.request)),
             _ => None,

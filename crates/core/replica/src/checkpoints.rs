@@ -14,16 +14,17 @@ use crate::joining::is_between_steps;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
-use pollux_protocol::{HoldStats, HoldSummary, HostTime, Strategy};
+use pollux_protocol::{HoldStats, HoldSummary, HostTime, Recipients, Strategy, output_buffer_bytes};
 use pollux_types::{CheckpointPart, DiskAction, DiskOp, DiskRequest, Icount, RecordBody, RequestId, SlotId};
 
-/// Pages per checkpoint part.
+/// Pages read at a time. If they are encoded as short differences, a part has up to [`MAX_PART_PAGES`].
 const PART_PAGES: usize = 16;
+const MAX_PART_PAGES: usize = 256;
 /// Buffer size for one part: its pages plus space for the machine's other state.
 const PART_CAPACITY: usize = 72 << 10;
 /// Pages read before the guest resumes (8 MiB). Copying them in bulk is cheaper than copying on write.
 const EAGER_PAGES: usize = 2048;
-/// Target size in bytes of a part with disk requests. A single request may exceed it.
+/// Target size in bytes of a part with disk requests or outputs. A single one may exceed it.
 const PART_BYTES: u64 = 64 << 10;
 /// Bytes of disk writes since the last checkpoint that trigger the next one. Above [`MAX_DISK_BYTES`], the workload
 /// pauses.
@@ -45,10 +46,14 @@ pub struct CheckpointStats {
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointBuilder {
     /// Disk operations since the last checkpoint.
-    disk_actions: Vec<DiskAction>,
-    disk_bytes: u64,
+    disks: DiskActions,
+    /// With `remus`: those since the snapshot of a joining backup, until its first checkpoint.
+    pub(crate) joining_disks: Option<DiskActions>,
+    pub(crate) is_tracking: bool,
+    /// When the last capture ended.
+    pub(crate) captured_at: HostTime,
     /// Parts that have been read but not sent.
-    parts: VecDeque<CheckpointPart>,
+    parts: VecDeque<(Recipients, CheckpointPart)>,
     /// Whether machine changes remain to be read, or End remains to be queued.
     is_reading: bool,
     /// Forces a checkpoint soon, even if little has changed.
@@ -65,26 +70,47 @@ fn action_bytes(action: &DiskAction) -> u64 {
     }
 }
 
+/// Operations on replicated disks, in order, and their size.
+#[derive(Debug, Default)]
+pub(crate) struct DiskActions {
+    actions: Vec<DiskAction>,
+    pub(crate) bytes: u64,
+}
+
+impl DiskActions {
+    fn push(&mut self, action: DiskAction) {
+        self.bytes += action_bytes(&action);
+        self.actions.push(action);
+    }
+}
+
 impl CheckpointBuilder {
-    fn push_action(&mut self, action: DiskAction) {
-        self.disk_bytes += action_bytes(&action);
-        self.disk_actions.push(action);
+    /// Queues the operations since the last checkpoint. If `joining` is given, the joining backup gets those instead.
+    fn queue_disk_parts(&mut self, joining: Option<DiskActions>) {
+        let others = if joining.is_some() { Recipients::Backups } else { Recipients::All };
+        for (to, disks) in
+            [(others, core::mem::take(&mut self.disks)), (Recipients::Joining, joining.unwrap_or_default())]
+        {
+            self.queue_parts(to, disks.actions.into_iter(), action_bytes, CheckpointPart::Disks);
+        }
     }
 
-    fn queue_disk_parts(&mut self) {
-        let (mut part, mut bytes) = (Vec::new(), 0);
-        for action in self.disk_actions.drain(..) {
-            bytes += action_bytes(&action);
-            part.push(action);
-            if bytes >= PART_BYTES {
-                self.parts.push_back(CheckpointPart::Disks(core::mem::take(&mut part)));
-                bytes = 0;
+    fn queue_parts<T>(
+        &mut self,
+        to: Recipients,
+        items: impl Iterator<Item = T>,
+        size: fn(&T) -> u64,
+        to_part: fn(Vec<T>) -> CheckpointPart,
+    ) {
+        let (mut items, mut part, mut bytes) = (items.peekable(), Vec::new(), 0);
+        while let Some(item) = items.next() {
+            bytes += size(&item);
+            part.push(item);
+            if bytes >= PART_BYTES || items.peek().is_none() {
+                self.parts.push_back((to, to_part(core::mem::take(&mut part))));
+                self.bytes += core::mem::take(&mut bytes);
             }
         }
-        if !part.is_empty() {
-            self.parts.push_back(CheckpointPart::Disks(part));
-        }
-        self.bytes += core::mem::take(&mut self.disk_bytes);
     }
 
     /// Returns the statistics so far.
@@ -100,12 +126,25 @@ impl<M: Replayable> Active<M> {
         self.stop_checkpointing();
         // Pause times from another checkpoint interval are not comparable.
         self.checkpoints.pauses = HoldStats::default();
-        let is_supported = strategy.checkpoint_interval_ns().is_none()
-            || self.machine.change_tracker().map(|tracker| tracker.start_tracking()).is_some();
+        let is_supported = strategy.checkpoint_interval_ns().is_none() || self.start_tracking(strategy);
         if !is_supported {
             io.report_event(ReplicaEvent::StrategyUnsupported(strategy));
         }
         is_supported
+    }
+
+    /// Returns false if the machine cannot track changes as `strategy` needs.
+    pub(crate) fn start_tracking(&mut self, strategy: Strategy) -> bool {
+        let Some(tracker) = self.machine.change_tracker() else { return false };
+        if strategy.is_speculative() && tracker.page_encoder().is_none() {
+            return false;
+        }
+        tracker.start_tracking();
+        if let Some(encoder) = tracker.page_encoder().filter(|_| strategy.is_speculative()) {
+            encoder.use_differences();
+        }
+        self.checkpoints.is_tracking = true;
+        true
     }
 
     /// Stops change tracking and discards pending checkpoint data.
@@ -119,7 +158,7 @@ impl<M: Replayable> Active<M> {
 
     /// Returns whether the workload must pause until its disk writes have been sent.
     pub(crate) fn is_waiting_for_checkpoint(&self) -> bool {
-        self.protocol.is_checkpointing() && self.checkpoints.disk_bytes > MAX_DISK_BYTES
+        self.protocol.is_checkpointing() && self.checkpoints.disks.bytes > MAX_DISK_BYTES
     }
 
     /// Counts `ns` of execution since step `from` towards the next checkpoint.
@@ -133,12 +172,13 @@ impl<M: Replayable> Active<M> {
     }
 
     /// Records an operation on a replicated disk, so that the next checkpoint repeats it on the backup.
-    pub(crate) fn record_disk_action(&mut self, action: impl FnOnce() -> DiskAction) {
+    pub(crate) fn record_disk_action(&mut self, action: impl Fn() -> DiskAction) {
+        self.checkpoints.joining_disks.iter_mut().for_each(|actions| actions.push(action()));
         if self.protocol.is_checkpointing() {
             let action = action();
             // A caller is waiting for the checksums from both replicas.
             self.checkpoints.is_requested |= matches!(action, DiskAction::Checksum(_));
-            self.checkpoints.push_action(action);
+            self.checkpoints.disks.push(action);
         }
     }
 
@@ -170,7 +210,8 @@ impl<M: Replayable> Active<M> {
         let is_due = force
             || self.checkpoints.is_requested
             || self.protocol.is_checkpoint_due()
-            || self.checkpoints.disk_bytes > DISK_TRIGGER_BYTES;
+            || self.next_checkpoint_time().is_some_and(|at| now >= at)
+            || self.checkpoints.disks.bytes > DISK_TRIGGER_BYTES;
         if is_due && self.protocol.may_begin_checkpoint() {
             self.begin_checkpoint(io, now);
         }
@@ -183,6 +224,7 @@ impl<M: Replayable> Active<M> {
             return;
         }
         let started_at = io.now();
+        self.suspend(io);
         if let Some(marker) = self.machine.change_tracker().and_then(|tracker| tracker.marker()) {
             self.log_and_apply(io, RecordBody::Input(marker));
         }
@@ -201,34 +243,42 @@ impl<M: Replayable> Active<M> {
         if self.protocol.begin_checkpoint().is_none() {
             return;
         }
+        let joining_disks = self.checkpoints.joining_disks.take_if(|_| self.protocol.is_first_round());
         if let Some(tracker) = self.machine.change_tracker() {
+            if let Some(encoder) = tracker.page_encoder().filter(|_| joining_disks.is_some()) {
+                encoder.rewind();
+            }
             tracker.capture_changes();
         }
         // Unsent parts of the previous checkpoint are obsolete, because the backup has executed past it.
         self.checkpoints.parts.clear();
-        self.checkpoints.queue_disk_parts();
+        self.checkpoints.queue_disk_parts(joining_disks);
+        let outputs = self.protocol.carried_outputs().cloned();
+        self.checkpoints.queue_parts(Recipients::All, outputs, output_buffer_bytes, CheckpointPart::Outputs);
         (self.checkpoints.is_reading, self.checkpoints.is_requested) = (true, false);
         self.checkpoints.count += 1;
-        for _ in 0..EAGER_PAGES / PART_PAGES {
-            if !self.read_part() {
-                break;
-            }
+        // A free-running machine has copied its pages already.
+        let mut eager_pages = if self.machine.is_free_running() { 0 } else { EAGER_PAGES };
+        while eager_pages > 0 && self.checkpoints.is_reading {
+            eager_pages = eager_pages.saturating_sub(self.read_part());
         }
-        self.checkpoints.pauses.add_sample(io.now().since(started_at));
+        self.checkpoints.captured_at = io.now();
+        self.checkpoints.pauses.add_sample(self.checkpoints.captured_at.since(started_at));
     }
 
-    /// Reads the next part. Returns false at the end.
-    fn read_part(&mut self) -> bool {
-        let mut part = Vec::with_capacity(PART_CAPACITY);
-        let has_more = self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
-        let checkpoints = &mut self.checkpoints;
-        if has_more {
-            checkpoints.bytes += part.len() as u64;
-            checkpoints.parts.push_back(CheckpointPart::Machine(part));
-        } else if core::mem::take(&mut checkpoints.is_reading) {
-            checkpoints.parts.push_back(CheckpointPart::End);
+    /// Queues at least one more part, and returns about how many pages it has read.
+    fn read_part(&mut self) -> usize {
+        let max_pages = if self.protocol.is_speculating() { MAX_PART_PAGES } else { PART_PAGES };
+        let (mut part, mut pages, checkpoints) = (Vec::with_capacity(PART_CAPACITY), 0, &mut self.checkpoints);
+        while checkpoints.is_reading && pages < max_pages && part.len() < PART_CAPACITY / 2 {
+            checkpoints.is_reading =
+                self.machine.change_tracker().is_some_and(|tracker| tracker.read_changes(PART_PAGES, &mut part));
+            pages += if checkpoints.is_reading { PART_PAGES } else { 0 };
         }
-        has_more
+        checkpoints.bytes += part.len() as u64;
+        checkpoints.parts.extend((pages > 0).then_some((Recipients::All, CheckpointPart::Machine(part))));
+        checkpoints.parts.extend((!checkpoints.is_reading).then_some((Recipients::All, CheckpointPart::End)));
+        pages
     }
 
     fn send_parts(&mut self, io: &mut impl HostIo) {
@@ -236,11 +286,15 @@ impl<M: Replayable> Active<M> {
             if self.checkpoints.parts.is_empty() && self.checkpoints.is_reading {
                 self.read_part();
             }
-            let can_send = |part: &&CheckpointPart| self.protocol.can_send_part(part);
+            let can_send = |(_, part): &&(_, CheckpointPart)| self.protocol.can_send_part(part);
             if self.checkpoints.parts.front().filter(can_send).is_none() {
                 break;
             }
-            self.checkpoints.parts.pop_front().into_iter().for_each(|part| self.protocol.queue_part(part));
+            self.checkpoints
+                .parts
+                .pop_front()
+                .into_iter()
+                .for_each(|(to, part)| self.protocol.queue_part_for(to, part));
         }
         self.send_messages(io);
     }

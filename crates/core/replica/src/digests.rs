@@ -90,6 +90,10 @@ impl<M: Replayable> Active<M> {
         if self.protocol.is_checkpointing() {
             return !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP);
         }
+        // Nothing could replay the log to compare this digest.
+        if self.machine.is_free_running() {
+            return false;
+        }
         let icount = self.machine.icount();
         if let Some((_, intervals @ ..IDLE_INTERVALS)) = self.digests.idle.as_mut().filter(|(at, _)| *at == icount) {
             *intervals += 1;

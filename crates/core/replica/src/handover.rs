@@ -139,7 +139,7 @@ impl<M: Replayable> Active<M> {
         false
     }
 
-    fn finish_step(&mut self, io: &mut impl HostIo, now: HostTime, deadline: Option<HostTime>) -> NextStep {
+    pub(crate) fn finish_step(&mut self, io: &mut impl HostIo, now: HostTime, deadline: Option<HostTime>) -> NextStep {
         match self.process_protocol_effects(io) {
             Some(outcome) => NextStep::Finished(outcome),
             None => self.wait_until(now, [deadline, None]),

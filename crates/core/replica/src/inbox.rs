@@ -33,7 +33,7 @@ pub(crate) struct Inbox {
     /// Disk ranges that an operator wants compared.
     checksum_requests: VecDeque<DiskRange>,
     /// A pending strategy change.
-    strategy: Option<Strategy>,
+    pub(crate) strategy: Option<Strategy>,
 }
 
 impl Inbox {
@@ -101,7 +101,6 @@ impl Inbox {
             || self.power_button
             || !self.links_up.is_empty()
             || !self.checksum_requests.is_empty()
-            || self.strategy.is_some()
             || self.packets.iter().any(|(slot, _)| machine.can_receive_packet(*slot))
             || self.console_input.iter().any(|(id, bytes)| !bytes.is_empty() && machine.console_capacity(*id) > 0)
     }
@@ -109,7 +108,18 @@ impl Inbox {
 
 impl<M: Replayable> Active<M> {
     pub(crate) fn has_pending_input(&self) -> bool {
-        self.shutdown.is_stop_requested() || self.inbox.has_deliverable_input(&self.machine)
+        self.shutdown.is_stop_requested()
+            || self.inbox.has_deliverable_input(&self.machine)
+            || self.inbox.strategy.is_some() && !self.is_switching_speculation()
+    }
+
+    /// Logs the pending strategy, if any.
+    pub(crate) fn switch_strategy(&mut self, io: &mut impl HostIo) {
+        if let Some(strategy) = self.inbox.strategy.take() {
+            let strategy = if self.begin_strategy(io, strategy) { strategy } else { Strategy::Lockstep };
+            self.log_and_apply(io, RecordBody::Control(strategy.control_record()));
+            self.protocol.set_strategy(strategy);
+        }
     }
 
     /// Pops the next item of `queue`, unless too much log or too many outputs are waiting for the backup.
@@ -125,10 +135,8 @@ impl<M: Replayable> Active<M> {
         if !self.may_deliver() || self.log_stop_request(io) {
             return;
         }
-        if let Some(strategy) = self.inbox.strategy.take() {
-            let strategy = if self.begin_strategy(io, strategy) { strategy } else { Strategy::Lockstep };
-            self.log_and_apply(io, RecordBody::Control(strategy.control_record()));
-            self.protocol.set_strategy(strategy);
+        if !self.is_switching_speculation() {
+            self.switch_strategy(io);
         }
         // Do this before any input that could unblock a disk request, so that both replicas have submitted
         // the same requests at this record.

@@ -129,7 +129,7 @@ impl<M: Replayable> Active<M> {
             return JoinStart::Retry;
         }
         // Outputs repeated after a takeover are released in the next iteration.
-        if role == Role::Unprotected && self.protocol.status().held_outputs > 0 {
+        if role == Role::Unprotected && self.protocol.status().held_outputs > 0 || self.is_switching_speculation() {
             return JoinStart::Retry;
         }
         let now = io.now();
@@ -137,15 +137,17 @@ impl<M: Replayable> Active<M> {
         if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) && !timed_out {
             return JoinStart::Retry;
         }
+        self.suspend(io);
         let digest = self.machine.digest();
         io.on_digest(self.machine.icount(), &digest);
         // Log the digest, so that the replay of a recording verifies it like any other.
         self.log_and_apply(io, RecordBody::Digest(digest.clone()));
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
         let generation = self.protocol.status().generation;
-        match self.protocol.begin_join(now) {
-            Some(lsn) => JoinStart::Ready(JoinSnapshot { generation, lsn, digest }),
-            None => JoinStart::Unavailable,
+        let Some(lsn) = self.protocol.begin_join(now) else { return JoinStart::Unavailable };
+        if self.protocol.is_speculating() {
+            self.track_join();
         }
+        JoinStart::Ready(JoinSnapshot { generation, lsn, digest })
     }
 }

@@ -30,6 +30,7 @@ pub mod host_io;
 mod inbox;
 mod joining;
 pub mod pacer;
+mod remus;
 pub mod replay;
 mod shutdown;
 pub mod standby;

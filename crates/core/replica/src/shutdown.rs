@@ -53,6 +53,7 @@ impl<M: Replayable> Active<M> {
     pub(crate) fn log_stop_request(&mut self, io: &mut impl HostIo) -> bool {
         let stop_requested = core::mem::take(&mut self.shutdown.stop_requested);
         if stop_requested {
+            self.suspend(io);
             self.log_and_apply(io, RecordBody::Control(Control::Stop));
             let icount = self.machine.icount();
             self.protocol.hold_output(io.now(), icount, Output::PowerOff { status: 0 });
@@ -68,6 +69,9 @@ impl<M: Replayable> Active<M> {
             return NextStep::Continue;
         }
         self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        if self.protocol.is_speculating() {
+            self.advance_checkpoint(io, now, false);
+        }
         match self.process_protocol_effects(io) {
             Some(outcome) => NextStep::Finished(outcome),
             None => self.wait_until(now, [None, None]),
@@ -77,7 +81,7 @@ impl<M: Replayable> Active<M> {
     /// Writes a final record at the current icount, so that a replay reaches the exit. Returns false if the final state
     /// digest needs more hashing.
     fn close_log(&mut self, io: &mut impl HostIo) -> bool {
-        if self.digests.interval_ns == 0 || self.machine.is_mid_step() {
+        if self.digests.interval_ns == 0 || self.machine.is_mid_step() || self.machine.is_free_running() {
             self.log_and_apply(io, RecordBody::Progress);
         } else if self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {
             self.take_digest(io);

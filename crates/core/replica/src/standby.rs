@@ -118,9 +118,14 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
-    /// Discards all unconfirmed outputs, because the primary has released them.
-    pub(crate) fn discard_unconfirmed_outputs(&mut self) {
+    /// Keeps only the `outputs` of the checkpoint at `lsn`, because the primary has released all earlier ones.
+    pub(crate) fn replace_unconfirmed_outputs(&mut self, lsn: Lsn, outputs: alloc::vec::Vec<Output>) {
         self.unconfirmed = UnconfirmedOutputs::default();
+        for output in outputs {
+            self.exited |= matches!(output, Output::PowerOff { .. } | Output::Reset);
+            self.unconfirmed.push(self.machine.icount(), output);
+        }
+        self.unconfirmed.handle_barrier(lsn);
     }
 
     /// Submits the requests that were in flight in the initial snapshot.
@@ -424,7 +429,9 @@ impl<M: Replayable> Standby<M> {
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
-            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {
+            RecordBody::Control(
+                Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_) | Control::Remus { .. },
+            ) => {
                 self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
             }
             RecordBody::Progress => {}

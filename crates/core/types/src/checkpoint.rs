@@ -23,6 +23,8 @@ pub enum CheckpointPart {
     Disks(Vec<DiskAction>),
     /// The next chunk of the machine's state changes, in a machine-specific format.
     Machine(Vec<u8>),
+    /// Outputs that the primary has not released, oldest first, without disk and entropy requests. Only with `remus`.
+    Outputs(Vec<crate::Output>),
     /// Marks the end of the checkpoint.
     End,
 }

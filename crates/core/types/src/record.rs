@@ -67,6 +67,9 @@ pub enum Control {
     /// From this record on, Pollux selects the strategy automatically. The value is the current selection:
     /// checkpoints, or lockstep if `None`.
     Auto(Option<CheckpointConfig>),
+    /// From this record on, the log has no inputs, and outputs wait for checkpoints, which are at most `every_ms`
+    /// milliseconds apart.
+    Remus { every_ms: NonZeroU32 },
 }
 
 /// Settings for epochs: fixed-length intervals of execution, with events delivered only between them

@@ -54,6 +54,8 @@ enum Strategy {
     /// Both the original and the revised epoch protocol
     Epoch,
     Checkpoint,
+    /// Outputs wait for checkpoints, and the model machine is not deterministic
+    Remus,
 }
 
 /// Returns whether every seed passed.
@@ -83,6 +85,7 @@ impl SimulateArgs {
             Strategy::Lockstep => StrategyKind::Lockstep,
             Strategy::Epoch => StrategyKind::Epoch,
             Strategy::Checkpoint => StrategyKind::Checkpoint,
+            Strategy::Remus => StrategyKind::Remus,
         });
         kind.map_or(plan.clone(), |kind| plan.with_strategy(kind))
     }

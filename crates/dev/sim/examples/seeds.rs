@@ -1,12 +1,12 @@
 //! Runs the simulator for mutation testing: `cargo run --release -p pollux-sim --example seeds --
-//! [--checkpoints] [--hosts N] [SEEDS]`
+//! [--checkpoints | --remus] [--hosts N] [SEEDS]`
 //!
 //! Runs seeds 1 to SEEDS (default 1000) like `pollux-lab simulate --first --seeds SEEDS`, with fewer build
 //! dependencies. Exits with 0 if all pass. At the first failure, prints a line that starts with "broken" and
 //! exits with 10. A seed that hangs counts as a failure, because a mutation can cause an infinite loop.
 //!
 //! `--hosts N` overrides the host count; with more than two hosts the running VM gets new backups.
-//! `--checkpoints` forces the checkpoint strategy.
+//! `--checkpoints` and `--remus` force that strategy.
 
 use pollux_sim::{BootedGuest, Plan, StrategyKind, run_seeds};
 use std::process::ExitCode;
@@ -19,12 +19,13 @@ const SEED_TIMEOUT_S: u64 = 60;
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).peekable();
-    let checkpoints = arguments.next_if(|arg| arg == "--checkpoints").is_some();
+    let flags = [("--checkpoints", StrategyKind::Checkpoint), ("--remus", StrategyKind::Remus)];
+    let strategy = flags.into_iter().find(|(flag, _)| arguments.next_if(|arg| arg == flag).is_some());
     let has_hosts = arguments.next_if(|arg| arg == "--hosts").is_some();
     let hosts = has_hosts.then(|| arguments.next().map(|hosts| hosts.parse::<usize>()));
     let seeds = arguments.next().map_or(Ok(1000), |n| n.parse::<u64>());
     let (None | Some(Some(Ok(_))), Ok(seeds), None) = (&hosts, seeds, arguments.next()) else {
-        eprintln!("usage: seeds [--checkpoints] [--hosts N] [SEEDS]");
+        eprintln!("usage: seeds [--checkpoints | --remus] [--hosts N] [SEEDS]");
         return ExitCode::FAILURE;
     };
     let hosts = hosts.flatten().and_then(Result::ok);
@@ -37,7 +38,7 @@ fn main() -> ExitCode {
         1,
         |seed| {
             let plan = Plan::from_seed(seed, None, hosts);
-            if checkpoints { plan.with_strategy(StrategyKind::Checkpoint) } else { plan }
+            if let Some((_, kind)) = strategy { plan.with_strategy(kind) } else { plan }
         },
         &booted_guest,
         |totals, seed| {

@@ -89,7 +89,8 @@ impl ProcessConfig {
             MachineKind::Guest => Box::new(self.booted_guest.restore_machine()),
         };
         let trace = Rc::<RefCell<MachineTrace>>::default();
-        InitialMachine { machine: TracedMachine::new(machine, trace.clone()), trace }
+        let noise = self.protocol().strategy.is_speculative().then_some(0);
+        InitialMachine { machine: TracedMachine::new(machine, trace.clone(), noise), trace }
     }
 }
 

@@ -302,6 +302,7 @@ pub(crate) fn describe_message(message: &Message) -> String {
             let description = match part {
                 CheckpointPart::Disks(steps) => format!("{} disk requests", steps.len()),
                 CheckpointPart::Machine(bytes) => format!("{} bytes", bytes.len()),
+                CheckpointPart::Outputs(outputs) => format!("{} outputs", outputs.len()),
                 CheckpointPart::End => "end".into(),
             };
             format!("checkpoint after {lsn}, generation {generation}: {description}")

@@ -341,6 +341,7 @@ impl RequestHandler {
 
     fn set_strategy(&self, strategy: Strategy) -> Result<(), Error> {
         strategy.validate()?;
+        self.status.spec().validate_strategy(strategy.kind)?;
         self.require_executing("change the strategy of")?;
         self.send(Event::Strategy(to_protocol(strategy)))
     }

@@ -55,6 +55,7 @@ pub(crate) fn to_protocol(strategy: Strategy) -> protocol::Strategy {
         StrategyKind::EpochOriginal => protocol::Strategy::Epoch(EpochConfig { steps, wait: true }),
         StrategyKind::Checkpoint => protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false }),
         StrategyKind::Journal => protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold: true }),
+        StrategyKind::Remus => protocol::Strategy::Remus { every_ms },
     }
 }
 
@@ -67,6 +68,10 @@ pub(crate) fn from_protocol(strategy: protocol::Strategy) -> Strategy {
         protocol::Strategy::Epoch(EpochConfig { steps, wait }) => {
             let kind = if wait { StrategyKind::EpochOriginal } else { StrategyKind::Epoch };
             Strategy { kind, epoch_length: Some(steps.get()), ..defaults }
+        }
+        protocol::Strategy::Remus { every_ms } => {
+            let checkpoint_interval = Some(Interval::millis(every_ms.get().into()));
+            Strategy { kind: StrategyKind::Remus, checkpoint_interval, ..defaults }
         }
         protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold }) => {
             let kind = if cold { StrategyKind::Journal } else { StrategyKind::Checkpoint };
@@ -99,8 +104,8 @@ mod tests {
 
     #[test]
     fn strategy_round_trips() {
-        use StrategyKind::{Auto, Checkpoint, Epoch, EpochOriginal, Journal, Lockstep};
-        for kind in [Lockstep, Auto, Epoch, EpochOriginal, Checkpoint, Journal] {
+        use StrategyKind::{Auto, Checkpoint, Epoch, EpochOriginal, Journal, Lockstep, Remus};
+        for kind in [Lockstep, Auto, Epoch, EpochOriginal, Checkpoint, Journal, Remus] {
             let strategy = Strategy { kind, ..Strategy::default() };
             assert_eq!(from_protocol(to_protocol(strategy)), strategy.with_defaults());
         }

@@ -28,7 +28,9 @@ use crate::snapshot::cow::CowSnapshotState;
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use pollux_machine::{HeapMemory, Machine, Memory, MemorySource, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_machine::{
+    HeapMemory, Machine, Memory, MemorySource, PageEncoder, Preempt, Replayable, StopReason, TrackChanges,
+};
 use pollux_types::{Clock, ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 
 /// Steps per scheduling quantum on a machine with several harts.
@@ -56,6 +58,7 @@ pub struct RiscvMachine {
     pub(crate) cow_snapshot: Option<Box<CowSnapshotState>>,
     /// Not machine state: the non-RAM state of the pending checkpoint, until it is read.
     pub(crate) checkpoint_state: Vec<u8>,
+    pub(crate) page_encoder: PageEncoder,
     /// Not machine state: the checkpoint being applied, and the number of bytes applied so far.
     pub(crate) incoming_checkpoint: Option<(Vec<u8>, usize)>,
     /// Not machine state: the next boot's RAM, and the number of pages filled so far.
@@ -123,6 +126,7 @@ impl RiscvMachine {
             memory_source: memory,
             cow_snapshot: None,
             checkpoint_state: Vec::new(),
+            page_encoder: PageEncoder::default(),
             incoming_checkpoint: None,
             next_ram: None,
             retired_ram: RetiredRam::default(),
@@ -474,8 +478,12 @@ impl Replayable for RiscvMachine {
 }
 
 impl TrackChanges for RiscvMachine {
+    fn page_encoder(&mut self) -> Option<&mut PageEncoder> {
+        Some(&mut self.page_encoder)
+    }
+
     fn start_tracking(&mut self) {
-        self.checkpoint_state.clear();
+        (self.checkpoint_state, self.page_encoder) = Default::default();
         self.ram.start_tracking();
     }
 
@@ -496,7 +504,7 @@ impl TrackChanges for RiscvMachine {
     }
 
     fn stop_tracking(&mut self) {
-        self.checkpoint_state = Vec::new();
+        (self.checkpoint_state, self.page_encoder) = Default::default();
         self.ram.stop_tracking();
     }
 }

@@ -20,7 +20,7 @@ pub struct Protection {
     pub strategy: StrategyKind,
     /// For `epoch` and `epoch-original`: instructions per epoch, 1,000 to 10,000,000. The default is 32,768.
     pub epoch_length: Option<u32>,
-    /// For `checkpoint` (default 50ms) and `journal` (default 2s): guest time between checkpoints, 1ms to 60s.
+    /// For `checkpoint` (default 50ms), `journal` (2s) and `remus` (25ms): the time between checkpoints, 1ms to 60s.
     pub checkpoint_interval: Option<Interval>,
     /// With checkpoints: the backup also executes the log while its host has an idle CPU, which shortens a takeover.
     pub warm: bool,
@@ -77,7 +77,7 @@ impl Protection {
     pub fn set_strategy(&mut self, strategy: Strategy) {
         (self.strategy, self.epoch_length) = (strategy.kind, strategy.epoch_length);
         self.checkpoint_interval = strategy.checkpoint_interval;
-        self.warm &= strategy.kind.uses_checkpoints();
+        self.warm &= strategy.kind.can_replay_ahead();
     }
 }
 
@@ -98,12 +98,14 @@ pub enum StrategyKind {
     Checkpoint,
     /// Like checkpoint, with rare checkpoints, which a VM's backup keeps on disk
     Journal,
+    /// The backup holds one checkpoint and no log; outputs wait for the next checkpoint (Remus)
+    Remus,
 }
 
 impl StrategyKind {
-    /// Whether the strategy ever uses checkpoints, for which the machine must track its changes.
+    /// Whether the strategy ever uses checkpoints together with a log, which a backup can replay ahead.
     #[must_use]
-    pub fn uses_checkpoints(self) -> bool {
+    pub fn can_replay_ahead(self) -> bool {
         matches!(self, Self::Auto | Self::Checkpoint | Self::Journal)
     }
 }
@@ -129,6 +131,8 @@ impl Strategy {
             StrategyKind::Epoch | StrategyKind::EpochOriginal => _ = self.epoch_length.get_or_insert(32_768),
             StrategyKind::Checkpoint => _ = self.checkpoint_interval.get_or_insert(Interval::millis(50)),
             StrategyKind::Journal => _ = self.checkpoint_interval.get_or_insert(Interval::millis(2000)),
+            // The highest rate in the paper.
+            StrategyKind::Remus => _ = self.checkpoint_interval.get_or_insert(Interval::millis(25)),
         }
         self
     }

@@ -70,6 +70,7 @@ impl Spec {
         self.validate_network()?;
         self.validate_lifecycle()?;
         self.protection.validate()?;
+        self.validate_strategy(self.protection.strategy)?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
             let (interval, kept, key) =
@@ -101,6 +102,15 @@ impl Spec {
             Machine::Native(native) => self.validate_native(native),
             Machine::Riscv(riscv) => self.validate_riscv(riscv),
         }
+    }
+
+    /// Checks that the workload can use a strategy.
+    pub fn validate_strategy(&self, kind: StrategyKind) -> ValidationResult {
+        let (key, is_remus) = ("protection.strategy", kind == StrategyKind::Remus);
+        let (is_native, hint) = (matches!(self.machine, Machine::Native(_)), "use checkpoint, whose outputs wait less");
+        ensure(!is_remus || !is_native, key, "remus is only for VMs", hint)?;
+        let cause = "remus keeps no log, from which a history is made";
+        ensure(!is_remus || self.history.is_none(), key, cause, "remove the history, or use another strategy")
     }
 
     /// Checks the specification of a workload that runs in the foreground, without a daemon.
@@ -238,7 +248,7 @@ impl Protection {
         let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
         ensure((1..=2).contains(&self.backups), "protection.backups", "not 1 or 2", hint)?;
         let cause = "only for the strategies auto, checkpoint and journal";
-        ensure(!self.warm || self.strategy.uses_checkpoints(), "protection.warm", cause, "remove it")?;
+        ensure(!self.warm || self.strategy.can_replay_ahead(), "protection.warm", cause, "remove it")?;
         let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
         let hint = "write a duration such as 50ms";
         ensure(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;
@@ -272,8 +282,9 @@ impl Strategy {
         }
         if let Some(Interval(interval)) = self.checkpoint_interval {
             let key = "protection.checkpoint-interval";
-            let has_checkpoints = matches!(self.kind, StrategyKind::Checkpoint | StrategyKind::Journal);
-            ensure(has_checkpoints, key, "only for the strategies checkpoint and journal", "remove it")?;
+            let has_checkpoints =
+                matches!(self.kind, StrategyKind::Checkpoint | StrategyKind::Journal | StrategyKind::Remus);
+            ensure(has_checkpoints, key, "only for the strategies checkpoint, journal and remus", "remove it")?;
             let is_in_range = (Duration::from_millis(1)..=Duration::from_secs(60)).contains(&interval);
             let is_whole = interval.subsec_nanos().is_multiple_of(1_000_000);
             ensure(

@@ -4,6 +4,8 @@
 //! output produced before it, because the backup can no longer reproduce those outputs. Once the backup starts to claim
 //! the primary role, it accepts no more checkpoint data, so it resumes from one checkpoint plus all later records.
 //!
+//! With the `remus` strategy, a checkpoint carries the outputs instead, and a takeover discards the later records.
+//!
 //! `primary/checkpoints.rs` is the sending side. `pollux-replica` applies a checkpoint to the machine and disks.
 
 use super::{Backup, State, Trigger};
@@ -11,7 +13,7 @@ use crate::strategy::Strategy;
 use crate::types::part_buffer_bytes;
 use alloc::format;
 use alloc::vec::Vec;
-use pollux_types::{CheckpointPart, DiskAction, Lsn, Record, RecordBody};
+use pollux_types::{CheckpointPart, DiskAction, Lsn, Output, Record, RecordBody};
 
 /// A fully received checkpoint.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
@@ -20,6 +22,8 @@ pub struct Checkpoint {
     pub lsn: Lsn,
     /// Operations to perform on the disks, in order.
     pub disk_actions: Vec<DiskAction>,
+    /// The outputs that the primary had not released, oldest first. They replace all earlier unconfirmed outputs.
+    pub outputs: Vec<Output>,
     /// The machine's state changes.
     pub machine: Vec<u8>,
 }
@@ -66,6 +70,8 @@ impl Backup {
     pub(super) fn should_execute(&self) -> bool {
         match self.state {
             State::Active | State::Halted => false,
+            // The primary changes this strategy only while its machine equals the last checkpoint.
+            _ if self.config.strategy.is_speculative() => self.checkpoints.pending_strategy_changes > 0,
             State::Backup => {
                 self.config.strategy.backup_executes()
                     || self.checkpoints.pending_strategy_changes > 0
@@ -100,8 +106,8 @@ impl Backup {
 
     /// Handles a checkpoint part. Ignores duplicates, and all parts after the claim has started.
     pub(super) fn handle_checkpoint_part(&mut self, lsn: Lsn, number: u64, part: CheckpointPart) {
-        let incoming = &mut self.checkpoints;
-        if !matches!(self.state, State::Backup) || number <= incoming.parts_received {
+        let (is_accepted, incoming) = (self.accepts_records(), &mut self.checkpoints);
+        if !is_accepted || number <= incoming.parts_received {
             return;
         }
         if number != incoming.parts_received + 1 {
@@ -129,10 +135,13 @@ impl Backup {
             match part {
                 CheckpointPart::Disks(disk_actions) => incoming.partial.disk_actions.extend(disk_actions),
                 CheckpointPart::Machine(bytes) => incoming.partial.machine.extend(bytes),
+                CheckpointPart::Outputs(outputs) => incoming.partial.outputs.extend(outputs),
                 CheckpointPart::End => {
+                    // The primary has released all earlier outputs that the checkpoint does not carry.
+                    if incoming.partial.outputs.is_empty() {
+                        self.released_lsn = self.released_lsn.max(lsn);
+                    }
                     incoming.complete = Some(core::mem::take(&mut incoming.partial));
-                    // The primary sends End only after it has released all outputs produced before the checkpoint.
-                    self.released_lsn = self.released_lsn.max(lsn);
                 }
             }
         }
@@ -148,6 +157,15 @@ impl Backup {
         let is_usable = complete.lsn > self.executed_lsn && !matches!(self.state, State::Active | State::Halted);
         self.checkpoints.is_installing = is_usable;
         is_usable.then_some(complete)
+    }
+
+    /// With `remus`, discards the records after the last complete checkpoint, once that is installed.
+    pub(super) fn discard_speculation(&mut self) {
+        let IncomingCheckpoints { complete, is_installing, pending_strategy_changes, .. } = &self.checkpoints;
+        let is_behind = *is_installing || complete.as_ref().is_some_and(|complete| complete.lsn > self.executed_lsn);
+        if self.config.strategy.is_speculative() && *pending_strategy_changes == 0 && !is_behind {
+            (self.log, self.log_bytes, self.executed_lsn) = ([].into(), 0, self.received_lsn);
+        }
     }
 
     /// Returns the record with this LSN, if it is received and not yet executed.

@@ -13,7 +13,6 @@
 //! Invariant: a backup that was sent `Retain` counts in the next generation. If it is lost meanwhile, the primary must
 //! win a further generation before it releases an output.
 
-use super::checkpoints::CheckpointState;
 use super::{Primary, PrimaryCommand, State, Trigger};
 use crate::peer::{Peer, PeerId, Retention};
 use crate::types::{GoodbyeReason, HostTime, Message};
@@ -101,7 +100,7 @@ impl Primary {
         }
         if self.peers.is_empty() {
             self.unsent.clear();
-            self.checkpoints = CheckpointState::default();
+            self.checkpoints.is_enabled = false;
         }
         self.lag.reset();
         self.lag_steps = 0;

@@ -13,7 +13,7 @@
 //!
 //! `backup/checkpoints.rs` is the receiving side. `pollux-machine` tracks the changes and `pollux-replica` reads them.
 
-use super::Primary;
+use super::{Primary, Recipients};
 use crate::peer::Peer;
 use crate::strategy::Strategy;
 use crate::types::{HostTime, Message, part_buffer_bytes};
@@ -32,9 +32,15 @@ const MAX_UNCHECKPOINTED_INTERVALS: u64 = 2;
 #[derive(Clone, Hash, Debug, Default)]
 pub(super) struct CheckpointState {
     /// Whether the log has switched the backups to a checkpoint strategy.
-    is_enabled: bool,
+    pub(super) is_enabled: bool,
     /// Log sequence number (LSN) of the last record that the in-flight checkpoint includes.
-    in_flight: Option<Lsn>,
+    pub(super) in_flight: Option<Lsn>,
+    /// Whether that checkpoint's last part is queued.
+    pub(super) is_queued: bool,
+    /// With `remus`: the last record to which every backup can recover, and whether the machine may have changed since
+    /// the newest checkpoint began.
+    pub(super) committed: Lsn,
+    pub(super) has_changes: bool,
     /// Execution time since the newest checkpoint began, in nanoseconds.
     since_last_ns: u64,
     /// Execution time that the in-flight checkpoint covers, in nanoseconds.
@@ -65,6 +71,9 @@ impl Primary {
         if let Some(strategy) = Strategy::from_control(control) {
             let is_enabled = !self.peers.is_empty() && !strategy.backup_executes();
             self.checkpoints = CheckpointState { is_enabled, ..CheckpointState::default() };
+            if strategy.is_speculative() {
+                self.begin_speculation();
+            }
         }
     }
 
@@ -72,12 +81,13 @@ impl Primary {
     /// requests.
     #[must_use]
     pub fn is_checkpointing(&self) -> bool {
-        self.checkpoints.is_enabled
+        self.checkpoints.is_enabled || self.joining_rounds().is_some()
     }
 
     /// Adds `ns` nanoseconds of the workload's execution time.
     pub fn add_run_time(&mut self, ns: u64) {
         self.checkpoints.since_last_ns = self.checkpoints.since_last_ns.saturating_add(ns);
+        self.checkpoints.has_changes = true;
     }
 
     /// Returns whether the execution time or the backups' backlog makes a checkpoint due.
@@ -87,13 +97,14 @@ impl Primary {
         let backlog = self.peers.iter().map(Peer::backlog_bytes).max().unwrap_or(0);
         self.may_begin_checkpoint()
             && (self.checkpoints.since_last_ns >= interval_ns
+                || self.is_checkpoint_awaited()
                 || backlog > self.config.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
     }
 
     /// Returns whether a checkpoint can begin now, due or not. Call [`Primary::flush`] first.
     #[must_use]
     pub fn may_begin_checkpoint(&self) -> bool {
-        self.is_checkpointing() && self.checkpoints.in_flight.is_none()
+        self.is_checkpointing() && self.checkpoints.in_flight.is_none() && self.can_reach_joining_backup()
     }
 
     /// Begins a checkpoint of the current state, after a flush. Returns the LSN of the last record that it includes, or
@@ -103,13 +114,13 @@ impl Primary {
     /// include a record that no backup has executed, because the acknowledgement of that record confirms the
     /// installation.
     pub fn begin_checkpoint(&mut self) -> Option<Lsn> {
-        let is_newer = self.peers.iter().all(|peer| peer.executed_lsn < self.lsn);
-        let is_flushed = !self.gate.has_unassigned() && self.unsent.is_empty();
-        if !(self.may_begin_checkpoint() && is_newer && is_flushed) {
+        let is_newer = self.recipients().all(|peer| peer.executed_lsn < self.lsn);
+        let is_flushed = (self.is_speculating() || !self.gate.has_unassigned()) && self.unsent.is_empty();
+        if !(self.may_begin_checkpoint() && is_newer && is_flushed) || self.is_speculating() && !self.begin_epoch() {
             return None;
         }
         let checkpoints = &mut self.checkpoints;
-        checkpoints.in_flight = Some(self.lsn);
+        (checkpoints.in_flight, checkpoints.is_queued) = (Some(self.lsn), false);
         checkpoints.in_flight_ns = core::mem::take(&mut checkpoints.since_last_ns);
         Some(self.lsn)
     }
@@ -117,23 +128,35 @@ impl Primary {
     /// Returns whether `part` may be sent now.
     ///
     /// Parts are limited so that they do not delay the log. End is sent only after all outputs from before the
-    /// checkpoint are released, because a backup that resumes from the checkpoint cannot reproduce them.
+    /// checkpoint are released, because a backup that resumes from the checkpoint cannot reproduce them. With `remus`,
+    /// the checkpoint carries them instead.
     #[must_use]
     pub fn can_send_part(&self, part: &CheckpointPart) -> bool {
         let is_released = |lsn: Lsn| self.gate.released_lsn() >= lsn;
         self.is_checkpointing()
-            && self.peers.iter().all(|peer| {
+            && self.recipients().all(|peer| {
                 peer.part_bytes_in_flight()
                     .is_none_or(|bytes| bytes + part_buffer_bytes(part) <= MAX_PART_BYTES_IN_FLIGHT)
             })
-            && (*part != CheckpointPart::End || self.checkpoints.in_flight.is_some_and(is_released))
+            && (*part != CheckpointPart::End
+                || self.is_speculating()
+                || self.checkpoints.in_flight.is_some_and(is_released))
     }
 
     /// Queues the next part of the in-flight checkpoint.
     pub fn queue_part(&mut self, part: CheckpointPart) {
+        self.queue_part_for(Recipients::All, part);
+    }
+
+    /// Like [`Primary::queue_part`], for some of the replicas.
+    pub fn queue_part_for(&mut self, recipients: Recipients, part: CheckpointPart) {
         if let Some(lsn) = self.checkpoints.in_flight.filter(|_| self.is_checkpointing()) {
-            let copies = core::iter::repeat_n(part, self.peers.len());
-            for (peer, part) in self.peers.iter_mut().zip(copies) {
+            self.checkpoints.is_queued = part == CheckpointPart::End;
+            let backups = if recipients == Recipients::Joining { &mut [] } else { &mut self.peers[..] };
+            let joining = self.joining.as_mut().filter(|_| recipients != Recipients::Backups);
+            let joining = joining.and_then(|joining| joining.count_part(&part));
+            let copies = core::iter::repeat_n(part, backups.len() + usize::from(joining.is_some()));
+            for (peer, part) in backups.iter_mut().chain(joining).zip(copies) {
                 // A part does not count as a heartbeat, because only an acknowledged record extends the time in which
                 // outputs may be released (the lease).
                 let (generation, number) = (self.generation, peer.handle_part_queued(part_buffer_bytes(&part)));
@@ -155,10 +178,14 @@ impl Primary {
             && self.peers.iter().all(|peer| now < peer.next_heartbeat_at(&self.config))
     }
 
-    /// Completes the in-flight checkpoint once all backups have installed it.
+    /// Completes the in-flight checkpoint once all recipients have installed it, or abandons it if none is left.
     pub(super) fn finish_checkpoint_if_installed(&mut self) {
-        let executed = self.peers.iter().map(|peer| peer.executed_lsn).min();
-        if self.checkpoints.in_flight.is_some_and(|lsn| executed >= Some(lsn)) {
+        self.commit_if_received();
+        let Some(executed) = self.recipients().map(|peer| peer.executed_lsn).min() else {
+            return self.checkpoints = CheckpointState::default();
+        };
+        if self.checkpoints.in_flight.is_some_and(|lsn| executed >= lsn) {
+            self.end_round();
             (self.checkpoints.in_flight, self.checkpoints.in_flight_ns) = (None, 0);
         }
     }
@@ -167,7 +194,7 @@ impl Primary {
     /// checkpoints.
     #[must_use]
     pub fn is_checkpointed_within(&self, ns: u64) -> bool {
-        !self.is_checkpointing() || self.checkpoints.uncheckpointed_ns() <= ns
+        !self.checkpoints.is_enabled || self.checkpoints.uncheckpointed_ns() <= ns
     }
 
     /// Returns the lag to use for throttling: the execution time since the last installed checkpoint, minus the allowed

@@ -19,9 +19,12 @@
 //! [`Message::Joined`] is queued after all records so far. From then on, new outputs wait for its acknowledgements.
 //! Joining needs no claim, because the current primary decides which replica may claim the next generation.
 //!
+//! With the `remus` strategy, the new backup catches up by checkpoints: see `remus.rs`.
+//!
 //! `backup/joining.rs` is the other side. `pollux-replica` copies the machine, and the host selects the new backup.
 
 use super::checkpoints::CheckpointState;
+use super::remus::Rounds;
 use super::{MAX_BACKUPS, Primary, PrimaryCommand, State};
 use crate::peer::{Peer, PeerId};
 use crate::timer::{Timer, TimerTable};
@@ -48,15 +51,17 @@ pub(super) struct JoiningBackup {
     /// Log sequence number (LSN) of the last record that the snapshot includes.
     snapshot_lsn: Lsn,
     /// Set once the backup has restored its machine.
-    peer: Option<Peer>,
+    pub(super) peer: Option<Peer>,
+    /// `Some` if it catches up by checkpoints, and not by the log.
+    pub(super) rounds: Option<Rounds>,
     /// Records not yet sent.
-    log: VecDeque<Record>,
+    pub(super) log: VecDeque<Record>,
     log_bytes: u64,
     /// Records up to this LSN were buffered instead of being sent when they were written.
     backlog_end: Lsn,
     throttle: JoinThrottle,
     /// The backup that must be gone before this one joins.
-    replaces: Option<PeerId>,
+    pub(super) replaces: Option<PeerId>,
     /// Whether the backup has caught up.
     is_ready: bool,
 }
@@ -115,8 +120,10 @@ impl JoinThrottle {
 impl JoiningBackup {
     /// Buffers a record for the joining backup.
     pub(super) fn push_record(&mut self, record: &Record) {
-        self.log_bytes += record_buffer_bytes(record);
-        self.log.push_back(record.clone());
+        let body = self.rounds.as_mut().and_then(Rounds::replace_record).unwrap_or_else(|| record.body.clone());
+        let record = Record { body, ..*record };
+        self.log_bytes += record_buffer_bytes(&record);
+        self.log.push_back(record);
     }
 
     /// Removes as many buffered records as may be sent now.
@@ -124,9 +131,10 @@ impl JoiningBackup {
         let mut records = Vec::new();
         let Some(peer) = &mut self.peer else { return records };
         let mut bytes = 0;
-        // Use only half of the window, because a full window counts as a stall.
+        // Use only half of the window, because a full window counts as a stall. Only a checkpoint frees the window
+        // of a backup that executes nothing, and that follows the records.
         while bytes < MAX_SEND_BYTES_PER_FLUSH
-            && !peer.is_window_full(config.send_window_bytes / 2)
+            && (self.rounds.is_some() || !peer.is_window_full(config.send_window_bytes / 2))
             && let Some(record) = self.log.pop_front()
         {
             let record_bytes = record_buffer_bytes(&record);
@@ -148,6 +156,7 @@ impl Primary {
     /// backup cannot reproduce them.
     pub fn begin_join(&mut self, now: HostTime) -> Option<Lsn> {
         let may_copy = match self.state {
+            State::Unprotected | State::Primary if self.config.strategy.is_speculative() => true,
             State::Unprotected => self.gate.is_empty(),
             // Outputs that the current backup has not acknowledged are released later, and the join waits for
             // that.
@@ -162,6 +171,7 @@ impl Primary {
         self.joining = Some(JoiningBackup {
             snapshot_lsn,
             peer: None,
+            rounds: Rounds::new(self.config.strategy),
             log,
             log_bytes: 0,
             backlog_end,
@@ -169,14 +179,22 @@ impl Primary {
             replaces: None,
             is_ready: false,
         });
+        if self.is_speculating() {
+            // For the new backup, this record selects the strategy.
+            self.append_record(self.icount, RecordBody::Progress);
+        }
         Some(snapshot_lsn)
     }
 
     /// Records that the joining backup has restored its machine and can receive the log. It joins beside the other
     /// backups, unless it `replaces` one of them. The join fails if it would exceed [`MAX_BACKUPS`].
     pub fn handle_joining_backup_ready(&mut self, now: HostTime, id: PeerId, replaces: Option<PeerId>) {
-        // Nothing depends on a joining backup, so use the longer stall timeout for failure detection.
-        let config = ProtocolConfig { failure_timeout_ns: self.config.stall_timeout_ns, ..self.config.clone() };
+        // Nothing depends on a joining backup, so use the longer stall timeout for failure detection. With
+        // `remus`, the workload can come to wait for it.
+        let mut config = self.config.clone();
+        if !self.is_speculating() {
+            config.failure_timeout_ns = config.stall_timeout_ns;
+        }
         if let Some(joining) = &mut self.joining {
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
             (joining.backlog_end, joining.replaces) = (self.lsn, replaces);
@@ -244,6 +262,10 @@ impl Primary {
                 if !peer.handle_ack(now, received, executed) {
                     self.drop_joining_backup(JoinFailure::ProtocolViolation);
                 }
+                self.finish_checkpoint_if_installed();
+            }
+            Message::CheckpointAck { parts, .. } if !peer.handle_checkpoint_ack(parts) => {
+                self.drop_joining_backup(JoinFailure::ProtocolViolation);
             }
             Message::Network { reachable, .. } => peer.has_network = reachable,
             Message::Goodbye { reason: GoodbyeReason::Diverged, .. } => self.drop_joining_backup(JoinFailure::Diverged),
@@ -268,6 +290,7 @@ impl Primary {
             let reason = if reason == JoinFailure::Ended { GoodbyeReason::Ended } else { GoodbyeReason::Leaving };
             self.messages.push_back((id, Message::Goodbye { generation: self.generation, reason }));
         }
+        self.finish_checkpoint_if_installed();
         self.commands.push_back(PrimaryCommand::JoinFailed(reason));
     }
 
@@ -278,7 +301,7 @@ impl Primary {
             self.drop_joining_backup(JoinFailure::Timeout);
         } else if *log_bytes > self.config.max_join_log_bytes {
             self.drop_joining_backup(JoinFailure::TooFarBehind);
-        } else if peer.check_stalled(now, self.config.send_window_bytes, true) {
+        } else if peer.check_stalled(now, self.config.send_window_bytes, !self.config.strategy.is_speculative()) {
             self.drop_joining_backup(JoinFailure::Stalled);
         } else if now >= peer.next_heartbeat_at(&self.config) {
             peer.handle_queued(now);
@@ -319,6 +342,13 @@ impl Primary {
         }
         if !joining.log.is_empty() {
             joining.backlog_end = self.lsn;
+        }
+        if let Some(rounds) = &joining.rounds {
+            joining.is_ready = rounds.has_converged;
+            if self.is_in_last_round() && self.is_synchronized() {
+                self.complete_join(now, icount);
+            }
+            return;
         }
         // The backup has caught up when its lag is within the normal range. The lag measurement is valid only
         // for records that were sent without buffering.
@@ -363,6 +393,9 @@ impl Primary {
         // The backup's failure timeout starts no earlier than this message.
         peer.start_failure_detection(&self.config, now);
         self.peers.push(peer);
+        if self.is_speculating() {
+            self.begin_speculation();
+        }
         self.state = State::Primary;
         (self.progress_at, self.progress_icount) = (now, icount);
         self.commands.push_back(PrimaryCommand::Joined(id));

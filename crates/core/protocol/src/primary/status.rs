@@ -13,6 +13,7 @@ impl Primary {
             State::HandingOver(_) | State::Halted => RunMode::Pause,
             // Stay at the point of execution from which the backup may resume.
             State::Claiming(_) if self.handed_over => RunMode::Pause,
+            _ if self.is_in_last_round() => RunMode::Pause,
             _ if self.is_window_full() || self.is_gate_full() => RunMode::Pause,
             _ => RunMode::Run { share_permille: self.lag.share_permille().min(self.join_share_permille()) },
         }

@@ -20,6 +20,7 @@ pub mod epoch;
 pub mod lockstep;
 
 use core::fmt;
+use core::num::NonZeroU32;
 use pollux_types::{CheckpointConfig, Control, EpochConfig, Icount, Record, RecordBody};
 
 /// The replication strategy of a pair. Both replicas use the same one.
@@ -36,9 +37,18 @@ pub enum Strategy {
     /// Pollux selects between checkpoints and lockstep (`None`) automatically, also after a takeover. The
     /// value is the current selection.
     Auto(Option<CheckpointConfig>),
+    /// The backup holds only the newest checkpoint, and outputs wait for it, so the machine need not be deterministic
+    /// (`primary/remus.rs`). A machine that changes gets a checkpoint at least every `every_ms` milliseconds.
+    Remus { every_ms: NonZeroU32 },
 }
 
 impl Strategy {
+    /// Returns whether the primary executes speculatively: a takeover discards what followed the last checkpoint.
+    #[must_use]
+    pub fn is_speculative(self) -> bool {
+        matches!(self, Self::Remus { .. })
+    }
+
     /// Returns the control record that selects this strategy.
     #[must_use]
     pub fn control_record(self) -> Control {
@@ -47,6 +57,7 @@ impl Strategy {
             Self::Epoch(epochs) => Control::Epochs(Some(epochs)),
             Self::Checkpoint(checkpoints) => Control::Checkpoints(checkpoints),
             Self::Auto(selection) => Control::Auto(selection),
+            Self::Remus { every_ms } => Control::Remus { every_ms },
         }
     }
 
@@ -58,6 +69,7 @@ impl Strategy {
             Control::Epochs(Some(epochs)) => Some(Self::Epoch(*epochs)),
             Control::Checkpoints(checkpoints) => Some(Self::Checkpoint(*checkpoints)),
             Control::Auto(selection) => Some(Self::Auto(*selection)),
+            &Control::Remus { every_ms } => Some(Self::Remus { every_ms }),
             Control::Stop | Control::ChecksumDisk(_) => None,
         }
     }
@@ -67,6 +79,7 @@ impl Strategy {
     pub fn checkpoint_interval_ns(self) -> Option<u64> {
         match self {
             Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => None,
+            Self::Remus { every_ms } => Some(u64::from(every_ms.get()) * 1_000_000),
             Self::Checkpoint(checkpoints) | Self::Auto(Some(checkpoints)) => Some(checkpoint::interval_ns(checkpoints)),
         }
     }
@@ -81,7 +94,9 @@ impl Strategy {
     #[must_use]
     pub fn can_deliver_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => lockstep::can_deliver_at(icount),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+                lockstep::can_deliver_at(icount)
+            }
             Self::Epoch(epochs) => epoch::can_deliver_at(epochs, icount),
         }
     }
@@ -90,7 +105,9 @@ impl Strategy {
     #[must_use]
     pub fn run_limit(self, icount: Icount, until: Icount) -> Icount {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => lockstep::run_limit(icount, until),
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+                lockstep::run_limit(icount, until)
+            }
             Self::Epoch(epochs) => epoch::run_limit(epochs, icount, until),
         }
     }
@@ -100,7 +117,9 @@ impl Strategy {
     #[must_use]
     pub fn barrier_record(self, icount: Icount) -> Option<RecordBody> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => lockstep::barrier_record(icount),
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+                lockstep::barrier_record(icount)
+            }
         }
     }
 
@@ -109,7 +128,7 @@ impl Strategy {
     #[must_use]
     pub fn waits_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) => false,
+            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => false,
             Self::Epoch(epochs) => epoch::waits_at(epochs, icount),
         }
     }
@@ -119,7 +138,7 @@ impl Strategy {
     #[must_use]
     pub fn needs_immediate_ack(self, received: &[Record]) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
                 lockstep::needs_immediate_ack(received)
             }
         }
@@ -130,7 +149,7 @@ impl Strategy {
     pub fn backup_executes(self) -> bool {
         match self {
             Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => lockstep::backup_executes(),
-            Self::Checkpoint(_) | Self::Auto(Some(_)) => checkpoint::backup_executes(),
+            Self::Checkpoint(_) | Self::Auto(Some(_)) | Self::Remus { .. } => checkpoint::backup_executes(),
         }
     }
 
@@ -138,7 +157,7 @@ impl Strategy {
     #[must_use]
     pub fn may_take_over(self, unexecuted: usize) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
                 lockstep::may_take_over(unexecuted)
             }
         }
@@ -157,6 +176,7 @@ impl fmt::Display for Strategy {
             Self::Checkpoint(CheckpointConfig { every_ms, cold: true }) => {
                 write!(f, "journal, a checkpoint every {every_ms} ms")
             }
+            Self::Remus { every_ms } => write!(f, "remus, a checkpoint at least every {every_ms} ms"),
             Self::Auto(None) => f.write_str("auto: lockstep"),
             Self::Auto(Some(checkpoints)) => write!(f, "auto: {}", Self::Checkpoint(*checkpoints)),
         }

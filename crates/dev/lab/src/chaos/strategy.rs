@@ -26,6 +26,8 @@ pub enum Strategy {
     Checkpoint,
     /// Like checkpoint, but the checkpoint may be seconds old
     Journal,
+    /// The backup holds only a checkpoint, for which outputs wait
+    Remus,
 }
 
 impl Strategy {
@@ -41,6 +43,7 @@ impl Strategy {
             Self::Epoch => "epoch",
             Self::Checkpoint => "checkpoint",
             Self::Journal => "journal",
+            Self::Remus => "remus",
         }
     }
 
@@ -51,6 +54,7 @@ impl Strategy {
             Self::Epoch => (StrategyKind::Epoch, None),
             Self::Checkpoint => (StrategyKind::Checkpoint, Some(CHECKPOINT_MS)),
             Self::Journal => (StrategyKind::Journal, Some(JOURNAL_MS)),
+            Self::Remus => (StrategyKind::Remus, None),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
         ReplicaRequest::SetStrategy { strategy: spec::Strategy { kind, epoch_length: None, checkpoint_interval } }
@@ -59,7 +63,7 @@ impl Strategy {
     /// Returns the maximum replay time of a takeover.
     pub fn max_replay_ms(self) -> u64 {
         match self {
-            Self::Lockstep | Self::Epoch => 0,
+            Self::Lockstep | Self::Epoch | Self::Remus => 0,
             Self::Checkpoint => MAX_LAG_INTERVALS * u64::from(CHECKPOINT_MS),
             Self::Journal => MAX_LAG_INTERVALS * u64::from(JOURNAL_MS),
         }

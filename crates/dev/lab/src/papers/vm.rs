@@ -63,6 +63,7 @@ pub enum StrategyChoice {
     EpochRevised(u32),
     Checkpoints(u32),
     Journal(u32),
+    Remus(u32),
 }
 
 /// Returns the median and the 99th percentile in milliseconds.
@@ -214,6 +215,7 @@ impl Vm {
             StrategyChoice::EpochRevised(epoch_length_steps) => (StrategyKind::Epoch, Some(epoch_length_steps), None),
             StrategyChoice::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
             StrategyChoice::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
+            StrategyChoice::Remus(ms) => (StrategyKind::Remus, None, Some(ms)),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
         let strategy = Strategy { kind, epoch_length, checkpoint_interval };

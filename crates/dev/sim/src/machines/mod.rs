@@ -5,7 +5,7 @@ pub(crate) mod frames;
 pub(crate) mod guest;
 pub(crate) mod model;
 
-use pollux_machine::{CowSnapshot, Inspect, Machine, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_machine::{CowSnapshot, Inspect, Machine, PageEncoder, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_riscv::RiscvMachine;
 use pollux_types::{ConsoleId, Digest, Icount, Input, Output, SlotId, VirtTime};
 use std::cell::RefCell;
@@ -76,11 +76,14 @@ pub(crate) struct TracedMachine {
     /// The encoded output trace at the time of the checkpoint. A backup that applies the checkpoint inherits
     /// it.
     checkpoint_trace: Vec<u8>,
+    /// If set, each run counts it up and gives it to the machine. It is in no log and no checkpoint, so the model
+    /// machine cannot be replayed.
+    noise: Option<u64>,
 }
 
 impl TracedMachine {
-    pub(crate) fn new(inner: Box<dyn CowSnapshot>, trace: Rc<RefCell<MachineTrace>>) -> Self {
-        Self { inner, trace, checkpoint_trace: Vec::new() }
+    pub(crate) fn new(inner: Box<dyn CowSnapshot>, trace: Rc<RefCell<MachineTrace>>, noise: Option<u64>) -> Self {
+        Self { inner, trace, checkpoint_trace: Vec::new(), noise }
     }
 
     fn tracker(&mut self) -> &mut dyn TrackChanges {
@@ -97,6 +100,10 @@ impl Machine for TracedMachine {
     }
     fn run(&mut self, until: Icount) -> StopReason {
         let from = self.inner.icount();
+        if let Some(noise) = &mut self.noise {
+            *noise += 1;
+            self.inner.apply(&Input::Entropy { slot: SlotId::MAX, request: 0, bytes: noise.to_le_bytes().into() });
+        }
         let stop = self.inner.run(until);
         self.trace.borrow_mut().steps += self.inner.icount().since(from);
         stop
@@ -151,6 +158,9 @@ impl Replayable for TracedMachine {
 }
 
 impl TrackChanges for TracedMachine {
+    fn page_encoder(&mut self) -> Option<&mut PageEncoder> {
+        self.tracker().page_encoder()
+    }
     fn start_tracking(&mut self) {
         self.tracker().start_tracking();
     }

@@ -11,7 +11,7 @@ mod snapshot;
 use super::frames::model::{Request, encode_response};
 use super::{BLOCK_BYTES, DISK_SLOT, NET_SLOT};
 use crate::service::{Op, Response};
-use pollux_machine::{Machine, Preempt, Replayable, StopReason, TrackChanges};
+use pollux_machine::{Machine, PageEncoder, Preempt, Replayable, StopReason, TrackChanges};
 use pollux_types::{
     Clock, ConsoleId, Digest, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output, RequestId, SlotId, VirtTime,
 };
@@ -79,6 +79,8 @@ pub(crate) struct ModelMachine {
     snapshot: Option<Vec<u8>>,
     /// Unread part of the checkpoint.
     checkpoint: Vec<u8>,
+    /// It gets no pages, because each checkpoint has the whole state.
+    page_encoder: PageEncoder,
 }
 
 impl ModelMachine {
@@ -316,6 +318,10 @@ impl Replayable for ModelMachine {
 }
 
 impl TrackChanges for ModelMachine {
+    fn page_encoder(&mut self) -> Option<&mut PageEncoder> {
+        Some(&mut self.page_encoder)
+    }
+
     fn start_tracking(&mut self) {
         self.checkpoint.clear();
     }

@@ -86,6 +86,8 @@ pub enum Action {
     ReplaceBackup { host: usize },
     /// The primary takes a checkpoint for its backup.
     Checkpoint { host: usize },
+    /// The primary changes between `remus` and lockstep.
+    ChangeStrategy { host: usize },
     /// An operator tells the primary to continue without a backup.
     DismissBackup { host: usize, backup: usize },
     /// One time unit passes on all hosts.
@@ -126,6 +128,9 @@ impl ModelState {
                 actions.push(Action::EmitEffects { host });
                 if self.can_checkpoint(host) {
                     actions.push(Action::Checkpoint { host });
+                }
+                if self.budget.strategy_changes > 0 && !host_state.paused {
+                    actions.push(Action::ChangeStrategy { host });
                 }
                 Primary::next_timeout(primary)
             }

@@ -69,6 +69,10 @@ pub struct Bounds {
     /// Use the checkpoint strategy, with at most `checkpoints` checkpoints.
     pub use_checkpoints: bool,
     pub checkpoints: u8,
+    /// Use `remus`. A checkpoint that an output or a join waits for does not count towards `checkpoints`.
+    pub use_remus: bool,
+    /// Changes between `remus` and lockstep.
+    pub strategy_changes: u8,
     /// The backup also replays between checkpoints.
     pub replay_ahead: bool,
     /// Time units that pass on all hosts together.
@@ -97,6 +101,7 @@ pub fn protocol_config(bounds: &Bounds) -> ProtocolConfig {
         records => u64::from(records) * 65,
     };
     ProtocolConfig {
+        strategy: if bounds.use_remus { super::checkpoints::REMUS } else { defaults.strategy },
         heartbeat_interval_ns: HEARTBEAT_UNITS,
         failure_timeout_ns: FAILURE_TIMEOUT_UNITS,
         claim_retry_ns: 1,

@@ -57,6 +57,8 @@ const NO_FAULTS: Bounds = Bounds {
     dismissals: 0,
     use_checkpoints: false,
     checkpoints: 0,
+    use_remus: false,
+    strategy_changes: 0,
     replay_ahead: false,
     global_ticks: 0,
     shared_disk: false,
@@ -67,9 +69,73 @@ const NO_FAULTS: Bounds = Bounds {
 };
 
 const CHECKPOINT_BOUNDS: Bounds = Bounds { use_checkpoints: true, checkpoints: 2, ..NO_FAULTS };
+const REMUS_BOUNDS: Bounds = Bounds { use_remus: true, crashes: 1, exit_closes_links: true, ..NO_FAULTS };
 
 /// All configurations.
-pub const CONFIGS: [Config; 49] = [
+pub const CONFIGS: [Config; 58] = [
+    Config {
+        name: "remus",
+        description: "remus; a host crashes between any two steps",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { slices: 2, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-timeout",
+        description: "remus; time passes; a message is duplicated",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { ticks: [0, 2, 0, 0], duplicates: 1, exit_closes_links: false, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-link",
+        description: "remus; real or spurious link losses",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { link_losses: 2, crashes: 0, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-handover",
+        description: "remus; a primary hands over; a host crashes",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { handovers: 1, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-join",
+        description: "remus; a backup is added to a running VM; a host crashes",
+        quick: true,
+        initial_state: InitialRoles::Unprotected,
+        bounds: Bounds { joins: 1, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-switch",
+        description: "remus; the strategy changes to lockstep; a host crashes",
+        quick: true,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { strategy_changes: 1, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-switch-back",
+        description: "remus; the strategy changes twice; a host crashes",
+        quick: false,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { strategy_changes: 2, slices: 2, inputs: 1, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-two",
+        description: "remus; two backups; any two hosts crash",
+        quick: false,
+        initial_state: InitialRoles::TwoBackups,
+        bounds: Bounds { crashes: 2, ..REMUS_BOUNDS },
+    },
+    Config {
+        name: "remus-replace",
+        description: "remus; the backup is replaced; a host crashes",
+        quick: false,
+        initial_state: InitialRoles::Pair,
+        bounds: Bounds { joins: 1, allow_replacement: true, link_capacity: 1, ..REMUS_BOUNDS },
+    },
     Config {
         name: "checkpoint",
         description: "the backup executes nothing; a host crashes between any two steps",

@@ -36,6 +36,7 @@ impl ModelState {
             allow_second_backup: true,
             allow_replacement: false,
             use_checkpoints: false,
+            use_remus: false,
             ..bounds
         };
         let mut state = Self::new(InitialRoles::Pair, setup);

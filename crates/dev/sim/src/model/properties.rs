@@ -113,6 +113,7 @@ impl ModelState {
             if may_run && self.hosts[host].machine.icount < u8::MAX - SLICE_STEPS {
                 self.run_slice(host, false);
             }
+            self.take_needed_checkpoint(host);
             self.exchange_messages();
         }
         if self.budget.shared_disk {

@@ -61,6 +61,7 @@ impl ModelState {
             Action::BuildJoiningBackup { host } => self.build_joining_backup(host),
             Action::FlushToJoiningBackup { host } => self.flush_log(host),
             Action::Checkpoint { host } => return self.take_checkpoint(host),
+            Action::ChangeStrategy { host } => return self.change_strategy(host),
             Action::ReplaceBackup { host } => self.update_primary(host, Primary::replace_backup),
             Action::DismissBackup { host, backup } => {
                 self.budget.dismissals -= 1;

@@ -356,6 +356,7 @@ impl Simulation {
 
     fn build_machine(&mut self, host_id: HostId, client: HostId, session_id: u64) -> BackupInput {
         let should_corrupt = std::mem::take(&mut self.hosts[host_id].corrupt_next_machine);
+        let noise = self.plan.strategy.is_speculative().then_some((host_id as u64 + 1) << 32);
         let kind = self.plan.machine;
         let Some(session) = self.session(host_id, client, session_id) else { return BackupInput::Failed };
         match kind.restore(&std::mem::take(&mut session.snapshot)) {
@@ -365,7 +366,7 @@ impl Simulation {
                     machine.apply(&Input::Clock { time, rate: ClockRate::default() });
                 }
                 *session.trace.borrow_mut() = MachineTrace { steps: 0, ..session.primary_trace.0.clone() };
-                session.machine = Some(TracedMachine::new(machine, session.trace.clone()));
+                session.machine = Some(TracedMachine::new(machine, session.trace.clone(), noise));
                 BackupInput::Built { ram_bytes: kind.ram_bytes(), read_only: vec![(DISK_SLOT, false)] }
             }
             Err(reason) => BackupInput::Rejected(reason),

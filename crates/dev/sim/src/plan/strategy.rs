@@ -21,14 +21,17 @@ pub enum StrategyKind {
     Epoch,
     /// The backup applies checkpoints.
     Checkpoint,
+    /// Outputs wait for checkpoints, and the model machine is not deterministic.
+    Remus,
 }
 
-/// Returns the seed's strategy: epochs for 2 of 16 seeds, checkpoints for 3, and lockstep for the rest.
+/// Returns the seed's strategy: epochs for 2 of 16 seeds, checkpoints for 3, `remus` for 2, and lockstep for the rest.
 pub(super) fn for_seed(seed: u64) -> Strategy {
     match seed % 16 {
         7 => epoch_strategy(false),
         11 => epoch_strategy(true),
         3 | 9 | 14 => checkpoint_strategy(seed),
+        5 | 12 => for_kind(StrategyKind::Remus, seed),
         _ => Strategy::Lockstep,
     }
 }
@@ -39,6 +42,7 @@ pub(super) fn for_kind(kind: StrategyKind, seed: u64) -> Strategy {
         StrategyKind::Lockstep => Strategy::Lockstep,
         StrategyKind::Epoch => epoch_strategy(seed.is_multiple_of(2)),
         StrategyKind::Checkpoint => checkpoint_strategy(seed),
+        StrategyKind::Remus => Strategy::Remus { every_ms: at_least_one([5, 25, 200][(seed / 16 % 3) as usize]) },
     }
 }
 

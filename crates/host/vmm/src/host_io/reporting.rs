@@ -95,10 +95,9 @@ impl SystemIo {
             }
             ReplicaEvent::KeptBackups(generation) => self.report_kept_backups(now, *generation),
             ReplicaEvent::Rebooted(reboots) => self.report_reboot(now, *reboots),
-            ReplicaEvent::StrategyUnsupported(strategy) => tracing::error!(
-                "native workloads do not track dirty pages and cannot use the strategy {strategy}; \
-                 using lockstep"
-            ),
+            ReplicaEvent::StrategyUnsupported(strategy) => {
+                tracing::error!("this kind of machine cannot use the strategy {strategy}; using lockstep")
+            }
             ReplicaEvent::Diverged(d) => tracing::error!(icount = %d.icount, "the replicas differ: {}", d.difference),
             ReplicaEvent::DigestMatched(icount) => {
                 tracing::debug!(%icount, "state digests agree");

@@ -41,6 +41,11 @@ impl Ram {
         self.dirty_tracker.dirty.len()
     }
 
+    /// Adds pages of earlier captures to the next one, which must follow at once.
+    pub(crate) fn repeat_pages(&mut self, pages: impl IntoIterator<Item = u32>) {
+        self.dirty_tracker.captured.extend(pages);
+    }
+
     /// Captures the dirty pages. Unread pages of the previous capture are included with their current
     /// contents.
     pub(crate) fn capture_dirty_pages(&mut self) {

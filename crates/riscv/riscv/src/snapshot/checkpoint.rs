@@ -5,22 +5,20 @@
 //!
 //! 1. All state except RAM: a section count (u8), then for each section its kind (u16), version (u16), length (u32) and
 //!    content.
-//! 2. For each changed page: its number (u32) and 4096 bytes. An all-zero page has only the page number, with
-//!    `ZERO_PAGE_FLAG` set.
+//! 2. The changed pages, from [`pollux_machine::PageEncoder`].
 //!
 //! Integers are little-endian. The replication connection provides checksums. An invalid checkpoint leaves the machine
 //! unchanged.
 
 use super::{RestoredState, Sections, SnapshotError, kind};
 use crate::machine::RiscvMachine;
-use crate::ram::{PAGE, RAM_BASE};
+use crate::ram::RAM_BASE;
 use crate::state::Persist;
 use alloc::vec::Vec;
 use pollux_codec::varint::Cursor;
+use pollux_machine::PageChange;
 use pollux_types::{GuestAddr, PAGE_BYTES};
 
-/// Set in a page number if the page is all zero, in which case its contents are omitted.
-const ZERO_PAGE_FLAG: u32 = 1 << 31;
 /// Pseudo field name for errors about a truncated checkpoint.
 const LENGTH_FIELD: &str = "(length)";
 
@@ -45,26 +43,20 @@ impl RiscvMachine {
             state.extend(content);
         }
         self.checkpoint_state = state;
+        self.ram.repeat_pages(self.page_encoder.take_repeated());
         self.ram.capture_dirty_pages();
     }
 
     pub(crate) fn read_checkpoint(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
-        let start_len = out.len();
+        let mut has_read = !self.checkpoint_state.is_empty();
         out.append(&mut self.checkpoint_state);
         for _ in 0..max_pages {
-            let has_page = self.ram.read_captured_page(|page, content| {
-                if *content == [0; PAGE] {
-                    out.extend((page | ZERO_PAGE_FLAG).to_le_bytes());
-                } else {
-                    out.extend(page.to_le_bytes());
-                    out.extend(content);
-                }
-            });
-            if !has_page {
+            if !self.ram.read_captured_page(|page, content| self.page_encoder.encode(page, content, out)) {
                 break;
             }
+            has_read = true;
         }
-        out.len() > start_len
+        has_read
     }
 
     /// Validates a checkpoint and applies everything except its pages.
@@ -79,8 +71,8 @@ impl RiscvMachine {
         }
         let mut rest = &checkpoint[pages_offset..];
         while !rest.is_empty() {
-            let (page, _, remainder) = parse_page(rest).ok_or(malformed(kind::RAM))?;
-            if page as usize >= self.ram.pages() {
+            let (change, remainder) = PageChange::parse(rest).ok_or(malformed(kind::RAM))?;
+            if change.page as usize >= self.ram.pages() {
                 return Err(malformed(kind::RAM));
             }
             rest = remainder;
@@ -97,11 +89,14 @@ impl RiscvMachine {
         let Some((checkpoint, pages_offset)) = self.incoming_checkpoint.take() else { return false };
         let mut rest = checkpoint.get(pages_offset..).unwrap_or_default();
         for _ in 0..max_pages {
-            let Some((page, content, remainder)) = parse_page(rest) else { break };
+            let Some((change, remainder)) = PageChange::parse(rest) else { break };
+            let Some(old) = self.ram.page(change.page as usize) else { break };
+            let mut content = *old;
+            change.apply(&mut content);
             // Skip equal pages, so that untouched RAM needs no host memory.
-            if self.ram.page(page as usize).is_some_and(|old| old != content) {
+            if *old != content {
                 // Cannot fail: the page number was validated in `begin_apply_checkpoint`.
-                let _ = self.ram.write(GuestAddr(RAM_BASE + u64::from(page) * PAGE_BYTES), content);
+                let _ = self.ram.write(GuestAddr(RAM_BASE + u64::from(change.page) * PAGE_BYTES), &content);
             }
             rest = remainder;
         }
@@ -112,15 +107,4 @@ impl RiscvMachine {
         }
         self.incoming_checkpoint.is_some()
     }
-}
-
-/// Returns the first page's number and contents, and the remaining bytes.
-fn parse_page(bytes: &[u8]) -> Option<(u32, &[u8; PAGE], &[u8])> {
-    let (number, rest) = bytes.split_first_chunk()?;
-    let number = u32::from_le_bytes(*number);
-    if number & ZERO_PAGE_FLAG != 0 {
-        return Some((number & !ZERO_PAGE_FLAG, &[0; PAGE], rest));
-    }
-    let (content, rest) = rest.split_first_chunk()?;
-    Some((number, content, rest))
 }

@@ -1,0 +1,99 @@
+//! What the primary's loop adds for the `remus` strategy, and for free-running machines, which need it.
+//!
+//! Invariant: a free-running guest is suspended, and its outputs are in the gate, whenever its state is captured and
+//! whenever the loop decides not to run it.
+//!
+//! `checkpoints` builds the checkpoints. `pollux-protocol` has the rules.
+
+use crate::NextStep;
+use crate::active::Active;
+use crate::host_io::HostIo;
+use pollux_machine::Replayable;
+use pollux_protocol::{HostTime, JoinFailure};
+
+impl<M: Replayable> Active<M> {
+    /// Stops a free-running guest until the next time slice. Returns whether it had further outputs.
+    pub(crate) fn suspend(&mut self, io: &mut impl HostIo) -> bool {
+        let mut has_outputs = false;
+        if self.machine.is_free_running() {
+            self.machine.suspend();
+            while let Some(output) = self.machine.take_output() {
+                self.handle_output(io, output);
+                has_outputs = true;
+            }
+        }
+        has_outputs
+    }
+
+    /// Returns when the next checkpoint is due. The interval counts host time, so that a takeover sets the clock of an
+    /// idle guest back by no more than that of a busy one.
+    pub(crate) fn next_checkpoint_time(&self) -> Option<HostTime> {
+        if !self.protocol.is_speculating() || !self.protocol.may_begin_checkpoint() {
+            None
+        } else if self.protocol.is_checkpoint_due() {
+            Some(HostTime(0))
+        } else {
+            let at = self.checkpoints.captured_at.after(self.protocol.strategy().checkpoint_interval_ns()?);
+            self.protocol.has_speculative_changes().then_some(at)
+        }
+    }
+
+    /// Starts to collect the changes after the snapshot for a joining backup.
+    pub(crate) fn track_join(&mut self) {
+        if !self.protocol.is_checkpointing() {
+            self.stop_checkpointing();
+            self.start_tracking(self.protocol.strategy());
+        }
+        self.set_join_mark(true);
+    }
+
+    fn set_join_mark(&mut self, is_set: bool) {
+        self.checkpoints.joining_disks = is_set.then(Default::default);
+        if let Some(encoder) = self.machine.change_tracker().and_then(|tracker| tracker.page_encoder()) {
+            encoder.set_mark(is_set);
+        }
+    }
+
+    /// Frees what was collected for replicas that are gone or too far behind.
+    fn limit_tracking(&mut self) {
+        if let Some(disks) = &self.checkpoints.joining_disks {
+            if disks.bytes > self.config.protocol.max_join_log_bytes {
+                self.protocol.abort_join(JoinFailure::TooFarBehind);
+            }
+            if self.protocol.join_backlog_bytes().is_none() {
+                self.set_join_mark(false);
+            }
+        }
+        if self.checkpoints.is_tracking && self.protocol.strategy().is_speculative() && !self.protocol.is_speculating()
+        {
+            self.stop_checkpointing();
+        }
+    }
+
+    /// Returns whether a change of the strategy to or from `remus` is pending.
+    pub(crate) fn is_switching_speculation(&self) -> bool {
+        self.inbox.strategy.is_some_and(|next| next.is_speculative() || self.protocol.strategy().is_speculative())
+    }
+
+    /// Pauses the workload until all replicas have its state, if a join or a change of the strategy needs that.
+    /// Returns `Some` if the machine must not run in this iteration.
+    pub(crate) fn step_synchronization(&mut self, io: &mut impl HostIo, now: HostTime) -> Option<NextStep> {
+        self.limit_tracking();
+        // A joining backup cannot change the way in which it catches up.
+        let is_switching = self.is_switching_speculation() && self.protocol.join_backlog_bytes().is_none();
+        if !is_switching && !self.protocol.is_in_last_round() {
+            return None;
+        }
+        self.suspend(io);
+        self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        if self.protocol.is_speculating() && self.protocol.is_checkpointing() && !self.protocol.is_synchronized() {
+            self.advance_checkpoint(io, now, true);
+            return Some(self.finish_step(io, now, None));
+        }
+        if is_switching {
+            self.switch_strategy(io);
+            self.protocol.flush(now, self.machine.icount(), self.machine.time());
+        }
+        Some(self.finish_step(io, now, Some(now)))
+    }
+}
