@@ -8,6 +8,8 @@ pub(crate) const PURE: &[&str] = &[
     "core/types",
     "core/codec",
     "core/machine",
+    "core/persist",
+    "core/virtio",
     "core/protocol",
     "core/arbiter",
     "core/replica",

@@ -5,13 +5,14 @@ use super::{Problems, Source};
 use proc_macro2::TokenTree;
 
 /// The allowlist: files, and directories with a trailing `/`.
-const ALLOWED: [&str; 7] = [
+const ALLOWED: [&str; 8] = [
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
     "crates/riscv/jit/src/memory.rs",
     "crates/riscv/jit/src/enter.rs",
     "crates/linux/native/src/native/sys/",
     "crates/linux/native/src/sys/",
+    "crates/x86/kvm/src/sys/",
     "guests/orbit/orbit.rs",
 ];
 

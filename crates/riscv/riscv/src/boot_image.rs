@@ -17,10 +17,10 @@ use crate::machine::{RiscvMachine, new_ram};
 use crate::ram::{PAGE, RAM_BASE, Ram};
 use crate::sbi_host::enter_supervisor;
 use crate::snapshot::entries::PageEntryParser;
-use crate::state::{Fields, Persist, encode};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use pollux_machine::{Memory, MemorySource};
+use pollux_persist::{Fields, Persist, encode};
 use pollux_types::{GuestAddr, PAGE_BYTES};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

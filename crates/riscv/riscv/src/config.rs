@@ -2,8 +2,8 @@
 
 pub(crate) mod state;
 
-use alloc::string::String;
 use alloc::vec::Vec;
+pub use pollux_virtio::DeviceConfig;
 
 /// Maximum number of harts.
 pub const MAX_HARTS: u32 = 8;
@@ -67,35 +67,6 @@ impl Default for Config {
             on_panic: OnPanic::Stop,
         }
     }
-}
-
-/// The device in a virtio-mmio slot.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum DeviceConfig {
-    /// No device (device ID 0).
-    Empty,
-    /// A disk.
-    Block {
-        /// Size in bytes, a multiple of 512.
-        bytes: u64,
-        /// Whether the disk rejects writes.
-        read_only: bool,
-        /// Serial number, at most 20 bytes of ASCII (VIRTIO_BLK_T_GET_ID).
-        serial: String,
-    },
-    /// A NIC.
-    Net {
-        /// MAC address.
-        mac: [u8; 6],
-    },
-    /// A console.
-    Console,
-    /// A source of entropy.
-    Rng,
-    /// The power button. Every board has exactly one, after the configurable slots.
-    PowerButton,
-    /// A virtio port through which guest programs run functions ("orbits") in a forked copy of the VM.
-    OrbitPort,
 }
 
 /// The software that runs at reset.

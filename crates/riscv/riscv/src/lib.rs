@@ -29,13 +29,12 @@ pub mod ram;
 pub mod sbi;
 mod sbi_host;
 pub mod snapshot;
-mod state;
 #[cfg(test)]
 mod tests;
-pub mod virtio;
 
 pub use config::{Boot, Config, DeviceConfig, OnPanic, OnReset};
 pub use machine::RiscvMachine;
 /// The traits used to run a [`RiscvMachine`].
 pub use pollux_machine::{Machine, Replayable, StopReason, TrackChanges};
+pub use pollux_virtio as virtio;
 pub use ram::{BadAddress, DebugTriggers, RAM_BASE, Ram, TriggerHit};

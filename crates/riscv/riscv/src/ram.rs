@@ -12,6 +12,7 @@
 mod cow;
 mod debug;
 mod dirty;
+mod dma;
 mod tables;
 
 use alloc::vec;
@@ -21,6 +22,7 @@ pub use debug::{DebugTriggers, TriggerHit};
 use dirty::DirtyTracker;
 use pollux_machine::Memory;
 use pollux_types::{GuestAddr, PAGE_BYTES};
+pub use pollux_virtio::BadAddress;
 pub(crate) use tables::{StaleTranslation, TableRole};
 
 /// Guest physical address of the first byte of RAM, as on QEMU's `virt` board.
@@ -50,16 +52,6 @@ pub(crate) mod flag {
     pub(crate) const WATCHED: u8 = 64;
     /// Part of a checkpoint that has not been read yet: copy the page before the first write.
     pub(crate) const CHECKPOINT_COW: u8 = 128;
-}
-
-/// An address range is not entirely in RAM.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{len} bytes at guest physical address {addr:#x} are not in RAM")]
-pub struct BadAddress {
-    /// Start of the range.
-    pub addr: u64,
-    /// Length of the range in bytes.
-    pub len: u64,
 }
 
 /// A written range of a code page, as byte offsets in the page.

@@ -20,7 +20,6 @@ use crate::hart::state::HartV1;
 use crate::machine::state::MachineV2;
 use crate::machine::{RiscvMachine, new_ram};
 use crate::ram::{PAGE, RAM_BASE};
-use crate::state::{Fields, INCONSISTENT, Persist, decode, encode};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -28,6 +27,7 @@ use core::fmt;
 use entries::PageEntryParser;
 use pollux_codec::snapshot::{self as container, ContainerError};
 use pollux_machine::{HeapMemory, MemorySource};
+use pollux_persist::{Fields, INCONSISTENT, Persist, decode, encode};
 use pollux_types::{GuestAddr, PAGE_BYTES};
 
 /// Section kinds of the machine itself; the board's are below `0xff00`.

@@ -21,10 +21,10 @@ use crate::device::uart::{self, Uart};
 use crate::hart::csr::irq;
 use crate::ram::Ram;
 use crate::snapshot::{SnapshotError, check_version};
-use crate::state::{Fields, INCONSISTENT, Persist, decode as decode_state, encode};
 use crate::virtio::mmio::{self, Slot};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
+use pollux_persist::{Fields, INCONSISTENT, Persist, decode as decode_state, encode};
 use pollux_types::{ConsoleId, Input, Output, SlotId, VirtTime};
 use serde::Serialize;
 

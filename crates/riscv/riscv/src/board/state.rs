@@ -1,8 +1,8 @@
 //! Snapshot format of the board state and the reset state.
 
 use super::{BoardState, ResetState};
-use crate::state::state;
 use alloc::vec::Vec;
+use pollux_persist::state;
 
 state!(
     /// The board state that belongs to no device. Version 2 adds in-place reboots.

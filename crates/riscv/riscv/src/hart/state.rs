@@ -4,10 +4,10 @@ use super::csr::Csrs;
 use super::pmp::Pmp;
 use super::pmp::state::PmpV1;
 use super::{Activity, Hart, Mode, NO_RESERVATION};
-use crate::state::{Persist, fields};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use pollux_isa::{freg_name, reg_name};
+use pollux_persist::{Persist, fields};
 
 fields!(
     /// Version 1. CSRs are in the order of [`Csrs::NAMES`]. Mode and run state (`activity`) are stored as numbers.

@@ -1,7 +1,7 @@
 //! Snapshot format of the machine-wide state: clock, instruction count and hart scheduler.
 
 use super::RiscvMachine;
-use crate::state::{ClockV1, Persist, fields};
+use pollux_persist::{ClockV1, Persist, fields};
 use pollux_types::Clock;
 
 fields!(

@@ -13,10 +13,10 @@
 use super::{RestoredState, Sections, SnapshotError, kind};
 use crate::machine::RiscvMachine;
 use crate::ram::RAM_BASE;
-use crate::state::Persist;
 use alloc::vec::Vec;
 use pollux_codec::varint::Cursor;
 use pollux_machine::PageChange;
+use pollux_persist::Persist;
 use pollux_types::{GuestAddr, PAGE_BYTES};
 
 /// Pseudo field name for errors about a truncated checkpoint.

@@ -1,7 +1,7 @@
 //! Tests that the snapshot format is stable: a serialized state struct must keep its fields or get a new version.
 
 use crate::board::state::{MiscV2, ResetV1};
-use crate::config::state::{ConfigV2, DeviceV1, ExitActionV1};
+use crate::config::state::{ConfigV2, ExitActionV1};
 use crate::config::{Config, DeviceConfig};
 use crate::device::clint::state::ClintV1;
 use crate::device::plic::state::{PlicContextV1, PlicV1};
@@ -12,13 +12,14 @@ use crate::hart::pmp::state::PmpV1;
 use crate::hart::state::HartV1;
 use crate::machine::state::MachineV2;
 use crate::snapshot::SnapshotError;
-use crate::state::{ClockV1, Fields, Persist, TRAILING_BYTES, decode, encode};
+use crate::virtio::config::DeviceV1;
 use crate::virtio::mmio::state::SlotV2;
 use crate::virtio::queue::state::{QueueV1, SegmentV1};
 use crate::virtio::state::ChipV2;
 use crate::virtio::{blk, button, console, net, port, rng};
 use alloc::string::ToString;
 use alloc::vec;
+use pollux_persist::{ClockV1, Fields, Persist, TRAILING_BYTES, decode, encode};
 use pollux_types::DiskOp;
 
 /// The fields of every state struct that was ever written to a snapshot, sorted by name. Existing lines must never

@@ -1,8 +1,8 @@
 //! Snapshot format of the CLINT.
 
 use super::Clint;
-use crate::state::state;
 use alloc::vec::Vec;
+use pollux_persist::state;
 
 state!(
     /// Version 1.

@@ -1,8 +1,8 @@
 //! Snapshot format of the PLIC.
 
 use super::{Context, Plic, WORDS};
-use crate::state::state;
 use alloc::vec::Vec;
+use pollux_persist::state;
 
 state!(
     /// One PLIC context (the interrupt target for one hart and mode), version 1.

@@ -1,7 +1,7 @@
 //! Snapshot format of the real-time clock.
 
 use super::Rtc;
-use crate::state::state;
+use pollux_persist::state;
 
 state!(
     /// Version 1.

@@ -1,8 +1,8 @@
 //! Snapshot format of the UART.
 
 use super::Uart;
-use crate::state::state;
 use alloc::collections::VecDeque;
+use pollux_persist::state;
 
 state!(
     /// Version 2. In version 1 the transmitter interrupt stayed raised until its cause was read. `thre_asks` is set

@@ -1,7 +1,7 @@
 //! Snapshot format of the PMP registers.
 
 use super::{ENTRIES, Pmp};
-use crate::state::state;
+use pollux_persist::state;
 
 state!(
     /// Version 1.

@@ -1,9 +1,0 @@
-//! Snapshot format of the power button.
-
-use super::Button;
-use crate::state::state;
-
-state!(
-    /// Version 1.
-    ButtonV1 of Button { select: u8, subselect: u8, next: u8 }
-);

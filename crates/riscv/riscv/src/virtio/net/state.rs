@@ -1,9 +1,0 @@
-//! Snapshot format of the NIC.
-
-use super::Net;
-use crate::state::state;
-
-state!(
-    /// Version 1.
-    NetV1 of Net { mac: [u8; 6] }
-);

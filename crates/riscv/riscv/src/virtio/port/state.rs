@@ -1,9 +1,0 @@
-//! Snapshot format of the named port.
-
-use super::{Console, Port};
-use crate::state::state;
-
-state!(
-    /// Version 1. `owed` is the bitmap of control events that are still to be sent to the driver.
-    PortV1 of Port { console: Console, owed: u8 }
-);

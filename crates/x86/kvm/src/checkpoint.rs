@@ -1,0 +1,113 @@
+//! Incremental checkpoints: the encoded `state`, followed by the dirty pages from a [`PageEncoder`].
+//!
+//! Invariant: the pages are copied while the guest is suspended, because KVM reports a write only afterwards.
+
+use crate::config::PAGE;
+use crate::error::SnapshotError;
+use crate::machine::KvmMachine;
+use crate::page_set::PageSet;
+use crate::state::State;
+use pollux_machine::{PageChange, PageEncoder, TrackChanges};
+use std::collections::VecDeque;
+
+/// The size of the copy buffer that is kept between checkpoints (32 MiB), so that a pause has no page faults.
+const RETAINED_PAGES: usize = 8192;
+
+pub(crate) struct Tracker {
+    /// The pages that were written since the last capture.
+    pub(crate) dirty: PageSet,
+    encoder: PageEncoder,
+    unread_state: Vec<u8>,
+    /// The index in `copies` and the number of each unread page.
+    unread_pages: VecDeque<(usize, u32)>,
+    copies: Vec<[u8; PAGE]>,
+}
+
+impl Tracker {
+    pub(crate) fn new(pages: usize) -> Self {
+        let (encoder, unread_state, unread_pages, copies) = Default::default();
+        Self { dirty: PageSet::new(pages), encoder, unread_state, unread_pages, copies }
+    }
+}
+
+impl KvmMachine {
+    fn begin_checkpoint(&mut self, checkpoint: Vec<u8>) -> Result<(), SnapshotError> {
+        let mut rest = &checkpoint[..];
+        let state = State::decode(&mut rest, self.config.vcpus).map_err(SnapshotError::Malformed)?;
+        let pages_offset = checkpoint.len() - rest.len();
+        while !rest.is_empty() {
+            let parsed = PageChange::parse(rest).filter(|(change, _)| (change.page as usize) < self.ram.pages());
+            (_, rest) = parsed.ok_or(SnapshotError::Malformed("page"))?;
+        }
+        self.set_state(state)?;
+        self.incoming = Some((checkpoint, pages_offset));
+        Ok(())
+    }
+}
+
+impl TrackChanges for KvmMachine {
+    fn page_encoder(&mut self) -> Option<&mut PageEncoder> {
+        Some(&mut self.tracker.encoder)
+    }
+
+    fn start_tracking(&mut self) {
+        self.collect_dirty_pages();
+        self.tracker = Tracker::new(self.ram.pages());
+    }
+
+    fn capture_changes(&mut self) {
+        self.while_suspended(|machine| {
+            machine.tracker.unread_state = machine.encode_state().concat();
+            let Tracker { dirty, encoder, unread_pages, copies, .. } = &mut machine.tracker;
+            unread_pages
+                .drain(..)
+                .map(|(_, page)| page)
+                .chain(encoder.take_repeated())
+                .for_each(|page| dirty.insert(page));
+            unread_pages.extend(dirty.iter_from(0).enumerate());
+            dirty.clear();
+            copies.resize(copies.len().max(unread_pages.len()), [0; PAGE]);
+            unread_pages.iter().for_each(|&(index, page)| machine.ram.read_page(page, &mut copies[index]));
+        });
+    }
+
+    fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        let Tracker { encoder, unread_state, unread_pages, copies, .. } = &mut self.tracker;
+        if unread_state.is_empty() && unread_pages.is_empty() {
+            copies.truncate(RETAINED_PAGES);
+            copies.shrink_to(RETAINED_PAGES);
+            return false;
+        }
+        out.append(unread_state);
+        for (index, page) in unread_pages.drain(..max_pages.min(unread_pages.len())) {
+            encoder.encode(page, &copies[index], out);
+        }
+        true
+    }
+
+    fn begin_apply_changes(&mut self, changes: Vec<u8>) -> Result<(), String> {
+        self.begin_checkpoint(changes).map_err(|error| error.to_string())
+    }
+
+    fn continue_apply_changes(&mut self, max_pages: usize) -> bool {
+        let Some((checkpoint, offset)) = &mut self.incoming else { return false };
+        let mut old = [0; PAGE];
+        for _ in 0..max_pages {
+            let Some((change, rest)) = PageChange::parse(&checkpoint[*offset..]) else { break };
+            *offset = checkpoint.len() - rest.len();
+            self.ram.read_page(change.page, &mut old);
+            let mut new = old;
+            change.apply(&mut new);
+            // A page that stays zero needs no host memory.
+            if new != old {
+                self.snapshot.iter_mut().for_each(|snapshot| snapshot.preserve(change.page, &old));
+                self.ram.write_at(change.page as usize * PAGE, &new);
+            }
+        }
+        self.incoming.take_if(|(checkpoint, offset)| *offset == checkpoint.len()).is_none()
+    }
+
+    fn stop_tracking(&mut self) {
+        self.tracker = Tracker::new(self.ram.pages());
+    }
+}
