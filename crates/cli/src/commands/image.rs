@@ -242,6 +242,7 @@ fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
         mirror: args.mirror,
         keyring: args.keyring,
         init,
+        architecture: pollux_image::Architecture::Riscv64,
     };
     let mut image: Image = pollux_image::build_with(&options, &mut Installer, &mut ProgressDisplay::default())?;
     if let InitSystem::Systemd(system) = &options.init

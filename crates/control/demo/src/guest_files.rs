@@ -6,7 +6,7 @@ use crate::progress::ProgressDisplay;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use pollux_api::{ByteSize, Interval};
-use pollux_image::{BuildOptions, Image};
+use pollux_image::{Architecture, BuildOptions, Image};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
@@ -43,6 +43,9 @@ pub struct GuestSource {
 /// The flags for an experiment that builds its own Debian image.
 #[derive(Args, Clone, Debug, Default)]
 pub struct DebianSource {
+    /// The architecture of VM images.
+    #[arg(skip)]
+    pub architecture: Architecture,
     /// Where images are kept [default: the user's cache directory]
     #[arg(long, value_name = "DIR")]
     pub cache: Option<PathBuf>,
@@ -66,6 +69,7 @@ impl DebianSource {
         let overlay = tempfile::tempdir().context("cannot create a temporary directory")?;
         write_overlay(overlay.path(), files)?;
         let options = BuildOptions {
+            architecture: self.architecture,
             packages: packages.iter().copied().map(str::to_owned).collect(),
             size_bytes,
             cache_dir: self.cache.clone(),

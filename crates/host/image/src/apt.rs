@@ -4,7 +4,7 @@
 //! differ. The host's package database is neither read nor written.
 
 use crate::tools::{classify_error, command, is_signature_error, output, output_tail, run};
-use crate::{BuildOptions, ImageError, InitSystem, Progress, io_error};
+use crate::{Architecture, BuildOptions, ImageError, InitSystem, Progress, io_error};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,8 +39,6 @@ const BASE_PACKAGES: [&str; 19] = [
 const UPDATE_SUFFIXES: [&str; 2] = ["-updates", "-security"];
 /// Interval between download progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The package that depends on the current kernel.
-pub(crate) const KERNEL_METAPACKAGE: &str = "linux-image-riscv64";
 
 /// The downloaded packages of a build.
 pub(crate) struct Debs {
@@ -66,13 +64,14 @@ pub(crate) struct Apt {
 }
 
 impl Apt {
-    /// Creates the state directory. `status` is the content of dpkg's status file.
+    /// Creates the state directory in `cache`. `status` is the content of dpkg's status file.
     pub(crate) fn prepare(
-        state_dir: &Path,
+        cache: &Path,
         options: &BuildOptions,
         status: &str,
-        architecture: &str,
+        architecture: Architecture,
     ) -> Result<Self, ImageError> {
+        let (state_dir, architecture) = (cache.join(architecture.apt_directory()), architecture.name());
         let create_dir = |path: &Path| fs::create_dir_all(path).map_err(io_error("cannot create", path));
         for sub in ["state/lists/partial", "cache/archives/partial", "etc/preferences.d"] {
             create_dir(&state_dir.join(sub))?;
@@ -107,7 +106,7 @@ impl Apt {
         ]
         .concat();
         write(&config, &text)?;
-        Ok(Self { state_dir: state_dir.into(), config })
+        Ok(Self { state_dir, config })
     }
 
     fn command(&self, tool: &'static str) -> Command {
@@ -189,7 +188,7 @@ impl Apt {
         options: &BuildOptions,
         progress: &mut dyn Progress,
     ) -> Result<Debs, ImageError> {
-        let kernel = self.kernel_name()?;
+        let kernel = self.kernel_name(options.architecture.kernel_metapackage())?;
         let wanted: Vec<&str> =
             BASE_PACKAGES.iter().copied().chain(options.packages.iter().map(String::as_str)).collect();
         let install = ["install", "-y", "-q", "--no-install-recommends"];
@@ -234,9 +233,8 @@ impl Apt {
     }
 
     /// Returns the package that the kernel metapackage depends on.
-    fn kernel_name(&self) -> Result<String, ImageError> {
-        let output =
-            run("apt-cache depends of the kernel", self.command("apt-cache").args(["depends", KERNEL_METAPACKAGE]))?;
+    fn kernel_name(&self, metapackage: &str) -> Result<String, ImageError> {
+        let output = run("apt-cache depends of the kernel", self.command("apt-cache").args(["depends", metapackage]))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let name = text.lines().filter_map(|line| line.trim().strip_prefix("Depends: "));
         name.map(str::to_owned)

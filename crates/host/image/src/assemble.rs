@@ -3,31 +3,20 @@
 
 use crate::apt::Debs;
 use crate::tools::{command, find, run};
-use crate::{BuildOptions, Image, ImageError, Progress, initramfs, io_error};
+use crate::{Architecture, BuildOptions, Image, ImageError, Progress, initramfs, io_error};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-/// The guest's kernel command line.
-///
-/// - `cryptomgr.notests` skips the crypto self-tests, a tenth of the boot, whose results never vary here.
-/// - Jitter entropy is disabled, because a machine that counts instructions has no jitter.
-/// - `lsm` is Debian's list without `bpf`. Otherwise systemd has a BPF program verified at every boot for the
-///   rarely used `RestrictFileSystems=`, about a tenth of the boot's instructions.
-/// - A panic triggers an immediate warm reset, which the machine can distinguish from a reboot
-///   (`--on-panic`).
-pub(crate) const COMMAND_LINE: &str = "console=ttyS0 root=/dev/vda rw quiet cryptomgr.notests \
-     initcall_blacklist=jent_mod_init lsm=landlock,lockdown,yama,loadpin,safesetid,integrity,apparmor panic=-1 \
-     reboot=panic_warm";
 const RC: &str = include_str!("guest/rc");
 const SHELL: &str = include_str!("guest/shell");
 const INITTAB: &str = include_str!("guest/inittab");
 const POWER_BUTTON: &str = include_str!("guest/power-button");
 
 /// Returns all built-in image content, for the cache key.
-pub(crate) fn builtin_content() -> String {
-    [RC, SHELL, INITTAB, POWER_BUTTON, include_str!("guest/init"), COMMAND_LINE].concat()
+pub(crate) fn builtin_content(architecture: Architecture) -> String {
+    [RC, SHELL, INITTAB, POWER_BUTTON, include_str!("guest/init"), architecture.command_line()].concat()
 }
 
 /// Builds the image in `dir`.
@@ -55,7 +44,7 @@ pub(crate) fn assemble(
     configure(&root, options)?;
     progress.step("creating the initramfs", 4, 5);
     extract_kernel(&kernel, &staging.join("kernel"))?;
-    initramfs::write(&staging.join("initrd"), &root, &kernel, initramfs::INIT, &[])?;
+    initramfs::write(&staging.join("initrd"), &root, &kernel, initramfs::INIT, options.architecture, &[])?;
     progress.step("creating the root disk", 5, 5);
     create_disk(&staging.join("disk.img"), &root, options.size_bytes)?;
     for path in [&root, &kernel] {
@@ -64,10 +53,11 @@ pub(crate) fn assemble(
     let name =
         |path: &std::path::PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
     let image = Image {
+        architecture: options.architecture,
         kernel: dir.join("kernel"),
         initrd: dir.join("initrd"),
         disk: dir.join("disk.img"),
-        command_line: COMMAND_LINE.into(),
+        command_line: options.architecture.command_line().into(),
         packages: debs.packages.iter().chain([&debs.kernel]).map(name).collect(),
     };
     commit_image(&image, &staging, dir)?;
@@ -160,15 +150,15 @@ fn configure(root: &Path, options: &BuildOptions) -> Result<(), ImageError> {
     Ok(())
 }
 
-/// Copies the kernel, which Debian ships as an uncompressed `Image` for RISC-V.
+/// Copies the kernel out of its unpacked package.
 pub(crate) fn extract_kernel(package: &Path, to: &Path) -> Result<(), ImageError> {
     let boot = package.join("boot");
     let entries = fs::read_dir(&boot).map_err(io_error("cannot read", &boot))?;
     let is_kernel = |name: &std::ffi::OsString| name.to_string_lossy().starts_with("vmlinu");
     let kernel = entries.flatten().find(|e| is_kernel(&e.file_name())).ok_or(ImageError::Missing("kernel"))?.path();
     let bytes = fs::read(&kernel).map_err(io_error("cannot read", &kernel))?;
-    if bytes.get(56..60) != Some(b"RSC\x05") {
-        return Err(ImageError::Missing("uncompressed RISC-V kernel"));
+    if Architecture::of_kernel(&bytes).is_none() {
+        return Err(ImageError::Missing("bootable kernel"));
     }
     fs::write(to, bytes).map_err(io_error("cannot write", to))
 }

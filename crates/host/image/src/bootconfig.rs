@@ -47,7 +47,8 @@ pub(crate) fn parse_grub(text: &str) -> Option<BootEntry> {
                 entry = Some(BootEntry { kernel, initrd: None, command_line });
             }
             (Some("initrd" | "initrdefi"), Some(entry)) => {
-                entry.initrd = words.next().map(path);
+                // Any earlier file holds microcode.
+                entry.initrd = words.last().map(path);
                 break;
             }
             (Some("}"), Some(_)) => break,

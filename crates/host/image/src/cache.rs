@@ -127,7 +127,7 @@ pub fn prune(cache: &Path, options: PruneOptions) -> Result<PruneReport, ImageEr
         pruned.bytes += entry.bytes;
         pruned.removed.push(entry.name);
     }
-    for name in ["apt", "apt-amd64"] {
+    for name in [crate::Architecture::Riscv64, crate::Architecture::Amd64].map(crate::Architecture::apt_directory) {
         let apt = cache.join(name);
         if !options.downloads || !apt.exists() {
             continue;
@@ -189,6 +189,7 @@ mod tests {
             dir.join(file_name)
         };
         let image = Image {
+            architecture: crate::Architecture::Riscv64,
             kernel: write_file("kernel"),
             initrd: write_file("initrd"),
             disk: write_file("disk.img"),

@@ -12,7 +12,7 @@ use crate::assemble::commit_image;
 use crate::bootconfig::{self, BootEntry};
 use crate::file_lock::FileLock;
 use crate::tools::{find, run};
-use crate::{Image, ImageError, Progress, copy_disk_image, io_error};
+use crate::{Architecture, Image, ImageError, Progress, copy_disk_image, io_error};
 use ext4_view::{Ext4, Ext4Read};
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -52,6 +52,7 @@ struct Partition {
 }
 
 struct BootFiles {
+    architecture: Architecture,
     kernel: Vec<u8>,
     initrd: Vec<u8>,
     command_line: String,
@@ -96,6 +97,7 @@ fn import_into(
         fs::write(&path, bytes).map_err(io_error("cannot write", &path))?;
     }
     let image = Image {
+        architecture: found.architecture,
         kernel: dir.join("kernel"),
         initrd: dir.join("initrd"),
         disk: dir.join("disk.img"),
@@ -256,13 +258,13 @@ fn read_boot_files(filesystem: &Ext4, prefix: &str, root: Option<Partition>) -> 
         read_limited(filesystem, &found, limit)
     };
     let kernel = read(&entry.kernel, MAX_KERNEL_BYTES)?;
-    if kernel.get(56..60) != Some(b"RSC\x05") {
+    let Some(architecture) = Architecture::of_kernel(&kernel) else {
         return Err(ImageError::InvalidInput(format!(
-            "{} in the image is not an uncompressed RISC-V kernel (a Linux `Image`)\n\
+            "{} in the image is neither an uncompressed RISC-V `Image` nor an x86-64 `bzImage`\n\
              hint: decompress it and pass it with --kernel",
             entry.kernel
         )));
-    }
+    };
     let initrd = match &entry.initrd {
         Some(path) => read(path, MAX_INITRD_BYTES)?,
         None => match version_needing_initrd(filesystem, &entry.kernel) {
@@ -277,7 +279,7 @@ fn read_boot_files(filesystem: &Ext4, prefix: &str, root: Option<Partition>) -> 
             None => Vec::new(),
         },
     };
-    Ok(Some(BootFiles { kernel, initrd, command_line: command_line(&entry.command_line, root) }))
+    Ok(Some(BootFiles { architecture, kernel, initrd, command_line: command_line(&entry.command_line, root) }))
 }
 
 /// Returns the kernel's version if its disk driver is a module, which requires an initrd.

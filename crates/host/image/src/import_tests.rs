@@ -197,3 +197,18 @@ fn resize_grows_file_system_and_never_shrinks() {
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).expect("lock the disk");
     assert!(resize(&disk, 128 * MIB).expect_err("the disk is locked").to_string().contains("in use"));
 }
+
+#[test]
+#[ignore = "needs e2fsprogs"]
+fn imports_amd64_image() {
+    pollux_testing::require!("mke2fs");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let kernel = [&[7; 0x202][..], b"HdrS"].concat();
+    let grub = b"linux /boot/vmlinuz-6 root=PARTUUID=1\ninitrd /boot/amd-ucode.img /boot/initrd.img-6\n";
+    let files = [("boot/vmlinuz-6", &kernel[..]), ("boot/initrd.img-6", b"initial"), ("boot/grub/grub.cfg", grub)];
+    let disk = dir.path().join("cloud.raw");
+    write_gpt_disk(&disk, &build_ext4(dir.path(), &files));
+    let image = reimport(dir.path(), &disk).expect("import the image");
+    assert_eq!((image.architecture, &*image.command_line), (Architecture::Amd64, "root=PARTUUID=1 console=ttyS0"));
+    assert_eq!(fs::read(&image.initrd).expect("read the initrd"), b"initial");
+}

@@ -2,7 +2,7 @@
 //!
 //! To save guest instructions at boot, it is uncompressed and the modules are stripped (see `module`).
 
-use crate::{ImageError, io_error, module};
+use crate::{Architecture, ImageError, io_error, module};
 use cpio::newc::Builder;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -10,7 +10,7 @@ use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 /// Modules for the root disk, network, entropy and power button. Dependencies are added automatically.
-const MODULES: [&str; 7] = ["virtio_mmio", "virtio_blk", "ext4", "virtio_net", "virtio-rng", "virtio_input", "evdev"];
+const MODULES: [&str; 6] = ["virtio_mmio", "virtio_blk", "ext4", "virtio_net", "virtio-rng", "evdev"];
 /// Modules that systemd loads at every boot. Decompressing and verifying Debian's copies would take an eighth
 /// of the boot's instructions.
 pub(crate) const SYSTEMD_MODULES: [&str; 5] = ["autofs4", "configfs", "fuse", "ip_tables", "nfnetlink"];
@@ -26,13 +26,14 @@ pub(crate) fn write(
     root: &Path,
     kernel: &Path,
     init: &str,
+    architecture: Architecture,
     extra_modules: &[&str],
 ) -> Result<(), ImageError> {
     let releases_dir = kernel.join("usr/lib/modules");
     let releases_dir = if releases_dir.is_dir() { releases_dir } else { kernel.join("lib/modules") };
     let entries = fs::read_dir(&releases_dir).map_err(io_error("cannot read", &releases_dir))?;
     let modules = entries.flatten().next().ok_or(ImageError::Missing("kernel modules"))?.path();
-    let order = load_order(&modules, extra_modules)?;
+    let order = load_order(&modules, &[&[architecture.power_button_module()], extra_modules].concat())?;
     let busybox_path = busybox(root)?;
     let busybox = fs::read(&busybox_path).map_err(io_error("cannot read", &busybox_path))?;
     let mut out = BufWriter::new(File::create(to).map_err(io_error("cannot create", to))?);

@@ -2,7 +2,7 @@
 //! verifies.
 //!
 //! ```text
-//!   sources  ─► apt (private state, riscv64) ─► .deb files ─► staging tree ─► kernel, initrd, disk.img
+//!   sources  ─► apt (private state) ─► .deb files ─► staging tree ─► kernel, initrd, disk.img
 //! ```
 //!
 //! No maintainer script runs on the host. Minimal guests (`assemble`) boot quickly, run no package scripts
@@ -13,6 +13,7 @@
 //! is already cached.
 
 mod apt;
+mod architecture;
 mod assemble;
 mod bootconfig;
 pub mod cache;
@@ -34,6 +35,7 @@ mod system;
 mod tools;
 mod tree;
 
+pub use architecture::Architecture;
 pub use config::{ImageConfig, ImageHealthCheck, has_file};
 pub use copy::copy_disk_image;
 pub use import::{import, resize};
@@ -52,12 +54,13 @@ use std::path::{Path, PathBuf};
 
 /// Increment this whenever the same options produce a different image.
 const RECIPE_VERSION: u32 = 3;
-/// The architecture of VM guests.
-pub(crate) const ARCHITECTURE: &str = "riscv64";
 
 /// Options for building a guest image.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BuildOptions {
+    /// The architecture of a VM. A root file system for native workloads is always amd64.
+    #[serde(skip)]
+    pub architecture: Architecture,
     /// Packages to install in addition to the base system.
     pub packages: Vec<String>,
     /// Size of the root disk in bytes.
@@ -106,6 +109,7 @@ impl BuildOptions {
 impl Default for BuildOptions {
     fn default() -> Self {
         Self {
+            architecture: Architecture::default(),
             packages: Vec::new(),
             size_bytes: 1 << 30,
             cache_dir: None,
@@ -120,7 +124,9 @@ impl Default for BuildOptions {
 /// A guest that is ready to start.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Image {
-    /// Linux `Image`.
+    #[serde(default)]
+    pub architecture: Architecture,
+    /// Linux `Image` or `bzImage`.
     pub kernel: PathBuf,
     /// Initial RAM disk.
     pub initrd: PathBuf,
@@ -276,7 +282,7 @@ pub(crate) fn io_error<'a>(context: &'static str, path: &'a Path) -> impl FnOnce
 pub fn build(options: &BuildOptions, progress: &mut dyn Progress) -> Result<Image, ImageError> {
     let cache = options.cache()?;
     find_or_build(&cache, &cache_key(options)?, progress, |dir, progress| {
-        let apt = apt::Apt::prepare(&cache.join("apt"), options, "", ARCHITECTURE)?;
+        let apt = apt::Apt::prepare(&cache, options, "", options.architecture)?;
         progress.step("updating package lists", 1, 5);
         apt.update()?;
         progress.step("downloading packages", 2, 5);
@@ -368,18 +374,14 @@ fn clean_up_failed_build(dir: &Path, mut error: ImageError) -> ImageError {
 
 fn cache_key(options: &BuildOptions) -> Result<String, ImageError> {
     let (description, overlay) = (serde_json::to_string(options).unwrap_or_default(), options.overlay_digest()?);
-    Ok(cache_name(&format!("{RECIPE_VERSION} {description} {} {overlay}", assemble::builtin_content())))
+    let content = assemble::builtin_content(options.architecture);
+    Ok(cache_name(options.architecture, &format!("{RECIPE_VERSION} {description} {content} {overlay}")))
 }
 
 /// Derives a cache entry name from the image description `text`.
-fn cache_name(text: &str) -> String {
-    cache_name_for(ARCHITECTURE, text)
-}
-
-/// Like [`cache_name`], for the given architecture.
-fn cache_name_for(architecture: &str, text: &str) -> String {
+fn cache_name(architecture: Architecture, text: &str) -> String {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));
-    format!("trixie-{architecture}-{hash:016x}")
+    format!("trixie-{}-{hash:016x}", architecture.name())
 }
 
 fn hash_directory(dir: &Path, hash: &mut Sha256) -> Result<(), ImageError> {
@@ -470,6 +472,7 @@ mod tests {
             fs::write(old_dir.join(name), "").expect("write the file");
         }
         let image = Image {
+            architecture: Architecture::Amd64,
             kernel: old_dir.join("kernel"),
             initrd: old_dir.join("initrd"),
             disk: old_dir.join("disk.img"),

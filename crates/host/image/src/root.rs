@@ -14,8 +14,8 @@
 use crate::apt::{Apt, PackageSelection};
 use crate::stage1::{self, REQUIRED_PACKAGES, fresh_staging, write};
 use crate::{
-    BuildOptions, ImageError, LayerTree, Progress, cache, cache_name_for, clean_up_failed_build, io_error, lock, plan,
-    rootfs, stage2, tools,
+    Architecture, BuildOptions, ImageError, LayerTree, Progress, cache, cache_name, clean_up_failed_build, io_error,
+    lock, plan, rootfs, stage2, tools,
 };
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 /// Increment this whenever the same options and scripts produce a different archive.
 const RECIPE_VERSION: u32 = 3;
-const ARCHITECTURE: &str = "amd64";
+const ARCHITECTURE: Architecture = Architecture::Amd64;
 /// In the base system besides the required packages. Without the last two, many services would depend on systemd.
 const SUPPORT_PACKAGES: [&str; 3] = ["netbase", "systemd-standalone-sysusers", "systemd-standalone-tmpfiles"];
 /// The guest's directory with the scripts, the packages and the overlay. It is not archived.
@@ -113,7 +113,7 @@ fn layers(options: &BuildOptions, only: &[String], dir: &Path) -> Result<Vec<(La
     let mut key = String::new();
     let mut layer = |layer, description: String| {
         key += &description;
-        (layer, dir.join(cache_name_for(ARCHITECTURE, &key)).with_extension("tar"))
+        (layer, dir.join(cache_name(ARCHITECTURE, &key)).with_extension("tar"))
     };
     let source = (&options.mirror, &options.keyring);
     let base = format!("{RECIPE_VERSION} {SCRIPTS:?} {REQUIRED_PACKAGES:?} {SUPPORT_PACKAGES:?} {source:?}");
@@ -147,7 +147,7 @@ impl Builder<'_> {
     /// Downloads `wanted`, and the dependencies that the archive `lower` lacks.
     fn download(&mut self, wanted: &[&str], lower: Option<&Path>) -> Result<PackageSelection, ImageError> {
         let status = lower.map(dpkg_status).transpose()?.unwrap_or_default();
-        let apt = Apt::prepare(&self.cache.join("apt-amd64"), self.options, &status, ARCHITECTURE)?;
+        let apt = Apt::prepare(&self.cache, self.options, &status, ARCHITECTURE)?;
         if !std::mem::replace(&mut self.has_fresh_lists, true) {
             apt.update()?;
         }

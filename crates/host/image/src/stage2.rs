@@ -10,8 +10,8 @@
 //! No package code runs on the host, which needs neither root nor binfmt emulation. Console output is
 //! untrusted: it is bounded, and only the status markers determine the result.
 
-use crate::assemble::{COMMAND_LINE, create_disk};
-use crate::{ImageError, Progress, io_error};
+use crate::assemble::create_disk;
+use crate::{Architecture, ImageError, Progress, io_error};
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{LineWriter, Write};
@@ -40,7 +40,8 @@ const SPARE_BYTES: u64 = 48 << 20;
 /// The configuration of an installer VM.
 #[derive(Clone, Copy, Debug)]
 pub struct BootConfig<'a> {
-    /// Linux `Image`.
+    pub architecture: Architecture,
+    /// Linux `Image` or `bzImage`.
     pub kernel: &'a Path,
     /// Initial RAM disk.
     pub initrd: &'a Path,
@@ -83,6 +84,7 @@ pub(crate) fn builtin_content() -> String {
 /// Runs `job` on the kernel, initrd and disk.img in `staging`.
 pub(crate) fn install(
     job: &InstallJob<'_>,
+    architecture: Architecture,
     staging: &Path,
     runner: &mut dyn VmRunner,
     progress: &mut dyn Progress,
@@ -95,11 +97,12 @@ pub(crate) fn install(
     let log_path = staging.join("install.log");
     progress.note(&format!("logging the guest console to {}", log_path.display()));
     let boot = BootConfig {
+        architecture,
         kernel: &staging.join("kernel"),
         initrd: &staging.join("initrd"),
         disk: &staging.join("disk.img"),
         second_disk: &second_disk_path,
-        command_line: &format!("{COMMAND_LINE} init=/mnt/stage2 pollux.second-disk=/dev/vdb"),
+        command_line: &format!("{} init=/mnt/stage2 pollux.second-disk=/dev/vdb", architecture.command_line()),
         ram_bytes: RAM_BYTES,
     };
     supervise(log_path, job.debs.len(), progress, |line| runner.run(&boot, line))?;

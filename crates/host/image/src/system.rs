@@ -10,14 +10,14 @@
 //!       access: --hostname, --ssh-key, --root-password, …  ─► images/ACCESS
 //! ```
 
-use crate::apt::{Apt, KERNEL_METAPACKAGE, PackageSelection, guest_sources};
-use crate::assemble::{COMMAND_LINE, commit_image, create_disk, extract_kernel};
+use crate::apt::{Apt, PackageSelection, guest_sources};
+use crate::assemble::{commit_image, create_disk, extract_kernel};
 use crate::settings;
 use crate::stage1::{REQUIRED_PACKAGES, control_of, fresh_staging, status_entry, unpack, unpack_required, write};
 use crate::stage2::{self, InstallJob, VmRunner};
 use crate::tools::{command, run};
 use crate::{
-    ARCHITECTURE, BuildOptions, Image, ImageError, Progress, cache_name, copy_disk_image, find_or_build, initramfs,
+    Architecture, BuildOptions, Image, ImageError, Progress, cache_name, copy_disk_image, find_or_build, initramfs,
     io_error, plan,
 };
 use serde::Serialize;
@@ -32,8 +32,8 @@ use std::process::Command;
 const RECIPE_VERSION: u32 = 2;
 /// Size of the base system's disk, and the minimum root disk size.
 pub(crate) const BASE_DISK_BYTES: u64 = 2 << 30;
-/// The remaining packages of the base system.
-const SYSTEM_PACKAGES: [&str; 20] = [
+/// The remaining packages of the base system, except the kernel.
+const SYSTEM_PACKAGES: [&str; 19] = [
     "apt",
     "ca-certificates",
     "dbus",
@@ -53,7 +53,6 @@ const SYSTEM_PACKAGES: [&str; 20] = [
     "systemd-resolved",
     "systemd-sysv",
     "udev",
-    KERNEL_METAPACKAGE,
 ];
 /// An empty package that satisfies the kernel's dependency on an initramfs tool. Pollux supplies the
 /// initramfs itself.
@@ -165,11 +164,11 @@ pub(crate) fn build(
     }
     let cache = options.cache()?;
     let builder = Builder { options: &options, system, cache: &cache };
-    let base_name = builder.layer_name(&[RECIPE_VERSION.to_string(), builtin_content()]);
+    let base_name = builder.layer_name(&[RECIPE_VERSION.to_string(), builtin_content(options.architecture)]);
     let base =
         find_or_build(&cache, &base_name, progress, |dir, progress| builder.build_base_layer(dir, runner, progress))?;
     let description = serde_json::to_string(&options).unwrap_or_default();
-    let name = cache_name(&format!("{base_name} {description}{}", options.overlay_digest()?));
+    let name = cache_name(options.architecture, &format!("{base_name} {description}{}", options.overlay_digest()?));
     let is_base_only =
         options.packages.is_empty() && options.overlay.is_none() && options.size_bytes == BASE_DISK_BYTES;
     let image = if is_base_only {
@@ -187,7 +186,7 @@ pub(crate) fn build(
     let salt = if system.access.root_password.is_some() { random_salt()? } else { String::new() };
     let access = serde_json::to_string(&system.access).unwrap_or_default();
     let description = if salt.is_empty() { access } else { salt };
-    let name = cache_name(&format!("{name} {description}"));
+    let name = cache_name(options.architecture, &format!("{name} {description}"));
     find_or_build(&cache, &name, progress, |dir, progress| builder.build_access_layer(&image, dir, runner, progress))
 }
 
@@ -199,11 +198,12 @@ fn random_salt() -> Result<String, ImageError> {
 }
 
 /// Returns all built-in content of the base system, for the cache key.
-fn builtin_content() -> String {
-    let lists =
-        [&REQUIRED_PACKAGES[..], &SYSTEM_PACKAGES, &initramfs::SYSTEMD_MODULES].map(|list| list.join(" ")).concat();
+fn builtin_content(architecture: Architecture) -> String {
+    let system = [&SYSTEM_PACKAGES[..], &[architecture.kernel_metapackage()]].concat();
+    let lists = [&REQUIRED_PACKAGES[..], &system, &initramfs::SYSTEMD_MODULES].map(|list| list.join(" ")).concat();
     let files = settings::FILES.map(|(path, text)| [path, text].concat()).concat();
-    [lists, stage2::builtin_content(), files, [INITRD_PACKAGE, COMMAND_LINE, INIT, AUTOLOGIN].concat()].concat()
+    [lists, stage2::builtin_content(), files, [INITRD_PACKAGE, architecture.command_line(), INIT, AUTOLOGIN].concat()]
+        .concat()
 }
 
 struct Builder<'a> {
@@ -215,12 +215,15 @@ struct Builder<'a> {
 impl Builder<'_> {
     fn layer_name(&self, parts: &[String]) -> String {
         let options = (&self.options.mirror, &self.options.keyring, self.system);
-        cache_name(&format!("systemd {} {}", parts.join(" "), serde_json::to_string(&options).unwrap_or_default()))
+        cache_name(
+            self.options.architecture,
+            &format!("systemd {} {}", parts.join(" "), serde_json::to_string(&options).unwrap_or_default()),
+        )
     }
 
     fn prepare_apt(&self, status: &str, total: usize, progress: &mut dyn Progress) -> Result<Apt, ImageError> {
         let status = format!("{status}{}", status_entry(INITRD_PACKAGE));
-        let apt = Apt::prepare(&self.cache.join("apt"), self.options, &status, ARCHITECTURE)?;
+        let apt = Apt::prepare(self.cache, self.options, &status, self.options.architecture)?;
         progress.step("updating package lists", 1, total);
         apt.update()?;
         progress.step("downloading packages", 2, total);
@@ -243,7 +246,8 @@ impl Builder<'_> {
             .into_iter()
             .map(|(name, _)| name)
             .collect();
-        let wanted: Vec<_> = REQUIRED_PACKAGES.iter().chain(&SYSTEM_PACKAGES).copied().collect();
+        let metapackage = self.options.architecture.kernel_metapackage();
+        let wanted = [&REQUIRED_PACKAGES[..], &SYSTEM_PACKAGES, &[metapackage]].concat();
         let selection = apt.download_with_dependencies(&wanted, false, progress)?;
         let staging = fresh_staging(dir)?;
         let (root, kernel, busybox) = (staging.join("root"), staging.join("kernel-package"), staging.join("tools"));
@@ -252,13 +256,20 @@ impl Builder<'_> {
             fs::create_dir_all(path).map_err(io_error("cannot create", path))?;
         }
         unpack_required(&root, &required, &selection, progress)?;
-        let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != KERNEL_METAPACKAGE;
+        let image = |(name, _): &&(String, PathBuf)| name.starts_with("linux-image-") && name != metapackage;
         let kernel_deb = &selection.debs.iter().find(image).ok_or(ImageError::Missing("kernel package"))?.1;
         unpack(kernel_deb, &kernel)?;
         let tool = |(name, _): &&(String, PathBuf)| name == "busybox-static";
         unpack(&tools.debs.iter().find(tool).ok_or(ImageError::Missing("busybox"))?.1, &busybox)?;
         extract_kernel(&kernel, &staging.join("kernel"))?;
-        initramfs::write(&staging.join("initrd"), &busybox, &kernel, INIT, &initramfs::SYSTEMD_MODULES)?;
+        initramfs::write(
+            &staging.join("initrd"),
+            &busybox,
+            &kernel,
+            INIT,
+            self.options.architecture,
+            &initramfs::SYSTEMD_MODULES,
+        )?;
         let bytes = fs::read(initramfs::busybox(&busybox)?).map_err(io_error("cannot read", &busybox))?;
         // The upper layers need busybox too.
         let saved_busybox = staging.join("busybox");
@@ -281,12 +292,12 @@ impl Builder<'_> {
             busybox: &saved_busybox,
         };
         progress.step("installing the base system in a VM", 4, STEPS);
-        stage2::install(&job, &staging, runner, progress)?;
+        stage2::install(&job, self.options.architecture, &staging, runner, progress)?;
         fs::remove_file(&initrd_placeholder).map_err(io_error("cannot remove", &initrd_placeholder))?;
         progress.step("storing the image", 5, STEPS);
         let status = staging.join("status");
         fs::write(&status, dpkg_status(&selection)?).map_err(io_error("cannot write", &status))?;
-        commit_layer(&staging, dir, &[], &selection)
+        commit_layer(self.options.architecture, &staging, dir, &[], &selection)
     }
 
     /// Writes Pollux's configuration files for the base system.
@@ -330,9 +341,9 @@ impl Builder<'_> {
             busybox: &staging.join("busybox"),
         };
         progress.step("installing packages in a VM", 3, STEPS);
-        stage2::install(&job, &staging, runner, progress)?;
+        stage2::install(&job, self.options.architecture, &staging, runner, progress)?;
         progress.step("storing the image", 4, STEPS);
-        commit_layer(&staging, dir, &base.packages, &selection)
+        commit_layer(self.options.architecture, &staging, dir, &base.packages, &selection)
     }
 
     /// Builds the access layer.
@@ -360,7 +371,7 @@ impl Builder<'_> {
         if access.wants_cloud_init() {
             let seed = "var/lib/cloud/seed/nocloud";
             let default_meta_data = || {
-                let id = cache_name(&serde_json::to_string(access).unwrap_or_default());
+                let id = cache_name(self.options.architecture, &serde_json::to_string(access).unwrap_or_default());
                 format!("instance-id: {id}\nlocal-hostname: {}\n", access.hostname.as_deref().unwrap_or("pollux"))
             };
             write(&files, &format!("{seed}/user-data"), access.user_data.as_deref().unwrap_or("#cloud-config\n"))?;
@@ -376,9 +387,9 @@ impl Builder<'_> {
         let busybox = staging.join("busybox");
         let job = InstallJob { plan: String::new(), debs: &[], files: &files, extra_files, busybox: &busybox };
         progress.step("configuring access in a VM", 1, 2);
-        stage2::install(&job, &staging, runner, progress)?;
+        stage2::install(&job, self.options.architecture, &staging, runner, progress)?;
         progress.step("storing the image", 2, 2);
-        commit_layer(&staging, dir, &lower.packages, &PackageSelection::default())
+        commit_layer(self.options.architecture, &staging, dir, &lower.packages, &PackageSelection::default())
     }
 }
 
@@ -417,6 +428,7 @@ fn copy_lower_layer(lower: &Path, staging: &Path, bytes: u64) -> Result<(), Imag
 
 /// Writes the manifest and moves the image to its final name.
 fn commit_layer(
+    architecture: Architecture,
     staging: &Path,
     dir: &Path,
     lower: &[String],
@@ -424,10 +436,11 @@ fn commit_layer(
 ) -> Result<Image, ImageError> {
     let name = |path: &PathBuf| path.file_stem().map(|s| s.to_string_lossy().into_owned()).unwrap_or_default();
     let image = Image {
+        architecture,
         kernel: dir.join("kernel"),
         initrd: dir.join("initrd"),
         disk: dir.join("disk.img"),
-        command_line: COMMAND_LINE.into(),
+        command_line: architecture.command_line().into(),
         packages: lower.iter().cloned().chain(selection.debs.iter().map(|(_, path)| name(path))).collect(),
     };
     commit_image(&image, staging, dir)?;
