@@ -19,9 +19,9 @@ fn set_strategy(dir: &Path, instance: &str, strategy: Strategy) {
     wait_for(dir, instance, "the strategy is applied", |status| status.strategy == strategy.with_defaults());
 }
 
-/// Kills four primaries in turn, each after it got a new backup. `check` is called with the primary whenever
+/// Kills `rounds` primaries in turn, each after it got a new backup. `check` is called with the primary whenever
 /// the VM is protected.
-fn check_repeated_failovers(shared: bool, extra_flags: &[&str], check: impl Fn(&Path, &str)) {
+fn check_repeated_failovers(rounds: u32, shared: bool, extra_flags: &[&str], check: impl Fn(&Path, &str)) {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let switch = Switch::start(dir, &["7000/udp"]);
@@ -35,7 +35,7 @@ fn check_repeated_failovers(shared: bool, extra_flags: &[&str], check: impl Fn(&
     let mut primary =
         HostConfig::default().start_unprotected_primary(dir, &name, &flags(&switch.net, &disk(&name), extra_flags));
     let mut client = Client::new(switch.published[0], 1);
-    for round in 1..=4 {
+    for round in 1..=rounds {
         client.run_load(ms(100)).expect("responses are consistent");
         let next = format!("host{round}");
         // No extra flags: a backup takes the settings from its primary.
@@ -51,20 +51,37 @@ fn check_repeated_failovers(shared: bool, extra_flags: &[&str], check: impl Fn(&
 
 #[test]
 fn vm_on_a_shared_disk_survives_repeated_failovers() {
-    check_repeated_failovers(true, &SHARED_DISK_TIMEOUT, |_, _| {});
+    check_repeated_failovers(4, true, &SHARED_DISK_TIMEOUT, |_, _| {});
 }
 
 #[test]
 fn checkpoint_strategy_survives_repeated_failovers() {
-    check_repeated_failovers(false, &["--strategy", "checkpoint", "--checkpoint-interval", "5ms"], |dir, primary| {
-        let strategy =
-            wait_for(dir, primary, "three checkpoints have been sent", |status| status.checkpoints.count >= 3).strategy;
-        assert_eq!(strategy.checkpoint_interval, Some(Interval::millis(5)));
-        for kind in [StrategyKind::Lockstep, StrategyKind::Checkpoint] {
+    check_repeated_failovers(
+        4,
+        false,
+        &["--strategy", "checkpoint", "--checkpoint-interval", "5ms"],
+        |dir, primary| {
+            let strategy =
+                wait_for(dir, primary, "three checkpoints have been sent", |status| status.checkpoints.count >= 3)
+                    .strategy;
+            assert_eq!(strategy.checkpoint_interval, Some(Interval::millis(5)));
+            for kind in [StrategyKind::Lockstep, StrategyKind::Checkpoint] {
+                set_strategy(dir, primary, Strategy { kind, ..Strategy::default() });
+            }
+            set_strategy(dir, primary, strategy);
+        },
+    );
+}
+
+#[test]
+fn remus_survives_repeated_failovers_and_changes_of_the_strategy() {
+    use StrategyKind::{Checkpoint, Epoch, Lockstep, Remus};
+    check_repeated_failovers(3, false, &["--strategy", "remus", "--digest-interval", "20ms"], |dir, primary| {
+        for kind in [Lockstep, Remus, Checkpoint, Remus, Epoch, Remus] {
             set_strategy(dir, primary, Strategy { kind, ..Strategy::default() });
         }
-        set_strategy(dir, primary, strategy);
     });
+    check_repeated_failovers(2, true, &[&SHARED_DISK_TIMEOUT[..], &["--strategy", "remus"]].concat(), |_, _| {});
 }
 
 #[test]

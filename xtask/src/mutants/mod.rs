@@ -5,12 +5,13 @@
 //! switches for them. A mutant must compile, and the checker must then exit with its status for a violation.
 //! Without a mutant, the checker must pass.
 //!
-//! `table`, `backups`, `start`, `disks`, `strategies` and `cluster` list the mutants. The checkers are mostly in
+//! `table`, `backups`, `start`, `disks`, `strategies`, `remus` and `cluster` list the mutants. The checkers are mostly in
 //! `crates/dev/sim`.
 
 mod backups;
 mod cluster;
 mod disks;
+mod remus;
 mod start;
 mod strategies;
 mod table;
@@ -43,7 +44,7 @@ pub(crate) fn run(root: &Path, names: &[&str]) -> Result<()> {
 /// Mutants, and the checkers that must each detect all of them.
 type Group = (&'static [Mutant], &'static [Checker]);
 
-const GROUPS: [Group; 8] = [
+const GROUPS: [Group; 11] = [
     (&MUTANTS, &CHECKERS),
     (&MODEL_ONLY, &[CHECKERS[0]]),
     (&backups::MUTANTS, &[CHECKERS[0]]),
@@ -51,6 +52,9 @@ const GROUPS: [Group; 8] = [
     (&start::MUTANTS, &start::CHECKERS),
     (&disks::MUTANTS, &disks::CHECKERS),
     (&strategies::MUTANTS, &strategies::CHECKERS),
+    (&remus::MUTANTS, &[remus::MODEL, remus::SIM]),
+    (&remus::MODEL_ONLY, &[remus::MODEL]),
+    (&remus::SIM_ONLY, &[remus::SIM]),
     (&cluster::MUTANTS, &[cluster::CHECKER]),
 ];
 

@@ -141,7 +141,7 @@ pub struct Backup {
     /// Whether the primary has announced that this backup also counts in the next generation.
     is_retained: bool,
     detector: FailureDetector,
-    stall_detector: StallDetector<(Lsn, Icount)>,
+    stall_detector: StallDetector<(Lsn, u64)>,
     /// Earliest time at which this replica may take over.
     takeover_not_before: HostTime,
     /// Whether this host can reach the network on which the workload serves clients (the service network).
@@ -312,7 +312,7 @@ impl Backup {
         match &self.state {
             State::Joining | State::Backup => {
                 let has_work = !self.log.is_empty() && self.should_execute() && !self.checkpoints.is_installing;
-                let position = has_work.then_some((self.executed_lsn, self.icount));
+                let position = has_work.then_some((self.executed_lsn, self.icount.0)).or(self.awaited_install());
                 let stalled = self.stall_detector.check(now, position);
                 if stalled {
                     self.transition(Trigger::Stalled);

@@ -221,7 +221,7 @@ impl<M: Replayable> Standby<M> {
             }
             Event::DiskDone(completion) => {
                 if self.install.as_mut().is_some_and(|install| install.handle_completion(&completion)) {
-                    return;
+                    return self.protocol.handle_install_progress();
                 }
                 if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
                     *entry = Some(completion);
@@ -301,6 +301,9 @@ impl<M: Replayable> Standby<M> {
     ) -> Result<Progress, alloc::boxed::Box<Outcome>> {
         if !self.advance_install(io)? {
             let has_more_work = core::mem::take(&mut self.has_more_work);
+            if has_more_work {
+                self.protocol.handle_install_progress();
+            }
             return Ok(if has_more_work { Progress::Advanced } else { Progress::Blocked });
         }
         let limit = self.machine.icount().after(self.slice_steps);

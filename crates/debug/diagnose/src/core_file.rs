@@ -22,6 +22,10 @@ const REGISTERS: [&str; 32] = [
     "pc", "ra", "sp", "gp", "tp", "t0", "t1", "t2", "s0", "s1", "a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7", "s2",
     "s3", "s4", "s5", "s6", "s7", "s8", "s9", "s10", "s11", "t3", "t4", "t5", "t6",
 ];
+const X86_REGISTERS: [&str; 27] = [
+    "r15", "r14", "r13", "r12", "rbp", "rbx", "r11", "r10", "r9", "r8", "rax", "rcx", "rdx", "rsi", "rdi", "orig_rax",
+    "rip", "cs", "rflags", "rsp", "ss", "fs_base", "gs_base", "ds", "es", "fs", "gs",
+];
 
 /// Creates a file, and fails if it exists.
 fn create_new_file(path: &Path) -> Result<File> {
@@ -29,12 +33,12 @@ fn create_new_file(path: &Path) -> Result<File> {
     file.with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn header(e_type: elf::FileType) -> FileHeader {
+fn header(kernel: &Kernel<'_>, e_type: elf::FileType) -> FileHeader {
     FileHeader {
         os_abi: elf::ELFOSABI_SYSV,
         abi_version: 0,
         e_type,
-        e_machine: elf::EM_RISCV,
+        e_machine: if kernel.is_x86() { elf::EM_X86_64 } else { elf::EM_RISCV },
         e_entry: 0,
         e_flags: elf::FileFlags(0),
     }
@@ -42,7 +46,8 @@ fn header(e_type: elf::FileType) -> FileHeader {
 
 /// Writes an ELF executable that contains only the kernel's symbols.
 pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
-    let symbols: Vec<(char, String, u64)> = kernel.symbols().filter(|(_, name, _)| !name.is_empty()).collect();
+    let symbols: Vec<(char, String, u64)> =
+        kernel.symbols().filter(|(_, name, addr)| !name.is_empty() && addr >> 63 == 1).collect();
     let (Some(first), Some(last)) = (symbols.first(), symbols.last()) else { return Ok(()) };
     let (start, end) = (first.2 & !(PAGE_BYTES - 1), last.2.saturating_add(PAGE_BYTES));
     let mut bytes = Vec::new();
@@ -63,7 +68,7 @@ pub(crate) fn write_symbols(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     writer.reserve_strtab()?;
     writer.reserve_shstrtab()?;
     writer.reserve_section_headers();
-    writer.write_file_header(&header(elf::ET_EXEC))?;
+    writer.write_file_header(&header(kernel, elf::ET_EXEC))?;
     writer.write_null_symbol();
     let ends = symbols.iter().skip(1).map(|(_, _, addr)| *addr).chain([end]);
     for (((kind, _, addr), name), next) in symbols.iter().zip(names).zip(ends) {
@@ -113,11 +118,12 @@ fn append_note(notes: &mut Vec<u8>, name: &str, kind: u32, content: &[u8]) {
     }
 }
 
-fn prstatus(hart: usize, registers: &Registers) -> Vec<u8> {
+fn prstatus(kernel: &Kernel<'_>, hart: usize, registers: &Registers) -> Vec<u8> {
     let (len, pid_offset, registers_offset) = PRSTATUS_LAYOUT;
-    let mut prstatus = vec![0; len];
+    let names = if kernel.is_x86() { &X86_REGISTERS[..] } else { &REGISTERS };
+    let mut prstatus = vec![0; len - 8 * (REGISTERS.len() - names.len())];
     prstatus[pid_offset..pid_offset + 4].copy_from_slice(&(hart as u32 + 1).to_le_bytes());
-    for (name, to) in REGISTERS.iter().zip(prstatus[registers_offset..].chunks_exact_mut(8)) {
+    for (name, to) in names.iter().zip(prstatus[registers_offset..].chunks_exact_mut(8)) {
         to.copy_from_slice(&registers.get(name).unwrap_or(0).to_le_bytes());
     }
     prstatus
@@ -129,12 +135,12 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
     let memory = view.memory();
     let mut notes = Vec::new();
     for (hart, registers) in view.harts().iter().enumerate() {
-        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(hart, registers));
+        append_note(&mut notes, "CORE", elf::NT_PRSTATUS.0, &prstatus(kernel, hart, registers));
     }
     append_note(&mut notes, "VMCOREINFO", 0, kernel.core_info().as_bytes());
     // Each segment is a virtual address, a physical address and a length.
     let linear_map = kernel.linear_address(memory.start).map(|addr| (addr, memory.start, memory.end - memory.start));
-    let bounds = kernel.find_symbol("_start").zip(kernel.find_symbol("_end"));
+    let bounds = kernel.find_symbol(if kernel.is_x86() { "_text" } else { "_start" }).zip(kernel.find_symbol("_end"));
     let image = bounds.and_then(|(start, end)| Some((start, kernel.physical_address(start)?, end.checked_sub(start)?)));
     let segments: Vec<(u64, u64, u64)> = linear_map.into_iter().chain(image).collect();
     ensure!(!segments.is_empty(), "the kernel's VMCOREINFO does not describe its memory layout");
@@ -154,7 +160,7 @@ pub(crate) fn write_core(kernel: &Kernel<'_>, path: &Path) -> Result<()> {
         p_memsz: len,
         p_align,
     };
-    writer.write_file_header(&header(elf::ET_CORE))?;
+    writer.write_file_header(&header(kernel, elf::ET_CORE))?;
     writer.write_align_program_headers();
     writer.write_program_header(&segment(elf::PT_NOTE, notes_offset, (0, 0, notes.len() as u64), 4));
     for part in segments {
@@ -179,8 +185,10 @@ fn write_memory(view: &dyn MemoryView, file: &mut File, headers: &[u8], data_off
     let mut bytes = vec![0; CHUNK_BYTES];
     for from in memory.clone().step_by(CHUNK_BYTES) {
         let part = &mut bytes[..CHUNK_BYTES.min((memory.end - from) as usize)];
-        ensure!(view.read(from, part), "cannot read memory at {from:#x}: the snapshot has expired");
-        if part.iter().any(|byte| *byte != 0) {
+        // An x86-64 VM has no memory in the GiB below 4 GiB.
+        let is_memory = view.read(from, part);
+        ensure!(is_memory || view.is_complete(), "cannot read memory at {from:#x}: the snapshot has expired");
+        if is_memory && part.iter().any(|byte| *byte != 0) {
             file.seek(SeekFrom::Start(data_offset + from - memory.start))?;
             file.write_all(part)?;
         }

@@ -1,6 +1,6 @@
 //! Reads the [`GuestView`] of a Linux kernel.
 //!
-//! Source: Linux, `include/uapi/asm-generic/unistd.h`, `include/linux/pid.h`.
+//! Source: Linux, `include/uapi/asm-generic/unistd.h`, `arch/x86/entry/syscalls/`, `include/linux/pid.h`.
 
 use crate::constants::VM_EXEC;
 use crate::kernel::Kernel;
@@ -8,13 +8,40 @@ use crate::process::state_letter;
 use crate::record::Record;
 use pollux_view::{FutexWait, GuestView, Program, Thread, Wait};
 
-const FUTEX: u64 = 98;
-/// `read`, `readv`, `splice`, `recvfrom` and `recvmsg`.
-const READS: [u64; 5] = [63, 65, 76, 207, 212];
-const PSELECT6: u64 = 72;
-const PPOLL: u64 = 73;
-/// `epoll_pwait`, `io_uring_enter` and `epoll_pwait2`.
-const EVENT_WAITS: [u64; 3] = [22, 426, 441];
+/// The fields of an architecture's `pt_regs`, and the numbers of its syscalls that wait.
+struct Abi {
+    pc: &'static str,
+    number: &'static str,
+    args: [&'static str; 4],
+    futex: u64,
+    /// `read`, `readv`, `splice`, `recvfrom` and `recvmsg`.
+    reads: [u64; 5],
+    selects: &'static [u64],
+    polls: &'static [u64],
+    /// The variants of `epoll_wait`, and `io_uring_enter`.
+    event_waits: &'static [u64],
+}
+
+const RISCV: Abi = Abi {
+    pc: "epc",
+    number: "a7",
+    args: ["orig_a0", "a1", "a2", "a3"],
+    futex: 98,
+    reads: [63, 65, 76, 207, 212],
+    selects: &[72],
+    polls: &[73],
+    event_waits: &[22, 426, 441],
+};
+const X86: Abi = Abi {
+    pc: "ip",
+    number: "orig_ax",
+    args: ["di", "si", "dx", "r10"],
+    futex: 202,
+    reads: [0, 19, 275, 45, 47],
+    selects: &[23, 270],
+    polls: &[7, 271],
+    event_waits: &[232, 281, 426, 441],
+};
 
 impl Kernel<'_> {
     /// `leaders` are the thread-group leaders of all processes.
@@ -50,7 +77,7 @@ impl Kernel<'_> {
             name: self.comm(task),
             state,
             cpu_ns: number("se.sum_exec_runtime"),
-            pc: registers.as_ref().and_then(|registers| registers.read_u64("epc")).unwrap_or(0),
+            pc: registers.as_ref().and_then(|registers| registers.read_u64(self.abi().pc)).unwrap_or(0),
             exit_futex: number("clear_child_tid"),
             wait: registers.and_then(|registers| self.wait(task, &registers)),
         }
@@ -63,20 +90,25 @@ impl Kernel<'_> {
         self.read_field_u64("upid", pid.addr_of("numbers")?.checked_add(offset)?, field)
     }
 
+    fn abi(&self) -> &'static Abi {
+        if self.space.is_x86 { &X86 } else { &RISCV }
+    }
+
     fn wait(&self, task: &Record<'_>, registers: &Record<'_>) -> Option<Wait> {
-        let args = ["orig_a0", "a1", "a2", "a3"].map(|name| registers.read_u64(name).unwrap_or(0));
-        Some(match registers.read_u64("a7")? {
-            FUTEX => {
+        let abi = self.abi();
+        let args = abi.args.map(|name| registers.read_u64(name).unwrap_or(0));
+        Some(match registers.read_u64(abi.number)? {
+            number if number == abi.futex => {
                 let space = self.space_of(&task.follow("mm", "mm_struct")?)?;
                 Wait::Futex(FutexWait::new(args, |at| {
                     let mut word = [0; 4];
                     space.read(&self.memory, at, &mut word).then_some(word)
                 }))
             }
-            PPOLL if args[1] != 0 => Wait::Poll,
-            PSELECT6 if args[0] != 0 => Wait::Poll,
-            number if EVENT_WAITS.contains(&number) => Wait::Poll,
-            number if READS.contains(&number) => Wait::Read(args[0] as u32),
+            number if abi.polls.contains(&number) && args[1] != 0 => Wait::Poll,
+            number if abi.selects.contains(&number) && args[0] != 0 => Wait::Poll,
+            number if abi.event_waits.contains(&number) => Wait::Poll,
+            number if abi.reads.contains(&number) => Wait::Read(args[0] as u32),
             _ => Wait::Other,
         })
     }

@@ -44,9 +44,14 @@ pub(crate) const SYMBOLS: &[&str] = &[
     "__sched_text_start",
     "__start_BTF",
     "__start___jump_table",
+    "__start_orc_unwind",
+    "__start_orc_unwind_ip",
     "__start_rodata",
+    "__start_static_call_sites",
     "__stop_BTF",
     "__stop___jump_table",
+    "__stop_orc_unwind_ip",
+    "__stop_static_call_sites",
     "_totalram_pages",
     "avenrun",
     "ftrace_ops_list",
@@ -55,6 +60,7 @@ pub(crate) const SYMBOLS: &[&str] = &[
     "init_net",
     "init_pid_ns",
     "init_task",
+    "init_top_pgt",
     "init_uts_ns",
     "kprobe_table",
     "linux_banner",
@@ -121,8 +127,8 @@ impl<'a> Kernel<'a> {
     pub fn open(view: &'a dyn MemoryView) -> Result<Self, InspectError> {
         let memory = MeteredReader::new(view);
         let harts = view.harts();
-        let satps = harts.iter().filter_map(|hart| hart.get("satp"));
-        let space = satps.filter_map(AddressSpace::from_satp).next().ok_or(InspectError::NoPaging)?;
+        let mut spaces = harts.iter().map(|hart| Vec::from_iter(AddressSpace::of_cpu(hart)));
+        let spaces = spaces.find(|spaces| !spaces.is_empty()).ok_or(InspectError::NoPaging)?;
         let mut from = view.memory().start;
         for _ in 0..MAX_CANDIDATES {
             let page = view.find_page(from, PREFIX).ok_or(InspectError::NoKernel)?;
@@ -132,11 +138,14 @@ impl<'a> Kernel<'a> {
                 continue;
             }
             let info = CoreInfo::parse(&text);
-            let Some((symbols, symbol_addresses)) = verify(&info, &space, &memory) else { continue };
-            let btf = read_btf(&symbol_addresses, &space, &memory)
+            let verified = spaces.iter().rev().find_map(|space| Some((space, verify(&info, space, &memory)?)));
+            let Some((space, (symbols, symbol_addresses))) = verified else { continue };
+            let btf = read_btf(&symbol_addresses, space, &memory)
                 .map_err(|cause| InspectError::NoTypes { release: info.release().into(), cause })?;
             // Use the kernel's own page table, because a process's table is freed when it exits.
-            let root = symbol_addresses.get("swapper_pg_dir").and_then(|addr| space.translate(&memory, *addr));
+            let root = symbol_addresses
+                .get(if space.is_x86 { "init_top_pgt" } else { "swapper_pg_dir" })
+                .and_then(|addr| space.translate(&memory, *addr));
             let space = root.map_or(space.with_root(0), |root| space.with_root(root));
             let info = Rc::new(KernelInfo::new(space, info, (symbols, symbol_addresses), btf, &memory));
             let (warnings, module_ranges) = (RefCell::default(), OnceCell::new());
@@ -180,9 +189,18 @@ impl<'a> Kernel<'a> {
         self.info.core_info.text()
     }
 
+    /// Returns whether the architecture is x86-64, and not RISC-V.
+    #[must_use]
+    pub fn is_x86(&self) -> bool {
+        self.space.is_x86
+    }
+
     /// Returns the address of `physical` in the kernel's linear mapping.
     #[must_use]
     pub fn linear_address(&self, physical: u64) -> Option<u64> {
+        if self.is_x86() {
+            return self.read_u64(self.find_symbol("page_offset_base")?)?.checked_add(physical);
+        }
         let (offset, base) = (self.info.core_info.number("PAGE_OFFSET")?, self.info.core_info.number("phys_ram_base")?);
         Some(offset.wrapping_add(physical.checked_sub(base)?))
     }

@@ -42,7 +42,9 @@ pub struct CachedKernelInfo {
     banner: String,
     /// The text of VMCOREINFO.
     core_info: String,
+    /// The root and the levels of the page table, in the form of that register.
     satp: u64,
+    is_x86: bool,
     symbols: Vec<(String, u64)>,
     places: Vec<(String, String, Option<Field>)>,
     sizes: Vec<(String, Option<u32>)>,
@@ -72,7 +74,10 @@ fn banner(symbol_addresses: &BTreeMap<Name, u64>, space: &AddressSpace, memory: 
 pub(crate) fn has_trap_handler_in_text(symbol_addresses: &BTreeMap<Name, u64>, view: &dyn MemoryView) -> bool {
     let bound = |name| symbol_addresses.get(name).copied().unwrap_or(0);
     let text = bound("_stext")..bound("_etext");
-    view.harts().iter().filter_map(|hart| hart.get("stvec")).any(|handler| text.contains(&(handler & !3)))
+    view.harts()
+        .iter()
+        .filter_map(|hart| hart.get("stvec").or(hart.get("lstar")))
+        .any(|handler| text.contains(&(handler & !3)))
 }
 
 impl KernelInfo {
@@ -114,7 +119,7 @@ impl KernelInfo {
                 .collect(),
         };
         let kernel_info = Self {
-            space: AddressSpace::from_satp(cached_info.satp)?,
+            space: AddressSpace::from_satp(cached_info.satp)?.with_x86(cached_info.is_x86),
             core_info: CoreInfo::parse(cached_info.core_info.as_bytes()),
             symbol_addresses: symbols.collect(),
             symbols: OnceCell::new(),
@@ -144,6 +149,7 @@ impl KernelInfo {
             banner: self.banner.clone(),
             core_info: self.core_info.text().into(),
             satp: self.space.satp(),
+            is_x86: self.space.is_x86,
             symbols: self.symbol_addresses.iter().map(|(name, at)| (name.clone().into_owned(), *at)).collect(),
             places: type_cache
                 .fields

@@ -38,6 +38,7 @@ mod symbols;
 mod system;
 pub mod unwind;
 pub mod view;
+mod x86;
 
 pub use kernel::{InspectError, Kernel};
 pub use kernel_info::{CachedKernelInfo, KernelInfo};

@@ -1,8 +1,8 @@
-//! Address translation with the guest's Sv39, Sv48 or Sv57 page tables. Permissions are ignored.
+//! Address translation with the guest's Sv39, Sv48, Sv57 or x86-64 page tables. Permissions are ignored.
 //!
-//! Source: the RISC-V privileged specification, 12.3 to 12.6.
+//! Source: the RISC-V privileged specification, 12.3 to 12.6; the AMD64 manual, volume 2, 5.3.
 
-use crate::view::MeteredReader;
+use crate::view::{MeteredReader, Registers};
 use alloc::collections::BTreeMap;
 use core::cell::{Cell, RefCell};
 use pollux_types::PAGE_BYTES;
@@ -13,11 +13,16 @@ const MAX_CACHED_PAGES: usize = 1 << 16;
 const VALID: u64 = 1;
 const READ_WRITE_EXECUTE: u64 = 0b1110;
 const NAPOT: u64 = 1 << 63;
+const X86_ADDRESS: u64 = (1 << 52) - PAGE_BYTES;
+const X86_LARGE_PAGE: u64 = 1 << 7;
+/// `EFER.LMA`.
+const X86_LONG_MODE: u64 = 1 << 10;
 
 /// An address space, with a cache of translations.
 pub(crate) struct AddressSpace {
     root: u64,
     levels: u32,
+    pub(crate) is_x86: bool,
     pages: RefCell<BTreeMap<u64, Option<u64>>>,
 }
 
@@ -33,13 +38,30 @@ impl AddressSpace {
         Some(Self::new((satp & ((1 << 44) - 1)) * PAGE_BYTES, levels))
     }
 
+    /// Returns the address spaces in which a CPU may see the kernel. With page table isolation, the kernel's root table
+    /// is one page below that of the running program.
+    pub(crate) fn of_cpu(cpu: &Registers) -> impl Iterator<Item = Self> + use<> {
+        let cr3 = cpu.get("cr3").filter(|_| cpu.get("efer").is_some_and(|efer| efer & X86_LONG_MODE != 0));
+        let roots = cr3.into_iter().flat_map(|cr3| [cr3 & X86_ADDRESS, cr3 & X86_ADDRESS & !PAGE_BYTES]);
+        roots.map(|root| Self::new(root, 4).with_x86(true)).chain(cpu.get("satp").and_then(Self::from_satp))
+    }
+
+    /// Selects the format of the entries.
+    pub(crate) fn with_x86(self, is_x86: bool) -> Self {
+        Self { is_x86, ..self }
+    }
+
+    fn walk(&self, addr: u64, entry: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+        if self.is_x86 { walk_x86(self.root, addr, entry) } else { walk(self.root, self.levels, addr, entry) }
+    }
+
     fn new(root: u64, levels: u32) -> Self {
-        Self { root, levels, pages: RefCell::default() }
+        Self { root, levels, is_x86: false, pages: RefCell::default() }
     }
 
     /// Returns an address space with the same mode and the root table at the physical address `root`.
     pub(crate) fn with_root(&self, root: u64) -> Self {
-        Self::new(root, self.levels)
+        Self::new(root, self.levels).with_x86(self.is_x86)
     }
 
     /// Returns the `satp` value of this address space.
@@ -56,7 +78,7 @@ impl AddressSpace {
         let page = addr / PAGE_BYTES;
         let cached = self.pages.borrow().get(&page).copied();
         let found = cached.unwrap_or_else(|| {
-            let found = walk(self.root, self.levels, addr, |at| memory.word(at));
+            let found = self.walk(addr, |at| memory.word(at));
             let mut pages = self.pages.borrow_mut();
             if pages.len() >= MAX_CACHED_PAGES {
                 pages.clear();
@@ -99,7 +121,7 @@ pub(crate) fn prefetch(memory: &MeteredReader<'_>, requests: &[(AddressSpace, u6
                 remaining_levels.set(remaining_levels.get().checked_sub(1)?);
                 memory.word(at)
             };
-            walk(space.root, space.levels, *addr, entry).or(target.get())
+            space.walk(*addr, entry).or(target.get())
         };
         memory.view.prefetch(&mut requests.iter().filter_map(next));
     }
@@ -137,6 +159,18 @@ pub fn walk(root: u64, levels: u32, addr: u64, entry: impl Fn(u64) -> Option<u64
     None
 }
 
+/// Like [`walk`], for the four levels of x86-64.
+fn walk_x86(mut table: u64, addr: u64, entry: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+    for shift in [39, 30, 21, 12].into_iter().filter(|_| matches!(addr.cast_signed() >> 47, 0 | -1)) {
+        let pte = entry(table.checked_add((addr >> shift & 0x1ff) * 8)?).filter(|pte| pte & VALID != 0)?;
+        table = pte & X86_ADDRESS;
+        if shift == 12 || pte & X86_LARGE_PAGE != 0 {
+            return Some(table >> shift << shift | addr & ((1 << shift) - 1));
+        }
+    }
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -165,6 +199,22 @@ mod tests {
         assert_eq!(find(0x1_3009), Some(0x9_3009));
         assert_eq!(find(0x4000), None);
         assert_eq!(find(0x40_0000_0000), None, "not canonical");
+    }
+
+    #[test]
+    fn translates_all_x86_page_sizes() {
+        // Bit 63 forbids execution, and bit 12 of a large page selects its memory type.
+        let entries = [
+            (0x1000, 0x2001),
+            (0x2008, 0x8000_1081),
+            (0x2000, 0x3001),
+            (0x3008, 0x60_0081),
+            (0x3000, 0x4001),
+            (0x4008, 1 << 63 | 0x7001),
+        ];
+        let found = [0x4000_0234, 0x20_0567, 0x1008, 0x2000, 1 << 48 | 0x1008]
+            .map(|addr| walk_x86(0x1000, addr, tables(&entries)));
+        assert_eq!(found, [Some(0x8000_0234), Some(0x60_0567), Some(0x7008), None, None]);
     }
 
     #[test]

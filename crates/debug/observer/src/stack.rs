@@ -10,11 +10,11 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-const MAX_FRAMES: usize = 128;
+pub(crate) const MAX_FRAMES: usize = 128;
 const MAX_MODULE_SYMBOLS: u64 = 1 << 17;
 /// The size of an `Elf64_Sym`.
 const SYMBOL_BYTES: usize = 24;
-/// `THREAD_SIZE`, `arch/riscv/include/asm/thread_info.h`.
+/// `THREAD_SIZE` on both architectures.
 const STACK_BYTES: u64 = 16 << 10;
 /// The value of the pseudo-register `mode` in S-mode.
 const SUPERVISOR: u64 = 1;
@@ -24,17 +24,18 @@ impl Kernel<'_> {
     /// exited.
     #[must_use]
     pub fn stack(&self, task: &Record<'_>) -> Vec<String> {
-        let (frames, is_running) = if task.read_u64("on_cpu").is_some_and(|on| on != 0) {
-            (self.running_frame(task), true)
-        } else {
-            (task.read_u64("thread.ra").zip(task.read_element_u64("thread.s", 0)), false)
-        };
-        let Some((pc, fp)) = frames else { return Vec::new() };
+        let is_running = task.read_u64("on_cpu").is_some_and(|on| on != 0);
         // Omit the scheduler's frames, which every sleeping task has.
         let bound = |name| self.symbol(name).unwrap_or(0);
         let scheduler = bound("__sched_text_start")..bound("__sched_text_end");
-        let return_addresses = self.return_addresses(pc, fp);
+        let return_addresses = if self.space.is_x86 {
+            self.x86_return_addresses(task, is_running)
+        } else {
+            let saved = || task.read_u64("thread.ra").zip(task.read_element_u64("thread.s", 0));
+            if is_running { self.running_frame(task) } else { saved() }.map(|(pc, fp)| self.return_addresses(pc, fp))
+        };
         return_addresses
+            .unwrap_or_default()
             .into_iter()
             .filter(|pc| is_running || !scheduler.contains(pc))
             .map(|pc| self.symbolize(pc))
@@ -66,6 +67,9 @@ impl Kernel<'_> {
 
     /// Returns the `pt_regs` saved when the task entered the kernel.
     pub(crate) fn user_registers(&self, task: &Record<'_>) -> Option<Record<'_>> {
+        if self.space.is_x86 {
+            return self.x86_user_registers(task);
+        }
         let top = task.read_u64("thread_info.kernel_sp").filter(|top| *top != 0)?;
         let size = self.size_of("pt_regs")?.next_multiple_of(16);
         self.read_record("pt_regs", top.checked_sub(size)?)
@@ -102,7 +106,7 @@ impl Kernel<'_> {
         return_addresses
     }
 
-    fn is_code(&self, addr: u64) -> bool {
+    pub(crate) fn is_code(&self, addr: u64) -> bool {
         self.is_text(addr) || self.module_at(addr).is_some()
     }
 

@@ -93,7 +93,14 @@ impl Symbols {
         }
         let base = word("kallsyms_relative_base")?;
         let offset = |bytes: &[u8]| bytes.first_chunk().map_or(0, |word| u32::from_le_bytes(*word));
-        let addresses = offsets.chunks_exact(4).map(|bytes| base.wrapping_add(offset(bytes).into())).collect();
+        // Before Linux 6.15, x86-64 stores per-CPU symbols as absolute values, and complements the other offsets.
+        let has_absolute_values = space.is_x86 && offsets.last().is_some_and(|byte| byte & 0x80 != 0);
+        let address = |offset: u32| match (has_absolute_values, offset.cast_signed()) {
+            (true, 0..) => offset.into(),
+            (true, _) => base.wrapping_add((!offset).into()),
+            (false, _) => base.wrapping_add(offset.into()),
+        };
+        let addresses = offsets.chunks_exact(4).map(offset).map(address).collect();
         Some(Self { tokens, names: names.bytes, entries, addresses })
     }
 

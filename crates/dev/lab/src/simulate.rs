@@ -103,6 +103,7 @@ impl SimulateArgs {
             Some(Strategy::Lockstep) => " --strategy lockstep",
             Some(Strategy::Epoch) => " --strategy epoch",
             Some(Strategy::Checkpoint) => " --strategy checkpoint",
+            Some(Strategy::Remus) => " --strategy remus",
         };
         format!("{hosts}{machine}{strategy}")
     }

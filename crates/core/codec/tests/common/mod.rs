@@ -156,6 +156,24 @@ pub fn control_messages() -> Vec<WireMessage> {
     vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
 }
 
+/// Returns the record that selects `remus`, and a part with each kind of output.
+pub fn remus_messages() -> Vec<WireMessage> {
+    let (generation, every_ms) = (Generation(3), 25.try_into().expect("value is non-zero"));
+    let records = vec![record(1, 1000, RecordBody::Control(Control::Remus { every_ms }))];
+    let part = CheckpointPart::Outputs(vec![
+        Output::Packet { slot: 1, frame: vec![1, 2] },
+        Output::Segments { slot: 2, frame: vec![3], segment_bytes: 1448 },
+        Output::Console { console: ConsoleId::Uart, bytes: vec![4] },
+        Output::Console { console: ConsoleId::Virtio(3), bytes: vec![] },
+        Output::Reset,
+        Output::PowerOff { status: -1 },
+    ]);
+    vec![
+        WireMessage::Records { generation, released: Lsn(0), records },
+        WireMessage::Checkpoint { generation, lsn: Lsn(1), number: 1, part },
+    ]
+}
+
 /// Returns records for automatic strategy selection, added during version 3.
 pub fn auto_strategy_messages() -> Vec<WireMessage> {
     let checkpoints = CheckpointConfig { every_ms: 50.try_into().expect("value is non-zero"), cold: false };

@@ -43,6 +43,8 @@ pub(super) struct IncomingCheckpoints {
     /// Whether a checkpoint is being installed. Execution pauses meanwhile, and the duration depends on the
     /// disks.
     pub(super) is_installing: bool,
+    /// Counts the progress of installations.
+    install_steps: u64,
     /// Whether the host has spare CPU time to execute ahead of the next checkpoint.
     replay_ahead: bool,
 }
@@ -157,6 +159,17 @@ impl Backup {
         let is_usable = complete.lsn > self.executed_lsn && !matches!(self.state, State::Active | State::Halted);
         self.checkpoints.is_installing = is_usable;
         is_usable.then_some(complete)
+    }
+
+    /// Records that the installation has applied more pages, or completed a disk request.
+    pub fn handle_install_progress(&mut self) {
+        self.checkpoints.install_steps += 1;
+    }
+
+    /// With `remus`, new outputs wait for an installation, so it must not stall. Returns its progress.
+    pub(super) fn awaited_install(&self) -> Option<(Lsn, u64)> {
+        let is_awaited = self.checkpoints.is_installing && self.config.strategy.is_speculative();
+        is_awaited.then_some((self.executed_lsn, self.checkpoints.install_steps))
     }
 
     /// With `remus`, discards the records after the last complete checkpoint, once that is installed.

@@ -19,9 +19,10 @@ const MAX_LINES: usize = 4;
 /// Older log lines are ignored.
 const RECENT_NS: u64 = 600_000_000_000;
 /// Each entry has a finding's kind, the text to search for in the log, and the message.
-const LOG_PATTERNS: [(&str, &str, &str); 8] = [
+const LOG_PATTERNS: [(&str, &str, &str); 9] = [
     ("out-of-memory", "ut of memory: Killed process", "the OOM killer has killed a process"),
     ("program-fault", "unhandled signal", "a program has crashed"),
+    ("program-fault", "]: segfault at ", "a program has crashed"),
     ("file-system", "EXT4-fs error", "a file system is corrupt"),
     ("file-system", "XFS (", "a file system is corrupt"),
     ("file-system", "BTRFS error", "a file system is corrupt"),

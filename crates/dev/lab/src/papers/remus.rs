@@ -11,14 +11,14 @@ use anyhow::Result;
 use std::time::Duration;
 
 /// Checkpoint interval in milliseconds, and the published slowdown of a kernel build.
-const INTERVALS: [(u32, Option<f64>); 7] =
-    [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (10, None), (5, None), (2, None)];
+const INTERVALS: [(u32, Option<f64>); 5] =
+    [(100, Some(1.31)), (50, Some(1.52)), (33, Some(1.80)), (25, Some(2.03)), (5, None)];
 const WEB_LOAD: Load = Load::Web(8);
 
 const INTRODUCTION: &str = "The backup does not execute; it receives the changed state of a guest with 1 GiB. *Published* is \
-     Xen on two hosts, each\nwith one 3.2 GHz Pentium 4, over Gigabit Ethernet. In Remus an output waits \
-     for the next checkpoint, on average half an\ninterval; in Pollux it waits only for the log \
-     ([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
+     Xen on two hosts, each\nwith one 3.2 GHz Pentium 4, over Gigabit Ethernet. The strategy is \
+     `remus`. In the paper, an output waits for the end of\nthe interval; here it starts a checkpoint. With the strategy \
+     `checkpoint`, it waits only for the log\n([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
 
 const COMPILER_SECTION: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
      one checkpoint is in progress at a\ntime, so the achieved rate may be below the requested rate.";
@@ -29,7 +29,7 @@ const SERVICES_SECTION: &str = "## A web server, redis, a disk\nSpeed relative t
      client.";
 
 const DELAY_SECTION: &str = "## A distant backup\nThe same web server at 20 checkpoints per second. The paper found that output \
-     delay was the main cost for its server.\nHere each response is delayed by a round trip to the \
+     delay was the main cost for its server.\nHere each checkpoint needs a round trip to the \
      backup, which a relay lengthens.";
 
 const DIRTY_PAGES_SECTION: &str = "## One checkpoint\nA program repeatedly modifies one byte in each of the given pages, with 20 \
@@ -51,7 +51,7 @@ fn measure_compiler(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Re
     page.table("requested per second | achieved | published | measured | pause p50, ms | p99 | to the backup, Mbit/s");
     let mut lines = vec![Line::measured("Pollux", Vec::new()), Line::published("Remus, 2008", Vec::new())];
     for (interval_setting_ms, published_time) in ctx.select_points(&INTERVALS) {
-        vm.set_strategy(StrategyChoice::Checkpoints(interval_setting_ms))?;
+        vm.set_strategy(StrategyChoice::Remus(interval_setting_ms))?;
         let comparison = ctx.compare(vm, Load::Compile)?;
         let (requested, achieved) =
             (1000 / interval_setting_ms, comparison.second.checkpoints as f64 / comparison.second.seconds);
@@ -75,7 +75,7 @@ fn measure_dirty_pages(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) ->
     let mut lines = vec![Line::measured("median", Vec::new()), Line::measured("99th percentile", Vec::new())];
     for page_count in ctx.select_points(&[256, 1024, 2560, 4096, 16384]) {
         // Setting the strategy resets the pause statistics.
-        vm.set_strategy(StrategyChoice::Checkpoints(50))?;
+        vm.set_strategy(StrategyChoice::Remus(50))?;
         let sample = vm.measure(Load::Dirty(page_count), ctx.run_duration() * if ctx.args.quick { 1 } else { 8 })?;
         let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.checkpoints.pause);
         let interval_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
@@ -89,20 +89,20 @@ fn measure_dirty_pages(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) ->
 
 fn measure_services(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Result<()> {
     page.paragraph(SERVICES_SECTION);
-    page.table("checkpoints per second | web server | disk | added redis latency, ms");
-    for interval_setting_ms in ctx.select_points(&[100, 50, 25, 5]) {
-        vm.set_strategy(StrategyChoice::Checkpoints(interval_setting_ms))?;
+    page.table("strategy, 25 ms | web server | disk | added redis latency, ms");
+    for (name, strategy) in [("remus", StrategyChoice::Remus(25)), ("checkpoint", StrategyChoice::Checkpoints(25))] {
+        vm.set_strategy(strategy)?;
         let (web, disk) = (ctx.compare(vm, WEB_LOAD)?.speed, ctx.compare(vm, Load::Write)?.speed);
         let redis = ctx.compare(vm, Load::Redis(1))?;
         let added_latency_ms = redis.second.latency_ms(50.0) - redis.first.latency_ms(50.0);
-        page.row(&format!("{} | {web:.2} | {disk:.2} | {added_latency_ms:.2}", 1000 / interval_setting_ms));
+        page.row(&format!("{name} | {web:.2} | {disk:.2} | {added_latency_ms:.2}"));
     }
     Ok(())
 }
 
 fn measure_link_delay(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
     let vm = ctx.start_vm(BackupKind::Remote)?;
-    vm.set_strategy(StrategyChoice::Checkpoints(50))?;
+    vm.set_strategy(StrategyChoice::Remus(50))?;
     page.paragraph(DELAY_SECTION);
     page.table("added round trip, ms | speed | latency p50, ms | p99 | p99.9");
     let mut points = Vec::new();

@@ -1,7 +1,8 @@
 //! Checks that a primary releases outputs only when it is safe to do so.
 //!
 //! - *Output rule:* every backup has acknowledged the log up to each output before the output is released. The primary
-//!   logs an output barrier record after each output for this purpose.
+//!   logs an output barrier record after each output for this purpose. With `remus`, it must have acknowledged a later
+//!   checkpoint instead.
 //! - *Lease:* the primary releases outputs only while no backup can have taken over. This lease lasts for the
 //!   failure timeout, measured from the send time of the newest acknowledged record.
 //! - After a primary has handed over, or has submitted a claim (a request to the store to continue as the only
@@ -17,7 +18,7 @@ use super::Failure;
 use crate::fault::{HOST_NAMES, HostId};
 use pollux_protocol::Message;
 use pollux_replica::{HostTime, PeerId};
-use pollux_types::{Generation, Icount, RecordBody};
+use pollux_types::{CheckpointPart, Generation, Icount, RecordBody};
 use std::collections::{BTreeMap, VecDeque};
 
 const PROPERTY: &str = "output requires a lease or a won claim";
@@ -30,7 +31,9 @@ struct BackupLease {
     unacked_messages: VecDeque<(u64, HostTime)>,
     /// LSN and icount (instruction count) of each unacknowledged output barrier.
     unacked_barriers: VecDeque<(u64, Icount)>,
-    /// Icount of the newest acknowledged output barrier.
+    /// The number of the last part of the newest checkpoint, and that checkpoint's LSN.
+    checkpoint_end: Option<(u64, u64)>,
+    /// Icount of the newest acknowledged output barrier or checkpoint.
     acked_icount: Icount,
     /// Last clock reading before the newest acknowledged message was sent.
     acked_send_time: HostTime,
@@ -47,6 +50,8 @@ pub(crate) struct LeaseChecker {
     backups: BTreeMap<PeerId, BackupLease>,
     /// Icount of the last record sent.
     sent_icount: Icount,
+    /// The icount of the last record of each message, by LSN.
+    icounts: BTreeMap<u64, Icount>,
     /// Index in the machine's outputs at which the search for the next released output starts.
     next_output: usize,
     /// The newest generation that the host has claimed or handed over, and the newest that it has won.
@@ -75,10 +80,14 @@ impl LeaseChecker {
             (Message::Records { records, .. }, backup) => {
                 let Some(newest) = records.last() else { return };
                 self.sent_icount = self.sent_icount.max(newest.icount);
+                self.icounts.insert(newest.lsn.0, newest.icount);
                 let Some(backup) = backup else { return };
                 backup.unacked_messages.push_back((newest.lsn.0, self.last_clock_read));
                 let barriers = records.iter().filter(|record| record.body == RecordBody::OutputBarrier);
                 backup.unacked_barriers.extend(barriers.map(|barrier| (barrier.lsn.0, barrier.icount)));
+            }
+            (Message::Checkpoint { lsn, number, part: CheckpointPart::End, .. }, Some(backup)) => {
+                backup.checkpoint_end = Some((*number, lsn.0));
             }
             (Message::Handover { generation, .. }, _) => self.handle_claim(generation.next()),
             (Message::Joined { generation, .. }, _) => self.add_backup(to, *generation),
@@ -88,7 +97,16 @@ impl LeaseChecker {
     }
 
     pub(crate) fn handle_received(&mut self, from: PeerId, message: &Message) {
-        let (Message::Ack { received, .. }, Some(backup)) = (message, self.backups.get_mut(&from)) else { return };
+        let Some(backup) = self.backups.get_mut(&from) else { return };
+        let acknowledged = backup.checkpoint_end.take_if(|(number, lsn)| match message {
+            Message::CheckpointAck { parts, .. } => parts >= number,
+            Message::Ack { executed, .. } => executed.0 >= *lsn,
+            _ => false,
+        });
+        if let Some(icount) = acknowledged.and_then(|(_, lsn)| self.icounts.get(&lsn)) {
+            backup.acked_icount = backup.acked_icount.max(*icount);
+        }
+        let Message::Ack { received, .. } = message else { return };
         while let Some((lsn, sent_at)) = backup.unacked_messages.front().copied()
             && lsn <= received.0
         {

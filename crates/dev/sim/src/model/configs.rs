@@ -83,7 +83,7 @@ pub const CONFIGS: [Config; 58] = [
     Config {
         name: "remus-timeout",
         description: "remus; time passes; a message is duplicated",
-        quick: true,
+        quick: false,
         initial_state: InitialRoles::Pair,
         bounds: Bounds { ticks: [0, 2, 0, 0], duplicates: 1, exit_closes_links: false, ..REMUS_BOUNDS },
     },

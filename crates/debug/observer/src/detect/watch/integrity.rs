@@ -1,6 +1,6 @@
 //! Detects changes to the kernel's code and read-only data.
 //!
-//! After boot, the kernel modifies them only at static branches, ftrace sites and kprobes, all of which it
+//! After boot, the kernel modifies them only at static branches and calls, ftrace sites and kprobes, all of which it
 //! lists.
 //!
 //! Source: Linux, `include/linux/jump_label.h`, `kernel/trace/ftrace.c`, `kernel/kprobes.c`.
@@ -23,6 +23,8 @@ const MAX_PATCH_SITES: usize = 1 << 21;
 const TRACED_BYTES: Range<u64> = 0..24;
 /// The ftrace trampolines, which are patched when the tracer changes.
 const TRACERS: [&str; 4] = ["ftrace_call", "ftrace_regs_call", "ftrace_graph_call", "ftrace_graph_regs_call"];
+/// Starts the names of the trampolines of static calls.
+const STATIC_CALL_PREFIX: &str = "__SCT__";
 /// Buckets of `kprobe_table`.
 const KPROBE_BUCKETS: u64 = 64;
 
@@ -67,9 +69,12 @@ impl Integrity {
                 if probes.contains(&at) {
                     continue;
                 }
-                let is_ftrace_entry =
-                    || kernel.symbol_at(at).is_some_and(|(symbol, ..)| TRACERS.contains(&symbol.as_str()));
-                if sites.contains(&at) || is_ftrace_entry() {
+                let is_trampoline = || {
+                    kernel.symbol_at(at).is_some_and(|(symbol, ..)| {
+                        TRACERS.contains(&symbol.as_str()) || symbol.starts_with(STATIC_CALL_PREFIX)
+                    })
+                };
+                if sites.contains(&at) || is_trampoline() {
                     reference.copy_from_slice(current);
                 } else {
                     let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |all, byte| all << 8 | u32::from(*byte));
@@ -112,7 +117,9 @@ fn patch_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
             sites.extend(bytes.step_by(2).map(|offset| at.wrapping_add(offset) & !3));
         }
     };
-    jump_label_sites(kernel).into_iter().for_each(|at| add(at, 0..4));
+    let branches = listed_sites(kernel, ["__start___jump_table", "__stop___jump_table"], "jump_entry");
+    let calls = listed_sites(kernel, ["__start_static_call_sites", "__stop_static_call_sites"], "static_call_site");
+    branches.into_iter().chain(calls).for_each(|at| add(at, 0..if kernel.space.is_x86 { 7 } else { 4 }));
     ftrace_sites(kernel).into_iter().for_each(|at| add(at.wrapping_sub(8), TRACED_BYTES));
     sites
 }
@@ -126,13 +133,13 @@ fn kprobe_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
     sites.flat_map(|at| [at & !3, at.wrapping_add(2) & !3]).collect()
 }
 
-/// Returns the static branch sites. Each table entry holds a self-relative offset.
-fn jump_label_sites(kernel: &Kernel<'_>) -> Vec<u64> {
-    let bounds = kernel.symbol("__start___jump_table").zip(kernel.symbol("__stop___jump_table"));
+/// Returns the sites in the table between two symbols. Each entry starts with a self-relative offset.
+fn listed_sites(kernel: &Kernel<'_>, [start, stop]: [&'static str; 2], entry: &'static str) -> Vec<u64> {
+    let bounds = kernel.symbol(start).zip(kernel.symbol(stop));
     let Some((start, end)) = bounds.filter(|(_, end)| *end < u64::MAX - TOP_GUARD_BYTES) else {
         return Vec::new();
     };
-    let Some(size) = kernel.size_of("jump_entry").filter(|size| (4..=64).contains(size)) else {
+    let Some(size) = kernel.size_of(entry).filter(|size| (4..=64).contains(size)) else {
         return Vec::new();
     };
     let len = end.saturating_sub(start).min(MAX_PATCH_SITES as u64 * size);
