@@ -23,6 +23,8 @@ mod seccomp;
 mod snapshot;
 mod state;
 mod sys;
+#[cfg(test)]
+mod tests;
 mod vm;
 
 pub use boot::{Boot, is_bzimage};
