@@ -154,6 +154,10 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn open() -> Result<Self, HostError> {
         use Cap::{AdjustClock, ImmediateExit, Irqchip, PitState2, TscDeadlineTimer, Xcrs, Xsave};
+        // A KVM back end that works without them, such as PVM, needs a modified guest kernel.
+        if !crate::sys::has_hardware_virtualization() {
+            return Err(HostError::new("use /dev/kvm", "the CPU has no virtualisation extensions (VMX or SVM)"));
+        }
         let kvm = Kvm::new().map_err(cannot("open /dev/kvm"))?;
         let needed = [Irqchip, PitState2, AdjustClock, ImmediateExit, TscDeadlineTimer, Xsave, Xcrs];
         if let Some(missing) = needed.into_iter().find(|capability| !kvm.check_extension(*capability)) {

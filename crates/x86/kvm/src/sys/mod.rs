@@ -12,3 +12,11 @@ pub(crate) fn set_xsave(vcpu: &VcpuFd, xsave: &kvm_xsave) -> Result<(), kvm_ioct
     // arch_prctl(2), which Pollux never does.
     unsafe { vcpu.set_xsave(xsave) }
 }
+
+/// Returns whether this CPU has Intel's VMX or AMD's SVM.
+#[allow(unused_unsafe, reason = "newer compilers declare the intrinsic as safe")]
+pub(crate) fn has_hardware_virtualization() -> bool {
+    // SAFETY: every x86-64 CPU has the instruction and both leaves.
+    let [basic, extended] = [1, 0x8000_0001].map(|leaf| unsafe { std::arch::x86_64::__cpuid(leaf) });
+    basic.ecx & 1 << 5 != 0 || extended.ecx & 1 << 2 != 0
+}

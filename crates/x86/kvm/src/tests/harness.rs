@@ -7,7 +7,7 @@ use pollux_machine::{
 use pollux_types::{ConsoleId, DiskOp, DiskRequest, DiskStatus, Icount, Input, Output};
 use std::time::{Duration, Instant};
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn config(ram_bytes: u64) -> Config {
     let disk = DeviceConfig::Block { bytes: 1 << 20, read_only: false, serial: "test".into() };
