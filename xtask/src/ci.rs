@@ -38,7 +38,7 @@ const fn full(name: &'static str, description: &'static str, action: Action) -> 
     Step { name, description, before_commit: false, action }
 }
 
-const STEPS: [Step; 20] = [
+const STEPS: [Step; 21] = [
     before_commit("format", "format", Action::Shell("cargo fmt --all --check")),
     before_commit("lints", "lints", Action::Shell("cargo clippy --workspace --all-targets -- -D warnings")),
     before_commit("tidy", "project rules", Action::Function(crate::tidy::run)),
@@ -78,6 +78,7 @@ const STEPS: [Step; 20] = [
     full("seeds", "300 fresh seeds of the simulator", Action::Shell(SEEDS)),
     full("chaos", "random faults from a fresh seed: native, VM, three hosts", Action::Shell(CHAOS)),
     full("cluster", "random faults in a cluster, and the loss of two hosts at once", Action::Shell(CLUSTER_CHAOS)),
+    full("kvm", "failovers of an x86-64 VM, in an emulated host if this one has no KVM", Action::Shell(KVM)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
 
@@ -99,6 +100,8 @@ const CHAOS: &str = "
 const CLUSTER_CHAOS: &str = "
     .ci/lab cluster chaos --minutes 0.8 --allow-interruptions
     .ci/lab cluster double --rounds 2 --allow-interruptions";
+
+const KVM: &str = ".ci/lab kvm-check --failovers 2 --skip benchmark,reboot,cluster";
 
 const BOOK: &str = "
     .ci/tool mdbook build docs

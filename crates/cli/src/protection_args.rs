@@ -7,7 +7,7 @@ use pollux_api::{ByteSize, Interval};
 
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct StrategyArgs {
-    /// How the backup is kept identical [default: lockstep]
+    /// How the backup is kept identical [default: lockstep; remus on KVM]
     #[arg(long)]
     strategy: Option<StrategyKind>,
     /// Instructions per epoch [default: 32768]

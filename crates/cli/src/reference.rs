@@ -2,7 +2,7 @@
 //!
 //! `commands.md` is also the golden file of all help texts. `POLLUX_BLESS=1` rewrites the pages.
 
-use pollux_api::spec::{History, Machine, Riscv};
+use pollux_api::spec::{History, Machine, VmSpec};
 use pollux_api::{ErrorCode, Spec};
 use std::path::Path;
 use syn::{Attribute, Item};
@@ -86,8 +86,8 @@ const TABLES: [(&str, &str); 11] = [
     ("`[machine.native]`", "Native"),
     ("`[[machine.native.volume]]`", "Volume"),
     ("`[[machine.native.secret]]`", "Secret"),
-    ("`[machine.riscv]`", "Riscv"),
-    ("`[[machine.riscv.disk]]`", "Disk"),
+    ("`[machine.riscv]` and `[machine.kvm]`", "VmSpec"),
+    ("`[[machine.riscv.disk]]` and `[[machine.kvm.disk]]`", "Disk"),
     ("`[protection]`", "Protection"),
     ("`[health]`", "HealthCheck"),
     ("`[history]`", "History"),
@@ -100,7 +100,7 @@ fn defaults(name: &str) -> serde_json::Value {
     match (name, &spec.machine) {
         ("Spec", _) => serde_json::json!(spec),
         ("Native", Machine::Native(native)) => serde_json::json!(native),
-        ("Riscv", _) => serde_json::json!(Riscv::default()),
+        ("VmSpec", _) => serde_json::json!(VmSpec::default()),
         ("Disk", _) => serde_json::json!(pollux_api::spec::Disk::default()),
         ("Protection", _) => serde_json::json!(spec.protection),
         ("HealthCheck", _) => serde_json::json!(pollux_api::spec::HealthCheck::default()),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 use pollux_api::spec::{
     Clock, Console, CpuModel, Disk, Engine, HealthCheck, History, HttpTarget, InterfaceAddress, Machine, Native, Net,
-    OnExit, Port, Restart, Riscv, Secret, Seed, Signal, SpecError, SpecFile, Volume,
+    OnExit, Port, Restart, Secret, Seed, Signal, SpecError, SpecFile, StrategyKind, VmSpec, Volume,
 };
 use pollux_api::{ByteSize, Interval, Spec};
 use pollux_io::outfile::InputFiles;
@@ -73,7 +73,7 @@ pub struct SpecArgs {
     #[command(flatten)]
     native: NativeArgs,
     #[command(flatten)]
-    riscv: RiscvArgs,
+    vm: VmArgs,
     #[command(flatten)]
     history: HistoryArgs,
     #[command(flatten)]
@@ -163,9 +163,12 @@ struct NativeArgs {
 }
 
 #[derive(Args, Clone, PartialEq, Debug, Default)]
-#[command(next_help_heading = "RISC-V VMs")]
-struct RiscvArgs {
-    /// An uncompressed Linux Image, or an S-mode ELF file
+#[command(next_help_heading = "VMs")]
+struct VmArgs {
+    /// Run an x86-64 VM on KVM instead of a RISC-V VM (experimental: tested under nested emulation of AMD only, speed not measured)
+    #[arg(long)]
+    kvm: bool,
+    /// An uncompressed Linux Image or an S-mode ELF file; with --kvm, a bzImage
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
     /// The initial RAM disk
@@ -180,7 +183,7 @@ struct RiscvArgs {
     /// Resume this machine snapshot instead of booting
     #[arg(long, value_name = "FILE")]
     snapshot: Option<PathBuf>,
-    /// The number of CPUs, 1 to 8 [default: 1]
+    /// The number of CPUs, 1 to 8; with --kvm, up to 32 [default: 1]
     #[arg(long, value_name = "N")]
     cpus: Option<u32>,
     /// Add a raw disk image
@@ -298,9 +301,9 @@ impl SpecArgs {
     /// Makes an image or a root file system on the command line replace both of those keys.
     fn choose_root(&self, machine: &mut Machine, is_from_file: bool) -> Result<(), SpecError> {
         let conflict = |cause| Err(conflict_error("machine.native.image", cause, "leave one of them out"));
-        let is_vm = self.riscv != RiscvArgs::default();
+        let is_vm = self.vm != VmArgs::default();
         match (machine, &self.source, &self.native.rootfs) {
-            (Machine::Riscv(_), Some(_), _) => return conflict("a VM cannot run a container image"),
+            (Machine::Riscv(_) | Machine::Kvm(_), Some(_), _) => return conflict("a VM cannot run a container image"),
             (_, Some(_), _) if is_vm => return conflict("it excludes the flags of VMs, such as --cpus and --kernel"),
             (_, Some(_), Some(_)) => return conflict("it excludes `rootfs`"),
             (Machine::Native(native), Some(image), None) => {
@@ -336,21 +339,29 @@ impl SpecArgs {
         override_key(&mut spec.boot_time, self.boot_time);
         override_key(&mut spec.rng_seed, self.rng_seed);
         self.lifecycle.apply(spec);
-        self.protection.apply(&mut spec.protection);
         self.history.apply(&mut spec.history)?;
-        let (has_native, has_riscv) = (self.native != NativeArgs::default(), self.riscv != RiscvArgs::default());
-        if has_riscv && spec.machine == Machine::default() {
-            spec.machine = Machine::Riscv(Riscv::default());
+        let (has_native, has_vm) = (self.native != NativeArgs::default(), self.vm != VmArgs::default());
+        if has_vm && spec.machine == Machine::default() {
+            spec.machine = if self.vm.kvm { Machine::Kvm } else { Machine::Riscv }(VmSpec::default());
+            if spec.protection.strategy == StrategyKind::default() {
+                spec.protection.strategy = spec.machine.kind().default_strategy();
+            }
         }
+        self.protection.apply(&mut spec.protection);
         match &mut spec.machine {
-            Machine::Native(native) if !has_riscv => self.native.apply(native),
-            Machine::Riscv(riscv) if !has_native => self.riscv.apply(riscv),
+            Machine::Native(native) if !has_vm => self.native.apply(native),
+            Machine::Riscv(_) if self.vm.kvm => {
+                return Err(conflict_error("machine.riscv", "it excludes --kvm", "write [machine.kvm] instead"));
+            }
+            Machine::Riscv(vm) | Machine::Kvm(vm) if !has_native => self.vm.apply(vm),
             _ => {
                 let cause = "it has settings of both a native workload and a VM";
                 return Err(conflict_error("machine", cause, "`pollux run --help` lists the flags of each kind"));
             }
         }
-        let (Machine::Native(Native { orbit, .. }) | Machine::Riscv(Riscv { orbit, .. })) = &mut spec.machine;
+        let (Machine::Native(Native { orbit, .. })
+        | Machine::Riscv(VmSpec { orbit, .. })
+        | Machine::Kvm(VmSpec { orbit, .. })) = &mut spec.machine;
         *orbit |= self.orbit;
         if spec.name.is_empty() {
             spec.name = default_name(&spec.machine);
@@ -431,19 +442,19 @@ impl LifecycleArgs {
     }
 }
 
-impl RiscvArgs {
-    fn apply(self, riscv: &mut Riscv) {
-        override_key(&mut riscv.kernel, self.kernel);
-        override_key(&mut riscv.initrd, self.initrd);
-        override_key(&mut riscv.append, self.append);
-        override_key(&mut riscv.bios, self.bios);
-        override_key(&mut riscv.snapshot, self.snapshot);
-        override_key(&mut riscv.cpus, self.cpus);
-        override_list(&mut riscv.disks, self.disk);
-        riscv.rng &= !self.no_rng;
-        override_key(&mut riscv.engine, self.engine);
-        override_key(&mut riscv.on_reset, self.on_reset);
-        override_key(&mut riscv.on_panic, self.on_panic);
+impl VmArgs {
+    fn apply(self, vm: &mut VmSpec) {
+        override_key(&mut vm.kernel, self.kernel);
+        override_key(&mut vm.initrd, self.initrd);
+        override_key(&mut vm.append, self.append);
+        override_key(&mut vm.bios, self.bios);
+        override_key(&mut vm.snapshot, self.snapshot);
+        override_key(&mut vm.cpus, self.cpus);
+        override_list(&mut vm.disks, self.disk);
+        vm.rng &= !self.no_rng;
+        override_key(&mut vm.engine, self.engine);
+        override_key(&mut vm.on_reset, self.on_reset);
+        override_key(&mut vm.on_panic, self.on_panic);
     }
 }
 
@@ -505,6 +516,13 @@ mod tests {
     }
 
     #[test]
+    fn remus_is_the_default_on_kvm() {
+        for (file, flags) in [("", "--kvm --kernel k --checkpoint-interval 9ms"), ("machine.kvm.kernel = 'k'", "")] {
+            assert_eq!(load(file, flags).unwrap().protection.strategy, StrategyKind::Remus);
+        }
+    }
+
+    #[test]
     fn a_flag_that_would_have_no_effect_is_refused() {
         for (file, flags) in [
             ("", "--kernel k -v a:/b"),
@@ -513,6 +531,8 @@ mod tests {
             ("", "--kernel k --history-keep 1G"),
             ("", "--kernel k --epoch-length 5000"),
             ("", "--kernel k --warm"),
+            ("", "--kernel k --kvm --strategy lockstep"),
+            ("[machine.riscv]\nkernel = 'k'", "--kvm"),
         ] {
             let error = load(file, flags).unwrap_err().downcast::<pollux_api::Error>().unwrap();
             assert_eq!(error.code, pollux_api::ErrorCode::InvalidSpec, "{flags}");

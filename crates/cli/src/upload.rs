@@ -45,10 +45,9 @@ pub fn apply(daemon: &DaemonClient, old: &Spec, mut new: Spec, is_dry_run: bool)
                 .chain(&mut native.snapshot)
                 .for_each(|path| *path = kept());
         }
-        Machine::Riscv(riscv) => {
-            let disks =
-                riscv.disks.iter_mut().filter(|disk| disk.mode == DiskMode::Replicated).map(|disk| &mut disk.path);
-            disks.chain(&mut riscv.snapshot).for_each(|path| *path = kept());
+        Machine::Riscv(vm) | Machine::Kvm(vm) => {
+            let disks = vm.disks.iter_mut().filter(|disk| disk.mode == DiskMode::Replicated).map(|disk| &mut disk.path);
+            disks.chain(&mut vm.snapshot).for_each(|path| *path = kept());
         }
     }
     // `pollux inspect` prints the names of the cluster's own copies.

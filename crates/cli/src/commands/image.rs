@@ -1,15 +1,15 @@
 //! `pollux image`: pulls container images, and builds Debian guests with the host's apt, without root.
 
-use super::image_installer::Installer;
+use super::image_installer::{Installer, machine_for};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
 use crate::spec_args::{SpecArgs, Target};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use pollux_api::ByteSize;
-use pollux_api::spec::{Disk, Machine, Riscv};
+use pollux_api::spec::{Disk, Machine, VmSpec};
 use pollux_demo::ProgressDisplay;
-use pollux_image::{AccessOptions, BuildOptions, Image, InitSystem, SystemdOptions};
+use pollux_image::{AccessOptions, Architecture, BuildOptions, Image, InitSystem, SystemdOptions};
 use std::path::{Path, PathBuf};
 
 #[derive(Subcommand, Debug)]
@@ -38,8 +38,11 @@ pub struct BuildArgs {
     /// The guest's init system
     #[arg(long, value_enum, default_value_t = InitKind::Systemd)]
     init: InitKind,
+    /// Build an x86-64 guest for KVM instead of a RISC-V guest (experimental: tested under nested emulation of AMD only, speed not measured)
+    #[arg(long)]
+    kvm: bool,
     /// Build a root file system for `pollux run --rootfs` instead: amd64 packages, without a kernel
-    #[arg(long, conflicts_with_all = ["init", "size", "copy"])]
+    #[arg(long, conflicts_with_all = ["init", "size", "copy", "kvm"])]
     native: bool,
     /// With --native: keep only these paths, the libraries of the programs among them, the overlay, /etc, /run and /var
     #[arg(long, value_name = "PATH,...", value_delimiter = ',', requires = "native")]
@@ -220,6 +223,10 @@ fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
     if args.native {
         return build_rootfs(args, global);
     }
+    if args.kvm && args.init == InitKind::Systemd {
+        let hint = "the packages are installed in a VM; build on a host with KVM, or use --init minimal";
+        pollux_vmm::machine::check_kvm().map_err(|error| error.hint(hint))?;
+    }
     let init = match args.init {
         InitKind::Systemd => InitSystem::Systemd(Box::new(args.system.to_options(args.cache.as_deref())?)),
         InitKind::Minimal => {
@@ -242,7 +249,7 @@ fn build(args: BuildArgs, global: &GlobalArgs) -> Result<()> {
         mirror: args.mirror,
         keyring: args.keyring,
         init,
-        architecture: pollux_image::Architecture::Riscv64,
+        architecture: if args.kvm { Architecture::Amd64 } else { Architecture::Riscv64 },
     };
     let mut image: Image = pollux_image::build_with(&options, &mut Installer, &mut ProgressDisplay::default())?;
     if let InitSystem::Systemd(system) = &options.init
@@ -269,12 +276,12 @@ fn print_image(image: &Image, global: &GlobalArgs) -> Result<()> {
     struct File {
         machine: Machine,
     }
-    let machine = Machine::Riscv(Riscv {
+    let machine = machine_for(image.architecture)(VmSpec {
         kernel: Some(image.kernel.clone()),
         initrd: Some(image.initrd.clone()),
         append: Some(image.command_line.clone()),
         disks: vec![Disk { path: image.disk.clone(), ..Disk::default() }],
-        ..Riscv::default()
+        ..VmSpec::default()
     });
     global.print(image, toml::to_string(&File { machine })?.trim_end())
 }

@@ -112,6 +112,7 @@ impl Cluster {
         let dir = self.directory().join(name);
         std::fs::create_dir_all(dir.join("root")).unwrap();
         let (port, machine) = match kind {
+            MachineKind::Kvm => panic!("`pollux-lab kvm-check` tests this kind"),
             MachineKind::Riscv => {
                 blank_disk(&dir, "disk.img", 1 << 20);
                 std::fs::copy(TINY, dir.join("tiny.elf")).unwrap();
@@ -160,6 +161,7 @@ pub enum ServiceClient {
 impl ServiceClient {
     pub fn connect(kind: MachineKind, address: SocketAddr) -> Self {
         match kind {
+            MachineKind::Kvm => panic!("`pollux-lab kvm-check` tests this kind"),
             MachineKind::Riscv => {
                 let mut client = Client::new(address, 1);
                 client.wait_ready();

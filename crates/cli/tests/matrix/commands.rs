@@ -430,11 +430,13 @@ pub fn table() -> String {
         Refused(_) => "refused",
         NeedsLinux(..) => "with Linux in the guest",
     };
-    let row = |(name, [vm, native]): &(&str, [Cell; 2])| format!("| `{name}` | {} | {} |\n", text(*vm), text(*native));
+    let row = |(name, [vm, native]): &(&str, [Cell; 2])| {
+        format!("| `{name}` | {} | {} | {} |\n", text(*vm), text(*native), super::kvm::command_cell(name))
+    };
     let rows: String = ROWS.iter().map(row).collect();
     format!(
         "Each works on every host.\n\n\
-        | Command | RISC-V VM | Native |\n|---|---|---|\n{rows}"
+        | Command | RISC-V VM | Native | VM on KVM |\n|---|---|---|---|\n{rows}"
     )
 }
 

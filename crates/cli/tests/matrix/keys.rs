@@ -29,7 +29,7 @@ enum Cell {
 }
 use Cell::{Accepted, Effect, InBaseSpec, NotApplicable, Refused, TestedIn};
 
-const SEED: &str = r#""0101010101010101010101010101010101010101010101010101010101010101""#;
+pub const SEED: &str = r#""0101010101010101010101010101010101010101010101010101010101010101""#;
 
 /// The key, its group, and its cells in the order of [`KINDS`]. The last row of a group may stop the workload.
 const ROWS: &[(&str, u8, [Cell; 2])] = &[
@@ -160,11 +160,11 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
 ];
 
 /// Returns the value at a dotted key, and creates it if it is missing. For an array of tables, the first entry is used.
-fn entry<'a>(spec: &'a mut Value, key: &str) -> &'a mut Value {
+pub fn entry<'a>(spec: &'a mut Value, key: &str) -> &'a mut Value {
     key.split('.').fold(spec, |value, part| if value.is_array() { &mut value[0][part] } else { &mut value[part] })
 }
 
-fn parse(value: &str) -> Value {
+pub fn parse(value: &str) -> Value {
     serde_json::from_str(value).expect("parse the JSON")
 }
 
@@ -348,13 +348,14 @@ pub fn table() -> String {
         TestedIn(file) => format!("yes (`{file}`)"),
         NotApplicable => "-".to_owned(),
     };
-    let row =
-        |(key, _, [vm, native]): &(&str, u8, [Cell; 2])| format!("| `{key}` | {} | {} |\n", text(*vm), text(*native));
+    let row = |(key, _, [vm, native]): &(&str, u8, [Cell; 2])| {
+        format!("| `{key}` | {} | {} | {} |\n", text(*vm), text(*native), super::kvm::key_cell(key))
+    };
     let mut listed_keys = BTreeSet::new();
     let rows: String = ROWS.iter().filter(|row| listed_keys.insert(row.0)).map(row).collect();
     format!(
         "\"yes\": the matrix checks the effect, or the named test does. \"kept\": supported; the matrix checks that both\n\
-        replicas use the value.\n\n| Key | RISC-V VM | Native |\n|---|---|---|\n{rows}"
+        replicas use the value.\n\n| Key | RISC-V VM | Native | VM on KVM |\n|---|---|---|---|\n{rows}"
     )
 }
 

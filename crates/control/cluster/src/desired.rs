@@ -164,6 +164,7 @@ pub struct Requirements {
     pub backups: usize,
     /// Whether the workload has a replicated disk that it can write to.
     pub has_data: bool,
+    pub needs_kvm: bool,
     pub restart: RestartPolicy,
     /// How long the guest may take to shut down.
     pub stop_timeout: Duration,

@@ -30,6 +30,8 @@ pub enum RejectReason {
     ShuttingDown,
     #[error("its disk is full")]
     DiskFull,
+    #[error("its daemon cannot use KVM (see `pollux doctor` there)")]
+    NoKvm,
     /// The host has not reported the exit of an earlier replica, so it may have failed.
     #[error("its earlier replica has not exited")]
     HasProcess,
@@ -86,6 +88,7 @@ pub fn check_eligible(
     let report = view.reports.get(host).filter(|_| view.is_alive(host)).ok_or(RejectReason::Down)?;
     require(!report.is_shutting_down, RejectReason::ShuttingDown)?;
     require(!report.is_disk_full, RejectReason::DiskFull)?;
+    require(report.has_kvm || !workload.requirements.needs_kvm, RejectReason::NoKvm)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
     version_mismatch(report, versions).map_or(Ok(()), Err)?;
     let runner = view.replica(primary_host, &workload.name).and_then(|primary| primary.runner.as_ref());

@@ -52,6 +52,8 @@ pub struct HostReport {
     pub cpus: u32,
     /// The CPU's vendor and instruction set extensions, which native workloads depend on.
     pub cpu_features: Vec<String>,
+    /// Whether the host could run a VM on KVM when its daemon started.
+    pub has_kvm: bool,
     /// Whether the file system of the state directory is almost full.
     pub is_disk_full: bool,
     /// Whether the host is stopping its replicas, and starts no others.

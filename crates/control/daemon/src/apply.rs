@@ -94,7 +94,7 @@ fn keep_disks(old: &Spec, new: &mut Spec) -> Result<(), &'static str> {
             }
             new.snapshot.clone_from(&old.snapshot);
         }
-        (Machine::Riscv(old), Machine::Riscv(new)) => {
+        (Machine::Riscv(old), Machine::Riscv(new)) | (Machine::Kvm(old), Machine::Kvm(new)) => {
             if !old.disks.iter().map(|disk| disk.mode).eq(new.disks.iter().map(|disk| disk.mode)) {
                 return Err("disks cannot be added or removed, or change their mode");
             }

@@ -68,7 +68,14 @@ pub fn check_host(dir: &HostDir) -> Vec<Check> {
     });
     let space = space
         .unwrap_or_else(|error| failed("disk", CheckResult::Error, error.to_string(), "check the state directory"));
-    vec![kernel, space]
+    // Only one kind of workload needs KVM, so its absence is no fault of the host.
+    let kvm = match pollux_vmm::machine::check_kvm() {
+        Ok(()) => passed("kvm", "x86-64 VMs can run here"),
+        Err(error) => {
+            Check { hint: error.hint, ..passed("kvm", format!("only x86-64 VMs need it; {}", error.message)) }
+        }
+    };
+    vec![kernel, space, kvm]
 }
 
 impl<S: Store> Handler<S> {
@@ -83,6 +90,12 @@ impl<S: Store> Handler<S> {
         checks.extend(self.check_hosts(&view));
         let uses_host_cpu = |record: &records::WorkloadRecord| matches!(&record.spec.machine, Machine::Native(native) if native.cpu == CpuModel::Host);
         checks.push(check_cpus(&view, snapshot.records.workloads.values().any(|(_, record)| uses_host_cpu(record))));
+        if view.workloads.values().any(|workload| workload.requirements.needs_kvm) {
+            checks.extend(view.reports.iter().filter(|(_, report)| !report.has_kvm).map(|(host, _)| {
+                let hint = "give its daemon access to /dev/kvm, and restart the daemon";
+                failed("kvm", CheckResult::Warning, format!("{host} cannot run the cluster's x86-64 VMs"), hint)
+            }));
+        }
         for workload in view.workloads.values().filter(|workload| workload.desired == DesiredState::Running) {
             let diagnosis = view.diagnose(workload);
             let result = match diagnosis.state {

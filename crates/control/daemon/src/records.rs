@@ -140,6 +140,7 @@ fn requirements(spec: &Spec) -> Requirements {
     Requirements {
         memory_bytes: spec.memory_bytes(),
         backups: if spec.protection.enabled == Some(true) { spec.protection.backups.into() } else { 0 },
+        needs_kvm: spec.machine.kind() == pollux_api::spec::MachineKind::Kvm,
         has_data: !data_files(spec).is_empty(),
         restart: match spec.restart.unwrap_or_default() {
             Restart::No => RestartPolicy::No,
@@ -364,7 +365,7 @@ fn modify_record<T, O>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pollux_api::spec::{Disk, Machine, Riscv};
+    use pollux_api::spec::{Disk, Machine, VmSpec};
     use pollux_store::DirectoryStore;
 
     #[test]
@@ -380,7 +381,7 @@ mod tests {
             ("e", "e", "kernel", "../a/disk0.img"),
         ] {
             let disks = vec![Disk { path: disk.into(), ..Disk::default() }];
-            let machine = Machine::Riscv(Riscv { kernel: Some(kernel.into()), disks, ..Riscv::default() });
+            let machine = Machine::Riscv(VmSpec { kernel: Some(kernel.into()), disks, ..VmSpec::default() });
             let spec = Spec { name: name.into(), machine, ..Spec::default() };
             let record = WorkloadRecord {
                 state: WorkloadState { name: WorkloadName(name.into()), ..WorkloadState::default() },

@@ -56,6 +56,7 @@ pub(crate) fn host_facts(config: &crate::Config) -> HostReport {
         memory_bytes: config.memory_bytes.unwrap_or(total_bytes / 100 * (100 - MEMORY_RESERVED_PERCENT)),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
         cpu_features: crate::doctor::cpu_features(),
+        has_kvm: pollux_vmm::machine::check_kvm().is_ok(),
         ..HostReport::default()
     }
 }

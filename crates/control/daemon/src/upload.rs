@@ -91,10 +91,14 @@ fn parse_spec(reader: impl Read) -> Result<Spec, Error> {
     let invalid = |cause: &dyn std::fmt::Display| {
         Error::new(ErrorCode::InvalidSpec, format!("cannot use the specification: {cause}"))
     };
-    match json.trim_ascii_start().starts_with(b"{") {
-        true => serde_json::from_slice(&json).map_err(|error| invalid(&error)),
-        false => Err(invalid(&"it is no JSON object")),
+    if !json.trim_ascii_start().starts_with(b"{") {
+        return Err(invalid(&"it is no JSON object"));
     }
+    let mut spec: Spec = serde_json::from_slice(&json).map_err(|error| invalid(&error))?;
+    if serde_json::from_slice(&json).is_ok_and(|keys: serde_json::Value| keys["protection"]["strategy"].is_null()) {
+        spec.protection.strategy = spec.machine.kind().default_strategy();
+    }
+    Ok(spec)
 }
 
 impl Upload {

@@ -20,6 +20,11 @@ impl Connection {
         Ok(Self { reader: BufReader::new(stream), queued: String::new() })
     }
 
+    #[must_use]
+    pub fn socket(&self) -> &TcpStream {
+        self.reader.get_ref()
+    }
+
     /// Sends one command and waits for its reply: the integer, the string, or `None` for nil.
     pub fn call(&mut self, command: &[&str]) -> Result<Option<String>> {
         self.queue(command);

@@ -98,7 +98,7 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
             )
         }
         (Command::View(view), None) => {
-            let mut machine = recording::load_snapshot(path)?;
+            let mut machine = recording::load_vm(path)?;
             machine.begin_snapshot();
             sandbox::enter(SandboxScope::Process, view.file())?;
             show(&view, json, Observation::default(), &SnapshotView::new(&machine), &mut KernelInfoCache::default())

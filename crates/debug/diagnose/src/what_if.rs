@@ -87,6 +87,7 @@ pub(crate) fn run(args: &WhatIfArgs, options: &Options) -> Result<u8> {
     let directory = match options.target(&args.target, false)? {
         None => args.target.clone(),
         Some(workload) => {
+            pollux_vmm::machine::require_replay(workload.status()?.kind, "try the command")?;
             let parent = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
             let created = tempfile::Builder::new().prefix("pollux-what-if").tempdir_in(&parent);
             temporary = created.with_context(|| format!("cannot create a directory in {}", parent.display()))?;

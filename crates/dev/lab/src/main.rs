@@ -9,6 +9,7 @@
 mod bench;
 mod chaos;
 mod cluster;
+mod kvm;
 mod pair;
 mod papers;
 mod score;
@@ -41,6 +42,8 @@ enum Command {
     Chaos(chaos::ChaosArgs),
     /// Inject faults into a cluster of hosts in network namespaces, and check what the clients see
     Cluster(cluster::ClusterArgs),
+    /// Test x86-64 VMs on this host's KVM and measure their speed; without KVM, test them in an emulated host
+    KvmCheck(kvm::KvmCheckArgs),
     /// Inject faults into copies of a Debian guest, and count those that `pollux observe` detects
     Score(score::ScoreArgs),
     /// Run deployments with faults in virtual time, each from a seed, and check what the clients see
@@ -72,6 +75,7 @@ fn run(cli: Cli) -> Result<bool> {
         Command::Papers(args) => papers::run(&args),
         Command::Chaos(args) => chaos::run(&args),
         Command::Cluster(args) => cluster::run(&args),
+        Command::KvmCheck(args) => kvm::run(&args),
         Command::Score(args) => score::run(&args),
         Command::Simulate(args) => Ok(simulate::run(&args)),
     }

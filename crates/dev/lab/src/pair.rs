@@ -1,7 +1,7 @@
 //! Starts replicas without a daemon and pairs a primary with a backup, so that the harness controls every step.
 
 use anyhow::{Context, Result, bail};
-use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
+use pollux_api::spec::{Console, Disk, Machine, Net, VmSpec};
 use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient};
 use pollux_demo::processes::{replica, wait_until, wait_until_ready};
 use pollux_store::DirectoryStore;
@@ -98,9 +98,9 @@ pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, consol
 }
 
 /// Returns the configuration of a VM that boots Linux.
-pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
+pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<VmSpec> {
     let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
-    Ok(Riscv { kernel: Some(kernel), initrd, append: Some(append.into()), ..Riscv::default() })
+    Ok(VmSpec { kernel: Some(kernel), initrd, append: Some(append.into()), ..VmSpec::default() })
 }
 
 /// Copies the disk image `source` to `path`, unless `path` already holds the image of an earlier replica.

@@ -36,21 +36,34 @@ pub fn require_file(name: &str) {
     assert!(is_installed, "cannot run this test: {name} is not installed\nhint: run .ci/install-tools");
 }
 
+/// Returns a command that runs this program, without arguments, in an emulated host with KVM. Returns `None` if this
+/// host has KVM, or is the emulated one.
+#[must_use]
+pub fn rerun_with_kvm() -> Option<std::process::Command> {
+    let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let has_extensions = cpu.split_whitespace().any(|flag| flag == "vmx" || flag == "svm");
+    if is_emulated() || has_extensions && std::fs::File::options().write(true).open("/dev/kvm").is_ok() {
+        return None;
+    }
+    let mut command = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../.ci/with-kvm"));
+    command.arg(std::env::current_exe().expect("find this program"));
+    Some(command)
+}
+
+/// Returns whether this program runs in the emulated host of `.ci/with-kvm`.
+#[must_use]
+pub fn is_emulated() -> bool {
+    std::env::var_os("POLLUX_NESTED").is_some()
+}
+
 /// Runs `body`, the rest of the calling test, where `/dev/kvm` works.
 ///
 /// On a host without KVM, `.ci/with-kvm` runs the whole test again in an emulated host, which sees this host's files.
 /// Code before this call thus runs twice, and can prepare files quickly the first time. Call this on the test's thread.
 #[track_caller]
 pub fn with_kvm(body: impl FnOnce()) {
-    let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let has_extensions = cpu.split_whitespace().any(|flag| flag == "vmx" || flag == "svm");
-    if has_extensions && std::fs::File::options().write(true).open("/dev/kvm").is_ok() {
-        return body();
-    }
-    assert!(std::env::var_os("POLLUX_NESTED").is_none(), "the emulated host has no /dev/kvm");
+    let Some(mut command) = rerun_with_kvm() else { return body() };
     let thread = std::thread::current();
-    let mut command = std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../.ci/with-kvm"));
-    command.arg(std::env::current_exe().expect("find the test program"));
     command.args([thread.name().expect("a test's thread has its name"), "--exact", "--include-ignored", "--nocapture"]);
     let output = command.args(["--color", "never"]).output().expect("run .ci/with-kvm");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);

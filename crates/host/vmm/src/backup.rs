@@ -114,6 +114,7 @@ fn start_replay(
     let reader = session.take_reader().context("the link is closed")?;
     let attach = || -> Result<()> {
         let ReplicaContext { spec, host, io, .. } = &mut *context;
+        machine.attach(io)?;
         memory.into_iter().for_each(|memory| io.set_memory(memory));
         if spec.protection.warm {
             io.enable_replay_ahead(spec.machine.kind());

@@ -54,7 +54,7 @@ impl Receiver<'_> {
         let (hello, is_running) = (session.hello.clone(), session.is_running());
         let mut transfer =
             Transfer { receiver: self, hello, is_running, images: Vec::new(), label: None, target: None };
-        let builder = machine::factory(self.spec).builder(self.spec, memory);
+        let builder = machine::factory(self.spec).builder(self.spec, memory)?;
         let kind = self.spec.machine.kind().to_string();
         let machine =
             session.receive_machine(&mut transfer, (builder, &kind, |machine| machine.layout()), self.stop)?;

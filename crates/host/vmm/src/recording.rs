@@ -2,9 +2,10 @@
 
 use crate::engine;
 use crate::inspect::InspectClient;
+use crate::machine::{AnyMachine, kvm, require_replay};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use pollux_api::WorkloadClient;
-use pollux_api::spec::Engine;
+use pollux_api::spec::{Engine, MachineKind};
 use pollux_codec::logfile::{LogEnd, LogItem, LogReader};
 use pollux_io::files::read_chunks;
 use pollux_machine::{HeapMemory, Restore, RestoreBuilder};
@@ -176,13 +177,31 @@ pub fn is_snapshot(path: &Path) -> Result<bool> {
     Ok(prefix == pollux_codec::snapshot::MAGIC)
 }
 
+/// Returns the kind of machine in a snapshot file. An unreadable file counts as RISC-V, whose loader reports the error.
+fn snapshot_kind(path: &Path) -> MachineKind {
+    let mut prefix = Vec::new();
+    let _ = File::open(path).and_then(|file| file.take(PROBE_BYTES as u64).read_to_end(&mut prefix));
+    match &prefix {
+        prefix if pollux_native::is_native(prefix) => MachineKind::Native,
+        prefix if kvm::is_snapshot(prefix) => MachineKind::Kvm,
+        _ => MachineKind::Riscv,
+    }
+}
+
+/// Restores a VM of either architecture from a snapshot file, for inspection. This needs no KVM.
+pub fn load_vm(path: &Path) -> Result<AnyMachine> {
+    match snapshot_kind(path) {
+        MachineKind::Kvm => load_with(kvm::builder(Box::new(HeapMemory))?, path),
+        _ => Ok(Box::new(load_snapshot(path)?)),
+    }
+}
+
 /// Restores a RISC-V machine from a snapshot file.
 pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
-    let mut prefix = Vec::new();
-    // Read errors are reported below.
-    let _ = File::open(path).and_then(|file| file.take(PROBE_BYTES as u64).read_to_end(&mut prefix));
+    let kind = snapshot_kind(path);
+    require_replay(kind, &format!("use {}", path.display()))?;
     ensure!(
-        !pollux_native::is_native(&prefix),
+        kind != MachineKind::Native,
         "cannot use {} as a VM: it holds a native workload\nhint: continue it with `pollux run` and the spec.toml beside it",
         path.display()
     );
@@ -191,8 +210,11 @@ pub fn load_snapshot(path: &Path) -> Result<RiscvMachine> {
 
 /// Restores a machine from a snapshot file.
 pub fn load_machine<M: Restore>(path: &Path) -> Result<M> {
+    load_with(M::builder(Box::new(HeapMemory)), path)
+}
+
+fn load_with<B: RestoreBuilder>(mut builder: B, path: &Path) -> Result<B::Machine> {
     let invalid = |error| anyhow!("cannot load snapshot {}: {error}", path.display());
-    let mut builder = M::builder(Box::new(HeapMemory));
     read_chunks(path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).map_err(invalid))?;
     builder.finish().map_err(invalid)
 }
@@ -223,6 +245,7 @@ pub fn timeline_of_workload(
     workload: &WorkloadClient,
     engine_choice: Option<Engine>,
 ) -> Result<Timeline<RecordingReader>> {
+    require_replay(workload.status()?.kind, &format!("debug {}", workload.name))?;
     new_timeline(copy_machine(workload)?, RecordingReader::empty(Path::new("/dev/null"))?, 0, engine_choice)
 }
 

@@ -14,7 +14,7 @@
 //! resources.
 
 use crate::context::{HostSettings, ReplicaContext};
-use crate::{backup, primary, stall_monitor};
+use crate::{backup, machine, primary, stall_monitor};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
 use std::path::PathBuf;
@@ -51,6 +51,10 @@ impl Replica {
     /// SIGTERM and SIGHUP, and its threads live until the process exits: call it once per process.
     pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
         spec.validate().map_err(pollux_api::Error::from)?;
+        if matches!(role, StartAs::Recorder { .. }) {
+            machine::require_replay(spec.machine.kind(), "record the workload")?;
+        }
+        machine::factory(&spec).prepare_process(&spec, &host)?;
         let mut context = ReplicaContext::new(spec, host)?;
         let (mut replicator, mut claim) = match &role {
             StartAs::Primary { await_backup } => primary::start(&mut context, *await_backup)?,

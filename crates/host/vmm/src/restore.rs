@@ -115,11 +115,12 @@ fn wall_clock_ns(record: &Record) -> Option<u64> {
 pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restored> {
     let [spec_path, path] = [snapshot::SPEC_FILE, snapshot::MACHINE_FILE].map(|file| options.snapshot.join(file));
     let mut spec = SpecFile::read(&spec_path)?.parse()?;
+    machine::require_replay(spec.machine.kind(), "restore the workload")?;
     match &mut spec.machine {
-        Machine::Riscv(riscv) => riscv.engine = options.engine,
+        Machine::Riscv(vm) | Machine::Kvm(vm) => vm.engine = options.engine,
         Machine::Native(_) => ensure!(options.engine.is_none(), "cannot use --engine for a native workload"),
     }
-    let (mut builder, invalid) = (builder(&spec), || format!("cannot load snapshot {}", path.display()));
+    let (mut builder, invalid) = (builder(&spec)?, || format!("cannot load snapshot {}", path.display()));
     read_chunks(&path, "snapshot", MAX_SNAPSHOT_BYTES, |chunk| builder.push(chunk).with_context(invalid))?;
     let base = State::of(&mut builder.finish().with_context(invalid)?);
     let recordings = recordings::find(&options.histories, options.name.as_deref())?;
@@ -139,7 +140,7 @@ pub fn restore(options: &RestoreOptions, cancel: &Cancellation) -> Result<Restor
     })
 }
 
-fn builder(spec: &Spec) -> AnyBuilder {
+fn builder(spec: &Spec) -> Result<AnyBuilder> {
     machine::factory(spec).builder(spec, Box::new(HeapMemory))
 }
 
@@ -248,7 +249,7 @@ impl Restorer<'_> {
     }
 
     fn open(&self, recording: &Recording) -> Result<(AnyMachine, RecordingReader)> {
-        let mut builder = builder(&self.spec);
+        let mut builder = builder(&self.spec)?;
         let log = recording.read(|chunk| builder.push(chunk).context(RESTORE_CONTEXT))?;
         Ok((builder.finish().context(RESTORE_CONTEXT)?, log))
     }

@@ -6,6 +6,9 @@
 //!
 //! The sandbox is best effort: a restriction that the kernel does not support is skipped and logged.
 
+#[cfg(target_arch = "x86_64")]
+pub(crate) mod replica;
+
 use anyhow::{Context, Result};
 use landlock::{
     ABI, Access, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr,
@@ -83,7 +86,7 @@ pub enum SandboxScope {
 /// Enters the sandbox irreversibly. `file` is the output file, which must not exist yet.
 pub fn enter(scope: SandboxScope, file: Option<&Path>) -> Result<()> {
     restrict_files(file).context("cannot restrict file access")?;
-    restrict_syscalls(scope, file.is_some()).context("cannot restrict syscalls")
+    restrict_syscalls(scope, if file.is_some() { &WRITE_SYSCALLS } else { &[] }).context("cannot restrict syscalls")
 }
 
 fn restrict_files(file: Option<&Path>) -> Result<()> {
@@ -100,14 +103,13 @@ fn restrict_files(file: Option<&Path>) -> Result<()> {
     Ok(())
 }
 
-fn restrict_syscalls(scope: SandboxScope, writes: bool) -> Result<()> {
-    let extra = if writes { &WRITE_SYSCALLS[..] } else { &[] };
+fn restrict_syscalls(scope: SandboxScope, extra: &[c::c_long]) -> Result<()> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
         BASE_SYSCALLS.iter().chain(extra).map(|syscall| (*syscall, Vec::new())).collect();
     let exec_flag = c::PROT_EXEC as u64;
     for syscall in MAPPING_SYSCALLS {
         let not_executable = SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(exec_flag), 0)?;
-        rules.insert(syscall, vec![SeccompRule::new(vec![not_executable])?]);
+        rules.entry(syscall).or_insert(vec![SeccompRule::new(vec![not_executable])?]);
     }
     // An observer must not signal other processes, or type commands at the operator's terminal.
     for (syscall, index, comparison, values) in [
@@ -128,7 +130,7 @@ fn restrict_syscalls(scope: SandboxScope, writes: bool) -> Result<()> {
         SandboxScope::Thread => seccompiler::apply_filter(&program),
     };
     if let Err(error) = result {
-        tracing::warn!(%error, "cannot install the seccomp filter; the observer's syscalls are unrestricted");
+        tracing::warn!(%error, "cannot install the seccomp filter; this process's syscalls are unrestricted");
     }
     Ok(())
 }

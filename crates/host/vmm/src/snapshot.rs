@@ -10,7 +10,7 @@ use crate::receiver::Receiver;
 use crate::reprotect::SNAPSHOT_RECEIVED;
 use crate::termination::Cancellation;
 use anyhow::{Context, Result, bail, ensure};
-use pollux_api::spec::{Disk, DiskMode, Machine, Native, Net, Protection, Riscv, Volume};
+use pollux_api::spec::{DiskMode, Machine, Native, Net, Protection, VmSpec};
 use pollux_api::{ByteSize, Error, ErrorCode, ReplicaRequest, ReplicaStatus, SnapshotIndex, Spec, WorkloadClient};
 use pollux_arbiter::Secret;
 use pollux_codec::message::Greet;
@@ -147,34 +147,19 @@ pub(crate) fn in_new_directory<T>(directory: &Path, fill: impl FnOnce() -> Resul
 /// Returns the specification of a workload that continues from the snapshot. Its NICs are unconnected, because the
 /// original still uses their addresses.
 fn spec_for_snapshot(spec: Spec) -> Result<Spec, Error> {
-    let machine = match &spec.machine {
-        Machine::Native(native) => {
-            let volumes = (0..=SlotId::MAX).zip(&native.volumes);
-            let volumes = volumes.map(|(slot, volume)| Volume { source: disk_name(slot).into(), ..volume.clone() });
-            Machine::Native(Native {
-                snapshot: Some(MACHINE_FILE.into()),
-                volumes: volumes.collect(),
-                ..Native::default()
-            })
+    let mut machine = spec.machine.clone();
+    if machine.disks().iter().any(|disk| disk.mode == DiskMode::Shared) {
+        let error = Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
+        return Err(error.hint("copy that disk with the tools of its storage"));
+    }
+    (0..=SlotId::MAX).zip(machine.paths_mut().1).for_each(|(slot, path)| *path = disk_name(slot).into());
+    let snapshot = Some(MACHINE_FILE.into());
+    match &mut machine {
+        Machine::Native(native) => *native = Native { snapshot, volumes: native.volumes.clone(), ..Native::default() },
+        Machine::Riscv(vm) | Machine::Kvm(vm) => {
+            *vm = VmSpec { kernel: None, initrd: None, bios: None, engine: None, snapshot, ..vm.clone() };
         }
-        Machine::Riscv(riscv) if riscv.disks.iter().any(|disk| disk.mode == DiskMode::Shared) => {
-            let error =
-                Error::new(ErrorCode::Unsupported, format!("cannot snapshot {}: it has a shared disk", spec.name));
-            return Err(error.hint("copy that disk with the tools of its storage"));
-        }
-        Machine::Riscv(riscv) => {
-            let disks = (0..=SlotId::MAX).zip(&riscv.disks);
-            Machine::Riscv(Riscv {
-                kernel: None,
-                initrd: None,
-                bios: None,
-                engine: None,
-                snapshot: Some(MACHINE_FILE.into()),
-                disks: disks.map(|(slot, disk)| Disk { path: disk_name(slot).into(), ..disk.clone() }).collect(),
-                ..riscv.clone()
-            })
-        }
-    };
+    }
     let nets = vec![Net::default(); spec.interface_count()];
     let protection = Protection { enabled: None, backups: 1, prefer: Vec::new(), ..spec.protection };
     let Spec { name, memory, clock, boot_time, stop_signal, stop_timeout, .. } = spec;

@@ -1,18 +1,22 @@
 //! The part of a specification that depends on the kind of machine.
 
 use super::devices::{Disk, Volume};
+use super::protection::StrategyKind;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use utoipa::ToSchema;
 
-/// The table `[machine.native]` or `[machine.riscv]`.
+/// The table `[machine.native]`, `[machine.riscv]` or `[machine.kvm]`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Machine {
     Native(Native),
-    Riscv(Riscv),
+    /// An emulated RV64 machine.
+    Riscv(VmSpec),
+    /// An x86-64 machine on KVM.
+    Kvm(VmSpec),
 }
 
 impl Default for Machine {
@@ -28,6 +32,21 @@ pub enum MachineKind {
     #[default]
     Native,
     Riscv,
+    Kvm,
+}
+
+impl MachineKind {
+    /// Whether the machine is deterministic, so that a log of its inputs can be replayed.
+    #[must_use]
+    pub fn can_replay(self) -> bool {
+        self != Self::Kvm
+    }
+
+    /// The strategy of a specification that names none.
+    #[must_use]
+    pub fn default_strategy(self) -> StrategyKind {
+        if self.can_replay() { StrategyKind::default() } else { StrategyKind::Remus }
+    }
 }
 
 impl fmt::Display for MachineKind {
@@ -35,6 +54,7 @@ impl fmt::Display for MachineKind {
         f.pad(match self {
             Self::Native => "native",
             Self::Riscv => "riscv",
+            Self::Kvm => "kvm",
         })
     }
 }
@@ -45,6 +65,7 @@ impl Machine {
         match self {
             Self::Native(_) => MachineKind::Native,
             Self::Riscv(_) => MachineKind::Riscv,
+            Self::Kvm(_) => MachineKind::Kvm,
         }
     }
 
@@ -55,7 +76,7 @@ impl Machine {
             Self::Native(native) => {
                 native.volumes.iter().map(|volume| Disk { path: volume.image_path(), ..Disk::default() }).collect()
             }
-            Self::Riscv(riscv) => riscv.disks.clone(),
+            Self::Riscv(vm) | Self::Kvm(vm) => vm.disks.clone(),
         }
     }
 
@@ -64,7 +85,7 @@ impl Machine {
     pub fn boot_files(&self) -> Vec<&Path> {
         let (files, secrets) = match self {
             Self::Native(native) => (vec![&native.rootfs, &native.overlay, &native.snapshot], &native.secrets[..]),
-            Self::Riscv(riscv) => (vec![&riscv.kernel, &riscv.initrd, &riscv.bios, &riscv.snapshot], &[][..]),
+            Self::Riscv(vm) | Self::Kvm(vm) => (vec![&vm.kernel, &vm.initrd, &vm.bios, &vm.snapshot], &[][..]),
         };
         files.into_iter().filter_map(Option::as_deref).chain(secrets.iter().map(|secret| &*secret.source)).collect()
     }
@@ -74,7 +95,7 @@ impl Machine {
     pub fn image_files(&self) -> Vec<&Path> {
         let files = match self {
             Self::Native(native) => vec![&native.rootfs],
-            Self::Riscv(riscv) => vec![&riscv.kernel, &riscv.initrd, &riscv.bios],
+            Self::Riscv(vm) | Self::Kvm(vm) => vec![&vm.kernel, &vm.initrd, &vm.bios],
         };
         files.into_iter().filter_map(Option::as_deref).collect()
     }
@@ -87,9 +108,9 @@ impl Machine {
                 let secrets = native.secrets.iter_mut().map(|secret| &mut secret.source);
                 (files.chain(secrets).collect(), native.volumes.iter_mut().map(|volume| &mut volume.source).collect())
             }
-            Self::Riscv(riscv) => {
-                let files = [&mut riscv.kernel, &mut riscv.initrd, &mut riscv.bios, &mut riscv.snapshot];
-                (files.into_iter().flatten().collect(), riscv.disks.iter_mut().map(|disk| &mut disk.path).collect())
+            Self::Riscv(vm) | Self::Kvm(vm) => {
+                let files = [&mut vm.kernel, &mut vm.initrd, &mut vm.bios, &mut vm.snapshot];
+                (files.into_iter().flatten().collect(), vm.disks.iter_mut().map(|disk| &mut disk.path).collect())
             }
         }
     }
@@ -99,7 +120,7 @@ impl Machine {
     pub fn snapshot(&self) -> Option<&Path> {
         match self {
             Self::Native(native) => native.snapshot.as_deref(),
-            Self::Riscv(riscv) => riscv.snapshot.as_deref(),
+            Self::Riscv(vm) | Self::Kvm(vm) => vm.snapshot.as_deref(),
         }
     }
 
@@ -107,7 +128,7 @@ impl Machine {
     pub fn clear_snapshot(&mut self) {
         match self {
             Self::Native(native) => native.snapshot = None,
-            Self::Riscv(riscv) => riscv.snapshot = None,
+            Self::Riscv(vm) | Self::Kvm(vm) => vm.snapshot = None,
         }
     }
 
@@ -215,11 +236,11 @@ pub enum CpuModel {
     V3,
 }
 
-/// An RV64 virtual machine.
+/// A virtual machine of either architecture.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
-pub struct Riscv {
-    /// An uncompressed Linux `Image`, or an S-mode ELF file.
+pub struct VmSpec {
+    /// For RISC-V, an uncompressed Linux `Image` or an S-mode ELF file. For KVM, a `bzImage`.
     #[schema(value_type = Option<String>)]
     pub kernel: Option<PathBuf>,
     /// The initial RAM disk.
@@ -227,30 +248,30 @@ pub struct Riscv {
     pub initrd: Option<PathBuf>,
     /// The kernel command line.
     pub append: Option<String>,
-    /// Firmware (ELF or flat) that starts in M-mode.
+    /// Firmware (ELF or flat) that starts in M-mode. RISC-V only.
     #[schema(value_type = Option<String>)]
     pub bios: Option<PathBuf>,
     /// A machine snapshot to resume. Under a daemon only the first start uses it; later starts boot `kernel`.
     #[schema(value_type = Option<String>)]
     pub snapshot: Option<PathBuf>,
-    /// The number of virtual CPUs, 1 to 8.
+    /// The number of virtual CPUs: 1 to 8 for RISC-V, 1 to 32 for KVM.
     pub cpus: u32,
     /// Adds a virtio entropy device.
     pub rng: bool,
-    /// Adds the port for Orbit tasks.
+    /// Adds the port for Orbit tasks. RISC-V only.
     pub orbit: bool,
-    /// The execution engine. The default is the JIT on x86-64 Linux hosts and the interpreter elsewhere.
+    /// The execution engine. The default is the JIT on x86-64 Linux hosts and the interpreter elsewhere. RISC-V only.
     pub engine: Option<Engine>,
     /// What a reboot of the guest does.
     pub on_reset: OnExit,
-    /// What a kernel panic, or a shutdown with a failure status, does.
-    pub on_panic: OnExit,
+    /// What a kernel panic, or a shutdown with a failure status, does. The default is `stop`. RISC-V only.
+    pub on_panic: Option<OnExit>,
     /// Disks, in slot order.
     #[serde(rename = "disk")]
     pub disks: Vec<Disk>,
 }
 
-impl Default for Riscv {
+impl Default for VmSpec {
     fn default() -> Self {
         Self {
             kernel: None,
@@ -263,7 +284,7 @@ impl Default for Riscv {
             orbit: false,
             engine: None,
             on_reset: OnExit::Restart,
-            on_panic: OnExit::Stop,
+            on_panic: None,
             disks: Vec::new(),
         }
     }

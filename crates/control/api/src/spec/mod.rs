@@ -1,4 +1,4 @@
-//! The specification of a workload, which is either a RISC-V VM or a native workload (a sandboxed Linux process).
+//! The specification of a workload, which is either a VM or a native workload (a sandboxed Linux process).
 //!
 //! The TOML file, the flags of `pollux run`, the record in the cluster's store and the handshake between primary and
 //! backup all use this one type. The doc comments of the fields are the source of docs/reference/specification.md.
@@ -16,7 +16,7 @@ mod validate;
 pub use devices::{Console, Disk, DiskMode, InterfaceAddress, Mac, Net, Port, Protocol, Volume};
 pub use file::SpecFile;
 pub use lifecycle::{HealthCheck, HttpTarget, Restart, Signal};
-pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Riscv, Secret};
+pub use machine::{CpuModel, Engine, Machine, MachineKind, Native, OnExit, Secret, VmSpec};
 pub use protection::{OnNetLoss, OnTerm, Protection, Strategy, StrategyKind};
 pub use validate::{SpecError, check_env};
 
@@ -69,7 +69,7 @@ pub struct Spec {
     /// for the cluster network.
     #[serde(rename = "net")]
     pub nets: Vec<Net>,
-    /// Either `[machine.native]` or `[machine.riscv]`.
+    /// One of `[machine.native]`, `[machine.riscv]` and `[machine.kvm]`.
     pub machine: Machine,
     /// Replication settings.
     pub protection: Protection,
@@ -113,7 +113,7 @@ impl Spec {
     pub fn memory_bytes(&self) -> u64 {
         let default = match self.machine {
             Machine::Native(_) => 2 << 30,
-            Machine::Riscv(_) => 512 << 20,
+            Machine::Riscv(_) | Machine::Kvm(_) => 512 << 20,
         };
         self.memory.map_or(default, |size| size.0)
     }

@@ -3,7 +3,7 @@
 
 use super::network::is_dns_name;
 use super::{
-    Clock, Console, Machine, Native, Protection, Restart, Riscv, Secret, Spec, Strategy, StrategyKind, VERSION, Volume,
+    Clock, Console, Machine, Native, Protection, Restart, Secret, Spec, Strategy, StrategyKind, VERSION, VmSpec, Volume,
 };
 use crate::error::{Error, ErrorCode};
 use crate::units::Interval;
@@ -11,8 +11,10 @@ use pollux_trust::Token;
 use std::path::Path;
 use std::time::Duration;
 
-/// Number of virtio slots on the RISC-V board.
-const RISCV_SLOTS: usize = 8;
+/// Number of virtio slots of a VM.
+const VM_SLOTS: usize = 8;
+const MAX_RISCV_CPUS: u32 = 8;
+const MAX_KVM_CPUS: u32 = 32;
 /// `HOST_NAME_MAX` of Linux.
 const MAX_HOST_NAME_BYTES: usize = 64;
 
@@ -70,7 +72,6 @@ impl Spec {
         self.validate_network()?;
         self.validate_lifecycle()?;
         self.protection.validate()?;
-        self.validate_strategy(self.protection.strategy)?;
         if let Some(history) = &self.history {
             ensure(history.interval.0.as_secs() > 0, "history.interval", "less than 1s", "write 1s or more")?;
             let (interval, kept, key) =
@@ -100,8 +101,10 @@ impl Spec {
         }
         match &self.machine {
             Machine::Native(native) => self.validate_native(native),
-            Machine::Riscv(riscv) => self.validate_riscv(riscv),
-        }
+            Machine::Riscv(vm) => self.validate_vm(vm, MAX_RISCV_CPUS),
+            Machine::Kvm(vm) => self.validate_kvm(vm),
+        }?;
+        self.validate_strategy(self.protection.strategy)
     }
 
     /// Checks that the workload can use a strategy.
@@ -109,6 +112,13 @@ impl Spec {
         let (key, is_remus) = ("protection.strategy", kind == StrategyKind::Remus);
         let (is_native, hint) = (matches!(self.machine, Machine::Native(_)), "use checkpoint, whose outputs wait less");
         ensure(!is_remus || !is_native, key, "remus is only for VMs", hint)?;
+        let cause = "this strategy replays a log, and a VM on KVM cannot be replayed";
+        ensure(
+            is_remus || self.machine.kind().can_replay(),
+            key,
+            cause,
+            "use remus, or a native workload or a RISC-V VM",
+        )?;
         let cause = "remus keeps no log, from which a history is made";
         ensure(!is_remus || self.history.is_none(), key, cause, "remove the history, or use another strategy")
     }
@@ -217,21 +227,44 @@ impl Spec {
         Ok(())
     }
 
-    fn validate_riscv(&self, riscv: &Riscv) -> ValidationResult {
+    fn validate_vm(&self, vm: &VmSpec, max_cpus: u32) -> ValidationResult {
+        let key = |name| format!("machine.{}.{name}", self.machine.kind());
         ensure(
-            riscv.kernel.is_some() || riscv.bios.is_some() || riscv.snapshot.is_some(),
-            "machine.riscv.kernel",
+            vm.kernel.is_some() || vm.bios.is_some() || vm.snapshot.is_some(),
+            &key("kernel"),
             "there is nothing to boot",
-            "name a kernel or firmware; `pollux image build` makes a Debian guest",
+            "name a kernel; `pollux image build` makes a Debian guest",
         )?;
-        ensure((1..=8).contains(&riscv.cpus), "machine.riscv.cpus", "not from 1 to 8", "use 1 to 8 CPUs")?;
-        for serial in riscv.disks.iter().filter_map(|disk| disk.serial.as_ref()) {
+        let (cause, hint) = (format!("not from 1 to {max_cpus}"), format!("use 1 to {max_cpus} CPUs"));
+        ensure((1..=max_cpus).contains(&vm.cpus), &key("cpus"), cause, hint)?;
+        for serial in vm.disks.iter().filter_map(|disk| disk.serial.as_ref()) {
             let cause = format!("{serial:?} is not at most 20 ASCII characters");
-            ensure(serial.is_ascii() && serial.len() <= 20, "machine.riscv.disk.serial", cause, "shorten it")?;
+            ensure(serial.is_ascii() && serial.len() <= 20, &key("disk.serial"), cause, "shorten it")?;
         }
-        let devices = riscv.disks.len() + self.interface_count() + usize::from(riscv.rng) + usize::from(riscv.orbit);
-        let cause = format!("{devices} devices do not fit the board's {RISCV_SLOTS} slots");
-        ensure(devices <= RISCV_SLOTS, "machine.riscv.disk", cause, "use fewer disks or interfaces")
+        let devices = vm.disks.len() + self.interface_count() + usize::from(vm.rng) + usize::from(vm.orbit);
+        let cause = format!("{devices} devices do not fit the board's {VM_SLOTS} slots");
+        ensure(devices <= VM_SLOTS, &key("disk"), cause, "use fewer disks or interfaces")
+    }
+
+    fn validate_kvm(&self, vm: &VmSpec) -> ValidationResult {
+        let other_kinds = "remove it, or use a native workload or a RISC-V VM";
+        for (is_set, key, cause, hint) in [
+            (self.history.is_some(), "history", "cannot be replayed", other_kinds),
+            (self.clock != Clock::Real, "clock", "runs in real time", other_kinds),
+            (self.rng_seed.is_some(), "rng-seed", "is not deterministic", other_kinds),
+            (vm.orbit, "machine.kvm.orbit", "cannot run Orbit tasks", other_kinds),
+            (vm.engine.is_some(), "machine.kvm.engine", "runs on the host's CPU", "remove it"),
+            (vm.bios.is_some(), "machine.kvm.bios", "has no firmware", "`pollux image import` finds a disk's kernel"),
+            (
+                vm.on_panic.is_some(),
+                "machine.kvm.on-panic",
+                "does not report panics",
+                "append panic=-1, and set on-reset",
+            ),
+        ] {
+            ensure(!is_set, key, format!("a VM on KVM {cause}"), hint)?;
+        }
+        self.validate_vm(vm, MAX_KVM_CPUS)
     }
 }
 

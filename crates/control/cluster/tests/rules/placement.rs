@@ -32,6 +32,12 @@ fn every_rejected_host_has_a_reason() {
         assert!(reason.contains(text), "{name}: {reason}");
     }
     assert_eq!(choose_host(&view, workload, (&host("a"), None)), Ok(host("h")));
+    let mut workload = workload.clone();
+    workload.requirements.needs_kvm = true;
+    for has_kvm in [false, true] {
+        view.reports.get_mut(&host("h")).expect("find the report").has_kvm = has_kvm;
+        assert_eq!(choose_host(&view, &workload, (&host("a"), None)).is_ok(), has_kvm);
+    }
 }
 
 #[test]

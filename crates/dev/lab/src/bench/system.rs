@@ -6,7 +6,7 @@ use super::{Plan, log, native};
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use pollux_api::spec::{Console, Machine, Riscv};
+use pollux_api::spec::{Console, Machine, VmSpec};
 use pollux_api::{ByteSize, Role, Spec};
 use pollux_demo::processes::{binary, command, exit_with_parent, status_of};
 use rustix::process::Pid;
@@ -235,7 +235,7 @@ fn start_pair(guest: &Guest, directory: &Path, processes: &mut Processes) -> Res
     let launcher = Launcher::with_own_store(directory)?;
     for (instance, role) in [("backup", StartAs::Backup(LOOPBACK)), ("system", StartAs::Primary)] {
         let disks = guest.copy_disk(directory, instance)?.into_iter().collect();
-        let machine = Riscv { disks, ..pair::linux_config(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
+        let machine = VmSpec { disks, ..pair::linux_config(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
         let (memory, machine, console) = (Some(MEMORY), Machine::Riscv(machine), Some(Console::Stdio));
         let spec = Spec { name: "bench".into(), memory, machine, console, ..Spec::default() };
         let mut command = command(directory, instance, &[])?;

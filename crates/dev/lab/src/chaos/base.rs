@@ -5,7 +5,7 @@ use super::hosts::{Setup, SwitchThread, VM_NAME};
 use crate::bench::system::Processes;
 use crate::pair::{Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
-use pollux_api::spec::{Machine, Riscv, SpecFile};
+use pollux_api::spec::{Machine, SpecFile, VmSpec};
 use pollux_demo::processes::{command, spawn};
 use pollux_switch::SwitchAddr;
 use pollux_trust::Policy;
@@ -19,7 +19,7 @@ const IDLE_TIME: Duration = Duration::from_millis(500);
 pub struct BaseSnapshot {
     _directory: tempfile::TempDir,
     /// Machine config that refers to the snapshot and its disk.
-    pub machine: Riscv,
+    pub machine: VmSpec,
 }
 
 impl BaseSnapshot {
@@ -37,7 +37,7 @@ impl BaseSnapshot {
         ensure!(status.success(), "{}", std::fs::read_to_string(path.join("snapshot.log"))?);
         match SpecFile::read(&snapshot.join("spec.toml"))?.parse()?.machine {
             Machine::Riscv(machine) => Ok(Self { _directory: directory, machine }),
-            Machine::Native(_) => None.context("the snapshot is not of a VM"),
+            _ => None.context("the snapshot is not of a RISC-V VM"),
         }
     }
 }

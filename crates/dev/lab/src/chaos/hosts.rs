@@ -14,7 +14,7 @@ use super::store::{OutageKind, Store, StoreKind};
 use super::strategy::Strategy;
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, bail};
-use pollux_api::spec::{Machine, Native, Riscv, Volume};
+use pollux_api::spec::{Machine, Native, VmSpec, Volume};
 use pollux_api::{ByteSize, Interval, ReplicaRequest, ReplicaStatus, Role, Spec};
 use pollux_demo::guest_files::{GuestFiles, VOLUME_BYTES, VOLUME_MOUNT_POINT};
 use pollux_demo::processes::command;
@@ -116,7 +116,7 @@ impl Setup<'_> {
             let machine = self.base.map_or(boot_config, |base| base.machine.clone());
             let source = machine.disks.first().map(|disk| &disk.path).or(guest.disk.as_ref());
             let disk = pair::copy_disk(source.context("the guest has no disk")?, path("img"))?;
-            Machine::Riscv(Riscv { cpus: self.harts, disks: vec![disk], ..machine })
+            Machine::Riscv(VmSpec { cpus: self.harts, disks: vec![disk], ..machine })
         };
         let mut spec = pair::spec(VM_NAME, self.memory, machine, &switch_thread.address.to_string(), path("console"));
         spec.protection.digest_interval = Interval::millis(self.digest_interval_ms);

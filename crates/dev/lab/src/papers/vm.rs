@@ -7,7 +7,7 @@ use super::load::{Load, Sample};
 use crate::bench::system::Processes;
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
-use pollux_api::spec::{Machine, Native, Riscv, Strategy, StrategyKind};
+use pollux_api::spec::{Machine, Native, Strategy, StrategyKind, VmSpec};
 use pollux_api::{ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths};
 use pollux_demo::processes::{command, spawn, status_of, wait_until, wait_until_ready};
 use pollux_image::Image;
@@ -106,7 +106,7 @@ impl Vm {
         let machine = match guest {
             Guest::Debian(image) => {
                 let disks = vec![pair::copy_disk(&image.disk, path(&format!("{instance}.img")))?];
-                Machine::Riscv(Riscv {
+                Machine::Riscv(VmSpec {
                     disks,
                     ..pair::linux_config(&image.kernel, Some(&image.initrd), &image.command_line)?
                 })

@@ -1,5 +1,6 @@
 //! The traits that each type of machine implements, and helpers for their implementations.
 
+use crate::context::HostSettings;
 use crate::host_io::SystemIo;
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
@@ -33,6 +34,11 @@ pub trait HostedMachine: CowSnapshot + Any {
     /// Returns the orbit port, through which the guest calls functions that run in a forked VM, and the closure that
     /// runs such a call. `None` if the machine has no such port.
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)>;
+    /// Connects the machine to the replication loop. Fails if this host could not run it.
+    fn attach(&mut self, _io: &SystemIo) -> Result<()> {
+        Ok(())
+    }
+
     /// Tells the machine that the receiver of its next snapshot has its boot files, which the snapshot may then omit.
     fn omit_boot_files_from_next_snapshot(&mut self) {}
     /// Exchanges what the machine needs beyond the log with the host and the other replicas, between two iterations of
@@ -64,15 +70,20 @@ pub trait HostedMachine: CowSnapshot + Any {
 
 /// Creates machines; implemented by each machine type's config.
 pub trait MachineFactory {
+    /// Checks that this host supports the type of machine, and confines the replica's process if the type needs that.
+    fn prepare_process(&self, _spec: &Spec, _host: &HostSettings) -> Result<()> {
+        Ok(())
+    }
+
     /// Creates the missing disk images of the specification, where the type of machine allows that.
     fn create_disks(&self) -> Result<()>;
     /// Builds the machine in its initial state. `disk_bytes` has the size of each disk, by slot.
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
-    fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder;
+    fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder>;
     /// Adds the boot files and replicated disks to `directory`, or links to them, and returns a config that names them
     /// there. A relative path names a file that the cluster already has, and is kept.
-    fn export_files(&self, directory: &Path) -> Result<MachineSpec>;
+    fn export_files(&self, spec: &Spec, directory: &Path) -> Result<MachineSpec>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;
 }

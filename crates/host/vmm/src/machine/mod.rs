@@ -1,19 +1,23 @@
-//! The interface between a replica's life cycle and each type of machine (RISC-V VM, native workload).
+//! The interface between a replica's life cycle and each type of machine (VM, native workload).
 //!
 //! A new type adds a variant to `pollux_api::spec::Machine`, implements [`MachineFactory`] for its config and
 //! [`HostedMachine`] for its machine, and gets an arm in [`factory`].
 
 pub mod check;
 mod interface;
+#[cfg_attr(not(target_arch = "x86_64"), path = "kvm_unsupported.rs")]
+pub(crate) mod kvm;
 mod native;
 mod orbit;
 mod riscv;
+mod vm;
 
 pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
+pub use kvm::check_kvm;
 
 use anyhow::{Context, Result};
-use pollux_api::Spec;
-use pollux_api::spec::{Disk, DiskMode, Machine};
+use pollux_api::spec::{Disk, DiskMode, Machine, MachineKind};
+use pollux_api::{Error, ErrorCode, Spec};
 use pollux_storage::image::DiskImage;
 use std::os::unix::fs::PermissionsExt;
 use tempfile::TempDir;
@@ -23,8 +27,18 @@ use tempfile::TempDir;
 pub fn factory(spec: &Spec) -> &dyn MachineFactory {
     match &spec.machine {
         Machine::Native(native) => native,
-        Machine::Riscv(riscv) => riscv,
+        Machine::Riscv(vm) | Machine::Kvm(vm) => vm,
     }
+}
+
+/// Fails unless machines of this kind are deterministic. `action` is the `VERB OBJECT` of the error.
+pub fn require_replay(kind: MachineKind, action: &str) -> Result<(), Error> {
+    if kind.can_replay() {
+        return Ok(());
+    }
+    let error =
+        Error::new(ErrorCode::Unsupported, format!("cannot {action}: a VM on KVM cannot be replayed or emulated"));
+    Err(error.hint("use `pollux observe`, run a snapshot by its spec.toml, or use a native workload or a RISC-V VM"))
 }
 
 /// The files of a workload, ready to be sent to a daemon.
@@ -44,7 +58,7 @@ pub fn export_files(spec: &Spec) -> Result<Export> {
     let is_copied = |disk: &Disk| disk.mode == DiskMode::Replicated && disk.path.is_absolute() && disk.path.exists();
     let disks = spec.machine.disks().into_iter().filter(is_copied).map(|disk| DiskImage::open(&disk.path, true, true));
     let (_disks, directory) = (disks.collect::<Result<_, _>>()?, private_directory()?);
-    let spec = Spec { machine: factory(spec).export_files(directory.path())?, ..spec.clone() };
+    let spec = Spec { machine: factory(spec).export_files(spec, directory.path())?, ..spec.clone() };
     Ok(Export { spec, directory, _disks })
 }
 

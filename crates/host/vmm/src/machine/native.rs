@@ -65,21 +65,21 @@ impl MachineFactory for Native {
         Ok(Box::new(machine))
     }
 
-    fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
+    fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
         let (trace, mut native) = (self.trace, self.clone());
         let load_root = move || {
             tracing::info!("using this host's copy of the root file system");
             root_image(&mut native).map_err(|error| pollux_api::describe(&error))
         };
-        AnyBuilder::new(NativeMachine::builder(memory).with_local_root(Box::new(load_root)), move |mut machine| {
+        Ok(AnyBuilder::new(NativeMachine::builder(memory).with_local_root(Box::new(load_root)), move |mut machine| {
             if trace {
                 machine.trace(true);
             }
             Ok(Box::new(machine))
-        })
+        }))
     }
 
-    fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
+    fn export_files(&self, _: &Spec, directory: &Path) -> Result<MachineSpec> {
         let mut copy = self.clone();
         copy.snapshot = self.snapshot.as_deref().map(|from| link_file(from, directory, "snapshot")).transpose()?;
         copy.rootfs = match &self.rootfs {

@@ -8,7 +8,7 @@ use crate::orbit::{Job, Runner, Turn};
 use crate::readonly_disks::ReadOnlyDisks;
 use crate::sandbox::{self, SandboxScope};
 use anyhow::{Context, Result, anyhow};
-use pollux_api::spec::{Disk, Riscv};
+use pollux_api::spec::{Disk, VmSpec};
 use pollux_libos::ORBIT_CONSOLE;
 use pollux_machine::{CowSnapshot, TrackChanges};
 use pollux_replay::isolated::IsolatedVm;
@@ -18,7 +18,7 @@ use pollux_types::{ConsoleId, SlotId};
 use std::any::Any;
 use std::mem::ManuallyDrop;
 
-pub(super) fn riscv_runner(port: ConsoleId, riscv: Riscv) -> Runner<AnyMachine> {
+pub(super) fn riscv_runner(port: ConsoleId, riscv: VmSpec) -> Runner<AnyMachine> {
     Box::new(move |machine| {
         let riscv = riscv.clone();
         let run = move |turn: Turn<'_>| {
@@ -55,7 +55,7 @@ fn open_disks(disks: &[Disk]) -> Result<ReadOnlyDisks> {
 }
 
 /// Takes the machine out of the forked replica, and enters the sandbox.
-fn isolate(machine: &mut AnyMachine, riscv: &Riscv) -> Result<IsolatedVm<ReadOnlyDisks>> {
+fn isolate(machine: &mut AnyMachine, riscv: &VmSpec) -> Result<IsolatedVm<ReadOnlyDisks>> {
     let riscv_machine: &mut RiscvMachine =
         (&mut **machine as &mut dyn Any).downcast_mut().context("not a RISC-V machine")?;
     let dummy_boot = Boot::Firmware { image: &[0; 4], kernel: None, initrd: None, command_line: "" };

@@ -1,90 +1,56 @@
-//! [`MachineFactory`] and [`HostedMachine`] for the RISC-V virtual machine.
+//! Creates and hosts the RISC-V virtual machine.
 
-use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, read_boot_file, rng_seed,
-    snapshot_mismatch,
-};
+use super::interface::{AnyBuilder, AnyMachine, HostedMachine, boot_time_ns, read_boot_file, rng_seed};
+use super::vm::{self, Hardware};
 use crate::engine;
 use crate::orbit::Runner;
 use crate::recording;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use pollux_api::Spec;
-use pollux_api::spec::{DiskMode, Machine as MachineSpec, OnExit, Riscv};
+use pollux_api::spec::{Engine, Machine as MachineSpec, OnExit, VmSpec};
+use pollux_image::Architecture;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, Restore};
 use pollux_observer::{Kernel, SnapshotView};
 use pollux_riscv::{Boot, Config, DeviceConfig, OnPanic, OnReset, RiscvMachine};
 use pollux_types::{ConsoleId, GuestAddr, SlotId};
 use std::path::{Path, PathBuf};
 
-impl MachineFactory for Riscv {
-    fn create_disks(&self) -> Result<()> {
-        // A VM's images must exist, because creating an empty one would hide a wrong path.
-        self.disks.iter().try_for_each(|disk| {
-            disk.path.metadata().map(drop).with_context(|| format!("cannot open disk image {}", disk.path.display()))
-        })
-    }
-
-    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
-        let config = config(self, spec, disk_bytes)?;
-        let mut riscv_machine = match &self.snapshot {
-            Some(path) => restore(path, spec, &config)?,
-            None => cold_boot(self, &config)?,
-        };
-        riscv_machine.set_engine(engine::create(self.engine)?);
-        Ok(Box::new(riscv_machine))
-    }
-
-    fn builder(&self, _: &Spec, memory: Box<dyn MemorySource>) -> AnyBuilder {
-        let engine_choice = self.engine;
-        AnyBuilder::new(RiscvMachine::builder(memory), move |mut riscv_machine| {
-            riscv_machine.set_engine(engine::create(engine_choice)?);
-            Ok(Box::new(riscv_machine))
-        })
-    }
-
-    fn export_files(&self, directory: &Path) -> Result<MachineSpec> {
-        let mut copy = self.clone();
-        let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
-        for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
-            *path = path.as_deref().map(|from| link_file(from, directory, name)).transpose()?;
-        }
-        for (slot, disk) in disks.iter_mut().enumerate() {
-            let path = &disk.path;
-            disk.path = match disk.mode {
-                DiskMode::Replicated => link_file(path, directory, &format!("disk{slot}.img"))?,
-                DiskMode::Shared => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
-            };
-        }
-        Ok(MachineSpec::Riscv(copy))
-    }
-
-    fn has_exec_agent(&self) -> bool {
-        false
-    }
+pub(super) fn boot(vm: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<AnyMachine> {
+    let mut riscv_machine = match &vm.snapshot {
+        Some(path) => restore(path, spec, &hardware)?,
+        None => cold_boot(vm, &config(vm, spec, hardware)?)?,
+    };
+    riscv_machine.set_engine(engine::create(vm.engine)?);
+    Ok(Box::new(riscv_machine))
 }
 
-fn config(riscv: &Riscv, spec: &Spec, disk_bytes: &[u64]) -> Result<Config> {
-    let disks = riscv.disks.iter().zip(disk_bytes).enumerate().map(|(slot, (disk, bytes))| {
-        let serial = disk.serial.clone().unwrap_or_else(|| format!("pollux{slot}"));
-        DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
-    });
-    let nets = spec.nets.iter().enumerate().map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
-    let other_devices = [riscv.rng.then_some(DeviceConfig::Rng), riscv.orbit.then_some(DeviceConfig::OrbitPort)];
-    Ok(Config {
-        ram_bytes: spec.memory_bytes(),
-        harts: riscv.cpus,
-        devices: disks.chain(nets).chain(other_devices.into_iter().flatten()).collect(),
-        rtc_base_ns: boot_time_ns(spec),
-        rng_seed: rng_seed(spec)?,
-        on_reset: if riscv.on_reset == OnExit::Restart { OnReset::Restart } else { OnReset::Stop },
-        on_panic: if riscv.on_panic == OnExit::Restart { OnPanic::Restart } else { OnPanic::Stop },
+pub(super) fn builder(engine_choice: Option<Engine>, memory: Box<dyn MemorySource>) -> AnyBuilder {
+    AnyBuilder::new(RiscvMachine::builder(memory), move |mut riscv_machine| {
+        riscv_machine.set_engine(engine::create(engine_choice)?);
+        Ok(Box::new(riscv_machine))
     })
 }
 
-fn cold_boot(riscv: &Riscv, config: &Config) -> Result<RiscvMachine> {
+fn config(riscv: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<Config> {
+    Ok(Config {
+        ram_bytes: hardware.ram_bytes,
+        harts: hardware.cpus,
+        devices: hardware.devices,
+        rtc_base_ns: boot_time_ns(spec),
+        rng_seed: rng_seed(spec)?,
+        on_reset: if riscv.on_reset == OnExit::Restart { OnReset::Restart } else { OnReset::Stop },
+        on_panic: if riscv.on_panic == Some(OnExit::Restart) { OnPanic::Restart } else { OnPanic::Stop },
+    })
+}
+
+fn cold_boot(riscv: &VmSpec, config: &Config) -> Result<RiscvMachine> {
     let read =
         |path: &Option<PathBuf>, description| path.as_deref().map(|path| read_boot_file(path, description)).transpose();
     let (kernel, bios) = (read(&riscv.kernel, "kernel")?, read(&riscv.bios, "firmware")?);
+    ensure!(
+        kernel.as_deref().and_then(Architecture::of_kernel) != Some(Architecture::Amd64),
+        "cannot start a RISC-V machine: the kernel is for x86-64\nhint: add --kvm, or write [machine.kvm]"
+    );
     let initrd = read(&riscv.initrd, "initial RAM disk")?;
     let (initrd, command_line) = (initrd.as_deref(), riscv.append.as_deref().unwrap_or(""));
     let boot = match (&bios, &kernel) {
@@ -96,27 +62,15 @@ fn cold_boot(riscv: &Riscv, config: &Config) -> Result<RiscvMachine> {
 }
 
 /// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.
-fn restore(path: &Path, spec: &Spec, expected: &Config) -> Result<RiscvMachine> {
+fn restore(path: &Path, spec: &Spec, expected: &Hardware) -> Result<RiscvMachine> {
     let mut riscv_machine = recording::load_snapshot(path)?;
     let found = riscv_machine.config();
-    let devices = |config: &Config| {
-        let describe = |device: &DeviceConfig| match device {
-            DeviceConfig::Block { bytes, read_only, .. } => {
-                format!("disk of {bytes} bytes, readonly = {read_only}")
-            }
-            DeviceConfig::Net { .. } => "net".into(),
-            other => format!("{other:?}").to_lowercase(),
-        };
-        config.devices.iter().map(describe).collect::<Vec<_>>()
-    };
-    let mismatch = |description, found: &dyn std::fmt::Debug| snapshot_mismatch(path, description, found);
-    ensure!(
-        spec.memory.is_none() || found.ram_bytes == expected.ram_bytes,
-        mismatch("memory in bytes is", &found.ram_bytes)
-    );
-    ensure!(found.harts == expected.harts, mismatch("number of CPUs is", &found.harts));
-    ensure!(devices(found) == devices(expected), mismatch("devices are", &devices(found)));
-    riscv_machine.reseed(expected.rng_seed);
+    expected.check_snapshot(
+        &Hardware { ram_bytes: found.ram_bytes, cpus: found.harts, devices: found.devices.clone() },
+        path,
+        spec,
+    )?;
+    riscv_machine.reseed(rng_seed(spec)?);
     clear_boot_id(&mut riscv_machine);
     Ok(riscv_machine)
 }
@@ -141,11 +95,7 @@ impl HostedMachine for RiscvMachine {
     }
 
     fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
-        let nic = |(slot, device): (SlotId, &DeviceConfig)| match device {
-            DeviceConfig::Net { mac } => Some((slot, *mac)),
-            _ => None,
-        };
-        (0..=SlotId::MAX).zip(&self.config().devices).filter_map(nic).collect()
+        vm::nics(&self.config().devices)
     }
 
     fn orbit_runner(&self, spec: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {

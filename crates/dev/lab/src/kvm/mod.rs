@@ -1,0 +1,77 @@
+//! `pollux-lab kvm-check`: tests x86-64 VMs from outside, with Debian and redis on two vCPUs.
+//!
+//! CI, the soak tier and users with real hardware run the same code. On a host without KVM, the command builds the
+//! guest and then runs itself in an emulated host, where times say nothing about real speed.
+
+mod client;
+mod cluster;
+mod pair;
+
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
+use pollux_demo::guest_files::{DebianSource, REDIS_SERVICE};
+use pollux_image::Architecture;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const DISK_BYTES: u64 = 256 << 20;
+/// How long a boot, a shutdown or a reply may take. It allows for an emulated host on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Args, Debug)]
+pub struct KvmCheckArgs {
+    /// How often the primary is killed
+    #[arg(long, default_value_t = 30)]
+    failovers: u32,
+    /// Leave these parts out
+    #[arg(long, value_delimiter = ',')]
+    skip: Vec<Part>,
+    /// Keep the snapshot of the booted guest in this new directory
+    #[arg(long, value_name = "DIR")]
+    snapshot: Option<PathBuf>,
+    #[command(flatten)]
+    debian: DebianSource,
+}
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum Part {
+    /// Compare the protected VM's speed with the unprotected one's
+    Benchmark,
+    /// Reboot the protected guest, and fail over afterwards
+    Reboot,
+    /// Resume the snapshot in a cluster of three hosts, and run the commands on it
+    Cluster,
+}
+
+pub fn run(args: &KvmCheckArgs) -> Result<bool> {
+    let debian = DebianSource { architecture: Architecture::Amd64, ..args.debian.clone() };
+    let image = debian.build(&["redis-server"], DISK_BYTES, &[REDIS_SERVICE])?;
+    let kept_snapshot = args.snapshot.as_deref().map(std::path::absolute).transpose()?;
+    if let Some(mut command) = pollux_testing::rerun_with_kvm() {
+        println!("KVM is not usable here, so the check runs in an EMULATED host: its times are not those of hardware");
+        command.envs(kept_snapshot.as_deref().and_then(Path::parent).map(|parent| ("POLLUX_NESTED_SHARE", parent)));
+        return Ok(command.args(std::env::args_os().skip(1)).status().context("cannot run .ci/with-kvm")?.success());
+    }
+    let directory = tempfile::Builder::new().prefix("pollux-kvm").tempdir()?;
+    let snapshot = kept_snapshot.unwrap_or_else(|| directory.path().join("snapshot"));
+    pair::check(args, &image, directory.path(), &snapshot).inspect_err(|_| print_logs(directory.path()))?;
+    if !args.skip.contains(&Part::Cluster) {
+        cluster::check(&snapshot)?;
+    }
+    println!("all checks have passed");
+    Ok(true)
+}
+
+/// Runs one check, and prints its duration.
+fn step<T>(name: &str, check: impl FnOnce() -> Result<T>) -> Result<T> {
+    let start = Instant::now();
+    let value = check().with_context(|| format!("cannot pass the check `{name}`"))?;
+    println!("ok {:6.1} s  {name}", start.elapsed().as_secs_f64());
+    Ok(value)
+}
+
+/// Prints the end of each log under `directory`, because an emulated host's files are lost when it exits.
+fn print_logs(directory: &Path) {
+    let tail = ["-type", "f", "-name", "*log", "-exec", "tail", "-v", "-n", "30", "{}", "+"];
+    let _ = std::process::Command::new("find").arg(directory).args(tail).status();
+}

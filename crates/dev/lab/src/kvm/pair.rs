@@ -1,0 +1,200 @@
+//! The checks on two replicas without a daemon: boot, snapshot, speed, failovers, console, reboot and shutdown.
+
+use super::client::Client;
+use super::{KvmCheckArgs, Part, TIMEOUT, step};
+use crate::pair::{self, LOOPBACK, Launcher, StartAs};
+use crate::papers::{clients, load::run_clients};
+use anyhow::{Context, Result, ensure};
+use pollux_api::spec::{Console, Machine, StrategyKind, VmSpec};
+use pollux_api::{ByteSize, Endpoint, Interval, ReplicaRequest, ReplicaStatus, Role, paths};
+use pollux_demo::processes::{self, wait_until};
+use pollux_demo::redis::Connection;
+use pollux_image::Image;
+use std::hash::{BuildHasher, RandomState};
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const INSTANCES: [&str; 2] = ["a", "b"];
+const BENCHMARK_DURATION: Duration = Duration::from_secs(5);
+
+/// A child process that is killed with SIGKILL when it is dropped.
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+struct Pair<'a> {
+    image: &'a Image,
+    launcher: Launcher,
+    replicas: [Option<Process>; 2],
+    /// An index into `replicas` and [`INSTANCES`].
+    primary: usize,
+}
+
+pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Path) -> Result<()> {
+    let _switch = Process(processes::spawn(directory, "switch", |command| {
+        command.current_dir(directory).args([
+            "serve",
+            "switch",
+            "--listen",
+            "unix:net",
+            "--publish",
+            "127.0.0.1:0:6379",
+        ]);
+    })?);
+    let switch = Endpoint::new(&paths::socket(directory, "net", paths::SWITCH_EXTENSION));
+    let address = wait_until(TIMEOUT, || Ok(switch.switch_status().ok()))?.published[0];
+    let mut pair = Pair { image, launcher: Launcher::with_own_store(directory)?, replicas: [None, None], primary: 0 };
+    let mut client = step("boot", || {
+        pair::copy_disk(&image.disk, pair.disk(0))?;
+        pair.start(0, StartAs::Unprotected)?;
+        Client::new(address, || pair.status().map(drop))
+    })?;
+    step("snapshot", || pair.run(&["snapshot", "create", INSTANCES[0], &snapshot.to_string_lossy()]))?;
+    let measure = || (!args.skip.contains(&Part::Benchmark)).then(|| benchmark(address)).transpose();
+    let unprotected = measure()?;
+    step("protect", || client.write_during(|| pair.protect()))?;
+    if let Some((unprotected, protected)) = unprotected.zip(measure()?) {
+        println!("{:40}{:>12}{:>12}", "", "unprotected", "protected");
+        for ((name, unprotected), (_, protected)) in unprotected.into_iter().zip(protected) {
+            println!("{name:40}{unprotected:12.2}{protected:12.2}");
+        }
+    }
+    for round in 1..=args.failovers {
+        step(&format!("kill -9 and re-protection {round}"), || client.write_during(|| pair.fail_over()))?;
+    }
+    println!("{} writes on one connection, all consistent; longest wait {:.2?}", client.writes, client.longest_wait);
+    step("console", || pair.type_line("echo $(nproc) CPUs", "2 CPUs"))?;
+    if !args.skip.contains(&Part::Reboot) {
+        step("reboot", || {
+            pair.type_line("reboot", "Restarting system")?;
+            client.reconnect(address, || pair.status().map(drop))
+        })?;
+        step("kill -9 after the reboot", || client.write_during(|| pair.fail_over()))?;
+    }
+    step("power button", || pair.shut_down())?;
+    step("e2fsck on both disks", || (0..2).try_for_each(|index| check_disk(&pair.disk(index), client.writes)))
+}
+
+impl Pair<'_> {
+    fn disk(&self, index: usize) -> PathBuf {
+        self.launcher.directory.join(INSTANCES[index]).with_extension("img")
+    }
+
+    /// Returns a `pollux` command whose output goes to `NAME.log`.
+    fn command(&self, name: &str) -> Result<Command> {
+        processes::command(&self.launcher.directory, name, &[])
+    }
+
+    fn run(&self, args: &[&str]) -> Result<()> {
+        ensure!(self.command("commands")?.args(args).status()?.success(), "`pollux {}` has failed", args.join(" "));
+        Ok(())
+    }
+
+    fn status(&self) -> Result<ReplicaStatus> {
+        processes::status_of(&self.launcher.directory, INSTANCES[self.primary])
+    }
+
+    fn start(&mut self, index: usize, role: StartAs<'_>) -> Result<()> {
+        let linux = pair::linux_config(&self.image.kernel, Some(&self.image.initrd), &self.image.command_line)?;
+        let disks = vec![pollux_api::spec::Disk { path: self.disk(index), ..Default::default() }];
+        let machine = Machine::Kvm(VmSpec { cpus: 2, disks, ..linux });
+        let mut spec = pair::spec("vm", ByteSize(192 << 20), machine, "unix:net", PathBuf::new());
+        (spec.console, spec.stop_timeout) = (Some(Console::Attach), Interval(TIMEOUT));
+        // A busy host must not count as failed. A killed replica is still noticed at once, by its closed connection.
+        let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));
+        (protection.strategy, protection.failure_timeout, protection.disk_timeout) =
+            (StrategyKind::Remus, minute, minute);
+        if pollux_testing::is_emulated() {
+            // At the default rates, the emulated CPU would have little time left for the guest.
+            (protection.checkpoint_interval, protection.heartbeat_interval) =
+                (Some(Interval::millis(1000)), Interval::millis(500));
+        }
+        let instance = INSTANCES[index];
+        self.replicas[index] = Some(Process(self.launcher.start(self.command(instance)?, instance, &spec, role)?));
+        Ok(())
+    }
+
+    fn protect(&mut self) -> Result<()> {
+        self.start(1 - self.primary, StartAs::Backup(LOOPBACK))?;
+        let address = self.launcher.listen_address(INSTANCES[1 - self.primary])?;
+        self.launcher.add_backup(INSTANCES[self.primary], &address).map(drop)
+    }
+
+    /// Kills the primary at a random moment after its backup has confirmed a digest, and adds a new backup.
+    fn fail_over(&mut self) -> Result<()> {
+        let backup = self.launcher.replica(INSTANCES[1 - self.primary]);
+        wait_until(TIMEOUT, || {
+            Ok(Some(backup.status()?).filter(|own| own.role == Role::Backup && own.log.digests_agreed > 0))
+        })?;
+        std::thread::sleep(Duration::from_millis(RandomState::new().hash_one(()) % 1000));
+        self.replicas[self.primary] = None;
+        self.primary = 1 - self.primary;
+        wait_until(TIMEOUT, || Ok((self.status()?.role == Role::Unprotected).then_some(())))?;
+        self.protect()
+    }
+
+    /// Types `line` at the console's shell, and waits until the console shows `expected`.
+    fn type_line(&self, line: &str, expected: &str) -> Result<()> {
+        let mut command = self.command("console")?;
+        let mut console = Process(command.args(["console", INSTANCES[self.primary]]).stdin(Stdio::piped()).spawn()?);
+        writeln!(console.0.stdin.as_mut().context("the console has no input")?, "{line}")?;
+        wait_until(TIMEOUT, || {
+            ensure!(console.0.try_wait()?.is_none(), "the console has closed");
+            let text = std::fs::read(self.launcher.directory.join("console.log"))?;
+            Ok(String::from_utf8_lossy(&text).contains(expected).then_some(()))
+        })
+    }
+
+    fn shut_down(&mut self) -> Result<()> {
+        ensure!(self.status()?.role == Role::Primary, "the VM has lost its backup");
+        self.launcher.replica(INSTANCES[self.primary]).call(ReplicaRequest::Stop { timeout: Interval(2 * TIMEOUT) })?;
+        for Process(child) in self.replicas.iter_mut().flatten() {
+            let status = wait_until(TIMEOUT, || Ok(child.try_wait()?))?;
+            ensure!(status.success(), "a replica has ended with {status}");
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the file system is clean, and that redis's append-only file has exactly the acknowledged writes.
+fn check_disk(disk: &Path, writes: u64) -> Result<()> {
+    let run = |program: &str, args: &[&str]| {
+        let output = Command::new(Path::new("/sbin").join(program)).args(args).arg(disk).output();
+        let output = output.with_context(|| format!("cannot run {program}"))?;
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
+        ensure!(output.status.success(), "{program} has failed on {}: {text}", disk.display());
+        Ok(text)
+    };
+    ensure!(!run("e2fsck", &["-fn"])?.contains("journal recovery"), "{} was not unmounted", disk.display());
+    let log = run("debugfs", &["-R", "cat /var/lib/redis/appendonlydir/appendonly.aof.1.incr.aof"])?;
+    let found = log.matches("rpush").count() as u64;
+    ensure!(found == writes, "{} has {found} writes, but {writes} were acknowledged", disk.display());
+    Ok(())
+}
+
+fn benchmark(address: SocketAddr) -> Result<[(&'static str, f64); 4]> {
+    let mut connection = Connection::open(address, TIMEOUT)?;
+    // `check_disk` reads the first append-only file.
+    connection.call(&["CONFIG", "SET", "auto-aof-rewrite-percentage", "0"])?;
+    let (start, mut loops) = (Instant::now(), 0.0);
+    while start.elapsed() < BENCHMARK_DURATION {
+        connection.call(&["EVAL", "for i = 1, 5e7 do end", "0"])?;
+        loops += 50.0;
+    }
+    let computation = loops / start.elapsed().as_secs_f64();
+    let one = run_clients(clients::redis, address, 1, BENCHMARK_DURATION)?;
+    let many = run_clients(clients::redis, address, 16, BENCHMARK_DURATION)?;
+    Ok([
+        ("a Lua loop, million iterations/s", computation),
+        ("one client, median wait, ms", one.latency_ms(50.0)),
+        ("one client, 99th percentile, ms", one.latency_ms(99.0)),
+        ("16 clients, requests/s", many.rate()),
+    ])
+}

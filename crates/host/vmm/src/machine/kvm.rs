@@ -1,0 +1,85 @@
+//! Creates and hosts the x86-64 virtual machine on KVM.
+
+use super::interface::{AnyBuilder, AnyMachine, HostedMachine, boot_time_ns, read_boot_file};
+use super::vm::{self, Hardware};
+use crate::context::HostSettings;
+use crate::host_io::SystemIo;
+use crate::orbit::Runner;
+use crate::{recording, sandbox};
+use anyhow::{Context, Result};
+use pollux_api::spec::{OnExit, VmSpec};
+use pollux_api::{Error, ErrorCode, Spec};
+use pollux_kvm::{Boot, Config, KvmMachine};
+use pollux_machine::{HeapMemory, MachineLayout, MemorySource, Restore};
+use pollux_replica::Event;
+use pollux_types::{ConsoleId, SlotId};
+
+/// Checks that this process can run VMs on KVM.
+pub fn check_kvm() -> Result<(), Error> {
+    let hint = "enable virtualisation and join the group kvm; native workloads and RISC-V VMs need no KVM";
+    pollux_kvm::check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))
+}
+
+pub(super) fn prepare_process(host: &HostSettings) -> Result<()> {
+    check_kvm()?;
+    if host.floating.as_ref().is_some_and(|tap| tap.hook.is_some()) {
+        tracing::info!("only the vCPU threads get a seccomp filter, because the address hook would inherit it");
+        return Ok(());
+    }
+    sandbox::replica::enter(sandbox::SandboxScope::Process)
+}
+
+/// Returns whether a snapshot that starts with `prefix` holds a VM on KVM.
+pub(crate) fn is_snapshot(prefix: &[u8]) -> bool {
+    let section = prefix.get(pollux_codec::snapshot::HEADER_BYTES..);
+    section.is_some_and(|section| section.starts_with(&pollux_kvm::FIRST_SECTION.to_le_bytes()))
+}
+
+pub(super) fn boot(vm: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<AnyMachine> {
+    if let Some(path) = &vm.snapshot {
+        let machine: KvmMachine = recording::load_machine(path)?;
+        let Config { ram_bytes, vcpus: cpus, devices, .. } = machine.config().clone();
+        hardware.check_snapshot(&Hardware { ram_bytes, cpus, devices }, path, spec)?;
+        return Ok(Box::new(machine));
+    }
+    let kernel = read_boot_file(vm.kernel.as_deref().context("cannot start the machine: it has no kernel")?, "kernel")?;
+    let initrd = vm.initrd.as_deref().map(|path| read_boot_file(path, "initial RAM disk")).transpose()?;
+    let boot = Boot { kernel: &kernel, initrd: initrd.as_deref(), command_line: vm.append.as_deref().unwrap_or("") };
+    let Hardware { ram_bytes, cpus: vcpus, devices } = hardware;
+    let reboot_in_place = vm.on_reset == OnExit::Restart;
+    let config = Config { ram_bytes, vcpus, devices, rtc_base_ns: boot_time_ns(spec), reboot_in_place };
+    Ok(Box::new(KvmMachine::new(&config, boot, Box::new(HeapMemory)).context("cannot start the machine")?))
+}
+
+pub(crate) fn builder(memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
+    Ok(AnyBuilder::new(KvmMachine::builder(memory), |machine| Ok(Box::new(machine))))
+}
+
+impl HostedMachine for KvmMachine {
+    fn layout(&self) -> MachineLayout {
+        Restore::layout(self)
+    }
+
+    fn nics(&self) -> Vec<(SlotId, [u8; 6])> {
+        vm::nics(&self.config().devices)
+    }
+
+    fn orbit_runner(&self, _: &Spec) -> Option<(ConsoleId, Runner<AnyMachine>)> {
+        None
+    }
+
+    fn attach(&mut self, io: &SystemIo) -> Result<()> {
+        let events = io.sender();
+        self.set_waker(move || _ = events.send(Event::Wakeup));
+        let hint = "use a host with the same kind of CPU as the one on which the VM has booted";
+        Ok(self.check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))?)
+    }
+
+    fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {
+        None
+    }
+
+    fn log_exit(&mut self) -> Option<Vec<u8>> {
+        None
+    }
+}

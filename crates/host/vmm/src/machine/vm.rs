@@ -1,0 +1,111 @@
+//! [`MachineFactory`] for VMs: the files and devices that both architectures have.
+
+use super::interface::{AnyBuilder, AnyMachine, MachineFactory, link_file, snapshot_mismatch};
+use super::{kvm, riscv};
+use crate::context::HostSettings;
+use anyhow::{Context, Result, ensure};
+use pollux_api::Spec;
+use pollux_api::spec::{DiskMode, Machine as MachineSpec, MachineKind, VmSpec};
+use pollux_machine::MemorySource;
+use pollux_riscv::DeviceConfig;
+use pollux_types::SlotId;
+use std::path::Path;
+
+impl MachineFactory for VmSpec {
+    fn create_disks(&self) -> Result<()> {
+        // A VM's images must exist, because creating an empty one would hide a wrong path.
+        self.disks.iter().try_for_each(|disk| {
+            disk.path.metadata().map(drop).with_context(|| format!("cannot open disk image {}", disk.path.display()))
+        })
+    }
+
+    fn prepare_process(&self, spec: &Spec, host: &HostSettings) -> Result<()> {
+        if is_kvm(spec) { kvm::prepare_process(host) } else { Ok(()) }
+    }
+
+    fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine> {
+        let boot = if is_kvm(spec) { kvm::boot } else { riscv::boot };
+        boot(self, spec, Hardware::new(self, spec, disk_bytes))
+    }
+
+    fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
+        if is_kvm(spec) { kvm::builder(memory) } else { Ok(riscv::builder(self.engine, memory)) }
+    }
+
+    fn export_files(&self, spec: &Spec, directory: &Path) -> Result<MachineSpec> {
+        let mut copy = self.clone();
+        let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
+        for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
+            *path = path.as_deref().map(|from| link_file(from, directory, name)).transpose()?;
+        }
+        for (slot, disk) in disks.iter_mut().enumerate() {
+            let path = &disk.path;
+            disk.path = match disk.mode {
+                DiskMode::Replicated => link_file(path, directory, &format!("disk{slot}.img"))?,
+                DiskMode::Shared => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
+            };
+        }
+        Ok(if is_kvm(spec) { MachineSpec::Kvm(copy) } else { MachineSpec::Riscv(copy) })
+    }
+
+    fn has_exec_agent(&self) -> bool {
+        false
+    }
+}
+
+fn is_kvm(spec: &Spec) -> bool {
+    spec.machine.kind() == MachineKind::Kvm
+}
+
+/// What a snapshot and its specification must agree on.
+pub(super) struct Hardware {
+    pub(super) ram_bytes: u64,
+    pub(super) cpus: u32,
+    /// In slot order.
+    pub(super) devices: Vec<DeviceConfig>,
+}
+
+impl Hardware {
+    fn new(vm: &VmSpec, spec: &Spec, disk_bytes: &[u64]) -> Self {
+        let disks = vm.disks.iter().zip(disk_bytes).enumerate().map(|(slot, (disk, bytes))| {
+            let serial = disk.serial.clone().unwrap_or_else(|| format!("pollux{slot}"));
+            DeviceConfig::Block { bytes: *bytes, read_only: disk.readonly, serial }
+        });
+        let nets =
+            spec.nets.iter().enumerate().map(|(index, net)| DeviceConfig::Net { mac: net.mac(&spec.name, index) });
+        let other_devices = [vm.rng.then_some(DeviceConfig::Rng), vm.orbit.then_some(DeviceConfig::OrbitPort)];
+        let devices = disks.chain(nets).chain(other_devices.into_iter().flatten()).collect();
+        Self { ram_bytes: spec.memory_bytes(), cpus: vm.cpus, devices }
+    }
+
+    /// Fails if `found`, the hardware of the snapshot at `path`, is different.
+    pub(super) fn check_snapshot(&self, found: &Self, path: &Path, spec: &Spec) -> Result<()> {
+        let devices = |config: &Self| {
+            let describe = |device: &DeviceConfig| match device {
+                DeviceConfig::Block { bytes, read_only, .. } => {
+                    format!("disk of {bytes} bytes, readonly = {read_only}")
+                }
+                DeviceConfig::Net { .. } => "net".into(),
+                other => format!("{other:?}").to_lowercase(),
+            };
+            config.devices.iter().map(describe).collect::<Vec<_>>()
+        };
+        let mismatch = |description, found: &dyn std::fmt::Debug| snapshot_mismatch(path, description, found);
+        ensure!(
+            spec.memory.is_none() || found.ram_bytes == self.ram_bytes,
+            mismatch("memory in bytes is", &found.ram_bytes)
+        );
+        ensure!(found.cpus == self.cpus, mismatch("number of CPUs is", &found.cpus));
+        ensure!(devices(found) == devices(self), mismatch("devices are", &devices(found)));
+        Ok(())
+    }
+}
+
+/// Returns the slot and MAC address of each NIC.
+pub(super) fn nics(devices: &[DeviceConfig]) -> Vec<(SlotId, [u8; 6])> {
+    let nic = |(slot, device): (SlotId, &DeviceConfig)| match device {
+        DeviceConfig::Net { mac } => Some((slot, *mac)),
+        _ => None,
+    };
+    (0..=SlotId::MAX).zip(devices).filter_map(nic).collect()
+}
