@@ -100,8 +100,9 @@ pub fn observe(args: ObserveArgs, options: &Options) -> Result<u8> {
         (Command::View(view), None) => {
             let mut machine = recording::load_vm(path)?;
             machine.begin_snapshot();
+            let machine = machine.inspector().ok_or_else(|| unsupported_error("its memory cannot be read"))?;
             sandbox::enter(SandboxScope::Process, view.file())?;
-            show(&view, json, Observation::default(), &SnapshotView::new(&machine), &mut KernelInfoCache::default())
+            show(&view, json, Observation::default(), &SnapshotView::new(machine), &mut KernelInfoCache::default())
         }
     }
 }

@@ -62,9 +62,9 @@ pub trait MemoryView {
 
 /// A view of the copy-on-write snapshot of a machine in this process.
 #[derive(Debug)]
-pub struct SnapshotView<'a, M>(&'a M);
+pub struct SnapshotView<'a, M: ?Sized>(&'a M);
 
-impl<'a, M: Inspect> SnapshotView<'a, M> {
+impl<'a, M: Inspect + ?Sized> SnapshotView<'a, M> {
     /// Creates a view of a machine on which `CowSnapshot::begin_snapshot` has been called. The machine may have run
     /// since.
     pub fn new(machine: &'a M) -> Self {
@@ -72,7 +72,7 @@ impl<'a, M: Inspect> SnapshotView<'a, M> {
     }
 }
 
-impl<M: Inspect> MemoryView for SnapshotView<'_, M> {
+impl<M: Inspect + ?Sized> MemoryView for SnapshotView<'_, M> {
     fn icount(&self) -> Icount {
         self.0.snapshot_icount().unwrap_or_default()
     }

@@ -29,6 +29,8 @@ const SYSCALLS: &[c::c_long] = &[
     // Facts about the process and the host.
     c::SYS_getuid, c::SYS_geteuid, c::SYS_getgid, c::SYS_getegid, c::SYS_getppid, c::SYS_uname, c::SYS_sysinfo,
     c::SYS_prlimit64, c::SYS_getrusage, c::SYS_gettimeofday, c::SYS_time,
+    // A snapshot is a forked process, whose memory the replica reads.
+    c::SYS_close_range, c::SYS_process_vm_readv,
     // The resolver may load libraries.
     c::SYS_mmap, c::SYS_mprotect,
 ];
