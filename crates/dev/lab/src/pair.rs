@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Console, Disk, Machine, Net, VmSpec};
 use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient};
-use pollux_demo::processes::{replica, wait_until, wait_until_ready};
+use pollux_demo::processes::{self, replica, wait_until_ready};
 use pollux_store::DirectoryStore;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -82,6 +82,16 @@ impl Launcher {
         });
         result.context("cannot add the backup")
     }
+}
+
+/// Like [`processes::wait_until`], but polls less often in an emulated host, where each poll is expensive.
+pub fn wait_until<T>(timeout: Duration, mut ready: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    processes::wait_until(timeout, || {
+        if pollux_testing::is_emulated() {
+            std::thread::sleep(Duration::from_millis(400));
+        }
+        ready()
+    })
 }
 
 /// Returns the specification of a workload with its console in the file `console` and a NIC on `switch`.

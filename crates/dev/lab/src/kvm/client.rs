@@ -1,8 +1,8 @@
 //! One TCP connection to redis that checks every reply against all earlier ones.
 
 use super::TIMEOUT;
+use crate::pair::wait_until;
 use anyhow::{Context, Result, ensure};
-use pollux_demo::processes::wait_until;
 use pollux_demo::redis::Connection;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,8 +25,7 @@ pub struct Client {
 /// Waits until redis responds. `is_alive` ends the wait early if it fails.
 fn connect(address: SocketAddr, mut is_alive: impl FnMut() -> Result<()>) -> Result<Connection> {
     let ping = || Connection::open(address, Duration::from_secs(5))?.call(&["PING"]);
-    let pause = |_: &_| std::thread::sleep(Duration::from_millis(500));
-    wait_until(TIMEOUT, || is_alive().map(|()| ping().inspect_err(pause).ok())).context("cannot reach redis")?;
+    wait_until(TIMEOUT, || is_alive().map(|()| ping().ok())).context("cannot reach redis")?;
     Connection::open(address, TIMEOUT)
 }
 
@@ -53,20 +52,21 @@ impl Client {
         Ok(())
     }
 
-    /// Writes before, during and after `action`.
-    pub fn write_during<T>(&mut self, action: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.write()?;
+    /// Writes during and after `action`, with `pause` between two writes.
+    pub fn write_during<T>(&mut self, pause: Duration, action: impl FnOnce() -> Result<T>) -> Result<T> {
         let (is_done, socket) = (AtomicBool::new(false), self.connection.socket().try_clone()?);
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     self.write()?;
+                    std::thread::park_timeout(pause);
                 }
                 self.write()
             });
             // After a failure, the writer may wait for a reply that never comes.
             let value = action().inspect_err(|_| _ = socket.shutdown(std::net::Shutdown::Both))?;
             is_done.store(true, Ordering::Relaxed);
+            writer.thread().unpark();
             writer.join().ok().context("the client has panicked")?.map(|()| value)
         })
     }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use pollux_demo::guest_files::{DebianSource, REDIS_SERVICE};
 use pollux_image::Architecture;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const DISK_BYTES: u64 = 256 << 20;
@@ -26,9 +26,6 @@ pub struct KvmCheckArgs {
     /// Leave these parts out
     #[arg(long, value_delimiter = ',')]
     skip: Vec<Part>,
-    /// Keep the snapshot of the booted guest in this new directory
-    #[arg(long, value_name = "DIR")]
-    snapshot: Option<PathBuf>,
     #[command(flatten)]
     debian: DebianSource,
 }
@@ -39,21 +36,23 @@ enum Part {
     Benchmark,
     /// Reboot the protected guest, and fail over afterwards
     Reboot,
-    /// Resume the snapshot in a cluster of three hosts, and run the commands on it
+    /// Resume a snapshot in a cluster of three hosts, and run the commands on it
     Cluster,
 }
 
 pub fn run(args: &KvmCheckArgs) -> Result<bool> {
     let debian = DebianSource { architecture: Architecture::Amd64, ..args.debian.clone() };
-    let image = debian.build(&["redis-server"], DISK_BYTES, &[REDIS_SERVICE])?;
-    let kept_snapshot = args.snapshot.as_deref().map(std::path::absolute).transpose()?;
+    let mut image = debian.build(&["redis-server"], DISK_BYTES, &[REDIS_SERVICE])?;
     if let Some(mut command) = pollux_testing::rerun_with_kvm() {
         println!("KVM is not usable here, so the check runs in an EMULATED host: its times are not those of hardware");
-        command.envs(kept_snapshot.as_deref().and_then(Path::parent).map(|parent| ("POLLUX_NESTED_SHARE", parent)));
         return Ok(command.args(std::env::args_os().skip(1)).status().context("cannot run .ci/with-kvm")?.success());
     }
+    if pollux_testing::is_emulated() {
+        // Mitigations are slow to emulate, and pages of zeros are not copied to a backup.
+        image.command_line += " mitigations=off init_on_free=1";
+    }
     let directory = tempfile::Builder::new().prefix("pollux-kvm").tempdir()?;
-    let snapshot = kept_snapshot.unwrap_or_else(|| directory.path().join("snapshot"));
+    let snapshot = directory.path().join("snapshot");
     pair::check(args, &image, directory.path(), &snapshot).inspect_err(|_| print_logs(directory.path()))?;
     if !args.skip.contains(&Part::Cluster) {
         cluster::check(&snapshot)?;

@@ -2,12 +2,12 @@
 
 use super::client::Client;
 use super::{KvmCheckArgs, Part, TIMEOUT, step};
-use crate::pair::{self, LOOPBACK, Launcher, StartAs};
+use crate::pair::{self, LOOPBACK, Launcher, StartAs, wait_until};
 use crate::papers::{clients, load::run_clients};
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Console, Machine, StrategyKind, VmSpec};
 use pollux_api::{ByteSize, Endpoint, Interval, ReplicaRequest, ReplicaStatus, Role, paths};
-use pollux_demo::processes::{self, wait_until};
+use pollux_demo::processes;
 use pollux_demo::redis::Connection;
 use pollux_image::Image;
 use std::hash::{BuildHasher, RandomState};
@@ -56,10 +56,12 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
         pair.start(0, StartAs::Unprotected)?;
         Client::new(address, || pair.status().map(drop))
     })?;
-    step("snapshot", || pair.run(&["snapshot", "create", INSTANCES[0], &snapshot.to_string_lossy()]))?;
+    if !args.skip.contains(&Part::Cluster) {
+        step("snapshot", || pair.run(&["snapshot", "create", INSTANCES[0], &snapshot.to_string_lossy()]))?;
+    }
     let measure = || (!args.skip.contains(&Part::Benchmark)).then(|| benchmark(address)).transpose();
     let unprotected = measure()?;
-    step("protect", || client.write_during(|| pair.protect()))?;
+    step("protect", || pair.protect(&mut client))?;
     if let Some((unprotected, protected)) = unprotected.zip(measure()?) {
         println!("{:40}{:>12}{:>12}", "", "unprotected", "protected");
         for ((name, unprotected), (_, protected)) in unprotected.into_iter().zip(protected) {
@@ -67,7 +69,7 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
         }
     }
     for round in 1..=args.failovers {
-        step(&format!("kill -9 and re-protection {round}"), || client.write_during(|| pair.fail_over()))?;
+        step(&format!("kill -9 and re-protection {round}"), || pair.fail_over(&mut client))?;
     }
     println!("{} writes on one connection, all consistent; longest wait {:.2?}", client.writes, client.longest_wait);
     step("console", || pair.type_line("echo $(nproc) CPUs", "2 CPUs"))?;
@@ -76,7 +78,7 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
             pair.type_line("reboot", "Restarting system")?;
             client.reconnect(address, || pair.status().map(drop))
         })?;
-        step("kill -9 after the reboot", || client.write_during(|| pair.fail_over()))?;
+        step("kill -9 after the reboot", || pair.fail_over(&mut client))?;
     }
     step("power button", || pair.shut_down())?;
     step("e2fsck on both disks", || (0..2).try_for_each(|index| check_disk(&pair.disk(index), client.writes)))
@@ -121,14 +123,21 @@ impl Pair<'_> {
         Ok(())
     }
 
-    fn protect(&mut self) -> Result<()> {
+    fn protect(&mut self, client: &mut Client) -> Result<()> {
         self.start(1 - self.primary, StartAs::Backup(LOOPBACK))?;
         let address = self.launcher.listen_address(INSTANCES[1 - self.primary])?;
-        self.launcher.add_backup(INSTANCES[self.primary], &address).map(drop)
+        // A busy guest would leave an emulated CPU little time for the copy.
+        let pause = Duration::from_secs(if pollux_testing::is_emulated() { 2 } else { 0 });
+        client.write_during(pause, || self.launcher.add_backup(INSTANCES[self.primary], &address).map(drop))
     }
 
-    /// Kills the primary at a random moment after its backup has confirmed a digest, and adds a new backup.
-    fn fail_over(&mut self) -> Result<()> {
+    fn fail_over(&mut self, client: &mut Client) -> Result<()> {
+        client.write_during(Duration::ZERO, || self.kill_primary())?;
+        self.protect(client)
+    }
+
+    /// Kills the primary at a random moment after its backup has confirmed a digest, and waits for the takeover.
+    fn kill_primary(&mut self) -> Result<()> {
         let backup = self.launcher.replica(INSTANCES[1 - self.primary]);
         wait_until(TIMEOUT, || {
             Ok(Some(backup.status()?).filter(|own| own.role == Role::Backup && own.log.digests_agreed > 0))
@@ -136,8 +145,7 @@ impl Pair<'_> {
         std::thread::sleep(Duration::from_millis(RandomState::new().hash_one(()) % 1000));
         self.replicas[self.primary] = None;
         self.primary = 1 - self.primary;
-        wait_until(TIMEOUT, || Ok((self.status()?.role == Role::Unprotected).then_some(())))?;
-        self.protect()
+        wait_until(TIMEOUT, || Ok((self.status()?.role == Role::Unprotected).then_some(())))
     }
 
     /// Types `line` at the console's shell, and waits until the console shows `expected`.
