@@ -43,6 +43,7 @@ pub struct KvmMachine {
     pub(crate) snapshot: Option<Snapshot>,
     /// Set once the host is known to provide the CPU model.
     host: OnceCell<Host>,
+    failure_handler: fn(&HostError),
     pub(crate) vm: Option<Vm>,
     pub(crate) shared: Arc<Shared>,
     /// Must be dropped last.
@@ -94,6 +95,7 @@ impl KvmMachine {
             incoming: None,
             snapshot: None,
             host: OnceCell::new(),
+            failure_handler: |_| (),
             vm: None,
             shared: Arc::new(Shared::new(Board::new(config, ram.clone()))),
             ram,
@@ -123,6 +125,16 @@ impl KvmMachine {
     /// runs on confined threads: it may lock, allocate, read the clock and write to a descriptor, and must not block.
     pub fn set_waker(&mut self, waker: impl Fn() + Send + Sync + 'static) {
         *self.shared.waker() = Box::new(waker);
+    }
+
+    /// Sets a function that the caller's thread runs after KVM has failed, before any further output or state leaves the
+    /// machine. A replica exits there, so that its backup takes over and does not receive the power-off.
+    pub fn set_failure_handler(&mut self, handler: fn(&HostError)) {
+        self.failure_handler = handler;
+    }
+
+    pub(crate) fn report_failure(&self) {
+        self.shared.failure.get().into_iter().for_each(self.failure_handler);
     }
 
     /// Returns why the machine has halted with [`crate::FAILURE_STATUS`] on this host.
@@ -263,6 +275,7 @@ impl Machine for KvmMachine {
     }
 
     fn take_output(&mut self) -> Option<Output> {
+        self.report_failure();
         self.outputs.pop_front()
     }
 

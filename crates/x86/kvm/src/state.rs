@@ -36,6 +36,7 @@ impl State {
 impl KvmMachine {
     /// Returns the encoded state of a suspended machine: first all but the vCPUs, and then each vCPU.
     pub(crate) fn encode_state(&self) -> Vec<Vec<u8>> {
+        self.report_failure();
         let chipset = self.hardware.as_ref().map(|hardware| &hardware.chipset);
         let mut parts = vec![encode(&(self.icount, self.time, self.shared.board().save(), chipset))];
         parts.extend(self.hardware.iter().flat_map(|hardware| &hardware.vcpus).map(encode));

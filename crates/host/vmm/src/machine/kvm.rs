@@ -13,6 +13,7 @@ use pollux_kvm::{Boot, Config, KvmMachine};
 use pollux_machine::{HeapMemory, MachineLayout, MemorySource, Restore};
 use pollux_replica::Event;
 use pollux_types::{ConsoleId, SlotId};
+use std::io::Write;
 
 /// Checks that this process can run VMs on KVM.
 pub fn check_kvm() -> Result<(), Error> {
@@ -71,6 +72,12 @@ impl HostedMachine for KvmMachine {
     fn attach(&mut self, io: &SystemIo) -> Result<()> {
         let events = io.sender();
         self.set_waker(move || _ = events.send(Event::Wakeup));
+        self.set_failure_handler(|error| {
+            // Bypass the logger, whose thread would not run before the exit.
+            let _ = writeln!(std::io::stderr(), "error: {error}");
+            pollux_io::console::restore_terminal();
+            std::process::exit(crate::exit::HALTED.into())
+        });
         let hint = "use a host with the same kind of CPU as the one on which the VM has booted";
         Ok(self.check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))?)
     }

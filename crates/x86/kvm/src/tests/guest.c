@@ -146,9 +146,10 @@ static void complete(u32 slot) {
     while (AT(u16, at + 0x1002) != AT(u16, at + 0x102));
 }
 
-// Each response crosses into a second page, and no CPU writes to either.
+// Each response crosses into a second page, and no CPU writes to either. The pages are reused, because KVM may log a
+// page at its first read.
 static void use_devices(u64 round) {
-    u64 out = buffers, in = buffers + 0x1ffc + round % 16 * 0x6000;
+    u64 out = buffers, in = buffers + 0x1ffc + round % 2 * 0x6000;
     AT(u64, out) = 1, AT(u64, out + 8) = round % 64, AT(u64, out + 16) = ~round;
     submit(DISK, 0, out, 16 + 512, in, 1), complete(DISK);
     AT(u64, out) = 0;

@@ -6,6 +6,7 @@ use crate::{Boot, Config, KvmMachine};
 use pollux_machine::{CowSnapshot, HeapMemory, Inspect, Machine, Memory, MemorySource, SnapshotChunks, TrackChanges};
 use pollux_types::{GuestAddr, Input, Output};
 use std::io::ErrorKind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 fn finish_snapshot(machine: &mut KvmMachine) -> KvmMachine {
     let (size, mut bytes) = (std::iter::repeat_with(|| machine.compute_snapshot_size(3)).flatten().next(), Vec::new());
@@ -130,4 +131,14 @@ fn no_port_or_address_causes_a_panic() {
             assert_eq!(results, [at <= RAM_BYTES - len as u64; 2]);
         }
     }
+}
+
+#[test]
+fn failure_is_reported_before_outputs_and_checkpoints() {
+    let mut machine = KvmMachine::without_host(&config(RAM_BYTES), boot(""), Box::new(HeapMemory)).unwrap();
+    machine.set_failure_handler(|error| panic!("{error}"));
+    // No host provides an empty CPU model.
+    machine.run(pollux_types::Icount(1));
+    assert!(catch_unwind(AssertUnwindSafe(|| machine.take_output())).is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| machine.capture_changes())).is_err());
 }
