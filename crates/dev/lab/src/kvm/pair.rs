@@ -136,12 +136,10 @@ impl Pair<'_> {
         self.protect(client)
     }
 
-    /// Kills the primary at a random moment after its backup has confirmed a digest, and waits for the takeover.
+    /// Kills the primary at a random moment after several checkpoints, and waits for the takeover.
     fn kill_primary(&mut self) -> Result<()> {
-        let backup = self.launcher.replica(INSTANCES[1 - self.primary]);
-        wait_until(TIMEOUT, || {
-            Ok(Some(backup.status()?).filter(|own| own.role == Role::Backup && own.log.digests_agreed > 0))
-        })?;
+        let before = self.status()?.checkpoints.count;
+        wait_until(TIMEOUT, || Ok((self.status()?.checkpoints.count >= before + 5).then_some(())))?;
         std::thread::sleep(Duration::from_millis(RandomState::new().hash_one(()) % 1000));
         self.replicas[self.primary] = None;
         self.primary = 1 - self.primary;
