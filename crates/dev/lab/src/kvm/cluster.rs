@@ -1,7 +1,7 @@
 //! Resumes a snapshot in a cluster of three hosts, and runs commands on it while one connection stays open.
 
 use super::client::Client;
-use super::{print_logs, step};
+use super::{TIMEOUT, print_logs, step};
 use anyhow::{Context, Result, ensure};
 use pollux_demo::cluster::LocalCluster;
 use std::path::Path;
@@ -35,7 +35,7 @@ fn run_commands(cluster: &LocalCluster, snapshot: &Path) -> Result<()> {
             let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
             ensure!(output.status.success() != expected.contains("error[") && text.contains(expected.trim()), "{text}");
             if client.is_none() || is_in(&MOVING) {
-                let info = cluster.wait_protected("vm")?;
+                let info = crate::pair::wait_until(TIMEOUT, || Ok(cluster.check_protected("vm").ok()))?;
                 let previous = std::mem::replace(&mut primary, cluster.host_index(info.primary.as_ref())?);
                 ensure!(client.is_none() || primary != previous, "the primary has not moved");
                 spare = 3 - primary - cluster.host_index(info.backups.first())?;

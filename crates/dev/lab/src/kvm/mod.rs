@@ -32,6 +32,8 @@ pub struct KvmCheckArgs {
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum Part {
+    /// All checks of two replicas without a daemon, including the next two
+    Pair,
     /// Compare the protected VM's speed with the unprotected one's
     Benchmark,
     /// Reboot the protected guest, and fail over afterwards

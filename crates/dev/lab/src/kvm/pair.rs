@@ -59,6 +59,9 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
     if !args.skip.contains(&Part::Cluster) {
         step("snapshot", || pair.run(&["snapshot", "create", INSTANCES[0], &snapshot.to_string_lossy()]))?;
     }
+    if args.skip.contains(&Part::Pair) {
+        return Ok(());
+    }
     let measure = || (!args.skip.contains(&Part::Benchmark)).then(|| benchmark(address)).transpose();
     let unprotected = measure()?;
     step("protect", || pair.protect(&mut client))?;
