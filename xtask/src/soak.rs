@@ -47,7 +47,7 @@ const STEPS: &[Step] = &[
         "for case in follower leader clone-target; do .ci/lab cluster gap $case --seed $SEED || exit; done",
     ),
     ("cluster-double", ".ci/lab cluster double --seed $SEED"),
-    ("kvm", ".ci/lab kvm-check"),
+    ("kvm", "POLLUX_NESTED_CPUS=2 .ci/lab kvm-check"),
     ("papers", ".ci/lab papers --quick --out target/papers"),
     ("bench-native", ".ci/lab bench native --out target/bench"),
     ("bench-reprotect", ".ci/lab bench reprotect --out target/bench"),
