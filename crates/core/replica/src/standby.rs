@@ -118,9 +118,14 @@ impl<M: Replayable> Standby<M> {
         }
     }
 
-    /// Discards all unconfirmed outputs, because the primary has released them.
-    pub(crate) fn discard_unconfirmed_outputs(&mut self) {
+    /// Keeps only the `outputs` of the checkpoint at `lsn`, because the primary has released all earlier ones.
+    pub(crate) fn replace_unconfirmed_outputs(&mut self, lsn: Lsn, outputs: alloc::vec::Vec<Output>) {
         self.unconfirmed = UnconfirmedOutputs::default();
+        for output in outputs {
+            self.exited |= matches!(output, Output::PowerOff { .. } | Output::Reset);
+            self.unconfirmed.push(self.machine.icount(), output);
+        }
+        self.unconfirmed.handle_barrier(lsn);
     }
 
     /// Submits the requests that were in flight in the initial snapshot.
@@ -216,7 +221,7 @@ impl<M: Replayable> Standby<M> {
             }
             Event::DiskDone(completion) => {
                 if self.install.as_mut().is_some_and(|install| install.handle_completion(&completion)) {
-                    return;
+                    return self.protocol.handle_install_progress();
                 }
                 if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
                     *entry = Some(completion);
@@ -296,6 +301,9 @@ impl<M: Replayable> Standby<M> {
     ) -> Result<Progress, alloc::boxed::Box<Outcome>> {
         if !self.advance_install(io)? {
             let has_more_work = core::mem::take(&mut self.has_more_work);
+            if has_more_work {
+                self.protocol.handle_install_progress();
+            }
             return Ok(if has_more_work { Progress::Advanced } else { Progress::Blocked });
         }
         let limit = self.machine.icount().after(self.slice_steps);
@@ -424,7 +432,9 @@ impl<M: Replayable> Standby<M> {
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
-            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_)) => {
+            RecordBody::Control(
+                Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_) | Control::Remus { .. },
+            ) => {
                 self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
             }
             RecordBody::Progress => {}

@@ -1,9 +1,9 @@
 //! Starts replicas without a daemon and pairs a primary with a backup, so that the harness controls every step.
 
 use anyhow::{Context, Result, bail};
-use pollux_api::spec::{Console, Disk, Machine, Net, Riscv};
+use pollux_api::spec::{Console, Disk, Machine, Net, VmSpec};
 use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient};
-use pollux_demo::processes::{replica, wait_until, wait_until_ready};
+use pollux_demo::processes::{self, replica, wait_until_ready};
 use pollux_store::DirectoryStore;
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -84,6 +84,16 @@ impl Launcher {
     }
 }
 
+/// Like [`processes::wait_until`], but polls less often in an emulated host, where each poll is expensive.
+pub fn wait_until<T>(timeout: Duration, mut ready: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    processes::wait_until(timeout, || {
+        if pollux_testing::is_emulated() {
+            std::thread::sleep(Duration::from_millis(400));
+        }
+        ready()
+    })
+}
+
 /// Returns the specification of a workload with its console in the file `console` and a NIC on `switch`.
 pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, console: PathBuf) -> Spec {
     let net = Net { switch: Some(switch.into()), ..Net::default() };
@@ -98,9 +108,9 @@ pub fn spec(name: &str, memory: ByteSize, machine: Machine, switch: &str, consol
 }
 
 /// Returns the configuration of a VM that boots Linux.
-pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<Riscv> {
+pub fn linux_config(kernel: &Path, initrd: Option<&Path>, append: &str) -> Result<VmSpec> {
     let (kernel, initrd) = (std::path::absolute(kernel)?, initrd.map(std::path::absolute).transpose()?);
-    Ok(Riscv { kernel: Some(kernel), initrd, append: Some(append.into()), ..Riscv::default() })
+    Ok(VmSpec { kernel: Some(kernel), initrd, append: Some(append.into()), ..VmSpec::default() })
 }
 
 /// Copies the disk image `source` to `path`, unless `path` already holds the image of an earlier replica.

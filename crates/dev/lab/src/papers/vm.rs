@@ -7,7 +7,7 @@ use super::load::{Load, Sample};
 use crate::bench::system::Processes;
 use crate::pair::{self, LOOPBACK, Launcher, StartAs};
 use anyhow::{Context, Result, ensure};
-use pollux_api::spec::{Machine, Native, Riscv, Strategy, StrategyKind};
+use pollux_api::spec::{Machine, Native, Strategy, StrategyKind, VmSpec};
 use pollux_api::{ByteSize, Endpoint, Interval, Latency, ReplicaRequest, ReplicaStatus, Role, Spec, Timeline, paths};
 use pollux_demo::processes::{command, spawn, status_of, wait_until, wait_until_ready};
 use pollux_image::Image;
@@ -63,6 +63,7 @@ pub enum StrategyChoice {
     EpochRevised(u32),
     Checkpoints(u32),
     Journal(u32),
+    Remus(u32),
 }
 
 /// Returns the median and the 99th percentile in milliseconds.
@@ -105,7 +106,7 @@ impl Vm {
         let machine = match guest {
             Guest::Debian(image) => {
                 let disks = vec![pair::copy_disk(&image.disk, path(&format!("{instance}.img")))?];
-                Machine::Riscv(Riscv {
+                Machine::Riscv(VmSpec {
                     disks,
                     ..pair::linux_config(&image.kernel, Some(&image.initrd), &image.command_line)?
                 })
@@ -214,6 +215,7 @@ impl Vm {
             StrategyChoice::EpochRevised(epoch_length_steps) => (StrategyKind::Epoch, Some(epoch_length_steps), None),
             StrategyChoice::Checkpoints(ms) => (StrategyKind::Checkpoint, None, Some(ms)),
             StrategyChoice::Journal(ms) => (StrategyKind::Journal, None, Some(ms)),
+            StrategyChoice::Remus(ms) => (StrategyKind::Remus, None, Some(ms)),
         };
         let checkpoint_interval = ms.map(|ms| Interval::millis(ms.into()));
         let strategy = Strategy { kind, epoch_length, checkpoint_interval };
