@@ -49,6 +49,7 @@ impl Switch {
         let id = self.add_port(stream, peer.clone(), now);
         let (Some(mesh), Some(port)) = (&mut self.mesh, self.ports.get_mut(&id)) else { return };
         mesh.links.insert(PortId(id), peer);
+        port.sends_hello_first = true;
         mesh.advertisements().for_each(|advertisement| port.queue_registration(&advertisement));
         // The handshake may have buffered the peer's first bytes, which the poller does not report.
         let event = Event { token: Token::Port(id), readable: true, writable: false, read_closed: false, error: false };

@@ -44,8 +44,9 @@ pub(crate) struct Port {
     token: Token,
     counters: Arc<PortCounters>,
     input: FrameBuffer,
-    /// Until the peer's hello arrives, the switch sends only its own hello.
     hello_received: bool,
+    /// Set on links between switches. Otherwise the hello is a reply, which tells the peer that it now receives frames.
+    pub(crate) sends_hello_first: bool,
     hello_deadline: Instant,
     last_received: Instant,
     last_sent: Instant,
@@ -75,6 +76,7 @@ impl Port {
             counters,
             input: FrameBuffer::new(READ_BYTES),
             hello_received: false,
+            sends_hello_first: false,
             hello_deadline: now + HELLO_TIMEOUT,
             last_received: now,
             last_sent: now,
@@ -155,7 +157,9 @@ impl Port {
             self.last_received = now;
             if !self.hello_received {
                 let Some(hello) = self.input.take() else { return Ok(()) };
-                wire::check_hello(hello)?;
+                // A peer with another version needs the reply for its error message.
+                wire::check_hello(hello)
+                    .inspect_err(|_| _ = (&self.stream).write_all(&HELLO).and_then(|()| (&self.stream).flush()))?;
                 self.hello_received = true;
             }
             while let Some(message) = self.input.next_message()? {
@@ -213,7 +217,8 @@ impl Port {
 
     /// Writes queued data until the socket would block.
     pub(crate) fn flush(&mut self, poller: &Poller) -> Result<(), CloseReason> {
-        while !self.blocked && self.written < self.output.len() {
+        let may_send = self.hello_received || self.sends_hello_first;
+        while may_send && !self.blocked && self.written < self.output.len() {
             match (&self.stream).write(&self.output[self.written..]) {
                 Ok(0) => return Err(CloseReason::Closed),
                 Ok(n) => self.written += n,

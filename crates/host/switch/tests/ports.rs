@@ -32,20 +32,23 @@ fn connect_three_ports(switch: &common::RunningSwitch) -> [Port; 3] {
     let mut ports = [port(switch.connect()), port(switch.connect()), port(switch.connect())];
     for (sender, mac) in [(0, MAC_A), (1, MAC_B)] {
         let hello = frame([0xff; 6], mac, 60);
-        // Retry, because connecting does not wait for the switch to read the hello.
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            send(&mut ports[sender], &hello);
-            let others = (0..3).filter(|&other| other != sender);
-            if others.map(|other| ports[other].frames.recv_timeout(QUIET_PERIOD)).all(|got| got.is_ok()) {
-                break;
-            }
-            assert!(Instant::now() < deadline);
+        send(&mut ports[sender], &hello);
+        for other in (0..3).filter(|&other| other != sender) {
+            assert_eq!(ports[other].frames.recv_timeout(TIMEOUT).unwrap(), hello);
         }
     }
-    std::thread::sleep(QUIET_PERIOD);
-    ports.iter().for_each(|port| port.frames.try_iter().for_each(drop));
     ports
+}
+
+#[test]
+fn switch_sends_its_hello_only_when_the_port_receives_frames() {
+    let switch = start_switch(|config| config.listen = SwitchAddr::Tcp("127.0.0.1:0".into()));
+    let SwitchAddr::Tcp(address) = &switch.bound.listen else { unreachable!() };
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    // The switch has accepted the earlier connection when these ports work.
+    let _ports = connect_three_ports(&switch);
+    stream.set_nonblocking(true).unwrap();
+    assert_eq!(stream.read(&mut [0; 8]).unwrap_or(0), 0);
 }
 
 #[test]
