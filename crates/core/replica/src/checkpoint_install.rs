@@ -9,7 +9,7 @@
 
 use crate::completions::{RETRY_INTERVAL_NS, retry_timeout_ns};
 use crate::divergence::compare;
-use crate::host_io::{DiskCompletion, HostIo};
+use crate::host_io::{DiskCompletion, HostIo, ReplicaEvent};
 use crate::standby::Standby;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, Outcome};
 use alloc::boxed::Box;
@@ -90,6 +90,7 @@ impl<M: Replayable> Standby<M> {
             if let Some(mismatch) = difference {
                 return Err(self.divergence_outcome(mismatch));
             }
+            io.report_event(ReplicaEvent::DigestMatched(self.machine.icount()));
         }
         self.protocol.skip_to(lsn);
         self.install = None;

@@ -202,7 +202,8 @@ impl Environment<'_> {
     fn plan(&self, number: u64) -> Plan {
         let generate = if self.args.hosts > 2 { Plan::generate_long_lived } else { Plan::generate };
         let plan = generate(self.seed, number, self.network.is_some());
-        let strategy = self.args.strategy.unwrap_or(plan.strategy);
+        let is_supported = !(self.args.native && plan.strategy == Strategy::Remus);
+        let strategy = self.args.strategy.unwrap_or(if is_supported { plan.strategy } else { Strategy::Lockstep });
         match self.args.native {
             // A native workload boots quickly, so it never starts from a snapshot.
             true => Plan { strategy, harts: 1, boots: true, ..plan },

@@ -67,10 +67,6 @@ impl ModelState {
                 self.budget.dismissals -= 1;
                 self.update_primary(host, |primary, now| primary.dismiss_backup(now, peer_of(backup)));
             }
-            Action::HangDisk { host } => {
-                self.budget.disk_hangs -= 1;
-                self.hosts[host].disk_hangs = true;
-            }
             Action::LoseNetwork { host } => {
                 self.budget.net_losses -= 1;
                 let host_state = &mut self.hosts[host];
@@ -111,6 +107,10 @@ impl ModelState {
                 self.crash(host);
             }
             Action::Crash { host } => self.crash(host),
+            Action::HangDisk { host } => {
+                self.budget.disk_hangs -= 1;
+                self.hosts[host].disk_hangs = true;
+            }
             Action::LongPause { host } => {
                 self.budget.long_pauses -= 1;
                 let host_state = &mut self.hosts[host];
