@@ -19,7 +19,7 @@ const PRIMARY: &str = "crates/core/protocol/src/primary/remus.rs";
 const BACKUP: &str = "crates/core/protocol/src/backup/checkpoints.rs";
 const BUILDER: &str = "crates/core/replica/src/checkpoints.rs";
 
-pub(super) const MUTANTS: [Mutant; 5] = [
+pub(super) const MUTANTS: [Mutant; 4] = [
     Mutant {
         name: "remus-log-releases",
         rule: "44: an acknowledged log releases nothing",
@@ -42,13 +42,6 @@ pub(super) const MUTANTS: [Mutant; 5] = [
         new: "_ if self.config.strategy.is_speculative() => true,",
     },
     Mutant {
-        name: "remus-discards-checkpoint",
-        rule: "47: a takeover installs the last complete checkpoint",
-        file: BACKUP,
-        old: "== 0 && !is_behind",
-        new: "== 0 && (!is_behind || true)",
-    },
-    Mutant {
         name: "remus-joins-early",
         rule: "50: a backup joins only with the current state",
         file: JOINING,
@@ -57,8 +50,16 @@ pub(super) const MUTANTS: [Mutant; 5] = [
     },
 ];
 
-/// The simulator never changes the strategy, and its checkpoints are small and also start at the interval.
-pub(super) const MODEL_ONLY: [Mutant; 3] = [
+/// The simulator never changes the strategy, and its checkpoints are small, start at the interval too, and are
+/// installed before an election ends.
+pub(super) const MODEL_ONLY: [Mutant; 4] = [
+    Mutant {
+        name: "remus-discards-checkpoint",
+        rule: "47: a takeover installs the last complete checkpoint",
+        file: BACKUP,
+        old: "== 0 && !is_behind",
+        new: "== 0 && (!is_behind || true)",
+    },
     Mutant {
         name: "remus-commits-part",
         rule: "44: a backup needs all parts",
