@@ -196,6 +196,8 @@ impl Primary {
             config.failure_timeout_ns = config.stall_timeout_ns;
         }
         if let Some(joining) = &mut self.joining {
+            // A backup accepts parts of older generations, so it must not get those for an earlier peer with its ID.
+            self.messages.retain(|(to, message)| *to != id || !matches!(message, Message::Checkpoint { .. }));
             joining.peer = Some(Peer::new(id, &config, now, joining.snapshot_lsn));
             (joining.backlog_end, joining.replaces) = (self.lsn, replaces);
         }
