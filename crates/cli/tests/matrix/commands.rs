@@ -113,9 +113,10 @@ const ROWS: &[(&str, [Cell; 2])] = &[
     ("rm", [KeepsPair(remove); 2]),
 ];
 
-pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
+pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario, flags: &[&str]) {
     let (dir, address) = cluster.prepare_workload(kind, "commands");
-    let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address);
+    let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address, flags);
+    let strategy = workload.status().strategy.kind;
     for (name, cells) in ROWS {
         eprintln!("{kind}, {scenario:?}: {name}");
         match cells[usize::from(kind == KINDS[1])] {
@@ -123,6 +124,7 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
             ChangesPair(check) => {
                 check(&mut workload);
                 workload.apply_scenario();
+                assert_eq!(workload.status().strategy.kind, strategy);
             }
             Refused(args) => {
                 let error = cluster.run_expect_err(workload.hosts[2], &args.split(' ').collect::<Vec<_>>());
@@ -369,8 +371,8 @@ fn store_show(s: &mut TestWorkload<'_>) {
 }
 
 fn change_strategy(s: &mut TestWorkload<'_>) {
-    for (name, kind) in [("epoch", StrategyKind::Epoch), ("lockstep", StrategyKind::Lockstep)] {
-        s.json(&format!("protect vm --strategy {name}"));
+    for kind in [StrategyKind::Epoch, s.status().strategy.kind] {
+        s.json(&format!("protect vm --strategy {kind:?}").to_lowercase());
         s.service.check();
         assert_eq!(s.status().strategy.kind, kind);
     }

@@ -198,7 +198,7 @@ pub fn check(cluster: &Cluster, kind: MachineKind, scenario: Scenario) {
             }
         }
         write("vm.toml", &spec);
-        let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address);
+        let mut workload = TestWorkload::start(cluster, kind, scenario, dir, address, &[]);
         for host in &workload.hosts[..2] {
             let mut replica_spec = json!(cluster.replica(*host, "vm").spec().expect("load the specification"));
             // The daemon replaces these paths by its own.

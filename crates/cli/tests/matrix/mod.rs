@@ -46,8 +46,9 @@ impl<'a> TestWorkload<'a> {
         scenario: Scenario,
         dir: PathBuf,
         address: std::net::SocketAddr,
+        flags: &[&str],
     ) -> Self {
-        cluster.run_ok(0, &["run", "-d", &crate::common::path_in(&dir, "vm.toml")]);
+        cluster.run_ok(0, &[&["run", "-d", &crate::common::path_in(&dir, "vm.toml")], flags].concat());
         let service = ServiceClient::connect(kind, address);
         let mut workload = Self { cluster, kind, scenario, dir, service, hosts: [0; 3] };
         if scenario != Scenario::Fresh {
@@ -116,7 +117,7 @@ fn run(kind: MachineKind) {
             let thread = std::thread::Builder::new().name(format!("{kind}, {scenario:?}"));
             let rows = move || {
                 let cluster = Cluster::start(3);
-                commands::check(&cluster, kind, scenario);
+                commands::check(&cluster, kind, scenario, &[]);
                 keys::check(&cluster, kind, scenario);
             };
             thread.spawn_scoped(scope, rows).expect("spawn the thread");
@@ -127,6 +128,11 @@ fn run(kind: MachineKind) {
 #[test]
 fn vm_passes_all_rows_in_every_scenario() {
     run(MachineKind::Riscv);
+}
+
+#[test]
+fn vm_with_remus_passes_all_commands_after_failovers() {
+    commands::check(&Cluster::start(3), MachineKind::Riscv, Scenario::Failover, &["--strategy", "remus"]);
 }
 
 #[test]
