@@ -16,7 +16,7 @@ pub(super) fn config(ram_bytes: u64) -> Config {
     Config { ram_bytes, vcpus: 2, devices, rtc_base_ns: 1_800_000_000_000_000_000, reboot }
 }
 
-pub(super) fn restore(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<KvmMachine, Reboot, SnapshotError> {
+pub(super) fn restore(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<KvmMachine, SnapshotError> {
     let mut builder = KvmMachine::builder(Box::new(HeapMemory));
     chunks.into_iter().try_for_each(|chunk| builder.push(chunk.as_ref()))?;
     builder.finish()
