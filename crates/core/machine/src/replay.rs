@@ -53,6 +53,11 @@ pub trait TrackChanges {
     /// [`TrackChanges::read_changes`]. The machine may continue to run while they are read. Call this only while
     /// [`Machine::is_mid_step`] is false. Unread pages of the previous capture are included.
     fn capture_changes(&mut self);
+    /// Copies up to `max_pages` captured pages, if the machine cannot copy them on write. Returns true while more remain.
+    /// A run or an input copies all the rest first.
+    fn continue_capture(&mut self, _max_pages: usize) -> bool {
+        false
+    }
     /// Appends the next chunk of the captured changes, with up to `max_pages` pages of memory. Returns false
     /// at the end.
     fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool;

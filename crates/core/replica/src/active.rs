@@ -155,6 +155,9 @@ impl<M: Replayable> Active<M> {
             return Err(self.step_shutdown(io, now));
         }
         self.advance_checkpoint(io, now, false);
+        if self.continue_capture(io) {
+            return Err(NextStep::Continue);
+        }
         self.step_handover(io, now).or_else(|| self.step_synchronization(io, now)).map_or(Ok(now), Err)
     }
 
@@ -174,7 +177,7 @@ impl<M: Replayable> Active<M> {
                 .process_protocol_effects(io)
                 .map_or_else(|| self.wait_until(now, [None, None]), NextStep::Finished);
         }
-        if self.protocol.is_waiting_for_ack() || self.is_waiting_for_checkpoint() {
+        if self.protocol.is_waiting_for_ack() || self.is_waiting_for_checkpoint() || self.is_ahead_of_checkpoint(now) {
             return self.wait_until(now, [None, None]);
         }
         // Enforce the throttling pause even if an event woke the loop early, so that heavy traffic cannot

@@ -50,7 +50,8 @@ pub(crate) struct CheckpointBuilder {
     /// With `remus`: those since the snapshot of a joining backup, until its first checkpoint.
     pub(crate) joining_disks: Option<DiskActions>,
     pub(crate) is_tracking: bool,
-    /// When the last capture ended.
+    /// When the guest was paused for the capture in progress, and when the last capture ended.
+    capture_started_at: Option<HostTime>,
     pub(crate) captured_at: HostTime,
     /// Parts that have been read but not sent.
     parts: VecDeque<(Recipients, CheckpointPart)>,
@@ -232,7 +233,8 @@ impl<M: Replayable> Active<M> {
         // Each checkpoint ends with a record of its own. Use a state digest if one is due, so that the backup can
         // verify the result.
         if self.digests.is_due(now)
-            && (self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) || self.digests.is_overdue(now))
+            && (self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP)
+                || self.digests.is_overdue(now) && self.can_force_digest())
         {
             self.digests.handle_taken(now);
             self.take_digest(io);
@@ -257,13 +259,24 @@ impl<M: Replayable> Active<M> {
         self.checkpoints.queue_parts(Recipients::All, outputs, output_buffer_bytes, CheckpointPart::Outputs);
         (self.checkpoints.is_reading, self.checkpoints.is_requested) = (true, false);
         self.checkpoints.count += 1;
-        // A free-running machine has copied its pages already.
+        // A free-running machine copies its pages now, and encodes them later.
         let mut eager_pages = if self.machine.is_free_running() { 0 } else { EAGER_PAGES };
         while eager_pages > 0 && self.checkpoints.is_reading {
             eager_pages = eager_pages.saturating_sub(self.read_part());
         }
-        self.checkpoints.captured_at = io.now();
-        self.checkpoints.pauses.add_sample(self.checkpoints.captured_at.since(started_at));
+        self.checkpoints.capture_started_at = Some(started_at);
+        self.continue_capture(io);
+    }
+
+    /// Copies a batch of the captured pages, so that heartbeats continue. Returns true while the guest must wait for more.
+    pub(crate) fn continue_capture(&mut self, io: &mut impl HostIo) -> bool {
+        let Some(started_at) = self.checkpoints.capture_started_at else { return false };
+        let has_more = self.machine.change_tracker().is_some_and(|tracker| tracker.continue_capture(EAGER_PAGES));
+        if !has_more {
+            (self.checkpoints.capture_started_at, self.checkpoints.captured_at) = (None, io.now());
+            self.checkpoints.pauses.add_sample(self.checkpoints.captured_at.since(started_at));
+        }
+        has_more
     }
 
     /// Queues at least one more part, and returns about how many pages it has read.

@@ -11,7 +11,27 @@ use crate::host_io::HostIo;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinFailure};
 
+/// How long a free-running guest runs beyond the interval before it waits for the checkpoint in flight.
+const MAX_OVERRUN_NS: u64 = 100_000_000;
+/// The most pages (64 MiB) that an overdue digest of a free-running guest hashes at once.
+const MAX_FORCED_DIGEST_PAGES: usize = 16384;
+
 impl<M: Replayable> Active<M> {
+    /// Returns whether a free-running guest must pause for its backups. If it dirtied memory faster than the link carries
+    /// it, each checkpoint would be larger than the last. Other guests are throttled by their run time.
+    pub(crate) fn is_ahead_of_checkpoint(&self, now: HostTime) -> bool {
+        let is_late = |interval_ns| now.since(self.checkpoints.captured_at) > interval_ns + MAX_OVERRUN_NS;
+        self.machine.is_free_running()
+            && self.protocol.backups().next().is_some()
+            && self.protocol.has_checkpoint_in_flight()
+            && self.protocol.strategy().checkpoint_interval_ns().is_some_and(is_late)
+    }
+
+    /// Returns false if a digest could delay the heartbeats, because a free-running guest has changed too much memory.
+    pub(crate) fn can_force_digest(&mut self) -> bool {
+        !self.machine.is_free_running() || self.machine.prepare_digest(MAX_FORCED_DIGEST_PAGES)
+    }
+
     /// Stops a free-running guest until the next time slice. Returns whether it had further outputs.
     pub(crate) fn suspend(&mut self, io: &mut impl HostIo) -> bool {
         let mut has_outputs = false;

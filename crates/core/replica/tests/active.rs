@@ -30,6 +30,30 @@ fn digest_hashing_does_not_delay_outputs() {
 }
 
 #[test]
+fn free_running_guest_that_rewrites_its_memory_waits_while_heartbeats_continue() {
+    let machine =
+        FakeMachine { encoder: Some(Default::default()), pages_dirtied_per_run: 1 << 20, ..Default::default() };
+    let mut config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };
+    (config.protocol.failure_timeout_ns, config.protocol.stall_timeout_ns) = (10_000 * MS, 10_000 * MS);
+    let (mut replicator, mut host) = (protected_primary(machine, config), FakeHost::default());
+    host.events.push_back(Event::Strategy(pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() }));
+    // Returns whether the guest has run, and whether a message was sent.
+    let mut run_until_ms = |ms: u64| {
+        let (icount, sent) = (replicator.machine().icount, host.sent.len());
+        while host.now < ms * MS {
+            host.now += MS;
+            replicator.step(&mut host);
+        }
+        (replicator.machine().icount > icount, host.sent.len() > sent)
+    };
+    run_until_ms(100);
+    assert_eq!(run_until_ms(400), (false, true), "4 GiB are being copied");
+    assert_eq!(run_until_ms(800), (true, true));
+    assert_eq!(run_until_ms(1200), (false, true), "the backup has not installed the checkpoint");
+    assert!(max_hash_batch(&mut replicator) <= 16384);
+}
+
+#[test]
 fn idle_guest_is_hashed_in_batches() {
     let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
     let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };

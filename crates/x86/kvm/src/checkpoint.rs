@@ -18,9 +18,9 @@ pub(crate) struct Tracker {
     pub(crate) dirty: PageSet,
     encoder: PageEncoder,
     unread_state: Vec<u8>,
-    /// The index in `copies` and the number of each unread page.
-    unread_pages: VecDeque<(usize, u32)>,
-    copies: Vec<[u8; PAGE]>,
+    unread_pages: VecDeque<u32>,
+    /// The content of the first unread pages. RAM still has that of the others.
+    copies: VecDeque<[u8; PAGE]>,
 }
 
 impl Tracker {
@@ -40,6 +40,7 @@ impl KvmMachine {
             (_, rest) = parsed.ok_or(SnapshotError::Malformed("page"))?;
         }
         self.set_state(state)?;
+        self.continue_capture(usize::MAX);
         self.incoming = Some((checkpoint, pages_offset));
         Ok(())
     }
@@ -59,29 +60,34 @@ impl TrackChanges for KvmMachine {
         self.while_suspended(|machine| {
             machine.tracker.unread_state = machine.encode_state().concat();
             let Tracker { dirty, encoder, unread_pages, copies, .. } = &mut machine.tracker;
-            unread_pages
-                .drain(..)
-                .map(|(_, page)| page)
-                .chain(encoder.take_repeated())
-                .for_each(|page| dirty.insert(page));
-            unread_pages.extend(dirty.iter_from(0).enumerate());
+            unread_pages.drain(..).chain(encoder.take_repeated()).for_each(|page| dirty.insert(page));
+            unread_pages.extend(dirty.iter_from(0));
             dirty.clear();
-            copies.resize(copies.len().max(unread_pages.len()), [0; PAGE]);
-            unread_pages.iter().for_each(|&(index, page)| machine.ram.read_page(page, &mut copies[index]));
+            copies.clear();
+            copies.reserve(unread_pages.len());
         });
     }
 
+    fn continue_capture(&mut self, max_pages: usize) -> bool {
+        let (Tracker { unread_pages, copies, .. }, mut content) = (&mut self.tracker, [0; PAGE]);
+        for &page in unread_pages.range(copies.len()..).take(max_pages) {
+            self.ram.read_page(page, &mut content);
+            copies.push_back(content);
+        }
+        copies.len() < unread_pages.len()
+    }
+
     fn read_changes(&mut self, max_pages: usize, out: &mut Vec<u8>) -> bool {
+        self.continue_capture(max_pages);
         let Tracker { encoder, unread_state, unread_pages, copies, .. } = &mut self.tracker;
         if unread_state.is_empty() && unread_pages.is_empty() {
-            copies.truncate(RETAINED_PAGES);
             copies.shrink_to(RETAINED_PAGES);
             return false;
         }
         out.append(unread_state);
-        for (index, page) in unread_pages.drain(..max_pages.min(unread_pages.len())) {
-            encoder.encode(page, &copies[index], out);
-        }
+        let count = max_pages.min(unread_pages.len());
+        unread_pages.drain(..count).zip(&*copies).for_each(|(page, content)| encoder.encode(page, content, out));
+        copies.drain(..count);
         true
     }
 

@@ -15,7 +15,7 @@ use crate::page_set::PageSet;
 use crate::snapshot::Snapshot;
 use crate::sys::ram::{OwnedRam, Ram};
 use crate::vm::{Shared, Vm};
-use pollux_machine::{Machine, MemorySource, Preempt, StopReason};
+use pollux_machine::{Machine, MemorySource, Preempt, StopReason, TrackChanges};
 use pollux_types::{ConsoleId, GuestAddr, Icount, Input, Output, SlotId, VirtTime};
 use pollux_virtio::GuestMemory;
 use std::cell::OnceCell;
@@ -148,7 +148,7 @@ impl KvmMachine {
 
     /// Flips one bit (0 to 7) of the byte at `addr`, for fault injection. Does nothing outside RAM.
     pub fn flip_ram_bit(&mut self, addr: GuestAddr, bit: u8) {
-        self.detach_snapshot();
+        self.prepare_for_writes();
         let (mut ram, mut byte): (&Ram, _) = (&self.ram, [0]);
         let _ = ram.read(addr, &mut byte).and_then(|()| ram.write(addr, &[byte[0] ^ 1 << (bit & 7)]));
     }
@@ -157,6 +157,12 @@ impl KvmMachine {
     #[must_use]
     pub fn is_reboot_pending(&self) -> bool {
         self.power() == Power::Resetting && self.incoming.is_none()
+    }
+
+    /// Makes the checkpoint and the snapshot independent of RAM.
+    fn prepare_for_writes(&mut self) {
+        self.continue_capture(usize::MAX);
+        self.detach_snapshot();
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -203,7 +209,7 @@ impl KvmMachine {
     }
 
     fn resume(&mut self) -> Result<(), HostError> {
-        self.detach_snapshot();
+        self.prepare_for_writes();
         if self.power() == Power::Resetting {
             self.has_stopped_at_reset = !self.has_stopped_at_reset;
             if self.has_stopped_at_reset {
@@ -271,7 +277,7 @@ impl Machine for KvmMachine {
         if matches!(input, Input::Clock { .. } | Input::LinkUp { .. }) {
             return;
         }
-        self.detach_snapshot();
+        self.prepare_for_writes();
         let mut board = self.shared.board();
         board.apply(input);
         self.outputs.append(&mut board.outputs);

@@ -101,6 +101,12 @@ impl Primary {
                 || backlog > self.config.send_window_bytes / BACKLOG_TRIGGER_DIVISOR)
     }
 
+    /// Returns whether a recipient has yet to install the newest checkpoint.
+    #[must_use]
+    pub fn has_checkpoint_in_flight(&self) -> bool {
+        self.checkpoints.in_flight.is_some()
+    }
+
     /// Returns whether a checkpoint can begin now, due or not. Call [`Primary::flush`] first.
     #[must_use]
     pub fn may_begin_checkpoint(&self) -> bool {

@@ -40,6 +40,9 @@ pub(crate) struct FakeMachine {
     pub(crate) lacks_change_tracking: bool,
     /// Whether the machine can be preempted, like a native workload.
     pub(crate) is_native: bool,
+    /// `Some` makes the machine free-running, like a VM on KVM.
+    pub(crate) encoder: Option<pollux_machine::PageEncoder>,
+    pub(crate) uncopied_pages: usize,
 }
 
 impl FakeMachine {
@@ -60,6 +63,7 @@ impl Machine for FakeMachine {
         VirtTime(self.time)
     }
     fn run(&mut self, until: Icount) -> StopReason {
+        assert_eq!(self.uncopied_pages, 0, "the guest waits for the capture");
         self.dirty_pages += self.pages_dirtied_per_run;
         loop {
             if !self.outputs.is_empty() {
@@ -123,6 +127,10 @@ impl Machine for FakeMachine {
         false
     }
 
+    fn is_free_running(&self) -> bool {
+        self.encoder.is_some()
+    }
+
     fn reboot_count(&self) -> u64 {
         0
     }
@@ -171,7 +179,16 @@ impl TrackChanges for FakeMachine {
         self.is_native.then_some(Input::PowerButton)
     }
     fn start_tracking(&mut self) {}
-    fn capture_changes(&mut self) {}
+    fn page_encoder(&mut self) -> Option<&mut pollux_machine::PageEncoder> {
+        self.encoder.as_mut()
+    }
+    fn capture_changes(&mut self) {
+        self.uncopied_pages = if self.is_free_running() { self.pages_dirtied_per_run } else { 0 };
+    }
+    fn continue_capture(&mut self, max_pages: usize) -> bool {
+        self.uncopied_pages = self.uncopied_pages.saturating_sub(max_pages);
+        self.uncopied_pages > 0
+    }
     fn read_changes(&mut self, _max_pages: usize, _out: &mut Vec<u8>) -> bool {
         false
     }

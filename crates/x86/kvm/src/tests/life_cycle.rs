@@ -113,6 +113,22 @@ fn snapshot_of_a_backup_survives_checkpoints_and_a_takeover() {
 }
 
 #[test]
+fn capture_in_batches_shows_one_instant() {
+    let mut primary = KvmMachine::without_host(&config(RAM_BYTES), boot("idle"), Box::new(HeapMemory)).unwrap();
+    let (mut backup, mut changes) = (copy(&mut primary), Vec::new());
+    let write = |machine: &mut KvmMachine| (0..100).for_each(|page| machine.flip_ram_bit(GuestAddr(page << 12), 0));
+    primary.start_tracking();
+    write(&mut primary);
+    primary.capture_changes();
+    let expected = hashes(&mut primary);
+    assert!(primary.read_changes(7, &mut changes) && primary.continue_capture(30));
+    write(&mut primary);
+    assert!(!primary.continue_capture(0));
+    apply_changes(&mut backup, [changes, read_changes(&mut primary)].concat()).unwrap();
+    assert_eq!(hashes(&mut backup), expected);
+}
+
+#[test]
 fn bad_configs_and_boot_files_are_refused() {
     let (valid, long_text) = (config(RAM_BYTES), "x".repeat(2 << 20));
     for (config, boot, cause) in [
