@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 const RISCV_COMMAND_LINE: &str = "console=ttyS0 root=/dev/vda rw quiet cryptomgr.notests \
      initcall_blacklist=jent_mod_init lsm=landlock,lockdown,yama,loadpin,safesetid,integrity,apparmor panic=-1 \
      reboot=panic_warm";
-/// An x86-64 guest's kernel command line. A panic resets the machine.
-const AMD64_COMMAND_LINE: &str = "console=ttyS0 root=/dev/vda rw quiet cryptomgr.notests panic=-1";
+/// An x86-64 guest's kernel command line. The options have the same purposes.
+const AMD64_COMMAND_LINE: &str = "console=ttyS0 root=/dev/vda rw quiet cryptomgr.notests panic=-1 reboot=panic_warm";
 
 /// The architecture of a guest, as Debian names it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -9,7 +9,8 @@ use crate::cmos;
 use crate::config::{Config, VIRTIO_BASE, VIRTIO_SLOTS};
 use crate::sys::ram::Ram;
 use pollux_persist::Persist;
-use pollux_types::{ConsoleId, Input, Output, SlotId};
+use pollux_types::{ConsoleId, GuestAddr, Input, Output, SlotId};
+use pollux_virtio::GuestMemory;
 use pollux_virtio::mmio::{MMIO_SIZE, Slot, state::SlotV2};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
@@ -18,6 +19,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use vm_superio::serial::{NoEvents, SerialState};
 use vm_superio::{Serial, Trigger};
+
+/// The word of the BIOS data area that selects the kind of reset. Source: Linux, `arch/x86/kernel/reboot.c`.
+const RESET_FLAG: GuestAddr = GuestAddr(0x472);
+const WARM_RESET: u16 = 0x1234;
 
 pub(crate) mod port {
     pub(crate) const CMOS_INDEX: u16 = 0x70;
@@ -147,14 +152,20 @@ impl Board {
         self.slots.iter_mut().for_each(Slot::reset);
     }
 
-    /// Handles [`Output::Reset`] or [`Output::PowerOff`].
-    pub(crate) fn shut_down(&mut self, output: Output) {
-        if self.registers.power == Power::Off {
-            return;
+    /// Handles a reset by the running guest.
+    pub(crate) fn reset(&mut self) {
+        let (mut ram, mut flag): (&Ram, _) = (&self.ram, [0; 2]);
+        let _ = ram.read(RESET_FLAG, &mut flag).and_then(|()| ram.write(RESET_FLAG, &[0; 2]));
+        match u16::from_le_bytes(flag) == WARM_RESET {
+            true if !self.config.reboot.after_panic => self.shut_down(Output::PowerOff { status: 1 }),
+            false if !self.config.reboot.after_reset => self.shut_down(Output::Reset),
+            _ => self.registers.power = Power::Resetting,
         }
-        if output == Output::Reset && self.config.reboot_in_place {
-            self.registers.power = Power::Resetting;
-        } else {
+    }
+
+    /// Halts the machine with [`Output::Reset`] or [`Output::PowerOff`].
+    pub(crate) fn shut_down(&mut self, output: Output) {
+        if self.registers.power != Power::Off {
             self.registers.power = Power::Off;
             self.outputs.push_back(output);
         }
@@ -199,7 +210,7 @@ impl Board {
             (port::PM_CONTROL, 2) if value & PM_SLEEP != 0 && value >> 10 & 7 == u16::from(SLEEP_TYPE_OFF) => {
                 self.shut_down(Output::PowerOff { status: 0 });
             }
-            (port::RESET, 1) if value as u8 & RESET_VALUE != 0 => self.shut_down(Output::Reset),
+            (port::RESET, 1) if value as u8 & RESET_VALUE != 0 => self.reset(),
             _ => {}
         }
     }

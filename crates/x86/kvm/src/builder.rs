@@ -1,7 +1,7 @@
 //! Restores a machine from the stream that `snapshot` writes. The stream is untrusted, and KVM is not needed.
 
 use crate::boot::Boot;
-use crate::config::{Config, PAGE};
+use crate::config::{Config, PAGE, Reboot};
 use crate::error::SnapshotError::{self, Malformed};
 use crate::machine::KvmMachine;
 use crate::snapshot::{FIRST_SECTION, RAM_SECTION, SECTIONS};
@@ -72,7 +72,7 @@ fn assemble(
     let config = Config::from_state(config);
     config.validate().map_err(|_| Malformed("config"))?;
     let can_boot = postcard::from_bytes::<Boot<'_>>(&boot_files).is_ok_and(|boot| boot.place(&config).is_ok());
-    if config.reboot_in_place && !can_boot {
+    if config.reboot != Reboot::NEVER && !can_boot {
         return Err(Malformed("boot files"));
     }
     let decoded = State::decode(&mut state, config.vcpus).map_err(Malformed)?;

@@ -1,6 +1,6 @@
 //! The machine config, and the guest's physical address map.
 
-use pollux_persist::state;
+use pollux_persist::{Persist, state};
 use pollux_types::SECTOR_BYTES;
 use pollux_virtio::DeviceConfig;
 
@@ -28,13 +28,37 @@ pub struct Config {
     pub devices: Vec<DeviceConfig>,
     /// The time of the CMOS clock at the first boot, in nanoseconds since 1970.
     pub rtc_base_ns: u64,
-    /// Whether a reset boots the guest again. Otherwise it halts the machine.
-    pub reboot_in_place: bool,
+    pub reboot: Reboot,
+}
+
+/// When the guest boots again in place. Otherwise the machine halts, after a panic with status 1.
+///
+/// A warm reset counts as a panic. Linux requests one with `reboot=panic_warm`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reboot {
+    pub after_reset: bool,
+    pub after_panic: bool,
+}
+
+impl Reboot {
+    pub(crate) const NEVER: Self = Self { after_reset: false, after_panic: false };
+}
+
+impl Persist for Reboot {
+    type State = u8;
+
+    fn save(&self) -> u8 {
+        u8::from(self.after_reset) | u8::from(self.after_panic) << 1
+    }
+
+    fn from_state(bits: u8) -> Self {
+        Self { after_reset: bits & 1 != 0, after_panic: bits & 2 != 0 }
+    }
 }
 
 state!(
     /// Version 1.
-    ConfigV1 of Config { ram_bytes: u64, vcpus: u32, devices: Vec<DeviceConfig>, rtc_base_ns: u64, reboot_in_place: bool }
+    ConfigV1 of Config { ram_bytes: u64, vcpus: u32, devices: Vec<DeviceConfig>, rtc_base_ns: u64, reboot: Reboot }
 );
 
 impl Config {

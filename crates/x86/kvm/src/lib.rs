@@ -29,7 +29,7 @@ mod vm;
 
 pub use boot::{Boot, is_bzimage};
 pub use builder::Builder;
-pub use config::{Config, MAX_RAM_BYTES, MAX_VCPUS, VIRTIO_SLOTS};
+pub use config::{Config, MAX_RAM_BYTES, MAX_VCPUS, Reboot, VIRTIO_SLOTS};
 pub use cpu_model::check_host;
 pub use error::{BootError, HostError, SnapshotError};
 pub use machine::KvmMachine;

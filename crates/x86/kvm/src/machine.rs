@@ -6,7 +6,7 @@
 use crate::board::{Board, Power};
 use crate::boot::Boot;
 use crate::checkpoint::Tracker;
-use crate::config::Config;
+use crate::config::{Config, Reboot};
 use crate::cpu_model::{CpuModel, Host};
 use crate::digest::PageHashes;
 use crate::error::{BootError, HostError, cannot};
@@ -41,6 +41,8 @@ pub struct KvmMachine {
     /// A checkpoint that is being applied, and the offset of its next page.
     pub(crate) incoming: Option<(Vec<u8>, usize)>,
     pub(crate) snapshot: Option<Snapshot>,
+    /// Whether the last run has ended at a reset. Only the next one reboots, so that observers can see the old memory.
+    has_stopped_at_reset: bool,
     /// Set once the host is known to provide the CPU model.
     host: OnceCell<Host>,
     failure_handler: fn(&HostError),
@@ -72,7 +74,7 @@ impl KvmMachine {
         config.validate().map_err(BootError::Config)?;
         let mut machine = Self::allocate(config, memory).ok_or(BootError::Memory { bytes: config.ram_bytes })?;
         boot.load(config, &machine.ram).map_err(BootError::Kernel)?;
-        if config.reboot_in_place {
+        if config.reboot != Reboot::NEVER {
             machine.boot_files = Arc::new(pollux_persist::encode(&boot));
         }
         Ok(machine)
@@ -94,6 +96,7 @@ impl KvmMachine {
             tracker: Tracker::new(ram.pages()),
             incoming: None,
             snapshot: None,
+            has_stopped_at_reset: false,
             host: OnceCell::new(),
             failure_handler: |_| (),
             vm: None,
@@ -150,6 +153,12 @@ impl KvmMachine {
         let _ = ram.read(addr, &mut byte).and_then(|()| ram.write(addr, &[byte[0] ^ 1 << (bit & 7)]));
     }
 
+    /// Returns whether the guest has requested a reboot, and still has the memory of its last boot.
+    #[must_use]
+    pub fn is_reboot_pending(&self) -> bool {
+        self.power() == Power::Resetting && self.incoming.is_none()
+    }
+
     pub(crate) fn is_running(&self) -> bool {
         self.vm.as_ref().is_some_and(Vm::is_running)
     }
@@ -196,6 +205,11 @@ impl KvmMachine {
     fn resume(&mut self) -> Result<(), HostError> {
         self.detach_snapshot();
         if self.power() == Power::Resetting {
+            self.has_stopped_at_reset = !self.has_stopped_at_reset;
+            if self.has_stopped_at_reset {
+                self.shared.waker()();
+                return Ok(());
+            }
             self.reboot()?;
         }
         let vm = match &mut self.vm {

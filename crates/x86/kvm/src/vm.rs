@@ -103,7 +103,7 @@ impl Bus {
             VcpuExit::MmioRead(addr, data) => board.read_mmio(addr, data),
             VcpuExit::MmioWrite(addr, data) => board.write_mmio(addr, data),
             // A triple fault.
-            VcpuExit::Shutdown => board.shut_down(Output::Reset),
+            VcpuExit::Shutdown => board.reset(),
             other => return Err(HostError::new("run a vCPU", format!("KVM has exited with {other:?}"))),
         }
         self.update_irqs(&mut board)?;

@@ -264,7 +264,7 @@ pub struct VmSpec {
     pub engine: Option<Engine>,
     /// What a reboot of the guest does.
     pub on_reset: OnExit,
-    /// What a kernel panic, or a shutdown with a failure status, does. The default is `stop`. RISC-V only.
+    /// What a kernel panic, or a shutdown with a failure status, does. The default is `stop`.
     pub on_panic: Option<OnExit>,
     /// Disks, in slot order.
     #[serde(rename = "disk")]

@@ -255,12 +255,6 @@ impl Spec {
             (vm.orbit, "machine.kvm.orbit", "cannot run Orbit tasks", other_kinds),
             (vm.engine.is_some(), "machine.kvm.engine", "runs on the host's CPU", "remove it"),
             (vm.bios.is_some(), "machine.kvm.bios", "has no firmware", "`pollux image import` finds a disk's kernel"),
-            (
-                vm.on_panic.is_some(),
-                "machine.kvm.on-panic",
-                "does not report panics",
-                "append panic=-1, and set on-reset",
-            ),
         ] {
             ensure(!is_set, key, format!("a VM on KVM {cause}"), hint)?;
         }

@@ -9,7 +9,7 @@ use crate::{recording, sandbox};
 use anyhow::{Context, Result};
 use pollux_api::spec::{OnExit, VmSpec};
 use pollux_api::{Error, ErrorCode, Spec};
-use pollux_kvm::{Boot, Config, KvmMachine};
+use pollux_kvm::{Boot, Config, KvmMachine, Reboot};
 use pollux_machine::{HeapMemory, MachineLayout, MemorySource, Restore};
 use pollux_replica::Event;
 use pollux_types::{ConsoleId, SlotId};
@@ -47,8 +47,12 @@ pub(super) fn boot(vm: &VmSpec, spec: &Spec, hardware: Hardware) -> Result<AnyMa
     let initrd = vm.initrd.as_deref().map(|path| read_boot_file(path, "initial RAM disk")).transpose()?;
     let boot = Boot { kernel: &kernel, initrd: initrd.as_deref(), command_line: vm.append.as_deref().unwrap_or("") };
     let Hardware { ram_bytes, cpus: vcpus, devices } = hardware;
-    let reboot_in_place = vm.on_reset == OnExit::Restart;
-    let config = Config { ram_bytes, vcpus, devices, rtc_base_ns: boot_time_ns(spec), reboot_in_place };
+    let after_reset = vm.on_reset == OnExit::Restart;
+    // With `reboot=warm`, for example, a warm reset is an ordinary one.
+    let reports_panics = boot.command_line.contains("reboot=panic_warm");
+    let after_panic = if reports_panics { vm.on_panic == Some(OnExit::Restart) } else { after_reset };
+    let reboot = Reboot { after_reset, after_panic };
+    let config = Config { ram_bytes, vcpus, devices, rtc_base_ns: boot_time_ns(spec), reboot };
     Ok(Box::new(KvmMachine::new(&config, boot, Box::new(HeapMemory)).context("cannot start the machine")?))
 }
 
@@ -80,6 +84,10 @@ impl HostedMachine for KvmMachine {
         });
         let hint = "use a host with the same kind of CPU as the one on which the VM has booted";
         Ok(self.check_host().map_err(|error| Error::new(ErrorCode::Unsupported, error.to_string()).hint(hint))?)
+    }
+
+    fn is_reboot_pending(&self) -> bool {
+        Self::is_reboot_pending(self)
     }
 
     fn progress_probe(&self) -> Option<pollux_native::ProgressProbe> {

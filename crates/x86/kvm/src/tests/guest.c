@@ -3,6 +3,7 @@
 //
 // The command line selects the rest of a round: "idle" sleeps, "load" also uses the disk, the NIC and the entropy
 // device, and "storm" only accesses ports and MMIO. The console echoes; '!' resets, and '#' causes a triple fault.
+// '%' makes the next reset a warm one.
 typedef unsigned char u8;
 typedef unsigned short u16;
 typedef unsigned u32;
@@ -109,6 +110,7 @@ static void check_board(void) {
 static void handle_serial(void) {
     while (inb(0x3fd) & 1) {
         u8 byte = inb(0x3f8);
+        if (byte == '%') asm volatile("movw $0x1234, 0x472");
         if (byte == '!') outb(0xcf9, 6);
         if (byte == '#') asm volatile("push $0; push $0; lidt (%rsp); ud2");
         outb(0x3f8, byte);

@@ -1,6 +1,6 @@
 //! A primary and its backup, with a disk, a network that reflects frames, and a console.
 
-use crate::{Boot, Config, DeviceConfig, KvmMachine, SnapshotError};
+use crate::{Boot, Config, DeviceConfig, KvmMachine, Reboot, SnapshotError};
 use pollux_machine::{
     HeapMemory, Machine, Replayable, Restore, RestoreBuilder, SnapshotChunks, StopReason, TrackChanges,
 };
@@ -12,7 +12,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) fn config(ram_bytes: u64) -> Config {
     let disk = DeviceConfig::Block { bytes: 1 << 20, read_only: false, serial: "test".into() };
     let devices = vec![disk, DeviceConfig::Net { mac: [2, 0, 0, 0, 0, 1] }, DeviceConfig::Rng];
-    Config { ram_bytes, vcpus: 2, devices, rtc_base_ns: 1_800_000_000_000_000_000, reboot_in_place: true }
+    let reboot = Reboot { after_reset: true, after_panic: false };
+    Config { ram_bytes, vcpus: 2, devices, rtc_base_ns: 1_800_000_000_000_000_000, reboot }
 }
 
 pub(super) fn restore(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<KvmMachine, SnapshotError> {

@@ -2,7 +2,7 @@
 
 use super::guest::{KERNEL, RAM_BYTES, boot};
 use super::harness::{Guest, apply_changes, config, copy, hashes, read_changes, restore};
-use crate::{Boot, Config, KvmMachine};
+use crate::{Boot, Config, KvmMachine, Reboot};
 use pollux_machine::{CowSnapshot, HeapMemory, Inspect, Machine, Memory, MemorySource, SnapshotChunks, TrackChanges};
 use pollux_types::{GuestAddr, Input, Output};
 use std::io::ErrorKind;
@@ -25,7 +25,23 @@ pub(super) fn guest_reboots_after_a_failover() {
         guest.switch_over(backup);
         guest.advance();
     }
-    let mut guest = Guest::boot(&Config { reboot_in_place: false, ..config(RAM_BYTES) }, boot("idle"));
+    let mut guest = Guest::boot(&Config { reboot: Reboot::NEVER, ..config(RAM_BYTES) }, boot("idle"));
+    guest.advance();
+    guest.send("!");
+    guest.run_until(|guest| guest.exit == Some(Output::Reset));
+}
+
+pub(super) fn warm_reset_is_a_panic() {
+    let mut guest = Guest::start("idle");
+    guest.send("%!");
+    guest.run_until(|guest| guest.exit == Some(Output::PowerOff { status: 1 }));
+    let reboot = Reboot { after_reset: false, after_panic: true };
+    let mut guest = Guest::boot(&Config { reboot, ..config(RAM_BYTES) }, boot("idle"));
+    guest.advance();
+    guest.fail_over();
+    guest.send("%!");
+    guest.run_until(|guest| guest.machine.is_reboot_pending());
+    guest.run_until(|guest| guest.machine.reboot_count() == 1);
     guest.advance();
     guest.send("!");
     guest.run_until(|guest| guest.exit == Some(Output::Reset));

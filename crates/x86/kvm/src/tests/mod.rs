@@ -27,6 +27,7 @@ fn guest_state_survives_failovers() {
         pitfalls::checkpoint_replaces_a_used_vm,
         omissions::every_part_of_the_state_is_needed,
         life_cycle::guest_reboots_after_a_failover,
+        life_cycle::warm_reset_is_a_panic,
         life_cycle::power_button_survives_a_failover,
         life_cycle::snapshot_shows_one_instant_of_a_running_guest,
         life_cycle::vcpu_threads_are_confined,

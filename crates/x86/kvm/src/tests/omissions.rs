@@ -65,7 +65,7 @@ pub(super) fn every_part_of_the_state_is_needed() {
     let mut survives = |name: &str, omit: Omit, timeout| {
         let (mut state, mut machine) = (state_of(&guest.machine), copy(&mut guest.machine));
         omit(&mut state, &mut state_of(&fresh));
-        machine.config.reboot_in_place = false;
+        machine.config.reboot = crate::Reboot::NEVER;
         machine.set_state(state).unwrap();
         let mut guest = Guest::new(machine, Vec::new());
         let has_advanced = guest.next_round();
