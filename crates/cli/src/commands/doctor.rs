@@ -16,7 +16,9 @@ fn check_sandbox() -> Check {
         std::env::current_exe().and_then(|pollux| Command::new(pollux).args(args).stdin(Stdio::null()).output());
     let cause = match output {
         Ok(output) if output.status.success() => return passed("sandbox", "seccomp works, and a native workload runs"),
-        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("it has failed").to_owned(),
+        Ok(output) => {
+            String::from_utf8_lossy(&output.stderr).lines().next().map_or_else(|| output.status.to_string(), Into::into)
+        }
         Err(error) => error.to_string(),
     };
     let hint = "native workloads need an x86-64 CPU, Linux 5.9 or later, and seccomp";
