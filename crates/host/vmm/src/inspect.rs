@@ -413,7 +413,12 @@ impl InspectSessions {
                 Ok(Reply::Bytes(bytes)) => (Response::Memory { present: bytes.is_some() }, bytes.unwrap_or_default()),
                 Ok(Reply::Page(page)) => (Response::Page(page), Vec::new()),
                 Ok(Reply::Rejected(code, cause)) => return Err(error(code, cause)),
-                Err(_) => return Err(error(ErrorCode::WrongState, "the snapshot has been released")),
+                Err(_) => {
+                    let hint = format!(
+                        "a live inspection ends after {MAX_SESSION_DURATION:?}; try again, or observe a saved snapshot"
+                    );
+                    return Err(error(ErrorCode::WrongState, "the snapshot has been released").hint(hint));
+                }
             };
             let Ok((request, _)) = wire::send(stream, &response, &payload).and_then(|()| wire::receive(connection))
             else {
