@@ -101,7 +101,7 @@ const CLUSTER_CHAOS: &str = "
     .ci/lab cluster chaos --minutes 0.8 --allow-interruptions
     .ci/lab cluster double --rounds 2 --allow-interruptions";
 
-const KVM: &str = ".ci/lab kvm-check --failovers 2 --skip benchmark,reboot,cluster";
+const KVM: &str = ".ci/lab kvm-check --failovers 2 --skip benchmark,reboot,faults,cluster";
 
 const BOOK: &str = "
     .ci/tool mdbook build docs

@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 const CLUSTER_COMMANDS: &str = include_str!("../../../dev/lab/src/kvm/commands.txt");
 const PAIR_COMMANDS: [&str; 2] = ["console", "snapshot create"];
 /// The keys that `kvm-check` depends on.
-const CHECKED_KEYS: &str = "name memory net.switch machine.kvm.kernel machine.kvm.initrd machine.kvm.append \
+const CHECKED_KEYS: &str = "name memory labels.NAME ports net.cluster net.switch machine.kvm.kernel \
+    machine.kvm.on-reset machine.kvm.on-panic machine.kvm.initrd machine.kvm.append \
     machine.kvm.snapshot machine.kvm.cpus machine.kvm.disk.path";
 /// A key or a table, a JSON value that is refused, and the reason.
-const REFUSED_KEYS: [(&str, &str, &str); 13] = [
+const REFUSED_KEYS: [(&str, &str, &str); 12] = [
     ("version", "2", "other than 1"),
     ("clock", r#""virtual""#, "`virtual`"),
     ("rng-seed", SEED, "needs replay"),
@@ -21,7 +22,6 @@ const REFUSED_KEYS: [(&str, &str, &str); 13] = [
     ("machine.kvm.bios", r#""bios""#, "RISC-V only"),
     ("machine.kvm.orbit", "true", "needs replay"),
     ("machine.kvm.engine", r#""jit""#, "RISC-V only"),
-    ("machine.kvm.on-panic", r#""stop""#, "RISC-V only"),
     ("protection.strategy", r#""lockstep""#, "other than `remus`"),
     ("protection.epoch-length", "5000", "needs replay"),
     ("protection.warm", "true", "needs replay"),

@@ -4,6 +4,7 @@ use super::client::Client;
 use super::{TIMEOUT, print_logs, step};
 use anyhow::{Context, Result, ensure};
 use pollux_demo::cluster::LocalCluster;
+use std::net::SocketAddr;
 use std::path::Path;
 
 /// Each line is `ARGUMENTS => TEXT`. The command must print the text, and must succeed unless that is an error. The
@@ -12,7 +13,7 @@ const COMMANDS: &str = include_str!("commands.txt");
 /// After these commands, the guest does not respond.
 const STOPPING: [&str; 3] = ["vm pause", "stop", "rm"];
 /// After these commands, another host has the primary.
-const MOVING: [&str; 3] = ["switchover", "migrate", "test-failover"];
+const MOVING: [&str; 4] = ["cluster drain PRIMARY", "switchover", "migrate", "test-failover"];
 
 pub fn check(snapshot: &Path) -> Result<()> {
     let cluster = step("form a cluster", || LocalCluster::start(&pollux_demo::processes::binary()?, 3))?;
@@ -20,13 +21,13 @@ pub fn check(snapshot: &Path) -> Result<()> {
 }
 
 fn run_commands(cluster: &LocalCluster, snapshot: &Path) -> Result<()> {
-    // The guest keeps the address that a stand-alone switch has given it.
-    let (switch, published) = cluster.start_switch(&["127.0.0.1:0:6379"])?;
+    let published: SocketAddr = pollux_demo::processes::free_address()?.parse()?;
     let (mut client, mut primary, mut spare) = (None, 0, 0);
     for (line, expected) in COMMANDS.lines().filter_map(|line| line.split_once(" =>")) {
         let expand = |arg: &str| {
-            let arg = arg.replace("SPARE", &LocalCluster::host_name(spare).0).replace("SWITCH", &switch);
-            arg.replace("SNAPSHOT", &snapshot.to_string_lossy())
+            let arg = arg.replace("SPARE", &LocalCluster::host_name(spare).0);
+            let arg = arg.replace("PRIMARY", &LocalCluster::host_name(primary).0);
+            arg.replace("PORT", &published.port().to_string()).replace("SNAPSHOT", &snapshot.to_string_lossy())
         };
         let args: Vec<_> = line.split(' ').map(expand).collect();
         let is_in = |list: &[&str]| list.iter().any(|command| line.starts_with(command));
@@ -42,7 +43,7 @@ fn run_commands(cluster: &LocalCluster, snapshot: &Path) -> Result<()> {
             }
             match &mut client {
                 _ if is_in(&STOPPING) => Ok(()),
-                None => client.insert(Client::new(published[0], || Ok(()))?).write(),
+                None => client.insert(Client::new(published, || Ok(()))?).write(),
                 Some(client) => client.write(),
             }
         })?;

@@ -32,12 +32,14 @@ pub struct KvmCheckArgs {
 
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 enum Part {
-    /// All checks of two replicas without a daemon, including the next two
+    /// All checks of two replicas without a daemon, including the next three
     Pair,
     /// Compare the protected VM's speed with the unprotected one's
     Benchmark,
     /// Reboot the protected guest, and fail over afterwards
     Reboot,
+    /// Boot again, and watch the backup while a task hangs and the kernel panics
+    Faults,
     /// Resume a snapshot in a cluster of three hosts, and run the commands on it
     Cluster,
 }

@@ -1,4 +1,4 @@
-//! The checks on two replicas without a daemon: boot, snapshot, speed, failovers, console, reboot and shutdown.
+//! The checks on two replicas without a daemon: boot, snapshot, speed, failovers, console, reboot, shutdown and faults.
 
 use super::client::Client;
 use super::{KvmCheckArgs, Part, TIMEOUT, step};
@@ -84,7 +84,17 @@ pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Pa
         step("kill -9 after the reboot", || pair.fail_over(&mut client))?;
     }
     step("power button", || pair.shut_down())?;
-    step("e2fsck on both disks", || (0..2).try_for_each(|index| check_disk(&pair.disk(index), client.writes)))
+    step("e2fsck on both disks", || (0..2).try_for_each(|index| check_disk(&pair.disk(index), client.writes)))?;
+    if !args.skip.contains(&Part::Faults) {
+        step("boot from the backup's disk", || {
+            pair.primary = 1 - pair.primary;
+            pair.start(pair.primary, StartAs::Unprotected)?;
+            client.reconnect(address, || pair.status().map(drop))?;
+            pair.protect(&mut client)
+        })?;
+        step("watch finds a hung task and a panic", || pair.watch_faults())?;
+    }
+    Ok(())
 }
 
 impl Pair<'_> {
@@ -154,19 +164,41 @@ impl Pair<'_> {
         let mut command = self.command("console")?;
         let mut console = Process(command.args(["console", INSTANCES[self.primary]]).stdin(Stdio::piped()).spawn()?);
         writeln!(console.0.stdin.as_mut().context("the console has no input")?, "{line}")?;
+        self.wait_for_output(&mut console, "console", expected)
+    }
+
+    /// Waits until `process` has written `expected` to `NAME.log`.
+    fn wait_for_output(&self, process: &mut Process, name: &str, expected: &str) -> Result<()> {
         wait_until(TIMEOUT, || {
-            ensure!(console.0.try_wait()?.is_none(), "the console has closed");
-            let text = std::fs::read(self.launcher.directory.join("console.log"))?;
-            Ok(String::from_utf8_lossy(&text).contains(expected).then_some(()))
+            let is_running = process.0.try_wait()?.is_none();
+            let text = std::fs::read(self.launcher.directory.join(name).with_extension("log"))?;
+            let is_found = String::from_utf8_lossy(&text).contains(expected);
+            ensure!(is_found || is_running, "{name} has ended without printing {expected:?}");
+            Ok(is_found.then_some(()))
         })
+    }
+
+    fn watch_faults(&mut self) -> Result<()> {
+        let args = ["observe", INSTANCES[1 - self.primary], "watch", "--hung", "2s"];
+        let mut watch = Process(self.command("watch")?.args(args).spawn()?);
+        self.type_line("fsfreeze -f /; touch /file & echo frozen $?", "frozen 0")?;
+        self.wait_for_output(&mut watch, "watch", "touch has been in uninterruptible sleep")?;
+        self.type_line("echo c > /proc/sysrq-trigger", "Kernel panic")?;
+        self.wait_for_output(&mut watch, "watch", "the kernel has panicked: sysrq")?;
+        self.wait_for_exit(1)
     }
 
     fn shut_down(&mut self) -> Result<()> {
         ensure!(self.status()?.role == Role::Primary, "the VM has lost its backup");
         self.launcher.replica(INSTANCES[self.primary]).call(ReplicaRequest::Stop { timeout: Interval(2 * TIMEOUT) })?;
-        for Process(child) in self.replicas.iter_mut().flatten() {
+        self.wait_for_exit(0)
+    }
+
+    fn wait_for_exit(&mut self, primary_code: i32) -> Result<()> {
+        for (index, Process(child)) in self.replicas.iter_mut().flatten().enumerate() {
+            let code = if index == self.primary { primary_code } else { 0 };
             let status = wait_until(TIMEOUT, || Ok(child.try_wait()?))?;
-            ensure!(status.success(), "a replica has ended with {status}");
+            ensure!(status.code() == Some(code), "a replica has ended with {status}");
         }
         Ok(())
     }
