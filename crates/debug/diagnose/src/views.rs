@@ -123,7 +123,8 @@ pub(crate) fn write(
             observation.settings.hung = hung.or(observation.settings.hung);
             let findings = observation.check(guest);
             if findings.is_empty() && !json {
-                eprintln!("no findings");
+                let is_complete = guest.kernel().ok().is_none_or(|kernel| kernel.is_complete());
+                eprintln!("{}", if is_complete { "no findings" } else { "the check is incomplete" });
             }
             write_list(out, json, &findings, "", finding_lines)
         }

@@ -130,7 +130,9 @@ fn kprobe_sites(kernel: &Kernel<'_>) -> BTreeSet<u64> {
     let heads = (0..KPROBE_BUCKETS).filter_map(|bucket| kernel.read_u64(table.checked_add(bucket * 8)?));
     let probes: Vec<u64> = heads.flat_map(|head| kernel.hlist(head, "kprobe", "hlist")).collect();
     let sites = probes.iter().filter_map(|probe| kernel.read_field_u64("kprobe", *probe, "addr"));
-    sites.flat_map(|at| [at & !3, at.wrapping_add(2) & !3]).collect()
+    // An optimised probe on x86 is a jump of five bytes.
+    let last = if kernel.space.is_x86 { 4 } else { 2 };
+    sites.flat_map(|at| [at & !3, at.wrapping_add(last) & !3]).collect()
 }
 
 /// Returns the sites in the table between two symbols. Each entry starts with a self-relative offset.
