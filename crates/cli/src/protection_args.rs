@@ -13,7 +13,7 @@ pub struct StrategyArgs {
     /// Instructions per epoch [default: 32768]
     #[arg(long, value_name = "N")]
     epoch_length: Option<u32>,
-    /// Guest time between checkpoints [default: 50ms; 2s for journal]
+    /// Time between checkpoints [default: 50ms; 2s for journal; 25ms for remus]
     #[arg(long, value_name = "DURATION")]
     checkpoint_interval: Option<Interval>,
 }

@@ -103,10 +103,10 @@ fn describe(WorkloadDetail { info, replica, unsupported }: &WorkloadDetail) -> V
         let paused = if status.paused { ", paused" } else { "" };
         add_line("replica", format!("{}{paused}, generation {}, pid {}", status.role, status.generation, status.pid));
         add_line("strategy", status.strategy.to_string());
-        add_line(
-            "backup lag",
-            format!("{}, at most {}", format_ms(status.log.lag_ns), format_ms(status.log.lag_max_ns)),
-        );
+        if status.strategy.kind != pollux_api::spec::StrategyKind::Remus {
+            let [lag, max] = [status.log.lag_ns, status.log.lag_max_ns].map(format_ms);
+            add_line("backup lag", format!("{lag}, at most {max}"));
+        }
         add_line(
             "output hold",
             format!("{} median, {} p99", format_ms(status.outputs.hold.p50_ns), format_ms(status.outputs.hold.p99_ns)),

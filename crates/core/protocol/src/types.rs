@@ -312,7 +312,7 @@ impl fmt::Display for JoinFailure {
             Self::Diverged => "the backup's machine diverged",
             Self::ProtocolViolation => "the backup violated the protocol",
             Self::Stalled => "the backup's replay stalled",
-            Self::TooFarBehind => "the log grew faster than the backup could receive it",
+            Self::TooFarBehind => "the log or the buffered disk writes grew faster than the backup could receive them",
             Self::Cancelled => "the join was cancelled",
             Self::TooSlow => "the backup did not catch up, although the VM was throttled to 40%",
             Self::NoMemory => "the primary's host has too little memory for a snapshot",

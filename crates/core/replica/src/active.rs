@@ -155,6 +155,8 @@ impl<M: Replayable> Active<M> {
             return Err(self.step_shutdown(io, now));
         }
         self.advance_checkpoint(io, now, false);
+        self.limit_tracking();
+        self.throttle_disks(now);
         if self.continue_capture(io) {
             return Err(NextStep::Continue);
         }
@@ -525,8 +527,9 @@ impl<M: Replayable> Active<M> {
     /// Returns a wait until the earliest of `deadlines` and the protocol's next timeout. Pass only deadlines
     /// that the current state acts on; any other would stay expired and cause a busy loop.
     pub(crate) fn wait_until(&self, now: HostTime, deadlines: [Option<HostTime>; 2]) -> NextStep {
-        let at =
-            deadlines.into_iter().chain([self.protocol.next_timeout(), self.next_checkpoint_time()]).flatten().min();
+        let hold_end = self.inbox.completions_held_until.filter(|at| *at > now);
+        let timers = [self.protocol.next_timeout(), self.next_checkpoint_time(), hold_end];
+        let at = deadlines.into_iter().chain(timers).flatten().min();
         NextStep::WaitUntil(at.unwrap_or(HostTime(now.0 + 50_000_000)).max(HostTime(now.0 + 1)))
     }
 

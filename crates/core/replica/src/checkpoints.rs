@@ -76,6 +76,7 @@ fn action_bytes(action: &DiskAction) -> u64 {
 pub(crate) struct DiskActions {
     actions: Vec<DiskAction>,
     pub(crate) bytes: u64,
+    pub(crate) throttled_since: Option<HostTime>,
 }
 
 impl DiskActions {

@@ -26,6 +26,7 @@ pub(crate) struct Inbox {
     packets: VecDeque<(SlotId, Vec<u8>)>,
     console_input: Vec<(ConsoleId, VecDeque<u8>)>,
     completions: VecDeque<DiskCompletion>,
+    pub(crate) completions_held_until: Option<HostTime>,
     entropy: VecDeque<(SlotId, RequestId, Vec<u8>)>,
     power_button: bool,
     /// The NICs whose addresses were announced.
@@ -96,7 +97,7 @@ impl Inbox {
 
     /// Returns whether the machine can accept any pending input.
     fn has_deliverable_input(&self, machine: &impl Replayable) -> bool {
-        !self.completions.is_empty()
+        !self.completions.is_empty() && self.completions_held_until.is_none()
             || !self.entropy.is_empty()
             || self.power_button
             || !self.links_up.is_empty()
@@ -152,7 +153,9 @@ impl<M: Replayable> Active<M> {
             self.log_and_apply(io, RecordBody::Input(Input::LinkUp { slot }));
         }
         let now = io.now();
-        while let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now) {
+        while self.inbox.completions_held_until.is_none()
+            && let Some(completion) = self.pop_if_deliverable(|inbox| &mut inbox.completions, now)
+        {
             self.deliver_completion(io, completion);
         }
         while let Some((slot, request, bytes)) = self.pop_if_deliverable(|inbox| &mut inbox.entropy, now) {

@@ -11,17 +11,20 @@ use crate::host_io::HostIo;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, JoinFailure};
 
-/// How long a free-running guest runs beyond the interval before it waits for the checkpoint in flight.
+/// How long a guest runs beyond the interval before it waits for the checkpoint in flight.
 const MAX_OVERRUN_NS: u64 = 100_000_000;
 /// The most pages (64 MiB) that an overdue digest of a free-running guest hashes at once.
 const MAX_FORCED_DIGEST_PAGES: usize = 16384;
+/// The writes that are buffered for a joining backup may reach a quarter of their limit at once, and the limit after this
+/// time. The join fails if its copy takes longer, and the guest keeps writing at that rate.
+const JOIN_BUFFER_TIME_NS: u64 = 120_000_000_000;
 
 impl<M: Replayable> Active<M> {
-    /// Returns whether a free-running guest must pause for its backups. If it dirtied memory faster than the link carries
-    /// it, each checkpoint would be larger than the last. Other guests are throttled by their run time.
+    /// Returns whether the guest must pause for its backups. If it dirtied memory faster than the link carries it, each
+    /// checkpoint would be larger than the last.
     pub(crate) fn is_ahead_of_checkpoint(&self, now: HostTime) -> bool {
         let is_late = |interval_ns| now.since(self.checkpoints.captured_at) > interval_ns + MAX_OVERRUN_NS;
-        self.machine.is_free_running()
+        self.protocol.is_speculating()
             && self.protocol.backups().next().is_some()
             && self.protocol.has_checkpoint_in_flight()
             && self.protocol.strategy().checkpoint_interval_ns().is_some_and(is_late)
@@ -74,8 +77,17 @@ impl<M: Replayable> Active<M> {
         }
     }
 
+    /// Delays the disk completions of a guest that writes too fast during the copy for a joining backup.
+    pub(crate) fn throttle_disks(&mut self, now: HostTime) {
+        let quarter = self.config.protocol.max_join_log_bytes / 4;
+        self.inbox.completions_held_until = self.checkpoints.joining_disks.as_mut().and_then(|disks| {
+            let delay_ns = disks.bytes.checked_sub(quarter)?.saturating_mul(JOIN_BUFFER_TIME_NS / (3 * quarter).max(1));
+            Some(disks.throttled_since.get_or_insert(now).after(delay_ns)).filter(|until| now < *until)
+        });
+    }
+
     /// Frees what was collected for replicas that are gone or too far behind.
-    fn limit_tracking(&mut self) {
+    pub(crate) fn limit_tracking(&mut self) {
         if let Some(disks) = &self.checkpoints.joining_disks {
             if disks.bytes > self.config.protocol.max_join_log_bytes {
                 self.protocol.abort_join(JoinFailure::TooFarBehind);
@@ -98,7 +110,6 @@ impl<M: Replayable> Active<M> {
     /// Pauses the workload until all replicas have its state, if a join or a change of the strategy needs that.
     /// Returns `Some` if the machine must not run in this iteration.
     pub(crate) fn step_synchronization(&mut self, io: &mut impl HostIo, now: HostTime) -> Option<NextStep> {
-        self.limit_tracking();
         // A joining backup cannot change the way in which it catches up.
         let is_switching = self.is_switching_speculation() && self.protocol.join_backlog_bytes().is_none();
         if !is_switching && !self.protocol.is_in_last_round() {

@@ -54,6 +54,36 @@ fn free_running_guest_that_rewrites_its_memory_waits_while_heartbeats_continue()
 }
 
 #[test]
+fn fast_disk_writes_are_slowed_during_a_remus_join() {
+    use pollux_types::{DiskOp, DiskRequest};
+    let op = DiskOp::Write { offset: 0, data: vec![0; 4096] };
+    let write = |request| vec![Output::Disk(DiskRequest { slot: 1, request, op: op.clone() })];
+    let outputs_on_completion = (0..1000).map(|request| (request, write(request + 1))).collect();
+    let machine = FakeMachine { encoder: Some(Default::default()), outputs_on_completion, ..Default::default() };
+    let mut config = ReplicaConfig { disk_modes: vec![(1, DiskMode::Replicated)], ..test_config() };
+    config.protocol.max_join_log_bytes = 1 << 20;
+    config.protocol.strategy = pollux_protocol::Strategy::Remus { every_ms: 25.try_into().unwrap() };
+    let (mut replicator, mut host) = (unprotected_primary(machine, config), FakeHost::default());
+    while replicator.begin_join(&mut host, HostTime(0)) == pollux_replica::JoinStart::Retry {
+        replicator.step(&mut host);
+    }
+    host.submitted.push(0);
+    let mut run_for_a_minute = |replicator: &mut pollux_replica::Replicator<_>| {
+        let mut writes = 0;
+        for _ in 0..6000 {
+            writes += host.submitted.len();
+            host.events.extend(host.submitted.drain(..).map(|request| Event::DiskDone(completion(request))));
+            host.now += 10 * MS;
+            replicator.step(&mut host);
+        }
+        (writes, host.join_results.len())
+    };
+    assert!(matches!(run_for_a_minute(&mut replicator), (150..170, 0)));
+    replicator.cancel_join();
+    assert!(run_for_a_minute(&mut replicator).0 > 800);
+}
+
+#[test]
 fn idle_guest_is_hashed_in_batches() {
     let machine = FakeMachine { dirty_pages: 10_000, idle: Some((5, None)), ..FakeMachine::default() };
     let config = ReplicaConfig { digest_interval_ns: MS, ..test_config() };

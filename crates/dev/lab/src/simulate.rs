@@ -31,8 +31,7 @@ pub struct SimulateArgs {
     /// is reprotected and restarted as needed
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=8))]
     hosts: Option<u8>,
-    /// Replication strategy for all runs [default: from the seed; of 16 seeds, 3 use checkpoints and 2 use
-    /// epochs]
+    /// Replication strategy for all runs [default: from the seed]
     #[arg(long, value_enum)]
     strategy: Option<Strategy>,
     /// Stop at the first failing seed

@@ -76,7 +76,7 @@ impl SystemIo {
             }
             ReplicaEvent::ClaimWon(_) => self.with_status(|s| s.timeline.won_ns = now),
             ReplicaEvent::Replayed(icount) => {
-                tracing::info!(%icount, "replayed the log to its end");
+                tracing::info!(%icount, "reached the last state that the primary sent");
                 self.with_status(|s| s.timeline.replayed_ns = now);
             }
             ReplicaEvent::TookOver(generation) => {
