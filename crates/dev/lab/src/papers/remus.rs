@@ -21,7 +21,7 @@ const INTRODUCTION: &str = "The backup does not execute; it receives the changed
      `checkpoint`, it waits only for the log\n([decision 11](../decisions/0011-checkpoints-and-the-log.md)).";
 
 const COMPILER_SECTION: &str = "## A compiler\nRun time of gcc relative to an unprotected VM; the paper compiled a kernel. Only \
-     one checkpoint is in progress at a\ntime, so the achieved rate may be below the requested rate.";
+     one checkpoint is in progress at a\ntime, and each output starts one, so the achieved rate differs from the requested rate.";
 
 const SERVICES_SECTION: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
      KiB file, and synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \

@@ -23,14 +23,13 @@ const INTRODUCTION: &str = "Use `lockstep` unless the backup's host cannot spare
      all loads.";
 
 const BACKUP_SECTION: &str = "## Cost of the backup\nMeasured with 16 clients. File-backed memory, such as the guest memory of a \
-     journal backup, is not counted. The backup\nof a VM that has always been idle uses [far \
-     less](../performance.md#memory).";
+     journal backup, is not counted.";
 
 const FAILOVER_SECTION: &str = "## A failover\nTimes in ms for one `kill -9` of the primary right after these loads. Detecting a \
      silent host takes 300 ms longer.";
 
 pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
-    let mut page = Page::new("Which strategy to choose", INTRODUCTION);
+    let mut page = Page::new("Strategies side by side", INTRODUCTION);
     page.table("strategy | sorting | redis, 16 clients | latency p50, ms | p99 | p99.9 | held p50, ms | p99");
     let baseline = ctx.baseline.measure(Load::Redis(1), ctx.run_duration() * 5)?;
     page.row(&format!("no backup | 1 | 1 | {} | – | –", baseline.latency_cells()));
