@@ -24,7 +24,7 @@ const COMPILER_SECTION: &str = "## A compiler\nRun time of gcc relative to an un
      one checkpoint is in progress at a\ntime, and each output starts one, so the achieved rate differs from the requested rate.";
 
 const SERVICES_SECTION: &str = "## A web server, redis, a disk\nSpeed relative to an unprotected VM: nginx with 8 clients and a 16 \
-     KiB file, and synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \
+     KiB file; synchronous 8 KiB writes. In the paper,\nSPECweb reached slightly more than 0.25 and \
      Postmark had negligible overhead. The last column is the added median\nlatency for a single redis \
      client.";
 
