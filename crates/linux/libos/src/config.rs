@@ -9,6 +9,8 @@ use pollux_types::{ConsoleId, SlotId};
 pub const ORBIT_CONSOLE: ConsoleId = ConsoleId::Virtio(13);
 /// The unread bytes that this port holds.
 pub const ORBIT_INPUT_BYTES: usize = 128 << 10;
+/// The most unread input that a terminal holds, in bytes.
+pub const CONSOLE_INPUT_BYTES: usize = 4096;
 
 /// The read-only bytes of a root file system archive.
 pub type RootImage = Arc<dyn AsRef<[u8]> + Send + Sync>;

@@ -58,9 +58,10 @@ pub mod exec_agent;
 #[cfg_attr(not(target_arch = "x86_64"), allow(dead_code, reason = "only the kernel records features"))]
 mod report;
 
-pub use config::{LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage, VolumeConfig};
+pub use config::{
+    CONSOLE_INPUT_BYTES, LibosConfig, NicConfig, ORBIT_CONSOLE, ORBIT_INPUT_BYTES, RootImage, VolumeConfig,
+};
 pub use report::{UnsupportedFeature, UnsupportedReport};
-pub use tty::terminal::MAX_INPUT_BYTES as CONSOLE_INPUT_BYTES;
 
 // `linux-raw-sys` describes only the host's ABI. Other hosts cannot run guests, and get just the items above.
 #[cfg(target_arch = "x86_64")]

@@ -19,7 +19,7 @@ use linux_raw_sys::general::{
 };
 
 /// How much input a terminal buffers.
-pub const MAX_INPUT_BYTES: usize = 4096;
+pub(crate) const MAX_INPUT_BYTES: usize = crate::config::CONSOLE_INPUT_BYTES;
 const MAX_OUTPUT_BYTES: usize = 16 << 10;
 
 const CONTROL_CHARS: usize = NCCS as usize;
