@@ -498,7 +498,7 @@ impl Primary {
         let max_over_peers = |metric: &dyn Fn(&Peer) -> u64| self.peers.iter().map(metric).max().unwrap_or(0);
         self.lag_steps = max_over_peers(&|peer| peer.lag_steps(icount));
         let lag_ns = match self.config.strategy.checkpoint_interval_ns() {
-            // A takeover replays nothing, so there is no reason to throttle.
+            // A takeover replays nothing, so there is no lag. The caller pauses the guest for a late checkpoint.
             Some(_) if self.is_speculating() => 0,
             Some(interval_ns) => self.checkpoint_lag_ns(interval_ns),
             None => max_over_peers(&|peer| peer.lag_ns(now, time)),
