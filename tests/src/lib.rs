@@ -1,2 +1,2 @@
 //! Tests that compare the whole machine with a reference implementation; see `oracle/`. Tests with real
-//! processes are in `crates/cli/tests`.
+//! processes are in `crates/apps/cli/tests`.

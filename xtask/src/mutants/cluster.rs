@@ -9,12 +9,12 @@ pub(super) const CHECKER: Checker = Checker {
     violation_status: 101,
 };
 
-const BACKUPS: &str = "crates/control/cluster/src/backups.rs";
-const COPIES: &str = "crates/control/cluster/src/copies.rs";
-const DIAGNOSIS: &str = "crates/control/cluster/src/diagnosis.rs";
-const PLACEMENT: &str = "crates/control/cluster/src/placement.rs";
-const RECONCILER: &str = "crates/control/cluster/src/reconciler.rs";
-const START: &str = "crates/control/cluster/src/start.rs";
+const BACKUPS: &str = "crates/core/cluster/src/backups.rs";
+const COPIES: &str = "crates/core/cluster/src/copies.rs";
+const DIAGNOSIS: &str = "crates/core/cluster/src/diagnosis.rs";
+const PLACEMENT: &str = "crates/core/cluster/src/placement.rs";
+const RECONCILER: &str = "crates/core/cluster/src/reconciler.rs";
+const START: &str = "crates/core/cluster/src/start.rs";
 
 pub(super) const MUTANTS: [Mutant; 34] = [
     Mutant {

@@ -8,11 +8,11 @@ use proc_macro2::TokenTree;
 const ALLOWED: [&str; 8] = [
     "crates/host/io/src/sys/",
     "crates/host/vmm/src/sys/",
-    "crates/riscv/jit/src/memory.rs",
-    "crates/riscv/jit/src/enter.rs",
-    "crates/linux/native/src/native/sys/",
-    "crates/linux/native/src/sys/",
-    "crates/x86/kvm/src/sys/",
+    "crates/machines/jit/src/memory.rs",
+    "crates/machines/jit/src/enter.rs",
+    "crates/machines/native/src/native/sys/",
+    "crates/machines/native/src/sys/",
+    "crates/machines/kvm/src/sys/",
     "guests/orbit/orbit.rs",
 ];
 

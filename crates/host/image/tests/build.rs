@@ -1,7 +1,7 @@
 //! Checks error messages with fake tools, and the output of one real build.
 //!
 //! Tests that need another `PATH` run in a child process, because changing the environment is not
-//! thread-safe. The real build downloads about 140 MB, so it is a soak test. `crates/cli/tests/debian.rs`
+//! thread-safe. The real build downloads about 140 MB, so it is a soak test. `crates/apps/cli/tests/debian.rs`
 //! tests booting.
 
 use pollux_image::{BuildOptions, Image, ImageError, Progress};

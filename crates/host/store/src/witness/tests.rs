@@ -1,4 +1,4 @@
-//! Tests for the witness over real connections. `cli/tests/witness.rs` covers kills and full disks.
+//! Tests for the witness over real connections. `apps/cli/tests/witness.rs` covers kills and full disks.
 
 use super::*;
 use crate::directory::DirectoryStore;

@@ -1,0 +1,157 @@
+//! Tokens, roles, other origins, the audit log, and malformed requests.
+
+use super::*;
+use crate::common::Signal;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+/// `METHOD TARGET` of every operation in the OpenAPI document, with arguments that exist.
+fn operations(api: &Api) -> Vec<String> {
+    let document = api.json(0, "GET /v1/openapi.json");
+    let mut lines = Vec::new();
+    for (path, item) in document["paths"].as_object().expect("the document has paths") {
+        let arguments = [("{name}", "vm"), ("{side}", "primary"), ("{host}", "host1"), ("{id}", "1")];
+        let target = arguments.iter().fold(path.clone(), |path, (name, value)| path.replace(name, value));
+        lines.extend(
+            item.as_object()
+                .expect("the path has operations")
+                .keys()
+                .map(|method| format!("{} {target}", method.to_uppercase())),
+        );
+    }
+    assert!(lines.len() > 30, "{lines:?}");
+    lines
+}
+
+#[test]
+fn no_endpoint_works_without_its_role_or_for_another_origin() {
+    let api = Api::start(2);
+    api.run_service("-e PASSWORD=hunter2");
+    let (before, bearer) = (api.json(1, "GET /v1/events"), format!("Bearer {}", api.admin));
+    let pid = api.cluster.status(0).pid;
+    for line in operations(&api) {
+        let (unauthenticated, denied) = ((401, "unauthenticated".into()), (403, "permission-denied".into()));
+        let cookie = format!("token={}", api.admin);
+        assert_eq!(refusal(api.send_with(1, &line, &[("Cookie", &cookie)], &[])), unauthenticated, "{line}");
+        assert_eq!(refusal(api.send(1, &line, &api.admin[..api.admin.len() - 1])), unauthenticated, "{line}");
+        let (status, text) = refusal(api.send(1, &line, &api.read));
+        assert_eq!(status == 403, !line.starts_with("GET "), "{line}: {status} {text}");
+        assert!(!text.contains("hunter2") && !text.contains("PRIVATE KEY"), "{line}: {text}");
+        for origin in [("Origin", "https://other.example"), ("Origin", "null"), ("Sec-Fetch-Site", "same-site")] {
+            for line in [line.clone(), format!("OPTIONS {}", line.split(' ').nth(1).unwrap())] {
+                let response = api.send_with(1, &line, &[("Authorization", &bearer), origin], &[]);
+                assert!(!response.headers().keys().any(|name| name.as_str().starts_with("access-control")), "{line}");
+                assert_eq!(refusal(response), denied, "{line}");
+            }
+        }
+    }
+    for line in ["POST /v1/shutdown", "DELETE /v1/listener"] {
+        assert_eq!(api.send(1, line, &api.admin).status(), 403, "{line}");
+    }
+    assert!(api.text(1, "GET /v1/workloads/vm").contains("PASSWORD=hunter2"));
+    let events = api.json(1, "GET /v1/events");
+    let new_events = &events.as_array().unwrap()[before.as_array().unwrap().len()..];
+    assert!(
+        new_events.iter().all(|event| event["kind"] == "protected") && api.cluster.status(0).pid == pid,
+        "{events}"
+    );
+
+    // Without TLS there is no response.
+    let mut socket = TcpStream::connect(api.urls[1].trim_start_matches("https://")).expect("connect");
+    // One write, because the server may close the connection after the first bytes.
+    let request = format!("GET /v1/workloads HTTP/1.1\r\nAuthorization: {bearer}\r\n\r\n");
+    socket.write_all(request.as_bytes()).expect("send the request");
+    let mut response = Vec::new();
+    let _ = socket.read_to_end(&mut response);
+    assert!(!response.starts_with(b"HTTP"), "{response:?}");
+
+    api.json(1, "POST /v1/workloads/vm/switchover");
+    let log = std::fs::read_to_string(api.cluster.host_dir(1).join("audit.log")).expect("read the audit log");
+    let has_entry = |caller: &str, target: &str, status: u16| {
+        let mut entries = log.lines().map(|line| serde_json::from_str::<Value>(line).expect("the line is JSON"));
+        entries.any(|entry| entry["caller"] == caller && entry["target"] == target && entry["status"] == status)
+    };
+    assert!(
+        has_entry("token:admin", "/v1/workloads/vm/switchover", 202)
+            && has_entry("token:read", "/v1/workloads/vm/stop", 403),
+        "{log}"
+    );
+    assert!(
+        has_entry(&format!("uid:{}", rustix::process::getuid().as_raw()), "/v1/listener", 200)
+            && !log.contains(&api.admin),
+        "{log}"
+    );
+}
+
+#[test]
+fn revocation_ends_streams_and_the_listener_outlives_its_daemon() {
+    let api = Api::start(2);
+    let mut stream = api.send(1, "GET /v1/events?follow=true", &api.read);
+    api.cluster.run_ok(0, &["api", "revoke", "read"]);
+    stream.body_mut().read_to_string().expect("the stream ends");
+    assert_eq!(api.send(1, "GET /v1/hosts", &api.read).status(), 401);
+
+    api.cluster.signal(1, Signal::KILL);
+    api.cluster.restart(1);
+    let address = api.urls[1].trim_start_matches("https://");
+    eventually("the daemon listens", || TcpStream::connect(address).ok());
+    assert_eq!(api.json(1, "GET /v1/role"), "admin");
+    // A change that fails keeps the old listener.
+    api.cluster.run_expect_err(1, &["api", "listen", api.urls[0].trim_start_matches("https://")]);
+    let junk = api.write("junk.pem", "junk");
+    api.cluster.run_expect_err(1, &["api", "listen", address, "--cert", &junk, "--key", &junk]);
+    assert_eq!(api.json(1, "GET /v1/role"), "admin");
+    api.cluster.run_ok(1, &["api", "close"]);
+    assert_eq!(api.cluster.client(1).daemon().listener().expect("query the daemon").url, None);
+}
+
+#[test]
+fn malformed_request_gets_a_coded_error_and_leaves_nothing() {
+    let api = Api::start(1);
+    let (bearer, json, tar) = (format!("Bearer {}", api.admin), "application/json", "application/x-tar");
+    let oversized = format!(r#"{{"name": "{}", "role": "read"}}"#, "a".repeat(pollux_api::MAX_JSON_BYTES));
+    let host_file = r#"{"name": "a", "machine": {"native": {"rootfs": "/etc/passwd"}}}"#;
+    for (line, kind, body, status, code) in [
+        ("GET /v1/nothing", json, "", 404, "not-found"),
+        ("PATCH /v1/workloads", json, "", 405, "invalid-request"),
+        ("GET /v1/workloads/..%2F..", json, "", 404, "not-found"),
+        ("GET /v1/workloads/%FF", json, "", 400, "invalid-request"),
+        ("GET /v1/events?after=-1", json, "", 422, "invalid-request"),
+        ("POST /v1/workloads/a/stop?force=true", json, "", 422, "invalid-request"),
+        ("POST /v1/tokens", json, "{", 400, "invalid-request"),
+        ("POST /v1/tokens", "text/plain", "{}", 415, "invalid-request"),
+        ("POST /v1/tokens", json, &oversized, 413, "invalid-request"),
+        ("POST /v1/tokens", json, r#"{"name": "../a", "role": "read"}"#, 422, "invalid-spec"),
+        ("POST /v1/workloads", json, &oversized, 400, "invalid-request"),
+        ("POST /v1/workloads", json, r#"{"name": "a", "colour": 1}"#, 422, "invalid-spec"),
+        ("POST /v1/workloads", json, host_file, 422, "invalid-spec"),
+        ("POST /v1/workloads", tar, &"junk".repeat(999), 400, "invalid-request"),
+    ] {
+        let response = api.send_with(0, line, &[("Authorization", &bearer), ("Content-Type", kind)], body.as_bytes());
+        assert_eq!(refusal(response), (status, code.into()), "{line}");
+    }
+    assert_eq!(api.text(0, "GET /v1/workloads"), "[]");
+    assert!(
+        ["staging", "vms"].iter().all(|name| api.cluster.host_dir(0).join(name).read_dir().unwrap().next().is_none())
+    );
+}
+
+#[test]
+#[ignore = "needs schemathesis"]
+fn soak_schemathesis_finds_no_server_error_and_no_mismatch() {
+    pollux_testing::require!("schemathesis");
+    let api = Api::start(3);
+    api.run_service("");
+    let config = api.write("schemathesis.toml", include_str!("schemathesis.toml"));
+    let document = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/openapi.json");
+    let mut command = std::process::Command::new("schemathesis");
+    command.args(["--config-file", &config, "run", document, "--url", &api.urls[0], "--checks", "all"]);
+    command.args([
+        "--tls-verify",
+        &api.write("ca.pem", &api.ca),
+        "--header",
+        &format!("Authorization: Bearer {}", api.admin),
+    ]);
+    command.env("SCHEMATHESIS_HOOKS", api.write("hooks.py", include_str!("schemathesis_hooks.py")));
+    assert!(command.current_dir(api.cluster.directory()).status().expect("run schemathesis").success());
+}

@@ -1,0 +1,57 @@
+//! Attacks on the port of a daemon.
+
+#[path = "../../../../../tests/proxy.rs"]
+mod proxy;
+
+use crate::common::cluster::Cluster;
+use crate::common::{TIMEOUT, eventually};
+use pollux_api::spec::MachineKind;
+use pollux_daemon::HostDir;
+use pollux_trust::{ConnectError, Service, Trust};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+
+#[test]
+fn daemon_rejects_unauthenticated_peers() {
+    let cluster = Cluster::start(3);
+    let mut service = cluster.run_workload(MachineKind::Riscv);
+    let [primary, backup] = cluster.wait_for_primary_and_backup();
+    let dir = |host| HostDir(cluster.host_dir(host));
+    let address =
+        dir(primary).read_config().expect("read the host configuration").expect("the host is a cluster member").address;
+    let is_rejected = |trust: &Trust| {
+        let connected = trust.connect(address.parse().expect("parse the address"), Service::Daemon, TIMEOUT);
+        matches!(connected, Err(ConnectError::Rejected { .. }))
+    };
+    // Record a member's request with a proxy.
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("find a free port");
+    let proxy_address = proxy.local_addr().expect("get the proxy's address").to_string();
+    let recorded = std::thread::scope(|scope| {
+        let recorder = scope.spawn(|| proxy::record(&proxy, address.clone()));
+        pollux_daemon::fetch_membership(&dir(backup), &[proxy_address]).expect("the daemon responds to a member");
+        recorder.join().expect("join the thread")
+    });
+    // Without a key: two plain-text requests, and a replay of the recorded one.
+    for bytes in [&b"\"membership\"\n"[..], b"GET / HTTP/1.1\r\n\r\n", &recorded] {
+        let mut socket = TcpStream::connect(&address).expect("connect to the daemon");
+        socket.set_read_timeout(Some(TIMEOUT)).expect("set up the socket");
+        let (_, _) = (socket.write_all(bytes), socket.shutdown(Shutdown::Write));
+        let mut response = Vec::new();
+        let _ = socket.read_to_end(&mut response);
+        let response = String::from_utf8_lossy(&response);
+        assert!(!response.contains("store") && !response.contains("host"), "{response}");
+    }
+    // With the key of another cluster.
+    let other = Cluster::start(1);
+    let (foreign, known) =
+        (HostDir(other.host_dir(0)).trust(), dir(backup).trust().known_peers().expect("read the known peers"));
+    foreign.update_known(|own| known.peers().iter().try_for_each(|peer| own.add(peer.clone()))).unwrap();
+    assert!(is_rejected(&foreign));
+    // With the key of a removed host.
+    let removed = 3 - primary - backup;
+    eventually("the member is admitted", || (!is_rejected(&dir(removed).trust())).then_some(()));
+    cluster.run_ok(primary, &["cluster", "remove", &format!("host{}", removed + 1)]);
+    eventually("the removed host is rejected", || is_rejected(&dir(removed).trust()).then_some(()));
+    service.check();
+    assert_eq!(cluster.wait_for_primary_and_backup(), [primary, backup]);
+}

@@ -1,0 +1,169 @@
+//! `pollux compose` on a cluster. `crates/apps/compose/tests` covers the parser.
+
+use super::cluster::import_service;
+use super::*;
+use crate::cluster::gateway::{Session, free_port, primary_of};
+use crate::cluster::namespaces::{HUB, Network};
+use crate::common::cluster::Cluster;
+use crate::common::{Signal, build_root, eventually};
+use pollux_api::ReplicaRequest;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// With an argument, the program exits at once with status 0.
+const FILE: &str = "
+name: shop
+x-pollux: { volume-size: 16M, protection: { failure-timeout: 3s } }
+services:
+  web:
+    image: vm:1
+    ports: ['${PORT}:7000']
+    hostname: front
+    environment: { MESSAGE: '${MESSAGE:-hello}' }
+    volumes: ['./conf:/etc/app:ro', './version:/version', './seed:/data']
+    secrets: [key, { source: key, target: same }]
+    depends_on: { db: { condition: service_healthy }, setup: { condition: service_completed_successfully } }
+  db:
+    image: vm:1
+    ports: ['${DB_PORT}:7000']
+    restart: always
+    healthcheck: { interval: 300ms, start_period: 1m }
+    volumes: ['rows:/data']
+  setup:
+    image: vm:1
+    command: check
+    healthcheck: { disable: true }
+volumes: { rows: }
+secrets: { key: { file: key.txt } }
+";
+
+#[test]
+fn project_keeps_its_names_and_its_data_through_a_failover_and_down() {
+    let (cluster, user, [port, db_port]) = (Cluster::start(3), User::new(), [(); 2].map(|()| free_port()));
+    import_service(&user, "1");
+    let files =
+        [("conf/a", "first"), ("version", "mine"), ("seed/n", "..."), ("key.txt", "key"), ("compose.yaml", FILE)];
+    files.iter().for_each(|(name, content)| _ = user.write(name, content));
+    user.write(".env", format!("PORT={port}\nDB_PORT={db_port}"));
+    let run = |host, args: &str| {
+        let output = user.run_with(cluster.command(host), args);
+        assert!(output.status.success(), "{args}: {output:?}");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    let responses = |port, requests: &[&str]| {
+        let mut session = Session::open(2, port);
+        Vec::from_iter(requests.iter().map(|request| session.request(request).expect("the service responds")))
+    };
+    // A workload of this name that is no part of the project must not get the project's requests.
+    crate::cluster::gateway::run_service(&cluster, 0, "db", "--no-protect");
+    cluster.run_ok(0, &["stop", "--force", "db"]);
+    assert!(run(0, "compose up -d").contains("conf is not mounted, but copied"));
+    let requests = ["name", "env MESSAGE", "cat /etc/app/a", "cat /version", "cat /run/secrets/key", "add"];
+    assert_eq!(responses(port, &requests), ["front", "hello", "first", "mine", "key", "4"]);
+    assert_eq!(responses(db_port, &["add"]), ["1"]);
+    assert!(run(1, "compose logs").contains("web   | started"));
+    assert_eq!(run(1, "--json compose ps").lines().count(), 3);
+
+    let lost = primary_of(&cluster, "shop-db");
+    let mut web = Session::open((lost + 1) % 3, port);
+    web.check_call("db");
+    cluster.signal(lost, Signal::KILL);
+    web.check_call("db");
+    cluster.restart(lost);
+    // Nothing has changed, so nothing restarts.
+    run(2, "compose up -d");
+    web.check_call("db");
+
+    assert!(run(2, "compose down -t 1s").contains("shop-db: stopped, and kept for its volumes"));
+    user.write("conf/a", "second");
+    run(1, "compose up -d");
+    assert_eq!(
+        [responses(port, &["cat /etc/app/a", "add"]), responses(db_port, &["add"])].concat(),
+        ["second", "5", "2"]
+    );
+
+    for (from, to, cause) in [
+        ("  setup:\n", "    container_name: renamed\n  setup:\n", "the data of the volume rows is at /data in shop-db"),
+        ("./version:/version", "./version:/data/version", "inside the volume"),
+    ] {
+        user.write("changed.yaml", FILE.replace(from, to));
+        let output = user.run_with(cluster.command(0), "compose -f changed.yaml up -d");
+        assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains(cause), "{output:?}");
+    }
+    // Readers of the log leave room for the health check.
+    let db = cluster.replica(primary_of(&cluster, "shop-db"), "shop-db");
+    let readers = [(); 64].map(|()| db.open(ReplicaRequest::Logs { follow: true }).expect("open the log"));
+    run(0, "exec shop-db -- /service check");
+    drop(readers);
+
+    // The ports are taken, so the second project fails, and leaves nothing behind.
+    assert!(!user.run_with(cluster.command(0), "compose -p other up -d").status.success());
+    run(0, "compose down -t 1s --volumes --yes");
+    assert_eq!(run(0, "--json ls").lines().count(), 1);
+}
+
+/// `POLLUX_FAILURE_TIMEOUT=300ms` runs it with the default, which needs an idle machine.
+#[test]
+#[ignore = "needs root, iproute2, curl and Debian packages"]
+fn web_application_loses_no_request_and_no_row_when_each_host_is_powered_off() {
+    pollux_testing::require!(root, "ip", "curl");
+    let (user, network) = (User::new(), Network::create("shop"));
+    for (name, packages) in
+        [("python", "gunicorn,python3-psycopg2,python3-redis"), ("postgres", "postgresql"), ("redis", "redis-server")]
+    {
+        user.expect(0, &format!("image import {} --tag {name}", build_root(packages, &[]).display()));
+    }
+    (0..HUB).for_each(|host| network.add_bridge(host));
+    let cluster = network.start_cluster(&["--bridge", "br0"], None);
+    let compose = |args: &str| {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/images/shop/compose.yaml");
+        let output = user.run_with(cluster.command(0), &format!("compose -f {file} {args}"));
+        assert!(output.status.success(), "{args}: {output:?}");
+    };
+    let request = |method: &str, path: u64| {
+        let mut command = Command::new("ip");
+        command.args(&network.exec_prefix(HUB)[1..]).args([
+            "curl",
+            "-sS",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "80",
+            "-X",
+            method,
+        ]);
+        let output = command.arg(format!("http://10.79.0.50/{path}")).output().expect("run curl");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned()
+    };
+    let placement = || ["shop-web", "shop-db", "shop-cache"].map(|name| primary_of(&cluster, name));
+    compose("up -d");
+    eventually("the application responds", || (request("GET", 0) == "0 None").then_some(()));
+    let (acknowledged, mut longest) = (AtomicU64::new(0), Duration::ZERO);
+    std::thread::scope(|scope| {
+        let failures = scope.spawn(|| {
+            for host in 0..HUB {
+                println!("powering host {host} off; the primaries are on {:?}", placement());
+                network.power_off(&cluster, host);
+                let rows = acknowledged.load(Ordering::Relaxed);
+                eventually("requests succeed", || (acknowledged.load(Ordering::Relaxed) > rows + 10).then_some(()));
+                assert!(!placement().contains(&host));
+                network.set_connected(host, true);
+                cluster.restart(host);
+            }
+        });
+        while !failures.is_finished() {
+            let (row, started) = (acknowledged.load(Ordering::Relaxed) + 1, Instant::now());
+            assert_eq!(request("POST", row), row.to_string());
+            acknowledged.store(row, Ordering::Relaxed);
+            longest = longest.max(started.elapsed());
+        }
+    });
+    // The rows are in the volume, and not only in memory.
+    let rows = acknowledged.into_inner();
+    compose("down -t 5s");
+    compose("up -d");
+    let count =
+        eventually("the application responds", || Some(request("GET", 0)).filter(|text| !text.starts_with("curl")));
+    assert_eq!(count, format!("{rows} {rows}"));
+    println!("{rows} requests; the longest took {longest:.2?}");
+}

@@ -1,0 +1,158 @@
+//! The support matrix: tests each command and each specification key, for VMs and native workloads, in each
+//! [`Scenario`].
+//!
+//! `commands` and `keys` hold the rows. `docs/reference/support.md` is generated from them; `POLLUX_BLESS=1` rewrites
+//! it. A command or a key without a row fails the test. Commands run on the host that has no replica, so the daemons
+//! must forward them.
+
+mod commands;
+mod keys;
+mod kvm;
+
+use crate::common::cluster::{Cluster, ServiceClient};
+use crate::common::{ReplicaStatus, Signal};
+use pollux_api::spec::MachineKind;
+use serde_json::Value;
+use std::path::PathBuf;
+
+const KINDS: [MachineKind; 2] = [MachineKind::Riscv, MachineKind::Native];
+
+/// What happens to a workload just before a cell of the matrix is checked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Scenario {
+    Fresh,
+    Failover,
+    Switchover,
+    Reprotection,
+}
+
+/// A workload under test, in a cluster of three hosts.
+struct TestWorkload<'a> {
+    cluster: &'a Cluster,
+    kind: MachineKind,
+    scenario: Scenario,
+    /// The directory of its specification.
+    dir: PathBuf,
+    service: ServiceClient,
+    /// The primary's host, the backup's host, and the host without a replica.
+    hosts: [usize; 3],
+}
+
+impl<'a> TestWorkload<'a> {
+    /// Starts the workload of `dir/vm.toml`, and applies the scenario.
+    fn start(
+        cluster: &'a Cluster,
+        kind: MachineKind,
+        scenario: Scenario,
+        dir: PathBuf,
+        address: std::net::SocketAddr,
+        flags: &[&str],
+    ) -> Self {
+        cluster.run_ok(0, &[&["run", "-d", &crate::common::path_in(&dir, "vm.toml")], flags].concat());
+        let service = ServiceClient::connect(kind, address);
+        let mut workload = Self { cluster, kind, scenario, dir, service, hosts: [0; 3] };
+        if scenario != Scenario::Fresh {
+            workload.apply_scenario();
+        }
+        workload.wait_and_check();
+        workload
+    }
+
+    fn apply_scenario(&mut self) {
+        self.wait_and_check();
+        let (cluster, [primary, backup, _]) = (self.cluster, self.hosts);
+        match self.scenario {
+            Scenario::Fresh => {
+                self.json("restart --force vm");
+                self.service.check_restarted();
+            }
+            Scenario::Failover => _ = cluster.wait_for_new_pair_after(|| cluster.signal_replica(primary, Signal::KILL)),
+            Scenario::Switchover => _ = self.json("switchover vm"),
+            Scenario::Reprotection => {
+                _ = cluster.wait_for_new_pair_after(|| cluster.signal_replica(backup, Signal::KILL))
+            }
+        }
+        self.wait_and_check();
+    }
+
+    /// Waits for protection, and checks that nothing was lost.
+    fn wait_and_check(&mut self) -> [usize; 3] {
+        let [primary, backup] = self.cluster.wait_for_primary_and_backup();
+        self.hosts = [primary, backup, 3 - primary - backup];
+        self.service.check();
+        self.hosts
+    }
+
+    /// Runs a command with `--json` on the host without a replica. `args` are separated by spaces.
+    #[track_caller]
+    fn json(&self, args: &str) -> Value {
+        self.cluster.run_json(self.hosts[2], &args.split(' ').collect::<Vec<_>>())
+    }
+
+    fn status(&self) -> ReplicaStatus {
+        self.cluster.status(self.hosts[0])
+    }
+
+    /// The output of a shell script inside a native workload.
+    fn shell(&self, script: &str) -> String {
+        self.cluster.run_ok(self.hosts[2], &["exec", "vm", "/bin/sh", "-c", script]).trim().to_owned()
+    }
+
+    fn path(&self, name: &str) -> String {
+        crate::common::path_in(&self.dir, name)
+    }
+}
+
+type Check = fn(&mut TestWorkload<'_>);
+
+/// The name of a host.
+fn host_name(index: usize) -> String {
+    format!("host{}", index + 1)
+}
+
+/// Runs all rows for one machine kind. The scenarios run in parallel, because they mostly wait.
+fn run(kind: MachineKind) {
+    std::thread::scope(|scope| {
+        for scenario in [Scenario::Fresh, Scenario::Failover, Scenario::Switchover, Scenario::Reprotection] {
+            let thread = std::thread::Builder::new().name(format!("{kind}, {scenario:?}"));
+            let rows = move || {
+                let cluster = Cluster::start(3);
+                commands::check(&cluster, kind, scenario, &[]);
+                keys::check(&cluster, kind, scenario);
+            };
+            thread.spawn_scoped(scope, rows).expect("spawn the thread");
+        }
+    });
+}
+
+#[test]
+fn vm_passes_all_rows_in_every_scenario() {
+    run(MachineKind::Riscv);
+}
+
+#[test]
+fn vm_with_remus_passes_all_commands_after_failovers() {
+    commands::check(&Cluster::start(3), MachineKind::Riscv, Scenario::Failover, &["--strategy", "remus"]);
+}
+
+#[test]
+fn native_passes_all_rows_in_every_scenario() {
+    run(MachineKind::Native);
+}
+
+#[test]
+fn support_reference_is_up_to_date() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/reference/support.md");
+    let text = format!(
+        "<!-- Generated by `POLLUX_BLESS=1 cargo test -p pollux reference`. -->\n\n# Support table\n\n\
+        The matrix test checks each cell on a cluster of three hosts: on a fresh workload, after a failover, after a\n\
+        switchover and after re-protection. The column for KVM shows only what `pollux-lab kvm-check` and the tests of\n\
+        refusals cover. For that column, read `machine.riscv` as `machine.kvm`.\n\n## Commands\n\n{}\n## Keys of the specification\n\n{}",
+        commands::table(),
+        keys::table()
+    );
+    if std::env::var_os("POLLUX_BLESS").is_some() {
+        std::fs::write(path, &text).expect("write support.md");
+    }
+    assert_eq!(std::fs::read_to_string(path).unwrap_or_default(), text);
+}

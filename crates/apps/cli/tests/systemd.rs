@@ -1,0 +1,20 @@
+//! The systemd unit in `packaging`, checked by systemd itself.
+
+use crate::common::POLLUX;
+use std::process::Command;
+
+#[test]
+#[ignore = "needs systemd-analyze"]
+fn systemd_accepts_the_unit_of_the_daemon() {
+    pollux_testing::require!("systemd-analyze");
+    let text = include_str!("../../../../packaging/pollux.service");
+    assert!(text.contains("\nExecStart=/usr/bin/pollux serve daemon "));
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let unit = dir.path().join("pollux.service");
+    // systemd checks that the program exists.
+    std::fs::write(&unit, text.replace("/usr/bin/pollux", POLLUX)).unwrap();
+    let output = Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(&unit).output();
+    let output = output.expect("run the command");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !stderr.contains("pollux.service"), "{stderr}");
+}
