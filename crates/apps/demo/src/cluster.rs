@@ -1,4 +1,4 @@
-//! A cluster of real daemons on this machine, for the demo, the tests and `pollux-lab`. It does not need root.
+//! A cluster of real daemons on this machine, for the demo and the test bed. It does not need root.
 //!
 //! Replicas outlive their daemon by design, so the process tree does not show which processes belong to a host.
 //! Instead, each process inherits an environment variable that names its host. A watchdog process kills them all when
@@ -41,6 +41,8 @@ while pids=$(grep -lsF "$1=$2/" /proc/[0-9]*/environ | cut -d/ -f3); [ -n "$pids
 /// Where one host of a [`LocalCluster`] runs.
 #[derive(Clone, Debug, Default)]
 pub struct HostOptions {
+    /// The host's binary.
+    pub pollux: PathBuf,
     /// A command that executes its further arguments, such as `ip netns exec NAME`. May be empty.
     pub prefix: Vec<String>,
     /// `IP:PORT` of the daemon.
@@ -53,7 +55,6 @@ pub struct HostOptions {
 /// processes.
 #[derive(Debug)]
 pub struct LocalCluster {
-    pollux: PathBuf,
     directory: PathBuf,
     hosts: Vec<HostOptions>,
     /// Daemons and switches that have not been reaped.
@@ -64,23 +65,20 @@ pub struct LocalCluster {
 impl LocalCluster {
     /// Starts `hosts` daemons of the binary `pollux` on the loopback interface, with a directory as their store.
     pub fn start(pollux: &Path, hosts: usize) -> Result<Self> {
-        let host = |host| {
+        let mut options = Vec::new();
+        for host in 0..hosts {
             let flags = vec!["--publish-address".into(), Self::publish_address(host).to_string()];
-            Ok(HostOptions { prefix: Vec::new(), address: free_address()?, flags })
-        };
-        Self::start_with(pollux, (0..hosts).map(host).collect::<Result<_>>()?, None)
-    }
-
-    /// Starts one daemon for each of `hosts`. `store` is the value of `cluster init --store`; the default is a directory.
-    pub fn start_with(pollux: &Path, hosts: Vec<HostOptions>, store: Option<&str>) -> Result<Self> {
-        let cluster = Self::create(pollux, hosts)?;
-        cluster.initialize(store).map(|()| cluster)
-    }
-
-    /// Creates the cluster's directory, and starts no daemon.
-    pub fn create(pollux: &Path, hosts: Vec<HostOptions>) -> Result<Self> {
+            options.push(HostOptions { pollux: pollux.into(), prefix: Vec::new(), address: free_address()?, flags });
+        }
         // Not $TMPDIR: the path of a socket has at most 107 bytes.
-        let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in("/tmp");
+        let cluster = Self::create(Path::new("/tmp"), options)?;
+        cluster.initialize(&cluster.directory.join("store").display().to_string())?;
+        Ok(cluster)
+    }
+
+    /// Creates the cluster's directory in `parent`, and starts no daemon.
+    pub fn create(parent: &Path, hosts: Vec<HostOptions>) -> Result<Self> {
+        let directory = tempfile::Builder::new().prefix("pollux-").tempdir_in(parent);
         let directory = directory.context("cannot create the cluster's directory")?;
         let mut watchdog = Command::new("sh");
         watchdog
@@ -89,18 +87,16 @@ impl LocalCluster {
             .process_group(0);
         watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let watchdog = watchdog.spawn().context("cannot start the watchdog")?;
-        let (pollux, directory) = (pollux.into(), directory.keep());
-        Ok(Self { pollux, directory, hosts, children: Mutex::default(), watchdog })
+        Ok(Self { directory: directory.keep(), hosts, children: Mutex::default(), watchdog })
     }
 
-    /// Makes the hosts join, and starts their daemons. `store` is as in [`Self::start_with`].
-    pub fn initialize(&self, store: Option<&str>) -> Result<()> {
-        let store = store.map_or_else(|| self.directory.join("store").display().to_string(), Into::into);
+    /// Makes the hosts join, and starts their daemons. `store` is the value of `cluster init --store`.
+    pub fn initialize(&self, store: &str) -> Result<()> {
         for (host, HostOptions { address, flags, .. }) in self.hosts.iter().enumerate() {
             let (name, mut host_flags) = (Self::host_name(host).0, vec!["--no-start", "--address", address]);
             host_flags.extend(flags.iter().map(String::as_str));
             if host == 0 {
-                self.run(0, &[&["cluster", "init", "--name", &name, "--store", &store], &host_flags[..]].concat())?;
+                self.run(0, &[&["cluster", "init", "--name", &name, "--store", store], &host_flags[..]].concat())?;
             } else {
                 let token = self.run(0, &["cluster", "token", &name])?;
                 self.run(host, &[&["cluster", "join", token.trim()], &host_flags[..]].concat())?;
@@ -150,7 +146,7 @@ impl LocalCluster {
     /// Returns a `pollux` command, without arguments, that runs as a process of `host`.
     #[must_use]
     pub fn command(&self, host: usize) -> Command {
-        self.command_in(&self.host_dir(host), &self.hosts[host].prefix)
+        self.command_in(&self.host_dir(host), &self.hosts[host])
     }
 
     /// A command that executes its further arguments as a process of `host`.
@@ -160,8 +156,14 @@ impl LocalCluster {
         [&["env".into(), marker], &self.hosts[host].prefix[..]].concat()
     }
 
-    fn command_in(&self, host_dir: &Path, prefix: &[String]) -> Command {
-        let mut command = command_with_prefix(prefix, &self.pollux);
+    /// A command that executes its further arguments as a process of no host, which is killed with the cluster.
+    #[must_use]
+    pub fn helper_prefix(&self) -> Vec<String> {
+        vec!["env".into(), format!("{HOST_MARKER_ENV}={}", self.directory.join("helper").display())]
+    }
+
+    fn command_in(&self, host_dir: &Path, host: &HostOptions) -> Command {
+        let mut command = command_with_prefix(&host.prefix, &host.pollux);
         command.env(HOST_MARKER_ENV, host_dir).env("POLLUX_HOST_DIR", host_dir).env_remove(PARENT_PID_ENV);
         command.env_remove("POLLUX_HOST").env_remove("POLLUX_CONTEXT");
         command.env("POLLUX_RUN_DIR", host_dir.with_extension("run")).stdin(Stdio::null());
@@ -201,7 +203,7 @@ impl LocalCluster {
         let directory = directories.find(|path| !path.exists()).context("cannot name the switch")?;
         fs::create_dir(&directory)?;
         let address = format!("unix:{}", directory.join("net.sock").display());
-        let mut command = self.command_in(&directory, &[]);
+        let mut command = self.command_in(&directory, &HostOptions { prefix: Vec::new(), ..self.hosts[0].clone() });
         command.args(["serve", "switch", "--listen", &address]);
         command.args(ports.iter().flat_map(|port| ["--publish", port]));
         let endpoint = Endpoint::new(&paths::socket(&directory.with_extension("run"), "net", paths::SWITCH_EXTENSION));
@@ -330,7 +332,7 @@ mod tests {
         fs::write(&script, "#!/bin/sh\n(env -i sleep 20; :) >/dev/null 2>&1 &\n").unwrap();
         fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
         let mut cluster = LocalCluster::start(&script, 0).unwrap();
-        cluster.hosts = vec![HostOptions { prefix: vec!["sh".into()], ..HostOptions::default() }; 2];
+        cluster.hosts = vec![HostOptions { pollux: script, prefix: vec!["sh".into()], ..HostOptions::default() }; 2];
         for host in 0..2 {
             cluster.run(host, &[]).unwrap();
             wait_until(START_TIMEOUT, || Ok((cluster.processes(host).len() == 2).then_some(()))).unwrap();

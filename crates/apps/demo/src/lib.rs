@@ -1,6 +1,6 @@
 //! `pollux demo`: runs a real service on a cluster, kills and shuts down its hosts, and checks what the clients saw.
 //!
-//! The tests and `pollux-lab` share the [`cluster`], its [`network`], the guest images ([`guest_files`]), the process
+//! The test bed and `pollux-lab` also use the [`cluster`], the guest images ([`guest_files`]), the process
 //! helpers ([`processes`]) and the [`redis`] client.
 
 // The private module `demo` uses `pub` between its files.
@@ -9,7 +9,6 @@
 pub mod cluster;
 mod demo;
 pub mod guest_files;
-pub mod network;
 pub mod processes;
 mod progress;
 pub mod redis;

@@ -70,7 +70,9 @@ pub fn command(directory: &Path, name: &str, prefix: &[String]) -> Result<Comman
     Ok(command)
 }
 
-pub(crate) fn command_with_prefix(prefix: &[String], program: &Path) -> Command {
+/// Returns a command that runs `program` through `prefix`, which may be empty.
+#[must_use]
+pub fn command_with_prefix(prefix: &[String], program: &Path) -> Command {
     let [first, args @ ..] = prefix else { return Command::new(program) };
     let mut command = Command::new(first);
     command.args(args).arg(program);

@@ -2,19 +2,19 @@
 
 use crate::common::cluster::Cluster;
 use crate::common::{POLLUX, Signal};
-use pollux_demo::cluster::LocalCluster;
-use pollux_demo::network::HostNetwork;
+use pollux_testbed::{HostNetwork, Layout, StoreKind, Testbed};
 use std::path::Path;
+use std::sync::Arc;
 
 /// The index of the hub. Like the hosts, it has the addresses that end in its index plus one.
 pub const HUB: usize = 3;
 
-pub struct Network(HostNetwork);
+pub struct Network(Arc<HostNetwork>);
 
 impl Network {
     /// `name` must be unique among the tests.
     pub fn create(name: &str) -> Self {
-        Self(HostNetwork::create(name, HUB).expect("create the namespaces"))
+        Self(Arc::new(HostNetwork::create(name, HUB).expect("create the namespaces")))
     }
 
     /// Runs `ip -brief` in a namespace, and returns its output.
@@ -34,9 +34,12 @@ impl Network {
 
     /// Starts a daemon on each host. `flags` are further flags of `cluster init` and `join`.
     pub fn start_cluster(&self, flags: &[&str], store: Option<&str>) -> Cluster {
-        Cluster(
-            LocalCluster::start_with(Path::new(POLLUX), self.0.host_options(flags), store).expect("start the cluster"),
-        )
+        let mut layout = Layout::namespaces(Path::new(POLLUX), self.0.clone());
+        layout.flags = flags.iter().map(ToString::to_string).collect();
+        if let Some(store) = store {
+            layout.store = StoreKind::External(store.into());
+        }
+        Cluster(Testbed::start_with(layout).expect("start the cluster"))
     }
 
     /// Connects or disconnects both of a host's cables.

@@ -3,37 +3,32 @@
 use super::{Client, CounterClient, POLLUX, TINY, blank_disk, compile_guest_program, eventually, ms};
 use pollux_api::spec::MachineKind;
 use pollux_api::{Error, ReplicaStatus, WorkloadInfo};
-use pollux_demo::cluster::{HostOptions, LocalCluster, Signal};
+use pollux_testbed::{Layout, Signal, StoreKind, Testbed};
 use rustix::process::{Pid, kill_process};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// [`LocalCluster`] with methods that panic on failure. Hosts are identified by index.
-pub struct Cluster(pub LocalCluster);
+/// [`Testbed`] with methods that panic on failure. Hosts are identified by index.
+pub struct Cluster(pub Testbed);
 
 impl std::ops::Deref for Cluster {
-    type Target = LocalCluster;
+    type Target = Testbed;
 
-    fn deref(&self) -> &LocalCluster {
+    fn deref(&self) -> &Testbed {
         &self.0
     }
 }
 
 impl Cluster {
     pub fn start(hosts: usize) -> Self {
-        Self(LocalCluster::start(Path::new(POLLUX), hosts).expect("start the cluster"))
+        Self(Testbed::start(Path::new(POLLUX), hosts).expect("start the cluster"))
     }
 
     /// Starts three hosts that keep their records in `store`.
     pub fn with_store(store: &str) -> Self {
-        let host = |_| HostOptions {
-            prefix: Vec::new(),
-            address: pollux_demo::free_address().expect("find a free port"),
-            flags: Vec::new(),
-        };
-        let hosts = (0..3).map(host).collect();
-        Self(LocalCluster::start_with(Path::new(POLLUX), hosts, Some(store)).expect("start the cluster"))
+        let layout = Layout { store: StoreKind::External(store.into()), ..Layout::loopback(Path::new(POLLUX), 3) };
+        Self(Testbed::start_with(layout).expect("start the cluster"))
     }
 
     /// Runs a command that must succeed, and returns its standard output.

@@ -6,10 +6,10 @@
 use super::client::{Client, Service};
 use anyhow::{Context, Result, ensure};
 use pollux_api::{ReplicaStatus, WorkloadInfo};
-use pollux_demo::cluster::{LocalCluster, Signal};
-use pollux_demo::network::HostNetwork;
+use pollux_demo::cluster::{HostOptions, LocalCluster, Signal};
 use pollux_demo::processes::{binary, wait_until};
 use pollux_store::test_cluster::{EtcdCluster, MemberHost};
+use pollux_testbed::HostNetwork;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -55,7 +55,14 @@ impl Testbed {
     pub fn run<T>(layout: Layout, experiment: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let network = HostNetwork::create("lab", layout.hosts)?;
         (0..layout.hosts).try_for_each(|host| network.add_bridge(host))?;
-        let cluster = LocalCluster::create(&binary()?, network.host_options(&["--bridge", "br0"]))?;
+        let pollux = binary()?;
+        let host = |host| HostOptions {
+            pollux: pollux.clone(),
+            prefix: network.exec_prefix(host),
+            address: format!("{}:7878", HostNetwork::cluster_ip(host)),
+            flags: vec!["--bridge=br0".into()],
+        };
+        let cluster = LocalCluster::create("/tmp".as_ref(), (0..layout.hosts).map(host).collect())?;
         // The roots may have to be downloaded, which is impossible from the hub.
         let run_args = layout.services.iter().map(|service| service.run_args(cluster.directory()));
         let run_args = run_args.collect::<Result<Vec<_>>>()?;
@@ -84,7 +91,7 @@ impl Testbed {
         for host in self.hosts().filter(|_| self.layout.has_tmpfs) {
             run_tool("mount", &["--mkdir", "-t", "tmpfs", "-o", DISK_SIZE, "tmpfs", &self.host_dir(host)])?;
         }
-        self.cluster.initialize(Some(&self.store_url()))?;
+        self.cluster.initialize(&self.store_url())?;
         for (service, args) in self.layout.services.iter().zip(run_args) {
             let args: Vec<_> = args.iter().map(String::as_str).collect();
             self.cluster.run(0, &[&["run", "-d"], self.layout.flags, &args].concat())?;

@@ -4,9 +4,12 @@
 //! are bridges, whose ports are named `eth0-HOST` and `eth1-HOST`. The hub's index follows the last host's, and each
 //! namespace has the addresses that end in its index plus one.
 
-use crate::cluster::HostOptions;
 use anyhow::{Context, Result, ensure};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use std::fs::File;
 use std::io::Write;
+use std::net::Ipv4Addr;
+use std::os::fd::AsFd;
 use std::process::{Command, Stdio};
 
 /// The namespaces. Dropping the value deletes them.
@@ -28,14 +31,21 @@ fn ip(flags: &[&str], commands: &str) -> Result<String> {
 }
 
 impl HostNetwork {
+    /// The segment between the hosts.
+    pub const CLUSTER_SEGMENT: usize = 0;
+    /// The segment of the clients.
+    pub const SERVICE_SEGMENT: usize = 1;
+    pub const SEGMENTS: [usize; 2] = [Self::CLUSTER_SEGMENT, Self::SERVICE_SEGMENT];
+
     /// Creates `hosts` hosts and the hub. `name` must be unique in this process.
     pub fn create(name: &str, hosts: usize) -> Result<Self> {
         let network = Self { prefix: format!("px-{name}-{}-", std::process::id()), hub: hosts };
         for host in (0..=hosts).rev() {
             let namespace = network.namespace(host);
             ip(&[], &format!("netns add {namespace}"))?;
-            for segment in 0..2 {
-                let (device, port) = (format!("eth{segment}"), format!("eth{segment}-{host}"));
+            for segment in Self::SEGMENTS {
+                let device = format!("eth{segment}");
+                let port = format!("eth{segment}-{host}");
                 let add = match host == hosts {
                     true => format!("link add {device} address 02:00:00:00:0{segment}:04 type bridge"),
                     false => {
@@ -48,6 +58,43 @@ impl HostNetwork {
             }
         }
         Ok(network)
+    }
+
+    /// The index of the hub, which is also the number of hosts.
+    #[must_use]
+    pub fn hub(&self) -> usize {
+        self.hub
+    }
+
+    /// The address of a host or the hub on [`Self::CLUSTER_SEGMENT`].
+    #[must_use]
+    pub fn cluster_ip(host: usize) -> Ipv4Addr {
+        Ipv4Addr::new(10, 78, 0, host as u8 + 1)
+    }
+
+    /// The address of a host or the hub on [`Self::SERVICE_SEGMENT`].
+    #[must_use]
+    pub fn service_ip(host: usize) -> Ipv4Addr {
+        Ipv4Addr::new(10, 79, 0, host as u8 + 1)
+    }
+
+    /// Moves the calling thread into a namespace. Threads and processes that it starts later are there too.
+    pub fn enter(&self, host: usize) -> Result<()> {
+        let path = format!("/run/netns/{}", self.namespace(host));
+        let namespace = File::open(&path).with_context(|| format!("cannot open {path}"))?;
+        move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+            .with_context(|| format!("cannot enter {path}"))
+    }
+
+    /// Calls `work` on a thread in a namespace. Sockets that it opens stay in that namespace.
+    pub fn run_in<T: Send>(&self, host: usize, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        std::thread::scope(|scope| {
+            let thread = scope.spawn(|| {
+                self.enter(host)?;
+                work()
+            });
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
     }
 
     /// The name of a host's namespace, or the hub's.
@@ -73,27 +120,37 @@ impl HostNetwork {
         self.ip(host, &format!("{bridge}\naddress add 10.79.0.{}/24 dev br0\nlink set br0 up", host + 1)).map(drop)
     }
 
-    /// Places a daemon on each host. `flags` are further flags of `cluster init` and `join`.
-    #[must_use]
-    pub fn host_options(&self, flags: &[&str]) -> Vec<HostOptions> {
-        let host = |host| HostOptions {
-            prefix: self.exec_prefix(host),
-            address: format!("10.78.0.{}:7878", host + 1),
-            flags: flags.iter().map(ToString::to_string).collect(),
-        };
-        (0..self.hub).map(host).collect()
+    /// Removes the devices that a host's daemon has created for floating addresses, as a reboot does.
+    pub(crate) fn remove_workload_devices(&self, host: usize) -> Result<()> {
+        for line in self.ip(host, "link")?.lines() {
+            let device = line.split([' ', '@']).next().unwrap_or_default();
+            if device.starts_with("px") {
+                self.ip(host, &format!("link del {device}"))?;
+            }
+        }
+        Ok(())
     }
 
     /// Connects `hosts` to `segments` (0 and 1), or disconnects them, with one process and so almost at once.
     pub fn set_links(&self, hosts: &[usize], segments: &[usize], is_up: bool) -> Result<()> {
         let state = if is_up { "up" } else { "down" };
-        let commands = |segment| hosts.iter().map(move |host| format!("link set eth{segment}-{host} {state}\n"));
-        self.ip(self.hub, &segments.iter().flat_map(commands).collect::<String>()).map(drop)
+        let mut commands = String::new();
+        for segment in segments {
+            for host in hosts {
+                commands += &format!("link set eth{segment}-{host} {state}\n");
+            }
+        }
+        self.ip(self.hub, &commands)?;
+        Ok(())
     }
 }
 
 impl Drop for HostNetwork {
     fn drop(&mut self) {
-        (0..=self.hub).for_each(|host| _ = ip(&[], &format!("netns del {}", self.namespace(host))));
+        for host in 0..=self.hub {
+            if let Err(error) = ip(&[], &format!("netns del {}", self.namespace(host))) {
+                eprintln!("{error}");
+            }
+        }
     }
 }
