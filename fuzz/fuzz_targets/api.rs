@@ -1,11 +1,11 @@
 //! Fuzzes decoding the messages on the sockets of replicas and switches and between daemons, and what a client of the
-//! HTTP API reads: responses and context files.
+//! HTTP API reads: responses and context files. Also a replica's launch file and exit record.
 //!
 //! Invariants for any bytes: no panic; an accepted message and its payload round-trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use pollux_api::{Remote, Request, Response, Spec, StreamRequest, wire};
+use pollux_api::{ExitRecord, Launch, Remote, Request, Response, Spec, StreamRequest, wire};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -26,6 +26,11 @@ fuzz_target!(|bytes: &[u8]| {
     messages::<Request>(bytes);
     messages::<Response>(bytes);
     messages::<StreamRequest>(bytes);
+    for mut launch in messages::<Launch>(bytes) {
+        launch.spec.resolve_paths("/workload".as_ref());
+        drop(launch.spec.validate());
+    }
+    messages::<ExitRecord>(bytes);
     pollux_api::fuzz_response(bytes);
     let _ = Remote::from_toml(&String::from_utf8_lossy(bytes)).map(|remote| remote.validate());
 });

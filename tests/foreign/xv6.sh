@@ -50,17 +50,21 @@ echo "alone: boots, forks, pipes, and writes to its disk"
 
 cp "$image" "$work/primary.img"
 "$pollux" cluster store init "$work/store" >/dev/null
-for side in primary survivor; do
-    "$pollux" run --dry-run --name pair "${machine[@]}" --disk "$work/$side.img" --console stdio >"$work/$side.toml"
-done
+# Writes the launch file that a daemon would write: launch SIDE SOCKET ROLE.
+launch() {
+    local spec host
+    spec=$("$pollux" run --dry-run --json --name pair "${machine[@]}" --disk "$work/$1.img" --console stdio)
+    host="\"socket\": \"$work/$2.sock\", \"store\": \"$work/store\", \"host-dir\": \"$work/host\""
+    echo "{\"spec\": $spec, \"role\": $3, \"host\": {$host}}" >"$work/$1.json"
+}
+launch primary pair '{"primary": {"await-backup": false}}'
+launch survivor survivor '{"backup": {"listen": "127.0.0.1:0"}}'
 mkfifo "$work/survivor.in"
-"$pollux" replica --spec "$work/survivor.toml" --role backup --listen 127.0.0.1:0 --store "$work/store" \
-    --socket "$work/survivor.sock" <"$work/survivor.in" >"$work/survivor" 2>"$work/survivor.err" &
+"$pollux" replica "$work/survivor.json" <"$work/survivor.in" >"$work/survivor" 2>"$work/survivor.err" &
 exec 4>"$work/survivor.in"
 await "$work/survivor.err" 'waiting.*127.0.0.1:[0-9]'
 address=$(grep -ao '127.0.0.1:[0-9]*' "$work/survivor.err" | head -n 1)
-"$pollux" replica --spec "$work/primary.toml" --role primary --store "$work/store" \
-    <"$work/in" >"$work/primary" 2>"$work/primary.err" &
+"$pollux" replica "$work/primary.json" <"$work/in" >"$work/primary" 2>"$work/primary.err" &
 primary=$!
 exec 3>"$work/in"
 await "$work/primary" '^\$ $'

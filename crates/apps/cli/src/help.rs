@@ -139,7 +139,7 @@ const COMMANDS: &[(&str, &str, &[&str])] = &[
     ("demo", "run the demo", &["demo", "demo --dashboard", "demo --vm --failovers 2"]),
     ("completion", "print the script", &["completion bash"]),
     ("manual", "write the manual pages", &["manual man1"]),
-    ("replica", "run the replica", &["replica --spec db.toml --role primary --store /mnt/shared/pollux"]),
+    ("replica", "run the replica", &["replica launch.json"]),
 ];
 
 /// Adds the groups and the examples to the top-level command.

@@ -22,8 +22,8 @@ use anyhow::Result;
 use clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use commands::{
-    api, apply, cluster, compose, doctor, image, manual, protection, run, runner, serve, session, snapshot, ssh,
-    status, volume, workload,
+    api, apply, cluster, compose, doctor, image, manual, protection, replica, run, runner, serve, session, snapshot,
+    ssh, status, volume, workload,
 };
 use global::GlobalArgs;
 use pollux_api::{Error, ErrorCode};
@@ -136,7 +136,10 @@ enum Command {
     Manual { directory: std::path::PathBuf },
     /// Run one replica; the daemon starts this command
     #[command(hide = true)]
-    Replica(run::ReplicaArgs),
+    Replica {
+        /// The launch file, which has the specification, the role and the host's settings
+        file: std::path::PathBuf,
+    },
 }
 
 #[derive(Subcommand, Debug)]
@@ -174,7 +177,7 @@ impl Command {
         match self {
             Self::Run(args) if !args.detach => logs::Style::Foreground,
             Self::Debug(DebugCommand::Record(_)) => logs::Style::Foreground,
-            Self::Serve(_) | Self::Replica(_) => logs::Style::Service,
+            Self::Serve(_) | Self::Replica { .. } => logs::Style::Service,
             _ => logs::Style::Client,
         }
     }
@@ -187,10 +190,13 @@ fn dispatch(command: Command, mut global: GlobalArgs) -> Result<u8> {
         global.require_local()?;
     }
     let global = &global;
-    pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
+    // A replica takes the host's directory from its launch file.
+    if !matches!(command, Command::Replica { .. }) {
+        pollux_native::runner::RunnerStore::init(runner::EMBEDDED, global.host_state_dir().0);
+    }
     match command {
         Command::Run(args) => return run::run(*args, global),
-        Command::Replica(args) => return run::replica(args),
+        Command::Replica { file } => return replica::run(&file),
         Command::Debug(DebugCommand::Record(args)) => return run::record(*args),
         Command::Debug(DebugCommand::Other(args)) => {
             return pollux_diagnose::debug(args, &global.diagnose_options()?);

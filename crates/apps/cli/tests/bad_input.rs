@@ -196,10 +196,12 @@ fn wrong_path_argument_overwrites_no_file() {
         assert_rejected(dir_path, &[&log[..], &vm].concat(), &[write_file, "cannot overwrite"]);
         assert_rejected(dir_path, &["serve", "switch", "--listen", &format!("unix:{write_file}")], &[write_file]);
     }
-    let spec = write_spec_file(dir_path, "backup", &[&vm[..], &["--console", &format!("file={disk}")]].concat());
-    let backup =
-        ["replica", "--spec", &spec, "--role", "backup", "--listen", "127.0.0.1:0", "--store", &store(dir_path)];
-    assert_rejected(dir_path, &backup, &[&disk, "cannot overwrite"]);
+    let console = format!("file={disk}");
+    let role = pollux_api::LaunchRole::Backup { listen: "127.0.0.1:0".into() };
+    let launch =
+        HostConfig::default().write_launch(dir_path, "backup", role, &[&vm[..], &["--console", &console]].concat());
+    assert_rejected(dir_path, &["replica", &launch], &[&disk, "cannot overwrite"]);
+    assert_rejected(dir_path, &["replica", &notes], &[&notes, "error[invalid-file]"]);
     for (name, bytes) in names.iter().zip(before) {
         assert!(fs::read(dir_path.join(name)).unwrap() == bytes, "{name} has changed");
     }

@@ -236,9 +236,8 @@ fn sigterm_and_sighup_hand_over() {
 #[test]
 fn second_start_of_a_running_vm_is_rejected() {
     let pair = Pair::start(&PairOptions::default());
-    let (spec, socket) = (write_spec_file(&pair.dir, "second", &TINY_VM), path_in(&pair.dir, "second.sock"));
-    let args = ["replica", "--role", "primary", "--spec", &spec, "--store", &store(&pair.dir), "--socket", &socket];
-    let (status, error) = run_expect_err(&pair.dir, &args);
+    let launch = HostConfig::default().write_launch(&pair.dir, "second", PRIMARY, &TINY_VM);
+    let (status, error) = run_expect_err(&pair.dir, &["replica", &launch]);
     assert_eq!((status, error.code), (Some(70), ErrorCode::HeldElsewhere), "{error}");
 }
 
@@ -257,7 +256,7 @@ mod partition {
     }
 
     /// Two network namespaces, connected by a veth pair.
-    struct VethPair(String);
+    struct VethPair(String, tempfile::TempDir);
 
     impl VethPair {
         fn create() -> Self {
@@ -274,7 +273,7 @@ mod partition {
                 && ip(&format!("-n {a} link set {a} up"))
                 && ip(&format!("-n {b} link set {b} up"))
                 && ip(&format!("-n {b} link set lo up"));
-            let link = Self(name);
+            let link = Self(name, tempfile::tempdir().expect("create a temporary directory"));
             assert!(created, "cannot create two network namespaces and a veth pair");
             link
         }
@@ -283,11 +282,13 @@ mod partition {
         }
         /// The hosts of a primary and of a backup.
         fn hosts(&self) -> [HostConfig; 2] {
+            exchange_keys(&self.1.path().join("a"), &self.1.path().join("b"));
             let listen = Some("10.77.0.2:7878".to_owned());
             ["a", "b"].map(|end| HostConfig {
                 wrapper: self.exec_prefix(end),
                 listen: listen.clone(),
-                ..HostConfig::with_args(&["--insecure"])
+                trust_dir: Some(self.1.path().join(end)),
+                ..HostConfig::default()
             })
         }
         fn disconnect(&self) {
@@ -443,10 +444,9 @@ mod mount {
         pair.primary.signal(Signal::CONT);
         pair.primary.expect_exit(70);
 
-        let (spec, socket) = (write_spec_file(temp.path(), "anew", &TINY_VM), path_in(temp.path(), "anew.sock"));
+        let launch = host().write_launch(temp.path(), "anew", PRIMARY, &TINY_VM);
         let start_second_primary = || {
-            let args = ["timeout", "60", POLLUX, "replica", "--role", "primary", "--spec", &spec, "--socket", &socket];
-            let output = run_in_mount_namespace(&pair.backup, &[&args[..], &["--store", &at]].concat());
+            let output = run_in_mount_namespace(&pair.backup, &["timeout", "60", POLLUX, "replica", &launch]);
             (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
         };
         let (status, output) = start_second_primary();

@@ -127,7 +127,7 @@ fn initial_sync_does_not_overwrite_a_foreign_disk() {
     assert!(cause.contains("other@7"), "{cause}");
     assert_eq!(label::read(Path::new(&backup_image)).unwrap(), Some(foreign));
     drop(first);
-    let host = HostConfig::with_args(&["--allow-stale-disk", "other@7"]);
+    let host = HostConfig { allow_stale_disks: vec!["other@7".parse().unwrap()], ..HostConfig::default() };
     let (_second, listen) = host.start_backup(dir, "second", &flags("none", &backup_image, &[]));
     add_backup(dir, "vm", &listen).expect("the flag allows overwriting the disk");
 }

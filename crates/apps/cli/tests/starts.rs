@@ -10,16 +10,22 @@ use std::path::Path;
 
 /// Starts a VM on `disk` in a new runtime directory, and stops it again. With `store` it is a replica; otherwise it
 /// runs in the foreground. If the store or the disk's label prevents the start, returns the VM's log as the error.
-fn try_start_on(disk: &str, name: &str, store: Option<&str>, extra_flags: &[&str]) -> Result<(), String> {
+fn try_start_on(disk: &str, name: &str, store: Option<&str>, allowed: Option<&str>) -> Result<(), String> {
     let temp = tempfile::tempdir().expect("create a temporary directory");
     let dir = temp.path();
     let flags = [&TINY_VM[..], &["--name", name, "--disk", disk]].concat();
-    let mut vm =
-        match store {
-            Some(store) => HostConfig { store: Some(store.into()), ..HostConfig::with_args(extra_flags) }
-                .spawn_replica(dir, name, &["primary"], &flags),
-            None => spawn(dir, name, &[], &strings(&[&["run"], &flags[..], extra_flags].concat())),
-        };
+    let mut vm = match store {
+        Some(store) => {
+            let allow_stale_disks = allowed.map(|label| label.parse().unwrap()).into_iter().collect();
+            let host = HostConfig { store: Some(store.into()), allow_stale_disks, ..HostConfig::default() };
+            host.spawn_replica(dir, name, PRIMARY, &flags)
+        }
+        None => {
+            let mut args = strings(&[&["run"], &flags[..]].concat());
+            args.extend(allowed.map(|label| format!("--allow-stale-disk={label}")));
+            spawn(dir, name, &[], &args)
+        }
+    };
     let is_running = eventually("the VM runs or exits", || match vm.is_running() {
         true => status(dir, name).ok().filter(|status| status.machine.icount > 0).map(|_| true),
         false => Some(false),
@@ -60,21 +66,21 @@ fn stale_image_of_a_dead_primary_is_rejected() {
     let store = store(&pair.dir);
     let store = Some(store.as_str());
     assert_rejected(
-        try_start_on(stale, "vm", None, &[]),
+        try_start_on(stale, "vm", None, None),
         &["primary.img", "vm (generation 1", "--allow-stale-disk vm@1"],
     );
-    assert_rejected(try_start_on(stale, "vm", store, &[]), &["is held by"]);
+    assert_rejected(try_start_on(stale, "vm", store, None), &["is held by"]);
     pair.backup.signal(Signal::TERM);
     pair.backup.expect_exit(0);
-    assert_rejected(try_start_on(stale, "vm", store, &[]), &["is stale", "--allow-stale-disk vm@1"]);
-    assert_rejected(try_start_on(newest, "vm", None, &["--allow-stale-disk", "vm@1"]), &["--allow-stale-disk vm@2"]);
-    assert_rejected(try_start_on(newest, "other", store, &[]), &["does not belong to other"]);
+    assert_rejected(try_start_on(stale, "vm", store, None), &["is stale", "--allow-stale-disk vm@1"]);
+    assert_rejected(try_start_on(newest, "vm", None, Some("vm@1")), &["--allow-stale-disk vm@2"]);
+    assert_rejected(try_start_on(newest, "other", store, None), &["does not belong to other"]);
     let record = ["debug", "record", "--log", &path_in(&pair.dir, "r.log"), "--kernel", TINY, "--disk", stale];
     let (status, error) = run_expect_err(&pair.dir, &record);
     assert_eq!((status, error.code), (Some(70), ErrorCode::HeldElsewhere), "{error}");
-    assert_eq!(try_start_on(newest, "vm", store, &[]), Ok(()));
+    assert_eq!(try_start_on(newest, "vm", store, None), Ok(()));
     assert_eq!(label_generation(newest), Some(4));
-    assert_eq!(try_start_on(stale, "vm", None, &["--allow-stale-disk", "vm@1"]), Ok(()));
+    assert_eq!(try_start_on(stale, "vm", None, Some("vm@1")), Ok(()));
     assert_eq!(label_generation(stale), None, "a start without a store removes the label");
 }
 
@@ -92,8 +98,8 @@ fn image_of_a_lost_backup_becomes_stale() {
     pair.primary.signal(Signal::INT);
     pair.primary.expect_exit(0);
     let store = store(&pair.dir);
-    assert_rejected(try_start_on(stale, "vm", Some(&store), &[]), &["is stale", "--allow-stale-disk vm@1"]);
-    assert_eq!(try_start_on(newest, "vm", Some(&store), &[]), Ok(()));
+    assert_rejected(try_start_on(stale, "vm", Some(&store), None), &["is stale", "--allow-stale-disk vm@1"]);
+    assert_eq!(try_start_on(newest, "vm", Some(&store), None), Ok(()));
 }
 
 #[test]
@@ -103,7 +109,7 @@ fn label_of_a_shared_image_follows_the_failover() {
     assert_eq!(label_generation(&image), Some(1));
     pair.primary.kill();
     wait_for_label(&image, 2);
-    assert_rejected(try_start_on(&format!("{image},mode=shared"), "vm", None, &[]), &["--allow-stale-disk vm@2"]);
+    assert_rejected(try_start_on(&format!("{image},mode=shared"), "vm", None, None), &["--allow-stale-disk vm@2"]);
 }
 
 #[test]

@@ -16,7 +16,7 @@ struct Hosts {
 }
 
 fn host(dir: &Path, name: &str) -> HostConfig {
-    HostConfig::with_args(&["--trust", &path_in(dir, name)])
+    HostConfig { trust_dir: Some(dir.join(name)), ..HostConfig::default() }
 }
 
 /// Runs `pollux cluster trust` on a host.

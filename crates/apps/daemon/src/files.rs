@@ -7,11 +7,12 @@ use crate::config::HostDir;
 use crate::process::ReplicaProcess;
 use crate::records::{self, WorkloadRecord};
 use crate::remote;
+use pollux_api::archive::copy_with_digest;
 use pollux_api::{Error, Request, Response};
 use pollux_cluster::{DiskCopy, SetAsideCopy, WorkloadName};
 use pollux_storage::label;
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -30,27 +31,6 @@ const MAX_LOG_BYTES: u64 = 8 << 20;
 /// The file with the output of the run whose last primary had this number.
 pub(crate) fn run_log_name(number: u64) -> String {
     format!("run-{number}.log")
-}
-
-/// Returns the SHA-256 digest of a file, in hexadecimal.
-pub(crate) fn digest(path: &Path) -> io::Result<String> {
-    copy_with_digest(File::open(path)?, io::sink())
-}
-
-/// Copies `from` to `to`, and returns the SHA-256 digest of the bytes in hexadecimal.
-fn copy_with_digest(mut from: impl Read, mut to: impl Write) -> io::Result<String> {
-    let (mut context, mut buffer) = (ring::digest::Context::new(&ring::digest::SHA256), vec![0; 1 << 20]);
-    loop {
-        let read = match from.read(&mut buffer) {
-            Ok(0) => break,
-            // An authenticated stream reports this whenever only part of a TLS record has arrived.
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read?,
-        };
-        context.update(&buffer[..read]);
-        to.write_all(&buffer[..read])?;
-    }
-    Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Copies a large log to `NAME.1`, and empties it. Its writer must have opened it for appending.

@@ -55,7 +55,6 @@ pub use metrics::describe_metrics;
 pub use record_key::RecordKey;
 pub use records::Store;
 pub use replica_id::{HostNameError, check_host_name};
-pub use upload::write_archive;
 
 use handler::Handler;
 use pollux_api::{Error, ErrorCode};

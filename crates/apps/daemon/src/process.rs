@@ -9,7 +9,9 @@
 //! Invariant: a host has at most one replica process of a workload.
 
 use crate::files::run_log_name;
-use pollux_api::{Error, ErrorCode, Exit, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths};
+use pollux_api::{
+    Error, ErrorCode, ExitRecord, Launch, LaunchRole, ReplicaRequest, ReplicaStatus, Role, WorkloadClient, paths,
+};
 use pollux_cluster::{CloneProgress, ReplicaFault, ReplicaReport, ReplicaState, WorkloadName};
 use pollux_io::clock;
 use rustix::fs::{FlockOperation, flock};
@@ -29,8 +31,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 /// A process that does not listen this long after its start counts as hung.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of bytes at the end of the log that are searched for the cause of a failure.
-const CAUSE_SEARCH_BYTES: usize = 1000;
 
 /// The content of the file `last`, which describes the newest process that was started here.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -43,12 +43,13 @@ struct StartRecord {
     since_ns: u64,
 }
 
-/// The content of the file `end`, which describes how a process exited. It is written only if the daemon was still
+/// The content of the file `end`, which has the exit status of a process. It is written only if the daemon was still
 /// running then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct ExitRecord {
+struct WaitRecord {
     number: u64,
-    failure: Option<String>,
+    /// `None` if a signal has killed the process.
+    status: Option<i32>,
 }
 
 /// A workload's directory on this host, and its process.
@@ -112,12 +113,28 @@ impl ReplicaProcess {
         !self.directory.join("lock").try_exists().unwrap_or(true) || is_free()
     }
 
+    /// Starts `pollux replica` as process `number`, unless a process is running.
+    pub(crate) fn launch(&self, number: u64, launch: &Launch) -> Result<(), Error> {
+        let failed = |error: io::Error| Error::new(ErrorCode::Failed, format!("cannot start a replica: {error}"));
+        let file = self.directory.join(paths::LAUNCH_FILE);
+        launch.write(&file).map_err(failed)?;
+        // The binary may have been replaced by an upgrade; this path still names the running build.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("pollux").arg("replica").arg(file);
+        self.start(number, matches!(launch.role, LaunchRole::Backup { .. }), command).map_err(failed)?;
+        Ok(())
+    }
+
     /// Starts `command` as process `number`. Returns false if a process is running.
-    pub(crate) fn start(&self, number: u64, is_backup: bool, mut command: Command) -> io::Result<bool> {
+    fn start(&self, number: u64, is_backup: bool, mut command: Command) -> io::Result<bool> {
         let Some(lock) = self.try_lock(FlockOperation::NonBlockingLockExclusive)? else { return Ok(false) };
         // The daemon keeps the lock until it has recorded the exit, so a free lock implies a current `end` file.
         let daemon_lock = lock.try_clone()?;
-        let _ = fs::remove_file(self.directory.join(paths::EXIT_FILE));
+        if let Err(error) = fs::remove_file(self.directory.join(paths::EXIT_FILE))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
+        }
         let mut started = StartRecord { number, is_backup, pid: 0, since_ns: clock::now().0 };
         self.write_json("last", &started)?;
         let _ = fs::rename(self.directory.join("log"), self.directory.join("log.1"));
@@ -136,19 +153,29 @@ impl ReplicaProcess {
     }
 
     fn record_exit(&self, number: u64, mut child: Child) {
-        let Ok(status) = child.wait() else { return };
-        // A killed process has not failed: it is treated like one whose host has died.
-        let failure = status.code().filter(|code| *code != 0).map(|code| {
-            let tail = String::from_utf8_lossy(&self.log_tail(CAUSE_SEARCH_BYTES)).into_owned();
-            let is_cause =
-                |line: &&str| !(line.trim().is_empty() || line.starts_with("hint: ") || line.contains(" INFO "));
-            let cause = tail.lines().rfind(is_cause);
-            let cause = cause.unwrap_or_default();
-            let without_code = cause.strip_prefix("error[").and_then(|rest| rest.split_once("]: "));
-            format!("status {code}: {}", without_code.map_or(cause, |(_, message)| message))
-        });
-        if let Err(error) = self.write_json("end", &ExitRecord { number, failure }) {
+        let result =
+            child.wait().and_then(|status| self.write_json("end", &WaitRecord { number, status: status.code() }));
+        if let Err(error) = result {
             tracing::warn!(workload = %self.name, %error, "cannot record the exit of a replica");
+        }
+    }
+
+    /// Returns how the dead process `number` has ended. A killed process has not failed: it is treated like one whose
+    /// host has died.
+    fn exit_record(&self, number: u64) -> Option<ExitRecord> {
+        match ExitRecord::read(&self.directory) {
+            Ok(Some(record)) => return Some(record),
+            Ok(None) => {}
+            Err(error) => tracing::debug!(workload = %self.name, %error, "cannot read the exit record of a replica"),
+        }
+        // A process that has panicked has only its status.
+        let waited: WaitRecord = self.read_json("end");
+        match waited.status {
+            Some(status) if waited.number == number && status != 0 => {
+                let message = format!("the replica has exited with status {status}");
+                Some(ExitRecord::Failed(Error::new(ErrorCode::Failed, message)))
+            }
+            _ => None,
         }
     }
 
@@ -170,11 +197,13 @@ impl ReplicaProcess {
         let StartRecord { number, since_ns, .. } = self.read_json("last");
         let replica = |state| ReplicaReport { number, state, ..ReplicaReport::default() };
         if self.is_dead() {
-            let (exited, exit): (ExitRecord, Option<Exit>) = (self.read_json("end"), self.read_json(paths::EXIT_FILE));
             let _ = fs::rename(self.directory.join(paths::OUTPUT_FILE), self.directory.join(run_log_name(number)));
-            let failure = exited.failure.filter(|_| exited.number == number && exit.is_none());
-            let state = failure.map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause });
-            return (ReplicaReport { exit, ..replica(state) }, None);
+            let report = match self.exit_record(number) {
+                Some(ExitRecord::Exited(exit)) => ReplicaReport { exit: Some(exit), ..replica(ReplicaState::Absent) },
+                Some(ExitRecord::Failed(error)) => replica(ReplicaState::Failed { cause: error.message }),
+                None => replica(ReplicaState::Absent),
+            };
+            return (report, None);
         }
         let is_within_start_timeout = Duration::from_nanos(clock::now().0.saturating_sub(since_ns)) < START_TIMEOUT;
         match self.status() {
@@ -307,10 +336,14 @@ mod tests {
     }
 
     #[test]
-    fn failed_process_reports_the_cause_from_its_log() {
+    fn failed_process_reports_its_error_or_else_its_status() {
         let directory = tempfile::tempdir().unwrap();
         let process = process(directory.path());
-        assert!(process.start(1, false, shell("printf 'error[failed]: no kernel\\nhint: x\\n' >&2; exit 1")).unwrap());
-        wait_for(&process, &ReplicaState::Failed { cause: "status 1: no kernel".into() });
+        assert!(process.start(1, false, shell("exit 101")).unwrap());
+        wait_for(&process, &ReplicaState::Failed { cause: "the replica has exited with status 101".into() });
+        ExitRecord::Failed(Error::new(ErrorCode::NotFound, "no kernel")).write(directory.path()).unwrap();
+        assert_eq!(process.observe().0.state, ReplicaState::Failed { cause: "no kernel".into() });
+        assert!(process.start(2, false, shell("true")).unwrap());
+        wait_for(&process, &ReplicaState::Absent);
     }
 }

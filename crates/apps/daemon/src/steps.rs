@@ -6,12 +6,10 @@ use crate::reconcile::Daemon;
 use crate::records::{self, Store, WorkloadRecord, store_unavailable};
 use crate::replica_id::{self, ReplicaId};
 use crate::{events, recover};
-use pollux_api::{Error, ErrorCode, Interval, ReplicaRequest, Spec, Takeover};
+use pollux_api::{Error, ErrorCode, Interval, LabelId, Launch, LaunchHost, LaunchRole, ReplicaRequest, Spec, Takeover};
 use pollux_arbiter::Claim;
 use pollux_cluster::{Event, EventKind, Step, WorkloadName, WorkloadState};
 use pollux_storage::label;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
 use std::{fs, io};
 
 fn to_api_error(error: io::Error) -> Error {
@@ -159,7 +157,9 @@ impl<S: Store> Daemon<S> {
         }
         process.set_predates_restore(false).map_err(to_api_error)?;
         let ip = self.config.address.rsplit_once(':').map_or("127.0.0.1", |(ip, _)| ip);
-        self.spawn((record, record.spec.clone()), process, number, &["backup", "--listen", &format!("{ip}:0")])
+        let role = LaunchRole::Backup { listen: format!("{ip}:0") };
+        let launch = self.prepare_launch(record, record.spec.clone(), number, role)?;
+        process.launch(number, &launch)
     }
 
     fn start_primary(&mut self, record: &WorkloadRecord, process: &ReplicaProcess, number: u64) -> Result<(), Error> {
@@ -185,45 +185,41 @@ impl<S: Store> Daemon<S> {
             spec.machine.disks().into_iter().filter(|disk| is_recovered || is_compared && disk.path.is_relative());
         let labels = disks.filter_map(|disk| label::read(&process.directory().join(disk.path)).ok()?);
         let is_unusual = |label: &label::DiskLabel| label.generation != generation || label.unfinished;
-        let allowed: Vec<_> = labels
+        let allowed = labels
             .filter(is_unusual)
-            .map(|label| format!("--allow-stale-disk={}@{}", state.name, label.generation))
+            .map(|label| LabelId { vm: state.name.to_string(), generation: label.generation })
             .collect();
-        let awaits_backup = (state.awaits_backup && state.requirements.backups > 0).then_some("--await-backup");
-        let role: Vec<_> =
-            ["primary"].into_iter().chain(awaits_backup).chain(allowed.iter().map(String::as_str)).collect();
-        self.spawn((record, spec), process, number, &role)
+        let role = LaunchRole::Primary { await_backup: state.awaits_backup && state.requirements.backups > 0 };
+        let mut launch = self.prepare_launch(record, spec, number, role)?;
+        launch.host.allow_stale_disks = allowed;
+        process.launch(number, &launch)
     }
 
-    /// Starts `pollux replica`. `role` is the value of `--role` and the flags of that role.
-    fn spawn(
+    /// Sets up this host's network for replica `number` of a workload, and returns the replica's settings.
+    fn prepare_launch(
         &self,
-        (record, spec): (&WorkloadRecord, Spec),
-        process: &ReplicaProcess,
+        record: &WorkloadRecord,
+        spec: Spec,
         number: u64,
-        role: &[&str],
-    ) -> Result<(), Error> {
-        let Attachment { mut spec, args } = self.network.attach(record, spec)?;
-        // Add the host's name, because several hosts may share the history directory.
-        spec.history.iter_mut().for_each(|history| history.dir.push(&self.config.name.0));
-        let (directory, text) = (process.directory(), spec.to_toml()?);
-        let file = directory.join("spec.toml");
-        // The binary may have been replaced by an upgrade; this path still names the running build.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("pollux").args(["replica", "--role"]).args(role).args(args).arg("--spec").arg(&file);
-        command.args([
-            "--store",
-            &self.config.store,
-            "--id",
-            &ReplicaId { host: self.config.name.clone(), number }.to_string(),
-        ]);
-        command.arg("--socket").arg(process.socket()).arg("--state-dir").arg(directory);
-        command.env("POLLUX_HOST_DIR", self.dir.path());
-        command.arg("--trust").arg(self.dir.trust().directory());
-        pollux_fs::replace(&file, 0o600, text.as_bytes())
-            .and_then(|()| process.start(number, role[0] == "backup", command))
-            .map(drop)
-            .map_err(|error| Error::new(ErrorCode::Failed, format!("cannot start a replica: {error}")))
+        role: LaunchRole,
+    ) -> Result<Launch, Error> {
+        let Attachment { mut spec, floating } = self.network.attach(record, spec)?;
+        if let Some(history) = &mut spec.history {
+            // Several hosts may share the history directory.
+            history.dir.push(&self.config.name.0);
+        }
+        let process = self.dir.replica(&record.state.name);
+        let host = LaunchHost {
+            socket: process.socket().into(),
+            store: self.config.store.clone(),
+            host_dir: self.dir.path().into(),
+            trust_dir: Some(self.dir.trust().directory().into()),
+            id: Some(ReplicaId { host: self.config.name.clone(), number }.to_string()),
+            state_dir: Some(process.directory().into()),
+            allow_stale_disks: Vec::new(),
+            floating,
+        };
+        Ok(Launch { spec, role, host })
     }
 }
 

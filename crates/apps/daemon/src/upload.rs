@@ -1,60 +1,19 @@
-//! The tar archive in which a client sends a workload's specification and files. The daemon copies nothing from
-//! the client's paths, so it can run as another user or on another host.
-//!
-//! The archive has `spec.json`, and the files that the specification names, all at the top level. A symbolic link to
-//! `sha256:DIGEST` stands for an image that the host's store has.
+//! Receives the archive in which a client sends a workload's specification and files ([`pollux_api::archive`]).
 
 use crate::config::HostDir;
-use crate::{files, images, records};
+use crate::{images, records};
+use pollux_api::archive::{EntryKind, IMAGE_LINK_PREFIX, SPEC_ENTRY, file_digest};
 use pollux_api::spec::Machine;
-use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, SPEC_ENTRY, Spec};
-use pollux_vmm::Export;
+use pollux_api::{Error, ErrorCode, MAX_JSON_BYTES, Spec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use tar::{EntryType, Header};
+use tar::EntryType;
 use tempfile::TempDir;
 
-const IMAGE_LINK_PREFIX: &str = "sha256:";
-const BOOT_FILES: [&str; 6] = ["rootfs.tar", "overlay.tar", "snapshot", "kernel", "initrd", "bios"];
 const MAX_FILES: usize = 1024;
-
-/// Writes the archive for `export`. `stored_images` are the digests of the images that the daemon has.
-/// `rootfs_digest` is the SHA-256 digest of the root file system in hexadecimal, if the caller knows it.
-pub fn write_archive(
-    export: &Export,
-    rootfs_digest: Option<&str>,
-    stored_images: &[String],
-    to: &mut dyn Write,
-) -> io::Result<()> {
-    let (mut builder, json) = (tar::Builder::new(to), serde_json::to_vec(&export.spec)?);
-    let header = |kind, size: usize| {
-        let mut header = Header::new_gnu();
-        header.set_entry_type(kind);
-        header.set_size(size as u64);
-        header
-    };
-    builder.append_data(&mut header(EntryType::Regular, json.len()), SPEC_ENTRY, &json[..])?;
-    for entry in export.directory.path().read_dir()? {
-        let (path, name) = entry.map(|entry| (entry.path(), PathBuf::from(entry.file_name())))?;
-        let may_be_stored = !stored_images.is_empty() && export.spec.machine.image_files().contains(&&*name);
-        let known = rootfs_digest.filter(|_| name == Path::new("rootfs.tar"));
-        let digest = || known.map_or_else(|| files::digest(&path), |digest| Ok(digest.into()));
-        match may_be_stored.then(digest).transpose()?.filter(|own| stored_images.contains(own)) {
-            Some(digest) => {
-                builder.append_link(
-                    &mut header(EntryType::Symlink, 0),
-                    name,
-                    format!("{IMAGE_LINK_PREFIX}{digest}"),
-                )?;
-            }
-            None => builder.append_path_with_name(&path, name)?,
-        }
-    }
-    builder.finish()
-}
 
 /// A received specification with its files. Dropping it removes them.
 #[derive(Debug)]
@@ -64,11 +23,6 @@ pub(crate) struct Upload {
     /// The SHA-256 digest of each boot file, in hexadecimal.
     pub(crate) digests: BTreeMap<PathBuf, String>,
     disks: BTreeSet<PathBuf>,
-}
-
-fn is_numbered(name: &str, prefix: &str, suffix: &str) -> bool {
-    let number = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(suffix));
-    number.is_some_and(|number| number.parse::<u16>().is_ok_and(|parsed| parsed.to_string() == number))
 }
 
 fn invalid(cause: impl std::fmt::Display) -> Error {
@@ -131,14 +85,11 @@ impl Upload {
     }
 
     fn add_file(&mut self, dir: &HostDir, name: &str, mut entry: tar::Entry<'_, impl Read>) -> Result<(), Error> {
-        let is_disk = is_numbered(name, "disk", ".img") || is_numbered(name, "volume", ".img");
-        if !is_disk && !BOOT_FILES.contains(&name) && !is_numbered(name, "secret", "") {
-            let hint = format!(
-                "name the entries {SPEC_ENTRY}, {}, secretN, diskN.img or volumeN.img, without \"./\"",
-                BOOT_FILES.join(", ")
-            );
+        let Some(kind) = EntryKind::of(name) else {
+            let hint = format!("name the entries {SPEC_ENTRY}, {}, without \"./\"", EntryKind::NAMES);
             return Err(invalid(format_args!("it has the entry {name:?}")).hint(hint));
-        }
+        };
+        let is_disk = kind == EntryKind::Disk;
         let path = self.directory.path().join(name);
         match entry.header().entry_type() {
             EntryType::Symlink if !is_disk => {
@@ -160,7 +111,7 @@ impl Upload {
                 images::mark_verified(&file);
             }
             file.sync_all()?;
-            (!is_disk).then(|| files::digest(&path)).transpose()
+            (!is_disk).then(|| file_digest(&path)).transpose()
         };
         match finish().map_err(|error: io::Error| Error::from_chain(&error))? {
             Some(digest) => _ = self.digests.insert(name.into(), digest),
@@ -203,7 +154,9 @@ pub(crate) fn missing_file_error(file: &Path) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pollux_api::archive::Archive;
     use std::os::unix::fs::{FileExt, MetadataExt};
+    use tar::Header;
 
     fn archive(entries: &[(&str, EntryType, &str)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
@@ -258,8 +211,7 @@ mod tests {
         let (disk, mut bytes) = (File::create(temp.path().join("disk")).unwrap(), Vec::new());
         disk.write_all_at(b"data", 1 << 30).and_then(|()| disk.set_len(2 << 30)).unwrap();
         let json = serde_json::json!({ "machine": { "riscv": { "disk": [{ "path": temp.path().join("disk") }] } } });
-        let export = pollux_vmm::export_files(&serde_json::from_value(json).unwrap()).unwrap();
-        write_archive(&export, None, &[], &mut bytes).unwrap();
+        Archive::new(&serde_json::from_value(json).unwrap()).unwrap().write(&[], &mut bytes).unwrap();
         let upload = Upload::from_archive(&HostDir(temp.path().into()), &bytes[..]).unwrap();
         let (copy, mut data) = (File::open(upload.directory.path().join("disk0.img")).unwrap(), [0; 4]);
         copy.read_exact_at(&mut data, 1 << 30).unwrap();

@@ -5,10 +5,12 @@
 //! in a simpler framing ([`wire`]), as do daemons among each other.
 #![forbid(unsafe_code)]
 
+pub mod archive;
 mod client;
 mod daemon;
 mod error;
 mod histogram;
+mod launch;
 mod management;
 pub mod paths;
 mod request;
@@ -23,11 +25,10 @@ mod volume;
 pub mod wire;
 
 pub use client::{Client, Connection, Endpoint, Route, WorkloadClient};
-pub use daemon::{
-    DaemonClient, MAX_JSON_BYTES, Remote, SESSION_PROTOCOL, SPEC_ENTRY, WriteArchive, enable_keepalive, fuzz_response,
-};
+pub use daemon::{DaemonClient, MAX_JSON_BYTES, Remote, SESSION_PROTOCOL, enable_keepalive, fuzz_response};
 pub use error::{Error, ErrorCode, describe};
 pub use histogram::Histogram;
+pub use launch::{ExitRecord, FloatingDevice, LabelId, Launch, LaunchHost, LaunchRole};
 pub use management::*;
 pub use pollux_cluster::{
     DesiredState, Diagnosis, DiskCopy, Event, EventKind, Exit, ExitReason, Health, HostName, Run, State, TaskResult,

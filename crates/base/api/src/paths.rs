@@ -11,8 +11,9 @@ pub const REPLICA_EXTENSION: &str = "sock";
 /// The extension of a switch's status socket.
 pub const SWITCH_EXTENSION: &str = "switch";
 
-/// The files in which a primary records the end of a run, in its state directory: an [`crate::Exit`] as JSON, and the
-/// guest's last output.
+/// The files in a workload's directory: the [`crate::Launch`] of its replica, the [`crate::ExitRecord`], and the guest's
+/// last output.
+pub const LAUNCH_FILE: &str = "launch.json";
 pub const EXIT_FILE: &str = "exit.json";
 pub const OUTPUT_FILE: &str = "output";
 

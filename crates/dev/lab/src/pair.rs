@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 use pollux_api::spec::{Console, Disk, Machine, Net, VmSpec};
-use pollux_api::{ByteSize, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient};
+use pollux_api::{
+    ByteSize, Launch, LaunchHost, LaunchRole, ReplicaRequest, ReplicaStatus, Role, Spec, WorkloadClient, paths,
+};
 use pollux_demo::processes::{self, replica, wait_until_ready};
 use pollux_store::DirectoryStore;
 use std::cell::RefCell;
@@ -49,19 +51,20 @@ impl Launcher {
 
     /// Starts `command`, which is `pollux` without arguments, as a replica. Waits until it runs or listens.
     pub fn start(&self, mut command: Command, instance: &str, spec: &Spec, role: StartAs<'_>) -> Result<Child> {
-        let (file, replica) = (self.directory.join(format!("{instance}.toml")), self.replica(instance));
-        std::fs::write(&file, spec.to_toml()?)?;
-        command.args(["replica", "--store", &self.store_url, "--spec"]).arg(file);
-        command
-            .arg("--socket")
-            .arg(self.directory.join(instance).with_added_extension(pollux_api::paths::REPLICA_EXTENSION))
-            .arg("--state-dir")
-            .arg(&self.directory);
-        match role {
-            StartAs::Unprotected => command.args(["--role", "primary"]),
-            StartAs::Primary => command.args(["--role", "primary", "--await-backup"]),
-            StartAs::Backup(address) => command.args(["--role", "backup", "--listen", address]),
+        let replica = self.replica(instance);
+        let role = match role {
+            StartAs::Unprotected => LaunchRole::Primary { await_backup: false },
+            StartAs::Primary => LaunchRole::Primary { await_backup: true },
+            StartAs::Backup(address) => LaunchRole::Backup { listen: address.into() },
         };
+        let socket = paths::socket(&self.directory, instance, paths::REPLICA_EXTENSION);
+        let mut host = LaunchHost::new(socket, self.store_url.clone(), paths::default_host_dir());
+        host.state_dir = Some(self.directory.clone());
+        let trust_variable = command.get_envs().find(|(name, _)| *name == "POLLUX_TRUST");
+        host.trust_dir = trust_variable.and_then(|(_, value)| value).map(PathBuf::from);
+        let file = self.directory.join(format!("{instance}.json"));
+        Launch { spec: spec.clone(), role, host }.write(&file)?;
+        command.arg("replica").arg(file);
         let child = RefCell::new(command.spawn().with_context(|| format!("cannot start {instance}"))?);
         wait_until_ready(instance, &child, || replica.status().ok().filter(|status| status.role != Role::Starting))?;
         Ok(child.into_inner())

@@ -15,10 +15,10 @@
 //! for that before it releases an output, so a backup's label proves that the previous primary has all acknowledged writes.
 //! Any other late update only makes the image look older, which causes a rejection that the operator can override.
 
+use pollux_api::LabelId;
 use pollux_store::StoreUrl;
 use pollux_types::Generation;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -58,33 +58,6 @@ pub struct DiskLabel {
     /// A resync ([`crate::resync`]) into the image is incomplete, so its content is inconsistent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
-}
-
-/// Identifies a label in `--allow-stale-disk`: `VM@GENERATION`.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LabelId {
-    pub vm: String,
-    pub generation: u64,
-}
-
-impl fmt::Display for LabelId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.vm, self.generation)
-    }
-}
-
-impl std::str::FromStr for LabelId {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parts = text.rsplit_once('@').and_then(|(vm, generation)| Some((vm, generation.parse().ok()?)));
-        match parts {
-            Some((vm, generation)) if pollux_arbiter::validate_name(vm).is_ok() => {
-                Ok(Self { vm: vm.into(), generation })
-            }
-            _ => Err(format!("invalid disk label {text:?}: expected VM@GENERATION")),
-        }
-    }
 }
 
 /// The intended use of an image.

@@ -8,12 +8,13 @@
 
 use crate::arbiter::Claimant;
 use anyhow::{Context, Result};
+use pollux_api::LabelId;
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_arbiter::{Arbiter, Decision, Secret};
 use pollux_codec::message::Greet;
 use pollux_protocol::shutdown::{ReplicaRole, generation_to_retire};
 use pollux_replica::Outcome;
-use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, LabelId, Labeler};
+use pollux_storage::label::{self, DiskLabel, ImageUse, LabelError, Labeler};
 use pollux_store::random::random_bytes;
 use pollux_store::{AnyStore, StoreUrl};
 use pollux_trust::Policy;

@@ -4,6 +4,7 @@
 use crate::claim::ElectionState;
 use crate::control::RequestHandler;
 use crate::exec::ExecSessions;
+use crate::exit::ReplicaExit;
 use crate::history::HistoryWriter;
 use crate::host_io::SystemIo;
 use crate::inspect::Inspector;
@@ -19,12 +20,11 @@ use crate::{auto, devices, termination};
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
 use pollux_api::spec::Console;
-use pollux_api::{Error, ErrorCode, Spec};
+use pollux_api::{Error, ErrorCode, LabelId, Spec};
 use pollux_io::clock;
 use pollux_io::console_clients::ConsoleClients;
 use pollux_io::net::TapConfig;
 use pollux_replica::{Outcome, Replicator};
-use pollux_storage::label::LabelId;
 use pollux_store::StoreUrl;
 use pollux_trust::Policy;
 use std::io::ErrorKind;
@@ -165,16 +165,16 @@ impl ReplicaContext {
     }
 
     /// Runs the replication loop until it finishes. Returns its outcome, and the exit status for the process.
-    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> (Outcome, u8) {
+    pub(crate) fn run(&mut self, replicator: &mut Replicator<AnyMachine>) -> (Outcome, ReplicaExit) {
         self.io.status.lock().timeline.started_ns = clock::now().0;
         let orbit_runner = replicator.machine().orbit_runner(&self.spec);
         self.run_loop.orbits = orbit_runner.map(|(port, runner)| Orbits::new(port, runner, replicator, &mut self.io));
         let outcome = self.run_loop.run(replicator, &mut self.io);
-        let status = crate::exit::report(&outcome);
+        let exit = crate::exit::report(&outcome);
         if matches!(replicator, Replicator::Active(_)) && !matches!(outcome, Outcome::Halted(_)) {
-            self.save_output(replicator.machine(), status);
+            self.save_output(replicator.machine(), exit.status);
         }
-        (outcome, status)
+        (outcome, exit)
     }
 
     /// Shows the guest's last state to the observers that wait for it, if the guest has exited.

@@ -1,5 +1,6 @@
 //! The exit statuses of a process that runs a replica. They are stable, so that scripts and supervisors can rely on them.
 
+use pollux_api::{Error, ErrorCode};
 use pollux_protocol::HaltReason;
 use pollux_replica::{DiskFault, HaltCause, Outcome};
 
@@ -14,24 +15,40 @@ pub const DISK: u8 = 72;
 /// The guest has requested a reset, and `on-reset` is `stop`.
 pub const RESET: u8 = 73;
 
-/// Logs why the replication loop has finished, and returns the exit status.
-pub(crate) fn report(outcome: &Outcome) -> u8 {
+/// How a replica has ended.
+#[derive(Clone, Debug)]
+pub struct ReplicaExit {
+    /// The exit status for the process.
+    pub status: u8,
+    /// Why the replica had to halt. It is already logged.
+    pub failure: Option<Error>,
+}
+
+impl ReplicaExit {
+    pub(crate) fn with_status(status: u8) -> Self {
+        Self { status, failure: None }
+    }
+}
+
+/// Logs why the replication loop has finished.
+pub(crate) fn report(outcome: &Outcome) -> ReplicaExit {
     let (status, cause) = match outcome {
         Outcome::PoweredOff { status } => {
             tracing::info!("the workload has exited with status {status}");
             // The low eight bits, as for a process, except that a failure never becomes 0.
-            return if *status != 0 && *status as u8 == 0 { FAILED } else { *status as u8 };
+            let status = if *status != 0 && *status as u8 == 0 { FAILED } else { *status as u8 };
+            return ReplicaExit::with_status(status);
         }
         Outcome::Reset => {
             tracing::warn!("the guest has requested a reset, and on-reset is `stop`");
-            return RESET;
+            return ReplicaExit::with_status(RESET);
         }
         Outcome::Halted(HaltCause::Protocol(
             reason
             @ (HaltReason::WorkloadExited | HaltReason::Left | HaltReason::Dismissed | HaltReason::HandedOver(_)),
         )) => {
             tracing::info!("{reason}");
-            return 0;
+            return ReplicaExit::with_status(0);
         }
         Outcome::Halted(HaltCause::Protocol(reason @ HaltReason::Stalled)) => (DISK, reason.to_string()),
         Outcome::Halted(HaltCause::Protocol(reason)) => (HALTED, reason.to_string()),
@@ -53,5 +70,10 @@ pub(crate) fn report(outcome: &Outcome) -> u8 {
         }
     };
     tracing::error!("halted: {cause}");
-    status
+    let code = match status {
+        HALTED => ErrorCode::HeldElsewhere,
+        DISK => ErrorCode::DiskError,
+        _ => ErrorCode::Failed,
+    };
+    ReplicaExit { status, failure: Some(Error::new(code, format!("halted: {cause}"))) }
 }

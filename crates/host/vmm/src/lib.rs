@@ -52,5 +52,5 @@ mod throttle;
 
 pub use context::HostSettings;
 pub use error_code::error_code;
-pub use machine::{Export, export_files};
+pub use machine::{PackedFiles, pack_files};
 pub use replica::{Replica, StartAs};

@@ -14,6 +14,7 @@
 //! resources.
 
 use crate::context::{HostSettings, ReplicaContext};
+use crate::exit::ReplicaExit;
 use crate::{backup, machine, primary, stall_monitor};
 use anyhow::{Context as _, Result};
 use pollux_api::Spec;
@@ -47,9 +48,9 @@ pub struct Replica;
 impl Replica {
     /// Runs a replica until the workload exits, the replica is stopped, or another replica has become the primary.
     ///
-    /// Returns the exit status for the process ([`crate::exit`]). The call serves the API on `host.socket` and handles SIGINT,
-    /// SIGTERM and SIGHUP, and its threads live until the process exits: call it once per process.
-    pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<u8> {
+    /// The call serves the API on `host.socket` and handles SIGINT, SIGTERM and SIGHUP, and its threads live until the
+    /// process exits: call it once per process.
+    pub fn run(spec: Spec, role: StartAs, host: HostSettings) -> Result<ReplicaExit> {
         spec.validate().map_err(pollux_api::Error::from)?;
         if matches!(role, StartAs::Recorder { .. }) {
             machine::require_replay(spec.machine.kind(), "record the workload")?;
@@ -61,13 +62,13 @@ impl Replica {
             StartAs::Recorder { file, digest_steps } => (primary::record(&mut context, file, *digest_steps)?, None),
             StartAs::Backup { listen } => match backup::join(&mut context, listen)? {
                 Some((replicator, claim)) => (replicator, Some(claim)),
-                None => return Ok(0),
+                None => return Ok(ReplicaExit::with_status(0)),
             },
         };
         if let Some(probe) = replicator.machine().progress_probe() {
             stall_monitor::spawn(probe, &context, claim.clone()).context("cannot spawn the stall monitor")?;
         }
-        let (outcome, status) = context.run(&mut replicator);
+        let (outcome, exit) = context.run(&mut replicator);
         if let Some(claim) = &mut claim {
             claim.retire_after(replicator.role(), &outcome, replicator.status().generation);
         }
@@ -76,6 +77,6 @@ impl Replica {
             finished.with_context(|| format!("cannot finish the recording {}", file.display()))?;
         }
         context.serve_last_state(&mut replicator, &outcome);
-        Ok(status)
+        Ok(exit)
     }
 }

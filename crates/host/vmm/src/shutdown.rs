@@ -3,7 +3,7 @@
 use crate::exec::ExecSessions;
 use crate::status::SharedStatus;
 use pollux_api::spec::OnTerm;
-use pollux_api::{Exit, ExitReason, ProtectionState, Role, paths};
+use pollux_api::{Exit, ExitReason, ExitRecord, ProtectionState, Role, paths};
 use pollux_io::clock;
 use pollux_io::events::EventSender;
 use pollux_replica::{Event, HandoverCause};
@@ -166,7 +166,7 @@ impl Shutdown {
             let is_saved = pollux_fs::replace(&directory.join(paths::OUTPUT_FILE), 0o600, output).is_ok();
             let log_bytes = if is_saved { output.len() as u64 } else { 0 };
             let exit = Exit { status, reason, at_ms: clock::wall_ms(clock::now()), log_bytes };
-            pollux_fs::replace(&directory.join(paths::EXIT_FILE), 0o600, &serde_json::to_vec(&exit)?)
+            ExitRecord::Exited(exit).write(directory)
         };
         save(directory).inspect_err(|error| tracing::warn!(%error, "cannot record the exit")).is_ok()
     }

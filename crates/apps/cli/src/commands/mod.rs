@@ -16,6 +16,7 @@ pub mod manual;
 mod network;
 pub mod protection;
 pub mod recover;
+pub mod replica;
 pub mod run;
 pub mod runner;
 pub mod serve;

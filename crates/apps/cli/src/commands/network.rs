@@ -1,11 +1,10 @@
-//! The flags for a host's network: those of `pollux cluster init` and `join`, and those that the daemon passes on to a
-//! replica.
+//! The flags of `pollux cluster init` and `join` for a host's network.
 
 use crate::errors::invalid_argument;
 use anyhow::Result;
 use clap::Args;
 use pollux_daemon::network::NetworkConfig;
-use pollux_io::net::{Link, TapConfig, Uplink, UplinkMode};
+use pollux_io::net::{Link, Uplink, UplinkMode};
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 
@@ -67,24 +66,5 @@ impl NetworkArgs {
         }
         let uplink = uplink.map(|uplink| uplink.to_string());
         Ok(NetworkConfig { gateway: None, publish_address: self.publish_address, uplink, address_hook })
-    }
-}
-
-#[derive(Args, Debug)]
-pub struct FloatingArgs {
-    /// The device that the daemon has created for the floating address
-    #[arg(long, value_name = "DEVICE", requires = "uplink")]
-    floating_device: Option<String>,
-    /// What that device is attached to
-    #[arg(long, value_name = "MODE=DEVICE", requires = "floating_device")]
-    uplink: Option<Uplink>,
-    /// The program to run on becoming the primary
-    #[arg(long, value_name = "PATH", requires = "uplink")]
-    address_hook: Option<PathBuf>,
-}
-
-impl FloatingArgs {
-    pub fn into_config(self) -> Option<TapConfig> {
-        Some(TapConfig { name: self.floating_device?, uplink: self.uplink, hook: self.address_hook })
     }
 }

@@ -1,6 +1,5 @@
-//! `pollux run`, `pollux debug record`, and the hidden `pollux replica`.
+//! `pollux run` and `pollux debug record`.
 
-use super::network::FloatingArgs;
 use super::{daemon, workload};
 use crate::errors::invalid_argument;
 use crate::global::GlobalArgs;
@@ -8,11 +7,8 @@ use crate::spec_args::{SpecArgs, Target};
 use crate::tokens::{self, TrustArgs};
 use crate::wait::WaitArgs;
 use anyhow::{Result, ensure};
-use clap::{Args, ValueEnum};
-use pollux_api::spec::SpecFile;
-use pollux_api::{Error, ErrorCode, Spec, paths};
-use pollux_storage::label::LabelId;
-use pollux_store::StoreUrl;
+use clap::Args;
+use pollux_api::{Error, ErrorCode, LabelId, Spec, paths};
 use pollux_vmm::{HostSettings, Replica, StartAs};
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -92,53 +88,13 @@ pub struct RecordArgs {
     spec: SpecArgs,
 }
 
-#[derive(Args, Debug)]
-pub struct ReplicaArgs {
-    /// The specification. A backup takes only its own files and attachments from it, and all else from the primary
-    #[arg(long, value_name = "FILE")]
-    spec: PathBuf,
-    #[arg(long)]
-    role: Role,
-    /// The store whose arbiter decides which replica may run
-    #[arg(long, value_name = "URL")]
-    store: StoreUrl,
-    /// Where a backup waits for its primary
-    #[arg(long, value_name = "HOST:PORT", required_if_eq("role", "backup"))]
-    listen: Option<String>,
-    /// Do not run the guest until a backup has joined
-    #[arg(long, conflicts_with = "listen")]
-    await_backup: bool,
-    /// The API socket [default: NAME.sock in the runtime directory]
-    #[arg(long, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    /// The prefix of this process's name in claims [default: the host name]
-    #[arg(long)]
-    id: Option<String>,
-    /// The workload's directory: for the record of the exit, and for a backup's memory under the journal strategy
-    #[arg(long, value_name = "DIR")]
-    state_dir: Option<PathBuf>,
-    #[command(flatten)]
-    floating: FloatingArgs,
-    #[command(flatten)]
-    local: LocalArgs,
-}
-
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-enum Role {
-    Primary,
-    Backup,
-}
-
 impl LocalArgs {
     /// Returns the settings of this host. Replaces the join tokens of network switches in `spec` by the switches'
     /// addresses.
-    fn into_host_settings(self, spec: &mut Spec, socket: Option<PathBuf>) -> Result<HostSettings> {
+    fn into_host_settings(self, spec: &mut Spec) -> Result<HostSettings> {
         let policy = self.trust.policy();
         tokens::resolve_switches(&mut spec.nets, &policy)?;
-        let socket = match socket {
-            Some(socket) => socket,
-            None => paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA_EXTENSION),
-        };
+        let socket = paths::socket(&paths::create_run_dir()?, &spec.name, paths::REPLICA_EXTENSION);
         Ok(HostSettings { allow_stale: self.allow_stale_disk, ..HostSettings::standalone(socket, policy) })
     }
 }
@@ -158,8 +114,8 @@ pub fn run(args: RunArgs, global: &GlobalArgs) -> Result<u8> {
     let mut spec = args.spec.load(Target::Foreground)?;
     let is_taken = global.client().daemon().workload(&spec.name).is_ok();
     ensure!(!is_taken, name_taken_error(format!("cannot run {}: a workload of the cluster has this name", spec.name)));
-    let host = args.local.into_host_settings(&mut spec, None)?;
-    Replica::run(spec, StartAs::Primary { await_backup: false }, host)
+    let host = args.local.into_host_settings(&mut spec)?;
+    Ok(Replica::run(spec, StartAs::Primary { await_backup: false }, host)?.status)
 }
 
 fn name_taken_error(message: String) -> Error {
@@ -178,20 +134,6 @@ pub fn create_and_start(spec: Spec, no_wait: bool, global: &GlobalArgs) -> Resul
 
 pub fn record(args: RecordArgs) -> Result<u8> {
     let mut spec = args.spec.load(Target::Foreground)?;
-    let host = args.local.into_host_settings(&mut spec, None)?;
-    Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)
-}
-
-pub fn replica(args: ReplicaArgs) -> Result<u8> {
-    let mut spec = SpecFile::read(&args.spec)?.parse()?;
-    let host = args.local.into_host_settings(&mut spec, args.socket)?;
-    let role = match (args.role, args.listen) {
-        (Role::Backup, Some(listen)) => StartAs::Backup { listen },
-        (_, listen) => {
-            ensure!(listen.is_none(), invalid_argument("a primary does not listen", "leave out --listen"));
-            StartAs::Primary { await_backup: args.await_backup }
-        }
-    };
-    let host = HostSettings { floating: args.floating.into_config(), ..host };
-    Replica::run(spec, role, HostSettings { store: Some(args.store), id: args.id, state_dir: args.state_dir, ..host })
+    let host = args.local.into_host_settings(&mut spec)?;
+    Ok(Replica::run(spec, StartAs::Recorder { file: args.log, digest_steps: args.digest_steps }, host)?.status)
 }

@@ -4,7 +4,8 @@
 //! The *initial sync* (`join` in the API) copies the primary's memory and disks to a new backup.
 
 use super::*;
-use pollux_api::{Endpoint, WorkloadClient};
+use pollux_api::{Endpoint, LabelId, Launch, LaunchHost, LaunchRole, Spec, WorkloadClient};
+use pollux_trust::{Peer, Trust};
 use std::net::SocketAddr;
 
 /// Flags that a specification gets unless the test sets them. The long timeouts prevent spurious failovers on a loaded
@@ -25,15 +26,21 @@ pub fn store(dir: &Path) -> String {
     path_in(dir, "store")
 }
 
-/// Writes the specification for these `pollux run` flags to `INSTANCE.toml`, and returns its path.
-pub fn write_spec_file(dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> String {
+/// Returns the specification for these `pollux run` flags.
+fn spec_from_flags(dir: &Path, flags: &[impl AsRef<str>]) -> Spec {
     let flags = strings(flags);
-    let defaults = DEFAULT_FLAGS.iter().filter(|[name, _]| !flags.iter().any(|flag| flag == name));
-    let args = [strings(&["run", "--dry-run"]), strings(&defaults.flatten().collect::<Vec<_>>()), flags.clone()];
-    let path = path_in(dir, &format!("{instance}.toml"));
-    std::fs::write(&path, run_ok(dir, &args.concat())).unwrap();
-    path
+    let mut args = strings(&["run", "--dry-run", "--json"]);
+    for [name, value] in DEFAULT_FLAGS {
+        if !flags.iter().any(|flag| flag == name) {
+            args.extend([name.into(), value.into()]);
+        }
+    }
+    args.extend(flags);
+    serde_json::from_str(&run_ok(dir, &args)).expect("parse the specification")
 }
+
+/// The role of a primary that runs its guest at once.
+pub const PRIMARY: LaunchRole = LaunchRole::Primary { await_backup: false };
 
 /// The settings that a replica gets from its host, and not from its specification.
 #[derive(Default)]
@@ -44,8 +51,9 @@ pub struct HostConfig {
     pub store: Option<String>,
     /// The default is a free port on loopback.
     pub listen: Option<String>,
-    /// Further flags of `pollux replica`.
-    pub args: Vec<String>,
+    /// See [`LaunchHost::trust_dir`].
+    pub trust_dir: Option<PathBuf>,
+    pub allow_stale_disks: Vec<LabelId>,
     /// The default is the replica's log file.
     pub stderr: Option<PipeWriter>,
 }
@@ -55,22 +63,27 @@ impl HostConfig {
         Self { wrapper, ..Self::default() }
     }
 
-    pub fn with_args(args: &[&str]) -> Self {
-        Self { args: strings(args), ..Self::default() }
+    /// Writes the launch file `INSTANCE.json`, and returns its path. `flags` are those of `pollux run`.
+    pub fn write_launch(&self, dir: &Path, instance: &str, role: LaunchRole, flags: &[impl AsRef<str>]) -> String {
+        let store = self.store.clone().unwrap_or_else(|| store(dir));
+        let mut host = LaunchHost::new(dir.join(format!("{instance}.sock")), store, dir.join("host"));
+        host.trust_dir = self.trust_dir.clone();
+        host.allow_stale_disks = self.allow_stale_disks.clone();
+        let file = path_in(dir, &format!("{instance}.json"));
+        let launch = Launch { spec: spec_from_flags(dir, flags), role, host };
+        launch.write(file.as_ref()).expect("write the launch file");
+        file
     }
 
     /// Starts `pollux replica`, and does not wait for it. `flags` are those of `pollux run`.
-    pub fn spawn_replica(&self, dir: &Path, instance: &str, role: &[&str], flags: &[impl AsRef<str>]) -> Process {
-        let (spec, socket) = (write_spec_file(dir, instance, flags), path_in(dir, &format!("{instance}.sock")));
-        let store = self.store.clone().unwrap_or_else(|| store(dir));
-        let args = ["replica", "--spec", &spec, "--store", &store, "--socket", &socket, "--role"];
-        let args = [strings(&args), strings(role), self.args.clone()].concat();
+    pub fn spawn_replica(&self, dir: &Path, instance: &str, role: LaunchRole, flags: &[impl AsRef<str>]) -> Process {
+        let args = ["replica".into(), self.write_launch(dir, instance, role, flags)];
         spawn_with_stderr(dir, instance, &self.wrapper, &args, self.stderr.as_ref())
     }
 
     /// Starts a primary without a backup, and waits until the store has accepted it as the primary.
     pub fn start_unprotected_primary(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> Process {
-        let mut process = self.spawn_replica(dir, instance, &["primary"], flags);
+        let mut process = self.spawn_replica(dir, instance, PRIMARY, flags);
         wait_until_started(dir, instance, &mut process, Role::Unprotected);
         process
     }
@@ -78,7 +91,7 @@ impl HostConfig {
     /// Starts a backup, and returns it with its listen address.
     pub fn start_backup(&self, dir: &Path, instance: &str, flags: &[impl AsRef<str>]) -> (Process, String) {
         let listen = self.listen.as_deref().unwrap_or("127.0.0.1:0");
-        let mut process = self.spawn_replica(dir, instance, &["backup", "--listen", listen], flags);
+        let mut process = self.spawn_replica(dir, instance, LaunchRole::Backup { listen: listen.into() }, flags);
         let status = wait_until_started(dir, instance, &mut process, Role::Waiting);
         (process, status.listen.expect("a waiting backup has an address"))
     }
@@ -86,10 +99,19 @@ impl HostConfig {
     /// Starts the primary `vm`, and begins the initial sync to the address `backup` without waiting for it. The guest
     /// runs only after the sync.
     pub fn start_primary(&self, dir: &Path, backup: &str, flags: &[impl AsRef<str>]) -> Process {
-        let mut process = self.spawn_replica(dir, "vm", &["primary", "--await-backup"], flags);
+        let mut process = self.spawn_replica(dir, "vm", LaunchRole::Primary { await_backup: true }, flags);
         wait_until_started(dir, "vm", &mut process, Role::Unprotected);
         start_initial_sync(dir, "vm", backup);
         process
+    }
+}
+
+/// Makes the hosts with these trust directories accept each other.
+pub fn exchange_keys(first: &Path, second: &Path) {
+    for (own, other) in [(first, second), (second, first)] {
+        let key = Trust::at(other).key().expect("create the key");
+        let peer = Peer { name: "peer".into(), roles: vec![pollux_trust::Role::Host], key, addresses: Vec::new() };
+        Trust::at(own).update_known(|known| known.add(peer)).expect("add the peer");
     }
 }
 

@@ -24,11 +24,10 @@ use crate::records::WorkloadRecord;
 use devices::Device;
 use plan::{API_SOCKET, PORT_SOCKET, Plan};
 use pollux_api::spec::InterfaceAddress;
-use pollux_api::{Error, ErrorCode, Request, Response, Spec, wire};
+use pollux_api::{Error, ErrorCode, FloatingDevice, Request, Response, Spec, wire};
 use pollux_cluster::{Host, WorkloadName};
 use pollux_io::net::{Link, Uplink, UplinkMode};
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs::DirBuilder;
 use std::io::{self, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};
@@ -57,8 +56,7 @@ impl<T: Read + Write + Send> GuestStream for T {}
 pub(crate) struct Attachment {
     /// The specification with this host's sockets and devices.
     pub(crate) spec: Spec,
-    /// Further arguments of `pollux replica`.
-    pub(crate) args: Vec<OsString>,
+    pub(crate) floating: Option<FloatingDevice>,
 }
 
 /// A handle to this host's network. All clones refer to the same state.
@@ -142,7 +140,7 @@ impl Network {
         let failed = |cause: String| {
             Error::new(ErrorCode::NetworkError, format!("cannot set up the network on {}: {cause}", config.name))
         };
-        let mut args = Vec::new();
+        let mut floating = None;
         if let Some(net) = spec.nets.iter_mut().find(|net| net.cluster) {
             let addresses = config.network.gateway.zip(record.address);
             let (gateway, ip) = addresses.ok_or_else(|| failed("the host or the workload has no address".into()))?;
@@ -158,11 +156,13 @@ impl Network {
             })?;
             let device = Device::new(address.ip, mac, config.network.gateway.map(|gateway| gateway.ip));
             self.0.create_device(&record.state.name, &device, &uplink).map_err(failed)?;
-            spec.nets.iter_mut().filter(|net| net.is_floating()).for_each(|net| net.tap = Some(device.name.clone()));
-            args.extend(["--floating-device".into(), device.name.into(), "--uplink".into(), uplink.to_string().into()]);
-            args.extend(config.network.address_hook.iter().flat_map(|hook| ["--address-hook".into(), hook.into()]));
+            for net in spec.nets.iter_mut().filter(|net| net.is_floating()) {
+                net.tap = Some(device.name.clone());
+            }
+            let address_hook = config.network.address_hook.clone();
+            floating = Some(FloatingDevice { name: device.name, uplink: uplink.to_string(), address_hook });
         }
-        Ok(Attachment { spec, args })
+        Ok(Attachment { spec, floating })
     }
 
     /// Returns this host's current problems. Performs no I/O.

@@ -6,6 +6,7 @@ mod remote;
 pub use http::{MAX_JSON_BYTES, SESSION_PROTOCOL, fuzz_response};
 pub use remote::{Remote, enable_keepalive};
 
+use crate::archive::Archive;
 use crate::client::Connection;
 use crate::error::{Error, ErrorCode};
 use crate::management::{
@@ -29,11 +30,9 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a wait for a job continues while the daemon is unreachable, and how often it tries.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The entry of an uploaded archive that holds the specification as JSON.
-pub const SPEC_ENTRY: &str = "spec.json";
 
 /// Writes the tar archive with a workload's specification and files.
-pub type WriteArchive<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
+type WriteArchive<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
 /// A client for one cluster. An error response becomes `Err`; a failure of the connection has the code `Unreachable`.
 #[derive(Clone, Debug)]
@@ -117,17 +116,26 @@ impl DaemonClient {
     }
 
     /// Creates a stopped workload.
-    pub fn create(&self, archive: WriteArchive<'_>) -> Result<(), Error> {
-        self.transport.call(("POST", "/v1/workloads"), Body::Tar(archive), None)
+    pub fn create(&self, archive: &Archive) -> Result<(), Error> {
+        self.upload("POST", "/v1/workloads", archive)
     }
 
-    /// Replaces a workload's specification, and restarts it if a change requires that.
-    pub fn apply(&self, name: &str, archive: WriteArchive<'_>, is_dry_run: bool) -> Result<Applied, Error> {
-        self.transport.call(
-            ("PUT", &workload_path(name, format_args!("?dry_run={is_dry_run}"))),
-            Body::Tar(archive),
-            None,
-        )
+    /// Replaces a workload's specification, and restarts it if a change requires that. See
+    /// [`Archive::spec_for_update`].
+    pub fn apply(&self, archive: &Archive, is_dry_run: bool) -> Result<Applied, Error> {
+        self.upload("PUT", &workload_path(archive.name(), format_args!("?dry_run={is_dry_run}")), archive)
+    }
+
+    /// Sends `archive` without the images that the daemon has.
+    fn upload<T: DeserializeOwned>(&self, method: &str, target: &str, archive: &Archive) -> Result<T, Error> {
+        let attempt = |stored_images: &[String]| {
+            self.transport.call((method, target), Body::Tar(&|to| archive.write(stored_images, to)), None)
+        };
+        match attempt(&self.images()?) {
+            // The daemon has just removed its copy, or has found it damaged.
+            Err(error) if error.code == ErrorCode::ImageError => attempt(&[]),
+            result => result,
+        }
     }
 
     /// The SHA-256 digests of the images in the host's store, in hexadecimal.

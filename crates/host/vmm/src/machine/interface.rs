@@ -5,7 +5,6 @@ use crate::host_io::SystemIo;
 use crate::orbit::Runner;
 use anyhow::{Context, Result};
 use pollux_api::Spec;
-use pollux_api::spec::Machine as MachineSpec;
 use pollux_io::files::read_and_keep_open;
 use pollux_machine::{CowSnapshot, MachineLayout, MemorySource, RestoreBuilder};
 use pollux_native::runner::RunnerStore;
@@ -15,7 +14,7 @@ use rustix::fs::{FlockOperation, flock};
 use std::any::Any;
 use std::fs::File;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
@@ -81,9 +80,6 @@ pub trait MachineFactory {
     fn boot(&self, spec: &Spec, disk_bytes: &[u64]) -> Result<AnyMachine>;
     /// Returns a builder that restores the machine from the snapshot that a primary sends.
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder>;
-    /// Adds the boot files and replicated disks to `directory`, or links to them, and returns a config that names them
-    /// there. A relative path names a file that the cluster already has, and is kept.
-    fn export_files(&self, spec: &Spec, directory: &Path) -> Result<MachineSpec>;
     /// Returns whether the machine has an exec agent, the service in the library OS that implements `pollux exec`.
     fn has_exec_agent(&self) -> bool;
 }
@@ -158,28 +154,6 @@ pub(super) fn open_boot_image(path: &Path, description: &str) -> Result<Arc<Imag
     let image = if is_stored { file.try_clone().and_then(Image::map) } else { Image::copy((&file).take(len)) };
     keep_locked(file);
     image.with_context(|| format!("cannot read the {description} {}", path.display()))
-}
-
-/// Writes a boot file into the export `directory`, and returns its relative path.
-pub(super) fn write_boot_file(directory: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf> {
-    let path = directory.join(name);
-    pollux_fs::replace(&path, 0o600, bytes).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(name.into())
-}
-
-/// Adds a symbolic link to the file `from` to the export `directory`, and returns its relative path. A relative `from`
-/// names a file that the cluster already has, and is returned unchanged.
-pub(super) fn link_file(from: &Path, directory: &Path, name: &str) -> Result<PathBuf> {
-    if from.is_relative() {
-        return Ok(from.into());
-    }
-    let link = || -> Result<()> {
-        anyhow::ensure!(from.metadata()?.is_file(), "not a regular file");
-        File::open(from)?;
-        Ok(std::os::unix::fs::symlink(from, directory.join(name))?)
-    };
-    link().with_context(|| format!("cannot copy {}", from.display()))?;
-    Ok(name.into())
 }
 
 /// Returns the message for a snapshot whose `description` has the value `found`, and not that of the specification.

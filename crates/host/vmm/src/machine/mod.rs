@@ -16,7 +16,7 @@ pub use interface::{AnyBuilder, AnyMachine, HostedMachine, MachineFactory};
 pub use kvm::check_kvm;
 
 use anyhow::{Context, Result};
-use pollux_api::spec::{Disk, DiskMode, Machine, MachineKind};
+use pollux_api::spec::{DiskMode, Machine, MachineKind};
 use pollux_api::{Error, ErrorCode, Spec};
 use pollux_storage::image::DiskImage;
 use std::os::unix::fs::PermissionsExt;
@@ -41,25 +41,31 @@ pub fn require_replay(kind: MachineKind, action: &str) -> Result<(), Error> {
     Err(error.hint("use `pollux observe`, run a snapshot by its spec.toml, or use a native workload or a RISC-V VM"))
 }
 
-/// The files of a workload, ready to be sent to a daemon.
+/// A workload all of whose files are regular files, as [`pollux_api::archive::Archive`] requires.
 #[derive(Debug)]
-pub struct Export {
-    /// Names the files relative to `directory`. Shared disks keep their absolute paths, and anonymous volumes stay so.
+pub struct PackedFiles {
     pub spec: Spec,
-    /// Has the boot files and the replicated disks, or symbolic links to them.
-    pub directory: TempDir,
+    /// Holds the files that were created.
+    _directory: TempDir,
     /// No workload can write to the disks while they are open.
     _disks: Vec<DiskImage>,
 }
 
-/// Collects the files at the absolute paths in `spec`. Packs directories, and creates the volumes that do not exist.
-pub fn export_files(spec: &Spec) -> Result<Export> {
+/// Locks the disks at the absolute paths in `spec`, packs its directories, and creates the volumes that do not exist.
+pub fn pack_files(spec: &Spec) -> Result<PackedFiles> {
     crate::snapshot::check_disks(spec)?;
-    let is_copied = |disk: &Disk| disk.mode == DiskMode::Replicated && disk.path.is_absolute() && disk.path.exists();
-    let disks = spec.machine.disks().into_iter().filter(is_copied).map(|disk| DiskImage::open(&disk.path, true, true));
-    let (_disks, directory) = (disks.collect::<Result<_, _>>()?, private_directory()?);
-    let spec = Spec { machine: factory(spec).export_files(spec, directory.path())?, ..spec.clone() };
-    Ok(Export { spec, directory, _disks })
+    let mut disks = Vec::new();
+    for disk in spec.machine.disks() {
+        if disk.mode == DiskMode::Replicated && disk.path.is_absolute() && disk.path.exists() {
+            disks.push(DiskImage::open(&disk.path, true, true)?);
+        }
+    }
+    let directory = private_directory()?;
+    let mut spec = spec.clone();
+    if let Machine::Native(native) = &mut spec.machine {
+        native::pack_files(native, &std::path::absolute(directory.path())?)?;
+    }
+    Ok(PackedFiles { spec, _directory: directory, _disks: disks })
 }
 
 /// Creates a temporary directory that no other user can read.

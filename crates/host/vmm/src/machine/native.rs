@@ -1,15 +1,15 @@
 //! [`MachineFactory`] and [`HostedMachine`] for a native workload: an x86-64 program sandboxed on the library OS.
 
 use super::interface::{
-    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, link_file, open_boot_image, read_boot_file,
-    rng_seed, snapshot_mismatch, write_boot_file,
+    AnyBuilder, AnyMachine, HostedMachine, MachineFactory, boot_time_ns, open_boot_image, read_boot_file, rng_seed,
+    snapshot_mismatch,
 };
 use crate::host_io::SystemIo;
 use crate::orbit::Runner;
 use crate::recording::load_machine;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
-use pollux_api::spec::{Console, CpuModel, Machine as MachineSpec, Native, Secret, Volume};
+use pollux_api::spec::{Console, CpuModel, Native, Secret, Volume};
 use pollux_codec::message::WireMessage;
 use pollux_image::{ImageConfig, rootfs};
 use pollux_libos::{LibosConfig, NicConfig, ORBIT_CONSOLE};
@@ -79,47 +79,53 @@ impl MachineFactory for Native {
         }))
     }
 
-    fn export_files(&self, _: &Spec, directory: &Path) -> Result<MachineSpec> {
-        let mut copy = self.clone();
-        copy.snapshot = self.snapshot.as_deref().map(|from| link_file(from, directory, "snapshot")).transpose()?;
-        copy.rootfs = match &self.rootfs {
-            Some(archive) if archive.is_relative() || !archive.is_dir() => {
-                Some(link_file(archive, directory, "rootfs.tar")?)
-            }
-            None if self.entrypoint.is_empty() && self.command.is_empty() => None,
-            _ => Some(write_boot_file(directory, "rootfs.tar", (*open_rootfs(&mut copy)?).as_ref())?),
-        };
-        copy.overlay = match &self.overlay {
-            Some(path) if path.is_absolute() && path.is_dir() => {
-                Some(write_boot_file(directory, "overlay.tar", &rootfs::pack_directory(path)?)?)
-            }
-            path => path.as_deref().map(|archive| link_file(archive, directory, "overlay.tar")).transpose()?,
-        };
-        for (index, secret) in copy.secrets.iter_mut().enumerate().filter(|(_, secret)| secret.source.is_absolute()) {
-            secret.source = write_boot_file(directory, &format!("secret{index}"), &read_secret(secret)?)?;
-        }
-
-        for (slot, volume) in copy.volumes.iter_mut().enumerate().filter(|(_, volume)| volume.source.is_absolute()) {
-            let (image, name) = (volume.image_path(), format!("volume{slot}.img"));
-            if image.exists() {
-                volume::Volume::open(&image)?;
-                link_file(&image, directory, &name)?;
-            } else {
-                let has_parent = image.parent().is_some_and(Path::is_dir);
-                ensure!(
-                    has_parent,
-                    "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory"
-                );
-                create_volume(volume, &directory.join(&name))?;
-            }
-            volume.source = name.into();
-        }
-        Ok(MachineSpec::Native(copy))
-    }
-
     fn has_exec_agent(&self) -> bool {
         true
     }
+}
+
+/// Replaces each directory, host program and missing volume of `native` by a regular file in `directory`. A relative path
+/// names a file that the cluster already has.
+pub(super) fn pack_files(native: &mut Native, directory: &Path) -> Result<()> {
+    let is_local_directory = |path: &Path| path.is_absolute() && path.is_dir();
+    let needs_root = match &native.rootfs {
+        Some(path) => is_local_directory(path),
+        None => !native.entrypoint.is_empty() || !native.command.is_empty(),
+    };
+    if needs_root {
+        let root = open_rootfs(native)?;
+        native.rootfs = Some(write_private_file(directory.join("rootfs.tar"), (*root).as_ref())?);
+    }
+    if let Some(overlay) = &mut native.overlay
+        && is_local_directory(overlay)
+    {
+        *overlay = write_private_file(directory.join("overlay.tar"), &rootfs::pack_directory(overlay)?)?;
+    }
+    for secret in native.secrets.iter().filter(|secret| secret.source.is_absolute()) {
+        // Report a secret that is too large before it is sent.
+        read_secret(secret)?;
+    }
+    for (slot, volume) in native.volumes.iter_mut().enumerate() {
+        if volume.source.is_relative() {
+            continue;
+        }
+        let mut image = volume.image_path();
+        if image.exists() {
+            volume::Volume::open(&image)?;
+        } else {
+            let has_parent = image.parent().is_some_and(Path::is_dir);
+            ensure!(has_parent, "cannot find the volume {image:?}\nhint: for a new volume, name an existing directory");
+            image = directory.join(format!("volume{slot}.img"));
+            create_volume(volume, &image)?;
+        }
+        volume.source = image;
+    }
+    Ok(())
+}
+
+fn write_private_file(path: PathBuf, bytes: &[u8]) -> Result<PathBuf> {
+    pollux_fs::replace(&path, 0o600, bytes).with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(path)
 }
 
 /// Restores the machine from a snapshot, with fresh entropy. Fails if the specification describes a different machine.

@@ -1,11 +1,11 @@
 //! [`MachineFactory`] for VMs: the files and devices that both architectures have.
 
-use super::interface::{AnyBuilder, AnyMachine, MachineFactory, link_file, snapshot_mismatch};
+use super::interface::{AnyBuilder, AnyMachine, MachineFactory, snapshot_mismatch};
 use super::{kvm, riscv};
 use crate::context::HostSettings;
 use anyhow::{Context, Result, ensure};
 use pollux_api::Spec;
-use pollux_api::spec::{DiskMode, Machine as MachineSpec, MachineKind, VmSpec};
+use pollux_api::spec::{MachineKind, VmSpec};
 use pollux_machine::MemorySource;
 use pollux_riscv::DeviceConfig;
 use pollux_types::SlotId;
@@ -30,22 +30,6 @@ impl MachineFactory for VmSpec {
 
     fn builder(&self, spec: &Spec, memory: Box<dyn MemorySource>) -> Result<AnyBuilder> {
         if is_kvm(spec) { kvm::builder(memory) } else { Ok(riscv::builder(self.engine, memory)) }
-    }
-
-    fn export_files(&self, spec: &Spec, directory: &Path) -> Result<MachineSpec> {
-        let mut copy = self.clone();
-        let Self { kernel, initrd, bios, snapshot, disks, .. } = &mut copy;
-        for (name, path) in [("kernel", kernel), ("initrd", initrd), ("bios", bios), ("snapshot", snapshot)] {
-            *path = path.as_deref().map(|from| link_file(from, directory, name)).transpose()?;
-        }
-        for (slot, disk) in disks.iter_mut().enumerate() {
-            let path = &disk.path;
-            disk.path = match disk.mode {
-                DiskMode::Replicated => link_file(path, directory, &format!("disk{slot}.img"))?,
-                DiskMode::Shared => path.canonicalize().with_context(|| format!("cannot find {}", path.display()))?,
-            };
-        }
-        Ok(if is_kvm(spec) { MachineSpec::Kvm(copy) } else { MachineSpec::Riscv(copy) })
     }
 
     fn has_exec_agent(&self) -> bool {

@@ -1,0 +1,56 @@
+//! The hidden `pollux replica FILE`, which a daemon starts for each replica.
+
+use crate::commands::runner;
+use crate::errors;
+use anyhow::Result;
+use pollux_api::{Error, ErrorCode, ExitRecord, FloatingDevice, Launch, LaunchHost, LaunchRole};
+use pollux_io::net::TapConfig;
+use pollux_native::runner::RunnerStore;
+use pollux_trust::Policy;
+use pollux_vmm::exit::ReplicaExit;
+use pollux_vmm::{HostSettings, Replica, StartAs};
+use std::path::Path;
+
+/// Runs the replica that the [`Launch`] in `file` describes. Records a failure in the workload's directory.
+pub fn run(file: &Path) -> Result<u8> {
+    let launch = Launch::read(file)?;
+    let state_dir = launch.host.state_dir.clone();
+    let result = run_launch(launch);
+    let failure = match &result {
+        Ok(exit) => exit.failure.clone(),
+        Err(error) => Some(errors::from_command(error, "run the replica")),
+    };
+    if let Some(failure) = failure
+        && let Some(state_dir) = state_dir
+        && let Err(error) = ExitRecord::Failed(failure).write(&state_dir)
+    {
+        tracing::warn!(%error, "cannot record the failure");
+    }
+    Ok(result?.status)
+}
+
+fn run_launch(launch: Launch) -> Result<ReplicaExit> {
+    RunnerStore::init(runner::EMBEDDED, launch.host.host_dir.clone());
+    let role = match launch.role {
+        LaunchRole::Primary { await_backup } => StartAs::Primary { await_backup },
+        LaunchRole::Backup { listen } => StartAs::Backup { listen },
+    };
+    Replica::run(launch.spec, role, host_settings(launch.host)?)
+}
+
+fn host_settings(host: LaunchHost) -> Result<HostSettings> {
+    Ok(HostSettings {
+        socket: host.socket,
+        store: Some(host.store.parse()?),
+        policy: Policy::new(host.trust_dir, false),
+        id: host.id,
+        state_dir: host.state_dir,
+        allow_stale: host.allow_stale_disks,
+        floating: host.floating.map(tap_config).transpose()?,
+    })
+}
+
+fn tap_config(device: FloatingDevice) -> Result<TapConfig, Error> {
+    let uplink = device.uplink.parse().map_err(|cause| Error::new(ErrorCode::InvalidFile, cause))?;
+    Ok(TapConfig { name: device.name, uplink: Some(uplink), hook: device.address_hook })
+}
