@@ -1,5 +1,5 @@
-//! The mutants of the `epoch` strategy (the rules P0 to P8 of Bressoud and Schneider) and of replay-ahead (`warm`) in
-//! the `journal` strategy. The tests of `pollux-replica` check them, because most of them change the strategy's
+//! The mutants of the `epoch` strategy (the rules P0 to P8 of Bressoud and Schneider) and of replay-ahead between
+//! checkpoints. The tests of `pollux-replica` check them, because most of them change the strategy's
 //! behaviour without any effect that a client could see.
 
 use super::table::{Checker, Mutant};
@@ -65,8 +65,8 @@ pub(super) const MUTANTS: [Mutant; 8] = [
         new: "drop(in_flight);",
     },
     Mutant {
-        name: "warm-backup-repeats-disk-writes",
-        rule: "a warm backup does not repeat the checkpoint's disk requests that it has already made",
+        name: "replay-ahead-repeats-disk-writes",
+        rule: "a backup that has replayed ahead does not repeat the checkpoint's disk requests that it has already made",
         file: "crates/core/replica/src/checkpoint_install.rs",
         old: ".map_or(0, |last| last + 1)",
         new: ".map_or(0, |_| 0)",

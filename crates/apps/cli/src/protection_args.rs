@@ -35,9 +35,6 @@ pub struct ProtectionArgs {
     prefer: Vec<String>,
     #[command(flatten)]
     strategy: StrategyArgs,
-    /// With checkpoints: also replay the log on the backup while its host has an idle CPU
-    #[arg(long)]
-    warm: bool,
     /// How long the other replica may be silent before it counts as failed [default: 300ms]
     #[arg(long, value_name = "DURATION")]
     failure_timeout: Option<Interval>,
@@ -81,11 +78,9 @@ impl ProtectionArgs {
         override_key(&mut protection.enabled, (self.protect || self.no_protect).then_some(self.protect));
         override_key(&mut protection.backups, self.backups);
         override_list(&mut protection.prefer, self.prefer);
-        self.strategy
-            .applied_to(protection.strategy())
-            .into_iter()
-            .for_each(|strategy| protection.set_strategy(strategy));
-        protection.warm |= self.warm;
+        if let Some(strategy) = self.strategy.applied_to(protection.strategy()) {
+            protection.set_strategy(strategy);
+        }
         override_key(&mut protection.failure_timeout, self.failure_timeout);
         override_key(&mut protection.heartbeat_interval, self.heartbeat_interval);
         override_key(&mut protection.stall_timeout, self.stall_timeout);

@@ -530,7 +530,6 @@ mod tests {
             ("[machine.riscv]\nkernel = 'k'", "-e A=1"),
             ("", "--kernel k --history-keep 1G"),
             ("", "--kernel k --epoch-length 5000"),
-            ("", "--kernel k --warm"),
             ("", "--kernel k --kvm --strategy lockstep"),
             ("[machine.riscv]\nkernel = 'k'", "--kvm"),
         ] {

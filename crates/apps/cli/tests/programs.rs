@@ -285,7 +285,7 @@ fn server_beside_a_busy_loop_survives_two_failovers() {
 #[test]
 fn server_beside_a_busy_loop_survives_two_failovers_with_checkpoints() {
     let temp = tempfile::tempdir().expect("create a temporary directory");
-    let flags = ["--strategy", "checkpoint", "--checkpoint-interval", "10ms", "--warm"];
+    let flags = ["--strategy", "checkpoint", "--checkpoint-interval", "10ms"];
     check_two_failovers(
         temp.path(),
         &compile_text(temp.path(), "beside", COUNTER_WITH_BUSY_LOOP),

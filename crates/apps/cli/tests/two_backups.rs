@@ -243,7 +243,7 @@ fn backups_of_a_native_workload_can_be_changed() {
 
 #[test]
 fn every_strategy_works_with_two_backups() {
-    for strategy in ["lockstep", "epoch", "epoch-original", "checkpoint", "journal", "auto", "remus"] {
+    for strategy in ["lockstep", "epoch", "epoch-original", "checkpoint", "journal", "remus"] {
         check_backup_changes(Group::vm(false, &["--strategy", strategy]));
     }
     check_double_kills(Group::vm(false, &["--strategy", "checkpoint", "--checkpoint-interval", "5ms"]), 3);

@@ -299,8 +299,6 @@ pub struct ReplicaStatus {
     #[schema(value_type = Vec<String>)]
     pub ports: Vec<SocketAddr>,
     pub strategy: Strategy,
-    /// Whether the backup receives checkpoints now. With `auto`, this changes over time.
-    pub checkpointing: bool,
     /// Whether an operator has paused the guest.
     pub paused: bool,
     /// The copy to a new backup, while one is in progress.
@@ -330,7 +328,8 @@ impl ReplicaStatus {
     pub fn summary(mut self) -> Self {
         self.machine = MachineStats { stalled: self.machine.stalled, ..MachineStats::default() };
         (self.log, self.outputs, self.checkpoints, self.copy, self.findings_age_ms) = Default::default();
-        (self.devices.packets_dropped, self.clock_origin_ms, self.checkpointing) = (0, 0, false);
+        self.devices.packets_dropped = 0;
+        self.clock_origin_ms = 0;
         self.join = self.join.map(|join| JoinProgress { backup: join.backup, ..JoinProgress::default() });
         self
     }

@@ -42,7 +42,6 @@ mod tag {
     pub(super) const CHECKSUM_DISK: u8 = 14;
     pub(super) const EPOCHS: u8 = 15;
     pub(super) const CHECKPOINTS: u8 = 16;
-    pub(super) const AUTO: u8 = 17;
     pub(super) const OUTPUT_HASH: u8 = 18;
     pub(super) const LINK_UP: u8 = 19;
     pub(super) const WALL_CLOCK: u8 = 20;
@@ -180,7 +179,6 @@ const fn tag_of(body: &RecordBody) -> u8 {
         RecordBody::Control(Control::ChecksumDisk(_)) => tag::CHECKSUM_DISK,
         RecordBody::Control(Control::Epochs(_)) => tag::EPOCHS,
         RecordBody::Control(Control::Checkpoints(_)) => tag::CHECKPOINTS,
-        RecordBody::Control(Control::Auto(_)) => tag::AUTO,
         RecordBody::Control(Control::Remus { .. }) => tag::REMUS,
         RecordBody::Digest(_) => tag::DIGEST,
         RecordBody::OutputHash(_) => tag::OUTPUT_HASH,
@@ -208,10 +206,6 @@ fn put_body(out: &mut Vec<u8>, base: &mut DeltaBase, body: &RecordBody) {
         }
         RecordBody::Control(Control::Checkpoints(config)) => varint::put(out, encode_checkpoint_config(*config)),
         RecordBody::Control(Control::Remus { every_ms }) => varint::put(out, every_ms.get().into()),
-        // Zero means `None`, because the checkpoint interval is never zero.
-        RecordBody::Control(Control::Auto(selection)) => {
-            varint::put(out, selection.map_or(0, encode_checkpoint_config))
-        }
         RecordBody::Digest(digest) => put_digest(out, digest),
         RecordBody::WallClock { ns } => out.extend(ns.to_le_bytes()),
         RecordBody::OutputHash(OutputHash { count, hash }) => {
@@ -319,10 +313,6 @@ fn decode_body(cursor: &mut Cursor<'_>, base: &mut DeltaBase, tag: u8) -> Option
             }
         })),
         tag::CHECKPOINTS => RecordBody::Control(Control::Checkpoints(decode_checkpoint_config(cursor.varint()?)?)),
-        tag::AUTO => RecordBody::Control(Control::Auto(match cursor.varint()? {
-            0 => None,
-            encoded => Some(decode_checkpoint_config(encoded)?),
-        })),
         tag::REMUS => {
             RecordBody::Control(Control::Remus { every_ms: NonZeroU32::new(cursor.varint()?.try_into().ok()?)? })
         }

@@ -1,8 +1,8 @@
 //! Tests for chunked frames: round trips, interleaving rules and reassembly limits.
 
 use crate::common::{
-    auto_strategy_messages, checkpoint_messages, control_messages, decode_all, disk_checksum_messages, every_message,
-    handover_message, join_messages, network_messages, record, remus_messages,
+    checkpoint_messages, control_messages, decode_all, disk_checksum_messages, every_message, handover_message,
+    join_messages, network_messages, record, remus_messages,
 };
 use pollux_codec::chunk::MAX_CHUNK_BYTES;
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
@@ -171,7 +171,6 @@ fn golden_channel_v2_and_v3_decode() {
         v3_case("checkpoint", checkpoint_messages()),
         v3_case("disk-sums", disk_checksum_messages()),
         v3_case("controls", control_messages()),
-        v3_case("chosen", auto_strategy_messages()),
         v3_case("remus", remus_messages()),
         v3_case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
         v3_case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),

@@ -225,7 +225,6 @@ fn replay_ahead_backup_skips_old_checkpoints() {
     let mut b = backup(12);
     execute_all(&mut b);
     b.handle_executed(at(1), Icount(30), VirtTime(0));
-    assert_eq!(b.steps_behind(), 90);
     b.set_replay_ahead(true);
     while b.next_record().is_some_and(|record| record.lsn <= Lsn(7)) {
         b.pop_record();

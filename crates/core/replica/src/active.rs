@@ -276,7 +276,6 @@ impl<M: Replayable> Active<M> {
             // The host has refused this with an explanation.
             Event::Strategy(strategy) if self.machine.is_free_running() && !strategy.is_speculative() => {}
             Event::Strategy(strategy) => self.inbox.push_strategy(strategy),
-            Event::AutoSelect(selection) => self.inbox.push_auto_selection(self.protocol.strategy(), selection),
         }
     }
 

@@ -12,8 +12,7 @@ use core::fmt;
 use pollux_machine::Difference;
 use pollux_protocol::{ClaimResult, HostTime, JoinFailure, Message, PeerId, Strategy};
 use pollux_types::{
-    CheckpointConfig, ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, Record,
-    RequestId, SlotId,
+    ConsoleId, Digest, DiskRange, DiskRequest, DiskStatus, Generation, Icount, Output, Record, RequestId, SlotId,
 };
 
 /// An input from the host to the replication loop. Events are delivered in the order in which they occurred,
@@ -77,8 +76,6 @@ pub enum Event {
     ChecksumDisk(DiskRange),
     /// An operator sets the replication strategy.
     Strategy(Strategy),
-    /// A new selection for a workload with the automatic strategy ([`Strategy::Auto`]).
-    AutoSelect(Option<CheckpointConfig>),
 }
 
 /// Why a host hands its workload over. The cause determines what happens if the handover fails.
@@ -226,10 +223,6 @@ pub trait HostIo {
     /// Shows console output to the host before it is released. Return true to stop the machine at this point for the
     /// rest of the iteration.
     fn on_console_output(&mut self, _console: ConsoleId, _bytes: &[u8]) -> bool {
-        false
-    }
-    /// Returns whether a backup that receives checkpoints should execute its log in this iteration.
-    fn should_replay_ahead(&mut self, _steps_behind: u64) -> bool {
         false
     }
     /// Reports an informational event. Correctness must not depend on it.

@@ -11,9 +11,7 @@ use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use pollux_machine::Replayable;
 use pollux_protocol::{HostTime, RunMode, Strategy};
-use pollux_types::{
-    CheckpointConfig, ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Input, RecordBody, RequestId, SlotId,
-};
+use pollux_types::{ConsoleId, Control, DiskAction, DiskRange, DiskStatus, Input, RecordBody, RequestId, SlotId};
 
 /// Maximum packets waiting for guest receive buffers. Further packets are dropped, as on a NIC.
 const MAX_QUEUED_PACKETS: usize = 1024;
@@ -78,13 +76,6 @@ impl Inbox {
     /// Logs the strategy again for a new backup, unless an operator's change is already pending.
     pub(crate) fn resend_strategy(&mut self, strategy: Strategy) {
         self.strategy.get_or_insert(strategy);
-    }
-
-    /// Queues an automatic selection, unless an operator has set or just requested a fixed strategy.
-    pub(crate) fn push_auto_selection(&mut self, current: Strategy, selection: Option<CheckpointConfig>) {
-        if matches!(self.strategy.unwrap_or(current), Strategy::Auto(_)) {
-            self.strategy = Some(Strategy::Auto(selection));
-        }
     }
 
     pub(crate) fn push_link_up(&mut self, slot: SlotId) {

@@ -151,13 +151,11 @@ impl<M: Replayable> Standby<M> {
             return Ok(NextStep::Finished(outcome));
         }
         if !self.protocol.strategy().backup_executes() {
-            // Keep executing while a failed request needs a retry, even if the host has no spare time.
-            let replay_ahead =
-                io.should_replay_ahead(self.protocol.steps_behind()) || self.failures.retry_at().is_some();
+            let needs_retry = self.failures.retry_at().is_some();
             // The pages of one preempted thread can fill the send window, and no checkpoint can begin before the last one.
             let is_log_long = self.machine.preemption().is_some()
                 && self.protocol.status().buffered_bytes > self.config.protocol.send_window_bytes / 2;
-            self.protocol.set_replay_ahead(replay_ahead || is_log_long);
+            self.protocol.set_replay_ahead(needs_retry || is_log_long);
         }
         let (started_at, from) = (io.now(), self.machine.icount());
         let is_collecting = self.is_collecting_batch(started_at);
@@ -254,7 +252,6 @@ impl<M: Replayable> Standby<M> {
             | Event::Wakeup
             | Event::ChecksumDisk(_)
             | Event::Strategy(_)
-            | Event::AutoSelect(_)
             | Event::HandOver(_) => {}
         }
     }
@@ -432,9 +429,7 @@ impl<M: Replayable> Standby<M> {
             RecordBody::WallClock { .. } => io.append_to_recording(record, None),
             RecordBody::OutputBarrier => self.unconfirmed.handle_barrier(record.lsn),
             // The protocol handles strategy changes. No later checkpoint builds on an earlier one.
-            RecordBody::Control(
-                Control::Epochs(_) | Control::Checkpoints(_) | Control::Auto(_) | Control::Remus { .. },
-            ) => {
+            RecordBody::Control(Control::Epochs(_) | Control::Checkpoints(_) | Control::Remus { .. }) => {
                 self.machine.change_tracker().into_iter().for_each(|tracker| tracker.stop_tracking());
             }
             RecordBody::Progress => {}

@@ -108,24 +108,6 @@ fn strategy_is_logged_on_join_and_on_change() {
 }
 
 #[test]
-fn auto_selection_never_overrides_operator() {
-    let protocol = pollux_protocol::ProtocolConfig { strategy: Strategy::Auto(None), ..Default::default() };
-    let (mut replicator, mut host) =
-        (protected_primary(FakeMachine::default(), ReplicaConfig { protocol, ..test_config() }), FakeHost::default());
-    step_with_packet(&mut replicator, &mut host);
-    let is_logged =
-        |host: &FakeHost| host.sent_records().iter().any(|r| r.body == RecordBody::Control(Control::Auto(None)));
-    assert!(is_logged(&host), "the automatic strategy is logged, so that it survives a takeover");
-    // Both events arrive in the same iteration, the operator's first.
-    host.events.extend([Event::Strategy(Strategy::Lockstep), Event::AutoSelect(None)]);
-    (0..3).for_each(|_| step_with_packet(&mut replicator, &mut host));
-    assert_eq!(replicator.strategy(), Strategy::Lockstep);
-    host.events.push_back(Event::AutoSelect(None));
-    (0..3).for_each(|_| step_with_packet(&mut replicator, &mut host));
-    assert_eq!(replicator.strategy(), Strategy::Lockstep);
-}
-
-#[test]
 fn machine_without_change_tracking_stays_in_lockstep() {
     let every_ms = 10.try_into().expect("value is non-zero");
     let checkpoints = Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false });

@@ -180,20 +180,30 @@ fn final_replay_aborts_on_hung_disk() {
     assert!(matches!(run_until_blocked(&mut replicator, &mut host), NextStep::Finished(Outcome::Halted(_))));
 }
 
+/// An input that fills more than half the send window. While it is in the log, a native backup executes between
+/// checkpoints.
+fn large_input() -> RecordBody {
+    let frame = vec![0; test_config().protocol.send_window_bytes as usize * 2 / 3];
+    RecordBody::Input(Input::Packet { slot: 0, frame })
+}
+
 #[test]
 fn replay_ahead_backup_submits_checkpoint_requests_once() {
     use pollux_types::{CheckpointConfig, CheckpointPart, Control, DiskAction, DiskOp, DiskRequest, Lsn};
     let machine = FakeMachine {
         outputs_at: (1..=3).map(|n| (10 * n, vec![flush_request(n)])).collect(),
+        is_native: true,
         ..FakeMachine::default()
     };
-    let (mut replicator, mut host) = (standby(machine), FakeHost { replay_ahead: true, ..FakeHost::default() });
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let control = Control::Checkpoints(CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: true });
     let log = [
         (0, RecordBody::Control(control)),
         (15, completion_record(1)),
         (25, completion_record(2)),
         (35, completion_record(3)),
+        (35, large_input()),
     ];
     for event in [records_event(1, 0, &log), Event::DiskDone(completion(1))] {
         host.events.push_back(event);
@@ -204,25 +214,26 @@ fn replay_ahead_backup_submits_checkpoint_requests_once() {
     for (number, part) in
         (1..).zip([CheckpointPart::Disks(actions.collect()), CheckpointPart::Machine(vec![35]), CheckpointPart::End])
     {
-        let message = pollux_protocol::Message::Checkpoint { generation: GENERATION_1, lsn: Lsn(4), number, part };
+        let message = pollux_protocol::Message::Checkpoint { generation: GENERATION_1, lsn: Lsn(5), number, part };
         host.events.push_back(Event::Message(PEER, message));
     }
     run_until_blocked(&mut replicator, &mut host);
     host.events.extend([2, 3].map(|request| Event::DiskDone(completion(request))));
     run_until_blocked(&mut replicator, &mut host);
-    assert_eq!((host.submitted, replicator.status().acked), (vec![1, 2, 3], Lsn(4)));
+    assert_eq!((host.submitted, replicator.status().acked), (vec![1, 2, 3], Lsn(5)));
 }
 
 #[test]
 fn native_backup_passes_a_checkpoint_marker_only_to_take_over() {
     let machine = FakeMachine { is_native: true, ..FakeMachine::default() };
-    let (mut replicator, mut host) = (standby(machine), FakeHost { replay_ahead: true, ..FakeHost::default() });
+    let mut replicator = standby(machine);
+    let mut host = FakeHost::default();
     let config = pollux_types::CheckpointConfig { every_ms: std::num::NonZeroU32::MAX, cold: false };
     let log = [
         (0, RecordBody::Control(Control::Checkpoints(config))),
         (10, RecordBody::Progress),
         (20, RecordBody::Input(Input::PowerButton)),
-        (20, RecordBody::Progress),
+        (20, large_input()),
     ];
     host.events.push_back(records_event(1, 0, &log));
     for _ in 0..3 {

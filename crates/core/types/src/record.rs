@@ -64,9 +64,6 @@ pub enum Control {
     Epochs(Option<EpochConfig>),
     /// From this record on, backups stop executing and receive checkpoints of the changes since this record.
     Checkpoints(CheckpointConfig),
-    /// From this record on, Pollux selects the strategy automatically. The value is the current selection:
-    /// checkpoints, or lockstep if `None`.
-    Auto(Option<CheckpointConfig>),
     /// From this record on, the log has no inputs, and outputs wait for checkpoints, which are at most `every_ms`
     /// milliseconds apart.
     Remus { every_ms: NonZeroU32 },

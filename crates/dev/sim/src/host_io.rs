@@ -122,10 +122,6 @@ impl<'a> SimIo<'a> {
 }
 
 impl HostIo for SimIo<'_> {
-    fn should_replay_ahead(&mut self, _: u64) -> bool {
-        self.sim.plan.backup_may_replay_at(self.now_ns())
-    }
-
     fn now(&mut self) -> HostTime {
         self.spent_ns += CLOCK_READ_NS;
         self.maybe_stall();

@@ -116,9 +116,6 @@ fn start_replay(
         let ReplicaContext { spec, host, io, .. } = &mut *context;
         machine.attach(io)?;
         memory.into_iter().for_each(|memory| io.set_memory(memory));
-        if spec.protection.warm {
-            io.enable_replay_ahead(spec.machine.kind());
-        }
         io.set_labeler(claim.spawn_labeler(spec)?);
         devices::attach_disks(spec, images, io)?;
         io.track_disk_changes();

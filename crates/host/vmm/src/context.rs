@@ -16,7 +16,7 @@ use crate::publish::EmbeddedSwitch;
 use crate::reprotect::{self, Identity};
 use crate::run_loop::RunLoop;
 use crate::shutdown::Shutdown;
-use crate::{auto, devices, termination};
+use crate::{devices, termination};
 use anyhow::{Context as _, Result};
 use pollux_api::server::{self, Server};
 use pollux_api::spec::Console;
@@ -127,8 +127,7 @@ impl ReplicaContext {
                 _ => Error::new(ErrorCode::Failed, message),
             }
         })?;
-        crate::history::schedule::spawn(status.clone(), &host)?;
-        auto::spawn(status, events)?;
+        crate::history::schedule::spawn(status, &host)?;
         let run_loop = RunLoop { copier, inspector, history: HistoryWriter::open(&spec)?, orbits: None };
         let (join_requests, switch) = (Some(join_requests), None);
         Ok(Self {

@@ -16,7 +16,6 @@ use crate::compression::Compressor;
 use crate::join::JoinState;
 use crate::orbit_port::{Replies, RequestBuffer};
 use crate::recorder::{Recorder, Recorders};
-use crate::replay_ahead::{self, ReplayAheadScheduler};
 use crate::status::SharedStatus;
 use crate::sys::file_memory::FileMemory;
 use pollux_api::{ReplicaStatus, Role};
@@ -49,8 +48,6 @@ use std::time::{Duration, Instant};
 /// No further reply of a backup's machine is accepted while this many, or this many bytes, are queued.
 const MAX_MACHINE_REPLIES: usize = 4096;
 const MAX_MACHINE_REPLY_BYTES: usize = 64 << 20;
-/// How long a checkpoint-based backup's memory stays resident after it has replayed log records.
-const PAGE_OUT_DELAY_NS: u64 = 5_000_000_000;
 
 /// The host resources of a replica: links, NICs, disks, consoles and the store connection.
 #[derive(Debug)]
@@ -82,10 +79,6 @@ pub struct SystemIo {
     memory: Option<FileMemory>,
     /// The log sequence number at which the memory was last paged out.
     paged_out_lsn: Lsn,
-    /// Decides when a checkpoint-based backup replays its log ahead of a takeover. Its memory is not paged out before
-    /// `page_out_not_before`.
-    replay_ahead: Option<ReplayAheadScheduler>,
-    page_out_not_before: HostTime,
     /// The status that `pollux status` shows.
     pub(crate) status: SharedStatus,
     pub(crate) join: JoinState,
@@ -132,8 +125,6 @@ impl SystemIo {
             verifier: Verifier::default(),
             memory: None,
             paged_out_lsn: Lsn(0),
-            replay_ahead: None,
-            page_out_not_before: HostTime(0),
             status: SharedStatus::default(),
             join: JoinState::default(),
             announcements_left: 0,
@@ -271,14 +262,9 @@ impl SystemIo {
         self.memory.is_some()
     }
 
-    /// Makes a checkpoint-based backup execute its log whenever the host has spare CPU time.
-    pub fn enable_replay_ahead(&mut self, kind: pollux_api::spec::MachineKind) {
-        self.replay_ahead = Some(ReplayAheadScheduler::for_host(kind));
-    }
-
     /// Pages out the memory of a backup that has reached log position `lsn` and is idle until the next checkpoint.
     pub(crate) fn page_out(&mut self, lsn: Lsn) {
-        let is_due = self.paged_out_lsn != lsn && clock::now() >= self.page_out_not_before;
+        let is_due = self.paged_out_lsn != lsn;
         if let Some(memory) = self.memory.as_ref().filter(|_| is_due) {
             memory.page_out();
             self.paged_out_lsn = lsn;
@@ -548,16 +534,6 @@ impl HostIo for SystemIo {
 
     fn on_console_output(&mut self, console: ConsoleId, bytes: &[u8]) -> bool {
         self.orbit_requests.push(console, bytes)
-    }
-
-    fn should_replay_ahead(&mut self, steps_behind: u64) -> bool {
-        let Some(replay_ahead) = &mut self.replay_ahead else { return false };
-        let now = clock::now();
-        let should_execute = replay_ahead.should_execute(now, steps_behind, replay_ahead::runnable_threads);
-        if should_execute {
-            self.page_out_not_before = now.after(PAGE_OUT_DELAY_NS);
-        }
-        should_execute
     }
 
     fn report_event(&mut self, event: ReplicaEvent) {

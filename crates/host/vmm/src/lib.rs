@@ -7,7 +7,6 @@
 
 mod arbiter;
 mod auth;
-mod auto;
 mod backup;
 mod claim;
 mod compression;
@@ -35,7 +34,6 @@ pub mod readonly_disks;
 mod receiver;
 mod recorder;
 pub mod recording;
-mod replay_ahead;
 mod replica;
 mod reprotect;
 pub mod restore;

@@ -121,7 +121,7 @@ fn update_status(replicator: &mut Replicator<AnyMachine>, io: &mut SystemIo) {
         status.protection = ProtectionState::Protected;
     }
     status.paused = replicator.is_paused();
-    (status.strategy, status.checkpointing) = (settings::from_protocol(strategy), !strategy.backup_executes());
+    status.strategy = settings::from_protocol(strategy);
     let (count, bytes, pause) = (checkpoints.count, checkpoints.bytes, latency(checkpoints.pauses));
     status.checkpoints = CheckpointStats { count, bytes, pause };
     (status.machine.icount, status.machine.time_ns) = (icount.0, time.0);

@@ -50,7 +50,6 @@ pub(crate) fn to_protocol(strategy: Strategy) -> protocol::Strategy {
     let every_ms = nonzero(checkpoint_interval.map(|interval| interval.0.as_millis() as u32));
     match kind {
         StrategyKind::Lockstep => protocol::Strategy::Lockstep,
-        StrategyKind::Auto => protocol::Strategy::Auto(None),
         StrategyKind::Epoch => protocol::Strategy::Epoch(EpochConfig { steps, wait: false }),
         StrategyKind::EpochOriginal => protocol::Strategy::Epoch(EpochConfig { steps, wait: true }),
         StrategyKind::Checkpoint => protocol::Strategy::Checkpoint(CheckpointConfig { every_ms, cold: false }),
@@ -64,7 +63,6 @@ pub(crate) fn from_protocol(strategy: protocol::Strategy) -> Strategy {
     let defaults = Strategy::default();
     match strategy {
         protocol::Strategy::Lockstep => defaults,
-        protocol::Strategy::Auto(_) => Strategy { kind: StrategyKind::Auto, ..defaults },
         protocol::Strategy::Epoch(EpochConfig { steps, wait }) => {
             let kind = if wait { StrategyKind::EpochOriginal } else { StrategyKind::Epoch };
             Strategy { kind, epoch_length: Some(steps.get()), ..defaults }
@@ -104,8 +102,8 @@ mod tests {
 
     #[test]
     fn strategy_round_trips() {
-        use StrategyKind::{Auto, Checkpoint, Epoch, EpochOriginal, Journal, Lockstep, Remus};
-        for kind in [Lockstep, Auto, Epoch, EpochOriginal, Checkpoint, Journal, Remus] {
+        use StrategyKind::{Checkpoint, Epoch, EpochOriginal, Journal, Lockstep, Remus};
+        for kind in [Lockstep, Epoch, EpochOriginal, Checkpoint, Journal, Remus] {
             let strategy = Strategy { kind, ..Strategy::default() };
             assert_eq!(from_protocol(to_protocol(strategy)), strategy.with_defaults());
         }

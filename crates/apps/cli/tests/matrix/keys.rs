@@ -136,7 +136,6 @@ const ROWS: &[(&str, u8, [Cell; 2])] = &[
     ("protection.backups", 0, [TestedIn("cluster/lifecycle.rs"); 2]),
     ("protection.strategy", 0, [Effect(r#""checkpoint""#, checkpoints); 2]),
     ("protection.checkpoint-interval", 0, [Accepted(r#""100ms""#), Accepted(r#""10ms""#)]),
-    ("protection.warm", 0, [Accepted("true"); 2]),
     (
         "protection.strategy",
         1,

@@ -12,7 +12,7 @@ const CHECKED_KEYS: &str = "name memory labels.NAME ports net.cluster net.switch
     machine.kvm.on-reset machine.kvm.on-panic machine.kvm.initrd machine.kvm.append \
     machine.kvm.snapshot machine.kvm.cpus machine.kvm.disk.path";
 /// A key or a table, a JSON value that is refused, and the reason.
-const REFUSED_KEYS: [(&str, &str, &str); 12] = [
+const REFUSED_KEYS: [(&str, &str, &str); 11] = [
     ("version", "2", "other than 1"),
     ("clock", r#""virtual""#, "`virtual`"),
     ("rng-seed", SEED, "needs replay"),
@@ -24,7 +24,6 @@ const REFUSED_KEYS: [(&str, &str, &str); 12] = [
     ("machine.kvm.engine", r#""jit""#, "RISC-V only"),
     ("protection.strategy", r#""lockstep""#, "other than `remus`"),
     ("protection.epoch-length", "5000", "needs replay"),
-    ("protection.warm", "true", "needs replay"),
 ];
 
 pub fn command_cell(command: &str) -> &'static str {

@@ -22,8 +22,6 @@ pub struct Protection {
     pub epoch_length: Option<u32>,
     /// For `checkpoint` (default 50ms), `journal` (2s) and `remus` (25ms): the time between checkpoints, 1ms to 60s.
     pub checkpoint_interval: Option<Interval>,
-    /// With checkpoints: the backup also executes the log while its host has an idle CPU, which shortens a takeover.
-    pub warm: bool,
     /// How long the other replica may be silent before it counts as failed. At least twice `heartbeat-interval`.
     pub failure_timeout: Interval,
     /// The time between heartbeats on an idle link.
@@ -51,7 +49,6 @@ impl Default for Protection {
             strategy: StrategyKind::default(),
             epoch_length: None,
             checkpoint_interval: None,
-            warm: false,
             failure_timeout: Interval::millis(300),
             heartbeat_interval: Interval::millis(50),
             stall_timeout: None,
@@ -72,12 +69,11 @@ impl Protection {
         Strategy { kind, epoch_length, checkpoint_interval }
     }
 
-    /// Sets the strategy and its parameters. Clears `warm` (replay-ahead on the backup) if the new strategy has no
-    /// checkpoints.
+    /// Sets the strategy and its parameters.
     pub fn set_strategy(&mut self, strategy: Strategy) {
-        (self.strategy, self.epoch_length) = (strategy.kind, strategy.epoch_length);
+        self.strategy = strategy.kind;
+        self.epoch_length = strategy.epoch_length;
         self.checkpoint_interval = strategy.checkpoint_interval;
-        self.warm &= strategy.kind.can_replay_ahead();
     }
 }
 
@@ -88,8 +84,6 @@ pub enum StrategyKind {
     /// The backup replays the log; events arrive at any instruction (VMware FT)
     #[default]
     Lockstep,
-    /// Lockstep while the backup keeps up, otherwise checkpoints
-    Auto,
     /// The backup replays the log; events arrive at epoch boundaries (Bressoud and Schneider)
     Epoch,
     /// Like epoch, and the primary waits for the backup at each boundary
@@ -100,14 +94,6 @@ pub enum StrategyKind {
     Journal,
     /// The backup holds one checkpoint and no log; outputs wait for the next checkpoint (Remus)
     Remus,
-}
-
-impl StrategyKind {
-    /// Whether the strategy ever uses checkpoints together with a log, which a backup can replay ahead.
-    #[must_use]
-    pub fn can_replay_ahead(self) -> bool {
-        matches!(self, Self::Auto | Self::Checkpoint | Self::Journal)
-    }
 }
 
 /// A replication strategy with its parameter.
@@ -126,7 +112,7 @@ impl Strategy {
     #[must_use]
     pub fn with_defaults(mut self) -> Self {
         match self.kind {
-            StrategyKind::Lockstep | StrategyKind::Auto => {}
+            StrategyKind::Lockstep => {}
             // The epoch length that Bressoud and Schneider used in most of their measurements.
             StrategyKind::Epoch | StrategyKind::EpochOriginal => _ = self.epoch_length.get_or_insert(32_768),
             StrategyKind::Checkpoint => _ = self.checkpoint_interval.get_or_insert(Interval::millis(50)),

@@ -52,7 +52,6 @@ fn an_error_names_key_and_line_and_has_a_hint() {
         (format!("{RISCV_TABLE}[protection]\nfailure-timeout = '300'"), ":4: protection.failure-timeout:"),
         (format!("{RISCV_TABLE}[protection]\nfailure-timeout = '60ms'"), ":4: protection.failure-timeout:"),
         (format!("{RISCV_TABLE}[protection]\nepoch-length = 5000"), ":4: protection.epoch-length:"),
-        (format!("{RISCV_TABLE}[protection]\nwarm = true"), ":4: protection.warm:"),
         (format!("{NATIVE_TABLE}[watch]\npressure = 50"), ":4: watch.pressure:"),
         (format!("{NATIVE_TABLE}[watch]\nignore = ['hnag']"), ":4: watch.ignore:"),
         (format!("{NATIVE_TABLE}env = ['A']"), ":3: machine.native.env:"),

@@ -274,8 +274,6 @@ impl Protection {
         self.strategy().validate()?;
         let hint = "write 1 or 2; `enabled = false` runs the workload without a backup";
         ensure((1..=2).contains(&self.backups), "protection.backups", "not 1 or 2", hint)?;
-        let cause = "only for the strategies auto, checkpoint and journal";
-        ensure(!self.warm || self.strategy.can_replay_ahead(), "protection.warm", cause, "remove it")?;
         let (heartbeat, failure) = (self.heartbeat_interval, self.failure_timeout);
         let hint = "write a duration such as 50ms";
         ensure(heartbeat >= Interval::millis(1), "protection.heartbeat-interval", "less than 1ms", hint)?;

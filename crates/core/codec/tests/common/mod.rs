@@ -174,14 +174,6 @@ pub fn remus_messages() -> Vec<WireMessage> {
     ]
 }
 
-/// Returns records for automatic strategy selection, added during version 3.
-pub fn auto_strategy_messages() -> Vec<WireMessage> {
-    let checkpoints = CheckpointConfig { every_ms: 50.try_into().expect("value is non-zero"), cold: false };
-    let controls = [Some(checkpoints), None].map(Control::Auto).into_iter().zip(1..);
-    let records = controls.map(|(control, lsn)| record(lsn, lsn * 1000, RecordBody::Control(control)));
-    vec![WireMessage::Records { generation: Generation(3), released: Lsn(0), records: records.collect() }]
-}
-
 /// Decodes messages until the end of `bytes` or the first error.
 pub fn decode_all(bytes: &[u8]) -> (Vec<WireMessage>, Option<FrameError>) {
     let mut decoder = FrameDecoder::new();
@@ -285,7 +277,6 @@ fn body() -> impl Strategy<Value = RecordBody> {
         1 => Just(RecordBody::Control(Control::Stop)),
         1 => epochs().prop_map(|epochs| RecordBody::Control(Control::Epochs(epochs))),
         1 => checkpoints().prop_map(|config| RecordBody::Control(Control::Checkpoints(config))),
-        1 => proptest::option::of(checkpoints()).prop_map(|config| RecordBody::Control(Control::Auto(config))),
         1 => digest().prop_map(RecordBody::Digest),
     ]
 }

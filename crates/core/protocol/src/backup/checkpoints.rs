@@ -68,7 +68,7 @@ impl Backup {
     ///
     /// With a checkpoint strategy, a backup normally executes only after it suspects that the primary has failed. There
     /// are two exceptions. It executes up to the record that selects the strategy, because changes are relative to that
-    /// record. With `replay_ahead`, it also executes whenever its host has spare time.
+    /// record. It also executes while `replay_ahead` is set.
     pub(super) fn should_execute(&self) -> bool {
         match self.state {
             State::Active | State::Halted => false,
@@ -83,16 +83,10 @@ impl Backup {
         }
     }
 
-    /// Sets whether the backup executes between checkpoints, which shortens a takeover. The primary need not know this
-    /// setting, because a checkpoint applies to a machine at any point since the previous checkpoint.
+    /// Sets whether the backup executes between checkpoints. The primary need not know this setting,
+    /// because a checkpoint applies to a machine at any point since the previous checkpoint.
     pub fn set_replay_ahead(&mut self, replay_ahead: bool) {
         self.checkpoints.replay_ahead = replay_ahead;
-    }
-
-    /// Returns the number of steps (instructions or syscalls) that a takeover would have to execute.
-    #[must_use]
-    pub fn steps_behind(&self) -> u64 {
-        self.log.back().map_or(0, |newest| newest.icount.0.saturating_sub(self.icount.0))
     }
 
     pub(super) fn on_record_received(&mut self, record: &Record) {

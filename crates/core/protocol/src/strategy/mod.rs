@@ -34,9 +34,6 @@ pub enum Strategy {
     /// The backup does not execute. It holds the newest checkpoint and the log that follows it
     /// ([`checkpoint`]).
     Checkpoint(CheckpointConfig),
-    /// Pollux selects between checkpoints and lockstep (`None`) automatically, also after a takeover. The
-    /// value is the current selection.
-    Auto(Option<CheckpointConfig>),
     /// The backup holds only the newest checkpoint, and outputs wait for it, so the machine need not be deterministic
     /// (`primary/remus.rs`). A machine that changes gets a checkpoint at least every `every_ms` milliseconds.
     Remus { every_ms: NonZeroU32 },
@@ -56,7 +53,6 @@ impl Strategy {
             Self::Lockstep => Control::Epochs(None),
             Self::Epoch(epochs) => Control::Epochs(Some(epochs)),
             Self::Checkpoint(checkpoints) => Control::Checkpoints(checkpoints),
-            Self::Auto(selection) => Control::Auto(selection),
             Self::Remus { every_ms } => Control::Remus { every_ms },
         }
     }
@@ -68,7 +64,6 @@ impl Strategy {
             Control::Epochs(None) => Some(Self::Lockstep),
             Control::Epochs(Some(epochs)) => Some(Self::Epoch(*epochs)),
             Control::Checkpoints(checkpoints) => Some(Self::Checkpoint(*checkpoints)),
-            Control::Auto(selection) => Some(Self::Auto(*selection)),
             &Control::Remus { every_ms } => Some(Self::Remus { every_ms }),
             Control::Stop | Control::ChecksumDisk(_) => None,
         }
@@ -78,9 +73,9 @@ impl Strategy {
     #[must_use]
     pub fn checkpoint_interval_ns(self) -> Option<u64> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => None,
+            Self::Lockstep | Self::Epoch(_) => None,
             Self::Remus { every_ms } => Some(u64::from(every_ms.get()) * 1_000_000),
-            Self::Checkpoint(checkpoints) | Self::Auto(Some(checkpoints)) => Some(checkpoint::interval_ns(checkpoints)),
+            Self::Checkpoint(checkpoints) => Some(checkpoint::interval_ns(checkpoints)),
         }
     }
 
@@ -94,9 +89,7 @@ impl Strategy {
     #[must_use]
     pub fn can_deliver_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
-                lockstep::can_deliver_at(icount)
-            }
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => lockstep::can_deliver_at(icount),
             Self::Epoch(epochs) => epoch::can_deliver_at(epochs, icount),
         }
     }
@@ -105,9 +98,7 @@ impl Strategy {
     #[must_use]
     pub fn run_limit(self, icount: Icount, until: Icount) -> Icount {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
-                lockstep::run_limit(icount, until)
-            }
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => lockstep::run_limit(icount, until),
             Self::Epoch(epochs) => epoch::run_limit(epochs, icount, until),
         }
     }
@@ -117,7 +108,7 @@ impl Strategy {
     #[must_use]
     pub fn barrier_record(self, icount: Icount) -> Option<RecordBody> {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
                 lockstep::barrier_record(icount)
             }
         }
@@ -128,7 +119,7 @@ impl Strategy {
     #[must_use]
     pub fn waits_at(self, icount: Icount) -> bool {
         match self {
-            Self::Lockstep | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => false,
+            Self::Lockstep | Self::Checkpoint(_) | Self::Remus { .. } => false,
             Self::Epoch(epochs) => epoch::waits_at(epochs, icount),
         }
     }
@@ -138,7 +129,7 @@ impl Strategy {
     #[must_use]
     pub fn needs_immediate_ack(self, received: &[Record]) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
                 lockstep::needs_immediate_ack(received)
             }
         }
@@ -148,8 +139,8 @@ impl Strategy {
     #[must_use]
     pub fn backup_executes(self) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Auto(None) => lockstep::backup_executes(),
-            Self::Checkpoint(_) | Self::Auto(Some(_)) | Self::Remus { .. } => checkpoint::backup_executes(),
+            Self::Lockstep | Self::Epoch(_) => lockstep::backup_executes(),
+            Self::Checkpoint(_) | Self::Remus { .. } => checkpoint::backup_executes(),
         }
     }
 
@@ -157,7 +148,7 @@ impl Strategy {
     #[must_use]
     pub fn may_take_over(self, unexecuted: usize) -> bool {
         match self {
-            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Auto(_) | Self::Remus { .. } => {
+            Self::Lockstep | Self::Epoch(_) | Self::Checkpoint(_) | Self::Remus { .. } => {
                 lockstep::may_take_over(unexecuted)
             }
         }
@@ -177,8 +168,6 @@ impl fmt::Display for Strategy {
                 write!(f, "journal, a checkpoint every {every_ms} ms")
             }
             Self::Remus { every_ms } => write!(f, "remus, a checkpoint at least every {every_ms} ms"),
-            Self::Auto(None) => f.write_str("auto: lockstep"),
-            Self::Auto(Some(checkpoints)) => write!(f, "auto: {}", Self::Checkpoint(*checkpoints)),
         }
     }
 }

@@ -221,7 +221,6 @@ pub(crate) struct FakeHost {
     pub(crate) recorded: Vec<Record>,
     pub(crate) claims: Vec<Generation>,
     pub(crate) join_results: Vec<Result<(), JoinFailure>>,
-    pub(crate) replay_ahead: bool,
     /// Whether to stop the machine at every console output.
     pub(crate) stops_on_console_output: bool,
     /// The safety-relevant calls, in order.
@@ -281,9 +280,6 @@ impl HostIo for FakeHost {
     }
     fn finish_join(&mut self, result: Result<(), JoinFailure>) {
         self.join_results.push(result);
-    }
-    fn should_replay_ahead(&mut self, _: u64) -> bool {
-        self.replay_ahead
     }
     fn on_console_output(&mut self, _: ConsoleId, _: &[u8]) -> bool {
         self.stops_on_console_output

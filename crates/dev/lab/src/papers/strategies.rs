@@ -6,18 +6,17 @@ use super::page::Page;
 use super::vm::{BackupKind, StrategyChoice, percentiles_ms};
 use anyhow::Result;
 
-const STRATEGIES: [(&str, StrategyChoice, BackupKind); 7] = [
+const STRATEGIES: [(&str, StrategyChoice, BackupKind); 6] = [
     ("lockstep", StrategyChoice::Lockstep, BackupKind::Local),
     ("epochs of 32768, revised", StrategyChoice::EpochRevised(32_768), BackupKind::Local),
     ("epochs of 32768, original", StrategyChoice::EpochOriginal(32_768), BackupKind::Local),
     ("checkpoints, 50 ms", StrategyChoice::Checkpoints(50), BackupKind::Local),
     ("remus, 25 ms", StrategyChoice::Remus(25), BackupKind::Local),
     ("journal, 2 s", StrategyChoice::Journal(2000), BackupKind::Journal),
-    ("journal, 60 s, warm", StrategyChoice::Journal(60_000), BackupKind::WarmJournal),
 ];
 
 const INTRODUCTION: &str = "Use `lockstep` unless the backup's host cannot spare the CPU time to repeat the computation. In \
-     that case use\n`checkpoint`, which `auto` switches to. For many mostly idle VMs, use `journal`. \
+     that case use\n`checkpoint`. For many mostly idle VMs, use `journal`. \
      Epochs exist for comparison.\n`remus` is for machines that cannot replay a log.\n## Effect on the VM and its clients\nSpeed relative to an unprotected \
      VM, latency of a single redis client, and the time that outputs were held for the\nbackup across \
      all loads.";

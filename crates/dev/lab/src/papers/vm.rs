@@ -49,10 +49,8 @@ pub enum BackupKind {
     Local,
     /// A backup behind an emulated [`Link`].
     Remote,
-    /// A backup with the journal strategy and file-backed memory. `WarmJournal` also sets the `warm` option, so that
-    /// the backup replays the log ahead of a failover.
+    /// A backup with the journal strategy and file-backed memory.
     Journal,
-    WarmJournal,
 }
 
 /// A replication strategy, with its epoch length in instructions or its checkpoint interval in milliseconds.
@@ -123,8 +121,8 @@ impl Vm {
         let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));
         protection.failure_timeout = Interval::millis(5000);
         (protection.stall_timeout, protection.disk_timeout) = (Some(minute), minute);
-        if matches!(backup, BackupKind::Journal | BackupKind::WarmJournal) {
-            (protection.strategy, protection.warm) = (StrategyKind::Journal, backup == BackupKind::WarmJournal);
+        if backup == BackupKind::Journal {
+            protection.strategy = StrategyKind::Journal;
         }
         Ok(spec)
     }

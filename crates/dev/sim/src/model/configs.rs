@@ -158,7 +158,7 @@ pub const CONFIGS: [Config; 58] = [
         bounds: Bounds { crashes: 1, duplicates: 1, ticks: [0, 2, 0, 0], checkpoints: 1, ..CHECKPOINT_BOUNDS },
     },
     Config {
-        name: "checkpoint-warm",
+        name: "checkpoint-replay-ahead",
         description: "the backup replays and installs checkpoints; a host crashes",
         quick: true,
         initial_state: InitialRoles::Pair,

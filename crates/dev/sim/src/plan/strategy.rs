@@ -57,13 +57,3 @@ fn checkpoint_strategy(seed: u64) -> Strategy {
     let every_ms = [2, 20, 200][(seed / 16 % 3) as usize];
     Strategy::Checkpoint(CheckpointConfig { every_ms: at_least_one(every_ms), cold: false })
 }
-
-impl super::Plan {
-    /// Returns whether a checkpoint backup has spare CPU time to replay the log at `at_ns`. In half of the seeds it
-    /// never has; in the others it has during one period in three. The periods are not aligned with the checkpoint
-    /// intervals, so checkpoints arrive at arbitrary replay positions.
-    pub(crate) fn backup_may_replay_at(&self, at_ns: u64) -> bool {
-        let period_ns = [700_000, 13_000_000][(self.seed / 96 % 2) as usize];
-        self.seed / 48 % 2 == 1 && (at_ns / period_ns).is_multiple_of(3)
-    }
-}
