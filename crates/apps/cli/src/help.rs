@@ -1,6 +1,7 @@
-//! The parts of `--help` that clap does not derive: the groups of commands, and the examples.
+//! The parts of `--help` that clap does not derive: the groups of commands, the examples, and which options are
+//! common.
 
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 /// The headings of `pollux --help`, and the commands under each.
 const GROUPS: [(&str, &str); 6] = [
@@ -11,6 +12,16 @@ const GROUPS: [(&str, &str); 6] = [
     ("Diagnosis", "observe debug"),
     ("Services", "serve demo completion"),
 ];
+
+/// The commands that take the flags of a specification.
+const SPECIFICATION_COMMANDS: [&str; 4] = ["run", "apply", "debug record", "image check"];
+
+/// The flag that shows every option of such a command.
+pub const HELP_ALL: &str = "help-all";
+
+/// The options that `--help` shows for such a command.
+const COMMON_OPTIONS: &str = "detach dry-run no-wait log name memory publish ip restart health-cmd rootfs volume env \
+    env-file secret user kernel append disk no-protect backups strategy";
 
 const FOOTER: &str = "Example:
   pollux run -- /bin/echo hello
@@ -167,7 +178,25 @@ fn add_examples(command: Command, parent: &str) -> Command {
     let examples = row.map_or(&[][..], |(.., examples)| examples);
     let lines: String = examples.iter().map(|example| format!("\n  pollux {example}")).collect();
     let plural = if examples.len() > 1 { "s" } else { "" };
-    command.after_help(format!("Example{plural}:{lines}")).mut_subcommands(|sub| add_examples(sub, &prefix))
+    let examples = format!("Example{plural}:{lines}");
+    if SPECIFICATION_COMMANDS.contains(&prefix.trim_end()) {
+        return show_only_common_options(command, &prefix, &examples);
+    }
+    command.after_help(examples).mut_subcommands(|sub| add_examples(sub, &prefix))
+}
+
+/// Makes `--help` show the [`COMMON_OPTIONS`], and adds [`HELP_ALL`]. `prefix` is the command's path and a space.
+fn show_only_common_options(command: Command, prefix: &str, examples: &str) -> Command {
+    let is_common = |arg: &Arg| arg.get_long().is_none_or(|long| COMMON_OPTIONS.split(' ').any(|name| name == long));
+    let help = Arg::new("help").short('h').long("help").action(ArgAction::HelpShort).help("Print the common options");
+    let help_all = Arg::new(HELP_ALL).long(HELP_ALL).action(ArgAction::HelpLong).help("Print all options");
+    command
+        .mut_args(|arg| if is_common(&arg) { arg } else { arg.hide_short_help(true) })
+        .disable_help_flag(true)
+        .next_help_heading(None::<&str>)
+        .args([help, help_all])
+        .after_help(format!("{examples}\n\nThese are the common options. `pollux {prefix}--{HELP_ALL}` shows all."))
+        .after_long_help(examples.to_owned())
 }
 
 /// The names of the selected command and its parents, such as `cluster trust show`.
@@ -199,6 +228,47 @@ mod tests {
         let visible = command.get_subcommands().filter(|sub| !sub.is_hide_set()).map(Command::get_name);
         assert_eq!(visible.collect::<Vec<_>>().join(" "), GROUPS.map(|(_, names)| names).join(" "));
         command.debug_assert();
+    }
+
+    fn help_text(path: &str, flag: &str) -> String {
+        let error = crate::command().try_get_matches_from(format!("pollux {path} {flag}").split(' ')).unwrap_err();
+        assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp);
+        error.to_string()
+    }
+
+    /// Returns the long options that `help` describes, without the global ones.
+    fn listed_options(help: &str) -> Vec<&str> {
+        let mut options = Vec::new();
+        for section in help.split("\n\n").filter(|section| !section.starts_with("Global options:")) {
+            for line in section.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
+                options.extend(line.split(' ').find_map(|word| word.strip_prefix("--")));
+            }
+        }
+        options.retain(|option| !option.starts_with("help"));
+        options
+    }
+
+    #[test]
+    fn help_shows_the_common_options_and_names_the_way_to_all() {
+        let mut shown = Vec::new();
+        for path in SPECIFICATION_COMMANDS {
+            let help = help_text(path, "--help");
+            let options = listed_options(&help);
+            assert!((15..=20).contains(&options.len()), "{path}: {options:?}");
+            assert!(help.trim_end().ends_with(&format!("`pollux {path} --help-all` shows all.")), "{help}");
+            assert!(!help.contains("epoch"), "{help}");
+            shown.extend(options.into_iter().map(str::to_owned));
+
+            let all = help_text(path, "--help-all");
+            let root = crate::command();
+            let command = path.split(' ').fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
+            for long in command.get_arguments().filter_map(Arg::get_long) {
+                assert!(all.contains(&format!("--{long}")), "{path} --{long}");
+            }
+        }
+        for option in COMMON_OPTIONS.split(' ') {
+            assert!(shown.iter().any(|name| name == option), "no command has --{option}");
+        }
     }
 
     #[test]

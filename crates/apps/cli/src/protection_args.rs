@@ -10,7 +10,7 @@ pub struct StrategyArgs {
     /// How the backup is kept identical [default: lockstep; remus on KVM]
     #[arg(long)]
     strategy: Option<StrategyKind>,
-    /// Instructions per epoch [default: 32768]
+    /// Instructions per epoch of the strategies epoch and epoch-original, which exist for comparison [default: 32768]
     #[arg(long, value_name = "N")]
     epoch_length: Option<u32>,
     /// Time between checkpoints [default: 50ms; 2s for journal; 25ms for remus]

@@ -63,7 +63,9 @@ fn variants(items: &[Item], name: &str) -> Vec<(String, String)> {
 }
 
 fn help_sections(command: &clap::Command, args: &[&str], page: &mut String) {
-    let help = crate::command().try_get_matches_from([args, &["--help"]].concat()).unwrap_err().to_string();
+    let has_help_all = command.get_arguments().any(|arg| arg.get_id() == crate::help::HELP_ALL);
+    let flag = if has_help_all { "--help-all" } else { "--help" };
+    let help = crate::command().try_get_matches_from([args, &[flag]].concat()).unwrap_err().to_string();
     let help: String = help.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
     let level = if args.len() > 2 { "###" } else { "##" };
     *page += &format!("\n{level} {}\n\n```text\n{help}```\n", args.join(" "));
@@ -74,7 +76,8 @@ fn help_sections(command: &clap::Command, args: &[&str], page: &mut String) {
 
 #[test]
 fn commands_page_is_up_to_date() {
-    let mut page = "This is the output of `--help` for every command.\n".to_owned();
+    let mut page =
+        "This is the output of `--help` for every command, or of `--help-all` where a command has it.\n".to_owned();
     help_sections(&crate::command(), &["pollux"], &mut page);
     check_page("commands.md", "Commands", &page);
 }

@@ -356,7 +356,7 @@ impl SpecArgs {
             Machine::Riscv(vm) | Machine::Kvm(vm) if !has_native => self.vm.apply(vm),
             _ => {
                 let cause = "it has settings of both a native workload and a VM";
-                return Err(conflict_error("machine", cause, "`pollux run --help` lists the flags of each kind"));
+                return Err(conflict_error("machine", cause, "`pollux run --help-all` lists the flags of each kind"));
             }
         }
         let (Machine::Native(Native { orbit, .. })

@@ -85,8 +85,10 @@ pub enum StrategyKind {
     #[default]
     Lockstep,
     /// The backup replays the log; events arrive at epoch boundaries (Bressoud and Schneider)
+    #[value(hide = true)]
     Epoch,
     /// Like epoch, and the primary waits for the backup at each boundary
+    #[value(hide = true)]
     EpochOriginal,
     /// The backup holds frequent checkpoints and the log since the last one
     Checkpoint,
