@@ -19,11 +19,8 @@ use pollux_types::Generation;
 
 /// The first three bytes of every frame.
 pub const MAGIC: [u8; 3] = *b"PLX";
-/// The version of frames and messages that this build writes.
+/// The version of frames and messages that this build writes, and the only one it reads.
 pub const VERSION: u8 = 3;
-/// The oldest version that this build reads. In version 2, Hello has no machine name. Version 1 also lacks
-/// chunks.
-pub const MIN_VERSION: u8 = 1;
 /// Size of the frame header in bytes.
 pub const HEADER_BYTES: usize = 28;
 /// Maximum payload size, compressed or uncompressed: 64 MiB.
@@ -121,7 +118,6 @@ impl FrameError {
 pub(crate) struct Frame {
     /// Position in the stream in bytes.
     pub(crate) offset: u64,
-    pub(crate) version: u8,
     /// Message kind; see [`crate::message::kind`].
     pub(crate) kind: u8,
     /// The sender's generation (failover number); 0 if it has none yet.
@@ -183,7 +179,6 @@ fn decompress(stored: &[u8]) -> Option<Vec<u8>> {
 
 /// A verified frame header.
 pub(crate) struct Header {
-    version: u8,
     pub(crate) kind: u8,
     flags: u8,
     pub(crate) stored_bytes: usize,
@@ -209,10 +204,6 @@ pub(crate) fn generation_of(bytes: &[u8]) -> Option<Generation> {
     Cursor::new(bytes.get(12..)?).u64().map(Generation)
 }
 
-const fn is_supported(version: u8) -> bool {
-    MIN_VERSION <= version && version <= VERSION
-}
-
 /// Verifies and decompresses the `stored` payload of a frame.
 pub(crate) fn decode_payload(header: &Header, stored: &[u8], offset: u64) -> Result<Frame, FrameError> {
     if crc32c(stored) != header.payload_crc {
@@ -223,8 +214,8 @@ pub(crate) fn decode_payload(header: &Header, stored: &[u8], offset: u64) -> Res
     } else {
         decompress(stored).ok_or(FrameError::Decompress { offset })?
     };
-    let Header { version, kind, generation, .. } = *header;
-    Ok(Frame { offset, version, kind, generation, payload })
+    let Header { kind, generation, .. } = *header;
+    Ok(Frame { offset, kind, generation, payload })
 }
 
 /// Parses and verifies a header, starting with the version-independent fields.
@@ -233,7 +224,7 @@ pub(crate) fn header(bytes: &[u8; HEADER_BYTES], offset: u64) -> Result<Header, 
     if [a, b, c] != MAGIC {
         return Err(FrameError::NotAFrame { offset, found: [a, b, c, version] });
     }
-    if !is_supported(version) {
+    if version != VERSION {
         return Err(FrameError::Version { offset, found: version });
     }
     let mut cursor = Cursor::new(&bytes[6..]);
@@ -252,7 +243,7 @@ pub(crate) fn header(bytes: &[u8; HEADER_BYTES], offset: u64) -> Result<Header, 
     if stored_bytes > MAX_PAYLOAD_BYTES {
         return Err(too_long);
     }
-    Ok(Header { version, kind, flags, stored_bytes, generation: Generation(generation), payload_crc })
+    Ok(Header { kind, flags, stored_bytes, generation: Generation(generation), payload_crc })
 }
 
 /// Incremental decoder for a stream of frames. Push bytes as they arrive, then poll until the result is
@@ -378,5 +369,5 @@ fn check_partial_header(bytes: &[u8], offset: u64) -> Option<FrameError> {
     if [a, b, c] != MAGIC {
         return Some(FrameError::NotAFrame { offset, found: [a, b, c, version] });
     }
-    (!is_supported(version)).then_some(FrameError::Version { offset, found: version })
+    (version != VERSION).then_some(FrameError::Version { offset, found: version })
 }

@@ -7,7 +7,7 @@
 //!   and data is never misinterpreted.
 //! - Input is untrusted. No decoder panics or allocates more than a fixed multiple of its input. For LZ4 the multiple
 //!   is 255, capped at [`frame::MAX_PAYLOAD_BYTES`].
-//! - Data written by version 1 stays decodable. The golden files in `tests/golden/` enforce this.
+//! - An encoding never changes by accident. The golden files in `tests/golden/` enforce this.
 //!
 //! [`crc`] and [`varint`] are the primitives. [`frame`] wraps a payload in a checksummed envelope, and [`chunk`] splits
 //! long frames. [`record`] encodes log records, and [`message`] encodes the messages between replicas. [`logfile`] is

@@ -54,41 +54,6 @@ pub fn machine_name(kind: &str) -> String {
     format!("{kind}.{MACHINE_REVISION}")
 }
 
-/// The machine kind implied by a Hello of version 2 or earlier, when only one kind existed.
-pub const LEGACY_MACHINE_NAME: &str = "riscv-virt";
-
-/// [`Hello`] in version 2 and before.
-#[derive(Deserialize)]
-struct HelloV2 {
-    software: String,
-    vm: String,
-    generation: Generation,
-    harts: u32,
-    ram_bytes: u64,
-    disks: Vec<DiskInfo>,
-    heartbeat_ns: u64,
-    failure_ns: u64,
-    snapshot_bytes: u64,
-}
-
-impl From<HelloV2> for Hello {
-    fn from(hello: HelloV2) -> Self {
-        Self {
-            software: hello.software,
-            vm: hello.vm,
-            generation: hello.generation,
-            harts: hello.harts,
-            ram_bytes: hello.ram_bytes,
-            disks: hello.disks,
-            heartbeat_ns: hello.heartbeat_ns,
-            failure_ns: hello.failure_ns,
-            snapshot_bytes: hello.snapshot_bytes,
-            machine: LEGACY_MACHINE_NAME.into(),
-            spec: Vec::new(),
-        }
-    }
-}
-
 /// Identifies the primary to a backup, before any information about the machine is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Greet {
@@ -267,6 +232,8 @@ pub enum WireMessage {
         /// For a native workload, the page hashes for a preemption.
         bytes: Vec<u8>,
     },
+    /// From either side: the sender's process is alive, although its replication loop is late with a heartbeat.
+    Keepalive,
     /// In log files only: marks a clean end.
     End {
         /// Number of records in the file.
@@ -274,8 +241,6 @@ pub enum WireMessage {
     },
 }
 
-/// First frame version in which Hello contains the machine name.
-const MACHINE_NAME_MIN_VERSION: u8 = 3;
 /// Maximum snapshot bytes per frame. Longer [`WireMessage::State`] messages are split.
 const MAX_STATE_BYTES: usize = 4 << 20;
 
@@ -309,6 +274,7 @@ impl WireMessage {
             Self::Hello(hello) => {
                 put(out, kind::HELLO, hello.generation, &[&to_postcard(hello), &hello.spec[..]].concat())
             }
+            Self::Keepalive => put(out, kind::KEEPALIVE, no_generation, &[]),
             Self::Welcome => put(out, kind::WELCOME, no_generation, &[]),
             Self::Refuse { reason } => put(out, kind::REFUSE, no_generation, reason.as_bytes()),
             Self::State { offset, bytes } => put_state(out, *offset, bytes),
@@ -367,6 +333,7 @@ impl WireMessage {
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Hello(_) => "Hello",
+            Self::Keepalive => "Keepalive",
             Self::Welcome => "Welcome",
             Self::Refuse { .. } => "Refuse",
             Self::State { .. } => "State",
@@ -435,6 +402,7 @@ const fn kind_name(kind: u8) -> Option<&'static str> {
         kind::CHECKPOINT_ACK => "CheckpointAck",
         kind::ORBIT => "Orbit",
         kind::MACHINE_REPLY => "MachineReply",
+        kind::KEEPALIVE => "Keepalive",
         kind::END => "End",
         _ => return None,
     })
@@ -483,12 +451,7 @@ fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 fn decode_hello(frame: &Frame) -> Option<WireMessage> {
-    let (hello, rest) = if frame.version >= MACHINE_NAME_MIN_VERSION {
-        postcard::take_from_bytes::<Hello>(&frame.payload).ok()?
-    } else {
-        let (hello, rest) = postcard::take_from_bytes::<HelloV2>(&frame.payload).ok()?;
-        (hello.into(), rest)
-    };
+    let (hello, rest) = postcard::take_from_bytes::<Hello>(&frame.payload).ok()?;
     (hello.generation == frame.generation).then(|| WireMessage::Hello(Hello { spec: rest.to_vec(), ..hello }))
 }
 
@@ -528,6 +491,7 @@ fn decode_simple(frame: &Frame) -> Option<WireMessage> {
             buffered_bytes: cursor.varint()?,
         }),
         kind::HEARTBEAT => WireMessage::Heartbeat { generation },
+        kind::KEEPALIVE => WireMessage::Keepalive,
         kind::GOODBYE => WireMessage::Goodbye { generation, reason: cursor.u8()? },
         kind::RETAIN => WireMessage::Retain { generation },
         kind::NETWORK => match cursor.u8()? {

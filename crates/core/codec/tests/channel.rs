@@ -2,7 +2,7 @@
 //! offset.
 
 use crate::common;
-use crate::common::{decode_all, every_message, every_record, handover_message, network_messages, record, records};
+use crate::common::{decode_all, every_message, every_record, record, records};
 use pollux_codec::frame::{self, Compression, FrameDecoder, FrameError, HEADER_BYTES};
 use pollux_codec::message::WireMessage;
 use pollux_codec::record::{MAX_BATCH_RECORDS, RecordError};
@@ -178,18 +178,6 @@ fn decompressed_size_is_bounded() {
     assert_eq!(decode_compressed(9, &[0x10, 7]), decompress_error);
 }
 
-/// Version 1 messages must stay decodable.
-#[test]
-fn golden_channel_v1_decodes() {
-    for (name, messages) in
-        [("every-message", every_message()), ("handover", vec![handover_message()]), ("network", network_messages())]
-    {
-        let path = format!("{}/tests/golden/channel/v1/{name}", env!("CARGO_MANIFEST_DIR"));
-        let bytes = std::fs::read(&path).expect("read the golden file");
-        assert_eq!(decode_all(&bytes), (messages, None), "{name}");
-    }
-}
-
 proptest! {
     #[test]
     fn arbitrary_input_does_not_panic(
@@ -252,7 +240,7 @@ fn sample_records_round_trip() {
 }
 
 #[test]
-fn golden_handshake_v1_decodes() {
+fn golden_handshake_decodes() {
     let greet = pollux_codec::message::Greet {
         vm: "castor".into(),
         generation: Generation(3),
@@ -265,7 +253,7 @@ fn golden_handshake_v1_decodes() {
         WireMessage::Challenge { nonce: [1; 32], proof: [2; 32] },
         WireMessage::Proof { proof: core::array::from_fn(|i| i as u8) },
     ];
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel/v1/introduction");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/channel/v3/introduction");
     let written: Vec<u8> = messages.iter().flat_map(WireMessage::encode).collect();
     let bytes = std::fs::read(path).expect("read the golden file");
     assert_eq!(decode_all(&bytes), (messages, None));

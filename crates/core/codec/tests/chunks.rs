@@ -146,10 +146,9 @@ fn assert_every_kind_has_golden_file() {
     }
 }
 
-/// Versions 2 and 3 differ only in Hello, and both must stay decodable. Set `POLLUX_WRITE_GOLDEN` to create
-/// missing files.
+/// Set `POLLUX_WRITE_GOLDEN` to create missing files.
 #[test]
-fn golden_channel_v2_and_v3_decode() {
+fn golden_channel_decodes() {
     let all_messages = [every_message(), vec![handover_message()], network_messages()].concat();
     let encoded: Vec<u8> = all_messages.iter().flat_map(WireMessage::encode).collect();
     let interleaved_bytes = {
@@ -159,30 +158,30 @@ fn golden_channel_v2_and_v3_decode() {
         [chunks[0], &heartbeat, &chunks[1..].concat()].concat()
     };
     let interleaved = vec![WireMessage::Heartbeat { generation: GENERATION }, long_records(40_000)];
-    let v3_case = |name, messages: Vec<WireMessage>| {
+    let case = |name, messages: Vec<WireMessage>| {
         let written = messages.iter().flat_map(WireMessage::encode).collect();
-        (3, name, messages, written)
+        (name, messages, written)
     };
-    for (version, name, messages, written) in [
-        (2, "every-message", all_messages.clone(), encoded.clone()),
-        (2, "pieces", interleaved, interleaved_bytes),
-        (3, "every-message", all_messages, encoded),
-        v3_case("joining", join_messages()),
-        v3_case("checkpoint", checkpoint_messages()),
-        v3_case("disk-sums", disk_checksum_messages()),
-        v3_case("controls", control_messages()),
-        v3_case("remus", remus_messages()),
-        v3_case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
-        v3_case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
-        v3_case("retain", vec![WireMessage::Retain { generation: GENERATION }]),
+    for (name, messages, written) in [
+        ("pieces", interleaved, interleaved_bytes),
+        ("every-message", all_messages, encoded),
+        case("joining", join_messages()),
+        case("checkpoint", checkpoint_messages()),
+        case("disk-sums", disk_checksum_messages()),
+        case("controls", control_messages()),
+        case("remus", remus_messages()),
+        case("orbit", vec![WireMessage::Orbit { lines: b"done 1 0 7 0\n".into() }]),
+        case("machine-reply", vec![WireMessage::MachineReply { bytes: vec![1, 2, 3] }]),
+        case("keepalive", vec![WireMessage::Keepalive]),
+        case("retain", vec![WireMessage::Retain { generation: GENERATION }]),
     ] {
-        let path = format!("{GOLDEN_DIR}/v{version}/{name}");
+        let path = format!("{GOLDEN_DIR}/v{}/{name}", frame::VERSION);
         if std::env::var_os("POLLUX_WRITE_GOLDEN").is_some() && !std::path::Path::new(&path).exists() {
             std::fs::write(&path, &written).expect("write the golden file");
         }
         let bytes = std::fs::read(&path).expect("read the golden file");
         assert_eq!(decode_all(&bytes), (messages, None), "{name}");
-        assert!(version < frame::VERSION || bytes == written, "the encoding of {name} has changed");
+        assert!(bytes == written, "the encoding of {name} has changed");
     }
     assert_every_kind_has_golden_file();
 }

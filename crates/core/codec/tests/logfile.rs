@@ -182,7 +182,6 @@ fn header_lengths_are_bounded() {
     assert!(matches!(read(&huge_snapshot_header, 64).1, Err(LogError::TruncatedStart { part: "snapshot", .. })));
 }
 
-/// Version 1 files with version 1 frames must stay readable.
 #[test]
 fn golden_recording_v1_decodes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/log/v1/every-record");

@@ -158,7 +158,7 @@ impl Backup {
         let stall_ns = config.stall_timeout_ns / 4 * 3;
         let stall_detector = StallDetector::new(stall_ns, config.heartbeat_interval_ns.saturating_mul(2), now);
         Self {
-            detector: FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now),
+            detector: FailureDetector::new(&config, now),
             // A control record in the log sets the actual strategy.
             config: ProtocolConfig { strategy: Strategy::Lockstep, ..config },
             state: State::Backup,
@@ -223,11 +223,10 @@ impl Backup {
         self.check_invariants();
     }
 
-    /// Handles bytes of an incomplete message from the primary. They are a sign of life, but do not prove
-    /// that the primary ever ran.
-    pub fn handle_bytes(&mut self, now: HostTime, from: PeerId) {
+    /// Handles a keepalive or a part of a message. Neither proves that the primary ever ran.
+    pub fn handle_sign_of_life(&mut self, now: HostTime, from: PeerId) {
         if self.accepts_records() && from == self.primary {
-            self.detector.handle_bytes(now);
+            self.detector.handle_sign_of_life(now);
         }
         self.check_invariants();
     }

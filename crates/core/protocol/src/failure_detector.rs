@@ -1,39 +1,51 @@
 //! Timeout-based failure detection, driven by ticks (Scales et al. 2010, 2.3).
 //!
-//! A process that was suspended (SIGSTOP, a paused cloud VM) has not read its socket, so the detector grants a grace
-//! period after a pause. It does so only once until the peer is heard from again, so that a persistently slow process
-//! still detects a dead peer. After a pause, the primary releases outputs only within its *lease*: the period in which
-//! the backup cannot yet have timed out (see `peer`).
+//! Liveness is judged apart from progress. A peer is *alive* while anything arrives from it: a message, a part of one,
+//! or a keepalive, which its host sends while its replication loop is busy. Only a complete message shows that the loop
+//! runs. Other signs of life therefore postpone the failure only up to the stall timeout, and never extend a lease.
 //!
-//! Bytes of an incomplete message also count as signs of life, because a large message takes long on a slow link. They
-//! postpone the timeout for a limited time after the last complete message, and never extend a lease.
+//! A monitor that was itself not scheduled must not blame its peer (Dadgar et al., *Lifeguard*, DSN 2018). The time
+//! between two ticks does not count if the second is late. The number of such pauses is limited until the next sign of
+//! life, so that a persistently slow process still detects a dead peer.
+//!
+//! After a pause, the primary releases outputs only within its *lease*: the period in which the backup cannot yet have
+//! timed out (see `peer`).
 
-use crate::types::HostTime;
+use crate::types::{HostTime, ProtocolConfig};
+
+/// How many pauses of this process may postpone the failure of a silent peer.
+const MAX_PAUSES: u8 = 3;
 
 /// Monitors incoming traffic from one peer, and detects pauses of this process.
 #[derive(Clone, Hash, Debug)]
 pub(crate) struct FailureDetector {
     failure_timeout_ns: u64,
-    /// How long after the last complete message partial data still counts as a sign of life.
-    partial_timeout_ns: u64,
-    /// Time of the peer's last sign of life.
+    /// How long after the last complete message other signs of life still count.
+    stall_timeout_ns: u64,
+    /// A longer time between two ticks is a pause of this process.
+    max_tick_interval_ns: u64,
+    /// Time of the peer's last sign of life, moved forward by the pauses since then.
     last_activity_at: HostTime,
-    /// When the last complete message was received.
+    /// When the last complete message was received, moved forward in the same way.
     last_message_at: HostTime,
     last_tick_at: HostTime,
-    /// Whether the grace period has been used since the peer's last sign of life.
-    grace_used: bool,
+    /// The pauses since the peer's last sign of life.
+    pauses: u8,
 }
 
 impl FailureDetector {
-    pub(crate) fn new(failure_timeout_ns: u64, partial_timeout_ns: u64, now: HostTime) -> Self {
+    /// Creates a detector for a peer that was last heard at `now`. The caller must tick once per heartbeat interval.
+    pub(crate) fn new(config: &ProtocolConfig, now: HostTime) -> Self {
+        // A backup's heartbeat timer runs slightly longer than the interval.
+        let timer_interval_ns = config.heartbeat_interval_ns.saturating_add(config.heartbeat_interval_ns / 8);
         Self {
-            failure_timeout_ns,
-            partial_timeout_ns,
+            failure_timeout_ns: config.failure_timeout_ns,
+            stall_timeout_ns: config.stall_timeout_ns,
+            max_tick_interval_ns: timer_interval_ns.max(config.failure_timeout_ns / 3),
             last_activity_at: now,
             last_message_at: now,
             last_tick_at: now,
-            grace_used: false,
+            pauses: 0,
         }
     }
 
@@ -41,29 +53,26 @@ impl FailureDetector {
     pub(crate) fn handle_received(&mut self, now: HostTime) {
         self.last_activity_at = now;
         self.last_message_at = now;
-        self.grace_used = false;
+        self.pauses = 0;
     }
 
-    /// Records the receipt of partial data. Either the peer is alive or its data is still in transit, so it
-    /// is too early to declare a failure. Has no effect after `partial_timeout_ns` without a complete
-    /// message.
-    pub(crate) fn handle_bytes(&mut self, now: HostTime) {
-        if now.since(self.last_message_at) < self.partial_timeout_ns {
+    /// Records a keepalive or a part of a message. Has no effect after the stall timeout without a complete message.
+    pub(crate) fn handle_sign_of_life(&mut self, now: HostTime) {
+        if now.since(self.last_message_at) < self.stall_timeout_ns {
             self.last_activity_at = self.last_activity_at.max(now);
-            self.grace_used = false;
+            self.pauses = 0;
         }
     }
 
-    /// Detects a pause of this process, and then allows half a failure timeout to read the queued messages.
+    /// Detects a pause of this process, and postpones the peer's deadline by its length.
     pub(crate) fn handle_tick(&mut self, now: HostTime) {
-        let grace_ns = self.failure_timeout_ns / 2;
-        if now.since(self.last_tick_at) > grace_ns && !self.grace_used {
-            self.grace_used = true;
-            let grace_floor = HostTime(now.0.saturating_sub(self.failure_timeout_ns - grace_ns));
-            self.last_activity_at = self.last_activity_at.max(grace_floor);
-            self.last_message_at = self.last_message_at.max(grace_floor);
-        }
+        let interval_ns = now.since(self.last_tick_at);
         self.last_tick_at = now;
+        if interval_ns > self.max_tick_interval_ns && self.pauses < MAX_PAUSES {
+            self.pauses += 1;
+            self.last_activity_at = self.last_activity_at.after(interval_ns).min(now);
+            self.last_message_at = self.last_message_at.after(interval_ns).min(now);
+        }
     }
 
     /// Returns the latest possible expiry of the peer's lease, which starts no later than the last message

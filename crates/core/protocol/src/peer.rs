@@ -106,7 +106,7 @@ impl Peer {
             has_network: true,
             retention: Retention::None,
             was_retained: false,
-            detector: FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now),
+            detector: FailureDetector::new(config, now),
             last_queued_at: now,
             unacked_queue_times: VecDeque::new(),
             lease_start: now,
@@ -121,9 +121,9 @@ impl Peer {
         self.detector.handle_received(now);
     }
 
-    /// Handles bytes of an incomplete message.
-    pub(crate) fn handle_bytes(&mut self, now: HostTime) {
-        self.detector.handle_bytes(now);
+    /// Handles a keepalive or a part of a message.
+    pub(crate) fn handle_sign_of_life(&mut self, now: HostTime) {
+        self.detector.handle_sign_of_life(now);
     }
 
     /// Records the backup's reported icount, virtual time and buffered log.
@@ -185,7 +185,7 @@ impl Peer {
 
     /// Restarts failure detection and the lease when a new backup completes its initial sync.
     pub(crate) fn start_failure_detection(&mut self, config: &ProtocolConfig, now: HostTime) {
-        self.detector = FailureDetector::new(config.failure_timeout_ns, config.stall_timeout_ns, now);
+        self.detector = FailureDetector::new(config, now);
         self.unacked_queue_times.clear();
         (self.last_queued_at, self.lease_start) = (now, now);
     }

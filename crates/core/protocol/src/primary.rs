@@ -242,10 +242,11 @@ impl Primary {
         }
     }
 
-    /// Handles bytes of an incomplete message from a backup.
-    pub fn handle_bytes(&mut self, now: HostTime, from: PeerId) {
-        if let Some(peer) = find_peer(&mut self.peers, from) {
-            peer.handle_bytes(now);
+    /// Handles a keepalive or a part of a message from a backup.
+    pub fn handle_sign_of_life(&mut self, now: HostTime, from: PeerId) {
+        let joining_peer = self.joining.as_mut().and_then(|joining| joining.peer.as_mut());
+        if let Some(peer) = self.peers.iter_mut().chain(joining_peer).find(|peer| peer.id == from) {
+            peer.handle_sign_of_life(now);
         }
         self.check_invariants();
     }

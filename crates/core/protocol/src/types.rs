@@ -54,7 +54,8 @@ pub struct ProtocolConfig {
     pub max_claim_retry_ns: u64,
     /// How long the primary waits after a handover before it tries to win the primary role back.
     pub handover_timeout_ns: u64,
-    /// Time without execution progress, or with a full window, after which a backup counts as failed.
+    /// Time after which a peer that is alive counts as failed: without a complete message, or for a backup also without
+    /// execution progress or with a full window.
     pub stall_timeout_ns: u64,
     /// Whether a backup whose link broke waits until the old primary can no longer release outputs (its lease has
     /// expired). Needed when a late output is harmful rather than a duplicate, such as a write to a shared disk.

@@ -91,6 +91,7 @@ fn backup_waits_for_missing_records() {
     assert_eq!((drain(|| b.poll_command()), b.status().role), (vec![], Role::Backup));
     b.handle_tick(at(100));
     b.handle_tick(at(200));
+    b.handle_tick(at(300));
     b.handle_tick(at(302));
     assert_eq!(
         drain(|| b.poll_command()),

@@ -46,7 +46,7 @@ fn other_traffic_does_not_delay_backup_timeout() {
     for ms in (0..=300).step_by(50) {
         p.handle_tick(at(ms));
         p.handle_message(at(ms), OTHER_PEER, Message::Heartbeat { generation: GENERATION_1 });
-        p.handle_bytes(at(ms), OTHER_PEER);
+        p.handle_sign_of_life(at(ms), OTHER_PEER);
         while p.poll_message().is_some() {}
     }
     assert_eq!(p.status().role, Role::Claiming);

@@ -113,16 +113,16 @@ fn stalled_backup_leaves_before_primary_drops_it() {
 }
 
 #[test]
-fn partial_messages_postpone_failure_timeout() {
+fn signs_of_life_postpone_failure_timeout() {
     let mut p = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
     for ms in (0..=4_000).step_by(100) {
         p.handle_tick(at(ms));
-        p.handle_bytes(at(ms), PEER);
+        p.handle_sign_of_life(at(ms), PEER);
         drain(|| expect_to_peer(p.poll_message()));
         b.handle_tick(at(ms));
-        b.handle_bytes(at(ms), PEER);
+        b.handle_sign_of_life(at(ms), PEER);
     }
     assert_eq!(
         (drain(|| p.poll_command()), drain(|| b.poll_command())),
@@ -138,29 +138,29 @@ fn partial_messages_postpone_failure_timeout() {
 }
 
 #[test]
-fn endless_partial_message_times_out() {
+fn peer_without_complete_messages_fails_after_stall_timeout() {
     let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     b.handle_message(at(0), PEER, Message::Heartbeat { generation: GENERATION_1 });
     let claim_time_ms = (0..20_000).step_by(20).find(|ms| {
         b.handle_tick(at(*ms));
-        b.handle_bytes(at(*ms), PEER);
+        b.handle_sign_of_life(at(*ms), PEER);
         b.poll_command().is_some()
     });
     assert!(claim_time_ms.is_some_and(|ms| (5_200..5_400).contains(&ms)), "{claim_time_ms:?}");
 }
 
 #[test]
-fn partial_messages_grant_no_lease_or_takeover() {
+fn signs_of_life_grant_no_lease_or_takeover() {
     let mut p = Primary::new_protected(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
     for ms in (0..=400).step_by(40) {
         p.handle_tick(at(ms));
-        p.handle_bytes(at(ms), PEER);
+        p.handle_sign_of_life(at(ms), PEER);
         drain(|| expect_to_peer(p.poll_message()));
     }
     assert_eq!((p.status().role, p.lease_expiry()), (Role::Primary, at(300)), "partial data does not renew the lease");
 
     let mut b = Backup::new(ProtocolConfig::default(), GENERATION_1, at(0), PEER);
-    b.handle_bytes(at(1), PEER);
+    b.handle_sign_of_life(at(1), PEER);
     b.handle_link_lost(at(2), PEER);
     assert_eq!(
         drain(|| b.poll_command()),

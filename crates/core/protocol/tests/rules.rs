@@ -176,9 +176,9 @@ fn claiming_backup_ignores_new_records() {
     let mut b = backup();
     b.handle_message(at(1), PEER, records(1..=1));
     while expect_to_peer(b.poll_message()).is_some() {}
-    b.handle_tick(at(1000)); // after its own pause, the backup gets a grace period
-    b.handle_tick(at(1140));
-    b.handle_tick(at(1151));
+    for ms in [100, 200, 300, 301] {
+        b.handle_tick(at(ms));
+    }
     assert_eq!(backup_commands(&mut b), [BackupCommand::Claim(GENERATION_2)]);
     b.handle_message(at(1152), PEER, records(2..=2));
     assert_eq!(
@@ -322,7 +322,7 @@ fn resumed_primary_releases_nothing_without_lease() {
     assert_eq!(p.poll_release(at(2005)), Some(console_output(1)), "a fresh acknowledgement renews the lease");
     let mut p = primary_with_held_output();
     p.handle_tick(at(2000));
-    for ms in (2000..=2200).step_by(50) {
+    for ms in (2000..=2300).step_by(50) {
         p.handle_tick(at(ms));
         assert_eq!(p.poll_release(at(ms)), None);
     }
@@ -372,6 +372,7 @@ fn idle_primary_renews_lease_with_records() {
 fn shared_disk_takeover_waits_for_lease_expiry() {
     let config = ProtocolConfig { wait_for_lease_expiry: true, ..ProtocolConfig::default() };
     let mut b = Backup::new(config, GENERATION_1, at(0), PEER);
+    b.handle_tick(at(100));
     b.handle_message(at(100), PEER, records(1..=1));
     b.handle_tick(at(110));
     b.handle_link_lost(at(110), PEER);
@@ -427,6 +428,40 @@ fn resumed_backup_gets_grace_period() {
     b.handle_message(at(2000), PEER, records(1..=1));
     b.handle_tick(at(2100));
     assert_eq!(backup_commands(&mut b), []);
+}
+
+/// Ticks at the given times, and returns the first at which the backup claims.
+fn claim_time_ms(ticks_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
+    let mut b = backup();
+    for ms in ticks_ms {
+        b.handle_tick(at(ms));
+        if !backup_commands(&mut b).is_empty() {
+            return Some(ms);
+        }
+    }
+    None
+}
+
+#[test]
+fn time_without_a_cpu_does_not_count_against_the_peer() {
+    let on_time = |from: u64| (from..from + 1_000).step_by(50);
+    assert_eq!(claim_time_ms(on_time(0)), Some(300));
+    assert_eq!(claim_time_ms([140, 280].into_iter().chain(on_time(420))), Some(720), "three short pauses");
+    assert_eq!(claim_time_ms([50, 100].into_iter().chain(on_time(9_000))), Some(9_200), "one long pause");
+    assert_eq!(claim_time_ms((0..9_000).step_by(400)), Some(1_600), "a process that is always late still detects");
+}
+
+#[test]
+fn replica_that_has_given_up_its_peer_sends_no_keepalives() {
+    let mut p = primary();
+    let mut b = backup();
+    assert!(p.is_monitored_by(PEER) && b.is_monitored_by(PEER));
+    assert!(!p.is_monitored_by(PeerId(9)) && !b.is_monitored_by(PeerId(9)));
+    for ms in (0..=300).step_by(50) {
+        p.handle_tick(at(ms));
+        b.handle_tick(at(ms));
+    }
+    assert!(!p.is_monitored_by(PEER) && !b.is_monitored_by(PEER));
 }
 
 #[test]

@@ -245,7 +245,7 @@ impl<M: Replayable> Active<M> {
             Event::Console { console, bytes } => self.inbox.push_console_input(console, bytes),
             Event::Entropy { slot, request, bytes } => self.inbox.push_entropy(slot, request, bytes),
             Event::Message(from, message) => self.protocol.handle_message(now, from, message),
-            Event::PartialMessage(from) => self.protocol.handle_bytes(now, from),
+            Event::SignOfLife(from) => self.protocol.handle_sign_of_life(now, from),
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
             Event::ClaimResult(generation, result) => self.protocol.handle_claim_result(now, generation, result),
             Event::Stop => self.shutdown.request_stop(),

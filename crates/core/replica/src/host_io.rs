@@ -40,8 +40,8 @@ pub enum Event {
     },
     /// A message from another replica.
     Message(PeerId, Message),
-    /// Bytes of an incomplete message arrived from another replica.
-    PartialMessage(PeerId),
+    /// A keepalive or a part of a message arrived from another replica.
+    SignOfLife(PeerId),
     /// The link to another replica is permanently lost.
     LinkLost(PeerId),
     /// The result of a claim.

@@ -187,6 +187,15 @@ impl<M: Replayable> Replicator<M> {
         }
     }
 
+    /// Returns whether the host must send keepalives to `peer` while this loop is busy.
+    pub fn is_monitored_by(&self, peer: PeerId) -> bool {
+        match self {
+            Self::Active(active) => active.protocol.is_monitored_by(peer),
+            Self::Standby(standby) => standby.protocol.is_monitored_by(peer),
+            Self::Transitioning => unreachable!("the replicator is transitioning only inside step()"),
+        }
+    }
+
     /// Returns whether an operator has paused the guest.
     pub fn is_paused(&self) -> bool {
         matches!(self, Self::Active(active) if active.is_paused)

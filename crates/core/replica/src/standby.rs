@@ -140,8 +140,7 @@ impl<M: Replayable> Standby<M> {
     /// Returns `Err` when this replica may take over. The caller must then call [`Standby::take_over`].
     pub fn step(&mut self, io: &mut impl HostIo) -> Result<NextStep, TakeoverGrant> {
         let now = io.now();
-        // Tick first, so that a suspended process gets its grace period before the failure timeout is
-        // checked.
+        // Tick first, so that a suspended process detects the pause before it handles queued messages.
         self.protocol.handle_tick(now);
         for _ in 0..MAX_EVENTS_PER_STEP {
             let Some(event) = io.poll_event() else { break };
@@ -209,7 +208,7 @@ impl<M: Replayable> Standby<M> {
                 self.handover_received |= matches!(message, Message::Handover { .. });
                 self.protocol.handle_message(now, from, message);
             }
-            Event::PartialMessage(from) => self.protocol.handle_bytes(now, from),
+            Event::SignOfLife(from) => self.protocol.handle_sign_of_life(now, from),
             Event::LinkLost(from) => self.protocol.handle_link_lost(now, from),
             Event::ClaimResult(generation, result) => {
                 if result == pollux_protocol::ClaimResult::Won {
@@ -402,7 +401,7 @@ impl<M: Replayable> Standby<M> {
                     return Ok(ApplyResult::WaitingForDisk);
                 }
             }
-            // Hash in batches and keep acknowledging, or the primary's failure timeout could expire.
+            // Hash in batches and keep acknowledging, because the primary's outputs wait for that.
             RecordBody::Digest(_) if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) => {
                 return Ok(ApplyResult::Incomplete);
             }

@@ -144,6 +144,8 @@ pub enum FaultKind {
     DoubleCrash(DoubleCrash),
     /// The process pauses between loop iterations.
     Pause { host: HostId, for_ns: u64 },
+    /// The replication loop does other work between two iterations, while its host sends keepalives.
+    Busy { host: HostId, for_ns: u64 },
     /// The process stalls during a loop iteration, after `clock_reads` clock reads.
     Stall { host: HostId, clock_reads: u64, for_ns: u64 },
     /// The process runs `factor` times slower.
@@ -208,6 +210,7 @@ impl FaultKind {
         match &mut self {
             K::Crash { host, .. }
             | K::Pause { host, .. }
+            | K::Busy { host, .. }
             | K::Stall { host, .. }
             | K::SlowHost { host, .. }
             | K::ConnectionReset { host, .. }
@@ -321,6 +324,7 @@ impl fmt::Display for FaultKind {
             }
             K::DoubleCrash(crash) => write!(f, "two hosts crash: {crash:?}"),
             K::Pause { host, for_ns } => write!(f, "{} pauses for {}", HOST_NAMES[host], Millis(for_ns)),
+            K::Busy { host, for_ns } => write!(f, "{} is busy for {}", HOST_NAMES[host], Millis(for_ns)),
             K::Stall { host, clock_reads, for_ns } => {
                 let (name, ms) = (HOST_NAMES[host], Millis(for_ns));
                 write!(f, "{name} stalls for {ms} after {clock_reads} clock reads")

@@ -46,6 +46,12 @@ impl Simulation {
                 let host = &mut self.hosts[host];
                 host.paused_until_ns = host.paused_until_ns.max(now + for_ns);
             }
+            K::Busy { host, for_ns } => {
+                self.start_fault(K::Pause { host, for_ns });
+                for at_ns in (now..now + for_ns).step_by((self.plan.heartbeat_ns * 3 / 2) as usize) {
+                    self.schedule(at_ns, SimEvent::Keepalive(host));
+                }
+            }
             K::Stall { host, clock_reads, for_ns } => self.hosts[host].pending_stall = Some((clock_reads, for_ns)),
             K::SlowHost { host, for_ns, factor } => {
                 self.hosts[host].slow_until_ns = now + for_ns;

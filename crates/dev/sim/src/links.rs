@@ -108,6 +108,16 @@ impl Simulation {
         is_open
     }
 
+    /// Sends a keepalive to each peer that monitors the replica on `host`.
+    pub(crate) fn send_keepalives(&mut self, host: HostId) {
+        for direction in self.links.directions_from(host) {
+            let Some(replicator) = &self.hosts[host].replicator else { return };
+            if replicator.is_monitored_by(peer_of(direction.to)) {
+                self.send_wire(self.now, direction, &WireMessage::Keepalive);
+            }
+        }
+    }
+
     /// Delivers bytes to the receiver.
     pub(crate) fn receive_bytes(&mut self, connection: Connection, bytes: &[u8]) {
         let direction = connection.direction;
@@ -120,6 +130,8 @@ impl Simulation {
         let mut got_message = false;
         loop {
             match self.links[direction].decoder.poll() {
+                // Reported below, like a part of a message.
+                Ok(Some(WireMessage::Keepalive)) => {}
                 Ok(Some(message_on_wire)) => {
                     match self.deliver_to_pairing(direction, message_on_wire).map(wire::from_wire) {
                         None => got_message = true,
@@ -132,7 +144,7 @@ impl Simulation {
                 }
                 Ok(None) => {
                     if !got_message {
-                        self.deliver_event(direction.to, Event::PartialMessage(peer_of(direction.from)));
+                        self.deliver_event(direction.to, Event::SignOfLife(peer_of(direction.from)));
                     }
                     return;
                 }

@@ -42,6 +42,7 @@ const THROTTLED_BYTES_PER_S: (u64, u64) = (100_000, 1_000_000);
 const SHARED_RESET_PERMILLE: u64 = 250;
 /// Share of seeds with a permanent fault.
 const PERMANENT_PERMILLE: u64 = 60;
+const BUSY_PERMILLE: u64 = 200;
 /// Longer than any run.
 const FOREVER_NS: u64 = 100_000 * MS;
 /// Number of hosts without spares.
@@ -86,7 +87,7 @@ pub struct Plan {
     /// Whether all hosts share one disk image instead of having their own.
     pub shared_disk: bool,
     /// Protocol settings.
-    pub(crate) failure_timeout_ns: u64,
+    pub failure_timeout_ns: u64,
     pub(crate) heartbeat_ns: u64,
     pub(crate) max_claim_retry_ns: u64,
     pub(crate) send_window_bytes: u64,
@@ -209,6 +210,18 @@ impl Plan {
         if permanent.chance(PERMANENT_PERMILLE) {
             self.add_permanent_fault(&mut permanent);
         }
+        let mut busy = Rng::new(seed, "busy loops");
+        if busy.chance(BUSY_PERMILLE) {
+            self.add_busy_loop(&mut busy);
+        }
+    }
+
+    /// Delays one replication loop for longer than the failure timeout, but not for the stall timeout.
+    fn add_busy_loop(&mut self, random: &mut Rng) {
+        let host = self.pair.random_host(random);
+        let at_ns = self.random_fault_time(random);
+        let for_ns = random.between(self.failure_timeout_ns, self.failure_timeout_ns * 3);
+        self.add(at_ns, FaultKind::Busy { host, for_ns: for_ns.min(self.faults_end_ns - at_ns) });
     }
 
     /// Returns the number of hosts.

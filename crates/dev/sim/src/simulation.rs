@@ -53,6 +53,8 @@ pub(crate) enum SimEvent {
     LinkBytes(Connection, Vec<u8>),
     /// A connection close reaches the receiver.
     LinkClosed(Connection),
+    /// A host whose replication loop is busy sends keepalives to its peers.
+    Keepalive(HostId),
     /// A frame arrives at a host.
     ToGuest(HostId, Vec<u8>),
     /// A frame arrives at the clients.
@@ -87,6 +89,7 @@ impl SimEvent {
             | Self::Pairing(to, ..)
             | Self::ToGuest(to, _)
             | Self::Deliver(to, _)
+            | Self::Keepalive(to)
             | Self::Disk(to)
             | Self::DiskDone(to, _)
             | Self::Crash(to) => *to == host,
@@ -314,6 +317,7 @@ impl Simulation {
             SimEvent::Iteration(..) => {}
             SimEvent::LinkBytes(connection, bytes) => self.receive_bytes(connection, &bytes),
             SimEvent::LinkClosed(connection) => self.handle_connection_closed(connection),
+            SimEvent::Keepalive(host) => self.send_keepalives(host),
             SimEvent::ToGuest(host, frame) => {
                 self.deliver_event(host, Event::Packet { slot: crate::machines::NET_SLOT, frame });
             }

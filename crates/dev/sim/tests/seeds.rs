@@ -1,6 +1,6 @@
 //! Runs the simulator on a small set of seeds. For a longer run, use `pollux-lab simulate --seeds 10000`.
 
-use pollux_sim::{BootedGuest, MachineKind, Plan, TimeBase, run};
+use pollux_sim::{BootedGuest, Fault, FaultKind, MachineKind, Plan, TimeBase, run};
 
 /// Number of seeds to run with spare hosts.
 const SPARE_SEEDS: u64 = 150;
@@ -60,6 +60,25 @@ fn no_takeover_without_faults() {
             assert_eq!(report.violation, None, "seed {seed}");
             assert_eq!(report.stats.takeovers, [0, 0], "seed {seed}");
             assert!(report.stats.operations > 50 && report.stats.digests > 10, "seed {seed}: {:?}", report.stats);
+        }
+    }
+}
+
+#[test]
+fn busy_replica_causes_no_takeover_and_a_paused_one_does() {
+    let booted_guest = BootedGuest::boot();
+    for seed in 1..=10 {
+        for host in [0, 1] {
+            let takeovers = |kind| {
+                let mut plan = Plan::from_seed(seed, Some(MachineKind::Model), Some(2)).with_only_faults(&[]);
+                plan.faults.push(Fault { time_base: TimeBase::Run, at_ns: 100_000_000, kind });
+                let report = run(&plan, &booted_guest, false);
+                assert_eq!(report.violation, None, "seed {seed}: {plan}");
+                report.stats.takeovers.iter().sum::<u64>()
+            };
+            let for_ns = 2 * Plan::from_seed(seed, Some(MachineKind::Model), Some(2)).failure_timeout_ns;
+            assert_eq!(takeovers(FaultKind::Busy { host, for_ns }), 0, "seed {seed}, host {host}");
+            assert_eq!(takeovers(FaultKind::Pause { host, for_ns }), 1, "seed {seed}, host {host}");
         }
     }
 }

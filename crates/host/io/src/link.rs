@@ -8,10 +8,12 @@
 
 pub mod memory;
 mod polled;
+mod set;
 pub mod stream;
 mod tls;
 
 pub(crate) use polled::PolledLink;
+pub use set::LinkSet;
 
 use crate::backlog::Backlog;
 use crate::events::EventSender;
@@ -112,7 +114,25 @@ pub struct LinkSender {
     backlog: Backlog,
     broken: bool,
     sent_bytes: u64,
+    /// When the stream last accepted data.
+    written_at: Instant,
     channel_binding: [u8; 32],
+}
+
+/// A message in its wire format.
+#[derive(Debug)]
+pub struct EncodedMessage {
+    bytes: Vec<u8>,
+    /// Whether it may overtake queued messages.
+    is_heartbeat: bool,
+}
+
+impl EncodedMessage {
+    /// Encodes and compresses `message`, which takes time in proportion to its size.
+    #[must_use]
+    pub fn new(message: &WireMessage) -> Self {
+        Self { bytes: message.encode_chunked(), is_heartbeat: matches!(message, WireMessage::Heartbeat { .. }) }
+    }
 }
 
 /// Splits a connected stream into the two halves of a link.
@@ -121,7 +141,15 @@ pub fn split(stream: impl Stream) -> io::Result<(LinkSender, LinkReader)> {
     let (stream, incoming) = stream.into_halves()?;
     let reader =
         LinkReader { stream: incoming, decoder: FrameDecoder::new(), buffer: vec![0; READ_BYTES], has_received: false };
-    Ok((LinkSender { stream, backlog: Backlog::default(), broken: false, sent_bytes: 0, channel_binding }, reader))
+    let sender = LinkSender {
+        stream,
+        backlog: Backlog::default(),
+        broken: false,
+        sent_bytes: 0,
+        written_at: Instant::now(),
+        channel_binding,
+    };
+    Ok((sender, reader))
 }
 
 impl LinkReader {
@@ -179,24 +207,19 @@ impl LinkReader {
 impl LinkSender {
     /// Sends or queues a message. Errors are reported by the receiving half.
     pub fn send(&mut self, message: &WireMessage) {
-        if self.broken {
-            return;
-        }
-        let bytes = message.encode_chunked();
-        if matches!(message, WireMessage::Heartbeat { .. }) && !self.backlog.is_empty() {
-            self.sent_bytes += bytes.len() as u64;
-            self.backlog.push_ahead(&bytes);
-            return;
-        }
-        self.send_bytes(&bytes);
+        self.send_encoded(&EncodedMessage::new(message));
     }
 
-    /// Like [`LinkSender::send`], for complete frames that are already encoded.
-    pub fn send_bytes(&mut self, bytes: &[u8]) {
+    fn send_encoded(&mut self, message: &EncodedMessage) {
         if self.broken {
             return;
         }
+        let bytes = &message.bytes;
         self.sent_bytes += bytes.len() as u64;
+        if message.is_heartbeat && !self.backlog.is_empty() {
+            self.backlog.push_ahead(bytes);
+            return;
+        }
         // A non-empty backlog means that the socket buffer is full. `flush_backlog` retries once per loop iteration
         // instead of once per message.
         let written = if self.backlog.is_empty() { self.try_write(bytes) } else { 0 };
@@ -210,9 +233,12 @@ impl LinkSender {
     /// Writes as much of the backlog as the kernel accepts. Returns true if unsent data remains.
     pub fn flush_backlog(&mut self) -> bool {
         if !self.broken {
+            let queued_bytes = self.backlog.len();
             let stream = &mut self.stream;
             if self.backlog.drain(|bytes| stream.try_write(bytes)).is_err() {
                 self.abort();
+            } else if self.backlog.len() < queued_bytes {
+                self.written_at = Instant::now();
             }
         }
         !self.backlog.is_empty() || !self.try_flush()
@@ -278,20 +304,13 @@ impl LinkSender {
         }
     }
 
-    /// Resets the byte counter, so that the handshake does not count as log traffic.
-    pub fn reset_sent_bytes(&mut self) {
-        self.sent_bytes = 0;
-    }
-
-    /// Returns the bytes sent since the link was created, or since [`LinkSender::reset_sent_bytes`].
-    #[must_use]
-    pub fn sent_bytes(&self) -> u64 {
-        self.sent_bytes
-    }
-
     fn try_write(&mut self, bytes: &[u8]) -> usize {
         match self.stream.try_write(bytes) {
-            Ok(written) => written,
+            Ok(0) => 0,
+            Ok(written) => {
+                self.written_at = Instant::now();
+                written
+            }
             Err(_) => {
                 self.abort();
                 bytes.len()

@@ -74,7 +74,7 @@ fn slow_transfer_does_not_trigger_failure_detection() {
         while let Some(Received::Event(event)) = primary_inbox.try_next() {
             match event {
                 Event::Message(from, message) => primary.handle_message(now(), from, message),
-                Event::PartialMessage(from) => primary.handle_bytes(now(), from),
+                Event::SignOfLife(from) => primary.handle_sign_of_life(now(), from),
                 other => panic!("{other:?}"),
             }
         }
@@ -86,7 +86,7 @@ fn slow_transfer_does_not_trigger_failure_detection() {
         while let Some(Received::Event(event)) = backup_inbox.try_next() {
             match event {
                 Event::Message(from, message) => backup.handle_message(now(), from, message),
-                Event::PartialMessage(from) => backup.handle_bytes(now(), from),
+                Event::SignOfLife(from) => backup.handle_sign_of_life(now(), from),
                 other => panic!("{other:?}"),
             }
         }

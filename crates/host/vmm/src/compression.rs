@@ -5,6 +5,7 @@
 
 use pollux_codec::message::WireMessage;
 use pollux_io::events::EventSender;
+use pollux_io::link::EncodedMessage;
 use pollux_replica::{Event, PeerId};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
@@ -12,7 +13,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 #[derive(Debug)]
 pub(crate) struct Compressor {
     input: Sender<(PeerId, WireMessage)>,
-    output: Receiver<(PeerId, Vec<u8>)>,
+    output: Receiver<(PeerId, EncodedMessage)>,
 }
 
 impl Compressor {
@@ -22,7 +23,9 @@ impl Compressor {
         std::thread::Builder::new().name("compressor".into()).spawn(move || {
             for (to, message) in inbox {
                 // Wake the replication loop, so that it sends the result.
-                if output_sender.send((to, message.encode())).is_err() || events.send(Event::Wakeup).is_err() {
+                if output_sender.send((to, EncodedMessage::new(&message))).is_err()
+                    || events.send(Event::Wakeup).is_err()
+                {
                     return;
                 }
             }
@@ -37,7 +40,7 @@ impl Compressor {
     }
 
     /// Returns the next compressed chunk and its destination.
-    pub(crate) fn poll(&self) -> Option<(PeerId, Vec<u8>)> {
+    pub(crate) fn poll(&self) -> Option<(PeerId, EncodedMessage)> {
         self.output.try_recv().ok()
     }
 }

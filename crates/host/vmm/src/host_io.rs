@@ -1,7 +1,7 @@
 //! The host I/O of the replication loop, implemented with real sockets, files, threads and the host's clock.
 //!
 //! The replication loop's thread reads and writes the links and the NICs itself, and blocks only in
-//! [`SystemIo::wait`].
+//! [`SystemIo::wait`]. While it is busy, the thread of the [`LinkSet`] keeps the links alive.
 //!
 //! A *generation* is a failover number, which a replica *claims* in the shared store to become primary. A *fence*
 //! blocks writes to a NIC or shared disk while the peer may have taken over.
@@ -25,7 +25,7 @@ use pollux_io::clock;
 use pollux_io::console::Console;
 use pollux_io::events::EventSender;
 use pollux_io::fence::Fence;
-use pollux_io::link::{LinkReader, LinkSender};
+use pollux_io::link::{EncodedMessage, LinkReader, LinkSender, LinkSet};
 use pollux_io::net::NetPort;
 use pollux_io::poller::{EventFds, Poller, Received};
 use pollux_io::queue::DRAIN_TIMEOUT;
@@ -54,7 +54,7 @@ const MAX_MACHINE_REPLY_BYTES: usize = 64 << 20;
 pub struct SystemIo {
     sender: EventSender,
     machine_replies: VecDeque<Vec<u8>>,
-    links: Vec<(PeerId, LinkSender)>,
+    pub(crate) links: LinkSet,
     /// Dropped after `links`, which flush their last messages.
     poller: Poller,
     /// The address of each peer that has a link.
@@ -101,14 +101,14 @@ pub struct SystemIo {
 type ChecksumResult = (u64, Vec<u64>);
 
 impl SystemIo {
-    /// Creates the I/O of a replica without devices. Fails if the process has too many open files.
+    /// Creates the I/O of a replica without devices. Fails if the process has too many open files or threads.
     pub fn new() -> std::io::Result<Self> {
         let (sender, poller) = Poller::new()?;
         Ok(Self {
             poller,
             sender,
             machine_replies: VecDeque::new(),
-            links: Vec::new(),
+            links: LinkSet::new()?,
             addresses: BTreeMap::new(),
             compressor: None,
 
@@ -182,19 +182,18 @@ impl SystemIo {
     }
 
     /// Attaches the link to `peer`, and closes all links to peers that are not in `needed`.
-    pub fn set_link(&mut self, peer: PeerId, address: String, mut link: LinkSender, needed: &[PeerId]) {
+    pub fn set_link(&mut self, peer: PeerId, address: String, link: LinkSender, needed: &[PeerId]) {
         self.addresses.retain(|id, _| needed.contains(id));
         self.addresses.insert(peer, address);
-        link.reset_sent_bytes();
         if needed.is_empty() {
             // Discard chunks that were compressed for the closed links.
             self.compressor = None;
         }
-        for (_, old) in self.links.extract_if(.., |(id, _)| !needed.contains(id)) {
+        for old in self.links.remove_except(needed) {
             // Dropping a link flushes it and may block, so do that on another thread.
             let _ = std::thread::Builder::new().name("link-close".into()).spawn(move || drop(old));
         }
-        self.links.push((peer, link));
+        self.links.insert(peer, link, self.status.spec().protection.heartbeat_interval.0);
     }
 
     /// Receives the messages of `peer` from now on.
@@ -292,6 +291,7 @@ impl SystemIo {
     /// `exited_as_primary` means that the workload exited on this replica and no other replica may run it. Otherwise
     /// the fences are closed.
     pub fn close(&mut self, exited_as_primary: bool) {
+        self.links.set_monitored(|_| false);
         self.fences().for_each(if exited_as_primary { Fence::set_lease_forever } else { Fence::close });
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         self.consoles.iter_mut().for_each(|(_, console)| console.close());
@@ -314,22 +314,20 @@ impl SystemIo {
     /// Returns the number of log bytes sent.
     #[must_use]
     pub fn sent_bytes(&self) -> u64 {
-        self.links.iter().map(|(_, link)| link.sent_bytes()).sum()
+        self.links.sent_bytes()
     }
 
     /// Sends an out-of-band message, which is not part of the replication protocol, to all peers.
     pub(crate) fn send_to_all(&mut self, wire: &WireMessage) {
-        self.links.iter_mut().for_each(|(_, link)| link.send(wire));
+        self.links.send_to_all(&EncodedMessage::new(wire));
     }
 
     /// Writes the pending data of all links without blocking. Returns the peers for which data remains.
     fn flush_links(&mut self) -> Vec<PeerId> {
-        while let Some((to, bytes)) = self.compressor.as_ref().and_then(Compressor::poll) {
-            if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
-                link.send_bytes(&bytes);
-            }
+        while let Some((to, message)) = self.compressor.as_ref().and_then(Compressor::poll) {
+            self.links.send(to, &message);
         }
-        self.links.iter_mut().filter_map(|(peer, link)| link.flush_backlog().then_some(*peer)).collect()
+        self.links.flush()
     }
 
     /// Performs the housekeeping that is due once per iteration. Call this before each step of the
@@ -392,9 +390,7 @@ impl HostIo for SystemIo {
                 return compressor.push(to, wire);
             }
         }
-        if let Some((_, link)) = self.links.iter_mut().find(|(peer, _)| *peer == to) {
-            link.send(&wire);
-        }
+        self.links.send(to, &EncodedMessage::new(&wire));
     }
 
     fn emit_output(&mut self, output: Output) {

@@ -44,6 +44,7 @@ impl RunLoop {
             let readers = log_readers(replicator, io);
             let has_work = replicator.machine().poll_host(io, readers);
             let next = replicator.step(io);
+            io.links.set_monitored(|peer| replicator.is_monitored_by(peer));
             if let Some(orbits) = orbits {
                 orbits.poll(replicator, io);
             }
@@ -58,7 +59,7 @@ impl RunLoop {
                 && let Some(suppressed) = stall_log_limiter.try_acquire()
             {
                 let ms = (now - iteration_start) / 1_000_000;
-                tracing::warn!(ms, suppressed, "this host has stalled the guest; the peer may suspect a failure");
+                tracing::warn!(ms, suppressed, "the replication loop was delayed, and so were the guest's outputs");
             }
             if now >= status_at {
                 status_at = now + STATUS_INTERVAL_NS;

@@ -2,8 +2,8 @@
 //! replicas.
 //!
 //! The replication loop normally keeps running, and is asked to hand over or to leave. It may also be blocked in a
-//! request to the guest process. It then sends no heartbeats, the other replicas continue without it, and this thread
-//! ends the process.
+//! request to the guest process. The replica then sends only keepalives, the other replicas continue without it after
+//! the stall timeout, and this thread ends the process.
 //!
 //! Invariant: a replica exits only if it is not needed, so a guest process that resumes can continue as the last copy.
 

@@ -22,11 +22,11 @@ pub struct Protection {
     pub epoch_length: Option<u32>,
     /// For `checkpoint` (default 50ms), `journal` (2s) and `remus` (25ms): the time between checkpoints, 1ms to 60s.
     pub checkpoint_interval: Option<Interval>,
-    /// How long the other replica may be silent before it counts as failed. At least twice `heartbeat-interval`.
+    /// How long the other replica's process may be silent before it counts as failed. At least twice `heartbeat-interval`.
     pub failure_timeout: Interval,
     /// The time between heartbeats on an idle link.
     pub heartbeat_interval: Interval,
-    /// How long a backup may make no progress before it is dropped. The default is 5 s, or `failure-timeout` if longer.
+    /// How long a live replica may make no progress before it is replaced. The default is 5 s, or `failure-timeout` if longer.
     pub stall_timeout: Option<Interval>,
     /// How long one disk request may take before the disk counts as hung.
     pub disk_timeout: Interval,

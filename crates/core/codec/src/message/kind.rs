@@ -54,3 +54,5 @@ pub const ORBIT: u8 = 27;
 pub const RETAIN: u8 = 28;
 /// [`super::WireMessage::MachineReply`]
 pub const MACHINE_REPLY: u8 = 29;
+/// [`super::WireMessage::Keepalive`]
+pub const KEEPALIVE: u8 = 30;

@@ -92,17 +92,17 @@ pub fn every_message() -> Vec<WireMessage> {
     ]
 }
 
-/// Returns a Handover message, added during version 1.
+/// Returns a Handover message.
 pub fn handover_message() -> WireMessage {
     WireMessage::Handover { generation: Generation(3), last: Lsn(1 << 40) }
 }
 
-/// Returns Network messages, added during version 1.
+/// Returns Network messages.
 pub fn network_messages() -> Vec<WireMessage> {
     [false, true].map(|reachable| WireMessage::Network { generation: Generation(3), reachable }).into()
 }
 
-/// Returns the messages that a running primary sends to a new backup, added during version 3.
+/// Returns the messages that a running primary sends to a new backup.
 pub fn join_messages() -> Vec<WireMessage> {
     vec![
         WireMessage::Running,
@@ -112,7 +112,7 @@ pub fn join_messages() -> Vec<WireMessage> {
     ]
 }
 
-/// Returns the parts of a checkpoint and their acknowledgement, added during version 3.
+/// Returns the parts of a checkpoint and their acknowledgement.
 pub fn checkpoint_messages() -> Vec<WireMessage> {
     let generation = Generation(3);
     let ops = [
@@ -135,14 +135,14 @@ pub fn checkpoint_messages() -> Vec<WireMessage> {
 
 const CHECKSUM_RANGE: DiskRange = DiskRange { id: 77, slot: 1, offset: 1 << 20, len: 1 << 16 };
 
-/// Returns checksums of a readable and of an unreadable disk, added during version 3.
+/// Returns checksums of a readable and of an unreadable disk.
 pub fn disk_checksum_messages() -> Vec<WireMessage> {
     let message =
         |sums| WireMessage::DiskChecksums { generation: Generation(0), id: CHECKSUM_RANGE.id, checksums: sums };
     vec![message(vec![1, u64::MAX]), message(vec![])]
 }
 
-/// Returns control records for a running workload, added during version 3.
+/// Returns control records for a running workload.
 pub fn control_messages() -> Vec<WireMessage> {
     let non_zero = |number: u32| number.try_into().expect("value is non-zero");
     let controls = [

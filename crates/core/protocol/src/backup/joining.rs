@@ -29,7 +29,8 @@ impl Backup {
         snapshot_lsn: Lsn,
     ) -> Self {
         // Nothing depends on a joining backup, so it can use the longer stall timeout for failure detection.
-        let detector = FailureDetector::new(config.stall_timeout_ns, config.stall_timeout_ns, now);
+        let joining_config = ProtocolConfig { failure_timeout_ns: config.stall_timeout_ns, ..config.clone() };
+        let detector = FailureDetector::new(&joining_config, now);
         let backup = Self::new(config, generation, now, primary);
         Self {
             state: State::Joining,
@@ -83,8 +84,7 @@ impl Backup {
     }
 
     pub(super) fn become_backup(&mut self, now: HostTime) {
-        let ProtocolConfig { failure_timeout_ns, stall_timeout_ns, .. } = self.config;
-        self.detector = FailureDetector::new(failure_timeout_ns, stall_timeout_ns, now);
+        self.detector = FailureDetector::new(&self.config, now);
         self.state = State::Backup;
         self.commands.push_back(BackupCommand::Joined(self.generation));
         // The primary's failure timeout starts now too, so acknowledge immediately.

@@ -41,6 +41,13 @@ impl Backup {
         self.primary
     }
 
+    /// Returns whether `peer` must see this replica as alive. That ends when this replica stops acknowledging, so that a
+    /// primary whose backup cannot reach the arbiter continues after the failure timeout.
+    #[must_use]
+    pub fn is_monitored_by(&self, peer: PeerId) -> bool {
+        peer == self.primary && self.accepts_records()
+    }
+
     /// Returns the last reported reachability of the service network from this host.
     pub(crate) fn has_network(&self) -> bool {
         self.has_network

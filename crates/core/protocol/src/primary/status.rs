@@ -53,6 +53,12 @@ impl Primary {
         self.peers.iter().map(|peer| peer.id)
     }
 
+    /// Returns whether `peer` must see this replica as alive. A backup that was dropped or was asked to take over must not.
+    #[must_use]
+    pub fn is_monitored_by(&self, peer: PeerId) -> bool {
+        self.backups().any(|backup| backup == peer) || self.is_joining_peer(peer)
+    }
+
     /// Returns this replica's status.
     #[must_use]
     pub fn status(&self) -> ProtocolStatus {

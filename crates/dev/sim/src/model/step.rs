@@ -294,8 +294,8 @@ impl ModelState {
         let host_state = &mut self.hosts[self.wires[wire].to];
         let now = host_state.now();
         match &mut host_state.process {
-            ProcessState::Active(primary) => Arc::make_mut(primary).handle_bytes(now, from),
-            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_bytes(now, from),
+            ProcessState::Active(primary) => Arc::make_mut(primary).handle_sign_of_life(now, from),
+            ProcessState::Standby(backup) => Arc::make_mut(backup).handle_sign_of_life(now, from),
             ProcessState::Starting { .. } | ProcessState::Down(_) => {}
         }
     }

@@ -46,6 +46,7 @@ impl PolledLink {
             let read = self.reader.read(Some(Duration::ZERO));
             while let Some(message) = self.reader.poll()? {
                 received.push_back(match message {
+                    WireMessage::Keepalive => Received::Event(Event::SignOfLife(self.peer)),
                     WireMessage::DiskChecksums { .. }
                     | WireMessage::Orbit { .. }
                     | WireMessage::MachineReply { .. } => Received::OutOfBand(self.peer, Box::new(message)),
@@ -59,7 +60,7 @@ impl PolledLink {
             total_bytes += bytes.unwrap_or(0);
             if bytes.is_none_or(|bytes| bytes < FULL_READ_BYTES) || total_bytes >= MAX_BYTES_PER_POLL {
                 if received.len() == count && (total_bytes > 0 || bytes.is_some()) {
-                    received.push_back(Received::Event(Event::PartialMessage(self.peer)));
+                    received.push_back(Received::Event(Event::SignOfLife(self.peer)));
                 }
                 return Ok(());
             }

@@ -6,7 +6,7 @@ use super::*;
 use crate::auth::{Side, prove};
 use crate::memory::check_snapshot;
 use pollux_arbiter::Secret;
-use pollux_codec::message::{DiskInfo, Greet, Hello, LEGACY_MACHINE_NAME, WireMessage, machine_name};
+use pollux_codec::message::{DiskInfo, Greet, Hello, WireMessage, machine_name};
 use pollux_io::events::{EventSender, inbox};
 use pollux_io::link::{self, Deadline, LinkReader, LinkSender, memory};
 use pollux_machine::{CowSnapshot, HeapMemory, MachineLayout, Restore, SnapshotChunks};
@@ -255,7 +255,7 @@ fn oversized_snapshot_is_rejected_before_transfer() {
 #[test]
 fn different_machine_kind_or_version_is_rejected() {
     let local = machine_name(RiscvMachine::KIND);
-    for remote in ["pico-x86-64.2", "riscv-virt.1", LEGACY_MACHINE_NAME] {
+    for remote in ["pico-x86-64.2", "riscv-virt.1", "riscv-virt"] {
         let response = refusal_for(Hello { machine: remote.into(), ..hello(16 << 20, 17 << 20) });
         let WireMessage::Refuse { reason } = response else { panic!("{}", response.name()) };
         assert!(reason.contains(&format!("{remote:?}")) && reason.contains(&local), "{reason}");
