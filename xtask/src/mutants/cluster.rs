@@ -56,8 +56,8 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         name: "only-backups-may-have-copies",
         rule: "after a restore, any host may have a newer copy",
         file: COPIES,
-        old: "is_unknown || backups()",
-        new: "is_unknown && false || backups()",
+        old: "(is_unknown || is_backup)",
+        new: "(is_unknown && false || is_backup)",
     },
     Mutant {
         name: "automatic-recovery-loses-data",
@@ -210,8 +210,8 @@ pub(super) const MUTANTS: [Mutant; 34] = [
         name: "primaries-are-not-spread",
         rule: "primaries move to a host that has far fewer",
         file: BACKUPS,
-        old: "(!needs_host).then(|| self.balance(",
-        new: "false.then(|| self.balance(",
+        old: "if needs_host { None } else { self.balance(",
+        new: "if true { None } else { self.balance(",
     },
     Mutant {
         name: "backup-on-full-disk",

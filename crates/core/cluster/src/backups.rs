@@ -5,8 +5,10 @@
 //! on this list ([`crate::copies`]).
 
 use crate::desired::{BackupAssignment, Event, EventKind, HostName, Task, TaskKind, WorkloadName, WorkloadState};
-use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, check_eligible, choose_host, less_loaded_host, suitability};
-use crate::reconciler::{Reconciler, Step, Timer, update_step};
+use crate::placement::{
+    MAX_CLONES_PER_HOST, RejectReason, Replicas, check_eligible, choose_host, less_loaded_host, suitability,
+};
+use crate::reconciler::{RecentFailure, Reconciler, Step, Timer, update_step};
 use crate::report::ReplicaState;
 use crate::task::PlacementTarget;
 use crate::view::{ClusterView, PrimaryInfo};
@@ -63,7 +65,8 @@ fn without_backup(workload: &WorkloadState, backup: &BackupAssignment, event: Op
 
 /// Makes the record list the backups that the primary counts, also after the store was restored.
 fn record_backups(view: &ClusterView, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Option<Step> {
-    let is_lost = |backup: &&BackupAssignment| backup.address.iter().any(|own| !primary.backups.contains(own));
+    let is_lost =
+        |backup: &&BackupAssignment| backup.address.as_ref().is_some_and(|own| !primary.backups.contains(own));
     if let Some(backup) = workload.backups.iter().find(is_lost) {
         let text = format!("the backup of {} on {} has left", workload.name, backup.host);
         return Some(without_backup(workload, backup, Some(Event::new(EventKind::BackupLost, text))));
@@ -90,11 +93,12 @@ impl Reconciler {
     }
 
     fn avoid_host(&mut self, workload: &WorkloadName, host: &HostName, duration: Duration, cause: String) {
-        self.failures.entry(workload.clone()).or_default().insert(host.clone(), (self.now + duration, cause));
+        let failure = RecentFailure { until: self.now + duration, cause };
+        self.failures.entry(workload.clone()).or_default().insert(host.clone(), failure);
     }
 
     fn recent_failure(&self, workload: &WorkloadState, host: &HostName) -> Option<&String> {
-        self.failures.get(&workload.name)?.get(host).map(|(_, cause)| cause)
+        self.failures.get(&workload.name)?.get(host).map(|failure| &failure.cause)
     }
 
     pub(crate) fn reconcile_backups(
@@ -131,13 +135,14 @@ impl Reconciler {
             || worst.is_some_and(|worst| self.must_replace(view, workload, primary, worst));
         if !needs_host {
             self.stop_timer(workload, Timer::BackupMissing);
-        } else if !primary.is_cloning
-            && let Some(step) = self.assign_backup(view, workload, target, replaced.map(|backup| &backup.host))
-        {
-            return Some(step);
+        } else if !primary.is_cloning {
+            let step = self.assign_backup(view, workload, target, replaced.map(|backup| &backup.host));
+            if step.is_some() {
+                return step;
+            }
         }
         if !target.switch_over {
-            return (!needs_host).then(|| self.balance(view, workload)).flatten();
+            return if needs_host { None } else { self.balance(view, workload) };
         }
         let can_take_over = |backup: &&BackupAssignment| match &target.backup_host {
             Some(host) => backup.host == *host,
@@ -177,7 +182,7 @@ impl Reconciler {
         if view.load(&self.local_host).outgoing_clones >= MAX_CLONES_PER_HOST {
             return None;
         }
-        let replicas = (&self.local_host, replaced);
+        let replicas = Replicas { primary_host: &self.local_host, replaced };
         let host = match target.backup_host.as_ref().filter(|host| workload.backup_on(host).is_none()) {
             None => {
                 let host = choose_host(view, workload, replicas).ok()?;
@@ -214,7 +219,9 @@ impl Reconciler {
         let number = updated.allocate_number();
         updated.backups.push(BackupAssignment { host, number, address: None });
         // This backup continues the old run, so it must be older than a pending restart.
-        updated.start = workload.start.map(|_| updated.allocate_number());
+        if workload.start.is_some() {
+            updated.start = Some(updated.allocate_number());
+        }
         Some(update_step(updated, Some(Event::new(EventKind::BackupRequested, text))))
     }
 
@@ -230,7 +237,8 @@ impl Reconciler {
         let BackupAssignment { host, number, .. } = backup;
         let replica = view.replica(host, &workload.name).filter(|replica| replica.number == *number);
         let is_requested = self.is_timer_running(workload, Timer::CloneRequested, *number);
-        let (pending_for, report) = (self.elapsed(workload, Timer::BackupPending, *number), view.reports.get(host));
+        let pending_for = self.elapsed(workload, Timer::BackupPending, *number);
+        let report = view.reports.get(host);
         let known_cause = self.recent_failure(workload, host).cloned();
         let cause = match replica.map(|replica| &replica.state) {
             _ if known_cause.is_some() => known_cause?,
@@ -282,7 +290,8 @@ impl Reconciler {
         }
         less_loaded_host(view, &self.local_host, view.alive.iter(), BALANCE_DIFFERENCE)?;
         let is_moving = |other: &WorkloadState| other.home == self.local_host && other.task.is_some();
-        let replicas = (&self.local_host, workload.backups.last().map(|backup| &backup.host));
+        let replaced = workload.backups.last().map(|backup| &backup.host);
+        let replicas = Replicas { primary_host: &self.local_host, replaced };
         let can_run = |host: &&HostName| match workload.backup_on(host) {
             Some(_) => !has_fault(view, workload, host),
             None => {

@@ -77,13 +77,29 @@ impl ClusterView {
             return Vec::new();
         }
         let disk_host = self.disk_host(workload);
-        let copy_of = |host| self.last_report(host, &workload.name)?.copy;
-        let backups = || workload.backups.iter().filter(|_| claim.is_held);
-        let is_unknown = copy_of(disk_host).is_some_and(|copy| copy.predates_restore)
-            || backups()
-                .any(|backup| copy_of(&backup.host).map_or(backup.address.is_some(), |copy| copy.predates_restore));
-        let may_have_copy = |host: &&HostName| is_unknown || backups().any(|backup| backup.host == **host);
-        self.hosts.keys().filter(|host| *host != disk_host).filter(may_have_copy).collect()
+        // A backup cannot take over from a primary that has released its claim.
+        let backups = if claim.is_held { &workload.backups[..] } else { &[] };
+        let mut is_unknown = self.last_copy(disk_host, workload).is_some_and(|copy| copy.predates_restore);
+        for backup in backups {
+            match self.last_copy(&backup.host, workload) {
+                Some(copy) => is_unknown |= copy.predates_restore,
+                // A backup with an address had a complete copy, so it has lost its disks.
+                None => is_unknown |= backup.address.is_some(),
+            }
+        }
+        let mut hosts = Vec::new();
+        for host in self.hosts.keys() {
+            let is_backup = backups.iter().any(|backup| backup.host == *host);
+            if host != disk_host && (is_unknown || is_backup) {
+                hosts.push(host);
+            }
+        }
+        hosts
+    }
+
+    /// Returns the copy that `host` has reported last, even if the host is down.
+    fn last_copy(&self, host: &HostName, workload: &WorkloadState) -> Option<DiskCopy> {
+        self.last_report(host, &workload.name)?.copy
     }
 
     /// Checks that the host which ran `workload` last according to `claim` has its newest disks.
@@ -97,18 +113,25 @@ impl ClusterView {
         }
         // The label may be older than the claim, because it is written afterwards.
         let is_decided = claim.generation == workload.recovered_generation;
-        let own = self.last_report(self.disk_host(workload), &workload.name);
-        let own = own.filter(|own| is_decided || own.number >= claim.number);
-        let DiskCopy { generation, is_from_primary, .. } = own.and_then(|own| own.copy).ok_or(StartBlock::CopyLost)?;
+        let Some(own) = self.last_report(self.disk_host(workload), &workload.name) else {
+            return Err(StartBlock::CopyLost);
+        };
+        let is_from_last_run = is_decided || own.number >= claim.number;
+        if !is_from_last_run {
+            return Err(StartBlock::CopyLost);
+        }
+        let DiskCopy { generation, is_from_primary, .. } = own.copy.ok_or(StartBlock::CopyLost)?;
         if newest.is_some_and(|(newest, _)| newest > generation.max(workload.recovered_generation)) {
             return Err(StartBlock::CopyLost);
         }
         // A backup labels its disks as a primary's after it has replayed its log, and before it releases an output.
         if !is_from_primary && generation > workload.recovered_generation {
-            let previous =
-                self.newest_copy(workload).filter(|(_, copy)| copy.is_from_primary && copy.generation >= generation);
-            return Err(previous
-                .map_or(StartBlock::CopyLost, |(host, _)| StartBlock::TakeoverInterrupted { previous: host.clone() }));
+            return Err(match self.newest_copy(workload) {
+                Some((host, copy)) if copy.is_from_primary && copy.generation >= generation => {
+                    StartBlock::TakeoverInterrupted { previous: host.clone() }
+                }
+                _ => StartBlock::CopyLost,
+            });
         }
         let possible = self.hosts_with_possible_copies(workload, claim).into_iter();
         let down: Vec<_> = possible.filter(|host| !self.is_alive(host)).cloned().collect();
@@ -129,9 +152,10 @@ impl ClusterView {
         if self.primary_host(&workload.name).is_some() || claim.host.as_ref().is_some_and(|holder| holder != host) {
             return Err("it runs, or a backup is taking over".into());
         }
-        self.check_start(workload, claim)
-            .map(|()| host)
-            .map_err(|_| format!("the copy on {host} may not be the newest"))
+        if self.check_start(workload, claim).is_err() {
+            return Err(format!("the copy on {host} may not be the newest"));
+        }
+        Ok(host)
     }
 
     /// Returns the recovery that is needed after a restore of the store, after an interrupted takeover, or to start a
@@ -139,19 +163,26 @@ impl ClusterView {
     pub(crate) fn automatic_recovery(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Recovery> {
         if !workload.requirements.has_data {
             let is_requested = workload.start > Some(claim.number) && workload.desired == DesiredState::Running;
-            let mut hosts = self.replicas(&workload.name).filter(|(_, replica)| !replica.lacks_boot_files);
-            let (host, _) = hosts.next().filter(|_| is_requested && !self.is_alive(self.disk_host(workload)))?;
-            return self.plan_recovery(workload, claim, host).ok().filter(|_| !claim.is_held);
+            if !is_requested || claim.is_held || self.is_alive(self.disk_host(workload)) {
+                return None;
+            }
+            let (host, _) = self.replicas(&workload.name).find(|(_, replica)| !replica.lacks_boot_files)?;
+            return self.plan_recovery(workload, claim, host).ok();
         }
         if let Err(StartBlock::TakeoverInterrupted { previous }) = self.check_start(workload, claim) {
             return self.plan_recovery(workload, claim, &previous).ok().filter(|recovery| recovery.losses.is_empty());
         }
         // If the store's last primary has run since the restore, generations do not show which copy is newer. If it has
         // lost its disks, only a backup's copy can still have the writes of such a run.
-        let known = self.last_report(self.disk_host(workload), &workload.name).and_then(|replica| replica.copy);
         let mut copies = self.last_reports(&workload.name).filter_map(|(_, replica)| replica.copy);
-        let has_one_branch = known.map_or_else(|| copies.all(|copy| copy.predates_restore), |own| own.predates_restore);
-        let (host, _) = self.newest_copy(workload).filter(|_| has_one_branch)?;
+        let has_one_branch = match self.last_copy(self.disk_host(workload), workload) {
+            Some(own) => own.predates_restore,
+            None => copies.all(|copy| copy.predates_restore),
+        };
+        if !has_one_branch {
+            return None;
+        }
+        let (host, _) = self.newest_copy(workload)?;
         self.plan_recovery(workload, claim, host).ok().filter(|recovery| recovery.losses.is_empty())
     }
 
@@ -189,7 +220,7 @@ impl ClusterView {
             if copy.is_incomplete {
                 return Err(format!("the copy on {host} is incomplete, because a clone into it was interrupted"));
             }
-            losses.extend(self.data_losses(workload, claim, (host, copy), newest));
+            losses.extend(self.data_losses(workload, claim, host, copy, newest));
         }
         let number = own.map_or(0, |own| own.number).max(workload.base_number.saturating_add(1));
         // A released claim uses up one more generation.
@@ -201,7 +232,8 @@ impl ClusterView {
         &self,
         workload: &WorkloadState,
         claim: &ClaimState,
-        (host, copy): (&HostName, DiskCopy),
+        host: &HostName,
+        copy: DiskCopy,
         newest: u64,
     ) -> Vec<String> {
         let mut losses = Vec::new();
@@ -222,14 +254,17 @@ impl ClusterView {
                 "the copy is a backup's or was restored, and may lack the last writes that clients have seen".into(),
             );
         }
-        let is_other_branch = |(other, own): &(&HostName, DiskCopy)| {
-            let has_run_after_recovery = (1..own.generation).contains(&workload.recovered_generation);
-            let has_run_after_restore = has_run_after_recovery && copy.predates_restore && !own.predates_restore;
-            *other != host && own.is_from_primary && (own.generation == copy.generation || has_run_after_restore)
-        };
-        let copies = self.last_reports(&workload.name).filter_map(|(other, replica)| Some((other, replica.copy?)));
-        if let Some((other, _)) = copies.filter(|_| copy.is_from_primary).find(is_other_branch) {
-            losses.push(format!("the workload has run independently on {other}, and those writes are lost"));
+        for (other, replica) in self.last_reports(&workload.name) {
+            let Some(other_copy) = replica.copy else { continue };
+            if other == host || !copy.is_from_primary || !other_copy.is_from_primary {
+                continue;
+            }
+            let has_run_after_recovery = (1..other_copy.generation).contains(&workload.recovered_generation);
+            let has_run_after_restore = has_run_after_recovery && copy.predates_restore && !other_copy.predates_restore;
+            if other_copy.generation == copy.generation || has_run_after_restore {
+                losses.push(format!("the workload has run independently on {other}, and those writes are lost"));
+                break;
+            }
         }
         let possible = match is_restored {
             true => self.hosts.keys().collect(),

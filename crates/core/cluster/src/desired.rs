@@ -239,21 +239,27 @@ impl WorkloadState {
 
     /// Requests a start without delay. A running primary shuts down first.
     pub fn request_start(&mut self) {
-        (self.desired, self.note, self.recent_failures) = (DesiredState::Running, None, 0);
-        (self.needs_restart, self.awaits_backup) = (true, true);
+        self.desired = DesiredState::Running;
+        self.note = None;
+        self.recent_failures = 0;
+        self.needs_restart = true;
+        self.awaits_backup = true;
         self.start = Some(self.allocate_number());
     }
 
     /// Requests a shutdown. The workload then stays stopped, regardless of its restart policy.
     pub fn request_stop(&mut self) {
         if self.desired == DesiredState::Running {
-            (self.desired, self.note) = (DesiredState::Stopped, Some("an operator has stopped it".into()));
+            self.desired = DesiredState::Stopped;
+            self.note = Some("an operator has stopped it".into());
         }
     }
 
     /// Takes over the operator's requests from `newer`, a host's own copy of a record that the store has rolled back.
     pub fn restore_requests(&mut self, newer: &Self) {
-        (self.changed_ms, self.desired, self.keeps_data) = (newer.changed_ms, newer.desired, newer.keeps_data);
+        self.changed_ms = newer.changed_ms;
+        self.desired = newer.desired;
+        self.keeps_data = newer.keeps_data;
         self.note.clone_from(&newer.note);
         self.recovered_generation = self.recovered_generation.max(newer.recovered_generation);
     }

@@ -6,7 +6,7 @@
 
 use crate::copies::StartBlock;
 use crate::desired::{DesiredState, HostName, RECORD_FORMAT, RestartPolicy, WorkloadState};
-use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, choose_host};
+use crate::placement::{MAX_CLONES_PER_HOST, RejectReason, Replicas, choose_host};
 use crate::report::{CloneProgress, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::start::restart_delay;
 use crate::view::{ClaimState, ClusterView, PrimaryInfo};
@@ -110,7 +110,8 @@ impl ClusterView {
         if let Some((host, _)) = self.replicas(&workload.name).find(|(_, replica)| replica.state.has_process()) {
             return new_diagnosis(State::Stopping, format!("its process on {host} has not exited yet"), NO_HINT);
         }
-        let (host, claim) = (self.disk_host(workload), self.claims.get(&workload.name));
+        let host = self.disk_host(workload);
+        let claim = self.claims.get(&workload.name);
         if claim.is_some_and(|claim| claim.is_held) && self.hosts.contains_key(host) && !self.is_alive(host) {
             return new_diagnosis(
                 State::Stopping,
@@ -133,7 +134,8 @@ impl ClusterView {
     }
 
     fn diagnose_running(&self, workload: &WorkloadState, primary: PrimaryInfo<'_>) -> Diagnosis {
-        let (name, host) = (&workload.name, primary.host);
+        let name = &workload.name;
+        let host = primary.host;
         if workload.desired != DesiredState::Running {
             return new_diagnosis(State::Stopping, format!("it is shutting down on {host}"), NO_HINT);
         }
@@ -153,7 +155,8 @@ impl ClusterView {
         {
             return fault;
         }
-        let (backups, wanted) = (self.backup_hosts(workload), workload.requirements.backups);
+        let backups = self.backup_hosts(workload);
+        let wanted = workload.requirements.backups;
         if wanted == 0 && primary.backups.is_empty() && workload.backups.is_empty() {
             return new_diagnosis(State::Unprotected, "protection is disabled", format!("pollux protect {name}"));
         }
@@ -175,7 +178,8 @@ impl ClusterView {
 
     /// Reports a fault of the replica on `host`, or of that host.
     fn diagnose_replica(&self, workload: &WorkloadState, host: &HostName, role: &str) -> Option<Diagnosis> {
-        let (name, replica) = (&workload.name, self.replica(host, &workload.name)?);
+        let name = &workload.name;
+        let replica = self.replica(host, &workload.name)?;
         let doctor = format!("run `pollux doctor` on {host}");
         match (replica.faults.first(), &replica.health) {
             (Some(ReplicaFault::NetworkDown), _) => {
@@ -273,12 +277,13 @@ impl ClusterView {
             return protecting("its backup is being replaced".into());
         }
         let is_queued = self.load(primary.host).outgoing_clones >= MAX_CLONES_PER_HOST;
-        let reasons = match choose_host(self, workload, (primary.host, None)) {
+        let reasons = match choose_host(self, workload, Replicas { primary_host: primary.host, replaced: None }) {
             Ok(host) if !is_queued => return protecting(format!("a backup is about to start on {host}")),
             Err(reasons) if reasons.iter().all(|(_, reason)| *reason != RejectReason::Busy) => reasons,
             _ => return protecting("its clone is queued behind others".into()),
         };
-        let (reasons_text, hint) = (format_reasons(&reasons), placement_hint(&reasons));
+        let reasons_text = format_reasons(&reasons);
+        let hint = placement_hint(&reasons);
         if workload.awaits_backup {
             let hint = format!("{hint}; or run it without a backup: pollux unprotect {}", workload.name);
             let cause = format!("it waits for its first backup, and no host is eligible: {reasons_text}");
@@ -319,7 +324,8 @@ impl ClusterView {
 
     /// Reports why the host that has run the workload last cannot or must not start it.
     fn diagnose_start_block(&self, workload: &WorkloadState, claim: &ClaimState) -> Option<Diagnosis> {
-        let (host, recover) = (self.disk_host(workload), recover_hint(workload));
+        let host = self.disk_host(workload);
+        let recover = recover_hint(workload);
         let bring_back = format!("{}. Otherwise {recover}", daemon_hint(host));
         let block = self.check_start(workload, claim);
         let (cause, hint) = match block.clone() {
@@ -359,7 +365,8 @@ impl ClusterView {
     }
 
     fn diagnose_down(&self, workload: &WorkloadState) -> Diagnosis {
-        let (name, host) = (&workload.name, self.disk_host(workload));
+        let name = &workload.name;
+        let host = self.disk_host(workload);
         if let Some((other, replica)) = self.replicas(name).find(|(_, replica)| replica.state.may_become_primary()) {
             return self.diagnose_takeover(workload, other, replica);
         }

@@ -24,6 +24,7 @@ mod backups;
 mod copies;
 mod desired;
 mod diagnosis;
+mod invariants;
 mod placement;
 mod reconciler;
 mod report;
@@ -38,7 +39,7 @@ pub use desired::{
     RestartPolicy, Run, Task, TaskKind, TaskResult, WorkloadName, WorkloadState,
 };
 pub use diagnosis::{Diagnosis, State};
-pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, check_eligible, choose_host};
+pub use placement::{MAX_CLONES_PER_HOST, MAX_REPLICAS_PER_CPU, RejectReason, Replicas, check_eligible, choose_host};
 pub use reconciler::{Reconciler, Step};
 pub use report::{
     CloneProgress, DiskCopy, Exit, ExitReason, FailedAttempt, Health, HostFault, HostReport, ReplicaFault,

@@ -67,12 +67,19 @@ pub enum RejectReason {
     Failed(String),
 }
 
-/// Checks whether `host` may run a new backup of `workload`, whose primary is on `primary_host`. `replaced` is the
-/// backup that the new one would replace.
+/// The replicas of a workload that matter for the choice of a new backup.
+#[derive(Clone, Copy, Debug)]
+pub struct Replicas<'a> {
+    pub primary_host: &'a HostName,
+    /// The host of the backup that the new one would replace.
+    pub replaced: Option<&'a HostName>,
+}
+
+/// Checks whether `host` may run a new backup of `workload`.
 pub fn check_eligible(
     view: &ClusterView,
     workload: &WorkloadState,
-    (primary_host, replaced): (&HostName, Option<&HostName>),
+    Replicas { primary_host, replaced }: Replicas<'_>,
     host: &HostName,
 ) -> Result<(), RejectReason> {
     let require = |condition: bool, reason| if condition { Ok(()) } else { Err(reason) };
@@ -90,7 +97,9 @@ pub fn check_eligible(
     require(!report.is_disk_full, RejectReason::DiskFull)?;
     require(report.has_kvm || !workload.requirements.needs_kvm, RejectReason::NoKvm)?;
     let versions = view.reports.get(primary_host).map_or(report.versions, |report| report.versions);
-    version_mismatch(report, versions).map_or(Ok(()), Err)?;
+    if let Some(reason) = version_mismatch(report, versions) {
+        return Err(reason);
+    }
     let runner = view.replica(primary_host, &workload.name).and_then(|primary| primary.runner.as_ref());
     if let Some(runner) = runner.filter(|runner| !report.runners.contains(runner)) {
         return Err(RejectReason::MissingRunner(runner.clone()));
@@ -101,7 +110,8 @@ pub fn check_eligible(
     }
     let has_process = report.replicas.get(&workload.name).is_some_and(|replica| replica.state.has_process());
     require(!has_process, RejectReason::HasProcess)?;
-    let (load, needed) = (view.load(host), workload.requirements.memory_bytes);
+    let load = view.load(host);
+    let needed = workload.requirements.memory_bytes;
     let free = report.memory_bytes.saturating_sub(load.memory_bytes);
     require(free >= needed, RejectReason::InsufficientMemory { free_mib: free >> 20, needed_mib: needed >> 20 })?;
     let has_cpu = load.replicas < u64::from(report.cpus) * u64::from(MAX_REPLICAS_PER_CPU);
@@ -125,12 +135,11 @@ pub(crate) fn suitability(view: &ClusterView, workload: &WorkloadState, host: &H
     (preferred.unwrap_or(usize::MAX), !has_run)
 }
 
-/// Returns the best host for a new backup of `workload`, or the reason why each host was rejected. The arguments are
-/// those of [`check_eligible`].
+/// Returns the best host for a new backup of `workload`, or the reason why each host was rejected.
 pub fn choose_host(
     view: &ClusterView,
     workload: &WorkloadState,
-    replicas: (&HostName, Option<&HostName>),
+    replicas: Replicas<'_>,
 ) -> Result<HostName, Vec<(HostName, RejectReason)>> {
     let mut reasons = Vec::new();
     let mut eligible = Vec::new();
@@ -147,7 +156,8 @@ pub fn choose_host(
     };
     eligible.sort_by_cached_key(|host| (suitability(view, workload, host), hash(host)));
     let rank = |host: &&HostName| {
-        let (load, total) = (view.load(host), view.reports.get(host).map_or(0, |report| report.memory_bytes));
+        let load = view.load(host);
+        let total = view.reports.get(host).map_or(0, |report| report.memory_bytes);
         // The first backup may become the primary.
         let primaries = if workload.awaits_backup { load.primaries } else { 0 };
         let free = Reverse(total.saturating_sub(load.memory_bytes));

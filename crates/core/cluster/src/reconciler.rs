@@ -21,6 +21,7 @@ use crate::copies::Recovery;
 use crate::desired::{
     DesiredState, Event, EventKind, HostName, RECORD_FORMAT, RestartPolicy, Task, TaskKind, WorkloadName, WorkloadState,
 };
+use crate::invariants;
 use crate::placement::less_loaded_host;
 use crate::report::{FailedAttempt, Health, ReplicaFault, ReplicaReport, ReplicaState};
 use crate::view::{ClusterView, PrimaryInfo};
@@ -100,6 +101,29 @@ pub(crate) enum Timer {
     CloneRequested,
 }
 
+/// A running [`Timer`].
+#[derive(Clone, Copy, Debug)]
+struct StartedTimer {
+    /// The number of the process or start to which the timer refers.
+    number: u64,
+    since: Duration,
+}
+
+/// Whether a host is alive, and since when this host has seen it in that state.
+#[derive(Clone, Copy, Debug)]
+struct Liveness {
+    is_alive: bool,
+    since: Duration,
+}
+
+/// A failed attempt to start a backup on a host.
+#[derive(Clone, Debug)]
+pub(crate) struct RecentFailure {
+    /// The host is not chosen again before this time.
+    pub(crate) until: Duration,
+    pub(crate) cause: String,
+}
+
 /// The reconciler of one host.
 #[derive(Clone, Debug, Default)]
 pub struct Reconciler {
@@ -107,12 +131,9 @@ pub struct Reconciler {
     pub(crate) now: Duration,
     /// Since when this host has read the store without interruption.
     connected_at: Option<Duration>,
-    /// Whether each host is alive, and since when this host has seen it in that state.
-    liveness: BTreeMap<HostName, (bool, Duration)>,
-    /// The number to which each timer refers, and when it was started.
-    timers: BTreeMap<WorkloadName, BTreeMap<Timer, (u64, Duration)>>,
-    /// The failed attempts to start a backup: until when each host is not chosen again, and the cause.
-    pub(crate) failures: BTreeMap<WorkloadName, BTreeMap<HostName, (Duration, String)>>,
+    liveness: BTreeMap<HostName, Liveness>,
+    timers: BTreeMap<WorkloadName, BTreeMap<Timer, StartedTimer>>,
+    pub(crate) failures: BTreeMap<WorkloadName, BTreeMap<HostName, RecentFailure>>,
 }
 
 impl Reconciler {
@@ -126,11 +147,13 @@ impl Reconciler {
     pub fn observe(&mut self, now: Duration, view: &ClusterView) {
         self.now = now;
         self.connected_at.get_or_insert(now);
-        self.liveness.retain(|host, (is_alive, _)| view.hosts.contains_key(host) && *is_alive == view.is_alive(host));
+        self.liveness.retain(|host, known| view.hosts.contains_key(host) && known.is_alive == view.is_alive(host));
         for host in view.hosts.keys() {
-            self.liveness.entry(host.clone()).or_insert((view.is_alive(host), now));
+            self.liveness.entry(host.clone()).or_insert(Liveness { is_alive: view.is_alive(host), since: now });
         }
-        self.failures.values_mut().for_each(|failures| failures.retain(|_, (until, _)| *until > now));
+        for failures in self.failures.values_mut() {
+            failures.retain(|_, failure| failure.until > now);
+        }
         self.failures.retain(|_, failures| !failures.is_empty());
         self.timers.retain(|workload, _| view.workloads.contains_key(workload));
     }
@@ -139,7 +162,7 @@ impl Reconciler {
     #[must_use]
     pub fn failed_attempts(&self, workload: &WorkloadName) -> Vec<FailedAttempt> {
         let failures = self.failures.get(workload).into_iter().flatten();
-        failures.map(|(host, (_, cause))| FailedAttempt { host: host.clone(), cause: cause.clone() }).collect()
+        failures.map(|(host, failure)| FailedAttempt { host: host.clone(), cause: failure.cause.clone() }).collect()
     }
 
     /// Returns how long this host has read the store without interruption.
@@ -149,29 +172,41 @@ impl Reconciler {
 
     /// Returns how long `host` has been up, or down, as far as this host has seen it.
     pub(crate) fn unchanged_for(&self, host: &HostName) -> Duration {
-        self.liveness.get(host).map_or(Duration::ZERO, |(_, since)| self.now.saturating_sub(*since))
+        self.liveness.get(host).map_or(Duration::ZERO, |known| self.now.saturating_sub(known.since))
     }
 
     /// Returns the time since the first call with this `timer` and `number`.
     pub(crate) fn elapsed(&mut self, workload: &WorkloadState, timer: Timer, number: u64) -> Duration {
         let timers = self.timers.entry(workload.name.clone()).or_default();
-        let started = timers.entry(timer).or_insert((number, self.now));
-        if started.0 != number {
-            *started = (number, self.now);
+        let restarted = StartedTimer { number, since: self.now };
+        let started = timers.entry(timer).or_insert(restarted);
+        if started.number != number {
+            *started = restarted;
         }
-        self.now.saturating_sub(started.1)
+        self.now.saturating_sub(started.since)
     }
 
     pub(crate) fn is_timer_running(&self, workload: &WorkloadState, timer: Timer, number: u64) -> bool {
-        self.timers.get(&workload.name).and_then(|timers| timers.get(&timer)).is_some_and(|timer| timer.0 == number)
+        self.timers
+            .get(&workload.name)
+            .and_then(|timers| timers.get(&timer))
+            .is_some_and(|timer| timer.number == number)
     }
 
     pub(crate) fn stop_timer(&mut self, workload: &WorkloadState, timer: Timer) {
-        self.timers.get_mut(&workload.name).map(|timers| timers.remove(&timer));
+        if let Some(timers) = self.timers.get_mut(&workload.name) {
+            timers.remove(&timer);
+        }
     }
 
     /// Returns this host's next step for `workload`, if any. A host that is shutting down takes no step.
     pub fn next_step(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
+        let step = self.choose_step(view, workload)?;
+        invariants::check_step(view, &self.local_host, workload, &step);
+        Some(step)
+    }
+
+    fn choose_step(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
         if workload.format > RECORD_FORMAT || view.reports.get(&self.local_host)?.is_shutting_down {
             return None;
         }
@@ -187,7 +222,8 @@ impl Reconciler {
 
     /// Starts a backup that is assigned to this host, or stops a local process that is not assigned.
     fn reconcile_local_process(&mut self, view: &ClusterView, workload: &WorkloadState) -> Option<Step> {
-        let (local, absent) = (view.replica(&self.local_host, &workload.name), ReplicaReport::default());
+        let local = view.replica(&self.local_host, &workload.name);
+        let absent = ReplicaReport::default();
         let replica @ ReplicaReport { number, state, .. } = local.unwrap_or(&absent);
         if workload.desired == DesiredState::Deleted && !state.has_process() {
             return local.map(|_| Step::RemoveFiles { sets_aside: workload.keeps_data });
@@ -215,9 +251,10 @@ impl Reconciler {
             && workload.task.as_ref().is_some_and(|task| task.kind == TaskKind::TestBackupLoss { number: *number });
         // A process that hangs, or that waits for a store without its claim, does not carry out a shutdown.
         let must_stop = !should_run || workload.needs_restart && workload.start.is_some_and(|start| start > *number);
-        let is_stuck = must_stop
-            && matches!(state, ReplicaState::TakingOver { .. } | ReplicaState::Unresponsive)
-            && self.is_stop_overdue(workload, *number);
+        let mut is_stuck = false;
+        if must_stop && matches!(state, ReplicaState::TakingOver { .. } | ReplicaState::Unresponsive) {
+            is_stuck = self.is_stop_overdue(workload, *number);
+        }
         if is_replaced || is_test_target || is_stuck {
             return Some(Step::Kill(*number));
         }
@@ -275,21 +312,25 @@ impl Reconciler {
         workload: &WorkloadState,
         primary: PrimaryInfo<'_>,
     ) -> Option<Step> {
-        let (mut observed, number) = (workload.clone(), primary.replica.number);
+        let mut observed = workload.clone();
+        let number = primary.replica.number;
         observed.home.clone_from(&self.local_host);
         observed.is_protected = !primary.backups.is_empty();
         observed.backups.retain(|backup| backup.host != self.local_host);
         observed.last_number = observed.last_number.max(number);
         observed.start = workload.start.filter(|start| workload.needs_restart && *start > number);
         if observed.start.is_none() && workload.desired == DesiredState::Running {
-            (observed.needs_restart, observed.note, observed.stop_timeout_ms) = (false, None, None);
+            observed.needs_restart = false;
+            observed.note = None;
+            observed.stop_timeout_ms = None;
             observed.awaits_backup &= !observed.is_protected && workload.requirements.backups > 0;
             let is_healthy = primary.replica.health.as_ref().is_none_or(|health| *health == Health::Healthy);
             if self.elapsed(workload, Timer::Running, number) > STABLE_RUN && is_healthy {
                 observed.recent_failures = 0;
             }
         }
-        let (name, local_host) = (&workload.name, &self.local_host);
+        let name = &workload.name;
+        let local_host = &self.local_host;
         let event = if workload.home != *local_host {
             let is_requested = workload.task.as_ref().is_some_and(|task| task.kind.is_handover())
                 || view.hosts.get(&workload.home).is_some_and(|host| host.draining);

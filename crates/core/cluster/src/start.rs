@@ -39,7 +39,8 @@ fn with_start(view: &ClusterView, workload: &WorkloadState) -> WorkloadState {
 
 /// Returns the record with a pending start that counts as a restart.
 pub(crate) fn with_restart(view: &ClusterView, workload: &WorkloadState) -> WorkloadState {
-    let (restarts, recent_failures) = (workload.restarts.saturating_add(1), workload.recent_failures.saturating_add(1));
+    let restarts = workload.restarts.saturating_add(1);
+    let recent_failures = workload.recent_failures.saturating_add(1);
     WorkloadState { restarts, recent_failures, ..with_start(view, workload) }
 }
 
@@ -51,7 +52,8 @@ impl Reconciler {
             // is down removes its files when it returns.
             return view.last_reports(&workload.name).next().is_none().then_some(Step::DeleteRecord);
         }
-        let (claim, absent) = (view.claims.get(&workload.name)?, ReplicaReport::default());
+        let claim = view.claims.get(&workload.name)?;
+        let absent = ReplicaReport::default();
         let local = view.replica(&self.local_host, &workload.name).unwrap_or(&absent);
         if local.state.has_process() {
             return None;
@@ -118,7 +120,8 @@ impl Reconciler {
             (None, _) => "all its replicas were lost".into(),
         };
         let mut updated = WorkloadState { home: self.local_host.clone(), is_protected: false, ..workload.clone() };
-        (updated.ended_number, updated.last_number) = (claim.number, workload.last_number.max(claim.number));
+        updated.ended_number = claim.number;
+        updated.last_number = workload.last_number.max(claim.number);
         updated.backups.clear();
         updated.runs.push(Run { number: claim.number, host: self.local_host.clone(), exit, cause: cause.clone() });
         updated.runs.drain(..updated.runs.len().saturating_sub(MAX_RUNS));
@@ -134,10 +137,13 @@ impl Reconciler {
         } else if is_host_shutdown || restarts {
             updated = if is_host_shutdown { with_start(view, &updated) } else { with_restart(view, &updated) };
             // Only an operator's start waits for a backup.
-            (updated.note, updated.awaits_backup) = (Some(cause.clone()), false);
+            updated.note = Some(cause.clone());
+            updated.awaits_backup = false;
             (EventKind::Restarted, format!("{name} is restarted: {cause}"))
         } else {
-            (updated.desired, updated.start, updated.note) = (DesiredState::Stopped, None, Some(cause.clone()));
+            updated.desired = DesiredState::Stopped;
+            updated.start = None;
+            updated.note = Some(cause.clone());
             (EventKind::Exited, format!("{name} has stopped: {cause}"))
         };
         update_step(updated, Some(Event::new(kind, text)))

@@ -102,7 +102,9 @@ impl ClusterView {
             }
         }
         let mut loads = BTreeMap::new();
-        self.workloads.values().for_each(|workload| self.add_load(&mut loads, workload, u64::wrapping_add));
+        for workload in self.workloads.values() {
+            self.add_load(&mut loads, workload, u64::wrapping_add);
+        }
         self.loads = loads;
     }
 
@@ -116,27 +118,30 @@ impl ClusterView {
         self.loads = loads;
     }
 
-    fn add_load(&self, loads: &mut BTreeMap<HostName, HostLoad>, workload: &WorkloadState, add: fn(u64, u64) -> u64) {
-        let mut update = |host: &HostName, field: fn(&mut HostLoad) -> &mut u64, amount| {
-            let value = field(loads.entry(host.clone()).or_default());
-            *value = add(*value, amount);
-        };
+    /// Adds the load of `workload` to `loads`, or subtracts it, as `apply` does with two numbers.
+    fn add_load(&self, loads: &mut BTreeMap<HostName, HostLoad>, workload: &WorkloadState, apply: fn(u64, u64) -> u64) {
         for host in self.hosts_in_use(workload) {
-            update(host, |load| &mut load.memory_bytes, workload.requirements.memory_bytes);
-            update(host, |load| &mut load.replicas, 1);
+            let load = loads.entry(host.clone()).or_default();
+            load.memory_bytes = apply(load.memory_bytes, workload.requirements.memory_bytes);
+            load.replicas = apply(load.replicas, 1);
         }
-        let primary_host = self.primary_host(&workload.name).unwrap_or(&workload.home);
+        let primary_host = self.primary_host(&workload.name);
         if workload.desired == DesiredState::Running {
             let destination = match &workload.task {
                 Some(Task { kind: TaskKind::MovePrimary { to }, .. }) => to,
-                _ => primary_host,
+                _ => primary_host.unwrap_or(&workload.home),
             };
-            update(destination, |load| &mut load.primaries, 1);
+            let load = loads.entry(destination.clone()).or_default();
+            load.primaries = apply(load.primaries, 1);
         }
         // The clone of a primary that is lost occupies no place in the queue.
-        if let Some(backup) = workload.pending_backup().filter(|_| self.primary_host(&workload.name).is_some()) {
-            update(primary_host, |load| &mut load.outgoing_clones, 1);
-            update(&backup.host, |load| &mut load.incoming_clones, 1);
+        if let Some(backup) = workload.pending_backup()
+            && let Some(primary_host) = primary_host
+        {
+            let source = loads.entry(primary_host.clone()).or_default();
+            source.outgoing_clones = apply(source.outgoing_clones, 1);
+            let target = loads.entry(backup.host.clone()).or_default();
+            target.incoming_clones = apply(target.incoming_clones, 1);
         }
     }
 

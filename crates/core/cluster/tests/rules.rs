@@ -107,7 +107,9 @@ fn cold_start_uses_the_newest_disk() {
         [cluster.primary_host("vm"), cluster.backup_host("vm")].map(|candidate| candidate.expect("find both replicas"));
     cluster.kill_host(&first.0);
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm") == Some(second.clone())));
-    ["a", "b", "c"].iter().for_each(|name| cluster.kill_host(name));
+    for name in ["a", "b", "c"].iter() {
+        cluster.kill_host(name);
+    }
     // The simulation checks the disk's content at every start.
     cluster.start_host(&first.0);
     cluster.run_for(30);
@@ -123,11 +125,15 @@ fn cold_start_uses_the_newest_disk() {
 fn assigned_backup_does_not_block_a_cold_start() {
     let mut cluster = protected_cluster();
     let primary = cluster.primary_host("vm").expect("find the primary");
-    ["a", "b", "c"].iter().for_each(|name| cluster.kill_host(name));
+    for name in ["a", "b", "c"].iter() {
+        cluster.kill_host(name);
+    }
     let workload = cluster.workload_mut("vm");
     let number = workload.allocate_number();
     workload.backups = vec![BackupAssignment { host: primary.clone(), number, address: None }];
-    ["a", "b", "c"].iter().for_each(|name| cluster.start_host(name));
+    for name in ["a", "b", "c"].iter() {
+        cluster.start_host(name);
+    }
     assert!(
         cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm") == Some(primary.clone())),
         "{}",
@@ -166,7 +172,8 @@ fn retries_an_interrupted_start() {
     cluster.run_for(2);
     let workload = cluster.workload_mut("vm");
     let number = workload.allocate_number();
-    (workload.desired, workload.start) = (DesiredState::Running, Some(number));
+    workload.desired = DesiredState::Running;
+    workload.start = Some(number);
     cluster.directory_mut("a", "vm").number = number;
     let is_running = cluster.run_until(Duration::from_secs(20), |cluster| cluster.primary_host("vm").is_some());
     assert!(is_running, "{}", cluster.describe());
@@ -194,7 +201,9 @@ fn deletes_a_workload_of_a_removed_host() {
     cluster.create_workload("vm", "a");
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_some()));
     cluster.run_for(2);
-    ["a", "b"].iter().for_each(|name| cluster.kill_host(name));
+    for name in ["a", "b"].iter() {
+        cluster.kill_host(name);
+    }
     cluster.workload_mut("vm").desired = DesiredState::Deleted;
     cluster.workload_mut("vm").keeps_data = true;
     cluster.start_host("b");
@@ -280,7 +289,9 @@ fn drain_moves_an_unprotected_workload() {
     assert_eq!(cluster.backup_host("vm"), None);
     cluster.workload_mut("vm").desired = DesiredState::Stopped;
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
-    cluster.histories.values_mut().for_each(|history| history.is_deletion_confirmed = true);
+    for history in cluster.histories.values_mut() {
+        history.is_deletion_confirmed = true;
+    }
     cluster.workload_mut("vm").desired = DesiredState::Deleted;
     cluster.run_until(SHORT_TIMEOUT, |_| false);
     assert!(cluster.hosts.values().all(|sim_host| sim_host.directories.is_empty()), "{}", cluster.describe());
@@ -309,7 +320,10 @@ fn newer_and_restored_records_stop_no_process() {
     assert!(cluster.diagnose("vm").hint.as_deref().unwrap_or_default().contains("upgrade"));
     // Simulate a store that was restored from an old copy.
     let workload = cluster.workload_mut("vm");
-    (workload.format, workload.last_number, workload.backups, workload.start) = (RECORD_FORMAT, 0, Vec::new(), None);
+    workload.format = RECORD_FORMAT;
+    workload.last_number = 0;
+    workload.backups = Vec::new();
+    workload.start = None;
     cluster.run_for(20);
     assert!(cluster.backup_host("vm").is_some());
     let has_stopped_replica =

@@ -40,7 +40,9 @@ impl Simulation {
         let racks = if seed.is_multiple_of(3) { [Some("x"), Some("x"), Some("y"), None] } else { [None; 4] };
         let hosts: Vec<_> = HOSTS.into_iter().zip(racks).collect();
         let mut cluster = SimCluster::new(seed.wrapping_mul(0x9e37_79b9) | 1, &hosts);
-        WORKLOADS.iter().enumerate().for_each(|(n, workload)| cluster.create_workload(workload, HOSTS[n]));
+        for (n, workload) in WORKLOADS.iter().enumerate() {
+            cluster.create_workload(workload, HOSTS[n]);
+        }
         cluster.stale_read_percent = if seed.is_multiple_of(2) { 10 } else { 0 };
         if seed.is_multiple_of(7) {
             cluster.store_hosts = HOSTS[..3].iter().map(|name| host(name)).collect();
@@ -54,7 +56,9 @@ impl Simulation {
             let workload = WORKLOADS[self.cluster.random.below(2) as usize];
             let kind = self.cluster.random.below(32);
             if env_number("POLLUX_CLUSTER_SEED").is_some() {
-                self.cluster.events.drain(..).for_each(|event| println!("  {}", event.text));
+                for event in self.cluster.events.drain(..) {
+                    println!("  {}", event.text);
+                }
                 println!("tick {}: event {kind}, {name}, {workload}", self.cluster.tick);
             }
             match kind {
@@ -64,7 +68,9 @@ impl Simulation {
                 _ => {}
             }
             let idle_ticks = self.cluster.random.below(80);
-            (0..idle_ticks).for_each(|_| self.cluster.step());
+            for _ in 0..idle_ticks {
+                self.cluster.step();
+            }
             if idle_ticks > HEARTBEAT_TICKS + 10 {
                 self.cluster.assert_diagnoses();
             }
@@ -75,12 +81,16 @@ impl Simulation {
     fn repair(&mut self, name: &str) {
         self.cluster.start_host(name);
         let sim_host = self.cluster.host_mut(name);
-        (sim_host.is_partitioned, sim_host.is_network_down, sim_host.is_disk_full) = (false, false, false);
-        (self.cluster.is_store_up, self.cluster.is_store_full) = (true, false);
+        sim_host.is_partitioned = false;
+        sim_host.is_network_down = false;
+        sim_host.is_disk_full = false;
+        self.cluster.is_store_up = true;
+        self.cluster.is_store_full = false;
     }
 
     fn inject_fault(&mut self, kind: u64, name: &str, workload: &str) {
-        let (cluster, workload) = (&mut self.cluster, workload_name(workload));
+        let cluster = &mut self.cluster;
+        let workload = workload_name(workload);
         let primary = cluster.primary_host(&workload.0);
         match kind {
             0 => cluster.kill_host(name),
@@ -93,21 +103,29 @@ impl Simulation {
             6 => cluster.host_mut(name).is_disk_full = true,
             7 if name < "c" => cluster.is_store_up = false,
             7 => cluster.is_store_full = true,
-            8 => primary
-                .iter()
-                .for_each(|primary| cluster.exit_guest(primary, &workload, u8::from(name > "a"), ExitReason::Guest)),
-            9 => primary.iter().for_each(|primary| cluster.process_mut(primary, &workload).is_unhealthy = true),
+            8 => {
+                for primary in primary.iter() {
+                    cluster.exit_guest(primary, &workload, u8::from(name > "a"), ExitReason::Guest);
+                }
+            }
+            9 => {
+                for primary in primary.iter() {
+                    cluster.process_mut(primary, &workload).is_unhealthy = true;
+                }
+            }
             10 => {
-                HOSTS
-                    .into_iter()
-                    .for_each(|host| if name < "c" { cluster.kill_host(host) } else { cluster.shut_down_host(host) });
+                for host in HOSTS {
+                    if name < "c" { cluster.kill_host(host) } else { cluster.shut_down_host(host) }
+                }
                 self.start_some_hosts();
             }
             11 => self.saved_store = cluster.save_store(),
             _ if !self.is_destructive => cluster.kill_host(primary.as_ref().map_or(name, |primary| &primary.0)),
             12 if cluster.random.below(2) == 0 => cluster.lose_disk(name),
             13 => {
-                HOSTS.into_iter().for_each(|host| cluster.kill_host(host));
+                for host in HOSTS {
+                    cluster.kill_host(host);
+                }
                 cluster.restore_store(&self.saved_store);
                 self.start_some_hosts();
             }
@@ -121,12 +139,18 @@ impl Simulation {
             {
                 cluster.restore_store(&self.saved_store);
             }
-            _ => primary.iter().for_each(|primary| cluster.kill_host(&primary.0)),
+            _ => {
+                for primary in primary.iter() {
+                    cluster.kill_host(&primary.0);
+                }
+            }
         }
     }
 
     fn start_some_hosts(&mut self) {
-        (0..5).for_each(|_| self.cluster.step());
+        for _ in 0..5 {
+            self.cluster.step();
+        }
         for name in HOSTS {
             if self.cluster.random.below(4) > 0 {
                 self.cluster.start_host(name);
@@ -136,7 +160,8 @@ impl Simulation {
 
     fn command(&mut self, kind: u64, name: &str, workload: &str) {
         let cluster = &mut self.cluster;
-        let (primary, choice) = (cluster.primary_host(workload).unwrap_or_default(), cluster.random.below(60));
+        let primary = cluster.primary_host(workload).unwrap_or_default();
+        let choice = cluster.random.below(60);
         match kind {
             0 => cluster.member_mut(name).draining ^= true,
             1 => cluster.change(workload, |record| record.requirements.backups = choice as usize % 3),
@@ -146,7 +171,7 @@ impl Simulation {
             }
             3 => cluster.change(workload, WorkloadState::request_stop),
             4 | 5 => cluster.change(workload, WorkloadState::request_start),
-            6 => _ = cluster.recover(workload, name, choice % 2 == 0),
+            6 => _ = cluster.recover(workload, name, choice.is_multiple_of(2)),
             _ => {
                 let kind = match choice % 5 {
                     0 => TaskKind::SwitchOver { from: primary },
@@ -162,17 +187,23 @@ impl Simulation {
 
     /// Ends all faults, and checks that the cluster recovers.
     fn converge(mut self) {
-        (self.cluster.stale_read_percent, self.cluster.interrupts_takeover) = (0, false);
+        self.cluster.stale_read_percent = 0;
+        self.cluster.interrupts_takeover = false;
         for _ in 0..2 {
-            HOSTS.into_iter().for_each(|name| self.repair(name));
+            for name in HOSTS {
+                self.repair(name);
+            }
             self.cluster.run_for(2);
         }
         let cluster = &mut self.cluster;
-        HOSTS.into_iter().for_each(|name| cluster.member_mut(name).draining = false);
+        for name in HOSTS {
+            cluster.member_mut(name).draining = false;
+        }
         let is_protected = |cluster: &SimCluster, name: &str| cluster.diagnose(name).state == State::Protected;
         for name in WORKLOADS {
             cluster.change(name, |record| {
-                (record.requirements.backups, record.requirements.restart) = (1, RestartPolicy::Always)
+                record.requirements.backups = 1;
+                record.requirements.restart = RestartPolicy::Always;
             });
             cluster.run_for(8);
             if cluster.workload(name).desired != DesiredState::Running {
@@ -208,7 +239,9 @@ fn soak_large_cluster_is_protected_again() {
     let mut cluster = SimCluster::new(1, &names.iter().map(|name| (name.as_str(), None)).collect::<Vec<_>>());
     // A daemon of such a cluster reads the store twice a second at most.
     cluster.daemon_period = 5;
-    (0..5000).for_each(|workload| cluster.create_workload(&format!("workload{workload}"), &names[workload % 100]));
+    for workload in 0..5000 {
+        cluster.create_workload(&format!("workload{workload}"), &names[workload % 100]);
+    }
     let is_protected = |cluster: &SimCluster| {
         let primaries = cluster.hosts.values().flat_map(|host| host.processes.values());
         primaries.filter(|process| process.role == Role::Primary && !process.backups.is_empty()).count() == 5000
@@ -218,11 +251,13 @@ fn soak_large_cluster_is_protected_again() {
     cluster.load = Some(StoreLoad::default());
     cluster.run_for(10);
     assert_eq!(cluster.load.map(|load| load.writes), Some(0), "an idle cluster writes nothing");
-    let (replicas, lost_at) = (cluster.hosts[&host("host7")].processes.len(), cluster.tick);
+    let replicas = cluster.hosts[&host("host7")].processes.len();
+    let lost_at = cluster.tick;
     cluster.kill_host("host7");
     cluster.run_for(1);
     assert!(cluster.run_until(Duration::from_secs(600), is_protected));
-    let (seconds, load) = ((TICK * (cluster.tick - lost_at) as u32).as_secs_f64(), cluster.load.expect("set above"));
+    let seconds = (TICK * (cluster.tick - lost_at) as u32).as_secs_f64();
+    let load = cluster.load.expect("set above");
     let StoreLoad { writes, written_bytes, readings, .. } = load;
     println!(
         "{}",

@@ -22,7 +22,7 @@ use crate::joining::is_between_steps;
 use crate::pacer::{Pacer, Pacing};
 use crate::shutdown::ShutdownState;
 use crate::{HaltCause, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
-use alloc::collections::BTreeMap;
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use pollux_machine::{Replayable, StopReason};
 use pollux_protocol::{HostTime, Message, Primary, PrimaryCommand, RunMode, Strategy};
@@ -42,6 +42,13 @@ const MAX_COUNTED_SLICE_NS: u64 = 2_000_000;
 /// The same for a native workload, in which one syscall, such as `execve`, can take that long.
 const MAX_COUNTED_NATIVE_SLICE_NS: u64 = 20_000_000;
 
+/// A machine's wait for an interrupt.
+#[derive(Clone, Copy, Debug)]
+struct IdleWait {
+    /// The time of its next timer, if it has one.
+    wake_time: Option<VirtTime>,
+}
+
 /// The state of the replication loop on the primary.
 #[derive(Debug)]
 pub struct Active<M> {
@@ -57,8 +64,8 @@ pub struct Active<M> {
     /// Number of guest reboots already reported to the host.
     reboot_count: u64,
     pub(crate) handover: HandoverState,
-    /// `Some` while the machine waits for an interrupt. Contains the time of its next timer, if any.
-    idle_wait: Option<Option<VirtTime>>,
+    /// `Some` while the machine waits for an interrupt.
+    idle_wait: Option<IdleWait>,
     /// Whether the machine has run in this iteration.
     has_run: bool,
     /// Whether an operator has paused the guest.
@@ -122,10 +129,10 @@ impl<M: Replayable> Active<M> {
 
     /// Reissues the machine's uncompleted requests after a restore or a takeover, except for those in
     /// `in_flight`, which this host has already submitted.
-    pub fn reissue(&mut self, io: &mut impl HostIo, in_flight: &BTreeMap<(SlotId, RequestId), ()>) {
+    pub fn reissue(&mut self, io: &mut impl HostIo, in_flight: &BTreeSet<(SlotId, RequestId)>) {
         for output in self.machine.pending_requests() {
             match &output {
-                Output::Disk(request) if in_flight.contains_key(&(request.slot, request.request)) => {}
+                Output::Disk(request) if in_flight.contains(&(request.slot, request.request)) => {}
                 _ => self.handle_output(io, output),
             }
         }
@@ -133,9 +140,15 @@ impl<M: Replayable> Active<M> {
 
     /// Runs one iteration: handles events, delivers input, runs a time slice, then sends the log and releases outputs.
     pub fn step(&mut self, io: &mut impl HostIo) -> NextStep {
-        let next = self.handle_events(io).map(|now| self.step_machine(io, now)).unwrap_or_else(|next| next);
-        let has_outputs =
-            !core::mem::take(&mut self.has_run) && !matches!(next, NextStep::Finished(_)) && self.suspend(io);
+        let next = match self.handle_events(io) {
+            Ok(now) => self.step_machine(io, now),
+            Err(next) => next,
+        };
+        let has_run = core::mem::take(&mut self.has_run);
+        if has_run || matches!(next, NextStep::Finished(_)) {
+            return next;
+        }
+        let has_outputs = self.suspend(io);
         if has_outputs { NextStep::Continue } else { next }
     }
 
@@ -160,7 +173,13 @@ impl<M: Replayable> Active<M> {
         if self.continue_capture(io) {
             return Err(NextStep::Continue);
         }
-        self.step_handover(io, now).or_else(|| self.step_synchronization(io, now)).map_or(Ok(now), Err)
+        if let Some(next) = self.step_handover(io, now) {
+            return Err(next);
+        }
+        if let Some(next) = self.step_synchronization(io, now) {
+            return Err(next);
+        }
+        Ok(now)
     }
 
     fn step_machine(&mut self, io: &mut impl HostIo, now: HostTime) -> NextStep {
@@ -175,9 +194,7 @@ impl<M: Replayable> Active<M> {
         } else if should_pause {
             // Keep flushing, so that a new backup can join while the workload is paused.
             self.protocol.flush(now, self.machine.icount(), self.machine.time());
-            return self
-                .process_protocol_effects(io)
-                .map_or_else(|| self.wait_until(now, [None, None]), NextStep::Finished);
+            return self.finish_step(io, now, None);
         }
         if self.protocol.is_waiting_for_ack() || self.is_waiting_for_checkpoint() || self.is_ahead_of_checkpoint(now) {
             return self.wait_until(now, [None, None]);
@@ -209,9 +226,11 @@ impl<M: Replayable> Active<M> {
         // Hash after the release, so that outputs do not wait for it.
         let is_hashing = self.advance_digest(io, now);
         // Such a guest keeps its own time, and is not idle while this thread waits.
-        if self.machine.is_free_running() && self.idle_wait.take().is_some() && !is_hashing && !self.has_pending_input()
-        {
-            return self.wait_until(now, [None, None]);
+        if self.machine.is_free_running() && self.idle_wait.is_some() {
+            self.idle_wait = None;
+            if !is_hashing && !self.has_pending_input() {
+                return self.wait_until(now, [None, None]);
+            }
         }
         self.throttle(now, run_ns, share)
     }
@@ -223,7 +242,9 @@ impl<M: Replayable> Active<M> {
         if self.unthrottled_ns == 0 || self.is_in_long_step() {
             return NextStep::Continue;
         }
-        self.run_not_before = now.after(core::mem::take(&mut self.unthrottled_ns) * (1000 - share) / share);
+        assert!((1..1000).contains(&share), "a throttled guest has a part of the time");
+        self.run_not_before = now.after(self.unthrottled_ns * (1000 - share) / share);
+        self.unthrottled_ns = 0;
         self.wait_until(now, [Some(self.run_not_before), None])
     }
 
@@ -338,6 +359,7 @@ impl<M: Replayable> Active<M> {
             }
         }
         if outcome.is_some() {
+            assert!(self.shutdown.has_exited(), "an exit is released only after the machine has stopped");
             self.protocol.queue_goodbye();
             self.send_messages(io);
         }
@@ -345,6 +367,7 @@ impl<M: Replayable> Active<M> {
     }
 
     fn continue_after_claim(&mut self, io: &mut impl HostIo, generation: Generation) {
+        assert!(generation <= self.protocol.status().generation, "fences open only in a generation that was won");
         self.handover.handle_claim_won();
         io.set_backups(&self.protocol.backups().collect::<Vec<_>>());
         io.open_fences(generation);
@@ -373,7 +396,7 @@ impl<M: Replayable> Active<M> {
 
     /// If the machine is idle, either ends the wait with a clock record or returns how long to wait.
     fn end_idle_wait(&mut self, now: HostTime, io: &mut impl HostIo) -> Option<NextStep> {
-        let wake_time = self.idle_wait?;
+        let IdleWait { wake_time } = self.idle_wait?;
         let timer_expired = wake_time.is_some_and(|virt| self.pacer.should_wake(now, virt));
         if !timer_expired && !self.has_pending_input() {
             let at = wake_time.map(|virt| self.pacer.host_time_of(virt));
@@ -435,30 +458,34 @@ impl<M: Replayable> Active<M> {
         }
         let started_at = io.now();
         self.has_run = true;
-        if self.may_deliver()
-            && let Some(clock) =
-                self.pacer.poll_adjustment(started_at, self.machine.time(), self.machine.preemption().is_some())
-        {
-            self.log_and_apply(io, RecordBody::Input(clock));
+        if self.may_deliver() {
+            let has_variable_steps = self.machine.preemption().is_some();
+            if let Some(clock) = self.pacer.poll_adjustment(started_at, self.machine.time(), has_variable_steps) {
+                self.log_and_apply(io, RecordBody::Input(clock));
+            }
         }
         let force_step_boundary = core::mem::take(&mut self.force_step_boundary);
-        if self.may_deliver()
-            && self.preempt_step(io, force_step_boundary)
-            && force_step_boundary
-            && !is_between_steps(&self.machine)
-        {
-            // The machine is now at the requested step boundary.
-            return 0;
+        if self.may_deliver() {
+            let was_preempted = self.preempt_step(io, force_step_boundary);
+            if was_preempted && force_step_boundary && !is_between_steps(&self.machine) {
+                // The machine is now at the requested step boundary.
+                return 0;
+            }
         }
-        if self.is_in_long_step() && self.has_pending_input() {
-            self.machine.preemption_mut().into_iter().for_each(|preemption| preemption.request_stop());
+        if self.is_in_long_step()
+            && self.has_pending_input()
+            && let Some(preemption) = self.machine.preemption_mut()
+        {
+            preemption.request_stop();
         }
         let from = self.machine.icount();
         let slice_ns = if self.machine.preemption().is_some() { NATIVE_SLICE_NS } else { SLICE_NS };
         let steps = self.pacer.steps_in(slice_ns).max(MIN_SLICE_STEPS);
-        let slice_end = from.after(if core::mem::take(&mut self.wants_step_boundary) { 1 } else { steps });
+        let slice_end = from.after(if self.wants_step_boundary { 1 } else { steps });
+        self.wants_step_boundary = false;
         let slice_end = self.next_digest_icount().map_or(slice_end, |at| at.clamp(from.after(1), slice_end));
         let until = self.protocol.strategy().run_limit(from, slice_end);
+        assert!(from <= until && until <= slice_end, "a strategy only shortens a time slice");
         loop {
             let stop = self.machine.run(until);
             let mut is_urgent = false;
@@ -467,14 +494,15 @@ impl<M: Replayable> Active<M> {
                     output,
                     Output::Packet { .. } | Output::Segments { .. } | Output::Disk(_) | Output::EntropyWanted { .. }
                 );
-                is_urgent |=
-                    matches!(&output, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
+                if let Output::Console { console, bytes } = &output {
+                    is_urgent |= io.on_console_output(*console, bytes);
+                }
                 self.handle_output(io, output);
             }
             match stop {
                 // A few steps can produce many outputs, so a full gate ends the time slice.
                 StopReason::Output if !is_urgent && self.protocol.run_mode(started_at) != RunMode::Pause => continue,
-                StopReason::Idle { wake } => self.idle_wait = Some(wake),
+                StopReason::Idle { wake } => self.idle_wait = Some(IdleWait { wake_time: wake }),
                 StopReason::Halted => self.shutdown.set_exited(),
                 StopReason::Output | StopReason::Limit => {}
             }

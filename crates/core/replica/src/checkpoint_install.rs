@@ -77,7 +77,8 @@ impl<M: Replayable> Standby<M> {
             return Ok(false);
         }
         if !install.requests.is_empty() {
-            return self.retry_failed_requests(io).map(|()| false);
+            self.retry_failed_requests(io)?;
+            return Ok(false);
         }
         if let Some(RecordBody::Digest(remote)) = self.protocol.record(lsn).map(|record| &record.body) {
             if !self.machine.prepare_digest(MAX_DIGEST_PAGES_PER_STEP) {

@@ -129,7 +129,8 @@ impl<M: Replayable> Standby<M> {
         &mut self,
         io: &mut impl HostIo,
         record: &Record,
-        (slot, request): (SlotId, RequestId),
+        slot: SlotId,
+        request: RequestId,
         remote: DiskStatus,
     ) -> Result<ApplyResult, Box<Outcome>> {
         let local = match self.in_flight.get(&(slot, request)) {
@@ -142,7 +143,7 @@ impl<M: Replayable> Standby<M> {
             Some(Some(completion)) => completion.status,
         };
         if local != DiskStatus::Ok && remote == DiskStatus::Ok {
-            return self.retry_request(io, (slot, request), local, remote);
+            return self.retry_request(io, slot, request, local, remote);
         }
         self.failures.retry = None;
         if remote != DiskStatus::Ok || !self.failures.undefined.is_empty() {
@@ -155,11 +156,14 @@ impl<M: Replayable> Standby<M> {
                 _ => {}
             }
         }
-        if let Some(Some(completion)) = self.in_flight.remove(&(slot, request)) {
-            let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
-            io.append_to_recording(record, Some(&data));
-            self.machine.apply(&Input::DiskDone { slot, request, status: remote, data });
-        }
+        let completion = self.in_flight.remove(&(slot, request)).flatten().expect("the local request has completed");
+        assert!(
+            completion.status == DiskStatus::Ok || remote != DiskStatus::Ok,
+            "the guest never gets data of a failed read"
+        );
+        let data = if remote == DiskStatus::Ok { completion.data } else { Vec::new() };
+        io.append_to_recording(record, Some(&data));
+        self.machine.apply(&Input::DiskDone { slot, request, status: remote, data });
         Ok(ApplyResult::Done)
     }
 
@@ -176,7 +180,8 @@ impl<M: Replayable> Standby<M> {
     fn retry_request(
         &mut self,
         io: &mut impl HostIo,
-        (slot, request): (SlotId, RequestId),
+        slot: SlotId,
+        request: RequestId,
         local: DiskStatus,
         remote: DiskStatus,
     ) -> Result<ApplyResult, Box<Outcome>> {

@@ -19,7 +19,7 @@ use crate::host_io::{DiskCompletion, DiskFault, Divergence, Event, HandoverCause
 use crate::shutdown::ShutdownState;
 use crate::unconfirmed::UnconfirmedOutputs;
 use crate::{HaltCause, MAX_DIGEST_PAGES_PER_STEP, MAX_EVENTS_PER_STEP, NextStep, Outcome, ReplicaConfig};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use pollux_machine::{Difference, Replayable, StopReason};
 use pollux_protocol::{Backup, BackupCommand, HaltReason, HostTime, Message, Primary, Role};
 use pollux_types::{Control, Generation, Icount, Lsn, Output, Record, RecordBody, RequestId, SlotId};
@@ -158,7 +158,8 @@ impl<M: Replayable> Standby<M> {
         }
         let (started_at, from) = (io.now(), self.machine.icount());
         let is_collecting = self.is_collecting_batch(started_at);
-        match if is_collecting { Ok(Progress::Blocked) } else { self.replay_slice(io, started_at) } {
+        let result = if is_collecting { Ok(Progress::Blocked) } else { self.replay_slice(io, started_at) };
+        match result {
             Ok(progress) => {
                 let now = io.now();
                 let steps = self.machine.icount().since(from);
@@ -217,8 +218,12 @@ impl<M: Replayable> Standby<M> {
                 self.protocol.handle_claim_result(now, generation, result);
             }
             Event::DiskDone(completion) => {
-                if self.install.as_mut().is_some_and(|install| install.handle_completion(&completion)) {
-                    return self.protocol.handle_install_progress();
+                if let Some(install) = &mut self.install {
+                    let belongs_to_checkpoint = install.handle_completion(&completion);
+                    if belongs_to_checkpoint {
+                        self.protocol.handle_install_progress();
+                        return;
+                    }
                 }
                 if let Some(entry) = self.in_flight.get_mut(&(completion.slot, completion.request)) {
                     *entry = Some(completion);
@@ -320,14 +325,19 @@ impl<M: Replayable> Standby<M> {
             if self.machine.icount() < at || self.yield_requested {
                 break;
             }
-            let record = clone_record(self.protocol.next_record());
+            let record = self.protocol.next_record().cloned().expect("running the machine does not change the log");
             match self.apply(io, &record)? {
                 ApplyResult::WaitingForDisk => break,
                 ApplyResult::Incomplete => return Ok(Progress::Advanced),
                 ApplyResult::Done => {}
             }
             advanced = true;
-            self.protocol.pop_record();
+            let executed = self.protocol.pop_record();
+            assert_eq!(
+                executed.map(|executed| executed.lsn),
+                Some(record.lsn),
+                "each record is applied once, in order"
+            );
             self.stop_at_marker();
             self.unconfirmed.discard_released(self.protocol.released_lsn());
             // A native workload's steps have no fixed duration, and acknowledgements must not wait for a whole batch.
@@ -381,8 +391,9 @@ impl<M: Replayable> Standby<M> {
             }
             Output::Disk(_) | Output::EntropyWanted { .. } => {}
             other => {
-                self.yield_requested |=
-                    matches!(&other, Output::Console { console, bytes } if io.on_console_output(*console, bytes));
+                if let Output::Console { console, bytes } = &other {
+                    self.yield_requested |= io.on_console_output(*console, bytes);
+                }
                 self.exited |= matches!(other, Output::PowerOff { .. } | Output::Reset);
                 self.unconfirmed.push(self.machine.icount(), other);
             }
@@ -397,7 +408,7 @@ impl<M: Replayable> Standby<M> {
                 self.machine.apply(input);
             }
             RecordBody::DiskDoneWithoutData { slot, request, status } => {
-                if let ApplyResult::WaitingForDisk = self.apply_completion(io, record, (*slot, *request), *status)? {
+                if let ApplyResult::WaitingForDisk = self.apply_completion(io, record, *slot, *request, *status)? {
                     return Ok(ApplyResult::WaitingForDisk);
                 }
             }
@@ -448,6 +459,10 @@ impl<M: Replayable> Standby<M> {
     /// First queues the outputs that the old primary may not have released, because duplicates are safer than
     /// gaps. Then announces the guest's addresses and reissues every uncompleted request.
     pub fn take_over(mut self, io: &mut impl HostIo, grant: &TakeoverGrant) -> Active<M> {
+        let status = self.protocol.status();
+        assert_eq!(status.role, Role::Unprotected, "a backup takes over only after it has won and replayed its log");
+        assert_eq!(grant.generation, status.generation.next(), "a takeover enters the next generation");
+        assert_eq!(grant.next_lsn, status.lsn.next(), "the new primary continues the log without a gap");
         self.unconfirmed.discard_released(self.protocol.released_lsn());
         io.report_event(ReplicaEvent::Replayed(self.machine.icount()));
         let now = io.now();
@@ -457,7 +472,7 @@ impl<M: Replayable> Standby<M> {
         while let Some((icount, output)) = self.unconfirmed.pop() {
             protocol.hold_output(now, icount, output);
         }
-        let in_flight: BTreeMap<_, _> = self.in_flight.keys().map(|key| (*key, ())).collect();
+        let in_flight: BTreeSet<_> = self.in_flight.keys().copied().collect();
         let unlogged_completions = self.in_flight.into_values().flatten().collect();
         let mut active = Active::new(self.machine, protocol, self.config, now, unlogged_completions);
         active.shutdown = ShutdownState::after_takeover(self.stop_requested, self.exited);
@@ -479,10 +494,6 @@ fn next_slice_steps(slice: u64, steps: u64, spent_ns: u64) -> u64 {
     } else {
         slice
     }
-}
-
-fn clone_record(record: Option<&Record>) -> Record {
-    record.cloned().unwrap_or(Record { lsn: Lsn(0), icount: Icount(0), body: RecordBody::Progress })
 }
 
 /// Permission to take over: this replica has won the primary election and replayed its log.

@@ -63,6 +63,7 @@ impl UnconfirmedOutputs {
     pub(crate) fn pop(&mut self) -> Option<(Icount, Output)> {
         let UnconfirmedOutput { icount, output, .. } = self.outputs.pop_front()?;
         self.bytes -= output_buffer_bytes(&output);
+        assert_eq!(self.outputs.is_empty(), self.bytes == 0, "the byte count matches the outputs");
         Some((icount, output))
     }
 }

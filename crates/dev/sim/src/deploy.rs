@@ -19,7 +19,7 @@ use pollux_protocol::{Backup, Primary};
 use pollux_replica::{Active, DiskMode, Event, Pacing, ReplicaConfig, Replicator, Standby};
 use pollux_types::{Generation, Lsn};
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// Process configuration, identical on all hosts.
@@ -124,7 +124,7 @@ impl Simulation {
         let primary = Primary::new_protected(protocol, generation, now, peer_of(backup));
         let mut active = Active::new(machine, primary, self.process_config.replica_config.clone(), now, Vec::new());
         self.hosts[host_id].set_trace(trace);
-        active.reissue(&mut SimIo::new(self, host_id), &BTreeMap::new());
+        active.reissue(&mut SimIo::new(self, host_id), &BTreeSet::new());
         let mut lease_checker = LeaseChecker::new(self.plan.failure_timeout_ns, now);
         lease_checker.add_backup(peer_of(backup), generation);
         self.hosts[host_id].start_replica(Replicator::Active(Box::new(active)), backup, lease_checker);

@@ -159,11 +159,14 @@ impl DirtyMapFile {
 
 /// Deletes the map of an image.
 pub(crate) fn remove(image: &Path) {
-    if let Ok(Some(map_path)) = sidecar_path(image, SUFFIX)
-        && std::fs::remove_file(&map_path).is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
-    {
-        // An empty file is not a valid map either.
-        let _ = File::create(&map_path);
+    let Ok(Some(map_path)) = sidecar_path(image, SUFFIX) else { return };
+    let Err(remove_error) = std::fs::remove_file(&map_path) else { return };
+    if remove_error.kind() == io::ErrorKind::NotFound {
+        return;
+    }
+    // An empty file is not a valid map either.
+    if let Err(error) = File::create(&map_path) {
+        tracing::warn!(path = %map_path.display(), %remove_error, %error, "cannot discard the dirty map");
     }
 }
 
@@ -172,7 +175,8 @@ fn read(file: &File, extents: usize) -> Option<(DirtyMapHeader, Vec<u16>)> {
     if file.metadata().ok()?.len() != (HEADER_BYTES + 2 * extents) as u64 {
         return None;
     }
-    let (mut header, mut era_bytes) = ([0; HEADER_BYTES], vec![0; 2 * extents]);
+    let mut header = [0; HEADER_BYTES];
+    let mut era_bytes = vec![0; 2 * extents];
     file.read_exact_at(&mut header, 0).ok()?;
     file.read_exact_at(&mut era_bytes, HEADER_BYTES as u64).ok()?;
     let header = DirtyMapHeader::decode(&header)?;

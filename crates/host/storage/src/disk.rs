@@ -87,7 +87,8 @@ impl DiskImage {
         let path = self.path().display().to_string();
         let image = Arc::new(self);
         let tracker = WriteTracker::new(slot, &image);
-        let (worker_fence, worker_monitor) = (fence.clone(), monitor.clone());
+        let worker_fence = fence.clone();
+        let worker_monitor = monitor.clone();
         let mut worker = Worker {
             image,
             tracker: tracker.clone(),
@@ -140,7 +141,8 @@ struct Worker {
 
 impl Worker {
     fn serve(self, inbox: &Receiver<Command>) {
-        let (mut limiter, mut next) = (RateLimiter::default(), None);
+        let mut limiter = RateLimiter::default();
+        let mut next = None;
         while let Some(command) = next.take().or_else(|| inbox.recv().ok()) {
             let DiskRequest { slot, request, op } = match command {
                 Command::Request(request) => request,
@@ -238,6 +240,7 @@ impl DiskServer {
             && let Some(data) = image.read_cached(offset, len as usize, checksum)
         {
             let DiskRequest { slot, request, .. } = request;
+            // The caller is the replication loop, so the channel is open.
             let _ = events.send(Event::DiskDone(DiskCompletion { slot, request, status: DiskStatus::Ok, data }));
             return;
         }
@@ -435,7 +438,9 @@ mod tests {
             image.serve_with(0, events, |server| server.faults = Some(faults)).expect("start the disk thread");
         server.set_hang_timeout(Duration::from_millis(500));
         std::fs::write(&control_file, "slow").expect("write the test file");
-        (1..=10).for_each(|request| server.submit(write(request, request as u8)));
+        for request in 1..=10 {
+            server.submit(write(request, request as u8));
+        }
         drop(server);
         assert_eq!(
             std::fs::read(file.path()).expect("read the file")[..512],

@@ -420,7 +420,8 @@ impl DiskImage {
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         let zeros = vec![0; CHUNK_BYTES.min(len as usize)];
-        let (mut position, end) = (offset, offset + len);
+        let mut position = offset;
+        let end = offset + len;
         while position < end {
             let count = (end - position).min(CHUNK_BYTES as u64);
             self.write(position, &zeros[..count as usize])?;

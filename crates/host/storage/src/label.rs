@@ -102,7 +102,9 @@ impl DiskLabel {
     #[must_use]
     pub fn new(vm: &str, generation: Generation, arbiter: &str, url: &StoreUrl) -> Self {
         let store = url.absolute().to_string();
-        let (vm, arbiter, generation) = (vm.into(), arbiter.into(), generation.0);
+        let vm = vm.into();
+        let arbiter = arbiter.into();
+        let generation = generation.0;
         Self { version: VERSION, vm, generation, arbiter, store, primary: false, unfinished: false }
     }
 
@@ -253,11 +255,14 @@ impl Labeler {
         let (requests, inbox) = channel::<(Generation, bool)>();
         let (outbox, completions) = channel();
         std::thread::Builder::new().name("labeler".into()).spawn(move || {
-            let (mut label, mut failed) = (label, Vec::new());
+            let mut label = label;
+            let mut failed = Vec::new();
             loop {
                 let request = inbox.recv_timeout(if failed.is_empty() { Duration::MAX } else { RETRY_INTERVAL });
                 if let Ok((generation, primary)) = request {
-                    (label.generation, label.primary, failed) = (generation.0, primary, images.clone());
+                    label.generation = generation.0;
+                    label.primary = primary;
+                    failed = images.clone();
                 }
                 failed.retain(|image| {
                     let result = update_label(image, &label);
@@ -267,6 +272,7 @@ impl Labeler {
                     result.is_err()
                 });
                 match request {
+                    // No caller waits for the result after the labeler was dropped.
                     Ok((generation, _)) => _ = outbox.send(generation),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
@@ -278,6 +284,7 @@ impl Labeler {
 
     /// Requests that the images be labeled with `generation`, and with the role of this replica. Does not block.
     pub fn set_generation(&self, generation: Generation, is_primary: bool) {
+        // The thread runs until this sender is dropped.
         let _ = self.requests.send((generation, is_primary));
     }
 

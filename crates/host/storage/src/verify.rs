@@ -96,7 +96,9 @@ impl Verifier {
             state.disks.clone()
         };
         let compare = |disk: WriteTracker| {
-            let (slot, image, bytes) = (disk.slot(), disk.path().into(), disk.bytes());
+            let slot = disk.slot();
+            let image = disk.path().into();
+            let bytes = disk.bytes();
             let fetch = |range| self.fetch_checksums(events, backups, &has_backups, range);
             let difference = first_difference(fetch, slot, bytes)?;
             let (differs_at, differs_on) = difference.map(|(at, index)| (at, backups[index].1.clone())).unzip();
@@ -116,7 +118,8 @@ impl Verifier {
         range: DiskRange,
     ) -> Result<RangeChecksums, VerifyError> {
         let mut state = self.lock();
-        (state.request_id, state.checksums) = (Some(range.id), BTreeMap::new());
+        state.request_id = Some(range.id);
+        state.checksums = BTreeMap::new();
         if events.send(Event::ChecksumDisk(range)).is_err() {
             return Err(VerifyError::ReplicaLeft);
         }
@@ -150,7 +153,8 @@ fn first_difference(
     slot: SlotId,
     bytes: u64,
 ) -> Result<Option<(u64, usize)>, VerifyError> {
-    let (mut offset, mut len) = (0, bytes);
+    let mut offset = 0;
+    let mut len = bytes;
     loop {
         let id = pollux_store::random::random_bytes().map_or(1, u64::from_le_bytes).max(1);
         let RangeChecksums { local, remote } = fetch(DiskRange { id, slot, offset, len })?;
@@ -160,7 +164,8 @@ fn first_difference(
         let Some((index, backup)) = differing.min() else { return Ok(None) };
         let chunk = chunk_bytes(len);
         let start = index as u64 * chunk;
-        (offset, len) = (offset + start, chunk.min(len - start));
+        offset += start;
+        len = chunk.min(len - start);
         if len <= BLOCK_BYTES {
             return Ok(Some((offset, backup)));
         }

@@ -64,7 +64,8 @@ impl FakeGuest {
     }
 
     fn write_random(&mut self) {
-        let (offset, fill) = (self.random_below(DISK_BYTES / 512 - 64) * 512, self.random_below(256) as u8);
+        let offset = self.random_below(DISK_BYTES / 512 - 64) * 512;
+        let fill = self.random_below(256) as u8;
         let data = vec![fill; 512 * (1 + self.random_below(64) as usize)];
         self.server.submit(DiskRequest { slot: 0, request: 1, op: DiskOp::Write { offset, data } });
         assert!(self.inbox.wait(TIMEOUT).is_some());
@@ -77,7 +78,8 @@ fn run_source(guest: &mut FakeGuest, mut stream: UnixStream) -> bool {
     let responses = spawn_receiver(stream.try_clone().expect("clone the socket"));
     let trackers = vec![guest.server.tracker().expect("the disk is replicated").clone()];
     let mut source = ResyncSource::new(trackers).expect("start the resync");
-    let (started, mut has_snapshot) = (Instant::now(), false);
+    let started = Instant::now();
+    let mut has_snapshot = false;
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
         if !has_snapshot {
@@ -188,14 +190,18 @@ fn resync_recovers_from_killed_target() {
     }
     let fixture = Fixture::new();
     let mut guest = FakeGuest::new(&fixture.path("from"), 7);
-    (0..200).for_each(|_| guest.write_random());
+    for _ in 0..200 {
+        guest.write_random();
+    }
     for round in 0..8 {
         let (child, stream) = fixture.spawn_peer("target");
         let killer = Fixture::kill_later(child, round);
         // The resync may finish before the kill.
         run_source(&mut guest, stream);
         killer.join().expect("join the thread");
-        (0..20).for_each(|_| guest.write_random());
+        for _ in 0..20 {
+            guest.write_random();
+        }
     }
     let (mut child, stream) = fixture.spawn_peer("target");
     assert!(run_source(&mut guest, stream), "the undisturbed resync must complete");

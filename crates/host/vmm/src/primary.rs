@@ -20,7 +20,7 @@ use pollux_protocol::{ClaimResult, Primary};
 use pollux_replica::{Active, Event, HostIo, ReplicaConfig, Replicator};
 use pollux_storage::label::LABEL_TIMEOUT;
 use pollux_types::{Generation, Lsn};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Boots the machine and, with a store, claims the next generation.
@@ -112,7 +112,7 @@ fn start_active(
     let now = clock::now();
     let protocol = Primary::new_unprotected(settings.protocol.clone(), generation, now, Lsn(1));
     let mut active = Active::new(machine, protocol, settings, now, Vec::new());
-    active.reissue(io, &BTreeMap::new());
+    active.reissue(io, &BTreeSet::new());
     Replicator::Active(Box::new(active))
 }
 

@@ -134,11 +134,18 @@ pub(crate) struct RunReport {
     pub(crate) needs_worker: bool,
     /// Upper bound on the memory used by the library OS and its files.
     pub(crate) system_bytes: u64,
-    /// `Some` while the guest waits for a measurement of its memory, with the address space to measure.
-    pub(crate) memory_request: Option<Option<u32>>,
+    /// `Some` while the guest waits for a measurement of its memory.
+    pub(crate) memory_request: Option<MeasurementRequest>,
     pub(crate) outputs: Vec<(Output, Writer)>,
     /// Bytes of input that the console can accept.
     pub(crate) console_space: u64,
+}
+
+/// A guest's request to measure its memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct MeasurementRequest {
+    /// The address space whose resident size the guest also needs.
+    pub(crate) space: Option<u32>,
 }
 
 /// A response from a worker.

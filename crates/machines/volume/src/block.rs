@@ -65,11 +65,14 @@ pub fn extents(blocks: impl Iterator<Item = (u64, Block)>) -> impl Iterator<Item
     let mut blocks = blocks.peekable();
     core::iter::from_fn(move || {
         let &(page, first) = blocks.peek()?;
-        let (mut pages, mut checksum, number) = (0, 0, u64::from(first.number));
+        let mut pages = 0;
+        let mut checksum = 0;
+        let number = u64::from(first.number);
         while let Some((_, block)) = blocks.next_if(|&(next, block)| {
             pages < MAX_REQUEST_BLOCKS && (next, u64::from(block.number)) == (page + pages, number + pages)
         }) {
-            (pages, checksum) = (pages + 1, combine(checksum, block.checksum));
+            pages += 1;
+            checksum = combine(checksum, block.checksum);
         }
         Some(Extent { page, pages, offset: number * BLOCK_BYTES, checksum })
     })

@@ -56,11 +56,14 @@ impl<T: Copy + Default> PageMap<T> {
     pub fn set(&mut self, mut page: u64, values: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>) {
         let mut values = values.into_iter();
         while values.len() > 0 {
-            let (index, start) = (page / GROUP_PAGES, (page % GROUP_PAGES) as usize);
-            let (group, count) =
-                (self.groups.entry(index).or_default(), values.len().min(GROUP_PAGES as usize - start));
+            let index = page / GROUP_PAGES;
+            let start = (page % GROUP_PAGES) as usize;
+            let group = self.groups.entry(index).or_default();
+            let count = values.len().min(GROUP_PAGES as usize - start);
             group.values.resize(group.values.len().max(start + count), T::default());
-            group.values[start..][..count].iter_mut().zip(&mut values).for_each(|(old, new)| *old = new);
+            for (old, new) in group.values[start..][..count].iter_mut().zip(&mut values) {
+                *old = new;
+            }
             let added = mask(index, &(page..page + count as u64)) & !group.present;
             group.present |= added;
             self.len += u64::from(added.count_ones());
@@ -113,7 +116,8 @@ mod tests {
 
     #[test]
     fn behaves_like_an_ordered_map() {
-        let (mut map, mut model) = (PageMap::default(), BTreeMap::new());
+        let mut map = PageMap::default();
+        let mut model = BTreeMap::new();
         for step in 0..2000u64 {
             let [start, len] = [step * 7919 % 300, step * 104_729 % 140];
             let pages = start..start + len;

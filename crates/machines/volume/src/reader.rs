@@ -64,7 +64,8 @@ struct Unapplied {
 
 impl Unapplied {
     fn for_each_record(&self, mut visit: impl FnMut(Record<'_>) -> Result<(), &'static str>) -> Result<(), Corruption> {
-        let (mut rest, corruption) = (&self.records[..], |reason| Corruption { offset: self.start.offset, reason });
+        let mut rest = &self.records[..];
+        let corruption = |reason| Corruption { offset: self.start.offset, reason };
         while !rest.is_empty() {
             let record;
             (record, rest) = postcard::take_from_bytes(rest).map_err(|_| corruption("unknown record type"))?;
@@ -108,8 +109,9 @@ impl VolumeReader {
     /// Creates a reader for an image of `image_bytes`.
     #[must_use]
     pub fn new(image_bytes: u64) -> Self {
-        let (superblock, space, tail) =
-            (Superblock::default(), FreeSpace::default(), LogTail { sequence_number: 1, offset: 0 });
+        let superblock = Superblock::default();
+        let space = FreeSpace::default();
+        let tail = LogTail { sequence_number: 1, offset: 0 };
         Self {
             image_bytes,
             stage: ReadStage::Superblocks,
@@ -127,7 +129,8 @@ impl VolumeReader {
     /// Returns the offset and length of the next read, or `None` when done.
     #[must_use]
     pub fn next_read(&self) -> Option<(u64, u32)> {
-        let (at, area) = (self.buffer_offset + self.buffer.len() as u64, self.position.superblock.log_area());
+        let at = self.buffer_offset + self.buffer.len() as u64;
+        let area = self.position.superblock.log_area();
         let len = match self.stage {
             ReadStage::Superblocks => 2 * BLOCK_BYTES,
             ReadStage::Data | ReadStage::Done => return self.unchecked.last().map(|next| (next.offset, next.bytes())),
@@ -142,8 +145,12 @@ impl VolumeReader {
     /// Consumes the data of the read that [`Self::next_read`] requested.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), Corruption> {
         if let Some(extent) = self.unchecked.pop() {
-            if let Some(incomplete) = self.unapplied.take_if(|_| extent_checksum(bytes) != extent.checksum) {
-                (self.position.tail, self.position.has_incomplete_transaction) = (incomplete.start, true);
+            if let Some(last) = &self.unapplied
+                && extent_checksum(bytes) != extent.checksum
+            {
+                self.position.tail = last.start;
+                self.unapplied = None;
+                self.position.has_incomplete_transaction = true;
                 self.unchecked.clear();
             }
         } else {
@@ -168,6 +175,7 @@ impl VolumeReader {
     #[must_use]
     pub fn into_parts(mut self) -> (VolumeTree, Option<LogPosition>) {
         if self.stage != ReadStage::Done {
+            // The caller has seen the corruption already. The records before it are still worth salvaging.
             let _ = self.apply_transaction();
             self.tree.salvage();
         }
@@ -180,8 +188,12 @@ impl VolumeReader {
         let Range { start: at, end: area_end } = superblock.log_area();
         // The corrupt superblock may have been the newer one, with a larger horizon.
         self.horizon = if Superblock::is_corrupt(&self.buffer, 1 - slot) { area_end } else { superblock.horizon };
-        (self.position.superblock, self.position.slot, self.position.tail.offset) = (superblock, slot, at);
-        (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Log);
+        self.position.superblock = superblock;
+        self.position.slot = slot;
+        self.position.tail.offset = at;
+        self.buffer = Vec::new();
+        self.buffer_offset = at;
+        self.stage = ReadStage::Log;
         Ok(false)
     }
 
@@ -259,7 +271,9 @@ impl VolumeReader {
             let Some(available) =
                 self.buffer.get((at - self.buffer_offset) as usize..).filter(|available| !available.is_empty())
             else {
-                (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), at, ReadStage::Scan(at));
+                self.buffer = Vec::new();
+                self.buffer_offset = at;
+                self.stage = ReadStage::Scan(at);
                 return Ok(false);
             };
             let is_later = |header: TransactionHeader| {
@@ -268,15 +282,19 @@ impl VolumeReader {
             };
             if TransactionHeader::parse(available).is_some_and(is_later) {
                 // A workload may have appended both since the tail was read.
-                if self.reread_offset.replace(tail.offset) != Some(tail.offset) {
-                    (self.buffer, self.buffer_offset, self.stage) = (Vec::new(), tail.offset, ReadStage::Log);
+                if self.reread_offset != Some(tail.offset) {
+                    self.reread_offset = Some(tail.offset);
+                    self.buffer = Vec::new();
+                    self.buffer_offset = tail.offset;
+                    self.stage = ReadStage::Log;
                     return Ok(false);
                 }
                 return Err(Corruption { offset: tail.offset, reason: "log is corrupt" });
             }
             at += BLOCK_BYTES;
         }
-        (self.buffer, self.stage) = (Vec::new(), ReadStage::Data);
+        self.buffer = Vec::new();
+        self.stage = ReadStage::Data;
         let mut blocks = Vec::new();
         if let Some(last) = self.unapplied.as_ref().filter(|last| last.start.sequence_number > superblock.last_durable)
         {

@@ -174,7 +174,9 @@ impl Transaction {
         while let Some((page, _)) = blocks.range(pages.clone()).next() {
             pages.start = blocks.first_missing(page..pages.end);
             let mut entries = Vec::with_capacity((pages.start - page) as usize);
-            blocks.range(page..pages.start).for_each(|(_, block)| entries.push(block.to_bytes()));
+            for (_, block) in blocks.range(page..pages.start) {
+                entries.push(block.to_bytes());
+            }
             self.push(&Record::Blocks { id, page, entries: entries.as_flattened() });
         }
     }

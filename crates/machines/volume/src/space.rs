@@ -26,6 +26,7 @@ impl RangeSet {
         while let Some((&start, &end)) = self.ends.range(..=range.end).next_back()
             && end >= range.start
         {
+            assert!(end == range.start || start == range.end, "the blocks {range:?} are free already");
             self.remove(start..end);
             range = start.min(range.start)..end.max(range.end);
         }
@@ -35,14 +36,23 @@ impl RangeSet {
     }
 
     fn remove(&mut self, range: Range<u64>) {
-        self.ends.remove(&range.start);
+        let end = self.ends.remove(&range.start);
+        assert_eq!(end, Some(range.end), "only whole ranges are removed");
         self.by_len.remove(&(range.end - range.start, range.start));
         self.total -= range.end - range.start;
     }
 
+    fn overlaps(&self, range: &Range<u64>) -> bool {
+        !range.is_empty() && self.ends.range(..range.end).next_back().is_some_and(|(_, end)| *end > range.start)
+    }
+
     /// Takes `count` blocks from the shortest range that has them. If none has, `may_be_short` takes the longest.
     fn take(&mut self, count: u64, may_be_short: bool) -> Option<Range<u64>> {
-        let &(len, start) = self.by_len.range((count, 0)..).next().or(self.by_len.last().filter(|_| may_be_short))?;
+        let &(len, start) = match self.by_len.range((count, 0)..).next() {
+            Some(long_enough) => long_enough,
+            None if may_be_short => self.by_len.last()?,
+            None => return None,
+        };
         self.remove(start..start + len);
         self.insert(start + count..start + len);
         Some(start..start + count.min(len))
@@ -68,12 +78,15 @@ impl FreeSpace {
         used: impl Iterator<Item = u64>,
     ) -> Result<Self, &'static str> {
         let mut runs = alloc::vec::Vec::<Range<u64>>::new();
-        used.for_each(|number| match runs.last_mut() {
-            Some(last) if last.end == number => last.end += 1,
-            _ => runs.push(number..number + 1),
-        });
+        for number in used {
+            match runs.last_mut() {
+                Some(last) if last.end == number => last.end += 1,
+                _ => runs.push(number..number + 1),
+            }
+        }
         runs.sort_unstable_by_key(|run| run.start);
-        let (mut space, mut at) = (Self::default(), blocks.start);
+        let mut space = Self::default();
+        let mut at = blocks.start;
         for run in runs {
             if run.start < at || run.end > blocks.end {
                 return Err("a data block is used twice, or lies outside the data area");
@@ -89,6 +102,7 @@ impl FreeSpace {
     }
 
     pub(crate) fn add_holes(&mut self, blocks: Range<u64>) {
+        assert!(!self.written.overlaps(&blocks), "the blocks {blocks:?} are free already");
         self.holes.insert(blocks);
     }
 
@@ -100,14 +114,22 @@ impl FreeSpace {
     pub(crate) fn allocate(&mut self, count: u64) -> Option<Range<u64>> {
         // Scattered blocks need several requests, so they are used only when there are many.
         let uses_fragments = self.written.total > self.max_kept() / 2 || self.holes.total == 0;
-        let blocks = self.written.take(count, uses_fragments).or_else(|| self.holes.take(count, true))?;
+        let blocks = match self.written.take(count, uses_fragments) {
+            Some(blocks) => blocks,
+            None => self.holes.take(count, true)?,
+        };
+        assert!((1..=count).contains(&(blocks.end - blocks.start)), "an allocation makes progress");
         self.used += blocks.end - blocks.start;
         self.high_water_mark = self.high_water_mark.max(blocks.end);
         Some(blocks)
     }
 
+    /// Frees blocks that are in use. A block that was freed twice would later belong to two files.
     pub(crate) fn free(&mut self, blocks: Range<u64>) {
-        self.used = self.used.saturating_sub(blocks.end - blocks.start);
+        let count = blocks.end - blocks.start;
+        assert!(count <= self.used && blocks.end <= self.high_water_mark, "the blocks {blocks:?} were never allocated");
+        assert!(!self.holes.overlaps(&blocks), "the blocks {blocks:?} are free already");
+        self.used -= count;
         self.written.insert(blocks);
     }
 
@@ -117,7 +139,10 @@ impl FreeSpace {
 
     /// Returns at most `max` blocks that the caller must discard before any later write.
     pub(crate) fn next_discard(&mut self, max: u64) -> Option<Range<u64>> {
-        let blocks = (self.written.total > self.max_kept()).then(|| self.written.take(max, true))??;
+        if self.written.total <= self.max_kept() {
+            return None;
+        }
+        let blocks = self.written.take(max, true)?;
         self.holes.insert(blocks.clone());
         Some(blocks)
     }

@@ -135,7 +135,9 @@ impl Superblock {
 
     fn parse(block: &[u8]) -> Option<Self> {
         let mut superblock = Self::default();
-        superblock.fields().into_iter().zip(2..).for_each(|(field, index)| *field = read_u64(block, index * 8));
+        for (field, index) in superblock.fields().into_iter().zip(2..) {
+            *field = read_u64(block, index * 8);
+        }
         let is_valid = block.len() == BLOCK_BYTES as usize
             && checksum(&block[..FIELD_COUNT * 8]) == read_u64(block, FIELD_COUNT * 8)
             && [read_u64(block, 0), read_u64(block, 8)] == [MAGIC, VERSION];

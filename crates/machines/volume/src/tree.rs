@@ -83,7 +83,9 @@ impl VolumeTree {
         let mut checkpoint = Checkpoint::default();
         for (&id, node) in &self.nodes {
             checkpoint.add_inode(id, node.meta.clone(), &node.xattrs);
-            node.entries.iter().for_each(|(name, &child)| checkpoint.add_entry(id, name, child));
+            for (name, &child) in node.entries.iter() {
+                checkpoint.add_entry(id, name, child);
+            }
             checkpoint.add_blocks(id, &node.blocks);
         }
         checkpoint.into_transactions()
@@ -157,7 +159,8 @@ impl VolumeTree {
         if !self.nodes.get(&ROOT).is_some_and(VolumeInode::is_directory) {
             return Err("root directory is missing");
         }
-        let (mut reachable, mut pending) = (BTreeSet::from([ROOT]), vec![ROOT]);
+        let mut reachable = BTreeSet::from([ROOT]);
+        let mut pending = vec![ROOT];
         while let Some(directory) = pending.pop() {
             for &id in self.nodes[&directory].entries.values() {
                 let node = self.nodes.get(&id).ok_or("directory entry refers to a missing inode")?;
@@ -169,14 +172,18 @@ impl VolumeTree {
             }
         }
         self.nodes.retain(|id, _| reachable.contains(id));
-        self.nodes.values_mut().for_each(|node| node.blocks.remove(node.meta.size.div_ceil(BLOCK_BYTES)..u64::MAX));
+        for node in self.nodes.values_mut() {
+            node.blocks.remove(node.meta.size.div_ceil(BLOCK_BYTES)..u64::MAX);
+        }
         Ok(())
     }
 
     /// Like [`Self::prune_and_validate`] for a corrupt volume: also drops dangling entries.
     pub fn salvage(&mut self) {
         let known: BTreeSet<u64> = self.nodes.keys().copied().collect();
-        self.nodes.values_mut().for_each(|node| node.entries.retain(|_, id| known.contains(id)));
+        for node in self.nodes.values_mut() {
+            node.entries.retain(|_, id| known.contains(id));
+        }
         if self.prune_and_validate().is_err() {
             self.nodes.clear();
         }

@@ -91,7 +91,9 @@ impl VolumeWriter {
     #[must_use]
     pub fn new(position: LogPosition, id: u64) -> Self {
         let LogPosition { mut superblock, slot, tail, space, has_incomplete_transaction } = position;
-        superblock.id = if superblock.id == 0 { id } else { superblock.id };
+        if superblock.id == 0 {
+            superblock.id = id;
+        }
         let mut job = Job::default();
         if has_incomplete_transaction {
             // Writing the same data again would complete it.
@@ -122,7 +124,8 @@ impl VolumeWriter {
         let bytes: usize = job.ops.range(job.issued - job.in_flight.len()..job.issued).map(len).sum();
         let has_room = job.in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
         if !job.has_failed && !is_flushing && has_room && job.issued < job.ops.len() {
-            job.in_flight.insert(request);
+            let is_new = job.in_flight.insert(request);
+            assert!(is_new, "request {request} is in flight already");
             job.issued += 1;
             return Some(job.ops[job.issued - 1].clone());
         }
@@ -136,18 +139,25 @@ impl VolumeWriter {
 
     /// Records the completion of a disk request.
     pub fn handle_completion(&mut self, request: RequestId, succeeded: bool) {
-        self.discard.take_if(|discard| *discard == request);
+        if self.discard == Some(request) {
+            self.discard = None;
+        }
         let job = &mut self.job;
-        if !job.in_flight.remove(&request) {
+        let belongs_to_job = job.in_flight.remove(&request);
+        if !belongs_to_job {
             return;
         }
         job.has_failed |= !succeeded;
         if !job.has_failed && job.in_flight.is_empty() && job.ops[job.issued - 1] == DiskOp::Flush {
-            job.ops.drain(..core::mem::take(&mut job.issued));
+            job.ops.drain(..job.issued);
+            job.issued = 0;
         }
         if job.ops.is_empty() {
+            assert!(!job.has_failed && job.in_flight.is_empty(), "blocks are reused only after a durable job");
             let job = core::mem::take(job);
-            job.released.into_iter().for_each(|blocks| self.space.free(blocks));
+            for blocks in job.released {
+                self.space.free(blocks);
+            }
             self.space.add_holes(job.added);
             self.old_log = job.old_log;
         }
@@ -166,7 +176,8 @@ impl VolumeWriter {
     /// Continues a job that has failed.
     pub fn retry(&mut self) {
         if self.state() == WriterState::Failed {
-            (self.job.issued, self.job.has_failed) = (0, false);
+            self.job.issued = 0;
+            self.job.has_failed = false;
         }
     }
 
@@ -179,7 +190,9 @@ impl VolumeWriter {
     /// Allocates blocks for `data`, a whole number of pages, which the next job writes. Returns a block for each page,
     /// or fewer if no block is left.
     pub fn store(&mut self, mut data: Vec<u8>) -> Vec<Block> {
-        let (mut blocks, pages) = (Vec::new(), data.len() / BLOCK_BYTES as usize);
+        assert!(data.len().is_multiple_of(BLOCK_BYTES as usize), "data is stored in whole pages");
+        let mut blocks = Vec::new();
+        let pages = data.len() / BLOCK_BYTES as usize;
         while blocks.len() < pages
             && let Some(run) = self.space.allocate(MAX_REQUEST_BLOCKS.min((pages - blocks.len()) as u64))
         {
@@ -201,6 +214,10 @@ impl VolumeWriter {
 
     /// Queues a superblock that overwrites the older one.
     fn write_superblock(&mut self) {
+        assert!(
+            self.job.ops.back().is_none_or(|op| !matches!(op, DiskOp::Write { .. })),
+            "a superblock names only flushed data"
+        );
         self.superblock.sequence += 1;
         self.superblock.last_durable = self.tail.sequence_number - 1;
         self.superblock.high_water_mark = self.space.high_water_mark;
@@ -220,7 +237,9 @@ impl VolumeWriter {
             self.tail = LogTail { sequence_number: sequence_number + 1, offset: offset + bytes.len() as u64 };
         }
         // A flush after a write into a hole takes about twice as long, so the space for the next commits is filled now.
-        let (offset, end) = (self.tail.offset, self.superblock.log_area().end);
+        let offset = self.tail.offset;
+        let end = self.superblock.log_area().end;
+        assert!(offset <= end, "the log stays within its area");
         if offset > self.written_end && offset < end {
             self.written_end = end.min(offset + WRITE_BYTES);
             self.job.ops.push_back(DiskOp::Write { offset, data: vec![0; (self.written_end - offset) as usize] });
@@ -232,7 +251,8 @@ impl VolumeWriter {
     /// estimate of the size of all inodes and names.
     #[must_use]
     pub fn needs_compaction(&self, transaction: &Transaction, metadata_bytes: u64) -> bool {
-        let (area, needed) = (self.superblock.log_area(), metadata_bytes + self.space.used * size_of::<Block>() as u64);
+        let area = self.superblock.log_area();
+        let needed = metadata_bytes + self.space.used * size_of::<Block>() as u64;
         let slack = (self.space.used * BLOCK_BYTES / 16).clamp(LOG_SLACK_BYTES.start, LOG_SLACK_BYTES.end);
         self.tail.offset + transaction.padded_len() > area.end.min(area.start + 2 * needed + slack)
     }
@@ -240,6 +260,7 @@ impl VolumeWriter {
     /// Starts to append a transaction, for which [`Self::needs_compaction`] must be false. `released` has the numbers
     /// of the blocks that it replaces or drops.
     pub fn commit(&mut self, transaction: Transaction, released: Vec<Range<u64>>) {
+        assert_eq!(self.state(), WriterState::Idle, "a transaction starts after the previous one is durable");
         let end = self.tail.offset + transaction.padded_len();
         if end > self.superblock.horizon {
             self.superblock.horizon = self.superblock.log_area().end.min(end + HORIZON_STEP_BYTES);
@@ -252,6 +273,7 @@ impl VolumeWriter {
     /// Starts to replace the log with `transactions`, which describe all files, and adopts `geometry`. A request
     /// beyond the end extends the image. Returns `false` and changes nothing if they do not fit.
     pub fn compact(&mut self, transactions: Vec<Transaction>, released: Vec<Range<u64>>, geometry: Geometry) -> bool {
+        assert_eq!(self.state(), WriterState::Idle, "a compaction starts after the previous job is durable");
         if transactions.iter().map(Transaction::padded_len).sum::<u64>() > geometry.area_bytes {
             return false;
         }
@@ -266,10 +288,12 @@ impl VolumeWriter {
         self.write_superblock();
         let old = self.superblock;
         self.job.old_log = old.log_area().start..old.log_area().end.min(self.tail.offset + WRITE_BYTES);
-        (self.job.released, self.job.added) = (released, old.geometry.data_blocks().end..geometry.data_blocks().end);
+        self.job.released = released;
+        self.job.added = old.geometry.data_blocks().end..geometry.data_blocks().end;
         self.superblock = Superblock { geometry, area: 1 - old.area, generation: old.max_generation, ..old };
         let area = self.superblock.log_area();
-        (self.tail, self.written_end) = (LogTail { sequence_number: 1, offset: area.start }, area.start);
+        self.tail = LogTail { sequence_number: 1, offset: area.start };
+        self.written_end = area.start;
         self.append(transactions);
         self.superblock.horizon = area.end.min(self.tail.offset + HORIZON_STEP_BYTES);
         self.write_superblock();
@@ -279,8 +303,10 @@ impl VolumeWriter {
     /// Starts to record the exact end of the log, unless it is recorded. A reader then takes no damage for an
     /// interrupted write.
     pub fn close(&mut self) {
-        if (self.superblock.horizon, self.superblock.last_durable) != (self.tail.offset, self.tail.sequence_number - 1)
-        {
+        assert_eq!(self.state(), WriterState::Idle, "the end of the log is recorded after it is durable");
+        let is_recorded = self.superblock.horizon == self.tail.offset
+            && self.superblock.last_durable == self.tail.sequence_number - 1;
+        if !is_recorded {
             self.superblock.horizon = self.tail.offset;
             self.write_superblock();
         }

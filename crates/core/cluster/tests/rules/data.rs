@@ -27,7 +27,9 @@ fn cluster_with_restored_store(has_reported_again: bool) -> SimCluster {
     assert!(converges_to(&mut cluster, "b", "c"));
     cluster.kill_host("b");
     cluster.run_for(2);
-    ALL.iter().for_each(|name| cluster.kill_host(name));
+    for name in ALL.iter() {
+        cluster.kill_host(name);
+    }
     cluster.restore_store(&saved);
     cluster
 }
@@ -48,7 +50,9 @@ fn restored_store_is_repaired_once_all_hosts_have_reported() {
 fn restored_store_is_repaired_although_its_last_primary_has_lost_its_disk() {
     let mut cluster = cluster_with_restored_store(true);
     cluster.lose_disk("a");
-    ALL.iter().for_each(|name| cluster.start_host(name));
+    for name in ALL.iter() {
+        cluster.start_host(name);
+    }
     assert!(cluster.run_until(Duration::from_secs(20), is_protected), "{}", cluster.describe());
     assert_eq!(cluster.primary_host("vm"), Some(host("c")));
 }
@@ -58,7 +62,9 @@ fn host_that_cannot_notice_a_restore_waits_for_its_backup() {
     let mut cluster = cluster_with_restored_store(false);
     cluster.start_host("a");
     assert_down(&mut cluster, "waits for b");
-    ALL.iter().for_each(|name| cluster.start_host(name));
+    for name in ALL.iter() {
+        cluster.start_host(name);
+    }
     assert_down(&mut cluster, "was restored");
     assert!(!cluster.recover("vm", "a", false) && !cluster.recover("vm", "b", false));
     assert!(cluster.recover("vm", "c", false));
@@ -76,7 +82,9 @@ fn heartbeats_in_a_restored_store_are_not_believed() {
     assert!(converges_to(&mut cluster, "a", "b"));
     cluster.kill_host("a");
     cluster.run_for(2);
-    ALL.iter().for_each(|name| cluster.kill_host(name));
+    for name in ALL.iter() {
+        cluster.kill_host(name);
+    }
     cluster.restore_store(&saved);
     cluster.start_host("a");
     assert_down(&mut cluster, "waits for");
@@ -111,7 +119,8 @@ fn replaced_primary_is_killed_when_its_host_returns() {
     cluster.change("vm", WorkloadState::request_stop);
     cluster.start_host("a");
     let sim_host = cluster.host_mut("a");
-    (sim_host.is_partitioned, sim_host.is_network_down) = (false, true);
+    sim_host.is_partitioned = false;
+    sim_host.is_network_down = true;
     sim_host.processes.insert(workload_name("vm"), old);
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| cluster.primary_host("vm").is_none()));
     assert!(matches!(cluster.steps.iter().rfind(|(name, _)| *name == host("a")), Some((_, Step::Kill(_)))));
@@ -139,7 +148,10 @@ fn removal_keeps_the_disks_unless_told_otherwise() {
     let mut cluster = protected_cluster();
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
-    cluster.change("vm", |workload| (workload.desired, workload.keeps_data) = (DesiredState::Deleted, true));
+    cluster.change("vm", |workload| {
+        workload.desired = DesiredState::Deleted;
+        workload.keeps_data = true;
+    });
     assert!(cluster.run_until(SHORT_TIMEOUT, |cluster| !cluster.has_workload_record("vm")));
     assert_eq!(ALL.map(|name| cluster.hosts[&host(name)].set_aside.len()), [1, 1, 0]);
 }
@@ -194,7 +206,9 @@ fn incomplete_copy_cannot_be_chosen() {
     let mut cluster = protected_cluster();
     cluster.change("vm", WorkloadState::request_stop);
     cluster.run_for(5);
-    cluster.directory_mut("b", "vm").disk.iter_mut().for_each(|(copy, _)| copy.is_incomplete = true);
+    for (copy, _) in cluster.directory_mut("b", "vm").disk.iter_mut() {
+        copy.is_incomplete = true;
+    }
     cluster.run_for(2);
     assert!(!cluster.recover("vm", "b", true));
 }
@@ -219,7 +233,9 @@ fn copy_from_before_a_restore_is_set_aside() {
     cluster.member_mut("c").draining = true;
     cluster.kill_host("b");
     cluster.run_for(5);
-    cluster.directory_mut("b", "vm").disk.iter_mut().for_each(|(copy, _)| copy.predates_restore = true);
+    for (copy, _) in cluster.directory_mut("b", "vm").disk.iter_mut() {
+        copy.predates_restore = true;
+    }
     cluster.start_host("b");
     assert!(converges_to(&mut cluster, "a", "b"), "{}", cluster.describe());
     assert_eq!(cluster.hosts[&host("b")].set_aside.len(), 1);

@@ -16,8 +16,16 @@ fn restart_policy_decides_after_each_kind_of_end() {
     let ends: [fn(&mut SimCluster); 4] = [
         |cluster| exit(cluster, 0),
         |cluster| exit(cluster, 139),
-        |cluster| cluster.hosts.values_mut().for_each(|host| host.processes.clear()),
-        |cluster| ["a", "b", "c"].iter().for_each(|name| cluster.shut_down_host(name)),
+        |cluster| {
+            for host in cluster.hosts.values_mut() {
+                host.processes.clear();
+            }
+        },
+        |cluster| {
+            for name in ["a", "b", "c"].iter() {
+                cluster.shut_down_host(name);
+            }
+        },
     ];
     for (policy, expected) in [
         (RestartPolicy::No, [false, false, false, true]),
@@ -28,8 +36,12 @@ fn restart_policy_decides_after_each_kind_of_end() {
             let mut cluster = protected_cluster();
             cluster.workload_mut("vm").requirements.restart = policy;
             end(&mut cluster);
-            (0..3).for_each(|_| cluster.step());
-            ["a", "b", "c"].iter().for_each(|name| cluster.start_host(name));
+            for _ in 0..3 {
+                cluster.step();
+            }
+            for name in ["a", "b", "c"].iter() {
+                cluster.start_host(name);
+            }
             let restarts = runs_again(&mut cluster);
             assert_eq!(cluster.workload("vm").runs.len(), 1, "{}", cluster.describe());
             restarts
@@ -70,7 +82,9 @@ fn unhealthy_workload_is_restarted_unless_its_policy_forbids_it() {
 #[test]
 fn restart_waits_for_new_boot_files_also_across_a_failover() {
     let mut cluster = protected_cluster();
-    ["a", "b", "c"].iter().for_each(|name| cluster.directory_mut(name, "vm").lacks_boot_files = true);
+    for name in ["a", "b", "c"].iter() {
+        cluster.directory_mut(name, "vm").lacks_boot_files = true;
+    }
     cluster.change("vm", WorkloadState::request_start);
     cluster.kill_host("b");
     assert!(converges_to(&mut cluster, "a", "c"));
@@ -88,7 +102,11 @@ fn each_fault_makes_the_workload_degraded() {
     let faults: [(Fault, &str); 7] = [
         (|cluster| cluster.host_mut("b").is_network_down = true, "network of its backup"),
         (
-            |cluster| ["a", "b"].iter().for_each(|name| cluster.host_mut(name).is_network_down = true),
+            |cluster| {
+                for name in ["a", "b"].iter() {
+                    cluster.host_mut(name).is_network_down = true;
+                }
+            },
             "network of its primary",
         ),
         (|cluster| cluster.host_mut("b").is_disk_full = true, "is full"),

@@ -22,21 +22,36 @@ fn every_rejected_host_has_a_reason() {
     cluster.kill_host("e");
     cluster.host_mut("g").is_disk_full = true;
     cluster.run_for(5);
-    let (mut view, workload) = (cluster.store.view.clone(), cluster.workload("vm"));
+    let mut view = cluster.store.view.clone();
+    let workload = cluster.workload("vm");
     let newer = VersionRange { oldest: SUPPORTED_VERSIONS.newest + 1, newest: SUPPORTED_VERSIONS.newest + 2 };
     view.reports.get_mut(&host("d")).expect("find the report").versions = newer;
     view.reports.get_mut(&host("f")).expect("find the report").memory_bytes = 10 << 20;
     let reasons = ["primary is there", "rack x", "drained", "too new", "down", "10 MiB", "disk is full"];
     for (name, text) in hosts.iter().map(|(name, _)| *name).zip(reasons).chain([("z", "no such host")]) {
-        let reason = check_eligible(&view, workload, (&host("a"), None), &host(name)).expect_err(name).to_string();
+        let reason = check_eligible(
+            &view,
+            workload,
+            pollux_cluster::Replicas { primary_host: &host("a"), replaced: None },
+            &host(name),
+        )
+        .expect_err(name)
+        .to_string();
         assert!(reason.contains(text), "{name}: {reason}");
     }
-    assert_eq!(choose_host(&view, workload, (&host("a"), None)), Ok(host("h")));
+    assert_eq!(
+        choose_host(&view, workload, pollux_cluster::Replicas { primary_host: &host("a"), replaced: None }),
+        Ok(host("h"))
+    );
     let mut workload = workload.clone();
     workload.requirements.needs_kvm = true;
     for has_kvm in [false, true] {
         view.reports.get_mut(&host("h")).expect("find the report").has_kvm = has_kvm;
-        assert_eq!(choose_host(&view, &workload, (&host("a"), None)).is_ok(), has_kvm);
+        assert_eq!(
+            choose_host(&view, &workload, pollux_cluster::Replicas { primary_host: &host("a"), replaced: None })
+                .is_ok(),
+            has_kvm
+        );
     }
 }
 
@@ -83,13 +98,15 @@ fn clone_waits_for_the_image_and_omits_it_only_if_the_backup_has_it() {
     for is_fetched in [true, false] {
         let mut cluster = protected_cluster();
         let directory = cluster.directory_mut("c", "vm");
-        (directory.lacks_boot_files, directory.is_fetching) = (true, true);
+        directory.lacks_boot_files = true;
+        directory.is_fetching = true;
         cluster.kill_host("b");
         cluster.run_for(60);
         assert!(cluster.diagnose("vm").cause.contains("receiving the image"), "{}", cluster.describe());
         cluster.steps.clear();
         let directory = cluster.directory_mut("c", "vm");
-        (directory.lacks_boot_files, directory.is_fetching) = (!is_fetched, false);
+        directory.lacks_boot_files = !is_fetched;
+        directory.is_fetching = false;
         assert!(converges_to(&mut cluster, "a", "c"));
         let is_expected =
             |step: &Step| matches!(step, Step::AddBackup { has_boot_files, .. } if *has_boot_files == is_fetched);
@@ -107,7 +124,9 @@ fn backup_without_a_network_is_replaced() {
 #[test]
 fn clones_are_queued_and_primaries_are_spread() {
     let mut cluster = SimCluster::new(13, &[("a", None), ("b", None), ("c", None)]);
-    (0..24).for_each(|workload| cluster.create_workload(&format!("vm{workload}"), "a"));
+    for workload in 0..24 {
+        cluster.create_workload(&format!("vm{workload}"), "a");
+    }
     let is_done = |cluster: &SimCluster| {
         let clones = |host: &world::SimHost| host.processes.values().filter(|process| process.clone.is_some()).count();
         assert!(cluster.hosts.values().all(|host| clones(host) as u64 <= MAX_CLONES_PER_HOST));
@@ -142,10 +161,14 @@ fn two_backups_survive_two_hosts_and_are_restored() {
         assert_eq!(cluster.diagnose("vm").state, State::Protected);
         let mut replicas: Vec<_> = cluster.primary_host("vm").into_iter().chain(cluster.backup_hosts("vm")).collect();
         replicas.remove(round % 3);
-        replicas.iter().for_each(|name| cluster.kill_host(&name.0));
+        for name in replicas.iter() {
+            cluster.kill_host(&name.0);
+        }
         cluster.run_for(8);
         assert_eq!(cluster.diagnose("vm").state, State::Degraded, "{}", cluster.describe());
-        names.iter().for_each(|name| cluster.start_host(name));
+        for name in names.iter() {
+            cluster.start_host(name);
+        }
     }
     cluster.run_for(5);
     cluster.workload_mut("vm").requirements.backups = 1;

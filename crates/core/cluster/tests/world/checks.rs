@@ -29,8 +29,13 @@ pub struct History {
 
 impl Default for History {
     fn default() -> Self {
-        let (acknowledged, is_deletion_confirmed, restores, cold_starts) = Default::default();
-        Self { branches: vec![Default::default()], acknowledged, is_deletion_confirmed, restores, cold_starts }
+        Self {
+            branches: vec![Default::default()],
+            acknowledged: Default::default(),
+            is_deletion_confirmed: Default::default(),
+            restores: Default::default(),
+            cold_starts: Default::default(),
+        }
     }
 }
 
@@ -84,7 +89,8 @@ impl SimCluster {
 
     /// Checks that the disk on `host` has no write that `replacement` lacks.
     pub(super) fn assert_may_overwrite(&self, host: &HostName, workload: &WorkloadName, replacement: Data) {
-        let (history, disk) = (&self.histories[workload], self.hosts[host].directories[workload].disk);
+        let history = &self.histories[workload];
+        let disk = self.hosts[host].directories[workload].disk;
         let is_redundant = disk.is_none_or(|(_, data)| history.contains(replacement, data));
         assert!(
             is_redundant || history.is_deletion_confirmed,
@@ -102,7 +108,8 @@ impl SimCluster {
             history.restores > 0 && !disks.into_iter().any(|(_, other)| history.contains(other, history.acknowledged));
         assert!(is_newest || is_traceless, "{workload} starts on {host} from an old disk: {}", self.describe());
         let history = self.histories.get_mut(workload).expect("find the history");
-        (history.acknowledged, history.cold_starts) = (data, history.cold_starts + 1);
+        history.acknowledged = data;
+        history.cold_starts += 1;
     }
 
     /// Checks each diagnosis. Call it only if no fault is younger than a heartbeat, since detection takes that long.
@@ -115,7 +122,9 @@ impl SimCluster {
             let mut settled = self.clone();
             settled.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
             if settled.store.view.diagnose(workload).state == State::Protected {
-                self.hosts.keys().for_each(|lost| settled.assert_survives(&workload.name, lost));
+                for lost in self.hosts.keys() {
+                    settled.assert_survives(&workload.name, lost);
+                }
             }
         }
     }
@@ -125,7 +134,9 @@ impl SimCluster {
         let mut cluster = self.clone();
         cluster.interrupts_takeover = false;
         cluster.kill_host(&lost.0);
-        (0..8).for_each(|_| cluster.step_processes());
+        for _ in 0..8 {
+            cluster.step_processes();
+        }
         let before = cluster.histories[workload].acknowledged;
         cluster.step_processes();
         let is_serving = cluster.histories[workload].acknowledged != before;

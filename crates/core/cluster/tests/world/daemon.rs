@@ -16,7 +16,8 @@ pub struct StoreLoad {
 
 impl StoreLoad {
     pub(super) fn add_write(&mut self, bytes: usize) {
-        (self.writes, self.written_bytes) = (self.writes + 1, self.written_bytes + bytes as u64);
+        self.writes += 1;
+        self.written_bytes += bytes as u64;
     }
 }
 
@@ -41,7 +42,9 @@ impl SimCluster {
             load.readings += active.len() as u64;
         }
         if self.accepts_writes() {
-            active.iter().for_each(|name| self.reconcile(name));
+            for name in active.iter() {
+                self.reconcile(name);
+            }
         }
     }
 
@@ -88,14 +91,18 @@ impl SimCluster {
             {
                 record.restore_requests(saved);
             }
-            directory.disk.iter_mut().for_each(|(copy, _)| copy.predates_restore |= is_restored);
+            for (copy, _) in directory.disk.iter_mut() {
+                copy.predates_restore |= is_restored;
+            }
         }
         let mut report = self.report(name);
         report.sequence = stored_sequence;
         if is_forced || is_restored || self.store.view.reports.get(name) != Some(&report) {
             report.sequence = stored_sequence.max(self.hosts[name].sequence) + 1;
             self.host_mut(&name.0).sequence = report.sequence;
-            self.load.iter_mut().for_each(|load| load.add_write(serde_json::to_vec(&report).expect("encode").len()));
+            for load in self.load.iter_mut() {
+                load.add_write(serde_json::to_vec(&report).expect("encode").len());
+            }
             self.store.view.reports.insert(name.clone(), report);
         }
     }
@@ -105,7 +112,8 @@ impl SimCluster {
         let replicas =
             workloads.into_iter().map(|workload| (workload.clone(), self.replica_report(name, &workload))).collect();
         let SimHost { is_disk_full, is_shutting_down, .. } = self.hosts[name];
-        let (versions, memory_bytes) = (SUPPORTED_VERSIONS, 64 << 30);
+        let versions = SUPPORTED_VERSIONS;
+        let memory_bytes = 64 << 30;
         HostReport {
             versions,
             memory_bytes,
@@ -124,7 +132,8 @@ impl SimCluster {
             self.disk_mut(name, workload).0.predates_restore = false;
         }
         let sim_host = &self.hosts[name];
-        let (process, directory) = (sim_host.processes.get(workload), &sim_host.directories[workload]);
+        let process = sim_host.processes.get(workload);
+        let directory = &sim_host.directories[workload];
         let address = |host: &HostName| Some(holder(host, self.hosts[host].directories.get(workload)?.number));
         let state = match process.map(|process| (process, &process.role, process.generation)) {
             None => directory.failure.clone().map_or(ReplicaState::Absent, |cause| ReplicaState::Failed { cause }),
@@ -204,7 +213,8 @@ impl SimCluster {
         for workload in view.workloads.values().filter(is_relevant).map(|own| own.name.clone()).collect::<Vec<_>>() {
             let view = stale_view.as_ref().unwrap_or(&self.store.view);
             let Some(step) = reconciler.next_step(view, &view.workloads[&workload]) else { continue };
-            let (record, claim) = (view.workloads[&workload].clone(), view.claims.get(&workload).cloned());
+            let record = view.workloads[&workload].clone();
+            let claim = view.claims.get(&workload).cloned();
             self.steps.push((name.clone(), step.clone()));
             let is_current = self.store.view.workloads.get(&workload) == Some(&record);
             if is_current && claim.is_none_or(|claim| claim == self.claim_state(&workload))
@@ -225,9 +235,11 @@ impl SimCluster {
             Step::Update(record, event) => {
                 // The specification and its encryption add about 1,200 bytes to a record, and an event is a write too.
                 let bytes = || serde_json::to_vec(&record).expect("encode the record").len() + 1200;
-                self.load.iter_mut().for_each(|load| {
-                    [bytes()].iter().chain(event.as_ref().map(|_| &200)).for_each(|bytes| load.add_write(*bytes))
-                });
+                for load in self.load.iter_mut() {
+                    for bytes in [bytes()].iter().chain(event.as_ref().map(|_| &200)) {
+                        load.add_write(*bytes);
+                    }
+                }
                 self.store.view.set_workload(*record);
                 self.events.extend(event);
             }
@@ -281,7 +293,8 @@ impl SimCluster {
     pub(super) fn execute_recovery(&mut self, workload: &WorkloadName, recovery: &Recovery) {
         self.change(&workload.0, |record| recovery.apply(record));
         let latest = MemoryArbiter::latest_claim(&self.store.arbiter, &workload.0).cloned();
-        let (generation, holder) = (Generation(recovery.generation), holder(&recovery.host, recovery.number));
+        let generation = Generation(recovery.generation);
+        let holder = holder(&recovery.host, recovery.number);
         assert_eq!(self.store.arbiter.reassign((&workload.0, latest.as_ref()), generation, &holder), Ok(Decision::Won));
     }
 
@@ -296,7 +309,9 @@ impl SimCluster {
         let failure = self.hosts[name].is_disk_full.then(|| "No space left on device".to_owned());
         let directory = self.directory_mut(&name.0, &workload.0);
         assert!(directory.number < process.number, "number {} of {workload} is used twice on {name}", process.number);
-        (directory.number, directory.exit, directory.failure) = (process.number, None, failure.clone());
+        directory.number = process.number;
+        directory.exit = None;
+        directory.failure = failure.clone();
         failure.is_none() && self.host_mut(&name.0).processes.insert(workload.clone(), process).is_none()
     }
 

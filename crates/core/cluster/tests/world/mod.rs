@@ -136,7 +136,8 @@ impl SimCluster {
         let stop_timeout = Duration::from_secs(1);
         let requirements =
             Requirements { memory_bytes: 64 << 20, backups: 1, has_data: true, stop_timeout, ..Default::default() };
-        let (format, workload) = (RECORD_FORMAT, workload_name(name));
+        let format = RECORD_FORMAT;
+        let workload = workload_name(name);
         let record =
             WorkloadState { format, name: workload.clone(), requirements, home: host(home), ..Default::default() };
         self.store.view.workloads.insert(workload.clone(), record);
@@ -164,7 +165,8 @@ impl SimCluster {
 
     /// Changes a record as an operator's command does.
     pub fn change(&mut self, name: &str, change: impl FnOnce(&mut WorkloadState)) {
-        let (now_ms, view) = (self.tick * 100, &mut self.store.view);
+        let now_ms = self.tick * 100;
+        let view = &mut self.store.view;
         let mut workload = view.with_current_number(&view.workloads[&workload_name(name)]);
         change(&mut workload);
         workload.changed_ms = now_ms.max(workload.changed_ms + 1);
@@ -186,14 +188,17 @@ impl SimCluster {
             return false;
         }
         self.update_reports(&self.hosts.keys().cloned().collect::<Vec<_>>());
-        let (view, workload) = (&self.store.view, workload_name(name));
+        let view = &self.store.view;
+        let workload = workload_name(name);
         let plan = view.plan_recovery(&view.workloads[&workload], &self.claim_state(&workload), &host(from));
         let Some(recovery) = plan.ok().filter(|recovery| is_confirmed || recovery.losses.is_empty()) else {
             return false;
         };
         if !recovery.losses.is_empty() {
             let unreachable = self.hosts.keys().filter(|name| !self.is_daemon_connected(name)).cloned();
-            unreachable.collect::<Vec<_>>().iter().for_each(|name| self.kill_host(&name.0));
+            for name in unreachable.collect::<Vec<_>>().iter() {
+                self.kill_host(&name.0);
+            }
             let (_, data) = self.directory_mut(from, name).disk.expect("the chosen host has a disk");
             self.histories.get_mut(&workload).expect("find the history").accept_loss(data);
         }
@@ -205,7 +210,9 @@ impl SimCluster {
     /// Simulates a power loss: the host's processes and memory are lost.
     pub fn kill_host(&mut self, name: &str) {
         let sim_host = self.host_mut(name);
-        (sim_host.is_up, sim_host.is_shutting_down, sim_host.reconciler) = (false, false, None);
+        sim_host.is_up = false;
+        sim_host.is_shutting_down = false;
+        sim_host.reconciler = None;
         sim_host.processes.clear();
     }
 
@@ -226,7 +233,9 @@ impl SimCluster {
     pub fn lose_disk(&mut self, name: &str) {
         self.kill_host(name);
         let sim_host = self.host_mut(name);
-        (sim_host.directories, sim_host.set_aside, sim_host.sequence) = Default::default();
+        sim_host.directories = Default::default();
+        sim_host.set_aside = Default::default();
+        sim_host.sequence = Default::default();
     }
 
     pub fn save_store(&self) -> Store {
@@ -235,10 +244,15 @@ impl SimCluster {
 
     /// Replaces the store with a saved copy. As in etcd, the heartbeats of that time last for another period.
     pub fn restore_store(&mut self, saved: &Store) {
-        (self.store, self.stale_view) = (saved.clone(), None);
+        self.store = saved.clone();
+        self.stale_view = None;
         self.store.heartbeats.retain(|_, until| *until > saved.saved_at);
-        self.store.heartbeats.values_mut().for_each(|until| *until = self.tick + HEARTBEAT_TICKS);
-        self.histories.values_mut().for_each(|history| history.restores += 1);
+        for until in self.store.heartbeats.values_mut() {
+            *until = self.tick + HEARTBEAT_TICKS;
+        }
+        for history in self.histories.values_mut() {
+            history.restores += 1;
+        }
         // The store was unavailable while it was restored.
         for (name, sim_host) in &mut self.hosts {
             sim_host.reconciler = sim_host.reconciler.as_ref().map(|_| Reconciler::new(name.clone()));

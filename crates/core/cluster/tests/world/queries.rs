@@ -41,7 +41,8 @@ impl SimCluster {
     pub fn describe(&self) -> String {
         let mut text = format!("at tick {}\n", self.tick);
         for (name, workload) in &self.store.view.workloads {
-            let (claim, diagnosis) = (self.claim_state(name), self.store.view.diagnose(workload));
+            let claim = self.claim_state(name);
+            let diagnosis = self.store.view.diagnose(workload);
             text += &format!("{workload:?}\n  {claim:?}\n  {diagnosis:?}\n  {:?}\n", self.histories[name].acknowledged);
             for (host, sim_host) in &self.hosts {
                 let directory = sim_host.directories.get(name).map(|directory| (directory.number, directory.disk));
@@ -52,7 +53,9 @@ impl SimCluster {
             text += &format!("{name}: up {is_up}, partitioned {is_partitioned}, daemon {}\n", reconciler.is_some());
         }
         let last = self.events.len().saturating_sub(12);
-        self.events[last..].iter().for_each(|event| text += &format!("{}\n", event.text));
+        for event in self.events[last..].iter() {
+            text += &format!("{}\n", event.text);
+        }
         text
     }
 }

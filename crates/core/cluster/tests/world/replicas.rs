@@ -46,8 +46,17 @@ pub struct Process {
 
 impl Process {
     pub fn new(number: u64, role: Role) -> Self {
-        let (primary_holder, data, backups, clone, clone_failure) = Default::default();
-        Self { number, role, generation: 0, primary_holder, data, backups, clone, clone_failure, is_unhealthy: false }
+        Self {
+            number,
+            role,
+            generation: 0,
+            primary_holder: Default::default(),
+            data: Default::default(),
+            backups: Default::default(),
+            clone: Default::default(),
+            clone_failure: Default::default(),
+            is_unhealthy: false,
+        }
     }
 }
 
@@ -124,11 +133,13 @@ impl SimCluster {
         let has_lost_backup = survivors.len() < process.backups.len();
         if has_lost_target {
             let process = self.process_mut(host, workload);
-            (process.clone, process.clone_failure) = (None, Some("the connection was lost".into()));
+            process.clone = None;
+            process.clone_failure = Some("the connection was lost".into());
         }
         if has_lost_backup {
             let process = self.process_mut(host, workload);
-            (process.role, process.backups) = (Role::Claiming, survivors);
+            process.role = Role::Claiming;
+            process.backups = survivors;
             self.claim(host, workload);
             return;
         }
@@ -169,22 +180,28 @@ impl SimCluster {
         let Process { generation, data, ref role, .. } = self.hosts[host].processes[workload];
         let is_from_primary = *role == Role::Primary;
         let (copy, disk_data) = self.disk_mut(host, workload);
-        (copy.generation, copy.is_from_primary, copy.is_incomplete, *disk_data) =
-            (generation, is_from_primary, false, data);
+        copy.generation = generation;
+        copy.is_from_primary = is_from_primary;
+        copy.is_incomplete = false;
+        *disk_data = data;
     }
 
     /// Claims the next generation for a process. The winner is the primary, and the loser exits. Returns false if the
     /// store has not decided.
     pub(super) fn claim(&mut self, host: &HostName, workload: &WorkloadName) -> bool {
         let process = &self.hosts[host].processes[workload];
-        let (generation, own) = (process.generation + 1, holder(host, process.number));
+        let generation = process.generation + 1;
+        let own = holder(host, process.number);
         let predecessor = Some(process.primary_holder.clone()).filter(|holder| !holder.is_empty());
-        let (vm, secret) = (workload.0.clone(), Secret::default());
+        let vm = workload.0.clone();
+        let secret = Secret::default();
         let claim = Claim { vm, generation: Generation(generation), holder: own.clone(), predecessor, secret };
         if !self.is_connected(host) || !self.accepts_writes() {
             return false;
         }
-        self.load.iter_mut().for_each(|load| load.add_write(200));
+        for load in self.load.iter_mut() {
+            load.add_write(200);
+        }
         let disk = self.hosts[host].directories[workload].disk;
         let is_backup =
             disk.is_some_and(|(copy, _)| !copy.is_from_primary && copy.generation + 1 == generation && generation > 1);
@@ -202,7 +219,8 @@ impl SimCluster {
         };
         for replica in backups.iter().filter(follows).chain([host]).cloned().collect::<Vec<_>>() {
             let process = self.process_mut(&replica, workload);
-            (process.generation, process.primary_holder) = (generation, own.clone());
+            process.generation = generation;
+            process.primary_holder = own.clone();
             self.label(&replica, workload);
         }
         true
@@ -220,7 +238,9 @@ impl SimCluster {
     /// Makes the primary on `host` release the backups in `released`.
     pub(super) fn release_backups(&mut self, host: &HostName, workload: &WorkloadName, released: &[HostName]) {
         let reachable: Vec<_> = released.iter().filter(|peer| self.peer(host, peer, workload).is_some()).collect();
-        reachable.into_iter().for_each(|peer| self.kill_process(peer, workload));
+        for peer in reachable {
+            self.kill_process(peer, workload);
+        }
         let process = self.process_mut(host, workload);
         process.backups.retain(|backup| !released.contains(backup));
         process.role = Role::Claiming;
@@ -242,12 +262,15 @@ impl SimCluster {
             return;
         }
         process.clone = Some((to.clone(), replaces));
-        let (generation, data) = (process.generation, process.data);
+        let generation = process.generation;
+        let data = process.data;
         self.process_mut(&to, workload).role = Role::Joining { primary: host.clone(), until };
         self.assert_may_overwrite(&to, workload, data);
         let (copy, disk_data) = self.disk_mut(&to, workload);
-        (copy.generation, copy.is_from_primary, copy.is_incomplete, *disk_data) =
-            (generation, false, true, Data::default());
+        copy.generation = generation;
+        copy.is_from_primary = false;
+        copy.is_incomplete = true;
+        *disk_data = Data::default();
     }
 
     fn complete_join(&mut self, primary_host: &HostName, host: &HostName, workload: &WorkloadName) {
@@ -264,7 +287,9 @@ impl SimCluster {
         assert!(primary.backups.len() <= 2, "{workload} has more backups than a primary supports");
         let Process { generation, primary_holder, data, .. } = primary.clone();
         let backup = self.process_mut(host, workload);
-        (backup.generation, backup.primary_holder, backup.data) = (generation, primary_holder, data);
+        backup.generation = generation;
+        backup.primary_holder = primary_holder;
+        backup.data = data;
         backup.role = Role::Backup { primary: primary_host.clone(), silent_ticks: 0 };
         self.label(host, workload);
     }

@@ -76,12 +76,20 @@ pub trait Stream {
     }
 }
 
+/// What is known about a socket's timeout.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum CachedTimeout {
+    Unknown,
+    /// `None` means that calls block without limit.
+    Set(Option<Duration>),
+}
+
 /// One half of a TCP connection. Both halves share the socket.
 #[derive(Debug)]
 struct TcpHalf {
     stream: TcpStream,
     /// The timeout that was last set for this direction, cached to save a syscall.
-    timeout: Option<Option<Duration>>,
+    timeout: CachedTimeout,
 }
 
 /// Enables TCP keepalive, so that the link eventually fails when the peer's host has died.
@@ -110,8 +118,8 @@ impl Stream for TcpStream {
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         self.set_nodelay(true)?;
         enable_keepalive(&self)?;
-        let incoming = TcpHalf { stream: self.try_clone()?, timeout: None };
-        Ok((Box::new(TcpHalf { stream: self, timeout: None }), Box::new(incoming)))
+        let incoming = TcpHalf { stream: self.try_clone()?, timeout: CachedTimeout::Unknown };
+        Ok((Box::new(TcpHalf { stream: self, timeout: CachedTimeout::Unknown }), Box::new(incoming)))
     }
 }
 
@@ -120,9 +128,9 @@ impl ReadHalf for TcpHalf {
         if timeout == Some(Duration::ZERO) {
             return Ok(rustix::net::recv(&self.stream, buffer, RecvFlags::DONTWAIT)?.0);
         }
-        if self.timeout != Some(timeout) {
+        if self.timeout != CachedTimeout::Set(timeout) {
             self.stream.set_read_timeout(timeout)?;
-            self.timeout = Some(timeout);
+            self.timeout = CachedTimeout::Set(timeout);
         }
         // `Interrupted` would tell the caller that bytes have arrived.
         self.stream.read(buffer).map_err(|error| match error.kind() {
@@ -146,9 +154,9 @@ impl ReadHalf for TcpHalf {
 
 impl WriteHalf for TcpHalf {
     fn write(&mut self, bytes: &[u8], timeout: Duration) -> io::Result<usize> {
-        if self.timeout != Some(Some(timeout)) {
+        if self.timeout != CachedTimeout::Set(Some(timeout)) {
             self.stream.set_write_timeout(Some(timeout))?;
-            self.timeout = Some(Some(timeout));
+            self.timeout = CachedTimeout::Set(Some(timeout));
         }
         self.stream.write(bytes)
     }

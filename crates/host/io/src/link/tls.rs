@@ -1,7 +1,7 @@
 //! Implements [`Stream`] for the connections of [`pollux_trust`], which has already authenticated and
 //! authorized the peer.
 
-use super::stream::{ReadHalf, Stream, WriteHalf, enable_keepalive, set_fast_keepalive};
+use super::stream::{CachedTimeout, ReadHalf, Stream, WriteHalf, enable_keepalive, set_fast_keepalive};
 use pollux_trust::Channel;
 use std::io::{self, Read};
 use std::net::Shutdown;
@@ -14,15 +14,15 @@ use std::time::Duration;
 struct TlsHalf {
     stream: Arc<pollux_trust::Stream>,
     /// The read timeout that was last set, cached to save a syscall.
-    timeout: Option<Option<Duration>>,
+    timeout: CachedTimeout,
 }
 
 impl Stream for pollux_trust::Stream {
     fn into_halves(self) -> io::Result<(Box<dyn WriteHalf>, Box<dyn ReadHalf>)> {
         enable_keepalive(&self)?;
         let stream = Arc::new(self);
-        let incoming = TlsHalf { stream: stream.clone(), timeout: None };
-        Ok((Box::new(TlsHalf { stream, timeout: None }), Box::new(incoming)))
+        let incoming = TlsHalf { stream: stream.clone(), timeout: CachedTimeout::Unknown };
+        Ok((Box::new(TlsHalf { stream, timeout: CachedTimeout::Unknown }), Box::new(incoming)))
     }
 
     fn channel_binding(&self) -> [u8; 32] {
@@ -48,9 +48,9 @@ impl Stream for Channel {
 
 impl ReadHalf for TlsHalf {
     fn read(&mut self, buffer: &mut [u8], timeout: Option<Duration>) -> io::Result<usize> {
-        if self.timeout != Some(timeout) {
+        if self.timeout != CachedTimeout::Set(timeout) {
             self.stream.set_read_timeout(timeout)?;
-            self.timeout = Some(timeout);
+            self.timeout = CachedTimeout::Set(timeout);
         }
         (&*self.stream).read(buffer)
     }
@@ -58,7 +58,7 @@ impl ReadHalf for TlsHalf {
     fn start_polling(&mut self) -> io::Result<OwnedFd> {
         // The writing half does not depend on the mode: it polls the socket itself.
         self.stream.set_nonblocking(true)?;
-        self.timeout = Some(Some(Duration::ZERO));
+        self.timeout = CachedTimeout::Set(Some(Duration::ZERO));
         self.stream.as_fd().try_clone_to_owned()
     }
 

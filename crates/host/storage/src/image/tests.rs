@@ -114,7 +114,8 @@ fn direct_io_handles_unaligned_requests() {
     let mut shared = DiskImage::open(file.path(), false, false).expect("open the image");
     for block_size in DIRECT_IO_BLOCK_SIZES {
         shared.block_size = Some(block_size);
-        let (offset, len) = (3 * 512, 9 * 512);
+        let offset = 3 * 512;
+        let len = 9 * 512;
         shared.perform(&DiskOp::Write { offset: 0, data: vec![1; 64 << 10] }).expect("perform the disk request");
         shared.perform(&DiskOp::Write { offset, data: vec![2; len as usize] }).expect("perform the disk request");
         let all = shared.perform(&DiskOp::Read { offset: 0, len: 64 << 10 }).expect("perform the disk request");
@@ -141,7 +142,8 @@ fn discard_zeroes_range_and_frees_space() {
         let disk = DiskImage::open(file.path(), false, exclusive).expect("open the image");
         disk.perform(&DiskOp::Write { offset: 0, data: vec![7; 4 << 20] }).expect("perform the disk request");
         let blocks_before = allocated_blocks(&file);
-        let (offset, len) = (512, 3 << 20);
+        let offset = 512;
+        let len = 3 << 20;
         disk.perform(&DiskOp::Zero { offset, len, unmap: true }).expect("perform the disk request");
         let read = disk.perform(&DiskOp::Read { offset: 0, len: 4 << 20 }).expect("perform the disk request");
         let expected = |index: usize| if (512..512 + (3 << 20)).contains(&index) { 0 } else { 7 };

@@ -31,7 +31,8 @@ impl BlockSet {
         let end = blocks.end.min(self.len);
         let mut position = blocks.start;
         while position < end {
-            let (word, word_end) = ((position / 64) as usize, (position / 64 * 64 + 64).min(end));
+            let word = (position / 64) as usize;
+            let word_end = (position / 64 * 64 + 64).min(end);
             let mask = bit_mask(position % 64, word_end - position / 64 * 64);
             let before = self.words[word];
             self.words[word] = apply(before, mask);
@@ -92,7 +93,8 @@ mod tests {
             random % bound
         };
         for len in [1, 63, 64, 65, 200, 1000] {
-            let (mut blocks, mut expected) = (BlockSet::new(len), BTreeSet::new());
+            let mut blocks = BlockSet::new(len);
+            let mut expected = BTreeSet::new();
             for _ in 0..300 {
                 let start = random_below(len + 5);
                 let range = start..start + random_below(90);

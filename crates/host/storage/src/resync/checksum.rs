@@ -61,7 +61,8 @@ impl ChecksumJob {
 
     /// Checksums the pending units in `bytes` before they are overwritten.
     pub(crate) fn before_write(&mut self, image: &DiskImage, bytes: &Range<u64>) {
-        let (unit, start) = (unit_bytes(self.range.len), self.range.offset);
+        let unit = unit_bytes(self.range.len);
+        let start = self.range.offset;
         let first = bytes.start.saturating_sub(start) / unit;
         let end = bytes.end.saturating_sub(start).div_ceil(unit);
         let mut position = first;
@@ -87,11 +88,13 @@ impl ChecksumJob {
 
     fn checksum_unit(&mut self, image: &DiskImage, index: u64) {
         let DiskRange { id, offset, len, .. } = self.range;
-        let (unit, chunk) = (unit_bytes(len), chunk_bytes(len));
+        let unit = unit_bytes(len);
+        let chunk = chunk_bytes(len);
         let position = index * unit;
         let Ok(content) = image.read(offset + position, unit.min(len - position) as usize) else {
             // Report the read error as an empty result.
-            (self.pending, self.checksums) = (BlockSet::default(), Vec::new());
+            self.pending = BlockSet::default();
+            self.checksums = Vec::new();
             return;
         };
         self.pending.remove(index..index + 1);

@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn timer_restarts_for_each_response() {
-        let (started, mut timer) = (Instant::now(), ResponseTimer::default());
+        let started = Instant::now();
+        let mut timer = ResponseTimer::default();
         let almost_timeout = RESPONSE_TIMEOUT - Duration::from_millis(1);
         assert!(!timer.is_overdue(started, true) && !timer.is_overdue(started + almost_timeout, true));
         timer.reset();

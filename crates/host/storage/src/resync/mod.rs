@@ -127,7 +127,8 @@ impl Checksummer {
     }
 
     fn extent_checksum(&self, image: &DiskImage, extent: u64) -> Result<u64, ResyncError> {
-        let (start, end) = (extent * EXTENT_BYTES, (extent + 1) * EXTENT_BYTES);
+        let start = extent * EXTENT_BYTES;
+        let end = (extent + 1) * EXTENT_BYTES;
         if end <= image.bytes() && image.next_data_start(start).is_none_or(|data| data >= end) {
             return Ok(self.zero_checksum);
         }

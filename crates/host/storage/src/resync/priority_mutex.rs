@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn high_priority_is_not_starved() {
-        let (mutex, stop) = (PriorityMutex::<u64>::default(), AtomicBool::new(false));
+        let mutex = PriorityMutex::<u64>::default();
+        let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for _ in 0..2 {
                 scope.spawn(|| {
@@ -47,7 +48,9 @@ mod tests {
                     }
                 });
             }
-            (0..1000).for_each(|_| drop(mutex.lock_high()));
+            for _ in 0..1000 {
+                drop(mutex.lock_high());
+            }
             stop.store(true, Ordering::SeqCst);
         });
     }

@@ -3,6 +3,7 @@
 
 use super::blocks::BlockSet;
 use super::limits::{ConvergenceMonitor, MAX_STALLED_ROUNDS, ResponseTimer};
+use super::tracker::DiskProgress;
 use super::{Checksummer, ResyncError, WriteTracker, extent_count};
 use pollux_codec::resync::{
     BLOCK_BYTES, EXTENT_BYTES, MismatchedExtent, ResyncMessage, SourceDisk, SyncPoint, TargetState,
@@ -134,7 +135,7 @@ impl ResyncSource {
         let is_compared = self.phase > Phase::Comparing;
         let mut progress = ResyncProgress { sent_bytes: self.sent_bytes, is_compared, ..ResyncProgress::default() };
         for disk in &self.disks {
-            let (remaining_bytes, rounds, _) = disk.tracker.progress();
+            let DiskProgress { remaining_bytes, rounds, .. } = disk.tracker.progress();
             progress.disk_bytes += disk.tracker.bytes();
             progress.remaining_bytes += remaining_bytes;
             progress.rounds = progress.rounds.max(rounds);
@@ -167,7 +168,7 @@ impl ResyncSource {
 
     /// Queues the next checksum frame. Returns false if a response must arrive first.
     fn compare(&mut self) -> Result<bool, ResyncError> {
-        if self.disks.iter().any(|disk| disk.tracker.progress().2) {
+        if self.disks.iter().any(|disk| disk.tracker.progress().has_snapshot) {
             return Err(ResyncError::NotConverged);
         }
         let Some(disk) = self.disks.iter_mut().find(|disk| disk.to_compare.count() > 0) else {
@@ -196,21 +197,21 @@ impl ResyncSource {
     fn copy(&mut self) -> Result<bool, ResyncError> {
         let mut disks: Vec<_> = self.disks.iter().map(|disk| (disk.tracker.progress(), &disk.tracker)).collect();
         // Serve the disk with the fewest rounds first, so that a busy disk does not starve the others.
-        disks.sort_by_key(|((_, rounds, _), _)| *rounds);
-        if disks.iter().all(|((.., has_snapshot), _)| !has_snapshot) {
-            let remaining_bytes = disks.iter().map(|((remaining_bytes, ..), _)| remaining_bytes).sum();
-            let rounds = disks.last().map_or(0, |((_, rounds, _), _)| *rounds);
-            let busiest = disks.iter().max_by_key(|((remaining_bytes, ..), _)| *remaining_bytes);
+        disks.sort_by_key(|(progress, _)| progress.rounds);
+        if disks.iter().all(|(progress, _)| !progress.has_snapshot) {
+            let remaining_bytes = disks.iter().map(|(progress, _)| progress.remaining_bytes).sum();
+            let rounds = disks.last().map_or(0, |(progress, _)| progress.rounds);
             if remaining_bytes <= MAX_CONVERGED_BYTES {
                 self.convergence = ConvergenceMonitor::starting_at(rounds);
-            } else if let Some((_, tracker)) =
-                busiest.filter(|_| !self.convergence.is_converging(rounds, remaining_bytes))
-            {
-                return Err(ResyncError::TooSlow { path: tracker.path().into() });
+            } else if let Some((_, busiest)) = disks.iter().max_by_key(|(progress, _)| progress.remaining_bytes) {
+                let is_converging = self.convergence.is_converging(rounds, remaining_bytes);
+                if !is_converging {
+                    return Err(ResyncError::TooSlow { path: busiest.path().into() });
+                }
             }
         }
         let mut all_have_snapshot = true;
-        for ((remaining_bytes, _, has_snapshot), tracker) in disks {
+        for (DiskProgress { remaining_bytes, has_snapshot, .. }, tracker) in disks {
             all_have_snapshot &= has_snapshot;
             tracker.next_frames(&mut self.outbox)?;
             if remaining_bytes > 0 || !self.outbox.is_empty() {
@@ -276,7 +277,8 @@ impl DiskState {
     fn handle_target_state(&mut self, target_state: TargetState) -> Result<(), ResyncError> {
         match target_state {
             TargetState::Blank => {
-                let (image, mut offset) = (self.tracker.image()?, 0);
+                let image = self.tracker.image()?;
+                let mut offset = 0;
                 while let Some(data) = image.next_data(offset) {
                     offset = data.end;
                     self.tracker.mark_pending(&data);
@@ -300,6 +302,8 @@ impl DiskState {
 
 impl Drop for ResyncSource {
     fn drop(&mut self) {
-        self.disks.iter().for_each(|disk| disk.tracker.end_resync());
+        for disk in self.disks.iter() {
+            disk.tracker.end_resync();
+        }
     }
 }

@@ -50,7 +50,9 @@ impl ResyncTarget {
     /// disks. `label` is written on completion.
     #[must_use]
     pub fn new(disks: Vec<(SlotId, DiskImage)>, label: DiskLabel) -> Self {
-        disks.iter().for_each(|(_, image)| image.enable_dirty_map());
+        for (_, image) in disks.iter() {
+            image.enable_dirty_map();
+        }
         Self {
             disks,
             phase: Phase::Waiting,
@@ -112,17 +114,19 @@ impl ResyncTarget {
             |image: &DiskImage| image.is_read_only() && (image.next_data(0).is_none() || is_unfinished(image));
         let fillable_slots = self.disks.iter().filter(|(_, image)| may_fill(image)).map(|(slot, _)| *slot);
         self.temporarily_writable = fillable_slots.collect();
-        self.temporarily_writable.clone().into_iter().try_for_each(|slot| self.reopen(slot, false))
+        for slot in self.temporarily_writable.clone() {
+            self.reopen(slot, false)?;
+        }
+        Ok(())
     }
 
     /// Overwrites the labels of all writable images, even those of a later generation, because the old
     /// content is being replaced.
     fn write_labels(&self, label: &DiskLabel) -> Result<(), ResyncError> {
-        let writable = self.disks.iter().filter(|(_, image)| !image.is_read_only());
-        writable.map(|(_, image)| label::write(image.path(), label)).try_for_each(|written| match written {
-            Ok(_) => Ok(()),
-            Err(error) => Err(ResyncError::DiskLabel(Arc::new(error))),
-        })
+        for (_, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
+            label::write(image.path(), label).map_err(|error| ResyncError::DiskLabel(Arc::new(error)))?;
+        }
+        Ok(())
     }
 
     /// Handles a frame from the source. Writes to the disks, and may block on them.
@@ -167,9 +171,9 @@ impl ResyncTarget {
             }
             (ResyncMessage::End { point: sync_point }, Phase::Copying) => {
                 self.sync()?;
-                self.disks.iter().for_each(|(_, image)| {
+                for (_, image) in self.disks.iter() {
                     image.with_dirty_map(|dirty_map| dirty_map.add_sync_point(sync_point));
-                });
+                }
                 self.write_labels(&self.label)?;
                 self.outbox.push_back(ResyncMessage::Complete.encode());
                 self.phase = Phase::Complete;
@@ -186,8 +190,10 @@ impl ResyncTarget {
 
     fn sync(&mut self) -> Result<(), ResyncError> {
         self.unsynced_bytes = 0;
-        let mut writable = self.disks.iter().filter(|(_, image)| !image.is_read_only());
-        writable.try_for_each(|(_, image)| image.sync().map_err(read_error(image, 0)))
+        for (_, image) in self.disks.iter().filter(|(_, image)| !image.is_read_only()) {
+            image.sync().map_err(read_error(image, 0))?;
+        }
+        Ok(())
     }
 
     fn write(&mut self, slot: SlotId, offset: u64, len: u64, op: &DiskOp) -> Result<(), ResyncError> {
@@ -204,10 +210,9 @@ impl ResyncTarget {
         }
         let image = self.image(slot)?;
         #[cfg(any(test, feature = "fault-injection"))]
-        self.faults
-            .iter()
-            .try_for_each(|faults| faults.inject(op, image).map(drop))
-            .map_err(read_error(image, offset))?;
+        if let Some(faults) = &self.faults {
+            faults.inject(op, image).map_err(read_error(image, offset))?;
+        }
         image.perform(op).map_err(read_error(image, offset))?;
         self.unsynced_bytes += len;
         if self.unsynced_bytes >= SYNC_INTERVAL_BYTES { self.sync() } else { Ok(()) }
@@ -217,7 +222,8 @@ impl ResyncTarget {
     fn target_states(&self, source_disks: &[SourceDisk]) -> Result<Vec<TargetState>, ResyncError> {
         let mismatch = |message: String| Err(ResyncError::DiskMismatch(message));
         if source_disks.len() != self.disks.len() {
-            let (remote, local) = (source_disks.len(), self.disks.len());
+            let remote = source_disks.len();
+            let local = self.disks.len();
             return mismatch(format!("the VM has {remote} replicated disks, but this host has {local}"));
         }
         let mut states = Vec::new();
@@ -225,11 +231,13 @@ impl ResyncTarget {
             let Some((_, image)) = self.disks.iter().find(|(other, _)| other == slot) else {
                 return mismatch(format!("this host has no image for the VM's replicated disk {slot}"));
             };
-            let (path, local) = (image.path().display(), image.bytes());
+            let path = image.path().display();
+            let local = image.bytes();
             if local != *bytes {
                 return mismatch(format!("disk image {path} has {local} bytes, but the VM's disk has {bytes}"));
             }
-            let (needed_bytes, free_bytes) = (data_bytes.saturating_sub(image.allocated_bytes()), image.free_bytes());
+            let needed_bytes = data_bytes.saturating_sub(image.allocated_bytes());
+            let free_bytes = image.free_bytes();
             if needed_bytes > free_bytes && !image.is_read_only() {
                 return Err(ResyncError::NoSpace { path: image.path().into(), needed_bytes, free_bytes });
             }

@@ -57,7 +57,8 @@ impl FakeGuest {
         let max_sectors = if rng.below(8) == 0 { 300 } else { 20 };
         let len = (1 + rng.below(max_sectors)) * 512;
         let range = start..(start + len).min(DISK_BYTES);
-        let (offset, len) = (start as u64, range.len());
+        let offset = start as u64;
+        let len = range.len();
         let op = match rng.below(10) {
             0 => DiskOp::Flush,
             1 => DiskOp::Read { offset, len: len as u32 },
@@ -105,13 +106,16 @@ fn create_image(directory: &Path, name: &str, content: &[(usize, &[u8])]) -> Pat
     let path = directory.join(name);
     let file = std::fs::File::create_new(&path).expect("create the file");
     file.set_len(DISK_BYTES as u64).expect("set the file size");
-    content.iter().for_each(|(offset, bytes)| file.write_all_at(bytes, *offset as u64).expect("write the data"));
+    for (offset, bytes) in content.iter() {
+        file.write_all_at(bytes, *offset as u64).expect("write the data");
+    }
     path
 }
 
 /// Runs a resync while the guest writes. Returns the disk's content at the snapshot point.
 fn resync(guest: &mut FakeGuest, source: &mut ResyncSource, target: &mut ResyncTarget) -> Result<Vec<u8>, ResyncError> {
-    let (started, mut snapshot_content) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut snapshot_content = None;
     let mut requests_after_snapshot = 0;
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
@@ -175,7 +179,9 @@ fn target_matches_snapshot_despite_writes() {
 /// Runs a resync while the guest is idle. The returned `sent_bytes` counts both directions.
 fn resync_idle(server: &DiskServer, target: &mut ResyncTarget) -> Result<ResyncProgress, ResyncError> {
     let mut source = ResyncSource::new(vec![server.tracker().expect("the disk is replicated").clone()])?;
-    let (started, mut has_snapshot, mut received) = (Instant::now(), false, 0);
+    let started = Instant::now();
+    let mut has_snapshot = false;
+    let mut received = 0;
     loop {
         assert!(started.elapsed() < TIMEOUT, "{:?}", source.progress());
         if source.has_converged() && !has_snapshot {
@@ -233,8 +239,8 @@ fn incremental_resync_sends_less_than_twice_the_changes() {
         if loses_power {
             crate::dirty_map::tests::simulate_power_loss(&target_path);
         }
-        let (local, before) =
-            (std::fs::read(&source_path).expect("read the file"), std::fs::read(&target_path).expect("read the file"));
+        let local = std::fs::read(&source_path).expect("read the file");
+        let before = std::fs::read(&target_path).expect("read the file");
         let blocks = |bytes: &[u8]| bytes.chunks(BLOCK_BYTES as usize).map(<[u8]>::to_vec).collect::<Vec<_>>();
         let differing = blocks(&local).iter().zip(&blocks(&before)).filter(|(a, b)| a != b).count();
         assert!(differing > 40);
@@ -285,7 +291,9 @@ fn target_errors_are_reported_and_do_not_affect_guest() {
         assert_eq!(peer_error.to_string(), error);
         drop(source);
         // The guest's requests still succeed.
-        (0..50).for_each(|_| guest.submit_random_request());
+        for _ in 0..50 {
+            guest.submit_random_request();
+        }
         let partial = crate::label::read(&target_path).expect("read the label").expect("the image has a label");
         assert!(partial.unfinished, "the incomplete image must be labeled as unfinished");
     }
@@ -364,7 +372,9 @@ fn checksums_ignore_later_writes() {
     let reference = directory.path().join("still");
     let mut guest = FakeGuest::new(&source_path, 17);
     for round in 0..20 {
-        (0..20).for_each(|_| guest.submit_random_request());
+        for _ in 0..20 {
+            guest.submit_random_request();
+        }
         let (offset, len) = match round % 3 {
             0 => (0, DISK_BYTES as u64),
             1 => (5 * BLOCK_BYTES, 9 * BLOCK_BYTES),
@@ -374,7 +384,9 @@ fn checksums_ignore_later_writes() {
         std::fs::write(&reference, &guest.model).expect("write the test file");
         let (sender, checksums) = std::sync::mpsc::channel();
         guest.server.checksum(range, Box::new(move |checksums| sender.send(checksums).expect("send the message")));
-        (0..60).for_each(|_| guest.submit_random_request());
+        for _ in 0..60 {
+            guest.submit_random_request();
+        }
         let image = DiskImage::open(&reference, false, true).expect("open the image");
         let (expected_sender, expected) = std::sync::mpsc::channel();
         let mut job = checksum::ChecksumJob::new(

@@ -69,6 +69,16 @@ fn overlapping_blocks(bytes: &Range<u64>) -> Range<u64> {
     bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES)
 }
 
+/// The progress of the resync of one disk.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DiskProgress {
+    pub(crate) remaining_bytes: u64,
+    /// Number of passes over the disk.
+    pub(crate) rounds: u32,
+    /// Whether the snapshot point has been reached.
+    pub(crate) has_snapshot: bool,
+}
+
 impl WriteTracker {
     /// Opens or creates the dirty map, so that a host that becomes a backup again receives only the changes.
     pub fn enable_dirty_map(&self) {
@@ -142,12 +152,16 @@ impl WriteTracker {
         }
     }
 
-    /// Returns the remaining bytes, the number of rounds, and whether the snapshot point has been reached.
-    pub(crate) fn progress(&self) -> (u64, u32, bool) {
-        self.0.resync.lock_low().as_ref().map_or((0, 0, false), |state| {
-            let remaining = state.pending.count() * BLOCK_BYTES + state.saved_bytes;
-            (remaining.min(self.bytes()), state.rounds, state.has_snapshot)
-        })
+    /// Returns the progress of the running resync, or the default if there is none.
+    pub(crate) fn progress(&self) -> DiskProgress {
+        let resync = self.0.resync.lock_low();
+        let Some(state) = resync.as_ref() else { return DiskProgress::default() };
+        let remaining_bytes = state.pending.count() * BLOCK_BYTES + state.saved_bytes;
+        DiskProgress {
+            remaining_bytes: remaining_bytes.min(self.bytes()),
+            rounds: state.rounds,
+            has_snapshot: state.has_snapshot,
+        }
     }
 
     /// Called by the disk thread when it reaches the snapshot marker.
@@ -199,7 +213,9 @@ impl WriteTracker {
         };
         if let Err(error) = self.save_old_content(state, overlapping_blocks(bytes)) {
             // The resync is aborted, so free the saved content.
-            (state.saved, state.saved_bytes, state.error) = (VecDeque::new(), 0, Some(error));
+            state.saved = VecDeque::new();
+            state.saved_bytes = 0;
+            state.error = Some(error);
         }
     }
 
@@ -278,7 +294,8 @@ impl WriteTracker {
         let blocks: Vec<_> = content.chunks(BLOCK_BYTES as usize).collect();
         for run in blocks.chunk_by(|a, b| is_zero(a) == is_zero(b)) {
             let bytes = run.concat();
-            let (slot, len) = (self.0.slot, bytes.len() as u64);
+            let slot = self.0.slot;
+            let len = bytes.len() as u64;
             let zero = run.first().is_some_and(is_zero);
             let frame = if zero {
                 ResyncMessage::Zero { slot, offset, len }

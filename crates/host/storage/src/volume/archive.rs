@@ -44,7 +44,8 @@ impl Read for FileReader<'_> {
                 None => (vec![0; BLOCK_BYTES as usize], true),
             };
             if !is_intact {
-                let (file, offset) = (self.path.into(), self.next_page * BLOCK_BYTES);
+                let file = self.path.into();
+                let offset = self.next_page * BLOCK_BYTES;
                 return Err(io::Error::other(VolumeError::DamagedFile { file, offset }));
             }
             self.next_page += data.len() as u64 / BLOCK_BYTES;
@@ -57,11 +58,13 @@ impl Read for FileReader<'_> {
 impl Volume {
     /// Writes inode `id` as `name`, and everything below it, as a tar archive. Holes are written as zeros.
     pub fn export(&self, id: u64, name: &Path, to: impl Write) -> io::Result<()> {
-        let (mut archive, mut first_names) = (tar::Builder::new(to), BTreeMap::<u64, PathBuf>::new());
+        let mut archive = tar::Builder::new(to);
+        let mut first_names = BTreeMap::<u64, PathBuf>::new();
         for (path, id, node) in self.walk(id, name.into()) {
             // The library drops "./" only from short names. With a mix, GNU tar sets a directory's time too early.
             let path = path.strip_prefix(".").ok().filter(|rest| *rest != Path::new("")).unwrap_or(&path).to_owned();
-            let (meta, mut header) = (&node.meta, tar::Header::new_gnu());
+            let meta = &node.meta;
+            let mut header = tar::Header::new_gnu();
             let Some(&(_, kind)) = FILE_TYPES.iter().find(|(bits, _)| *bits == meta.mode >> 12) else { continue };
             let first_name = first_names.entry(id).or_insert_with(|| path.clone());
             let kind = if *first_name == path { kind } else { EntryType::Link };
@@ -113,13 +116,15 @@ fn implicit_directory() -> FileMetadata {
 }
 
 fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) -> Result<()> {
-    let (kind, bytes) = (entry.header().entry_type(), entry.path_bytes().into_owned());
+    let kind = entry.header().entry_type();
+    let bytes = entry.path_bytes().into_owned();
     if kind.is_pax_global_extensions() {
         return Ok(());
     }
     let path = Path::new(OsStr::from_bytes(&bytes));
     let mut parts = bytes.split(|&byte| byte == b'/').filter(|part| !matches!(*part, b"" | b"."));
-    let (last, mut directory) = (parts.next_back(), ROOT);
+    let last = parts.next_back();
+    let mut directory = ROOT;
     for name in parts {
         let existing = builder.tree.nodes[&directory].entries.get(name).copied();
         let id = existing.unwrap_or(builder.tree.next_id);
@@ -135,8 +140,8 @@ fn add_entry(builder: &mut Builder<'_>, mut entry: tar::Entry<'_, impl Read>) ->
     } else {
         // A later entry replaces an earlier one, but a directory keeps its content.
         let kept = builder.tree.lookup(&bytes).filter(|id| builder.tree.nodes[id].is_directory());
-        let (id, (meta, xattrs)) =
-            (kept.unwrap_or(builder.tree.next_id), attributes(&mut entry).map_err(file_error(path))?);
+        let id = kept.unwrap_or(builder.tree.next_id);
+        let (meta, xattrs) = attributes(&mut entry).map_err(file_error(path))?;
         builder.set_inode(id, meta, xattrs, path)?;
         if builder.tree.nodes[&id].is_file() {
             builder.add_data(id, entry, path)?;

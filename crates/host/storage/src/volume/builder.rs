@@ -56,9 +56,11 @@ impl Builder<'_> {
 
     /// Stores the content of a regular file, which must have the size in its attributes. Pages of zeros become holes.
     pub(super) fn add_data(&mut self, id: u64, mut from: impl Read, source: &Path) -> Result<()> {
-        let (size, chunk_bytes) = (self.tree.nodes[&id].meta.size, MAX_REQUEST_BLOCKS * BLOCK_BYTES);
+        let size = self.tree.nodes[&id].meta.size;
+        let chunk_bytes = MAX_REQUEST_BLOCKS * BLOCK_BYTES;
         for offset in (0..size).step_by(chunk_bytes as usize) {
-            let (mut page, len) = (offset / BLOCK_BYTES, chunk_bytes.min(size - offset));
+            let mut page = offset / BLOCK_BYTES;
+            let len = chunk_bytes.min(size - offset);
             let mut chunk = vec![0; len.next_multiple_of(BLOCK_BYTES) as usize];
             from.read_exact(&mut chunk[..len as usize]).map_err(file_error(source))?;
             for run in chunk.as_chunks().0.split(|page| *page == [0; BLOCK_BYTES as usize]) {
@@ -70,7 +72,9 @@ impl Builder<'_> {
                 self.tree.nodes.entry(id).or_default().blocks.set(page, blocks);
                 page += run.len() as u64 + 1;
             }
-            self.writer.take_data().iter().try_for_each(|op| perform(self.file, op)).map_err(file_error(self.path))?;
+            for op in self.writer.take_data() {
+                perform(self.file, &op).map_err(file_error(self.path))?;
+            }
         }
         Ok(())
     }
@@ -79,7 +83,9 @@ impl Builder<'_> {
         if self.tree.nodes.is_empty() {
             return Ok(());
         }
-        let (geometry, file, error) = (self.writer.geometry(), self.file, file_error(self.path));
+        let geometry = self.writer.geometry();
+        let file = self.file;
+        let error = file_error(self.path);
         self.tree.prune_and_validate().map_err(|reason| error(io::Error::other(reason)))?;
         run_job(&mut self.writer, |op| perform(file, op)).map_err(&error)?;
         if self.tree.used_pages() * BLOCK_BYTES > geometry.capacity

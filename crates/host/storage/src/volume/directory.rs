@@ -105,7 +105,9 @@ pub struct CopySummary {
 impl Volume {
     /// Copies inode `id` to the host path `to`, which must not exist unless both are directories.
     pub fn copy_to(&self, id: u64, to: &Path) -> Result<CopySummary> {
-        let (mut summary, mut files, mut created) = (CopySummary::default(), BTreeMap::new(), Vec::new());
+        let mut summary = CopySummary::default();
+        let mut files = BTreeMap::new();
+        let mut created = Vec::new();
         for (path, id, node) in self.walk(id, to.into()) {
             if let Some(first) = files.get(&id) {
                 std::fs::hard_link(first, &path).map_err(file_error(&path))?;
@@ -124,7 +126,9 @@ impl Volume {
                 created.push((path, node));
             }
         }
-        created.iter().rev().try_for_each(|(path, node)| set_attributes(node, path).map_err(file_error(path)))?;
+        for (path, node) in created.iter().rev() {
+            set_attributes(node, path).map_err(file_error(path))?;
+        }
         Ok(summary)
     }
 
@@ -133,15 +137,17 @@ impl Volume {
         let file = File::options().write(true).create_new(true).mode(0o600).open(to).map_err(file_error(to))?;
         let mut all_intact = true;
         for extent in extents(node.blocks.range(0..u64::MAX)) {
-            let ((data, is_intact), offset) = (self.read(extent)?, extent.page * BLOCK_BYTES);
+            let (data, is_intact) = self.read(extent)?;
+            let offset = extent.page * BLOCK_BYTES;
             if !is_intact && self.position.is_some() {
-                let _ = std::fs::remove_file(to);
+                std::fs::remove_file(to).map_err(file_error(to))?;
                 return Err(VolumeError::DamagedFile { file: to.into(), offset });
             }
             all_intact &= is_intact;
             file.write_all_at(&data, offset).map_err(file_error(to))?;
         }
-        file.set_len(node.meta.size).map(|()| all_intact).map_err(file_error(to))
+        file.set_len(node.meta.size).map_err(file_error(to))?;
+        Ok(all_intact)
     }
 }
 
@@ -169,7 +175,9 @@ mod tests {
     #[test]
     fn directory_round_trips_through_volume() {
         let temp = tempfile::tempdir().expect("create a temporary directory");
-        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        let directory = temp.path().join("in");
+        let image = temp.path().join("image");
+        let out = temp.path().join("out");
         std::fs::create_dir_all(directory.join("x/y")).expect("create the directories");
         let large: Vec<u8> = (0..3_000_000u32).map(|i| (i / 4096 % 3 * i) as u8).collect();
         std::fs::write(directory.join("x/large"), &large).expect("write the test file");
@@ -200,7 +208,9 @@ mod tests {
     #[test]
     fn extended_attributes_round_trip_through_volume() {
         let temp = tempfile::tempdir().expect("create a temporary directory");
-        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        let directory = temp.path().join("in");
+        let image = temp.path().join("image");
+        let out = temp.path().join("out");
         std::fs::create_dir(&directory).expect("create the directory");
         std::fs::write(directory.join("file"), "here").expect("write the test file");
         let expected = match lsetxattr(directory.join("file"), "user.a", b"\0b", XattrFlags::empty()) {
@@ -216,7 +226,9 @@ mod tests {
     #[test]
     fn export_keeps_mode_of_existing_directory() {
         let temp = tempfile::tempdir().expect("create a temporary directory");
-        let (directory, image, out) = (temp.path().join("in"), temp.path().join("image"), temp.path().join("out"));
+        let directory = temp.path().join("in");
+        let image = temp.path().join("image");
+        let out = temp.path().join("out");
         for (path, mode) in [(&directory, 0o700), (&out, 0o1777)] {
             std::fs::create_dir(path).expect("create the directory");
             std::fs::set_permissions(path, Permissions::from_mode(mode)).expect("set the permissions");

@@ -197,7 +197,8 @@ impl Volume {
     /// Like [`Volume::list`], for as many entries after the name `after` as fit into one message.
     #[must_use]
     pub fn list_part(&self, path: &str, after: Option<&String>) -> Option<Vec<VolumeEntry>> {
-        let (mut entries, mut bytes) = (self.list(path)?, 0);
+        let mut entries = self.list(path)?;
+        let mut bytes = 0;
         entries.retain(|entry| Some(&entry.name) > after);
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         entries.retain(|entry| {
@@ -232,7 +233,9 @@ impl Volume {
 
 /// Reads all data of an image that no workload uses. Returns each damaged file with the offset of its first bad block.
 pub fn find_damage(image: &Path) -> Result<Vec<(PathBuf, u64)>> {
-    let (_lock, volume, mut damaged) = (lock(image, true)?, Volume::open(image)?, Vec::new());
+    let _lock = lock(image, true)?;
+    let volume = Volume::open(image)?;
+    let mut damaged = Vec::new();
     for (path, _, node) in volume.walk(ROOT, "/".into()) {
         for extent in extents(node.blocks.range(0..u64::MAX)) {
             if let (data, false) = volume.read(extent)? {
@@ -275,8 +278,10 @@ fn lock(path: &Path, read_only: bool) -> Result<DiskImage> {
 
 /// Changes the capacity of an image that no workload uses, in bytes. An interruption leaves the old one.
 pub fn resize(path: &Path, capacity: u64) -> Result<()> {
-    let (image, volume) = (lock(path, false)?, Volume::open(path)?);
-    let (geometry, perform) = (volume.resized(capacity)?, |op: &DiskOp| image.perform(op).map(drop));
+    let image = lock(path, false)?;
+    let volume = Volume::open(path)?;
+    let geometry = volume.resized(capacity)?;
+    let perform = |op: &DiskOp| image.perform(op).map(drop);
     let mut writer = new_writer(volume.position.expect("an intact volume has a log"));
     crate::dirty_map::remove(path);
     run_job(&mut writer, perform).map_err(file_error(path))?;

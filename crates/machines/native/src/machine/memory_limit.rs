@@ -26,7 +26,7 @@ impl NativeMachine {
 
     /// Returns the measurement that the guest waits for, if any.
     pub(super) fn measure_memory(&mut self) -> Option<Input> {
-        let resident_bytes = self.report.memory_request?.map_or(0, |space| self.resident_bytes(space));
+        let resident_bytes = self.report.memory_request?.space.map_or(0, |space| self.resident_bytes(space));
         Some(MemoryEvent::Measured { used_bytes: self.used_bytes(), resident_bytes }.to_input())
     }
 

@@ -13,7 +13,7 @@ mod traps;
 
 pub(crate) use preempt::BackgroundThread;
 
-use crate::ipc::{RunOptions, RunReport, RunnerStop};
+use crate::ipc::{MeasurementRequest, RunOptions, RunReport, RunnerStop};
 use crate::memory_usage::{MEMORY_CONSOLE, MemoryEvent, Victim};
 use crate::native::counter::Counters;
 use crate::native::cpu::Cpu;
@@ -173,7 +173,10 @@ impl Core {
             has_costly_counters: !self.costly_counters.is_empty(),
             needs_worker: self.platform.needs_worker(),
             system_bytes: self.system_bytes(),
-            memory_request: self.os.memory_request().map(|request| request.space.map(|space| space.0)),
+            memory_request: self
+                .os
+                .memory_request()
+                .map(|request| MeasurementRequest { space: request.space.map(|space| space.0) }),
             outputs: std::mem::take(&mut self.outputs),
             console_space: self.os.console_input_space() as u64,
         }
@@ -381,11 +384,14 @@ impl Core {
         self.platform.refresh_mappings();
         self.platform.refresh_faulting();
         self.platform.load_fpstate();
-        let reached = if self.detached.is_empty() { None } else { self.take_detached() };
-        if reached.is_some() {
+        let attached = if self.detached.is_empty() { None } else { self.take_detached() };
+        if attached.is_some() {
             self.enter_computation();
         }
-        let trap = reached.flatten().unwrap_or_else(|| self.run_with_fast_path(until));
+        let trap = match attached.and_then(|thread| thread.trap) {
+            Some(trap) => trap,
+            None => self.run_with_fast_path(until),
+        };
         match trap.signal {
             ENTRY_CANCELLED => return false,
             INTERRUPTED => {

@@ -52,6 +52,12 @@ fn decode_registers(words: &[u64], regs: &mut Regs) {
     regs.general.iter_mut().chain([&mut regs.pc]).zip(words).for_each(|(register, word)| *register = *word);
 }
 
+/// A thread that was detached, and is the running thread again.
+pub(super) struct AttachedThread {
+    /// The step that it has reached meanwhile.
+    pub(super) trap: Option<Trap>,
+}
+
 impl BackgroundThread {
     /// Runs the thread up to its next syscall or fault, or until the host process interrupts it.
     pub(crate) fn run(mut self) -> Arrival {
@@ -203,11 +209,11 @@ impl Core {
         self.platform.set_worker_detached(worker, false);
     }
 
-    /// Loads the registers of the running thread, if it was detached. Returns `Some`, with the step that it has reached.
-    pub(super) fn take_detached(&mut self) -> Option<Option<Trap>> {
+    /// Loads the registers of the running thread. Returns `None` if it was not detached.
+    pub(super) fn take_detached(&mut self) -> Option<AttachedThread> {
         let thread = self.detached.remove(&self.os.current_task()?)?;
         (self.regs, self.countdown) = (thread.regs, thread.countdown);
-        Some(thread.trap)
+        Some(AttachedThread { trap: thread.trap })
     }
 
     /// Forgets the detached threads of a process that was killed.

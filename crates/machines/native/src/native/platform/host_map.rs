@@ -23,6 +23,15 @@ struct Mapping {
     protection: Protection,
 }
 
+/// How the host's mappings of a range differ from the wanted one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Difference {
+    None,
+    Protection,
+    /// A part is unmapped, or shows another part of the file.
+    Content,
+}
+
 impl Split for Mapping {
     fn skip_bytes(&self, bytes: u64) -> Self {
         Self { offset: self.offset + bytes, ..*self }
@@ -102,30 +111,37 @@ impl Worker {
         GuestMemory::unmap(range).or_else(|_| self.unmap_all())
     }
 
-    /// Returns `Some` if all of `range` shows the file from `wanted.offset` on, with whether its protection is right.
-    fn compare(&self, range: &Range<u64>, wanted: Mapping) -> Option<bool> {
-        let (mut end, mut is_equal) = (range.start, true);
+    /// Compares what `range` shows with `wanted`.
+    fn compare(&self, range: &Range<u64>, wanted: Mapping) -> Difference {
+        let mut end = range.start;
+        let mut difference = Difference::None;
         for (found, mapping) in self.mappings.overlapping(range.clone()) {
             if found.start > end || mapping.offset.wrapping_sub(found.start) != wanted.offset.wrapping_sub(range.start)
             {
-                return None;
+                return Difference::Content;
             }
-            (end, is_equal) = (found.end, is_equal && mapping.protection == wanted.protection);
+            end = found.end;
+            if mapping.protection != wanted.protection {
+                difference = Difference::Protection;
+            }
         }
-        (end >= range.end).then_some(is_equal)
+        if end < range.end { Difference::Content } else { difference }
     }
 
     /// Makes `range` show `wanted`. Unless `is_needed`, it may be left unmapped instead.
     fn set(&mut self, range: Range<u64>, wanted: Mapping, is_needed: bool) -> Result<(), OutOfMemory> {
-        let found = self.compare(&range, wanted);
-        if found == Some(true) || range.is_empty() {
+        let difference = self.compare(&range, wanted);
+        if difference == Difference::None || range.is_empty() {
             return Ok(());
         }
         if self.mappings.len() >= MAX_MAPPINGS {
             self.unmap_all()?;
-        } else if found.is_some() && GuestMemory::protect(range.clone(), wanted.protection).is_ok() {
-            self.mappings.insert(range, wanted);
-            return Ok(());
+        } else if difference == Difference::Protection {
+            let protected = GuestMemory::protect(range.clone(), wanted.protection);
+            if protected.is_ok() {
+                self.mappings.insert(range, wanted);
+                return Ok(());
+            }
         }
         if !is_needed || wanted.protection == Protection::default() {
             return self.unmap(range);

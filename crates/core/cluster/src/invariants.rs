@@ -1,0 +1,66 @@
+//! The conditions that every step of the reconciler meets, checked before the daemon acts on it.
+//!
+//! They follow from the rules alone and hold for any records, so a damaged store cannot cause a panic here.
+
+use crate::desired::{DesiredState, HostName, WorkloadState};
+use crate::reconciler::Step;
+use crate::view::ClusterView;
+
+/// Panics if `step`, which `local_host` is about to take for `workload`, could lose data or start a second replica.
+pub(crate) fn check_step(view: &ClusterView, local_host: &HostName, workload: &WorkloadState, step: &Step) {
+    let name = &workload.name;
+    let has_local_process = view.replica(local_host, name).is_some_and(|replica| replica.state.has_process());
+    let primary_host = view.primary_host(name);
+    match step {
+        Step::Update(updated, _) => check_update(workload, updated),
+        Step::DeleteRecord => {
+            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator deletes a workload");
+            assert!(view.last_reports(name).next().is_none(), "the record outlives the workload's files");
+        }
+        Step::RemoveFiles { sets_aside } => {
+            assert_eq!(workload.desired, DesiredState::Deleted, "only an operator deletes files");
+            assert_eq!(*sets_aside, workload.keeps_data, "disks are deleted only on request");
+            assert!(!has_local_process, "no process uses the files");
+        }
+        Step::ReleaseClaim => {
+            assert!(!has_local_process && primary_host.is_none(), "only the claim of a dead primary is released");
+            assert_eq!(view.disk_host(workload), local_host, "a host releases only its own claim");
+        }
+        Step::Recover(recovery) => {
+            assert_eq!(recovery.host, *local_host, "a host recovers only from its own copy");
+            assert!(recovery.losses.is_empty(), "only an operator accepts a loss");
+        }
+        Step::Start(number) => {
+            let claim = &view.claims[name];
+            assert_eq!(workload.start, Some(*number), "a start is recorded before it happens");
+            assert!(!has_local_process && primary_host.is_none(), "a running workload is not started");
+            assert!(!claim.is_held, "no backup can take over any more");
+            assert_eq!(view.disk_host(workload), local_host, "a start uses the last primary's disks");
+            assert_eq!(view.check_start(workload, claim), Ok(()), "no newer copy is known");
+        }
+        Step::StartBackup { number, .. } => {
+            let assigned = workload.backup_on(local_host).map(|backup| backup.number);
+            assert_eq!(assigned, Some(*number), "a backup is recorded before it starts");
+            assert!(!has_local_process, "a host has one replica of a workload");
+            assert!(primary_host.is_some(), "disks are overwritten only from a running primary");
+        }
+        Step::AddBackup { .. } => {
+            assert_eq!(primary_host, Some(local_host), "the primary's host manages the backups");
+            assert!(workload.pending_backup().is_some(), "a backup is recorded before its clone starts");
+        }
+        Step::CancelClone | Step::RemoveBackup(_) | Step::Unprotect | Step::SwitchOver(_) | Step::Stop => {
+            assert_eq!(primary_host, Some(local_host), "the primary's host instructs the primary");
+        }
+        Step::StopReplica(_) | Step::Kill(_) => {}
+    }
+}
+
+fn check_update(old: &WorkloadState, new: &WorkloadState) {
+    assert_eq!(new.name, old.name, "a record keeps its name");
+    assert!(new.last_number >= old.last_number, "no number is used twice");
+    assert!(new.ended_number >= old.ended_number, "no run ends twice");
+    assert_eq!(new.recovered_generation, old.recovered_generation, "only a recovery abandons a copy");
+    assert_eq!(new.keeps_data, old.keeps_data, "only an operator decides about data");
+    let has_stopped = old.desired == DesiredState::Running && new.desired == DesiredState::Stopped;
+    assert!(new.desired == old.desired || has_stopped, "only an operator starts or deletes a workload");
+}
