@@ -35,13 +35,13 @@ pub struct ProtectionArgs {
     prefer: Vec<String>,
     #[command(flatten)]
     strategy: StrategyArgs,
-    /// How long the other replica may be silent before it counts as failed [default: 300ms]
+    /// How long the other replica's process may be silent before it counts as failed [default: 300ms]
     #[arg(long, value_name = "DURATION")]
     failure_timeout: Option<Interval>,
     /// The time between heartbeats [default: 50ms]
     #[arg(long, value_name = "DURATION")]
     heartbeat_interval: Option<Interval>,
-    /// How long a backup may make no progress before it is dropped [default: 5s]
+    /// How long a live replica may make no progress before it is replaced [default: 5s]
     #[arg(long, value_name = "DURATION")]
     stall_timeout: Option<Interval>,
     /// How long a disk request may take before the disk counts as hung [default: 5s]
