@@ -76,8 +76,8 @@ const STEPS: [Step; 21] = [
         Action::Shell("cargo build --release; cargo xtask follow"),
     ),
     full("seeds", "300 fresh seeds of the simulator", Action::Shell(SEEDS)),
-    full("chaos", "random faults from a fresh seed: native, VM, three hosts", Action::Shell(CHAOS)),
-    full("cluster", "random faults in a cluster, and the loss of two hosts at once", Action::Shell(CLUSTER_CHAOS)),
+    full("chaos", "random faults in a cluster, from a fresh seed: native, VM, each store", Action::Shell(CHAOS)),
+    full("cluster", "the loss of two hosts at once", Action::Shell(CLUSTER)),
     full("kvm", "failovers of an x86-64 VM, in an emulated host if this one has no KVM", Action::Shell(KVM)),
     full("left", "no process is left running", Action::Shell(LEFTOVER_PROCESSES)),
 ];
@@ -92,14 +92,13 @@ const SEEDS: &str = "
     echo \"repeat with: pollux-lab simulate --seeds 300 --from $from\"
     .ci/lab simulate --seeds 300 --from \"$from\"";
 
+/// Each run prints its seed. A short run has as many faults as start within its time, and at least one.
 const CHAOS: &str = "
-    .ci/lab chaos --native --failovers 3
-    .ci/lab chaos --failovers 3
-    for store in directory witness etcd; do .ci/lab chaos --hosts 3 --store $store --failovers 2; done";
+    .ci/lab chaos --minutes 0.7
+    .ci/lab chaos --minutes 0.2 --store witness --workloads redis-vm
+    .ci/lab chaos --minutes 0.2 --store directory --workloads redis --backups 2";
 
-const CLUSTER_CHAOS: &str = "
-    .ci/lab cluster chaos --minutes 0.8 --allow-interruptions
-    .ci/lab cluster double --rounds 2 --allow-interruptions";
+const CLUSTER: &str = ".ci/lab cluster double --rounds 2";
 
 const KVM: &str = ".ci/lab kvm-check --failovers 2 --skip benchmark,reboot,faults,cluster";
 

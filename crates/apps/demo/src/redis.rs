@@ -1,11 +1,24 @@
 //! A minimal redis client for the demo and `pollux-lab`.
 
-use anyhow::{Context, Result, bail, ensure};
-use std::io::{BufRead, BufReader, Write};
+use anyhow::{Context, Result, bail};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// One connection to redis, RESP over TCP.
+/// An error reply, which starts with its code, such as `LOADING`.
+#[derive(Debug)]
+pub struct ErrorReply(pub String);
+
+impl std::fmt::Display for ErrorReply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "redis has replied with {}", self.0)
+    }
+}
+
+impl std::error::Error for ErrorReply {}
+
+/// One connection to redis, RESP over TCP. A call fails with an `io::Error` if the connection has ended, and with an
+/// [`ErrorReply`] if redis has refused the command.
 pub struct Connection {
     reader: BufReader<TcpStream>,
     queued: String,
@@ -17,7 +30,13 @@ impl Connection {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(timeout))?;
-        Ok(Self { reader: BufReader::new(stream), queued: String::new() })
+        Ok(Self::new(stream))
+    }
+
+    /// Uses a stream that is connected to redis.
+    #[must_use]
+    pub fn new(stream: TcpStream) -> Self {
+        Self { reader: BufReader::new(stream), queued: String::new() }
     }
 
     #[must_use]
@@ -45,13 +64,17 @@ impl Connection {
             Some(("+" | ":", text)) => Ok(Some(text.into())),
             Some(("$", "-1")) => Ok(None),
             Some(("$", _)) => Ok(Some(self.read_line()?)),
+            Some(("-", text)) => Err(ErrorReply(text.into()).into()),
             _ => bail!("unexpected reply from redis: {line:?}"),
         }
     }
 
     fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
-        ensure!(self.reader.read_line(&mut line)? > 0, "the connection was closed");
+        self.reader.read_line(&mut line)?;
+        if !line.ends_with('\n') {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the connection was closed").into());
+        }
         Ok(line.trim_end().into())
     }
 }

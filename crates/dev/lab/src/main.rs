@@ -1,7 +1,7 @@
 //! `pollux-lab`: measures and tests Pollux from outside. It is a tool for developers and is not installed with `pollux`.
 //!
-//! Every command but `simulate` starts `pollux` processes as a user would. Exit status: 0 if every check passed, 1 if a
-//! check or the run failed, 2 for wrong usage.
+//! Clusters come from `pollux-testbed`. Exit status: 0 if every check passed, 1 if a check or the run failed, 2 for wrong
+//! usage.
 
 // A binary exports nothing, so `pub` here only means "visible to the other modules".
 #![allow(unreachable_pub)]
@@ -9,11 +9,16 @@
 mod bench;
 mod chaos;
 mod cluster;
+mod isolate;
 mod kvm;
-mod pair;
+mod link;
+mod measure;
 mod papers;
+mod postgres;
+mod process;
 mod score;
 mod simulate;
+mod wire;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
@@ -38,9 +43,9 @@ enum Command {
     Bench(bench::BenchArgs),
     /// Repeat the experiments of the papers that Pollux builds on, and draw their figures
     Papers(papers::PapersArgs),
-    /// Inject random faults into real replicas that run redis, and check what the clients see
+    /// Inject random faults into a cluster of hosts in network namespaces, and check what the clients see
     Chaos(chaos::ChaosArgs),
-    /// Inject faults into a cluster of hosts in network namespaces, and check what the clients see
+    /// Measure how a cluster reacts to the loss of hosts and to overload
     Cluster(cluster::ClusterArgs),
     /// Test x86-64 VMs on this host's KVM and measure their speed; without KVM, test them in an emulated host
     KvmCheck(kvm::KvmCheckArgs),

@@ -36,7 +36,7 @@ fn only_simulate_runs_without_pollux_binary() {
 
 #[test]
 fn chaos_rejects_a_binary_without_fault_hooks() {
-    assert_rejected("/bin/sh", &["chaos", "--no-netns"], &["--features fault-injection"]);
+    assert_rejected("/bin/sh", &["chaos"], &["--features fault-injection"]);
 }
 
 #[test]

@@ -20,7 +20,6 @@
 
 mod kv;
 
-use crate::fault;
 use crate::random::random_bytes;
 use pollux_arbiter::kv::EntryError;
 use pollux_arbiter::{
@@ -161,7 +160,7 @@ impl DirectoryStore {
 
     fn read_store_id(&self) -> Result<ArbiterId, DirectoryError> {
         let path = self.path.join(ID_FILE_NAME);
-        match fault::inject().and_then(|()| self.read_file(ID_FILE_NAME, MAX_FILE_BYTES)) {
+        match self.read_file(ID_FILE_NAME, MAX_FILE_BYTES) {
             Ok(bytes) => {
                 decode_marker(&bytes).map_err(|error| DirectoryError::Damaged { path, reason: error.to_string() })
             }

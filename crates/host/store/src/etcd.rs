@@ -224,7 +224,6 @@ impl EtcdStore {
         then: Vec<Value>,
         otherwise: Vec<Value>,
     ) -> Result<Reply<Txn>, EtcdError> {
-        crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
         let id_key = self.key("arbiter");
         let mut conditions = compare;
         conditions.push(json!({

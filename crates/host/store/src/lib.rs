@@ -13,16 +13,8 @@
 #![forbid(unsafe_code)]
 
 mod any;
-pub mod etcd;
-#[cfg(any(test, feature = "fault-injection"))]
-pub mod fault;
-#[cfg(not(any(test, feature = "fault-injection")))]
-mod fault {
-    pub(crate) fn inject() -> std::io::Result<()> {
-        Ok(())
-    }
-}
 pub mod directory;
+pub mod etcd;
 pub mod random;
 #[cfg(any(test, feature = "fault-injection"))]
 pub mod test_cluster;

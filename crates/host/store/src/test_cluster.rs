@@ -1,4 +1,4 @@
-//! A real etcd cluster for tests and `pollux-lab chaos`, whose members can be started, killed, stopped and
+//! A real etcd cluster for tests and the test bed, whose members can be started, killed, stopped and
 //! resumed.
 //!
 //! Each member is a process from Debian's `etcd-server` on a [`MemberHost`]: the loopback interface, or a

@@ -6,9 +6,10 @@
 use super::console::read_markers;
 use super::guest::Guest;
 use super::series::Series;
-use super::system::{Processes, System, pollux_run_command};
+use super::system::{System, pollux_run_command};
 use super::workload::BOOT;
 use super::{GuestArgs, Plan, log};
+use crate::process::Process;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
 use pollux_demo::processes::exit_with_parent;
@@ -43,12 +44,13 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
     let mut series = Series::new(&args.builds.iter().map(|path| path.display()).collect::<Vec<_>>());
     for round in 1..=plan.rounds {
         log(&format!("round {round} of {}", plan.rounds));
-        let (root, mut processes) = (tempfile::tempdir()?, Processes::default());
+        let root = tempfile::tempdir()?;
+        let mut processes = Vec::new();
         let mut commands = Vec::new();
         for (index, build) in args.builds.iter().enumerate() {
             let (directory, is_qemu) = (root.path().join(index.to_string()), build == Path::new("qemu"));
             std::fs::create_dir(&directory)?;
-            let disk = guest.copy_disk(&directory, "disk")?.map(|disk| disk.path);
+            let disk = guest.copy_disk(&directory, "disk")?;
             let vm_command = match is_qemu {
                 true => System::Qemu.qemu_command(&guest, &directory, disk.as_deref()),
                 false => pollux_run_command(build, &guest, disk.as_deref()),
@@ -64,7 +66,7 @@ pub fn run(args: &BuildsArgs, out: &Path) -> Result<bool> {
             let mut child = command.spawn().context("cannot start taskset")?;
             let (console, pid, timeout) =
                 (child.stdout.take().context("cannot capture the console")?, child.id(), plan.timeout);
-            processes.push(child);
+            processes.push(Process(child));
             reader_threads
                 .push(std::thread::spawn(move || read_markers(console, move || cpu_seconds(pid, is_qemu), timeout)));
         }

@@ -3,7 +3,6 @@
 use super::system::System;
 use super::{GuestArgs, Plan, log};
 use anyhow::{Context, Result};
-use pollux_api::spec::Disk;
 use pollux_demo::guest_files::OverlayFile;
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -74,8 +73,14 @@ impl Guest {
     }
 
     /// Copies the disk, if any, to `NAME.img` in `directory`.
-    pub fn copy_disk(&self, directory: &Path, name: &str) -> Result<Option<Disk>> {
-        self.disk.as_ref().map(|disk| crate::pair::copy_disk(disk, directory.join(format!("{name}.img")))).transpose()
+    pub fn copy_disk(&self, directory: &Path, name: &str) -> Result<Option<PathBuf>> {
+        let Some(source) = &self.disk else { return Ok(None) };
+        let path = directory.join(format!("{name}.img"));
+        pollux_image::copy_disk_image(source, &path)
+            .with_context(|| format!("cannot copy the disk to {}", path.display()))?;
+        // Otherwise the guest's first flush would write the whole copy.
+        std::fs::File::open(&path)?.sync_all()?;
+        Ok(Some(path))
     }
 
     /// Returns the versions of the measured packages.

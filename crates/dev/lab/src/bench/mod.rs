@@ -12,7 +12,6 @@
 //! real time. See `docs/explanation/performance.md` for the results.
 
 mod builds;
-mod chart;
 mod comparison;
 mod console;
 mod guest;
@@ -21,7 +20,7 @@ mod report;
 pub(crate) mod results;
 mod series;
 mod services;
-pub(crate) mod system;
+mod system;
 mod volume;
 mod workload;
 
@@ -51,7 +50,7 @@ enum Command {
     Vm(VmArgs),
     /// Compare the CPU time of several builds, or of QEMU, on one shared CPU (builds.json)
     Builds(builds::BuildsArgs),
-    /// Compare unprotected and protected native workloads with the host kernel and gVisor; needs root (native.json)
+    /// Compare unprotected and protected native workloads with the host's kernel; needs root (native.json)
     Native(comparison::ComparisonArgs),
     /// Compare a volume with the file system of the output directory (volume.json)
     Volume(volume::VolumeArgs),
@@ -165,7 +164,7 @@ fn run_vm(args: &VmArgs, out: &Path) -> Result<bool> {
 }
 
 /// Returns the host's 1, 5 and 15 minute load averages.
-fn load_average() -> String {
+pub fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split_whitespace().take(3).collect::<Vec<_>>().join(" ")
 }

@@ -1,10 +1,11 @@
 //! Formats benchmark results as a terminal table, Markdown, JSON and a chart.
 
+use super::Plan;
 use super::guest::Guest;
 use super::results::{Results, geometric_mean};
 use super::system::{System, qemu_version};
 use super::workload::BOOT;
-use super::{Plan, chart};
+use crate::measure::chart::{BarChart, draw_bars};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -70,7 +71,7 @@ impl Report {
 
     /// Writes `bench.json`, `bench.md` and `bench.svg`.
     pub fn write(&self, directory: &Path) -> Result<()> {
-        let svg = chart::draw(&self.chart())?;
+        let svg = draw_bars(&self.chart())?;
         for (name, text) in [("bench.json", self.json()), ("bench.md", self.markdown()), ("bench.svg", svg)] {
             let path = directory.join(name);
             std::fs::write(&path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
@@ -158,11 +159,11 @@ impl Report {
         text
     }
 
-    fn chart(&self) -> chart::Chart {
+    fn chart(&self) -> BarChart {
         let speeds = |value: &dyn Fn(System) -> Option<f64>| self.systems.iter().map(|&s| value(s)).collect();
         let mut groups: Vec<_> = self.rows.iter().map(|row| (row.name.to_owned(), speeds(&|s| row.speed(s)))).collect();
         groups.push(("geometric mean".into(), speeds(&|s| self.means.get(&s).copied())));
-        chart::Chart {
+        BarChart {
             title: format!("Speed relative to {} (log scale; longer is faster)", self.baseline.title()),
             series: self.systems.iter().map(|s| s.title().to_owned()).collect(),
             groups,

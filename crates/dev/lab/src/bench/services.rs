@@ -1,10 +1,11 @@
-//! `bench reprotect` measures the cost of adding a backup to a running redis. It reuses the VM setup and load
-//! generators of [`crate::papers`].
+//! `bench reprotect` measures the cost of adding a backup to a running redis. The VM is that of [`crate::papers`].
 
 use super::series::Series;
-use crate::papers::load::{Sample, run_clients};
-use crate::papers::vm::{BackupKind, Guest, Service, Vm};
-use crate::papers::{self, clients};
+use crate::measure::clients;
+use crate::measure::load::{Sample, run_clients};
+use crate::measure::vm::{BackupKind, Guest, Service, Vm};
+use crate::measure::workload::Side;
+use crate::papers;
 use anyhow::{Context, Result};
 use clap::Args;
 use pollux_demo::guest_files::DebianSource;
@@ -37,8 +38,8 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
     let (address, mut series) = (vm.address(Service::Redis), Series::new(&["value"]));
     for _ in 0..args.rounds {
         let (mut during_copy, start) = (Sample::default(), Instant::now());
-        let status = std::thread::scope(|scope| {
-            let protect_thread = scope.spawn(|| vm.protect(&guest, BackupKind::Local));
+        std::thread::scope(|scope| {
+            let protect_thread = scope.spawn(|| vm.workload.set_protected(true));
             while !protect_thread.is_finished() || during_copy.work == 0.0 {
                 during_copy.add(run_clients(clients::redis, address, CLIENTS, RUN_DURATION / 5)?);
             }
@@ -46,6 +47,7 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
         })?;
         let (seconds, after_copy) =
             (start.elapsed().as_secs_f64(), run_clients(clients::redis, address, CLIENTS, RUN_DURATION * 4)?);
+        let status = vm.workload.status(Side::Primary)?;
         let ms = |ns: u64| ns as f64 / 1e6;
         for (row, value) in [
             ("time to protection, s", seconds),
@@ -57,7 +59,7 @@ pub fn bench_reprotect(args: &ServiceArgs, is_native: bool, out: &Path) -> Resul
         ] {
             series.add(row, 0, value);
         }
-        vm.unprotect()?;
+        vm.workload.set_protected(false)?;
     }
     series.report(out, "reprotect")
 }

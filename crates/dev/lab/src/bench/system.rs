@@ -3,16 +3,16 @@
 use super::console::{BootResult, read_markers};
 use super::guest::Guest;
 use super::{Plan, log, native};
-use crate::pair::{self, LOOPBACK, Launcher, StartAs};
+use crate::measure::workload::{self, NAME, Side, Workload};
+use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use pollux_api::spec::{Console, Machine, VmSpec};
-use pollux_api::{ByteSize, Role, Spec};
-use pollux_demo::processes::{binary, command, exit_with_parent, status_of};
-use rustix::process::Pid;
+use pollux_api::ByteSize;
+use pollux_demo::processes::{binary, exit_with_parent};
+use pollux_testbed::wait_until;
 use std::fs::File;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Instant;
 
 const QEMU: &str = "qemu-system-riscv64";
@@ -28,7 +28,7 @@ const MEMORY: ByteSize = ByteSize(512 << 20);
 pub enum System {
     /// Unprotected Pollux with the JIT
     Pollux,
-    /// Pollux with the JIT and a backup on this host
+    /// Pollux with the JIT and a backup, in a cluster of two hosts on this machine
     Protected,
     /// Unprotected Pollux with the interpreter
     Interpreter,
@@ -91,38 +91,6 @@ pub fn qemu_version() -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).lines().next()?.to_owned())
 }
 
-/// Child processes that are killed in reverse order on drop.
-#[derive(Debug, Default)]
-pub struct Processes(Vec<Child>);
-
-impl Processes {
-    pub fn push(&mut self, child: Child) {
-        self.0.push(child);
-    }
-
-    /// Returns the process IDs in start order.
-    pub fn pids(&self) -> Vec<Pid> {
-        self.0.iter().map(Pid::from_child).collect()
-    }
-
-    /// Kills the most recently started process.
-    pub fn kill_last(&mut self) {
-        if let Some(mut child) = self.0.pop() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
-impl Drop for Processes {
-    fn drop(&mut self) {
-        for child in self.0.iter_mut().rev() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
 impl System {
     /// Returns the column title.
     pub fn title(self) -> &'static str {
@@ -144,52 +112,30 @@ impl System {
 
     /// Boots the system once and times the plan's workloads.
     pub fn measure(self, guest: &Guest, plan: &Plan) -> Result<BootResult> {
-        if self == Self::Native {
-            return native::measure(plan);
+        match self {
+            Self::Native => native::measure(plan),
+            Self::Protected => measure_protected(guest, plan),
+            _ => self.measure_unprotected(guest, plan),
         }
-        let directory = tempfile::Builder::new().prefix("pollux-bench").tempdir()?;
-        let mut processes = Processes::default();
-        let result = self.boot(guest, plan, directory.path(), &mut processes);
-        drop(processes);
-        result.with_context(|| {
-            let logs = ["system", "backup"].map(|name| directory.path().join(format!("{name}.log")));
-            let texts = logs.map(|log| std::fs::read_to_string(log).unwrap_or_default()).concat();
-            let lines: Vec<_> = texts.lines().collect();
-            format!(
-                "cannot complete the run; last log lines:\n  {}\n ",
-                lines[lines.len().saturating_sub(5)..].join("\n  ")
-            )
-        })
     }
 
-    fn boot(self, guest: &Guest, plan: &Plan, directory: &Path, processes: &mut Processes) -> Result<BootResult> {
-        let started = match self {
-            Self::Protected => start_pair(guest, directory, processes)?,
-            _ => self.start_unprotected(guest, directory, processes)?,
-        };
-        let console =
-            processes.0.last_mut().and_then(|child| child.stdout.take()).context("cannot capture the console")?;
-        let boot_result = read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)?;
-        if self == Self::Protected {
-            let role = status_of(directory, "system")?.role;
-            ensure!(role == Role::Primary, "the VM lost its backup (role {role})");
-        }
-        Ok(boot_result)
-    }
-
-    /// Starts the system without a backup and returns the start time.
-    fn start_unprotected(self, guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
-        let disk = guest.copy_disk(directory, "system")?.map(|disk| disk.path);
+    fn measure_unprotected(self, guest: &Guest, plan: &Plan) -> Result<BootResult> {
+        let directory = tempfile::Builder::new().prefix("pollux-bench").tempdir_in(workload::DISK_DIRECTORY)?;
+        let disk = guest.copy_disk(directory.path(), "system")?;
         let mut command = match self {
-            Self::Qemu | Self::Icount | Self::Record => self.qemu_command(guest, directory, disk.as_deref()),
+            Self::Qemu | Self::Icount | Self::Record => self.qemu_command(guest, directory.path(), disk.as_deref()),
             _ => pollux_run_command(&binary()?, guest, disk.as_deref()),
         };
-        command.args((self == Self::Interpreter).then_some("--engine=interpreter"));
-        exit_with_parent(command.env("POLLUX_RUN_DIR", directory).env("POLLUX_LOG", "warn"));
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(directory.join("system.log"))?);
+        if self == Self::Interpreter {
+            command.arg("--engine=interpreter");
+        }
+        exit_with_parent(command.env("POLLUX_RUN_DIR", directory.path()).env("POLLUX_LOG", "warn"));
+        let log = directory.path().join("system.log");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
         let started = Instant::now();
-        processes.push(command.spawn().with_context(|| format!("cannot start {}", self.title()))?);
-        Ok(started)
+        let mut process = Process::spawn(&mut command)?;
+        read_console(&mut process, started, plan)
+            .with_context(|| format!("cannot complete the run: {}", std::fs::read_to_string(&log).unwrap_or_default()))
     }
 
     pub fn qemu_command(self, guest: &Guest, directory: &Path, disk: Option<&Path>) -> Command {
@@ -221,29 +167,44 @@ impl System {
     }
 }
 
+/// Returns the flags of `pollux run` that describe the machine.
+fn machine_args(guest: &Guest, disk: Option<&Path>) -> Vec<String> {
+    let mut args = vec![
+        format!("--memory={MEMORY}"),
+        format!("--kernel={}", guest.kernel.display()),
+        format!("--initrd={}", guest.initrd.display()),
+        format!("--append={}", guest.command_line),
+    ];
+    if let Some(disk) = disk {
+        args.push(format!("--disk={}", disk.display()));
+    }
+    args
+}
+
 /// Returns the `pollux run` command for the guest, with the console on standard output.
 pub fn pollux_run_command(pollux: &Path, guest: &Guest, disk: Option<&Path>) -> Command {
     let mut command = Command::new(pollux);
-    command.args(["run", "--name", "bench", "--console", "stdio", "--memory", &MEMORY.to_string()]);
-    command.arg("--kernel").arg(&guest.kernel).arg("--initrd").arg(&guest.initrd);
-    command.args(["--append", &guest.command_line]).args(disk.iter().flat_map(|disk| [Path::new("--disk"), disk]));
+    command.args(["run", "--name", "bench", "--console", "stdio"]).args(machine_args(guest, disk));
     command
 }
 
-/// Starts a backup and then its primary. Returns the instant at which the backup has joined and the guest starts.
-fn start_pair(guest: &Guest, directory: &Path, processes: &mut Processes) -> Result<Instant> {
-    let launcher = Launcher::with_own_store(directory)?;
-    for (instance, role) in [("backup", StartAs::Backup(LOOPBACK)), ("system", StartAs::Primary)] {
-        let disks = guest.copy_disk(directory, instance)?.into_iter().collect();
-        let machine = VmSpec { disks, ..pair::linux_config(&guest.kernel, Some(&guest.initrd), &guest.command_line)? };
-        let (memory, machine, console) = (Some(MEMORY), Machine::Riscv(machine), Some(Console::Stdio));
-        let spec = Spec { name: "bench".into(), memory, machine, console, ..Spec::default() };
-        let mut command = command(directory, instance, &[])?;
-        command.stdout(Stdio::piped());
-        processes.push(launcher.start(command, instance, &spec, role)?);
-    }
-    launcher.add_backup("system", &launcher.listen_address("backup")?)?;
-    Ok(Instant::now())
+fn read_console(process: &mut Process, started: Instant, plan: &Plan) -> Result<BootResult> {
+    let console = process.0.stdout.take().context("cannot capture the console")?;
+    read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)
+}
+
+/// The guest starts when its backup has joined. The console is followed from before that, so no marker is read late.
+fn measure_protected(guest: &Guest, plan: &Plan) -> Result<BootResult> {
+    let mut args = machine_args(guest, guest.disk.as_deref());
+    args.push("--net=none".into());
+    let workload = Workload::submit(workload::layout(None)?, true, &args)?;
+    wait_until(plan.timeout, || Ok(workload.status(Side::Primary).ok())).with_context(|| workload.log_tails())?;
+    let mut logs =
+        Process::spawn(workload.command(Side::Primary).args(["logs", "--follow", NAME]).stdout(Stdio::piped()))?;
+    workload.wait_until_running()?;
+    let result = read_console(&mut logs, Instant::now(), plan).with_context(|| workload.log_tails())?;
+    workload.check()?;
+    Ok(result)
 }
 
 #[cfg(test)]

@@ -1,69 +1,45 @@
 //! Checks that a single machine without failures could have produced the clients' responses.
 //!
-//! Each shared redis key (a register, the counter or the list) is checked with `pollux_sim::is_linearizable`. Keys that
-//! are written only once, and the values appended to the list, are compared directly with the final data.
+//! Each redis key is checked with `pollux_sim::is_linearizable`. The values that were appended to the list are also
+//! compared with its final content.
 
-use super::clients::{ClientHistory, Object, ReadBack, TOKEN_BYTES};
+use super::history::{History, Object, TOKEN_BYTES, Token};
 use pollux_sim::{Operation, is_linearizable};
 use std::collections::BTreeMap;
 
-/// Result of checking one round.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+/// The result of checking one round.
+#[derive(PartialEq, Eq, Debug, Default)]
 pub struct CheckResult {
-    /// Number of responses checked.
-    pub checked: u64,
-    /// Number of acknowledged writes that are missing.
-    pub lost: u64,
-    /// Number of non-linearizable objects, plus appended values that are at the wrong position in the list.
-    pub inconsistent: u64,
-    /// Number of objects for which the linearizability search exceeded its state limit.
-    pub undecided: u64,
-    /// Descriptions of the failures.
+    /// The keys for which the search has reached its limit of states.
+    pub undecided_keys: u64,
     pub failures: Vec<String>,
 }
 
-/// Checks the clients' histories against each other and against the data read back at the end of the round.
-pub fn check_histories(histories: &[ClientHistory], readback: &ReadBack) -> CheckResult {
-    let mut result = CheckResult { lost: readback.lost, ..CheckResult::default() };
-    result.checked = readback.replies + histories.iter().map(|client| client.times.len() as u64).sum::<u64>();
-    if readback.lost > 0 {
-        result.failures.push(format!("{} acknowledged keys are missing or have the wrong value", readback.lost));
-    }
+/// Checks the histories against each other, and against the content of the list at the end of the round.
+pub fn check_histories(histories: &[History], list: &str) -> CheckResult {
+    let mut result = CheckResult::default();
     let mut objects = BTreeMap::<Object, Vec<Operation>>::new();
-    for (object, operation) in histories.iter().flat_map(|client| &client.operations) {
+    for (object, operation) in histories.iter().flat_map(|history| &history.operations) {
         objects.entry(*object).or_default().push(*operation);
     }
     for (object, operations) in objects {
         match is_linearizable(&operations) {
             Some(true) => {}
-            None => result.undecided += 1,
+            None => result.undecided_keys += 1,
             Some(false) => {
-                result.inconsistent += 1;
                 let count = operations.len();
                 result.failures.push(format!("{object:?}: no order of its {count} operations explains the responses"));
             }
         }
     }
-    check_list(histories, &readback.list, &mut result);
-    result
-}
-
-/// Checks that each appended value (token) is at the position that redis reported for it.
-fn check_list(histories: &[ClientHistory], list: &str, result: &mut CheckResult) {
-    for (token, length) in histories.iter().flat_map(|client| &client.tokens) {
-        let end = *length as usize * TOKEN_BYTES;
+    for Token { text, position } in histories.iter().flat_map(|history| &history.tokens) {
+        let end = *position as usize * TOKEN_BYTES;
         let found = end.checked_sub(TOKEN_BYTES).and_then(|start| list.get(start..end));
-        if found == Some(token) {
-            continue;
-        }
-        if list.contains(token.as_str()) {
-            result.inconsistent += 1;
-            result.failures.push(format!("appended value {token} is not at its acknowledged position {length}"));
-        } else {
-            result.lost += 1;
-            result.failures.push(format!("appended value {token} was acknowledged but is not in the list"));
+        if found != Some(text) {
+            result.failures.push(format!("{text} was appended at position {position}, where the list has {found:?}"));
         }
     }
+    result
 }
 
 #[cfg(test)]
@@ -75,56 +51,46 @@ mod tests {
         (object, Operation { effect, invoked_ns, returned: Some((invoked_ns + 5, response)) })
     }
 
-    fn history(operations: Vec<(Object, Operation)>, tokens: &[(&str, u64)]) -> ClientHistory {
-        let tokens = tokens.iter().map(|(token, length)| ((*token).to_owned(), *length)).collect();
-        ClientHistory { operations, tokens, ..ClientHistory::default() }
+    fn history(operations: Vec<(Object, Operation)>, tokens: &[(&str, u64)]) -> History {
+        let tokens = tokens.iter().map(|&(text, position)| Token { text: text.into(), position }).collect();
+        History { operations, tokens, disconnects: 0 }
     }
 
-    fn readback(list: &str) -> ReadBack {
-        ReadBack { lost: 0, replies: 0, list: list.into() }
+    fn failures(operations: Vec<(Object, Operation)>) -> usize {
+        check_histories(&[history(operations, &[])], "").failures.len()
     }
 
     #[test]
     fn accepts_valid_history() {
-        let a = history(
-            vec![
-                completed(Object::Counter, Effect::Add, 0, 1),
-                completed(Object::Register(1), Effect::Write(7), 10, 0),
-            ],
-            &[("00000000", 1)],
-        );
-        let b = history(
-            vec![completed(Object::Counter, Effect::Read, 20, 1), completed(Object::Register(1), Effect::Read, 30, 7)],
-            &[("10000000", 2)],
-        );
-        let result = check_histories(&[a, b], &readback("0000000010000000"));
-        assert_eq!((result.failures.len(), result.undecided), (0, 0), "{result:?}");
+        let writes = vec![
+            completed(Object::Counter, Effect::Add, 0, 1),
+            completed(Object::Register(1), Effect::Write(7), 10, 0),
+        ];
+        let reads =
+            vec![completed(Object::Counter, Effect::Read, 20, 1), completed(Object::Register(1), Effect::Read, 30, 7)];
+        let histories = [history(writes, &[("00000000", 1)]), history(reads, &[("10000000", 2)])];
+        assert_eq!(check_histories(&histories, "0000000010000000"), CheckResult::default());
     }
 
     #[test]
     fn detects_rolled_back_state() {
-        let repeated_increment =
-            vec![completed(Object::Counter, Effect::Add, 0, 1), completed(Object::Counter, Effect::Add, 10, 1)];
-        assert_eq!(check_histories(&[history(repeated_increment, &[])], &readback("")).inconsistent, 1);
-        let lost_write = vec![
-            completed(Object::Register(0), Effect::Write(3), 0, 0),
-            completed(Object::Register(0), Effect::Read, 10, 0),
-        ];
-        assert_eq!(check_histories(&[history(lost_write, &[])], &readback("")).inconsistent, 1);
+        let increment = |at_ns| completed(Object::Counter, Effect::Add, at_ns, 1);
+        assert_eq!(failures(vec![increment(0), increment(10)]), 1);
+        let write = completed(Object::Register(0), Effect::Write(3), 0, 0);
+        assert_eq!(failures(vec![write, completed(Object::Register(0), Effect::Read, 10, 0)]), 1);
+    }
+
+    #[test]
+    fn operation_without_response_counts_at_most_once() {
+        let unanswered = (Object::Counter, Operation { effect: Effect::Add, invoked_ns: 0, returned: None });
+        let read = |value| completed(Object::Counter, Effect::Read, 10, value);
+        assert_eq!([0, 1, 2].map(|value| failures(vec![unanswered, read(value)])), [0, 0, 1]);
     }
 
     #[test]
     fn detects_lost_and_moved_tokens() {
-        let tokens = [("00000000", 1), ("00000001", 2)];
-        let result = check_histories(&[history(vec![], &tokens)], &readback("00000001"));
-        assert_eq!((result.lost, result.inconsistent), (1, 1), "{result:?}");
-        assert_eq!(check_histories(&[history(vec![], &tokens)], &readback("0000000000000001")), CheckResult::default());
-    }
-
-    #[test]
-    fn detects_lost_keys() {
-        let readback = ReadBack { lost: 2, replies: 9, list: String::new() };
-        let result = check_histories(&[], &readback);
-        assert_eq!((result.lost, result.checked, result.failures.len()), (2, 9, 1));
+        let histories = [history(vec![], &[("00000000", 1), ("00000001", 2)])];
+        assert_eq!(check_histories(&histories, "00000001").failures.len(), 2);
+        assert_eq!(check_histories(&histories, "0000000000000001"), CheckResult::default());
     }
 }

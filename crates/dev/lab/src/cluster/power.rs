@@ -1,20 +1,19 @@
-//! Experiments that power off the hosts of redis's replicas, while one client keeps its connection.
+//! Experiments that power off the hosts of a workload's replicas, while one client keeps its connection.
 
-use super::client::Service;
-use super::testbed::{Layout, Testbed, run_tool};
-use super::{sleep_up_to, summarize};
-use anyhow::{Context, Result};
+use super::deployment::{Deployment, Plan, StoreChoice};
+use super::workload::{Access, Service, Workload};
+use super::{Report, sleep_up_to, summarize};
+use crate::process::run_tool;
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use pollux_api::Role;
-use pollux_demo::processes::wait_until;
 use pollux_sim::Rng;
+use pollux_testbed::{Testbed, wait_until};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// How long redis may take to serve again, or to get a backup, before the round counts as an outage.
+/// How long the workload may take to serve again, or to get a backup.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
-const REDIS: Layout =
-    Layout { hosts: 3, has_tmpfs: false, services: &[Service::Redis], flags: &[], pause: Duration::from_millis(5) };
 
 #[derive(Args, Debug)]
 pub struct GapArgs {
@@ -35,115 +34,128 @@ enum Case {
     CloneTarget,
 }
 
-/// The measurements of one experiment.
+/// Measurements of the first workload of a deployment.
 #[derive(Default)]
-struct Samples {
+pub struct Samples {
     gaps: Vec<Duration>,
     until_backup: Vec<Duration>,
-    interruptions: Vec<String>,
 }
 
 impl Samples {
-    /// Runs `fault`, and waits until redis serves and has a backup.
-    fn measure(&mut self, testbed: &mut Testbed, fault: impl FnOnce(&mut Testbed) -> Result<()>) -> Result<()> {
-        let (round, disconnects, started) = (self.gaps.len() + 1, testbed.disconnects()?, Instant::now());
-        testbed.clients[0].take_gap();
-        fault(testbed)?;
-        let has_backup = || {
-            let replicas: Vec<_> = testbed.replicas(Service::Redis).map(|(_, status)| status).collect();
-            let is_counted = |address: &String| replicas.iter().any(|primary| primary.backups.contains(address));
-            let mut backups = replicas.iter().filter(|status| status.role == Role::Backup);
-            Ok(backups.any(|backup| backup.listen.iter().any(is_counted)).then(|| started.elapsed()))
-        };
-        let until_backup = wait_until(OUTAGE_TIMEOUT, has_backup).ok();
-        if until_backup.is_none() || !testbed.is_serving(OUTAGE_TIMEOUT)? || testbed.disconnects()? > disconnects {
-            tracing::warn!("  unexpected: an outage or a lost connection");
-            self.interruptions.push(format!("round {round}: an outage or a lost connection"));
-        }
-        let gap = testbed.clients[0].take_gap();
+    /// Runs `fault`, and waits until the workload serves and has a backup. Fails if its client loses the connection.
+    pub fn measure(&mut self, deployment: &Deployment, fault: impl FnOnce() -> Result<()>) -> Result<()> {
+        let round = self.gaps.len() + 1;
+        let client = &deployment.clients[0];
+        let disconnects = deployment.disconnects()?;
+        let started = Instant::now();
+        client.take_gap();
+        fault()?;
+        wait_until(OUTAGE_TIMEOUT, || Ok(has_backup(&deployment.testbed, &client.name).then_some(())))
+            .with_context(|| format!("round {round}: {} has no new backup", client.name))?;
+        let until_backup = started.elapsed();
+        ensure!(deployment.is_serving(OUTAGE_TIMEOUT)?, "round {round}: {} does not serve", client.name);
+        ensure!(deployment.disconnects()? == disconnects, "round {round}: the client has lost its connection");
+        let gap = client.take_gap();
         tracing::info!("round {round}: gap {gap:.1?}, a backup after {until_backup:.1?}");
         self.gaps.push(gap);
-        self.until_backup.extend(until_backup);
+        self.until_backup.push(until_backup);
         Ok(())
     }
 
-    fn finish(self, testbed: &mut Testbed) -> Result<(Value, Vec<String>)> {
-        testbed.recover()?;
-        let seen = testbed.clients[0].observations()?;
-        let results = json!({
+    pub fn into_figures(self, deployment: &Deployment) -> Result<Value> {
+        let seen = deployment.clients[0].observations()?;
+        Ok(json!({
             "gap": summarize(self.gaps),
             "until_backup": summarize(self.until_backup),
             "responses": seen.responses,
             "disconnects": seen.disconnects,
-        });
-        Ok((results, self.interruptions))
+        }))
     }
 }
 
+/// Whether a primary counts a backup on a host that is on.
+fn has_backup(testbed: &Testbed, name: &str) -> bool {
+    let replicas: Vec<_> = testbed.replicas(name).into_iter().map(|(_, status)| status).collect();
+    let is_counted = |address: &String| replicas.iter().any(|primary| primary.backups.contains(address));
+    replicas.iter().any(|status| status.role == Role::Backup && status.listen.iter().any(is_counted))
+}
+
+fn redis_plan(replica_hosts: usize, store: StoreChoice, flags: &[&str]) -> Result<Plan> {
+    let mut redis = Workload::prepare(Service::Redis, Access::FloatingAddress)?;
+    redis.flags = flags.iter().map(ToString::to_string).collect();
+    Ok(Plan { replica_hosts, store, has_disk_faults: false, workloads: vec![redis], pause: Duration::from_millis(5) })
+}
+
 /// Waits until redis is protected and then for a random time. Returns the hosts of its replicas, the primary's first.
-fn prepare(testbed: &mut Testbed, random: &mut Rng) -> Result<Vec<usize>> {
-    testbed.recover()?;
-    sleep_up_to(random, 500);
-    let workloads = testbed.recover()?;
-    testbed.placement(&workloads[0])
+fn prepare(deployment: &Deployment, random: &mut Rng) -> Result<Vec<usize>> {
+    deployment.recover()?;
+    sleep_up_to(random, Duration::from_millis(500));
+    let workloads = deployment.recover()?;
+    deployment.testbed.placement(&workloads[0])
+}
+
+fn finish(deployment: &Deployment, samples: Samples) -> Result<Report> {
+    deployment.recover()?;
+    Ok(Report { figures: samples.into_figures(deployment)?, failures: Vec::new() })
 }
 
 fn move_leader(testbed: &Testbed, to: usize) -> Result<()> {
-    let status = std::process::Command::new("etcdctl")
-        .args(["--endpoints", &testbed.etcd.endpoint(to), "endpoint", "status"])
-        .output()?;
-    let status = String::from_utf8_lossy(&status.stdout).into_owned();
+    let etcd = testbed.store().etcd()?;
+    let status = run_tool("etcdctl", &["--endpoints", &etcd.endpoint(to), "endpoint", "status"])?;
     let id = status.split(", ").nth(1).context("cannot read the ID of an etcd member")?;
     wait_until(OUTAGE_TIMEOUT, || {
-        let leader = testbed.etcd.leader();
-        if let Some(leader) = leader.filter(|leader| *leader != to) {
-            _ = run_tool("etcdctl", &["--endpoints", &testbed.etcd.endpoint(leader), "move-leader", id]);
+        let Some(leader) = etcd.leader() else { return Ok(None) };
+        if leader == to {
+            return Ok(Some(()));
         }
-        Ok((leader == Some(to)).then_some(()))
+        if let Err(error) = run_tool("etcdctl", &["--endpoints", &etcd.endpoint(leader), "move-leader", id]) {
+            tracing::info!("  trying again: {error}");
+        }
+        Ok(None)
     })
 }
 
-/// Returns the results, and the rounds in which the client was interrupted.
-pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<(Value, Vec<String>)> {
-    let layout = match args.case {
-        Case::CloneTarget => Layout { hosts: 4, flags: &["--clone-bandwidth", "32M"], ..REDIS },
-        Case::Follower | Case::Leader => REDIS,
+pub fn measure_gap(args: &GapArgs, mut random: Rng) -> Result<Report> {
+    let plan = match args.case {
+        Case::CloneTarget => redis_plan(4, StoreChoice::SingleEtcd, &["--clone-bandwidth=32M"])?,
+        Case::Follower | Case::Leader => redis_plan(3, StoreChoice::Etcd, &[])?,
     };
-    Testbed::run(layout, |testbed| {
+    Deployment::run(plan, |deployment| {
+        let testbed = &deployment.testbed;
         let mut samples = Samples::default();
         while samples.gaps.len() < args.rounds {
-            let workloads = testbed.recover()?;
+            let workloads = deployment.recover()?;
             let primary = testbed.placement(&workloads[0])?[0];
             match args.case {
                 Case::Follower => move_leader(testbed, (primary + 1 + random.below(2) as usize) % 3)?,
                 Case::Leader => move_leader(testbed, primary)?,
                 Case::CloneTarget => {}
             }
-            if prepare(testbed, &mut random)?[0] != primary {
+            if prepare(deployment, &mut random)?[0] != primary {
                 continue;
             }
-            samples.measure(testbed, |testbed| {
+            samples.measure(deployment, || {
                 testbed.power_off(&[primary])?;
                 if args.case == Case::CloneTarget {
-                    let target = testbed.wait_for_clone(Service::Redis, 1, OUTAGE_TIMEOUT)?;
+                    let target = deployment.wait_for_clone(&workloads[0].name, 1, OUTAGE_TIMEOUT)?;
                     testbed.power_off(&[target])?;
                 }
                 Ok(())
             })?;
         }
-        samples.finish(testbed)
+        finish(deployment, samples)
     })
 }
 
-/// Powers off each pair of the three replicas' hosts in turn. Returns the same as [`measure_gap`].
-pub fn fail_two_hosts(rounds: usize, mut random: Rng) -> Result<(Value, Vec<String>)> {
-    Testbed::run(Layout { hosts: 4, flags: &["--backups", "2"], ..REDIS }, |testbed| {
+/// Powers off each pair of the three replicas' hosts in turn.
+pub fn fail_two_hosts(rounds: usize, mut random: Rng) -> Result<Report> {
+    Deployment::run(redis_plan(4, StoreChoice::SingleEtcd, &["--backups=2"])?, |deployment| {
         let mut samples = Samples::default();
         for round in 0..rounds {
-            let mut hosts = prepare(testbed, &mut random)?;
+            let mut hosts = prepare(deployment, &mut random)?;
             hosts.remove(2 - round % 3);
-            samples.measure(testbed, |testbed| testbed.power_off(&hosts))?;
+            samples.measure(deployment, || deployment.testbed.power_off(&hosts))?;
         }
-        samples.finish(testbed)
+        finish(deployment, samples)
     })
 }

@@ -1,7 +1,7 @@
 //! One TCP connection to redis that checks every reply against all earlier ones.
 
 use super::TIMEOUT;
-use crate::pair::wait_until;
+use super::launcher::wait_until;
 use anyhow::{Context, Result, ensure};
 use pollux_demo::redis::Connection;
 use std::net::SocketAddr;

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::{TIMEOUT, print_logs, step};
 use anyhow::{Context, Result, ensure};
-use pollux_demo::cluster::LocalCluster;
+use pollux_testbed::{LocalCluster, Testbed};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -16,11 +16,11 @@ const STOPPING: [&str; 3] = ["vm pause", "stop", "rm"];
 const MOVING: [&str; 4] = ["cluster drain PRIMARY", "switchover", "migrate", "test-failover"];
 
 pub fn check(snapshot: &Path) -> Result<()> {
-    let cluster = step("form a cluster", || LocalCluster::start(&pollux_demo::processes::binary()?, 3))?;
+    let cluster = step("form a cluster", || Testbed::start(&pollux_demo::processes::binary()?, 3))?;
     run_commands(&cluster, snapshot).inspect_err(|_| print_logs(cluster.directory()))
 }
 
-fn run_commands(cluster: &LocalCluster, snapshot: &Path) -> Result<()> {
+fn run_commands(cluster: &Testbed, snapshot: &Path) -> Result<()> {
     let published: SocketAddr = pollux_demo::processes::free_address()?.parse()?;
     let (mut client, mut primary, mut spare) = (None, 0, 0);
     for (line, expected) in COMMANDS.lines().filter_map(|line| line.split_once(" =>")) {
@@ -36,7 +36,7 @@ fn run_commands(cluster: &LocalCluster, snapshot: &Path) -> Result<()> {
             let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
             ensure!(output.status.success() != expected.contains("error[") && text.contains(expected.trim()), "{text}");
             if client.is_none() || is_in(&MOVING) {
-                let info = crate::pair::wait_until(TIMEOUT, || Ok(cluster.check_protected("vm").ok()))?;
+                let info = super::launcher::wait_until(TIMEOUT, || Ok(cluster.check_protected("vm").ok()))?;
                 let previous = std::mem::replace(&mut primary, cluster.host_index(info.primary.as_ref())?);
                 ensure!(client.is_none() || primary != previous, "the primary has not moved");
                 spare = 3 - primary - cluster.host_index(info.backups.first())?;

@@ -5,7 +5,9 @@
 
 mod client;
 mod cluster;
+mod launcher;
 mod pair;
+mod switch;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};

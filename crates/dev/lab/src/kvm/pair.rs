@@ -1,12 +1,14 @@
 //! The checks on two replicas without a daemon: boot, snapshot, speed, failovers, console, reboot, shutdown and faults.
 
 use super::client::Client;
+use super::launcher::{self, LOOPBACK, Launcher, StartAs, wait_until};
+use super::switch::SwitchThread;
 use super::{KvmCheckArgs, Part, TIMEOUT, step};
-use crate::pair::{self, LOOPBACK, Launcher, StartAs, wait_until};
-use crate::papers::{clients, load::run_clients};
+use crate::measure::{clients, load::run_clients};
+use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use pollux_api::spec::{Console, Machine, StrategyKind, VmSpec};
-use pollux_api::{ByteSize, Endpoint, Interval, ReplicaRequest, ReplicaStatus, Role, paths};
+use pollux_api::{ByteSize, Interval, ReplicaRequest, ReplicaStatus, Role};
 use pollux_demo::processes;
 use pollux_demo::redis::Connection;
 use pollux_image::Image;
@@ -14,20 +16,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 const INSTANCES: [&str; 2] = ["a", "b"];
 const BENCHMARK_DURATION: Duration = Duration::from_secs(5);
-
-/// A child process that is killed with SIGKILL when it is dropped.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 struct Pair<'a> {
     image: &'a Image,
@@ -38,21 +31,11 @@ struct Pair<'a> {
 }
 
 pub fn check(args: &KvmCheckArgs, image: &Image, directory: &Path, snapshot: &Path) -> Result<()> {
-    let _switch = Process(processes::spawn(directory, "switch", |command| {
-        command.current_dir(directory).args([
-            "serve",
-            "switch",
-            "--listen",
-            "unix:net",
-            "--publish",
-            "127.0.0.1:0:6379",
-        ]);
-    })?);
-    let switch = Endpoint::new(&paths::socket(directory, "net", paths::SWITCH_EXTENSION));
-    let address = wait_until(TIMEOUT, || Ok(switch.switch_status().ok()))?.published[0];
+    let switch = SwitchThread::start(directory.join("net"), 6379)?;
+    let address = switch.published;
     let mut pair = Pair { image, launcher: Launcher::with_own_store(directory)?, replicas: [None, None], primary: 0 };
     let mut client = step("boot", || {
-        pair::copy_disk(&image.disk, pair.disk(0))?;
+        launcher::copy_disk(&image.disk, pair.disk(0))?;
         pair.start(0, StartAs::Unprotected)?;
         Client::new(address, || pair.status().map(drop))
     })?;
@@ -117,10 +100,10 @@ impl Pair<'_> {
     }
 
     fn start(&mut self, index: usize, role: StartAs<'_>) -> Result<()> {
-        let linux = pair::linux_config(&self.image.kernel, Some(&self.image.initrd), &self.image.command_line)?;
+        let linux = launcher::linux_config(&self.image.kernel, Some(&self.image.initrd), &self.image.command_line)?;
         let disks = vec![pollux_api::spec::Disk { path: self.disk(index), ..Default::default() }];
         let machine = Machine::Kvm(VmSpec { cpus: 2, disks, ..linux });
-        let mut spec = pair::spec("vm", ByteSize(192 << 20), machine, "unix:net", PathBuf::new());
+        let mut spec = launcher::spec("vm", ByteSize(192 << 20), machine, "unix:net", PathBuf::new());
         (spec.console, spec.stop_timeout) = (Some(Console::Attach), Interval(TIMEOUT));
         // A busy host must not count as failed. A killed replica is still noticed at once, by its closed connection.
         let (protection, minute) = (&mut spec.protection, Interval::millis(60_000));

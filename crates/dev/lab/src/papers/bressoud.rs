@@ -3,10 +3,10 @@
 //! under the paper's original and revised protocols.
 
 use super::ExperimentContext;
-use super::figure::{Figure, Line};
-use super::load::Load;
 use super::page::{Page, format_published};
-use super::vm::{BackupKind, StrategyChoice};
+use crate::measure::chart::{Figure, Line};
+use crate::measure::load::Load;
+use crate::measure::vm::{BackupKind, StrategyChoice};
 use anyhow::Result;
 
 /// Epoch length in instructions, and the published slowdown of the CPU-bound load under the original

@@ -1,34 +1,33 @@
 //! `pollux-lab papers`: repeats the experiments of the papers that Pollux builds on, with a current guest, and shows
 //! the published numbers next to the measured ones.
 //!
-//! Each experiment starts its VMs (`vm`), runs the same load (`load`) on each of them in turn, and writes a Markdown
-//! page with figures.
+//! Each experiment starts its VMs with [`crate::measure`], runs the same load on each of them in turn, and writes a
+//! Markdown page with figures. The command needs root, for the network namespaces of a distant backup.
 //!
 //! Host speed varies from minute to minute, so the baseline and the tested configuration run back to back several
 //! times, and each number is the median of their speed ratios.
 
 mod bressoud;
-pub(crate) mod clients;
-pub mod figure;
-mod link;
-pub(crate) mod load;
 mod observers;
 mod page;
 mod remus;
 mod strategies;
 mod tardigrade;
-pub(crate) mod vm;
 mod vmft;
 
 use crate::bench::results::median;
+use crate::link::Link;
+use crate::measure::load::{Load, Sample};
+use crate::measure::vm::{BackupKind, Guest, Vm};
+use crate::measure::workload::{HOSTS, Side};
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
-use load::{Load, Sample};
 use pollux_demo::guest_files::{DebianSource, OverlayFile};
 use pollux_image::Image;
+use pollux_testbed::HostNetwork;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use vm::{BackupKind, Guest, Vm};
 
 /// Guest packages. A quick run omits the last one.
 const PACKAGES: [&str; 5] = ["gcc", "libc6-dev", "redis-server", "nginx", "postgresql"];
@@ -80,6 +79,12 @@ pub enum Paper {
 struct ExperimentContext<'a> {
     args: &'a PapersArgs,
     image: Image,
+    /// The root file system of a native redis, if an experiment needs it.
+    redis_root: Option<PathBuf>,
+    /// The hosts of a VM with a distant backup. All other VMs and the clients are in the hub.
+    network: Arc<HostNetwork>,
+    /// The link of the distant backup.
+    link: Link,
     /// The unprotected VM that serves as the baseline.
     baseline: Vm,
 }
@@ -98,6 +103,11 @@ impl ExperimentContext<'_> {
         Vm::start(&Guest::Debian(&self.image), backup)
     }
 
+    /// Starts a VM whose backup is behind [`Self::link`]. Only one can run at a time.
+    fn start_distant_vm(&self) -> Result<Vm> {
+        self.start_vm(BackupKind::Remote(self.network.clone()))
+    }
+
     /// Returns the duration of one run of a load.
     fn run_duration(&self) -> Duration {
         Duration::from_millis(if self.args.quick { 200 } else { 400 })
@@ -109,14 +119,21 @@ impl ExperimentContext<'_> {
         first: impl Fn() -> Result<Sample>,
         second: impl Fn() -> Result<Sample>,
     ) -> Result<Comparison> {
-        let (mut ratios, mut totals) = (Vec::new(), [Sample::default(), Sample::default()]);
+        let mut ratios = Vec::new();
+        let mut first_total = Sample::default();
+        let mut second_total = Sample::default();
         for _ in 0..if self.args.quick { 1 } else { pairs } {
-            let samples = [first()?, second()?];
-            ratios.push(samples[1].rate() / samples[0].rate());
-            totals.iter_mut().zip(samples).for_each(|(totals, sample)| totals.add(sample));
+            let first_sample = first()?;
+            let second_sample = second()?;
+            ratios.push(second_sample.rate() / first_sample.rate());
+            first_total.add(first_sample);
+            second_total.add(second_sample);
         }
-        let [first, second] = totals;
-        Ok(Comparison { speed: median(&ratios).context("nothing was measured")?, first, second })
+        Ok(Comparison {
+            speed: median(&ratios).context("nothing was measured")?,
+            first: first_total,
+            second: second_total,
+        })
     }
 
     /// Compares a load on `vm` with the baseline.
@@ -161,10 +178,20 @@ pub(crate) fn image(debian: &DebianSource, quick: bool) -> Result<Image> {
 pub fn run(args: &PapersArgs) -> Result<bool> {
     std::fs::create_dir_all(&args.out)
         .with_context(|| format!("cannot create the directory {}", args.out.display()))?;
-    let image = image(&args.debian, args.quick)?;
-    let started = Instant::now();
-    let ctx = ExperimentContext { args, baseline: Vm::start(&Guest::Debian(&image), BackupKind::None)?, image };
+    crate::isolate::unshare_mounts()?;
     let papers = if args.papers.is_empty() { Paper::value_variants() } else { &args.papers };
+    // The hub has no route to a package mirror.
+    let image = image(&args.debian, args.quick)?;
+    let mut redis_root = None;
+    if cfg!(target_arch = "x86_64") && papers.contains(&Paper::Tardigrade) {
+        redis_root = Some(args.debian.build_rootfs(&["redis-server"], &[])?);
+    }
+    let network = Arc::new(HostNetwork::create("papers", HOSTS)?);
+    network.enter(network.hub())?;
+    let link = Link::create(network.clone(), Side::Backup.host(), 0)?;
+    let started = Instant::now();
+    let baseline = Vm::start(&Guest::Debian(&image), BackupKind::None)?;
+    let ctx = ExperimentContext { args, image, redis_root, network, link, baseline };
     for paper in papers {
         let name = format!("{paper:?}").to_lowercase();
         eprintln!("papers: {name} ({} s)", started.elapsed().as_secs());

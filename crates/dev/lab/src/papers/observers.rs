@@ -2,14 +2,15 @@
 //! of its memory (as the second VM of VMResponder, DSN 2023, requires), and with an in-guest agent.
 
 use super::ExperimentContext;
-use super::load::{Load, Sample};
 use super::page::Page;
-use super::vm::{BACKUP, BackupKind, PRIMARY, Vm};
 use crate::bench::results::median;
-use crate::bench::system::Processes;
-use anyhow::{Context, Result, anyhow, ensure};
-use pollux_demo::processes::spawn;
-use rustix::process::{Signal, kill_process};
+use crate::measure::load::{Load, Sample};
+use crate::measure::vm::{BackupKind, Vm};
+use crate::measure::workload::{NAME, Side};
+use crate::process::{Process, output_of};
+use anyhow::{Context, Result, anyhow};
+use rustix::process::Signal;
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -17,16 +18,16 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 enum Observer {
-    /// Runs `pollux observe watch` on the given instance.
-    Watch(&'static str),
+    /// Runs `pollux observe watch` on this replica.
+    Watch(Side),
     MemoryCopy,
     InGuestAgent,
     Disabled,
 }
 
 const OBSERVERS: [(Observer, &str); 5] = [
-    (Observer::Watch(BACKUP), "`pollux observe watch` on the backup"),
-    (Observer::Watch(PRIMARY), "`pollux observe watch` on the primary"),
+    (Observer::Watch(Side::Backup), "`pollux observe watch` on the backup"),
+    (Observer::Watch(Side::Primary), "`pollux observe watch` on the primary"),
     (Observer::Disabled, "none (noise floor)"),
     (Observer::MemoryCopy, "a copy of the primary's memory"),
     (Observer::InGuestAgent, "`ps`, `ss`, `dmesg` in the guest"),
@@ -40,11 +41,15 @@ const INTRODUCTION: &str = "A VM in lockstep is scanned once per second with all
 const SCAN_SECTION: &str = "## One scan\nMedian run time of `pollux observe` on the backup of a guest with 1 GiB and 300 extra \
      processes.";
 
-fn observe(vm: &Vm, args: &[&str]) -> Result<()> {
-    let status =
-        spawn(vm.directory(), "observe", |c| _ = c.current_dir(vm.directory()).arg("observe").args(args))?.wait()?;
-    ensure!(status.success(), "{}", std::fs::read_to_string(vm.directory().join("observe.log"))?);
-    Ok(())
+/// Returns `pollux observe` for a replica, without a subcommand.
+fn observe_command(vm: &Vm, side: Side) -> Command {
+    let mut command = vm.workload.command(side);
+    command.arg("observe");
+    if side == Side::Backup {
+        command.arg("--backup");
+    }
+    command.arg(NAME);
+    command
 }
 
 /// Runs `load` while calling `scan` periodically.
@@ -69,16 +74,17 @@ fn run_with_scans(scan: impl Fn() -> Result<()> + Send, load: impl FnOnce() -> R
 fn measure_overhead(ctx: &ExperimentContext<'_>, vm: &Vm, observer: Observer) -> Result<String> {
     // The first scan is slow because it analyzes the guest kernel. So keep one watcher process running, and pause it
     // with SIGSTOP during baseline runs.
-    let mut watcher = Processes::default();
-    if let Observer::Watch(instance) = observer {
-        watcher.push(spawn(vm.directory(), "watch", |c| _ = c.args(["observe", instance, "watch"]))?);
+    let mut watcher = None;
+    if let Observer::Watch(side) = observer {
+        watcher = Some(Process::spawn(observe_command(vm, side).arg("watch").stdout(Stdio::null()))?);
         std::thread::sleep(SCAN_INTERVAL * 5 / 2);
     }
-    let signal_watcher = |signal| watcher.pids().into_iter().try_for_each(|pid| kill_process(pid, signal));
+    let signal_watcher = |signal| watcher.as_ref().map_or(Ok(()), |watcher| watcher.signal(signal));
     let scan = || match observer {
         Observer::MemoryCopy => {
-            observe(vm, &[PRIMARY, "core", "core"])?;
-            Ok(std::fs::remove_file(vm.directory().join("core"))?)
+            let core = vm.workload.testbed.directory().join("core");
+            output_of(observe_command(vm, Side::Primary).arg("core").arg(&core))?;
+            Ok(std::fs::remove_file(core)?)
         }
         Observer::InGuestAgent => vm.run_shell("(ps -ef && ss -anp && dmesg) > /dev/null 2>&1"),
         Observer::Watch(_) | Observer::Disabled => Ok(()),
@@ -108,7 +114,7 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     for subcommand in ["ps", "check"] {
         let time_one_run = |_| {
             let started = Instant::now();
-            observe(&vm, &[BACKUP, subcommand]).map(|()| started.elapsed().as_secs_f64() * 1e3)
+            output_of(observe_command(&vm, Side::Backup).arg(subcommand)).map(|_| started.elapsed().as_secs_f64() * 1e3)
         };
         let times = (0..11).map(time_one_run).collect::<Result<Vec<_>>>()?;
         page.row(&format!("`{subcommand}` | {:.0}", median(&times).unwrap_or_default()));

@@ -2,11 +2,11 @@
 //! disk, and checkpoint time by number of dirty pages.
 
 use super::ExperimentContext;
-use super::figure::{Figure, Line};
-use super::link::LinkShape;
-use super::load::Load;
 use super::page::{Page, format_published};
-use super::vm::{BackupKind, StrategyChoice, Vm, percentiles_ms};
+use crate::measure::chart::{Figure, Line};
+use crate::measure::load::Load;
+use crate::measure::vm::{BackupKind, StrategyChoice, Vm, percentiles_ms};
+use crate::wire::LinkConditions;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -74,13 +74,16 @@ fn measure_dirty_pages(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) ->
     page.table("pages | MiB | pause p50, ms | p99 | interval, ms");
     let mut lines = vec![Line::measured("median", Vec::new()), Line::measured("99th percentile", Vec::new())];
     for page_count in ctx.select_points(&[256, 1024, 2560, 4096, 16384]) {
-        // Setting the strategy resets the pause statistics.
+        // A change of the strategy resets the pause statistics.
+        vm.set_strategy(StrategyChoice::Lockstep)?;
         vm.set_strategy(StrategyChoice::Remus(50))?;
         let sample = vm.measure(Load::Dirty(page_count), ctx.run_duration() * if ctx.args.quick { 1 } else { 8 })?;
         let [p50, p99] = percentiles_ms(vm.wait_until_caught_up()?.checkpoints.pause);
         let interval_ms = sample.seconds * 1e3 / sample.checkpoints.max(1) as f64;
         page.row(&format!("{page_count} | {} | {p50:.2} | {p99:.2} | {interval_ms:.0}", page_count / 256));
-        lines.iter_mut().zip([p50, p99]).for_each(|(line, ms)| line.points.push((page_count.into(), ms)));
+        for (line, ms) in lines.iter_mut().zip([p50, p99]) {
+            line.points.push((page_count.into(), ms));
+        }
     }
     let axes = ["dirty 4 KiB pages", "pause, ms"];
     page.figure("remus-pages", Figure { title: "Checkpoint pause", axes, is_log_scale: false, lines });
@@ -101,18 +104,21 @@ fn measure_services(ctx: &ExperimentContext<'_>, vm: &Vm, page: &mut Page) -> Re
 }
 
 fn measure_link_delay(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
-    let vm = ctx.start_vm(BackupKind::Remote)?;
+    let vm = ctx.start_distant_vm()?;
     vm.set_strategy(StrategyChoice::Remus(50))?;
     page.paragraph(DELAY_SECTION);
     page.table("added round trip, ms | speed | latency p50, ms | p99 | p99.9");
     let mut points = Vec::new();
     for ms in ctx.select_points(&[0u32, 1, 2, 5, 10, 25]) {
-        vm.set_link(LinkShape { delay: Duration::from_micros(500) * ms, ..LinkShape::FAST });
+        ctx.link
+            .set_conditions(LinkConditions { delay: Duration::from_micros(500) * ms, ..LinkConditions::default() })?;
         let comparison = ctx.compare(&vm, WEB_LOAD)?;
         page.row(&format!("{ms} | {:.2} | {}", comparison.speed, comparison.second.latency_cells()));
         points.push((ms.into(), comparison.speed));
     }
-    let (axes, lines) = (["added round trip, ms", "speed, unprotected = 1"], vec![Line::measured("8 clients", points)]);
+    ctx.link.set_conditions(LinkConditions::default())?;
+    let axes = ["added round trip, ms", "speed, unprotected = 1"];
+    let lines = vec![Line::measured("8 clients", points)];
     page.figure("remus-delay", Figure { title: "Web server with a distant backup", axes, is_log_scale: false, lines });
     Ok(())
 }

@@ -1,18 +1,18 @@
 //! Compares all replication strategies, to help users choose one.
 
 use super::ExperimentContext;
-use super::load::Load;
 use super::page::Page;
-use super::vm::{BackupKind, StrategyChoice, percentiles_ms};
+use crate::measure::load::Load;
+use crate::measure::vm::{BackupKind, StrategyChoice, percentiles_ms};
 use anyhow::Result;
 
-const STRATEGIES: [(&str, StrategyChoice, BackupKind); 6] = [
-    ("lockstep", StrategyChoice::Lockstep, BackupKind::Local),
-    ("epochs of 32768, revised", StrategyChoice::EpochRevised(32_768), BackupKind::Local),
-    ("epochs of 32768, original", StrategyChoice::EpochOriginal(32_768), BackupKind::Local),
-    ("checkpoints, 50 ms", StrategyChoice::Checkpoints(50), BackupKind::Local),
-    ("remus, 25 ms", StrategyChoice::Remus(25), BackupKind::Local),
-    ("journal, 2 s", StrategyChoice::Journal(2000), BackupKind::Journal),
+const STRATEGIES: [(&str, StrategyChoice); 6] = [
+    ("lockstep", StrategyChoice::Lockstep),
+    ("epochs of 32768, revised", StrategyChoice::EpochRevised(32_768)),
+    ("epochs of 32768, original", StrategyChoice::EpochOriginal(32_768)),
+    ("checkpoints, 50 ms", StrategyChoice::Checkpoints(50)),
+    ("remus, 25 ms", StrategyChoice::Remus(25)),
+    ("journal, 2 s", StrategyChoice::Journal(2000)),
 ];
 
 const INTRODUCTION: &str = "Use `lockstep` unless the backup's host cannot spare the CPU time to repeat the computation. In \
@@ -33,7 +33,9 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     let baseline = ctx.baseline.measure(Load::Redis(1), ctx.run_duration() * 5)?;
     page.row(&format!("no backup | 1 | 1 | {} | – | –", baseline.latency_cells()));
     let (mut backup_cost_rows, mut failover_rows) = (Vec::new(), Vec::new());
-    for (name, strategy, backup) in ctx.select_points(&STRATEGIES) {
+    for (name, strategy) in ctx.select_points(&STRATEGIES) {
+        let backup =
+            if matches!(strategy, StrategyChoice::Journal(_)) { BackupKind::Journal } else { BackupKind::Local };
         let vm = ctx.start_vm(backup)?;
         vm.set_strategy(strategy)?;
         let (sixteen_clients, one_client) =
@@ -55,9 +57,13 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     }
     page.paragraph(BACKUP_SECTION);
     page.table("strategy | to the backup, Mbit/s | % of a processor | memory, MiB");
-    backup_cost_rows.iter().for_each(|row| page.row(row));
+    for row in &backup_cost_rows {
+        page.row(row);
+    }
     page.paragraph(FAILOVER_SECTION);
     page.table("strategy | client wait | detection | election | replay | takeover | reply");
-    failover_rows.iter().for_each(|row| page.row(row));
+    for row in &failover_rows {
+        page.row(row);
+    }
     Ok(page)
 }

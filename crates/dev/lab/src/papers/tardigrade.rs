@@ -2,10 +2,10 @@
 //! library OS, compared with a full VM whose background work is also replicated.
 
 use super::ExperimentContext;
-use super::figure::{Figure, Line};
-use super::load::Load;
 use super::page::Page;
-use super::vm::{BackupKind, Guest, StrategyChoice, Vm};
+use crate::measure::chart::{Figure, Line};
+use crate::measure::load::Load;
+use crate::measure::vm::{BackupKind, Guest, StrategyChoice, Vm};
 use anyhow::Result;
 
 const INTRODUCTION: &str = "The paper found that a full VM is a poor unit of replication: background activity enlarges the \
@@ -37,10 +37,9 @@ pub fn run(ctx: &ExperimentContext<'_>) -> Result<Page> {
     std::io::Write::write_all(job.get_mut(), b".")?;
     measure("VM with the job, checkpoints", &vm)?;
     drop(vm);
-    if cfg!(target_arch = "x86_64") {
-        let root = ctx.args.debian.build_rootfs(&["redis-server"], &[])?;
+    if let Some(root) = &ctx.redis_root {
         for (name, backup) in [("native, no backup", BackupKind::None), ("native, lockstep", BackupKind::Local)] {
-            measure(name, &Vm::start(&Guest::Native(&root), backup)?)?;
+            measure(name, &Vm::start(&Guest::Native(root), backup)?)?;
         }
     }
     let axes = ["N, where one request in N takes longer", "ms"];

@@ -2,11 +2,10 @@
 //! 2010): speed and log bandwidth of a VM in lockstep.
 
 use super::ExperimentContext;
-use super::figure::{Figure, Line};
-use super::link::LinkShape;
-use super::load::{Load, Sample};
 use super::page::Page;
-use super::vm::BackupKind;
+use crate::measure::chart::{Figure, Line};
+use crate::measure::load::{Load, Sample};
+use crate::measure::vm::BackupKind;
 use anyhow::Result;
 
 /// Each load, its label, and the comparable published benchmark with its speed and log bandwidth.
@@ -16,21 +15,21 @@ const LOADS: [(Load, &str, &str); 4] = [
     (Load::Postgres(4), "PostgreSQL, like TPC-C, 4 clients", "Oracle Swingbench | 0.99 | 12"),
     (Load::Redis(16), "redis, 16 clients", "MS-SQL DVD Store | 0.94 | 18"),
 ];
-/// Bandwidth of the log link in Gbit/s, and the published stream and log rates in Mbit/s for receiving and
+/// Bandwidth of the log link in Mbit/s, and the published stream and log rates in Mbit/s for receiving and
 /// transmitting.
-const LINKS: [(f64, Option<[[f64; 2]; 2]>); 4] = [
-    (0.1, None),
-    (0.3, None),
-    (1.0, Some([[604.0, 730.0], [855.0, 42.0]])),
-    (10.0, Some([[860.0, 990.0], [935.0, 60.0]])),
+const LINKS: [(u32, Option<[[f64; 2]; 2]>); 4] = [
+    (100, None),
+    (300, None),
+    (1000, Some([[604.0, 730.0], [855.0, 42.0]])),
+    (10_000, Some([[860.0, 990.0], [935.0, 60.0]])),
 ];
 
 const INTRODUCTION: &str = "The backup replays the VM. The table shows the speed of each load relative to an unprotected VM, \
      and its log bandwidth.\n*Published* was measured on two hosts with 8 cores at 2.8 GHz, with clients \
      on a third. Here all processes share one\nmachine and one disk, so the backup competes for CPU time \
-     with busy clients and the switch.";
+     with busy clients and the gateway.";
 
-const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a relay with a token bucket. The log \
+const NETWORK_SECTION: &str = "## One TCP stream\nRates in Mbit/s. The log passes through a token bucket filter. The log \
      contains all received data, but only the\nacknowledgements of transmitted data. The paper's \
      unprotected VM reached 940 in both directions, the limit of its NIC.";
 
@@ -74,7 +73,7 @@ fn measure_programs(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> 
 }
 
 fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
-    let vm = ctx.start_vm(BackupKind::Remote)?;
+    let vm = ctx.start_distant_vm()?;
     page.paragraph(NETWORK_SECTION);
     page.table("the guest | log link | unprotected | protected | log | published, protected | log");
     let mut lines = Vec::new();
@@ -83,10 +82,11 @@ fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
     {
         let mut direction_lines =
             [Line::measured(direction, Vec::new()), Line::published(&format!("{direction}, 2010"), Vec::new())];
-        for (gbit_per_s, published) in ctx.select_points(&LINKS) {
-            vm.set_link(LinkShape { gbit_per_s, ..LinkShape::FAST });
-            let (comparison, link_mbit_per_s, published) =
-                (ctx.compare(&vm, load)?, gbit_per_s * 1e3, published.map(|published| published[index]));
+        for (bandwidth, published) in ctx.select_points(&LINKS) {
+            ctx.link.set_bandwidth(Some(bandwidth))?;
+            let comparison = ctx.compare(&vm, load)?;
+            let link_mbit_per_s = f64::from(bandwidth);
+            let published = published.map(|published| published[index]);
             let (unprotected, protected, log) =
                 (comparison.first.rate(), comparison.second.rate(), comparison.second.sent_mbit_per_s());
             let cells = published.map_or("– | –".into(), |[protected, log]| format!("{protected} | {log}"));
@@ -98,6 +98,7 @@ fn measure_streams(ctx: &ExperimentContext<'_>, page: &mut Page) -> Result<()> {
         }
         lines.extend(direction_lines);
     }
+    ctx.link.set_bandwidth(None)?;
     let axes = ["log link, Mbit/s", "stream, Mbit/s"];
     page.figure("vmft", Figure { title: "One TCP stream of a VM in lockstep", axes, is_log_scale: true, lines });
     Ok(())

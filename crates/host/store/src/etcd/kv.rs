@@ -3,7 +3,7 @@
 //! Invariant: an idle cluster creates no revision. A heartbeat is a key that is written once and attached to a lease,
 //! and renewing a lease is not a write. [`KvStore::compact`] discards the history that real changes leave.
 
-use super::gateway::{GatewayError, KeyValue, Reply, Txn, encode_bytes, number};
+use super::gateway::{KeyValue, Reply, Txn, encode_bytes, number};
 use super::{EtcdError, EtcdStore, get, get_all, put, range_end, unchanged_conditions};
 use crate::random::random_bytes;
 use pollux_arbiter::kv::{
@@ -155,7 +155,6 @@ impl KvStore for EtcdStore {
     }
 
     fn wait(&mut self, prefix: &str, revision: StoreRevision, timeout: Duration) -> Result<StoreRevision, EtcdError> {
-        crate::fault::inject().map_err(|error| self.unreachable_error(GatewayError::NoResponse(error.to_string())))?;
         let prefix = self.key(&format!("entries/{prefix}"));
         let range = (prefix.as_bytes(), &range_end(&prefix)[..]);
         self.gateway

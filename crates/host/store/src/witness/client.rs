@@ -127,7 +127,6 @@ impl WitnessClient {
     }
 
     fn connect(&self) -> io::Result<(Connection, ArbiterId)> {
-        crate::fault::inject()?;
         let mut last_error = io::Error::new(ErrorKind::NotFound, "the host name has no address");
         for address in self.address.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
@@ -165,7 +164,6 @@ impl WitnessClient {
     }
 
     fn call_with_timeout(&mut self, request: &Request, timeout: Duration) -> Result<Response, WitnessError> {
-        crate::fault::inject().map_err(|error| self.unreachable_error(error))?;
         if let Some(mut connection) = self.connection.get_mut().unwrap_or_else(PoisonError::into_inner).take()
             && let Ok(response) = round_trip(&mut connection, request, timeout)
         {

@@ -1,14 +1,15 @@
 //! The clients: they wait until a server is ready, apply a row's load, and time it with the host's clock.
 
 use super::rows::{CLIENT_FUNCTIONS, Load, Row};
-use super::server::{Group, Server};
+use super::server::{Server, contained_command};
+use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use pollux_demo::processes::wait_until;
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The time limit of a server's start, and of each client.
@@ -41,7 +42,7 @@ fn percentile(mut values: Vec<f64>, percent: f64) -> Result<f64> {
 
 impl Clients<'_> {
     fn arguments(&self, script: &str, count: u64) -> [String; 5] {
-        let script = format!("HOST={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", self.server.host);
+        let script = format!("HOST={} N={count}\n{CLIENT_FUNCTIONS}\n{script}", self.server.address().ip());
         ["chroot".into(), self.root.display().to_string(), "bash".into(), "-ec".into(), script]
     }
 
@@ -55,7 +56,7 @@ impl Clients<'_> {
     }
 
     fn connect(&self, timeout: Duration) -> Result<TcpStream> {
-        let stream = TcpStream::connect_timeout(&SocketAddr::new(self.server.host.parse()?, 8000), timeout)?;
+        let stream = TcpStream::connect_timeout(&self.server.address(), timeout)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(stream)
@@ -129,11 +130,10 @@ impl Clients<'_> {
         })
     }
 
-    /// Measures `row`. `scratch` is the run's directory for temporary files.
-    pub fn measure(&mut self, row: &Row, scratch: &Path) -> Result<Sample> {
+    pub fn measure(&mut self, row: &Row) -> Result<Sample> {
         let mut last_error = String::new();
         let ready = wait_until(TIMEOUT, || {
-            ensure!(self.server.is_running(), "the server has exited");
+            self.server.check()?;
             let probe =
                 self.connect(Duration::from_millis(100)).map(drop).and_then(|()| self.run(row.program.probe, 1));
             Ok(probe.inspect_err(|error| last_error = error.to_string()).ok())
@@ -141,10 +141,11 @@ impl Clients<'_> {
         ready.with_context(|| format!("the server is not ready: {last_error}"))?;
         self.run(row.prepare, 1)?;
         self.server.wait_for_replay(TIMEOUT)?;
-        let mut background = Group::create(scratch, "background")?;
+        let mut background = None;
         if !row.background.is_empty() {
-            let arguments = self.arguments(row.background, 1);
-            background.spawn(&arguments.each_ref().map(String::as_str), Path::new("/dev/null"))?;
+            let mut command = contained_command(&[]);
+            command.args(self.arguments(row.background, 1)).stdout(Stdio::null()).stderr(Stdio::null());
+            background = Some(Process::spawn(&mut command)?);
         }
         let count = match row.load {
             Load::Script(script) => self.calibrate(script)?,
@@ -158,7 +159,7 @@ impl Clients<'_> {
         let before = self.server.cpu_us()?;
         let (value, requests) = self.apply(row.load, count)?;
         let after = self.server.cpu_us()?;
-        ensure!(background.is_running(), "the background client has exited");
+        ensure!(background.as_mut().is_none_or(Process::is_running), "the background client has exited");
         let cpu_us = [0, 1].map(|side| (after[side] - before[side]) / requests);
         Ok(Sample {
             value: if matches!(row.load, Load::Idle) { cpu_us[0].max(cpu_us[1]) / 1e4 } else { value },

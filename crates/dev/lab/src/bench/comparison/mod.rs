@@ -1,26 +1,26 @@
-//! `bench native`: runs the same programs on the host's kernel, on gVisor, and as native workloads with and without a
-//! backup. The systems take turns within each row, and share the host's cores with the clients.
+//! `bench native`: runs the same programs on the host's kernel, and as native workloads with and without a backup. The
+//! systems take turns within each row, and share the host's cores with the clients.
 //!
-//! The command needs root. It runs in namespaces of its own, so it leaves no process, device or mount behind.
+//! The command needs root. It runs in namespaces of its own, so it leaves no device or mount behind.
 
 mod load;
-mod model;
 mod roots;
 mod rows;
 mod server;
 
 use super::results::median;
+use crate::measure::workload::DISK_DIRECTORY;
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 use load::{Clients, Sample};
 use pollux_demo::guest_files::DebianSource;
+use pollux_testbed::HostNetwork;
 use roots::Roots;
 use rows::{Load, ROWS, Row, Target};
 use serde_json::json;
 use server::Server;
 use std::collections::BTreeMap;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
@@ -32,7 +32,7 @@ pub struct ComparisonArgs {
     only: Vec<String>,
     /// Columns to measure
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
-    #[arg(default_value = "one-core,model,alone,kernel,protected,protected-model,gvisor")]
+    #[arg(default_value = "alone,linux,protected")]
     systems: Vec<System>,
     /// Number of starts of each server; the table shows medians
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -48,29 +48,19 @@ pub struct ComparisonArgs {
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum System {
-    Kernel,
-    /// The kernel, with the server held to one core, as a native workload's syscalls are.
-    OneCore,
-    /// The same behind a minimal relay, and with a minimal backup. See `model`.
-    Model,
-    ProtectedModel,
-    Gvisor,
+    /// The host's kernel: the same root file system in a chroot, on the loopback interface
+    Linux,
+    /// A workload of a cluster without a backup, behind a published port
     Alone,
+    /// The same with a backup
     Protected,
 }
 
 impl System {
-    /// The columns of the table of speeds.
-    const COMPARED: [Self; 4] = [Self::Kernel, Self::Gvisor, Self::Alone, Self::Protected];
+    const COLUMNS: [Self; 3] = [Self::Linux, Self::Alone, Self::Protected];
 
     fn applies_to(self, row: &Row) -> bool {
-        match (row.load, row.target) {
-            (Load::Reprotect, _) => self == Self::Protected,
-            _ if Self::COMPARED.contains(&self) => true,
-            (Load::Idle, _) => self == Self::ProtectedModel,
-            // The model says nothing about parallel computation.
-            (_, target) => matches!(target, Target::Speed(..)) && row.name != "compute",
-        }
+        self == Self::Protected || !matches!(row.load, Load::Reprotect)
     }
 }
 
@@ -84,58 +74,47 @@ fn shell(script: &str, variables: &[(&str, &Path)]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into())
 }
 
-/// Executes this program again as the first process of new namespaces. Returns only in that process.
-fn enter_namespaces() -> Result<()> {
-    if std::env::var_os("POLLUX_BENCH_ISOLATED").is_some() {
-        // The first process of a namespace receives only the signals that it handles.
-        for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGTERM] {
-            signal_hook::flag::register_conditional_shutdown(signal, 1, std::sync::Arc::new(true.into()))?;
-        }
-        return Ok(());
-    }
-    ensure!(rustix::process::geteuid().is_root(), "cannot create namespaces: not running as root");
-    let mut command = Command::new("unshare");
-    command
-        .args(["--net", "--ipc", "--cgroup", "--pid", "--kill-child", "--mount-proc"])
-        .env("POLLUX_BENCH_ISOLATED", "1");
-    Err(command.arg(std::env::current_exe()?).args(std::env::args_os().skip(1)).exec()).context("cannot run unshare")
-}
-
 fn measure(row: &Row, system: System, args: &ComparisonArgs, roots: &Roots, scratch: &Path) -> Result<Sample> {
+    // A network namespace of its own gives each server a free port, and no sockets in TIME_WAIT.
+    let network = HostNetwork::create("bench", 0)?;
+    network.enter(network.hub())?;
     let start_as = if matches!(row.load, Load::Reprotect) { System::Alone } else { system };
     let mut server = Server::start(row, start_as, &roots.archive(row.program, scratch)?, scratch)?;
-    let sample = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0 }.measure(row, scratch);
-    let checked = sample.and_then(|sample| {
-        ensure!(system != System::Protected || server.is_protected()?, "the primary has lost its backup");
-        ensure!(server.is_running(), "the server has exited");
-        Ok(sample)
-    });
+    let sample = Clients { server: &mut server, root: &roots.debian, duration: args.duration.0 }.measure(row);
+    let checked = sample.and_then(|sample| server.check().map(|()| sample));
     checked.map_err(|error| anyhow::anyhow!("{error:#}\n{}", server.logs()))
 }
 
-/// Measures the selected rows, prints the tables and writes `native.json`. Returns false if Pollux or the kernel failed.
+/// Measures the selected rows, prints the tables and writes `native.json`. Returns false if a measurement failed.
 pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
-    // The namespaces have no route to the package mirror.
-    let debian = args.debian.build_rootfs(&[rows::PACKAGES], &[])?;
-    enter_namespaces()?;
-    ensure!(
-        !args.systems.contains(&System::Gvisor) || shell("runsc --version", &[]).is_ok(),
-        "cannot run gVisor: runsc is not installed\nhint: install it, or pass --systems kernel,alone,protected"
-    );
-    let (roots, scratch) = (Roots::prepare(&debian)?, Path::new("/run/netns"));
-    // The name makes the control groups unique on the host.
-    shell("mkdir -p /run/netns; mount -t tmpfs bench /run/netns; ip link set lo up", &[])?;
-    let scratch = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in(scratch)?.keep();
+    crate::isolate::unshare_mounts()?;
+    let file_system = shell(
+        r#"findmnt --noheadings --output FSTYPE --target "$DIRECTORY""#,
+        &[("DIRECTORY", DISK_DIRECTORY.as_ref())],
+    )?;
+    ensure!(file_system.trim() != "tmpfs", "cannot measure volumes on a disk: {DISK_DIRECTORY} is in memory");
+    let roots = Roots::prepare(&args.debian.build_rootfs(&[rows::PACKAGES], &[])?)?;
+    // This directory disappears with the mount namespace. Its name makes the control groups unique on the host.
+    let scratch = tempfile::Builder::new().prefix("pollux-bench-").tempdir_in("/run/netns")?.keep();
     shell(r#"mkdir "$GROUPS_AT"; mount -t cgroup2 none "$GROUPS_AT""#, &[("GROUPS_AT", &scratch.join("cgroup"))])?;
-    let (load_before, mut results, mut succeeded) = (super::load_average(), Vec::new(), true);
+    let load_before = super::load_average();
+    let mut results = Vec::new();
+    let mut succeeded = true;
     for row in ROWS.iter().filter(|row| args.only.is_empty() || args.only.iter().any(|name| name == row.name)) {
         let mut cells = Cells::new();
-
         for &system in (0..args.rounds).flat_map(|_| args.systems.iter().filter(|system| system.applies_to(row))) {
-            let (samples, start) = (cells.entry(system).or_default(), std::time::Instant::now());
-            let result = measure(row, system, args, &roots, &scratch).inspect(|sample| samples.push(*sample));
-            succeeded &= result.is_ok() || system == System::Gvisor;
-            let text = result.map_or_else(|error| format!("FAILED: {error:#}"), |sample| number(sample.value));
+            let samples = cells.entry(system).or_default();
+            let start = std::time::Instant::now();
+            let text = match measure(row, system, args, &roots, &scratch) {
+                Ok(sample) => {
+                    samples.push(sample);
+                    number(sample.value)
+                }
+                Err(error) => {
+                    succeeded = false;
+                    format!("FAILED: {error:#}")
+                }
+            };
             super::log(&format!("{}, {system:?}, after {:.1?}: {text}", row.name, start.elapsed()));
         }
         results.push((row, cells));
@@ -145,6 +124,7 @@ pub fn run(args: &ComparisonArgs, out: &Path) -> Result<bool> {
     let data = json!({
         "command": std::env::args().skip(1).collect::<Vec<_>>(),
         "host": super::report::describe_host(),
+        "file_system": file_system.trim(),
         "load_before_1_5_15_min": load_before,
         "samples": results.iter().map(|(row, cells)| (row.name, cells)).collect::<BTreeMap<_, _>>(),
         "table": table,
@@ -166,10 +146,10 @@ fn median_of(cells: &Cells, system: System, field: impl Fn(&Sample) -> f64) -> O
 
 /// Formats a system's value: if the row is a speed, as the median fraction of the kernel's in the same round.
 fn cell(row: &Row, cells: &Cells, system: System) -> String {
-    let [own, kernel] = [system, System::Kernel].map(|system| cells.get(&system).into_iter().flatten());
+    let [own, kernel] = [system, System::Linux].map(|system| cells.get(&system).into_iter().flatten());
     let ratio = median(&Vec::from_iter(own.zip(kernel).map(|(own, kernel)| own.value / kernel.value)));
     match (median_of(cells, system, |sample| sample.value), ratio) {
-        (_, Some(ratio)) if system != System::Kernel && !matches!(row.target, Target::Limit(_)) => {
+        (_, Some(ratio)) if system != System::Linux && !matches!(row.target, Target::Limit(_)) => {
             format!("{ratio:.2}")
         }
         (Some(value), _) => number(value),
@@ -178,8 +158,8 @@ fn cell(row: &Row, cells: &Cells, system: System) -> String {
 }
 
 fn line(row: &Row, cells: &Cells) -> String {
-    let values = System::COMPARED.into_iter().map(|system| cell(row, cells, system));
-    let sides = System::COMPARED.into_iter().map(|system| (system, 0)).chain([(System::Protected, 1)]);
+    let values = System::COLUMNS.into_iter().map(|system| cell(row, cells, system));
+    let sides = System::COLUMNS.into_iter().map(|system| (system, 0)).chain([(System::Protected, 1)]);
     let cpu = sides.map(|(system, side)| number(median_of(cells, system, |it| it.cpu_us[side]).unwrap_or(f64::NAN)));
     let target = match row.target {
         Target::Speed(alone, Some(protected)) => format!("{alone}; {protected}"),
@@ -190,7 +170,7 @@ fn line(row: &Row, cells: &Cells) -> String {
     format!("| {} | {} |", row.title, values.chain([target]).chain(cpu).collect::<Vec<_>>().join(" | "))
 }
 
-/// Returns the lines of the Markdown tables: of speeds, of the other figures, and of the model.
+/// Returns the lines of the Markdown tables: of speeds, and of the other figures.
 fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
     let mut lines = Vec::new();
     for (is_limit, first, last) in
@@ -199,22 +179,11 @@ fn tables(results: &[(&Row, Cells)]) -> Vec<String> {
         let mut rows = results.iter().filter(|(row, _)| matches!(row.target, Target::Limit(_)) == is_limit).peekable();
         if rows.peek().is_some() {
             lines.extend((!lines.is_empty()).then(String::new));
-            let cpu = "CPU µs per request: Linux | gVisor | Alone | Primary | Backup";
-            lines.push(format!("| {first} | gVisor | Alone | Protected | {last} | {cpu} |"));
-            lines.push(format!("|---|{}", "---:|".repeat(10)));
+            let cpu = "CPU µs per request: Linux | Alone | Primary | Backup";
+            lines.push(format!("| {first} | Alone | Protected | {last} | {cpu} |"));
+            lines.push(format!("|---|{}", "---:|".repeat(8)));
             lines.extend(rows.map(|(row, cells)| line(row, cells)));
         }
-    }
-    let floors = [System::OneCore, System::Model, System::ProtectedModel];
-    let has_model = |(_, cells): &&(&Row, Cells)| floors.iter().any(|system| cells.contains_key(system));
-    for (index, (row, cells)) in results.iter().filter(has_model).enumerate() {
-        if index == 0 {
-            let header =
-                "| Speed (Linux = 1), or figure | Linux on one core | Model | Alone | Protected model | Protected |";
-            lines.extend([String::new(), header.into(), format!("|---|{}", "---:|".repeat(5))]);
-        }
-        let systems = [System::OneCore, System::Model, System::Alone, System::ProtectedModel, System::Protected];
-        lines.push(format!("| {} | {} |", row.title, systems.map(|system| cell(row, cells, system)).join(" | ")));
     }
     lines
 }
@@ -227,11 +196,11 @@ mod tests {
     fn line_shows_speeds_and_marks_failed_and_missing_systems() {
         let samples = |values: &[f64]| values.iter().map(|&value| Sample { value, cpu_us: [12.0, 3.0] }).collect();
         let cells = [
-            (System::Kernel, &[200.0, 400.0, 800.0][..]),
-            (System::Gvisor, &[]),
+            (System::Linux, &[200.0, 400.0, 800.0][..]),
+            (System::Alone, &[]),
             (System::Protected, &[100.0, 900.0, 300.0]),
         ];
         let text = line(&ROWS[1], &cells.map(|(system, values)| (system, samples(values))).into());
-        assert_eq!(text, "| `fork` | 400 | failed | – | 0.50 | 0.4 | 12.0 | – | – | 12.0 | 3.00 |");
+        assert_eq!(text, "| `fork` | 400 | failed | 0.50 | 0.4 | 12.0 | – | 12.0 | 3.00 |");
     }
 }

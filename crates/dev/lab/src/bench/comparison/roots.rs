@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 const JOBS_SOURCE: &str = include_str!("jobs.c");
 
 /// Prints `$PATHS`, the files that every server needs, and the libraries of all of them.
-const LIST_FILES: &str = r#"paths=$(echo $PATHS /etc /usr/bin/sh /usr/bin/setpriv /usr/bin/rm /usr/bin/mkdir /usr/bin/chown)
+const LIST_FILES: &str = r#"paths=$(echo $PATHS /etc /usr/bin/sh /usr/bin/setpriv /usr/bin/cp /usr/bin/rm /usr/bin/mkdir /usr/bin/chown)
 libraries=$(find -L $paths -type f \( -name '*.so*' -o -perm -100 \) ! -path '/etc/*' -exec ldd {} + 2>/dev/null |
     grep -o '/[^ ]* (' | tr -d '(' | sed 's,^/lib,/usr/lib,' | sort -u)
 ls -d /bin /lib /lib64 /sbin $paths $libraries; realpath $paths $libraries"#;
 
 const BUILD: &str = r#"mkdir "$NEW"; mount -t tmpfs -o mode=755 root "$NEW"; cd "$NEW"
 chroot "$DEBIAN" sh -c "$LIST_FILES" | sort -u | sed 's,^/,,' | tar -C "$DEBIAN" -cT - --hard-dereference | tar -x
-mkdir -p dev proc run; mkdir -m 1777 tmp
+mkdir -p data dev proc run; mkdir -m 1777 tmp
 printf %s "$JOBS_SOURCE" | cc -O2 -static -pthread -x c -o jobs -
 mount --rbind /dev dev; mount --make-rslave dev; chroot . sh -ec "$SETUP"; umount -l dev
 tar -cf "$ARCHIVE.$$" .; mv "$ARCHIVE.$$" "$ARCHIVE"; cd /; umount -l "$NEW"; rmdir "$NEW""#;

@@ -1,6 +1,10 @@
 //! The programs that are measured, their loads, and the targets.
 //!
-//! Every server listens on port 8000. Client scripts get `$HOST`, and a load also gets the number of requests, `$N`.
+//! Every server listens on [`PORT`]. One that stores data has it in `/data`, and syncs it as it does by default. Client
+//! scripts get `$HOST`, and a load also gets the number of requests, `$N`.
+
+/// The port that the scripts name.
+pub const PORT: u16 = 8000;
 
 /// The Debian packages of the one root file system from which servers and clients are taken.
 pub const PACKAGES: &str = "postgresql,mariadb-server,redis-server,gunicorn,apache2,libapache2-mod-php,postfix,\
@@ -23,7 +27,8 @@ const JOBS: Program = Program { paths: "", setup: "", start: "exec /jobs $MIB", 
 const SQLITE: Program = Program {
     paths: "/usr/bin/sqlite3 /usr/bin/yes /usr/bin/head",
     setup: r#"sqlite3 /tmp/db 'create table t (n integer primary key, b); create index i on t (b)'
-        echo 'yes "insert into t values (null, randomblob(100));" | head -n $1 | sqlite3 -bail /tmp/db' > /sqlite.sh"#,
+        echo 'yes "insert into t values (null, randomblob(100));" | head -n $1 | sqlite3 -bail /data/db' > /sqlite.sh"#,
+    start: "cp /tmp/db /data/db; exec /jobs $MIB",
     ..JOBS
 };
 
@@ -37,7 +42,8 @@ const POSTGRES: Program = Program {
         as postgres $bin/pg_ctl -D /tmp/data -o '-k /tmp' -w start
         as postgres $bin/pgbench -h /tmp -i -s 4 -q
         as postgres $bin/pg_ctl -D /tmp/data -w stop",
-    start: "as postgres /usr/lib/postgresql/*/bin/postgres -D /tmp/data -h 0.0.0.0 -p 8000 -k /tmp -c fsync=off",
+    start: "cp -a /tmp/data /data/pg
+        as postgres /usr/lib/postgresql/*/bin/postgres -D /data/pg -h 0.0.0.0 -p 8000 -k /tmp",
     probe: "/usr/lib/postgresql/*/bin/pg_isready -h $HOST -p 8000 -U postgres",
 };
 
@@ -45,7 +51,8 @@ const MARIADB: Program = Program {
     paths: "/usr/sbin/mariadbd /usr/share/mariadb /var/lib/mysql",
     setup: r#"printf '%s;\n' 'create database b' 'create table b.t (n serial, v int)' \
         "create user b identified by 'b'" 'grant all on b.* to b' > /init.sql"#,
-    start: "exec mariadbd --no-defaults --user=mysql --datadir=/var/lib/mysql --socket=/tmp/socket --port=8000 \
+    start: "cp -a /var/lib/mysql /data/mysql
+        exec mariadbd --no-defaults --user=mysql --datadir=/data/mysql --socket=/tmp/socket --port=8000 \
             --skip-name-resolve --init-file=/init.sql",
     probe: "sql -e 'select 1'",
 };
@@ -53,7 +60,8 @@ const MARIADB: Program = Program {
 const REDIS: Program = Program {
     paths: "/usr/bin/redis-server",
     setup: "",
-    start: "exec redis-server --port 8000 --protected-mode no --save '' --dir /tmp --enable-debug-command yes",
+    start: "exec redis-server --port 8000 --protected-mode no --save '' --dir /data --appendonly yes \
+            --enable-debug-command yes",
     probe: "redis-cli -e -h $HOST -p 8000 set key:__rand_int__ abc",
 };
 
@@ -84,11 +92,12 @@ const APACHE: Program = Program {
 const POSTFIX: Program = Program {
     paths: "/usr/lib/postfix /usr/sbin/postconf /var/spool/postfix /var/lib/postfix",
     setup: "printf '%s\n' compatibility_level=3.9 myhostname=bench.test mynetworks=0.0.0.0/0 inet_protocols=ipv4 \
-            default_transport=discard smtpd_peername_lookup=no in_flow_delay=0 alias_maps= > /etc/postfix/main.cf
+            default_transport=discard smtpd_peername_lookup=no in_flow_delay=0 alias_maps= \
+            queue_directory=/data/queue > /etc/postfix/main.cf
         postconf -MX smtp/inet; postconf -M '8000/inet=8000 inet n - n - - smtpd'; postconf -F '*/*/chroot=n'
         cd /var/spool/postfix; queues='private public incoming active deferred defer bounce flush hold trace maildrop'
         mkdir -p pid $queues; chown postfix $queues /var/lib/postfix",
-    start: "/usr/lib/postfix/sbin/master -d; exit",
+    start: "cp -a /var/spool/postfix /data/queue; /usr/lib/postfix/sbin/master -d; exit",
     probe: "mail -m 1",
 };
 
@@ -112,20 +121,10 @@ as() { user=$1; shift; setpriv --reuid $user --regid $user --clear-groups "$@"; 
 pub const CLIENT_FUNCTIONS: &str = r#"export PATH=/usr/sbin:/usr/bin LC_ALL=C
 job() { exec 3<>/dev/tcp/$HOST/8000; echo "$1 $N" >&3; [ "$(tail -c 3 <&3 | tr -d '\0')" = ok ]; }
 get() { redis-benchmark -h $HOST -p 8000 -q -t get -n $N "$@"; }
+set_get() { redis-benchmark -h $HOST -p 8000 -q -t set,get -n $((N / 2)) "$@"; }
 sql() { mariadb --no-defaults --skip-ssl -h $HOST -P 8000 -u b -pb b "$@"; }
 mail() { smtp-source -f a@bench.test -t b@example.test -l 1000 "$@" $HOST:8000; }
 http() { out=$(ab -q "$@" http://$HOST:8000/page); [[ $out =~ Failed\ requests:\ +0 && $out != *Non-2xx* ]]; }"#;
-
-/// How the client reaches the server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Network {
-    /// A TAP device for Pollux, and a veth pair for the others.
-    Direct,
-    /// A published port for Pollux, and a veth pair for the others.
-    Published,
-    /// Like `Direct`, behind a relay that delays each direction and drops frames. The kernel uses CUBIC.
-    Relay { delay_ms: u64, loss_permille: u64 },
-}
 
 /// What a row measures.
 #[derive(Clone, Copy)]
@@ -166,31 +165,18 @@ pub struct Row {
     pub program: &'static Program,
     pub load: Load,
     pub target: Target,
-    pub network: Network,
     /// A client script that runs once before the load.
     pub prepare: &'static str,
     /// A client script that runs beside the load.
     pub background: &'static str,
     /// The memory that [`JOBS`] fills.
     pub resident_mib: u32,
-    /// Whether the servers on the kernel and on gVisor are held to one core.
+    /// Whether the server on Linux is held to one core.
     pub is_on_one_core: bool,
 }
 
 const fn row(name: &'static str, title: &'static str, program: &'static Program, load: Load, target: Target) -> Row {
-    let network = Network::Direct;
-    Row {
-        name,
-        title,
-        program,
-        load,
-        target,
-        network,
-        prepare: "",
-        background: "",
-        resident_mib: 0,
-        is_on_one_core: false,
-    }
+    Row { name, title, program, load, target, prepare: "", background: "", resident_mib: 0, is_on_one_core: false }
 }
 
 const fn both(alone: f64, protected: f64) -> Target {
@@ -214,24 +200,17 @@ pub const ROWS: &[Row] = &[
     row("gunicorn", "gunicorn, 3 workers, 4 clients", &GUNICORN, Script("http -c 4 -n $N"), both(0.5, 0.35)),
     row("apache", "Apache with PHP, 4 clients", &APACHE, Script("http -k -c 4 -n $N"), both(0.5, 0.35)),
     row("postfix", "Postfix, 4 clients", &POSTFIX, Script("mail -s 4 -m $N"), both(0.5, 0.35)),
-    row("redis-1", "Redis, 1 client", &REDIS, Script("get -c 1"), both(0.45, 0.25)),
-    row("redis-50", "Redis, 50 clients", &REDIS, Script("get -c 50"), both(0.8, 0.55)),
-    row("redis-pipelined", "Redis, 50 clients, 16 pipelined", &REDIS, Script("get -c 50 -P 16"), both(0.8, 0.55)),
+    row("redis-1", "Redis, `SET` and `GET`, 1 client", &REDIS, Script("set_get -c 1"), both(0.45, 0.25)),
+    row("redis-50", "Redis, `SET` and `GET`, 50 clients", &REDIS, Script("set_get -c 50"), both(0.8, 0.55)),
+    row("redis-pipelined", "the same, 16 pipelined", &REDIS, Script("set_get -c 50 -P 16"), both(0.8, 0.55)),
     Row { prepare: LARGE_VALUE,
-        ..row("redis-60k", "Redis, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },
-    Row { network: Network::Published,
-        ..row("published-1", "Redis through a published port, 1 client", &REDIS, Script("get -c 1"), Speed(0.35, None)) },
-    Row { network: Network::Published, prepare: LARGE_VALUE,
-        ..row("published-60k", "the same with values of 60 KB", &REDIS, Script("get -c 1"), Speed(0.25, None)) },
+        ..row("redis-60k", "Redis, `GET`, 1 client, values of 60 KB", &REDIS, Script("get -c 1"), both(0.45, 0.25)) },
     Row { background: "while sql -e 'select benchmark(20000000, md5(1))'; do :; done", is_on_one_core: true,
         ..row("mariadb", "MariaDB inserts beside a computing query, on one core", &MARIADB, Script(INSERTS), both(0.5, 0.35)) },
     Row { resident_mib: 200,
         ..row("sleeps", "200 sleeps of 2 ms beside a spinning thread, 200 MB", &JOBS, Fixed("job sleep", 200), both(0.5, 0.3)) },
     row("compute", "2 computing processes", &JOBS, Script("job compute"), Speed(0.85, None)),
-    Row { network: Network::Relay { delay_ms: 10, loss_permille: 0 },
-        ..row("delay", "download of 32 MiB, 20 ms round trip (64 KiB)", &JOBS, Fixed("job download", 512), both(0.7, 0.7)) },
-    Row { network: Network::Relay { delay_ms: 0, loss_permille: 10 },
-        ..row("loss", "download with 1 % loss (64 KiB)", &JOBS, Script("job download"), both(0.7, 0.7)) },
+    row("download", "download (64 KiB)", &JOBS, Script("job download"), Untuned),
     row("nginx", "nginx, 2 workers, 16 clients", &NGINX, Script("http -k -c 16 -n $N"), Untuned),
     row("memcached", "memcached, 4 threads, 8 clients", &MEMCACHED, Clients(8, "set k 0 0 3\r\nabc\r\n"), Untuned),
     row("sqlite", "SQLite, one insert in each transaction", &SQLITE, Script("job sqlite"), Untuned),
@@ -241,7 +220,7 @@ pub const ROWS: &[Row] = &[
     Row { prepare: "redis-cli -e -h $HOST -p 8000 debug populate 1000000",
         background: "while redis-cli -h $HOST -p 8000 bgsave; do sleep 0.05; done",
         ..row("bgsave", "Redis during `BGSAVE`, p99, ms", &REDIS, Latency(99.0, PING), Limit("5")) },
-    row("idle", "idle workload, % of a core on the busier side", &JOBS, Idle, Limit("0.3")),
+    row("idle", "idle workload, % of a core on the busier host", &JOBS, Idle, Limit("0.3")),
     Row { background: "mail -s 4 -m 100000000",
         ..row("reprotect", "new backup for Postfix under full load, s", &POSTFIX, Reprotect, Limit("finishes")) },
 ];

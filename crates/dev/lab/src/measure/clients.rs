@@ -1,6 +1,6 @@
 //! Clients for the guest's services. Each owns one connection and makes one request per call.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use pollux_demo::redis::Connection;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -55,25 +55,8 @@ pub fn http(address: SocketAddr) -> Result<Client> {
     }))
 }
 
-/// Returns a PostgreSQL client that runs one transaction of `guest/orders.sql` per call. For the wire format, see
-/// *Message Flow* in the PostgreSQL manual (start-up, simple query).
+/// Returns a PostgreSQL client that runs one transaction of `papers/guest/orders.sql` per call.
 pub fn postgres(address: SocketAddr) -> Result<Client> {
-    let mut stream = connect(address)?;
-    postgres_request(&mut stream, b"", b"\0\x03\0\0user\0postgres\0\0")?;
-    Ok(Box::new(move || postgres_request(&mut stream, b"Q", b"select business()\0")))
-}
-
-fn postgres_request(stream: &mut Stream, kind: &[u8], body: &[u8]) -> Result<()> {
-    stream.get_mut().write_all(&[kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat())?;
-    loop {
-        let (mut header, mut body) = ([0; 5], Vec::new());
-        stream.read_exact(&mut header).context("cannot read the PostgreSQL response")?;
-        let [kind, len @ ..] = header;
-        stream.take(u32::from_be_bytes(len).saturating_sub(4).into()).read_to_end(&mut body)?;
-        match kind {
-            b'E' => bail!("PostgreSQL error: {:?}", String::from_utf8_lossy(&body)),
-            b'Z' => return Ok(()),
-            _ => {}
-        }
-    }
+    let mut connection = crate::postgres::Connection::open(connect(address)?.into_inner())?;
+    Ok(Box::new(move || connection.query("select business()").map(drop)))
 }

@@ -22,8 +22,6 @@ pub const LOOPBACK: &str = "127.0.0.1:0";
 pub enum StartAs<'a> {
     /// A primary without a backup. It runs the guest immediately.
     Unprotected,
-    /// A primary that runs the guest only after [`Launcher::add_backup`].
-    Primary,
     /// A backup that listens at this address.
     Backup(&'a str),
 }
@@ -54,14 +52,11 @@ impl Launcher {
         let replica = self.replica(instance);
         let role = match role {
             StartAs::Unprotected => LaunchRole::Primary { await_backup: false },
-            StartAs::Primary => LaunchRole::Primary { await_backup: true },
             StartAs::Backup(address) => LaunchRole::Backup { listen: address.into() },
         };
         let socket = paths::socket(&self.directory, instance, paths::REPLICA_EXTENSION);
         let mut host = LaunchHost::new(socket, self.store_url.clone(), paths::default_host_dir());
         host.state_dir = Some(self.directory.clone());
-        let trust_variable = command.get_envs().find(|(name, _)| *name == "POLLUX_TRUST");
-        host.trust_dir = trust_variable.and_then(|(_, value)| value).map(PathBuf::from);
         let file = self.directory.join(format!("{instance}.json"));
         Launch { spec: spec.clone(), role, host }.write(&file)?;
         command.arg("replica").arg(file);

@@ -1,0 +1,75 @@
+//! The faults, and what `docs/explanation/guarantees.md` promises during each.
+
+use super::ChaosArgs;
+use crate::cluster::deployment::StoreChoice;
+use clap::ValueEnum;
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Fault {
+    PowerOff,
+    /// Two hosts of a workload with two backups lose power at once
+    PowerOffTwo,
+    PowerOffAll,
+    /// SIGTERM to every process of a host
+    Terminate,
+    TerminateAll,
+    /// `pollux serve daemon --shutdown`
+    ShutDown,
+    ShutDownAll,
+    /// SIGSTOP to every process of a host, and later SIGCONT
+    Pause,
+    KillReplica,
+    KillDaemon,
+    CrashGuest,
+    /// A host loses the cluster's network, or both networks
+    Partition,
+    /// A host can send to the cluster's network or receive from it, but not both
+    OneWayCut,
+    /// A host's link to the cluster's network drops up to 5 % of the frames
+    LossyLink,
+    /// A host's link to the cluster's network has 2 to 32 Mbit/s
+    SlowLink,
+    /// A host loses the clients' network
+    ClientNetwork,
+    FullDisk,
+    HungDisk,
+    /// A host returns without its workloads' directories
+    LostDisk,
+    /// No host reaches the store
+    StoreOutage,
+    /// A replica is killed while no host reaches the store
+    KillWithoutStore,
+    /// All hosts are off, and etcd is restored from an earlier snapshot
+    RestoreStore,
+    /// A backup is killed, and the host of its replacement loses power during the clone
+    CloneTarget,
+    /// An operator's command without a fault. Other faults are sometimes combined with one too
+    Command,
+}
+
+impl Fault {
+    /// Whether the cluster that `args` describes can have this fault, and is meant to tolerate it.
+    pub fn applies_to(self, args: &ChaosArgs) -> bool {
+        match self {
+            // Two hosts may have the majority of etcd's members.
+            Self::PowerOffTwo => {
+                args.backups == 2 && matches!(args.store, StoreChoice::SingleEtcd | StoreChoice::Witness)
+            }
+            Self::RestoreStore => args.store == StoreChoice::Etcd,
+            // A host that is cut off would still reach the test bed's directory, and could win the election.
+            Self::Partition | Self::OneWayCut => args.store != StoreChoice::Directory,
+            Self::CrashGuest => args.workloads.iter().all(|service| service.is_native()),
+            _ => true,
+        }
+    }
+
+    /// Whether all replicas are lost, so that every workload restarts from its disk.
+    pub fn stops_all_hosts(self) -> bool {
+        matches!(self, Self::PowerOffAll | Self::TerminateAll | Self::ShutDownAll | Self::RestoreStore)
+    }
+
+    /// Whether the fault can end at any moment, such as in the middle of the takeover that it causes.
+    pub fn can_be_brief(self) -> bool {
+        matches!(self, Self::Pause | Self::Partition | Self::OneWayCut | Self::HungDisk)
+    }
+}

@@ -1,0 +1,136 @@
+//! The commands of an operator.
+
+use super::Chaos;
+use anyhow::{Context, Result};
+use pollux_testbed::{LocalCluster, wait_until};
+use std::time::Duration;
+
+/// How long an operator repeats a command that fails.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Bressoud and Schneider's original protocol is left out, because it stalls the guest on a slow link.
+const NATIVE_STRATEGIES: [&str; 4] = ["lockstep", "epoch", "checkpoint", "journal"];
+const VM_STRATEGIES: [&str; 5] = ["lockstep", "epoch", "checkpoint", "journal", "remus"];
+
+/// What a command does to the clients.
+#[derive(Clone, Copy)]
+pub enum Effect {
+    None,
+    Restarts,
+    MovesWorkload,
+    MovesAllWorkloads,
+}
+
+/// The result of [`Chaos::run_command`].
+pub struct Outcome {
+    pub effect: Effect,
+    /// The command that reverses it, if the workloads need one to be protected.
+    pub undo: Option<String>,
+}
+
+#[derive(Clone, Copy)]
+enum Command {
+    Switchover,
+    MigratePrimary,
+    MigrateBackup,
+    Drain,
+    Restart,
+    Stop,
+    /// A change that needs a restart.
+    ApplyEnvironment,
+    /// A change that needs none.
+    ApplyLabel,
+}
+
+impl Command {
+    const ALL: [Self; 8] = [
+        Self::Switchover,
+        Self::MigratePrimary,
+        Self::MigrateBackup,
+        Self::Drain,
+        Self::Restart,
+        Self::Stop,
+        Self::ApplyEnvironment,
+        Self::ApplyLabel,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Switchover => "switchover",
+            Self::MigratePrimary | Self::MigrateBackup => "migrate",
+            Self::Drain => "drain",
+            Self::Restart => "restart",
+            Self::Stop => "stop",
+            Self::ApplyEnvironment | Self::ApplyLabel => "apply",
+        }
+    }
+
+    fn effect(self) -> Effect {
+        match self {
+            Self::Switchover | Self::MigratePrimary | Self::MigrateBackup => Effect::MovesWorkload,
+            Self::Drain => Effect::MovesAllWorkloads,
+            Self::Restart | Self::Stop | Self::ApplyEnvironment => Effect::Restarts,
+            Self::ApplyLabel => Effect::None,
+        }
+    }
+}
+
+impl Chaos<'_> {
+    /// Runs a random command, and does not wait for its effect.
+    pub(super) fn run_command(&mut self, workload: usize) -> Outcome {
+        let name = &self.deployment.clients[workload].name;
+        let hosts = self.deployment.replica_hosts().len();
+        let host = LocalCluster::host_name(self.choose(hosts));
+        let command = self.random.pick(&Command::ALL);
+        let line = match command {
+            Command::Switchover => format!("switchover {name}"),
+            Command::MigratePrimary => format!("migrate {name} --to {host}"),
+            Command::MigrateBackup => format!("migrate {name} --backup --to {host}"),
+            Command::Drain => format!("cluster drain {host}"),
+            Command::Restart => format!("restart {name}"),
+            Command::Stop => format!("stop {name}"),
+            Command::ApplyEnvironment => format!("apply --name {name} --env ROUND={}", self.round),
+            Command::ApplyLabel => format!("apply --name {name} --label round={}", self.round),
+        };
+        tracing::info!("  pollux {line}");
+        let args: Vec<_> = line.split(' ').chain(["--no-wait"]).collect();
+        // The cluster refuses some commands, such as a migration to the host that has the replica.
+        if let Err(error) = self.deployment.testbed.run(self.choose(hosts), &args) {
+            tracing::info!("  {error}");
+            return Outcome { effect: Effect::None, undo: None };
+        }
+        *self.statistics.commands.entry(command.name()).or_default() += 1;
+        let undo = match command {
+            Command::Drain => Some(format!("cluster drain {host} --undo")),
+            Command::Stop => Some(format!("start {name} --no-wait")),
+            _ => None,
+        };
+        Outcome { effect: command.effect(), undo }
+    }
+
+    /// Gives a workload a random strategy, which it keeps in later rounds.
+    pub(super) fn change_strategy(&mut self, workload: usize) -> Result<()> {
+        let client = &self.deployment.clients[workload];
+        let strategies: &[&str] = if client.service.is_native() { &NATIVE_STRATEGIES } else { &VM_STRATEGIES };
+        let strategy = self.random.pick(strategies);
+        tracing::info!("pollux protect {} --strategy {strategy}", client.name);
+        self.deployment.testbed.run(0, &["protect", &client.name, "--strategy", strategy])?;
+        *self.statistics.commands.entry("protect").or_default() += 1;
+        Ok(())
+    }
+
+    /// Repeats `pollux LINE` on the first host until it succeeds. The host's daemon may be down.
+    pub(super) fn run_until_accepted(&self, line: &str) -> Result<()> {
+        let testbed = &self.deployment.testbed;
+        let args: Vec<_> = line.split(' ').collect();
+        let mut last_error = String::new();
+        let result =
+            wait_until(COMMAND_TIMEOUT, || match testbed.start_daemon(0).and_then(|()| testbed.run(0, &args)) {
+                Ok(_) => Ok(Some(())),
+                Err(error) => {
+                    last_error = format!("{error:#}");
+                    Ok(None)
+                }
+            });
+        result.with_context(|| format!("cannot run `pollux {line}`: {last_error}"))
+    }
+}

@@ -1,0 +1,289 @@
+//! A test bed in network namespaces, with workloads and one checking client for each.
+//!
+//! The calling thread moves into the hub's network namespace, where the clients run.
+
+use super::Report;
+use super::client::Client;
+use super::workload::{Access, Workload};
+use crate::process::run_tool;
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use pollux_api::WorkloadInfo;
+use pollux_demo::processes::binary;
+use pollux_testbed::{HostNetwork, Layout, LocalCluster, StoreKind, Testbed, wait_until};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long the cluster may take to protect all workloads once every fault is repaired.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The size of a state directory that is a file system of its own.
+const DISK_SIZE: &str = "size=4G";
+/// The last byte of the first workload's floating address, and the first workload's published port.
+const FIRST_FLOATING_HOST: u8 = 50;
+const FIRST_PUBLISHED_PORT: u16 = 20_000;
+/// A workload serves once its client has received this many further responses.
+const SERVING_RESPONSES: u64 = 3;
+
+/// The values of `--store`.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StoreChoice {
+    /// etcd with a member on each of three hosts
+    Etcd,
+    /// etcd with one member, outside the hosts
+    SingleEtcd,
+    /// A witness outside the hosts
+    Witness,
+    /// A directory that all hosts share
+    Directory,
+}
+
+/// What a [`Deployment`] consists of.
+pub struct Plan {
+    /// The number of hosts for replicas. If a workload needs a gateway, one more host has nothing else.
+    pub replica_hosts: usize,
+    pub store: StoreChoice,
+    /// Whether the hosts' disks can be full, slow or hung. Each state directory is then a tmpfs.
+    pub has_disk_faults: bool,
+    pub workloads: Vec<Workload>,
+    /// A client's pause between a response and its next request.
+    pub pause: Duration,
+}
+
+impl Plan {
+    fn has_gateway_host(&self) -> bool {
+        // An experiment that starts its own workloads publishes their ports.
+        self.workloads.is_empty() || self.workloads.iter().any(|workload| workload.access == Access::Gateway)
+    }
+}
+
+/// What the disks of a host do.
+#[derive(Clone, Copy, Debug)]
+pub enum DiskSpeed {
+    Normal,
+    Slow,
+    Hung,
+}
+
+pub struct Deployment {
+    /// In the order of [`Plan::workloads`].
+    pub clients: Vec<Client>,
+    pub testbed: Testbed,
+    pub network: Arc<HostNetwork>,
+    plan: Plan,
+    /// Holds the control files of `pollux_storage::fault`.
+    fault_directory: tempfile::TempDir,
+}
+
+impl Deployment {
+    /// Runs `experiment` on a new cluster. If it fails, the logs are kept.
+    pub fn run(plan: Plan, experiment: impl FnOnce(&Self) -> Result<Report>) -> Result<Report> {
+        let mut deployment = Self::create(plan)?;
+        let directory = deployment.testbed.directory().display().to_string();
+        tracing::info!("the cluster is in {directory}");
+        let result = deployment.start().and_then(|()| experiment(&deployment));
+        deployment.clients.clear();
+        if !result.as_ref().is_ok_and(|report| report.failures.is_empty()) {
+            if let Err(error) = deployment.testbed.save_logs() {
+                tracing::warn!("cannot save all logs: {error:#}");
+            }
+            tracing::error!("the logs are in {directory}");
+        }
+        if deployment.plan.has_disk_faults {
+            for host in deployment.replica_hosts() {
+                if let Err(error) = run_tool("umount", &["--lazy", &deployment.host_dir(host)]) {
+                    tracing::warn!("{error:#}");
+                }
+            }
+        }
+        result
+    }
+
+    fn create(plan: Plan) -> Result<Self> {
+        let hosts = plan.replica_hosts + usize::from(plan.has_gateway_host());
+        let network = Arc::new(HostNetwork::create("lab", hosts)?);
+        for host in 0..hosts {
+            network.add_bridge(host)?;
+        }
+        network.enter(network.hub())?;
+        let mut layout = Layout::namespaces(&binary()?, network.clone());
+        layout.flags.push("--bridge=br0".into());
+        layout.store = match plan.store {
+            StoreChoice::Etcd => StoreKind::Etcd,
+            StoreChoice::SingleEtcd => StoreKind::SingleEtcd,
+            StoreChoice::Witness => StoreKind::Witness,
+            StoreChoice::Directory => StoreKind::Directory,
+        };
+        let fault_directory = tempfile::tempdir()?;
+        if plan.has_disk_faults {
+            for (index, host) in layout.hosts.iter_mut().enumerate() {
+                let file = disk_fault_file(&fault_directory, index);
+                host.wrapper = vec!["env".into(), format!("{}={}", pollux_storage::fault::ENV_VAR, file.display())];
+            }
+        }
+        Ok(Self { clients: Vec::new(), testbed: Testbed::create(layout)?, network, plan, fault_directory })
+    }
+
+    fn start(&mut self) -> Result<()> {
+        if self.plan.has_disk_faults {
+            for host in self.replica_hosts() {
+                run_tool("mount", &["--mkdir", "-t", "tmpfs", "-o", DISK_SIZE, "tmpfs", &self.host_dir(host)])?;
+            }
+        }
+        self.testbed.form_cluster()?;
+        if self.plan.has_gateway_host() {
+            self.testbed.run(0, &["cluster", "drain", &LocalCluster::host_name(self.plan.replica_hosts).0])?;
+        }
+        for (index, workload) in self.plan.workloads.iter().enumerate() {
+            let address = self.address_of(index, workload)?;
+            let network_flag = match workload.access {
+                Access::FloatingAddress => format!("--ip={}/24", address.ip()),
+                Access::Gateway => format!("--publish={}:{}", address.port(), workload.service.port()),
+            };
+            let args = workload.run_args(network_flag, self.testbed.directory());
+            self.testbed.run_detached(index % self.plan.replica_hosts, &args)?;
+            self.clients.push(Client::start(&workload.name, workload.service, address, self.plan.pause));
+        }
+        Ok(())
+    }
+
+    fn address_of(&self, index: usize, workload: &Workload) -> Result<SocketAddr> {
+        if workload.access == Access::Gateway {
+            return Ok(self.published(index));
+        }
+        let last_byte = u8::try_from(usize::from(FIRST_FLOATING_HOST) + index).context("too many workloads")?;
+        Ok((Ipv4Addr::new(10, 79, 0, last_byte), workload.service.port()).into())
+    }
+
+    /// A distinct address on the host without replicas for each `index`.
+    pub fn published(&self, index: usize) -> SocketAddr {
+        self.testbed.published(self.plan.replica_hosts, FIRST_PUBLISHED_PORT + index as u16)
+    }
+
+    pub fn replica_hosts(&self) -> Range<usize> {
+        0..self.plan.replica_hosts
+    }
+
+    fn host_dir(&self, host: usize) -> String {
+        self.testbed.host_dir(host).display().to_string()
+    }
+
+    /// Shrinks a host's file system to the space in use, or restores its size.
+    pub fn set_disk_full(&self, host: usize, is_full: bool) -> Result<()> {
+        // The kernel refuses the size if a file has grown in the meantime.
+        wait_until(RECOVERY_TIMEOUT, || {
+            let space = rustix::fs::statvfs(self.host_dir(host))?;
+            let size = if is_full { format!("nr_blocks={}", space.f_blocks - space.f_bfree) } else { DISK_SIZE.into() };
+            let options = format!("remount,{size}");
+            let result = run_tool("mount", &["--options-mode=ignore", "-o", &options, &self.host_dir(host)]);
+            Ok(result.is_ok().then_some(()))
+        })
+    }
+
+    /// Has an effect only if the binary has the fault hooks.
+    pub fn set_disk_speed(&self, host: usize, speed: DiskSpeed) -> Result<()> {
+        let mode = match speed {
+            DiskSpeed::Normal => "",
+            DiskSpeed::Slow => "slow",
+            DiskSpeed::Hung => "hang",
+        };
+        std::fs::write(disk_fault_file(&self.fault_directory, host), mode).context("cannot set the disk fault")
+    }
+
+    /// Waits until a clone of workload `name` has sent `bytes` of the machine, and returns the target's host.
+    pub fn wait_for_clone(&self, name: &str, bytes: u64, timeout: Duration) -> Result<usize> {
+        let target = || {
+            let join = self.testbed.replicas(name).into_iter().find_map(|(_, status)| status.join)?;
+            if join.sent_bytes < bytes {
+                return None;
+            }
+            self.replica_hosts().find(|host| join.backup.starts_with(&format!("{}:", HostNetwork::cluster_ip(*host))))
+        };
+        wait_until(timeout, || Ok(target())).context("no clone has started")
+    }
+
+    /// The number of connections that have ended, of all clients. Fails if a response was wrong.
+    pub fn disconnects(&self) -> Result<u64> {
+        self.clients.iter().map(|client| Ok(client.observations()?.disconnects)).sum()
+    }
+
+    /// Returns whether all workloads serve within `timeout`. Fails if a response was wrong.
+    pub fn is_serving(&self, timeout: Duration) -> Result<bool> {
+        are_served(&self.clients.iter().collect::<Vec<_>>(), timeout)
+    }
+
+    /// Checks that no workload has a task, and that all are protected.
+    fn check_protected(&self) -> Result<Vec<WorkloadInfo>> {
+        let mut workloads = Vec::new();
+        for client in &self.clients {
+            let info = self.testbed.check_protected(&client.name)?;
+            ensure!(info.task.is_none(), "{} has a task", client.name);
+            workloads.push(info);
+        }
+        Ok(workloads)
+    }
+
+    /// Boots all hosts, and checks once that the workloads serve and are protected.
+    fn check_recovered(&self) -> Result<Vec<WorkloadInfo>> {
+        for host in self.testbed.hosts().filter(|host| !self.testbed.is_on(*host)) {
+            self.testbed.power_on(host)?;
+        }
+        for host in self.testbed.hosts() {
+            self.testbed.start_daemon(host)?;
+        }
+        self.check_protected()?;
+        ensure!(self.is_serving(Duration::from_secs(1))?, "the workloads are protected, but do not serve");
+        self.check_protected()
+    }
+
+    /// Boots all hosts, and waits until the workloads serve and are protected. `on_wait` receives each reason to wait.
+    pub fn recover_with(&self, mut on_wait: impl FnMut(&str)) -> Result<Vec<WorkloadInfo>> {
+        let started = Instant::now();
+        let mut logged_at = started;
+        loop {
+            let result = self.check_recovered();
+            // A wrong response ends the wait.
+            self.disconnects()?;
+            let reason = match result {
+                Err(error) if started.elapsed() < RECOVERY_TIMEOUT => error.to_string(),
+                result => return result.context("the cluster has not recovered"),
+            };
+            if logged_at.elapsed() > LOG_INTERVAL {
+                tracing::info!("  waiting: {}", reason.lines().last().unwrap_or_default());
+                logged_at = Instant::now();
+            }
+            on_wait(&reason);
+            std::thread::sleep(RECOVERY_POLL_INTERVAL);
+        }
+    }
+
+    pub fn recover(&self) -> Result<Vec<WorkloadInfo>> {
+        self.recover_with(|_| {})
+    }
+}
+
+fn disk_fault_file(directory: &tempfile::TempDir, host: usize) -> PathBuf {
+    directory.path().join(LocalCluster::host_name(host).0)
+}
+
+/// Returns whether each of `clients` receives a few more responses within `timeout`. Fails if a response was wrong.
+pub fn are_served(clients: &[&Client], timeout: Duration) -> Result<bool> {
+    let deadline = Instant::now() + timeout;
+    let mut goals = Vec::new();
+    for client in clients {
+        goals.push(client.observations()?.responses + SERVING_RESPONSES);
+    }
+    for (client, goal) in clients.iter().zip(goals) {
+        while client.observations()?.responses < goal {
+            if Instant::now() > deadline {
+                return Ok(false);
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,138 @@
+//! One workload under measurement, as a user runs it: on a cluster of two hosts with default settings, with TLS between
+//! them, ports that a gateway publishes, and its files on a disk.
+
+use crate::process::output_of;
+use anyhow::{Context, Result, ensure};
+use pollux_api::{ReplicaStatus, Role};
+use pollux_demo::processes::binary;
+use pollux_testbed::{HostNetwork, Layout, Testbed, wait_until};
+use std::net::SocketAddr;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The workload's name.
+pub const NAME: &str = "measured";
+pub const HOSTS: usize = 2;
+/// The parent of all directories whose speed matters. Unlike `/tmp`, it is on a disk.
+pub const DISK_DIRECTORY: &str = "/var/tmp";
+/// How long a start may take, which includes the copy of a VM's disk.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The replicas, by the roles that they have at the start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Side {
+    Primary,
+    Backup,
+}
+
+impl Side {
+    /// The index of its host. A workload starts on the host that has received the command.
+    pub fn host(self) -> usize {
+        match self {
+            Self::Primary => 0,
+            Self::Backup => 1,
+        }
+    }
+}
+
+/// Returns the hosts for [`Workload::submit`]: in `network`, or else on the loopback interface.
+pub fn layout(network: Option<Arc<HostNetwork>>) -> Result<Layout> {
+    let mut layout = match network {
+        Some(network) => Layout::namespaces(&binary()?, network),
+        None => Layout::loopback(&binary()?, HOSTS),
+    };
+    layout.parent_directory = DISK_DIRECTORY.into();
+    Ok(layout)
+}
+
+/// The workload and its cluster. Dropping it kills all processes.
+pub struct Workload {
+    pub testbed: Testbed,
+    is_protected: bool,
+}
+
+impl Workload {
+    /// Forms the cluster, and runs `pollux run -d ARGS` without waiting for the workload.
+    pub fn submit(layout: Layout, is_protected: bool, args: &[String]) -> Result<Self> {
+        let testbed = Testbed::start_with(layout)?;
+        let mut all = vec!["--no-wait", "--name", NAME, if is_protected { "--protect" } else { "--no-protect" }];
+        all.extend(args.iter().map(String::as_str));
+        testbed.run_detached(Side::Primary.host(), &all)?;
+        Ok(Self { testbed, is_protected })
+    }
+
+    /// Like [`Self::submit`], and waits until the workload runs, with its backup if it has one.
+    pub fn start(layout: Layout, is_protected: bool, args: &[String]) -> Result<Self> {
+        let workload = Self::submit(layout, is_protected, args)?;
+        workload.wait_until_running()?;
+        Ok(workload)
+    }
+
+    pub fn wait_until_running(&self) -> Result<()> {
+        let role = self.expected_role();
+        let has_role = || Ok(self.status(Side::Primary).ok().filter(|status| status.role == role));
+        wait_until(START_TIMEOUT, has_role)
+            .with_context(|| format!("cannot start the workload; {}", self.log_tails()))?;
+        Ok(())
+    }
+
+    pub fn is_protected(&self) -> bool {
+        self.is_protected
+    }
+
+    fn expected_role(&self) -> Role {
+        if self.is_protected { Role::Primary } else { Role::Unprotected }
+    }
+
+    /// Fails if the primary has exited, or has lost its backup.
+    pub fn check(&self) -> Result<()> {
+        let role = self.status(Side::Primary)?.role;
+        ensure!(role == self.expected_role(), "the primary has the role {role}");
+        Ok(())
+    }
+
+    /// Where clients reach a published port of the primary's host.
+    pub fn published(&self, port: u16) -> SocketAddr {
+        self.testbed.published(Side::Primary.host(), port)
+    }
+
+    pub fn status(&self, side: Side) -> Result<ReplicaStatus> {
+        Ok(self.testbed.replica(side.host(), NAME).status()?)
+    }
+
+    /// Returns a `pollux` command without arguments, on the host of `side`.
+    pub fn command(&self, side: Side) -> Command {
+        self.testbed.command(side.host())
+    }
+
+    /// Runs `pollux protect` with `flags`, which waits until the workload has a backup.
+    pub fn protect(&self, flags: &[String]) -> Result<()> {
+        output_of(self.command(Side::Primary).args(["protect", NAME]).args(flags))?;
+        Ok(())
+    }
+
+    /// Adds the backup or removes it, and waits until that is done.
+    pub fn set_protected(&mut self, is_protected: bool) -> Result<()> {
+        if is_protected {
+            self.protect(&[])?;
+        } else {
+            output_of(self.command(Side::Primary).args(["unprotect", NAME]))?;
+        }
+        self.is_protected = is_protected;
+        self.check()
+    }
+
+    /// Returns the last lines of the workload's output and of the cluster's events.
+    pub fn log_tails(&self) -> String {
+        let mut text = String::from("last log lines:");
+        for args in [&["logs", NAME][..], &["cluster", "events"]] {
+            let output = self.testbed.run(Side::Primary.host(), args).unwrap_or_else(|error| error.to_string());
+            let lines: Vec<_> = output.lines().collect();
+            for line in &lines[lines.len().saturating_sub(8)..] {
+                text += &format!("\n  {line}");
+            }
+        }
+        text
+    }
+}
