@@ -193,18 +193,27 @@ fn read_console(process: &mut Process, started: Instant, plan: &Plan) -> Result<
     read_markers(console, move || started.elapsed().as_secs_f64(), plan.timeout)
 }
 
-/// The guest starts when its backup has joined. The console is followed from before that, so no marker is read late.
 fn measure_protected(guest: &Guest, plan: &Plan) -> Result<BootResult> {
     let mut args = machine_args(guest, guest.disk.as_deref());
     args.push("--net=none".into());
-    let workload = Workload::submit(workload::layout(None)?, true, &args)?;
-    wait_until(plan.timeout, || Ok(workload.status(Side::Primary).ok())).with_context(|| workload.log_tails())?;
-    let mut logs =
-        Process::spawn(workload.command(Side::Primary).args(["logs", "--follow", NAME]).stdout(Stdio::piped()))?;
-    workload.wait_until_running()?;
-    let result = read_console(&mut logs, Instant::now(), plan).with_context(|| workload.log_tails())?;
+    let workload = Workload::create(workload::layout(None)?, true)?;
+    let result = std::thread::scope(|scope| {
+        let reader = scope.spawn(|| follow_console(&workload, plan));
+        workload.run(&args)?;
+        reader.join().ok().context("the console's reader has panicked")?
+    });
+    let boot_result = result.with_context(|| workload.log_tails())?;
     workload.check()?;
-    Ok(result)
+    Ok(boot_result)
+}
+
+/// The guest starts when its backup has joined. The console is followed from before that, so no marker is read late.
+fn follow_console(workload: &Workload, plan: &Plan) -> Result<BootResult> {
+    wait_until(plan.timeout, || Ok(workload.status(Side::Primary).ok()))?;
+    let mut command = workload.command(Side::Primary);
+    let mut logs = Process::spawn(command.args(["logs", "--follow", NAME]).stdout(Stdio::piped()))?;
+    workload.wait_until_running()?;
+    read_console(&mut logs, Instant::now(), plan)
 }
 
 #[cfg(test)]

@@ -81,6 +81,7 @@ const TOMCAT: JavaServer = JavaServer {
     name: "tomcat",
     package: "tomcat10",
     script: "export CATALINA_HOME=/usr/share/tomcat10 CATALINA_BASE=/var/lib/tomcat10 CATALINA_TMPDIR=/tmp
+        export JAVA_OPTS=-Djava.awt.headless=true
         /usr/libexec/tomcat10/tomcat-update-policy.sh
         exec sh /usr/libexec/tomcat10/tomcat-start.sh",
     port: 8080,
@@ -94,6 +95,7 @@ const ACTIVEMQ: JavaServer = JavaServer {
     package: "activemq",
     script: "ln -s ../instances-available/main /etc/activemq/instances-enabled/main
         sed -i s/127.0.0.1/0.0.0.0/ /etc/activemq/instances-available/main/activemq.xml
+        mkdir -p /run/activemq; chown activemq /run/activemq
         exec /etc/init.d/activemq console main",
     port: 61616,
     request: "",

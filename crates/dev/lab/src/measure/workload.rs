@@ -36,7 +36,7 @@ impl Side {
     }
 }
 
-/// Returns the hosts for [`Workload::submit`]: in `network`, or else on the loopback interface.
+/// Returns the hosts for a [`Workload`]: in `network`, or else on the loopback interface.
 pub fn layout(network: Option<Arc<HostNetwork>>) -> Result<Layout> {
     let mut layout = match network {
         Some(network) => Layout::namespaces(&binary()?, network),
@@ -53,20 +53,25 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Forms the cluster, and runs `pollux run -d ARGS` without waiting for the workload.
-    pub fn submit(layout: Layout, is_protected: bool, args: &[String]) -> Result<Self> {
-        let testbed = Testbed::start_with(layout)?;
-        let mut all = vec!["--no-wait", "--name", NAME, if is_protected { "--protect" } else { "--no-protect" }];
-        all.extend(args.iter().map(String::as_str));
-        testbed.run_detached(Side::Primary.host(), &all)?;
-        Ok(Self { testbed, is_protected })
-    }
-
-    /// Like [`Self::submit`], and waits until the workload runs, with its backup if it has one.
+    /// Forms the cluster, and waits until the workload runs, with its backup if it has one.
     pub fn start(layout: Layout, is_protected: bool, args: &[String]) -> Result<Self> {
-        let workload = Self::submit(layout, is_protected, args)?;
+        let workload = Self::create(layout, is_protected)?;
+        workload.run(args)?;
         workload.wait_until_running()?;
         Ok(workload)
+    }
+
+    /// Only forms the cluster, for a caller that watches [`Self::run`] from another thread.
+    pub fn create(layout: Layout, is_protected: bool) -> Result<Self> {
+        Ok(Self { testbed: Testbed::start_with(layout)?, is_protected })
+    }
+
+    /// Runs `pollux run -d ARGS`.
+    pub fn run(&self, args: &[String]) -> Result<()> {
+        let mut all = vec!["--name", NAME, if self.is_protected { "--protect" } else { "--no-protect" }];
+        all.extend(args.iter().map(String::as_str));
+        self.testbed.run_detached(Side::Primary.host(), &all)?;
+        Ok(())
     }
 
     pub fn wait_until_running(&self) -> Result<()> {
