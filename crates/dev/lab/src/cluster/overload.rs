@@ -243,7 +243,7 @@ fn pgbench_command(deployment: &Deployment) -> Command {
     let address = deployment.clients[0].address;
     let mut command = deployment.testbed.helper_command("pgbench");
     command.args(["--host", &address.ip().to_string(), "--port", &address.port().to_string()]);
-    command.args(["--username", "postgres"]);
+    command.args(["--username", "postgres"]).env("PGDATABASE", "postgres");
     command
 }
 
