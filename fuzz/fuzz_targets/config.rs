@@ -1,12 +1,14 @@
-//! Fuzzes parsing text that a user writes: a workload specification, the values of flags, and a switch's configuration.
+//! Fuzzes parsing text that a user writes: a workload specification, the values of flags, an image's name and a subnet.
 //! Also fuzzes decoding a claim (a replica's primary-election record), which any process with access to the store may
 //! have written.
 //!
 //! Invariants for any text: no panic; a valid specification is within the machine's limits; a printed value parses as
-//! the same value. The switch's source file is included unchanged.
+//! the same value. The source files of the switch and of the names are included unchanged.
 #![no_main]
 #![allow(dead_code, unreachable_pub, reason = "only part of the included source is fuzzed")]
 
+#[path = "../../crates/host/registry/src/name.rs"]
+mod image_name;
 #[path = "../../crates/host/switch/src/config.rs"]
 mod switch_config;
 
@@ -77,6 +79,13 @@ fn switch(text: &str) {
     }
 }
 
+/// The shortest form of an image's name means the same image.
+fn image(text: &str) {
+    if let Ok(name) = image_name::ImageName::parse(text) {
+        assert_eq!(image_name::ImageName::parse(&name.to_string()), Ok(name));
+    }
+}
+
 /// Decodes a claim, with and without a repaired checksum.
 fn claim(text: &str) {
     let body = text.rsplit_once("check ").map_or(text, |(body, _)| body);
@@ -94,5 +103,6 @@ fuzz_target!(|bytes: &[u8]| {
     claim(text);
     spec_file(text.into());
     flag(text);
+    image(text);
     switch(text);
 });

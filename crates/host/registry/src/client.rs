@@ -23,7 +23,7 @@ impl Session {
     pub(crate) fn manifest(&mut self, name: &ImageName) -> Result<(String, Manifest), RegistryError> {
         let (mut expected, mut first_digest) = (name.digest().map(str::to_owned), None);
         for _ in 0..oci::MAX_INDEX_DEPTH {
-            let path = format!("manifests/{}", expected.as_deref().or(name.0.tag()).unwrap_or_default());
+            let path = format!("manifests/{}", expected.as_deref().or(name.tag()).unwrap_or_default());
             let response = self.get(&path, &[("accept", MANIFEST_TYPES)])?;
             let bytes = self.read(response, oci::MAX_JSON_BYTES)?;
             let digest = oci::copy_with_digest(&bytes[..], io::sink())?;

@@ -4,9 +4,10 @@
 //!
 //! Source: RFC 9110, sections 11.6 and 15.4; the token authentication specification of CNCF Distribution.
 
+use crate::name::{DOCKER_HUB, DOCKER_HUB_HOST};
 use crate::settings::{self, RegistrySettings};
 use crate::{ImageName, RegistryError};
-use oci_spec::distribution::Reference;
+
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,14 +82,14 @@ impl Session {
             .timeout_resolve(timeout)
             .timeout_connect(timeout)
             .timeout_send_request(timeout);
-        let repository = name.0.repository().to_owned();
+        let repository = name.path.clone();
         // Docker Hub's API has another host name than its images.
-        let endpoint = Reference::with_tag(registry.into(), repository.clone(), String::new());
+        let host = if registry == DOCKER_HUB { DOCKER_HUB_HOST } else { registry };
         Ok(Self {
             agent: config.build().into(),
             registry: registry.into(),
             repository,
-            origin: format!("https://{}", endpoint.resolve_registry()),
+            origin: format!("https://{host}"),
             may_use_http: settings.allows_http(registry),
             authorization: None,
             login: "without a login".into(),

@@ -64,3 +64,11 @@ pub enum RegistryError {
     #[error("cannot use the image store: {0}")]
     Store(#[from] std::io::Error),
 }
+
+impl std::str::FromStr for ImageName {
+    type Err = RegistryError;
+
+    fn from_str(text: &str) -> Result<Self, RegistryError> {
+        Self::parse(text).map_err(|cause| RegistryError::InvalidName { name: text.into(), cause: cause.into() })
+    }
+}

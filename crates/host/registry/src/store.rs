@@ -122,7 +122,7 @@ impl ImageStore {
         settings: &RegistrySettings,
         progress: &mut dyn Progress,
     ) -> Result<StoredImage, RegistryError> {
-        let (_lock, registry) = (self.lock(progress)?, name.0.registry());
+        let (_lock, registry) = (self.lock(progress)?, name.registry.as_str());
         for mirror in settings.mirrors_of(registry) {
             match self.pull_from(name, mirror, settings, progress) {
                 Ok(image) => return Ok(image),
